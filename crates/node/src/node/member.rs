@@ -74,7 +74,7 @@ pub(super) struct Member {
     control: Group<ControlMachine>,
     state: watch::Receiver<Arc<ControlState>>,
     front: Front,
-    replicas: Mutex<BTreeMap<ShardId, Replica>>,
+    replicas: Mutex<Arc<BTreeMap<ShardId, Replica>>>,
     /// Replicas that look for the snapshot that they lost. They are not started meanwhile.
     mending: Mutex<BTreeSet<ShardId>>,
     /// Replicas are to be started or stopped, though the cluster's state is the same.
@@ -342,7 +342,7 @@ impl Member {
     ///
     /// Why not yet, in words.
     pub(super) async fn go_over(&self, shard: ShardId, replicas: &[NodeId]) -> Result<bool, String> {
-        let Some(replica) = self.replicas().remove(&shard) else {
+        let Some(replica) = self.replicas().get(&shard).cloned() else {
             return Err(format!("no replica of {shard} is here"));
         };
         // What was asked for may have been long on its way, and be overruled since.
@@ -365,7 +365,8 @@ impl Member {
                 self.control.leadership()
             }
             Some(shard) => {
-                let replica = self.replicas().remove(&shard).ok_or_else(|| format!("no replica of {shard} is here"))?;
+                let replica =
+                    self.replicas().get(&shard).cloned().ok_or_else(|| format!("no replica of {shard} is here"))?;
                 replica.group().hand_over_to(heir).await;
                 replica.group().leadership()
             }
@@ -444,8 +445,9 @@ impl Member {
         self.log.close().await;
     }
 
-    fn replicas(&self) -> BTreeMap<ShardId, Replica> {
-        locked(&self.replicas).clone()
+    /// Those that run now. They are looked at often, and seldom change: so who changes them makes the copy.
+    fn replicas(&self) -> Arc<BTreeMap<ShardId, Replica>> {
+        Arc::clone(&locked(&self.replicas))
     }
 
     /// The node has failed.
@@ -532,7 +534,7 @@ impl Member {
                  from the cluster, empty its data directory and start it with `join`"
             ));
         }
-        for (shard, replica) in self.replicas() {
+        for (&shard, replica) in self.replicas().iter() {
             let Some(refuted) = *replica.group().refuted().borrow() else { continue };
             let group = GroupId::from(shard);
             tracing::error!(
@@ -542,7 +544,7 @@ impl Member {
                 "the group has forgotten what was committed here: enough nodes lost power before they had synced it; this replica starts \
                  over from what they agree on"
             );
-            self.withdraw(shard, &replica).await;
+            self.withdraw(shard, replica).await;
             self.log.group(group).doubt_committed();
             let files = replica.group().files();
             let latest = files.latest().await.map_err(|error| error.to_string())?;
@@ -555,7 +557,7 @@ impl Member {
 
     /// Stops a replica.
     async fn withdraw(&self, shard: ShardId, replica: &Replica) {
-        locked(&self.replicas).remove(&shard);
+        Arc::make_mut(&mut locked(&self.replicas)).remove(&shard);
         self.dispatch.remove(shard.into());
         self.front.remove_shard(shard);
         replica.group().shutdown().await;
@@ -574,10 +576,10 @@ impl Member {
         let others = state.shards.iter().filter(|shard| shard.holders().all(|node| node != me));
         let elsewhere: BTreeSet<GroupId> =
             others.filter(|shard| !mending.contains(&shard.id)).map(|shard| shard.id.into()).collect();
-        for (shard, replica) in self.replicas() {
+        for (&shard, replica) in self.replicas().iter() {
             if elsewhere.contains(&GroupId::from(shard)) {
                 tracing::info!(node = me.0, group = shard.0, "a replica leaves this node");
-                self.withdraw(shard, &replica).await;
+                self.withdraw(shard, replica).await;
             }
         }
         for group in self.log.groups().into_iter().filter(|group| elsewhere.contains(group)) {
@@ -621,7 +623,7 @@ impl Member {
             }
         }
         // Not before all are started: a node that starts answers nobody until then.
-        for (shard, replica) in self.replicas() {
+        for (&shard, replica) in self.replicas().iter() {
             if !running.contains_key(&shard) {
                 replica.group().stand();
             }
@@ -674,7 +676,7 @@ impl Member {
         let group = Group::start(group_log, files, machine, way, own_clock, Arc::clone(&self.raft), forgot).await?;
         let replica = Replica::new(shard.id, state, group, Arc::clone(&self.tally));
         self.dispatch.add(replica.group());
-        locked(&self.replicas).insert(shard.id, replica.clone());
+        Arc::make_mut(&mut locked(&self.replicas)).insert(shard.id, replica.clone());
         let counted = replica.clone();
         self.front.add_shard(replica.clone(), shard.arc, self.bounds(), move || counted.sessions());
         let measured = replica.clone();
