@@ -65,21 +65,21 @@ long:
 deaths:
     QUORATE_LONG=1 cargo test --package quorate-tests --test deaths --test power
 
-# Whole clusters in one thread on virtual time: planted faults and 10,000 seeds, for hours, or the story of one; see `just sim --help`.
+# Whole clusters in one thread on virtual time: planted faults and 10,000 seeds, or the story of one; see `just sim --help`.
 sim *args="--planted --seeds 10000":
-    cargo run --profile sim --package quorate-sim --features planted -- {{args}}
+    cargo sim {{args}}
 
 # What happens to a cluster in a year, on real processes with addresses of their own, as a table: all of it, or `just chaos [SEED] [WORD…]`.
 # Needs Debian's iproute2 and nftables, and says so; touches nothing of this machine's network.
 chaos *args:
-    cargo build --profile sim --package quorate-node --package quorate-tests --bins
-    target/sim/chaos {{args}}
+    cargo build --profile trial --package quorate-node --package quorate-tests --bins
+    target/trial/chaos {{args}}
 
 # What an outage costs the requests of a service, and how soon it is over: three processes killed, paused and slowed down.
 outage:
     cargo bench --package quorate-tests --bench outage
 
-# Bytes that nobody chose, into one decoder or into the core, for a minute or as long as you say; `just fuzz` lists them. Needs a nightly
-# compiler and `cargo install cargo-fuzz --locked`. What it finds worth keeping goes into the corpus.
+# Bytes that nobody chose, into one decoder, the core or `all` of them, for a minute or as long as you say; `just fuzz` lists them. Needs a
+# nightly compiler and `cargo install cargo-fuzz --locked`. What it finds worth keeping goes into the corpus.
 fuzz target="" seconds="60":
     tests/fuzz/run {{target}} {{seconds}}

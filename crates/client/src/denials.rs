@@ -194,6 +194,7 @@ impl Denial {
     /// The same again, its waits lessened by the time that has passed.
     #[inline]
     fn answer(&self, question: &mut Question<'_>, now: Instant) -> Decision {
+        let now = if quorate_core::planted!(RememberedWaitStands) { self.received } else { now };
         let passed = now.saturating_duration_since(self.received);
         let lessen = |wait: Duration| wait.saturating_sub(passed);
         let limit = |(is, asked): (&LimitDecision, &mut crate::question::Limit<'_>)| LimitDecision {

@@ -128,7 +128,7 @@ impl Fallbacks {
             };
             let wish = self.fallback(policy, manner);
             if policy.mode == Mode::Enforce {
-                strictest = strictest.max(wish);
+                strictest = if quorate_core::planted!(LastWishCounts) { wish } else { strictest.max(wish) };
             }
             if wish == Fallback::Local {
                 local.push(ordinal);

@@ -190,7 +190,7 @@ impl<'a> Answers<'a> {
     ) -> Result<Decision, Error> {
         if let Err(error) = self.end(inner, deadline, manner).await {
             let clean = given_back(self.held, deadline).await.is_empty() && !self.may_have_charged;
-            return Err(if clean { error } else { error.charged(true) });
+            return Err(if clean || quorate_core::planted!(SplitErrorHidesPart) { error } else { error.charged(true) });
         }
         let mut whole = merge(question, self.decisions);
         if whole.allowed {
@@ -208,7 +208,9 @@ impl<'a> Answers<'a> {
         self.do_without(inner, manner)?;
         for (mut part, seen) in std::mem::take(&mut self.open) {
             let outcome = match seen {
-                _ if part.look.is_some() && !self.is_denied() => part.take_place(inner, deadline).await,
+                _ if part.look.is_some() && (!self.is_denied() || quorate_core::planted!(PlaceTakenThoughDenied)) => {
+                    part.take_place(inner, deadline).await
+                }
                 Some(seen) => Ok(seen),
                 None => part.outcome().await,
             };

@@ -44,7 +44,11 @@ impl Amendment {
         // A policy takes more than twice the bytes of an id.
         let is_smaller = gone.len() < 2 * (new.policies.len() - changed.len());
         is_smaller.then(|| {
-            let policies = changed.into_iter().cloned().collect();
+            let is_missed = |policy: &Policy| {
+                crate::planted!(AmendmentMissesMode)
+                    && old.get(policy.id).is_some_and(|was| was.algorithm == policy.algorithm)
+            };
+            let policies = changed.into_iter().filter(|policy| !is_missed(policy)).cloned().collect();
             Amendment { after: old.version, version: new.version, gone, policies }
         })
     }

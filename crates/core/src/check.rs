@@ -57,7 +57,8 @@ pub(crate) fn decide(
     for limit in limits.iter_mut().filter(|limit| limit.policy.mode != Mode::Disabled) {
         let Some(answer) = answers.next() else { break };
         let is_due = !limit.left_out && (limit.cost > Cost::ZERO || reserve.is_some());
-        answer.charged = decision.allowed && answer.allowed && is_due;
+        answer.charged =
+            (decision.allowed || (answer.shadow && crate::planted!(ShadowChargedAlone))) && answer.allowed && is_due;
         if answer.charged {
             answer.mark = limit.state.charge(&limit.policy.algorithm, t, limit.cost, reserve);
         }

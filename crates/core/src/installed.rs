@@ -248,7 +248,7 @@ fn replace(rule: &mut Rule, before: &Policy, after: &Policy, position: Position,
     // With no key of any generation, nothing has to be brought up, and the number alone goes on.
     rule.generation += 1;
     rule.keys = 0;
-    if !same_pace(&before.algorithm, &after.algorithm) {
+    if !same_pace(&before.algorithm, &after.algorithm) && !crate::planted!(OldPaceRefunded) {
         rule.gone_before = position;
     }
 }

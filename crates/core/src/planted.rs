@@ -114,6 +114,64 @@ faults! {
     AnyKeyEvicted,
     /// A table counts as full when it is half full.
     FullTooSoon,
+    /// A frame is let into a full queue.
+    QueueOverfilled,
+    /// A fixed window takes a charge of an earlier window back from the current one. Breaks "Never over".
+    RefundCrossesWindow,
+    /// A sliding counter counts as new when its window ends, though its count has yet to fade. Breaks "Never over".
+    CounterSweptEarly,
+    /// A token bucket's refund gives back what time has given back already. Breaks "Never over".
+    RefundIgnoresRefill,
+    /// A leaky bucket takes a place back though others stand behind it. Breaks "Never over".
+    AnyPlaceTakenBack,
+    /// A sliding log tells the wait for one unit, whatever the check costs. Breaks "True waits".
+    LogWaitsForOne,
+    /// A token bucket's wait is told as if it filled beyond what reservations leave of it. Breaks "True waits".
+    WaitPassesOverHolds,
+    /// The sweep forgets a reset while a charge from before it can still be refunded. Breaks "Never over".
+    ResetSweptEarly,
+    /// A charge from before its policy's algorithm, window or rate changed can still be refunded. Breaks "Never over".
+    OldPaceRefunded,
+    /// A limit in shadow mode is charged though another limit denies the check. Breaks "All or nothing".
+    ShadowChargedAlone,
+    /// A session forgets the lowest unanswered frame as well when a later one comes. Breaks "Never twice".
+    AwaitedFrameForgotten,
+    /// A policy whose algorithm and numbers stay is left out of an amendment, whatever its new mode is. Breaks "One policy at a time".
+    AmendmentMissesMode,
+    /// The new keys of one check are all given the same last room in the table. Breaks "Bounded".
+    LastRoomGivenTwice,
+    /// A snapshot leaves out the resets that its shard remembers. Breaks "It comes back".
+    SnapshotOmitsResets,
+    /// A check is denied without the log while a refund, a settlement or a reset is on its way through it. Breaks "Never forgotten".
+    DeniesPastRefund,
+    /// A leader that offers its leadership to another goes on denying as if it were the only one. Breaks "Never forgotten".
+    LeaseOutlivesOffer,
+    /// The log goes on in a new segment whose name is not on disk yet. Breaks "Never forgotten".
+    SegmentNameNotSynced,
+    /// Where the log is synced at intervals, so are the entries of the control group. Breaks "Never forgotten".
+    ControlSyncedLate,
+    /// A snapshot that came from another node counts before its content is on disk. Breaks "Never forgotten".
+    FetchedSnapshotNotSynced,
+    /// A log may end before the place up to which it is noted as synced. Breaks "Corruption is found, never served".
+    SyncedNoteIgnored,
+    /// Where the clocks that are heard disagree, the time that they had agreed on is not kept. Breaks "Time only moves forward".
+    AgreedTimeDropped,
+    /// A control state that is read back takes its newest node's number for the last one given. Breaks "Nodes come and go unnoticed".
+    LastNumberNotLoaded,
+    /// A move goes on waiting for a dead node that was removed meanwhile. Breaks "It comes back".
+    MoveNeverOverruled,
+    /// The client takes a frame whose fate its leader does not know for one that was not executed. Breaks "Never twice".
+    UnknownTakenForRefused,
+    /// The error of a check of several shards speaks for one of them, whatever stays charged on the others. Breaks "Never twice".
+    SplitErrorHidesPart,
+    /// A leaky bucket is charged after another shard has denied the check. Breaks "All or nothing".
+    PlaceTakenThoughDenied,
+    /// A remembered denial tells its whole wait, and not what is left of it. Breaks "True waits".
+    RememberedWaitStands,
+    /// A client's share of a token bucket is refilled at the rate of the whole. Breaks "Never over".
+    ShareRefillsInFull,
+    /// Without the cluster, a check goes by what its last limit wants, and not the strictest. Breaks "Never over".
+    LastWishCounts,
 }
 
 impl Planted {

@@ -252,7 +252,8 @@ impl Sessions {
         self.sum.remove(session.hash());
         (session.used, session.used_at) = (index, t);
         session.lowest = session.lowest.max(frame.lowest_unanswered);
-        while let Some(first) = session.frames.pop_front_if(|first| first.sequence < session.lowest) {
+        let slip = u64::from(crate::planted!(AwaitedFrameForgotten) && frame.sequence > session.lowest);
+        while let Some(first) = session.frames.pop_front_if(|first| first.sequence.0 < session.lowest.0 + slip) {
             self.bytes -= first.cost();
             first.runs.iter().for_each(|run| self.sum.remove(run_hash(session.id, first.sequence, run)));
         }

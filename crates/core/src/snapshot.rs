@@ -186,7 +186,7 @@ impl Image {
             let message = "the keys in memory are not what their digest says: rebuild this replica from the others";
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
-        for (key, reset) in shard.resets.from(Key::default()) {
+        for (key, reset) in shard.resets.from(Key::default()).filter(|_| !crate::planted!(SnapshotOmitsResets)) {
             put_key(&mut blocks.payload, key);
             put_position(&mut blocks.payload, reset.at);
             put_int(&mut blocks.payload, reset.until.0);

@@ -215,6 +215,9 @@ impl SnapshotFiles {
             let problem = format!("a snapshot of {length} bytes ended after {received}");
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, problem));
         }
+        if quorate_core::planted!(FetchedSnapshotNotSynced) {
+            return self.disk.run(move |_| writer.finish().map(drop)).await;
+        }
         self.disk.run(move |_| writer.finish()?.sync()).await
     }
 

@@ -12,8 +12,8 @@ use crate::load::{LAST, Load, TAGS};
 use crate::wire::SimWire;
 use crate::world::{CLIENTS, MACHINES, PATIENCE, World};
 
-/// How many clients there are.
-pub(super) const CLIENT_COUNT: usize = 5;
+/// How many clients there are, unless fewer are asked for.
+pub const CLIENT_COUNT: usize = 5;
 /// Checks of 16 keys each that are asked at once to fill a cluster, how many others there are, and how often it is done: for
 /// each shard some thousands of keys, and then several times as much log as a snapshot of them has bytes.
 const FILL_CHECKS: usize = 50;

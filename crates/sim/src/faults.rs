@@ -16,6 +16,8 @@ use crate::world::{CLIENTS, Options, SHARDS};
 const HOUR: i64 = 3_600_000_000;
 /// Keys that a shard may hold where memory is short.
 const FEW: u64 = 20;
+/// Commands that may wait for a shard where queues are short: as many as are asked at once when all is healed.
+const SHORT_QUEUE: usize = 24;
 
 /// Something that is done to the world.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,6 +44,8 @@ pub enum Action {
     Right(Machine),
     /// A machine's clock is wrong, and its node starts anew while those sleep that could tell.
     Doubt(Machine),
+    /// A machine's clock is wrong, and those are down for as long as faults strike that could tell.
+    Tie(Machine),
     /// The network is like that for that long.
     Weather(Weather, i64),
     /// A disk takes up to so long for each job, for that long.
@@ -50,6 +54,8 @@ pub enum Action {
     ChangePolicy,
     /// A machine is cut off from another, and a while later from the third, which dies and comes back at once.
     Usurp(Machine),
+    /// A node hands over the shards that it leads, and hears no other node for that long.
+    Abdicate(Machine, i64),
     /// An operator has nodes come, go, be replaced or restarted.
     ChangeNodes,
     /// An operator brings a replica or a leadership elsewhere.
@@ -68,6 +74,10 @@ pub enum Action {
     ReadAgain(Machine),
     /// A machine is stopped for that long, and a file of its disk is damaged.
     Rot(Machine, i64),
+    /// A machine is lost for good, with its disk.
+    Lose(Machine),
+    /// Copies of all disks lose their power, to see what would be left.
+    Rehearse,
 }
 
 /// A kind of fault, as it is drawn.
@@ -135,6 +145,8 @@ pub enum Theme {
     Clocks,
     /// More keys are asked about than nodes have memory for.
     Crowds,
+    /// A clock is wrong, and a node is away for longer than anybody remembers its clock.
+    Absence,
 }
 
 impl Theme {
@@ -148,6 +160,7 @@ impl Theme {
             17 => Theme::Peace,
             18 => Theme::Clocks,
             19..21 => Theme::Crowds,
+            21 => Theme::Absence,
             _ => Theme::Any,
         }
     }
@@ -162,7 +175,7 @@ impl Theme {
             Theme::Policies => &[(Kind::Policy, 4), (Kind::CutOneWay, 2), (Kind::CutTwoWay, 2), (Kind::Pause, 2)],
             Theme::Rot => &[(Kind::Rot, 4), (Kind::Kill, 1), (Kind::Nodes, 1)],
             Theme::Peace => &[(Kind::Kill, 1), (Kind::Places, 1), (Kind::Policy, 1), (Kind::Backup, 1)],
-            Theme::Clocks => &[(Kind::Clock, 1)],
+            Theme::Clocks | Theme::Absence => &[(Kind::Clock, 1)],
             Theme::Crowds => &[(Kind::Kill, 2), (Kind::CutTwoWay, 2), (Kind::Policy, 2), (Kind::Places, 1)],
         };
         Some(Kind::ALL.map(|kind| kinds.iter().find(|(of, _)| *of == kind).map_or(0, |(_, weight)| *weight)))
@@ -218,6 +231,8 @@ pub struct Plan {
     pub raft: RaftSettings,
     /// When logs are synced: at intervals only where no power is lost and no sync fails, so that nothing may be forgotten.
     pub sync: settings::Sync,
+    /// Commands that may wait for a shard.
+    pub queue: usize,
     /// The shortest and the longest pause between two faults, in microseconds.
     rest: (i64, i64),
     /// The weight of each kind of fault.
@@ -237,15 +252,15 @@ impl Plan {
         let theme = Theme::draw(random);
         let theme = options.theme.unwrap_or(theme);
         let weights = theme.weights().unwrap_or(weights);
-        let (mut nodes, mut raft) =
-            ([1, 2, 3, 3, 3, 3, 3, 4, 5, 7][random.random_range(0..10)], Settings::in_dir("/").raft);
+        let (usual, most) = (Settings::in_dir("/"), 6 + (options.seed % 2) as usize);
+        let (mut nodes, mut raft) = ([1, 2, 3, 3, 3, 3, 3, 4, 5, most][random.random_range(0..10)], usual.raft);
         if theme == Theme::Usurpers {
             // The longer a leader may believe that there is no other, the more can go wrong.
             let times = random.random_range(1..4);
             (raft.election_min, raft.election_max) = (raft.election_min * times, raft.election_max * times);
         }
         if theme != Theme::Any {
-            nodes = nodes.clamp(3, if theme == Theme::Usurpers { 3 } else { 5 });
+            nodes = nodes.clamp(3, if matches!(theme, Theme::Usurpers | Theme::Absence) { 3 } else { 5 });
         }
         let nodes = options.nodes.unwrap_or(nodes);
         let (patience, rest) = (raft.election_max.as_micros() as i64, random.random_range(600_000..3_000_000));
@@ -255,16 +270,20 @@ impl Plan {
             Theme::Peace => (2_000_000, 8_000_000),
             // All are awake again by then, and the clock is right.
             Theme::Clocks => (6_000_000, 9_000_000),
+            // Its first strike lasts to the end.
+            Theme::Absence => (HOUR, 2 * HOUR),
             _ => (50_000, rest),
         };
         let replicas = if theme == Theme::Any { [0, 0, 0, 0, 1, 5][random.random_range(0..6)] } else { 0 };
         let drawn = random.random_range(15_000_000..30_000_000) * theme.length();
-        let ambush = random.random_range(0..4) == 0;
+        let ambush = random.random_range(0..4) == 0 && theme != Theme::Absence;
         let strikes = |kind: Kind| Kind::ALL.iter().zip(weights).any(|(of, weight)| *of == kind && weight > 0);
         let may_forget = ambush || strikes(Kind::PowerLoss) || strikes(Kind::FailingDisk);
         let at_intervals = random.random::<bool>() && !may_forget;
         // A log that is never shortened is out of proportion where there are many keys, and time.
         let large_one_in = if theme == Theme::Peace { 2 } else { 10 };
+        // A machine is stopped while they are put in; its shards have to go on.
+        let large = random.random_range(0..large_one_in) == 0 && nodes >= 3 && replicas != 1 && theme != Theme::Crowds;
         Plan {
             nodes,
             replicas: if replicas as usize <= nodes { replicas } else { 0 },
@@ -273,8 +292,8 @@ impl Plan {
             raft,
             sync: if at_intervals { settings::Sync::Interval } else { settings::Sync::Always },
             lasts: options.lasts.map_or(drawn, |lasts| lasts.as_micros() as i64),
-            // A machine is stopped while they are put in; its shards have to go on.
-            large: random.random_range(0..large_one_in) == 0 && nodes >= 3 && replicas != 1 && theme != Theme::Crowds,
+            large,
+            queue: if random.random_range(0..3) == 0 && !large { SHORT_QUEUE } else { usual.checks.queue },
             ambush,
             rest,
             weights,
@@ -321,6 +340,7 @@ impl Plan {
             Kind::CutTwoWay => Action::Cut(two_way(random, here, nodes), short.max(long / 2)),
             Kind::Flap => Action::Flap(two_way(random, here, nodes)),
             Kind::Clock if self.theme == Theme::Clocks => Action::Doubt(here),
+            Kind::Clock if self.theme == Theme::Absence => Action::Tie(here),
             Kind::Clock => {
                 let sign: i64 = if random.random_range(0..2) == 0 { 1 } else { -1 };
                 match random.random_range(0..3) {
@@ -341,6 +361,7 @@ impl Plan {
                 Action::Weather(weather, long)
             }
             Kind::SlowDisk => Action::Slow(here, Duration::from_millis(random.random_range(10..300)), long),
+            Kind::Usurp if random.random_range(0..5) == 0 => Action::Abdicate(here, long / 2),
             Kind::Usurp => Action::Usurp(here),
             Kind::Policy => Action::ChangePolicy,
             Kind::Nodes => Action::ChangeNodes,
@@ -417,10 +438,7 @@ pub fn usurp(
 /// What happens, and after how many microseconds each, so that a node begins while the only clocks that it hears are its own, which is
 /// wrong, and those of as few others as a majority takes. There are at least three nodes.
 pub fn doubt(wrong: Machine, random: &mut SmallRng, nodes: &[Machine]) -> Vec<(i64, Action)> {
-    let mut away = others(wrong, nodes);
-    let from = random.random_range(0..away.len());
-    away.rotate_left(from);
-    away.truncate((nodes.len() - 1) / 2);
+    let away = minority(wrong, random, nodes);
     let span = random.random_range(3_500_000..5_000_000);
     // Time that runs ahead is seen at once, and time that stays behind only after a while.
     let by = if random.random_range(0..4) == 0 { -HOUR } else { HOUR };
@@ -428,6 +446,21 @@ pub fn doubt(wrong: Machine, random: &mut SmallRng, nodes: &[Machine]) -> Vec<(i
     all.extend(away.into_iter().map(|here| (0, Action::Pause(here, span))));
     all.push((100_000, Action::Kill(vec![wrong], random.random_range(20_000..60_000), false)));
     all
+}
+
+/// What happens so that, for that long, a clock is wrong and no more others are heard than a majority takes.
+pub fn tie(wrong: Machine, random: &mut SmallRng, nodes: &[Machine], span: i64) -> [Action; 2] {
+    let by = if random.random() { -HOUR } else { HOUR };
+    [Action::Step(wrong, by, span), Action::Kill(minority(wrong, random, nodes), span, false)]
+}
+
+/// As many others as a majority can do without.
+fn minority(wrong: Machine, random: &mut SmallRng, nodes: &[Machine]) -> Vec<Machine> {
+    let mut away = others(wrong, nodes);
+    let from = random.random_range(0..away.len());
+    away.rotate_left(from);
+    away.truncate((nodes.len() - 1) / 2);
+    away
 }
 
 /// Mostly one machine, sometimes any others with it, and sometimes all.

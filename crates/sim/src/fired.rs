@@ -64,6 +64,9 @@ pub enum Fault {
     ShareUsed,
     TableFull,
     KeyEvicted,
+    QueueFull,
+    OfferUnanswered,
+    PowerLossRehearsed,
 }
 
 impl fmt::Display for Fault {

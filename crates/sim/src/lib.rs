@@ -24,6 +24,7 @@ pub mod many;
 pub mod net;
 mod operator;
 pub mod peers;
+pub mod planted;
 pub mod rot;
 pub mod shrink;
 mod strikes;
@@ -32,4 +33,5 @@ pub mod trace;
 pub mod wire;
 pub mod world;
 
+pub use crowd::CLIENT_COUNT;
 pub use world::{Options, Outcome, run};

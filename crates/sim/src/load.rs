@@ -10,6 +10,7 @@ use quorate_core::{Algorithm, Mode, OnFull, OnUnavailable, Policy, Rate, Span};
 use quorate_proto::convert::policy_to_wire;
 use quorate_proto::v1;
 use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom as _;
 use rand::{RngExt, SeedableRng};
 use tokio::time::Instant;
 
@@ -28,8 +29,10 @@ pub const SHADOW: &str = "shadow";
 pub const OPEN: &str = "window";
 /// The policy of which each client has a share then.
 pub const SHARED: &str = "bucket";
+/// The policy that gives places in a queue.
+pub const LEAKY: &str = "leaky";
 /// The policies that keys are asked about, one for each algorithm and one that mostly watches.
-const POLICIES: [&str; 6] = [OPEN, "log", "counter", SHARED, "leaky", SHADOW];
+const POLICIES: [&str; 6] = [OPEN, "log", "counter", SHARED, LEAKY, SHADOW];
 /// How much [`SHARED`] holds by turns, and what comes back in how many seconds. It never comes to hold less at the same pace: by the law, a
 /// refund of what was charged before can then fill it once more, which would look as if a client had granted more than its share.
 const BUCKETS: [(u64, (u64, i64)); 4] = [(8, (4, 1)), (14, (4, 1)), (20, (4, 1)), (5, (9, 2))];
@@ -85,7 +88,7 @@ fn policies(changes: usize) -> Vec<Policy> {
     // The others refuse new keys where a table is full.
     (counter.on_full, bucket.on_full) = (OnFull::Evict, OnFull::Evict);
     let (queue, pace) = [(5, (3, 1)), (5, (7, 2)), (8, (3, 1))][turns(4) % 3];
-    let leaky = Policy::new("leaky", Algorithm::LeakyBucket { queue, rate: rate(pace) });
+    let leaky = Policy::new(LEAKY, Algorithm::LeakyBucket { queue, rate: rate(pace) });
     let mut shadow = Policy::new(SHADOW, Algorithm::TokenBucket { capacity: 5, refill: rate((3, 1)) });
     shadow.mode = [Mode::Shadow, Mode::Enforce, Mode::Disabled][turns(5) % 3];
     let guest = Policy::new(GUEST, Algorithm::FixedWindow { limit: 4, window: second(3) });
@@ -288,30 +291,52 @@ impl Load {
                 let answer = client.peek(first.policy, &first.key).cost(first.cost).deadline(deadline).await;
                 self.end(op, answer);
             }
-            85..=91 => {
-                let charge = {
-                    let mut charges = charges.lock().unwrap_or_else(PoisonError::into_inner);
-                    let count = charges.len();
-                    (count > 0).then(|| charges.swap_remove(random.random_range(0..count)))
-                };
-                let Some((charge, asked)) = charge else { return };
-                let call = Call::Refund(asked, charge.receipts().copied().collect());
-                let op = self.history.begin(self.number, call, None, self.now());
-                let outcome = match client.refund(charge).deadline(deadline).await {
-                    Ok(changed) => Outcome::Undone(changed),
-                    Err(error) => Outcome::from(&error),
-                };
-                self.history.end(op, outcome, self.now());
-            }
-            92..=93 => {
-                let op = self.history.begin(self.number, Call::Reset(first.clone()), None, self.now());
-                let outcome = match client.reset(first.policy, &first.key).deadline(deadline).await {
-                    Ok(()) => Outcome::Done,
-                    Err(error) => Outcome::from(&error),
-                };
-                self.history.end(op, outcome, self.now());
-            }
+            85..=89 => self.refund(client, charges, random, deadline).await,
+            90..=92 => self.dwell(client, first, random, deadline).await,
+            93 => self.reset(client, first, deadline).await,
             _ => self.reserve(client, Self::reservable(first, random), random, deadline).await,
+        }
+    }
+
+    /// Gives any of these charges back.
+    async fn refund(&self, client: &Client, charges: &Mutex<Vec<Kept>>, random: &mut SmallRng, deadline: Duration) {
+        let charge = {
+            let mut charges = charges.lock().unwrap_or_else(PoisonError::into_inner);
+            let count = charges.len();
+            (count > 0).then(|| charges.swap_remove(random.random_range(0..count)))
+        };
+        let Some((charge, asked)) = charge else { return };
+        let call = Call::Refund(asked, charge.receipts().copied().collect());
+        let op = self.history.begin(self.number, call, None, self.now());
+        let outcome = match client.refund(charge).deadline(deadline).await {
+            Ok(changed) => Outcome::Undone(changed),
+            Err(error) => Outcome::from(&error),
+        };
+        self.history.end(op, outcome, self.now());
+    }
+
+    async fn reset(&self, client: &Client, one: Asked, deadline: Duration) {
+        let op = self.history.begin(self.number, Call::Reset(one.clone()), None, self.now());
+        let outcome = match client.reset(one.policy, &one.key).deadline(deadline).await {
+            Ok(()) => Outcome::Done,
+            Err(error) => Outcome::from(&error),
+        };
+        self.history.end(op, outcome, self.now());
+    }
+
+    /// Stays with one key, so that charges, resets and refunds meet before time has made it new.
+    async fn dwell(&self, client: &Client, one: Asked, random: &mut SmallRng, deadline: Duration) {
+        let charges = Mutex::default();
+        for _ in 0..8 {
+            if self.stop.load(Ordering::Relaxed) {
+                return;
+            }
+            match random.random_range(0..7) {
+                0 => self.reset(client, one.clone(), deadline).await,
+                1 | 2 => self.refund(client, &charges, random, deadline).await,
+                _ => self.check(client, &charges, vec![one.clone()], None, (deadline, Duration::MAX)).await,
+            }
+            tokio::time::sleep(Duration::from_millis(random.random_range(0..300))).await;
         }
     }
 
@@ -322,7 +347,7 @@ impl Load {
         let mut limits: Vec<Asked> = Vec::new();
         for one in [first, other].into_iter().take(count) {
             // A leaky bucket cannot be reserved.
-            let policy = if one.policy == "leaky" { SHARED } else { one.policy };
+            let policy = if one.policy == LEAKY { SHARED } else { one.policy };
             if limits.iter().all(|limit| limit.policy != policy) {
                 limits.push(Asked { policy, ..one });
             }
@@ -342,15 +367,15 @@ impl Load {
         self.check(client, charges, vec![one], Some(tag), (Duration::from_millis(deadline), Duration::MAX)).await;
     }
 
-    /// Asks for one of many keys, alone, and gives nothing back: who is refunded a charge whose key was thrown out meanwhile may be given
-    /// what others were charged since.
+    /// Asks for one of many keys, under one policy or two, and gives nothing back: who is refunded a charge whose key was thrown out
+    /// meanwhile may be given what others were charged since.
     async fn crowd(&self, client: &Client, charges: &Mutex<Vec<Kept>>, random: &mut SmallRng) {
         let enforced = &POLICIES[..POLICIES.len() - 1];
-        let policy = enforced[random.random_range(0..enforced.len())];
-        let key = format!("{{c{}}}", random.random_range(0..CROWD));
-        let one = Asked { policy, key, cost: random.random_range(1..4) };
+        let (key, count) = (format!("{{c{}}}", random.random_range(0..CROWD)), random.random_range(1..3));
+        let cost = random.random_range(1..4);
+        let limits = enforced.sample(random, count).map(|policy| Asked { policy, key: key.clone(), cost }).collect();
         let deadline = Duration::from_millis(random.random_range(300..4_000));
-        self.check(client, charges, vec![one], None, (deadline, Duration::MAX)).await;
+        self.check(client, charges, limits, None, (deadline, Duration::MAX)).await;
     }
 
     fn end(&self, op: usize, answer: Result<Decision, Error>) {
@@ -379,16 +404,14 @@ impl Load {
         }
     }
 
-    /// Keeps a charge now and then, to give it back later.
+    /// Keeps a charge, to give it back later, perhaps.
     fn keep(&self, charges: &Mutex<Vec<Kept>>, answer: &mut Result<Decision, Error>, asked: Vec<Asked>) {
         let Ok(decision) = answer else { return };
         let elsewhere = decision.limits.iter().any(|limit| limit.receipt != decision.receipt);
         if elsewhere && !decision.allowed && !decision.remembered {
             self.fired.count(Fault::DeniedElsewhere);
         }
-        if decision.receipt.index.0 % 3 == 0
-            && let Some(charge) = decision.take_charge()
-        {
+        if let Some(charge) = decision.take_charge() {
             charges.lock().unwrap_or_else(PoisonError::into_inner).push((charge, asked));
         }
     }
@@ -427,7 +450,7 @@ impl Load {
 
     /// Waits for a turn, or goes away before it comes.
     async fn acquire(&self, client: &Client, charges: &Mutex<Vec<Kept>>, random: &mut SmallRng, deadline: Duration) {
-        let policy = ["leaky", "leaky", SHARED][random.random_range(0..3)];
+        let policy = [LEAKY, LEAKY, SHARED][random.random_range(0..3)];
         let one = Asked { policy, ..Self::limit(random) };
         let op = self.history.begin(self.number, Call::Acquire(one.clone()), None, self.now());
         let patience = Duration::from_millis(random.random_range(0..2_500));

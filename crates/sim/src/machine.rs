@@ -10,17 +10,18 @@ use quorate_node::disk::MemoryDisk;
 use quorate_node::disk::memory::Faults;
 use quorate_node::node::{Node, Parts, Record};
 use quorate_node::random::SeededRandom;
-use quorate_node::settings::{self, RaftSettings, Settings};
+use quorate_node::settings::{self, Settings};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use tokio::runtime::{Builder, RngSeed, Runtime, UnhandledPanic};
 use tokio::time::Instant;
 
 use crate::clock::{Error, MachineClock, Pace};
+use crate::faults::Plan;
 use crate::fired::{Fault, Fired};
 use crate::net::{Deed, Machine, Net};
 use crate::peers::{Nodes, Peers, address};
-use crate::rot::{self, Damage, Older};
+use crate::rot::{self, Aging, Damage, Older};
 use crate::tap::Tap;
 use crate::trace::Trace;
 
@@ -100,6 +101,8 @@ pub struct NodeMachine {
     stored: Vec<Stored>,
     /// What the log's segments were when one was first started on them.
     older: Older,
+    /// What its node has written long ago.
+    aging: Aging,
     /// How wrong its wall clock is.
     pub clock: Error,
     /// How fast its own time goes.
@@ -134,6 +137,7 @@ impl NodeMachine {
             store: MemoryControlStore::default(),
             stored: Vec::new(),
             older: Older::new(),
+            aging: Aging::default(),
             clock: Error::default(),
             pace: Pace([980, 1_000, 1_020][(seed % 3) as usize]),
             seed,
@@ -154,6 +158,11 @@ impl NodeMachine {
         self.running.is_some()
     }
 
+    /// Its disk.
+    pub fn disk(&self) -> &MemoryDisk {
+        &self.disk
+    }
+
     /// How often it was started.
     pub fn boots(&self) -> u64 {
         self.boots
@@ -164,10 +173,10 @@ impl NodeMachine {
         self.asleep
     }
 
-    /// Starts the node on what the disk holds. Its shards' state may take so many bytes, or what is usual.
-    pub fn start(&mut self, raft: &RaftSettings, sync: settings::Sync, state_bytes: Option<u64>) {
-        let mut settings = self.settings(raft, sync);
-        settings.memory.state_bytes = state_bytes;
+    /// Starts the node on what the disk holds.
+    pub fn start(&mut self, plan: &Plan) {
+        let settings = self.settings(plan);
+        self.aging = Aging::default();
         self.remember();
         self.boots += 1;
         let seed = self.seed.wrapping_add(self.boots.wrapping_mul(0x9e37_79b9_7f4a_7c15));
@@ -247,14 +256,16 @@ impl NodeMachine {
     }
 
     /// The node's settings: what is large in earnest is small here, so that it happens.
-    fn settings(&self, raft: &RaftSettings, sync: settings::Sync) -> Settings {
+    fn settings(&self, plan: &Plan) -> Settings {
         let mut settings = Settings::in_dir("/");
         settings.advertise = address(self.here);
         settings.join.clone_from(&self.join);
         settings.log.segment_bytes = 128 << 10;
-        (settings.log.sync, settings.log.sync_interval) = (sync, Duration::from_millis(200));
+        (settings.log.sync, settings.log.sync_interval) = (plan.sync, Duration::from_millis(200));
         settings.snapshot.log_bytes = 72 << 10;
-        settings.raft = raft.clone();
+        settings.raft = plan.raft.clone();
+        settings.memory.state_bytes = plan.state_bytes();
+        settings.checks.queue = plan.queue;
         settings
     }
 
@@ -364,6 +375,7 @@ impl NodeMachine {
     pub fn pass(&mut self, span: Duration) {
         let Some(running) = &mut self.running else { return };
         running.lasts += span;
+        self.aging.pass(&self.disk, running.lasts, self.asleep || self.capacity.is_some());
         if !self.asleep {
             let due = running.due(self.pace);
             running.runtime.block_on(async move { tokio::time::sleep_until(due).await });
@@ -372,7 +384,8 @@ impl NodeMachine {
 
     /// Damages a file of its disk, on which the log is synced like that. Nothing may run on it.
     pub fn rot(&mut self, sync: settings::Sync, random: &mut SmallRng) -> bool {
-        let damage = rot::damage(&self.disk, &self.older, sync, random);
+        let damage =
+            self.aging.damage(&self.disk, random).or_else(|| rot::damage(&self.disk, &self.older, sync, random));
         if let Some(damage) = &damage {
             self.shared.fired.add(Fault::FileStale, u64::from(damage.is_stale()));
             self.shared.trace.line(format_args!("on the disk of machine {}: {damage:?}", self.here));

@@ -2,18 +2,22 @@
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "it is what the program is for")]
 
+use std::io::Write as _;
+use std::num::NonZeroUsize;
 use std::os::unix::process::{CommandExt as _, parent_id};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use clap::Parser;
+use clap::{CommandFactory as _, Parser};
 #[cfg(feature = "planted")]
 use quorate_core::planted::Planted;
 use quorate_sim::faults::Theme;
-use quorate_sim::many::{Many, Summary, guarded, many};
+use quorate_sim::many::{ANOTHER_STORY, Many, Summary, many};
+#[cfg(feature = "planted")]
+use quorate_sim::planted::{self, Row};
 use quorate_sim::shrink::shrink;
-use quorate_sim::{Options, Outcome};
+use quorate_sim::{CLIENT_COUNT, Options, Outcome};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
@@ -33,8 +37,10 @@ const INTERRUPTED: u8 = 130;
 
 /// Runs whole clusters in one thread, on virtual time, each from one seed.
 #[derive(Debug, Parser)]
+#[command(name = "sim")]
 struct Args {
     /// Tell the story of this seed
+    #[arg(conflicts_with_all = ["seeds", "minutes", "from"])]
     seed: Option<u64>,
     /// How many seeds to run, where none is named [default: 10000]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
@@ -45,9 +51,9 @@ struct Args {
     /// The first of them
     #[arg(long, default_value_t = 1)]
     from: u64,
-    /// How many at a time
-    #[arg(long, default_value_t = 2)]
-    threads: usize,
+    /// How many at a time [default: one for each core]
+    #[arg(long)]
+    threads: Option<NonZeroUsize>,
     /// Of so many seeds, one is run twice, and has to come to the same
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     again: u64,
@@ -58,11 +64,11 @@ struct Args {
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=7))]
     nodes: Option<u8>,
     /// So many clients ask
-    #[arg(long)]
-    clients: Option<usize>,
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=CLIENT_COUNT as i64))]
+    clients: Option<u8>,
     /// Faults strike for so many milliseconds
     #[arg(long, value_name = "MS")]
-    lasts: Option<u64>,
+    lasts: Option<u32>,
     /// Only these strikes come, by their numbers in the story; 0: none
     #[arg(long, value_name = "NUMBERS", value_delimiter = ',')]
     strikes: Option<Vec<u32>>,
@@ -74,14 +80,22 @@ struct Args {
     #[cfg(feature = "planted")]
     #[arg(long, value_name = "FAULT", num_args = 0..=1, default_missing_value = "all")]
     planted: Option<String>,
+    /// How many seeds a planted fault is given to be found in
+    #[cfg(feature = "planted")]
+    #[arg(long, value_name = "SEEDS", default_value_t = 300, requires = "planted")]
+    budget: u64,
+    /// Look for the first seed that finds it, even if that of docs/planted.md still does
+    #[cfg(feature = "planted")]
+    #[arg(long, requires = "planted")]
+    search: bool,
     /// Only what came of this seed, as a line of JSON, for as long as the process of this number runs that asked for it
     #[arg(long, requires = "seed", hide = true)]
     outcome: Option<u32>,
     /// With the hash of its story
     #[arg(long, requires = "outcome", hide = true)]
     hashed: bool,
-    /// Also tell what the nodes log: a level, or directives
-    #[arg(long, value_name = "LEVEL")]
+    /// Also tell what the nodes log: a level, or directives. Levels below `info` need a build without the feature `quiet`
+    #[arg(long, value_name = "LEVEL", requires = "seed")]
     log: Option<String>,
 }
 
@@ -94,8 +108,8 @@ impl Args {
             hashed: self.hashed,
             theme: self.theme,
             nodes: self.nodes.map(usize::from),
-            clients: self.clients,
-            lasts: self.lasts.map(Duration::from_millis),
+            clients: self.clients.map(usize::from),
+            lasts: self.lasts.map(|millis| Duration::from_millis(millis.into())),
             strikes: self.strikes.clone(),
             #[cfg(feature = "planted")]
             planted: self.planted.as_deref().filter(|_| self.seed.is_some()).and_then(Planted::named),
@@ -103,12 +117,22 @@ impl Args {
     }
 
     fn many(&self, count: u64) -> Many {
-        Many { count, threads: self.threads, again: self.again }
+        let threads = self.threads.or_else(|| std::thread::available_parallelism().ok());
+        Many { count, threads: threads.map_or(1, NonZeroUsize::get), again: self.again }
     }
 }
 
 fn main() -> ExitCode {
     let args = Args::parse();
+    #[cfg(feature = "planted")]
+    if let Some(name) = args.planted.as_deref().filter(|name| Planted::named(name).is_none())
+        && (name != "all" || args.seed.is_some())
+    {
+        misused(&format!("`--planted` needs one of the faults of {}, and {name:?} is none", planted::PAGE));
+    }
+    if args.from.checked_add(args.seeds.unwrap_or(SEEDS)).is_none() {
+        misused("there are not so many seeds after that of `--from`: begin with a lower one");
+    }
     if let Some(level) = &args.log {
         tracing_subscriber::fmt().with_env_filter(level).without_time().with_writer(std::io::stderr).init();
     }
@@ -121,115 +145,85 @@ fn main() -> ExitCode {
     }
 }
 
-/// How many seeds a planted fault is given to be found in.
+/// The first of some seeds in which one of the fault's own checkers finds it, and what that says; none where that seed fails
+/// without the fault, too.
 #[cfg(feature = "planted")]
-const PLANTED_SEEDS: u64 = 300;
-
-/// What worlds are about in which that fault matters; whatever is drawn, where it matters in most.
-#[cfg(feature = "planted")]
-fn home(fault: Planted) -> Option<Theme> {
-    match fault {
-        Planted::VotesAtOnce => Some(Theme::Usurpers),
-        Planted::DeniesWhatMayHaveRun => Some(Theme::LateFrames),
-        Planted::NumberGivenAgain | Planted::MovedTooSoon | Planted::RaisedTooSoon => Some(Theme::Nodes),
-        Planted::PoliciesGivenUp => Some(Theme::Policies),
-        Planted::RotCutOff => Some(Theme::Rot),
-        Planted::LogKept | Planted::NeverCompacted => Some(Theme::Peace),
-        // It shows after half a minute under one leader.
-        Planted::ClockNotCorrected => Some(Theme::Peace),
-        Planted::FreshClockTrusted | Planted::LastStampForgotten => Some(Theme::Clocks),
-        Planted::SilentClocksPassedOver => Some(Theme::Clocks),
-        Planted::TableOverfilled | Planted::AnyKeyEvicted | Planted::FullTooSoon => Some(Theme::Crowds),
-        _ => None,
-    }
-}
-
-/// The promises that the fault breaks: it counts as found where one of their checkers says so. Each checker is the only one that will do for
-/// some fault, so that none can go blind unnoticed.
-#[cfg(feature = "planted")]
-fn breaks(fault: Planted) -> &'static [&'static str] {
-    match fault {
-        Planted::ApplyReadsClock | Planted::AnyKeyEvicted => &["never over"],
-        Planted::BucketKeepsMoment | Planted::CostsLeftOut => &["never over"],
-        Planted::DenialOverruled | Planted::ShareNotCharged => &["never over"],
-        Planted::AnswerBeforeSync => &["it comes back", "log matching", "never forgotten"],
-        // With it a node that starts also votes at once, which `receipts` finds much sooner.
-        Planted::VoteNotSynced => &["one leader a term"],
-        Planted::SnapshotDropsKey => &["digests"],
-        Planted::RetryChargesAgain | Planted::PoliciesSavedFirst | Planted::BackupOfOldState => &["never forgotten"],
-        Planted::LeaderRestored => &["log matching"],
-        Planted::OwnClock | Planted::FreshClockTrusted | Planted::SilentClocksPassedOver => &["time forward"],
-        Planted::LastStampForgotten | Planted::ClockNotCorrected => &["time forward"],
-        Planted::ErrorHidesCharge | Planted::DeniesWhatMayHaveRun => &["never twice"],
-        Planted::RetryNewReceipt => &["never twice", "never forgotten"],
-        Planted::PoliciesGivenUp | Planted::MovedTooSoon | Planted::RaisedTooSoon => &["it comes back"],
-        Planted::GateStaysShut | Planted::NeverSettled => &["it comes back"],
-        Planted::LeaseNeverEnds | Planted::VotesAtOnce => &["receipts"],
-        Planted::DenialKeepsCharge => &["all or nothing"],
-        Planted::DenialOutlived => &["remembered"],
-        Planted::OwnRefundMissed => &["remembered", "true waits"],
-        Planted::WaitTooShort | Planted::FirstWaitTold => &["true waits"],
-        Planted::OldVersionTold => &["one policy at a time"],
-        Planted::LogKept | Planted::NeverCompacted => &["bounded"],
-        Planted::TableOverfilled | Planted::FullTooSoon => &["bounded"],
-        Planted::RotCutOff => &["corruption"],
-        Planted::NumberGivenAgain => &["nodes come and go"],
-        Planted::RetrySettlesNothing | Planted::RefundOvertold => &["corrected"],
-    }
-}
-
-/// Of what came of a world, only what one of the fault's own checkers has found.
-#[cfg(feature = "planted")]
-fn found(fault: Planted, mut outcome: Outcome) -> Outcome {
-    outcome.wrongs.retain(|wrong| breaks(fault).iter().any(|promise| wrong.starts_with(promise)));
-    outcome
+fn search(row: &Row, first: &Options, seeds: Many) -> Option<(u64, Vec<String>)> {
+    let is_sound = AtomicBool::new(true);
+    let run = |options: &Options| {
+        let mut outcome = apart(options);
+        outcome.wrongs.retain(|wrong| row.is_found_by(wrong));
+        if !outcome.wrongs.is_empty() {
+            // What goes wrong without the fault says nothing of it.
+            let without = Options { planted: None, ..options.clone() };
+            let control = apart(&without);
+            if !control.wrongs.is_empty() {
+                tell(&without, &control);
+                is_sound.store(false, Ordering::Relaxed);
+            }
+        }
+        outcome
+    };
+    // None is run twice: that it came to another story would not be the fault's doing.
+    let seeds = Many { again: u64::MAX, ..seeds };
+    let summary = many(first, seeds, run, |_| {}, |so_far| so_far.failed.is_empty() && !is_interrupted());
+    summary.failed.into_iter().min().filter(|_| is_sound.into_inner())
 }
 
 /// Plants faults, one after the other; how many were caught, and of how many.
 #[cfg(feature = "planted")]
 fn planted(args: &Args, name: &str) -> (usize, usize) {
-    let all = || Planted::ALL.to_vec();
-    let Some(chosen) = Planted::named(name).map(|fault| vec![fault]).or_else(|| (name == "all").then(all)) else {
-        println!("WRONG there is no fault {name} to plant: {:?}", Planted::ALL);
-        return (0, 1);
-    };
-    let (mut caught, of) = (0, chosen.len());
-    for fault in chosen {
-        let first = Options { planted: Some(fault), theme: args.theme.or_else(|| home(fault)), ..args.options() };
-        // None is run twice: that it came to another story would not be the fault's doing.
-        let seeds = Many { again: u64::MAX, ..args.many(PLANTED_SEEDS) };
-        let goes_on = |so_far: &Summary| so_far.failed.is_empty() && !is_interrupted();
-        let summary = many(&first, seeds, |options| found(fault, apart(options)), |_| {}, goes_on);
-        match summary.failed.iter().min() {
+    let chosen = Planted::named(name).map_or_else(|| Planted::ALL.to_vec(), |fault| vec![fault]);
+    let mut rows = planted::table().unwrap_or_else(|problem| misused(&problem));
+    if let Some(unknown) = rows.keys().find(|name| Planted::named(name).is_none()) {
+        misused(&format!("{} names {unknown}, and there is no such fault: take its row out", planted::PAGE));
+    }
+    let mut caught = 0;
+    for &fault in &chosen {
+        let Some(row) = rows.remove(&format!("{fault:?}")) else {
+            println!("WRONG {fault:?}: give it a row in {}", planted::PAGE);
+            continue;
+        };
+        let first = Options { planted: Some(fault), theme: args.theme.or(row.theme), ..args.options() };
+        // Any change to the code may make other stories of the seeds. As long as none has, one is enough.
+        let known = || search(&row, &Options { seed: row.seed, ..first.clone() }, args.many(1));
+        let known = (!args.search).then(known).flatten();
+        match known.or_else(|| search(&row, &first, args.many(args.budget))) {
             Some((seed, wrongs)) => {
-                println!("{fault:?}: found in {} seeds: seed {seed}: {}", summary.seeds, wrongs.join("; "));
+                println!("{fault:?}: caught by seed {seed}: {:.200}", wrongs.join("; "));
                 caught += 1;
             }
             None if is_interrupted() => break,
-            None => println!("WRONG {fault:?}: not found in {} seeds by {:?}", summary.seeds, breaks(fault)),
+            None => println!("WRONG {fault:?}: not found in {} seeds by {:?}", args.budget, row.checkers),
         }
     }
-    (caught, of)
+    (caught, chosen.len())
 }
 
-/// The CPU time that a world may take, in seconds: most take one, and one that is caught in itself never ends.
+/// Ends the program as for any other wrong argument.
+fn misused(problem: &str) -> ! {
+    Args::command().error(clap::error::ErrorKind::InvalidValue, problem).exit()
+}
+
+/// The CPU time that a world may take, in seconds, and one more for each that it is told to last: most take one, and one that is caught
+/// in itself never ends.
 const LONGEST: i64 = 60;
 
 /// Runs the seed in here, for the process that asked. Once that has ended, so does this.
 #[allow(clippy::disallowed_methods, reason = "who is caught in a loop is seen to from outside of it")]
 fn outcome(options: &Options, asker: u32) -> ExitCode {
-    let seed = options.seed;
+    let (seed, longest) = (options.seed, LONGEST + options.lasts.map_or(0, |lasts| lasts.as_secs() as i64));
     std::thread::spawn(move || {
-        while clock_gettime(ClockId::ProcessCPUTime).tv_sec < LONGEST {
+        while clock_gettime(ClockId::ProcessCPUTime).tv_sec < longest {
             if parent_id() != asker {
                 std::process::exit(i32::from(INTERRUPTED));
             }
             std::thread::sleep(Duration::from_secs(1));
         }
-        hand_in(&Outcome::failed(seed, format!("it does not end: {LONGEST} s of CPU time were not enough")));
+        hand_in(&Outcome::failed(seed, format!("it does not end: {longest} s of CPU time were not enough")));
         std::process::exit(0);
     });
-    hand_in(&guarded(options))
+    hand_in(&quorate_sim::run(options))
 }
 
 fn hand_in(outcome: &Outcome) -> ExitCode {
@@ -246,8 +240,8 @@ fn hand_in(outcome: &Outcome) -> ExitCode {
 /// drops those of a killed node in an order that depends on their numbers. Ctrl-C does not reach it.
 fn apart(options: &Options) -> Outcome {
     let failed = |problem: String| Outcome::failed(options.seed, problem);
-    let Ok(program) = std::env::current_exe() else { return failed("nobody knows where this program is".to_owned()) };
-    let mut command = std::process::Command::new(program);
+    // This very program, also where another has been built in its place meanwhile.
+    let mut command = std::process::Command::new("/proc/self/exe");
     let asker = std::process::id().to_string();
     command.args(["--outcome", &asker]).args(options.hashed.then_some("--hashed")).args(options.arguments());
     match command.stderr(std::process::Stdio::inherit()).process_group(0).output() {
@@ -258,11 +252,11 @@ fn apart(options: &Options) -> Outcome {
 }
 
 fn one(options: &Options) -> ExitCode {
-    let outcome = guarded(&Options { told: true, ..options.clone() });
-    for line in &outcome.story {
-        println!("{line}");
+    let outcome = quorate_sim::run(&Options { told: true, ..options.clone() });
+    // Whoever reads it may have had enough.
+    if outcome.story.iter().try_for_each(|line| writeln!(std::io::stdout(), "{line}")).is_ok() {
+        tell(options, &outcome);
     }
-    tell(options, &outcome);
     if outcome.wrongs.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
@@ -324,7 +318,11 @@ fn seeds(args: &Args, began: Instant) -> bool {
         tell(&options, outcome);
         let may_shrink = |left: usize| left.checked_sub(1).filter(|_| !is_interrupted());
         if left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, may_shrink).is_ok() {
-            let (least, outcome) = shrink(&options, outcome.clone(), apart);
+            let run = |options: &Options| match is_interrupted() {
+                true => Outcome::failed(options.seed, "interrupted".to_owned()),
+                false => apart(options),
+            };
+            let (least, outcome) = shrink(&options, outcome.clone(), run);
             println!("  made shorter:");
             tell(&least, &outcome);
         }
@@ -334,11 +332,11 @@ fn seeds(args: &Args, began: Instant) -> bool {
         if so_far.seeds.is_multiple_of(GLANCE) {
             eprintln!("{} seeds, {} failed, {took} s", so_far.seeds, so_far.failed.len());
         }
-        let has_time = args.minutes.is_none_or(|minutes| took < minutes * 60);
+        let has_time = args.minutes.is_none_or(|minutes| took / 60 < minutes);
         !is_interrupted() && (has_time || so_far.seeds < ENOUGH)
     };
     let summary = many(&first, args.many(count), apart, told_wrong, goes_on);
-    told(&summary, args.theme.is_none() && !is_interrupted())
+    told(&summary, first.draws_all() && summary.seeds >= ENOUGH && !is_interrupted())
 }
 
 fn tell(options: &Options, outcome: &Outcome) {
@@ -349,7 +347,8 @@ fn tell(options: &Options, outcome: &Outcome) {
         println!("  WRONG {wrong}");
     }
     if !outcome.wrongs.is_empty() {
-        println!("  repeat it: just sim {}", options.arguments().join(" "));
+        let twice = if outcome.wrongs == [ANOTHER_STORY] { "--seeds 1 --again 1 --from " } else { "" };
+        println!("  repeat it: just sim {twice}{}", options.arguments().join(" "));
     }
 }
 
@@ -358,9 +357,13 @@ fn told(summary: &Summary, draws_all: bool) -> bool {
     let Summary { seeds, decisions, lasted, cpu, failed, .. } = summary;
     let hours = lasted.as_secs_f64() / 3_600.0;
     println!("{seeds} seeds, {decisions} decisions checked, {hours:.2} simulated hours; {} failed", failed.len());
+    println!("{} of them were run twice, and their stories compared", summary.repeated);
     println!("{:.1} simulated seconds a second of CPU", lasted.div_duration_f64(*cpu));
     for (fault, times) in summary.fired.all() {
         println!("{times:>9} × {fault}");
+    }
+    if !draws_all {
+        println!("not every kind of fault has to strike: that takes {ENOUGH} seeds, of which all is drawn");
     }
     let shortfalls = if draws_all { summary.shortfalls() } else { Vec::new() };
     shortfalls.iter().for_each(|shortfall| println!("WRONG {shortfall}"));

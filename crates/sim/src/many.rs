@@ -1,22 +1,26 @@
 //! Many seeds, several at a time.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::sync::PoisonError;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::fired::Fired;
-use crate::world::{self, Options, Outcome};
+use crate::world::{Options, Outcome};
 
 /// Decisions of the cluster that a seed has to come to on average.
 const DECISIONS: u64 = 1_000;
+
+/// What is wrong with a seed that does not repeat.
+pub const ANOTHER_STORY: &str = "the same seed came to another story the second time";
 
 /// What came of many seeds.
 #[derive(Debug, Default)]
 pub struct Summary {
     /// How many were run.
     pub seeds: u64,
+    /// How many of them twice.
+    pub repeated: u64,
     /// Calls that the cluster has answered with a decision.
     pub decisions: u64,
     /// How long they were together, in their own time.
@@ -41,15 +45,6 @@ impl Summary {
         shortfalls.extend(never.map(|(fault, _)| format!("no seed ever met: {fault}")));
         shortfalls
     }
-}
-
-/// Runs a world; a panic in it is something wrong, too.
-pub fn guarded(options: &Options) -> Outcome {
-    catch_unwind(AssertUnwindSafe(|| world::run(options))).unwrap_or_else(|panic| {
-        let text = panic.downcast_ref::<String>().cloned();
-        let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned())).unwrap_or_default();
-        Outcome::failed(options.seed, format!("panic: {text}"))
-    })
 }
 
 /// Which seeds to run, and how.
@@ -79,7 +74,7 @@ pub fn many(
             scope.spawn(|| {
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
-                    if seed >= first.seed + count || stop.load(Ordering::Relaxed) {
+                    if seed.wrapping_sub(first.seed) >= count || stop.load(Ordering::Relaxed) {
                         return;
                     }
                     let twice = seed % again == 0;
@@ -88,7 +83,7 @@ pub fn many(
                     if twice {
                         let second = run(&options);
                         if second.hash != outcome.hash {
-                            outcome.wrongs.push("the same seed came to another story the second time".to_owned());
+                            outcome.wrongs.push(ANOTHER_STORY.to_owned());
                         }
                     }
                     told(&outcome);
@@ -107,6 +102,7 @@ pub fn many(
 impl Summary {
     fn add(&mut self, outcome: Outcome) {
         self.seeds += 1;
+        self.repeated += u64::from(outcome.hash.is_some());
         self.decisions += outcome.decisions;
         self.lasted += outcome.lasted;
         self.cpu += outcome.cpu;
@@ -132,7 +128,7 @@ mod tests {
         let seeds = Many { count: 3, threads: 1, again: 2 };
         let summary = many(&Options { seed: 1, ..Options::default() }, seeds, run, |_| {}, |_| true);
         let failed: Vec<u64> = summary.failed.iter().map(|(seed, _)| *seed).collect();
-        assert_eq!((summary.seeds, failed), (3, vec![2]));
+        assert_eq!((summary.seeds, summary.repeated, failed), (3, 1, vec![2]));
     }
 
     #[test]

@@ -125,11 +125,9 @@ impl World {
             }
             (3..7, Some((here, node)), _) if can_shrink => Errand::Remove(here, node),
             (2..8, Some((here, node)), spare) if self.can_lose_one(&state) => {
-                self.lose(here);
                 // Another machine, or the same one with another disk.
                 let heir = spare.filter(|_| self.random.random()).unwrap_or(here);
-                self.join(heir, &state);
-                Errand::Replace(node, heir)
+                self.lose((here, node), heir, &state)
             }
             _ => {
                 let all: Vec<Machine> = members.into_iter().map(|(here, _)| here).collect();
@@ -140,6 +138,10 @@ impl World {
                 Errand::Restart(all, boots)
             }
         };
+        self.begin(errand);
+    }
+
+    fn begin(&mut self, errand: Errand) {
         self.shared.trace.line(format_args!("the operator begins: {errand:?}"));
         self.errand = Some(errand);
     }
@@ -158,8 +160,8 @@ impl World {
     /// their way to other replicas too, and nothing else is missing.
     pub(super) fn can_lose_one(&self, state: &ControlState) -> bool {
         let whole = state.nodes.values().all(|node| node.standing == Standing::Member)
-            && self.machines.iter().all(|machine| machine.duty != Duty::Lost && machine.damage.is_none())
-            && !matches!(self.errand, Some(Errand::Replace(..) | Errand::Remove(..) | Errand::Keep(..)));
+            && self.has_all_disks()
+            && !matches!(self.errand, Some(Errand::Remove(..)));
         let seen = self.shared.tap.seen();
         let mut groups = state.shards.iter().map(|shard| GroupId::from(shard.id)).chain([GroupId::CONTROL]);
         whole
@@ -170,12 +172,31 @@ impl World {
             })
     }
 
-    /// A machine's disk is gone.
-    fn lose(&mut self, here: Machine) {
+    /// Whether no disk that the cluster counts on is damaged or gone.
+    pub(super) fn has_all_disks(&self) -> bool {
+        self.machines.iter().all(|machine| machine.duty != Duty::Lost && machine.damage.is_none())
+            && !matches!(self.errand, Some(Errand::Replace(..) | Errand::Keep(..)))
+    }
+
+    /// A machine's disk is gone, if the cluster can do without it and the operator has time.
+    pub(super) fn lose_if_spared(&mut self, here: Machine) {
+        let Some(state) = self.newest().filter(|state| self.errand.is_none() && self.can_lose_one(state)) else {
+            return;
+        };
+        if let Some(member) = self.members(&state).into_iter().find(|(machine, _)| *machine == here) {
+            let errand = self.lose(member, here, &state);
+            self.begin(errand);
+        }
+    }
+
+    /// A member's disk is gone, and a node is started to take its place.
+    fn lose(&mut self, (here, node): (Machine, NodeId), heir: Machine, state: &ControlState) -> Errand {
         self.shared.fired.count(Fault::DiskLost);
         self.machines[here].stop(true);
         self.machines[here].wipe();
         self.machines[here].duty = Duty::Spare;
+        self.join(heir, state);
+        Errand::Replace(node, heir)
     }
 
     /// A node that found its disk damaged is given up, and another put in its place.
@@ -318,6 +339,11 @@ impl World {
         } else {
             let request = v1::ShardMoveRequest { shard: shard.id.0, from, to: to.0 };
             self.ask(Request::Move(request), Some(Fault::ReplicaMoved));
+            if let Some(there) = machine_of(&state.nodes[&to].address).filter(|_| self.random.random()) {
+                // While the replica is on its way there.
+                let soon = self.random.random_range(0..300_000);
+                self.later(soon, Action::Lose(there));
+            }
         }
     }
 

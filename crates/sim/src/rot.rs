@@ -3,10 +3,12 @@
 //! A log's last batch is vouched for by nothing that comes after it, so that damage to it cannot be told from a write that was
 //! interrupted. Such damage is not done here: it would take away what the node has acknowledged, and no node could know. What it may be is
 //! for the disk to say, which knows what was written last; all other damage a node has to find, and any to a segment that another follows.
+//! So it has where the end of its log is gone, and more of it than it wrote in its last seconds: see [`Aging`].
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
+use std::time::Duration;
 
 use quorate_core::GroupId;
 use quorate_node::disk::MemoryDisk;
@@ -40,6 +42,8 @@ pub enum Change {
     CutAt(usize),
     /// A sector from there on is empty.
     Blank(usize),
+    /// All from there on is empty.
+    BlankFrom(usize),
     /// It is what it once was.
     Stale(Content),
 }
@@ -81,6 +85,7 @@ impl Change {
                 let upto = bytes.len().min(self.upto());
                 bytes[*from..upto].fill(0);
             }
+            Change::BlankFrom(from) => bytes[*from..].fill(0),
             Change::Stale(older) => bytes.clone_from(&older.0),
         }
     }
@@ -89,7 +94,7 @@ impl Change {
     fn upto(&self) -> usize {
         match self {
             Change::Bit(bit) => bit / 8 + 1,
-            Change::CutAt(_) | Change::Stale(_) => usize::MAX,
+            Change::CutAt(_) | Change::BlankFrom(_) | Change::Stale(_) => usize::MAX,
             Change::Blank(from) => from + 512,
         }
     }
@@ -97,6 +102,41 @@ impl Change {
     /// Whether it may pass for a write that was interrupted, in a file of which nothing vouches for what stands from `newest` on.
     fn may_pass(&self, path: &str, newest: usize) -> bool {
         !path.ends_with(".wal") || self.upto() > newest
+    }
+}
+
+/// A node that has run for so long since it wrote something must miss it, whatever else is gone.
+const LAST_SECONDS: Duration = Duration::from_secs(8);
+
+/// How far a node's log went before its last seconds. Only the disk is asked for that: a reader of logs that misses a loss would excuse
+/// itself.
+#[derive(Debug, Default)]
+pub struct Aging {
+    /// When it was last looked, and where the log ended then.
+    young: Option<(Duration, (String, usize))>,
+    old: Option<(String, usize)>,
+}
+
+impl Aging {
+    /// The node was started so long ago. Time in which it is kept from writing does not count.
+    pub fn pass(&mut self, disk: &MemoryDisk, now: Duration, is_hindered: bool) {
+        if is_hindered {
+            self.young = None;
+        } else if self.young.as_ref().is_none_or(|(since, _)| now >= *since + LAST_SECONDS) {
+            let end = newest_segment(disk).map(|path| (now, (path.clone(), disk.newest(&path))));
+            self.old = std::mem::replace(&mut self.young, end).map(|(_, end)| end);
+        }
+    }
+
+    /// As often as not, takes the end of the log away from some old place on, if its newest segment has one.
+    pub fn damage(&self, disk: &MemoryDisk, random: &mut SmallRng) -> Option<Damage> {
+        let (path, upto) = self.old.clone()?;
+        if upto == 0 || newest_segment(disk)? != path || random.random() {
+            return None;
+        }
+        let what = Change::BlankFrom(random.random_range(0..upto));
+        disk.rot(&path, |bytes| what.make(bytes));
+        Some(Damage { files: vec![(path, what)], is_fatal: true })
     }
 }
 
@@ -113,9 +153,10 @@ fn unvouched(disk: &MemoryDisk, path: &str) -> usize {
 }
 
 /// What a log says, if it can be read.
-type Said = Result<Vec<(GroupId, Marks)>, String>;
+pub type Said = Result<Vec<(GroupId, Marks)>, String>;
 
-fn log(disk: &MemoryDisk) -> Said {
+/// What the log on that disk says.
+pub fn log(disk: &MemoryDisk) -> Said {
     let copy = disk.fork(0);
     runtime(0).block_on(async {
         let dump = LogDump::open(copy.mount().map_err(|error: io::Error| error.to_string())?).await;

@@ -72,6 +72,11 @@ pub fn shrink(options: &Options, outcome: Outcome, run: impl Fn(&Options) -> Out
 }
 
 impl Options {
+    /// Whether nothing is said but the seed.
+    pub fn draws_all(&self) -> bool {
+        self.arguments().len() == 1
+    }
+
     /// What is said on the command line to have this world again.
     pub fn arguments(&self) -> Vec<String> {
         let mut arguments = vec![self.seed.to_string()];

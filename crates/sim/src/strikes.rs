@@ -1,12 +1,15 @@
 //! What is done to a world, and when it is over.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_node::services::Admin;
+use quorate_node::services::{Admin, Cluster as _};
 use quorate_proto::v1::admin_server::Admin as _;
 use rand::rngs::SmallRng;
+use rand::seq::IteratorRandom as _;
 use rand::{RngExt, SeedableRng};
 
+use crate::check::durable;
 use crate::clock::STANDS_STILL;
 use crate::faults::{self, Action};
 use crate::fired::Fault;
@@ -48,13 +51,17 @@ impl World {
             *here = *same;
         }
         // Of the wall clocks only a minority is ever wrong; one that was put right counts until nobody remembers it.
-        if let Action::Step(here, ..) | Action::Drift(here, ..) | Action::Doubt(here) = drawn {
+        if let Action::Step(here, ..) | Action::Drift(here, ..) | Action::Doubt(here) | Action::Tie(here) = drawn {
             let mut others = self.machines.iter().enumerate().filter(|(other, _)| *other != here);
             if nodes.len() < 3 || others.any(|(_, machine)| machine.clock.is_remembered(self.now)) {
                 drawn = Action::ChangePolicy;
             }
         }
         self.act(drawn);
+        if self.random.random_range(0..6) == 0 {
+            let soon = self.random.random_range(0..300_000);
+            self.later(soon, Action::Rehearse);
+        }
     }
 
     /// New leaders are struck, some of them.
@@ -94,6 +101,7 @@ impl World {
                     then.into_iter().for_each(|action| self.later(after, action));
                 }
             }
+            Action::Abdicate(here, span) => self.abdicate(here, span),
             Action::Pause(here, span) => {
                 if self.machines[here].is_up() && !self.machines[here].is_asleep() {
                     fired.count(Fault::Paused);
@@ -134,6 +142,11 @@ impl World {
                 let nodes = self.nodes();
                 let actions = faults::doubt(here, &mut self.random, &nodes);
                 actions.into_iter().for_each(|(after, action)| self.later(after, action));
+            }
+            Action::Tie(here) => {
+                let nodes = self.nodes();
+                let actions = faults::tie(here, &mut self.random, &nodes, self.plan.lasts);
+                actions.into_iter().for_each(|action| self.act(action));
             }
             Action::Weather(weather, span) => {
                 trace.line(format_args!("the network is now {weather:?}"));
@@ -177,7 +190,35 @@ impl World {
                 self.machines[here].set_unreadable(None);
             }
             Action::Rot(here, down) => self.rot(here, down),
+            Action::Lose(here) => self.lose_if_spared(here),
+            Action::Rehearse => self.rehearse(),
         }
+    }
+
+    fn rehearse(&mut self) {
+        if !self.has_all_disks() {
+            return;
+        }
+        self.shared.fired.count(Fault::PowerLossRehearsed);
+        let disks: Vec<_> = self.nodes().into_iter().map(|here| (here, self.machines[here].disk())).collect();
+        if let Err(what) = durable::check(&self.shared.tap.seen(), &disks, self.plan.sync, self.random.random()) {
+            self.shared.trace.wrong("durable", what);
+        }
+    }
+
+    /// A node offers its shards to another, and hears nothing of what comes of it.
+    fn abdicate(&mut self, here: Machine, span: i64) {
+        let Some((node, state)) = self.shared.nodes.get(here).zip(self.newest()) else { return };
+        for shard in &state.shards {
+            let heirs = shard.replicas.iter().copied().filter(|heir| Some(*heir) != node.me());
+            let Some(heir) = heirs.choose(&mut self.random) else { continue };
+            let (node, group) = (Arc::clone(&node), shard.id.into());
+            // Of a shard that it does not lead, it says so.
+            self.machines[here].spawn(async move { drop(node.hand_over_to(group, heir).await) });
+        }
+        self.shared.fired.count(Fault::OfferUnanswered);
+        self.shared.trace.line(format_args!("machine {here} offers what it leads to others"));
+        self.cut(self.nodes().into_iter().filter(|other| *other != here).map(|other| (other, here)).collect(), span);
     }
 
     fn kill(&mut self, set: Vec<Machine>, down: i64, power: bool) {

@@ -52,6 +52,7 @@ impl Trace {
 
     /// Something happened that must not.
     pub fn wrong(&self, checker: &str, what: impl fmt::Display) {
+        debug_assert!(crate::check::NAMES.contains(&checker), "{checker} is not among the checkers");
         self.line(format_args!("WRONG {checker}: {what}"));
         let mut lines = self.lock();
         let at = lines.now as f64 / 1e6;

@@ -9,6 +9,7 @@
 //! drawn. A message takes at least until the next tick, so that no machine can learn of another's future.
 
 use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -162,8 +163,13 @@ pub fn run(options: &Options) -> Outcome {
     #[cfg(feature = "planted")]
     quorate_core::planted::plant(options.planted);
     let mut world = World::new(options);
-    world.live();
-    let outcome = world.outcome(options.seed);
+    let lived = catch_unwind(AssertUnwindSafe(|| world.live()));
+    let mut outcome = world.outcome(options.seed);
+    // That is something wrong, too, and has its story and its strikes like anything else.
+    if let Err(panic) = lived {
+        let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref().copied());
+        outcome.wrongs.push(format!("panic: {}", text.unwrap_or_default()));
+    }
     std::mem::forget(world);
     outcome
 }
@@ -245,12 +251,12 @@ impl World {
         }
         self.converge();
         let seen = self.shared.tap.seen();
-        check::all(&self.shared.trace, &self.shared.fired, &self.history.ops(), &seen, self.secrets());
+        check::all(&self.shared.trace, &self.shared.fired, &self.history.ops(), &seen, self.secrets(), self.plan.queue);
     }
 
     /// Starts the node of a machine.
     pub(super) fn start(&mut self, here: Machine) {
-        self.machines[here].start(&self.plan.raft, self.plan.sync, self.plan.state_bytes());
+        self.machines[here].start(&self.plan);
     }
 
     fn outcome(&self, seed: u64) -> Outcome {

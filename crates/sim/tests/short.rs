@@ -68,3 +68,12 @@ fn a_second_interrupt_ends_what_is_under_way() {
     progress.read_to_string(&mut rest).unwrap();
     assert_eq!(rest, "");
 }
+
+#[test]
+fn what_would_run_nothing_or_something_else_is_refused() {
+    let last = u64::MAX.to_string();
+    for wrong in [&["--threads", "0"][..], &["--from", &last], &["1", "--seeds", "2"], &["1", "--clients", "0"]] {
+        let ended = Command::new(env!("CARGO_BIN_EXE_sim")).args(wrong).output().unwrap();
+        assert_eq!(ended.status.code(), Some(2), "{wrong:?}");
+    }
+}

@@ -96,6 +96,7 @@ impl Lane {
         let Some(flight) = self.flights.get_mut(at) else { return };
         match verdict {
             Verdict::Again => flight.refused(),
+            Verdict::AgainAfterRun if quorate_core::planted!(UnknownTakenForRefused) => flight.refused(),
             Verdict::AgainAfterRun => flight.lost(),
             Verdict::NoSession => {
                 flight.refused();

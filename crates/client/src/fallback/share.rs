@@ -71,7 +71,8 @@ fn scaled(algorithm: Algorithm, share: Share) -> Option<Algorithm> {
         Algorithm::SlidingLog { limit, window } => Algorithm::SlidingLog { limit: share.units(limit), window },
         Algorithm::SlidingCounter { limit, window } => Algorithm::SlidingCounter { limit: share.units(limit), window },
         Algorithm::TokenBucket { capacity, refill } => {
-            Algorithm::TokenBucket { capacity: share.units(capacity), refill: share.rate(refill)? }
+            let refill = if quorate_core::planted!(ShareRefillsInFull) { refill } else { share.rate(refill)? };
+            Algorithm::TokenBucket { capacity: share.units(capacity), refill }
         }
         Algorithm::LeakyBucket { queue, rate } => {
             let places = share.units(queue.saturating_add(1));

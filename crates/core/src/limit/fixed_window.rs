@@ -59,7 +59,9 @@ impl FixedWindow {
 
     /// Takes `units` of a charge made at `at` back, if that was in the window that is still current.
     pub(super) fn refund(self, state: Used, t: Stamp, at: Stamp, units: u64) -> Used {
-        if self.window_of(at) != self.window_of(t) || state.window != self.window_of(t) {
+        if (self.window_of(at) != self.window_of(t) && !crate::planted!(RefundCrossesWindow))
+            || state.window != self.window_of(t)
+        {
             return state;
         }
         Used { used: state.used.saturating_sub(units), ..state }

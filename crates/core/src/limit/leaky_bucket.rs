@@ -39,7 +39,7 @@ impl LeakyBucket {
     /// Takes the last place given back: `next` is still where that charge left it, and in the future.
     pub(super) fn refund(self, next: i128, t: Stamp, units: u64, mark: Option<i128>) -> i128 {
         let now = self.0.moment(t);
-        if mark != Some(next) || next <= now {
+        if (mark != Some(next) && !crate::planted!(AnyPlaceTakenBack)) || next <= now {
             return next;
         }
         now.max(next - self.0.work(units))

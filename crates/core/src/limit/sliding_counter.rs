@@ -106,7 +106,7 @@ impl SlidingCounter {
         let windows = match state {
             Counts { curr: 0, prev: 0, .. } => return 0,
             Counts { curr: 0, .. } => 1,
-            _ => 2,
+            _ => 2 - i128::from(crate::planted!(CounterSweptEarly)),
         };
         (i128::from(state.window) + windows) * i128::from(self.window)
     }

@@ -32,6 +32,7 @@ impl Rule {
         }
         // Enough of the oldest have to go for what is left to leave room.
         let wait = |room| span(i128::from(log.leaves(room).0) + i128::from(self.window) - i128::from(t.0));
+        let cost = if crate::planted!(LogWaitsForOne) && cost.get() <= self.limit { Cost::ONE } else { cost };
         Verdict::denied(self.limit.checked_sub(cost.get()).map(wait))
     }
 

@@ -120,7 +120,7 @@ impl TokenBucket {
     fn retry_after(self, mut filling: Filling<'_>, t: Stamp, cost: Cost) -> Span {
         let mut from = t;
         while let Some((next, rest)) = filling.live.split_first() {
-            if i128::from(cost.get()) <= self.room(filling) {
+            if i128::from(cost.get()) <= self.room(filling) || crate::planted!(WaitPassesOverHolds) {
                 let wait = self.0.span(self.missing(filling, from, cost));
                 if from.saturating_add(wait) <= next.expires {
                     return Span(from.0 - t.0 + wait.0);
@@ -159,6 +159,7 @@ impl TokenBucket {
 
     /// `full_at` after a refund at t of `units` taken at `at`: less what has come back since.
     pub(super) fn refunded(self, full_at: i128, t: Stamp, at: Stamp, units: u64) -> i128 {
+        let at = if crate::planted!(RefundIgnoresRefill) { t } else { at };
         let back = self.0.work(units) - self.0.ticks(Span((t.0 - at.0).max(0)));
         let now = self.0.moment(t);
         if back <= 0 || full_at <= now { full_at } else { now.max(full_at - back) }

@@ -189,7 +189,7 @@ impl Shard {
                 found.victims.extend(victim);
             }
             if fits {
-                coming += u64::from(is_new);
+                coming += u64::from(is_new && !crate::planted!(LastRoomGivenTwice));
             } else {
                 found.victims.truncate(before);
                 found.skipped.push(at);

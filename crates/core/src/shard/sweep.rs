@@ -193,7 +193,7 @@ impl Shard {
         let mut passed = NEVER;
         for (key, reset) in self.resets.from(self.sweep.resets.cursor).take(count as usize) {
             (seen, last) = (seen + 1, key);
-            if reset.until <= self.stamp {
+            if reset.until <= self.stamp || crate::planted!(ResetSweptEarly) {
                 over.push(key);
             } else {
                 passed = passed.min(reset.until);

@@ -180,7 +180,8 @@ impl Estimator {
             if quorate_core::planted!(FreshClockTrusted) && !self.settled {
                 self.stamped = own.0.saturating_sub(now.0);
             }
-            let previous = if self.settled { self.estimate.offset } else { self.stamped };
+            let has_agreed = self.settled && !quorate_core::planted!(AgreedTimeDropped);
+            let previous = if has_agreed { self.estimate.offset } else { self.stamped };
             self.estimate.offset = previous.clamp(least, most);
             if quorate_core::planted!(SilentClocksPassedOver) {
                 self.estimate.offset = offsets[heard / 2];

@@ -109,7 +109,7 @@ impl ControlState {
             last_policy: PolicyId(head.last_policy),
             history: history.into_iter().map(record_from_wire).collect(),
             cluster_version: head.cluster_version,
-            last_node: NodeId(head.last_node.max(newest)),
+            last_node: NodeId(newest.max(if quorate_core::planted!(LastNumberNotLoaded) { 0 } else { head.last_node })),
             replicas,
             ring_secret: sixteen(&head.ring_secret)?,
             table_secret: sixteen(&head.table_secret)?,

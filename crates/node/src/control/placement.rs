@@ -79,7 +79,7 @@ impl Plan<'_> {
         moving.filter_map(|shard| {
             let leader = self.leader(shard.id)?;
             // Who is to leave may be dead, and never come to hold what was meant for it.
-            if let Some((shard, replicas)) = self.left(shard) {
+            if let Some((shard, replicas)) = self.left(shard).filter(|_| !quorate_core::planted!(MoveNeverOverruled)) {
                 return Some(Step::Agree(ControlCommand::PlaceShard(shard, replicas)));
             }
             Some(Step::GoOver { shard: shard.id, leader, replicas: shard.replicas.clone() })

@@ -311,13 +311,21 @@ fn resume(
     segments: &Segments,
 ) -> Result<(Head, BTreeMap<GroupId, ReplayedGroup>), LogError> {
     let Some(last) = loaded.segments.pop() else { return Err(LogError::Missing) };
+    if loaded.is_note_damaged {
+        tracing::warn!(
+            node = identity.node.0,
+            file = last.id.newest_path(),
+            "the note of how far the log was synced is damaged, so an end that the log has lost would not be missed; unless this machine \
+             has just lost its power, its disk is at fault: replace the node"
+        );
+    }
     if let Some((from, upto)) = loaded.torn {
         tracing::warn!(
             node = identity.node.0,
             file = last.id.path(),
             from,
             upto,
-            "cut what an interrupted write had left at the log's end; nothing of it was acknowledged"
+            "cut what an interrupted write had left at the log's end; nothing says that it had been synced"
         );
     }
     for segment in loaded.segments {

@@ -20,6 +20,8 @@ pub(crate) struct Loaded {
     pub(crate) segments: Vec<LoadedSegment>,
     /// What an interrupted write left after the last record of the last segment: from where to where.
     pub(crate) torn: Option<(u32, u64)>,
+    /// The note of how far the last segment was synced is torn or rotten, and vouches for nothing.
+    pub(crate) is_note_damaged: bool,
 }
 
 pub(crate) struct LoadedSegment {
@@ -73,6 +75,11 @@ fn read(files: &dyn Files, log: &mut Loaded) -> Result<(), LogError> {
     }
     let Some((newest, _)) = segments.last() else { return Ok(()) };
     let synced = synced(files, *newest);
+    log.is_note_damaged = matches!(synced, Ok(None));
+    let known_synced = match synced {
+        Ok(Some(upto)) if !quorate_core::planted!(SyncedNoteIgnored) => upto,
+        _ => 0,
+    };
     for (place, (id, file)) in segments.iter().enumerate() {
         let size = length(&**file)?;
         let mut bytes = vec![0; size as usize];
@@ -85,7 +92,6 @@ fn read(files: &dyn Files, log: &mut Loaded) -> Result<(), LogError> {
         let sealed_at = next.map(|(next, file)| sealed_at(head, *next, &**file)).transpose();
         // What it holds counts, whatever became of the next one.
         let known_end = sealed_at.as_ref().ok().copied().flatten();
-        let known_synced = synced.as_ref().copied().unwrap_or(0);
         let read = read_segment(&bytes, head, known_end, known_synced, &mut log.replay);
         let end = read.as_ref().map_or(head.base, |(end, _)| *end);
         log.segments.push(LoadedSegment { id: *id, file: Arc::clone(file), size, end });
@@ -118,19 +124,19 @@ pub(crate) fn has_newest(files: &dyn Files) -> Result<(), LogError> {
     }
 }
 
-/// Up to where the newest segment was synced, as far as that was written down beside it.
-fn synced(files: &dyn Files, newest: SegmentId) -> Result<u32, LogError> {
+/// Up to where the newest segment was synced, as far as that was written down beside it; none where that note is damaged.
+fn synced(files: &dyn Files, newest: SegmentId) -> Result<Option<u32>, LogError> {
     if quorate_core::planted!(RotCutOff) {
-        return Ok(0);
+        return Ok(Some(0));
     }
     let (path, told) = (newest.newest_path(), LogError::disk("reading how far the newest segment was synced"));
     if !names(files)?.iter().any(|name| path.ends_with(name)) {
-        return Ok(0);
+        return Ok(Some(0));
     }
     let file = files.open(&path).map_err(&told)?;
     let mut note = [0; NOTE];
     let read = file.read_at(0, &mut note).map_err(&told)?;
-    Ok(newest.synced(&note[..read]).unwrap_or(0))
+    Ok(newest.synced(&note[..read]))
 }
 
 /// Has the newest segment say what the disk holds of it. The process before may have ended because a sync had failed: then the system

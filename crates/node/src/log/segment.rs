@@ -88,10 +88,11 @@ impl SegmentId {
         note
     }
 
-    /// Up to where the segment was synced, as the file says; none where it was not written whole, or is still of the one before.
+    /// Up to where the segment was synced, as the file says: 0 where it is still empty, or of the one before. None where it is damaged.
     pub(crate) fn synced(self, note: &[u8]) -> Option<u32> {
-        let synced = u32_at(note.first_chunk::<NOTE>()?, 4);
-        (self.note(synced) == note).then_some(synced)
+        let Some(whole) = note.first_chunk::<NOTE>() else { return note.is_empty().then_some(0) };
+        let (of, synced) = (SegmentId(u32_at(whole, 0)), u32_at(whole, 4));
+        (of.note(synced) == note).then_some(if of == self { synced } else { 0 })
     }
 
     pub(crate) fn next(self) -> SegmentId {

@@ -225,7 +225,8 @@ impl Writer {
                 self.batch.done.extend(done);
                 // What the cluster consists of is never forgotten, nor who holds a shard: whoever held it before has let go of it.
                 let says_who_holds_it = entries.iter().any(|entry| entry.kind == EntryKind::Membership);
-                self.batch.durable |= group.id == GroupId::CONTROL || says_who_holds_it;
+                self.batch.durable |=
+                    (group.id == GroupId::CONTROL && !quorate_core::planted!(ControlSyncedLate)) || says_who_holds_it;
             }
             Request::Vote { group, ballot, done } => {
                 let put = self.put(group.id, Record::Vote(ballot)).await;
@@ -487,7 +488,9 @@ pub(crate) async fn begin(disk: &Disk, spare: Spare, segment: SegmentId, bytes: 
             Some(before) => files.rename(&before.newest_path(), &segment.newest_path())?,
             None => drop(files.create(&segment.newest_path())?),
         }
-        files.sync_dir(DIR)?;
+        if !quorate_core::planted!(SegmentNameNotSynced) {
+            files.sync_dir(DIR)?;
+        }
         Ok(Head { segment, file, end, synced: end, size })
     });
     begun.await.map_err(LogError::disk("beginning a segment"))

@@ -391,25 +391,26 @@ where
 
     /// What it says of itself.
     pub fn status(&self) -> GroupStatus {
-        let metrics = self.raft.metrics().borrow_watched().clone();
+        let leadership = *self.leadership.borrow();
+        let heirs = if leadership.is_self { self.heirs() } else { Vec::new() };
+        let (log_bytes, metrics) = (self.log.bytes(), self.raft.metrics());
+        let metrics = metrics.borrow_watched();
         let memberships = [&metrics.membership_config, &metrics.committed_membership_config];
         let voters: BTreeSet<_> = memberships.into_iter().flat_map(|one| one.get_joint_config()).cloned().collect();
         let index = |id: Option<LogId>| Index(id.map_or(0, |id| id.index()));
         let said_by = *metrics.membership_config.log_id();
-        let leadership = *self.leadership.borrow();
-        let heirs = if leadership.is_self { self.heirs() } else { Vec::new() };
         GroupStatus {
             leadership,
             last: Index(metrics.last_log_index.unwrap_or(0)),
             committed: index(metrics.local_committed.max(metrics.cluster_committed)),
             applied: index(metrics.last_applied),
             snapshot: index(metrics.snapshot),
-            log_bytes: self.log.bytes(),
+            log_bytes,
             voter: metrics.membership_config.voter_ids().any(|voter| voter == self.me),
             voters: voters.into_iter().collect(),
             voters_since: said_by.map_or_else(Default::default, |id| (Term(id.leader_id.term), Index(id.index()))),
             lagging: heirs.into_iter().filter(|heir| heir.lags).map(|heir| heir.node).collect(),
-            problem: metrics.running_state.err().map(|error| error.to_string()),
+            problem: metrics.running_state.as_ref().err().map(ToString::to_string),
         }
     }
 
@@ -454,7 +455,9 @@ where
         if !leadership.borrow().is_self || heirs.is_empty() {
             return;
         }
-        self.lease.give_up(leadership.borrow().term);
+        if !quorate_core::planted!(LeaseOutlivesOffer) {
+            self.lease.give_up(leadership.borrow().term);
+        }
         let offered = async {
             for heir in heirs.iter().cycle() {
                 tracing::info!(node = self.me.0, group = self.id.0, heir = heir.0, "handing the leadership over");

@@ -169,7 +169,7 @@ impl Queue {
             Failure::Stopped
         } else if !inner.open {
             Failure::NotLeader { leader: inner.leader }
-        } else if !inner.has_room(self.caps, &submission, size) {
+        } else if !inner.has_room(self.caps, &submission, size) && !quorate_core::planted!(QueueOverfilled) {
             Failure::Overloaded
         } else {
             let was_empty = inner.waiting.frames.is_empty();

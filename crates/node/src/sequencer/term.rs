@@ -410,7 +410,9 @@ fn gives_back(command: &Command) -> bool {
     match command {
         Command::Check(_) | Command::Reserve { .. } | Command::Tick => false,
         Command::OpenNextSession | Command::OpenSession | Command::CloseSession(_) => false,
-        Command::Refund { .. } | Command::Settle { .. } | Command::Reset { .. } => true,
+        Command::Refund { .. } | Command::Settle { .. } | Command::Reset { .. } => {
+            !quorate_core::planted!(DeniesPastRefund)
+        }
         Command::Install(_) | Command::Amend(_) | Command::Bounds(_) => true,
     }
 }

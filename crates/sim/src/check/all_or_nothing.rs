@@ -10,7 +10,8 @@ use quorate_core::ShardId;
 
 use super::replay::Replay;
 use super::{Found, Secrets};
-use crate::history::{Call, Op, is_of_shard};
+use crate::history::{Call, Op, Verdict, is_of_shard};
+use crate::load::{LEAKY, OPEN, SHADOW, SHARED};
 
 /// Looks the refund of each such charge up.
 pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>, secrets: &Secrets) -> Found {
@@ -28,14 +29,19 @@ pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>, secrets: &Secrets)
             let denied_here =
                 verdict.limits.iter().any(|limit| limit.receipt == told.receipt && !limit.allowed && !limit.shadow);
             let was_charged = told.allowed && !denied_here && asked.cost > 0;
-            if !was_charged || told.charged {
+            let place = told.receipt.position();
+            if !was_charged || replays.get(&told.receipt.shard).is_some_and(|replay| replay.is_look(place)) {
+                continue;
+            }
+            if asked.policy == LEAKY && is_denied_before_places(&op.call, verdict) {
+                return Err(format!(
+                    "call {number} was denied, and took a place of {asked:?} all the same: {verdict:?}"
+                ));
+            }
+            if told.charged {
                 continue;
             }
             let Some((policy, key)) = secrets.print(asked.policy, &asked.key) else { continue };
-            let place = told.receipt.position();
-            if replays.get(&told.receipt.shard).is_some_and(|replay| replay.is_look(place)) {
-                continue;
-            }
             let refunds = corrections.get(&told.receipt.shard).and_then(|all| all.get(&(place, policy, key)));
             if refunds.is_none() {
                 return Err(format!(
@@ -45,4 +51,11 @@ pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>, secrets: &Secrets)
         }
     }
     Ok(())
+}
+
+/// Whether a limit has denied that has to be heard before a place is taken. What a client may decide by itself is not waited for so long, and
+/// of several leaky buckets one is the first.
+fn is_denied_before_places(call: &Call, verdict: &Verdict) -> bool {
+    call.asked().iter().filter(|one| one.policy == LEAKY).count() == 1
+        && verdict.limits.iter().any(|told| !told.allowed && ![OPEN, SHARED, SHADOW].contains(&&*told.of.0))
 }

@@ -3,8 +3,8 @@
 //! snapshot follows before there is much more in the log than there would be in it.
 //!
 //! Nor does a shard hold more than it may, however many keys are asked about; and where there is room, nobody is refused for want of it, and
-//! no key is thrown out. What waits for a shard is bounded as well, which nobody sees from outside of its node: see
-//! `crates/node/src/sequencer/tests.rs`.
+//! no key is thrown out. What waits for a shard is bounded as well: a batch is all that waited at one moment, so none is longer
+//! than the queue.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +12,8 @@ use quorate_client::ErrorKind;
 use quorate_core::{Algorithm, Batch, Command, Limit, Shard, ShardId};
 use quorate_proto::v1::ReplicaStatus;
 
-use super::Found;
 use super::whole::Whole;
+use super::{Found, Logs};
 use crate::history::{Op, Outcome};
 
 /// How often a replica is looked at before what should be gone has to be: some ten seconds.
@@ -127,6 +127,17 @@ pub fn check(ops: &[Op], wholes: &BTreeMap<ShardId, Whole>) -> Found {
         Some(op) => Err(format!("no table was ever full, and {:?} came to {:?}", op.call, op.outcome)),
         None => Ok(()),
     }
+}
+
+/// Looks how much had waited for each entry.
+pub fn queues(logs: &Logs, most: usize) -> Found {
+    for (shard, log) in logs {
+        let mut sizes = log.iter().filter_map(|(index, entry)| Some((index, entry.batch.as_ref()?.commands())));
+        if let Some((index, waited)) = sizes.find(|(_, waited)| *waited > most) {
+            return Err(format!("{waited} commands waited for entry {index} of {shard}, and {most} may"));
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //!
 //! The checkers know what callers were told ([`History`](crate::history::History)), and what was applied anywhere
 //! ([`Tap`](crate::tap::Tap)); of the nodes they know nothing else. Some look while the world runs ([`one_leader`],
-//! [`log_matching`], [`corruption`], [`members`], and parts of [`bounded`] and [`digests`]), the others once it is over.
+//! [`log_matching`], [`corruption`], [`durable`], [`members`], and parts of [`bounded`] and [`digests`]), the others once it is over.
 
 pub mod all_or_nothing;
 pub mod alone;
@@ -10,6 +10,7 @@ pub mod bounded;
 pub mod corrected;
 pub mod corruption;
 pub mod digests;
+pub mod durable;
 pub mod it_comes_back;
 pub mod log_matching;
 pub mod members;
@@ -28,7 +29,7 @@ pub mod whole;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_client::DecidedBy;
+use quorate_client::{DecidedBy, ErrorKind};
 use quorate_core::{Batch, Fingerprint, GroupId, PolicyId, PolicySet, RingSecret, ShardId, TableSecret};
 use quorate_node::log::EntryKind;
 
@@ -37,6 +38,29 @@ use crate::fired::{Fault, Fired};
 use crate::history::{Op, Outcome};
 use crate::tap::Seen;
 use crate::trace::Trace;
+
+/// What checkers call themselves when they have found something.
+pub const NAMES: [&str; 19] = [
+    "alone",
+    "durable",
+    "never over",
+    "never forgotten",
+    "log matching",
+    "one leader a term",
+    "never twice",
+    "corrected",
+    "all or nothing",
+    "true waits",
+    "remembered",
+    "one policy at a time",
+    "time forward",
+    "receipts",
+    "bounded",
+    "corruption",
+    "digests",
+    "it comes back",
+    "nodes come and go",
+];
 
 /// What keys are hashed with, and where they fall.
 #[derive(Clone)]
@@ -86,8 +110,8 @@ pub type Logs = BTreeMap<ShardId, BTreeMap<u64, Entry>>;
 /// What a checker has found.
 pub type Found = Result<(), String>;
 
-/// Everything that is looked at once the world is over.
-pub fn all(trace: &Trace, fired: &Fired, ops: &[Op], seen: &Seen, secrets: Option<Secrets>) {
+/// Everything that is looked at once the world is over, in which `queue` commands could wait for a shard.
+pub fn all(trace: &Trace, fired: &Fired, ops: &[Op], seen: &Seen, secrets: Option<Secrets>, queue: usize) {
     let Some(secrets) = secrets else { return trace.wrong("it comes back", "no node knows its cluster") };
     let logs = match logs(seen) {
         Ok(logs) => logs,
@@ -107,6 +131,8 @@ pub fn all(trace: &Trace, fired: &Fired, ops: &[Op], seen: &Seen, secrets: Optio
     fired.add(Fault::ShareUsed, ops.iter().filter(is_by(DecidedBy::Local)).count() as u64);
     fired.add(Fault::TableFull, wholes.values().map(Whole::refused).sum());
     fired.add(Fault::KeyEvicted, wholes.values().map(|whole| whole.evicted).sum());
+    let is_overloaded = |op: &&Op| matches!(op.outcome, Outcome::Failed { kind: ErrorKind::Overloaded, .. });
+    fired.add(Fault::QueueFull, ops.iter().filter(is_overloaded).count() as u64);
     let told = |checker: &str, found: Found| {
         if let Err(what) = found {
             trace.wrong(checker, what);
@@ -114,7 +140,7 @@ pub fn all(trace: &Trace, fired: &Fired, ops: &[Op], seen: &Seen, secrets: Optio
     };
     told("never forgotten", never_forgotten::check(ops, &logs, &replays));
     told("never forgotten", never_forgotten::saved(ops, seen));
-    told("never over", alone::check(ops));
+    told("alone", alone::check(ops));
     match never_over::check(ops, &replays, &wholes, &secrets) {
         Ok(lawful) => {
             told("never twice", never_twice::check(ops, &replays, &lawful.charged, &secrets));
@@ -123,14 +149,16 @@ pub fn all(trace: &Trace, fired: &Fired, ops: &[Op], seen: &Seen, secrets: Optio
         }
         Err(what) => trace.wrong("never over", what),
     }
-    told("one policy at a time", one_policy::check(ops, &replays));
+    told("one policy at a time", one_policy::check(ops, &replays, seen));
     told("all or nothing", all_or_nothing::check(ops, &replays, &secrets));
     told("corrected", corrected::check(ops, &replays));
     told("remembered", remembered::check(ops).map(|count| fired.add(Fault::DenialRemembered, count)));
     told("bounded", bounded::check(ops, &wholes));
+    told("bounded", bounded::queues(&logs, queue));
     told("digests", digests::check(seen, &wholes));
     told("time forward", time_forward::check(ops, &logs, fired));
     told("receipts", receipts::check(ops));
+    told("receipts", receipts::unlogged(ops, &logs, &secrets));
     told("it comes back", it_comes_back::served(ops));
 }
 

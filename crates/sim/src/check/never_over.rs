@@ -64,7 +64,8 @@ pub fn check(
         }
     }
     for (shard, replay) in replays {
-        let mut model = Model::default();
+        let evicts = wholes.get(shard).is_some_and(|whole| whole.evicted > 0);
+        let mut model = Model { evicts, ..Model::default() };
         let own = wholes.get(shard).map(|whole| &whole.answers);
         let of_shard = |from: Position, to: Position| answers.range((*shard, from)..(*shard, to));
         let mut from = Position::default();
@@ -157,6 +158,8 @@ struct Model {
     /// How many limits were changed by what corrects the charges of each place.
     undone: HashMap<Position, usize>,
     events: u64,
+    /// Whether any key was ever thrown out of it.
+    evicts: bool,
 }
 
 /// What the law says of one limit of a check.
@@ -219,7 +222,7 @@ impl Model {
         let (Command::Check(check) | Command::Reserve { check, .. }) = command else { return };
         for answer in &decision.limits {
             let Some(limit) = check.limits.get(usize::from(answer.ordinal)) else { continue };
-            if self.policy(limit.policy).is_none_or(|policy| policy.on_full != OnFull::Evict) {
+            if self.evictable(limit.policy).is_none() {
                 continue;
             }
             let Some(new) = self.new_key(limit.policy, now) else { continue };
@@ -233,6 +236,11 @@ impl Model {
                 key.law = new;
             }
         }
+    }
+
+    /// The policy, if its keys may have been thrown out.
+    fn evictable(&self, id: PolicyId) -> Option<&Policy> {
+        self.policy(id).filter(|policy| self.evicts && policy.on_full == OnFull::Evict)
     }
 
     /// What a call asks of a shard, by the policies in force.
@@ -271,7 +279,9 @@ impl Model {
         let limits = self.asked(&op.call, part.receipt.shard, secrets).into();
         let check = Check { limits, peek: true, max_delay: None };
         let mut model = Model { set: Arc::clone(&self.set), ..Model::default() };
-        for limit in &check.limits {
+        let is_told_new =
+            |policy: &Policy| part.limits.iter().any(|told| *told.of.0 == *policy.name && told.remaining == told.limit);
+        for limit in check.limits.iter().filter(|limit| !self.evictable(limit.policy).is_some_and(is_told_new)) {
             if let Some(key) = self.keys.get(&(limit.policy, limit.key)) {
                 model.keys.insert((limit.policy, limit.key), Key { law: key.law.clone(), era: key.era });
             }

@@ -115,6 +115,26 @@ async fn an_end_that_reads_as_zeros_is_missed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn every_bit_of_the_note_is_missed() {
+    async fn is_told(memory: &MemoryDisk) -> bool {
+        let loaded = memory.mount().unwrap().run(|files| Ok(crate::log::open::load(files, None))).await;
+        loaded.unwrap().unwrap().unwrap().is_note_damaged
+    }
+    assert!(!is_told(&small_log(false).await).await, "nothing was noted yet");
+    let (memory, path) = (small_log(true).await, SegmentId(2).newest_path());
+    assert!(!is_told(&memory).await);
+    let whole = reopened(&memory.fork(0)).await.unwrap();
+    for bit in 0..crate::log::segment::NOTE * 8 {
+        let damaged = memory.fork(0);
+        damaged.flip_bit(&path, bit);
+        assert!(is_told(&damaged).await, "bit {bit}");
+        assert_eq!(reopened(&damaged).await.unwrap(), whole, "a loss of power may tear it, too");
+    }
+    memory.rot(&path, |bytes| *bytes = SegmentId(1).note(u32::MAX).to_vec());
+    assert!(!is_told(&memory).await, "it is still that of the segment before");
+}
+
+#[tokio::test(start_paused = true)]
 async fn what_stands_before_the_damage_can_be_read_where_nobody_else_has_it() {
     let memory = small_log(true).await;
     let whole = dump::LogDump::open(memory.mount().unwrap()).await.unwrap().unwrap();
