@@ -106,6 +106,13 @@ impl GroupState {
         self.bytes
     }
 
+    /// Bytes of the entries of that range that are there, and [`caps::LOG_ENTRY`] for each.
+    pub(crate) fn weight(&self, range: Range<u64>) -> u64 {
+        let at = |index: u64| index.saturating_sub(self.marks.first.0).min(self.slots.len() as u64) as usize;
+        let slots = self.slots.range(at(range.start.min(range.end))..at(range.end));
+        slots.map(|slot| u64::from(slot.len) + caps::LOG_ENTRY).sum()
+    }
+
     /// Where its entries stand.
     pub(crate) fn runs(&self) -> Runs {
         let mut runs = Runs::default();

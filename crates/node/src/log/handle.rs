@@ -51,6 +51,11 @@ impl GroupLog {
         self.group.lock().bytes()
     }
 
+    /// What the entries with these indices count towards the next snapshot, in bytes; those that are not there count nothing.
+    pub fn weight(&self, range: Range<u64>) -> u64 {
+        self.group.lock().weight(range)
+    }
+
     /// Whether the disk has no room for the log's next segment, and the oldest cannot go because of this group: it is to have a snapshot, and to
     /// purge what that covers.
     pub fn is_in_the_way(&self) -> bool {

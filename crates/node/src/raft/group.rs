@@ -13,7 +13,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal};
 use openraft::impls::ProgressResponder;
 use openraft::storage::{RaftSnapshotBuilder as _, RaftStateMachine};
-use openraft::{ChangeMembers, Config, EmptyNode, Raft, ServerState};
+use openraft::{ChangeMembers, Config, EmptyNode, LogIndexOptionExt as _, Raft, ServerState};
 use quorate_core::{GroupId, Index, NodeId, Span, Term};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -499,6 +499,9 @@ where
     /// purges what the snapshot before it covers: so the log never has much more than twice that, and a follower that is sent a
     /// snapshot still finds what comes after it when it has arrived. Each entry counts [`caps::LOG_ENTRY`] besides its bytes. Where the disk
     /// has no room for the log, and the group is in the way, it waits for neither. Ends with the group.
+    ///
+    /// Only what is applied counts, as a snapshot covers no more; and it counts until a snapshot does cover it, as asking for one comes
+    /// to nothing while another is written.
     pub async fn keep_compact(self, period: Duration, threshold: impl Fn() -> u64) {
         let marks = || {
             let metrics = self.raft.metrics();
@@ -506,13 +509,14 @@ where
             let index = |id: &Option<LogId>| id.as_ref().map(LogId::index);
             (index(&metrics.snapshot), index(&metrics.purged), index(&metrics.last_applied))
         };
-        let ((mut last, ..), mut before_last, mut asked, mut after_last) = (marks(), None, 0, 0);
+        let ((mut last, ..), mut before_last, mut asked) = (marks(), None, 0);
+        let (mut counted, mut grown) = (last, 0);
         loop {
             tokio::time::sleep(period).await;
             let (now, purged, applied) = marks();
             if now > last {
-                before_last = last;
-                last = now;
+                (before_last, last) = (last, now);
+                (counted, grown) = (now, 0);
             }
             let is_in_the_way = self.log.is_in_the_way();
             let covered = if is_in_the_way { last } else { before_last };
@@ -528,17 +532,13 @@ where
             if quorate_core::planted!(NeverCompacted) {
                 continue;
             }
-            let size = self.log.bytes() + caps::LOG_ENTRY * self.log.marks().len();
-            after_last = after_last.min(size);
+            grown += self.log.weight(counted.next_index()..applied.next_index());
+            counted = counted.max(applied);
             // Nothing more may come before there is room: what has been applied since the last snapshot is worth another.
-            let is_due = if is_in_the_way { applied > last } else { size - after_last >= threshold() };
-            if !is_due {
-                continue;
-            }
-            if self.raft.trigger().snapshot().await.is_err() {
+            let is_due = if is_in_the_way { applied > last } else { grown >= threshold() };
+            if is_due && self.raft.trigger().snapshot().await.is_err() {
                 return;
             }
-            after_last = size;
         }
     }
 }

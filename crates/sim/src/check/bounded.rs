@@ -56,6 +56,8 @@ const ENTRY: u64 = 1 << 10;
 /// The most that a key takes of a snapshot, and a session.
 const KEY: u64 = 64;
 const SESSION: u64 = 1 << 10;
+/// More entries than a replica that keeps up has yet to apply.
+const UNDER_WAY: u64 = 32;
 
 /// What was seen of one replica's log growing since its node was started.
 #[derive(Debug, Default)]
@@ -73,6 +75,10 @@ impl Grown {
         let least = self.since.filter(|(before, _)| *before == snapshot).map_or(size, |(_, least)| least.min(size));
         self.since = Some((snapshot, least));
         let is_long = size - least > ROOM + KEY * replica.keys + SESSION * replica.sessions;
+        // No snapshot can cover what is not known to be committed: its time runs from when that is.
+        if is_long && replica.last_index > replica.applied_index + UNDER_WAY {
+            return Ok(());
+        }
         self.long = if is_long { self.long + 1 } else { 0 };
         if self.long != LOOKS {
             return Ok(());
@@ -169,6 +175,18 @@ mod tests {
         assert_eq!(log.look(&replica, 0), Ok(()));
         assert!((1..LOOKS).all(|_| log.look(&replica, 1_000).is_ok()));
         assert!(log.look(&replica, 1_000).is_err());
+    }
+
+    #[test]
+    fn a_snapshot_is_waited_for_from_when_the_log_is_applied() {
+        let mut log = Grown::default();
+        let mut look = |last_index, applied_index| {
+            log.look(&ReplicaStatus { last_index, applied_index, ..ReplicaStatus::default() }, last_index)
+        };
+        assert_eq!(look(0, 0), Ok(()));
+        assert!((0..2 * LOOKS).all(|_| look(1_000, 0).is_ok()));
+        assert!((1..LOOKS).all(|_| look(1_000, 1_000).is_ok()));
+        assert!(look(1_000, 1_000).is_err());
     }
 
     #[test]

@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use async_trait::async_trait;
 use futures::future::{BoxFuture, FutureExt};
+use openraft::entry::RaftEntry;
 use openraft::raft::AppendEntriesRequest;
+use openraft::vote::RaftLeaderId as _;
 use quorate_core::{Batch, ShardId, Stamp};
 use quorate_proto::v1::peer_request::Kind;
 
@@ -235,27 +237,73 @@ async fn a_full_log_makes_room_by_itself() {
     }
 }
 
+/// Entries that call for a snapshot.
+const MANY: u64 = 100;
+
+async fn has_snapshot_up_to(group: &Group<ShardMachine>, index: u64) {
+    let covers = |snapshot: Option<LogId>| snapshot.is_some_and(|id| id.index() >= index);
+    let written = group.raft().wait(Some(LONG)).metrics(|now| covers(now.snapshot), "there is a snapshot").await;
+    assert!(written.is_ok(), "{written:?}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn many_small_entries_call_for_a_snapshot_as_many_bytes_do() {
     let group = start(&Net::default(), 1, &MemoryDisk::new(1)).await;
     group.initialize(&[NodeId(1)]).await.unwrap();
     leads(&group).await;
-    let most = 100;
-    tokio::spawn(group.clone().keep_compact(caps::SNAPSHOT_PERIOD, move || most * caps::LOG_ENTRY));
+    tokio::spawn(group.clone().keep_compact(caps::SNAPSHOT_PERIOD, || MANY * caps::LOG_ENTRY));
     for _ in 0..4 {
         let before = group.status().last.0;
-        for _ in 0..most {
+        for _ in 0..MANY {
             propose(&group).await.unwrap();
         }
-        assert!(group.log.bytes() < most * caps::LOG_ENTRY / 2, "their bytes call for none");
-        let covers = |snapshot: Option<LogId>| snapshot.is_some_and(|id| id.index() > before);
-        let written = group.raft().wait(Some(LONG)).metrics(|now| covers(now.snapshot), "there is a snapshot").await;
-        assert!(written.is_ok(), "{written:?}");
+        assert!(group.log.bytes() < MANY * caps::LOG_ENTRY / 2, "their bytes call for none");
+        has_snapshot_up_to(&group, before + 1).await;
         // What the one before covers is purged.
         tokio::time::sleep(3 * caps::SNAPSHOT_PERIOD).await;
     }
     let kept = group.log.marks().len();
-    assert!(kept <= 2 * most, "{kept} entries are kept");
+    assert!(kept <= 2 * MANY, "{kept} entries are kept");
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_is_applied_long_after_it_came_calls_for_a_snapshot() {
+    let group = start(&Net::default(), 1, &MemoryDisk::new(1)).await;
+    tokio::spawn(group.clone().keep_compact(caps::SNAPSHOT_PERIOD, || MANY * caps::LOG_ENTRY));
+    let vote = Vote { leader_id: LeaderId { term: 1, voted_for: NodeId(2) }, committed: true };
+    let id = |index| LogId::new(vote.leader_id.to_committed(), index);
+    let entries = (0..=MANY).map(|index| RaftEntry::new_blank(id(index))).collect();
+    let came = AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: Some(id(1)) };
+    assert!(group.raft().append_entries(came).await.unwrap().is_success());
+    tokio::time::sleep(3 * caps::SNAPSHOT_PERIOD).await;
+    let early = group.status().snapshot;
+
+    let last = Some(id(MANY));
+    let committed = AppendEntriesRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: last };
+    assert!(group.raft().append_entries(committed).await.unwrap().is_success());
+    has_snapshot_up_to(&group, MANY).await;
+    assert_eq!(early, Index(0), "none is taken that would cover next to nothing");
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_comes_while_a_snapshot_is_written_calls_for_another() {
+    let memory = MemoryDisk::new(1);
+    let group = start(&Net::default(), 1, &memory).await;
+    group.initialize(&[NodeId(1)]).await.unwrap();
+    leads(&group).await;
+    tokio::spawn(group.clone().keep_compact(caps::SNAPSHOT_PERIOD, || MANY * caps::LOG_ENTRY));
+    // The first waits for room.
+    let used = memory.used();
+    memory.alter_faults(|faults| faults.capacity = Some(used));
+    for _ in 0..2 {
+        for _ in 0..MANY {
+            propose(&group).await.unwrap();
+        }
+        tokio::time::sleep(3 * caps::SNAPSHOT_PERIOD).await;
+    }
+    assert_eq!(group.status().snapshot, Index(0));
+    memory.alter_faults(|faults| faults.capacity = None);
+    has_snapshot_up_to(&group, 2 * MANY).await;
 }
 
 #[tokio::test(start_paused = true)]
