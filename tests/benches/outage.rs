@@ -11,7 +11,8 @@ use quorate_tests::outage::{Form, Phase, Run};
 use quorate_tests::service::{Answer, Pace};
 use tokio::time::Instant;
 
-const FORM: Form = Form { pace: Pace { rate: 1_000, keys: 24 }, deadline: Duration::from_millis(50), times: 70 };
+const FORM: Form =
+    Form { shards: None, pace: Pace { rate: 1_000, keys: 24 }, deadline: Duration::from_millis(50), times: 70 };
 
 fn main() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();

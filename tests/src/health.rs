@@ -5,13 +5,16 @@ use quorate_cli::views::health::HealthView;
 use quorate_client::admin::{Admin, ClusterStatus, ReplicaStatus, ShardStatus, Standing};
 use quorate_core::NodeId;
 
+use crate::wait::until_ok;
 use crate::{Cluster, until};
 
 /// Waits until `quorate cluster health` would have nothing to say.
 pub async fn healthy(admin: &Admin) {
-    until("the cluster is healthy", || async {
-        let status = admin.status().await.ok()?;
-        HealthView::from(&StatusView::from(status)).healthy.then_some(())
+    until_ok("the cluster is healthy", || async {
+        let status = admin.status().await.map_err(|error| error.to_string())?;
+        let health = HealthView::from(&StatusView::from(status));
+        let problems: Vec<String> = health.problems.into_iter().map(|one| one.problem).collect();
+        if health.healthy { Ok(()) } else { Err(problems.join("; ")) }
     })
     .await;
 }

@@ -7,6 +7,10 @@ use quorate_client::admin::{Admin, Apply, NewCluster};
 
 use crate::until;
 
+/// Shards for a test that is not about their number: one for each of three nodes to lead. In a debug build, the usual number keeps a busy
+/// machine from ever coming to rest.
+pub const FEW_SHARDS: u32 = 3;
+
 /// Makes a cluster of these nodes, once they can be reached; without a number of shards it has the usual one.
 ///
 /// # Panics

@@ -104,6 +104,8 @@ impl Away {
 /// How much of it.
 #[derive(Clone, Copy, Debug)]
 pub struct Form {
+    /// How many shards there are; none: the usual number.
+    pub shards: Option<u32>,
     /// What is asked.
     pub pace: Pace,
     /// How long a check waits for the cluster.
@@ -153,7 +155,7 @@ impl Run {
     pub async fn of(form: Form) -> Run {
         let counted = Counted::here();
         let mut cluster = Cluster::linked(3).await.started();
-        let admin = found(cluster.endpoints(), None).await;
+        let admin = found(cluster.endpoints(), form.shards).await;
         let policies = apply(&admin, POLICY_FILE).await;
         let client = Client::builder().endpoints(cluster.endpoints()).deadline(form.deadline);
         let client = client.connect().await.expect("the cluster can be reached");

@@ -3,6 +3,8 @@
 use std::future::Future;
 use std::time::Duration;
 
+use futures::FutureExt as _;
+
 /// Far beyond what anything here takes, also on a machine that does ten other things.
 const BOUND: Duration = Duration::from_secs(90);
 /// How often it is asked.
@@ -18,13 +20,28 @@ where
     F: FnMut() -> Fut,
     Fut: Future<Output = Option<T>>,
 {
+    until_ok(what, || ask().map(|answer| answer.ok_or_else(|| "not yet".to_owned()))).await
+}
+
+/// The same for whoever can say why there is none yet.
+///
+/// # Panics
+///
+/// After a minute and a half, with the last reason.
+pub async fn until_ok<T, F, Fut>(what: &str, mut ask: F) -> T
+where
+    F: FnMut() -> Fut,
+    Fut: Future<Output = Result<T, String>>,
+{
+    let mut last = "no answer".to_owned();
     let waited = tokio::time::timeout(BOUND, async {
         loop {
-            if let Some(answer) = ask().await {
-                return answer;
+            match ask().await {
+                Ok(answer) => return answer,
+                Err(why) => last = why,
             }
             tokio::time::sleep(PAUSE).await;
         }
     });
-    waited.await.unwrap_or_else(|_| panic!("waited {BOUND:?} in vain for: {what}"))
+    waited.await.unwrap_or_else(|_| panic!("waited {BOUND:?} in vain for: {what} ({last})"))
 }

@@ -14,11 +14,17 @@ use quorate_client::{DecidedBy, Receipt};
 use quorate_law::{Limiter, Rule};
 use quorate_tests::health::agree;
 use quorate_tests::ledger::Ledger;
+use quorate_tests::operator::FEW_SHARDS;
 use quorate_tests::outage::{Away, Counts, Form, POLICIES, Run};
 use quorate_tests::service::{Answer, Pace, Said, key_name};
 
 /// The deadline is longer than the client's own, for nodes in a debug build on a machine that does ten other things.
-const FORM: Form = Form { pace: Pace { rate: 1_000, keys: 24 }, deadline: Duration::from_millis(250), times: 10 };
+const FORM: Form = Form {
+    shards: Some(FEW_SHARDS),
+    pace: Pace { rate: 250, keys: 6 },
+    deadline: Duration::from_millis(250),
+    times: 10,
+};
 
 /// A tenth of a capacity of 25 and of 5 each second, rounded down.
 const SHARE: Rule = Rule::TokenBucket { capacity: 2, units: 5, period: 10_000_000 };

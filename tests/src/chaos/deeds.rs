@@ -158,7 +158,7 @@ pub(super) async fn full(trial: &mut Trial, leader: bool) {
         (status.leads == 0 && status.warnings.iter().any(|warning| warning.contains("disk"))).then_some(())
     })
     .await;
-    trial.load.pace(3 * trial.rate);
+    trial.load.pace(3 * trial.load.rate());
     // What the log gives back is taken as well.
     until("the log needs room that there is not", || async {
         fill(&filler, 0);

@@ -10,6 +10,7 @@ use super::trial::Trial;
 use crate::Cluster;
 use crate::draw::Draw;
 use crate::lab::Cut;
+use crate::operator::FEW_SHARDS;
 
 /// Bytes of a small disk, and of a segment of the log on it.
 const DISK: u64 = 64 << 20;
@@ -20,7 +21,8 @@ pub(super) const SEGMENT: u64 = 1 << 20;
 pub enum Ground {
     /// On machines of the [lab](crate::lab). What passes lasts ten seconds.
     Lab,
-    /// On this one, with a link before each node that can be cut. What passes lasts two.
+    /// On this one, with a link before each node that can be cut. What passes lasts two. There are few shards, and callers who wait
+    /// for their answers: a pace that the machine could keep a moment ago may be too much for it for good.
     Here,
 }
 
@@ -32,7 +34,11 @@ impl Ground {
         }
     }
 
-    fn lasts(self) -> Duration {
+    pub(super) fn shards(self) -> Option<u32> {
+        (self == Ground::Here).then_some(FEW_SHARDS)
+    }
+
+    pub(super) fn lasts(self) -> Duration {
         Duration::from_secs(if self == Ground::Lab { 10 } else { 2 })
     }
 }
@@ -152,7 +158,7 @@ impl Event {
         if matches!(self, Event::FullLeader | Event::FullFollower) {
             cluster = cluster.with_flags(&["--log-segment-bytes", &SEGMENT.to_string()]).on_small_disks(DISK);
         }
-        let mut trial = Trial::begin(cluster, members, ground.lasts(), Draw(seed)).await;
+        let mut trial = Trial::begin(cluster, members, ground, Draw(seed)).await;
         self.play(&mut trial).await;
         trial.end(self.name()).await
     }

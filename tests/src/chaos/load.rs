@@ -94,6 +94,11 @@ impl Load {
         Load { driver: tokio::spawn(async { drop(callers.join_all().await) }), shared }
     }
 
+    /// Checks a second, where they are asked at a pace.
+    pub fn rate(&self) -> u32 {
+        self.shared.rate.load(Ordering::Relaxed)
+    }
+
     /// Asks so many from now on.
     pub fn pace(&self, rate: u32) {
         self.shared.rate.store(rate.max(1), Ordering::Relaxed);

@@ -7,6 +7,7 @@ use quorate_client::Client;
 use quorate_client::admin::{Admin, ClusterStatus};
 use tokio::time::{Instant, sleep};
 
+use super::event::Ground;
 use super::load::{self, LIMIT, Load, POLICY, Said, exact};
 use super::outcome::Outcome;
 use crate::draw::Draw;
@@ -23,6 +24,8 @@ const RATE: u32 = 1_000;
 const CALM: Duration = Duration::from_secs(2);
 /// Callers that find out how much the cluster can do.
 const CALLERS: usize = 512;
+/// Callers that keep it busy where nothing is measured.
+const FEW_CALLERS: usize = 8;
 
 /// The cluster, its load, and what is noted.
 pub struct Trial {
@@ -34,8 +37,6 @@ pub struct Trial {
     pub client: Client,
     /// The load.
     pub load: Load,
-    /// Checks a second that are asked, unless an event says otherwise.
-    pub rate: u32,
     /// How long something that passes lasts.
     pub lasts: Duration,
     /// What is left to chance.
@@ -55,16 +56,18 @@ impl Trial {
     /// # Panics
     ///
     /// When the cluster cannot be made.
-    pub async fn begin(mut cluster: Cluster, members: usize, lasts: Duration, draw: Draw) -> Trial {
+    pub async fn begin(mut cluster: Cluster, members: usize, ground: Ground, draw: Draw) -> Trial {
         (0..members).for_each(|node| cluster.restart(node));
         let first = cluster.endpoints()[..members].to_vec();
-        apply(&found(first, None).await, &policies(1_000_000_000)).await;
+        apply(&found(first, ground.shards()).await, &policies(1_000_000_000)).await;
         let admin = Admin::new(cluster.endpoints()).expect("endpoints are addresses").deadline(Duration::from_secs(5));
         let client = Client::builder().endpoints(cluster.endpoints()).deadline(DEADLINE);
         let client = client.remember_denials(Duration::ZERO).connect().await.expect("the cluster can be reached");
         healthy(&admin).await;
-        let rate = RATE.min(peak(&client, CALM).await / 4).max(1);
-        let load = Load::begin(&client, rate);
+        let load = match ground {
+            Ground::Lab => Load::begin(&client, RATE.min(peak(&client, CALM).await / 4).max(1)),
+            Ground::Here => Load::of_callers(&client, FEW_CALLERS),
+        };
         until("checks are answered", || async { (load.answered() > 0).then_some(()) }).await;
         sleep(CALM).await;
         let terms = terms(&admin).await;
@@ -74,8 +77,7 @@ impl Trial {
             admin,
             client,
             load,
-            rate,
-            lasts,
+            lasts: ground.lasts(),
             draw,
             whole_logs: true,
             notes: Vec::new(),

@@ -309,6 +309,28 @@ async fn where_all_disks_are_nearly_full_leaders_stay_and_lost_ones_are_replaced
 }
 
 #[tokio::test(start_paused = true)]
+async fn nobody_waits_for_an_election_while_every_node_is_restarted() {
+    let (net, machines) = Net::cluster(3, 0).await;
+    let statuses = || net.nodes.lock().unwrap().values().map(|node| node.status()).collect::<Vec<_>>();
+    let led = || {
+        let by = |node: v1::NodeStatus| node.replicas.into_iter().filter(move |replica| replica.leader == node.id);
+        statuses().into_iter().flat_map(by).collect::<Vec<_>>()
+    };
+    // The control group, and two shards.
+    let groups = 3;
+    for machine in &machines {
+        let keep_up = || led().iter().filter(|replica| replica.lagging.is_empty()).count() == groups;
+        until("all is well", || keep_up() && statuses().iter().all(|status| status.warnings.is_empty())).await;
+        let began = Instant::now();
+        net.node(machine).hand_over().await;
+        net.stop(machine).await;
+        assert_eq!(led().len(), groups, "others lead once {} is gone", machine.address);
+        assert!(began.elapsed() < Settings::in_dir("/").raft.election_min, "that took {:?}", began.elapsed());
+        net.start(machine).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_node_that_died_before_it_voted_is_not_needed_to_know_what_time_it_is() {
     let (net, machines) = Net::cluster(1, 0).await;
     let (founder, second) = (&machines[0], NodeId(2));
