@@ -145,11 +145,14 @@ fn main() -> ExitCode {
     }
 }
 
-/// The first of some seeds in which one of the fault's own checkers finds it, and what that says; none where that seed fails
-/// without the fault, too.
+/// The first of some seeds in which one of the fault's own checkers finds it, and what that says.
+///
+/// # Errors
+///
+/// A seed that fails without the fault, too.
 #[cfg(feature = "planted")]
-fn search(row: &Row, first: &Options, seeds: Many) -> Option<(u64, Vec<String>)> {
-    let is_sound = AtomicBool::new(true);
+fn search(row: &Row, first: &Options, seeds: Many) -> Result<Option<(u64, Vec<String>)>, u64> {
+    let unsound = std::sync::OnceLock::new();
     let run = |options: &Options| {
         let mut outcome = apart(options);
         outcome.wrongs.retain(|wrong| row.is_found_by(wrong));
@@ -159,7 +162,7 @@ fn search(row: &Row, first: &Options, seeds: Many) -> Option<(u64, Vec<String>)>
             let control = apart(&without);
             if !control.wrongs.is_empty() {
                 tell(&without, &control);
-                is_sound.store(false, Ordering::Relaxed);
+                unsound.get_or_init(|| options.seed);
             }
         }
         outcome
@@ -167,7 +170,7 @@ fn search(row: &Row, first: &Options, seeds: Many) -> Option<(u64, Vec<String>)>
     // None is run twice: that it came to another story would not be the fault's doing.
     let seeds = Many { again: u64::MAX, ..seeds };
     let summary = many(first, seeds, run, |_| {}, |so_far| so_far.failed.is_empty() && !is_interrupted());
-    summary.failed.into_iter().min().filter(|_| is_sound.into_inner())
+    unsound.into_inner().map_or_else(|| Ok(summary.failed.into_iter().min()), Err)
 }
 
 /// Plants faults, one after the other; how many were caught, and of how many.
@@ -187,14 +190,18 @@ fn planted(args: &Args, name: &str) -> (usize, usize) {
         let first = Options { planted: Some(fault), theme: args.theme.or(row.theme), ..args.options() };
         // Any change to the code may make other stories of the seeds. As long as none has, one is enough.
         let known = || search(&row, &Options { seed: row.seed, ..first.clone() }, args.many(1));
-        let known = (!args.search).then(known).flatten();
-        match known.or_else(|| search(&row, &first, args.many(args.budget))) {
-            Some((seed, wrongs)) => {
+        let mut found = if args.search { Ok(None) } else { known() };
+        if found == Ok(None) {
+            found = search(&row, &first, args.many(args.budget));
+        }
+        match found {
+            Ok(Some((seed, wrongs))) => {
                 println!("{fault:?}: caught by seed {seed}: {:.200}", wrongs.join("; "));
                 caught += 1;
             }
-            None if is_interrupted() => break,
-            None => println!("WRONG {fault:?}: not found in {} seeds by {:?}", args.budget, row.checkers),
+            Err(seed) => println!("WRONG {fault:?}: seed {seed} fails without it, too"),
+            Ok(None) if is_interrupted() => break,
+            Ok(None) => println!("WRONG {fault:?}: not found in {} seeds by {:?}", args.budget, row.checkers),
         }
     }
     (caught, chosen.len())

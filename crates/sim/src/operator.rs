@@ -348,8 +348,10 @@ impl World {
     }
 
     /// Whether a node may come to its end for that reason: it is no member any more, or has yet to be given a place.
-    pub(super) fn may_end(&mut self, here: Machine) -> bool {
-        let Some(state) = self.newest() else { return false };
+    pub(super) fn may_end(&mut self, here: Machine, why: &str) -> bool {
+        // Whoever told it so may be down by the time that it hears of it.
+        let seen = self.shared.tap.seen().agreed.last_key_value().map(|(_, (_, state))| Arc::clone(state));
+        let Some(state) = seen.into_iter().chain(self.newest()).max_by_key(|state| state.epoch) else { return false };
         let id = self.shared.nodes.get(here).map_or(0, |node| node.identify().node_id);
         if id > 0 {
             return !state.nodes.contains_key(&NodeId(id)) && state.last_node >= NodeId(id);
@@ -359,9 +361,9 @@ impl World {
         {
             return !state.nodes.contains_key(&node);
         }
-        // Its address is that of the node that it is to replace, and that one still has its place.
+        // Its address is that of the node that it is to replace, and that one still had its place when it asked.
         let waits = matches!(self.errand, Some(Errand::Replace(lost, heir)) if heir == here
-            && state.nodes.get(&lost).is_some_and(|node| node.address == address(here)));
+            && why.contains(&format!("{} is {lost}'s address", address(here))));
         if waits {
             let again = self.random.random_range(500_000..1_500_000);
             self.later(again, Action::Start(here));

@@ -381,7 +381,7 @@ impl World {
         } else if is_fatal == Some(true) {
             self.shared.fired.count(Fault::RotFound);
             self.machines[here].duty = Duty::Lost;
-        } else if !self.may_end(here) {
+        } else if !self.may_end(here, why) {
             return self.shared.trace.wrong("it comes back", format!("machine {here}: {why}"));
         }
         self.shared.trace.line(format_args!("the node of machine {here} has ended: {why}"));
@@ -547,6 +547,21 @@ mod tests {
             world.start(0);
             let is_back = |world: &World| world.newest().is_some_and(|state| state.policies.version == known);
             assert!(world.until(PATIENCE, is_back));
+        });
+    }
+
+    #[test]
+    fn a_refusal_holds_though_nobody_is_up_who_gave_it() {
+        with_world(|world| {
+            make_cluster(world);
+            assert!(world.until(PATIENCE, |world| !world.shared.tap.seen().agreed.is_empty()));
+            world.machines[0].stop(true);
+            assert!(world.newest().is_none());
+            let refused = "n1:7600 is n1's address, and the node there has an empty data directory";
+            assert!(!world.may_end(0, refused), "no disk was lost");
+            world.errand = Some(Errand::Replace(quorate_core::NodeId(1), 0));
+            assert!(world.may_end(0, refused));
+            assert!(!world.may_end(0, "it panicked"), "nothing else is excused by that");
         });
     }
 
