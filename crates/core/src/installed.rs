@@ -73,7 +73,7 @@ impl Installed {
     pub(crate) fn restored(set: PolicySet, rules: Vec<Rule>, highest: PolicyId) -> Option<Self> {
         let fits = is_valid(&set)
             && set.policies.len() == rules.len()
-            && set.policies.iter().zip(&rules).all(|(policy, rule)| policy.id == rule.id)
+            && set.policies.iter().zip(&rules).all(|(policy, rule)| policy.id == rule.id && rule.id <= highest)
             && rules.iter().all(|rule| rule.past.len() < GENERATIONS && rule.past.len() as u64 <= rule.generation)
             && rules.iter().flat_map(|rule| &rule.past).all(Past::is_valid);
         fits.then(|| Installed { set: sync::Arc::new(set), rules, highest })

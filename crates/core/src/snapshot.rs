@@ -6,7 +6,8 @@
 //! ```
 //!
 //! The crc is over length, section, number and payload; blocks are numbered from 0, so that none is lost, doubled or moved. A
-//! section is the payloads of all blocks that carry its number; sections that a reader does not know are skipped. The last
+//! section is the payloads of all blocks that carry its number. Those that a reader does not know are skipped; the others come in
+//! the order of their numbers, because each is held against those before it, and head and policies are one block each. The last
 //! block holds the digest: a reader computes it again from what it read, and loads nothing unless the two are equal. So a
 //! snapshot that was cut, damaged or put together wrongly is an error, never a state. In version 1 of the format the digest was
 //! computed otherwise: those snapshots are read by their checksums alone.
@@ -315,6 +316,8 @@ impl<'a> BlockReader<'a> {
 struct Building {
     shard: Option<Shard>,
     sessions: Vec<Session>,
+    /// The lowest section that may still come.
+    due: u32,
     /// What does not fit together, if anything does not.
     misfit: Option<&'static str>,
 }
@@ -322,6 +325,13 @@ struct Building {
 impl Building {
     /// Reads a block of a section; the digest that the snapshot says it has, at its end.
     fn read(&mut self, section: u32, from: &mut Reader<'_>) -> Result<Option<Digest>, DecodeError> {
+        if (HEAD..=FRAMES).contains(&section) {
+            if section < self.due {
+                self.misfit = Some("the order of its sections");
+                return Ok(None);
+            }
+            self.due = if matches!(section, HEAD | POLICIES) { section + 1 } else { section };
+        }
         if section == HEAD {
             self.shard = Some(get_head(from)?);
             return Ok(None);
@@ -394,7 +404,8 @@ impl Building {
 /// Reads a key with its state; false where it cannot be one of this shard.
 fn read_key(shard: &mut Shard, from: &mut Reader<'_>) -> Result<bool, DecodeError> {
     let (key, entry) = get_entry(from)?;
-    if shard.table.has(key) {
+    // The key of a policy that was taken away is swept before that id comes back. One of an id that is yet to come would not be.
+    if shard.table.has(key) || key.policy > shard.installed.highest() {
         return Ok(false);
     }
     if let Some(at) = shard.installed.find(key.policy) {
@@ -523,6 +534,66 @@ fn get_frame(from: &mut Reader<'_>) -> Result<(SessionId, Frame), DecodeError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ids::{PolicyVersion, Position};
+    use crate::limit::State;
+    use crate::policy::{Algorithm, Policy, PolicySet};
+    use crate::units::Span;
+
+    /// A shard with policy 2, and a key of that policy or another.
+    fn with_key_of(policy: u32) -> Shard {
+        let mut shard = Shard::new(ShardId(1), Arc::WHOLE);
+        let algorithm = Algorithm::FixedWindow { limit: 5, window: Span(1_000) };
+        let policies = vec![Policy { id: PolicyId(2), ..Policy::new("p", algorithm) }];
+        shard.installed.install(PolicySet { version: PolicyVersion(1), policies }, Position::default(), Stamp(0));
+        let key = Key { policy: PolicyId(policy), ..Key::default() };
+        shard.table.put(key, 0, State::FixedWindow { window: 0, used: 1 });
+        shard
+    }
+
+    /// What does not fit in a snapshot of these sections of a shard, whatever its digest says.
+    fn misfit(shard: &Shard, sections: &[u32]) -> Option<&'static str> {
+        let mut building = Building::default();
+        for &section in sections {
+            let mut payload = Vec::new();
+            match section {
+                HEAD => put_head(&mut payload, shard),
+                POLICIES => put_policies(&mut payload, &shard.installed),
+                KEYS => shard.table.from(Key::default()).for_each(|(key, entry)| put_entry(&mut payload, key, &entry)),
+                _ => {}
+            }
+            building.read(section, &mut Reader::new(&payload)).unwrap();
+        }
+        building.misfit
+    }
+
+    #[test]
+    fn no_block_replaces_what_keys_were_held_against() {
+        let shard = with_key_of(2);
+        assert_eq!(misfit(&shard, &[HEAD, 99, POLICIES, 0, KEYS, RESETS, RESETS, FRAMES]), None);
+        for sections in [
+            &[HEAD, POLICIES, KEYS, POLICIES][..],
+            &[HEAD, POLICIES, KEYS, HEAD],
+            &[HEAD, KEYS, POLICIES],
+            &[HEAD, POLICIES, POLICIES],
+            &[HEAD, POLICIES, FRAMES, SESSIONS],
+        ] {
+            assert_eq!(misfit(&shard, sections), Some("the order of its sections"), "{sections:?}");
+        }
+    }
+
+    #[test]
+    fn a_key_may_outlive_its_policy_but_not_come_before_it() {
+        assert_eq!(misfit(&with_key_of(1), &[HEAD, POLICIES, KEYS]), None);
+        assert_eq!(misfit(&with_key_of(3), &[HEAD, POLICIES, KEYS]), Some("its keys"));
+    }
+
+    #[test]
+    fn no_policy_is_above_the_highest() {
+        let had = with_key_of(2).installed;
+        let restored = |id| Installed::restored(PolicySet::clone(had.set()), had.rules().to_vec(), PolicyId(id));
+        assert!(restored(2).is_some());
+        assert!(restored(1).is_none());
+    }
 
     #[test]
     fn what_could_not_be_read_again_is_not_written() {

@@ -1,13 +1,13 @@
 //! A shard's snapshot: what loads has the digest that it says, is written as the same bytes again, and goes on like the shard that it
-//! was taken of.
+//! was taken of, through states whose snapshots load.
 //!
 //! ```text
 //!  0 magic   4 version   8 blocks: length, section, number, crc, payload        the last one holds the digest
 //! ```
 
 use quorate_core::{
-    Arc, Batch, Check, Command, Cost, FrameId, Group, Index, Limit, PolicyId, Sequence, SessionId, Shard, ShardId,
-    SnapshotError, Span, Term,
+    Algorithm, Arc, Batch, Check, Command, Cost, DecodeError, FrameId, Group, Index, Limit, Policy, PolicyId,
+    PolicySet, PolicyVersion, Sequence, SessionId, Shard, ShardId, SnapshotError, Span, Term,
 };
 
 use super::model::{self, KEYS, shard};
@@ -40,6 +40,12 @@ fn run(bytes: &[u8]) {
         let answers = shard.apply(Term(9), index, &batch, true);
         assert_eq!(twin.apply(Term(9), index, &batch, true), answers);
         assert_eq!(twin.digest(), shard.digest());
+        match restored(&written(&shard)) {
+            Ok(again) => twin = again,
+            // It was made up to have happened 2^63 times, and has happened once more.
+            Err(SnapshotError::Malformed { source: DecodeError::OutOfBounds("a count"), .. }) => {}
+            Err(error) => panic!("after entry {index:?}: {error}"),
+        }
     }
 }
 
@@ -61,7 +67,8 @@ fn mend(bytes: &mut [u8]) -> Option<usize> {
     }
 }
 
-/// Every key that the histories know, frames that their sessions may have sent before, and a day in which everything comes back.
+/// Every key that the histories know, frames that their sessions may have sent before, other policies, and a day in which
+/// everything comes back.
 fn what_comes_next(shard: &Shard) -> Vec<Batch> {
     let policies = shard.policies().policies.iter().map(|policy| policy.id);
     let limits = policies.chain([PolicyId(1)]).take(12).flat_map(|policy| {
@@ -81,8 +88,17 @@ fn what_comes_next(shard: &Shard) -> Vec<Batch> {
     let groups = again.chain([Group { frame: None, commands: checks.clone() }]).collect();
     let stamp = shard.stamp();
     let later = stamp.saturating_add(Span(86_400_000_000));
-    let tick = || vec![Group { frame: None, commands: vec![(0, Command::Tick)] }];
-    vec![Batch { stamp, groups }, Batch { stamp: later, groups: tick() }, Batch { stamp: later, groups: tick() }]
+    let only = |stamp, command| Batch { stamp, groups: vec![Group { frame: None, commands: vec![(0, command)] }] };
+    let install = only(stamp, Command::Install(next_policies(shard.policies())));
+    vec![Batch { stamp, groups }, install, only(later, Command::Tick), only(later, Command::Tick)]
+}
+
+/// The first policy goes, each of the others gets the algorithm of the one before it, and a new one comes.
+fn next_policies(set: &PolicySet) -> PolicySet {
+    let changed = set.policies.windows(2).map(|pair| Policy { algorithm: pair[0].algorithm, ..pair[1].clone() });
+    let id = PolicyId(set.policies.last().map_or(1, |last| last.id.0.saturating_add(1)));
+    let new = Policy { id, ..Policy::new("new", Algorithm::FixedWindow { limit: 5, window: Span(1_000_000) }) };
+    PolicySet { version: PolicyVersion(set.version.0.saturating_add(1)), policies: changed.chain([new]).collect() }
 }
 
 pub(super) fn written(shard: &Shard) -> Vec<u8> {

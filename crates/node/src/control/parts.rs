@@ -89,6 +89,9 @@ impl ControlState {
         if counts != [head.nodes, head.shards, head.policies, head.history] {
             return Err("parts of it are missing".to_owned());
         }
+        if policies.iter().any(|policy| policy.id > head.last_policy) {
+            return Err("a policy of it has an id that is yet to be given".to_owned());
+        }
         let mut shards: Vec<ShardInfo> = shards.into_iter().map(ShardInfo::from_wire).collect();
         shards.sort_by_key(|shard| shard.arc.start);
         let policies: Result<Vec<_>, _> = policies.iter().map(policy_from_wire).collect();
@@ -211,6 +214,13 @@ mod tests {
             parts.insert(other.clone(), part);
             assert!(ControlState::from_parts(&parts, COMMANDS_VERSION).unwrap_err().contains(&other));
         }
+    }
+
+    #[test]
+    fn a_policy_whose_id_would_be_given_again_is_found() {
+        let mut state = lived();
+        state.last_policy = PolicyId(state.policies.policies.last().unwrap().id.0 - 1);
+        assert!(ControlState::decode(&state.encode(), COMMANDS_VERSION).unwrap_err().contains("yet to be given"));
     }
 
     #[test]
