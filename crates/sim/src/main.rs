@@ -2,13 +2,14 @@
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "it is what the program is for")]
 
-use std::io::Write as _;
 use std::num::NonZeroUsize;
 use std::os::unix::process::{CommandExt as _, parent_id};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+// These do not panic once the reader has had enough.
+use anstream::{eprintln, println};
 use clap::{CommandFactory as _, Parser};
 #[cfg(feature = "planted")]
 use quorate_core::planted::Planted;
@@ -236,7 +237,7 @@ fn outcome(options: &Options, asker: u32) -> ExitCode {
 fn hand_in(outcome: &Outcome) -> ExitCode {
     match serde_json::to_string(outcome) {
         Ok(line) => {
-            println!("{line}");
+            std::println!("{line}");
             ExitCode::SUCCESS
         }
         Err(_) => ExitCode::FAILURE,
@@ -260,10 +261,8 @@ fn apart(options: &Options) -> Outcome {
 
 fn one(options: &Options) -> ExitCode {
     let outcome = quorate_sim::run(&Options { told: true, ..options.clone() });
-    // Whoever reads it may have had enough.
-    if outcome.story.iter().try_for_each(|line| writeln!(std::io::stdout(), "{line}")).is_ok() {
-        tell(options, &outcome);
-    }
+    outcome.story.iter().for_each(|line| println!("{line}"));
+    tell(options, &outcome);
     if outcome.wrongs.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 

@@ -70,6 +70,17 @@ fn a_second_interrupt_ends_what_is_under_way() {
 }
 
 #[test]
+fn it_ends_well_though_nobody_reads_what_it_says() {
+    for seeds in [&["1"][..], &["--seeds", "1"]] {
+        let (_, closed) = std::io::pipe().unwrap();
+        let mut sim = Command::new(env!("CARGO_BIN_EXE_sim"));
+        sim.args(seeds).args(["--theme", "any", "--nodes", "1", "--strikes", "0", "--lasts", "1000"]);
+        let ended = sim.stdout(closed.try_clone().unwrap()).stderr(closed).status().unwrap();
+        assert_eq!(ended.code(), Some(0), "{seeds:?}");
+    }
+}
+
+#[test]
 fn what_would_run_nothing_or_something_else_is_refused() {
     let last = u64::MAX.to_string();
     for wrong in [&["--threads", "0"][..], &["--from", &last], &["1", "--seeds", "2"], &["1", "--clients", "0"]] {
