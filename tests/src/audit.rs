@@ -5,13 +5,13 @@ use std::time::Duration;
 use quorate_client::Client;
 use quorate_client::admin::Admin;
 
+use crate::Cluster;
 use crate::chaos::load::{Check, LIMIT, Load, POLICY, Said, exact, text};
 use crate::draw::Draw;
 use crate::frail::{Death, Trouble, Write};
 use crate::health::{agree, has_recovered, leader};
 use crate::ledger::Ledger;
 use crate::operator::{apply, found, yearly};
-use crate::{Cluster, until};
 
 /// Longer than all nodes are ever away: every check has its answer.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -48,8 +48,7 @@ impl Audit {
 
     /// Waits until so many more checks are answered.
     pub async fn answers(&self, more: usize) {
-        let enough = self.load.answered() + more;
-        until("checks are answered", || async { (self.load.answered() >= enough).then_some(()) }).await;
+        self.load.answers(more).await;
     }
 
     /// A node dies in a write, be it a leader or not; or all do that have nobody left to write for. Those are started again but for the

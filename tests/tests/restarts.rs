@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use quorate_client::Client;
+use quorate_tests::Cluster;
 use quorate_tests::chaos::load::{LIMIT, Load, POLICY, Said, exact};
 use quorate_tests::health::healthy;
 use quorate_tests::operator::{FEW_SHARDS, apply, found, yearly};
-use quorate_tests::{Cluster, until};
 
 /// Five times the defaults, so that the time of an election stands out from that of a busy machine.
 const TIMINGS: [&str; 3] = ["--raft-heartbeat-ms=500", "--raft-election-min-ms=1500", "--raft-election-max-ms=3500"];
@@ -15,11 +15,6 @@ const DEADLINE: Duration = Duration::from_secs(5);
 const CALLERS: usize = 16;
 /// Checks that are answered while a node is away, and once it is back: some for each shard.
 const CHECKS: usize = 200;
-
-async fn goes_on(load: &Load) {
-    let enough = load.answered() + CHECKS;
-    until("checks are answered", || async { (load.answered() >= enough).then_some(()) }).await;
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_check_fails_while_every_node_is_restarted() {
@@ -32,9 +27,9 @@ async fn no_check_fails_while_every_node_is_restarted() {
 
     let load = Load::of_callers(&client, CALLERS);
     for node in 0..3 {
-        goes_on(&load).await;
+        load.answers(CHECKS).await;
         assert!(cluster.stopped(node).await, "a node that is asked to stops well: {}", cluster.log(node));
-        goes_on(&load).await;
+        load.answers(CHECKS).await;
         cluster.restart(node);
         healthy(&admin).await;
     }

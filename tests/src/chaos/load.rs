@@ -14,7 +14,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
 use crate::ledger::Place;
-use crate::load;
+use crate::{load, until};
 
 /// What each key is granted.
 pub const LIMIT: u64 = 25;
@@ -104,9 +104,10 @@ impl Load {
         self.shared.rate.store(rate.max(1), Ordering::Relaxed);
     }
 
-    /// How many were answered or given up.
-    pub fn answered(&self) -> usize {
-        self.shared.checks().len()
+    /// Waits until so many more checks are answered or given up.
+    pub async fn answers(&self, more: usize) {
+        let enough = self.shared.checks().len() + more;
+        until("checks are answered", || async { (self.shared.checks().len() >= enough).then_some(()) }).await;
     }
 
     /// Asks nothing more, waits for what is under way, and returns all of it.

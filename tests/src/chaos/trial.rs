@@ -68,7 +68,7 @@ impl Trial {
             Ground::Lab => Load::begin(&client, RATE.min(peak(&client, CALM).await / 4).max(1)),
             Ground::Here => Load::of_callers(&client, FEW_CALLERS),
         };
-        until("checks are answered", || async { (load.answered() > 0).then_some(()) }).await;
+        load.answers(1).await;
         sleep(CALM).await;
         let terms = terms(&admin).await;
         let (faults, whole) = (Vec::new(), Vec::new());
