@@ -181,6 +181,7 @@ impl NodeMachine {
         self.boots += 1;
         let seed = self.seed.wrapping_add(self.boots.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let runtime = runtime(seed);
+        self.shared.trace.runs_on(&runtime, self.here);
         let disk = self.disk.mount().expect("the process before it is gone");
         self.disk.set_faults(self.faults());
         self.shared.net.start(self.here, Some(self.disk.clone()));

@@ -18,6 +18,7 @@ use quorate_sim::many::{ANOTHER_STORY, Many, Summary, many};
 #[cfg(feature = "planted")]
 use quorate_sim::planted::{self, Row};
 use quorate_sim::shrink::shrink;
+use quorate_sim::trace::Log;
 use quorate_sim::{CLIENT_COUNT, Options, Outcome};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::Runtime;
@@ -135,7 +136,7 @@ fn main() -> ExitCode {
         misused("there are not so many seeds after that of `--from`: begin with a lower one");
     }
     if let Some(level) = &args.log {
-        tracing_subscriber::fmt().with_env_filter(level).without_time().with_writer(std::io::stderr).init();
+        tracing_subscriber::fmt().with_env_filter(level).without_time().with_ansi(false).with_writer(|| Log).init();
     }
     if let Some(asker) = args.outcome {
         return outcome(&args.options(), asker);
@@ -354,7 +355,7 @@ fn tell(options: &Options, outcome: &Outcome) {
     }
     if !outcome.wrongs.is_empty() {
         let twice = if outcome.wrongs == [ANOTHER_STORY] { "--seeds 1 --again 1 --from " } else { "" };
-        println!("  repeat it: just sim {twice}{}", options.arguments().join(" "));
+        println!("  repeat it: cargo sim {twice}{}", options.arguments().join(" "));
     }
 }
 

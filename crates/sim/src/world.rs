@@ -178,6 +178,7 @@ impl World {
     fn new(options: &Options) -> World {
         let mut random = SmallRng::seed_from_u64(options.seed);
         let (trace, fired) = (Trace::new(options.told, options.hashed), Fired::default());
+        trace.take_log();
         let shared = Shared {
             net: Net::new(random.random(), MACHINES + 1, fired.clone()),
             nodes: Nodes::default(),

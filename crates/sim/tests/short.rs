@@ -30,6 +30,18 @@ fn the_same_seed_is_the_same_story() {
 }
 
 #[test]
+fn what_is_logged_stands_in_the_story_and_changes_nothing_of_it() {
+    let story = |more: &[&str]| {
+        let mut sim = Command::new(env!("CARGO_BIN_EXE_sim"));
+        sim.args(["1", "--theme", "any", "--nodes", "2", "--strikes", "0", "--lasts", "1000"]).args(more);
+        String::from_utf8(sim.output().unwrap().stdout).unwrap()
+    };
+    let (plain, logged) = (story(&[]), story(&["--log", "info"]));
+    assert!(logged.contains(" machine 0 logged: INFO ") && logged.contains(" machine 1 logged: INFO "));
+    assert_eq!(last(&logged), last(&plain));
+}
+
+#[test]
 fn other_seeds_are_other_stories() {
     assert_ne!(seed(3).0, seed(4).0);
 }

@@ -446,7 +446,7 @@ fn stands(ruling: &Ruling<'_>, law: &Limiter, answer: &Told, situation: &Situati
     let asked = true_waits::Asked { now, cost: ruling.cost.get(), late, granted: ruling.granted };
     let rule = Rule::from(&ruling.policy.algorithm);
     let waits = true_waits::of_limit(law, rule, answer, &asked);
-    Ok(waits.map_err(|what| format!("{what} of {}, which was {answer:?}", ruling.policy.name)))
+    Ok(waits.map_err(|what| format!("policy {}: {what}", ruling.policy.name)))
 }
 
 #[cfg(test)]
@@ -533,7 +533,7 @@ mod tests {
     #[test]
     fn a_wait_that_is_not_true_is_told_beside_the_rest() {
         let lawful = told_until(WINDOW.0 - 1, OnFull::Refuse, 1, 3).unwrap();
-        assert!(lawful.untrue.unwrap().contains("reset_after is not what the law says"));
+        assert!(lawful.untrue.unwrap().contains("policy window: reset_after is too short"));
         assert_eq!(lawful.charged.len(), 2);
     }
 

@@ -23,15 +23,19 @@ pub fn of_limit(law: &Limiter, rule: Rule, answer: &Told, asked: &Asked) -> Foun
     let Asked { now, cost, late, granted } = *asked;
     let reset = Time::from(answer.reset_after);
     let is_new = |wait: Time| law.idle_until(now + wait).is_new();
-    if !is_new(reset) || (reset > 0 && is_new(reset - 1)) {
-        return Err("reset_after is not what the law says".to_owned());
+    if !is_new(reset) {
+        return Err(format!("reset_after is too short: after {reset} µs the key is not as good as new"));
+    }
+    if reset > 0 && is_new(reset - 1) {
+        return Err(format!("reset_after is too long: the key is as good as new before {reset} µs"));
     }
     let grants = |wait: Time| law.idle_until(now + wait).grants(cost, late);
     match answer.retry_after.map(Time::from) {
         Some(_) if granted => Err("there is a retry_after after a grant".to_owned()),
         None if granted => Ok(()),
         Some(wait) if wait > 0 && grants(wait) && !grants(wait - 1) => Ok(()),
-        Some(_) => Err("retry_after is not what the law says".to_owned()),
+        Some(wait) if wait > 0 && grants(wait) => Err(format!("retry_after is too long: less than {wait} µs would do")),
+        Some(wait) => Err(format!("retry_after is too short: after {wait} µs it is still denied")),
         None => {
             let mut idle = Limiter::new(rule);
             idle.pass(now);
