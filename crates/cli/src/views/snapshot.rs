@@ -42,7 +42,7 @@ impl View for SnapshotView {
     fn table(&self) -> String {
         let keys: u64 = self.groups.iter().filter_map(|group| group.keys).sum();
         let head = format!(
-            "cluster  {} ({})\nsaved    {} by quorated {}\nholds    {} keys, {} bytes; all of it is sound\n\n",
+            "cluster  {} ({})\nsaved    {} by quorated {}\nholds    {} keys, {} bytes; none of it is damaged\n\n",
             self.cluster_name,
             self.cluster_id,
             time(self.saved_at_us),

@@ -10,8 +10,12 @@ use std::sync::Arc;
 use quorate_backup::{BackupError, Group, Head, Place, Reader};
 use quorate_core::{GroupId, PolicySet, PolicyVersion, Stamp};
 
-use crate::control::{COMMANDS_VERSION, ControlState};
+use crate::control::state::check_ring;
+use crate::control::{COMMANDS_VERSION, ControlState, PutPolicies};
 use crate::identity::ClusterId;
+
+/// No cluster counts so far, and one that begins below it never comes to the end of a counter.
+const MOST: u64 = u64::MAX / 4;
 
 /// The groups of one cluster, each from that of several files in which it goes furthest.
 #[derive(Debug)]
@@ -28,13 +32,16 @@ struct Found {
     file: Arc<File>,
     place: Place,
     group: Group,
+    /// That of a shard.
+    arc: Option<quorate_core::Arc>,
 }
 
 impl Contents {
     /// Reads the files whole, and checks all that is in them. Blocks.
     ///
     /// # Errors
-    /// A file cannot be read or is damaged, they are of different clusters, or a group is in none of them; in words.
+    /// A file cannot be read or is damaged, they are of different clusters, a group is in none of them, or no cluster could go on from
+    /// them; in words.
     pub fn read(paths: &[PathBuf]) -> Result<Contents, String> {
         let mut head: Option<Head> = None;
         let mut control: Option<(Group, ControlState)> = None;
@@ -55,7 +62,7 @@ impl Contents {
                 head = Some(reader.head().clone());
             }
             while let Some(group) = reader.next_group().map_err(|error| told(&error))? {
-                let place = reader.place();
+                let (place, mut arc) = (reader.place(), None);
                 if group.id == GroupId::CONTROL {
                     let mut bytes = Vec::new();
                     reader.group_data().read_to_end(&mut bytes).map_err(|error| told(&BackupError::from(error)))?;
@@ -68,10 +75,11 @@ impl Contents {
                     if GroupId::from(shard.id()) != group.id {
                         return Err(told(&format!("what it has of group {} is {}", group.id.0, shard.id())));
                     }
+                    arc = Some(shard.arc());
                     in_force.entry(shard.policies().version).or_insert_with(|| Arc::clone(shard.policies()));
                 }
                 if groups.get(&group.id).is_none_or(|known| is_further(&group, &known.group)) {
-                    groups.insert(group.id, Found { file: Arc::clone(&file), place, group });
+                    groups.insert(group.id, Found { file: Arc::clone(&file), place, group, arc });
                 }
             }
         }
@@ -80,15 +88,9 @@ impl Contents {
         if !control.is_born() {
             return Err("the cluster had not been made yet when this was saved".to_owned());
         }
-        // What is left of the control group may end before a change that some shards have already. Without that change the next one would get
-        // its number, and those shards would take it for the one that they have.
-        for policies in in_force.into_values() {
-            let ids = policies.policies.iter().map(|policy| policy.id);
-            control.last_policy = ids.fold(control.last_policy, Ord::max);
-            if policies.version > control.policies.version {
-                control.policies = policies;
-            }
-        }
+        in_force.into_values().for_each(|policies| adopt(&mut control, policies));
+        can_go_on(&control, &groups)
+            .map_err(|problem| format!("no cluster has saved this: {problem}; take another backup"))?;
         let missing = control.shards.iter().filter(|shard| !groups.contains_key(&shard.id.into()));
         let missing: Vec<String> = missing.map(|shard| shard.id.to_string()).collect();
         if !missing.is_empty() {
@@ -117,10 +119,37 @@ impl Contents {
         &self,
         group: GroupId,
     ) -> Option<(Group, impl FnOnce(&mut dyn io::Write) -> io::Result<()> + Send + use<>)> {
-        let Found { file, place, group } = self.groups.get(&group)?.clone();
+        let Found { file, place, group, .. } = self.groups.get(&group)?.clone();
         let head = self.head.clone();
         Some((group, move |to: &mut dyn io::Write| copy(&file, head, place, to)))
     }
+}
+
+/// Makes the control state fit policies that a shard has in force. Those were committed. What is left of the control group may end before
+/// them, or in another change of the same version that never was; and a shard takes no set of a version that it has.
+fn adopt(control: &mut ControlState, policies: Arc<PolicySet>) {
+    let ids = policies.policies.iter().map(|policy| policy.id);
+    control.last_policy = ids.fold(control.last_policy, Ord::max);
+    if policies.version >= control.policies.version && policies != control.policies {
+        control.history.retain(|record| record.version < policies.version);
+        control.policies = policies;
+    }
+}
+
+/// Whether nodes can start from it, and clients use them: checksums only say that it is as it was written.
+fn can_go_on(control: &ControlState, groups: &BTreeMap<GroupId, Found>) -> Result<(), String> {
+    let ends = groups.values().flat_map(|found| [found.group.term.0, found.group.index.0]);
+    if ends.chain([control.epoch.0, control.policies.version.0]).any(|count| count > MOST) {
+        return Err("a term, an index, the epoch or the version of the policies is too high".to_owned());
+    }
+    check_ring(&control.shards)?;
+    for shard in &control.shards {
+        if groups.get(&shard.id.into()).is_some_and(|found| found.arc != Some(shard.arc)) {
+            return Err(format!("{} holds another arc than the cluster has given it", shard.id));
+        }
+    }
+    let all = PutPolicies { policies: control.policies.policies.clone(), ..PutPolicies::default() };
+    control.preview(&all).map(drop).map_err(|refusal| refusal.to_string())
 }
 
 fn copy(mut file: &File, head: Head, place: Place, to: &mut dyn io::Write) -> io::Result<()> {

@@ -6,6 +6,7 @@ use std::io;
 
 use prost::Message as _;
 use quorate_core::{GroupId, NodeId, ShardId, Term};
+use quorate_proto::convert::policy_to_wire;
 use siphasher::sip128::{Hasher128 as _, SipHasher13};
 
 use super::contents::Contents;
@@ -154,6 +155,7 @@ fn cluster_id(contents: &Contents, beginning: &ControlState, token: &str) -> [u8
     put(beginning.name.as_bytes());
     put(&beginning.replicas.to_le_bytes());
     put(&beginning.policies.version.0.to_le_bytes());
+    beginning.policies.policies.iter().for_each(|policy| put(&policy_to_wire(policy).encode_to_vec()));
     put(&beginning.last_policy.0.to_le_bytes());
     beginning.nodes.values().for_each(|node| put(&node.to_wire().encode_to_vec()));
     beginning.shards.iter().for_each(|shard| put(&shard.to_wire().encode_to_vec()));
@@ -174,11 +176,16 @@ mod tests {
 
     /// A backup of three nodes and two shards, the first of which has those policies.
     fn contents(policies: PolicySet) -> Contents {
-        let (state, mut file) = (lived(), tempfile::NamedTempFile::new().unwrap());
+        read(&lived(), policies, (2, 40)).unwrap()
+    }
+
+    /// The same shards beside any control state; all groups end at that term and index.
+    fn read(state: &ControlState, policies: PolicySet, (term, index): (u64, u64)) -> Result<Contents, String> {
+        let mut file = tempfile::NamedTempFile::new().unwrap();
         let head = Head { cluster_id: state.cluster_id, cluster_name: state.name.clone(), ..Head::default() };
-        let group = |id| Group { id, term: Term(2), index: Index(40) };
+        let group = |id| Group { id, term: Term(term), index: Index(index) };
         let mut writer = Writer::begin(Vec::new(), &head).unwrap();
-        for (info, set) in state.shards.iter().zip([policies, PolicySet::default()]) {
+        for (info, set) in lived().shards.iter().zip([policies, PolicySet::default()]) {
             let mut shard = Shard::new(info.id, info.arc);
             shard.apply_one(Term(2), Index(40), Stamp(1), &Command::Install(set));
             writer.group(&group(info.id.into())).unwrap();
@@ -187,7 +194,7 @@ mod tests {
         writer.group(&group(GroupId::CONTROL)).unwrap();
         writer.data(&state.encode()).unwrap();
         file.write_all(&writer.end().unwrap()).unwrap();
-        Contents::read(&[file.path().to_owned()]).unwrap()
+        Contents::read(&[file.path().to_owned()])
     }
 
     fn plan() -> Plan {
@@ -212,6 +219,41 @@ mod tests {
         assert_eq!(state.policies.policies, [policy("newer", 9), policy("next", 10)]);
         let cluster = |contents| planned(contents, &plan()).unwrap().cluster;
         assert_ne!(cluster(&with), cluster(&without), "they begin with other policies");
+    }
+
+    #[test]
+    fn a_change_that_was_never_committed_yields_to_the_one_of_its_version_that_was() {
+        let mut committed = PolicySet::clone(&lived().policies);
+        let agreed = contents(committed.clone());
+        assert_eq!(*agreed.control(), lived());
+
+        committed.policies[2].algorithm = Algorithm::FixedWindow { limit: 9, window: Span(1_000_000) };
+        let forked = contents(committed.clone());
+        assert_eq!(*forked.control().policies, committed);
+        let history: Vec<_> = forked.control().history.iter().map(|record| record.version.0).collect();
+        assert_eq!(history, [1, 2]);
+        assert_ne!(planned(&forked, &plan()), planned(&agreed, &plan()), "they begin with other policies");
+    }
+
+    #[test]
+    fn what_no_cluster_could_go_on_from_is_refused() {
+        let refused = |change: fn(&mut ControlState), version, end, why: &str| {
+            let mut state = lived();
+            change(&mut state);
+            let problem =
+                read(&state, PolicySet { version: PolicyVersion(version), policies: vec![] }, end).unwrap_err();
+            assert!(problem.contains(why), "{why}: {problem}");
+        };
+        refused(|_| {}, 0, (u64::MAX, 40), "too high");
+        refused(|_| {}, 0, (2, u64::MAX - 4), "too high");
+        refused(|_| {}, u64::MAX / 2, (2, 40), "too high");
+        let state = |change, why| refused(change, 0, (2, 40), why);
+        state(|state| state.epoch.0 = u64::MAX / 2, "too high");
+        state(|state| state.shards[0].arc.end_inclusive -= 9, "do not make a ring");
+        state(|state| state.shards.clear(), "do not make a ring");
+        state(|state| state.shards[0].id = ShardId(0), "numbered from 1");
+        state(|state| (state.shards[0].id, state.shards[1].id) = (ShardId(2), ShardId(1)), "another arc");
+        state(|state| std::sync::Arc::make_mut(&mut state.policies).policies[1].name = "p0".into(), "twice");
     }
 
     #[test]

@@ -22,7 +22,7 @@ use crate::log::{Entry, LogError, Marks};
 use crate::node::Record;
 use crate::raft::ControlMachine;
 use crate::raft::types::LogId;
-use crate::snapshot_files::SnapshotFiles;
+use crate::snapshot_files::{self, SnapshotFiles};
 
 /// Entries that are read at once.
 const AT_ONCE: usize = 256;
@@ -148,6 +148,10 @@ impl Salvage {
             last = handle.meta().last_log_id;
             let restored = handle.read(|from| Shard::restore(from).map_err(std::io::Error::other));
             shard = restored.await.map_err(|error| error.to_string())?;
+        } else if marks(&self.log, group).last.is_none()
+            && snapshot_files::groups(&self.disk).await.is_ok_and(|groups| groups.contains(&group))
+        {
+            return Err("no snapshot of it is whole, and the log has nothing of it".to_owned());
         }
         let reached = replay(&self.log, group, last, |entry, dumped| {
             if let Dumped::Batch(batch) = dumped {
@@ -280,6 +284,17 @@ mod tests {
         let salvage = Salvage::open(memory.mount().unwrap(), Parts::new()).await.unwrap();
         assert_eq!(salvage.damage(), None);
         check(&salvage, [(1, 40), (0, 40)], "nothing of it had come to this node yet").await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_damaged_snapshot_is_not_said_to_have_never_come() {
+        let memory = MemoryDisk::new(1);
+        let identity = node(&memory).await;
+        let disk = memory.mount().unwrap();
+        SnapshotFiles::new(disk.clone(), identity.cluster, GroupId(2)).create(meta(), |_| Ok(())).await.unwrap();
+        memory.flip_bit(&memory.paths().into_iter().find(|path| path.contains("/g2")).unwrap(), 0);
+        let salvage = Salvage::open(disk, Parts::new()).await.unwrap();
+        check(&salvage, [(1, 40), (0, 40)], "no snapshot of it is whole, and the log has nothing of it").await;
     }
 
     #[tokio::test(start_paused = true)]

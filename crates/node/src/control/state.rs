@@ -321,17 +321,23 @@ fn check_genesis(genesis: &Genesis) -> Result<(), String> {
     if nodes.is_empty() || nodes.len() != genesis.nodes.len() || nodes.contains(&NodeId(0)) {
         return Err("the nodes of a new cluster are numbered from 1, each once".to_owned());
     }
-    Ring::new(genesis.shards.iter().map(|shard| (shard.arc, shard.id)))
-        .map_err(|error| format!("the shards do not make a ring: {error}"))?;
-    let ids: BTreeSet<ShardId> = genesis.shards.iter().map(|shard| shard.id).collect();
-    if ids.len() != genesis.shards.len() || ids.contains(&ShardId(0)) {
-        return Err("the shards of a new cluster are numbered from 1, each once".to_owned());
-    }
+    check_ring(&genesis.shards)?;
     for shard in &genesis.shards {
         let replicas: BTreeSet<NodeId> = shard.replicas.iter().copied().collect();
         if replicas.is_empty() || replicas.len() != shard.replicas.len() || !replicas.is_subset(&nodes) {
             return Err(format!("the replicas of {} are not nodes of the cluster, each once", shard.id));
         }
+    }
+    Ok(())
+}
+
+/// What is wrong with the arcs and the ids of the shards that a cluster begins with, if anything is.
+pub(crate) fn check_ring(shards: &[ShardInfo]) -> Result<(), String> {
+    Ring::new(shards.iter().map(|shard| (shard.arc, shard.id)))
+        .map_err(|error| format!("the shards do not make a ring: {error}"))?;
+    let ids: BTreeSet<ShardId> = shards.iter().map(|shard| shard.id).collect();
+    if ids.len() != shards.len() || ids.contains(&ShardId(0)) {
+        return Err("the shards of a new cluster are numbered from 1, each once".to_owned());
     }
     Ok(())
 }
