@@ -22,8 +22,11 @@ pub enum BackupError {
     /// It does not begin as a backup does.
     #[error("it is no backup of a Quorate cluster: name another file")]
     NotABackup,
-    /// A later program wrote it.
-    #[error("it is of version {0} of the format, which this program does not know: use a newer one")]
+    /// A later program wrote it, or it is damaged where it says so.
+    #[error(
+        "it is of version {0} of the format, which this program does not know: use a newer one; if no newer one has written it, it is \
+         damaged"
+    )]
     Version(u32),
     /// It ends before its end.
     #[error("it ends at byte {0}, in the middle: it was not written whole, or was cut; take another copy")]

@@ -9,9 +9,9 @@
 //!
 //! Nothing is believed before it is checked: the head when a file is opened, each block when it is read, and the end, so that
 //! a file that was cut is found. A file that is rotten is passed over for an older one; where none is left the group has no
-//! snapshot, and what its log no longer holds comes from the leader. The newest two are kept. All of a file is read before it counts for the
-//! first time, and not again as long as no read of it fails: who leads looks up its newest for every try to send it, and applies nothing
-//! meanwhile.
+//! snapshot, and what its log no longer holds comes from the leader. The newest two are kept; a rotten one never displaces the one just
+//! written. All of a file is read before it counts for the first time, and not again as long as no read of it fails: who leads looks up its
+//! newest for every try to send it, and applies nothing meanwhile.
 //!
 //! Who stops a replica closes its files first: what was being written then never gets a name, and cannot come back when the group has gone
 //! another way. What does not fit on the disk leaves nothing there.
@@ -59,6 +59,8 @@ struct Shared {
     closed: Mutex<bool>,
     /// The last that was read whole, unless a read of it has failed since.
     sound: Mutex<Option<Sound>>,
+    /// The name of the last that was written; before that, of the first that was found.
+    relied_on: Mutex<Option<String>>,
 }
 
 /// What is known of a file whose every block fits its checksum.
@@ -108,6 +110,11 @@ impl SnapshotFiles {
     /// Whose they are.
     pub fn group(&self) -> GroupId {
         self.group
+    }
+
+    /// The cluster that they are of.
+    pub fn cluster(&self) -> ClusterId {
+        self.cluster
     }
 
     /// Writes a snapshot: `write` gives its content. When this returns it is durable, and the oldest are gone.
@@ -267,6 +274,12 @@ impl SnapshotFiles {
         self.disk.run(move |files| this.find_latest(files)).await
     }
 
+    /// Whether a newer snapshot than that one was written or found through this or a clone of it. If that is the [latest](Self::latest), the
+    /// newer one is lost.
+    pub fn had_newer_than(&self, snapshot: Option<&SnapshotHandle>) -> bool {
+        locked(&self.shared.relied_on).as_ref() > snapshot.map(|handle| &handle.about.name)
+    }
+
     /// From when this returns, nothing that was or will be begun through this or a clone of it ever counts as a snapshot. Those that are there
     /// stay.
     ///
@@ -328,7 +341,10 @@ impl SnapshotFiles {
         let sound = locked(&self.shared.sound).clone();
         for name in self.names(files)?.into_iter().rev() {
             match self.open(files, &name, sound.as_ref()) {
-                Ok(handle) => return Ok(Some(handle)),
+                Ok(handle) => {
+                    locked(&self.shared.relied_on).get_or_insert(name);
+                    return Ok(Some(handle));
+                }
                 Err(error) if is_rot(&error) || (self.are_last && is_loss(&error)) => {
                     tracing::error!(group = self.group.0, file = name, %error, "a snapshot is rotten; an older one, or another node's, is used");
                 }
@@ -360,7 +376,7 @@ impl SnapshotFiles {
         Ok(sound)
     }
 
-    /// Gives a file written aside its name, and removes the oldest.
+    /// Gives a file written aside its name, and removes the oldest, and what only has the name of a newer one.
     async fn adopt(&self, meta: SnapshotMeta) -> io::Result<SnapshotHandle> {
         let this = self.clone();
         let adopt = move |files: &dyn Files| {
@@ -370,8 +386,10 @@ impl SnapshotFiles {
             files.sync_dir(DIR)?;
             drop(held);
             let handle = this.open(files, &name, None)?;
-            let names = this.names(files)?;
-            for old in names.iter().rev().skip(caps::SNAPSHOTS_KEPT) {
+            *locked(&this.shared.relied_on) = Some(name.clone());
+            let is_sham = |other: &String| *other > name && this.open(files, other, None).is_err_and(|e| is_rot(&e));
+            let (shams, names): (Vec<String>, Vec<String>) = this.names(files)?.into_iter().partition(is_sham);
+            for old in names.iter().rev().skip(caps::SNAPSHOTS_KEPT).chain(&shams) {
                 if_there(files.remove(&format!("{DIR}/{old}")))?;
             }
             tracing::info!(group = this.group.0, file = name, bytes = handle.len(), "a snapshot is on disk");

@@ -54,8 +54,11 @@ pub enum LogError {
         /// Who asked.
         expected: Identity,
     },
-    /// The file was written by a newer version.
-    #[error("{file} has format {found}, this version reads up to {known}; run a newer version of quorated")]
+    /// The file was written by a newer version, or is damaged where it says so.
+    #[error(
+        "{file} has format {found}, this version reads up to {known}; run a newer version of quorated; if none has ever run here, the \
+         file is damaged"
+    )]
     Newer {
         /// The file, relative to the data directory.
         file: String,

@@ -105,7 +105,7 @@ impl Member {
     ) -> Result<Arc<Member>, Failure> {
         let (me, began) = (record.identity, Instant::now());
         let sync_every = (settings.log.sync == settings::Sync::Interval).then_some(settings.log.sync_interval);
-        let raft = config::config(&me.cluster.to_string(), &settings.raft, sync_every.is_some())?;
+        let raft = config::config(&me.cluster.to_string(), &settings.raft)?;
         let segment_bytes = u32::try_from(settings.log.segment_bytes).map_err(|_| "log.segment_bytes is too large")?;
         let may_create = !record.began;
         let log_settings = LogSettings { segment_bytes, sync_every, may_create, ..LogSettings::default() };

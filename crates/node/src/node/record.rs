@@ -134,7 +134,8 @@ impl Record {
         }
         if number(8) != VERSION {
             let problem = format!(
-                "the file {NAME:?} is of version {}, and this program knows {VERSION}: run a newer quorated",
+                "the file {NAME:?} says that it is of version {}, and this program knows {VERSION}: run a newer quorated; if none has ever run \
+                 here, the file is damaged",
                 number(8)
             );
             return Err(io::Error::new(io::ErrorKind::InvalidData, problem));

@@ -89,6 +89,10 @@ impl Net {
 
     /// Starts a node on what its machine holds.
     async fn start(&self, machine: &Machine) {
+        self.try_to_start(machine).await.unwrap();
+    }
+
+    async fn try_to_start(&self, machine: &Machine) -> Result<(), String> {
         let mut settings = Settings::in_dir("/");
         settings.advertise.clone_from(&machine.address);
         settings.log.segment_bytes = 128 << 10;
@@ -108,8 +112,9 @@ impl Net {
             memory: machine.memory,
             commands_version: COMMANDS_VERSION,
         };
-        let node = Node::start(settings, parts).await.unwrap();
+        let node = Node::start(settings, parts).await.map_err(|failure| failure.to_string())?;
         self.nodes.lock().unwrap().insert(machine.address.clone(), node);
+        Ok(())
     }
 
     /// Ends the node there. It hands nothing over.
@@ -251,6 +256,25 @@ async fn what_the_control_store_could_not_hold_of_a_node_is_not_agreed_on() {
         let refused = net.node(&machines[0]).admit(request).await.unwrap_err();
         assert_eq!(refused.code(), tonic::Code::InvalidArgument, "{refused}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_control_store_of_an_earlier_cluster_at_the_same_address_is_refused() {
+    let stopped = async || {
+        let (net, mut machines) = Net::cluster(1, 0).await;
+        let (machine, node) = (machines.remove(0), net.find("n1:7600").unwrap());
+        let cluster = node.state().unwrap().cluster();
+        net.stop(&machine).await;
+        (net, machine, cluster)
+    };
+    let ((_, earlier, other), (net, machine, own)) = (stopped().await, stopped().await);
+    let mixed = Machine { store: earlier.store, disk: machine.disk.fork(2), ..Machine::new(1) };
+    let refusal = net.try_to_start(&mixed).await.unwrap_err();
+    assert!(refusal.contains(&format!("is of cluster {other}, and this node of cluster {own}; remove")), "{refusal}");
+
+    let emptied = Machine { store: MemoryControlStore::default(), ..machine };
+    net.start(&emptied).await;
+    until("it is rebuilt", || net.node(&emptied).state().is_some_and(|state| state.cluster() == own)).await;
 }
 
 #[tokio::test(start_paused = true)]

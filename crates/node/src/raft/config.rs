@@ -7,12 +7,12 @@ use openraft::{Config, SnapshotPolicy};
 use crate::caps;
 use crate::settings::RaftSettings;
 
-/// The settings of every group, from the node's. `may_forget`: a node that loses power may lack the end of what it had acknowledged.
+/// The settings of every group, from the node's.
 ///
 /// # Errors
 ///
 /// Says which timing does not fit the others.
-pub fn config(cluster: &str, settings: &RaftSettings, may_forget: bool) -> Result<Arc<Config>, String> {
+pub fn config(cluster: &str, settings: &RaftSettings) -> Result<Arc<Config>, String> {
     let millis = |duration: std::time::Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let (heartbeat, min, max) =
         (millis(settings.heartbeat), millis(settings.election_min), millis(settings.election_max));
@@ -26,8 +26,9 @@ pub fn config(cluster: &str, settings: &RaftSettings, may_forget: bool) -> Resul
         // A node that restarted stands for election like any other: it has forgotten the leases that it granted.
         enable_leader_restore: Some(quorate_core::planted!(LeaderRestored)),
         enable_pre_vote: Some(true),
-        // It is sent the end again.
-        allow_log_reversion: Some(may_forget),
+        // Whatever this node's `log.sync` is, another may lack the end of what it had acknowledged: it syncs at intervals, or took damage
+        // for an interrupted write. Without this, it would never be sent that end again in this term, nor anything after it.
+        allow_log_reversion: Some(true),
         quorum_loss_probe_interval: Some(2 * max),
         install_snapshot_timeout: millis(caps::SNAPSHOT_TRANSFER),
         max_payload_entries: caps::APPEND_ENTRIES,

@@ -15,9 +15,11 @@ use tokio::sync::watch;
 
 use super::applied::Applied;
 use super::codec::{Reader, put_snapshot_meta};
+use super::current_snapshot;
 use super::types::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::control::parts::Parts;
 use crate::control::{ControlCommand, ControlState, ControlStore};
+use crate::node::CONTROL_DIR;
 use crate::snapshot_files::{SnapshotFiles, SnapshotHandle};
 
 /// The part of the store that says how far it was applied.
@@ -41,10 +43,19 @@ impl ControlMachine {
     ///
     /// # Errors
     ///
-    /// The disk failed, or what it holds cannot be read.
+    /// The disk failed, what it holds cannot be read, or the store is another cluster's than the files.
     pub async fn open(store: Arc<dyn ControlStore>, files: SnapshotFiles, known: u32) -> io::Result<Self> {
         let stored = store.load().await.map_err(io::Error::other)?;
         let (mut state, mut covered) = from_parts(&stored, known)?;
+        if state.is_born() && state.cluster() != files.cluster() {
+            let problem = format!(
+                "the control store is of cluster {}, and this node of cluster {}; remove the directory {CONTROL_DIR:?} from its data directory, \
+                 and the node rebuilds it from its log and the other nodes",
+                state.cluster(),
+                files.cluster()
+            );
+            return Err(io::Error::new(io::ErrorKind::InvalidData, problem));
+        }
         if let Some(handle) = files.latest().await?.filter(|handle| handle.meta().last_log_id > covered.last_log_id) {
             (state, covered) = (restore(&handle, known).await?, handle.meta().clone());
         }
@@ -157,8 +168,8 @@ impl RaftStateMachine<TypeConfig> for ControlMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<SnapshotHandle>>, io::Error> {
-        let latest = self.files.latest().await?;
-        Ok(latest.map(|handle| Snapshot { meta: handle.meta().clone(), snapshot: handle }))
+        let files = self.files.clone();
+        current_snapshot::of(self, files).await
     }
 }
 

@@ -4,6 +4,7 @@ pub mod applied;
 pub mod codec;
 pub mod config;
 pub mod control_machine;
+mod current_snapshot;
 pub mod dispatch;
 pub mod group;
 pub mod lease;

@@ -23,6 +23,7 @@ use quorate_core::{Batch, Image, Index, Shard, ShardId, Term};
 use tokio::time::Instant;
 
 use super::applied::Applied;
+use super::current_snapshot;
 use super::types::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::caps;
 use crate::locked;
@@ -222,8 +223,8 @@ impl RaftStateMachine<TypeConfig> for ShardMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<SnapshotHandle>>, io::Error> {
-        let latest = self.files.latest().await?;
-        Ok(latest.map(|handle| Snapshot { meta: handle.meta().clone(), snapshot: handle }))
+        let files = self.files.clone();
+        current_snapshot::of(self, files).await
     }
 }
 

@@ -130,6 +130,27 @@ async fn a_snapshot_of_another_group_is_passed_over() {
 }
 
 #[tokio::test]
+async fn what_only_has_the_name_of_a_newer_one_displaces_none() {
+    let directory = tempfile::tempdir().unwrap();
+    let files = files(&directory).await;
+    let strangers = SnapshotFiles::new(files.disk.clone(), ClusterId(8), GroupId(3));
+    for index in [100, 200] {
+        write(&strangers, index, content(10)).await;
+    }
+    for index in [1, 2] {
+        write(&files, index, content(10)).await;
+        assert_eq!(again(&files).latest().await.unwrap().unwrap().meta(), &meta(index));
+    }
+    let names = |files: SnapshotFiles| async move { files.disk.clone().run(move |disk| files.names(disk)).await };
+    assert_eq!(names(files.clone()).await.unwrap(), [1, 2].map(|index| files.name(&meta(index))));
+
+    // One that was fetched may be there before one that was captured earlier.
+    write(&files, 9, content(10)).await;
+    write(&files, 5, content(10)).await;
+    assert_eq!(names(files.clone()).await.unwrap(), [5, 9].map(|index| files.name(&meta(index))));
+}
+
+#[tokio::test]
 async fn what_is_being_written_when_they_are_closed_never_counts() {
     let directory = tempfile::tempdir().unwrap();
     let files = files(&directory).await;

@@ -76,6 +76,8 @@ impl Transport for Way {
 
     async fn send_snapshot(&self, to: NodeId, snapshot: SnapshotOut) -> Result<Bytes, CallError> {
         self.net.snapshots.fetch_add(1, Ordering::Relaxed);
+        // Time passes, so that a test ends in which one is sent in vain again and again.
+        tokio::time::sleep(Duration::from_millis(10)).await;
         let handler = self.net.nodes.lock().unwrap().get(&to).cloned();
         let unreachable = || CallError::Unreachable { node: to, problem: "it is not there".to_owned() };
         let handler = handler.ok_or_else(unreachable)?;
@@ -118,7 +120,7 @@ where
 {
     let node = log.log().identity().node;
     let way = Arc::new(Way { from: node, net: net.clone() });
-    let config = config::config("some", &Settings::in_dir("/").raft, false).unwrap();
+    let config = config::config("some", &Settings::in_dir("/").raft).unwrap();
     let clock = Arc::new(HandClock::default());
     let group = Group::start(log, files, machine, way, clock, config, Instant::now()).await.unwrap();
     let dispatch = Dispatch::new(Box::new(|_, _| unreachable!("only groups are asked")));
@@ -352,6 +354,65 @@ async fn who_has_no_room_for_a_snapshot_is_seldom_sent_one() {
     memory.alter_faults(|faults| faults.capacity = None);
     let taken = follower.raft().wait(Some(LONG)).metrics(|now| now.snapshot == snapshot, "it has it").await;
     assert!(taken.is_ok(), "{taken:?}");
+}
+
+async fn has_applied(group: &Group<ShardMachine>, applied: Option<LogId>) {
+    let caught_up = group.raft().wait(Some(LONG)).metrics(|now| now.last_applied >= applied, "it has caught up").await;
+    assert!(caught_up.is_ok(), "{caught_up:?}");
+}
+
+/// Has one more entry applied; its id.
+async fn go_on(leader: &Group<ShardMachine>) -> Option<LogId> {
+    propose(leader).await.unwrap();
+    let raft = leader.raft();
+    let is_done = |now: &openraft::RaftMetrics<TypeConfig>| now.last_applied.map(|id| id.index()) == now.last_log_index;
+    tokio::task::yield_now().await;
+    raft.wait(Some(LONG)).metrics(is_done, "all is applied").await.unwrap().last_applied
+}
+
+#[tokio::test(start_paused = true)]
+async fn who_has_lost_the_end_of_its_log_is_sent_it_again() {
+    let (net, memory) = (Net::default(), MemoryDisk::new(2));
+    let (leader, follower) = (start(&net, 1, &MemoryDisk::new(1)).await, start(&net, 2, &memory).await);
+    leader.initialize(&[NodeId(1)]).await.unwrap();
+    leads(&leader).await;
+    leader.add_learners([NodeId(2)].into_iter()).await;
+    has_applied(&follower, go_on(&leader).await).await;
+    let shorter = memory.fork(3);
+    for _ in 0..3 {
+        has_applied(&follower, go_on(&leader).await).await;
+    }
+    follower.shutdown().await;
+
+    let follower = start(&net, 2, &shorter).await;
+    has_applied(&follower, go_on(&leader).await).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn snapshots_that_rot_under_a_leader_are_written_anew() {
+    // The older one alone does not reach the log.
+    for rotten in [1, 2] {
+        let (net, memory) = (Net::default(), MemoryDisk::new(1));
+        let leader = start(&net, 1, &memory).await;
+        leader.initialize(&[NodeId(1)]).await.unwrap();
+        leads(&leader).await;
+        let (raft, mut last) = (leader.raft(), None);
+        for _ in 0..2 {
+            last = go_on(&leader).await;
+            raft.trigger().snapshot().await.unwrap();
+            has_snapshot_up_to(&leader, last.unwrap().index()).await;
+        }
+        raft.trigger().purge_log(last.unwrap().index()).await.unwrap();
+        raft.wait(Some(LONG)).metrics(|now| now.purged == last, "what it holds is purged").await.unwrap();
+        let snapshots: Vec<String> = memory.paths().into_iter().filter(|path| path.ends_with(".snap")).collect();
+        for path in &snapshots[2 - rotten..] {
+            memory.flip_bit(path, 8 * (memory.bytes(path).len() - 30));
+        }
+
+        let follower = start(&net, 2, &MemoryDisk::new(2)).await;
+        leader.add_learners([NodeId(2)].into_iter()).await;
+        has_applied(&follower, go_on(&leader).await).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
