@@ -148,7 +148,9 @@ impl Denials {
             hasher.write(limit.key.as_bytes());
             given_back.push(self.count(hasher.finish()).load(Ordering::Acquire));
             hasher.write_u64(all);
-            hasher.write_u64(limit.cost);
+            if !quorate_core::planted!(RememberedForAnyCost) {
+                hasher.write_u64(limit.cost);
+            }
             hasher.write(limit.policy.as_bytes());
             all = hasher.finish();
         }
@@ -188,7 +190,11 @@ impl Denial {
             && self.max_delay == question.max_delay
             && !question.peek
             && self.decision.limits.len() == question.limits.len()
-            && limits().all(|(is, asked)| is.cost == asked.cost && is.key == asked.key && *is.policy == *asked.policy)
+            && limits().all(|(is, asked)| {
+                (is.cost == asked.cost || quorate_core::planted!(RememberedForAnyCost))
+                    && is.key == asked.key
+                    && *is.policy == *asked.policy
+            })
     }
 
     /// The same again, its waits lessened by the time that has passed.

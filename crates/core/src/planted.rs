@@ -172,6 +172,28 @@ faults! {
     ShareRefillsInFull,
     /// Without the cluster, a check goes by what its last limit wants, and not the strictest. Breaks "Never over".
     LastWishCounts,
+    /// A token bucket's reservation that expires unsettled counts as not used. Breaks "Never over".
+    ExpiredHoldForgiven,
+    /// A sliding counter whose window is changed keeps its current count, and not what still fades. Breaks "Never over".
+    NewWindowDropsFading,
+    /// Entries that are taken back go from memory, and the log on disk does not say so. Breaks "It comes back".
+    TruncationNotWritten,
+    /// A shard that is brought up by another's snapshot writes the voters that it knew before into its own. Breaks "It comes back".
+    InstallKeepsOldVoters,
+    /// A denial without the log goes by the time of the last entry, and not by the clock. Breaks "True waits".
+    DeniesAtLastStamp,
+    /// A node that no other could call for a while stands for no election when they can again. Breaks "It comes back".
+    ElectionsStayOff,
+    /// A policy whose numbers are changed gets a new id, so that its keys start afresh. Breaks "Never over".
+    ChangedPolicyRenumbered,
+    /// A node that starts among clocks that disagree adds its monotonic clock to the last stamp. Breaks "Time only moves forward".
+    StampTakenForOffset,
+    /// A remembered denial answers checks of the same keys, whatever they cost. Breaks "True waits".
+    RememberedForAnyCost,
+    /// The client takes a denial that is in no log, though it has sent the check again since. Breaks "Never twice".
+    OvertakenDenialTaken,
+    /// A client forgets what it granted on its share when the policies or the number of clients change. Breaks "Never over".
+    ShareBegunAnew,
 }
 
 impl Planted {

@@ -66,10 +66,10 @@ impl World {
         self.until(PATIENCE, all_belong)
     }
 
-    /// Puts the first policies in force.
-    pub(super) fn apply_policies(&mut self) -> bool {
+    /// Has that machine's node put the policies in force on every shard, as they are after all changes so far.
+    pub(super) fn apply_policies(&mut self, asker: Machine) -> bool {
         let request = load::apply_policies(self.policy_changes);
-        self.insist(&[0], |node, applied| ask_to_apply(node, applied, request.clone()).boxed())
+        self.insist(&[asker], |node, applied| ask_to_apply(node, applied, request.clone()).boxed())
     }
 
     /// Has these nodes asked for something until one has it done, again whenever one starts anew; whether it was done in time.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use quorate_client::Client;
 use rand::RngExt;
 
 use crate::faults::Mood;
@@ -89,15 +90,29 @@ impl World {
 
     /// One more client comes when all is healed; whether it gets all its answers in time.
     pub(super) fn serve_another(&mut self) -> bool {
-        let (load, seed) = (self.client(CLIENT_COUNT + 1), self.random.random());
+        self.serve(CLIENT_COUNT + 1, |load, client| async move {
+            let keys = (0..24).map(|i| vec![Asked { policy: TAGS, key: format!("{LAST}{i}"), cost: 1 }]).collect();
+            load.ask_many(&client, keys, Duration::from_secs(20)).await;
+        })
+    }
+
+    /// The same while the others still ask, and may fill the queues.
+    pub(super) fn serve_one_among_others(&mut self) -> bool {
+        self.serve(CLIENT_COUNT + 2, |load, client| async move { load.ask_last(&client).await })
+    }
+
+    fn serve<F>(&mut self, number: usize, ask: impl FnOnce(Load, Client) -> F + Send + 'static) -> bool
+    where
+        F: Future<Output = ()> + Send,
+    {
+        let (load, seed) = (self.client(number), self.random.random());
         let served: Arc<AtomicBool> = Arc::default();
         let done = Arc::clone(&served);
         {
             let _inside = self.clients.enter();
             tokio::spawn(async move {
                 let Some(client) = load.connect(seed).await else { return };
-                let keys = (0..24).map(|i| vec![Asked { policy: TAGS, key: format!("{LAST}{i}"), cost: 1 }]).collect();
-                load.ask_many(&client, keys, Duration::from_secs(20)).await;
+                ask(load, client).await;
                 done.store(true, Ordering::Relaxed);
             });
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_node::caps::KEY_MEMORY;
+use quorate_node::caps::{KEY_MEMORY, UNHEARD};
 use quorate_node::settings::{self, RaftSettings, Settings};
 use rand::RngExt;
 use rand::rngs::SmallRng;
@@ -36,6 +36,10 @@ pub enum Action {
     Heal(Vec<(Machine, Machine)>),
     /// Cuts one after the other, each healed before the next.
     Flap(Vec<(Machine, Machine)>),
+    /// No other node can call that of a machine, for that long; its own calls are answered.
+    Firewall(Machine, i64),
+    /// They can again.
+    Admit(Machine),
     /// A wall clock is wrong by that much, for that long.
     Step(Machine, i64, i64),
     /// A wall clock gains so many microseconds in each second, for that long.
@@ -56,6 +60,10 @@ pub enum Action {
     Usurp(Machine),
     /// A node hands over the shards that it leads, and hears no other node for that long.
     Abdicate(Machine, i64),
+    /// What a node tells clients is held up, while it hands over the shards that it leads to others whose disks are slow.
+    Overtake(Machine),
+    /// A node hands over the shards that it leads.
+    Offer(Machine),
     /// An operator has nodes come, go, be replaced or restarted.
     ChangeNodes,
     /// An operator brings a replica or a leadership elsewhere.
@@ -89,10 +97,12 @@ enum Kind {
     CutOneWay,
     CutTwoWay,
     Flap,
+    Firewall,
     Clock,
     Weather,
     SlowDisk,
     Usurp,
+    Overtake,
     Policy,
     Nodes,
     Places,
@@ -103,17 +113,19 @@ enum Kind {
 }
 
 impl Kind {
-    const ALL: [Kind; 17] = [
+    const ALL: [Kind; 19] = [
         Kind::Kill,
         Kind::PowerLoss,
         Kind::Pause,
         Kind::CutOneWay,
         Kind::CutTwoWay,
         Kind::Flap,
+        Kind::Firewall,
         Kind::Clock,
         Kind::Weather,
         Kind::SlowDisk,
         Kind::Usurp,
+        Kind::Overtake,
         Kind::Policy,
         Kind::Nodes,
         Kind::Places,
@@ -147,6 +159,8 @@ pub enum Theme {
     Crowds,
     /// A clock is wrong, and a node is away for longer than anybody remembers its clock.
     Absence,
+    /// One node after the other cannot be called, until it has noticed.
+    Firewalls,
 }
 
 impl Theme {
@@ -161,6 +175,7 @@ impl Theme {
             18 => Theme::Clocks,
             19..21 => Theme::Crowds,
             21 => Theme::Absence,
+            22 => Theme::Firewalls,
             _ => Theme::Any,
         }
     }
@@ -170,20 +185,21 @@ impl Theme {
         let kinds: &[(Kind, u32)] = match self {
             Theme::Any => return None,
             Theme::Usurpers => &[(Kind::Usurp, 4), (Kind::CutTwoWay, 1)],
-            Theme::LateFrames => &[(Kind::Weather, 5), (Kind::CutTwoWay, 1)],
+            Theme::LateFrames => &[(Kind::Weather, 5), (Kind::CutTwoWay, 1), (Kind::Overtake, 3)],
             Theme::Nodes => &[(Kind::Nodes, 8), (Kind::Places, 2), (Kind::Kill, 1), (Kind::CutTwoWay, 1)],
             Theme::Policies => &[(Kind::Policy, 4), (Kind::CutOneWay, 2), (Kind::CutTwoWay, 2), (Kind::Pause, 2)],
             Theme::Rot => &[(Kind::Rot, 4), (Kind::Kill, 1), (Kind::Nodes, 1)],
             Theme::Peace => &[(Kind::Kill, 1), (Kind::Places, 1), (Kind::Policy, 1), (Kind::Backup, 1)],
             Theme::Clocks | Theme::Absence => &[(Kind::Clock, 1)],
             Theme::Crowds => &[(Kind::Kill, 2), (Kind::CutTwoWay, 2), (Kind::Policy, 2), (Kind::Places, 1)],
+            Theme::Firewalls => &[(Kind::Firewall, 4), (Kind::Kill, 1), (Kind::Places, 1)],
         };
         Some(Kind::ALL.map(|kind| kinds.iter().find(|(of, _)| *of == kind).map_or(0, |(_, weight)| *weight)))
     }
 
     /// How many times as long as others such a world lasts.
     fn length(self) -> i64 {
-        if matches!(self, Theme::Usurpers | Theme::Nodes | Theme::Peace) { 2 } else { 1 }
+        if matches!(self, Theme::Usurpers | Theme::Nodes | Theme::Peace | Theme::Firewalls) { 2 } else { 1 }
     }
 
     fn mood(self) -> Mood {
@@ -270,6 +286,7 @@ impl Plan {
             Theme::Peace => (2_000_000, 8_000_000),
             // All are awake again by then, and the clock is right.
             Theme::Clocks => (6_000_000, 9_000_000),
+            Theme::Firewalls => (4_000_000, 14_000_000),
             // Its first strike lasts to the end.
             Theme::Absence => (HOUR, 2 * HOUR),
             _ => (50_000, rest),
@@ -332,13 +349,15 @@ impl Plan {
         let here = nodes[random.random_range(0..nodes.len())];
         let short = random.random_range(20_000..1_500_000);
         let long = random.random_range(500_000..6_000_000);
+        let cut = if random.random_range(0..10) == 0 { unheard(random) } else { short.max(long / 2) };
         match Kind::ALL[kind.unwrap_or(0)] {
             Kind::Kill => Action::Kill(set(random, nodes), short, false),
             Kind::PowerLoss => Action::Kill(set(random, nodes), short, true),
             Kind::Pause => Action::Pause(here, if random.random_range(0..3) == 0 { long } else { short }),
-            Kind::CutOneWay => Action::Cut(one_way(random, here, nodes), short.max(long / 2)),
-            Kind::CutTwoWay => Action::Cut(two_way(random, here, nodes), short.max(long / 2)),
+            Kind::CutOneWay => Action::Cut(one_way(random, here, nodes), cut),
+            Kind::CutTwoWay => Action::Cut(two_way(random, here, nodes), cut),
             Kind::Flap => Action::Flap(two_way(random, here, nodes)),
+            Kind::Firewall => Action::Firewall(here, unheard(random)),
             Kind::Clock if self.theme == Theme::Clocks => Action::Doubt(here),
             Kind::Clock if self.theme == Theme::Absence => Action::Tie(here),
             Kind::Clock => {
@@ -363,6 +382,7 @@ impl Plan {
             Kind::SlowDisk => Action::Slow(here, Duration::from_millis(random.random_range(10..300)), long),
             Kind::Usurp if random.random_range(0..5) == 0 => Action::Abdicate(here, long / 2),
             Kind::Usurp => Action::Usurp(here),
+            Kind::Overtake => Action::Overtake(here),
             Kind::Policy => Action::ChangePolicy,
             Kind::Nodes => Action::ChangeNodes,
             Kind::Places => Action::ChangePlaces,
@@ -376,6 +396,11 @@ impl Plan {
             Kind::Rot => Action::Rot(here, short),
         }
     }
+}
+
+/// So long that a node which nobody speaks to sees to it, and that the others shorten their logs beyond what it has.
+pub fn unheard(random: &mut SmallRng) -> i64 {
+    UNHEARD.as_micros() as i64 + random.random_range(500_000..6_000_000)
 }
 
 /// All nodes but one, beginning with the one after it.
@@ -433,6 +458,16 @@ pub fn usurp(
     let span = after + random.random_range(patience * 2..patience * 4);
     let kill = Action::Kill(vec![voter], random.random_range(16_000..40_000), false);
     Some((Action::Cut(both(leader, [rival]), span), after, [Action::Cut(both(leader, others), span - after), kill]))
+}
+
+/// What happens, and after how many microseconds each, so that a leader's answers come when the next one has been asked the same, and has
+/// not answered yet.
+pub fn overtake(leader: Machine, random: &mut SmallRng, nodes: &[Machine]) -> Vec<(i64, Action)> {
+    let (offer, after) = (random.random_range(200_000..900_000), random.random_range(50_000..500_000));
+    let slow = |other| (offer, Action::Slow(other, Duration::from_millis(300), after));
+    let mut all = vec![(0, Action::Cut(vec![(leader, CLIENTS)], offer + after)), (offer, Action::Offer(leader))];
+    all.extend(others(leader, nodes).into_iter().map(slow));
+    all
 }
 
 /// What happens, and after how many microseconds each, so that a node begins while the only clocks that it hears are its own, which is

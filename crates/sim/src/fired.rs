@@ -19,6 +19,7 @@ pub enum Fault {
     CutOneWay,
     CutTwoWay,
     LinkFlapped,
+    CallsRefused,
     Killed,
     AllKilled,
     PowerLost,
@@ -67,6 +68,7 @@ pub enum Fault {
     QueueFull,
     OfferUnanswered,
     PowerLossRehearsed,
+    NodeStayedAway,
 }
 
 impl fmt::Display for Fault {

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use quorate_client::{Charge, Client, Decision, Error, Limit, Question, limit};
-use quorate_core::{Algorithm, Mode, OnFull, OnUnavailable, Policy, Rate, Span};
+use quorate_core::{Algorithm, Mode, OnFull, OnUnavailable, Policy, PolicySet, Rate, Span};
 use quorate_proto::convert::policy_to_wire;
 use quorate_proto::v1;
 use rand::rngs::SmallRng;
@@ -72,7 +72,7 @@ pub fn share(capacity: u64) -> Option<Algorithm> {
 
 /// The policies of a world after so many changes. Each is one policy's turn: it has other numbers from then on, or another mode, or has come
 /// or gone.
-fn policies(changes: usize) -> Vec<Policy> {
+pub fn policies(changes: usize) -> Vec<Policy> {
     let turns = |place: usize| (changes + place) / (POLICIES.len() + 1);
 
     let (limit, seconds) = [(12, 4), (9, 3), (14, 5)][turns(0) % 3];
@@ -96,6 +96,13 @@ fn policies(changes: usize) -> Vec<Policy> {
 
     let guest = (turns(6) % 2 == 0).then_some(guest);
     [window, log, counter, bucket, leaky, shadow, tags].into_iter().chain(guest).collect()
+}
+
+/// Whether these are the policies after some number of changes, whatever their ids.
+pub fn is_applied(set: &PolicySet) -> bool {
+    let has = |asked: &Policy| set.policies.iter().any(|policy| *policy == Policy { id: policy.id, ..asked.clone() });
+    // Each goes round in two, three or four turns.
+    (0..12 * (POLICIES.len() + 1)).map(policies).any(|all| all.len() == set.policies.len() && all.iter().all(has))
 }
 
 /// What an operator asks to have them in force, and no others.
@@ -205,7 +212,7 @@ impl Load {
 
     /// Looks at some keys, at each again until it is told. It is in more of a hurry than the client is by itself, which refuses that for
     /// as long as it takes a shard to be away.
-    async fn ask_last(&self, client: &Client) {
+    pub async fn ask_last(&self, client: &Client) {
         let until = Instant::now() + LAST_PATIENCE;
         for nth in 0..LAST_KEYS {
             let one = self.last(nth);
@@ -422,14 +429,16 @@ impl Load {
         self.history.end(op, Outcome::Abandoned, self.now());
     }
 
-    /// Asks one limit again and again, whatever it says.
+    /// Asks one limit again and again, whatever it says; as often as not together with the one that mostly watches.
     async fn insist(&self, client: &Client, charges: &Mutex<Vec<Kept>>, random: &mut SmallRng, deadline: Duration) {
         let one = Asked { cost: 3, ..Self::limit(random) };
+        let watched = (one.policy != SHADOW && random.random()).then(|| Asked { policy: SHADOW, ..one.clone() });
+        let limits: Vec<Asked> = [one].into_iter().chain(watched).collect();
         for _ in 0..random.random_range(4..12) {
             if self.stop.load(Ordering::Relaxed) {
                 return;
             }
-            self.check(client, charges, vec![one.clone()], None, (deadline, Duration::MAX)).await;
+            self.check(client, charges, limits.clone(), None, (deadline, Duration::MAX)).await;
             tokio::time::sleep(Duration::from_millis(random.random_range(0..200))).await;
         }
     }

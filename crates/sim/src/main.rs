@@ -24,6 +24,7 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
+use tracing_subscriber::filter::{EnvFilter, LevelFilter};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -77,8 +78,8 @@ struct Args {
     /// Of the seeds that fail, so many have their stories made shorter
     #[arg(long, default_value_t = 2)]
     shrink: usize,
-    /// Plant each fault, or the one of this name, and see in how many seeds it is found; seeds without one follow where --seeds or
-    /// --minutes is given, too
+    /// Plant each fault, or the one of this name, whose story is then made shorter, and see in how many seeds it is found; seeds without one
+    /// follow where --seeds or --minutes is given, too
     #[cfg(feature = "planted")]
     #[arg(long, value_name = "FAULT", num_args = 0..=1, default_missing_value = "all")]
     planted: Option<String>,
@@ -97,8 +98,17 @@ struct Args {
     #[arg(long, requires = "outcome", hide = true)]
     hashed: bool,
     /// Also tell what the nodes log: a level, or directives. Levels below `info` need a build without the feature `quiet`
-    #[arg(long, value_name = "LEVEL", requires = "seed")]
+    #[arg(long, value_name = "LEVEL", requires = "seed", value_parser = directives)]
     log: Option<String>,
+}
+
+/// A word by itself has to be a level: a misspelt one would be taken for a target, of which nothing is ever told.
+fn directives(text: &str) -> Result<String, String> {
+    for word in text.split(',').filter(|directive| !directive.contains('=')) {
+        word.parse::<LevelFilter>()
+            .map_err(|_| "name a level such as `info`, or directives such as `openraft=info`")?;
+    }
+    EnvFilter::try_new(text).map(|_| text.to_owned()).map_err(|error| error.to_string())
 }
 
 impl Args {
@@ -200,6 +210,10 @@ fn planted(args: &Args, name: &str) -> (usize, usize) {
             Ok(Some((seed, wrongs))) => {
                 println!("{fault:?}: caught by seed {seed}: {:.200}", wrongs.join("; "));
                 caught += 1;
+                if chosen.len() == 1 {
+                    let options = Options { seed, ..first };
+                    tell_failure(&options, &apart(&options), args.shrink > 0);
+                }
             }
             Err(seed) => println!("WRONG {fault:?}: seed {seed} fails without it, too"),
             Ok(None) if is_interrupted() => break,
@@ -321,18 +335,8 @@ fn seeds(args: &Args, began: Instant) -> bool {
         if outcome.wrongs.is_empty() {
             return;
         }
-        let options = Options { seed: outcome.seed, ..first.clone() };
-        tell(&options, outcome);
-        let may_shrink = |left: usize| left.checked_sub(1).filter(|_| !is_interrupted());
-        if left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, may_shrink).is_ok() {
-            let run = |options: &Options| match is_interrupted() {
-                true => Outcome::failed(options.seed, "interrupted".to_owned()),
-                false => apart(options),
-            };
-            let (least, outcome) = shrink(&options, outcome.clone(), run);
-            println!("  made shorter:");
-            tell(&least, &outcome);
-        }
+        let shrinks = left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok();
+        tell_failure(&Options { seed: outcome.seed, ..first.clone() }, outcome, shrinks);
     };
     let goes_on = |so_far: &Summary| {
         let took = began.elapsed().as_secs();
@@ -344,6 +348,20 @@ fn seeds(args: &Args, began: Instant) -> bool {
     };
     let summary = many(&first, args.many(count), apart, told_wrong, goes_on);
     told(&summary, first.draws_all() && summary.seeds >= ENOUGH && !is_interrupted())
+}
+
+/// Tells what came of a seed that failed; and of the shortest story in which it does, if it is to shrink.
+fn tell_failure(options: &Options, outcome: &Outcome, shrinks: bool) {
+    tell(options, outcome);
+    if shrinks && !is_interrupted() {
+        let run = |options: &Options| match is_interrupted() {
+            true => Outcome::failed(options.seed, "interrupted".to_owned()),
+            false => apart(options),
+        };
+        let (least, outcome) = shrink(options, outcome.clone(), run);
+        println!("  made shorter:");
+        tell(&least, &outcome);
+    }
 }
 
 fn tell(options: &Options, outcome: &Outcome) {

@@ -79,6 +79,7 @@ struct End {
     boot: u64,
     up: bool,
     asleep: bool,
+    firewalled: bool,
     disk: Option<MemoryDisk>,
 }
 
@@ -169,9 +170,21 @@ impl Net {
         }
     }
 
-    /// Takes all cuts back.
+    /// From now on other nodes cannot call that of a machine, or can again. What answers its own calls gets through.
+    pub fn set_firewalled(&self, machine: Machine, firewalled: bool) {
+        self.lock().machines[machine].firewalled = firewalled;
+    }
+
+    /// Whether they cannot.
+    pub fn is_firewalled(&self, machine: Machine) -> bool {
+        self.lock().machines[machine].firewalled
+    }
+
+    /// Takes all cuts and firewalls back.
     pub fn heal_all(&self) {
-        self.lock().cuts.clear();
+        let mut state = self.lock();
+        state.cuts.clear();
+        state.machines.iter_mut().for_each(|end| end.firewalled = false);
     }
 
     /// Both directions of a new connection; none where the other machine is down.

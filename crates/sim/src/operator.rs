@@ -18,7 +18,7 @@ use rand::RngExt;
 use rand::seq::IndexedRandom;
 use tonic::Status;
 
-use crate::faults::Action;
+use crate::faults::{self, Action};
 use crate::fired::Fault;
 use crate::machine::Duty;
 use crate::net::Machine;
@@ -88,7 +88,7 @@ impl World {
     }
 
     /// The members whose machines are still theirs.
-    fn members(&self, state: &ControlState) -> Vec<(Machine, NodeId)> {
+    pub(super) fn members(&self, state: &ControlState) -> Vec<(Machine, NodeId)> {
         let members = state.members().filter_map(|node| Some((machine_of(&node.address)?, node.id)));
         members.filter(|(here, _)| self.machines[*here].duty == Duty::Node).collect()
     }
@@ -343,6 +343,12 @@ impl World {
                 // While the replica is on its way there.
                 let soon = self.random.random_range(0..300_000);
                 self.later(soon, Action::Lose(there));
+            } else if let Some(stays) = shard.replicas.iter().find(|node| node.0 != from)
+                && let Some(there) = machine_of(&state.nodes[stays].address).filter(|_| self.random.random())
+            {
+                // It hears of the move only by a snapshot.
+                let span = faults::unheard(&mut self.random);
+                self.act(Action::Firewall(there, span));
             }
         }
     }

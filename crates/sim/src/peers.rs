@@ -128,6 +128,10 @@ impl Peers {
         work: impl FnOnce(&Nodes) -> Work<T> + Send + 'static,
         copy: impl FnOnce() -> Option<Deed>,
     ) -> Option<Answer<T>> {
+        if there != self.here && self.net.is_firewalled(there) {
+            self.fired.count(Fault::CallsRefused);
+            return None;
+        }
         let (answer, answered) = oneshot::channel();
         let deed = self.deed(there, work, Some(answer));
         self.net.send(self.here, there, deed, copy).then_some(answered)

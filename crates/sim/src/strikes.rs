@@ -9,7 +9,7 @@ use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom as _;
 use rand::{RngExt, SeedableRng};
 
-use crate::check::durable;
+use crate::check::{durable, log_matching};
 use crate::clock::STANDS_STILL;
 use crate::faults::{self, Action};
 use crate::fired::Fault;
@@ -102,6 +102,12 @@ impl World {
                 }
             }
             Action::Abdicate(here, span) => self.abdicate(here, span),
+            Action::Overtake(here) => {
+                let nodes = self.nodes();
+                let actions = faults::overtake(here, &mut self.random, &nodes);
+                actions.into_iter().for_each(|(after, action)| self.later(after, action));
+            }
+            Action::Offer(here) => _ = self.offer(here),
             Action::Pause(here, span) => {
                 if self.machines[here].is_up() && !self.machines[here].is_asleep() {
                     fired.count(Fault::Paused);
@@ -121,6 +127,15 @@ impl World {
                 fired.count(Fault::LinkFlapped);
                 let cuts = faults::flap(&pairs, &mut self.random);
                 cuts.into_iter().for_each(|(after, cut)| self.later(after, cut));
+            }
+            Action::Firewall(here, span) => {
+                trace.line(format_args!("no node can call machine {here}"));
+                self.shared.net.set_firewalled(here, true);
+                self.later(span, Action::Admit(here));
+            }
+            Action::Admit(here) => {
+                trace.line(format_args!("nodes can call machine {here} again"));
+                self.shared.net.set_firewalled(here, false);
             }
             Action::Step(here, us, span) => {
                 fired.count(Fault::ClockStepped);
@@ -204,11 +219,32 @@ impl World {
         if let Err(what) = durable::check(&self.shared.tap.seen(), &disks, self.plan.sync, self.random.random()) {
             self.shared.trace.wrong("durable", what);
         }
+        self.look_at_snapshots();
+    }
+
+    /// Holds what the nodes would start from against the log.
+    pub(super) fn look_at_snapshots(&self) {
+        for here in self.nodes() {
+            let Some(log) = self.shared.nodes.get(here).and_then(|node| node.log()) else { continue };
+            let (disk, cluster) = (self.machines[here].disk(), log.identity().cluster);
+            if let Err(what) = log_matching::snapshots(&self.shared.tap.seen(), disk, cluster) {
+                self.shared.trace.wrong("log matching", format!("machine {here}: {what}"));
+            }
+        }
     }
 
     /// A node offers its shards to another, and hears nothing of what comes of it.
     fn abdicate(&mut self, here: Machine, span: i64) {
-        let Some((node, state)) = self.shared.nodes.get(here).zip(self.newest()) else { return };
+        if self.offer(here) {
+            self.shared.fired.count(Fault::OfferUnanswered);
+            let others = self.nodes().into_iter().filter(|other| *other != here);
+            self.cut(others.map(|other| (other, here)).collect(), span);
+        }
+    }
+
+    /// A node offers its shards to others; whether there is one on that machine.
+    fn offer(&mut self, here: Machine) -> bool {
+        let Some((node, state)) = self.shared.nodes.get(here).zip(self.newest()) else { return false };
         for shard in &state.shards {
             let heirs = shard.replicas.iter().copied().filter(|heir| Some(*heir) != node.me());
             let Some(heir) = heirs.choose(&mut self.random) else { continue };
@@ -216,9 +252,8 @@ impl World {
             // Of a shard that it does not lead, it says so.
             self.machines[here].spawn(async move { drop(node.hand_over_to(group, heir).await) });
         }
-        self.shared.fired.count(Fault::OfferUnanswered);
         self.shared.trace.line(format_args!("machine {here} offers what it leads to others"));
-        self.cut(self.nodes().into_iter().filter(|other| *other != here).map(|other| (other, here)).collect(), span);
+        true
     }
 
     fn kill(&mut self, set: Vec<Machine>, down: i64, power: bool) {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  boot ─► cluster is made ─► policies ─► clients ask, faults strike ─► all is healed ─► everything converges ─► checkers
-//!          birth                          crowd        strikes, operator
+//!          birth                          crowd        strikes, operator    (or all but one node, at first)
 //! ```
 //!
 //! Time goes in ticks: what has arrived is done, then every machine runs for a tick, one after the other in an order that is
@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use quorate_node::control::COMMANDS_VERSION;
 use rand::rngs::SmallRng;
-use rand::seq::SliceRandom;
+use rand::seq::{IndexedRandom as _, SliceRandom};
 use rand::{RngExt, SeedableRng};
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
@@ -229,7 +229,7 @@ impl World {
         if !self.make_cluster() {
             return self.wrong("it comes back", "the cluster could not be made");
         }
-        if !self.apply_policies() {
+        if !self.apply_policies(0) {
             return self.wrong("it comes back", "the policies could not be applied");
         }
         self.start_clients(self.options.clients.unwrap_or(CLIENT_COUNT));
@@ -250,7 +250,9 @@ impl World {
         if self.shared.trace.is_wrong() {
             return;
         }
+        self.do_without_one();
         self.converge();
+        self.look_at_snapshots();
         let seen = self.shared.tap.seen();
         check::all(&self.shared.trace, &self.shared.fired, &self.history.ops(), &seen, self.secrets(), self.plan.queue);
     }
@@ -424,6 +426,26 @@ impl World {
         }
     }
 
+    /// A majority has to do: as often as not one node stays away, until the others have changed the policies and served a client.
+    fn do_without_one(&mut self) {
+        self.random = SmallRng::seed_from_u64(self.options.seed);
+        let Some(state) = self.newest().filter(|state| self.random.random() && self.can_lose_one(state)) else {
+            return;
+        };
+        let members: Vec<Machine> = self.members(&state).into_iter().map(|(here, _)| here).collect();
+        let Some([away, asker]) = members.sample_array(&mut self.random) else { return };
+        self.shared.fired.count(Fault::NodeStayedAway);
+        self.shared.trace.line(format_args!("machine {away} stays away"));
+        self.machines[away].stop(false);
+        self.policy_changes += 1;
+        if !self.apply_policies(asker) {
+            self.wrong("it comes back", &format!("no policies come into force without machine {away}"));
+        } else if !self.serve_one_among_others() {
+            self.wrong("it comes back", &format!("a client gets no answers without machine {away}"));
+        }
+        self.act(Action::Start(away));
+    }
+
     /// Everybody is served, and all replicas are the same.
     fn converge(&mut self) {
         // Clients that lived through the faults ask a little longer, and then once more each.
@@ -529,7 +551,7 @@ mod tests {
             machine.set_unreadable(Some("log/"));
             world.heal();
             let boots = world.machines[0].boots();
-            assert!(world.apply_policies());
+            assert!(world.apply_policies(0));
             assert_eq!(world.machines[0].boots(), boots, "it wrote without a failure");
         });
     }
@@ -538,7 +560,7 @@ mod tests {
     fn a_node_brings_an_older_control_store_forward() {
         with_world(|world| {
             make_cluster(world);
-            assert!(world.apply_policies());
+            assert!(world.apply_policies(0));
             world.heal();
             assert!(world.until(PATIENCE, |world| world.newest().is_some()));
             let known = world.newest().unwrap().policies.version;

@@ -95,7 +95,8 @@ fn it_ends_well_though_nobody_reads_what_it_says() {
 #[test]
 fn what_would_run_nothing_or_something_else_is_refused() {
     let last = u64::MAX.to_string();
-    for wrong in [&["--threads", "0"][..], &["--from", &last], &["1", "--seeds", "2"], &["1", "--clients", "0"]] {
+    let counts = [&["--threads", "0"][..], &["--from", &last], &["1", "--seeds", "2"], &["1", "--clients", "0"]];
+    for wrong in counts.into_iter().chain([&["1", "--log", "inof"][..], &["1", "--log", "openraft=inof"]]) {
         let ended = Command::new(env!("CARGO_BIN_EXE_sim")).args(wrong).output().unwrap();
         assert_eq!(ended.status.code(), Some(2), "{wrong:?}");
     }

@@ -135,7 +135,10 @@ impl Lane {
                     let Some(flight) = self.flights.get_mut(at) else { return };
                     // A denial that is in no log binds nobody: where the check was sent again meanwhile, another may grant and
                     // charge it. What that one says counts.
-                    if !one.receipt.is_logged() && !flight.is_last(answer.tag) {
+                    if !one.receipt.is_logged()
+                        && !flight.is_last(answer.tag)
+                        && !quorate_core::planted!(OvertakenDenialTaken)
+                    {
                         continue;
                     }
                     let answer = PlaceAnswer { place: one.place, receipt: one.receipt, answer: decided };

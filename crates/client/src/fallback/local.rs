@@ -200,6 +200,9 @@ impl Table {
         if is_same && self.growth.is_none_or(|growth| stamp < growth) {
             return;
         }
+        if !is_same && quorate_core::planted!(ShareBegunAnew) {
+            *self = Table { index: self.index, ..Table::new(self.id, self.birth) };
+        }
         self.made_of = Some((topology.cluster_id.clone(), set.version, live_clients));
         self.sets += 1;
         self.nothing.clear();

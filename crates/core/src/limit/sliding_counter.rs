@@ -117,6 +117,7 @@ impl SlidingCounter {
         if self.window == new.window {
             return state;
         }
-        Counts { window: new.window_of(t), prev: 0, curr: self.estimate_up(state, t) }
+        let curr = if crate::planted!(NewWindowDropsFading) { state.curr } else { self.estimate_up(state, t) };
+        Counts { window: new.window_of(t), prev: 0, curr }
     }
 }

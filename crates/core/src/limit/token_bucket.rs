@@ -76,7 +76,9 @@ impl TokenBucket {
     pub(super) fn at(self, bucket: &HeldBucket, t: Stamp) -> Filling<'_> {
         let (mut full_at, mut live) = (bucket.full_at, bucket.holds.as_slice());
         while let Some((hold, rest)) = live.split_first().filter(|(hold, _)| hold.expires <= t) {
-            full_at = self.0.charged(full_at, hold.expires, hold.cost.get());
+            if !crate::planted!(ExpiredHoldForgiven) {
+                full_at = self.0.charged(full_at, hold.expires, hold.cost.get());
+            }
             live = rest;
         }
         Filling { full_at, live, held: held(live) }

@@ -143,6 +143,7 @@ impl Estimator {
         if quorate_core::planted!(LastStampForgotten) {
             return;
         }
+        let now = if quorate_core::planted!(StampTakenForOffset) { Monotonic(0) } else { now };
         self.stamped = self.stamped.max(stamp.0.saturating_sub(now.0));
     }
 

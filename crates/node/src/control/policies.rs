@@ -142,7 +142,9 @@ impl Next {
     /// Puts one policy in its place, with the id that its name has, or a new one.
     fn place(&mut self, policy: &Policy) -> Result<(), ControlRefusal> {
         let old = self.policies.get(&policy.name);
-        let new = match old {
+        let kept =
+            old.filter(|old| !quorate_core::planted!(ChangedPolicyRenumbered) || old.algorithm == policy.algorithm);
+        let new = match kept {
             Some(old) => Policy { id: old.id, ..policy.clone() },
             None => {
                 let spent = || ControlRefusal::Invalid("no policy ids are left: make another cluster".to_owned());

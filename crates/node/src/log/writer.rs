@@ -237,7 +237,9 @@ impl Writer {
             }
             Request::Purge { group, upto } => drop(self.put(group, Record::Purged(upto)).await?),
             Request::Truncate { group, after } => {
-                self.put(group, Record::Truncated(after)).await?;
+                if !quorate_core::planted!(TruncationNotWritten) {
+                    self.put(group, Record::Truncated(after)).await?;
+                }
                 self.retractions += 1;
             }
             Request::Flush { done } => {

@@ -381,7 +381,8 @@ where
     /// Whether this node leads it, where the others want it to: not where it could not do what a leader has to. Then it stands for no
     /// election, and hands over what it has.
     pub async fn lead(&self, leads: bool) {
-        if !self.is_silent() {
+        let stays_off = leads && quorate_core::planted!(ElectionsStayOff);
+        if !self.is_silent() && !stays_off {
             self.raft.runtime_config().elect(leads);
         }
         if !leads {

@@ -218,6 +218,10 @@ impl RaftStateMachine<TypeConfig> for ShardMachine {
             return Err(io::Error::other(format!("a snapshot of {} was sent to {}", restored.id(), shard.id())));
         }
         *shard = Replicated { shard: restored, applied: index(meta.last_log_id) };
+        if quorate_core::planted!(InstallKeepsOldVoters) {
+            self.covered.last_log_id = meta.last_log_id;
+            return Ok(());
+        }
         self.covered = meta.clone();
         Ok(())
     }

@@ -225,7 +225,9 @@ impl<S: Proposer> Office<'_, S> {
         }
         let (now, estimate) = self.clock.read();
         let coming = self.in_flight.iter().map(|batch| batch.limits).sum();
-        let answers = self.shard.deny(self.term, stamper.stamp(&estimate, now), coming, &suspects);
+        let stamp =
+            if quorate_core::planted!(DeniesAtLastStamp) { self.shard.stamp() } else { stamper.stamp(&estimate, now) };
+        let answers = self.shard.deny(self.term, stamp, coming, &suspects);
         let mut denied = Vec::new();
         for (suspect, answer) in suspects.iter().zip(answers) {
             let Some(mut answer) = answer else { continue };

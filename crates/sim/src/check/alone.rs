@@ -3,13 +3,13 @@
 //! it always does, and is held against the law by the other checkers.
 //!
 //! Of a share, the law is told only what is sure to be charged still. What a caller has given back, went away from, or was denied by another
-//! limit is left out, as nobody sees when that took effect: so it may grant what the client denies, and never the other way round. And with
-//! each policy set it begins anew: what becomes of a share that changes is for `crates/client/tests/share.rs`.
+//! limit is left out, as nobody sees when that took effect: so it may grant what the client denies, and never the other way round. And where
+//! the share changes it begins anew: what becomes of it then is for `crates/client/tests/share.rs`.
 
 use std::collections::{BTreeMap, HashSet};
 
 use quorate_client::DecidedBy;
-use quorate_core::{PolicyVersion, Position, Receipt, Term};
+use quorate_core::{Position, Receipt, Term};
 use quorate_law::{Limiter, Rule, Time};
 
 use super::Found;
@@ -68,23 +68,22 @@ fn shares(ops: &[Op]) -> Found {
     let given_back: HashSet<_> = ops.iter().flat_map(|op| op.call.corrects()).map(place).collect();
     let mut all: Vec<(usize, &Op, &Verdict, &Told)> = Vec::new();
     for (number, op) in ops.iter().enumerate() {
-        let Some(verdict) = op.outcome.verdict().filter(|verdict| verdict.receipt.shard == LOCAL) else { continue };
-        // Where two shards were away, it is not known of the second part by which policies it was decided.
-        let known = verdict.limits.iter().filter(|told| told.receipt == verdict.receipt);
-        all.extend(known.map(|told| (number, op, verdict, told)));
+        let Some(verdict) = op.outcome.verdict() else { continue };
+        let own = verdict.limits.iter().filter(|told| told.receipt.shard == LOCAL);
+        all.extend(own.map(|told| (number, op, verdict, told)));
     }
     all.sort_by_key(|(.., told)| place(&told.receipt));
-    let mut keys: BTreeMap<(Term, &str), (PolicyVersion, Limiter)> = BTreeMap::new();
+    let mut tables: BTreeMap<Term, (u64, BTreeMap<&str, Limiter>)> = BTreeMap::new();
     for (number, op, verdict, told) in all {
         let wrong = |what: &str| Err(format!("call {number}, {:?}: {what}: {verdict:?}", op.call));
         let Some(share) = load::share(told.limit) else { return wrong("that is no client's share") };
         let asked = op.call.asked().iter().find(|one| one.policy == SHARED && one.key == told.of.1);
         let (now, cost) = (Time::from(told.receipt.stamp.0), asked.map_or(0, |one| one.cost));
-        let new = || (verdict.policies, Limiter::new(Rule::from(&share)));
-        let (version, law) = keys.entry((told.receipt.term, told.of.1.as_str())).or_insert_with(new);
-        if *version != verdict.policies {
-            (*version, *law) = new();
+        let (limit, keys) = tables.entry(told.receipt.term).or_default();
+        if std::mem::replace(limit, told.limit) != told.limit {
+            keys.clear();
         }
+        let law = keys.entry(&told.of.1).or_insert_with(|| Limiter::new(Rule::from(&share)));
         law.pass(now);
         if told.allowed && !law.grants(cost, None) {
             return wrong("that is more than the client's share");
@@ -99,7 +98,7 @@ fn shares(ops: &[Op]) -> Found {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::{Index, Stamp};
+    use quorate_core::{Index, PolicyVersion, Stamp};
 
     use super::*;
 

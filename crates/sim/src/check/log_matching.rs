@@ -1,7 +1,15 @@
-//! *Log matching*: an entry that was applied anywhere is the entry of its index everywhere, for ever.
+//! *Log matching*: an entry that was applied anywhere is the entry of its index everywhere, for ever. A snapshot that stands for
+//! entries names the voters that they have left.
 
 use quorate_core::GroupId;
+use quorate_node::disk::MemoryDisk;
+use quorate_node::identity::ClusterId;
+use quorate_node::log::EntryKind;
+use quorate_node::raft::SnapshotMeta;
+use quorate_node::snapshot_files::SnapshotFiles;
 
+use super::Found;
+use crate::machine::runtime;
 use crate::net::Machine;
 use crate::tap::{Applied, Seen};
 
@@ -19,6 +27,31 @@ pub fn applied(seen: &mut Seen, machine: Machine, group: GroupId, index: u64, en
         "machine {machine} applied another entry {index} of {group}: one of term {}, where one of term {} was",
         entry.term, first.term
     ))
+}
+
+/// Looks at the newest snapshot of each group on a disk. One that cannot be read is for [`corruption`](super::corruption).
+pub fn snapshots(seen: &Seen, disk: &MemoryDisk, cluster: ClusterId) -> Found {
+    let copy = disk.fork(0);
+    runtime(0).block_on(async {
+        let disk = copy.mount().map_err(|error| error.to_string())?;
+        for group in seen.logs.keys() {
+            if let Ok(Some(newest)) = SnapshotFiles::new(disk.clone(), cluster, *group).latest().await {
+                names_voters(seen, *group, newest.meta())?;
+            }
+        }
+        Ok(())
+    })
+}
+
+fn names_voters(seen: &Seen, group: GroupId, meta: &SnapshotMeta) -> Found {
+    let Some((log, upto)) = seen.logs.get(&group).zip(meta.last_log_id) else { return Ok(()) };
+    let changes = log.range(..=upto.index()).rfind(|(_, entry)| entry.kind == EntryKind::Membership as u8);
+    let (last, named) = (changes.map(|(index, _)| *index), meta.last_membership.log_id().map(|id| id.index()));
+    // Its last entries may not have been seen yet.
+    if named >= last {
+        return Ok(());
+    }
+    Err(format!("the snapshot of {group} up to {} has the voters of entry {named:?}, not of {last:?}", upto.index()))
 }
 
 #[cfg(test)]
