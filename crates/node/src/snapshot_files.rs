@@ -274,10 +274,17 @@ impl SnapshotFiles {
         self.disk.run(move |files| this.find_latest(files)).await
     }
 
-    /// Whether a newer snapshot than that one was written or found through this or a clone of it. If that is the [latest](Self::latest), the
-    /// newer one is lost.
-    pub fn had_newer_than(&self, snapshot: Option<&SnapshotHandle>) -> bool {
-        locked(&self.shared.relied_on).as_ref() > snapshot.map(|handle| &handle.about.name)
+    /// The [latest](Self::latest), and whether a newer one is lost that was written or found through this or a clone of it.
+    ///
+    /// # Errors
+    ///
+    /// The disk failed.
+    pub async fn latest_and_loss(&self) -> io::Result<(Option<SnapshotHandle>, bool)> {
+        // First: one that is written while the files are looked at is not lost.
+        let relied_on = locked(&self.shared.relied_on).clone();
+        let latest = self.latest().await?;
+        let is_lost = relied_on.as_ref() > latest.as_ref().map(|handle| &handle.about.name);
+        Ok((latest, is_lost))
     }
 
     /// From when this returns, nothing that was or will be begun through this or a clone of it ever counts as a snapshot. Those that are there

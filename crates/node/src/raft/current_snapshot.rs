@@ -15,8 +15,8 @@ pub(super) async fn of<M>(machine: &mut M, files: SnapshotFiles) -> io::Result<O
 where
     M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotHandle>,
 {
-    let latest = files.latest().await?;
-    if files.had_newer_than(latest.as_ref()) {
+    let (latest, is_lost) = files.latest_and_loss().await?;
+    if is_lost {
         tracing::error!(group = files.group().0, "this replica's snapshot is lost; it is written anew");
         return machine.get_snapshot_builder().await.build_snapshot().await.map(Some);
     }

@@ -1,5 +1,7 @@
 //! Snapshot files come back as they were written, or not at all.
 
+use std::task::Poll;
+
 use futures::TryStreamExt;
 
 use super::*;
@@ -148,6 +150,23 @@ async fn what_only_has_the_name_of_a_newer_one_displaces_none() {
     write(&files, 9, content(10)).await;
     write(&files, 5, content(10)).await;
     assert_eq!(names(files.clone()).await.unwrap(), [5, 9].map(|index| files.name(&meta(index))));
+}
+
+#[tokio::test]
+async fn one_is_lost_that_has_gone_and_none_that_has_just_come() {
+    let directory = tempfile::tempdir().unwrap();
+    let files = files(&directory).await;
+    assert!(matches!(files.latest_and_loss().await, Ok((None, false))));
+    write(&files, 1, content(10)).await;
+    let mut look = std::pin::pin!(files.latest_and_loss());
+    let early = futures::poll!(&mut look);
+    write(&files, 2, content(10)).await;
+    let (_, is_lost) = if let Poll::Ready(found) = early { found } else { look.await }.unwrap();
+    assert!(!is_lost);
+
+    std::fs::remove_file(directory.path().join(DIR).join(files.name(&meta(2)))).unwrap();
+    let (left, is_lost) = files.latest_and_loss().await.unwrap();
+    assert_eq!((left.unwrap().meta(), is_lost), (&meta(1), true));
 }
 
 #[tokio::test]
