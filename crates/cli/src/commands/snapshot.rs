@@ -79,8 +79,10 @@ async fn save(global: &Global, args: SaveArgs) -> Outcome {
         Ok::<_, Failure>((new, view))
     };
     let (new, view) = tokio::select! {
-        written = written => written?,
+        // Signals are listened for before there is a file that one would leave behind.
+        biased;
         stopped = stopped() => return Err(stopped),
+        written = written => written?,
     };
     new.keep(args.force).map_err(|error| match error.kind() {
         io::ErrorKind::AlreadyExists => taken(&args.file),
