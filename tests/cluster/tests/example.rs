@@ -222,7 +222,7 @@ async fn dev(directory: &Path, examples: &[&str]) -> Dev {
     let dev = Dev::start(directory, three_ports());
     dev.answers().await;
     for example in examples {
-        let file = format!("{}/../examples/{example}/policies.toml", env!("CARGO_MANIFEST_DIR"));
+        let file = format!("{}/../../examples/{example}/policies.toml", env!("CARGO_MANIFEST_DIR"));
         let applied = dev.quorate(&["policy", "apply", "-f", &file]);
         assert_eq!(applied.code, 0, "{example}: {applied:?}");
     }

@@ -40,7 +40,7 @@ fn build() -> BTreeMap<String, PathBuf> {
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(["build", "--message-format=json-render-diagnostics", "--workspace", "--exclude=quorate-peers"]);
     cargo.args(["--bins", "--examples"]);
-    cargo.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
+    cargo.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
     if cfg!(debug_assertions) {
         // With the tests, since what they need besides is built into the programs then, too: nothing is built twice.
         cargo.arg("--tests");

@@ -3,13 +3,13 @@
 #![allow(missing_docs, unreachable_pub, dead_code, reason = "they are written for tests, which use all of it")]
 #![allow(clippy::unwrap_used, clippy::too_many_arguments, reason = "the same")]
 
-#[path = "../../../crates/core/tests/model/history.rs"]
+#[path = "../../../../crates/core/tests/model/history.rs"]
 pub(super) mod history;
-#[path = "../../../crates/core/tests/history/mod.rs"]
+#[path = "../../../../crates/core/tests/history/mod.rs"]
 mod logs;
-#[path = "../../../crates/core/tests/model/random.rs"]
+#[path = "../../../../crates/core/tests/model/random.rs"]
 pub(super) mod random;
-#[path = "../../../crates/core/tests/model/subject.rs"]
+#[path = "../../../../crates/core/tests/model/subject.rs"]
 mod subject;
 
 use quorate_core::{Arc, Batch, Fingerprint, PolicyId, Shard, ShardId};

@@ -177,7 +177,7 @@ async fn the_others_go_on_without_a_damaged_node_which_can_come_back_as_a_new_on
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_example_in_the_readme_runs() {
-    let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
+    let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
     let readme = fs::read_to_string(root.join("README.md")).expect("there is a README");
     let example = fs::read_to_string(root.join("crates/client/examples/quickstart.rs")).expect("there is an example");
     let block = readme

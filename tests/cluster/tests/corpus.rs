@@ -13,7 +13,7 @@ use quorate_tests::fuzz::{TARGETS, Target};
 const SMALL: usize = 1500;
 
 fn corpora() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus")
 }
 
 /// The files of a target's corpus, by name.

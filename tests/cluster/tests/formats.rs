@@ -16,7 +16,7 @@ use quorate_node::control::{COMMANDS_VERSION, ControlState};
 use quorate_node::disk::RealDisk;
 
 fn fixtures() -> Vec<PathBuf> {
-    let all = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures")).expect("there are fixtures");
+    let all = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures")).expect("there are fixtures");
     let all: Vec<PathBuf> =
         all.map(|entry| entry.expect("it can be listed").path()).filter(|path| path.is_dir()).collect();
     assert!(!all.is_empty());
