@@ -1,9 +1,9 @@
-//! What an outage costs the requests of a service behind `RateLimitLayer`, and how soon it is over: `just outage`.
+//! Measures request latency behind `RateLimitLayer` during outages, and the time to recover: `just outage`.
 //!
-//! The cluster is taken away and given back as in `src/outage.rs`, on processes of this machine and with the client's own
-//! deadline of 50 ms. Times are those of a request through the layer to a service that does nothing, from when it was made.
+//! Runs the scenario of `quorate_tests::outage` on local processes, with the client's default deadline of 50 ms.
+//! Latency is measured from the creation of a request to the response of a no-op service behind the layer.
 
-#![allow(clippy::print_stdout, reason = "a measurement")]
+#![allow(clippy::print_stdout, reason = "a benchmark prints its report")]
 
 use std::time::Duration;
 
@@ -27,14 +27,14 @@ fn main() {
     );
     println!(
         "{:<22}{:>9}{:>9}{:>9}{:>9}{:>9}{:>10}{:>12}",
-        "", "requests", "without", "p50", "p99", "max", "open", "p99 open"
+        "", "requests", "fallback", "p50", "p99", "max", "open", "p99 open"
     );
     for (number, phase) in run.phases.iter().enumerate() {
         let answers: Vec<&Answer> = run.of_phase(number).collect();
         print(&name(&run, number), phase, &answers);
     }
     println!();
-    println!("{:<22}{:>14}{:>14}{:>14}", "back, after", "first answer", "every key", "every leader");
+    println!("{:<22}{:>14}{:>14}{:>14}", "recovery time", "first answer", "every key", "every leader");
     for (number, phase) in run.phases.iter().enumerate().filter(|(_, phase)| phase.recovered.is_some()) {
         let [first, all] = answered(&run, number).map(|at| since(phase, at));
         println!("{:<22}{first:>14}{all:>14}{:>14}", name(&run, number), since(phase, phase.recovered));
@@ -45,7 +45,7 @@ fn name(run: &Run, number: usize) -> String {
     match (run.phases[number].away, number.checked_sub(1).and_then(|before| run.phases[before].away)) {
         (Some(away), _) => away.name().to_owned(),
         (None, Some(before)) => format!("after {}", before.name()),
-        (None, None) => "well".to_owned(),
+        (None, None) => "healthy".to_owned(),
     }
 }
 
@@ -62,7 +62,7 @@ fn print(name: &str, phase: &Phase, answers: &[&Answer]) {
     );
 }
 
-/// When the cluster's first answer came, and when it had answered every key of every policy.
+/// Returns when the cluster first answered in the phase, and when it had answered every key of every policy.
 fn answered(run: &Run, number: usize) -> [Option<Instant>; 2] {
     let began = run.phases[number].began;
     let mut firsts = std::collections::BTreeMap::<(usize, usize), Instant>::new();
@@ -73,7 +73,7 @@ fn answered(run: &Run, number: usize) -> [Option<Instant>; 2] {
     [firsts.values().min().copied(), firsts.values().max().copied()]
 }
 
-/// Milliseconds since a phase began.
+/// Formats the milliseconds from the start of `phase` to `at`.
 fn since(phase: &Phase, at: Option<Instant>) -> String {
     at.map_or("-".to_owned(), |at| millis(at.saturating_duration_since(phase.began)))
 }

@@ -1,4 +1,4 @@
-//! A cluster under a small load whose every charge is accounted for at the end, whatever became of its nodes meanwhile.
+//! A cluster under light load that verifies, at the end, that every answered charge survived the injected crashes.
 
 use std::time::Duration;
 
@@ -13,28 +13,28 @@ use crate::health::{agree, has_recovered, leader};
 use crate::ledger::Ledger;
 use crate::operator::{apply, found, yearly};
 
-/// Longer than all nodes are ever away: every check has its answer.
+/// Client deadline. Longer than any outage in these tests, so every check gets a decision.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How many ask at once.
+/// Number of concurrent callers.
 const CALLERS: usize = 16;
 
-/// A cluster of three nodes with two shards, and what it is asked.
+/// A cluster of three nodes and two shards, with a running load.
 pub struct Audit {
-    /// The nodes.
+    /// The node processes.
     pub cluster: Cluster,
-    /// For whoever looks at them.
+    /// Admin client for status queries.
     pub admin: Admin,
-    /// What the load asks with.
+    /// The client that sends the load.
     pub client: Client,
     load: Load,
 }
 
 impl Audit {
-    /// Makes a cluster of nodes that run, if they are in none, and begins to ask.
+    /// Initializes the running nodes as a cluster, unless they already are one, and starts the load.
     ///
     /// # Panics
     ///
-    /// When it cannot be made.
+    /// Panics if the cluster cannot be initialized.
     pub async fn begin(cluster: Cluster) -> Audit {
         let admin = found(cluster.endpoints(), Some(2)).await;
         apply(&admin, &yearly(POLICY, LIMIT)).await;
@@ -46,13 +46,13 @@ impl Audit {
         audit
     }
 
-    /// Waits until so many more checks are answered.
+    /// Waits until `more` further checks have completed.
     pub async fn answers(&self, more: usize) {
         self.load.answers(more).await;
     }
 
-    /// A node dies in a write, be it a leader or not; or all do that have nobody left to write for. Those are started again but for the
-    /// one that died first, which is returned.
+    /// Arms `crash` on the leader, on a follower or on all nodes, and waits for the first of them to crash. Kills and
+    /// restarts the other armed nodes. Returns the node that crashed first, which stays down.
     pub async fn dies(&mut self, draw: &mut Draw, death: Death) -> usize {
         let leader = leader(&self.admin, &self.cluster).await;
         let doomed = match draw.below(3) {
@@ -75,11 +75,11 @@ impl Audit {
         dead
     }
 
-    /// Asks nothing more; what was granted, and all that was answered.
+    /// Stops the load. Returns the cluster, its clients, the ledger of granted charges and every completed check.
     ///
     /// # Panics
     ///
-    /// When a check had no answer, or two charges have one receipt.
+    /// Panics if a check failed, or if two charges share a receipt.
     pub async fn close(self) -> (Cluster, Admin, Client, Ledger, Vec<Check>) {
         let checks = self.load.end().await;
         let mut ledger = Ledger::default();
@@ -87,38 +87,38 @@ impl Audit {
             match check.said {
                 Said::Granted(place) => ledger.add(place, text(check.key)),
                 Said::Denied => {}
-                Said::Failed(kind, _) => panic!("{} has had no answer: {kind:?}", text(check.key)),
+                Said::Failed(kind, _) => panic!("{} got no decision: {kind:?}", text(check.key)),
             }
         }
         (self.cluster, self.admin, self.client, ledger, checks)
     }
 
-    /// Ends the load, and holds every answer against the limits, the replicas against each other, and every charge against each node's
-    /// log; returns how many charges there were.
+    /// Stops the load and verifies that no key exceeded its limit, that the replicas agree, and that every node's log
+    /// holds every charge. Returns the number of charges.
     ///
     /// # Panics
     ///
-    /// When a promise was not kept.
+    /// Panics if any of these checks fails.
     pub async fn end(self) -> usize {
         has_recovered(&self.admin).await;
         let (mut cluster, admin, client, ledger, checks) = self.close().await;
         exact(&client, &checks).await.unwrap_or_else(|problem| panic!("{problem}"));
         agree(&admin).await;
         for node in 0..cluster.len() {
-            assert!(cluster.stopped(node).await, "a node ends in order: {}", cluster.log(node));
+            assert!(cluster.stopped(node).await, "the node did not shut down cleanly: {}", cluster.log(node));
             ledger.is_kept_by(&cluster.data_directory(node));
         }
         ledger.len()
     }
 }
 
-/// Has another node lead each shard, so that all vote.
+/// Transfers the leadership of every shard, which makes all replicas write a vote.
 async fn hand_on(admin: &Admin) {
     let Ok(status) = admin.status().await else { return };
     for shard in &status.shards {
         let heir = shard.replicas.iter().find(|replica| Some(replica.node) != shard.leader);
         if let Some(heir) = heir {
-            // Whoever is asked may be dead.
+            // The transfer may fail because the node has just crashed.
             let _ = admin.transfer_leader(shard.id, heir.node).await;
         }
     }

@@ -1,16 +1,16 @@
-//! The shipped programs, built once for the tests of this run.
+//! Locates the programs under test, building them once per test process.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
-/// Where the program of that name is, or the example: beside this one, if it was built there; else built in the tests' own
-/// profile, and with all that ships and its examples, as `cargo test` has built them already.
+/// Returns the path of the program or example `name`. Uses the one beside the current executable if it exists;
+/// otherwise builds the workspace's programs in the current profile, which `cargo test` has normally done already.
 ///
 /// # Panics
 ///
-/// When it does not build: there is nothing to test then.
+/// Panics if the build fails.
 pub fn binary(name: &str) -> PathBuf {
     let beside = std::env::current_exe().map(|this| this.with_file_name(name));
     if let Ok(beside) = beside
@@ -23,12 +23,12 @@ pub fn binary(name: &str) -> PathBuf {
     built.get(name).unwrap_or_else(|| panic!("cargo built no program `{name}`")).clone()
 }
 
-/// The program of that name, to be run with what the test says alone: the surroundings' settings are not its own.
+/// Returns a command for the program `name` that inherits no `QUORATE_*` environment variable.
 pub fn command(name: &str) -> Command {
     alone(Command::new(binary(name)))
 }
 
-/// The same command without the surroundings' settings.
+/// Removes all inherited `QUORATE_*` environment variables from `command`.
 pub(crate) fn alone(mut command: Command) -> Command {
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("QUORATE_")) {
         command.env_remove(name);
@@ -42,7 +42,7 @@ fn build() -> BTreeMap<String, PathBuf> {
     cargo.args(["--bins", "--examples"]);
     cargo.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
     if cfg!(debug_assertions) {
-        // With the tests, since what they need besides is built into the programs then, too: nothing is built twice.
+        // Including the test targets selects the same dependency features as `cargo test`, so nothing is rebuilt.
         cargo.arg("--tests");
     } else {
         cargo.args(["--release", "--exclude=quorate-sim", "--exclude=quorate-bench"]);
@@ -53,11 +53,11 @@ fn build() -> BTreeMap<String, PathBuf> {
     text.lines().filter_map(program).collect()
 }
 
-/// The name and path in one line of cargo's messages, if it tells of a program.
+/// Returns the name and path of the executable in one line of cargo's JSON output, if the line describes one.
 fn program(line: &str) -> Option<(String, PathBuf)> {
     let message: serde_json::Value = serde_json::from_str(line).ok()?;
     if message.get("profile")?.get("test")?.as_bool()? {
-        // The tests in a program, which have its name.
+        // Skip the unit-test executable of a program, which has the same target name.
         return None;
     }
     let path = message.get("executable")?.as_str()?;

@@ -1,4 +1,4 @@
-//! Some `quorated` processes that make one cluster.
+//! A test cluster of `quorated` processes.
 
 use std::fs::{self, File};
 use std::future::ready;
@@ -18,18 +18,18 @@ use crate::lab::{self, Cut, Machine};
 use crate::link::Link;
 use crate::until;
 
-/// Where a node listens that has an address of its own.
+/// Listen port of a node that runs in its own network namespace.
 const LAB_PORT: u16 = 7600;
 
-/// Nodes as processes, each with a directory and an address; all killed when this is dropped.
+/// Node processes, each with a data directory and an address. Dropping the cluster kills them all.
 pub struct Cluster {
     directory: tempfile::TempDir,
     nodes: Vec<Node>,
     program: &'static str,
     flags: Vec<String>,
-    /// Whether each data directory is a disk of its own.
+    /// True if each data directory is a separate small file system.
     small_disks: bool,
-    /// What the seeds of disks are drawn from that lose what was not synced.
+    /// Generates the seed of each node's simulated power loss. `None` if power loss is not simulated.
     power: Option<Draw>,
 }
 
@@ -39,13 +39,13 @@ struct Node {
     way: Way,
 }
 
-/// How a node is reached, and can be cut off.
+/// The network path to a node, which determines how the node can be partitioned.
 enum Way {
-    /// As it is.
+    /// Directly on loopback. The node cannot be partitioned.
     Direct,
-    /// Through a link on this machine.
+    /// Through a TCP proxy on loopback.
     Link(Link),
-    /// On a machine of its own.
+    /// In its own network namespace.
     Machine(Machine),
 }
 
@@ -70,24 +70,24 @@ impl Node {
 }
 
 impl Cluster {
-    /// Starts so many processes; they belong to no cluster yet.
+    /// Starts `nodes` processes that do not belong to a cluster yet.
     pub fn start(nodes: usize) -> Cluster {
         Self::start_with(nodes, &[])
     }
 
-    /// Chooses where so many nodes will be, and starts none: their directories do not exist yet.
+    /// Chooses loopback ports for `nodes` nodes, without starting them or creating their data directories.
     pub fn planned(nodes: usize) -> Cluster {
         Self::of(free_ports(nodes).iter().map(|held| Node::here(port(held), Way::Direct)).collect())
     }
 
-    /// The same, each on a machine of its own: see [`lab::enter`].
+    /// Like [`planned`](Self::planned), with each node in its own network namespace. Call [`netns::enter`] first.
     ///
     /// # Panics
     ///
-    /// When they cannot be made.
+    /// Panics if a namespace cannot be created.
     pub fn in_lab(nodes: u8) -> Cluster {
         let node = |number| {
-            let machine = Machine::new(number).expect("the program is in the lab");
+            let machine = Machine::new(number).expect("`netns::enter` was called");
             Node { listen: SocketAddr::new(machine.address(), LAB_PORT), process: None, way: Way::Machine(machine) }
         };
         Self::of((1..=nodes).map(node).collect())
@@ -98,64 +98,65 @@ impl Cluster {
         Cluster { directory, nodes, program: "quorated", flags: Vec::new(), small_disks: false, power: None }
     }
 
-    /// The same, with more flags for each node that is started from now on.
+    /// Adds `flags` to every node that is started from now on.
     #[must_use]
     pub fn with_flags(mut self, flags: &[&str]) -> Cluster {
         self.flags.extend(flags.iter().map(|flag| (*flag).to_owned()));
         self
     }
 
-    /// The same, with disks and clocks that fail when they are [told](Self::suffer) to.
+    /// Runs the nodes as `faulty-node`, so that disk and clock faults can be [injected](Self::inject).
     #[must_use]
     pub fn frail(mut self) -> Cluster {
-        self.program = "frail-node";
+        self.program = "faulty-node";
         self
     }
 
-    /// The same, on machines that lose power whenever a process is killed: what was not synced is lost, or torn, as the seed has it. Not
-    /// so the control database, which is sled's and has its own way to the disk.
+    /// Simulates a power loss whenever a node is killed: unsynced writes are lost or torn, as `seed` decides. The
+    /// control database is not affected, because sled does its own I/O.
     #[must_use]
     pub fn losing_power(mut self, seed: u64) -> Cluster {
         self.power = Some(Draw(seed));
         self.frail()
     }
 
-    /// The same, with a disk of that many bytes for each node: see [`lab::enter`].
+    /// Mounts a file system of `bytes` bytes as each node's data directory. Call [`netns::enter`] first.
     ///
     /// # Panics
     ///
-    /// When they cannot be had.
+    /// Panics if a file system cannot be mounted.
     #[must_use]
     pub fn on_small_disks(mut self, bytes: u64) -> Cluster {
         self.small_disks = true;
         for node in 0..self.nodes.len() {
             let disk = self.data_directory(node);
             fs::create_dir(&disk).expect("a directory can be made");
-            lab::small_disk(&disk, bytes).expect("the program is in the lab");
+            lab::small_disk(&disk, bytes).expect("`netns::enter` was called");
         }
         self
     }
 
-    /// The same, with more flags for each.
+    /// Like [`start`](Self::start), passing `flags` to every node.
     pub fn start_with(nodes: usize, flags: &[&str]) -> Cluster {
         Cluster::planned(nodes).with_flags(flags).started()
     }
 
-    /// The same, with a link before each node that can be cut. Needs a tokio runtime for as long as the cluster runs.
+    /// Like [`planned`](Self::planned), with a proxy in front of each node so that it can be partitioned. The tokio
+    /// runtime must outlive the cluster.
     ///
     /// # Panics
     ///
-    /// When no link can be made.
+    /// Panics if a proxy cannot be started.
     pub async fn linked(nodes: usize) -> Cluster {
-        // Held until the links have ports of their own.
+        // Hold the nodes' ports until the proxies are bound, so that no proxy takes one of them.
         let (held, mut linked) = (free_ports(nodes), Vec::new());
         for port in held.iter().map(port) {
-            linked.push(Node::here(port, Way::Link(Link::to(port).await.expect("a link can be made"))));
+            linked.push(Node::here(port, Way::Link(Link::to(port).await.expect("a proxy can be started"))));
         }
         Self::of(linked)
     }
 
-    /// Starts all of them.
+    /// Starts all nodes.
     pub fn started(mut self) -> Cluster {
         for node in 0..self.nodes.len() {
             self.restart(node);
@@ -163,44 +164,44 @@ impl Cluster {
         self
     }
 
-    /// How many nodes there are, running or not.
+    /// Returns the number of nodes, running or not.
     pub fn len(&self) -> usize {
         self.nodes.len()
     }
 
-    /// Whether there are none.
+    /// Returns true if the cluster has no nodes.
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
 
-    /// `host:port` of every node.
+    /// Returns the advertised `host:port` of every node.
     pub fn endpoints(&self) -> Vec<String> {
         self.nodes.iter().map(|node| node.reached_at().to_string()).collect()
     }
 
-    /// A node's data directory.
+    /// Returns a node's data directory.
     pub fn data_directory(&self, node: usize) -> PathBuf {
         self.directory.path().join(format!("n{}", node + 1))
     }
 
-    /// Makes a node's data directory, and gives it to the [user of a service](service_user). Returns whose it is.
+    /// Creates a node's data directory, owned by the [service user](service_user). Returns that user's ID.
     ///
     /// # Panics
     ///
-    /// When it cannot be made.
+    /// Panics if the directory cannot be created.
     pub fn give_directory(&self, node: usize) -> u32 {
         let (directory, owner) = (self.data_directory(node), service_user());
         fs::create_dir(&directory).expect("a directory can be made");
-        chown(&directory, Some(owner), None).expect("root can give it away");
+        chown(&directory, Some(owner), None).expect("the directory's owner can be set");
         owner
     }
 
-    /// What a node has printed so far.
+    /// Returns everything that a node has written to stdout and stderr.
     pub fn log(&self, node: usize) -> String {
         fs::read_to_string(self.log_path(node)).unwrap_or_default()
     }
 
-    /// Kills a node as a machine would die: no goodbye. Returns when it is gone.
+    /// Kills a node with SIGKILL and waits for it to exit.
     pub fn kill(&mut self, node: usize) {
         if let Some(mut process) = self.nodes[node].process.take() {
             process.kill().expect("a process that was started can be killed");
@@ -208,7 +209,7 @@ impl Cluster {
         }
     }
 
-    /// Asks a node to stop and waits until it has; returns whether it ended with exit code 0.
+    /// Sends SIGTERM to a node and blocks until it exits. Returns true if the exit code is 0.
     pub fn stop(&mut self, node: usize) -> bool {
         let Some(mut process) = self.nodes[node].process.take() else { return true };
         let pid = Pid::from_child(&process);
@@ -216,46 +217,47 @@ impl Cluster {
         process.wait().expect("a stopped process ends").success()
     }
 
-    /// The same for whoever has other things to do meanwhile.
+    /// Like [`stop`](Self::stop), without blocking the runtime.
     ///
     /// # Panics
     ///
-    /// When it does not end.
+    /// Panics if the node does not exit in time.
     pub async fn stopped(&mut self, node: usize) -> bool {
         self.signal(node, Signal::TERM);
         self.ended(node).await == Some(0)
     }
 
-    /// Waits until the process of a node has ended by itself; returns its exit code, unless a signal ended it.
+    /// Waits for a node to exit. Returns its exit code, or `None` if a signal killed it.
     ///
     /// # Panics
     ///
-    /// When it does not.
+    /// Panics if the node does not exit in time.
     pub async fn ended(&mut self, node: usize) -> Option<i32> {
         let Some(process) = &mut self.nodes[node].process else { return Some(0) };
-        let look = || ready(process.try_wait().expect("a process that was started can be looked at"));
-        let status = until("a node ends", look).await;
+        let look = || ready(process.try_wait().expect("the process can be polled"));
+        let status = until("the node exits", look).await;
         self.nodes[node].process = None;
         status.code()
     }
 
-    /// Stops a node where it stands, as a machine would that hangs: its connections stay open, and nothing is answered.
+    /// Pauses a node with SIGSTOP. Its connections stay open, but it answers nothing.
     pub fn pause(&self, node: usize) {
         self.signal(node, Signal::STOP);
     }
 
-    /// Lets a paused node go on.
+    /// Resumes a paused node.
     pub fn resume(&self, node: usize) {
         self.signal(node, Signal::CONT);
     }
 
-    /// Waits until one of these nodes has killed itself, as [`Trouble::Die`] says. Meanwhile `act` is done again and again.
+    /// Waits until one of `nodes` has killed itself because of [`Fault::Crash`], and returns it. Calls `act` repeatedly
+    /// while waiting.
     ///
     /// # Panics
     ///
-    /// When none does, or one ends otherwise.
+    /// Panics if no node crashes in time, or if one exits in another way.
     pub async fn died<F: Future<Output = ()>>(&mut self, nodes: &[usize], mut act: impl FnMut() -> F) -> usize {
-        let dead = until("a node dies in a write", || {
+        let dead = until("a node crashes during a write", || {
             let dead = nodes.iter().copied().find(|node| !self.runs(*node));
             let acted = dead.is_none().then(&mut act);
             async move {
@@ -266,57 +268,65 @@ impl Cluster {
             }
         })
         .await;
-        let ended = self.nodes[dead].process.take().map(|mut process| process.wait().expect("it has ended"));
+        let ended = self.nodes[dead].process.take().map(|mut process| process.wait().expect("the node has exited"));
         let signal = ended.and_then(|status| status.signal());
-        assert_eq!(signal, Some(Signal::KILL.as_raw()), "it ended by itself: {}", self.log(dead));
+        assert_eq!(
+            signal,
+            Some(Signal::KILL.as_raw()),
+            "the node exited before the injected crash: {}",
+            self.log(dead)
+        );
         dead
     }
 
-    /// Cuts a node off from everybody, or joins it again: connections stay open, and nothing comes through, or only one way.
+    /// Partitions a node from all others in one or both directions, or heals the partition if `partition` is `None`.
+    /// Connections stay open while their data is dropped.
     ///
-    /// Through a link, what it sends over connections that it made itself still leaves, and is answered.
+    /// A proxy only affects inbound connections: the node's outbound connections keep working.
     ///
     /// # Panics
     ///
-    /// When it has neither a link nor a machine of its own.
+    /// Panics if the node has neither a proxy nor its own network namespace.
     pub fn cut(&self, node: usize, cut: Option<Cut>) {
         match (&self.nodes[node].way, cut) {
             (Way::Link(link), _) => link.cut(cut),
-            (Way::Machine(machine), Some(cut)) => machine.cut(cut, &[]).expect("a machine can be cut off"),
-            (Way::Machine(machine), None) => machine.join().expect("a machine can be joined again"),
-            (Way::Direct, _) => panic!("the cluster was started without links"),
+            (Way::Machine(machine), Some(cut)) => machine.cut(cut, &[]).expect("the partition can be set up"),
+            (Way::Machine(machine), None) => machine.join().expect("the partition can be healed"),
+            (Way::Direct, _) => panic!("the cluster was started without proxies"),
         }
     }
 
-    /// The machine of a node, and the address of another's.
+    /// Returns the network namespace of `node` and the IP address of `other`.
     ///
     /// # Panics
     ///
-    /// When they have none of their own.
+    /// Panics if the nodes do not run in network namespaces.
     pub fn machines(&self, node: usize, other: usize) -> (&Machine, IpAddr) {
-        let Way::Machine(machine) = &self.nodes[node].way else { panic!("the cluster is not in the lab") };
+        let Way::Machine(machine) = &self.nodes[node].way else {
+            panic!("the cluster does not run in network namespaces")
+        };
         (machine, self.nodes[other].listen.ip())
     }
 
-    /// Has something go wrong on the machine of a frail node.
+    /// Injects a fault into a running node.
     ///
     /// # Panics
     ///
-    /// When it does not run, or is not [frail](Self::frail).
+    /// Panics if the node is not running, or if the cluster is not [faulty](Self::faulty).
     pub fn suffer(&mut self, node: usize, trouble: Trouble) {
         let process = self.nodes[node].process.as_mut().expect("the node runs");
-        writeln!(process.stdin.as_mut().expect("its input is piped"), "{trouble}").expect("a frail node listens");
+        writeln!(process.stdin.as_mut().expect("the node's stdin is piped"), "{trouble}")
+            .expect("a faulty node reads its stdin");
     }
 
-    /// Whether a node's process runs.
+    /// Returns true if a node's process is running.
     ///
     /// # Panics
     ///
-    /// When the system does not tell.
+    /// Panics if the process cannot be polled.
     pub fn runs(&mut self, node: usize) -> bool {
         let process = self.nodes[node].process.as_mut();
-        process
-            .is_some_and(|process| process.try_wait().expect("a process that was started can be looked at").is_none())
+        process.is_some_and(|process| process.try_wait().expect("the process can be polled").is_none())
     }
 
     fn signal(&self, node: usize, signal: Signal) {
@@ -325,17 +335,17 @@ impl Cluster {
         }
     }
 
-    /// Starts a node on whatever its directory holds.
+    /// Starts a node on its existing data directory, killing it first if it is running.
     pub fn restart(&mut self, node: usize) {
         self.start_node(node, &[]);
     }
 
-    /// The same on a machine where something goes wrong from the start.
+    /// Like [`restart`](Self::restart), with `fault` active from the start.
     pub fn restart_to(&mut self, node: usize, trouble: Trouble) {
-        self.start_node(node, &["--suffer".to_owned(), trouble.to_string()]);
+        self.start_node(node, &["--fault".to_owned(), trouble.to_string()]);
     }
 
-    /// Starts a node that joins the cluster of these members.
+    /// Starts a node that joins the cluster through the addresses in `members`.
     pub fn join(&mut self, node: usize, members: &[String]) {
         self.start_node(node, &["--join".to_owned(), members.join(",")]);
     }
@@ -367,32 +377,32 @@ impl Cluster {
         self.nodes[node].process = Some(process);
     }
 
-    /// The process of a node that runs.
+    /// Returns the process ID of a running node.
     pub fn pid(&self, node: usize) -> Option<u32> {
         self.nodes[node].process.as_ref().map(Child::id)
     }
 
-    /// The most memory that the process of a node has held so far, in bytes.
+    /// Returns a node's peak resident memory in bytes.
     ///
     /// # Panics
     ///
-    /// When it does not run.
+    /// Panics if the node is not running.
     pub fn peak_memory(&self, node: usize) -> u64 {
         let pid = self.pid(node).expect("the node runs");
         let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("a running process has a status");
         let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB")?.trim().parse().ok());
-        kib.map(|kib: u64| kib << 10).expect("the system tells the peak of a process")
+        kib.map(|kib: u64| kib << 10).expect("the process status has a VmHWM line")
     }
 
-    /// How many connections a node has that others made to it, as the system counts them.
+    /// Returns the number of established inbound TCP connections of a node, according to the kernel.
     ///
     /// # Panics
     ///
-    /// When the system does not tell.
+    /// Panics if `/proc/net/tcp` cannot be read.
     pub fn connections(&self, node: usize) -> usize {
         const ESTABLISHED: &str = "01";
         let own = format!(":{:04X}", self.nodes[node].listen.port());
-        let table = fs::read_to_string("/proc/net/tcp").expect("the system tells its connections");
+        let table = fs::read_to_string("/proc/net/tcp").expect("/proc/net/tcp can be read");
         let is_own = |line: &&str| {
             let mut fields = line.split_whitespace().skip(1);
             fields.next().is_some_and(|local| local.ends_with(&own)) && fields.nth(1) == Some(ESTABLISHED)
@@ -410,12 +420,12 @@ impl Drop for Cluster {
         for node in 0..self.nodes.len() {
             self.kill(node);
             if self.small_disks {
-                // What stays is seen by nobody else, and goes with the program.
+                // A failed unmount is harmless: the mount is private to this process and disappears with it.
                 let _ = lab::no_disk(&self.data_directory(node));
             }
         }
         if std::thread::panicking() {
-            // For whoever wants to look into them.
+            // With `QUORATE_KEEP` set, keep the data directories of a failed test for inspection.
             self.directory.disable_cleanup(std::env::var_os("QUORATE_KEEP").is_some());
             for node in 0..self.nodes.len() {
                 report(&self.log_path(node));
@@ -424,7 +434,7 @@ impl Drop for Cluster {
     }
 }
 
-/// Shows the end of a failed test's log, which goes with its directory.
+/// Prints the last lines of a node's log, which is deleted with the test's directory.
 #[allow(clippy::print_stderr)]
 fn report(path: &Path) {
     const LINES: usize = 40;
@@ -434,14 +444,15 @@ fn report(path: &Path) {
     text.lines().skip(from).for_each(|line| eprintln!("{line}"));
 }
 
-/// The user that a service's node runs as, where root tests: only root can be another. For others it is their own.
+/// Returns the user ID that stands in for a service account: an unprivileged ID if the tests run as root, and the
+/// current user otherwise.
 pub fn service_user() -> u32 {
     const SERVICE: u32 = 61_234;
     let me = rustix::process::geteuid();
     if me.is_root() { SERVICE } else { me.as_raw() }
 }
 
-/// Ports that nobody else listens on for as long as these are held, so that they differ.
+/// Binds `count` free loopback ports. Holding the listeners guarantees that the ports differ.
 fn free_ports(count: usize) -> Vec<TcpListener> {
     (0..count).map(|_| TcpListener::bind("127.0.0.1:0").expect("the system has a free port")).collect()
 }

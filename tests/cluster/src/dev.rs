@@ -1,4 +1,4 @@
-//! A `quorated dev`, as somebody starts it who has just cloned this.
+//! Runs `quorated dev` the way the README tells a new user to.
 
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -12,7 +12,7 @@ use crate::binaries::{alone, binary};
 use crate::tool::{Ended, run};
 use crate::until;
 
-/// The process; killed when this is dropped.
+/// A `quorated dev` process, killed on drop.
 pub struct Dev {
     process: Option<Child>,
     directory: PathBuf,
@@ -20,20 +20,20 @@ pub struct Dev {
 }
 
 impl Dev {
-    /// Starts one with its data in that directory, at that port and the two after it.
+    /// Starts `quorated dev` with its data under `directory`, listening on `port` and the next two ports.
     ///
     /// # Panics
     ///
-    /// When the directory cannot be written to.
+    /// Panics if the directory is not writable.
     pub fn start(directory: &Path, port: u16) -> Dev {
         Self::start_from(&binary("quorated"), directory, port)
     }
 
-    /// The same, by the program that lies there.
+    /// Like [`start`](Self::start), using the executable at `program`.
     ///
     /// # Panics
     ///
-    /// When it cannot be started, or the directory not be written to.
+    /// Panics if the program cannot be started or the directory is not writable.
     pub fn start_from(program: &Path, directory: &Path, port: u16) -> Dev {
         fs::create_dir_all(directory).expect("a directory can be made");
         let log =
@@ -50,55 +50,55 @@ impl Dev {
         Dev { process: Some(process), directory: directory.to_owned(), port }
     }
 
-    /// Everything that it has printed.
+    /// Returns everything that the process has written to stdout and stderr.
     pub fn printed(&self) -> String {
         fs::read_to_string(self.directory.join("dev.out")).unwrap_or_default()
     }
 
-    /// Where its nodes are, as `QUORATE_ENDPOINTS` takes it.
+    /// Returns the nodes' addresses in the format of `QUORATE_ENDPOINTS`.
     pub fn endpoints(&self) -> String {
         (0..3).map(|node| format!("127.0.0.1:{}", self.port + node)).collect::<Vec<_>>().join(",")
     }
 
-    /// Runs the tool on it.
+    /// Runs the `quorate` CLI against this cluster.
     pub fn quorate(&self, arguments: &[&str]) -> Ended {
         let endpoints = self.endpoints();
         run("quorate", ["--endpoints", &endpoints, "--timeout", "10s"].iter().chain(arguments))
     }
 
-    /// Returns once it answers.
+    /// Waits until the cluster decides checks.
     pub async fn answers(&self) {
-        until("the starter policies are there", || async {
+        until("the starter policies are applied", || async {
             (self.quorate(&["peek", "per-user", "nobody"]).code == 0).then_some(())
         })
         .await;
     }
 
-    /// Its process.
+    /// Returns the process ID.
     ///
     /// # Panics
     ///
-    /// When it has ended.
+    /// Panics if the process has already been waited for.
     pub fn pid(&self) -> Pid {
-        Pid::from_child(self.process.as_ref().expect("it runs"))
+        Pid::from_child(self.process.as_ref().expect("`quorated dev` is running"))
     }
 
-    /// Sends it a signal.
+    /// Sends a signal to the process.
     ///
     /// # Panics
     ///
-    /// When it has ended.
+    /// Panics if the process has already been waited for.
     pub fn signal(&self, signal: Signal) {
-        rustix::process::kill_process(self.pid(), signal).expect("it takes signals");
+        rustix::process::kill_process(self.pid(), signal).expect("the signal can be sent");
     }
 
-    /// Waits for its end; the exit code, if it was no signal.
+    /// Waits for the process to exit. Returns its exit code, or `None` if a signal killed it.
     ///
     /// # Panics
     ///
-    /// When that cannot be learned.
+    /// Panics if waiting fails.
     pub fn wait(&mut self) -> Option<i32> {
-        self.process.take().and_then(|mut process| process.wait().expect("it ends").code())
+        self.process.take().and_then(|mut process| process.wait().expect("the process can be waited for").code())
     }
 }
 
@@ -111,11 +111,11 @@ impl Drop for Dev {
     }
 }
 
-/// Three ports in a row that nobody listens on, and that no other test of this process was given.
+/// Returns the first of three consecutive free ports that no other test in this process was given.
 ///
 /// # Panics
 ///
-/// When there are none.
+/// Panics if there is no such range.
 pub fn three_ports() -> u16 {
     static STEP: AtomicU16 = AtomicU16::new(0);
     let free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();

@@ -1,4 +1,4 @@
-//! Whether a cluster is well again, as it says itself.
+//! Waits for a cluster to reach a given state, according to its own status reports.
 
 use quorate_cli::views::cluster::StatusView;
 use quorate_cli::views::health::HealthView;
@@ -8,7 +8,7 @@ use quorate_core::NodeId;
 use crate::wait::until_ok;
 use crate::{Cluster, until};
 
-/// Waits until `quorate cluster health` would have nothing to say.
+/// Waits until `quorate cluster health` would report no problem.
 pub async fn healthy(admin: &Admin) {
     until_ok("the cluster is healthy", || async {
         let status = admin.status().await.map_err(|error| error.to_string())?;
@@ -19,7 +19,7 @@ pub async fn healthy(admin: &Admin) {
     .await;
 }
 
-/// Waits until every replica of every shard follows a leader.
+/// Waits until all nodes are reachable and every shard has a leader and three replicas.
 pub async fn has_recovered(admin: &Admin) {
     until("every replica follows a leader", || async {
         let status = admin.status().await.ok()?;
@@ -29,7 +29,7 @@ pub async fn has_recovered(admin: &Admin) {
     .await;
 }
 
-/// The node that leads most shards, once one leads any.
+/// Waits until some node leads a shard, and returns the node that leads the most.
 pub async fn leader(admin: &Admin, cluster: &Cluster) -> usize {
     let places = cluster.endpoints();
     until("a node leads", || async {
@@ -40,12 +40,12 @@ pub async fn leader(admin: &Admin, cluster: &Cluster) -> usize {
     .await
 }
 
-/// Waits until all replicas of each shard have applied the same, and returns how the cluster is then.
+/// Waits until the replicas of each shard have applied the same index, and returns the cluster's status.
 ///
 /// # Panics
-/// When two that have applied the same are not equal.
+/// Panics if two replicas at the same index have different digests.
 pub async fn agree(admin: &Admin) -> ClusterStatus {
-    until("all replicas have applied the same and are equal", || async {
+    until("all replicas have the same applied index and digest", || async {
         let status = admin.status().await.ok()?;
         let equal = status.shards.iter().all(|shard| {
             let same = |pair: &[ReplicaStatus]| {
@@ -65,7 +65,7 @@ pub async fn agree(admin: &Admin) -> ClusterStatus {
     .await
 }
 
-/// Waits until all replicas and leaderships are spread over the nodes at these places, and no other is known.
+/// Waits until `nodes` are the only members, and replicas and leaders are spread evenly over them.
 pub async fn spread(admin: &Admin, cluster: &Cluster, nodes: &[usize]) {
     let mut expected: Vec<String> = nodes.iter().map(|node| cluster.endpoints()[*node].clone()).collect();
     expected.sort();
@@ -88,7 +88,7 @@ pub async fn spread(admin: &Admin, cluster: &Cluster, nodes: &[usize]) {
     .await;
 }
 
-/// The number of the newest node at that place, once it is a member.
+/// Waits until the process `node` is a member, and returns its node ID: the newest, if its address had several.
 pub async fn member(admin: &Admin, cluster: &Cluster, node: usize) -> NodeId {
     let address = cluster.endpoints()[node].clone();
     until("the node is a member", || async {

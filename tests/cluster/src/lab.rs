@@ -1,12 +1,12 @@
-//! Machines of one's own: network namespaces that a bridge joins, each with an address, for nodes that are to be cut off.
+//! Network namespaces joined by a bridge, so that each node has its own address and can be partitioned.
 //!
 //! ```text
 //!  the program, 10.7.0.254 ─ bridge ─┬─ 10.7.0.1, namespace n1: quorated
 //!                                    ├─ 10.7.0.2, namespace n2: quorated
 //! ```
 //!
-//! The program begins anew inside a network, a table of mounts and a table of processes that are its own. So all of it goes with
-//! the program, however that ends: there is nothing to clean up, and nothing of the machine's own network is touched.
+//! The program re-executes itself in private network, mount and PID namespaces. Everything disappears when it exits, so
+//! there is nothing to clean up and the host's network is never touched.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
@@ -14,40 +14,40 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 
-/// Set for the program that is inside.
+/// Environment variable that is set for the re-executed program inside the namespaces.
 const INSIDE: &str = "QUORATE_LAB";
-/// What it takes, and where Debian has it.
+/// Required tools, each with the Debian package that provides it.
 const TOOLS: [(&str, &str); 5] =
     [("unshare", "util-linux"), ("mount", "mount"), ("ip", "iproute2"), ("nft", "nftables"), ("sysctl", "procps")];
 
-/// Which way nothing comes through.
+/// The direction in which a partition drops a node's traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cut {
-    /// Neither way.
+    /// Both inbound and outbound traffic is dropped.
     Both,
-    /// Nothing reaches the node; what it sends arrives.
+    /// Traffic to the node is dropped; its outbound traffic arrives.
     Inwards,
-    /// Nothing that the node sends arrives; it hears everything.
+    /// Traffic from the node is dropped; it still receives everything.
     Outwards,
 }
 
 impl Cut {
-    /// Whether what is sent to the node is lost.
+    /// Returns true if traffic to the node is dropped.
     pub fn is_deaf(self) -> bool {
         self != Cut::Outwards
     }
 
-    /// Whether what the node sends is lost.
+    /// Returns true if traffic from the node is dropped.
     pub fn is_mute(self) -> bool {
         self != Cut::Inwards
     }
 }
 
-/// Begins this program anew inside, where it goes on after this call; outside it never does.
+/// Re-executes this program inside private namespaces. Returns `Ok` only in the re-executed process.
 ///
 /// # Errors
 ///
-/// What is missing for it, and how to have it.
+/// Returns an error that names the missing tools or the command that failed.
 pub fn enter() -> Result<(), String> {
     if std::env::var_os(INSIDE).is_some() {
         return furnish();
@@ -56,9 +56,9 @@ pub fn enter() -> Result<(), String> {
     let found = |tool: &str| std::env::split_paths(&path).any(|directory| directory.join(tool).is_file());
     let missing: Vec<&str> = TOOLS.iter().filter(|(tool, _)| !found(tool)).map(|(_, package)| *package).collect();
     if !missing.is_empty() {
-        return Err(format!("this needs more of Debian: apt-get install {}", missing.join(" ")));
+        return Err(format!("required tools are missing; on Debian, run: apt-get install {}", missing.join(" ")));
     }
-    let program = std::env::current_exe().map_err(|error| format!("cannot tell where this program is: {error}"))?;
+    let program = std::env::current_exe().map_err(|error| format!("cannot find this executable: {error}"))?;
     let mut unshare = Command::new("unshare");
     unshare.args(["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]);
     if !rustix::process::geteuid().is_root() {
@@ -68,7 +68,7 @@ pub fn enter() -> Result<(), String> {
     Err(format!("unshare: {}", unshare.exec()))
 }
 
-/// The bridge, and a place for the names of namespaces.
+/// Creates the bridge, and a private `/run` in which `ip netns` can register namespaces.
 fn furnish() -> Result<(), String> {
     run("mount -t tmpfs lab /run")?;
     run("ip link set lo up")?;
@@ -77,36 +77,36 @@ fn furnish() -> Result<(), String> {
     run("ip link set lab up")
 }
 
-/// A tmpfs of that many bytes on a directory that is there.
+/// Mounts a tmpfs of `bytes` bytes on the existing directory `at`.
 ///
 /// # Errors
 ///
-/// It cannot be mounted.
+/// Returns an error if the mount fails.
 pub fn small_disk(at: &Path, bytes: u64) -> Result<(), String> {
     run(&format!("mount -t tmpfs -o size={bytes} lab {}", at.display()))
 }
 
-/// Takes it away again, with all that is on it.
+/// Unmounts the tmpfs at `at`, discarding its contents.
 ///
 /// # Errors
 ///
-/// It is in use, or there is none.
+/// Returns an error if the file system is busy or not mounted.
 pub fn no_disk(at: &Path) -> Result<(), String> {
     run(&format!("umount {}", at.display()))
 }
 
-/// A namespace with an address.
+/// A network namespace with one IP address, standing in for a machine.
 #[derive(Debug)]
 pub struct Machine {
     number: u8,
 }
 
 impl Machine {
-    /// The machine of that number, from 1 on: as new, if it was there before.
+    /// Creates namespace `number`, counting from 1. If it already exists, heals its partitions.
     ///
     /// # Errors
     ///
-    /// The system does not let it be made.
+    /// Returns an error if a setup command fails.
     pub fn new(number: u8) -> Result<Machine, String> {
         let machine = Machine { number };
         if !Path::new("/run/netns").join(machine.name()).exists() {
@@ -117,40 +117,40 @@ impl Machine {
             machine.run(&format!("ip address add {address}/24 dev eth0"))?;
             machine.run("ip link set eth0 up")?;
             machine.run("ip link set lo up")?;
-            // What belongs to no connection that it knows is lost on such a machine, once it looks.
+            // Treat packets of untracked connections as invalid, which `make_half_open` relies on.
             machine.run("sysctl -q net.netfilter.nf_conntrack_tcp_loose=0")?;
         }
         machine.join()?;
         Ok(machine)
     }
 
-    /// Where it is reached.
+    /// Returns the namespace's IP address.
     pub fn address(&self) -> IpAddr {
         IpAddr::V4(Ipv4Addr::new(10, 7, 0, self.number))
     }
 
-    /// A command that runs that program on it.
+    /// Returns a command that runs `program` in the namespace.
     pub fn command(&self, program: &Path) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.name()]).arg(program);
         command
     }
 
-    /// Cuts it off from these addresses; from all, if there are none.
+    /// Drops traffic between this namespace and the addresses in `from`, or all addresses if `from` is empty.
     ///
     /// # Errors
     ///
-    /// The system does not let it be done.
+    /// Returns an error if `nft` fails.
     pub fn cut(&self, cut: Cut, from: &[IpAddr]) -> Result<(), String> {
         self.lose(cut, from, "")
     }
 
-    /// Loses all that is sent, either way, on the connections that there are with these addresses, as when a firewall in between has
-    /// forgotten them: each end holds them for open. New ones are made.
+    /// Drops all traffic on existing connections with these addresses, like a firewall that has lost its state. Both
+    /// ends still consider the connections open. New connections work.
     ///
     /// # Errors
     ///
-    /// The system does not let it be done.
+    /// Returns an error if `nft` fails.
     pub fn forget(&self, with: &[IpAddr]) -> Result<(), String> {
         self.lose(Cut::Both, with, "ct state invalid")
     }
@@ -167,11 +167,11 @@ impl Machine {
         self.nft(&rules)
     }
 
-    /// Joins it to all again.
+    /// Removes all packet filter rules, healing any partition.
     ///
     /// # Errors
     ///
-    /// The system does not let it be done.
+    /// Returns an error if `nft` fails.
     pub fn join(&self) -> Result<(), String> {
         self.nft("flush ruleset")
     }

@@ -1,4 +1,4 @@
-//! What was answered, held against what the nodes' logs say.
+//! Records the charges that clients were granted, and verifies them against the nodes' logs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::{BufRead, BufReader};
@@ -7,63 +7,63 @@ use std::process::Stdio;
 
 use crate::command;
 
-/// A place in a shard's log: shard, term, index, and the command's ordinal in the entry.
+/// The position of a command in a shard's log: shard, term, index, and ordinal within the entry.
 pub type Place = (u32, u64, u64, u32);
 
-/// Charges that were answered: where, and to which key.
+/// Granted charges: the key of each, by log position.
 #[derive(Debug, Default)]
 pub struct Ledger {
     charges: BTreeMap<Place, String>,
 }
 
 impl Ledger {
-    /// Writes an answered charge down.
+    /// Records a granted charge.
     ///
     /// # Panics
-    /// When another was answered with the same place: one charge was granted twice.
+    /// Panics if another charge has the same position, which means that one charge was granted twice.
     pub fn add(&mut self, place: Place, key: String) {
         let twice = self.charges.insert(place, key);
-        assert!(twice.is_none(), "two granted checks bear one receipt: {place:?}");
+        assert!(twice.is_none(), "two granted checks have the same receipt: {place:?}");
     }
 
-    /// How many there are.
+    /// Returns the number of charges.
     pub fn len(&self) -> usize {
         self.charges.len()
     }
 
-    /// Whether there are none.
+    /// Returns true if there are no charges.
     pub fn is_empty(&self) -> bool {
         self.charges.is_empty()
     }
 
-    /// Those of these shards.
+    /// Returns the charges that belong to `shards`.
     #[must_use]
     pub fn of_shards(&self, shards: &BTreeSet<u32>) -> Ledger {
         let of = self.charges.iter().filter(|(place, _)| shards.contains(&place.0));
         Ledger { charges: of.map(|(place, key)| (*place, key.clone())).collect() }
     }
 
-    /// Looks every answered charge up in the log of a stopped node, as `quorated log dump` reads it: it is there, in the entry and
-    /// at the ordinal that its receipt names, and goes to the fingerprint that all charges of its key go to.
+    /// Asserts that the log of a stopped node, read with `quorated log dump`, has every charge at the position in its
+    /// receipt, and that all charges of one key have the same fingerprint.
     ///
     /// # Panics
-    /// When one is not.
+    /// Panics if a charge is missing or has the wrong fingerprint.
     pub fn is_in_log_of(&self, data_directory: &Path) {
         self.search(data_directory).0.is_empty_for(data_directory);
     }
 
-    /// The same where snapshots were taken: what the log was purged of is held by them, and not looked up.
+    /// Like [`assert_in_log`](Self::assert_in_log), but skips charges that were compacted into a snapshot.
     ///
     /// # Panics
-    /// When one is neither there nor purged.
+    /// Panics if a charge is neither in the log nor in its purged prefix.
     pub fn is_kept_by(&self, data_directory: &Path) {
         self.lost_by(data_directory).is_empty_for(data_directory);
     }
 
-    /// Charges that are neither in the log of a stopped node nor purged from it.
+    /// Returns the charges that are neither in the log of a stopped node nor in its purged prefix.
     ///
     /// # Panics
-    /// When the log cannot be read, or says something else of a charge.
+    /// Panics if the log cannot be read, or has a different command at a charge's position.
     #[must_use]
     pub fn lost_by(&self, data_directory: &Path) -> Ledger {
         let (mut missing, purged) = self.search(data_directory);
@@ -75,13 +75,13 @@ impl Ledger {
         let first = self.charges.iter().next();
         assert!(
             self.is_empty(),
-            "{} answered charges are in no entry of {}: {first:?}",
+            "{} granted charges are missing from the log of {}: {first:?}",
             self.len(),
             data_directory.display()
         );
     }
 
-    /// What is in no entry of a log, and up to where each shard's was purged.
+    /// Returns the charges that the log lacks, and the last purged index of each shard.
     fn search(&self, data_directory: &Path) -> (Ledger, BTreeMap<u32, u64>) {
         let (mut left, mut purged) = (self.charges.clone(), BTreeMap::new());
         let mut prints: HashMap<String, String> = HashMap::new();
@@ -105,14 +105,19 @@ impl Ledger {
             let commands = groups.flat_map(|group| group["commands"].as_array().into_iter().flatten());
             for (ordinal, command) in commands.enumerate() {
                 let Some(key) = left.remove(&(group, term, index, ordinal as u32)) else { continue };
-                let text = command["command"].as_str().expect("a command is told as text");
+                let text = command["command"].as_str().expect("the dump has each command as a string");
                 let print = text.split("key: ").nth(1).and_then(|rest| rest.split('}').next());
-                let print = print.unwrap_or_else(|| panic!("a charge of {key} is answered by another command: {text}"));
+                let print = print
+                    .unwrap_or_else(|| panic!("a charge of {key} has the log position of another command: {text}"));
                 let known = prints.entry(key.clone()).or_insert_with(|| print.to_owned());
                 assert_eq!(known, print, "charges of {key} went to two keys");
             }
         }
-        assert!(dump.wait().expect("it ends").success(), "the log of {} can be read", data_directory.display());
+        assert!(
+            dump.wait().expect("the dump can be waited for").success(),
+            "the log of {} can be read",
+            data_directory.display()
+        );
         let distinct: std::collections::HashSet<&String> = prints.values().collect();
         assert_eq!(distinct.len(), prints.len(), "two keys have one fingerprint");
         (Ledger { charges: left }, purged)

@@ -1,4 +1,4 @@
-//! A link to a node that can be cut: what a network that is gone looks like to both its ends.
+//! A TCP proxy in front of a node, used to simulate network partitions on loopback.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -10,8 +10,8 @@ use tokio::task::JoinHandle;
 
 use crate::lab::Cut;
 
-/// Hands on what comes to its port, both ways, until it is cut: then connections stay open, new ones too, and nothing comes
-/// through, or only one way. Joined again, what was sent meanwhile arrives late, as over a network that comes back.
+/// Forwards traffic in both directions. During a partition, connections stay open and new ones are accepted, but data
+/// is held back. When the partition heals, the held data is delivered late.
 pub struct Link {
     port: u16,
     cut: watch::Sender<Option<Cut>>,
@@ -19,11 +19,11 @@ pub struct Link {
 }
 
 impl Link {
-    /// A link to that port of this machine.
+    /// Starts a proxy to the loopback port `port`.
     ///
     /// # Errors
     ///
-    /// No port is free.
+    /// Returns an error if no port is free.
     pub async fn to(port: u16) -> io::Result<Link> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let own = listener.local_addr()?.port();
@@ -32,12 +32,12 @@ impl Link {
         Ok(Link { port: own, cut, accepting })
     }
 
-    /// Where it is reached.
+    /// Returns the port on which the proxy listens.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// Cuts it, as the node behind it sees it; with none it is joined again.
+    /// Sets the partition, with directions as seen from the node. `None` heals it.
     pub fn cut(&self, cut: Option<Cut>) {
         self.cut.send_replace(cut);
     }
@@ -63,7 +63,7 @@ async fn join(caller: TcpStream, to: u16, mut cut: watch::Receiver<Option<Cut>>)
     caller.set_nodelay(true)?;
     node.set_nodelay(true)?;
     let ((from_caller, to_caller), (from_node, to_node)) = (caller.into_split(), node.into_split());
-    // Whichever end goes, both are gone.
+    // If either side closes, close both.
     tokio::select! {
         ended = hand_on(from_caller, to_node, cut.clone(), Cut::is_deaf) => ended,
         ended = hand_on(from_node, to_caller, cut, Cut::is_mute) => ended,

@@ -1,4 +1,4 @@
-//! Callers that ask one policy about many keys at once, and count what they were granted.
+//! Sends a fixed number of concurrent checks over many keys, and counts the grants.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -6,17 +6,17 @@ use std::time::Duration;
 use futures::stream::{self, StreamExt};
 use quorate_client::{Client, Receipt};
 
-/// How long a caller waits: longer than any failover here, so that every check gets its answer.
+/// Deadline of each check. Longer than any failover in these tests, so every check gets a decision.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What the callers were told.
+/// The results of a batch of checks.
 #[derive(Default)]
 pub struct Tally {
-    /// Granted checks of each key.
+    /// Number of granted checks per key.
     pub granted: BTreeMap<String, u64>,
-    /// The receipts of what was granted: no two alike.
+    /// The receipts of all grants, as shard, index and ordinal. They must be distinct.
     pub receipts: BTreeSet<(u32, u64, u32)>,
-    /// Checks that got no decision, with what they were told instead.
+    /// Error messages of the checks that got no decision.
     pub failed: Vec<String>,
 }
 
@@ -24,10 +24,10 @@ impl Tally {
     fn add(&mut self, key: String, receipt: &Receipt) {
         *self.granted.entry(key).or_default() += 1;
         let fresh = self.receipts.insert((receipt.shard.0, receipt.index.0, receipt.place));
-        assert!(fresh, "two granted checks bear one receipt: {receipt:?}");
+        assert!(fresh, "two granted checks have the same receipt: {receipt:?}");
     }
 
-    /// Takes another's counts in.
+    /// Adds the results in `other` to this tally.
     pub fn merge(&mut self, other: Tally) {
         for (key, count) in other.granted {
             *self.granted.entry(key).or_default() += count;
@@ -39,7 +39,7 @@ impl Tally {
     }
 }
 
-/// Asks each key so often, many at a time, the keys interleaved.
+/// Checks every key `each` times, with the keys interleaved and at most `callers` checks in flight.
 pub async fn ask(client: &Client, policy: &str, keys: &[String], each: usize, callers: usize) -> Tally {
     let asked: Vec<String> = (0..each).flat_map(|_| keys.to_vec()).collect();
     let answers = stream::iter(asked).map(|key| async move {

@@ -1,4 +1,4 @@
-//! A client as any service has one, which asks all the time, whatever others do to its cluster.
+//! A canary: a well-behaved client that checks continuously while a test abuses the cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -10,24 +10,24 @@ use quorate_client::admin::Admin;
 use crate::operator::{apply, found, yearly};
 use crate::{Cluster, until};
 
-/// What it asks about, a unit at a time.
-pub const POLICY: &str = "ordinary";
+/// The policy that the canary checks, at a cost of one unit per check.
+pub const POLICY: &str = "canary";
 const LIMIT: u64 = 1_000_000;
-/// How long it waits for an answer: far longer than one takes on a machine that does ten other things.
+/// Deadline of each check, generous enough for a heavily loaded test machine.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Checks one after another, each of which has to be granted as if nobody else were there.
+/// Sends checks one at a time and asserts that each is granted and charged exactly once.
 pub struct Ordinary {
     answered: Arc<AtomicU64>,
     over: Arc<AtomicBool>,
     asking: tokio::task::JoinHandle<()>,
 }
 
-/// Makes a cluster of all its nodes, with one policy, and so many shards.
+/// Initializes a cluster of all nodes with `shards` shards, and applies the canary's policy.
 ///
 /// # Panics
 ///
-/// When it cannot be made.
+/// Panics if the cluster cannot be initialized.
 pub async fn made(cluster: &Cluster, shards: u32) -> Admin {
     let admin = found(cluster.endpoints(), Some(shards)).await;
     apply(&admin, &yearly(POLICY, LIMIT)).await;
@@ -35,11 +35,11 @@ pub async fn made(cluster: &Cluster, shards: u32) -> Admin {
 }
 
 impl Ordinary {
-    /// Begins to ask about that key, of which nobody else asks.
+    /// Starts checking `key`, which no other client may use.
     ///
     /// # Panics
     ///
-    /// When the cluster cannot be reached.
+    /// Panics if the cluster is unreachable.
     pub async fn begin(cluster: &Cluster, key: &'static str) -> Ordinary {
         let client = Client::builder().endpoints(cluster.endpoints()).connect_timeout(PATIENCE).deadline(PATIENCE);
         let client = client.connect().await.expect("the cluster can be reached");
@@ -47,7 +47,7 @@ impl Ordinary {
         let (count, ends) = (Arc::clone(&answered), Arc::clone(&over));
         let asking = tokio::spawn(async move {
             for asked in 1.. {
-                let decision = client.check(POLICY, key).await.expect("an ordinary check is answered in time");
+                let decision = client.check(POLICY, key).await.expect("a canary check is answered in time");
                 assert!(decision.allowed, "{decision:?}");
                 assert_eq!(decision.remaining, LIMIT - asked, "each check is charged once");
                 count.store(asked, Ordering::Release);
@@ -59,27 +59,27 @@ impl Ordinary {
         Ordinary { answered, over, asking }
     }
 
-    /// Waits until so many more checks were answered.
+    /// Waits until `more` further checks have been answered.
     ///
     /// # Panics
     ///
-    /// When one is not.
+    /// Panics if a check fails or gets a wrong decision.
     pub async fn served(&self, more: u64) {
         let wanted = self.answered.load(Ordering::Acquire) + more;
-        until("ordinary checks are answered", || async {
+        until("canary checks are answered", || async {
             (self.asking.is_finished() || self.answered.load(Ordering::Acquire) >= wanted).then_some(())
         })
         .await;
-        assert!(!self.asking.is_finished(), "an ordinary check was not answered as it ought to be");
+        assert!(!self.asking.is_finished(), "a canary check failed or got a wrong decision");
     }
 
-    /// Waits until that count has stood still while checks were answered all the time.
+    /// Waits until `count` is nonzero and has not changed during 20 consecutive canary checks.
     ///
     /// # Panics
     ///
-    /// When one is not answered, or it never stands still.
+    /// Panics if a check fails, or if `count` keeps changing.
     pub async fn served_until_still(&self, count: &AtomicU64) {
-        until("nothing moves any more", || async {
+        until("the counter stops changing", || async {
             let before = count.load(Ordering::Acquire);
             self.served(20).await;
             (before > 0 && count.load(Ordering::Acquire) == before).then_some(())
@@ -87,13 +87,13 @@ impl Ordinary {
         .await;
     }
 
-    /// Asks nothing more.
+    /// Stops the canary.
     ///
     /// # Panics
     ///
-    /// When a check was not answered as it ought to be.
+    /// Panics if a check failed or got a wrong decision.
     pub async fn end(self) {
         self.over.store(true, Ordering::Release);
-        self.asking.await.expect("ordinary checks are answered");
+        self.asking.await.expect("canary checks are answered");
     }
 }

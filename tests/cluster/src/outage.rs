@@ -1,12 +1,12 @@
-//! A service and its limits while the cluster is taken away from it, again and again, and given back.
+//! Drives a rate-limited service through a series of cluster outages, each followed by recovery.
 //!
 //! ```text
-//!   well ─► killed ─► back ─► paused ─► back ─► majority paused ─► back ─► cut off ─► back ─► slow ─► back
+//!  healthy ─► killed ─► paused ─► majority paused ─► partitioned ─► slow     (with a recovery phase after each)
 //! ```
 //!
-//! Each stretch lasts until there is enough to judge it by: away, until every key of every policy was answered often enough
-//! without the cluster; back, until the cluster has answered every key again and no breaker is open. What was seen is judged by
-//! the test, and timed by the measurement, of this name.
+//! An outage phase lasts until every key of every policy has been answered often enough without the cluster. A recovery
+//! phase lasts until the cluster has answered every key again and no circuit breaker is open. The `outage` test checks
+//! the results, and the `outage` benchmark reports their timing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,9 +22,9 @@ use crate::recorder::Counted;
 use crate::service::{Answer, Load, Pace};
 use crate::{Cluster, until};
 
-/// A policy for each thing that can be wanted while the cluster is away, by that name.
+/// Policy names: one policy for each `on_unavailable` mode, named after the mode.
 pub const POLICIES: [&str; 3] = ["fail_closed", "fail_open", "local"];
-/// Their limits. While the cluster is away, this process has a tenth of the third, rounded down: two of twenty-five.
+/// The policy file. During an outage, this process gets a tenth of the `local` limit, rounded down: 2 of 25.
 pub const POLICY_FILE: &str = r#"
 [[policy]]
 name = "fail_closed"
@@ -48,35 +48,35 @@ share = 0.1
 "#;
 
 const OPEN_BREAKERS: &str = "quorate_client_breakers_open";
-/// How often it is looked for what is timed.
+/// Polling interval for events whose time is measured.
 const GLANCE: Duration = Duration::from_millis(1);
 
-/// How a cluster is taken away.
+/// A kind of cluster outage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Away {
-    /// Every node dies at once, and starts again on its disk.
+    /// All nodes are killed at once, and later restart from their disks.
     Killed,
-    /// Every node hangs: its connections stay open.
+    /// All nodes are paused; their connections stay open.
     Paused,
-    /// All nodes but one hang.
+    /// All nodes but one are paused.
     MajorityPaused,
-    /// No node hears another, nor is heard by clients, though all run and every connection stays open.
+    /// All nodes keep running with open connections, but no traffic reaches any of them.
     CutOff,
-    /// Every node hangs for three deadlines of the client's, works for half of one, and hangs again.
+    /// All nodes repeatedly pause for three client deadlines and run for half of one.
     Slow,
 }
 
 impl Away {
-    /// All of them, in the order they are tried.
+    /// All kinds of outage, in the order in which they run.
     pub const ALL: [Away; 5] = [Away::Killed, Away::Paused, Away::MajorityPaused, Away::CutOff, Away::Slow];
 
-    /// In a few words.
+    /// Returns the outage's label in reports.
     pub fn name(self) -> &'static str {
         match self {
             Away::Killed => "killed",
             Away::Paused => "paused",
             Away::MajorityPaused => "majority paused",
-            Away::CutOff => "cut off",
+            Away::CutOff => "partitioned",
             Away::Slow => "slow",
         }
     }
@@ -101,57 +101,56 @@ impl Away {
     }
 }
 
-/// How much of it.
+/// The parameters of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Form {
-    /// How many shards there are; none: the usual number.
+    /// Number of shards, or `None` for the default.
     pub shards: Option<u32>,
-    /// What is asked.
+    /// Request rate and number of keys.
     pub pace: Pace,
-    /// How long a check waits for the cluster.
+    /// Client deadline of each check.
     pub deadline: Duration,
-    /// How often, at least, every key of every policy is answered by the cluster while all is well, and without it while it
-    /// is away.
+    /// Minimum number of answers per key and policy in the initial healthy phase and in each outage phase.
     pub times: usize,
 }
 
-/// A stretch of a run.
+/// One phase of a run.
 #[derive(Clone, Debug)]
 pub struct Phase {
-    /// How the cluster is away; none while it is not.
+    /// The outage during this phase, or `None` in a healthy or recovery phase.
     pub away: Option<Away>,
-    /// When it began: before the nodes were killed or paused, or when they had been started or resumed.
+    /// Start of the phase: just before the outage was injected, or just after it was removed.
     pub began: Instant,
-    /// When every breaker was open that the requests meet; none where that did not happen in this phase.
+    /// Time at which the circuit breakers of all shards in use were open, if that happened in this phase.
     pub all_open: Option<Instant>,
-    /// When the cluster said itself that every replica follows a leader, after it was away.
+    /// In a recovery phase, the time at which the cluster reported a leader for every shard.
     pub recovered: Option<Instant>,
 }
 
-/// What a run has left behind.
+/// The results of a completed run.
 pub struct Run {
-    /// As it is now, all nodes running.
+    /// The cluster, with all nodes running.
     pub cluster: Cluster,
-    /// For whoever looks at it.
+    /// Admin client for status queries.
     pub admin: Admin,
-    /// The policies that were asked.
+    /// The policies that were checked.
     pub policies: Vec<Policy>,
-    /// [`Answer::phase`] is a place in here: what was under way when the cluster was taken away counts as asked while it was away.
+    /// The phases, indexed by [`Answer::phase`]. A request in flight when an outage began belongs to the outage phase.
     pub phases: Vec<Phase>,
-    /// Every request.
+    /// The result of every request.
     pub answers: Vec<Answer>,
-    /// How many of them the service got to see.
+    /// Number of requests that reached the inner service.
     pub served: u64,
-    /// From before the first request until after the last answer.
+    /// Time from before the first request until after the last response.
     pub took: Duration,
 }
 
 impl Run {
-    /// The whole of it, on a cluster of its own.
+    /// Runs all phases on a new cluster.
     ///
     /// # Panics
     ///
-    /// When the cluster cannot be made, or what has to come does not come.
+    /// Panics if the cluster cannot be initialized, or if a phase does not end in time.
     pub async fn of(form: Form) -> Run {
         let counted = Counted::here();
         let mut cluster = Cluster::linked(3).await.started();
@@ -165,7 +164,7 @@ impl Run {
         .await;
 
         let begun = Instant::now();
-        let load = Load::begin(&client, &POLICIES, form.pace).expect("a header's name is one");
+        let load = Load::begin(&client, &POLICIES, form.pace).expect("the header name is valid");
         let mut run = Stretches { form, load: &load, counted, phases: Vec::new(), shards: 0 };
         run.well().await;
         for away in Away::ALL {
@@ -179,25 +178,25 @@ impl Run {
             let next = phases.get(answer.phase + 1).filter(|next| next.away.is_some());
             answer.phase += usize::from(next.is_some_and(|next| answer.at() >= next.began));
         }
-        // A breaker that a busy machine has opened once more closes without any request.
+        // A busy machine may have tripped a breaker again; it closes without further requests.
         until("no breaker is open", || async { (counted.level(OPEN_BREAKERS) == 0.0).then_some(()) }).await;
         client.close().await;
         Run { cluster, admin, policies, phases, answers, served, took }
     }
 
-    /// The answers to what was asked in a phase.
+    /// Returns the results of the requests in phase number `phase`.
     pub fn of_phase(&self, phase: usize) -> impl Iterator<Item = &Answer> {
         self.answers.iter().filter(move |answer| answer.phase == phase)
     }
 }
 
-/// A run under way.
+/// The state of a run in progress.
 struct Stretches<'a> {
     form: Form,
     load: &'a Load,
     counted: &'static Counted,
     phases: Vec<Phase>,
-    /// How many shards hold the keys that are asked: there is a breaker for each.
+    /// Number of shards that hold the checked keys. The client has one circuit breaker per shard.
     shards: usize,
 }
 
@@ -263,7 +262,7 @@ impl Stretches<'_> {
         self.last().recovered = Some(recovered);
     }
 
-    /// Whether every key of every policy has so many answers of that sort in this phase.
+    /// Returns true if every key of every policy has at least `times` answers in this phase that match `sort`.
     fn every_key(&self, times: usize, sort: impl Fn(&Answer) -> bool) -> bool {
         let phase = self.phases.len() - 1;
         self.load.look(|answers| {
@@ -275,7 +274,7 @@ impl Stretches<'_> {
         })
     }
 
-    /// Waits until every breaker is open that the requests meet.
+    /// Waits until the circuit breakers of all shards in use are open, and returns that time.
     async fn all_open(&self) -> Instant {
         while self.counted.level(OPEN_BREAKERS) < self.shards as f64 {
             tokio::time::sleep(GLANCE).await;
@@ -284,7 +283,7 @@ impl Stretches<'_> {
     }
 }
 
-/// The nodes hang for longer than anybody waits, and work for a moment; they hang when it returns.
+/// Keeps the nodes paused for three deadlines, runs them for half a deadline, and pauses them again.
 async fn slowly(cluster: &Cluster, deadline: Duration) {
     tokio::time::sleep(3 * deadline).await;
     (0..cluster.len()).for_each(|node| cluster.resume(node));
@@ -292,7 +291,7 @@ async fn slowly(cluster: &Cluster, deadline: Duration) {
     (0..cluster.len()).for_each(|node| cluster.pause(node));
 }
 
-/// Who decided, why not the cluster, and what came of it, for each limit that was asked: what the client should have counted.
+/// The client's metrics for a run, each as a map from label set to count.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// `quorate_client_decisions_total`.
@@ -301,12 +300,12 @@ pub struct Counts {
     pub errors: BTreeMap<String, u64>,
     /// `quorate_client_degraded_total`.
     pub degraded: BTreeMap<String, u64>,
-    /// How often `quorate_client_check_seconds` was recorded.
+    /// Number of samples recorded in `quorate_client_check_seconds`.
     pub checks: BTreeMap<String, u64>,
 }
 
 impl Counts {
-    /// What the client has counted.
+    /// Returns the metrics that the client recorded.
     pub fn counted() -> Counts {
         let of = |name: &str| Counted::here().of(&format!("quorate_client_{name}"));
         Counts {
@@ -317,7 +316,7 @@ impl Counts {
         }
     }
 
-    /// What these answers should have been counted as.
+    /// Returns the metrics that the client should have recorded for `answers`.
     pub fn of(answers: &[Answer]) -> Counts {
         let mut counts = Counts::default();
         for answer in answers {

@@ -1,6 +1,6 @@
-//! What the client counts, as an operator's recorder would see it.
+//! A `metrics` recorder that lets tests read the client's metrics.
 //!
-//! One for the whole process, since that is what the `metrics` facade has; nothing is ever taken out of it.
+//! The `metrics` facade has one global recorder, so it is shared by the whole process and never reset.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,22 +8,22 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use metrics::{Counter, Gauge, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 
-/// Everything counted so far, by its name and labels: `name label=value label=value`, labels in their order.
+/// All recorded values, keyed by `name label=value label=value` with the labels sorted.
 #[derive(Clone, Debug, Default)]
 pub struct Counted {
     all: Arc<Mutex<BTreeMap<String, Arc<AtomicU64>>>>,
 }
 
-/// How often something was timed.
+/// A histogram that only counts its samples.
 #[derive(Debug)]
 struct Times(Arc<AtomicU64>);
 
 impl Counted {
-    /// The recorder of this process, which counts from the first time that it is asked for.
+    /// Returns the process's recorder, installing it on first use.
     ///
     /// # Panics
     ///
-    /// When another was installed before.
+    /// Panics if another recorder is already installed.
     pub fn here() -> &'static Counted {
         static HERE: OnceLock<Counted> = OnceLock::new();
         HERE.get_or_init(|| {
@@ -33,7 +33,7 @@ impl Counted {
         })
     }
 
-    /// All counters, and how often each histogram was recorded to, of that name: by their labels.
+    /// Returns the values of the counter `name`, or the sample counts of the histogram `name`, by label set.
     pub fn of(&self, name: &str) -> BTreeMap<String, u64> {
         let all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
         let of_name = |(key, count): (&String, &Arc<AtomicU64>)| {
@@ -43,7 +43,7 @@ impl Counted {
         all.iter().filter_map(of_name).collect()
     }
 
-    /// The level of a gauge without labels; 0 if it was never set.
+    /// Returns the value of a gauge without labels, or 0 if it was never set.
     pub fn level(&self, name: &str) -> f64 {
         f64::from_bits(self.cell(name.to_owned()).load(Ordering::Acquire))
     }

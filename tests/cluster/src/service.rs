@@ -1,7 +1,7 @@
-//! A service behind a `RateLimitLayer` for each failure policy, asked at a steady pace whatever becomes of its answers.
+//! An open-loop load against a service with one `RateLimitLayer` per `on_unavailable` mode.
 //!
-//! Open loop: a request is made when it is due, not when another was answered. So a service that holds its callers up is seen
-//! to do so by all of them, and nothing waits for a slow one.
+//! Each request is sent when it is due, whether or not earlier ones have completed. A stalled service therefore shows
+//! in the latency of every request.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -17,51 +17,51 @@ use tokio::time::Instant;
 use tower::util::BoxCloneSyncService;
 use tower::{Layer as _, ServiceExt as _};
 
-/// How often it is looked whether a request is due.
+/// Interval at which the driver sends the requests that are due.
 const TICK: Duration = Duration::from_millis(1);
 const KEY: &str = "x-user";
 
-/// What was answered, and who decided it.
+/// The rate-limit result that the layer attached to a response.
 #[derive(Clone, Debug)]
 pub enum Said {
-    /// The layer had a decision.
+    /// The layer got a decision.
     Decided(Decided),
-    /// It had none: of that kind was the error.
+    /// The layer got no decision, because of an error of this kind.
     Nothing(ErrorKind),
-    /// Neither a decision nor an error was found with the answer.
+    /// The response carried neither a decision nor an error. Tests treat this as a failure.
     Unmarked,
 }
 
-/// A request and its answer.
+/// One completed request.
 #[derive(Clone, Debug)]
 pub struct Answer {
-    /// Which policy it was asked of, as a place in the list that the service was made with.
+    /// Index of the checked policy in the list passed to [`Load::start`].
     pub policy: usize,
-    /// Whose request it was.
+    /// Index of the request's key; see [`key_name`].
     pub key: usize,
-    /// What the caller of [`Load::phase`] had set when it was made.
+    /// The phase that was set with [`Load::phase`] when the request was sent.
     pub phase: usize,
-    /// When it was made.
+    /// Time at which the request was sent.
     pub asked: Instant,
-    /// How long it was under way.
+    /// Latency of the request.
     pub took: Duration,
-    /// What a caller sees.
+    /// HTTP status of the response.
     pub status: StatusCode,
-    /// Whether headers tell of the limit.
+    /// True if the response has rate-limit headers.
     pub tells_limit: bool,
-    /// Whether it says when to come again.
+    /// True if the response has a `Retry-After` header.
     pub tells_wait: bool,
-    /// What was decided.
+    /// The rate-limit result attached to the response.
     pub said: Said,
 }
 
 impl Answer {
-    /// When it came.
+    /// Returns the time at which the response arrived.
     pub fn at(&self) -> Instant {
         self.asked + self.took
     }
 
-    /// The decision, if there was one.
+    /// Returns the rate-limit decision, if there was one.
     pub fn decided(&self) -> Option<&Decided> {
         match &self.said {
             Said::Decided(decided) => Some(decided),
@@ -69,29 +69,29 @@ impl Answer {
         }
     }
 
-    /// Whether the cluster itself has answered: neither this process for it, nor a denial that was remembered.
+    /// Returns true if the cluster decided this request, as opposed to a fallback or the denial cache.
     pub fn is_of_cluster(&self) -> bool {
         self.decided().is_some_and(|decided| decided.decided_by == DecidedBy::Cluster && !decided.remembered)
     }
 
-    /// Whether it was answered without the cluster: by this process, by nobody, or not at all.
+    /// Returns true if the request was decided by a fallback (local or fail-open), or got no decision.
     pub fn is_without_cluster(&self) -> bool {
         self.decided().is_none_or(|decided| decided.decided_by != DecidedBy::Cluster)
     }
 }
 
-/// How much is asked.
+/// The intensity of the load.
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
-    /// Requests of a second, over all policies and keys.
+    /// Requests per second, over all policies and keys.
     pub rate: u32,
-    /// Keys of each policy.
+    /// Number of keys per policy.
     pub keys: usize,
 }
 
 type Protected = BoxCloneSyncService<Request<()>, Response<()>, Infallible>;
 
-/// Requests that are made one after another until they are told to end.
+/// A running open-loop load.
 #[derive(Debug)]
 pub struct Load {
     shared: Arc<Shared>,
@@ -107,11 +107,11 @@ struct Shared {
 }
 
 impl Load {
-    /// Begins to ask, of each of the policies in turn.
+    /// Starts the load, using `policies` round-robin.
     ///
     /// # Errors
     ///
-    /// None, as long as the name of the header with the key is one.
+    /// Fails only if the name of the key header is invalid.
     pub fn begin(client: &Client, policies: &[&str], pace: Pace) -> Result<Load, IdentityError> {
         let shared = Arc::new(Shared::default());
         let protect = |policy: &&str| protected(client, policy, &shared);
@@ -120,21 +120,22 @@ impl Load {
         Ok(Load { shared, driver })
     }
 
-    /// Marks what is asked from now on.
+    /// Sets the phase number recorded for requests sent from now on.
     pub fn phase(&self, phase: usize) {
         self.shared.phase.store(phase, Ordering::Release);
     }
 
-    /// Looks at what was answered so far.
+    /// Calls `inspect` with the requests completed so far.
     pub fn look<T>(&self, look: impl FnOnce(&[Answer]) -> T) -> T {
         look(&self.shared.lock())
     }
 
-    /// Asks nothing more, waits for what is under way, and returns all answers; and how many requests the service got to see.
+    /// Stops the load and waits for the requests in flight. Returns all completed requests, and how many of them
+    /// reached the inner service.
     ///
     /// # Panics
     ///
-    /// When a request has.
+    /// Panics if a request task panicked.
     pub async fn end(self) -> (Vec<Answer>, u64) {
         self.shared.over.store(true, Ordering::Release);
         self.driver.await.expect("no request panics");
@@ -148,7 +149,7 @@ impl Shared {
     }
 }
 
-/// A service that does nothing but be reached, behind the limit of that policy.
+/// Returns a no-op service, limited by `policy`, that counts the requests it receives.
 fn protected(client: &Client, policy: &str, shared: &Arc<Shared>) -> Result<Protected, IdentityError> {
     let layer =
         RateLimitLayer::new(client.clone(), policy).key(Header::new(KEY)?).on_no_decision(|none, mut response| {
@@ -189,7 +190,7 @@ async fn drive(services: Vec<Protected>, pace: Pace, shared: Arc<Shared>) {
 
 async fn ask(service: Protected, (policy, key): (usize, usize), asked: Instant, shared: Arc<Shared>) {
     let phase = shared.phase.load(Ordering::Acquire);
-    let request = Request::get("/").header(KEY, key_name(key)).body(()).expect("it is one");
+    let request = Request::get("/").header(KEY, key_name(key)).body(()).expect("the request is valid");
     let response = match service.oneshot(request).await {
         Ok(response) => response,
         Err(never) => match never {},
@@ -206,7 +207,7 @@ async fn ask(service: Protected, (policy, key): (usize, usize), asked: Instant, 
     shared.lock().push(Answer { policy, key, phase, asked, took, status, tells_limit, tells_wait, said });
 }
 
-/// The name of a key, as the policies are asked about it.
+/// Returns the text of the key with index `key`.
 pub fn key_name(key: usize) -> String {
     format!("user-{key}")
 }

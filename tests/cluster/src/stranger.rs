@@ -1,4 +1,4 @@
-//! Whoever speaks to a node as no client of ours would: each part of HTTP/2 and gRPC as it wants it, from an address of its own.
+//! A low-level HTTP/2 client for sending a test node malformed or abusive gRPC traffic from a chosen loopback address.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -9,18 +9,18 @@ use h2::{Reason, RecvStream, SendStream};
 use http::{HeaderMap, Request};
 use tokio::net::{TcpSocket, TcpStream};
 
-/// What every client of HTTP/2 begins with.
+/// The HTTP/2 client connection preface.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Connects to a node from that address of this machine.
+/// Opens a TCP connection to `endpoint` from the local address `from`.
 ///
 /// # Errors
 ///
-/// The node, or the system, does not take it.
+/// Returns an error if binding or connecting fails.
 ///
 /// # Panics
 ///
-/// When the endpoint is no address.
+/// Panics if `endpoint` is not a socket address.
 pub async fn dial(endpoint: &str, from: Ipv4Addr) -> io::Result<TcpStream> {
     let to: SocketAddr = endpoint.parse().expect("an endpoint is an address");
     let socket = TcpSocket::new_v4()?;
@@ -30,37 +30,37 @@ pub async fn dial(endpoint: &str, from: Ipv4Addr) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// A connection that keeps to HTTP/2, and to nothing else.
+/// A connection that follows HTTP/2, but leaves gRPC framing and flow control to the test.
 pub struct Stranger {
     requests: SendRequest<Bytes>,
     driver: tokio::task::JoinHandle<()>,
 }
 
 impl Stranger {
-    /// Connects to a node; `window` bytes of each answer may come before they are read.
+    /// Connects to a node. `window` is the initial flow-control window of each response, in bytes.
     ///
     /// # Errors
     ///
-    /// The node does not take it.
+    /// Returns an error if the connection or the handshake fails.
     pub async fn connect(endpoint: &str, from: Ipv4Addr, window: u32) -> Result<Stranger, h2::Error> {
         let stream = dial(endpoint, from).await.map_err(|_| h2::Error::from(Reason::CONNECT_ERROR))?;
         let (requests, connection) = h2::client::Builder::new().initial_window_size(window).handshake(stream).await?;
         let driver = tokio::spawn(async move {
-            // However it ends, its streams tell.
+            // A connection error also surfaces on the streams, so it can be ignored here.
             let _ = connection.await;
         });
         Ok(Stranger { requests, driver })
     }
 
-    /// Begins a call of that method, with more headers, and leaves its messages to the caller.
+    /// Starts a call of `method` with extra `headers`. The caller sends the request messages.
     ///
     /// # Errors
     ///
-    /// The node does not take it.
+    /// Returns an error if the connection is closed.
     ///
     /// # Panics
     ///
-    /// When they are no headers.
+    /// Panics if a header is invalid.
     pub async fn call(
         &mut self,
         method: &str,
@@ -73,14 +73,14 @@ impl Stranger {
             request = request.header(*name, *value);
         }
         futures::future::poll_fn(|context| self.requests.poll_ready(context)).await?;
-        self.requests.send_request(request.body(()).expect("they are headers"), false)
+        self.requests.send_request(request.body(()).expect("the headers are valid"), false)
     }
 
-    /// Makes a whole call of one message, and returns the status that it ends with.
+    /// Makes a unary call and returns its gRPC status code and message.
     ///
     /// # Errors
     ///
-    /// The node broke it off without one.
+    /// Returns an error if the node ends the stream without a status.
     pub async fn ask(
         &mut self,
         method: &str,
@@ -88,7 +88,7 @@ impl Stranger {
         message: Bytes,
     ) -> Result<(u32, String), h2::Error> {
         let (response, mut request) = self.call(method, headers).await?;
-        // What is refused may be so before all of it was sent.
+        // The node may reject the call before the message is fully sent, so send errors are ignored.
         let (_, status) = futures::future::join(send(&mut request, message, true), status(response)).await;
         status
     }
@@ -100,11 +100,11 @@ impl Drop for Stranger {
     }
 }
 
-/// Sends all of that as the node makes room for it.
+/// Sends `bytes` as flow control allows, and closes the stream if `ends` is set.
 ///
 /// # Errors
 ///
-/// The node has broken the stream off.
+/// Returns an error if the node has reset the stream.
 pub async fn send(stream: &mut SendStream<Bytes>, mut bytes: Bytes, ends: bool) -> Result<(), h2::Error> {
     while !bytes.is_empty() {
         stream.reserve_capacity(bytes.len());
@@ -118,11 +118,11 @@ pub async fn send(stream: &mut SendStream<Bytes>, mut bytes: Bytes, ends: bool) 
     Ok(())
 }
 
-/// Reads an answer to its end, and returns its status: the code, and what it says.
+/// Reads a response to its end and returns its gRPC status code and message.
 ///
 /// # Errors
 ///
-/// The node broke it off without one.
+/// Returns an error if the node ends the stream without a status.
 pub async fn status(response: ResponseFuture) -> Result<(u32, String), h2::Error> {
     let response = response.await?;
     if let Some(status) = status_in(response.headers()) {
@@ -136,11 +136,12 @@ pub async fn status(response: ResponseFuture) -> Result<(u32, String), h2::Error
     ended(body).await
 }
 
-/// Reads an answer until its first message has come, and gives back the rest of it; or its status, where it ends before.
+/// Reads the first message of a response and returns the rest of the stream, or the gRPC status if the response ends
+/// before that.
 ///
 /// # Errors
 ///
-/// The node broke it off without one.
+/// Returns an error if the node ends the stream without a status.
 pub async fn first(response: ResponseFuture) -> Result<Result<RecvStream, (u32, String)>, h2::Error> {
     let response = response.await?;
     if let Some(status) = status_in(response.headers()) {
@@ -171,7 +172,7 @@ fn status_in(headers: &HeaderMap) -> Option<(u32, String)> {
     Some((code, text.replace("%20", " ")))
 }
 
-/// A message as gRPC frames it.
+/// Wraps `body` in gRPC's length-prefixed message framing.
 pub fn message(compressed: bool, body: &[u8]) -> Bytes {
     let mut bytes = BytesMut::with_capacity(5 + body.len());
     bytes.put_u8(compressed.into());
@@ -180,12 +181,12 @@ pub fn message(compressed: bool, body: &[u8]) -> Bytes {
     bytes.freeze()
 }
 
-/// The first bytes of a connection, up to the client's settings, which are all as they are by default.
+/// Returns the first bytes of a connection: the preface and an empty SETTINGS frame.
 pub fn opening() -> Vec<u8> {
     [PREFACE, &frame(4, 0, 0, &[])].concat()
 }
 
-/// A frame of HTTP/2: its type, flags and stream as RFC 9113 numbers them.
+/// Encodes an HTTP/2 frame. `kind` and `flags` use the numbers of RFC 9113.
 pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(9 + payload.len());
     bytes.put_uint(payload.len() as u64, 3);
@@ -196,7 +197,7 @@ pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// The headers of a call of that method, packed as plainly as HPACK allows.
+/// Encodes the request headers of a call of `method` as HPACK literals.
 pub fn headers(method: &str) -> Vec<u8> {
     let path = format!("/quorate.v1.{method}");
     let fields = [
@@ -210,15 +211,15 @@ pub fn headers(method: &str) -> Vec<u8> {
     fields.iter().flat_map(|(name, value)| field(name, value)).collect()
 }
 
-/// One header, packed in the same way.
+/// Encodes one header as an HPACK literal.
 ///
 /// # Panics
 ///
-/// When a part has 127 bytes or more.
+/// Panics if the name or the value has 127 bytes or more.
 pub fn field(name: &str, value: &str) -> Vec<u8> {
     let mut bytes = vec![0];
     for part in [name, value] {
-        assert!(part.len() < 127, "longer ones have their length in several bytes");
+        assert!(part.len() < 127, "multi-byte HPACK lengths are not supported");
         bytes.push(part.len() as u8);
         bytes.extend(part.as_bytes());
     }

@@ -1,42 +1,42 @@
-//! The shipped programs run to their end, and what they printed.
+//! Runs a program to completion and captures its output.
 
 use std::ffi::OsStr;
 use std::process::{Command, Stdio};
 
 use crate::command;
 
-/// What a program left behind.
+/// The result of a finished program.
 #[derive(Debug)]
 pub struct Ended {
-    /// Its exit code.
+    /// Exit code, or -1 if a signal killed the program.
     pub code: i32,
-    /// What it printed as data.
+    /// Standard output.
     pub stdout: String,
-    /// What else it said.
+    /// Standard error.
     pub stderr: String,
 }
 
 impl Ended {
-    /// Its data, read as JSON.
+    /// Parses standard output as JSON.
     ///
     /// # Panics
     ///
-    /// When it is none.
+    /// Panics if the output is not valid JSON.
     pub fn json(&self) -> serde_json::Value {
-        serde_json::from_str(&self.stdout).unwrap_or_else(|error| panic!("no JSON ({error}) in {self:?}"))
+        serde_json::from_str(&self.stdout).unwrap_or_else(|error| panic!("invalid JSON ({error}) in {self:?}"))
     }
 }
 
-/// Runs a program to its end, with nothing of the environment that could change what it does.
+/// Runs `program` to completion, without inherited `QUORATE_*` environment variables.
 pub fn run<A: AsRef<OsStr>>(program: &str, arguments: impl IntoIterator<Item = A>) -> Ended {
     end(command(program).args(arguments))
 }
 
-/// Runs a command to its end.
+/// Runs `command` to completion.
 ///
 /// # Panics
 ///
-/// When it cannot be run.
+/// Panics if the command cannot be started.
 pub fn end(command: &mut Command) -> Ended {
     let output = command.stdin(Stdio::null()).output().expect("a program that was built can be run");
     Ended {

@@ -1,20 +1,20 @@
-//! Waiting for what must become so.
+//! Polling helpers, so that tests wait for conditions instead of sleeping.
 
 use std::future::Future;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 
-/// Far beyond what anything here takes, also on a machine that does ten other things.
+/// Maximum time to wait for a condition, generous enough for a heavily loaded test machine.
 const BOUND: Duration = Duration::from_secs(90);
-/// How often it is asked.
+/// Interval between two polls.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Asks until there is an answer.
+/// Calls `poll` until it returns `Some`, and returns the value. `what` describes the awaited condition.
 ///
 /// # Panics
 ///
-/// After a minute and a half, naming what did not come.
+/// Panics after 90 seconds.
 pub async fn until<T, F, Fut>(what: &str, mut ask: F) -> T
 where
     F: FnMut() -> Fut,
@@ -23,11 +23,11 @@ where
     until_ok(what, || ask().map(|answer| answer.ok_or_else(|| "not yet".to_owned()))).await
 }
 
-/// The same for whoever can say why there is none yet.
+/// Like [`until`], for a `poll` that can report why the condition does not hold yet.
 ///
 /// # Panics
 ///
-/// After a minute and a half, with the last reason.
+/// Panics after 90 seconds, showing the last reason.
 pub async fn until_ok<T, F, Fut>(what: &str, mut ask: F) -> T
 where
     F: FnMut() -> Fut,
@@ -43,5 +43,5 @@ where
             tokio::time::sleep(PAUSE).await;
         }
     });
-    waited.await.unwrap_or_else(|_| panic!("waited {BOUND:?} in vain for: {what} ({last})"))
+    waited.await.unwrap_or_else(|_| panic!("timed out after {BOUND:?} waiting until {what} ({last})"))
 }

@@ -1,4 +1,4 @@
-//! A cluster that is saved goes on as another one, with all that was answered; so does what one node of a lost cluster holds.
+//! Backup, restore and salvage on real processes: the restored cluster has every answered charge.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -43,33 +43,34 @@ fn quorate(cluster: &Cluster, arguments: &[&str]) -> Ended {
     run("quorate", ["--endpoints", endpoints.as_str()].iter().chain(arguments))
 }
 
-/// Makes a node's directory out of a backup, from where that lies.
+/// Restores the backup `file` into a node's data directory, passing the file as a relative path.
 fn restore(cluster: &Cluster, node: usize, file: &Path, token: &str) -> Ended {
     let endpoints = cluster.endpoints();
     let mut restore = command("quorated");
-    restore.current_dir(file.parent().expect("it is in a directory"));
-    restore.arg("restore").arg(file.file_name().expect("it has a name"));
+    restore.current_dir(file.parent().expect("the backup has a parent directory"));
+    restore.arg("restore").arg(file.file_name().expect("the backup has a file name"));
     restore.arg("--data-dir").arg(cluster.data_directory(node));
     restore.args(["--members", &endpoints.join(","), "--advertise", &endpoints[node], "--token", token]);
     end(&mut restore)
 }
 
-/// A running cluster of so many nodes, made of a backup. Their zones are set, and it was not told of them.
+/// Restores the backup `file` into `nodes` nodes and starts them, with a zone setting that the backup does not have.
 fn restored(nodes: usize, file: &Path) -> Cluster {
     let cluster = Cluster::planned(nodes).with_flags(&["--zone", "north"]);
     for node in 0..nodes {
         let service = cluster.give_directory(node);
         let ended = restore(&cluster, node, file, "the first");
         assert_eq!(ended.code, 0, "{ended:?}");
-        let made = std::fs::metadata(cluster.data_directory(node).join("member")).expect("it is a node's");
-        assert_eq!(made.uid(), service, "what root makes there is of use to the service");
+        let made =
+            std::fs::metadata(cluster.data_directory(node).join("member")).expect("the restore wrote a member file");
+        assert_eq!(made.uid(), service, "files restored by root must belong to the directory's owner");
     }
     let again = restore(&cluster, 0, file, "the first");
     assert!(again.code == 1 && again.stderr.contains("give an empty one"), "{again:?}");
     cluster.started()
 }
 
-/// What was charged to each key, and that it is granted exactly the rest.
+/// Returns the units charged to each key, and asserts that each key is then granted exactly its remainder.
 async fn used_up(cluster: &Cluster) -> BTreeMap<String, u64> {
     let client = connect(cluster).await;
     let mut used = BTreeMap::new();
@@ -78,19 +79,19 @@ async fn used_up(cluster: &Cluster) -> BTreeMap<String, u64> {
         used.insert(key.clone(), LIMIT - peeked.remaining);
         let rest = client.check("drip", key.as_str()).cost(peeked.remaining).await.expect("a decision");
         let more = client.check("drip", key.as_str()).await.expect("a decision");
-        assert!(rest.allowed && !more.allowed, "{key} is granted what was left, and no more");
+        assert!(rest.allowed && !more.allowed, "{key} must be granted its remainder and no more");
     }
     client.close().await;
     used
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_is_saved_under_load_and_goes_on_as_others() {
+async fn backup_taken_under_load_restores_into_new_clusters() {
     let (mut cluster, _admin, client) = cluster().await;
     let directory = tempfile::tempdir().expect("a directory can be made");
     let file = directory.path().join("cluster.backup");
-    let path = file.to_str().expect("a path of letters");
-    // Charges that were asked for, and those that were answered, of each key.
+    let path = file.to_str().expect("the path is UTF-8");
+    // Per key: the number of charges sent, and the number answered.
     let counts: Arc<Vec<(AtomicU64, AtomicU64)>> = Arc::new((0..KEYS).map(|_| Default::default()).collect());
     let over = Arc::new(AtomicBool::new(false));
     let callers: Vec<_> = (0..4)
@@ -113,7 +114,7 @@ async fn a_cluster_is_saved_under_load_and_goes_on_as_others() {
         })
         .collect();
     let sum = |counts: &Vec<(AtomicU64, AtomicU64)>| counts.iter().map(|one| one.1.load(Ordering::SeqCst)).sum::<u64>();
-    until("some were charged", || async { (sum(&counts) > 20 * KEYS as u64).then_some(()) }).await;
+    until("the load has made some charges", || async { (sum(&counts) > 20 * KEYS as u64).then_some(()) }).await;
     let before: Vec<u64> = counts.iter().map(|one| one.1.load(Ordering::SeqCst)).collect();
     let saved = quorate(&cluster, &["snapshot", "save", path]);
     assert_eq!(saved.code, 0, "{saved:?}");
@@ -136,24 +137,24 @@ async fn a_cluster_is_saved_under_load_and_goes_on_as_others() {
             let asked = asked.load(Ordering::SeqCst);
             assert!((*before..=asked).contains(&used), "{nodes} nodes: {before} <= {used} <= {asked}");
         }
-        // The old cluster's clients would not mistake it for theirs.
+        // The restored cluster has a new ID, so clients of the old cluster cannot mistake it for theirs.
         let status = quorate(&other, &["cluster", "status", "-o", "json"]).json();
         assert_ne!(status["cluster_id"], shown.json()["cluster_id"]);
         if nodes == 3 {
-            // That the zones are others makes no node less fit to lead.
+            // Leaders must still spread evenly although the nodes' zones differ from those in the backup.
             let admin = Admin::new(other.endpoints()).expect("endpoints are addresses");
             spread(&admin, &other, &[0, 1, 2]).await;
 
-            // Who has lost his directory is not made the half of yet another cluster.
+            // A node that lost its directory must not be restored with another token while its peers are running.
             other.kill(2);
             let lost = other.data_directory(2);
-            std::fs::remove_dir_all(&lost).expect("it is there");
+            std::fs::remove_dir_all(&lost).expect("the data directory can be removed");
             let refused = restore(&other, 2, &file, "the second");
             assert!(
                 refused.code == 1 && refused.stderr.contains("a node of another cluster runs there"),
                 "{refused:?}"
             );
-            assert!(!lost.exists(), "nothing was begun");
+            assert!(!lost.exists(), "a refused restore must not create the directory");
         }
     }
 
@@ -173,7 +174,7 @@ fn used_in_order(used: &BTreeMap<String, u64>) -> impl Iterator<Item = u64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_one_node_of_a_lost_cluster_holds_is_salvaged() {
+async fn salvage_recovers_the_charges_of_one_surviving_node() {
     let (mut cluster, admin, client) = cluster().await;
     for (at, key) in keys().iter().enumerate() {
         let decision = client.check("drip", key.as_str()).cost(at as u64 + 1).await.expect("a decision");
@@ -191,33 +192,33 @@ async fn what_one_node_of_a_lost_cluster_holds_is_salvaged() {
     assert!(refused.code == 1 && refused.stderr.contains("it is not lost"), "{refused:?}");
     assert!(!file.exists());
 
-    // One of three can save nothing, and says so before long.
+    // Without a quorum, `snapshot save` fails promptly and says why.
     cluster.kill(0);
     let unsaved = quorate(&cluster, &["--timeout", "2s", "snapshot", "save", file.to_str().unwrap_or_default()]);
     assert!(unsaved.code != 0 && unsaved.stderr.contains("majority"), "{unsaved:?}");
-    let files = || std::fs::read_dir(directory.path()).expect("it is there").count();
-    assert_eq!(files(), 0, "nothing is left behind");
+    let files = || std::fs::read_dir(directory.path()).expect("the directory can be listed").count();
+    assert_eq!(files(), 0, "a failed save must leave no file");
 
-    // Nor where whoever waits for it hangs up.
+    // A save that is interrupted by SIGHUP leaves no file either.
     let mut saving = command("quorate");
     saving.args(["--endpoints", &cluster.endpoints().join(","), "snapshot", "save"]).arg(&file);
     let mut saving = saving.stderr(Stdio::null()).spawn().expect("quorate can be started");
-    until("a file is begun", || async { (files() > 0).then_some(()) }).await;
+    until("the temporary file is created", || async { (files() > 0).then_some(()) }).await;
     rustix::process::kill_process(Pid::from_child(&saving), Signal::HUP).expect("a running process takes signals");
-    assert_eq!(saving.wait().expect("it ends").code(), Some(1));
-    assert_eq!(files(), 0, "nothing is left behind");
+    assert_eq!(saving.wait().expect("the CLI exits").code(), Some(1));
+    assert_eq!(files(), 0, "an interrupted save must leave no file");
 
     (0..3).for_each(|node| cluster.kill(node));
     let unasked = run("quorated", ["salvage", file.to_str().unwrap_or_default(), "--data-dir", &data]);
-    assert!(unasked.code == 1 && !file.exists(), "nobody gave the cluster's name: {unasked:?}");
+    assert!(unasked.code == 1 && !file.exists(), "salvage must fail without confirmation: {unasked:?}");
     let salvaged = salvage();
     assert_eq!(salvaged.code, 0, "{salvaged:?}");
     let other = restored(1, &file);
     let used = used_up(&other).await;
     let expected: Vec<u64> = (1..=KEYS as u64).collect();
-    assert_eq!(used_in_order(&used).collect::<Vec<_>>(), expected, "every charge, and no other");
+    assert_eq!(used_in_order(&used).collect::<Vec<_>>(), expected, "the salvaged charges must match exactly");
 
-    // The old node is as it was.
+    // Salvage must leave the source node's data usable.
     cluster.restart(1);
     cluster.restart(2);
     let client = connect(&cluster).await;

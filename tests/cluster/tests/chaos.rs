@@ -1,6 +1,7 @@
-//! Nodes killed again and again with charges in flight, then all at once: nothing is granted twice, beyond a limit, or forgotten.
+//! Kills nodes repeatedly with checks in flight, then all at once. No charge may be duplicated, exceed a limit or be
+//! lost.
 //!
-//! And some of what `just chaos` does at length, on links of this machine.
+//! Also runs a few of the `just chaos` scenarios on loopback.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,12 +20,12 @@ use quorate_tests::{Cluster, until};
 const SEED: u64 = 1;
 const KILLS: u64 = 4;
 const KEYS: usize = 1_000;
-/// What each key is granted.
+/// Number of checks that the policy grants per key.
 const LIMIT: u64 = 25;
 const CLIENTS: usize = 8;
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What one client was told.
+/// The results that one client received.
 #[derive(Default)]
 struct Told {
     granted: Vec<((u32, u64, u64, u32), usize)>,
@@ -36,7 +37,8 @@ fn name(key: usize) -> String {
     format!("key-{key}")
 }
 
-/// Asks all keys, round after round, until it is over and everything was asked more often than it is granted.
+/// Checks all keys in rounds, until `over` is set and the clients together have checked each key more often than its
+/// limit.
 async fn ask(client: Client, first: usize, over: &AtomicBool, answered: &AtomicU64) -> Told {
     let mut told = Told::default();
     let rounds = LIMIT / CLIENTS as u64 + 2;
@@ -66,7 +68,7 @@ async fn ask(client: Client, first: usize, over: &AtomicBool, answered: &AtomicU
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn killed_again_and_again_it_neither_forgets_nor_grants_twice() {
+async fn repeated_kills_neither_lose_nor_duplicate_charges() {
     let mut draw = Draw(SEED);
     let mut cluster = Cluster::start(3);
     let admin = found(cluster.endpoints(), None).await;
@@ -117,27 +119,27 @@ async fn killed_again_and_again_it_neither_forgets_nor_grants_twice() {
     }
     agree(&admin).await;
     for node in 0..3 {
-        assert!(cluster.stop(node), "a node ends in order");
+        assert!(cluster.stop(node), "the node did not shut down cleanly");
         ledger.is_in_log_of(&cluster.data_directory(node));
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_promise_is_broken_by_a_mute_leader() {
+async fn limits_hold_when_packets_from_the_leader_are_dropped() {
     Event::MuteLeader.happen(Ground::Here, SEED).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_promise_is_broken_by_a_deaf_leader() {
+async fn limits_hold_when_packets_to_the_leader_are_dropped() {
     Event::DeafLeader.happen(Ground::Here, SEED).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_promise_is_broken_by_a_disk_that_fails_to_sync() {
+async fn limits_hold_when_fsync_fails() {
     Event::FailingSync.happen(Ground::Here, SEED).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_promise_is_broken_by_a_clock_that_is_wrong() {
+async fn limits_hold_when_the_leaders_clock_jumps() {
     Event::ClockOfLeader.happen(Ground::Here, SEED).await;
 }

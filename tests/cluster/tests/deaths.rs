@@ -1,8 +1,8 @@
-//! Nodes that die in the middle of a write, of each kind and at each moment in it, and come back: nothing is forgotten, nothing is
-//! charged twice, and the cluster is well again.
+//! Crashes nodes at every stage of every kind of write and restarts them. No charge may be lost or duplicated, and the
+//! cluster must recover.
 //!
-//! `QUORATE_LONG=1 cargo test -p quorate-tests --test deaths` does all of it fifty times; `QUORATE_SEED` has it happen otherwise,
-//! and with `QUORATE_KEEP=1` the nodes' directories outlive a test that fails.
+//! `QUORATE_LONG=1` runs fifty rounds, and `QUORATE_SEED` selects other random choices. With `QUORATE_KEEP=1`, the data
+//! directories of a failed test are kept.
 
 use std::future::ready;
 
@@ -13,10 +13,10 @@ use quorate_tests::frail::{Death, Moment, Trouble, Write};
 use quorate_tests::health::has_recovered;
 use quorate_tests::operator::found;
 
-/// Bytes of a segment: few, so that the log soon goes on in another, and is purged.
+/// Log segment size in bytes. It is tiny, so that segments roll over and are purged often.
 const SMALL: &str = "4096";
 
-/// What a node writes while it runs, and in which write of the kind it dies at the latest.
+/// The kinds of write that a running node makes, each with the largest count at which to crash.
 const WRITES: [(Write, u64); 7] = [
     (Write::Append, 50),
     (Write::Vote, 2),
@@ -27,7 +27,8 @@ const WRITES: [(Write, u64); 7] = [
     (Write::SnapshotName, 2),
 ];
 
-/// Three nodes, each of which dies twice while a cluster is made of them: in writing down whose it is, and in giving that its name.
+/// Initializes a cluster of three nodes, each of which crashes twice meanwhile: while writing its member file, and
+/// while renaming it.
 async fn founded(draw: &mut Draw, sync: &str) -> Cluster {
     let mut cluster = Cluster::planned(3).frail().with_flags(&["--small", SMALL, "--log-sync", sync]);
     let first = draw.below(3) as usize;
@@ -38,7 +39,7 @@ async fn founded(draw: &mut Draw, sync: &str) -> Cluster {
         let mut doomed = vec![0, 1, 2, 0, 1, 2];
         while !doomed.is_empty() {
             let dead = cluster.died(&doomed, || ready(())).await;
-            doomed.remove(doomed.iter().position(|node| *node == dead).expect("it was doomed"));
+            doomed.remove(doomed.iter().position(|node| *node == dead).expect("the crashed node had a crash point"));
             if doomed.contains(&dead) {
                 cluster.restart_to(dead, die(dead, Write::MemberName));
             } else {
@@ -51,10 +52,10 @@ async fn founded(draw: &mut Draw, sync: &str) -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_death_in_any_write_takes_nothing_with_it() {
+async fn crash_during_any_write_loses_no_charge() {
     let mut draw = Draw(seed());
     for round in 0..times(1, 50) {
-        // A process that is killed forgets nothing, however seldom the log is synced.
+        // Killing a process loses no written data, so both sync modes must pass.
         let sync = ["always", "interval"][round as usize % 2];
         let mut audit = Audit::begin(founded(&mut draw, sync).await).await;
         for (write, latest) in WRITES {
@@ -65,7 +66,7 @@ async fn a_death_in_any_write_takes_nothing_with_it() {
                 has_recovered(&audit.admin).await;
             }
         }
-        // What is left of a write is overwritten at the next start: which may end in that.
+        // Recovery zeroes a torn append at the next start; crash during that write too.
         for moment in Moment::ALL {
             let torn = Death { moment: Moment::In, write: Write::Append, count: 1 + draw.below(50) };
             let dead = audit.dies(&mut draw, torn).await;

@@ -1,4 +1,4 @@
-//! A flood of denials costs the log nothing.
+//! The leader answers repeated denials without writing to the Raft log.
 
 use std::time::Duration;
 
@@ -7,13 +7,13 @@ use quorate_client::{Client, limit};
 use quorate_tests::operator::{apply, found, yearly};
 use quorate_tests::{Cluster, until};
 
-/// How far the replicas have applied the only shard's log.
+/// Returns the applied index of each replica of the only shard.
 fn applied(status: &ClusterStatus) -> Vec<quorate_client::Index> {
     status.shards.iter().flat_map(|shard| shard.replicas.iter().map(|replica| replica.applied_index)).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flood_of_denials_writes_nothing_to_the_log() {
+async fn flood_of_denials_writes_nothing_to_the_log() {
     let cluster = Cluster::start(3);
     let admin = found(cluster.endpoints(), Some(1)).await;
     apply(&admin, &yearly("yearly", 10)).await;
@@ -27,7 +27,8 @@ async fn a_flood_of_denials_writes_nothing_to_the_log() {
 
     let granted = client.check("yearly", "alice").cost(10).await.expect("a decision");
     assert!(granted.allowed && granted.receipt.is_logged());
-    // The first denial tells the leader which key to look at; from then on the log is left alone while the lease holds.
+    // The first denial marks the key as exhausted. After that, the leader denies from its own state while its leader
+    // lease holds.
     until("a denial is answered without the log", || async {
         let denied = client.check("yearly", "alice").await.expect("a decision");
         assert!(!denied.allowed && denied.retry_after.is_some());
@@ -35,9 +36,9 @@ async fn a_flood_of_denials_writes_nothing_to_the_log() {
     })
     .await;
 
-    // A busy machine may starve the lease now and then; then the log is asked, and rightly. So: as long as it takes for one
-    // whole flood that it was not.
-    until("a flood goes by without the log", || async {
+    // On a busy machine the leader lease can lapse, and denials then correctly go through the log. So retry until one
+    // whole flood has avoided the log.
+    until("a whole flood is denied without log entries", || async {
         let before = admin.status().await.ok()?;
         for decision in client.check_many((0..2_000).map(|_| limit("yearly", "alice"))).await {
             assert!(!decision.expect("a decision").allowed);

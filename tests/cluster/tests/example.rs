@@ -1,5 +1,5 @@
-//! The examples as they ship, in front of real clusters: they run on the policies that come with them, and a crowd over real HTTP is
-//! granted exactly what its policies grant. What they have begun when they are stopped, they finish.
+//! Runs the example services against real clusters: they work with their bundled policies, grant concurrent HTTP
+//! callers exactly their limits, and finish in-flight work when stopped.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-/// The policies that the HTTP API names, of windows whose edge no run of this test meets: what is granted is exact.
+/// Policies for the axum example, with year-long windows so that the number of grants is exact.
 const POLICIES: &str = r#"
 [[policy]]
 name = "api-address"
@@ -48,19 +48,19 @@ limit = 3
 window = "366d"
 "#;
 
-/// What the gateway is asked with, for a tenant.
+/// Request line and headers of a completion request to the LLM gateway example.
 const COMPLETE: &str = "POST /v1/complete HTTP/1.1\r\nx-tenant: acme\r\ncontent-type: application/json";
-/// What a service says that waits for the rest of a request.
+/// The interim response of a service that is waiting for the request body.
 const GO_ON: &str = "HTTP/1.1 100 Continue\r\n\r\n";
-/// Longer than anything takes on a machine that does ten other things.
+/// Check deadline of the examples, generous enough for a heavily loaded test machine.
 const PATIENCE_MS: &str = "60000";
-/// Longer than a test waits: who does not end by himself is not cut off in time to pass.
+/// Shutdown grace period. Longer than a test waits, so a service that only exits when it expires fails the test.
 const GRACE_MS: &str = "600000";
 
-/// Status, headers with their names in lower case, and body.
+/// An HTTP response: status, headers with lowercase names, and body.
 type Answer = (u16, BTreeMap<String, String>, String);
 
-/// An example's process, and where it listens.
+/// A running example and its listen address.
 struct Service {
     process: Child,
     address: String,
@@ -71,7 +71,7 @@ impl Service {
         Service::start_with(example, endpoints, listen, GRACE_MS)
     }
 
-    /// The same with so many milliseconds for what is under way when it is stopped.
+    /// Like `start`, with a shutdown grace period of `grace` milliseconds.
     fn start_with(example: &str, endpoints: &str, listen: &str, grace: &str) -> Service {
         let mut process = command(example)
             .env("QUORATE_ENDPOINTS", endpoints)
@@ -84,15 +84,15 @@ impl Service {
             .unwrap();
         let mut lines = BufReader::new(process.stdout.take().unwrap()).lines().map_while(Result::ok);
         let address = lines.find_map(|line| Some(line.split_once("ing on ")?.1.replace("http://", "")));
-        Service { process, address: address.expect("it says where it listens") }
+        Service { process, address: address.expect("the example prints its listen address") }
     }
 
-    /// Asks the HTTP API.
+    /// Sends a request with the API key `key` to the axum example.
     async fn ask(&self, method: &str, path: &str, key: &str) -> Answer {
         self.send(&format!("{method} {path} HTTP/1.1\r\nx-api-key: {key}"), "").await
     }
 
-    /// Asks the gateway, until it has a decision: on a busy machine the cluster may refuse to make one.
+    /// Sends a completion request to the LLM gateway, retrying on 503, which a busy cluster may cause.
     async fn complete(&self, prompt: &str) -> (u16, String) {
         let body = json!({ "prompt": prompt, "max_tokens": 40 }).to_string();
         until("the gateway has a decision", || async {
@@ -106,7 +106,7 @@ impl Service {
         answer(self.begin(head, body.len(), body).await).await
     }
 
-    /// Sends a request, with what there is of its body.
+    /// Sends the head of a request and `body`, which may be shorter than the declared `length`.
     async fn begin(&self, head: &str, length: usize, body: &str) -> TcpStream {
         let mut stream = TcpStream::connect(&self.address).await.unwrap();
         let request = format!("{head}\r\nhost: example\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}");
@@ -114,7 +114,7 @@ impl Service {
         stream
     }
 
-    /// Sends the gateway a request without its body. Returns once the gateway waits for that.
+    /// Sends the LLM gateway a request without its body, and returns once the gateway is waiting for the body.
     async fn begin_to_complete(&self, length: usize) -> TcpStream {
         let mut stream = self.begin(&format!("{COMPLETE}\r\nexpect: 100-continue"), length, "").await;
         let mut told = [0; GO_ON.len()];
@@ -127,9 +127,9 @@ impl Service {
         kill_process(Pid::from_child(&self.process), Signal::TERM).unwrap();
     }
 
-    /// Waits for its end; whether it ended well.
+    /// Waits for the process to exit. Returns true if it exited successfully.
     async fn ended(mut self) -> bool {
-        until("it ends", || ready(self.process.try_wait().unwrap())).await.success()
+        until("the example exits", || ready(self.process.try_wait().unwrap())).await.success()
     }
 }
 
@@ -153,7 +153,7 @@ impl Drop for Service {
 async fn cluster() -> (Cluster, String) {
     let cluster = Cluster::start(3);
     let nodes = cluster.endpoints().join(",");
-    until("the cluster is made", || async {
+    until("the cluster is initialized", || async {
         (run("quorate", ["--endpoints", &nodes, "cluster", "init", "--nodes", &nodes]).code == 0).then_some(())
     })
     .await;
@@ -168,10 +168,10 @@ async fn cluster() -> (Cluster, String) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_crowd_is_granted_exactly_its_limits() {
+async fn concurrent_callers_are_granted_exactly_their_limits() {
     let (cluster, endpoints) = cluster().await;
     let api = Service::start("axum-api", &endpoints, "127.0.0.1:0");
-    until("every limit can be asked", || async {
+    until("the example gets decisions", || async {
         let (status, ..) = api.ask("POST", "/export", "key-dave").await;
         (status != 503).then_some(())
     })
@@ -203,7 +203,7 @@ async fn a_crowd_is_granted_exactly_its_limits() {
     assert_eq!((of_acme, granted["key-dave"]), (50, 20), "{granted:?}");
     assert!(granted.values().all(|count| *count <= 20), "{granted:?}");
 
-    // What the cluster holds is what was granted, user by user: a denial took nothing.
+    // Each user's usage in the cluster equals its grants: denials charged nothing.
     for (key, name) in [("key-alice", "{acme}|alice"), ("key-bob", "{acme}|bob"), ("key-carol", "{acme}|carol")] {
         let peeked = run("quorate", ["--endpoints", &endpoints, "peek", "api-user", name, "-o", "json"]);
         let remaining = peeked.json()["limits"][0]["remaining"].as_u64().unwrap();
@@ -217,7 +217,7 @@ async fn a_crowd_is_granted_exactly_its_limits() {
     drop(cluster);
 }
 
-/// A cluster with the policies that come with these examples.
+/// Starts a dev cluster and applies the bundled policies of `examples`.
 async fn dev(directory: &Path, examples: &[&str]) -> Dev {
     let dev = Dev::start(directory, three_ports());
     dev.answers().await;
@@ -230,7 +230,7 @@ async fn dev(directory: &Path, examples: &[&str]) -> Dev {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_runs_on_the_policies_that_come_with_it() {
+async fn each_example_runs_with_its_bundled_policies() {
     let directory = tempfile::tempdir().unwrap();
     let dev = dev(directory.path(), &["axum-api", "llm-gateway", "paced-worker", "tonic-service"]).await;
     let endpoints = dev.endpoints();
@@ -240,29 +240,29 @@ async fn each_runs_on_the_policies_that_come_with_it() {
 
     let address = format!("127.0.0.1:{}", three_ports());
     let quotes = Service::start("tonic-service", &endpoints, &address);
-    // It says so just before it does.
-    let called = until("the exchange serves", || async {
+    // The example prints its address just before it listens, so the first call may fail.
+    let called = until("the tonic example answers", || async {
         let called = end(command("tonic-service").args(["call", "7"]).env("LISTEN", &address));
         (called.code == 0).then_some(called)
     })
     .await;
     let prices = called.stdout.lines().filter(|line| line.ends_with(": 278")).count();
-    assert_eq!(prices, 7, "two more than it grants at once: {called:?}");
+    assert_eq!(prices, 7, "all 7 calls must succeed, although the burst is 5: {called:?}");
 
     let gateway = Service::start("llm-gateway", &endpoints, "127.0.0.1:0");
     let (status, text) = gateway.complete("Tell me about quotas").await;
     assert_eq!(status, 200, "{text}");
     let tokens = serde_json::from_str::<Value>(&text).unwrap()["tokens"].take();
-    // Five of the prompt, and eight of the answer.
+    // The prompt uses five tokens and the completion eight.
     assert_eq!((&tokens["reserved"], &tokens["used"]), (&json!(45), &json!(13)), "{text}");
     assert_eq!(gateway.complete("Please fail").await.0, 502);
 
-    // `bench` waits as it is told, and finds that true.
+    // `quorate bench` waits for `Retry-After`; no request sent after that wait may be denied.
     let api = Service::start("axum-api", &endpoints, "127.0.0.1:0");
     let url = format!("http://{}/hello", api.address);
     let asks =
         ["bench", "--url", &url, "-H", "X-Api-Key: key-alice", "--callers", "1", "--duration", "5s", "-o", "json"];
-    let waits = until("who asks too often is refused", || async {
+    let waits = until("the benchmark has retried after a denial", || async {
         let mut told = dev.quorate(&asks).json();
         (told["on_time"]["granted"] != 0 || told["on_time"]["refused"] != 0).then(|| told["on_time"].take())
     })
@@ -276,7 +276,7 @@ async fn each_runs_on_the_policies_that_come_with_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_under_way_when_an_example_is_stopped_is_finished() {
+async fn examples_finish_in_flight_work_on_shutdown() {
     let directory = tempfile::tempdir().unwrap();
     let dev = dev(directory.path(), &["llm-gateway", "paced-worker"]).await;
     let endpoints = dev.endpoints();
@@ -286,15 +286,19 @@ async fn what_is_under_way_when_an_example_is_stopped_is_finished() {
     let prompt = json!({ "prompt": "Tell me more", "max_tokens": 4000 }).to_string();
     let mut request = gateway.begin_to_complete(prompt.len()).await;
     gateway.tell_to_stop();
-    until("it takes no more callers", || async { TcpStream::connect(&gateway.address).await.err() }).await;
+    until("the gateway stops accepting connections", || async { TcpStream::connect(&gateway.address).await.err() })
+        .await;
     request.write_all(prompt.as_bytes()).await.unwrap();
     let (status, _, text) = answer(request).await;
     assert_eq!(status, 200, "{text}");
     assert!(gateway.ended().await);
     let left = dev.quorate(&["peek", "llm-tokens", "acme", "-o", "json"]).json();
-    assert!(left["limits"][0]["remaining"].as_u64() > Some(9_000), "4,003 are still reserved: {left}");
+    assert!(
+        left["limits"][0]["remaining"].as_u64() > Some(9_000),
+        "the reservation of 4,003 tokens was not settled: {left}"
+    );
 
-    // Who never sends the rest holds up nothing.
+    // A caller that never sends its body cannot delay shutdown beyond the grace period.
     let gateway = Service::start_with("llm-gateway", &endpoints, "127.0.0.1:0", "0");
     let _request = gateway.begin_to_complete(prompt.len()).await;
     gateway.tell_to_stop();
@@ -314,7 +318,10 @@ async fn what_is_under_way_when_an_example_is_stopped_is_finished() {
     kill_process(Pid::from_child(&crew), Signal::TERM).unwrap();
     let rest: Vec<_> = lines.collect();
     let begun = 1 + rest.iter().filter(|line| is_call(line)).count();
-    assert!(begun < 300, "it has done all its jobs first, which takes a minute");
-    assert!(rest.iter().any(|line| line.starts_with(&format!("{begun} calls in"))), "{begun} were begun: {rest:?}");
+    assert!(begun < 300, "the worker ran all its jobs instead of stopping");
+    assert!(
+        rest.iter().any(|line| line.starts_with(&format!("{begun} calls in"))),
+        "{begun} calls were started: {rest:?}"
+    );
     assert!(crew.wait().unwrap().success());
 }

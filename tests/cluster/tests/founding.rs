@@ -1,4 +1,4 @@
-//! How a cluster is made, and what may never be made of it.
+//! Cluster initialization, and the cases in which it must be refused.
 
 use std::fs;
 use std::time::Duration;
@@ -10,10 +10,10 @@ use quorate_tests::{Cluster, until};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 
-/// Asks one node to make a cluster of all.
+/// Sends `cluster init` for all nodes to the node `node`, and returns the cluster ID.
 async fn init_at(cluster: &Cluster, node: usize) -> Result<Vec<u8>, String> {
     let endpoints = cluster.endpoints();
-    let admin = Admin::new([endpoints[node].clone()]).expect("it is an address").deadline(Duration::from_secs(30));
+    let admin = Admin::new([endpoints[node].clone()]).expect("the endpoint is valid").deadline(Duration::from_secs(30));
     let new = NewCluster { nodes: endpoints, shards: Some(1), ..NewCluster::default() };
     admin.cluster_init(new).await.map(|made| made.cluster_id).map_err(|error| error.to_string())
 }
@@ -25,22 +25,22 @@ async fn listening(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_is_asked_at_once_makes_the_same_cluster() {
+async fn concurrent_init_calls_create_one_cluster() {
     let cluster = Cluster::start(3);
     listening(&cluster).await;
     let asked = (0..3).map(|node| {
         let cluster = &cluster;
-        async move { until("the cluster is made", || async { init_at(cluster, node).await.ok() }).await }
+        async move { until("the cluster is initialized", || async { init_at(cluster, node).await.ok() }).await }
     });
     let made = futures::future::join_all(asked).await;
     assert!(made.iter().all(|id| *id == made[0]), "{made:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_lost_its_memory_is_not_let_in_under_its_old_id() {
+async fn node_with_a_wiped_directory_cannot_rejoin_under_its_old_id() {
     let mut cluster = Cluster::start(3);
     listening(&cluster).await;
-    until("the cluster is made", || async { init_at(&cluster, 0).await.ok() }).await;
+    until("the cluster is initialized", || async { init_at(&cluster, 0).await.ok() }).await;
 
     cluster.kill(2);
     fs::remove_dir_all(cluster.data_directory(2)).expect("a stopped node's directory can be removed");
@@ -52,15 +52,15 @@ async fn a_node_that_lost_its_memory_is_not_let_in_under_its_old_id() {
     })
     .await;
     assert!(refused.contains(&cluster.endpoints()[2]), "{refused}");
-    let refused = init_at(&cluster, 0).await.expect_err("a cluster with an emptied node is not as it was asked for");
+    let refused = init_at(&cluster, 0).await.expect_err("init must fail if a member has lost its data");
     assert!(refused.contains("holds no place"), "{refused}");
 
-    // What it cannot do, whoever is named after it does.
+    // An admin client that tries the wiped node first falls over to the other endpoints.
     let emptied_first = cluster.endpoints().into_iter().rev();
-    let admin = Admin::new(emptied_first).expect("they are addresses").deadline(Duration::from_secs(30));
+    let admin = Admin::new(emptied_first).expect("the endpoints are valid").deadline(Duration::from_secs(30));
     assert!(admin.policy_list().await.expect("the others answer").policies.is_empty());
 
-    // Nor while the others are there only in part, or start anew.
+    // Init is still refused after the other nodes have restarted.
     for node in 0..2 {
         assert!(cluster.stop(node));
         cluster.restart(node);
@@ -73,13 +73,13 @@ async fn a_node_that_lost_its_memory_is_not_let_in_under_its_old_id() {
     .await;
 }
 
-/// Connections that say nothing take neither the places of those who speak for long, nor files from the log.
+/// Idle connections must neither hold connection slots for long nor use up the file descriptors that the log needs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn connections_that_say_nothing_do_not_stop_a_node() {
+async fn idle_connections_do_not_stop_a_node() {
     const PLACES: usize = 64;
     let cluster = Cluster::start_with(1, &["--connections", "64"]);
     listening(&cluster).await;
-    until("the cluster is made", || async { init_at(&cluster, 0).await.ok() }).await;
+    until("the cluster is initialized", || async { init_at(&cluster, 0).await.ok() }).await;
     let endpoints = cluster.endpoints();
     let client =
         until("a client is served", || Client::builder().endpoints(&endpoints).connect().map(Result::ok)).await;
@@ -89,10 +89,10 @@ async fn connections_that_say_nothing_do_not_stop_a_node() {
     for _ in 0..2 * PLACES {
         silent.push(TcpStream::connect(&endpoints[0]).await.expect("the system accepts"));
     }
-    assert_eq!(served().await, Some(ErrorKind::UnknownPolicy), "who was there before is served");
-    // Most of them find no place, the others lose theirs.
+    assert_eq!(served().await, Some(ErrorKind::UnknownPolicy), "an existing client must still be served");
+    // Most idle connections are refused a slot; the others are closed after a timeout.
     for stream in &mut silent {
-        // The server may have begun to speak before it hangs up.
+        // The server may send its HTTP/2 settings before it closes the connection.
         while stream.read(&mut [0; 64]).await.is_ok_and(|bytes| bytes > 0) {}
     }
     until("another client is served", || Client::builder().endpoints(&endpoints).connect().map(Result::ok)).await;

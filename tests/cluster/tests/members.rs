@@ -1,5 +1,5 @@
-//! A cluster that grows, loses nodes for good, and shrinks again under load: nothing is granted twice, beyond a limit, or forgotten,
-//! and whoever waits a moment gets an answer.
+//! Membership changes under load: the cluster grows, replaces a dead node and shrinks. Every check gets a decision, and
+//! no charge is duplicated, exceeds a limit or is lost.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,11 +17,11 @@ const KEYS: usize = 500;
 const LIMIT: u64 = 60;
 
 async fn remove(admin: &Admin, node: NodeId, heir: Option<NodeId>) {
-    admin.node_remove(NodeRemoval { node, heir, ..NodeRemoval::default() }).await.expect("it is removed");
+    admin.node_remove(NodeRemoval { node, heir, ..NodeRemoval::default() }).await.expect("the node can be removed");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_grows_replaces_a_dead_node_and_shrinks_under_load() {
+async fn cluster_grows_replaces_a_dead_node_and_shrinks_under_load() {
     let mut cluster = Cluster::planned(6);
     (0..3).for_each(|node| cluster.restart(node));
     let first = cluster.endpoints()[..3].to_vec();
@@ -43,11 +43,11 @@ async fn it_grows_replaces_a_dead_node_and_shrinks_under_load() {
         }
     });
 
-    // Two more nodes get their part.
+    // Two more nodes join and receive their share of the replicas.
     (3..5).for_each(|node| cluster.join(node, &first));
     spread(&admin, &cluster, &[0, 1, 2, 3, 4]).await;
 
-    // One dies for good, and another takes its place.
+    // One node is lost permanently and replaced.
     let dead = member(&admin, &cluster, 1).await;
     cluster.kill(1);
     cluster.join(5, &first);
@@ -55,18 +55,18 @@ async fn it_grows_replaces_a_dead_node_and_shrinks_under_load() {
     remove(&admin, dead, Some(heir)).await;
     spread(&admin, &cluster, &[0, 2, 3, 4, 5]).await;
 
-    // Whoever was away while it was removed hears of it, and ends.
+    // A node that was removed while it was down learns of that when it starts, and exits.
     cluster.restart(1);
-    assert_eq!(cluster.ended(1).await, Some(3), "whoever started it is told that it is over");
+    assert_eq!(cluster.ended(1).await, Some(3), "a removed node must exit with code 3");
     assert!(cluster.log(1).contains(&format!("{dead} was removed from the cluster")), "{}", cluster.log(1));
 
-    // What was emptied comes back as another.
-    std::fs::remove_dir_all(cluster.data_directory(1)).expect("the directory is there");
+    // With a wiped data directory, the same machine joins under a new node ID.
+    std::fs::remove_dir_all(cluster.data_directory(1)).expect("the data directory can be removed");
     cluster.join(1, &first);
-    assert!(member(&admin, &cluster, 1).await > heir, "a number is never given twice");
+    assert!(member(&admin, &cluster, 1).await > heir, "node IDs must never be reused");
     spread(&admin, &cluster, &[0, 1, 2, 3, 4, 5]).await;
 
-    // Half of them go, one of the first three among them, and their processes with them.
+    // Remove half of the nodes, including an original member. Each must report its removal.
     for node in [0, 3, 1] {
         let id = member(&admin, &cluster, node).await;
         remove(&admin, id, None).await;
@@ -77,7 +77,7 @@ async fn it_grows_replaces_a_dead_node_and_shrinks_under_load() {
 
     over.store(true, Ordering::Relaxed);
     let mut tally = load.await.expect("the load ends");
-    // Whoever is granted all that is left is granted no more than that.
+    // Use up every key, so that the total number of grants must equal the limit.
     tally.merge(ask(&client, "yearly", &keys, LIMIT as usize, 64).await);
     assert!(tally.failed.is_empty(), "{} without a decision: {:?}", tally.failed.len(), tally.failed.first());
     for key in &keys {

@@ -1,4 +1,4 @@
-//! What a node tells a scraper, from its first moment on.
+//! The `/metrics` endpoint of a real node, from startup on.
 
 use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
@@ -11,15 +11,15 @@ use quorate_tests::{Cluster, until};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-/// A node that has yet to be started, and where it will answer scrapers.
+/// Returns a one-node cluster that has not been started, and the address of its metrics endpoint.
 fn planned() -> (Cluster, SocketAddr) {
-    // Held until the other ports are chosen, so that they differ.
+    // Hold this port until the node's port is chosen, so that the two differ.
     let held = TcpListener::bind("127.0.0.1:0").expect("the system has a free port");
     let address = held.local_addr().expect("a bound listener has an address");
     (Cluster::planned(1).with_flags(&["--metrics-listen", &address.to_string()]), address)
 }
 
-/// What is told there; none as long as nobody answers.
+/// Scrapes the metrics. Returns `None` if the endpoint gives no complete response.
 async fn scrape(address: SocketAddr) -> Option<String> {
     let mut stream = TcpStream::connect(address).await.ok()?;
     stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: node\r\n\r\n").await.ok()?;
@@ -33,7 +33,7 @@ async fn is_told(address: SocketAddr, line: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_tells_what_its_policies_decided() {
+async fn node_reports_decisions_per_policy() {
     let (cluster, address) = planned();
     let cluster = cluster.started();
     is_told(address, "quorate_member 0").await;
@@ -58,20 +58,20 @@ async fn a_node_tells_what_its_policies_decided() {
     }
     admin.policy_remove(&["short-lived"], None).await.expect("the policy is removed");
     let gone = || async { (!scrape(address).await?.contains("short-lived")).then_some(()) };
-    until("a policy that is gone has no series", gone).await;
+    until("the removed policy has no time series", gone).await;
 
     let directory = tempfile::tempdir().expect("a temporary directory can be made");
-    let directory = directory.path().to_str().expect("it is UTF-8");
+    let directory = directory.path().to_str().expect("the path is UTF-8");
     let own = ["--data-dir", directory, "--listen", "127.0.0.1:0", "--advertise", "127.0.0.1:1"];
     let ended = run("quorated", own.into_iter().chain(["--metrics-listen", &address.to_string()]));
     assert!(ended.code == 1 && ended.stderr.contains("set another `metrics.listen`"), "{ended:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_waits_for_its_disk_answers_scrapers_and_stops_when_it_is_asked_to() {
+async fn node_blocked_on_its_disk_serves_metrics_and_handles_sigterm() {
     let (cluster, address) = planned();
     let mut cluster = cluster.frail();
     cluster.restart_to(0, Trouble::SlowSync(Duration::from_secs(3_600)));
     is_told(address, "quorate_member 0").await;
-    assert!(cluster.stopped(0).await, "it ended otherwise than it was asked to: {}", cluster.log(0));
+    assert!(cluster.stopped(0).await, "the node did not shut down cleanly: {}", cluster.log(0));
 }

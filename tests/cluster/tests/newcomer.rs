@@ -1,4 +1,4 @@
-//! What the README promises to someone who has just cloned this: one command, a cluster, and the example.
+//! The README's quick start: `quorated dev`, the CLI and the Rust example.
 
 use std::fs::{self, Permissions};
 use std::net::TcpListener;
@@ -15,7 +15,7 @@ use quorate_tests::tool::{end, run};
 use quorate_tests::{command, until};
 use rustix::process::{Pid, Signal};
 
-/// Pids whose command line names this directory.
+/// Returns the IDs of the processes whose command line mentions `directory`.
 fn processes_in(directory: &Path) -> Vec<i32> {
     let needle = directory.to_string_lossy().into_owned();
     let entries = fs::read_dir("/proc").expect("/proc is there").flatten();
@@ -26,25 +26,25 @@ fn processes_in(directory: &Path) -> Vec<i32> {
     .collect()
 }
 
-/// Copies the program into that directory.
+/// Copies `quorated` into `directory` and returns the copy's path.
 fn copied_into(directory: &Path) -> PathBuf {
     let program = directory.join("quorated");
     let copied = Command::new("cp").arg("-p").arg(binary("quorated")).arg(&program).status();
-    assert!(copied.expect("cp is there").success());
+    assert!(copied.expect("cp can be run").success());
     program
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_command_gives_a_cluster_that_goes_on_where_it_was() {
+async fn dev_starts_a_cluster_and_keeps_its_data_across_restarts() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let port = three_ports();
     let mut dev = Dev::start(directory.path(), port);
     dev.answers().await;
 
-    // What time gives back would say how fast this machine is.
+    // Use a yearly window, because a refilling policy would make the result depend on the machine's speed.
     let file = directory.path().join("year.toml");
     fs::write(&file, yearly("year", 100)).expect("a file can be written");
-    let applied = dev.quorate(&["policy", "apply", "-f", file.to_str().expect("a path of letters")]);
+    let applied = dev.quorate(&["policy", "apply", "-f", file.to_str().expect("the path is UTF-8")]);
     assert_eq!(applied.code, 0, "{applied:?}");
     let log = dev.quorate(&["policy", "log", "-o", "json"]);
     assert_eq!(log.json()["changes"][0]["added"][0], "year", "{log:?}");
@@ -60,36 +60,37 @@ async fn one_command_gives_a_cluster_that_goes_on_where_it_was() {
     let again = Dev::start(&directory.path().join("other"), port);
     let mut again = again;
     let code = again.wait();
-    assert!(code.is_some_and(|code| code != 0), "a taken port is refused; it printed: {}", again.printed());
-    assert_eq!(again.printed().lines().count(), 1, "in one line: {}", again.printed());
+    assert!(code.is_some_and(|code| code != 0), "dev must fail on a port in use; it printed: {}", again.printed());
+    assert_eq!(again.printed().lines().count(), 1, "the error must be one line: {}", again.printed());
 
     dev.signal(Signal::INT);
     assert_eq!(dev.wait(), Some(0), "Ctrl-C stops it cleanly; it printed: {}", dev.printed());
-    assert!(processes_in(directory.path()).is_empty(), "no node outlives it");
+    assert!(processes_in(directory.path()).is_empty(), "no node may outlive dev");
 
     let dev = Dev::start(directory.path(), port);
     dev.answers().await;
     let seen = dev.quorate(&["peek", "year", "alice", "-o", "json"]);
-    assert_eq!(seen.json()["limits"][0]["remaining"], 93, "what was charged is remembered: {seen:?}");
+    assert_eq!(seen.json()["limits"][0]["remaining"], 93, "the charge must survive the restart: {seen:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_come_back_and_end_with_their_parent() {
+async fn dev_restarts_killed_nodes_and_nodes_exit_with_it() {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    chown(directory.path(), Some(service_user()), None).expect("root can give it away");
-    // The program lies where the directory's owner does not get, and is built anew while it runs.
+    chown(directory.path(), Some(service_user()), None).expect("the owner can be set");
+    // Restarts must work although the data directory's owner cannot reach the executable, and although the executable
+    // is deleted (as a rebuild would) while dev runs.
     let built = tempfile::tempdir().expect("a temporary directory");
     let program = copied_into(built.path());
     let mut dev = Dev::start_from(&program, directory.path(), three_ports());
     dev.answers().await;
-    fs::remove_file(&program).expect("it is there");
+    fs::remove_file(&program).expect("the executable can be removed");
 
     let parent = dev.pid().as_raw_pid();
     let children = || processes_in(directory.path()).into_iter().filter(|pid| *pid != parent).collect::<Vec<_>>();
     let before = children();
     assert_eq!(before.len(), 3, "three nodes: {before:?}");
     let name = |pid: &i32| fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-    assert!(before.iter().all(|pid| name(pid) == "quorated\n"), "killall knows them");
+    assert!(before.iter().all(|pid| name(pid) == "quorated\n"), "the nodes must keep the process name `quorated`");
     let victim = Pid::from_raw(before[0]).expect("a pid is not 0");
     rustix::process::kill_process(victim, Signal::KILL).expect("a child can be killed");
     until("the killed node is started again", || async {
@@ -106,33 +107,33 @@ async fn nodes_come_back_and_end_with_their_parent() {
 }
 
 #[test]
-fn who_is_root_in_a_container_alone_begins_where_anybody_may() {
+fn dev_runs_as_root_of_a_user_namespace_in_a_world_writable_directory() {
     let shared = tempfile::tempdir().expect("a temporary directory");
-    fs::set_permissions(shared.path(), Permissions::from_mode(0o1777)).expect("it is this user's");
-    // So it has no more to do than to make its directory.
+    fs::set_permissions(shared.path(), Permissions::from_mode(0o1777)).expect("the permissions can be set");
+    // Occupy the port, so that dev exits right after it has created its directory.
     let port = three_ports();
     let _taken = TcpListener::bind(("127.0.0.1", port)).expect("the port is free");
     let mut dev = Command::new("unshare");
-    // Not everybody may get to where it was built.
+    // Run a copy, since the service user may not be able to reach the build directory.
     dev.env_clear().uid(service_user()).arg("--map-root-user").arg(copied_into(shared.path()));
     dev.args(["dev", "--port", &port.to_string(), "--data-dir"]).arg(shared.path().join("data"));
     let told = end(&mut dev);
-    // Some systems let only root have users of his own.
+    // Some systems do not let unprivileged users create user namespaces.
     let may_not = told.stderr.starts_with("unshare: ") && !told.stderr.contains("failed to execute");
     assert!(told.stderr.contains("is taken") || may_not, "{told:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_killed_while_the_cluster_is_made_is_waited_for() {
+async fn dev_survives_a_node_killed_during_initialization() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let dev = Dev::start(directory.path(), three_ports());
-    // The one that is asked to make it; at whatever moment of the making this finds it.
+    // Kill the node that receives the init call, at an arbitrary stage of initialization.
     let first = directory.path().join("data/n1");
     for _ in 0..2 {
         let pid = until("the first node runs", || async { processes_in(&first).first().copied() }).await;
         let victim = Pid::from_raw(pid).expect("a pid is not 0");
         rustix::process::kill_process(victim, Signal::KILL).expect("a child can be killed");
-        until("it is gone", || async { (!processes_in(&first).contains(&pid)).then_some(()) }).await;
+        until("the node has exited", || async { (!processes_in(&first).contains(&pid)).then_some(()) }).await;
     }
     dev.answers().await;
     let status = dev.quorate(&["policy", "ls", "-o", "json"]);
@@ -140,13 +141,14 @@ async fn a_node_that_is_killed_while_the_cluster_is_made_is_waited_for() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_others_go_on_without_a_damaged_node_which_can_come_back_as_a_new_one() {
+async fn dev_continues_without_a_corrupt_node_and_can_replace_it() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let port = three_ports();
     let data = |node: &str| directory.path().join("data").join(node);
     let damage = |node: &str| fs::write(data(node).join("member"), "rotten").expect("a file can be written");
     let mut dev = Dev::start(directory.path(), port);
-    until("the cluster is made", || async { dev.printed().contains("A Quorate cluster runs").then_some(()) }).await;
+    until("the cluster is initialized", || async { dev.printed().contains("A Quorate cluster runs").then_some(()) })
+        .await;
     dev.signal(Signal::INT);
     assert_eq!(dev.wait(), Some(0), "{}", dev.printed());
 
@@ -154,17 +156,17 @@ async fn the_others_go_on_without_a_damaged_node_which_can_come_back_as_a_new_on
     let mut dev = Dev::start(directory.path(), port);
     dev.answers().await;
     let address = format!("127.0.0.1:{port}");
-    until("it works, and says what is wrong and what to do", || async {
+    until("dev runs, names the corrupt node and gives the remedy", || async {
         let printed = dev.printed();
         let is_told = printed.contains("node n1 ended with code 1: the file \"member\"");
         let goes_on = printed.contains("A Quorate cluster runs; it goes on");
         (is_told && goes_on && printed.contains(&format!("node remove {address}`"))).then_some(())
     })
     .await;
-    // It is tried again, and may just have begun its log.
-    until("its directory is gone", || async { fs::remove_dir_all(data("n1")).ok() }).await;
+    // Dev keeps restarting the node, which may create files while the directory is removed; so retry.
+    until("the node's directory is removed", || async { fs::remove_dir_all(data("n1")).ok() }).await;
     let removed = dev.quorate(&["node", "remove", &address, "--yes"]);
-    assert_eq!(removed.code, 0, "a new node has taken over all that it held: {removed:?}");
+    assert_eq!(removed.code, 0, "a replacement node must take over the replicas: {removed:?}");
 
     dev.signal(Signal::INT);
     assert_eq!(dev.wait(), Some(0), "{}", dev.printed());
@@ -176,7 +178,7 @@ async fn the_others_go_on_without_a_damaged_node_which_can_come_back_as_a_new_on
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_example_in_the_readme_runs() {
+async fn readme_example_runs() {
     let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
     let readme = fs::read_to_string(root.join("README.md")).expect("there is a README");
     let example = fs::read_to_string(root.join("crates/client/examples/quickstart.rs")).expect("there is an example");
@@ -198,14 +200,14 @@ async fn the_example_in_the_readme_runs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_tool_tells_outcomes_by_its_exit_code() {
+async fn cli_exit_codes_match_outcomes() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let dev = Dev::start(directory.path(), three_ports());
     dev.answers().await;
 
     let file = directory.path().join("two.toml");
     fs::write(&file, yearly("two", 2) + "max_cost = 5\n").expect("a file can be written");
-    let file = file.to_str().expect("a path of letters");
+    let file = file.to_str().expect("the path is UTF-8");
     let cases: &[(&[&str], i32)] = &[
         (&["policy", "apply", "-f", file], 0),
         (&["check", "two", "k", "--cost", "2"], 0),
@@ -229,13 +231,13 @@ async fn the_tool_tells_outcomes_by_its_exit_code() {
         assert_eq!(ended.code, *code, "quorate {}: {ended:?}", arguments.join(" "));
     }
 
-    // Without a policy no shard can be asked; how the cluster is, is told all the same.
+    // Without a policy the shards cannot be probed, but the cluster's health is still reported.
     let listed = dev.quorate(&["policy", "ls", "-o", "json"]).json();
     let policies = listed["policies"].as_array().expect("a list of policies");
     let names = policies.iter().map(|policy| policy["name"].as_str().expect("a policy has a name"));
     let removed = dev.quorate(&["policy", "rm", "--yes"].into_iter().chain(names).collect::<Vec<_>>());
     assert_eq!(removed.code, 0, "{removed:?}");
-    until("a healthy cluster without a policy is told as such", || async {
+    until("a healthy cluster without a policy is reported as healthy", || async {
         let health = dev.quorate(&["cluster", "health", "--probe"]);
         (health.code == 1 && health.stdout.starts_with("healthy\n")).then_some(())
     })

@@ -1,7 +1,7 @@
-//! A service behind `RateLimitLayer` while its cluster is killed, hangs, loses its majority, and is slow: what its policies say
-//! about such a day is what its callers get, no more and no less, and the cluster decides again when it is back.
+//! A service behind `RateLimitLayer` during cluster outages: callers get exactly what each policy's `on_unavailable`
+//! specifies, and the cluster decides again after it recovers.
 //!
-//! `just outage` times the same.
+//! `just outage` measures latencies in the same scenario.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -18,7 +18,7 @@ use quorate_tests::operator::FEW_SHARDS;
 use quorate_tests::outage::{Away, Counts, Form, POLICIES, Run};
 use quorate_tests::service::{Answer, Pace, Said, key_name};
 
-/// The deadline is longer than the client's own, for nodes in a debug build on a machine that does ten other things.
+/// The deadline is longer than the client's default, to allow for debug builds on a busy machine.
 const FORM: Form = Form {
     shards: Some(FEW_SHARDS),
     pace: Pace { rate: 250, keys: 6 },
@@ -26,17 +26,17 @@ const FORM: Form = Form {
     times: 10,
 };
 
-/// A tenth of a capacity of 25 and of 5 each second, rounded down.
+/// The local share of the `local` policy: a tenth of its capacity of 25 (rounded down) and of its 5 units per second.
 const SHARE: Rule = Rule::TokenBucket { capacity: 2, units: 5, period: 10_000_000 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_policy_says_of_a_bad_day_is_what_callers_get() {
+async fn callers_get_each_policys_fallback_during_outages() {
     let mut run = Run::of(FORM).await;
     assert!(!run.answers.is_empty());
     run.answers.iter().for_each(is_what_its_policy_says);
     let passed = run.answers.iter().filter(|answer| answer.status == StatusCode::OK).count();
-    assert_eq!(run.served, passed as u64, "the service sees what is let through, and nothing else");
-    assert_eq!(Counts::counted(), Counts::of(&run.answers), "what is counted is what was answered");
+    assert_eq!(run.served, passed as u64, "only granted requests may reach the service");
+    assert_eq!(Counts::counted(), Counts::of(&run.answers), "the client's metrics must match the responses");
     for (phase, away) in Away::ALL.iter().enumerate().map(|(nth, away)| (2 * nth + 1, away)) {
         assert_eq!(run.phases[phase].away, Some(*away));
         for (policy, name) in POLICIES.iter().enumerate() {
@@ -49,26 +49,26 @@ async fn what_a_policy_says_of_a_bad_day_is_what_callers_get() {
     share_is_kept_exactly(&run);
     fail_closed_is_never_over_by_the_clock_on_the_wall(&run);
 
-    // What was granted by nodes that were killed and paused is in every node's log.
+    // Every grant must be in every node's log, although the nodes were killed and paused.
     agree(&run.admin).await;
     for node in 0..run.cluster.len() {
-        assert!(run.cluster.stop(node), "a node ends in order");
+        assert!(run.cluster.stop(node), "the node did not shut down cleanly");
         grants.is_in_log_of(&run.cluster.data_directory(node));
     }
 }
 
-/// One answer, by itself.
+/// Asserts that one response is consistent with its policy's `on_unavailable` mode.
 fn is_what_its_policy_says(answer: &Answer) {
     let policy = POLICIES[answer.policy];
     let decided = match &answer.said {
         Said::Decided(decided) => decided,
         Said::Nothing(kind) => {
-            assert_eq!(policy, "fail_closed", "no other goes without a decision: {answer:?}");
+            assert_eq!(policy, "fail_closed", "only fail_closed may end without a decision: {answer:?}");
             assert!(kind.is_unavailable(), "{answer:?}");
             assert!(answer.status == StatusCode::SERVICE_UNAVAILABLE && answer.tells_wait, "{answer:?}");
             return;
         }
-        Said::Unmarked => panic!("it does not say who decided: {answer:?}"),
+        Said::Unmarked => panic!("the response carries neither a decision nor an error: {answer:?}"),
     };
     let by = match policy {
         "fail_open" => DecidedBy::FailOpen,
@@ -79,7 +79,7 @@ fn is_what_its_policy_says(answer: &Answer) {
     assert!(decided.decided_by == DecidedBy::Cluster || decided.decided_by == by, "{answer:?}");
     assert_eq!(decided.degraded, is_without, "{answer:?}");
     assert_eq!(decided.cause().is_some_and(|cause| cause.kind().is_unavailable()), is_without, "{answer:?}");
-    assert!(!(is_without && decided.remembered), "only the cluster's denials are remembered: {answer:?}");
+    assert!(!(is_without && decided.remembered), "only the cluster's denials may be cached: {answer:?}");
     let status = if decided.allowed { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
     assert_eq!(answer.status, status, "{answer:?}");
     assert_eq!(answer.tells_wait, !decided.allowed, "{answer:?}");
@@ -94,7 +94,7 @@ fn is_what_its_policy_says(answer: &Answer) {
     }
 }
 
-/// What was decided about each key of each policy, in the order of the log it was decided by.
+/// Groups the decisions that match `of` by policy and key, each group in log order.
 fn by_key(run: &Run, of: impl Fn(&Decided) -> bool) -> BTreeMap<(usize, usize), Vec<&Decided>> {
     let mut all = BTreeMap::<_, Vec<&Decided>>::new();
     for answer in &run.answers {
@@ -106,8 +106,8 @@ fn by_key(run: &Run, of: impl Fn(&Decided) -> bool) -> BTreeMap<(usize, usize), 
     all
 }
 
-/// What the cluster has granted, the model grants as well; it was told less than was charged, for some grants were late and their
-/// answers lost. Returns all of it.
+/// Asserts that the reference model grants everything that the cluster granted, and returns those grants. The model may
+/// see fewer charges than the cluster, because some responses were lost.
 fn cluster_is_never_over(run: &Run) -> Ledger {
     let mut ledger = Ledger::default();
     for ((policy, key), granted) in by_key(run, |one| one.decided_by == DecidedBy::Cluster && one.allowed) {
@@ -124,8 +124,8 @@ fn cluster_is_never_over(run: &Run) -> Ledger {
     ledger
 }
 
-/// This process has answered, over the whole run, what the model answers about a tenth of the limit: every answer is known here, so
-/// denials and what remains are exact as well.
+/// Asserts that the local fallback decided exactly as the reference model does for a tenth of the limit. All local
+/// decisions are known, so denials and `remaining` must match too.
 fn share_is_kept_exactly(run: &Run) {
     let (mut granted, mut denied) = (0, 0);
     for ((policy, key), decided) in by_key(run, |one| one.decided_by == DecidedBy::Local) {
@@ -145,8 +145,8 @@ fn share_is_kept_exactly(run: &Run) {
     assert!(granted > 0 && denied > 0, "{granted} granted and {denied} denied on the share");
 }
 
-/// By no clock of a node's but this process's own: over the whole run, no key was granted more than its capacity and what was
-/// refilled meanwhile, give or take a hundredth, by which the clocks of one machine may differ.
+/// Asserts, by the test's own clock, that no `fail_closed` key was granted more than its capacity plus the refill over
+/// the run. Allows 1% for clock differences.
 fn fail_closed_is_never_over_by_the_clock_on_the_wall(run: &Run) {
     let most = 20.0 + 5.0 * run.took.as_secs_f64() * 1.01;
     let passed = run.answers.iter().filter(|answer| answer.policy == 0 && answer.status == StatusCode::OK);

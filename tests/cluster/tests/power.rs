@@ -1,6 +1,7 @@
-//! All nodes lose power at once, again and again, under load: what was not synced is lost or torn, and every answered charge is there.
+//! Simulated power loss on all nodes under load: unsynced writes are lost or torn, and every answered charge must
+//! survive.
 //!
-//! `QUORATE_LONG=1 cargo test -p quorate-tests --test power` does it two hundred times; `QUORATE_SEED` has it happen otherwise.
+//! `QUORATE_LONG=1` runs 200 power losses, and `QUORATE_SEED` selects other random choices.
 
 use quorate_tests::audit::Audit;
 use quorate_tests::chaos::load::{LIMIT, POLICY, exact};
@@ -10,7 +11,7 @@ use quorate_tests::health::{agree, has_recovered};
 use quorate_tests::load::ask;
 use quorate_tests::{Cluster, until};
 
-/// Bytes of a segment: few, so that power also fails while the log goes on in another, and is purged.
+/// Tiny log segments, so that power also fails during segment rollover and purging.
 const SMALL: [&str; 2] = ["--small", "4096"];
 
 fn lose_power(cluster: &mut Cluster, nodes: &[usize]) {
@@ -23,7 +24,7 @@ fn all_lose_power(cluster: &mut Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_loss_of_power_everywhere_takes_no_answered_charge() {
+async fn power_loss_on_all_nodes_loses_no_answered_charge() {
     let mut draw = Draw(seed());
     let cluster = Cluster::planned(3).with_flags(&SMALL).losing_power(draw.below(u64::MAX)).started();
     let mut audit = Audit::begin(cluster).await;
@@ -37,10 +38,10 @@ async fn a_loss_of_power_everywhere_takes_no_answered_charge() {
 const AT_INTERVALS: [&str; 6] =
     ["--log-sync", "interval", "--log-sync-interval-ms", "10000", "--log-segment-bytes", "1048576"];
 
-/// Where the log is synced at intervals, what was answered in the last one may be forgotten, and nothing before it; whether some nodes
-/// still know it or none does, they agree in the end.
+/// With `log.sync = "interval"`, a power loss may lose the charges of the last interval but no earlier ones. The
+/// replicas must agree afterwards, whether or not some of them kept those charges.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_that_is_synced_at_intervals_loses_its_end_alone() {
+async fn interval_sync_loses_only_the_tail_of_the_log() {
     let mut draw = Draw(seed());
     let cluster = Cluster::planned(3).with_flags(&AT_INTERVALS).losing_power(draw.below(u64::MAX)).started();
     let audit = Audit::begin(cluster).await;
@@ -48,12 +49,13 @@ async fn a_log_that_is_synced_at_intervals_loses_its_end_alone() {
     let (mut cluster, admin, client, ledger, checks) = audit.close().await;
     for round in 0..times(3, 100) {
         agree(&admin).await;
-        // Who votes has synced all that it held before.
-        let status = admin.status().await.expect("the cluster is well");
-        let shard = status.shards.first().expect("it has shards");
+        // Force an election: a node syncs its whole log when it votes.
+        let status = admin.status().await.expect("the healthy cluster reports its status");
+        let shard = status.shards.first().expect("the cluster has shards");
         let heir =
-            shard.replicas.iter().find(|replica| Some(replica.node) != shard.leader).expect("it has three replicas");
-        until("another leads", || async { admin.transfer_leader(shard.id, heir.node).await.ok() }).await;
+            shard.replicas.iter().find(|replica| Some(replica.node) != shard.leader).expect("the shard has a follower");
+        until("the leadership is transferred", || async { admin.transfer_leader(shard.id, heir.node).await.ok() })
+            .await;
         let late: Vec<String> = (0..20).map(|key| format!("late-{round}-{key}")).collect();
         let before = ask(&client, POLICY, &late, LIMIT as usize / 2, 64).await;
 
@@ -69,25 +71,26 @@ async fn a_log_that_is_synced_at_intervals_loses_its_end_alone() {
         for (key, granted) in after.granted {
             let all = before.granted[&key] + granted;
             assert!(all >= LIMIT, "{key} was charged twice");
-            assert!(all == LIMIT || unlucky.len() > 1, "two of three still know that {key} was charged");
+            assert!(all == LIMIT || unlucky.len() > 1, "a charge of {key} was lost although only one node lost power");
         }
     }
     exact(&client, &checks).await.unwrap_or_else(|problem| panic!("{problem}"));
     agree(&admin).await;
     for node in 0..3 {
-        assert!(cluster.stopped(node).await, "a node ends in order: {}", cluster.log(node));
+        assert!(cluster.stopped(node).await, "the node did not shut down cleanly: {}", cluster.log(node));
         ledger.is_in_log_of(&cluster.data_directory(node));
     }
 }
 
-/// A node hung while the two others lost power, and these began again without what all three had agreed on: it knows what nobody else does.
+/// One node is paused while the other two lose committed entries in a power loss. The paused node then holds entries
+/// that no other node has, and must discard its state and resync.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_knows_what_all_others_have_forgotten_starts_over() {
+async fn replica_resets_if_the_majority_lost_committed_entries() {
     let mut draw = Draw(seed());
     let cluster = Cluster::planned(3).with_flags(&AT_INTERVALS).losing_power(draw.below(u64::MAX)).started();
     let mut audit = Audit::begin(cluster).await;
     let mut started_over = false;
-    // Where one of the two happens to lose nothing, nothing is forgotten.
+    // Retry, because a node may happen to lose nothing in a power loss.
     for _ in 0..20 {
         audit.answers(300).await;
         let keeper = draw.below(3) as usize;
@@ -101,14 +104,14 @@ async fn who_knows_what_all_others_have_forgotten_starts_over() {
             break;
         }
     }
-    assert!(started_over, "two nodes of three never lost what the third one kept");
+    assert!(started_over, "no power loss made the majority lose committed entries");
     let (_cluster, admin, ..) = audit.close().await;
     agree(&admin).await;
 }
 
-/// The proof that these tests can fail: a disk that tells of syncs, and does none.
+/// Shows that these tests can fail: with an fsync that persists nothing, they must detect lost charges.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_that_lies_is_found_out() {
+async fn lying_fsync_is_detected() {
     let cluster = Cluster::planned(3).with_flags(&["--log-segment-bytes", "1048576"]).losing_power(seed()).started();
     let mut audit = Audit::begin(cluster).await;
     audit.answers(300).await;
@@ -121,7 +124,7 @@ async fn a_disk_that_lies_is_found_out() {
     assert!(problem.contains("after a charge was forgotten"), "{problem}");
     agree(&admin).await;
     for node in 0..3 {
-        assert!(cluster.stopped(node).await, "a node ends in order: {}", cluster.log(node));
-        assert!(!ledger.lost_by(&cluster.data_directory(node)).is_empty(), "each log lacks some");
+        assert!(cluster.stopped(node).await, "the node did not shut down cleanly: {}", cluster.log(node));
+        assert!(!ledger.lost_by(&cluster.data_directory(node)).is_empty(), "every log must have lost charges");
     }
 }

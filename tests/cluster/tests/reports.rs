@@ -1,4 +1,4 @@
-//! What the nodes know together: denials that were reported as wrong, and how many clients there are, whichever nodes were told.
+//! Figures that are summed over all nodes: false-positive reports and the number of live clients.
 
 use std::time::Duration;
 
@@ -12,17 +12,17 @@ async fn denial(client: &Client, key: &str) -> Decision {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reports_are_summed_over_the_nodes() {
+async fn false_positive_reports_are_summed_over_nodes() {
     let cluster = Cluster::start(3);
     let admin = found(cluster.endpoints(), Some(6)).await;
     apply(&admin, &["yearly", "idle"].map(|name| yearly(name, 1)).concat()).await;
     let builder = Client::builder().endpoints(cluster.endpoints()).deadline(Duration::from_secs(60));
     let client = builder.connect().await.expect("the cluster can be reached");
 
-    // Keys of all shards, so that several leaders are told.
+    // Use keys on all shards, so that the reports go to several leaders.
     for key in 0..12 {
         let denied = denial(&client, &format!("key{key}")).await;
-        client.report_false_positive(&denied, "a test\n\u{1b}[31mwith escapes").await.expect("a leader takes it");
+        client.report_false_positive(&denied, "a test\n\u{1b}[31mwith escapes").await.expect("the report is accepted");
     }
     let reports = admin.policy_reports().await.expect("a node answers");
     assert_eq!(reports.false_positives.into_iter().collect::<Vec<_>>(), [("yearly".to_owned(), 12)]);
@@ -30,13 +30,13 @@ async fn reports_are_summed_over_the_nodes() {
 
     let denied = denial(&client, "last").await;
     admin.policy_remove(&["yearly"], None).await.expect("the policy is removed");
-    let gone = client.report_false_positive(&denied, "").await.expect_err("it is no policy any more");
+    let gone = client.report_false_positive(&denied, "").await.expect_err("a report for a removed policy must fail");
     assert_eq!(gone.kind(), ErrorKind::Invalid);
     assert!(admin.policy_reports().await.expect("a node answers").false_positives.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_are_counted_whatever_they_ask() {
+async fn idle_clients_are_counted() {
     let cluster = Cluster::start(3);
     found(cluster.endpoints(), None).await;
     let mut clients = Vec::new();
@@ -44,11 +44,13 @@ async fn clients_are_counted_whatever_they_ask() {
         let connected = Client::builder().endpoints(cluster.endpoints()).connect().await;
         clients.push(connected.expect("the cluster can be reached"));
     }
-    // None of them asks anything, so that no shard has a session of theirs.
+    // The clients send no checks, so no shard has a session for them.
     for client in &clients {
-        until("all are told of all", || async { (client.topology().live_clients == 8).then_some(()) }).await;
+        until("every client sees all 8 clients", || async { (client.topology().live_clients == 8).then_some(()) })
+            .await;
     }
     clients.truncate(3);
     let rest = &clients[0];
-    until("who has gone counts no more", || async { (rest.topology().live_clients == 3).then_some(()) }).await;
+    until("dropped clients are no longer counted", || async { (rest.topology().live_clients == 3).then_some(()) })
+        .await;
 }

@@ -1,4 +1,4 @@
-//! All nodes restarted one after another while checks come in: none fails, and nobody has to know.
+//! A rolling restart under load must not fail any check.
 
 use std::time::Duration;
 
@@ -8,16 +8,16 @@ use quorate_tests::chaos::load::{LIMIT, Load, POLICY, Said, exact};
 use quorate_tests::health::healthy;
 use quorate_tests::operator::{FEW_SHARDS, apply, found, yearly};
 
-/// Five times the defaults, so that the time of an election stands out from that of a busy machine.
+/// Five times the default Raft timings, so that an election stands out from the delays of a busy machine.
 const TIMINGS: [&str; 3] = ["--raft-heartbeat-ms=500", "--raft-election-min-ms=1500", "--raft-election-max-ms=3500"];
-/// As long as a lost leader takes to be missed, at the least: with the defaults, a second.
+/// Client deadline: the minimum time to detect a lost leader with `TIMINGS` (one second with the defaults).
 const DEADLINE: Duration = Duration::from_secs(5);
 const CALLERS: usize = 16;
-/// Checks that are answered while a node is away, and once it is back: some for each shard.
+/// Number of checks to complete while each node is down and after it is back, enough to reach every shard.
 const CHECKS: usize = 200;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_check_fails_while_every_node_is_restarted() {
+async fn rolling_restart_fails_no_check() {
     let mut cluster = Cluster::start_with(3, &TIMINGS);
     let admin = found(cluster.endpoints(), Some(FEW_SHARDS)).await;
     apply(&admin, &yearly(POLICY, LIMIT)).await;
@@ -28,7 +28,7 @@ async fn no_check_fails_while_every_node_is_restarted() {
     let load = Load::of_callers(&client, CALLERS);
     for node in 0..3 {
         load.answers(CHECKS).await;
-        assert!(cluster.stopped(node).await, "a node that is asked to stops well: {}", cluster.log(node));
+        assert!(cluster.stopped(node).await, "the node did not shut down cleanly: {}", cluster.log(node));
         load.answers(CHECKS).await;
         cluster.restart(node);
         healthy(&admin).await;

@@ -1,4 +1,5 @@
-//! Snapshots on real disks: the log is purged, a node that was away for long is sent one, one that lost its own fetches another's.
+//! Snapshots on real disks: the log is compacted, a lagging node receives a snapshot, and a node with corrupt snapshots
+//! fetches one.
 
 use std::fs;
 use std::path::PathBuf;
@@ -11,7 +12,7 @@ use quorate_tests::{Cluster, until};
 
 const KEYS: usize = 4_000;
 
-/// Bytes of log that call for a snapshot: the least that can be set.
+/// The smallest allowed snapshot threshold and log segment size.
 const FLAGS: [&str; 4] = ["--snapshot-log-bytes", "1048576", "--log-segment-bytes", "1048576"];
 
 async fn charge(client: &Client, rounds: usize) {
@@ -35,16 +36,16 @@ fn snapshots(cluster: &Cluster, node: usize) -> Vec<PathBuf> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_log_no_longer_holds_comes_from_a_snapshot() {
+async fn snapshots_replace_the_purged_log() {
     let mut cluster = Cluster::start_with(3, &FLAGS);
     let admin = found(cluster.endpoints(), Some(1)).await;
     apply(&admin, &yearly("yearly", 1_000_000)).await;
     let client = Client::builder().endpoints(cluster.endpoints()).connect().await.expect("the cluster is reached");
     until("the policy is known", || async { client.peek("yearly", "key-0").await.ok().map(drop) }).await;
 
-    // One is away while the others take snapshots and purge: what it missed is in no log any more.
+    // Keep one node down while the others take snapshots and purge the entries that it missed.
     cluster.kill(2);
-    // The log is purged up to the first of them before a third takes its place.
+    // Once a node has deleted its first snapshot, its log has been purged at least that far.
     let mut rounds = 0;
     let mut first = [None, None];
     let gone = |node: usize, first: &mut Option<PathBuf>| {
@@ -65,7 +66,7 @@ async fn what_the_log_no_longer_holds_comes_from_a_snapshot() {
     let bytes: u64 = status.shards[0].replicas.iter().map(|replica| replica.log_bytes).max().expect("three replicas");
     assert!(bytes < 8 << 20, "the log is purged: {bytes} bytes");
 
-    // Its snapshots rot while it is down, all of them.
+    // Corrupt all snapshots of a stopped node.
     let rotten = snapshots(&cluster, 0);
     cluster.kill(0);
     for path in &rotten {
@@ -78,7 +79,7 @@ async fn what_the_log_no_longer_holds_comes_from_a_snapshot() {
     agree(&admin).await;
     assert!(cluster.log(0).contains("the snapshot was fetched"), "{}", cluster.log(0));
 
-    // All of them go on from their snapshots, and every charge is still counted.
+    // Restart all nodes from their snapshots; every charge must still count.
     (0..3).for_each(|node| cluster.kill(node));
     (0..3).for_each(|node| cluster.restart(node));
     let seen = client.peek("yearly", "key-7").deadline(Duration::from_secs(60)).await.expect("a peek is answered");

@@ -1,7 +1,7 @@
-//! Strangers and sick peers on the wire hurt nobody but themselves.
+//! Abusive clients and unreachable peers must not affect other clients or exhaust a node's memory.
 //!
-//! In each of these an ordinary client asks all the time, and every answer has to be right and in time. Strangers come from
-//! addresses of their own, as they would.
+//! In these tests a canary client checks continuously, and each of its decisions must be correct and on time. Abusive
+//! clients connect from a separate loopback address.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -26,28 +26,28 @@ use quorate_tests::{Cluster, health, until};
 use tokio::io::AsyncWriteExt as _;
 
 const STRANGER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
-/// What a stranger leaves for answers, unless it is to be stingy.
+/// Default flow-control window of a raw client's responses, in bytes.
 const WINDOW: u32 = 64 << 10;
-/// gRPC's numbers of what a call can end with.
+/// gRPC status codes.
 const OK: u32 = 0;
 const RESOURCE_EXHAUSTED: u32 = 8;
 const OUT_OF_RANGE: u32 = 11;
 const UNIMPLEMENTED: u32 = 12;
 const INTERNAL: u32 = 13;
 
-/// The next bytes of a flood.
+/// Returns the bytes to send in the nth round of a flood.
 type Flood = Box<dyn Fn(u32) -> Vec<u8> + Send>;
 
-/// One node and an ordinary client of it.
+/// Starts a one-node cluster with a canary client.
 async fn served() -> (Cluster, Ordinary) {
     let cluster = Cluster::start(1);
     ordinary::made(&cluster, 1).await;
-    let ordinary = Ordinary::begin(&cluster, "somebody").await;
+    let ordinary = Ordinary::begin(&cluster, "canary").await;
     ordinary.served(10).await;
     (cluster, ordinary)
 }
 
-/// The same with policies of which a list has almost 2 MiB.
+/// Like `with_canary`, with so many policies that their list takes almost 2 MiB.
 async fn served_with_much_to_tell() -> (Cluster, Ordinary) {
     let cluster = Cluster::start(1);
     let admin = ordinary::made(&cluster, 1).await;
@@ -58,30 +58,31 @@ async fn served_with_much_to_tell() -> (Cluster, Ordinary) {
     };
     let apply = Apply { policies: (0..1_900).map(policy).collect(), ..Apply::default() };
     until("policies are applied", || async { admin.policy_apply(apply.clone()).await.ok() }).await;
-    let ordinary = Ordinary::begin(&cluster, "somebody").await;
+    let ordinary = Ordinary::begin(&cluster, "canary").await;
     ordinary.served(10).await;
     (cluster, ordinary)
 }
 
-/// A check as other languages make it.
+/// Encodes a request for the plain `Check` call, which clients in other languages use.
 fn plain_check() -> Bytes {
     let limits = vec![v1::NamedLimit { policy: ordinary::POLICY.to_owned(), key: "else".to_owned(), cost: None }];
     message(false, &v1::CheckRequest { limits, ..v1::CheckRequest::default() }.encode_to_vec())
 }
 
-/// A stranger whose connection that node takes.
+/// Connects a raw client to `node`.
 async fn taken(cluster: &Cluster, node: usize, window: u32) -> Stranger {
-    Stranger::connect(&cluster.endpoints()[node], STRANGER, window).await.expect("the node takes it")
+    Stranger::connect(&cluster.endpoints()[node], STRANGER, window).await.expect("the node accepts the connection")
 }
 
-/// Fails if a node has held so much more memory than it had held by then.
+/// Asserts that node 0's peak memory has grown by less than `mib` MiB since it was `before` bytes.
 fn assert_grown_less(cluster: &Cluster, before: u64, mib: u64) {
-    // The system's count may be a few pages behind.
+    // The kernel's count can lag by a few pages, so the difference may be negative.
     let grown = cluster.peak_memory(0).saturating_sub(before) >> 20;
-    assert!(grown < mib, "its memory grew by {grown} MiB; less than {mib} were to be");
+    assert!(grown < mib, "the node's memory grew by {grown} MiB; the bound is {mib} MiB");
 }
 
-/// Strangers send these bytes again and again in many calls of that method, and read no answer: the node takes little, and serves others.
+/// Sends `bytes` repeatedly on many streams of `method` without reading any response. Asserts that the node applies
+/// backpressure, bounds its memory and keeps serving the canary.
 async fn assert_held_back(
     (cluster, ordinary): (Cluster, Ordinary),
     method: &str,
@@ -95,7 +96,7 @@ async fn assert_held_back(
         let mut stranger = taken(&cluster, 0, 1).await;
         for _ in 0..8 {
             let (answers, mut messages) = stranger.call(method, headers).await.expect("the node takes the call");
-            let answers = answers.await.expect("it begins to answer");
+            let answers = answers.await.expect("the node sends response headers");
             assert!(!answers.headers().contains_key("grpc-status"), "{answers:?}");
             let (sent, bytes) = (Arc::clone(&sent), bytes.clone());
             tokio::spawn(async move {
@@ -113,20 +114,20 @@ async fn assert_held_back(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_does_not_read_its_answers_is_held_back() {
-    // Of no shard, so that it takes nobody else's room to answer them.
+async fn client_that_reads_no_responses_gets_backpressure() {
+    // The frame names an unknown shard, so answering it takes no queue capacity from the canary.
     let frame = v1::Frame { tag: 1, shard: 9, keys: vec![0; 64 << 10].into(), ..v1::Frame::default() };
     assert_held_back(served().await, "Checks/Frames", &[], message(false, &frame.encode_to_vec())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_speaks_like_a_node_and_reads_nothing_is_held_back() {
+async fn peer_that_reads_no_responses_gets_backpressure() {
     let (cluster, ordinary) = served().await;
-    // It tells anybody what nodes begin with.
-    let node = TonicNewcomers.identify(&cluster.endpoints()[0]).await.expect("a node says who it is");
-    let its = ClusterId::from_bytes(&node.cluster_id).expect("it is in a cluster").to_string();
+    // The cluster ID that peer calls need is public: `Identify` returns it to any caller.
+    let node = TonicNewcomers.identify(&cluster.endpoints()[0]).await.expect("the node identifies itself");
+    let its = ClusterId::from_bytes(&node.cluster_id).expect("the node is in a cluster").to_string();
     let headers = [(CLUSTER, its.as_str()), ("quorate-to", "1")];
-    // Of four bytes each, and answered with hundreds.
+    // Each status request takes four bytes, and its response takes hundreds.
     let ask = v1::PeerRequest { kind: Kind::Status.into(), ..v1::PeerRequest::default() };
     let requests = v1::PeerRequests { requests: vec![ask; caps::LINK_MESSAGE_CALLS] };
     let bytes = message(false, &requests.encode_to_vec());
@@ -134,12 +135,12 @@ async fn who_speaks_like_a_node_and_reads_nothing_is_held_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_message_takes_no_more_memory_than_it_may() {
+async fn one_message_uses_bounded_memory() {
     let (cluster, ordinary) = served().await;
     let before = cluster.peak_memory(0);
     let mut stranger = taken(&cluster, 0, WINDOW).await;
 
-    // Of 2 GiB, in as few bytes as may be.
+    // A gzip bomb that inflates to 2 GiB.
     let mut deflated = vec![0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
     let mut block = Vec::with_capacity(1 << 20);
     let zeros = vec![0; 16 << 20];
@@ -147,20 +148,20 @@ async fn a_message_takes_no_more_memory_than_it_may() {
     (0..128).for_each(|_| deflated.extend(&block));
     for method in ["Checks/Check", "Checks/Frames", "Admin/PolicyApply", "Peer/Identify"] {
         let gzip = [("grpc-encoding", "gzip")];
-        let refused = stranger.ask(method, &gzip, message(true, &deflated)).await.expect("it is told why");
+        let refused = stranger.ask(method, &gzip, message(true, &deflated)).await.expect("the call ends with a status");
         assert_eq!(refused.0, UNIMPLEMENTED, "{method}: {refused:?}");
-        let refused = stranger.ask(method, &[], message(true, &deflated)).await.expect("it is told why");
+        let refused = stranger.ask(method, &[], message(true, &deflated)).await.expect("the call ends with a status");
         assert_eq!(refused.0, INTERNAL, "{method}: {refused:?}");
     }
 
-    // Larger than any that there is.
+    // Messages one byte over each method's size limit.
     for (method, mib) in [("Checks/Frames", 4), ("Checks/Check", 4), ("Admin/PolicyApply", 8), ("Peer/Assign", 32)] {
         let refused = stranger.ask(method, &[], message(false, &vec![0; (mib << 20) + 1])).await;
-        let (status, text) = refused.expect("it is told why");
+        let (status, text) = refused.expect("the call ends with a status");
         assert!(status == OUT_OF_RANGE && text.contains("the limit is"), "{method}: {status} {text}");
     }
 
-    // As large as may be, and of nothing but parts that are empty.
+    // Messages of the maximum size that consist only of empty repeated fields.
     let crowds = [
         ("Checks/Frames", 17, 4),
         ("Checks/Check", 1, 4),
@@ -171,22 +172,24 @@ async fn a_message_takes_no_more_memory_than_it_may() {
     ];
     for (method, field, mib) in crowds {
         let mut part = Vec::new();
-        // A field of protobuf that has a length, which is 0.
+        // A length-delimited protobuf field of length 0.
         for number in [(field << 3) | 2, 0] {
-            prost::encode_length_delimiter(number, &mut part).expect("a vector has room");
+            prost::encode_length_delimiter(number, &mut part).expect("writing to a Vec cannot fail");
         }
         let crowd = part.repeat((mib << 20) / part.len());
-        let (status, text) = stranger.ask(method, &[], message(false, &crowd)).await.expect("it is told why");
+        let (status, text) =
+            stranger.ask(method, &[], message(false, &crowd)).await.expect("the call ends with a status");
         assert!(status == OUT_OF_RANGE && text.contains("too many parts"), "{method}: {status} {text}");
     }
-    // Nobody else on that connection was hurt.
+    // Other calls on the same connection still work.
     let answered = stranger.ask("Checks/Check", &[], plain_check()).await;
-    assert_eq!(answered.expect("it is answered").0, OK);
+    assert_eq!(answered.expect("the call ends with a status").0, OK);
     assert_grown_less(&cluster, before, 192);
     ordinary.end().await;
 }
 
-/// A stranger sends these bytes, some 4 MiB, in each of a hundred calls of those methods, and ends none: the node has no room for all.
+/// Opens 100 calls of `methods` and sends `bytes` (about 4 MiB) on each without closing it. Asserts that the node
+/// rejects some of them and bounds its memory.
 async fn assert_open_calls_are_bounded(methods: &[&str], bytes: Bytes) {
     let (cluster, ordinary) = served().await;
     let before = cluster.peak_memory(0);
@@ -197,7 +200,7 @@ async fn assert_open_calls_are_bounded(methods: &[&str], bytes: Bytes) {
         if send(&mut request, bytes.clone(), false).await.is_ok() {
             open.push((answer, request));
         } else {
-            let (status, text) = stranger::status(answer).await.expect("it is told why");
+            let (status, text) = stranger::status(answer).await.expect("the call ends with a status");
             assert_eq!(status, RESOURCE_EXHAUSTED, "{text}");
             refused += 1;
         }
@@ -209,22 +212,22 @@ async fn assert_open_calls_are_bounded(methods: &[&str], bytes: Bytes) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn messages_without_an_end_are_bounded() {
-    // All but the last byte of the largest that there may be.
+async fn incomplete_messages_use_bounded_memory() {
+    // A message of the maximum size, minus its last byte.
     let mut begun = message(false, &vec![0; 4 << 20]);
     begun.truncate(begun.len() - 1);
     assert_open_calls_are_bounded(&["Checks/Frames", "Checks/Check"], begun).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_stream_took_once_counts_until_it_ends() {
-    // Of no shard, so that each is answered at once, and almost as large as may be.
+async fn request_buffers_count_against_the_budget_until_the_stream_ends() {
+    // A frame of almost the maximum size for an unknown shard, which the node answers at once.
     let frame = v1::Frame { tag: 1, shard: 9, keys: vec![0; (4 << 20) - 64].into(), ..v1::Frame::default() };
     assert_open_calls_are_bounded(&["Checks/Frames"], message(false, &frame.encode_to_vec())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_that_nobody_reads_are_bounded() {
+async fn unread_responses_use_bounded_memory() {
     let (cluster, ordinary) = served_with_much_to_tell().await;
     let before = cluster.peak_memory(0);
 
@@ -232,11 +235,12 @@ async fn answers_that_nobody_reads_are_bounded() {
     let mut unread = Vec::new();
     for _ in 0..120 {
         let (answer, mut request) = stranger.call("Admin/PolicyList", &[]).await.expect("the node takes the call");
-        send(&mut request, message(false, &[]), true).await.expect("the node takes the question");
-        unread.push(answer.await.expect("it begins to answer"));
+        send(&mut request, message(false, &[]), true).await.expect("the request is sent");
+        unread.push(answer.await.expect("the node sends response headers"));
     }
     let mut reader = taken(&cluster, 0, WINDOW).await;
-    let (status, text) = reader.ask("Admin/PolicyList", &[], message(false, &[])).await.expect("it is told why");
+    let (status, text) =
+        reader.ask("Admin/PolicyList", &[], message(false, &[])).await.expect("the call ends with a status");
     assert_eq!(status, RESOURCE_EXHAUSTED, "{text}");
     ordinary.served(10).await;
     assert_grown_less(&cluster, before, 192);
@@ -244,20 +248,20 @@ async fn answers_that_nobody_reads_are_bounded() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_an_answer_took_once_counts_until_it_ends() {
+async fn response_buffers_count_against_the_budget_until_the_stream_ends() {
     let (cluster, ordinary) = served_with_much_to_tell().await;
     let before = cluster.peak_memory(0);
     let mut open = Vec::new();
     let (status, text) = loop {
         let mut stranger = taken(&cluster, 0, WINDOW).await;
         let (answer, mut request) = stranger.call("Topology/Watch", &[]).await.expect("the node takes the call");
-        send(&mut request, message(false, &[]), true).await.expect("the node takes the question");
-        // What comes later stays unread.
+        send(&mut request, message(false, &[]), true).await.expect("the request is sent");
+        // Read the first update only, and keep the stream open.
         match stranger::first(answer).await.expect("the node answers") {
             Ok(rest) => open.push((stranger, rest)),
             Err(refused) => break refused,
         }
-        assert!(open.len() < 120, "each of them keeps a buffer as long as what it was told");
+        assert!(open.len() < 120, "the node accepted too many streams that each keep a 2 MiB buffer");
     };
     assert_eq!(status, RESOURCE_EXHAUSTED, "{text}");
     ordinary.served(10).await;
@@ -266,43 +270,43 @@ async fn what_an_answer_took_once_counts_until_it_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_without_end_find_no_room_and_take_nobody_elses() {
-    // The least that can be set, for one shard.
+async fn full_key_table_rejects_new_keys_and_keeps_existing_ones() {
+    // The smallest allowed state budget, all of it for one shard.
     let cluster = Cluster::start_with(1, &["--memory-state-bytes", "1048576"]);
     ordinary::made(&cluster, 1).await;
-    let ordinary = Ordinary::begin(&cluster, "somebody").await;
+    let ordinary = Ordinary::begin(&cluster, "canary").await;
     ordinary.served(10).await;
     let client = Client::builder().endpoints(cluster.endpoints()).deadline(Duration::from_secs(60));
     let client = client.connect().await.expect("the cluster can be reached");
-    // One for every 100 bytes, of which somebody has one.
+    // The budget allows one key per 100 bytes, and the canary uses one of them.
     let keys: Vec<String> = (1..10_485).map(|key| format!("key-{key}")).collect();
     for keys in keys.chunks(500) {
         for decision in client.check_many(keys.iter().map(|key| limit(ordinary::POLICY, key.as_str()))).await {
             assert!(decision.expect("a decision").allowed);
         }
     }
-    let refused = client.check(ordinary::POLICY, "one too many").await.expect_err("there is no room");
+    let refused = client.check(ordinary::POLICY, "one too many").await.expect_err("the key table is full");
     assert_eq!(refused.kind(), ErrorKind::TableFull, "{refused}");
     ordinary.served(10).await;
     ordinary.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn connections_of_strangers_leave_room_for_others() {
+async fn one_address_cannot_take_all_connection_slots() {
     const PLACES: usize = 128;
     let mut cluster = Cluster::start_with(3, &["--connections", "128"]);
     let admin = ordinary::made(&cluster, 3).await;
     health::healthy(&admin).await;
-    let ordinary = Ordinary::begin(&cluster, "somebody").await;
+    let ordinary = Ordinary::begin(&cluster, "canary").await;
     ordinary.served(10).await;
     let before = cluster.peak_memory(0);
 
-    // A call on each, and on some as many as there may be.
+    // Open one call on each connection, and the maximum number of calls on two of them.
     let mut strangers = Vec::new();
     for endpoint in cluster.endpoints() {
         let connected = (0..2 * PLACES).map(|_| Stranger::connect(&endpoint, STRANGER, WINDOW));
         for (nth, stranger) in join_all(connected).await.into_iter().enumerate() {
-            // Who is turned away finds out only when it goes on.
+            // A refused connection may only fail at its first call.
             let Ok(mut stranger) = stranger else { continue };
             let mut calls = Vec::new();
             while calls.len() < if nth < 2 { 256 } else { 1 }
@@ -314,19 +318,19 @@ async fn connections_of_strangers_leave_room_for_others() {
         }
     }
     ordinary.served(10).await;
-    until("strangers leave some places free", || async { (cluster.connections(0) < PLACES).then_some(()) }).await;
+    until("the node has free connection slots", || async { (cluster.connections(0) < PLACES).then_some(()) }).await;
 
-    // Nodes, operators and clients that come now find their places.
+    // New connections from nodes, operators and clients must still be accepted.
     assert!(cluster.stop(2));
     cluster.restart(2);
     health::healthy(&admin).await;
-    Client::builder().endpoints(cluster.endpoints()).connect().await.expect("another client finds a place");
+    Client::builder().endpoints(cluster.endpoints()).connect().await.expect("another client can connect");
     ordinary.served(10).await;
     assert_grown_less(&cluster, before, 192);
     ordinary.end().await;
 }
 
-/// Clients call that node, each from an address of its own, until it takes no more of them.
+/// Connects clients to `endpoint`, each from its own loopback address, until the node refuses one.
 async fn crowd(endpoint: &str, clients: &mut Vec<Stranger>) {
     loop {
         let [high, low] = (clients.len() as u16 + 1).to_be_bytes();
@@ -341,51 +345,52 @@ async fn crowd(endpoint: &str, clients: &mut Vec<Stranger>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_that_take_all_places_keep_no_node_and_no_operator_out() {
+async fn clients_cannot_take_the_slots_of_nodes_and_operators() {
     let mut cluster = Cluster::start_with(3, &["--connections", "64"]);
     let admin = ordinary::made(&cluster, 3).await;
     health::healthy(&admin).await;
 
-    // What a node that is away had at the others is theirs at once. Whoever is refused comes again, as clients do.
+    // Stop a node, and let clients grab every slot that is free on the others. Repeat, since refused clients retry.
     assert!(cluster.stop(2));
     let (endpoints, mut clients) = (cluster.endpoints(), Vec::new());
     for endpoint in endpoints[..2].iter().cycle().take(8) {
         crowd(endpoint, &mut clients).await;
     }
-    assert!(clients.len() > 64, "{} clients fill no two nodes", clients.len());
+    assert!(clients.len() > 64, "only {} clients connected, too few to fill two nodes", clients.len());
     cluster.restart(2);
     health::healthy(&admin).await;
 
-    // Whoever has a place at that node is answered there, though it has to ask itself and the others as a client does.
+    // A connected client's plain check must succeed, although the node forwards it to itself or a full peer as a client
+    // would.
     crowd(&endpoints[2], &mut clients).await;
-    let caller = clients.last_mut().expect("there are many");
-    let (status, text) = caller.ask("Checks/Check", &[], plain_check()).await.expect("it is answered");
+    let caller = clients.last_mut().expect("some clients are connected");
+    let (status, text) = caller.ask("Checks/Check", &[], plain_check()).await.expect("the call ends with a status");
     assert_eq!(status, OK, "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn floods_of_frames_are_held_back_or_ended() {
+async fn http2_frame_floods_are_throttled_or_disconnected() {
     let (cluster, ordinary) = served().await;
     let before = cluster.peak_memory(0);
     let call = headers("Checks/Frames");
     let reset =
         move |nth: u32| [frame(1, 4, 2 * nth + 1, &call), frame(3, 0, 2 * nth + 1, &8_u32.to_be_bytes())].concat();
     let more = frame(9, 0, 1, &field("more", &"x".repeat(100)).repeat(100));
-    // What each begins with, and what it sends then, again and again.
+    // Each flood is a prefix, followed by bytes that are sent repeatedly.
     let floods: [(Vec<u8>, Flood); 5] = [
-        // Calls that are reset at once.
+        // Streams that are reset immediately (rapid reset).
         (Vec::new(), Box::new(reset)),
-        // Headers without an end.
+        // Endless CONTINUATION frames.
         (frame(1, 0, 1, &headers("Checks/Frames")), Box::new(move |_| more.clone())),
-        // Pings and settings, each of which wants an answer.
+        // PING and SETTINGS frames, each of which requires an acknowledgment.
         (Vec::new(), Box::new(|_| frame(6, 0, 0, &[0; 8]).repeat(100))),
         (Vec::new(), Box::new(|_| frame(4, 0, 0, &[]).repeat(100))),
-        // Messages of nothing.
+        // Empty DATA frames.
         (frame(1, 4, 1, &headers("Checks/Frames")), Box::new(|_| frame(0, 0, 1, &[]).repeat(100))),
     ];
     for (begin, next) in floods {
         let sent = Arc::<AtomicU64>::default();
-        let mut stream = dial(&cluster.endpoints()[0], STRANGER).await.expect("the node takes it");
+        let mut stream = dial(&cluster.endpoints()[0], STRANGER).await.expect("the node accepts the connection");
         let count = Arc::clone(&sent);
         let flood = tokio::spawn(async move {
             stream.write_all(&[opening(), begin].concat()).await?;
@@ -403,11 +408,11 @@ async fn floods_of_frames_are_held_back_or_ended() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_vanishes_without_a_word_is_noticed() {
+async fn silently_dropped_connections_are_detected() {
     let cluster = Cluster::linked(3).await.started();
     let admin = ordinary::made(&cluster, 1).await;
     health::healthy(&admin).await;
-    let ordinary = Ordinary::begin(&cluster, "somebody").await;
+    let ordinary = Ordinary::begin(&cluster, "canary").await;
     ordinary.served(10).await;
     let leader = health::leader(&admin, &cluster).await;
     let away = (leader + 1) % 3;
@@ -415,12 +420,16 @@ async fn who_vanishes_without_a_word_is_noticed() {
     for _ in 0..16 {
         strangers.push(taken(&cluster, away, WINDOW).await);
     }
-    until("they have arrived", || async { (cluster.connections(away) > strangers.len()).then_some(()) }).await;
+    until("the node has accepted the connections", || async {
+        (cluster.connections(away) > strangers.len()).then_some(())
+    })
+    .await;
 
     cluster.cut(away, Some(Cut::Both));
-    until("their places are free", || async { (cluster.connections(away) == 0).then_some(()) }).await;
+    until("the node has closed the dead connections", || async { (cluster.connections(away) == 0).then_some(()) })
+        .await;
     let noticed = || async { cluster.log(leader).contains("the link to another node broke").then_some(()) };
-    until("the leader has noticed", noticed).await;
+    until("the leader logs the broken link", noticed).await;
     ordinary.served(10).await;
     cluster.cut(away, None);
     health::healthy(&admin).await;
@@ -428,7 +437,7 @@ async fn who_vanishes_without_a_word_is_noticed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_nobody_can_call_makes_way() {
+async fn unreachable_leader_gives_up_leadership() {
     let cluster = Cluster::linked(3).await.started();
     let admin = ordinary::made(&cluster, 1).await;
     health::healthy(&admin).await;
@@ -437,9 +446,9 @@ async fn a_leader_that_nobody_can_call_makes_way() {
     let address = others.remove(deaf);
     let others = Admin::new(others).expect("endpoints are addresses");
 
-    // What it sends over connections of its own is answered, so that it keeps its majority.
+    // The proxy only blocks inbound connections, so the leader keeps its quorum over its outbound ones.
     cluster.cut(deaf, Some(Cut::Both));
-    until("another leads", || async {
+    until("another node leads the shard", || async {
         let status = others.status().await.ok()?;
         let leads = |node: &NodeStatus| node.leads > 0 && node.address != address;
         status.nodes.iter().any(leads).then_some(())

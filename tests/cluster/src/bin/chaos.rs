@@ -1,15 +1,15 @@
-//! What a cluster and its callers live through, one event after the other, on processes with addresses of their own: `just chaos`.
+//! Runs the chaos scenarios in turn, with each node in its own network namespace: `just chaos`.
 //!
-//! Prints a table. A promise that was not kept ends it with an error; slowness never does.
+//! Prints a table of results. Exits with an error if a safety guarantee was violated; slow recovery is only reported.
 
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a report is printed, and how far it is")]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "the program prints its report and errors")]
 
 use std::process::ExitCode;
 
 use quorate_tests::chaos::{Event, Ground, Outcome};
 use quorate_tests::lab;
 
-const USAGE: &str = "usage: just chaos [SEED] [WORD…]: all events, or those whose names have one of the words in them";
+const USAGE: &str = "usage: just chaos [SEED] [WORD…]: runs all scenarios, or those whose name contains a WORD";
 
 fn main() -> ExitCode {
     let mut words: Vec<String> = std::env::args().skip(1).collect();
@@ -39,7 +39,7 @@ async fn all(seed: u64, words: &[String]) -> ExitCode {
     println!("seed {seed}\n\n{}", Outcome::head());
     let mut broken = Vec::new();
     for event in Event::ALL.into_iter().filter(meant) {
-        // What is left to chance in one does not depend on which others are tried.
+        // Each scenario starts from the seed, so its random choices do not depend on which others run.
         match tokio::spawn(event.happen(Ground::Lab, seed)).await {
             Ok(outcome) => println!("{outcome}"),
             Err(_) => broken.push(event.name()),
@@ -48,6 +48,6 @@ async fn all(seed: u64, words: &[String]) -> ExitCode {
     if broken.is_empty() {
         return ExitCode::SUCCESS;
     }
-    println!("\nnot as promised, with seed {seed}: {}", broken.join("; "));
+    println!("\nscenarios that violated a guarantee with seed {seed}: {}", broken.join("; "));
     ExitCode::FAILURE
 }

@@ -1,4 +1,4 @@
-//! A node whose disk and clock fail when they are told to: see `quorate_tests::frail`.
+//! A node with injectable disk and clock faults. See `quorate_tests::faults::faulty_node`.
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -7,7 +7,7 @@ fn main() -> ExitCode {
     match quorate_tests::frail::run(std::env::args().skip(1)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(problem) => {
-            let _ = writeln!(std::io::stderr().lock(), "frail-node: {problem}");
+            let _ = writeln!(std::io::stderr().lock(), "faulty-node: {problem}");
             ExitCode::FAILURE
         }
     }

@@ -1,4 +1,4 @@
-//! How each of it is done: struck, waited for, mended.
+//! The steps of each chaos scenario: inject the fault, wait, remove the fault and wait for recovery.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -16,7 +16,7 @@ use crate::health::{member, spread};
 use crate::lab::Cut;
 use crate::until;
 
-/// An hour, in seconds.
+/// One hour in seconds.
 const HOUR: i64 = 3_600;
 
 pub(super) async fn rolling(trial: &mut Trial) {
@@ -26,13 +26,13 @@ pub(super) async fn rolling(trial: &mut Trial) {
     sleep(Duration::from_secs(2)).await;
     for node in 0..trial.cluster.len() {
         trial.strike();
-        assert!(trial.cluster.stopped(node).await, "a node ends in order: {}", trial.cluster.log(node));
+        assert!(trial.cluster.stopped(node).await, "the node did not shut down cleanly: {}", trial.cluster.log(node));
         trial.cluster.restart(node);
         trial.mended().await;
     }
 }
 
-/// Cuts the leader off, or another, and joins it again.
+/// Partitions the leader (or a follower, if `leader` is false) from the network, then heals the partition.
 pub(super) async fn cut(trial: &mut Trial, leader: bool, cut: Cut) {
     let (leads, follows) = trial.leader().await;
     let node = if leader { leads } else { follows };
@@ -50,9 +50,9 @@ pub(super) async fn flapping(trial: &mut Trial) {
     while Instant::now() < ends {
         let (away, there) = (200 + trial.draw.below(1_300), 100 + trial.draw.below(900));
         let (machine, peer) = trial.cluster.machines(leader, follower);
-        machine.cut(Cut::Both, &[peer]).expect("it can be cut off");
+        machine.cut(Cut::Both, &[peer]).expect("the partition can be set up");
         sleep(Duration::from_millis(away)).await;
-        machine.join().expect("it can be joined again");
+        machine.join().expect("the partition can be healed");
         sleep(Duration::from_millis(there)).await;
     }
     trial.mended().await;
@@ -62,9 +62,9 @@ pub(super) async fn half_open(trial: &mut Trial) {
     let (leader, follower) = trial.leader().await;
     trial.strike();
     let (machine, peer) = trial.cluster.machines(leader, follower);
-    machine.forget(&[peer]).expect("it can forget");
+    machine.forget(&[peer]).expect("the connections can be made half-open");
     sleep(trial.lasts).await;
-    machine.join().expect("it can be joined again");
+    machine.join().expect("the partition can be healed");
     trial.mended().await;
 }
 
@@ -102,8 +102,8 @@ pub(super) async fn growing(trial: &mut Trial) {
     (3..5).for_each(|node| trial.cluster.join(node, &first));
     let began = Instant::now();
     spread(&trial.admin, &trial.cluster, &[0, 1, 2, 3, 4]).await;
-    trial.notes.push(format!("spread after {:.0} s", began.elapsed().as_secs_f64()));
-    // One of the first, and one that came.
+    trial.notes.push(format!("rebalanced after {:.0} s", began.elapsed().as_secs_f64()));
+    // Remove one of the original nodes and one of those that joined.
     let gone = [trial.draw.below(3) as usize, 3 + trial.draw.below(2) as usize];
     trial.strike();
     let began = Instant::now();
@@ -113,7 +113,7 @@ pub(super) async fn growing(trial: &mut Trial) {
     }
     let left: Vec<usize> = (0..5).filter(|node| !gone.contains(node)).collect();
     spread(&trial.admin, &trial.cluster, &left).await;
-    trial.notes.push(format!("gone after {:.0} s", began.elapsed().as_secs_f64()));
+    trial.notes.push(format!("removed after {:.0} s", began.elapsed().as_secs_f64()));
     trial.mended().await;
 }
 
@@ -131,7 +131,7 @@ pub(super) async fn replaced(trial: &mut Trial) {
         .admin
         .node_remove(NodeRemoval { node: id, heir: Some(heir), ..NodeRemoval::default() })
         .await
-        .expect("it is removed");
+        .expect("the dead node can be replaced");
     let left: Vec<usize> = (0..4).filter(|node| *node != dead).collect();
     spread(&trial.admin, &trial.cluster, &left).await;
     trial.notes.push(format!("replaced after {:.0} s", began.elapsed().as_secs_f64()));
@@ -140,10 +140,10 @@ pub(super) async fn replaced(trial: &mut Trial) {
 
 async fn remove(trial: &Trial, node: usize) {
     let id = member(&trial.admin, &trial.cluster, node).await;
-    trial.admin.node_remove(NodeRemoval { node: id, ..NodeRemoval::default() }).await.expect("it is removed");
+    trial.admin.node_remove(NodeRemoval { node: id, ..NodeRemoval::default() }).await.expect("the node can be removed");
 }
 
-/// Another program takes all room but a little, then the rest, and gives it back.
+/// Fills a node's disk almost completely, then completely, and then frees the space.
 pub(super) async fn full(trial: &mut Trial, leader: bool) {
     let (leads, follows) = trial.leader().await;
     let node = if leader { leads } else { follows };
@@ -159,28 +159,28 @@ pub(super) async fn full(trial: &mut Trial, leader: bool) {
     })
     .await;
     trial.load.pace(3 * trial.load.rate());
-    // What the log gives back is taken as well.
-    until("the log needs room that there is not", || async {
+    // Keep filling the disk, since log compaction frees space.
+    until("the node reports that its log is out of disk space", || async {
         fill(&filler, 0);
         trial.cluster.log(node).contains("the log waits for room").then_some(())
     })
     .await;
     trial.new_policies().await;
-    until("what the nodes agree on needs room that there is not", || async {
+    until("the node reports that its control store is out of disk space", || async {
         fill(&filler, 0);
         trial.cluster.log(node).contains("the control store waits for room").then_some(())
     })
     .await;
     sleep(trial.lasts).await;
-    std::fs::remove_file(&filler).expect("what fills the disk can be removed");
-    assert!(trial.cluster.runs(node), "a full disk is no end: {}", trial.cluster.log(node));
+    std::fs::remove_file(&filler).expect("the filler file can be removed");
+    assert!(trial.cluster.runs(node), "a full disk stopped the node: {}", trial.cluster.log(node));
     trial.mended().await;
 }
 
-/// Fills a disk but for so many bytes.
+/// Appends to `file` until only `left` bytes are free on its file system.
 fn fill(file: &Path, left: u64) {
     let mut file = File::options().create(true).append(true).open(file).expect("the disk can be written");
-    let space = rustix::fs::fstatvfs(&file).expect("the disk tells its room");
+    let space = rustix::fs::fstatvfs(&file).expect("the file system reports its free space");
     let mut bytes = (space.f_bavail * space.f_frsize).saturating_sub(left);
     while bytes > 0 {
         let piece = bytes.min(1 << 16);
@@ -196,7 +196,7 @@ pub(super) async fn slow_sync(trial: &mut Trial) {
     trial.strike();
     let began = Instant::now();
     trial.cluster.suffer(leader, Trouble::SlowSync(Duration::from_secs(1)));
-    until("others lead while a disk is slow", || async {
+    until("the node with the slow disk gives up all leadership", || async {
         let status = trial.admin.status().await.ok()?;
         let place = &trial.cluster.endpoints()[leader];
         status.nodes.iter().any(|node| node.address == *place && node.leads == 0).then_some(())
@@ -212,10 +212,10 @@ pub(super) async fn failing_sync(trial: &mut Trial) {
     let (leader, _) = trial.leader().await;
     trial.strike();
     trial.cluster.suffer(leader, Trouble::FailingSync);
-    assert_eq!(trial.cluster.ended(leader).await, Some(1), "a node whose disk fails ends with an error");
+    assert_eq!(trial.cluster.ended(leader).await, Some(1), "a node whose disk fails must exit with code 1");
     let log = trial.cluster.log(leader);
     let last = log.lines().last().unwrap_or_default();
-    assert!(last.contains("disk"), "it says why, and what to do: {last}");
+    assert!(last.contains("disk"), "the last log line must name the disk: {last}");
     trial.cluster.restart(leader);
     trial.mended().await;
 }
@@ -228,7 +228,7 @@ pub(super) async fn clock(trial: &mut Trial, leader: bool) {
         trial.strike();
         trial.cluster.suffer(node, Trouble::Clock(ahead));
         sleep(trial.lasts).await;
-        until("the clock is said to be wrong", || async {
+        until("the node warns about its clock", || async {
             let status = trial.admin.status().await.ok()?;
             let off = status.nodes.iter().find(|status| status.address == trial.cluster.endpoints()[node])?;
             off.warnings.iter().any(|warning| warning.contains("clock")).then_some(())
@@ -258,7 +258,7 @@ pub(super) async fn clock_and_loss(trial: &mut Trial) {
 async fn strays(trial: &mut Trial, tide: Tide) {
     let strays = tide.end().await;
     trial.notes.push(format!(
-        "refills early by {} ms, late by {} ms at the worst",
+        "refills at most {} ms early and {} ms late",
         strays.early.as_millis(),
         strays.late.as_millis()
     ));

@@ -1,4 +1,4 @@
-//! What can happen, and to what kind of cluster.
+//! The list of chaos scenarios, and the cluster that each one needs.
 
 use std::time::Duration;
 
@@ -12,17 +12,17 @@ use crate::draw::Draw;
 use crate::lab::Cut;
 use crate::operator::FEW_SHARDS;
 
-/// Bytes of a small disk, and of a segment of the log on it.
+/// Size in bytes of the small disk used by the full-disk scenarios. `SEGMENT_BYTES` is the log segment size on it.
 const DISK: u64 = 64 << 20;
 pub(super) const SEGMENT: u64 = 1 << 20;
 
-/// Where it happens.
+/// The environment in which a scenario runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ground {
-    /// On machines of the [lab](crate::lab). What passes lasts ten seconds.
+    /// One [network namespace](crate::faults::netns) per node. Temporary faults last ten seconds.
     Lab,
-    /// On this one, with a link before each node that can be cut. What passes lasts two. There are few shards, and callers who wait
-    /// for their answers: a pace that the machine could keep a moment ago may be too much for it for good.
+    /// Loopback, with a proxy in front of each node. Temporary faults last two seconds. Uses few shards and a
+    /// closed-loop load, because a fixed rate could permanently overload a busy test machine.
     Here,
 }
 
@@ -43,53 +43,53 @@ impl Ground {
     }
 }
 
-/// Something that happens to a cluster.
+/// A fault scenario to run against a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// Nothing at all: what the machine itself does to the checks.
+    /// No fault. Shows the baseline latency and failure rate of the test machine.
     Nothing,
-    /// All nodes of three are restarted one after another, at half of what they can do.
+    /// Rolling restart of three nodes at half of their peak throughput.
     RollingThree,
-    /// The same with five.
+    /// Rolling restart of five nodes at half of their peak throughput.
     RollingFive,
-    /// Nothing that the leader sends arrives.
+    /// All packets from the leader are dropped.
     MuteLeader,
-    /// Nothing reaches the leader.
+    /// All packets to the leader are dropped.
     DeafLeader,
-    /// Nothing reaches a follower.
+    /// All packets to a follower are dropped.
     DeafFollower,
-    /// The link between the leader and a follower comes and goes.
+    /// The link between the leader and a follower repeatedly fails and recovers.
     Flapping,
-    /// The connections between the leader and a follower are open, and lead nowhere.
+    /// The connections between the leader and a follower become half-open.
     HalfOpen,
-    /// The node that leads most stands still, and goes on.
+    /// The node that leads the most shards is paused with SIGSTOP and later resumed.
     PausedLeader,
-    /// One node after another is killed, and started again.
+    /// Random nodes are killed and restarted, one at a time.
     Killed,
-    /// Two nodes join three, and two of the five are removed.
+    /// Two nodes join a cluster of three, then two of the five are removed.
     Growing,
-    /// A node is killed for good, and another takes its place.
+    /// A node is killed permanently and replaced by a new one.
     Replaced,
-    /// The disk of the node that leads most is filled up, and emptied.
+    /// The disk of the node that leads the most shards fills up and is freed again.
     FullLeader,
-    /// The same with another node.
+    /// The disk of a follower fills up and is freed again.
     FullFollower,
-    /// Every sync of the leader's disk takes a second.
+    /// Every fsync on the leader takes one second longer.
     SlowSync,
-    /// The leader's disk fails to sync.
+    /// Every fsync on the leader fails.
     FailingSync,
-    /// A follower's clock is put an hour ahead, and then an hour behind.
+    /// A follower's clock jumps one hour ahead, then one hour behind.
     ClockOfFollower,
-    /// The leader's.
+    /// The leader's clock jumps one hour ahead, then one hour behind.
     ClockOfLeader,
-    /// A clock is an hour ahead, and another node is lost.
+    /// One node's clock is an hour ahead while another node is killed.
     ClockAndLoss,
     /// All nodes are killed at once.
     AllKilled,
 }
 
 impl Event {
-    /// All of them, in the order in which they are tried.
+    /// All scenarios, in the order in which they run.
     pub const ALL: [Event; 20] = [
         Event::Nothing,
         Event::RollingThree,
@@ -113,21 +113,21 @@ impl Event {
         Event::AllKilled,
     ];
 
-    /// In a few words.
+    /// Returns the scenario's label in the results table.
     pub fn name(self) -> &'static str {
         match self {
-            Event::Nothing => "nothing",
+            Event::Nothing => "no fault",
             Event::RollingThree => "3 nodes restarted in turn, at half the peak",
             Event::RollingFive => "5 nodes restarted in turn, at half the peak",
-            Event::MuteLeader => "nothing the leader sends arrives, for a while",
-            Event::DeafLeader => "nothing reaches the leader, for a while",
-            Event::DeafFollower => "nothing reaches a follower, for a while",
+            Event::MuteLeader => "packets from the leader are dropped",
+            Event::DeafLeader => "packets to the leader are dropped",
+            Event::DeafFollower => "packets to a follower are dropped",
             Event::Flapping => "leader and follower: a link that flaps",
             Event::HalfOpen => "leader and follower: half-open connections",
-            Event::PausedLeader => "the leader stands still for a while",
+            Event::PausedLeader => "the leader is paused",
             Event::Killed => "one node after another killed, 8 times",
             Event::Growing => "3 nodes become 5, and 3 again",
-            Event::Replaced => "a node dies for good, and is replaced",
+            Event::Replaced => "a node is lost and replaced",
             Event::FullLeader => "the leader's disk is full",
             Event::FullFollower => "a follower's disk is full",
             Event::SlowSync => "the leader's disk takes 1 s to sync",
@@ -139,11 +139,11 @@ impl Event {
         }
     }
 
-    /// Has it happen to a cluster of its own.
+    /// Runs the scenario on a new cluster.
     ///
     /// # Panics
     ///
-    /// When a promise was not kept.
+    /// Panics if a safety guarantee was violated.
     pub async fn happen(self, ground: Ground, seed: u64) -> Outcome {
         let (nodes, members) = match self {
             Event::RollingFive => (5, 5),
@@ -163,7 +163,7 @@ impl Event {
         trial.end(self.name()).await
     }
 
-    /// Whether it is something that a machine does not do at will.
+    /// Returns true if the scenario injects disk or clock faults, which needs the `faulty-node` program.
     fn needs_frail_nodes(self) -> bool {
         use Event::{ClockAndLoss, ClockOfFollower, ClockOfLeader, FailingSync, SlowSync};
         matches!(self, SlowSync | FailingSync | ClockOfFollower | ClockOfLeader | ClockAndLoss)

@@ -1,8 +1,8 @@
-//! Checks that are asked at a steady pace, whatever becomes of their answers; or by a few callers, who wait for them.
+//! A background load of checks: either open-loop at a fixed rate, or closed-loop with a few callers.
 //!
-//! At a pace, a check is asked when it is due, not when another was answered. Each key is granted [`LIMIT`] times for good and asked
-//! a little more often, some keys at a time; so nearly every check is a charge that has to go through the log, and at the end every
-//! key can be held against its limit.
+//! Each key has a lifetime limit of [`LIMIT`] and is checked slightly more often than that, a few keys at a time. So
+//! nearly every check is a charge that goes through the log, and at the end every key can be verified against its
+//! limit.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -16,49 +16,49 @@ use tokio::time::{Instant, sleep};
 use crate::ledger::Place;
 use crate::{load, until};
 
-/// What each key is granted.
+/// Number of checks that the policy grants per key.
 pub const LIMIT: u64 = 25;
-/// The policy that says so.
+/// Name of the policy that the load checks.
 pub const POLICY: &str = "yearly";
-/// How often each key is asked.
+/// Number of checks sent for each key.
 const ASKED: u64 = LIMIT + 2;
-/// Keys that are asked by turns.
+/// Number of keys that are checked round-robin before the load moves on to new keys.
 const TURNS: u64 = 64;
-/// How often it is looked whether a check is due.
+/// Interval at which the open-loop driver sends the checks that are due.
 const TICK: Duration = Duration::from_millis(1);
-/// How long a caller who waits for answers pauses after each.
+/// Pause of a closed-loop caller after each check.
 const PAUSE: Duration = Duration::from_millis(10);
-/// What was due while this program itself was held up for longer is not made up for.
+/// If the driver itself stalls for longer than this, it skips the checks that were due instead of bursting.
 const HELD_UP: Duration = Duration::from_millis(20);
 
-/// What a check came to.
+/// The result of one check.
 #[derive(Clone, Copy, Debug)]
 pub enum Said {
-    /// It was granted, and charged there.
+    /// Granted, and charged at this log position.
     Granted(Place),
-    /// It was denied.
+    /// Denied by the limit.
     Denied,
-    /// It was given up, or refused.
+    /// Failed with an error, such as a timeout or a rejection.
     Failed(ErrorKind, MayCharge),
 }
 
-/// Whether something may have been charged all the same.
+/// True if a failed check may still have been charged.
 pub type MayCharge = bool;
 
-/// A check and its answer.
+/// One completed check.
 #[derive(Clone, Copy, Debug)]
 pub struct Check {
-    /// Which key it was about.
+    /// Index of the key; see [`key_name`].
     pub key: u32,
-    /// When it was asked.
+    /// Time at which the check was sent.
     pub asked: Instant,
-    /// How long it took.
+    /// Latency of the check.
     pub took: Duration,
-    /// What came of it.
+    /// Result of the check.
     pub said: Said,
 }
 
-/// Checks under way.
+/// A running load.
 #[derive(Debug)]
 pub struct Load {
     shared: Arc<Shared>,
@@ -67,7 +67,7 @@ pub struct Load {
 
 #[derive(Debug)]
 struct Shared {
-    /// Checks a second; none once it is over.
+    /// Checks per second. Zero tells the load to stop.
     rate: AtomicU32,
     checks: Mutex<Vec<Check>>,
 }
@@ -79,13 +79,13 @@ impl Shared {
 }
 
 impl Load {
-    /// Begins to ask so many checks a second.
+    /// Starts an open-loop load of `rate` checks per second.
     pub fn begin(client: &Client, rate: u32) -> Load {
         let shared = Arc::new(Shared { rate: AtomicU32::new(rate), checks: Mutex::default() });
         Load { driver: tokio::spawn(drive(client.clone(), Arc::clone(&shared))), shared }
     }
 
-    /// Begins to ask as so many callers do who wait for each answer: no more than a slow machine can do.
+    /// Starts a closed-loop load: each of `callers` tasks waits for its decision, so a slow machine is not overloaded.
     pub fn of_callers(client: &Client, callers: usize) -> Load {
         let shared = Arc::new(Shared { rate: AtomicU32::new(1), checks: Mutex::default() });
         let next = Arc::new(AtomicU64::new(0));
@@ -94,27 +94,27 @@ impl Load {
         Load { driver: tokio::spawn(async { drop(callers.join_all().await) }), shared }
     }
 
-    /// Checks a second, where they are asked at a pace.
+    /// Returns the checks per second of an open-loop load.
     pub fn rate(&self) -> u32 {
         self.shared.rate.load(Ordering::Relaxed)
     }
 
-    /// Asks so many from now on.
+    /// Changes the checks per second of an open-loop load.
     pub fn pace(&self, rate: u32) {
         self.shared.rate.store(rate.max(1), Ordering::Relaxed);
     }
 
-    /// Waits until so many more checks are answered or given up.
+    /// Waits until `more` further checks have completed, successfully or not.
     pub async fn answers(&self, more: usize) {
         let enough = self.shared.checks().len() + more;
         until("checks are answered", || async { (self.shared.checks().len() >= enough).then_some(()) }).await;
     }
 
-    /// Asks nothing more, waits for what is under way, and returns all of it.
+    /// Stops the load, waits for the checks in flight, and returns all completed checks.
     ///
     /// # Panics
     ///
-    /// When a check has.
+    /// Panics if a check task panicked.
     pub async fn end(self) -> Vec<Check> {
         self.shared.rate.store(0, Ordering::Relaxed);
         self.driver.await.expect("no check panics");
@@ -122,12 +122,12 @@ impl Load {
     }
 }
 
-/// The text of a key.
+/// Returns the text of the key with index `key`.
 pub fn text(key: u32) -> String {
     format!("key-{key}")
 }
 
-/// The key that a check is about.
+/// Returns the key index for the check with sequence number `number`.
 fn key(number: u64) -> u32 {
     (number / (TURNS * ASKED) * TURNS + number % TURNS) as u32
 }
@@ -178,16 +178,16 @@ async fn ask(client: Client, key: u32, shared: Arc<Shared>) {
     shared.checks().push(Check { key, asked, took, said });
 }
 
-/// Every key was granted its limit exactly, but for what may have been charged by checks that had no answer: asks each until it is
-/// denied.
+/// Verifies that every key was granted exactly its limit. Checks each key until it is denied, and allows for failed
+/// checks that may have been charged.
 ///
 /// # Errors
 ///
-/// Which was not.
+/// Returns a description of the first key that was granted too often or too rarely.
 ///
 /// # Panics
 ///
-/// When the cluster does not answer, although it is well.
+/// Panics if a check fails; the cluster is expected to be healthy.
 pub async fn exact(client: &Client, checks: &[Check]) -> Result<(), String> {
     let (mut granted, mut unknown) = (BTreeMap::<String, u64>::new(), BTreeMap::<String, u64>::new());
     for check in checks {
@@ -198,7 +198,7 @@ pub async fn exact(client: &Client, checks: &[Check]) -> Result<(), String> {
     let mut left: Vec<String> = granted.keys().cloned().collect();
     while !left.is_empty() {
         let told = load::ask(client, POLICY, &left, 1, 256).await;
-        assert!(told.failed.is_empty(), "a well cluster answers: {:?}", told.failed.first());
+        assert!(told.failed.is_empty(), "a check failed on a healthy cluster: {:?}", told.failed.first());
         for (key, more) in &told.granted {
             *granted.entry(key.clone()).or_default() += more;
         }

@@ -1,11 +1,11 @@
-//! Things that happen to a cluster in a year, each tried on real processes under load.
+//! Chaos scenarios: operational faults, each injected into real processes under load.
 //!
 //! ```text
-//!  a cluster, its load ─► calm ─► something happens ─► it is over ─► whole again ─► every key held against its limit,
-//!        [trial]                      [event]                                       every answered charge against the logs
+//!  start cluster and load ─► warm up ─► inject fault ─► remove fault ─► healthy ─► verify each key against its limit,
+//!          [trial]                       [scenarios]                                and each charge against the logs
 //! ```
 //!
-//! The long form runs each on machines with addresses of their own (`just chaos`), the short one some of them on one address.
+//! `just chaos` runs every scenario with one network namespace per node. `cargo test` runs some of them on loopback.
 
 mod deeds;
 mod event;

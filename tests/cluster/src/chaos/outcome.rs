@@ -1,4 +1,4 @@
-//! What became of the checks, in a line of the table.
+//! The result of one chaos scenario, formatted as a table row.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,26 +7,26 @@ use tokio::time::Instant;
 
 use super::load::{Check, Said};
 
-/// A line of the table.
+/// One row of the results table.
 #[derive(Clone, Debug, Default)]
 pub struct Outcome {
-    /// What happened.
+    /// Name of the scenario.
     pub name: String,
-    /// How many checks were asked.
+    /// Number of checks sent.
     pub asked: usize,
-    /// How many had no answer of the cluster in time.
+    /// Number of checks that got no decision before their deadline.
     pub failed: usize,
-    /// What 99 of 100 answers took at most.
+    /// The 99th percentile of check latency.
     pub p99: Duration,
-    /// From when something happened to when the last check was asked that failed for it; the longest.
+    /// Longest time from the injection of a fault to the start of the last check that failed because of it.
     pub away: Option<Duration>,
-    /// From when it was over until the cluster was whole; the longest.
+    /// Longest time from the removal of a fault until the cluster was healthy.
     pub whole: Option<Duration>,
-    /// How many leaders shards had anew.
+    /// Number of new Raft terms, summed over all shards.
     pub terms: u64,
-    /// Charges that were answered, and found to be kept.
+    /// Number of granted charges, all of which were verified.
     pub charges: usize,
-    /// What else is to be told.
+    /// Extra measurements, appended to the scenario's name.
     pub notes: Vec<String>,
 }
 
@@ -36,7 +36,7 @@ impl Outcome {
         let mut took: Vec<Duration> = checks.iter().map(|check| check.took).collect();
         took.sort_unstable();
         let away = faults.iter().enumerate().filter_map(|(at, fault)| {
-            // Who failed when the next thing happened, failed for that.
+            // A check that failed after the next fault was injected is attributed to that fault.
             let until = faults.get(at + 1);
             let ended = |check: &&&Check| check.asked + check.took;
             let of_fault =
@@ -54,17 +54,17 @@ impl Outcome {
         }
     }
 
-    /// The head of the table.
+    /// Returns the header of the results table.
     pub fn head() -> String {
         format!(
             "| {:<44} | {:>7} | {:>6} | {:>7} | {:>8} | {:>8} | {:>7} | {:>7} |\n|{:-<46}|{:->9}|{:->8}|{:->9}|{:->10}|{:->10}|{:->9}|{:->9}|",
-            "what happens",
+            "scenario",
             "checks",
             "failed",
             "p99",
-            "answers",
-            "whole",
-            "leaders",
+            "outage",
+            "recovery",
+            "terms",
             "charges",
             "",
             ":",
@@ -81,7 +81,7 @@ impl Outcome {
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let span =
-            |span: Option<Duration>| span.map_or("at once".to_owned(), |span| format!("{:.2} s", span.as_secs_f64()));
+            |span: Option<Duration>| span.map_or("none".to_owned(), |span| format!("{:.2} s", span.as_secs_f64()));
         let name = [std::slice::from_ref(&self.name), &self.notes].concat().join("; ");
         write!(
             f,

@@ -1,7 +1,8 @@
-//! How far the cluster's time strays from a steady one, as callers see it.
+//! Measures how far the cluster's clock drifts from a steady clock, as seen by callers.
 //!
-//! A bucket that is empty for a year says how long that is still. After a minute it has to say a minute less: whatever more or less it
-//! says is how early or late every bucket of its shard is refilled just then. What a check took is left to the cluster's favour.
+//! The probe empties a bucket that takes a year to refill, and polls its `retry_after`. After a minute that value must
+//! be one minute smaller; any difference is how early or late all buckets of the shard refill at that moment. The
+//! latency of each poll is counted in the cluster's favor.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,32 +13,32 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-/// Keys among which there is one of every shard.
+/// Number of keys to try, enough to find one key on every shard.
 const KEYS: usize = 200;
-/// How often each shard is asked.
+/// Interval between two polls of a shard.
 const PAUSE: Duration = Duration::from_millis(50);
-/// The first look at a shard is taken anew until it took no longer.
+/// The baseline sample of a shard is retried until its round trip takes no longer than this.
 const SHARP: Duration = Duration::from_millis(5);
-/// So often, at the most.
+/// Maximum number of attempts at the baseline sample.
 const TRIES: usize = 200;
 
-/// Looks until it is told to end.
+/// Polls every shard in the background until it is stopped.
 #[derive(Debug)]
 pub struct Tide {
     over: watch::Sender<bool>,
     looking: JoinHandle<Strays>,
 }
 
-/// How far time strayed at the worst, over all shards.
+/// The largest drift seen on any shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Strays {
-    /// A bucket was refilled too early by so much.
+    /// Largest amount by which a bucket refilled too early.
     pub early: Duration,
-    /// Or too late.
+    /// Largest amount by which a bucket refilled too late.
     pub late: Duration,
 }
 
-/// A look at a shard: when it was begun and over, and how long its bucket still is empty.
+/// One poll of a shard: its start, its end, and the `retry_after` that it returned.
 #[derive(Clone, Copy, Debug)]
 struct Look {
     asked: Instant,
@@ -46,22 +47,26 @@ struct Look {
 }
 
 impl Tide {
-    /// Begins to look at every shard.
+    /// Starts polling every shard.
     ///
     /// # Panics
     ///
-    /// When the cluster does not answer while all is well.
+    /// Panics if the cluster does not answer; it is expected to be healthy.
     pub async fn watch(client: &Client) -> Tide {
         let mut first = BTreeMap::<ShardId, (String, Look)>::new();
         for number in 0..KEYS {
-            let key = format!("tide-{number}");
-            let charged = client.check("tide", &key).deadline(Duration::from_secs(10)).await.expect("all is well");
+            let key = format!("drift-{number}");
+            let charged = client
+                .check("drift", &key)
+                .deadline(Duration::from_secs(10))
+                .await
+                .expect("the healthy cluster answers");
             if first.contains_key(&charged.receipt.shard) {
                 continue;
             }
             let mut best: Option<Look> = None;
             for _ in 0..TRIES {
-                // Where a look fails all the same, the machine is busy: the next will tell.
+                // A sample can fail on a busy machine; try again.
                 let Some(seen) = look(client, &key).await else { continue };
                 if best.is_none_or(|best| seen.told - seen.asked < best.told - best.asked) {
                     best = Some(seen);
@@ -82,14 +87,14 @@ impl Tide {
         Tide { over, looking }
     }
 
-    /// Ends it.
+    /// Stops polling and returns the largest drift.
     ///
     /// # Panics
     ///
-    /// When the looking has.
+    /// Panics if the polling task panicked.
     pub async fn end(self) -> Strays {
         self.over.send_replace(true);
-        self.looking.await.expect("looking does not panic")
+        self.looking.await.expect("the polling task does not panic")
     }
 }
 
@@ -114,9 +119,9 @@ async fn follow(client: Client, key: String, first: Look, over: watch::Receiver<
     worst
 }
 
-/// None where the cluster has not answered.
+/// Takes one sample. Returns `None` if the cluster did not answer.
 async fn look(client: &Client, key: &str) -> Option<Look> {
     let asked = Instant::now();
-    let denied = client.check("tide", key).on_unavailable(Fallback::FailClosed).await.ok()?;
+    let denied = client.check("drift", key).on_unavailable(Fallback::FailClosed).await.ok()?;
     Some(Look { asked, told: Instant::now(), wait: denied.retry_after? })
 }

@@ -1,4 +1,4 @@
-//! A cluster under load to which something happens, and what is noted meanwhile.
+//! One run of a chaos scenario: the cluster, its load, and the measurements taken.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,34 +16,34 @@ use crate::ledger::Ledger;
 use crate::operator::{apply, found, yearly};
 use crate::{Cluster, until};
 
-/// How long a check may take; what takes longer has failed.
+/// Client deadline. A check that takes longer counts as failed.
 pub const DEADLINE: Duration = Duration::from_millis(250);
-/// Checks a second, unless an event says otherwise; on a machine that can do little, a quarter of that.
+/// Default checks per second, capped at a quarter of the cluster's measured peak.
 const RATE: u32 = 1_000;
-/// How long all goes well before something happens.
+/// Duration of the fault-free warm-up.
 const CALM: Duration = Duration::from_secs(2);
-/// Callers that find out how much the cluster can do.
+/// Number of callers used to measure peak throughput.
 const CALLERS: usize = 512;
-/// Callers that keep it busy where nothing is measured.
+/// Number of callers in the closed-loop load on loopback, where latency is not measured.
 const FEW_CALLERS: usize = 8;
 
-/// The cluster, its load, and what is noted.
+/// A cluster under load, with the measurements of the running scenario.
 pub struct Trial {
-    /// The nodes.
+    /// The node processes.
     pub cluster: Cluster,
-    /// For whoever looks at them.
+    /// Admin client for status queries and membership changes.
     pub admin: Admin,
-    /// What the load asks with.
+    /// The client that sends the load.
     pub client: Client,
-    /// The load.
+    /// The background load.
     pub load: Load,
-    /// How long something that passes lasts.
+    /// Duration of a temporary fault.
     pub lasts: Duration,
-    /// What is left to chance.
+    /// Source of the scenario's random choices.
     pub draw: Draw,
-    /// Whether every log still holds all that was charged: not once replicas went from node to node.
+    /// True while every replica's log holds all charges. False once replicas have moved between nodes.
     pub whole_logs: bool,
-    /// What else is to be told.
+    /// Extra measurements for the results table.
     pub notes: Vec<String>,
     faults: Vec<Instant>,
     whole: Vec<Duration>,
@@ -51,11 +51,11 @@ pub struct Trial {
 }
 
 impl Trial {
-    /// Makes a cluster of the first so many nodes, and begins to ask.
+    /// Initializes a cluster of the first `members` nodes and starts the load.
     ///
     /// # Panics
     ///
-    /// When the cluster cannot be made.
+    /// Panics if the cluster cannot be initialized.
     pub async fn begin(mut cluster: Cluster, members: usize, ground: Ground, draw: Draw) -> Trial {
         (0..members).for_each(|node| cluster.restart(node));
         let first = cluster.endpoints()[..members].to_vec();
@@ -87,24 +87,24 @@ impl Trial {
         }
     }
 
-    /// Something happens now.
+    /// Records that a fault is injected now.
     pub fn strike(&mut self) {
         self.faults.push(Instant::now());
     }
 
-    /// What has happened is over: waits until the cluster says that it is well, and notes how long that takes.
+    /// Waits until the cluster reports itself healthy after a fault was removed, and records how long that took.
     pub async fn mended(&mut self) {
         let began = Instant::now();
         healthy(&self.admin).await;
         self.whole.push(began.elapsed());
     }
 
-    /// Changes the policies, though none that the load is held against.
+    /// Changes the limit of a policy that the load does not use, to force a write to the control store.
     pub async fn new_policies(&mut self) {
         apply(&self.admin, &policies(1_000_000_000 + 1 + self.draw.below(1_000_000))).await;
     }
 
-    /// The node that leads most shards, and one that does not.
+    /// Returns the node that leads the most shards, and another running node chosen at random.
     pub async fn leader(&mut self) -> (usize, usize) {
         let leader = leader(&self.admin, &self.cluster).await;
         let others: Vec<usize> =
@@ -112,20 +112,20 @@ impl Trial {
         (leader, others[self.draw.below(others.len() as u64) as usize])
     }
 
-    /// How many checks a second the cluster answers to callers that wait for each answer.
+    /// Measures the cluster's closed-loop peak throughput in checks per second.
     ///
     /// # Panics
     ///
-    /// When a caller has.
+    /// Panics if a caller task panicked.
     pub async fn peak(&self) -> u32 {
         peak(&self.client, 2 * CALM).await
     }
 
-    /// Ends the load, stops the nodes, and holds everything that was answered against the limits and the logs.
+    /// Stops the load and the nodes, and verifies every decision against the limits and the nodes' logs.
     ///
     /// # Panics
     ///
-    /// When a promise was not kept.
+    /// Panics if a safety guarantee was violated.
     pub async fn end(mut self, name: &str) -> Outcome {
         healthy(&self.admin).await;
         let new_terms = terms(&self.admin).await.saturating_sub(self.terms);
@@ -139,10 +139,14 @@ impl Trial {
         }
         exact(&self.client, &checks).await.unwrap_or_else(|problem| panic!("{problem}"));
         agree(&self.admin).await;
-        let status = self.admin.status().await.expect("the cluster is well");
+        let status = self.admin.status().await.expect("the healthy cluster reports its status");
         for node in 0..self.cluster.len() {
             if self.cluster.runs(node) {
-                assert!(self.cluster.stopped(node).await, "a node ends in order: {}", self.cluster.log(node));
+                assert!(
+                    self.cluster.stopped(node).await,
+                    "the node did not shut down cleanly: {}",
+                    self.cluster.log(node)
+                );
             }
             if self.whole_logs {
                 let held = held(&status, &self.cluster.endpoints()[node]);
@@ -154,9 +158,9 @@ impl Trial {
     }
 }
 
-/// The file of a trial's policies, of which `plenty` has that limit.
+/// Returns the policy file of a trial. The argument is the limit of the policy named `plenty`.
 fn policies(plenty: u64) -> String {
-    let tide = "[[policy]]\nname = \"tide\"\nalgorithm = \"token_bucket\"\ncapacity = 1\nrefill = \"1/366d\"\n";
+    let tide = "[[policy]]\nname = \"drift\"\nalgorithm = \"token_bucket\"\ncapacity = 1\nrefill = \"1/366d\"\n";
     yearly(POLICY, LIMIT) + &yearly("plenty", plenty) + tide
 }
 
@@ -180,16 +184,16 @@ async fn peak(client: &Client, span: Duration) -> u32 {
     (answered as f64 / span.as_secs_f64()) as u32
 }
 
-/// The shards that the node at that address holds.
+/// Returns the shards that have a replica on the node at `address`.
 fn held(status: &ClusterStatus, address: &str) -> BTreeSet<u32> {
     let node = status.nodes.iter().find(|node| node.address == address).map(|node| node.id);
     let held = status.shards.iter().filter(|shard| shard.replicas.iter().any(|replica| Some(replica.node) == node));
     held.map(|shard| shard.id.0).collect()
 }
 
-/// The terms of all shards together: one more for every leader.
+/// Returns the sum of all shards' Raft terms, which grows with every election.
 async fn terms(admin: &Admin) -> u64 {
-    until("the cluster tells its terms", || async {
+    until("the cluster reports its terms", || async {
         Some(admin.status().await.ok()?.shards.iter().map(|shard| shard.term.0).sum())
     })
     .await

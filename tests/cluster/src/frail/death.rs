@@ -1,66 +1,66 @@
-//! A process that ends in the middle of a write, as `kill -9` would end it: nothing is flushed, nobody is told.
+//! Crash points: the process kills itself with SIGKILL during a chosen write, without flushing or replying.
 //!
 //! ```text
-//!  bytes:   before ─► half of them ─► in ─► the rest ─► the file synced ─► after
-//!  a name:  before ─► the change ───► in ─► its directory synced ────────► after
+//!  data write:       before ─► half of the bytes ─► in ─► the rest ─► file synced ─► after
+//!  rename, removal:  before ─► the change ────────► in ─► directory synced ────────► after
 //! ```
 //!
-//! Which write it is, is said by its kind and how many of that kind are still to come; so a seed repeats it.
+//! A crash point names a kind of write and how many writes of that kind to wait for, so a seed reproduces it.
 
 use std::fmt;
 use std::str::FromStr;
 
 use rustix::process::{Signal, getpid, kill_process};
 
-/// What a node writes.
+/// The kinds of write that a node makes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Write {
-    /// Entries and marks, at the end of the log.
+    /// Appending entries and marks to the log.
     Append,
-    /// The same with a vote among them.
+    /// An append that includes a Raft vote.
     Vote,
-    /// Zeros over what an interrupted append had left.
+    /// Zeroing the remains of an interrupted append during recovery.
     Mend,
-    /// The beginning of a new segment of the log.
+    /// Writing the header of a new log segment.
     Segment,
-    /// The name with which the log goes on in it.
+    /// Renaming a new log segment into place.
     SegmentName,
-    /// The end of an old segment.
+    /// Deleting an old log segment.
     Purge,
-    /// A piece of a snapshot.
+    /// Writing a chunk of a snapshot file.
     Snapshot,
-    /// The name with which it counts.
+    /// Renaming a finished snapshot file into place.
     SnapshotName,
-    /// Whose the data directory is.
+    /// Writing the member file, which records the node's identity.
     Member,
-    /// The name with which that counts.
+    /// Renaming the member file into place.
     MemberName,
 }
 
-/// How far a write has come when the process dies.
+/// The stage of a write at which the process crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Moment {
-    /// Nothing of it is done.
+    /// Before the write has any effect.
     Before,
-    /// Half of its bytes are written; or a name is changed, and its directory not synced.
+    /// After half of the bytes are written, or after a rename or removal but before the directory is synced.
     In,
-    /// All of it is synced, and nobody was told.
+    /// After the write is synced, but before the caller learns of it.
     After,
 }
 
-/// When a process dies.
+/// Specifies when a process crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Death {
-    /// How far it comes with the write.
+    /// The stage of the write at which to crash.
     pub moment: Moment,
-    /// In a write of that kind.
+    /// The kind of write during which to crash.
     pub write: Write,
-    /// In the first one from now on, or the second, and so on.
+    /// Which write of that kind, counting from now: 1 is the next one.
     pub count: u64,
 }
 
 impl Write {
-    /// All kinds.
+    /// All kinds of write.
     pub const ALL: [Write; 10] = [
         Write::Append,
         Write::Vote,
@@ -78,7 +78,7 @@ impl Write {
         match self {
             Write::Append => "append",
             Write::Vote => "vote",
-            Write::Mend => "mend",
+            Write::Mend => "repair",
             Write::Segment => "segment",
             Write::SegmentName => "segment-name",
             Write::Purge => "purge",
@@ -89,10 +89,10 @@ impl Write {
         }
     }
 
-    /// What it is to write these bytes there, in a file that was created or opened as `path`.
+    /// Classifies a write of `bytes` at offset `at` to the file that was created or opened as `path`.
     pub(super) fn of_bytes(path: &str, at: u64, bytes: &[u8]) -> Option<Write> {
         match path.split_once('/') {
-            // A new segment has its state first, and then what is appended.
+            // A new segment's header is written at offset 0 of the spare file; later writes are appends.
             Some(("log", "spare")) if at == 0 => Some(Write::Segment),
             Some(("log", _)) if bytes.iter().all(|byte| *byte == 0) => Some(Write::Mend),
             Some(("log", _)) if has_vote(bytes) => Some(Write::Vote),
@@ -103,7 +103,7 @@ impl Write {
         }
     }
 
-    /// What it is to give a file that name.
+    /// Classifies a rename to `path`.
     pub(super) fn of_name(path: &str) -> Option<Write> {
         match path.split_once('/') {
             Some(("log", _)) => Some(Write::SegmentName),
@@ -113,13 +113,13 @@ impl Write {
         }
     }
 
-    /// What it is to take a file's name away.
+    /// Classifies the removal of `path`.
     pub(super) fn of_removal(path: &str) -> Option<Write> {
         (path.starts_with("log/") && path != "log/spare").then_some(Write::Purge)
     }
 }
 
-/// Whether there is a vote among records of the log: its format is in `crates/node/src/log/record.rs`.
+/// Returns true if the log records include a vote. The record format is in `crates/node/src/log/record.rs`.
 fn has_vote(mut records: &[u8]) -> bool {
     const HEAD: usize = 36;
     const VOTE: u8 = 2;
@@ -134,7 +134,7 @@ fn has_vote(mut records: &[u8]) -> bool {
 }
 
 impl Moment {
-    /// All of them.
+    /// All stages.
     pub const ALL: [Moment; 3] = [Moment::Before, Moment::In, Moment::After];
 
     fn word(self) -> &'static str {
@@ -147,7 +147,7 @@ impl Moment {
 }
 
 impl Death {
-    /// Takes note of a write; the moment in it in which the process is to die, if it is this one.
+    /// Counts one write against the armed crash point. Returns the stage at which to crash if this is the chosen write.
     pub(super) fn count(death: &mut Option<Death>, write: Write) -> Option<Moment> {
         let due = death.as_mut().filter(|death| death.write == write)?;
         due.count = due.count.saturating_sub(1);
@@ -172,12 +172,14 @@ impl FromStr for Death {
             let write = Write::ALL.into_iter().find(|known| known.word() == write)?;
             Some(Death { moment, write, count: count.parse().ok()? })
         };
-        read().ok_or_else(|| format!("{text:?} is no death; one is `before append 3`, `in vote 1` or `after purge 2`"))
+        read().ok_or_else(|| {
+            format!("{text:?} is not a crash point; examples: `before append 3`, `in vote 1` or `after purge 2`")
+        })
     }
 }
 
-/// Half of the bytes, about. Records of the log begin at multiples of four, and the zeros at their end are there without being written: so
-/// this ends between two bytes of which neither is zero, where a record is torn.
+/// Returns about the first half of `bytes`, cut so that a record is really torn. Log records start at multiples of four
+/// and unwritten space reads as zeros, so the cut is unaligned and between two nonzero bytes.
 pub(super) fn half(bytes: &[u8]) -> &[u8] {
     let middle = bytes.len() / 2;
     let tears = |at: &usize| !at.is_multiple_of(4) && bytes[at - 1] != 0 && bytes[*at] != 0;
@@ -185,9 +187,9 @@ pub(super) fn half(bytes: &[u8]) -> &[u8] {
     &bytes[..at.unwrap_or(middle)]
 }
 
-/// Ends this process where it stands.
+/// Kills this process with SIGKILL.
 pub(super) fn die() -> ! {
-    // It takes signals: it is this one.
+    // A process can always signal itself.
     let _ = kill_process(getpid(), Signal::KILL);
     loop {
         std::thread::park();
@@ -199,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_death_is_read_as_it_is_written() {
+    fn crash_point_round_trips_through_text() {
         for write in Write::ALL {
             for moment in Moment::ALL {
                 let death = Death { moment, write, count: 17 };
@@ -210,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn half_a_write_tears_a_record() {
+    fn half_write_tears_a_record() {
         let mark = [7, 8, 9, 9, 0, 0, 0, 0, 5, 0, 0, 0, 7, 0, 0, 0];
         assert_eq!(half(&[mark, mark].concat()).len(), 17);
         assert_eq!(half(&mark).len(), 3);
@@ -218,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn it_comes_in_the_write_that_was_named() {
+    fn crash_fires_on_the_chosen_write() {
         let mut death = Some(Death { moment: Moment::In, write: Write::Vote, count: 2 });
         let writes = [Write::Append, Write::Vote, Write::Append, Write::Vote, Write::Vote];
         let struck = writes.map(|write| Death::count(&mut death, write));

@@ -1,12 +1,12 @@
-//! A node as it ships, on a disk and by a clock that can be made to fail while it runs.
+//! The production node on a disk and a clock into which faults can be injected at run time.
 //!
-//! `frail-node` takes the flags of `quorated`, and does the same until a line on its standard input says what goes wrong from
-//! now on: a [`Trouble`] as it is written. It takes three flags more:
+//! `faulty-node` takes the flags of `quorated` and behaves the same until it reads a [`Fault`], in its `Display` form,
+//! as a line on stdin. It takes three extra flags:
 //!
 //! ```text
-//!  --suffer TROUBLE  what goes wrong from the start
-//!  --power SEED      what is not synced is lost, or torn, with the process
-//!  --small BYTES     a segment of the log has that many, and that many of log call for a snapshot: fewer than may be set
+//!  --fault FAULT  a fault that is active from the start
+//!  --power SEED   lose or tear unsynced writes when the process is killed
+//!  --small BYTES  log segment size and snapshot threshold; may be below the settings' minimum
 //! ```
 
 mod death;
@@ -29,18 +29,18 @@ pub use death::{Death, Moment, Write};
 use death::{die, half};
 use power::Powered;
 
-/// What goes wrong on a node's machine, from when it is told until it is told otherwise.
+/// A fault on a node's machine. It stays active until another fault of the same kind replaces it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trouble {
-    /// Every sync of a file takes so much longer.
+    /// Every fsync takes this much longer.
     SlowSync(Duration),
-    /// Every sync of a file fails.
+    /// Every fsync fails.
     FailingSync,
-    /// Every sync is told as done, and nothing reaches the disk any more; where [`Cluster::losing_power`](crate::Cluster::losing_power).
+    /// Every fsync reports success, but nothing reaches the disk. Needs the cluster to simulate power loss.
     LyingSync,
-    /// The wall clock is so many seconds ahead of the machine's; behind it, if negative.
+    /// The wall clock is ahead by this many seconds, or behind if the number is negative.
     Clock(i64),
-    /// The process dies in the middle of a write.
+    /// The process crashes during a write.
     Die(Death),
 }
 
@@ -73,14 +73,14 @@ impl FromStr for Trouble {
         };
         read().ok_or_else(|| {
             format!(
-                "{line:?} is no trouble; one is `slow-sync MS`, `failing-sync 1`, `lying-sync 1`, `clock SECONDS` or \
+                "{line:?} is not a fault; expected `slow-sync MS`, `failing-sync 1`, `lying-sync 1`, `clock SECONDS` or \
                  `die in append 17`"
             )
         })
     }
 }
 
-/// What is wrong with a machine at the moment. Clones share it.
+/// The faults that are active on a node. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct Frailty(Arc<State>);
 
@@ -94,7 +94,7 @@ struct State {
 }
 
 impl Frailty {
-    /// From now on that is so.
+    /// Activates `fault`.
     pub fn suffer(&self, trouble: Trouble) {
         match trouble {
             Trouble::SlowSync(longer) => self.0.sync_us.store(longer.as_micros() as u64, Ordering::Relaxed),
@@ -105,7 +105,7 @@ impl Frailty {
         }
     }
 
-    /// The same machine, as frail as this says.
+    /// Wraps the disk and the clock of a node's environment so that they show the active faults.
     pub fn of(&self, parts: Parts) -> Parts {
         let clock = Arc::new(FrailClock { own: parts.clock, frailty: self.clone() });
         Parts { disk: Disk::new(FrailDisk { disk: parts.disk, frailty: self.clone() }), clock, ..parts }
@@ -115,14 +115,15 @@ impl Frailty {
         self.0.sync_lies.load(Ordering::Relaxed)
     }
 
-    /// Takes note of a write that begins; the process dies here if that is due, or else as far on in it as is returned.
+    /// Counts a write that is about to start, and crashes if the crash point is before it. Returns the later stage at
+    /// which the caller must crash, if any.
     fn begin(&self, write: Option<Write>) -> Option<Moment> {
         let mut death = self.0.death.lock().unwrap_or_else(PoisonError::into_inner);
         let moment = write.and_then(|write| Death::count(&mut death, write));
         if moment == Some(Moment::Before) { die() } else { moment }
     }
 
-    #[expect(clippy::disallowed_methods, reason = "a thread of the disk's is what is to be slow")]
+    #[expect(clippy::disallowed_methods, reason = "blocking the disk thread is the injected fault")]
     fn sync(&self) -> io::Result<()> {
         let longer = Duration::from_micros(self.0.sync_us.load(Ordering::Relaxed));
         if !longer.is_zero() {
@@ -135,11 +136,11 @@ impl Frailty {
     }
 }
 
-/// Runs `frail-node` with the flags of a node, each followed by its value.
+/// Runs `faulty-node` with the given command-line flags, each followed by its value.
 ///
 /// # Errors
 ///
-/// As the node says it.
+/// Returns the message of an invalid flag or of the node's failure.
 pub fn run(arguments: impl Iterator<Item = String>) -> Result<(), String> {
     let mut arguments = arguments.peekable();
     let (mut flags, mut power, mut small) = (Vec::new(), None, None);
@@ -148,13 +149,13 @@ pub fn run(arguments: impl Iterator<Item = String>) -> Result<(), String> {
         let value = arguments.next_if(|value| !value.starts_with("--")).unwrap_or_else(|| "true".to_owned());
         let number = || value.parse::<u64>().map_err(|_| format!("{flag} takes a number, not {value:?}"));
         match flag.as_str() {
-            "--suffer" => frailty.suffer(value.parse()?),
+            "--fault" => frailty.suffer(value.parse()?),
             "--power" => power = Some(number()?),
             "--small" => small = Some(number()?),
             _ => {
                 let names = |name: &str| SETTINGS.iter().find(|setting| setting.flag() == name);
                 let known = flag.strip_prefix("--").and_then(names);
-                flags.push((known.ok_or_else(|| format!("{flag} is no setting of a node"))?.name, value));
+                flags.push((known.ok_or_else(|| format!("{flag} is not a node setting"))?.name, value));
             }
         }
     }
@@ -174,13 +175,13 @@ pub fn run(arguments: impl Iterator<Item = String>) -> Result<(), String> {
     .map_err(|failure| failure.to_string())
 }
 
-#[expect(clippy::disallowed_methods, reason = "nothing else in the process waits for its standard input")]
+#[expect(clippy::disallowed_methods, reason = "stdin is read on a thread outside the node's runtime")]
 fn listen(frailty: Frailty) {
     std::thread::spawn(move || {
         for line in io::stdin().lock().lines().map_while(Result::ok) {
             match line.parse() {
                 Ok(trouble) => frailty.suffer(trouble),
-                Err(problem) => tracing::error!(problem, "nobody knows what is to go wrong"),
+                Err(problem) => tracing::error!(problem, "cannot parse the fault read from stdin"),
             }
         }
     });
@@ -224,7 +225,7 @@ impl Device for FrailDisk {
 struct FrailFiles<'a> {
     files: &'a dyn Files,
     frailty: Frailty,
-    /// The process dies once the directory is synced.
+    /// If set, the process crashes after the next directory sync.
     dying: AtomicBool,
 }
 
@@ -234,7 +235,7 @@ impl FrailFiles<'_> {
         Box::new(FrailFile { file, path, frailty, dying: AtomicBool::new(false) })
     }
 
-    /// Changes a name, and dies on the way if that is due.
+    /// Runs a rename or removal, and crashes at the armed crash point if this is the chosen write.
     fn change(&self, write: Option<Write>, change: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let moment = self.frailty.begin(write);
         change()?;
@@ -287,10 +288,10 @@ impl Files for FrailFiles<'_> {
 
 struct FrailFile {
     file: Box<dyn File>,
-    /// The name that it was created or opened by.
+    /// The path under which the file was created or opened.
     path: String,
     frailty: Frailty,
-    /// The process dies with the next sync.
+    /// If set, the process crashes after the next sync of this file.
     dying: AtomicBool,
 }
 
@@ -333,7 +334,7 @@ impl File for FrailFile {
         self.file.set_len(len)
     }
 
-    /// What is laid out ahead is as fast as it was.
+    /// Preallocation is not subject to injected faults.
     fn fill(&self, len: u64, at_leisure: bool) -> io::Result<()> {
         self.file.fill(len, at_leisure)
     }

@@ -1,4 +1,4 @@
-//! What a node answers, as a client unpacks it: packed once more it says the same.
+//! Fuzzes the client's decoding of a frame's answers. Re-encoding the decoded answers must preserve them.
 
 use prost::Message as _;
 use quorate_core::{
@@ -16,10 +16,10 @@ fn run(bytes: &[u8]) {
     let Ok(message) = v1::FrameAnswer::decode(bytes) else { return };
     let Ok(outcomes) = unpack_answer(&message) else { return };
     assert!(outcomes.len() <= caps::COMMANDS_PER_FRAME);
-    // Errors come as text, and only a node makes them: what is packed again are the answers.
+    // Only answers are re-encoded: errors carry text that only a node produces.
     let answers: Vec<PlaceAnswer> = outcomes.iter().filter_map(answer).collect();
     let again = pack_answers(message.tag, ShardId(message.shard), &answers);
-    let unpacked = again.iter().flat_map(|message| unpack_answer(message).expect("it was packed here"));
+    let unpacked = again.iter().flat_map(|message| unpack_answer(message).expect("a re-encoded answer decodes"));
     let expected: Vec<PlaceOutcome> = outcomes.into_iter().filter(|outcome| answer(outcome).is_some()).collect();
     assert_eq!(unpacked.collect::<Vec<_>>(), expected);
 }

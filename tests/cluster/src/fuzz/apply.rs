@@ -1,5 +1,5 @@
-//! The core against the law: checks, refunds, reservations, settlements, resets and changes of policies, as the bytes have them, go
-//! through a whole shard and through the exact model, and after each everything that can be told is compared.
+//! Fuzzes a shard against the reference model. The input bytes choose a history of checks, refunds, reservations,
+//! settlements, resets and policy changes, and all observable results are compared after each event.
 
 use super::Target;
 use super::model::history::{History, Tally};
@@ -7,7 +7,7 @@ use super::model::random::{KINDS, Random};
 
 pub(super) const TARGET: Target = Target { name: "apply", run, seeds, load: None };
 
-/// Events of one history, however many bytes there are.
+/// Maximum number of events in one history, regardless of the input's length.
 const EVENTS: usize = 250;
 
 fn run(bytes: &[u8]) {
@@ -34,7 +34,7 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         (0..30).for_each(|_| history.step(&mut tally));
         match history.random {
             Random::Seed { told, .. } => (name, told),
-            Random::Bytes { .. } => panic!("it was begun with a seed"),
+            Random::Bytes { .. } => panic!("the generator was created from a seed"),
         }
     };
     names.into_iter().zip(1..).map(history).collect()

@@ -1,4 +1,4 @@
-//! A backup: what is read of it is what is written of it, and a copy says the same.
+//! Fuzzes the backup reader. Whatever it accepts must read the same as a stream, and again after being rewritten.
 //!
 //! ```text
 //!  0 magic   8 version   12 frames: length, kind, number, crc, payload
@@ -16,18 +16,18 @@ pub(super) const TARGET: Target = Target { name: "backup", run, seeds, load: Som
 const FRAMES: usize = 12;
 const FRAME_HEAD: usize = 16;
 
-/// A cluster's groups with their data.
+/// The header of a backup, and each Raft group with its data.
 type Contents = (Head, Vec<(Group, Vec<u8>)>);
 
 fn run(bytes: &[u8]) {
     let mut bytes = bytes.to_vec();
     mend(&mut bytes);
     let Ok(contents) = read(&bytes) else { return };
-    assert_eq!(streamed(&bytes).as_ref(), Some(&contents), "a group's data is the same as a stream");
+    assert_eq!(streamed(&bytes).as_ref(), Some(&contents), "streaming must yield the same data");
     assert_eq!(read(&written(&contents)).ok().as_ref(), Some(&contents));
 }
 
-/// Gives every frame its number and its checksum.
+/// Sets the sequence number and checksum of every frame to valid values.
 fn mend(bytes: &mut [u8]) {
     let (mut at, mut number) = (FRAMES, 0);
     while let Some(length) = u32_at(bytes, at).map(|length| length as usize)
@@ -47,13 +47,13 @@ fn read(bytes: &[u8]) -> Result<Contents, BackupError> {
         match (item, groups.last_mut()) {
             (Item::Group(group), _) => groups.push((group, Vec::new())),
             (Item::Data(piece), Some((_, data))) => data.extend(piece),
-            (Item::Data(_), None) => panic!("data of no group"),
+            (Item::Data(_), None) => panic!("the reader returned data before any group"),
         }
     }
     Ok((reader.head().clone(), groups))
 }
 
-/// The same, each group's data as one stream, from the place at which the group was found.
+/// Like `read`, but streams each group's data through a second reader that resumes at the group's position.
 fn streamed(bytes: &[u8]) -> Option<Contents> {
     let mut reader = Reader::open(bytes).ok()?;
     let (head, mut groups) = (reader.head().clone(), Vec::new());
@@ -68,11 +68,11 @@ fn streamed(bytes: &[u8]) -> Option<Contents> {
 }
 
 fn written((head, groups): &Contents) -> Vec<u8> {
-    let mut writer = Writer::begin(Vec::new(), head).expect("its texts were short enough once");
+    let mut writer = Writer::begin(Vec::new(), head).expect("a header that was read can be written");
     for (group, data) in groups {
-        writer.group(group).and_then(|()| writer.data(data)).expect("a vector takes everything");
+        writer.group(group).and_then(|()| writer.data(data)).expect("writing to a Vec cannot fail");
     }
-    writer.end().expect("a vector takes everything")
+    writer.end().expect("writing to a Vec cannot fail")
 }
 
 fn load(bytes: &[u8]) -> Option<String> {

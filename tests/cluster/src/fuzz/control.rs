@@ -1,6 +1,7 @@
-//! What the control group agrees on, and what it is told: a state, then commands that are applied to it, one after the other.
+//! Fuzzes the control group's state machine. The state must round-trip after every command, and a rejected command must
+//! not change it.
 //!
-//! The pieces are the state of a snapshot, and entries of the log.
+//! The first chunk of the input is a state snapshot; the other chunks are log entries.
 
 use quorate_core::{Algorithm, Arc, NodeId, Policy, PolicyVersion, Ring, ShardId, Span, Stamp};
 use quorate_node::control::{
@@ -23,7 +24,7 @@ fn run(bytes: &[u8]) {
         let before = state.clone();
         let answer = state.apply(command);
         if matches!(answer, ControlAnswer::Refused(_)) {
-            assert_eq!(state, before, "where it refuses nothing changes");
+            assert_eq!(state, before, "a rejected command must not change the state");
         }
         comes_back(&state);
     }

@@ -1,7 +1,8 @@
-//! Entries of a shard's log: whatever they say, each replica comes to the same state, and what it answers can be sent.
+//! Fuzzes shard log entries. Two replicas that apply the same entries must reach the same state, and the answers must
+//! be encodable.
 //!
-//! The pieces are entries. One replica gives answers, as a leader does; the other gives none, and is now and then put back from its own
-//! snapshot.
+//! Each chunk of the input is one entry. One replica produces answers, like a leader. The other does not, and is
+//! periodically restored from its own snapshot.
 
 use quorate_core::{
     Algorithm, Amendment, Applied, Arc, Batch, Check, Command, Cost, Group, Index, Limit, Policy, PolicyId, PolicySet,
@@ -31,7 +32,7 @@ fn run(bytes: &[u8]) {
         assert_eq!(leader.digest(), follower.digest(), "after {batch:?}");
         can_be_sent(&batch, &applied);
         if index.0.is_multiple_of(4) {
-            follower = restored(&written(&follower)).expect("it was just written");
+            follower = restored(&written(&follower)).expect("a fresh snapshot loads");
         }
     }
 }
@@ -39,16 +40,17 @@ fn run(bytes: &[u8]) {
 fn can_be_sent(batch: &Batch, applied: &Applied) {
     for (group, answers) in batch.groups.iter().zip(&applied.groups) {
         assert_eq!(group.commands.len(), answers.len(), "every command has an answer");
-        // Whoever proposes sees to it that a frame has no more.
+        // Larger groups cannot occur in a node, which limits the commands per frame before it proposes them.
         if answers.len() <= caps::COMMANDS_PER_FRAME {
             let packed = pack_answers(7, SHARD, answers);
-            let outcomes = packed.iter().map(|message| unpack_answer(message).expect("a client can read it").len());
+            let outcomes =
+                packed.iter().map(|message| unpack_answer(message).expect("a client can decode the answer").len());
             assert_eq!(outcomes.sum::<usize>(), answers.len());
         }
     }
 }
 
-/// Policies that are in use when one of them is changed, and one taken away.
+/// Returns a log in which an amendment changes one policy and removes another, both with live keys.
 fn amended() -> Vec<Batch> {
     let policy = |id, limit| {
         let algorithm = Algorithm::FixedWindow { limit, window: Span(1_000_000) };
@@ -61,7 +63,7 @@ fn amended() -> Vec<Batch> {
     };
     let old = PolicySet { version: PolicyVersion(1), policies: vec![policy(1, 5), policy(2, 5), policy(3, 5)] };
     let new = PolicySet { version: PolicyVersion(2), policies: vec![policy(1, 5), policy(3, 1)] };
-    let amendment = Amendment::between(&old, &new).expect("it is smaller than all of them");
+    let amendment = Amendment::between(&old, &new).expect("the amendment is smaller than the full policy set");
     let commands = [Command::Install(old), check(2), check(3), Command::Amend(amendment), check(2), check(3)];
     let groups = |command| vec![Group { frame: None, commands: vec![(0, command)] }];
     commands.map(|command| Batch { stamp: Stamp(1), groups: groups(command) }).into()

@@ -1,4 +1,5 @@
-//! A client's frame: what it unpacks to can stand in the log, and packs to the same again.
+//! Fuzzes the decoding of a client's frame. The decoded commands must round-trip through both the wire and the log
+//! encodings.
 
 use std::cell::RefCell;
 
@@ -14,7 +15,7 @@ use super::Target;
 
 pub(super) const TARGET: Target = Target { name: "frame", run, seeds, load: None };
 
-/// Key texts in the order in which they were met, in place of hashes: so that a command can be packed again.
+/// Interns key texts and uses their index in place of a hash, so that a decoded command can be encoded again.
 #[derive(Default)]
 struct Texts(RefCell<Vec<Vec<u8>>>);
 
@@ -66,7 +67,7 @@ impl Texts {
                 | Command::Install(_)
                 | Command::Amend(_)
                 | Command::Bounds(_)
-                | Command::OpenNextSession => panic!("no client may say {command:?}"),
+                | Command::OpenNextSession => panic!("a client frame must never decode to {command:?}"),
             }
         }
         packer.pack(head)
@@ -78,7 +79,7 @@ fn run(bytes: &[u8]) {
     let texts = Texts::default();
     let (Ok(head), Some(commands)) = (unpack_head(&frame), texts.unpack(&frame)) else { return };
     assert!((1..=caps::COMMANDS_PER_FRAME).contains(&commands.len()));
-    assert!(commands.is_sorted_by(|a, b| a.0 < b.0), "each command has a place of its own");
+    assert!(commands.is_sorted_by(|a, b| a.0 < b.0), "command positions must be strictly increasing");
 
     let again = texts.pack(&head, &commands);
     assert_eq!(unpack_head(&again).as_ref(), Ok(&head));
@@ -87,7 +88,7 @@ fn run(bytes: &[u8]) {
     let batch = Batch { stamp: Stamp(1), groups: vec![Group { frame: head.frame, commands }] };
     let mut entry = Vec::new();
     batch.encode(&mut entry);
-    assert_eq!(Batch::decode(&entry).as_ref(), Ok(&batch), "whatever a client may say can stand in the log");
+    assert_eq!(Batch::decode(&entry).as_ref(), Ok(&batch), "a valid frame must round-trip through the log encoding");
 }
 
 fn seeds() -> Vec<(&'static str, Vec<u8>)> {

@@ -1,6 +1,8 @@
-//! Whom a request is charged to, whatever its headers say: what a client made up changes nothing of what trusted proxies wrote down.
+//! Fuzzes the key extractors with caller-controlled headers. A forged header must never override what trusted proxies
+//! added.
 //!
-//! The first byte says how many proxies there were, the next ones what they wrote, and the rest is the client's.
+//! The first byte is the number of proxy hops, the next bytes choose each hop's address, and the rest is the forged
+//! header value.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
@@ -20,7 +22,7 @@ const X_USER: HeaderName = HeaderName::from_static("x-user");
 fn run(bytes: &[u8]) {
     let Some((count, rest)) = bytes.split_first() else { return };
     let Some((hops, made_up)) = rest.split_at_checked(usize::from(count % 8)) else { return };
-    // No server lets anything else pass.
+    // An HTTP server would reject an invalid header value before the extractor sees it.
     let Ok(made_up) = HeaderValue::from_bytes(made_up) else { return };
     for name in [X_FORWARDED_FOR, FORWARDED] {
         through_proxies(&name, hops, &made_up);
@@ -38,9 +40,9 @@ fn request(peer: IpAddr, headers: &[(&HeaderName, &HeaderValue)]) -> Parts {
     request.into_parts().0
 }
 
-/// Who was there, and how that was written down.
+/// Returns the address of a hop, and its text in the header `name`.
 fn hop(name: &HeaderName, byte: u8) -> (IpAddr, String) {
-    // Every other one is no proxy.
+    // Odd bytes choose a public address, even bytes a trusted proxy.
     let last = byte / 8;
     let address: IpAddr = match byte % 4 {
         0 => Ipv4Addr::new(10, 0, 0, last).into(),
@@ -65,34 +67,34 @@ fn is_proxy(address: &IpAddr) -> bool {
 }
 
 fn through_proxies(name: &HeaderName, hops: &[u8], made_up: &HeaderValue) {
-    let client = ClientIp::trusted(["10.0.0.0/8", "fd00::/8"]).expect("they are networks");
+    let client = ClientIp::trusted(["10.0.0.0/8", "fd00::/8"]).expect("the CIDR ranges are valid");
     let client = if *name == FORWARDED { client.forwarded() } else { client };
     let peer: IpAddr = Ipv4Addr::new(10, 0, 0, 1).into();
     let hops: Vec<(IpAddr, String)> = hops.iter().map(|byte| hop(name, *byte)).collect();
     let texts: Vec<&str> = hops.iter().map(|(_, text)| text.as_str()).collect();
-    let list = HeaderValue::from_str(&texts.join(", ")).expect("addresses are visible");
-    // The client's own header stands before, or in the same line.
+    let list = HeaderValue::from_str(&texts.join(", ")).expect("addresses are valid header text");
+    // The forged value precedes the proxies' list, either as a separate header or on the same line.
     let line = [made_up.as_bytes(), b",", list.as_bytes()].concat();
-    let line = HeaderValue::from_bytes(&line).expect("its parts were");
+    let line = HeaderValue::from_bytes(&line).expect("two valid header values joined by a comma are valid");
     let apart = request(peer, &[(name, made_up), (name, &list)]);
     let as_one = request(peer, &[(name, &line)]);
     let stranger = hops.iter().rev().map(|(address, _)| *address).find(|address| !is_proxy(address));
     for request in [&apart, &as_one] {
         let address = client.address(request).expect("the connection has an address");
         assert!(stranger.is_none_or(|stranger| stranger == address), "{address} for {line:?}");
-        let key = client.identify(request).expect("whoever has an address has a key");
+        let key = client.identify(request).expect("a request with an address has a key");
         assert!(key.len() < 64 && !key.contains(['%', '{', '}']), "{key}");
     }
-    // Who comes directly is believed nothing.
+    // The forwarding header of an untrusted peer is ignored.
     let direct: IpAddr = Ipv4Addr::new(198, 51, 100, 7).into();
     assert_eq!(client.address(&request(direct, &[(name, &line)])), Some(direct));
 }
 
-/// A key that a caller chose is bounded, chooses no shard, and is none of the words of our own.
+/// Asserts that a caller-chosen key is bounded, has no `{…}` shard tag, and does not start with a reserved prefix.
 fn one_key(made_up: &HeaderValue) {
     let peer: IpAddr = Ipv4Addr::LOCALHOST.into();
     let of_caller = request(peer, &[(&X_USER, made_up), (&AUTHORIZATION, made_up)]);
-    let user = Header::new("x-user").expect("it is a name");
+    let user = Header::new("x-user").expect("the header name is valid");
     let keys = [user.identify(&of_caller), ApiKey::bearer().raw().identify(&of_caller)];
     for key in keys.into_iter().flatten() {
         assert!(!key.is_empty() && !key.contains(['{', '}']), "{key}");
@@ -102,10 +104,10 @@ fn one_key(made_up: &HeaderValue) {
     assert!(both.is_none_or(|key| key.len() <= caps::KEY_BYTES && key.matches('{').count() == 1));
 }
 
-/// Nothing is believed that was not signed; what was is, and nothing that differs from it.
+/// Asserts that an unsigned value is rejected, a signed value verifies, and a signed value with a suffix is rejected.
 fn signed(made_up: &HeaderValue) {
     let keys = SigningKeys::new("orders", [("k", [7; 32])]).expect("the secret is long enough");
-    let header = SignedHeader::new("x-user", keys.clone()).expect("it is a name");
+    let header = SignedHeader::new("x-user", keys.clone()).expect("the header name is valid");
     let peer: IpAddr = Ipv4Addr::LOCALHOST.into();
     assert_eq!(header.identify(&request(peer, &[(&X_USER, made_up)])), None, "{made_up:?}");
     let Ok(text) = made_up.to_str() else { return };

@@ -1,10 +1,11 @@
-//! A node's log: its segments, one after the other. What one who looks finds in them, a node that starts finds too, and goes on from.
+//! Fuzzes log recovery; the input is a concatenation of segment files. If the read-only dump accepts the log, a
+//! starting node must recover the same contents and be able to append to them.
 //!
 //! ```text
-//!  0 magic   12 base   32 node   40 number   48 end of the one before   52 size   60 crc   64 records: crc, length, …, 36 payload
+//!  0 magic   12 base   32 node   40 number   48 end of previous   52 size   60 crc   64 records: crc, length, …, 36 payload
 //! ```
 //!
-//! A checksum that is all ones is left as it is, so that there are tears and rot as well.
+//! A checksum of `0xFFFFFFFF` is not corrected, so that inputs can also contain torn and corrupt records.
 
 use bytes::Bytes;
 use quorate_core::{GroupId, Index, NodeId, Term};
@@ -23,7 +24,7 @@ const HEAD: usize = 64;
 const RECORD_HEAD: usize = 36;
 const WRONG: u32 = u32::MAX;
 
-/// Each group, with its marks and all of its entries.
+/// Each Raft group with its marks and all of its entries.
 type Contents = Vec<(GroupId, Marks, Vec<Entry>)>;
 
 fn settings() -> LogSettings {
@@ -40,11 +41,11 @@ fn run(bytes: &[u8]) {
     block_on(async {
         let disk = disk_with(DIR, segments(bytes, true)).await;
         let Some((identity, found)) = look(mounted(&disk)).await else { return };
-        // No log has ever got to its last place, after which there is none.
+        // Skip logs that have reached the largest index: nothing can be appended, and no real log gets there.
         if found.iter().any(|(_, marks, _)| marks.next() == Some(Index(u64::MAX))) {
             return;
         }
-        let log = Log::open(mounted(&disk), identity, settings()).await.expect("who looks can read it");
+        let log = Log::open(mounted(&disk), identity, settings()).await.expect("a log that the dump accepts must open");
         let mut expected = Contents::new();
         for (id, marks, mut entries) in found {
             let group = log.group(id);
@@ -58,13 +59,13 @@ fn run(bytes: &[u8]) {
         log.close().await;
         drop(log);
         disk.crash();
-        assert_eq!(look(mounted(&disk)).await, Some((identity, expected)), "what was acknowledged is there");
+        assert_eq!(look(mounted(&disk)).await, Some((identity, expected)), "acknowledged appends must survive a crash");
     });
 }
 
-/// The segments as files, each as long as it says; with their checksums made good.
+/// Splits the input into segment files by their size fields. If `fix_checksums` is set, makes their checksums valid.
 fn segments(mut bytes: &[u8], mend: bool) -> Vec<(String, Vec<u8>)> {
-    // Numbers go up to 2^32, and no log has ever got there.
+    // Keep segment numbers small: they would overflow at 2^32, which no real log reaches.
     let first = u32_at(bytes, 40).unwrap_or_default() % (1 << 16);
     let mut files: Vec<(String, Vec<u8>)> = Vec::new();
     let mut end = 0;
@@ -81,7 +82,8 @@ fn segments(mut bytes: &[u8], mend: bool) -> Vec<(String, Vec<u8>)> {
     files
 }
 
-/// Gives a segment its number, the place at which the one before ended, and its checksums. Where it ends itself.
+/// Sets a segment's number, the end offset of the previous segment, and all checksums. Returns the segment's own end
+/// offset.
 fn mend_segment(bytes: &mut [u8], number: u32, before: u32) -> u32 {
     if bytes.len() < HEAD {
         return 0;
@@ -95,7 +97,7 @@ fn mend_segment(bytes: &mut [u8], number: u32, before: u32) -> u32 {
     let mut at = HEAD;
     while let (Some(sum), Some(length)) = (u32_at(bytes, at), u32_at(bytes, at + 4)) {
         let end = at + (RECORD_HEAD + length as usize).next_multiple_of(4);
-        // Zeros are no record.
+        // An all-zero header marks the end of the records.
         if end > bytes.len() || bytes[at..at + RECORD_HEAD].iter().all(|byte| *byte == 0) {
             break;
         }
@@ -108,28 +110,31 @@ fn mend_segment(bytes: &mut [u8], number: u32, before: u32) -> u32 {
     at as u32
 }
 
-/// What one finds who only looks.
+/// Reads the log with the read-only dump. Returns `None` if there is no valid log.
 async fn look(disk: Disk) -> Option<(Identity, Contents)> {
     let dump = LogDump::open(disk).await.ok()??;
     let mut contents = Contents::new();
     for (group, marks) in dump.groups() {
-        let entries = dump.entries(group, 0, usize::MAX).await.expect("every entry was read once");
+        let entries = dump.entries(group, 0, usize::MAX).await.expect("entries that were scanned can be read");
         assert_eq!(entries.len() as u64, marks.len());
-        assert!((0..).zip(&entries).all(|(at, entry)| entry.id.index.0 == marks.first.0 + at), "without a gap");
+        assert!(
+            (0..).zip(&entries).all(|(at, entry)| entry.id.index.0 == marks.first.0 + at),
+            "indexes must be consecutive"
+        );
         contents.push((group, marks, entries));
     }
     Some((dump.identity(), contents))
 }
 
 async fn all(group: &GroupLog) -> Vec<Entry> {
-    group.read(0..u64::MAX, usize::MAX).await.expect("every entry was read once")
+    group.read(0..u64::MAX, usize::MAX).await.expect("entries that were scanned can be read")
 }
 
 async fn append(group: &GroupLog, entries: Vec<Entry>) {
     let (sender, receiver) = oneshot::channel();
     let done = Box::new(move |result| drop(sender.send(result)));
-    group.append(entries, done).await.expect("it follows what is there");
-    receiver.await.expect("the log goes on").expect("the disk has no faults");
+    group.append(entries, done).await.expect("the entry follows the last one");
+    receiver.await.expect("the log is open").expect("the disk has no faults");
 }
 
 fn load(bytes: &[u8]) -> Option<String> {
@@ -149,7 +154,7 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
             let memory = MemoryDisk::new(1);
             let identity = Identity { cluster: ClusterId(77), node: NodeId(3) };
             let settings = LogSettings { segment_bytes, may_create: true, ..settings() };
-            let log = Log::open(mounted(&memory), identity, settings).await.expect("a log can be begun");
+            let log = Log::open(mounted(&memory), identity, settings).await.expect("a log can be created");
             let (one, two) = (log.group(GroupId(1)), log.group(GroupId(2)));
             for index in 1..=entries {
                 append(&one, vec![entry(1, index, 60)]).await;
@@ -157,12 +162,12 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
             }
             let vote = Ballot { term: Term(3), node: NodeId(2), committed: true };
             two.save_vote(vote).await.expect("the disk has no faults");
-            one.save_committed(EntryId::new(1, 2)).expect("the log goes on");
-            one.truncate_after(Some(EntryId::new(1, entries - 1))).expect("the log goes on");
+            one.save_committed(EntryId::new(1, 2)).expect("the log is open");
+            one.truncate_after(Some(EntryId::new(1, entries - 1))).expect("the log is open");
             append(&one, vec![entry(3, entries, 9)]).await;
-            two.purge(EntryId::new(1, 2)).expect("the log goes on");
+            two.purge(EntryId::new(1, 2)).expect("the log is open");
             log.close().await;
-            // What is being prepared is no segment yet.
+            // Skip the preallocated spare file, which is not a segment yet.
             let paths = memory.paths().into_iter().filter(|path| path.ends_with(".wal"));
             paths.flat_map(|path| memory.bytes(&path)).collect::<Vec<u8>>()
         })

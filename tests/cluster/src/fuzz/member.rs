@@ -1,4 +1,4 @@
-//! The file `member`, which says whose a data directory is: saved again it says the same.
+//! Fuzzes the `member` file, which records the node and cluster that own a data directory. It must round-trip.
 //!
 //! ```text
 //!  0 magic   8 version   12 length   16 crc   20 the record
@@ -26,7 +26,7 @@ fn run(bytes: &[u8]) {
     let Some((record, disk)) = read(&bytes) else { return };
     block_on(async {
         record.save(&mounted(&disk)).await.expect("the disk has no faults");
-        let again = Record::load(&mounted(&disk)).await.expect("it was just written");
+        let again = Record::load(&mounted(&disk)).await.expect("a freshly saved member file loads");
         assert_eq!(again.as_ref(), Some(&record));
     });
     let written = disk.bytes(NAME);
@@ -37,7 +37,7 @@ fn read(bytes: &[u8]) -> Option<(Record, MemoryDisk)> {
     block_on(async {
         let disk = disk_with("", vec![(NAME.to_owned(), bytes.to_vec())]).await;
         let record = Record::load(&mounted(&disk)).await.ok()?;
-        Some((record.expect("there is a record, or an error"), disk))
+        Some((record.expect("the member file exists"), disk))
     })
 }
 

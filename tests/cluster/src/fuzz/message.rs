@@ -1,6 +1,7 @@
-//! What Raft says to other nodes, and what of it goes to the log: read, written and read again it is the same.
+//! Fuzzes the Raft messages between nodes. Messages must round-trip, and so must their entries through the log
+//! encoding.
 //!
-//! The first byte says which message the others are.
+//! The first byte selects the message type; the rest is the message.
 
 use std::fmt::Debug;
 
@@ -27,7 +28,7 @@ fn run(bytes: &[u8]) {
             let Some(append) = comes_back::<AppendEntriesRequest<TypeConfig>>(message) else { return };
             for entry in append.entries {
                 let kept = from_log(to_log(entry.clone()));
-                assert_eq!(kept, Ok(entry), "what another node may send can stand in the log");
+                assert_eq!(kept, Ok(entry), "a received entry must round-trip through the log encoding");
             }
         }
         1 => drop(comes_back::<Appended>(message)),
@@ -40,11 +41,11 @@ fn run(bytes: &[u8]) {
     }
 }
 
-/// The message, if it is one.
+/// Decodes a message and asserts that it round-trips. Returns `None` if the bytes are not a valid message.
 fn comes_back<M: Message + Debug>(bytes: Bytes) -> Option<M> {
     let message = M::decode(bytes).ok()?;
     let written = message.encode();
-    let again = M::decode(written.clone()).expect("what was written can be read");
+    let again = M::decode(written.clone()).expect("an encoded message decodes");
     assert_eq!(format!("{again:?}"), format!("{message:?}"));
     assert_eq!(again.encode(), written);
     Some(message)

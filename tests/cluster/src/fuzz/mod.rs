@@ -1,11 +1,12 @@
-//! Bytes that nobody chose, given to every decoder of what comes from outside the process, and to the core itself.
+//! Fuzz targets for every decoder of external input, and for the core state machine.
 //!
-//! Each file here is one decoder, as a [`Target`]: a function of bytes that panics where something that has to hold does not, and real
-//! encodings to begin with. `tests/fuzz` runs them for as long as one likes (`just fuzz TARGET`); what it found interesting is kept in
-//! `tests/fuzz/corpus`, and `tests/tests/corpus.rs` runs that with every `cargo test --workspace`.
+//! Each file defines one [`Target`]: a function of bytes that panics if an invariant is violated, and valid encodings
+//! as seeds. `just fuzz TARGET` runs one under libFuzzer and adds new inputs to `tests/fuzz/corpus`. `cargo test
+//! --workspace` replays that corpus.
 //!
-//! Invariants: what a target does follows from its bytes alone; a file's checksums are made good before it is read, because no fuzzer
-//! guesses one. That a wrong one is found is for the same files to show with each of their bits turned over: [`Target::load`].
+//! A target's behavior depends on its input alone. Targets correct a file's checksums before reading it, because a
+//! fuzzer cannot guess them. Checksum validation is tested separately, by flipping each bit of the seeds and calling
+//! [`Target::load`].
 
 mod answer;
 mod apply;
@@ -28,23 +29,23 @@ use std::future::Future;
 
 use quorate_node::disk::{Disk, MemoryDisk};
 
-/// Reads a file, and says what it holds, if it is whole.
+/// Reads a file and returns its contents as text, or `None` if the reader rejects it.
 pub type Load = fn(&[u8]) -> Option<String>;
 
-/// A decoder, and what has to hold for whatever it is given.
+/// A fuzz target: one decoder and the invariants that must hold for any input.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
-    /// Its name, and that of its corpus.
+    /// Name of the target and of its corpus.
     pub name: &'static str,
-    /// Panics where something does not hold.
+    /// Runs one input, and panics if an invariant is violated.
     pub run: fn(&[u8]),
-    /// Real encodings, each with a name.
+    /// Returns named valid encodings to start fuzzing from.
     pub seeds: fn() -> Vec<(&'static str, Vec<u8>)>,
-    /// For files with checksums: what the bytes are read as, just as they are; none where they are refused.
+    /// For formats with checksums: reads the bytes without correcting their checksums.
     pub load: Option<Load>,
 }
 
-/// All of them.
+/// All fuzz targets.
 pub const TARGETS: &[Target] = &[
     answer::TARGET,
     apply::TARGET,
@@ -63,16 +64,16 @@ pub const TARGETS: &[Target] = &[
     topology::TARGET,
 ];
 
-/// Runs the target of that name.
+/// Runs the target `name` on one input.
 ///
 /// # Panics
-/// Where something does not hold, and where there is no such target.
+/// Panics if an invariant is violated, or if there is no such target.
 pub fn run(name: &str, bytes: &[u8]) {
     let target = TARGETS.iter().find(|target| target.name == name);
     (target.unwrap_or_else(|| panic!("there is no target {name}")).run)(bytes);
 }
 
-/// Several pieces in one: each with its length before it, in two bytes. The last may be cut.
+/// Splits the input into chunks, each prefixed with a two-byte length. The last chunk may be truncated.
 fn pieces(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let (length, rest) = bytes.split_first_chunk::<2>()?;
@@ -82,7 +83,7 @@ fn pieces(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// The other way round.
+/// Joins chunks into one input; the inverse of [`chunks`].
 fn joined(pieces: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
     let mut out = Vec::new();
     for piece in pieces {
@@ -100,20 +101,20 @@ fn put_u32(bytes: &mut [u8], at: usize, number: u32) {
     bytes[at..at + 4].copy_from_slice(&number.to_le_bytes());
 }
 
-/// The checksum of several parts as one.
+/// Returns the CRC-32 of the concatenation of `parts`.
 fn crc(parts: &[&[u8]]) -> u32 {
     let mut crc = crc32fast::Hasher::new();
     parts.iter().for_each(|part| crc.update(part));
     crc.finalize()
 }
 
-/// Runs what needs a runtime, on one of its own.
+/// Runs a future to completion on a new single-threaded runtime.
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
-    runtime.expect("a runtime of one thread can always be made").block_on(future)
+    runtime.expect("a runtime can be built").block_on(future)
 }
 
-/// A disk in memory that holds these files of one directory, durably; `""` is the data directory itself.
+/// Returns an in-memory disk with `files` written and synced in `dir`. An empty `dir` is the data directory itself.
 async fn disk_with(dir: &'static str, files: Vec<(String, Vec<u8>)>) -> MemoryDisk {
     let memory = MemoryDisk::new(1);
     let put = move |disk: &dyn quorate_node::disk::Files| {
@@ -128,10 +129,10 @@ async fn disk_with(dir: &'static str, files: Vec<(String, Vec<u8>)>) -> MemoryDi
         disk.sync_dir(dir)?;
         disk.sync_dir("")
     };
-    mounted(&memory).run(put).await.expect("a disk without faults takes everything");
+    mounted(&memory).run(put).await.expect("the disk has no faults");
     memory
 }
 
 fn mounted(memory: &MemoryDisk) -> Disk {
-    memory.mount().expect("nobody else has the disk")
+    memory.mount().expect("the disk is not mounted yet")
 }

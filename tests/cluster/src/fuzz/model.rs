@@ -1,4 +1,4 @@
-//! The histories that the core's own tests draw, for bytes to draw them: checks held against the law, and logs of everything.
+//! Generates shard logs and shard states from a seed, for use as fuzz seeds.
 
 #![allow(missing_docs, unreachable_pub, dead_code, reason = "they are written for tests, which use all of it")]
 #![allow(clippy::unwrap_used, clippy::too_many_arguments, reason = "the same")]
@@ -14,15 +14,15 @@ mod subject;
 
 use quorate_core::{Arc, Batch, Fingerprint, PolicyId, Shard, ShardId};
 
-/// Keys of a log, from 1.
+/// Number of distinct keys in a generated log. Keys are numbered from 1.
 pub(super) const KEYS: u64 = 12;
 
-/// The key of that number, as logs have it.
+/// Returns the fingerprint that generated logs use for key number `key`.
 pub(super) fn print(policy: PolicyId, key: u64) -> Fingerprint {
     logs::print(policy, key)
 }
 
-/// A shard as it is after so many entries of a log, and those.
+/// Generates a log of `entries` batches, and returns it together with the shard that applied it.
 fn live(seed: u64, entries: usize) -> (Shard, Vec<Batch>) {
     let (mut history, mut shard) = (logs::History::new(seed, KEYS), Shard::new(ShardId(1), Arc::WHOLE));
     let entry = |_| {

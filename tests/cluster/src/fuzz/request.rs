@@ -1,6 +1,7 @@
-//! The parts of a message, which are counted before it is decoded: never fewer than what prost makes of it, also where it gives up.
+//! Fuzzes the pre-decode count of a protobuf message's parts, which bounds memory. The count must never be lower than
+//! the number of parts that prost allocates, even if decoding fails.
 //!
-//! The first byte says which message the others are.
+//! The first byte selects the message type; the rest is the message.
 
 use prost::Message;
 use quorate_proto::codec::Shaped;
@@ -30,11 +31,11 @@ fn run(bytes: &[u8]) {
 
 fn holds<M: Message + Default + Shaped>(bytes: &[u8]) {
     let Some(parts) = parts_in::<M>(bytes) else { return };
-    assert!(2 * parts <= bytes.len(), "so that short messages need not be counted");
+    assert!(2 * parts <= bytes.len(), "each part takes at least two bytes, so short messages need no count");
     let mut message = M::default();
     let read = message.merge(bytes);
     let made = parts_in::<M>(&message.encode_to_vec()).expect("what prost writes can be counted");
-    // One that cannot be read may have been begun.
+    // A failed decode may leave one partly built element behind.
     assert!(made <= parts + usize::from(read.is_err()), "{made} parts were made, and {parts} counted: {read:?}");
 }
 

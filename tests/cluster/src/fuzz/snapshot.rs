@@ -1,5 +1,5 @@
-//! A shard's snapshot: what loads has the digest that it says, is written as the same bytes again, and goes on like the shard that it
-//! was taken of, through states whose snapshots load.
+//! Fuzzes shard snapshots. A snapshot that loads must re-encode deterministically, and the restored shard must behave
+//! like a copy of itself that is snapshotted and restored after every entry.
 //!
 //! ```text
 //!  0 magic   4 version   8 blocks: length, section, number, crc, payload        the last one holds the digest
@@ -17,7 +17,7 @@ pub(super) const TARGET: Target = Target { name: "snapshot", run, seeds, load: S
 
 const BLOCKS: usize = 8;
 const BLOCK_HEAD: usize = 16;
-/// The section of the last block.
+/// Section number of the last block.
 const END: u32 = u32::MAX;
 
 fn run(bytes: &[u8]) {
@@ -29,11 +29,11 @@ fn run(bytes: &[u8]) {
         bytes[end..end + digest.len()].copy_from_slice(&digest);
         mend(&mut bytes);
         read = restored(&bytes);
-        assert!(read.is_ok(), "only its digest was wrong");
+        assert!(read.is_ok(), "a snapshot with a corrected digest must load");
     }
     let Ok(mut shard) = read else { return };
     let snapshot = written(&shard);
-    let mut twin = restored(&snapshot).expect("it was just written");
+    let mut twin = restored(&snapshot).expect("a fresh snapshot loads");
     assert_eq!(twin.digest(), shard.digest());
     assert_eq!(written(&twin), snapshot, "equal states have equal snapshots");
     for (index, batch) in (1 << 40..).map(Index).zip(what_comes_next(&shard)) {
@@ -42,14 +42,15 @@ fn run(bytes: &[u8]) {
         assert_eq!(twin.digest(), shard.digest());
         match restored(&written(&shard)) {
             Ok(again) => twin = again,
-            // It was made up to have happened 2^63 times, and has happened once more.
+            // The input forged a counter at its maximum of 2^63, and applying an entry pushed it out of bounds.
             Err(SnapshotError::Malformed { source: DecodeError::OutOfBounds("a count"), .. }) => {}
             Err(error) => panic!("after entry {index:?}: {error}"),
         }
     }
 }
 
-/// Gives every block its number and its checksum. Where the last one's payload begins, if that can hold a digest.
+/// Sets the number and checksum of every block to valid values. Returns the offset of the last block's payload, if it
+/// is large enough for a digest.
 fn mend(bytes: &mut [u8]) -> Option<usize> {
     let (mut at, mut number) = (BLOCKS, 0);
     loop {
@@ -67,8 +68,8 @@ fn mend(bytes: &mut [u8]) -> Option<usize> {
     }
 }
 
-/// Every key that the histories know, frames that their sessions may have sent before, other policies, and a day in which
-/// everything comes back.
+/// Returns entries that exercise a restored shard: checks of every generated key, possible retries of earlier frames, a
+/// policy change, and a jump of one day that expires all state.
 fn what_comes_next(shard: &Shard) -> Vec<Batch> {
     let policies = shard.policies().policies.iter().map(|policy| policy.id);
     let limits = policies.chain([PolicyId(1)]).take(12).flat_map(|policy| {
@@ -93,7 +94,8 @@ fn what_comes_next(shard: &Shard) -> Vec<Batch> {
     vec![Batch { stamp, groups }, install, only(later, Command::Tick), only(later, Command::Tick)]
 }
 
-/// The first policy goes, each of the others gets the algorithm of the one before it, and a new one comes.
+/// Returns a policy set that drops the first policy, gives each other policy its predecessor's algorithm, and adds a
+/// new one.
 fn next_policies(set: &PolicySet) -> PolicySet {
     let changed = set.policies.windows(2).map(|pair| Policy { algorithm: pair[0].algorithm, ..pair[1].clone() });
     let id = PolicyId(set.policies.last().map_or(1, |last| last.id.0.saturating_add(1)));
@@ -103,7 +105,7 @@ fn next_policies(set: &PolicySet) -> PolicySet {
 
 pub(super) fn written(shard: &Shard) -> Vec<u8> {
     let mut bytes = Vec::new();
-    shard.capture().write(&mut bytes).expect("a vector takes everything");
+    shard.capture().write(&mut bytes).expect("writing to a Vec cannot fail");
     bytes
 }
 

@@ -1,4 +1,4 @@
-//! A group's snapshot as a file: what is read of it, whole or in pieces, is written as a file that says the same.
+//! Fuzzes the snapshot file format. Reading whole and block by block must agree, and the contents must round-trip.
 //!
 //! ```text
 //!  0 magic   8 version   12 cluster   28 group   32 length of the meta   36 meta, crc, blocks: length, crc, bytes
@@ -30,7 +30,7 @@ fn run(bytes: &[u8]) {
     assert_eq!(file(&meta, &content), again, "equal snapshots have equal files");
 }
 
-/// Makes the file one of this cluster and group, and every checksum right.
+/// Sets the file's cluster and group to the expected ones, and makes every checksum valid.
 fn mend(bytes: &mut [u8]) {
     let Some(meta) = u32_at(bytes, HEAD - 4).map(|length| length as usize) else { return };
     let Some(mut at) = HEAD.checked_add(meta).filter(|at| at + 4 <= bytes.len()) else { return };
@@ -41,7 +41,7 @@ fn mend(bytes: &mut [u8]) {
     at += 4;
     let mut number = 0_u64;
     while let Some(length) = u32_at(bytes, at).map(|length| length as usize) {
-        // The end carries the total length.
+        // A block of length 0 ends the file and carries the total length in 8 bytes.
         let end = at + BLOCK_HEAD + if length == 0 { 8 } else { length };
         if end > bytes.len() {
             return;
@@ -61,9 +61,9 @@ fn read(bytes: &[u8]) -> Option<(SnapshotMeta, Vec<u8>)> {
             let mut content = Vec::new();
             from.read_to_end(&mut content).map(|_| content)
         });
-        let whole = whole.await.expect("all of it was read once");
+        let whole = whole.await.expect("a validated snapshot can be read");
         assert_eq!(whole.len() as u64, handle.len());
-        let pieces: Vec<_> = handle.blocks().try_collect().await.expect("all of it was read once");
+        let pieces: Vec<_> = handle.blocks().try_collect().await.expect("a validated snapshot can be read");
         assert_eq!(pieces.concat(), whole);
         Some((handle.meta().clone(), whole))
     })

@@ -1,6 +1,6 @@
-//! What people write: a policy file, a node's settings, the lines of a trace. Each is given whatever was written for any.
+//! Fuzzes the text parsers: policy files, node settings and backtest traces. Every input goes to all three.
 //!
-//! Policies that are read can be written down and read again; mistakes are few, and stand where there is text.
+//! Parsed policies must round-trip. Diagnostics must be bounded in number and length, and point to existing lines.
 
 use quorate_cli::backtest::trace::{Event, EventKind};
 use quorate_core::{Algorithm, Cost, Mode, OnFull, OnUnavailable, Policy, Rate, Span, caps, mistakes, policy_file};
@@ -11,7 +11,7 @@ use super::Target;
 pub(super) const TARGET: Target = Target { name: "text", run, seeds, load: None };
 
 const FILE: &str = "a.toml";
-/// Bytes that a mistake may take to be told.
+/// Maximum length of one diagnostic in bytes.
 const FEW: usize = 4096;
 
 fn run(bytes: &[u8]) {
@@ -29,7 +29,7 @@ fn policies(text: &str) {
     match policy_file::parse(text, FILE) {
         Ok(policies) => {
             assert!(policies.len() <= caps::POLICIES);
-            assert!(policies.iter().all(|policy| policy.validate().is_ok()), "what is read is within the law's bounds");
+            assert!(policies.iter().all(|policy| policy.validate().is_ok()), "parsed policies must be valid");
             let written = policy_file::to_toml(&policies);
             assert_eq!(policy_file::parse(&written, FILE).as_ref(), Ok(&policies), "{written}");
         }

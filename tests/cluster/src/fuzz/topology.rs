@@ -1,4 +1,5 @@
-//! What a client makes of what nodes report of their cluster, one report after the other: every key has a way, and nothing goes back.
+//! Fuzzes the client's handling of a sequence of topology updates. Every key must stay routable, and the epoch, terms
+//! and policy version must never decrease.
 
 use std::collections::BTreeSet;
 
@@ -26,11 +27,11 @@ fn run(bytes: &[u8]) {
 
         assert!(now.epoch >= before.epoch && picture.policies().version >= policies.version);
         for shard in &before.shards {
-            assert!(now.shard(shard.id).is_none_or(|now| now.term >= shard.term), "{} went back", shard.id);
+            assert!(now.shard(shard.id).is_none_or(|now| now.term >= shard.term), "the term of {} decreased", shard.id);
         }
         let known = (now, picture.policies());
         assert_eq!(picture.hear(report), Ok(()));
-        assert_eq!((picture.topology(), picture.policies()), known, "what is told twice is no news");
+        assert_eq!((picture.topology(), picture.policies()), known, "a repeated update must change nothing");
     }
 }
 

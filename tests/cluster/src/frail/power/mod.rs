@@ -1,12 +1,13 @@
-//! A disk that forgets what was not synced when its process is killed, as one does whose machine loses power.
+//! A disk that loses unsynced writes when its process is killed, like a machine that loses power.
 //!
 //! ```text
-//!  written ─► held in memory, where all who read see it ─── synced ─► in the real file
-//!                  └─ at once, as the seed has it: all of it, a part, or something else in its place ─► in the real file
+//!  write ─► buffered in memory, visible to readers ─── sync ─► real file
+//!             └─ immediately, as the seed decides: nothing, all of it, a prefix, or torn sectors ─► real file
 //! ```
 //!
-//! So whoever kills the process finds in the real directory what the contract of `quorate_node::disk` lets a loss of power leave, at
-//! any moment. A new file stands aside until its name is durable. The control database is sled's, and does not come by here.
+//! At any moment, the real directory therefore holds a state that the contract of `quorate_node::disk` allows after a
+//! power loss. A new file lives in a staging directory until its directory entry is durable. The control database is
+//! not covered, because sled does its own I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -18,17 +19,17 @@ use rand::{RngExt, SeedableRng};
 
 use super::Frailty;
 
-/// Where files are that have no durable name.
+/// Staging directory for files whose directory entry is not durable yet.
 const ASIDE: &str = "unnamed";
 
-/// The disk.
+/// A device that buffers unsynced writes and directory changes in memory.
 #[derive(Debug)]
 pub(super) struct Powered {
     disk: Disk,
     machine: Arc<Machine>,
 }
 
-/// What is lost with the process.
+/// The volatile state that is lost when the process is killed.
 #[derive(Debug)]
 struct Machine {
     frailty: Frailty,
@@ -38,27 +39,27 @@ struct Machine {
 
 #[derive(Debug, Default)]
 struct Names {
-    /// Every file that was opened, under the name that it has now.
+    /// Every opened file, by its current path.
     open: BTreeMap<String, Arc<Inode>>,
-    /// What the disk does not have yet, the oldest first.
+    /// Directory changes that have not reached the real disk, oldest first.
     changes: Vec<Change>,
     created: u64,
 }
 
-/// A name taken away, given, or both.
+/// A pending directory change: a removal (`take`), a creation (`put`), or a rename (both).
 #[derive(Debug)]
 struct Change {
     dir: String,
     take: Option<String>,
     put: Option<String>,
-    /// Where the file stands that is given its first name; a directory stands nowhere.
+    /// Staging path of a newly created file. `None` for every other change.
     aside: Option<String>,
     synced: bool,
 }
 
 struct Inode {
     file: Box<dyn File>,
-    /// What was written since the last sync, in order.
+    /// Writes since the last sync, in order, as offset and data.
     writes: Mutex<Vec<(u64, Vec<u8>)>>,
 }
 
@@ -79,7 +80,7 @@ struct View<'a> {
 }
 
 impl Powered {
-    /// The same disk, on a machine whose power fails with the process.
+    /// Wraps `disk` so that killing the process acts as a power loss.
     pub(super) fn over(disk: Disk, frailty: Frailty, seed: u64) -> Disk {
         let random = Mutex::new(SmallRng::seed_from_u64(seed));
         Disk::new(Powered { disk, machine: Arc::new(Machine { frailty, names: Mutex::default(), random }) })
@@ -108,11 +109,11 @@ fn parent(path: &str) -> &str {
 }
 
 fn missing(path: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::NotFound, format!("{path} is not there"))
+    io::Error::new(io::ErrorKind::NotFound, format!("{path} does not exist"))
 }
 
 impl Names {
-    /// The paths in a directory as they are now.
+    /// Lists the paths in `dir`, including the effect of pending changes.
     fn list(&self, files: &dyn Files, dir: &str) -> io::Result<BTreeSet<String>> {
         let path = |name: String| if dir.is_empty() { name } else { format!("{dir}/{name}") };
         let made = self.changes.iter().any(|change| change.put.as_deref() == Some(dir));
@@ -140,17 +141,17 @@ impl Names {
         if let Some(inode) = self.open.get(path) {
             return Ok(Arc::clone(inode));
         }
-        // It was there before this process, and has had no other name since.
+        // The file predates this process and has not been renamed, so the real disk has it under this path.
         let inode = Arc::new(Inode { file: files.open(path)?, writes: Mutex::default() });
         self.open.insert(path.to_owned(), Arc::clone(&inode));
         Ok(inode)
     }
 
-    /// The first few changes of a directory are synced; all that can be is put on the disk.
+    /// Marks the oldest `first` pending changes of `dir` as synced, and applies all synced changes that can be applied.
     fn sync(&mut self, files: &dyn Files, dir: &str, first: usize) -> io::Result<()> {
         self.changes.iter_mut().filter(|change| change.dir == dir).take(first).for_each(|change| change.synced = true);
         for change in std::mem::take(&mut self.changes) {
-            // What is in a directory is lost with it.
+            // A change stays pending while its directory is not on the real disk.
             if change.synced && files.list(&change.dir).is_ok() {
                 change.enter(files)?;
             } else {
@@ -177,7 +178,7 @@ impl View<'_> {
         Box::new(Handle { inode, machine: Arc::clone(&self.machine) })
     }
 
-    /// Changes a name; the disk may have that, and what came before it in the directory, at once.
+    /// Records a directory change. A random prefix of the directory's pending changes reaches the real disk at once.
     fn change(
         &self,
         names: &mut Names,
@@ -201,12 +202,12 @@ impl Files for View<'_> {
     fn create(&self, path: &str) -> io::Result<Box<dyn File>> {
         let mut names = lock(&self.machine.names);
         if names.has(self.files, path)? {
-            return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("{path} is there already")));
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("{path} already exists")));
         }
         names.created += 1;
         let aside = format!("{ASIDE}/{}", names.created);
         self.files.make_dir(ASIDE)?;
-        // An earlier process may have left one.
+        // An earlier process may have left a file at this staging path.
         match self.files.remove(&aside) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -256,7 +257,7 @@ impl Files for View<'_> {
         let mut names = lock(&self.machine.names);
         names.sync(self.files, dir, usize::MAX)?;
         match self.files.sync_dir(dir) {
-            // It is one of what the disk does not have yet.
+            // The directory's own creation is still pending, so there is nothing to sync on the real disk.
             Err(error) if error.kind() == io::ErrorKind::NotFound && names.has(self.files, dir)? => Ok(()),
             synced => synced,
         }
@@ -329,12 +330,12 @@ impl File for Handle {
         self.inode.file.pause();
     }
 
-    /// Nobody looks at what is laid out before it is durable.
+    /// Preallocation bypasses the buffer, since nothing reads preallocated space before it is durable.
     fn fill(&self, len: u64, at_leisure: bool) -> io::Result<()> {
         self.inode.file.fill(len, at_leisure)
     }
 
-    /// Durable at once: no node cuts a file.
+    /// Truncation is durable at once. Nodes never truncate files, so it needs no crash model.
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.sync()?;
         self.inode.file.set_len(len)

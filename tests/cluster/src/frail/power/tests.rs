@@ -1,3 +1,5 @@
+//! Tests of the simulated power loss.
+//!
 use std::path::Path;
 
 use quorate_node::disk::{MemoryDisk, RealDisk};
@@ -7,10 +9,11 @@ use crate::draw::Draw;
 use crate::frail::Trouble;
 
 async fn powered(directory: &Path, frailty: &Frailty, seed: u64) -> Disk {
-    Powered::over(RealDisk::open(directory).await.expect("it is nobody else's"), frailty.clone(), seed)
+    Powered::over(RealDisk::open(directory).await.expect("the directory is not locked"), frailty.clone(), seed)
 }
 
-/// Writes a file and syncs it, then more, and creates another; the power fails when the disk is dropped.
+/// Writes and syncs a file, appends to it without a sync, and creates a second file. Dropping the disk is the power
+/// loss.
 async fn write_two(disk: Disk) {
     let written = disk.run(|files| {
         files.make_dir("d")?;
@@ -26,12 +29,12 @@ async fn write_two(disk: Disk) {
 }
 
 #[tokio::test]
-async fn a_killed_process_takes_what_was_not_synced() {
+async fn power_loss_drops_or_tears_unsynced_writes() {
     let (mut lost, mut kept, mut torn, mut named) = (0, 0, 0, 0);
     for seed in 0..60 {
         let directory = tempfile::tempdir().expect("a temporary directory can be made");
         write_two(powered(directory.path(), &Frailty::default(), seed).await).await;
-        let bytes = std::fs::read(directory.path().join("d/f")).expect("it was synced");
+        let bytes = std::fs::read(directory.path().join("d/f")).expect("the synced file survives");
         assert_eq!(&bytes[..6], b"synced");
         match &bytes[6..] {
             [] => lost += 1,
@@ -45,20 +48,20 @@ async fn a_killed_process_takes_what_was_not_synced() {
 }
 
 #[tokio::test]
-async fn a_disk_that_lies_keeps_nothing() {
+async fn lying_sync_persists_nothing() {
     for seed in 0..5 {
         let directory = tempfile::tempdir().expect("a temporary directory can be made");
         let frailty = Frailty::default();
         frailty.suffer(Trouble::LyingSync);
         let disk = powered(directory.path(), &frailty, seed).await;
         write_two(disk.clone()).await;
-        assert_eq!(disk.run(|files| files.open("d/f")?.len()).await.expect("it can be read"), 2006);
+        assert_eq!(disk.run(|files| files.open("d/f")?.len()).await.expect("the file can be read"), 2006);
         drop(disk);
         assert!(!directory.path().join("d").exists());
     }
 }
 
-/// Does something that the draw says; what came of it, in words.
+/// Performs one random file operation and returns its result as text.
 fn act(files: &dyn Files, mut draw: Draw) -> String {
     let path = |draw: &mut Draw| format!("d/{}", draw.below(4));
     let (one, other) = (path(&mut draw), path(&mut draw));
@@ -82,24 +85,26 @@ fn act(files: &dyn Files, mut draw: Draw) -> String {
     done.unwrap_or_else(|error| format!("{:?}", error.kind()))
 }
 
-/// The twin in memory, which the node's own tests lean on, is the model.
+/// Compares the disk with `MemoryDisk`, which the node's unit tests use, over random operations.
 #[tokio::test]
-async fn while_the_power_holds_it_is_a_disk_like_any_other() {
+async fn behaves_like_the_memory_disk_until_power_is_lost() {
     for seed in 0..10 {
         let directory = tempfile::tempdir().expect("a temporary directory can be made");
         let disks = [
             powered(directory.path(), &Frailty::default(), seed).await,
-            MemoryDisk::new(seed).mount().expect("it is nobody else's"),
+            MemoryDisk::new(seed).mount().expect("the disk is not mounted yet"),
         ];
         for disk in &disks {
-            disk.run(|files| files.make_dir("d").and_then(|()| files.sync_dir(""))).await.expect("it can be made");
+            disk.run(|files| files.make_dir("d").and_then(|()| files.sync_dir("")))
+                .await
+                .expect("the directory can be created");
         }
         for step in 0..300 {
             let draw = Draw(seed * 1_000 + step);
             let mut said = Vec::new();
             for disk in &disks {
                 let draw = draw.clone();
-                said.push(disk.run(move |files| Ok(act(files, draw))).await.expect("it does what it can"));
+                said.push(disk.run(move |files| Ok(act(files, draw))).await.expect("the operation runs"));
             }
             assert_eq!(said[0], said[1], "seed {seed}, step {step}");
         }
