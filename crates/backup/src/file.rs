@@ -1,4 +1,4 @@
-//! Files that have their names only once they are whole.
+//! Files that appear under their final name only once they are complete.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 
 use tempfile::NamedTempFile;
 
-/// A file that is being written beside the one that it will be; gone if it is dropped before that. Only its owner can read it: whoever
-/// reads a backup can make a cluster of it, with its keys.
+/// A temporary file that [`persist`](Self::persist) atomically renames to its final path. The file is deleted if it is
+/// dropped before that. Only its owner can read it, because anyone who can read a backup can restore a cluster from it,
+/// keys included.
 ///
 /// ```
 /// use quorate_backup::NewFile;
@@ -29,10 +30,11 @@ pub struct NewFile {
 }
 
 impl NewFile {
-    /// Begins what is to have that name.
+    /// Creates a temporary file in the same directory as `name`, the final path.
     ///
     /// # Errors
-    /// No file can be made in that directory, which the error names: what the new file is called nobody else knows.
+    /// Fails if no file can be created in that directory. The error names the directory, because the temporary name
+    /// would mean nothing to the user.
     pub fn beside(name: &Path) -> io::Result<NewFile> {
         let mut prefix: OsString = name.file_name().unwrap_or_default().to_owned();
         prefix.push(".");
@@ -42,22 +44,23 @@ impl NewFile {
             let (kind, at) = (error.kind(), directory(name).display());
             let what = match kind {
                 io::ErrorKind::NotFound => format!("there is no directory {at}; make it first, or name another"),
-                _ => format!("no file can be made in {at}: {kind}"),
+                _ => format!("cannot create a file in {at}: {kind}"),
             };
             io::Error::new(kind, what)
         })?;
         Ok(NewFile { file, name: name.to_owned() })
     }
 
-    /// Where it is meanwhile.
+    /// Returns the path of the temporary file.
     pub fn path(&self) -> &Path {
         self.file.path()
     }
 
-    /// Makes it durable, and gives it its name: that of a file that is there only where it `replaces` one.
+    /// Fsyncs the file and renames it to its final path. Overwrites an existing file only if `replaces` is true.
     ///
     /// # Errors
-    /// [`io::ErrorKind::AlreadyExists`] where the name is taken; or the disk fails. Then nothing of it is left.
+    /// Fails with [`io::ErrorKind::AlreadyExists`] if the final path exists and `replaces` is false, or with a disk
+    /// error. The temporary file is then removed.
     pub fn keep(self, replaces: bool) -> io::Result<()> {
         self.file.as_file().sync_all()?;
         if replaces {
@@ -91,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_that_is_missing_is_named() {
+    fn error_names_the_missing_directory() {
         let directory = tempfile::tempdir().unwrap();
         let missing = directory.path().join("backups");
         let error = NewFile::beside(&missing.join("cluster")).unwrap_err();
@@ -100,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn it_takes_no_name_but_its_own_and_leaves_nothing_behind() {
+    fn persist_overwrites_only_on_request_and_leaves_no_temporary_file() {
         let directory = tempfile::tempdir().unwrap();
         let name = directory.path().join("backup");
         let there = || fs::read_dir(directory.path()).unwrap().count();

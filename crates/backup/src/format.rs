@@ -1,9 +1,9 @@
-//! The bytes of a frame.
+//! The encoding of a backup file's frames.
 
 pub(crate) const MAGIC: &[u8; 8] = b"QBACKUP\0";
 pub(crate) const VERSION: u32 = 1;
 pub(crate) const FRAME_HEAD: usize = 16;
-/// The longest payload: data is cut into pieces of this much.
+/// Maximum payload of a frame, in bytes. Longer data is split across frames.
 pub(crate) const PAYLOAD: usize = 1 << 20;
 
 pub(crate) const HEAD: u32 = 1;
@@ -11,7 +11,7 @@ pub(crate) const GROUP: u32 = 2;
 pub(crate) const DATA: u32 = 3;
 pub(crate) const END: u32 = 4;
 
-/// The head of a frame with that payload.
+/// Encodes the header of the frame that carries `payload`.
 pub(crate) fn frame_head(kind: u32, number: u32, payload: &[u8]) -> [u8; FRAME_HEAD] {
     let length = payload.len() as u32;
     let mut head = [0; FRAME_HEAD];
@@ -23,7 +23,7 @@ pub(crate) fn frame_head(kind: u32, number: u32, payload: &[u8]) -> [u8; FRAME_H
     head
 }
 
-/// Over a frame's length, kind and number, and its payload.
+/// Returns the CRC-32 of a frame's length, kind, number and payload.
 pub(crate) fn checksum(head: &[u8; FRAME_HEAD], payload: &[u8]) -> u32 {
     let mut crc = crc32fast::Hasher::new();
     crc.update(&head[..12]);

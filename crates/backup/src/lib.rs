@@ -1,17 +1,17 @@
-//! The file that a whole cluster is saved to: every group's state at an index of its own, checked from end to end.
+//! The file format of a cluster backup: the state of every Raft group, each at its own log index, fully checksummed.
 //!
 //! ```text
 //! file   = "QBACKUP\0"  version:u32  frame*
 //! frame  = length:u32  kind:u32  number:u32  crc:u32  payload       crc: of length, kind, number and payload
 //!
-//! head   of which cluster, saved when, by what
-//! group  of which group, up to which term and index ─► data* ─► the next group, or
-//! end    how many groups there were
+//! head   the cluster, the time of the backup, the program version
+//! group  the group's ID, term and index ─► data* ─► the next group, or
+//! end    the number of groups
 //! ```
 //!
-//! Frames are numbered from 0, so that none is lost, doubled or moved; a file that was cut has no end. All numbers are
-//! little-endian. What a group's data is, this crate does not know: a shard's is a core snapshot, with a digest of its own, and the
-//! control group's (group 0) is what the nodes write of their agreements.
+//! Frames are numbered from 0, so a lost, duplicated or reordered frame is detected; a truncated file lacks the end
+//! frame. All numbers are little-endian. A group's data is opaque to this crate: for a shard it is a core snapshot,
+//! which has its own digest, and for the control group (group 0) it is the node's encoding of the control state.
 //!
 //! Neither [`Writer`] nor [`Reader`] holds more than a frame in memory.
 //!
@@ -45,25 +45,20 @@ pub use write::{GroupWriter, Writer};
 
 use quorate_core::{GroupId, Index, Term};
 
-/// Which cluster a backup is of.
-///
-/// ```
-/// let head = quorate_backup::Head::default();
-/// assert!(head.cluster_name.is_empty());
-/// ```
+/// The header of a backup, which identifies the cluster that was saved.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Head {
-    /// The cluster's id.
+    /// The cluster's ID.
     pub cluster_id: [u8; 16],
-    /// Its name, for people; at most 255 bytes.
+    /// The cluster's human-readable name; at most 255 bytes.
     pub cluster_name: String,
-    /// The cluster's time when the backup was begun, in microseconds since 1970.
+    /// The cluster time at which the backup started, in microseconds since the Unix epoch.
     pub saved_at_us: i64,
-    /// Of the program that wrote it; at most 255 bytes.
+    /// The version of the program that wrote the backup; at most 255 bytes.
     pub version: String,
 }
 
-/// Which group's state follows, and how far it goes.
+/// The header of one Raft group's state in a backup: the group, and the last log entry that the state includes.
 ///
 /// ```
 /// use quorate_core::{GroupId, Index, Term};
@@ -72,10 +67,10 @@ pub struct Head {
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Group {
-    /// The control group, or a shard's.
+    /// The ID of the control group or of a shard's group.
     pub id: GroupId,
-    /// The term of the last log entry that the state holds.
+    /// The term of the last log entry that the state includes.
     pub term: Term,
-    /// That entry's index.
+    /// The index of the last log entry that the state includes.
     pub index: Index,
 }

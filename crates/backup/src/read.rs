@@ -1,4 +1,4 @@
-//! Reading a backup. Nothing is believed before its checksum was looked at.
+//! Reads a backup. Every frame's checksum is verified before its contents are used.
 
 use std::io::{self, Read};
 
@@ -7,7 +7,7 @@ use quorate_core::{GroupId, Index, Shard, SnapshotError, Term};
 use crate::format::{DATA, END, FRAME_HEAD, GROUP, HEAD, MAGIC, PAYLOAD, VERSION, checksum};
 use crate::{Group, Head};
 
-/// Why a backup is not read any further.
+/// An error that stops a backup from being read.
 ///
 /// ```
 /// use quorate_backup::{BackupError, Reader};
@@ -16,60 +16,56 @@ use crate::{Group, Head};
 /// ```
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// The file cannot be read.
-    #[error("it cannot be read: {0}")]
+    /// Reading the file failed.
+    #[error("cannot read the backup: {0}")]
     Io(#[source] io::Error),
-    /// It does not begin as a backup does.
-    #[error("it is no backup of a Quorate cluster: name another file")]
+    /// The file does not start with the magic bytes of a backup.
+    #[error("the file is not a Quorate backup: specify another file")]
     NotABackup,
-    /// A later program wrote it, or it is damaged where it says so.
+    /// A newer program wrote the file, or its version field is corrupt.
     #[error(
-        "it is of version {0} of the format, which this program does not know: use a newer one; if no newer one has written it, it is \
-         damaged"
+        "unsupported backup format version {0}: use a newer version of this program; if no newer version wrote the \
+         backup, it is corrupt"
     )]
     Version(u32),
-    /// It ends before its end.
-    #[error("it ends at byte {0}, in the middle: it was not written whole, or was cut; take another copy")]
+    /// The file is truncated: it ends before the end frame.
+    #[error("the backup is truncated at byte {0}: it was not completely written or copied; use another copy")]
     Cut(u64),
-    /// A frame does not fit its checksum, or does not belong where it stands.
-    #[error("it is damaged at byte {at} ({what}): take another copy")]
+    /// A frame fails its checksum, or is not valid at its position in the file.
+    #[error("the backup is corrupt at byte {at} ({what}): use another copy")]
     Damaged {
-        /// Where the frame begins.
+        /// The file offset of the frame.
         at: u64,
-        /// What is wrong with it.
+        /// A description of the corruption.
         what: &'static str,
     },
-    /// Its frames are whole, and hold no state of a shard.
-    #[error("what begins at byte {at} is no state of a shard ({problem}): take another copy")]
+    /// The frames are intact, but their data is not a valid shard snapshot.
+    #[error("the data at byte {at} is not a valid shard snapshot ({problem}): use another copy")]
     Shard {
-        /// Where the group's data begins.
+        /// The file offset of the group's data.
         at: u64,
-        /// What is wrong with it.
+        /// The error from decoding the snapshot.
         problem: SnapshotError,
     },
 }
 
 impl From<io::Error> for BackupError {
-    /// Also what a [`GroupReader`] told as an error of its stream.
+    /// Unwraps a `BackupError` that a [`GroupReader`] wrapped in an I/O error. Any other error becomes `Io`.
     fn from(error: io::Error) -> Self {
         error.downcast().unwrap_or_else(BackupError::Io)
     }
 }
 
-/// What stands next in a backup.
-///
-/// ```
-/// assert_ne!(quorate_backup::Item::Data(vec![1]), quorate_backup::Item::Data(vec![]));
-/// ```
+/// An item read from a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Item {
-    /// A group begins.
+    /// The start of a group.
     Group(Group),
-    /// A piece of its data; never empty.
+    /// A chunk of the current group's data; never empty.
     Data(Vec<u8>),
 }
 
-/// A place in a backup, between two items.
+/// A position between two items of a backup, from which reading can be resumed.
 ///
 /// ```
 /// use quorate_backup::{Group, Head, Reader, Writer};
@@ -92,13 +88,13 @@ pub struct Place {
 }
 
 impl Place {
-    /// Bytes from the beginning of the file.
+    /// Returns the offset from the start of the file, in bytes.
     pub fn offset(self) -> u64 {
         self.at
     }
 }
 
-/// Reads a backup from its head to its end.
+/// Reads a backup sequentially.
 ///
 /// ```
 /// use quorate_backup::{Head, Reader, Writer};
@@ -110,20 +106,20 @@ impl Place {
 pub struct Reader<R> {
     from: R,
     head: Head,
-    /// Where the next frame begins, and its number.
+    /// The file offset of the next frame. `frames` is that frame's expected number.
     at: u64,
     frames: u32,
     groups: u32,
-    /// Of a group whose data was read up to the next.
+    /// The item that a [`GroupReader`] read past the end of its group; the next call to `next` returns it.
     ahead: Option<Item>,
     ended: bool,
 }
 
 impl<R: Read> Reader<R> {
-    /// Reads the head.
+    /// Reads and validates the backup's header.
     ///
     /// # Errors
-    /// It is no backup, or a damaged one.
+    /// Fails if the input is not a backup, or is corrupt.
     pub fn open(mut from: R) -> Result<Reader<R>, BackupError> {
         let mut start = [0; 12];
         match from.read_exact(&mut start) {
@@ -142,21 +138,21 @@ impl<R: Read> Reader<R> {
         let mut reader = Reader { from, head, at: 12, frames: 0, groups: 0, ahead: None, ended: false };
         let (at, (kind, payload)) = (reader.at, reader.frame()?);
         let head = (kind == HEAD).then(|| read_head(&payload)).flatten();
-        reader.head = head.ok_or(BackupError::Damaged { at, what: "it does not begin with its head" })?;
+        reader.head = head.ok_or(BackupError::Damaged { at, what: "missing or invalid header frame" })?;
         Ok(reader)
     }
 
-    /// Of which cluster it is.
+    /// Returns the backup's header.
     pub fn head(&self) -> &Head {
         &self.head
     }
 
-    /// The next group, or piece of one; none at the end, which a backup that was not cut has.
+    /// Returns the next group header or data chunk, or `None` after the end frame.
     ///
     /// # Errors
-    /// The file cannot be read, is damaged, or was cut.
-    // It is not an iterator's: an error ends it.
-    #[expect(clippy::should_implement_trait, reason = "it gives errors")]
+    /// Fails if the file is unreadable, corrupt or truncated.
+    // Not `Iterator::next`, because reading cannot continue after an error.
+    #[expect(clippy::should_implement_trait, reason = "returns a Result, unlike Iterator::next")]
     pub fn next(&mut self) -> Result<Option<Item>, BackupError> {
         if let Some(item) = self.ahead.take() {
             return Ok(Some(item));
@@ -169,35 +165,36 @@ impl<R: Read> Reader<R> {
         match kind {
             GROUP => {
                 self.groups += 1;
-                read_group(&payload).map(|group| Some(Item::Group(group))).ok_or(damaged("a group's frame"))
+                read_group(&payload).map(|group| Some(Item::Group(group))).ok_or(damaged("invalid group frame"))
             }
             DATA if self.groups > 0 && !payload.is_empty() => Ok(Some(Item::Data(payload))),
             END if payload == self.groups.to_le_bytes() => {
                 if self.from.read(&mut [0])? != 0 {
-                    return Err(BackupError::Damaged { at: self.at, what: "it goes on after its end" });
+                    return Err(BackupError::Damaged { at: self.at, what: "data after the end frame" });
                 }
                 self.ended = true;
                 Ok(None)
             }
-            _ => Err(damaged("a frame that does not belong there")),
+            _ => Err(damaged("unexpected frame")),
         }
     }
 
-    /// Where the next item begins, to [go on](Self::go_on) from there later.
+    /// Returns the position of the next item, for a later [`resume`](Self::resume).
     pub fn place(&self) -> Place {
         Place { at: self.at, frames: self.frames, groups: self.groups }
     }
 
-    /// Goes on at a place of the same backup; `from` begins [there](Place::offset).
+    /// Resumes reading a backup at a saved position. `from` must start at that position's
+    /// [offset](ReadPosition::offset).
     pub fn go_on(from: R, head: Head, place: Place) -> Reader<R> {
         let Place { at, frames, groups } = place;
         Reader { from, head, at, frames, groups, ahead: None, ended: false }
     }
 
-    /// The next group, whatever is left of the data of the one before; none at the end.
+    /// Skips the rest of the current group's data and returns the next group, or `None` at the end of the backup.
     ///
     /// # Errors
-    /// As [`next`](Self::next).
+    /// Same as [`next`](Self::next).
     pub fn next_group(&mut self) -> Result<Option<Group>, BackupError> {
         loop {
             match self.next()? {
@@ -208,15 +205,15 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    /// The data of the group that was told last, as one stream of bytes.
+    /// Returns the current group's data as a byte stream.
     pub fn group_data(&mut self) -> GroupReader<'_, R> {
         GroupReader { reader: self, piece: Vec::new(), read: 0 }
     }
 
-    /// The state of the shard that was told last.
+    /// Decodes the current group's data as a shard snapshot.
     ///
     /// # Errors
-    /// As [`next`](Self::next), or the group is none of a shard.
+    /// Same as [`next`](Self::next). Also fails if the data is not a shard snapshot.
     pub fn shard(&mut self) -> Result<Shard, BackupError> {
         let at = self.at;
         Shard::restore(&mut self.group_data()).map_err(|problem| match problem {
@@ -232,15 +229,15 @@ impl<R: Read> Reader<R> {
         let number = |from: usize| u32::from_le_bytes([head[from], head[from + 1], head[from + 2], head[from + 3]]);
         let length = number(0) as usize;
         if length > PAYLOAD {
-            return Err(BackupError::Damaged { at, what: "a frame that is too long" });
+            return Err(BackupError::Damaged { at, what: "frame exceeds the maximum length" });
         }
         let mut payload = vec![0; length];
         self.read(&mut payload)?;
         if number(12) != checksum(&head, &payload) {
-            return Err(BackupError::Damaged { at, what: "a frame that does not fit its checksum" });
+            return Err(BackupError::Damaged { at, what: "frame checksum mismatch" });
         }
         if number(8) != self.frames {
-            return Err(BackupError::Damaged { at, what: "a frame out of its order" });
+            return Err(BackupError::Damaged { at, what: "frame out of sequence" });
         }
         self.frames += 1;
         Ok((number(4), payload))
@@ -256,7 +253,7 @@ impl<R: Read> Reader<R> {
     }
 }
 
-/// A group's data as a stream; it ends where the next group begins.
+/// A byte stream over one group's data. The stream ends where the next group starts.
 ///
 /// ```
 /// use std::io::Read as _;

@@ -1,11 +1,11 @@
-//! Writing a backup.
+//! Writes a backup.
 
 use std::io::{self, Write};
 
 use crate::format::{DATA, END, GROUP, HEAD, MAGIC, PAYLOAD, VERSION, frame_head};
 use crate::{Group, Head};
 
-/// Writes a backup, in order: its head, each group with its data, its end.
+/// Writes a backup sequentially: the header, each group followed by its data, then the end frame.
 ///
 /// ```
 /// use quorate_backup::{Head, Writer};
@@ -21,17 +21,21 @@ pub struct Writer<W> {
 }
 
 impl<W: Write> Writer<W> {
-    /// Begins a backup of that cluster.
+    /// Starts a backup by writing its header.
     ///
     /// # Errors
-    /// It cannot be written, or a text of the head is longer than 255 bytes.
+    /// Fails if the write fails, or if the cluster name or the version is longer than 255 bytes.
     pub fn begin(mut to: W, head: &Head) -> io::Result<Writer<W>> {
         to.write_all(MAGIC)?;
         to.write_all(&VERSION.to_le_bytes())?;
         let mut payload = head.cluster_id.to_vec();
         payload.extend_from_slice(&head.saved_at_us.to_le_bytes());
         for text in [&head.cluster_name, &head.version] {
-            payload.push(u8::try_from(text.len()).map_err(|_| io::Error::other("a text of the head is too long"))?);
+            payload.push(
+                u8::try_from(text.len()).map_err(|_| {
+                    io::Error::other("the cluster name or version in the backup header exceeds 255 bytes")
+                })?,
+            );
             payload.extend_from_slice(text.as_bytes());
         }
         let mut writer = Writer { to, frames: 0, groups: 0 };
@@ -39,10 +43,10 @@ impl<W: Write> Writer<W> {
         Ok(writer)
     }
 
-    /// Begins a group.
+    /// Starts a new group.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// Fails if the write fails.
     pub fn group(&mut self, group: &Group) -> io::Result<()> {
         let mut payload = group.id.0.to_le_bytes().to_vec();
         payload.extend_from_slice(&group.term.0.to_le_bytes());
@@ -51,30 +55,30 @@ impl<W: Write> Writer<W> {
         self.frame(GROUP, &payload)
     }
 
-    /// Goes on with the group's data.
+    /// Appends data to the current group.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// Fails if the write fails.
     pub fn data(&mut self, data: &[u8]) -> io::Result<()> {
         data.chunks(PAYLOAD).try_for_each(|piece| self.frame(DATA, piece))
     }
 
-    /// The group's data, to be written as one stream of bytes. Small writes make small frames: put a buffer before it.
+    /// Returns a byte sink for the current group's data. Each write produces a frame, so buffer small writes.
     pub fn group_data(&mut self) -> GroupWriter<'_, W> {
         GroupWriter(self)
     }
 
-    /// Ends the backup; gives what it was written to.
+    /// Writes the end frame, flushes, and returns the underlying writer.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// Fails if the write fails.
     pub fn end(mut self) -> io::Result<W> {
         self.frame(END, &self.groups.to_le_bytes())?;
         self.to.flush()?;
         Ok(self.to)
     }
 
-    /// What it is written to.
+    /// Returns the underlying writer.
     pub fn get_mut(&mut self) -> &mut W {
         &mut self.to
     }
@@ -87,7 +91,7 @@ impl<W: Write> Writer<W> {
     }
 }
 
-/// A group's data as a stream; see [`Writer::group_data`].
+/// A byte sink for one group's data; see [`Writer::group_data`].
 ///
 /// ```
 /// use std::io::Write as _;

@@ -1,6 +1,6 @@
-//! What is not the file that was written is never taken for it.
+//! Tests that a backup round-trips, and that any change to the file is detected.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::io::Read as _;
 
@@ -24,19 +24,19 @@ fn written(data: &[u8]) -> Vec<u8> {
     writer.end().unwrap()
 }
 
-/// All that is in it.
+/// Reads the header and all items of a backup.
 fn read(bytes: &[u8]) -> Result<(Head, Vec<Item>), BackupError> {
     let mut reader = Reader::open(bytes)?;
     let mut items = Vec::new();
     while let Some(item) = reader.next()? {
         items.push(item);
     }
-    assert!(matches!(reader.next(), Ok(None)), "the end is the end");
+    assert!(matches!(reader.next(), Ok(None)), "reading past the end keeps returning None");
     Ok((reader.head().clone(), items))
 }
 
 #[test]
-fn what_was_written_is_read() {
+fn backup_round_trips() {
     let data: Vec<u8> = (0..5_000_000_u32).map(|at| at as u8).collect();
     let bytes = written(&data);
     let mut reader = Reader::open(bytes.as_slice()).unwrap();
@@ -51,11 +51,11 @@ fn what_was_written_is_read() {
 
     let mut reader = Reader::open(bytes.as_slice()).unwrap();
     let ids: Vec<_> = std::iter::from_fn(|| reader.next_group().unwrap()).map(|group| group.id.0).collect();
-    assert_eq!(ids, [1, 2, 0], "data that nobody wants is passed over");
+    assert_eq!(ids, [1, 2, 0], "next_group skips unread data");
 }
 
 #[test]
-fn every_flipped_bit_is_found() {
+fn every_flipped_bit_is_detected() {
     let bytes = written(b"the state of a shard");
     assert_eq!(read(&bytes).unwrap().1.len(), 6);
     for bit in 0..bytes.len() * 8 {
@@ -66,7 +66,7 @@ fn every_flipped_bit_is_found() {
 }
 
 #[test]
-fn every_cut_and_every_addition_is_found() {
+fn truncation_and_trailing_data_are_detected() {
     let bytes = written(b"the state of a shard");
     for length in 0..bytes.len() {
         let error = read(&bytes[..length]).unwrap_err();
@@ -77,7 +77,7 @@ fn every_cut_and_every_addition_is_found() {
 }
 
 #[test]
-fn a_frame_that_is_left_out_or_moved_is_found() {
+fn missing_duplicated_or_swapped_frame_is_detected() {
     let bytes = written(b"the state of a shard");
     let mut frames = vec![];
     let mut at = 12;
@@ -102,7 +102,7 @@ fn a_frame_that_is_left_out_or_moved_is_found() {
 }
 
 #[test]
-fn a_later_version_says_so() {
+fn newer_format_version_is_reported() {
     let mut bytes = written(b"state");
     bytes[8] = 2;
     assert!(matches!(read(&bytes), Err(BackupError::Version(2))));

@@ -1,4 +1,4 @@
-//! The cluster's clock as the rest of the node uses it, and the loop that asks the voters for theirs.
+//! The cluster clock as the rest of the node uses it, and the loop that samples the voters' wall clocks.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -12,19 +12,19 @@ use super::{Clock, Estimate, Estimator, Monotonic, Sample, Wall};
 use crate::caps;
 use crate::locked;
 
-/// Asks another node what its wall clock says; none if it did not say in time.
+/// A function that queries another node's wall clock. It yields `None` if the node does not respond in time.
 pub type AskClock = dyn Fn(NodeId) -> BoxFuture<'static, Option<Wall>> + Send + Sync;
 
-/// What the node says of its clock.
+/// The state of this node's clock, for status reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockStatus {
-    /// Its wall clock less the cluster's, in microseconds.
+    /// This node's wall clock minus the cluster clock, in microseconds.
     pub own_offset_us: i64,
-    /// The estimate itself.
+    /// The current estimate of the cluster clock.
     pub estimate: Estimate,
 }
 
-/// The cluster's clock as this node sees it. Clones share it.
+/// This node's estimate of the cluster clock. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct ClusterClock {
     clock: Arc<dyn Clock>,
@@ -33,38 +33,40 @@ pub struct ClusterClock {
 }
 
 impl ClusterClock {
-    /// The clock of the node `me`, which knows of no voters yet.
+    /// Creates the cluster clock of node `me`, with no known voters.
     pub fn new(me: NodeId, clock: Arc<dyn Clock>) -> ClusterClock {
         let estimator = Estimator::new(me, clock.monotonic(), clock.wall());
         let estimate = watch::Sender::new(estimator.current());
         ClusterClock { clock, estimator: Arc::new(Mutex::new(estimator)), estimate }
     }
 
-    /// The moment of one's own clock, and the estimate that holds at it.
+    /// Returns the local monotonic time and the current estimate.
     pub fn read(&self) -> (Monotonic, Estimate) {
         (self.clock.monotonic(), *self.estimate.borrow())
     }
 
-    /// What the cluster's clock says, unslewed.
+    /// Returns the current cluster time, without slewing.
     pub fn now(&self) -> Stamp {
         let (now, estimate) = self.read();
         estimate.at(now)
     }
 
-    /// Returns once a majority's clocks were heard. Before that nothing may be stamped: the node's own may be the wrong one.
+    /// Waits until a majority of the voters' clocks have been sampled. Nothing may be stamped before that, because this
+    /// node's own clock may be wrong.
     pub async fn trusted(&self) {
-        // The sender is `self`, so that it cannot be gone.
+        // `wait_for` cannot fail, because `self` owns the sender.
         let _ = self.estimate.subscribe().wait_for(|estimate| estimate.trusted).await;
     }
 
-    /// For the node's status.
+    /// Returns the clock's state for the node's status report.
     pub fn status(&self) -> ClockStatus {
         let (now, estimate) = self.read();
         let own = self.clock.wall().0.saturating_sub(now.0);
         ClockStatus { own_offset_us: own.saturating_sub(estimate.offset), estimate }
     }
 
-    /// What an operator ought to know where the last stamp of a shard that this node leads is far ahead of the cluster's clock.
+    /// Returns a warning for the operator if `last`, the latest stamp of a shard that this node leads, is far ahead of
+    /// the cluster clock.
     pub fn advice(&self, last: Stamp) -> Option<String> {
         const MINUTE: i64 = 60_000_000;
         const DAY: i64 = 24 * 60 * MINUTE;
@@ -73,20 +75,22 @@ impl ClusterClock {
         let unit = if ahead < DAY { MINUTE } else { DAY };
         (estimate.trusted && ahead > caps::TIME_AHEAD.0).then(|| {
             format!(
-                "the time of shards that it leads is {} ahead of the clocks, as these once were, and limits there refill more slowly \
-                 for at least twice as long; if that is too long, begin a new cluster with the same policies",
+                "the time of shards that this node leads is {} ahead of the cluster clock because the clocks once ran \
+                 ahead, so their limits refill more slowly for at least twice that long; if that is too long, create a \
+                 new cluster with the same policies",
                 Span(ahead / unit * unit)
             )
         })
     }
 
-    /// Who votes in the control group.
+    /// Sets the voters of the control group, whose clocks determine the cluster time.
     pub fn set_voters(&self, voters: Vec<NodeId>) {
         locked(&self.estimator).set_voters(voters);
         self.renew();
     }
 
-    /// A shard's log holds that stamp: where the clocks that are heard disagree, it is not earlier than that.
+    /// Records a stamp found in a shard's log. If the sampled clocks disagree, the stamp serves as a lower bound for
+    /// the current time.
     pub fn remember(&self, stamp: Stamp) {
         locked(&self.estimator).remember(self.clock.monotonic(), stamp);
         self.renew();
@@ -101,20 +105,20 @@ impl ClusterClock {
                 doubt_us = fresh.doubt.0,
                 heard = fresh.heard,
                 voters = fresh.voters,
-                "the clocks that can be heard disagree, and nobody can tell which is right: the cluster's time goes on as it \
-                 was; check the nodes' time synchronisation"
+                "the reachable nodes' clocks disagree and there is no majority to decide between them, so cluster time \
+                 continues from the previous estimate; check the nodes' time synchronization"
             );
         }
         if fresh.is_cut_off && !old.is_cut_off {
             tracing::warn!(
                 heard = fresh.heard,
                 voters = fresh.voters,
-                "no majority's clocks can be heard: the cluster's time goes on as it was"
+                "cannot sample the clocks of a majority of voters: cluster time continues from the previous estimate"
             );
         }
     }
 
-    /// Asks every voter once, together, and makes a new estimate.
+    /// Samples all other voters' clocks concurrently, then updates the estimate.
     pub async fn sample(&self, ask: &AskClock) {
         let others: Vec<NodeId> = locked(&self.estimator).others().collect();
         let asked = others.into_iter().map(|node| async move {
@@ -129,8 +133,8 @@ impl ClusterClock {
     }
 }
 
-/// Asks those who vote in the control group, and those who are to next, for their clocks, again and again: often until a majority was heard
-/// once, then every second or so. Ends when `coming` does.
+/// Periodically samples the clocks of the control group's current and incoming voters: frequently until a majority has
+/// responded once, then about once per second. Returns when the sender of `incoming` is dropped.
 pub async fn keep_sampling(
     clock: ClusterClock,
     ask: Box<AskClock>,
@@ -150,12 +154,12 @@ pub async fn keep_sampling(
     }
 }
 
-/// The answer to `KIND_CLOCK`: the node's own wall clock.
+/// Encodes this node's wall clock as the response to a `KIND_CLOCK` request.
 pub fn clock_to_wire(clock: &dyn Clock) -> Bytes {
     Bytes::copy_from_slice(&clock.wall().0.to_le_bytes())
 }
 
-/// Reads it; none where it is none.
+/// Decodes the response to a `KIND_CLOCK` request. Returns `None` if it is malformed.
 pub fn clock_from_wire(body: &[u8]) -> Option<Wall> {
     body.try_into().ok().map(i64::from_le_bytes).map(Wall)
 }
@@ -172,7 +176,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nothing_is_trusted_before_a_majority_was_heard() {
+    async fn estimate_is_untrusted_until_a_majority_responds() {
         let hand = HandClock::at(Wall(5_000));
         let clock = ClusterClock::new(NODES[0], Arc::new(hand.clone()));
         clock.set_voters(NODES.to_vec());
@@ -186,7 +190,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_asks_in_vain_for_a_while_is_cut_off() {
+    async fn node_without_a_responding_majority_is_cut_off_after_a_delay() {
         let hand = HandClock::at(Wall(5_000));
         let clock = ClusterClock::new(NODES[0], Arc::new(hand.clone()));
         let is_cut_off = || clock.status().estimate.is_cut_off;
@@ -194,16 +198,16 @@ mod tests {
         clock.set_voters(Vec::new());
         clock.set_voters(NODES.to_vec());
         clock.sample(&*asking([None, None])).await;
-        assert!(!is_cut_off(), "the others may have yet to start");
+        assert!(!is_cut_off(), "the other nodes may still be starting");
         hand.advance(Span(caps::CUT_OFF.0 + 1));
         clock.sample(&*asking([None, None])).await;
         assert!(is_cut_off());
         clock.sample(&*asking([Some(100), None])).await;
-        assert!(!is_cut_off(), "it makes a majority with one of them");
+        assert!(!is_cut_off(), "this node and one peer form a majority");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_loop_follows_the_voters_and_ends_with_them() {
+    async fn sampler_tracks_incoming_voters_and_ends_when_the_channel_closes() {
         let clock = ClusterClock::new(NODES[0], Arc::new(HandClock::at(Wall(7))));
         let voters = || BTreeSet::from([NODES[0]]);
         let (coming, follow) = watch::channel(BTreeSet::new());
@@ -219,11 +223,11 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_whose_time_is_far_ahead_is_told_of() {
+    fn advice_reports_shard_time_far_ahead_of_the_cluster_clock() {
         const HOUR: i64 = 3_600_000_000;
         let clock = ClusterClock::new(NODES[0], Arc::new(HandClock::at(Wall(5_000))));
         let advice = |ahead: i64| clock.advice(Stamp(5_000 + ahead));
-        assert_eq!(advice(HOUR), None, "nobody knows yet what time it is");
+        assert_eq!(advice(HOUR), None, "no advice while the estimate is untrusted");
         clock.set_voters(vec![NODES[0]]);
         assert_eq!([advice(-HOUR), advice(0), advice(caps::TIME_AHEAD.0)], [None, None, None]);
         for (ahead, told) in [(HOUR + 9, "is 1h ahead"), (50 * HOUR, "is 2d ahead")] {
@@ -232,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_comes_over_the_wire() {
+    fn wall_clock_round_trips_over_the_wire() {
         assert_eq!(clock_from_wire(&clock_to_wire(&HandClock::at(Wall(-9)))), Some(Wall(-9)));
         assert_eq!(clock_from_wire(b"short"), None);
     }

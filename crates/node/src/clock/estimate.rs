@@ -1,25 +1,29 @@
-//! What the cluster's clock says, from the voters' wall clocks: the median of their offsets to one's own monotonic clock.
+//! Estimates the cluster clock as the median of the voters' wall clocks, each expressed as an offset from the local
+//! monotonic clock.
 //!
-//! The median of all n voters' offsets cannot be moved beyond the right ones by fewer than half of them that are wrong. When
-//! only r of them were heard (a majority), the median of all is not known, but it lies between two of the r: whatever the
-//! n - r silent ones would say, at most n - r places lower or higher. So there is one rule for all cases:
+//! If fewer than half of the n voters have a wrong clock, the median of all n offsets stays within the range of the
+//! correct ones. If only r voters (a majority) responded, the true median is unknown, but it lies between two of the r
+//! samples: the n - r missing samples can shift it by at most n - r positions in either direction. One rule therefore
+//! covers all cases:
 //!
 //! ```text
-//! heard offsets, ascending:   s[0]  …  s[(n-1)/2 - (n-r)]  ……  s[n/2]  …  s[r-1]
+//! sampled offsets, ascending: s[0]  …  s[(n-1)/2 - (n-r)]  ……  s[n/2]  …  s[r-1]
 //!                                      └──────── the new offset lies here ┘
 //! ```
 //!
-//! With all n heard and n odd that is one value, the median. Otherwise the previous offset is kept as far as it lies between
-//! the two, else the nearer one is taken. Where no majority was heard, nothing changes, and the old offset runs on.
+//! If all n voters responded and n is odd, the range is a single value, the median. Otherwise the previous offset is
+//! clamped to the range. Without samples from a majority, the previous offset stays in effect.
 //!
-//! The voters are those that the control group has now. Who is to vote there next counts once it is heard, and is not missed while it is
-//! silent: it may never come. So a cluster that grows from one node soon has more clocks to go by, and needs nobody who has only arrived.
+//! The voters are the control group's current voters. An incoming voter counts once it has been sampled, but does not
+//! count as missing while it is silent, because it may never join. A cluster that grows from one node thus soon has
+//! more clocks to compare, and does not depend on a node that has only just arrived.
 //!
-//! A node that has just started has no previous offset: its own wall clock may be the wrong one. Until the clocks that it
-//! hears agree once, what a shard's log says takes its place: it is at least as late as the last stamp. So, of three, one
-//! wrong clock and one lost node together never make time run ahead, and make it late by no more than the shard stood still.
+//! A node that has just started has no previous offset, and its own wall clock may be wrong. Until the sampled clocks
+//! have agreed once, the latest stamp in a shard's log stands in for the previous offset, because the time is at least
+//! that late. So in a cluster of three, one wrong clock plus one lost node never make time run ahead, and make it lag
+//! by no more than the time for which the shard was idle.
 //!
-//! Pure: fed with samples and moments, it reads no clock.
+//! This module is pure: callers pass in samples and times, and it reads no clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,19 +32,20 @@ use quorate_core::{NodeId, Span, Stamp};
 use super::{Monotonic, Wall};
 use crate::caps;
 
-/// What a voter's wall clock said.
+/// One reading of a voter's wall clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sample {
-    /// When it was asked, by one's own clock.
+    /// The local monotonic time at which the request was sent.
     pub asked: Monotonic,
-    /// When its answer came.
+    /// The local monotonic time at which the response arrived.
     pub answered: Monotonic,
-    /// What it said.
+    /// The wall clock time that the voter reported.
     pub wall: Wall,
 }
 
 impl Sample {
-    /// Its wall clock less one's own monotonic clock, taking the answer for given half way.
+    /// Returns the voter's wall clock minus the local monotonic clock, assuming that the voter read its clock halfway
+    /// through the round trip.
     fn offset(&self) -> i64 {
         self.wall.0.saturating_sub(self.asked.0.saturating_add(self.round_trip().0 / 2))
     }
@@ -50,84 +55,86 @@ impl Sample {
     }
 }
 
-/// The cluster's clock as one node sees it.
+/// One node's estimate of the cluster clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Estimate {
-    /// The cluster's clock less one's own monotonic clock, in microseconds.
+    /// The cluster clock minus the local monotonic clock, in microseconds.
     pub offset: i64,
-    /// Whether a majority's clocks were ever heard. Before, it is one's own wall clock, which may be the wrong one.
+    /// True once a majority of clocks has been sampled. Until then the estimate is this node's own wall clock, which
+    /// may be wrong.
     pub trusted: bool,
-    /// How far apart the two values are between which the offset lies: 0 when the median is known.
+    /// The uncertainty: the width of the range that must contain the median. Zero if the median is known exactly.
     pub doubt: Span,
-    /// Clocks that were heard lately, one's own included.
+    /// The number of clocks with a recent sample, including this node's own.
     pub heard: usize,
-    /// These, and those of voters that are silent.
+    /// `heard` plus the number of voters without a recent sample.
     pub voters: usize,
-    /// Whether this node has asked for a while, and no majority answers it; or, as long as it does not know how late it is, none soon enough
-    /// to tell it.
+    /// True if no majority has responded to this node for a while. While the estimate is untrusted, only responses fast
+    /// enough to serve as samples count.
     pub is_cut_off: bool,
 }
 
 impl Estimate {
-    /// What the cluster's clock says at that moment of one's own.
+    /// Converts a local monotonic time to cluster time.
     pub fn at(&self, now: Monotonic) -> Stamp {
         Stamp(now.0.saturating_add(self.offset).clamp(0, quorate_core::caps::LONGEST_US))
     }
 }
 
-/// Makes the estimate.
+/// Computes an [`Estimate`] from samples of the voters' clocks.
 #[derive(Clone, Debug)]
 pub struct Estimator {
     me: NodeId,
     voters: BTreeSet<NodeId>,
-    /// Who is to vote next.
+    /// Nodes that are about to become voters.
     coming: BTreeSet<NodeId>,
     heard: BTreeMap<NodeId, Sample>,
-    /// When each last answered, however long that took.
+    /// The time of each node's latest response, including responses too slow to serve as samples.
     answered: BTreeMap<NodeId, Monotonic>,
     estimate: Estimate,
-    /// Whether the clocks of a majority ever agreed: then the previous offset is worth keeping.
+    /// True once a majority of clocks has agreed. From then on the previous offset is worth keeping.
     settled: bool,
-    /// The latest that a stamp says it is, as an offset.
+    /// The largest offset implied by a stamp in a shard's log: a lower bound for the true offset.
     stamped: i64,
-    /// When last a majority counted as reached, or there was nobody to reach.
+    /// The last time at which a majority was reachable, or no voters were known.
     reached: Monotonic,
 }
 
 impl Estimator {
-    /// Knows of no voters yet, and says what the node's own wall clock says.
+    /// Creates an estimator with no known voters. The initial estimate is this node's own wall clock.
     pub fn new(me: NodeId, now: Monotonic, wall: Wall) -> Estimator {
         let estimate = Estimate { offset: wall.0.saturating_sub(now.0), ..Estimate::default() };
         let (voters, coming, heard, answered) = Default::default();
         Estimator { me, voters, coming, heard, answered, estimate, settled: false, stamped: i64::MIN, reached: now }
     }
 
-    /// Who votes in the control group.
+    /// Sets the voters of the control group.
     pub fn set_voters(&mut self, voters: Vec<NodeId>) {
         self.voters = voters.into_iter().collect();
     }
 
-    /// Who is to vote there next: each has a say as soon as it is heard.
+    /// Sets the nodes that are about to become voters. Each counts as soon as its clock has been sampled.
     pub fn set_coming(&mut self, coming: BTreeSet<NodeId>) {
         self.coming = coming;
     }
 
-    /// The last estimate.
+    /// Returns the most recent estimate.
     pub fn current(&self) -> Estimate {
         self.estimate
     }
 
-    /// Those that have a say, oneself left out.
+    /// Returns the current and incoming voters, except this node.
     pub fn others(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.voters.union(&self.coming).copied().filter(|&node| node != self.me)
     }
 
-    /// How many voters are not among these, oneself left out.
+    /// Counts the voters, other than this node, that are not keys of `among`.
     fn missing<T>(&self, among: &BTreeMap<NodeId, T>) -> usize {
         self.voters.iter().filter(|node| **node != self.me && !among.contains_key(*node)).count()
     }
 
-    /// What a voter said. An answer that took too long says too little of its clock, which is not heard then; but it did answer.
+    /// Records a voter's response. A response with too long a round trip is too imprecise to use as a sample, but still
+    /// shows that the voter is reachable.
     pub fn hear(&mut self, voter: NodeId, sample: Sample) {
         let answered = self.answered.entry(voter).or_insert(sample.answered);
         *answered = sample.answered.max(*answered);
@@ -138,16 +145,19 @@ impl Estimator {
         }
     }
 
-    /// A log holds that stamp, so it is at least that late.
+    /// Records a stamp found in a log: the current time is at least that late.
     pub fn remember(&mut self, now: Monotonic, stamp: Stamp) {
         if quorate_core::planted!(LastStampForgotten) {
             return;
         }
-        let now = if quorate_core::planted!(StampTakenForOffset) { Monotonic(0) } else { now };
-        self.stamped = self.stamped.max(stamp.0.saturating_sub(now.0));
+        let mut offset = stamp.0.saturating_sub(now.0);
+        if quorate_core::planted!(StampTakenForOffset) {
+            offset = stamp.0;
+        }
+        self.stamped = self.stamped.max(offset);
     }
 
-    /// Forgets what was heard too long ago, or from who has no say, and makes a new estimate if a majority was heard since.
+    /// Discards expired samples and samples from non-voters, then updates the offset if samples from a majority remain.
     pub fn estimate(&mut self, now: Monotonic, own: Wall) -> Estimate {
         let has_say = |node: &NodeId| self.voters.contains(node) || self.coming.contains(node);
         self.heard.retain(|node, sample| has_say(node) && now.since(sample.answered) <= caps::CLOCK_SAMPLE_LIFE);
@@ -161,19 +171,20 @@ impl Estimator {
         let (heard, silent) = (offsets.len(), self.missing(&self.heard));
         let all = heard + silent;
         (self.estimate.heard, self.estimate.voters) = (heard, all);
-        // Who has yet to learn how late it is can decide nothing, whoever answers it slowly: others are to lead.
+        // A node without a trusted time cannot decide anything, even if slow responses reach it. It counts as cut off,
+        // so that other nodes lead.
         let (reached, away) = match self.estimate.trusted {
             true => (self.answered.len() + usize::from(counts), self.missing(&self.answered)),
             false => (heard, silent),
         };
-        // Right after its start a node has yet to read who votes.
+        // A node that has just started has not loaded the voters yet.
         let has_voters = !self.voters.is_empty();
         if reached > away || !has_voters {
             self.reached = now;
         }
         self.estimate.is_cut_off = now.since(self.reached) > caps::CUT_OFF;
         if heard > silent && has_voters {
-            // A majority: at most (all - 1) / 2 are silent, so neither index leaves the list.
+            // With a majority sampled, at most (all - 1) / 2 voters are missing, so both indexes are in bounds.
             let least = offsets[(all - 1) / 2 - (all - heard)];
             let most = offsets[all / 2];
             self.estimate.doubt = Span(most.saturating_sub(least));
@@ -181,8 +192,10 @@ impl Estimator {
             if quorate_core::planted!(FreshClockTrusted) && !self.settled {
                 self.stamped = own.0.saturating_sub(now.0);
             }
-            let has_agreed = self.settled && !quorate_core::planted!(AgreedTimeDropped);
-            let previous = if has_agreed { self.estimate.offset } else { self.stamped };
+            let mut previous = if self.settled { self.estimate.offset } else { self.stamped };
+            if quorate_core::planted!(AgreedTimeDropped) {
+                previous = self.stamped;
+            }
             self.estimate.offset = previous.clamp(least, most);
             if quorate_core::planted!(SilentClocksPassedOver) {
                 self.estimate.offset = offsets[heard / 2];
@@ -203,16 +216,17 @@ mod tests {
     use super::*;
 
     const HOUR: i64 = 3_600_000_000;
-    /// What right clocks say at moment 0.
+    /// The time that a correct wall clock shows at monotonic time 0.
     const TRUE: i64 = 1_000 * HOUR;
 
-    /// The node 1 of `voters`, and what each other's clock is off by; those that are `None` are silent.
+    /// Returns the estimator of node 1 among `voters` voters. That node's wall clock is off by `own`.
     fn estimator(voters: u64, own: i64) -> Estimator {
         let mut estimator = Estimator::new(NodeId(1), Monotonic(0), Wall(TRUE + own));
         estimator.set_voters((1..=voters).map(NodeId).collect());
         estimator
     }
 
+    /// Records one sample per peer, off by the given amount. A peer with `None` does not respond.
     fn hear_at(estimator: &mut Estimator, now: i64, others: &[Option<i64>]) {
         for (at, off) in others.iter().enumerate() {
             if let Some(off) = off {
@@ -222,13 +236,13 @@ mod tests {
         }
     }
 
-    /// How far from the truth the estimate is, own clock off by `own`, at the moment `now`.
+    /// Returns the estimate's error at time `now`, with the local wall clock off by `own`.
     fn error_at(estimator: &mut Estimator, now: i64, own: i64) -> i64 {
         estimator.estimate(Monotonic(now), Wall(TRUE + now + own)).offset - TRUE
     }
 
     #[test]
-    fn one_voter_is_its_own_clock() {
+    fn single_voter_follows_its_own_clock() {
         let mut one = estimator(1, 5);
         assert_eq!(error_at(&mut one, 10, 5), 5);
         assert_eq!(error_at(&mut one, 20, -7), -7);
@@ -252,35 +266,35 @@ mod tests {
     }
 
     #[test]
-    fn with_one_voter_silent_the_previous_is_kept_between_the_two_that_are_heard() {
+    fn previous_offset_is_clamped_to_the_two_samples_if_one_voter_is_silent() {
         let mut two_of_three = estimator(3, 0);
         hear_at(&mut two_of_three, 0, &[Some(0), Some(0)]);
         assert_eq!(error_at(&mut two_of_three, 0, 0), 0);
         let late = caps::CLOCK_SAMPLE_LIFE.0 + 1;
-        // The third is silent; the second is an hour ahead, or the node itself an hour behind: nobody can tell.
+        // Node 3 is silent. Node 2 being an hour ahead is indistinguishable from this node being an hour behind.
         hear_at(&mut two_of_three, late, &[Some(HOUR), None]);
         assert_eq!(error_at(&mut two_of_three, late, 0), 0);
         assert_eq!(two_of_three.estimate.doubt, Span(HOUR));
-        // Both are off the same way: no further from the previous than need be.
+        // Both clocks are off in the same direction: the offset moves only as far as the nearer one.
         hear_at(&mut two_of_three, late, &[Some(50), None]);
         assert_eq!(error_at(&mut two_of_three, late, 20), 20);
     }
 
     #[test]
-    fn a_node_that_starts_among_doubt_goes_on_from_the_last_stamp() {
+    fn starting_node_continues_from_the_last_stamp_while_clocks_disagree() {
         const DOWN: i64 = 5_000_000;
         for (own, other) in [(HOUR, 0), (-HOUR, 0), (0, HOUR), (0, -HOUR)] {
             let mut fresh = estimator(3, own);
             hear_at(&mut fresh, 0, &[Some(other), None]);
-            assert_eq!(error_at(&mut fresh, 0, own), own.min(other), "nothing is known: rather late than early");
+            assert_eq!(error_at(&mut fresh, 0, own), own.min(other), "without a stamp, the earlier clock wins");
             fresh.remember(Monotonic(0), Stamp(TRUE - DOWN));
             let error = if own.min(other) < 0 { -DOWN } else { 0 };
             assert_eq!(error_at(&mut fresh, 0, own), error);
-            // It goes on from there, and a later stamp of another shard says more.
+            // Time advances from that stamp, and a later stamp from another shard raises the lower bound.
             assert_eq!(error_at(&mut fresh, 7, own), error);
             fresh.remember(Monotonic(10), Stamp(TRUE + 10 - DOWN / 2));
             assert_eq!(error_at(&mut fresh, 10, own), error / 2);
-            // Once the third is heard, the median is known; from then on it is kept.
+            // A sample from node 3 makes the median known, and the estimate keeps it from then on.
             hear_at(&mut fresh, 20, &[Some(other), Some(0)]);
             assert_eq!(error_at(&mut fresh, 20, own), 0);
             let late = 20 + caps::CLOCK_SAMPLE_LIFE.0 + 1;
@@ -290,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_majority_the_old_one_runs_on() {
+    fn previous_offset_is_kept_without_a_majority() {
         let mut alone = estimator(3, HOUR);
         assert_eq!(error_at(&mut alone, 0, HOUR), HOUR);
         assert!(!alone.estimate.trusted);
@@ -303,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn what_took_too_long_or_comes_from_elsewhere_is_not_heard() {
+    fn slow_samples_and_samples_from_non_voters_are_ignored() {
         let mut three = estimator(3, 0);
         let slow = Monotonic(caps::CLOCK_ROUND_TRIP.0 + 1);
         three.hear(NodeId(2), Sample { asked: Monotonic(0), answered: slow, wall: Wall(TRUE) });
@@ -312,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_answered_slowly_is_not_cut_off() {
+    fn slow_responses_prevent_cut_off_only_once_the_estimate_is_trusted() {
         const SECOND: i64 = 1_000_000;
         let ask_for_a_while = |estimator: &mut Estimator| {
             for now in (1..=20).map(|second| second * SECOND) {
@@ -328,22 +342,22 @@ mod tests {
         let slow = ask_for_a_while(&mut three);
         assert_eq!((slow.heard, slow.is_cut_off), (1, false));
         let late = 20 * SECOND + caps::CLOCK_SAMPLE_LIFE.0 + caps::CUT_OFF.0 + 1;
-        assert!(three.estimate(Monotonic(late), Wall(TRUE + late)).is_cut_off, "nobody answers any more");
+        assert!(three.estimate(Monotonic(late), Wall(TRUE + late)).is_cut_off, "no peer responds anymore");
 
         let fresh = ask_for_a_while(&mut estimator(3, 0));
-        assert!(fresh.is_cut_off && !fresh.trusted, "it does not know how late it is, and could decide nothing");
+        assert!(fresh.is_cut_off && !fresh.trusted, "a node without a trusted time cannot lead");
     }
 
     #[test]
-    fn who_is_to_vote_counts_once_it_is_heard() {
+    fn incoming_voter_counts_once_it_is_sampled() {
         let coming = || BTreeSet::from([2, 3].map(NodeId));
         let mut first = estimator(1, 0);
         first.set_coming(coming());
         assert_eq!(error_at(&mut first, 0, 0), 0);
-        assert!(first.estimate.trusted, "it votes alone, and the others may never come");
+        assert!(first.estimate.trusted, "the only voter does not wait for incoming voters");
         hear_at(&mut first, 1, &[Some(0), Some(0)]);
-        assert_eq!(error_at(&mut first, 1, HOUR), 0, "its clock is one of three");
-        // They are dead.
+        assert_eq!(error_at(&mut first, 1, HOUR), 0, "the two incoming voters outvote the wrong local clock");
+        // The incoming voters stop responding.
         let late = caps::CLOCK_SAMPLE_LIFE.0 + caps::CUT_OFF.0 + 2;
         first.estimate(Monotonic(late), Wall(TRUE + late));
         assert_eq!((first.estimate.heard, first.estimate.voters, first.estimate.is_cut_off), (1, 1, false));
@@ -352,12 +366,12 @@ mod tests {
         starts.set_coming(coming());
         hear_at(&mut starts, 0, &[Some(0), Some(0)]);
         error_at(&mut starts, 0, HOUR);
-        assert!(!starts.estimate.trusted, "it has yet to learn who votes");
+        assert!(!starts.estimate.trusted, "the node does not know the voters yet");
     }
 
     proptest! {
-        /// Fewer than half of the voters are wrong, by anything; a majority is heard, whichever: once the estimate was right,
-        /// it stays as right as the right clocks are.
+        /// If fewer than half of the clocks are wrong, by any amount, and any majority responds, a correct estimate
+        /// stays as accurate as the correct clocks.
         #[test]
         fn a_minority_of_wrong_clocks_changes_nothing(
             voters in 1..=7_u64,
@@ -373,14 +387,14 @@ mod tests {
                 let (n, off) = (voters as usize, |at: usize, from: u64, count: usize| {
                     (at + voters as usize - (from % voters) as usize) % voters as usize >= voters as usize - count
                 });
-                // Right clocks are off by at most a millisecond.
+                // Correct clocks are off by at most a millisecond.
                 let says: Vec<i64> =
                     (0..n).map(|at| if off(at, first_wrong, minority) { by[at] } else { by[at] % 1000 }).collect();
                 let heard: Vec<_> =
                     (1..n).map(|at| (!off(at, first_silent, minority)).then_some(says[at])).collect();
                 hear_at(&mut estimator, now, &heard);
                 let error = error_at(&mut estimator, now, says[0]);
-                prop_assert!(error.abs() < 1000, "off by {} with {:?} heard of {:?}", error, heard, says);
+                prop_assert!(error.abs() < 1000, "off by {} with samples {:?} of the clock errors {:?}", error, heard, says);
             }
         }
     }

@@ -1,12 +1,12 @@
-//! Time. Nothing else in the node reads a clock, but for the timers of the runtime.
+//! Time sources. Apart from the runtime's timers, nothing else in the node reads a clock.
 //!
 //! ```text
-//! Clock ── own monotonic and wall time ──► Estimator ── median of the voters' ──► ClusterClock ──► Stamper, one a led shard
-//!   real, or turned by hand                  pure; fed by a loop that asks the voters                slews; never goes back
+//! Clock ── local monotonic and wall time ──► Estimator ── median of voters ──► ClusterClock ──► Stamper, per led shard
+//!   system or manual                           pure; fed by the sampling loop                    slews; never goes back
 //! ```
 //!
-//! Invariants: a replica never reads any of this to apply an entry; only a leader stamps. Monotonic time counts suspension,
-//! so that a machine that slept does not take an old promise for a fresh one.
+//! Invariants: a replica never reads a clock to apply an entry; only a leader stamps. Monotonic time includes time
+//! spent suspended, so that a machine that slept does not treat an expired leader lease as valid.
 
 mod cluster;
 mod estimate;
@@ -22,30 +22,31 @@ pub use cluster::{AskClock, ClockStatus, ClusterClock, clock_from_wire, clock_to
 pub use estimate::{Estimate, Estimator, Sample};
 pub use stamper::Stamper;
 
-/// A moment of a node's own monotonic clock: microseconds since some moment of its own. Counts suspension; never goes back.
+/// A reading of a node's monotonic clock, in microseconds since an arbitrary origin. Includes time spent suspended, and
+/// never goes back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Monotonic(pub i64);
 
-/// What a node's wall clock says: microseconds since the Unix epoch. May jump, either way.
+/// A reading of a node's wall clock, in microseconds since the Unix epoch. May jump in either direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Wall(pub i64);
 
 impl Monotonic {
-    /// How long it has been since `earlier`; nothing if that is later.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later than `self`.
     pub fn since(self, earlier: Monotonic) -> Span {
         Span(self.0.saturating_sub(earlier.0).max(0))
     }
 }
 
-/// A node's own clocks.
+/// A node's local clocks.
 pub trait Clock: Debug + Send + Sync + 'static {
-    /// The monotonic one.
+    /// Reads the monotonic clock.
     fn monotonic(&self) -> Monotonic;
-    /// The wall clock.
+    /// Reads the wall clock.
     fn wall(&self) -> Wall;
 }
 
-/// The machine's clocks.
+/// The operating system's clocks.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemClock;
 
@@ -66,7 +67,7 @@ impl Clock for SystemClock {
     }
 }
 
-/// Clocks that are turned by hand. Clones share them.
+/// A [`Clock`] for tests that moves only when the test moves it. Clones share the same time.
 ///
 /// ```
 /// use quorate_core::Span;
@@ -87,20 +88,20 @@ struct Hands {
 }
 
 impl HandClock {
-    /// A clock whose wall clock says that, and whose monotonic one begins at 0.
+    /// Creates a clock whose wall time is `wall` and whose monotonic time is 0.
     pub fn at(wall: Wall) -> HandClock {
         let clock = HandClock::default();
         clock.set_wall(wall);
         clock
     }
 
-    /// Lets time pass on both.
+    /// Advances both the monotonic clock and the wall clock.
     pub fn advance(&self, span: Span) {
         self.0.monotonic.fetch_add(span.0, Ordering::Relaxed);
         self.0.wall.fetch_add(span.0, Ordering::Relaxed);
     }
 
-    /// Makes the wall clock jump.
+    /// Sets the wall clock, leaving the monotonic clock unchanged.
     pub fn set_wall(&self, wall: Wall) {
         self.0.wall.store(wall.0, Ordering::Relaxed);
     }
@@ -121,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_machine_has_clocks() {
+    fn system_clock_is_monotonic_and_plausible() {
         let (earlier, later) = (SystemClock.monotonic(), SystemClock.monotonic());
         assert!(earlier <= later);
         assert!(SystemClock.wall() > Wall(1_600_000_000_000_000), "this machine's wall clock is before 2020");

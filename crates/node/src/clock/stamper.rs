@@ -1,45 +1,49 @@
-//! Stamps a leader's batches: one of these for each term of a led shard.
+//! Assigns stamps to a leader's batches. A shard's leader creates one [`Stamper`] per term.
 //!
-//! Two rules. The clock that the stamps follow is slewed: when the cluster's clock is estimated anew, the old one is corrected
-//! by at most a tenth of the time that passes; on taking office it is taken as it is. And a stamp is never before the last
-//! one of the shard: where that lies ahead of the clock (a former leader's clock was), logical time goes on at half pace until
-//! the two meet, rather than standing still, which would deny everybody.
+//! There are two rules. First, the clock behind the stamps is slewed: a new leader adopts the estimate of the cluster
+//! clock as is, and later changes to the estimate are applied at no more than a tenth of the elapsed time. Second, a
+//! stamp is never earlier than the shard's last stamp. If the last stamp is ahead of the clock (because an earlier
+//! leader's clock was), logical time advances at half speed until the clock catches up. Stopping time instead would
+//! deny every caller.
 //!
-//! Up to the last stamp the clock is put forward at once, as no stamp leaps for it: so, where clocks were behind when the leader
-//! took office, time has its whole pace again as soon as they are right.
+//! Up to the last stamp, the clock is corrected forward immediately, because that makes no stamp jump. So if the clocks
+//! were behind when the leader was elected, time returns to full speed as soon as they are corrected.
 //!
-//! Pure: fed with estimates and moments, it reads no clock.
+//! This module is pure: callers pass in estimates and times, and it reads no clock.
 
 use quorate_core::{Stamp, caps};
 
 use super::{Estimate, Monotonic};
 
-/// Corrections go by at most one part in so many of the time that passes.
+/// A clock correction is limited to the elapsed time divided by this number.
 const SLEW: i64 = 10;
 
-/// Gives a led shard's batches their stamps.
+/// Produces the stamps for the batches of a shard that this node leads.
 #[derive(Clone, Debug)]
 pub struct Stamper {
-    /// The slewed clock less the monotonic one.
+    /// The slewed clock minus the monotonic clock, in microseconds.
     offset: i64,
-    /// Up to when it was slewed.
+    /// The monotonic time up to which corrections have been applied.
     slewed: Monotonic,
     last: Stamp,
-    /// When and from what stamp half pace began; none while the clock leads.
+    /// The time and the stamp at which half speed started. `None` unless the clock is behind the stamps.
     behind: Option<(Monotonic, Stamp)>,
 }
 
 impl Stamper {
-    /// Takes office over a shard whose last stamp is `last`.
+    /// Creates the stamper of a new leader of a shard whose last stamp is `last`.
     pub fn new(estimate: &Estimate, now: Monotonic, last: Stamp) -> Stamper {
         Stamper { offset: estimate.offset, slewed: now, last, behind: None }
     }
 
-    /// The stamp of what is proposed now: no earlier than any before.
+    /// Returns the stamp for a batch proposed at `now`. It is never earlier than a previous stamp.
     pub fn stamp(&mut self, estimate: &Estimate, now: Monotonic) -> Stamp {
-        let room = if quorate_core::planted!(ClockNotCorrected) { 0 } else { now.since(self.slewed).0 / SLEW };
+        let mut max_correction = now.since(self.slewed).0 / SLEW;
+        if quorate_core::planted!(ClockNotCorrected) {
+            max_correction = 0;
+        }
         if room > 0 || estimate.offset == self.offset {
-            // Less than a correction's microsecond is kept for the next time.
+            // An interval too short to allow one microsecond of correction carries over to the next call.
             self.offset += estimate.offset.saturating_sub(self.offset).clamp(-room, room);
             self.slewed = self.slewed.max(now);
         }
@@ -66,19 +70,19 @@ mod tests {
     }
 
     #[test]
-    fn on_taking_office_the_estimate_is_taken_as_it_is() {
+    fn new_leader_adopts_the_estimate_without_slewing() {
         let mut stamper = Stamper::new(&estimate(500), Monotonic(10), Stamp(0));
         assert_eq!(stamper.stamp(&estimate(500), Monotonic(10)), Stamp(510));
     }
 
     #[test]
-    fn corrections_go_by_a_tenth() {
+    fn correction_is_limited_to_a_tenth_of_elapsed_time() {
         let mut stamper = Stamper::new(&estimate(0), Monotonic(0), Stamp(0));
-        // The estimate jumps ten seconds ahead: after one second, a tenth of one is made good.
+        // The estimate jumps ten seconds ahead. After one second, a tenth of a second has been corrected.
         assert_eq!(stamper.stamp(&estimate(10 * SECOND), Monotonic(SECOND)), Stamp(SECOND + SECOND / 10));
-        // Back again: the clock goes on, slower.
+        // The estimate jumps back. The stamps keep advancing, but more slowly.
         assert_eq!(stamper.stamp(&estimate(0), Monotonic(2 * SECOND)), Stamp(2 * SECOND));
-        // Many small steps are worth as much as one large one.
+        // Many short intervals allow as much correction as one long interval.
         for step in 1..=1_000 {
             stamper.stamp(&estimate(10 * SECOND), Monotonic(2 * SECOND + step * 1_003));
         }
@@ -88,12 +92,12 @@ mod tests {
     }
 
     #[test]
-    fn the_clock_meets_a_last_stamp_ahead_of_it_at_half_pace() {
+    fn time_runs_at_half_speed_until_the_clock_reaches_the_last_stamp() {
         let mut stamper = Stamper::new(&estimate(0), Monotonic(0), Stamp(10 * SECOND));
         let mut stamp = |now| stamper.stamp(&estimate(0), Monotonic(now)).0;
         assert_eq!(stamp(0), 10 * SECOND);
         assert_eq!(stamp(4 * SECOND), 12 * SECOND);
-        // An odd microsecond is not lost.
+        // Halving the elapsed time does not lose odd microseconds.
         assert_eq!(stamp(4 * SECOND + 1), 12 * SECOND);
         assert_eq!(stamp(4 * SECOND + 2), 12 * SECOND + 1);
         assert_eq!(stamp(20 * SECOND), 20 * SECOND);
@@ -101,21 +105,21 @@ mod tests {
     }
 
     #[test]
-    fn once_clocks_that_were_behind_are_right_time_has_its_pace_again() {
+    fn full_speed_resumes_once_lagging_clocks_are_corrected() {
         const HOUR: i64 = 3_600 * SECOND;
         let (behind, right) = (estimate(8 * HOUR), estimate(10 * HOUR));
         let mut stamper = Stamper::new(&behind, Monotonic(0), Stamp(10 * HOUR));
         let mut stamp = |estimate, now| stamper.stamp(estimate, Monotonic(now)).0 - 10 * HOUR;
         assert_eq!([stamp(&behind, 0), stamp(&behind, 10 * SECOND)], [0, 5 * SECOND]);
-        assert_eq!(stamp(&right, 10 * SECOND), 5 * SECOND, "it does not leap");
-        // What it is late by is made good as any correction is.
+        assert_eq!(stamp(&right, 10 * SECOND), 5 * SECOND, "the stamp does not jump");
+        // The remaining lag is slewed away like any other correction.
         assert_eq!(stamp(&right, 20 * SECOND), 16 * SECOND);
         assert_eq!(stamp(&right, 70 * SECOND), 70 * SECOND);
     }
 
     proptest! {
         #[test]
-        fn stamps_never_go_back_and_run_at_a_sane_pace(
+        fn stamps_never_go_back_and_advance_at_a_bounded_rate(
             last in 0..1_000 * SECOND,
             steps in prop::collection::vec((0..10 * SECOND, -3_600 * SECOND..3_600 * SECOND), 1..50),
         ) {
@@ -128,8 +132,8 @@ mod tests {
                 let stamp = stamper.stamp(&estimate(offset), Monotonic(now));
                 let gone = stamp.0 - before.0;
                 prop_assert!(gone >= 0);
-                prop_assert!(gone <= passed + passed / 10 + 1, "{} in {}", gone, passed);
-                prop_assert!(gone >= passed / 2 - passed / 20 - 1 , "{} in {}", gone, passed);
+                prop_assert!(gone <= passed + passed / 10 + 1, "stamps advanced {} us in {} us", gone, passed);
+                prop_assert!(gone >= passed / 2 - passed / 20 - 1 , "stamps advanced {} us in {} us", gone, passed);
                 before = stamp;
             }
         }

@@ -1,16 +1,16 @@
-//! The disk as everything below the node sees it: one data directory, injected.
+//! The disk abstraction: one data directory, injected into the node's storage code.
 //!
-//! All input and output is plain synchronous code in a *job*, and [`Disk::run`] is the only way to run one. The real disk
-//! runs a job on a thread of its own, so no async worker ever blocks; the in-memory twin runs it where it stands, after a
-//! delay in virtual time, so that a simulation needs no thread. A job once begun runs to its end, also when the future
-//! that waits for it is dropped.
+//! All I/O is ordinary synchronous code inside a *job*, and jobs run only through a [`Disk`]. The real disk runs each
+//! job on a separate thread, so that async workers never block. The in-memory disk runs it inline after a delay in
+//! virtual time, so that a simulation needs no threads. A job that has started runs to completion, even if the future
+//! that awaits it is dropped.
 //!
-//! What a caller may lean on, because the twin takes everything else away at a crash:
+//! Callers may rely only on the following guarantees. The in-memory disk can lose anything else in a crash.
 //!
 //! ```text
-//!  bytes of a file          durable after File::sync            (a failed sync: never again durable, do not retry)
+//!  bytes of a file          durable after File::sync            (after a failed sync, never durable: do not retry)
 //!  create, rename, remove   durable after Files::sync_dir       (in the order they were made, per directory)
-//!  a write                  changes no byte outside its range   (a torn one may leave anything inside it)
+//!  a write                  changes no byte outside its range   (a torn write may leave anything inside it)
 //! ```
 
 pub mod memory;
@@ -30,13 +30,13 @@ pub use memory::MemoryDisk;
 pub use real::RealDisk;
 pub use torn::torn;
 
-/// What is left to do where nothing else would help.
+/// The remedy for disk errors that have no more specific one.
 const REPLACE: &str = "replace the disk";
 
-/// What an operator has to do about an error of the disk, as an order without its full stop.
+/// Returns what an operator should do about a disk error, as an imperative phrase without a final period.
 pub fn remedy(error: &io::Error) -> &'static str {
     match error.kind() {
-        _ if is_lack_of_room(error) => "make room on the disk",
+        _ if is_lack_of_room(error) => "free up disk space",
         io::ErrorKind::ReadOnlyFilesystem | io::ErrorKind::PermissionDenied => {
             "let the node write to its data directory"
         }
@@ -49,28 +49,28 @@ pub fn remedy(error: &io::Error) -> &'static str {
     }
 }
 
-/// Whether nothing but another disk helps: what was to be read is lost.
+/// Returns true if the error means that the data is lost, so that only replacing the disk helps.
 pub(crate) fn is_loss(error: &io::Error) -> bool {
     remedy(error) == REPLACE
 }
 
-/// Whether all that is missing is room on the disk.
+/// Returns true if the error means that the disk is full or a quota is exceeded.
 pub(crate) fn is_lack_of_room(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// An error where there is no room for so many bytes more: what cannot fit is not begun, as it would take the last of the room from others
-/// until it had failed.
+/// Fails with `StorageFull` unless `bytes` bytes are free. Call this before a large write: a write that cannot fit
+/// would take the remaining space from other writers until it failed.
 pub(crate) fn look_for_room(files: &dyn Files, bytes: u64) -> io::Result<()> {
     let free = files.space()?.free;
     if free >= bytes {
         return Ok(());
     }
-    let problem = format!("no space left on the disk for {bytes} bytes, only for {free}");
+    let problem = format!("no space left on the disk for {bytes} bytes: only {free} are free");
     Err(io::Error::new(io::ErrorKind::StorageFull, problem))
 }
 
-/// What came of it; nothing where that to which it was done is not there.
+/// Maps a `NotFound` error to the default value, and passes any other result through.
 pub(crate) fn if_there<T: Default>(done: io::Result<T>) -> io::Result<T> {
     match done {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
@@ -78,67 +78,67 @@ pub(crate) fn if_there<T: Default>(done: io::Result<T>) -> io::Result<T> {
     }
 }
 
-/// A part of the work that touches files, run in one go.
+/// A unit of synchronous file I/O that runs to completion.
 pub type Job = Box<dyn FnOnce(&dyn Files) + Send>;
 
-/// Something that runs jobs on a data directory.
+/// An executor of jobs on a data directory.
 #[async_trait]
 pub trait Device: Send + Sync + fmt::Debug {
-    /// Runs the job to its end. An error means that it may not have been run.
+    /// Runs the job to completion. After an error, the job may not have run.
     async fn submit(&self, job: Job) -> io::Result<()>;
-    /// Begins a long job, which leaves the processor to others first; it may return before that has ended.
+    /// Starts a long job at low CPU priority. May return before the job has finished.
     async fn submit_at_leisure(&self, job: Job) -> io::Result<()> {
         self.submit(job).await
     }
 }
 
-/// The files of one data directory. Paths are relative to it, with `/` between their parts.
+/// The file operations of one data directory. Paths are relative to that directory and use `/` as the separator.
 pub trait Files: Send + Sync {
-    /// Creates a file for reading and writing; an error if the path is taken.
+    /// Creates a file for reading and writing. Fails if the path exists.
     fn create(&self, path: &str) -> io::Result<Box<dyn File>>;
-    /// Opens a file that is there; for writing too, unless the disk was opened to be read only.
+    /// Opens an existing file for reading and, unless the disk is read-only, for writing.
     fn open(&self, path: &str) -> io::Result<Box<dyn File>>;
-    /// The names in a directory, sorted. A directory that is not there is an error.
+    /// Returns the sorted names in a directory. Fails if the directory does not exist.
     fn list(&self, dir: &str) -> io::Result<Vec<String>>;
-    /// Gives a file another name in the same directory, atomically; what had that name is gone.
+    /// Atomically renames a file within its directory, replacing any file with the new name.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
-    /// Takes a file's name away. Those who have it open may still read it.
+    /// Unlinks a file. Open handles can still read it.
     fn remove(&self, path: &str) -> io::Result<()>;
-    /// Creates a directory; nothing happens if it is there.
+    /// Creates a directory unless it already exists.
     fn make_dir(&self, dir: &str) -> io::Result<()>;
     /// Makes all creates, renames and removes in this directory durable. `""` is the data directory itself.
     fn sync_dir(&self, dir: &str) -> io::Result<()>;
-    /// How much room there is.
+    /// Returns the free and the total disk space.
     fn space(&self) -> io::Result<Space>;
 }
 
 /// An open file.
 pub trait File: Send + Sync {
-    /// Its length in bytes.
+    /// Returns the file's length in bytes.
     fn len(&self) -> io::Result<u64>;
-    /// Whether it has no byte.
+    /// Returns true if the file is empty.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
-    /// Reads from a place on, until the buffer is full or the file ends; how many bytes it were. Where the disk cannot read on, what stands
-    /// before that is in the buffer all the same.
+    /// Reads from offset `at` until the buffer is full or the file ends, and returns the number of bytes read. After a
+    /// read error, the buffer still holds the bytes before the failing offset.
     fn read_at(&self, at: u64, into: &mut [u8]) -> io::Result<usize>;
-    /// Writes all bytes at a place; the file grows as needed.
+    /// Writes all of `bytes` at offset `at`, extending the file if necessary.
     fn write_at(&self, at: u64, bytes: &[u8]) -> io::Result<()>;
-    /// Makes all that was written to this file durable, and its length.
+    /// Makes all earlier writes to this file, and its length, durable.
     fn sync(&self) -> io::Result<()>;
-    /// Syncs, and has what is read from now on come from the disk: where a sync has failed before, the system goes on showing what that
-    /// was to cover, and no later sync brings it to the disk.
+    /// Syncs the file and drops its cached pages, so that later reads come from the disk. After a failed sync, the page
+    /// cache keeps serving the unsynced data, although no later sync will write it.
     fn settle(&self) -> io::Result<()>;
-    /// Who writes a long file that nobody waits for calls this after every block: it returns after it has left disk and processor to
-    /// others for as long as the writer had them since the last call.
+    /// Throttles a long background write; call it after every block. Sleeps for as long as the caller has worked since
+    /// the previous call, which leaves the disk and the CPU to other work.
     fn pause(&self) {}
 
-    /// Makes the file exactly that long.
+    /// Truncates or extends the file to `len` bytes.
     fn set_len(&self, len: u64) -> io::Result<()>;
 
-    /// Makes a new file `len` bytes long, each a zero that is really written, and durable: later writes and syncs within
-    /// it change no metadata. `at_leisure` is for a file that nobody waits for yet.
+    /// Preallocates a new file by writing and syncing `len` zero bytes, so that later writes and syncs within that
+    /// range change no metadata. Set `in_background` to throttle the work if no caller is waiting for the file yet.
     fn fill(&self, len: u64, at_leisure: bool) -> io::Result<()> {
         static ZEROS: [u8; 1 << 16] = [0; 1 << 16];
         let mut at = 0;
@@ -156,36 +156,36 @@ pub trait File: Send + Sync {
         self.sync()
     }
 
-    /// Reads exactly that many bytes; an error if the file ends before.
+    /// Reads exactly `len` bytes at offset `at`. Fails if the file ends first.
     fn read_exact_at(&self, at: u64, len: usize) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; len];
         match self.read_at(at, &mut bytes)? {
             read if read == len => Ok(bytes),
-            read => Err(io::Error::new(io::ErrorKind::UnexpectedEof, format!("{read} bytes where {len} should be"))),
+            read => Err(io::Error::new(io::ErrorKind::UnexpectedEof, format!("short read: got {read} of {len} bytes"))),
         }
     }
 }
 
-/// Room on the disk, in bytes.
+/// Disk space, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Space {
-    /// What may still be written.
+    /// The space that is available for writing.
     pub free: u64,
-    /// What the disk holds in all.
+    /// The disk's total capacity.
     pub total: u64,
 }
 
-/// A handle on the disk; cheap to clone. The data directory stays locked for this process until the last one is gone.
+/// A handle to the disk; cheap to clone. The data directory stays locked until the last handle is dropped.
 #[derive(Clone, Debug)]
 pub struct Disk(Arc<dyn Device>);
 
 impl Disk {
-    /// A disk made of any device.
+    /// Creates a handle that runs its jobs on `device`.
     pub fn new(device: impl Device + 'static) -> Self {
         Disk(Arc::new(device))
     }
 
-    /// Runs a job and gives back what it returned.
+    /// Runs a job and returns its result.
     pub async fn run<T: Send + 'static>(
         &self,
         job: impl FnOnce(&dyn Files) -> io::Result<T> + Send + 'static,
@@ -195,7 +195,8 @@ impl Disk {
         result.await
     }
 
-    /// The same for a long job that nobody waits for, such as writing a snapshot: others have the processor first.
+    /// Like [`run`](Self::run), but at low CPU priority. Use it for long jobs that are not urgent, such as writing a
+    /// snapshot.
     pub async fn run_at_leisure<T: Send + 'static>(
         &self,
         job: impl FnOnce(&dyn Files) -> io::Result<T> + Send + 'static,
@@ -206,15 +207,15 @@ impl Disk {
     }
 }
 
-/// The job, and what will tell how it ended.
+/// Wraps a closure as a [`Job`], and returns the job with a future for the closure's result.
 fn with_result<T: Send + 'static>(
     job: impl FnOnce(&dyn Files) -> io::Result<T> + Send + 'static,
 ) -> (Job, impl Future<Output = io::Result<T>>) {
     let (sender, receiver) = oneshot::channel();
     let job = move |files: &dyn Files| {
-        // Nobody listens any more if the caller was dropped; the work is done all the same.
+        // The send fails if the caller's future was dropped. The job has run regardless.
         let _ = sender.send(job(files));
     };
-    let result = async { receiver.await.map_err(|_| io::Error::other("a job on the disk ended without a result"))? };
+    let result = async { receiver.await.map_err(|_| io::Error::other("a disk job ended without a result"))? };
     (Box::new(job), result)
 }

@@ -1,6 +1,6 @@
-//! The real disk: a directory of the operating system, locked for one process.
+//! The real disk: an operating system directory, locked for use by one process.
 //!
-//! Jobs run on tokio's threads for blocking work. This file and the control store's are the only ones that may block.
+//! Jobs run on tokio's blocking threads. Only this file and the control store may block.
 
 use std::fs;
 use std::io;
@@ -17,7 +17,7 @@ use super::{Device, Disk, File, Files, Job, Space};
 use crate::caps;
 use crate::locked;
 
-/// The file in the data directory whose lock says that a process is using it.
+/// The name of the lock file in the data directory. The process that uses the directory holds the lock.
 pub const LOCK: &str = "LOCK";
 
 /// A data directory on a real disk.
@@ -28,13 +28,13 @@ pub struct RealDisk(Arc<Directory>);
 struct Directory {
     root: PathBuf,
     read_only: bool,
-    /// Locked for as long as it is open.
+    /// The lock file. Closing it releases the lock.
     _lock: fs::File,
 }
 
 struct RealFile {
     file: fs::File,
-    /// When whoever writes it at leisure paused last.
+    /// The end of the previous call to `pause`, for throttling background writes.
     busy_since: Mutex<Option<Instant>>,
 }
 
@@ -45,18 +45,18 @@ impl RealFile {
 }
 
 impl RealDisk {
-    /// Opens a data directory, creating it if need be, and locks it.
+    /// Opens and locks a data directory, creating it if necessary.
     ///
     /// # Errors
-    /// The directory cannot be made or written, or another process holds its lock.
+    /// Fails if the directory cannot be created or written, or if another process holds its lock.
     pub async fn open(root: impl Into<PathBuf>) -> io::Result<Disk> {
         Self::open_with(root.into(), false).await
     }
 
-    /// Opens the data directory of a stopped node, to look and not to touch.
+    /// Opens the data directory of a stopped node for reading only.
     ///
     /// # Errors
-    /// It is no data directory, or the node is still running.
+    /// Fails if `root` is not a data directory, or if the node is still running.
     pub async fn open_read_only(root: impl Into<PathBuf>) -> io::Result<Disk> {
         Self::open_with(root.into(), true).await
     }
@@ -67,17 +67,17 @@ impl RealDisk {
     }
 }
 
-/// Lets this process have as many files open as it may, and says how many those are.
+/// Raises this process's limit on open files to the hard limit, and returns the resulting limit.
 pub(crate) fn allow_files() -> usize {
     let limit = getrlimit(Resource::Nofile);
-    // Where it is not allowed, what is allowed has to do.
+    // If the limit cannot be raised, the current one has to suffice.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
     getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize)
 }
 
 impl Directory {
     fn open(root: PathBuf, read_only: bool) -> io::Result<Self> {
-        // A log has a file for each segment, and whoever reads it has all of them open.
+        // The log has one file per segment, and a reader keeps all of them open.
         allow_files();
         let path = root.join(LOCK);
         let held = if read_only {
@@ -92,7 +92,7 @@ impl Directory {
                 let who = holder(&path).map(|pid| format!("process {pid}, ")).unwrap_or_default();
                 let root = root.display();
                 let problem =
-                    format!("{root} is in use by {who}a running node; stop it first, or give another data directory");
+                    format!("{root} is in use by {who}a running node; stop it first, or use another data directory");
                 io::Error::new(io::ErrorKind::ResourceBusy, problem)
             }
             fs::TryLockError::Error(e) => named(e, "lock", &path),
@@ -105,7 +105,7 @@ impl Directory {
         if path.components().all(|part| matches!(part, Component::Normal(_))) {
             Ok(self.root.join(path))
         } else {
-            Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{relative:?} leads out of the data directory")))
+            Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{relative:?} is outside the data directory")))
         }
     }
 
@@ -114,23 +114,26 @@ impl Directory {
     }
 }
 
-/// Locks a file, made if need be, for as long as it is open, and writes down that this process [holds](holder) it.
+/// Opens or creates a lock file, locks it until the returned file is closed, and records this process's ID in it for
+/// [`lock_holder`].
 ///
 /// # Errors
-/// It cannot be opened, or another process holds it.
+/// Fails if the file cannot be opened, or if another process holds the lock.
 pub fn hold(lock: &Path) -> Result<fs::File, fs::TryLockError> {
     let file = fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).open(lock);
     let file = file.map_err(fs::TryLockError::Error)?;
-    // One from before may be open to everybody, and who can open it can hold it. Where it is another user's, he decides.
+    // An existing lock file may be world-readable, and any user who can open it can lock it. This fails, harmlessly, if
+    // another user owns the file.
     let _ = file.set_permissions(fs::Permissions::from_mode(0o600));
     file.try_lock()?;
-    // Only for whoever is refused: it is the lock that counts, and a full disk may have no room for more.
+    // The process ID only improves the error that other processes report. The lock works without it, so a failed write
+    // (on a full disk, say) is ignored.
     let pid = format!("{}\n", std::process::id());
     let _ = file.set_len(0).and_then(|()| file.write_all_at(pid.as_bytes(), 0));
     Ok(file)
 }
 
-/// The process that holds a lock, as far as its file tells.
+/// Returns the process ID recorded in a lock file, if any.
 pub fn holder(lock: &Path) -> Option<u32> {
     fs::read_to_string(lock).ok()?.trim().parse().ok()
 }
@@ -144,12 +147,12 @@ impl Device for RealDisk {
 
     async fn submit_at_leisure(&self, job: Job) -> io::Result<()> {
         let directory = self.0.clone();
-        // A thread of its own, as one that has stepped back cannot step forward again.
-        let thread = std::thread::Builder::new().name("at-leisure".into()).spawn(move || {
+        // Use a dedicated thread, because a thread cannot raise its priority again after lowering it.
+        let thread = std::thread::Builder::new().name("disk-background".into()).spawn(move || {
             static TOLD: Once = Once::new();
             if let Err(error) = rustix::process::nice(caps::LEISURE_NICE) {
                 TOLD.call_once(|| {
-                    tracing::warn!(%error, "snapshots are written beside everything else, not behind it: no thread may step back");
+                    tracing::warn!(%error, "cannot lower the thread priority: snapshots are written at normal priority");
                 });
             }
             job(&*directory);
@@ -158,7 +161,7 @@ impl Device for RealDisk {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "this is the one place where waiting for the disk may block a thread")]
+#[expect(clippy::disallowed_methods, reason = "only the real disk may block a thread on I/O")]
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)
 }
@@ -181,7 +184,7 @@ impl Files for Directory {
         let path = self.path(dir)?;
         let mut names = Vec::new();
         for entry in fs::read_dir(&path).map_err(|e| named(e, "list", &path))? {
-            // A name that is not UTF-8 is none of ours.
+            // Skip names that are not UTF-8: the node never creates any.
             names.extend(entry?.file_name().into_string().ok());
         }
         names.sort();
@@ -246,14 +249,11 @@ impl File for RealFile {
 
     fn settle(&self) -> io::Result<()> {
         self.sync()?;
-        // What is synced, or never will be, is let go of.
+        // Drop the cached pages. They are either synced, or will never be because an earlier sync failed.
         Ok(rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed)?)
     }
 
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "this is the one place where waiting for the disk may block a thread"
-    )]
+    #[expect(clippy::disallowed_methods, reason = "only the real disk may block a thread on I/O")]
     fn pause(&self) {
         let mut since = locked(&self.busy_since);
         if let Some(since) = *since {
@@ -267,24 +267,26 @@ impl File for RealFile {
     }
 }
 
-/// The error with what was tried on which file.
+/// Adds the failed operation and the path to an error's message.
 fn named(error: io::Error, verb: &str, path: &Path) -> io::Error {
-    // That is not the file's fault, and only the number says so: there is no kind for it.
+    // "Too many open files" is unrelated to the path and has no `ErrorKind`. Wrapping the error would lose the errno
+    // that identifies it.
     if let Some(Errno::MFILE | Errno::NFILE) = Errno::from_io_error(&error) {
         return error;
     }
     io::Error::new(error.kind(), format!("cannot {verb} {}: {error}", path.display()))
 }
 
-/// Why a directory that was to be looked into has no lock file.
+/// Converts a failure to open the lock file of a read-only directory into an error that says why `root` is not a data
+/// directory.
 fn no_node(error: io::Error, root: &Path, lock: &Path) -> io::Error {
     let what = match (error.kind(), root.try_exists()) {
         (io::ErrorKind::NotFound, Ok(false)) => "does not exist",
         (io::ErrorKind::NotFound, _) => "holds no node",
-        (io::ErrorKind::NotADirectory, _) => "is no directory",
+        (io::ErrorKind::NotADirectory, _) => "is not a directory",
         _ => return named(error, "open", lock),
     };
-    io::Error::new(error.kind(), format!("{} {what}; name a node's data directory", root.display()))
+    io::Error::new(error.kind(), format!("{} {what}; specify a node's data directory", root.display()))
 }
 
 #[cfg(test)]
@@ -293,11 +295,11 @@ mod tests {
     use crate::disk::{is_loss, remedy};
 
     #[test]
-    fn too_many_open_files_are_no_loss() {
+    fn open_file_limit_and_full_disk_are_not_data_loss() {
         for (errno, told, lost) in [
             (Errno::MFILE, "raise the limit on open files", false),
             (Errno::NFILE, "raise the limit on open files", false),
-            (Errno::NOSPC, "make room", false),
+            (Errno::NOSPC, "free up disk space", false),
             (Errno::IO, "replace the disk", true),
         ] {
             let error = named(errno.into(), "open", Path::new("log/00000001.wal"));
@@ -307,7 +309,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_opens_a_data_directory_may_have_as_many_files_open_as_the_system_allows() {
+    async fn opening_a_data_directory_raises_the_open_file_limit() {
         let limit = getrlimit(Resource::Nofile);
         let fewer = limit.maximum.map_or(1 << 20, |most| most - 1);
         setrlimit(Resource::Nofile, Rlimit { current: Some(fewer), ..limit }).unwrap();
@@ -317,18 +319,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_data_directory_is_used_by_one() {
+    async fn open_rejects_missing_invalid_and_locked_directories() {
         let dir = tempfile::tempdir().unwrap();
         let refused = async |path: &Path| RealDisk::open_read_only(path).await.unwrap_err().to_string();
         let none = dir.path().join("none");
-        assert_eq!(refused(&none).await, format!("{} does not exist; name a node's data directory", none.display()));
+        assert_eq!(refused(&none).await, format!("{} does not exist; specify a node's data directory", none.display()));
         fs::create_dir(&none).unwrap();
-        let empty = format!("{} holds no node; name a node's data directory", none.display());
+        let empty = format!("{} holds no node; specify a node's data directory", none.display());
         assert_eq!(refused(&none).await, empty);
         let file = dir.path().join("file");
         fs::write(&file, "").unwrap();
         let said = refused(&file).await;
-        assert_eq!(said, format!("{} is no directory; name a node's data directory", file.display()));
+        assert_eq!(said, format!("{} is not a directory; specify a node's data directory", file.display()));
         let first = RealDisk::open(dir.path()).await.unwrap();
         let refused = RealDisk::open(dir.path()).await.unwrap_err();
         let holder = format!("in use by process {}, a running node", std::process::id());
@@ -338,11 +340,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lock_that_says_nothing_for_want_of_room_is_one_all_the_same() {
+    async fn lock_works_even_if_the_process_id_cannot_be_written() {
         use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
         use std::os::fd::AsRawFd as _;
         let dir = tempfile::tempdir().unwrap();
-        // Like a file on a full disk, it takes no byte.
+        // A write-sealed memfd rejects all writes, like a file on a full disk.
         let full = memfd_create("full", MemfdFlags::ALLOW_SEALING).unwrap();
         fcntl_add_seals(&full, SealFlags::WRITE).unwrap();
         std::os::unix::fs::symlink(format!("/proc/self/fd/{}", full.as_raw_fd()), dir.path().join(LOCK)).unwrap();
@@ -352,7 +354,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn files_are_written_and_read() {
+    async fn file_operations_work_and_stay_inside_the_data_directory() {
         let dir = tempfile::tempdir().unwrap();
         let disk = RealDisk::open(dir.path()).await.unwrap();
         disk.run(|files| {
@@ -382,7 +384,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn read_only_writes_nothing() {
+    async fn read_only_disk_rejects_file_creation() {
         let dir = tempfile::tempdir().unwrap();
         drop(RealDisk::open(dir.path()).await.unwrap());
         let disk = RealDisk::open_read_only(dir.path()).await.unwrap();

@@ -1,13 +1,13 @@
-//! What a loss of power leaves of a write that was not synced: anything within its range, sector by sector.
+//! Simulates a torn write: after a power failure, each sector of an unsynced write may hold anything.
 
 use rand::rngs::SmallRng;
 use rand::{Rng, RngExt};
 
-/// What a real disk writes or loses as one.
+/// Bytes that a real disk writes or loses atomically.
 const SECTOR: usize = 512;
 
-/// The pieces of a write that are on the disk afterwards, each with its place: some sectors as they were written, some with other
-/// bytes, some not at all.
+/// Returns the parts of an unsynced write that are on disk after a power failure, as (offset, bytes) pairs. Each sector
+/// is randomly kept, filled with garbage, or omitted.
 pub fn torn(at: usize, bytes: &[u8], random: &mut SmallRng) -> Vec<(usize, Vec<u8>)> {
     let (mut from, mut left) = (0, Vec::new());
     while from < bytes.len() {

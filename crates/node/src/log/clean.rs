@@ -1,17 +1,18 @@
-//! Freeing old segments, so that the log does not grow with time.
+//! Reclaims old segments, so that the log does not grow without bound.
 //!
-//! Only the oldest segment is ever freed: what is there is one run of numbers without a gap, and a gap means loss. A
-//! segment that nobody needs is unlinked. One that a few entries of a quiet group hold back is emptied by writing them
-//! again at the log's end. In what order is what keeps a crash at any point harmless:
+//! Only the oldest segment is ever freed, so the segment numbers on disk are contiguous and a gap means data loss. A
+//! segment without live entries is unlinked. A segment that is pinned by a few entries of a quiet group is first
+//! emptied by rewriting those entries at the end of the log. This order makes a crash at any point harmless:
 //!
 //! ```text
-//!   plan from memory ─► write again ─► all that waits in the queue ─► sync ─► unlink ─► sync the directory
-//!                       (live at the    (all that memory was
-//!                        plan)           ahead by at the plan)
+//!   plan from memory ─► rewrite entries ─► write all queued requests ─► sync ─► unlink ─► sync the directory
+//!                       (those live when    (every in-memory change
+//!                        planning)           that the plan relied on)
 //! ```
 //!
-//! Where the disk has no room for another segment, the log waits in the middle of the queue, and what is purged meanwhile would wait there,
-//! too: for the room that it could make. So that is written first: see [`make_room`](Writer::make_room).
+//! If the disk has no space for another segment, the writer stalls partway through the queue. Purge requests behind
+//! that point would then wait for the very space that they can free, so they are written out of order: see
+//! [`reclaim_oldest`](Writer::reclaim_oldest).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -27,17 +28,17 @@ use super::segment::DIR;
 use super::writer::Writer;
 use crate::caps;
 
-/// Entries of a group, and where they now stand.
+/// A group and the current locations of its entries that are to be rewritten.
 type Moved = (Arc<Group>, Vec<(EntryId, Place)>);
 
-/// What to do about the oldest segment.
+/// The next step in reclaiming the oldest segment.
 #[derive(Default)]
 pub(super) struct Cleaning {
-    /// Write these again.
+    /// Entries to rewrite at the end of the log.
     pub(super) moves: Vec<Moved>,
-    /// Unlink this one, after the next sync.
+    /// The segment to unlink after the next sync.
     pub(super) free: Option<SegmentId>,
-    /// There is something to do at once.
+    /// True if there is work to do now, so that the writer must not wait for requests.
     pub(super) busy: bool,
 }
 
@@ -50,7 +51,7 @@ impl Writer {
         if segment.live == 0 {
             return Cleaning { free: Some(oldest), busy: true, ..Cleaning::default() };
         }
-        // Emptying it is worth while if little is left in it, or if most of what the log takes is not needed.
+        // Rewriting pays off if at most a quarter of the segment is live, or if most of the log as a whole is dead.
         let (_, size, live) = self.shared.segments.totals();
         if segment.live * 4 > segment.size && size < 4 * (live + 2 * segment.size) {
             return Cleaning::default();
@@ -72,11 +73,12 @@ impl Writer {
         cleaning
     }
 
-    /// Puts entries of the oldest segment into the batch once more.
+    /// Adds copies of the oldest segment's live entries to the current batch.
     pub(super) async fn write_again(&mut self, moves: Vec<Moved>) -> Result<(), LogError> {
         for (group, places) in moves {
             let entries = match self.shared.read_places(group.id, places.clone()).await {
-                // While the log waited for room to write the first of them, all of them were purged, and the segment with them.
+                // While the writer waited for space for an earlier copy, these entries were purged and their segment
+                // was removed.
                 Err(LogError::Invalid { .. }) => return Ok(()),
                 entries => entries?,
             };
@@ -89,12 +91,14 @@ impl Writer {
         Ok(())
     }
 
-    /// Gives the oldest segment, which nobody needs, back while the log waits for room; whether it could. What says that all that stood in it
-    /// was purged goes to the end of the newest, where a place is kept for it, and so before entries that still wait: those that it covers are
-    /// passed over when they come.
+    /// Frees the oldest segment, which has no live entries, while the writer waits for disk space. Returns false if
+    /// that is not possible yet. The purge records that cover the segment go into the space reserved at the end of the
+    /// newest segment. They thus precede entries that are still queued; replay skips those of the entries that the
+    /// purge covers.
     ///
-    /// That place serves once, and logs of older versions have none. And what takes entries back cannot go before them: until it is written
-    /// nothing is given back, as the segments still say that those are there.
+    /// The reserved space can be used only once, and logs written by older versions have none. A truncation cannot move
+    /// ahead of queued entries in this way, so nothing is freed while one is queued: until it is written, the segments
+    /// still list the truncated entries as live.
     pub(super) async fn make_room(&mut self, oldest: SegmentId) -> Result<bool, LogError> {
         let unwritten = |group: &Arc<Group>| {
             let upto = group.lock().marks.purged?;
@@ -103,7 +107,8 @@ impl Writer {
         };
         let purged: Vec<(GroupId, EntryId)> = self.shared.all_groups().iter().filter_map(unwritten).collect();
         let end = u64::from(self.head.end) + (purged.len() * record_len(0)) as u64;
-        // Looked at last: what is to be taken back from now on goes after what was found.
+        // Check for truncations last, so that any truncation that this misses is ordered after the purges collected
+        // above.
         if end > self.head.size || self.shared.queue.retractions() != self.retractions {
             return Ok(false);
         }
@@ -115,12 +120,13 @@ impl Writer {
         Ok(true)
     }
 
-    /// Unlinks a segment that nobody needs. Entries that have just been written are in the newest, never in this one.
+    /// Starts unlinking a segment without live entries. Newly written entries are always in the newest segment, never
+    /// in this one.
     pub(super) async fn release(&mut self, segment: Option<SegmentId>) -> Result<(), LogError> {
         if self.unlinking.as_ref().is_some_and(|unlinking| unlinking.is_finished()) {
             self.unlinked().await?;
         }
-        // It may have gone while the log waited for room.
+        // The segment may already have been removed while the writer waited for disk space.
         let Some(segment) = segment.filter(|segment| self.shared.segments.remove(*segment)) else { return Ok(()) };
         let shared = self.shared.clone();
         self.unlinking = Some(tokio::spawn(async move {
@@ -135,11 +141,11 @@ impl Writer {
         Ok(())
     }
 
-    /// Waits until the segment that is being unlinked, if one is, has given its room back.
+    /// Waits for the unlink in progress, if any, to free its disk space.
     pub(super) async fn unlinked(&mut self) -> Result<(), LogError> {
         let Some(unlinking) = self.unlinking.take() else { return Ok(()) };
         unlinking.await.map_err(std::io::Error::other).map_err(LogError::disk("unlinking a segment"))??;
-        // A segment that could not be prepared may have its room by now.
+        // If preallocating the next segment failed for lack of space, discard that result so that it is retried.
         if self.shared.is_short.load(Ordering::Relaxed) {
             self.spare.take_if(|spare| spare.is_finished());
         }

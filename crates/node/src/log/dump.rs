@@ -1,4 +1,4 @@
-//! Reading a stopped node's log without changing it.
+//! Read-only access to the log of a stopped node.
 
 use bytes::Bytes;
 use quorate_core::{Batch, GroupId};
@@ -13,7 +13,7 @@ use crate::identity::Identity;
 use crate::raft::codec::from_log;
 use crate::raft::{Membership, Payload, Proposal};
 
-/// A log as its files have it. What an interrupted write left at its end is left alone, and not shown.
+/// A read-only view of a log on disk. A torn write at the end of the log is neither removed nor returned.
 pub struct LogDump {
     disk: Disk,
     identity: Identity,
@@ -21,45 +21,47 @@ pub struct LogDump {
 }
 
 impl LogDump {
-    /// Reads the log of a data directory that no node uses; none if there is no log.
+    /// Reads the log of a data directory that is not in use. Returns `None` if the directory has no log.
     ///
     /// # Errors
-    /// The log is damaged or of a newer version, or the disk fails.
+    /// Fails if the log is corrupt or has a newer format, or if the disk fails.
     pub async fn open(disk: Disk) -> Result<Option<LogDump>, LogError> {
         let loaded = disk.run(|files| Ok(load(files, None))).await.map_err(LogError::disk("reading the log"))??;
         Ok(loaded.and_then(|loaded| Some(LogDump { disk, identity: loaded.identity?, loaded: loaded.into() })))
     }
 
-    /// What can be read of that node's log, where nobody else has what it holds: of a damaged one, what stands before the damage; with what
-    /// that is. Of a group, entries may be missing in the middle: those that were written again further on.
+    /// Reads as much as possible of a log that may be corrupt, for salvaging data that no other node has. Returns the
+    /// records before the corruption, and the error that describes it. A group may lack entries in the middle of its
+    /// range if they had been rewritten to a later part of the log.
     ///
     /// # Errors
-    /// The log is another node's or of a newer version, or what keeps it from being read can be mended.
+    /// Fails if the log belongs to another node or has a newer format, or if the operator can fix the cause of a read
+    /// error.
     pub async fn open_damaged(disk: Disk, identity: Identity) -> Result<(LogDump, Option<LogError>), LogError> {
         let loaded = disk.run(move |files| Ok(load_damaged(files, identity))).await;
         let (loaded, damage) = loaded.map_err(LogError::disk("reading the log"))??;
         Ok((LogDump { disk, identity, loaded: loaded.into() }, damage))
     }
 
-    /// Whose log it is.
+    /// Returns the cluster and the node that the log belongs to.
     pub fn identity(&self) -> Identity {
         self.identity
     }
 
-    /// Every group of the log, with its marks.
+    /// Returns every group in the log, with its marks.
     pub fn groups(&self) -> Vec<(GroupId, Marks)> {
         self.loaded.replay.groups.iter().map(|(id, group)| (*id, group.marks)).collect()
     }
 
-    /// Bytes that an interrupted write left after the last record.
+    /// Returns the number of bytes that a torn write left after the last record.
     pub fn torn_bytes(&self) -> u64 {
         self.loaded.torn.map_or(0, |(from, upto)| upto - u64::from(from))
     }
 
-    /// The entries of a group from an index on, at most `count` of them; none where there are no more.
+    /// Returns up to `count` entries of a group, starting at index `from`. The result is empty if there are no more.
     ///
     /// # Errors
-    /// The disk fails.
+    /// Fails if the disk fails.
     pub async fn entries(&self, group: GroupId, from: u64, count: usize) -> Result<Vec<Entry>, LogError> {
         let loaded = self.loaded.clone();
         let read = self.disk.run(move |_| {
@@ -76,23 +78,23 @@ impl LogDump {
     }
 }
 
-/// What an entry of the log says.
+/// The decoded payload of a log entry.
 #[derive(Clone, Debug)]
 pub enum Dumped {
-    /// Nothing: a leader's first entry.
+    /// A blank entry, which a leader appends at the start of its term.
     Blank,
-    /// Voters and learners.
+    /// A new set of voters and learners.
     Membership(Membership),
-    /// A shard's commands.
+    /// A batch of commands for a shard.
     Batch(Batch),
-    /// A command to the control group, encoded.
+    /// A control group command, still encoded.
     Control(Bytes),
 }
 
-/// Decodes an entry of a group.
+/// Decodes the payload of an entry of `group`.
 ///
 /// # Errors
-/// What cannot be decoded, and why: it was written by a newer version.
+/// Returns a description of the problem if the payload cannot be decoded, typically because a newer version wrote it.
 pub fn decode(group: GroupId, entry: Entry) -> Result<Dumped, String> {
     let id = entry.id;
     let entry = from_log(entry).map_err(|error| format!("entry {id} of {group}: {error}"))?;

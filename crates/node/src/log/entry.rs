@@ -1,26 +1,26 @@
-//! What the log holds for a group, in the log's own words: bytes with a term and an index, votes, marks.
+//! The log's own types for a group's entries and votes. An entry is opaque bytes with a term and an index.
 //!
-//! Nothing here knows openraft or the core's commands.
+//! These types are independent of openraft and of the core's commands.
 
 use std::fmt;
 
 use bytes::Bytes;
 use quorate_core::{Index, NodeId, Term};
 
-/// Where an entry stands and who proposed it.
+/// Identifies a log entry by its term and index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EntryId {
-    /// The term of the leader that proposed it.
+    /// The term of the leader that proposed the entry.
     pub term: Term,
-    /// Its place in the group's log.
+    /// The entry's position in the group's log.
     pub index: Index,
 }
 
-/// What an entry's payload is. The numbers are permanent.
+/// The type of an entry's payload. The numeric values are stored on disk and must never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum EntryKind {
-    /// Nothing: a leader's first entry.
+    /// No payload. A leader appends a blank entry at the start of its term.
     Blank = 0,
     /// A proposal's bytes.
     Proposal = 1,
@@ -31,27 +31,27 @@ pub enum EntryKind {
 /// One entry of a group's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Its term and index.
+    /// The entry's term and index.
     pub id: EntryId,
-    /// What the payload is.
+    /// The type of the payload.
     pub kind: EntryKind,
     /// The payload.
     pub payload: Bytes,
 }
 
-/// A vote: whom this node took for the leader of a term.
+/// A persisted Raft vote: the node that this node supports as the leader of a term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ballot {
     /// The term.
     pub term: Term,
     /// The candidate, or the leader.
     pub node: NodeId,
-    /// Whether a quorum has granted it.
+    /// True if a quorum has granted the vote, which makes `node` the leader.
     pub committed: bool,
 }
 
 impl EntryId {
-    /// The entry of that term and index.
+    /// Creates an ID from a term and an index.
     pub fn new(term: u64, index: u64) -> Self {
         EntryId { term: Term(term), index: Index(index) }
     }

@@ -1,4 +1,4 @@
-//! What can be wrong with the log, and what to do about each.
+//! Errors of the write-ahead log. Each message tells the operator what to do.
 
 use std::io;
 use std::sync::Arc;
@@ -7,78 +7,79 @@ use quorate_core::GroupId;
 
 use crate::identity::Identity;
 
-/// Why the log cannot be opened, or cannot go on. Clones are cheap: the same error goes to everyone who waits.
+/// An error that prevents the log from opening or from continuing. Cheap to clone, because every waiting caller
+/// receives the same error.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LogError {
-    /// The disk refused. After a failed write or sync nothing more is written: the node has to stop.
+    /// A disk operation failed. The log writes nothing after a failed write or sync, so the node must stop.
     #[error(
-        "the log's disk failed ({what}): {source}; the node stops: {}, then start it again",
+        "disk error in the write-ahead log while {what}: {source}; the node stops: {}, then restart it",
         crate::disk::remedy(source)
     )]
     Disk {
-        /// What was tried.
+        /// The operation that failed.
         what: &'static str,
-        /// What the operating system said.
+        /// The operating system's error.
         source: Arc<io::Error>,
     },
-    /// A record is bad that is known to have been on disk.
+    /// A record that is known to have been synced is corrupt.
     #[error(
-        "{file} is damaged at byte {offset} ({why}), in a part that had reached the disk: this node may have forgotten \
-         what it acknowledged, so it does not start. Do not repair the file: replace the node under a new id, \
-         the other replicas have what it held"
+        "{file} is corrupt at byte {offset} ({why}), in a part that had been synced: this node may have lost \
+         acknowledged data, so it will not start. Do not repair the file: replace the node under a new ID; the other \
+         replicas have its data"
     )]
     Rotten {
-        /// The segment, relative to the data directory.
+        /// The segment's path, relative to the data directory.
         file: String,
-        /// Where in it.
+        /// The byte offset of the corruption in the segment.
         offset: u64,
-        /// What is wrong there.
+        /// A description of the corruption.
         why: String,
     },
-    /// A file that should be there is not, or the records of a group do not fit together.
+    /// A segment file is missing, or a group's records are inconsistent.
     #[error(
-        "the log is incomplete: {what}. This node may have forgotten what it acknowledged, so it does not start: replace \
-         it under a new id, the other replicas have what it held"
+        "the log is incomplete: {what}. This node may have lost acknowledged data, so it will not start: replace it \
+         under a new ID; the other replicas have its data"
     )]
     Incomplete {
-        /// What is missing.
+        /// A description of the missing data.
         what: String,
     },
-    /// The file is of another node or another cluster.
+    /// The file belongs to another node or another cluster.
     #[error("{file} belongs to {found}, not to {expected}; give this node its own data directory")]
     Foreign {
-        /// The file, relative to the data directory.
+        /// The file's path, relative to the data directory.
         file: String,
-        /// Whose it is.
+        /// The identity recorded in the file.
         found: Identity,
-        /// Who asked.
+        /// The identity of the node that tried to open the file.
         expected: Identity,
     },
-    /// The file was written by a newer version, or is damaged where it says so.
+    /// A newer version wrote the file, or its version field is corrupt.
     #[error(
-        "{file} has format {found}, this version reads up to {known}; run a newer version of quorated; if none has ever run here, the \
-         file is damaged"
+        "{file} has format {found}, but this version supports formats up to {known}; run a newer version of quorated; \
+         if no newer version has ever run here, the file is corrupt"
     )]
     Newer {
-        /// The file, relative to the data directory.
+        /// The file's path, relative to the data directory.
         file: String,
-        /// Its format.
+        /// The file's format version.
         found: u32,
-        /// The newest format that is known here.
+        /// The newest format version that this program supports.
         known: u32,
     },
-    /// There is no log where there has to be one.
+    /// The data directory has no log, although the node has been a cluster member.
     #[error(
-        "the data directory holds no log, but this node has been a member: it may have forgotten what it acknowledged. \
-         Give it back its data directory, or replace it under a new id"
+        "the data directory has no log, but this node has been a cluster member: it may have lost acknowledged data. \
+         Put its original data directory back, or replace the node under a new ID"
     )]
     Missing,
-    /// The caller asked for what no log can hold.
+    /// The request would make the log inconsistent, or refers to purged entries.
     #[error("group {group}: {what}")]
     Invalid {
-        /// The group.
+        /// The group that the request was for.
         group: GroupId,
-        /// What is wrong with the call.
+        /// The reason why the request is invalid.
         what: String,
     },
     /// The log was closed.
@@ -91,7 +92,7 @@ impl LogError {
         move |source| LogError::Disk { what, source: Arc::new(source) }
     }
 
-    /// Whether all that is missing is room on the disk.
+    /// Returns true if the operation failed only because the disk is full.
     pub(crate) fn is_lack_of_room(&self) -> bool {
         matches!(self, LogError::Disk { source, .. } if crate::disk::is_lack_of_room(source))
     }

@@ -1,13 +1,13 @@
-//! One group's part of the log in memory: its marks, where each of its entries stands, and the newest ones themselves.
+//! The in-memory state of one group's log: its marks, the location of each entry, and a cache of the newest entries.
 //!
 //! ```text
-//!   purged │ slots ────────────────────────────────► last      one for each entry that is there
-//!          │                     tail ─────────────► last      the newest entries, for reads
-//!          │                            not written ► last     in the tail until they are in a segment
+//!   purged │ slots ────────────────────────────────► last      one location per live entry
+//!          │                     tail ─────────────► last      the newest entries, cached for reads
+//!          │                            not written ► last     pinned in the tail until written to a segment
 //! ```
 //!
-//! Memory is ahead of the segments: a call changes it at once and queues the record. An entry leaves the tail only once it
-//! is in a segment and synced.
+//! Memory is ahead of the segments: each call updates memory immediately and queues the record. An entry is evicted
+//! from the tail only after it has been written to a segment and synced.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -22,7 +22,7 @@ use super::replay::{Place, ReplayedGroup};
 use crate::caps;
 use crate::locked;
 
-/// A group and its state.
+/// A group's ID and its in-memory log state.
 #[derive(Debug)]
 pub(crate) struct Group {
     pub(crate) id: GroupId,
@@ -32,9 +32,9 @@ pub(crate) struct Group {
 #[derive(Debug, Default)]
 pub(crate) struct GroupState {
     pub(crate) marks: Marks,
-    /// From `marks.first` to `marks.last`.
+    /// One slot per entry from `marks.first` to `marks.last`.
     slots: VecDeque<Slot>,
-    /// The last few of them.
+    /// The newest entries, with their payloads.
     tail: VecDeque<Entry>,
     tail_bytes: usize,
     bytes: u64,
@@ -43,26 +43,27 @@ pub(crate) struct GroupState {
 #[derive(Clone, Copy, Debug)]
 struct Slot {
     term: Term,
-    /// Bytes of its record.
+    /// The length of the entry's record, in bytes.
     len: u32,
-    /// No segment while it is not written.
+    /// The segment that holds the entry. `None` until the entry is written.
     segment: Option<SegmentId>,
     offset: u32,
 }
 
-// Memory takes little of what a log may grow by until the next snapshot, also where the deque has room for as many again.
+// A slot's memory must be a small fraction of what its entry counts toward the snapshot threshold, even if the deque
+// has twice the capacity that it needs.
 const _: () = assert!(40 * size_of::<Slot>() as u64 <= caps::LOG_ENTRY);
 
-/// Bytes of records in segments: one sum for each run of records of one segment.
+/// Record bytes per segment, with one sum for each run of consecutive records in the same segment.
 #[derive(Debug, Default)]
 pub(crate) struct Runs(pub(crate) Vec<(SegmentId, u64)>);
 
-/// How to get an entry.
+/// The source from which an entry can be read.
 #[derive(Debug)]
 pub(crate) enum Source {
-    /// Here it is.
+    /// The entry is cached in memory.
     Tail(Entry),
-    /// It stands in a segment.
+    /// The entry must be read from a segment.
     Segment(EntryId, Place),
 }
 
@@ -101,26 +102,26 @@ impl Runs {
 }
 
 impl GroupState {
-    /// Bytes of all entries that are there, as they stand in the log.
+    /// Returns the total size of the live entries' records, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Bytes of the entries of that range that are there, and [`caps::LOG_ENTRY`] for each.
+    /// Returns the size of the live entries in `range`, plus a fixed overhead of [`caps::LOG_ENTRY`] per entry.
     pub(crate) fn weight(&self, range: Range<u64>) -> u64 {
         let at = |index: u64| index.saturating_sub(self.marks.first.0).min(self.slots.len() as u64) as usize;
         let slots = self.slots.range(at(range.start.min(range.end))..at(range.end));
         slots.map(|slot| u64::from(slot.len) + caps::LOG_ENTRY).sum()
     }
 
-    /// Where its entries stand.
+    /// Returns the bytes that the live entries occupy in each segment.
     pub(crate) fn runs(&self) -> Runs {
         let mut runs = Runs::default();
         self.slots.iter().filter_map(Slot::place).for_each(|place| runs.add(place));
         runs
     }
 
-    /// Checks that these entries can follow what is there.
+    /// Checks that `entries` are consecutive, leave no gap after the last entry, and have not been purged.
     pub(crate) fn check_append(&self, entries: &[Entry]) -> Result<(), String> {
         let mut next = self.marks.next();
         for (place, entry) in entries.iter().enumerate() {
@@ -139,7 +140,8 @@ impl GroupState {
         Ok(())
     }
 
-    /// Adds entries that [`GroupState::check_append`] let pass, after what they replace was truncated.
+    /// Appends entries that passed [`GroupState::check_append`]. The caller must first truncate the entries that they
+    /// replace.
     pub(crate) fn append(&mut self, entries: &[Entry]) {
         for entry in entries {
             if self.marks.next().is_none() {
@@ -154,7 +156,7 @@ impl GroupState {
         }
     }
 
-    /// Takes back all entries after that one.
+    /// Removes all entries after `after`, and returns the segment bytes that they occupied.
     pub(crate) fn truncate(&mut self, after: Option<EntryId>) -> Runs {
         self.marks.truncate(after);
         let mut freed = Runs::default();
@@ -167,7 +169,7 @@ impl GroupState {
         freed
     }
 
-    /// Forgets all entries up to that one.
+    /// Removes all entries up to and including `upto`, and returns the segment bytes that they occupied.
     pub(crate) fn purge(&mut self, upto: EntryId) -> Runs {
         self.marks.purge(upto);
         let mut freed = Runs::default();
@@ -188,12 +190,12 @@ impl GroupState {
         }
     }
 
-    /// Whether that entry is there, or was before it was purged.
+    /// Returns true if the log contains entry `id`, or if its index has been purged.
     pub(crate) fn knows(&self, id: EntryId) -> bool {
         self.marks.purged.is_some_and(|purged| id.index <= purged.index) || self.term_at(id.index) == Some(id.term)
     }
 
-    /// Whether that entry may be there, or may have been before it was purged: no other is known to stand in its place.
+    /// Returns true unless entry `id` conflicts with a live entry or with the last purged entry.
     pub(crate) fn allows(&self, id: EntryId) -> bool {
         match (self.term_at(id.index), self.marks.purged) {
             (Some(term), _) => id.term == term,
@@ -204,7 +206,7 @@ impl GroupState {
         }
     }
 
-    /// The term of the entry of that index, if it is there.
+    /// Returns the term of the live entry at `index`, if any.
     pub(crate) fn term_at(&self, index: Index) -> Option<Term> {
         self.slot(index).and_then(|place| self.slots.get(place)).map(|slot| slot.term)
     }
@@ -213,7 +215,8 @@ impl GroupState {
         self.marks.holds(index).then(|| (index.0 - self.marks.first.0) as usize)
     }
 
-    /// The entry now stands at `place` instead of `from`; false if it is no longer there.
+    /// Changes the location of entry `id` from `from` to `location`. Returns false if the entry was removed or replaced
+    /// in the meantime.
     pub(crate) fn settle(&mut self, id: EntryId, from: Option<Place>, place: Place) -> bool {
         let slot = self.slot(id.index).and_then(|at| self.slots.get_mut(at));
         let same = |slot: &&mut Slot| slot.term == id.term && slot.len == place.len && slot.place() == from;
@@ -223,7 +226,8 @@ impl GroupState {
         true
     }
 
-    /// Lets the oldest entries of the tail go, down to so many bytes; those that are in no segment stay.
+    /// Evicts the oldest cached entries until the tail holds at most `budget` bytes. Entries that are not yet written
+    /// are never evicted.
     pub(crate) fn trim_tail(&mut self, budget: usize) {
         while self.tail_bytes > budget {
             let oldest = self.slots.len() - self.tail.len();
@@ -234,7 +238,7 @@ impl GroupState {
         }
     }
 
-    /// Where to get the entries of that range that are there, up to so many bytes of payload but at least one.
+    /// Returns the source of each live entry in `range`, up to `budget` bytes of records but at least one entry.
     pub(crate) fn find(&self, range: Range<u64>, budget: usize) -> Vec<Source> {
         let first = range.start.max(self.marks.first.0);
         let end = range.end.min(self.marks.next().map_or(0, |next| next.0));
@@ -258,7 +262,7 @@ impl GroupState {
         found
     }
 
-    /// The first entries that stand in that segment, up to so many bytes but at least one.
+    /// Returns the first live entries stored in `segment`, up to `budget` bytes but at least one entry.
     pub(crate) fn in_segment(&self, segment: SegmentId, budget: usize) -> Vec<(EntryId, Place)> {
         let mut found = Vec::new();
         let mut bytes = 0;

@@ -1,4 +1,4 @@
-//! The log as one group uses it.
+//! One Raft group's handle to the shared log.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,10 +16,10 @@ use super::record::{Record, decode, record_len};
 use super::replay::Place;
 use super::{Log, Shared};
 
-/// One group's log. Clones are the same one.
+/// One group's view of the log. Clones refer to the same log.
 ///
-/// One task at a time may change it, as Raft does; calls of several would be ordered as they come. Changes are visible to
-/// reads at once; they are durable when the call says so.
+/// Only one task at a time should modify the log, as Raft does; concurrent calls are applied in arrival order. Reads
+/// see a change immediately. Each method documents when its change is durable.
 #[derive(Clone, Debug)]
 pub struct GroupLog {
     log: Log,
@@ -31,44 +31,45 @@ impl GroupLog {
         GroupLog { log, group }
     }
 
-    /// The group.
+    /// Returns the group's ID.
     pub fn id(&self) -> GroupId {
         self.group.id
     }
 
-    /// The whole node's log.
+    /// Returns the node-wide log that this group is part of.
     pub fn log(&self) -> &Log {
         &self.log
     }
 
-    /// Vote, marks, and where the log begins and ends.
+    /// Returns the group's vote, its committed and purged positions, and the range of its entries.
     pub fn marks(&self) -> Marks {
         self.group.lock().marks
     }
 
-    /// Bytes that the group's entries take in the log; what a snapshot could free.
+    /// Returns the bytes that the group's entries occupy in the log, which is the most that a snapshot could free.
     pub fn bytes(&self) -> u64 {
         self.group.lock().bytes()
     }
 
-    /// What the entries with these indices count towards the next snapshot, in bytes; those that are not there count nothing.
+    /// Returns how many bytes the entries in `range` count toward the snapshot threshold. Missing entries count as
+    /// zero.
     pub fn weight(&self, range: Range<u64>) -> u64 {
         self.group.lock().weight(range)
     }
 
-    /// Whether the disk has no room for the log's next segment, and the oldest cannot go because of this group: it is to have a snapshot, and to
-    /// purge what that covers.
+    /// Returns true if the disk has no space for the next segment and this group has live entries in the oldest one.
+    /// The group should then take a snapshot and purge the entries that it covers.
     pub fn is_in_the_way(&self) -> bool {
         let oldest = self.shared().segments.oldest().filter(|_| self.log.is_short());
         oldest.is_some_and(|(oldest, _)| !self.group.lock().in_segment(oldest, 0).is_empty())
     }
 
-    /// Appends entries, and calls `done` once they are durable, in the order of the calls. Entries that are there already
-    /// from the first one's index on are replaced. Returns when there is room for them in the queue, not when they are
-    /// written.
+    /// Appends entries, replacing any existing entries from the first one's index on. Returns once the entries are
+    /// queued, which waits if the queue is full. Calls `done` once they are durable; callbacks run in the order of the
+    /// appends.
     ///
     /// # Errors
-    /// The entries cannot follow what is there, or the log has failed; then `done` is never called.
+    /// Fails if the entries do not continue the log, or if the log has failed. `done` is then never called.
     pub async fn append(&self, entries: Vec<Entry>, done: Done) -> Result<(), LogError> {
         let cost: usize = entries.iter().map(|entry| record_len(entry.payload.len())).sum();
         let cost = cost.min(self.shared().settings.queue_bytes);
@@ -95,10 +96,10 @@ impl GroupLog {
         Ok(())
     }
 
-    /// Saves a vote; it is durable, and seen by [`GroupLog::marks`], when this returns.
+    /// Saves a vote. When this returns, the vote is durable and visible in [`GroupLog::marks`].
     ///
     /// # Errors
-    /// The log has failed.
+    /// Fails if the log has failed.
     pub async fn save_vote(&self, ballot: Ballot) -> Result<(), LogError> {
         let (sender, receiver) = oneshot::channel();
         {
@@ -109,11 +110,11 @@ impl GroupLog {
         receiver.await.unwrap_or(Err(LogError::Closed))
     }
 
-    /// Notes that all up to there is committed. Durable before long, not at once: after a crash it may be an older mark. A
-    /// mark that covers what is not in this log is ignored.
+    /// Records that all entries up to `upto` are committed. The mark becomes durable asynchronously, so a crash may
+    /// revert it to an older one. The call is ignored if this log does not contain `upto`.
     ///
     /// # Errors
-    /// The log has failed.
+    /// Fails if the log has failed.
     pub fn save_committed(&self, upto: EntryId) -> Result<(), LogError> {
         let mut state = self.group.lock();
         if !state.knows(upto) || state.marks.committed.is_some_and(|committed| committed.index >= upto.index) {
@@ -126,8 +127,9 @@ impl GroupLog {
         Ok(())
     }
 
-    /// The first of these entries, which follow each other in the log of that term's leader, in whose place another one was committed
-    /// here. There is none as long as no disk forgets what the group had relied on.
+    /// Returns the first of `entries` that conflicts with an entry committed on this node. `entries` are consecutive
+    /// entries from the log of the leader of `term`. A conflict is possible only if disks have lost data that the group
+    /// relied on.
     pub fn refuted(&self, term: Term, entries: impl IntoIterator<Item = EntryId>) -> Option<EntryId> {
         let state = self.group.lock();
         if state.marks.vote.is_some_and(|vote| vote.term > term) {
@@ -137,15 +139,16 @@ impl GroupLog {
         entries.into_iter().take_while(|id| id.index <= committed.index).find(|id| !state.allows(*id))
     }
 
-    /// Takes nothing for committed any more but what a snapshot holds, until it is noted anew.
+    /// Clears the in-memory committed mark until it is saved again. Meanwhile only purged entries, which a snapshot
+    /// covers, count as committed.
     pub fn doubt_committed(&self) {
         self.group.lock().marks.committed = None;
     }
 
-    /// Takes back all entries after that one; all there are, if none is given.
+    /// Removes all entries after `after`, or all entries if `after` is `None`.
     ///
     /// # Errors
-    /// The log has failed.
+    /// Fails if the log has failed.
     pub fn truncate_after(&self, after: Option<EntryId>) -> Result<(), LogError> {
         self.truncate(&mut self.group.lock(), after)
     }
@@ -159,10 +162,11 @@ impl GroupLog {
         Ok(())
     }
 
-    /// Forgets all entries up to that one, which may lie beyond the last. Their disk space is freed before long.
+    /// Removes all entries up to and including `upto`, which may be beyond the last entry. Their disk space is freed
+    /// asynchronously.
     ///
     /// # Errors
-    /// The log has failed.
+    /// Fails if the log has failed.
     pub fn purge(&self, upto: EntryId) -> Result<(), LogError> {
         let mut state = self.group.lock();
         let queue = self.shared().queue.lock();
@@ -173,10 +177,10 @@ impl GroupLog {
         Ok(())
     }
 
-    /// Returns once all that was asked of this log before is durable.
+    /// Waits until all earlier requests to this log are durable.
     ///
     /// # Errors
-    /// The log has failed.
+    /// Fails if the log has failed.
     pub async fn flush(&self) -> Result<(), LogError> {
         let (sender, receiver) = oneshot::channel();
         {
@@ -187,11 +191,10 @@ impl GroupLog {
         receiver.await.unwrap_or(Err(LogError::Closed))
     }
 
-    /// The entries of that range of indexes that are there, in order and without a gap; as many as take `budget` bytes,
-    /// but one at least.
+    /// Returns the live entries in `range`, in order and without gaps, up to `budget` bytes but at least one entry.
     ///
     /// # Errors
-    /// The disk failed, or gave something else than was written: then the log has failed.
+    /// Fails if the disk fails or returns corrupt data. Either fails the whole log.
     pub async fn read(&self, range: Range<u64>, budget: usize) -> Result<Vec<Entry>, LogError> {
         loop {
             let found = self.group.lock().find(range.clone(), budget);
@@ -204,7 +207,7 @@ impl GroupLog {
                     let mut read = read.into_iter();
                     return Ok(found.into_iter().filter_map(|source| source.entry().or_else(|| read.next())).collect());
                 }
-                // It was purged while we were looking: look again.
+                // The entries' segment was removed after the lookup. Retry.
                 Err(LogError::Invalid { .. }) => {}
                 Err(error) => return Err(error),
             }
@@ -222,7 +225,7 @@ impl GroupLog {
 
 fn tell(sender: oneshot::Sender<Result<(), LogError>>) -> Done {
     Box::new(move |result| {
-        // Whoever asked may have gone away.
+        // The caller may have stopped waiting.
         let _ = sender.send(result);
     })
 }
@@ -238,7 +241,7 @@ impl Source {
 }
 
 impl Shared {
-    /// Reads entries from the segments, and checks them.
+    /// Reads entries from their segments and verifies them.
     pub(crate) async fn read_places(
         self: &Arc<Self>,
         group: GroupId,
@@ -269,7 +272,7 @@ impl Shared {
     }
 }
 
-/// The entry that stands there, if it is the one that was written there.
+/// Decodes the record in `bytes`, and verifies that it is entry `id` of `group`.
 pub(crate) fn checked(group: GroupId, id: EntryId, place: Place, bytes: Vec<u8>) -> Result<Entry, LogError> {
     let rotten = |why: &str| LogError::Rotten {
         file: place.segment.path(),
@@ -283,6 +286,6 @@ pub(crate) fn checked(group: GroupId, id: EntryId, place: Place, bytes: Vec<u8>)
             let upto = from + payload.len();
             Ok(Entry { id, kind, payload: Bytes::from(bytes).slice(from..upto) })
         }
-        _ => Err(rotten("another record stands there")),
+        _ => Err(rotten("found a different record than was written")),
     }
 }

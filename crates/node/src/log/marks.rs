@@ -1,53 +1,54 @@
-//! What is known of a group besides its entries: vote, committed and purged marks, where its log begins and ends.
+//! A group's log metadata: its vote, its committed and purged positions, and the range of its entries.
 //!
-//! Both the writer (so that each segment can begin with the state of every group) and the reader of a log (to find out
-//! what it says) follow the records with [`Marks::enter`]: one rule for both.
+//! The writer tracks the marks so that each segment can start with the state of every group, and replay rebuilds them
+//! when the log is opened. Both apply records with [`Marks::apply`], so they cannot disagree.
 
 use quorate_core::{Index, NodeId, Term};
 
 use super::entry::{Ballot, EntryId};
 use super::record::{Record, u64_at};
 
-/// A group's marks.
+/// A group's log metadata: its vote, its committed and purged positions, and the range of its entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Marks {
     /// The last vote.
     pub vote: Option<Ballot>,
-    /// All up to here is known to be committed.
+    /// The last entry that is known to be committed.
     pub committed: Option<EntryId>,
-    /// All up to here is gone.
+    /// The last purged entry. It and all earlier entries have been removed.
     pub purged: Option<EntryId>,
-    /// The first entry that is there, if any is.
+    /// The index of the first live entry, if there is one.
     pub first: Index,
-    /// The last entry that is there; the last purged one if none is.
+    /// The last live entry, or the last purged entry if no entry is live.
     pub last: Option<EntryId>,
 }
 
 impl Marks {
-    /// Where the next entry goes; any place will do in a group that never had one.
+    /// Returns the index of the next entry. Returns `None` if the log never had an entry, in which case it may start at
+    /// any index.
     pub fn next(&self) -> Option<Index> {
         self.last.map(|last| Index(last.index.0 + 1))
     }
 
-    /// Whether an entry of that index is there.
+    /// Returns true if the log has a live entry at `index`.
     pub fn holds(&self, index: Index) -> bool {
         self.first <= index && self.last.is_some_and(|last| index <= last.index)
     }
 
-    /// How many entries are there.
+    /// Returns the number of live entries.
     pub fn len(&self) -> u64 {
         self.last.map_or(0, |last| (last.index.0 + 1).saturating_sub(self.first.0))
     }
 
-    /// Whether no entry is there.
+    /// Returns true if the log has no live entries.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Follows a record.
+    /// Updates the marks for the next record in the log.
     ///
     /// # Errors
-    /// The record cannot follow what came before it.
+    /// Fails if the record is an entry that leaves a gap after the last one.
     pub(crate) fn enter(&mut self, record: &Record<'_>) -> Result<(), String> {
         match record {
             Record::Entry { id, .. } => return self.append(*id),
@@ -69,7 +70,7 @@ impl Marks {
                 self.last = Some(id);
             }
             Some(next) if next == id.index => self.last = Some(id),
-            // Written again, to free an old segment.
+            // A copy of an earlier entry, rewritten to free an old segment.
             Some(next) if id.index < next => {}
             Some(next) => return Err(format!("entry {id} where {next} comes next")),
         }
@@ -83,7 +84,8 @@ impl Marks {
     }
 
     pub(crate) fn purge(&mut self, upto: EntryId) {
-        // Of two entries of one place the later one was agreed on: a replica that had left may have noted the other.
+        // If two purged entries have the same index, the one with the later term was committed. A replica that had left
+        // the group may have recorded the other.
         if self.purged.is_some_and(|purged| (purged.index, purged.term) >= (upto.index, upto.term)) {
             return;
         }
@@ -107,16 +109,17 @@ impl Marks {
         };
         if shortened {
             self.last = after;
-            // What is taken back was not committed after all: the group has forgotten it.
+            // A truncated entry does not count as committed: the group has lost it.
             if self.committed.map(|committed| committed.index) > after.map(|after| after.index) {
                 self.committed = after;
             }
         }
-        // Where all is taken back, the next entry may stand before what was the first.
+        // If all entries were truncated, the next entry may have a lower index than the previous first one.
         self.first = self.first.min(self.next().unwrap_or_default());
     }
 
-    /// Whether a log can have come to these: what is there follows what is gone, and there is a place for another entry.
+    /// Returns true if a real log could have these marks: the live entries directly follow the purged ones, and the
+    /// next index does not overflow.
     fn is_possible(&self) -> bool {
         let has_next = |id: &EntryId| id.index.0 < u64::MAX;
         let numbers = [self.committed, self.purged, self.last].iter().flatten().all(has_next);
@@ -142,9 +145,9 @@ impl Marks {
         bytes
     }
 
-    /// Reads marks; none where no log can have come to them.
+    /// Decodes marks. Returns `None` if the input is too short or the marks are inconsistent.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        // Longer ones are of a later version, which adds at the end only.
+        // Longer input is accepted, because later versions only append fields.
         if bytes.len() < ENCODED {
             return None;
         }
@@ -176,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_come_back_from_their_bytes() {
+    fn marks_round_trip() {
         let id = |n| Some(EntryId::new(n, n + 1));
         let vote = Some(Ballot { term: Term(4), node: NodeId(2), committed: true });
         let full = Marks { vote, committed: id(1), purged: id(2), first: Index(4), last: id(3) };
@@ -188,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn marks_that_no_log_comes_to_are_none() {
+    fn inconsistent_marks_do_not_decode() {
         let id = |index| Some(EntryId::new(1, index));
         let impossible = [
             Marks { last: id(u64::MAX), ..Marks::default() },
@@ -204,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_may_begin_anywhere_and_has_no_holes() {
+    fn log_may_start_at_any_index_but_has_no_gaps() {
         let entry = |term, index| Record::Entry {
             id: EntryId::new(term, index),
             kind: super::super::entry::EntryKind::Blank,

@@ -1,19 +1,20 @@
-//! The write-ahead log: one a node, shared by all its groups, with their votes and marks, strictly in order.
+//! The write-ahead log. Each node has one, which stores the entries, votes and marks of all its Raft groups in strict
+//! order.
 //!
 //! ```text
-//!   GroupLog ─► memory of the group ─► queue ─► writer ─► segment files      one fdatasync for all groups that wait
+//!   GroupLog ─► group's memory ──────► queue ─► writer ─► segment files      one fdatasync for all waiting groups
 //!      ▲              │  newest entries                       │
 //!      └── reads ─────┴──────────── older entries ────────────┘
 //! ```
 //!
-//! **Invariants.** What was acknowledged (an append whose callback was called, a vote whose call returned) is there after
-//! any crash. What was not may be gone, but of each group only a suffix. A damaged record is found: before the point that
-//! was known to be on disk it is rot, and the log does not open; after it, a tear, and is cut. Nothing is written after the
-//! first error.
+//! **Invariants.** Acknowledged data (an append whose callback ran, a vote whose call returned) survives any crash.
+//! Unacknowledged data may be lost, but only as a suffix of each group's records. Every bad record is detected. If it
+//! lies before the point known to have been synced, it is corruption and the log does not open. If it lies after that
+//! point, it is a torn write and is truncated. Nothing is written after the first error.
 //!
-//! One file a noun: `record` bytes, `marks` what they say, `segment` files, `scan` where a file ends, `replay`
-//! and `open` reading it all, `group` and `segments` memory, `queue` and `writer` the way in, `clean` the way
-//! out, `dump` for those who only look.
+//! **Files.** `record`, `segment` and `membership` define the on-disk encodings, and `marks` a group's metadata.
+//! `scan`, `replay` and `open` read a log at startup. `group`, `segments` and `shared` hold the in-memory state.
+//! `queue` and `writer` append records and reclaim old segments. `dump` gives read-only access to a stopped node's log.
 
 mod clean;
 pub mod dump;
@@ -59,20 +60,20 @@ use replay::ReplayedGroup;
 use segments::{Segment, Segments};
 use writer::{Head, Writer};
 
-/// How a log is kept.
+/// The configuration of a [`Log`].
 #[derive(Clone, Debug)]
 pub struct LogSettings {
-    /// Bytes of a segment; a single entry may be larger.
+    /// The size of a segment, in bytes. A larger entry gets a larger segment.
     pub segment_bytes: u32,
-    /// Bytes of the newest entries that each group keeps in memory.
+    /// Bytes of its newest entries that each group caches in memory.
     pub tail_bytes: usize,
-    /// Bytes of entries that may wait to be written; who comes then waits.
+    /// Maximum bytes of entries queued for writing. Appends wait while the queue is full.
     pub queue_bytes: usize,
-    /// How often the log is synced, where what it holds is acknowledged before it is: votes, the control group's entries, and what
-    /// [`GroupLog::flush`] waits for, never are. None: nothing is acknowledged before it is synced.
+    /// If set, entries are acknowledged once written, and the log is synced at this interval. Votes, control group
+    /// entries and [`GroupLog::flush`] still wait for a sync. If `None`, nothing is acknowledged before it is synced.
     pub sync_every: Option<Duration>,
-    /// Whether a new log may be begun where there is none, or one of another identity that never wrote to it. False for a node that has
-    /// been a member of anything.
+    /// Allows creating a new log if the directory has none, or has only an unused log of another identity. Must be
+    /// false for a node that has ever been a cluster member.
     pub may_create: bool,
 }
 
@@ -88,20 +89,21 @@ impl Default for LogSettings {
     }
 }
 
-/// What the log has done, and what it takes.
+/// Disk usage and activity counters of a [`Log`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogUsage {
-    /// Segments that are there.
+    /// The number of segments on disk.
     pub segments: u64,
-    /// Their bytes on disk.
+    /// The total size of the segments, in bytes.
     pub bytes: u64,
-    /// Bytes of entries that a group still has.
+    /// Bytes of entries that have not been purged or truncated.
     pub live_bytes: u64,
-    /// Syncs since the log was opened.
+    /// The number of syncs since the log was opened.
     pub syncs: u64,
 }
 
-/// A node's log. Clones are the same one; when the last one and the last [`GroupLog`] are gone, the writer ends.
+/// A node's write-ahead log. Clones refer to the same log. The writer task ends when the last clone and the last
+/// [`GroupLog`] are dropped.
 #[derive(Clone, Debug)]
 pub struct Log(Arc<Guard>);
 
@@ -115,11 +117,11 @@ pub(crate) struct Shared {
     groups: Mutex<BTreeMap<GroupId, Arc<Group>>>,
     segments: Segments,
     queue: Queue,
-    /// Bytes that may still be queued.
+    /// The free capacity of the queue, with one permit per byte.
     room: Semaphore,
-    /// When it was last tried, the disk had no room for the next segment.
+    /// True if the last attempt to preallocate a segment failed because the disk was full.
     is_short: AtomicBool,
-    /// Nobody waits for room on the disk any more.
+    /// Set during shutdown: a full disk fails the log instead of stalling it.
     stops: AtomicBool,
     counters: Counters,
     failed: watch::Sender<Option<LogError>>,
@@ -129,20 +131,20 @@ pub(crate) struct Shared {
 #[derive(Default)]
 struct Counters {
     syncs: AtomicU64,
-    /// Microseconds of the longest sync since somebody asked.
+    /// The duration of the longest sync since the last call to `Log::slowest_sync`, in microseconds.
     slowest: AtomicU64,
     sync_times: Durations,
-    /// When the one that has yet to end was begun.
+    /// The start time of the sync in progress, if any.
     under_way: Mutex<Option<Instant>>,
 }
 
 impl Log {
-    /// Opens a node's log, and cuts off what an interrupted write left at its end. Has to be called within a tokio
-    /// runtime, on which the writer then runs.
+    /// Opens a node's log and truncates any torn write at its end. Must be called within a tokio runtime, on which it
+    /// spawns the writer task.
     ///
     /// # Errors
-    /// The log is damaged, of another node, of a newer version, or not there and not to be created; or the disk fails.
-    /// Each says what to do.
+    /// Fails if the log is corrupt, belongs to another node, has a newer format, or is missing and may not be created,
+    /// or if the disk fails. Each error tells the operator what to do.
     pub async fn open(disk: Disk, identity: Identity, settings: LogSettings) -> Result<Log, LogError> {
         let may_create = settings.may_create;
         let loaded = disk.run(move |files| {
@@ -194,7 +196,8 @@ impl Log {
         Ok(Log(Arc::new(Guard(shared))))
     }
 
-    /// The log of one group; empty if the group never wrote. One task may write to it, any number may read.
+    /// Returns the log of one group, which is empty if the group never wrote. One task may write to it, and any number
+    /// may read.
     pub fn group(&self, id: GroupId) -> GroupLog {
         let mut groups = locked(&self.0.0.groups);
         let group = groups.entry(id).or_insert_with(|| Arc::new(Group::new(id, ReplayedGroup::default()))).clone();
@@ -202,22 +205,23 @@ impl Log {
         GroupLog::new(self.clone(), group)
     }
 
-    /// The groups that the log knows of.
+    /// Returns the IDs of all groups that the log knows.
     pub fn groups(&self) -> Vec<GroupId> {
         self.0.0.all_groups().iter().map(|group| group.id).collect()
     }
 
-    /// Whose log it is.
+    /// Returns the cluster and the node that the log belongs to.
     pub fn identity(&self) -> Identity {
         self.0.0.identity
     }
 
-    /// What it has done, and what it takes.
+    /// Returns the log's disk usage and sync count.
     pub fn usage(&self) -> LogUsage {
         self.0.0.usage()
     }
 
-    /// How long the longest sync took since the last call. One that has yet to end counts as it is: where a disk hangs, none ends.
+    /// Returns the duration of the longest sync since the last call. A sync in progress counts with its duration so
+    /// far, because on a hung disk no sync ever completes.
     pub fn slowest_sync(&self) -> Duration {
         let counters = &self.0.0.counters;
         let ended = Duration::from_micros(counters.slowest.swap(0, Ordering::Relaxed));
@@ -225,33 +229,33 @@ impl Log {
         ended.max(under_way)
     }
 
-    /// How long each sync took.
+    /// Returns the histogram of sync durations.
     pub fn sync_times(&self) -> Durations {
         self.0.0.counters.sync_times.clone()
     }
 
-    /// Holds the first error, once there is one. From then on nothing is written, every call fails, and the node has to
-    /// stop.
+    /// Returns a watch channel that receives the log's first error. After that error nothing is written, every call
+    /// fails, and the node must stop.
     pub fn failed(&self) -> watch::Receiver<Option<LogError>> {
         self.0.0.failed.subscribe()
     }
 
-    /// Whether the disk had no room for the next segment when that was last tried.
+    /// Returns true if the last attempt to preallocate a segment failed because the disk was full.
     pub fn is_short(&self) -> bool {
         self.0.0.is_short.load(Ordering::Relaxed)
     }
 
-    /// From now on the log fails where the disk has no room for it, rather than wait: for a node that is about to stop, whose groups wait for
-    /// the log.
+    /// Makes the log fail on a full disk from now on, instead of waiting for space. Call this before stopping the node,
+    /// so that groups that are blocked on the log can shut down.
     pub fn stop_waiting(&self) {
         self.0.0.stops.store(true, Ordering::Relaxed);
     }
 
-    /// Writes and syncs all that waits, and ends the writer. Calls made later fail.
+    /// Writes and syncs all queued requests, then stops the writer. Later requests fail.
     pub async fn close(&self) {
         self.0.0.queue.close();
         let mut ended = self.0.0.ended.subscribe();
-        // The sender lives as long as this handle.
+        // `wait_for` cannot fail, because this handle keeps the sender alive.
         let _ = ended.wait_for(|ended| *ended).await;
     }
 
@@ -276,12 +280,12 @@ impl Shared {
         LogUsage { segments, bytes, live_bytes, syncs: self.counters.syncs.load(Ordering::Relaxed) }
     }
 
-    /// Whether the log waits where the disk has no room for it.
+    /// Returns true if the writer should wait for space on a full disk instead of failing.
     fn may_wait(&self) -> bool {
         !self.stops.load(Ordering::Relaxed) && !self.queue.is_closed()
     }
 
-    /// The log has failed: from now on everything does.
+    /// Marks the log as failed, which fails all queued and future requests.
     fn fail(&self, error: LogError) {
         if !matches!(error, LogError::Closed) {
             let first = self.failed.send_if_modified(|failed| {
@@ -290,7 +294,7 @@ impl Shared {
                 first
             });
             if first {
-                tracing::error!(node = self.identity.node.0, %error, "the log has failed");
+                tracing::error!(node = self.identity.node.0, %error, "the write-ahead log has failed");
             }
         }
         self.queue.fail(&error);
@@ -304,7 +308,7 @@ impl std::fmt::Debug for Shared {
     }
 }
 
-/// Takes up a log where its records end.
+/// Prepares a loaded log for appending. Returns the write position after its last record, and the replayed groups.
 fn resume(
     identity: Identity,
     mut loaded: open::Loaded,
@@ -315,8 +319,8 @@ fn resume(
         tracing::warn!(
             node = identity.node.0,
             file = last.id.newest_path(),
-            "the note of how far the log was synced is damaged, so an end that the log has lost would not be missed; unless this machine \
-             has just lost its power, its disk is at fault: replace the node"
+            "the log's sync checkpoint is corrupt, so data lost from the end of the log would go undetected; unless \
+             this machine has just lost power, its disk is faulty: replace the node"
         );
     }
     if let Some((from, upto)) = loaded.torn {
@@ -325,18 +329,18 @@ fn resume(
             file = last.id.path(),
             from,
             upto,
-            "cut what an interrupted write had left at the log's end; nothing says that it had been synced"
+            "truncated a torn write at the end of the log; there is no evidence that it had been synced"
         );
     }
     for segment in loaded.segments {
         segments.insert(segment.id, Segment { file: segment.file, size: segment.size, live: 0 });
     }
-    // What is there was synced when the log was made good.
+    // `open::finish_recovery` has synced all existing records.
     let head = Head { segment: last.id, file: last.file, end: last.end, synced: last.end, size: last.size };
     Ok((head, loaded.replay.groups))
 }
 
-/// Begins a new log.
+/// Creates the log directory and the first segment.
 async fn create(disk: &Disk, identity: Identity, settings: &LogSettings) -> Result<Head, LogError> {
     let made = disk.run(|files| {
         files.make_dir(segment::DIR)?;

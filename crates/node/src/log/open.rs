@@ -1,4 +1,4 @@
-//! Reading a log from its files: for a node that starts, and for one who only looks.
+//! Loads a log from its segment files, both at node startup and for read-only inspection.
 
 use std::sync::Arc;
 
@@ -10,17 +10,17 @@ use super::segment::{DIR, HEAD, Head, NOTE, SPARE};
 use crate::disk::{File, Files, if_there, is_loss};
 use crate::identity::Identity;
 
-/// A log as its files have it.
+/// The result of loading a log from disk.
 #[derive(Default)]
 pub(crate) struct Loaded {
-    /// Whose it is; none where nothing says so.
+    /// The cluster and the node that the log belongs to, if known.
     pub(crate) identity: Option<Identity>,
     pub(crate) replay: Replay,
-    /// Its segments, the oldest first.
+    /// The segments, oldest first.
     pub(crate) segments: Vec<LoadedSegment>,
-    /// What an interrupted write left after the last record of the last segment: from where to where.
+    /// The start and end offsets of a torn write after the last record of the last segment.
     pub(crate) torn: Option<(u32, u64)>,
-    /// The note of how far the last segment was synced is torn or rotten, and vouches for nothing.
+    /// True if the last segment's sync checkpoint is torn or corrupt, and so proves nothing.
     pub(crate) is_note_damaged: bool,
 }
 
@@ -28,11 +28,12 @@ pub(crate) struct LoadedSegment {
     pub(crate) id: SegmentId,
     pub(crate) file: Arc<dyn File>,
     pub(crate) size: u64,
-    /// Where its records end.
+    /// The offset at which the segment's records end.
     pub(crate) end: u32,
 }
 
-/// Reads all segments; none if there is no log. Changes nothing. `expected` is who may read it; anyone if none.
+/// Reads all segments without modifying anything. Returns `None` if there is no log. If `expected` is given, the log
+/// must belong to that identity.
 pub(crate) fn load(files: &dyn Files, expected: Option<Identity>) -> Result<Option<Loaded>, LogError> {
     let mut log = Loaded { identity: expected, ..Loaded::default() };
     read(files, &mut log)?;
@@ -40,7 +41,8 @@ pub(crate) fn load(files: &dyn Files, expected: Option<Identity>) -> Result<Opti
     Ok((!log.segments.is_empty()).then_some(log))
 }
 
-/// What can be read of a log that may be damaged, with what the damage is. Entries may be missing in the middle of a group.
+/// Reads as much as possible of a log that may be corrupt, and returns it with the corruption found. A group may lack
+/// entries in the middle of its range.
 pub(crate) fn load_damaged(files: &dyn Files, identity: Identity) -> Result<(Loaded, Option<LogError>), LogError> {
     let mut log = Loaded { identity: Some(identity), ..Loaded::default() };
     let mut read_all = || {
@@ -57,7 +59,7 @@ pub(crate) fn load_damaged(files: &dyn Files, identity: Identity) -> Result<(Loa
     Ok((log, damage))
 }
 
-/// Whether that is how a damaged log is found, and not what somebody could see to.
+/// Returns true if the error means that log data is lost, as opposed to a problem that the operator can fix.
 fn is_damage(error: &LogError) -> bool {
     match error {
         LogError::Rotten { .. } | LogError::Incomplete { .. } | LogError::Missing => true,
@@ -66,7 +68,8 @@ fn is_damage(error: &LogError) -> bool {
     }
 }
 
-/// Reads the segments into `log`. Where one is damaged or missing, or the disk cannot read it, what stands before that is there.
+/// Reads the segments into `log`. If a segment is corrupt, missing or unreadable, `log` still holds everything before
+/// that point.
 fn read(files: &dyn Files, log: &mut Loaded) -> Result<(), LogError> {
     let mut segments: Vec<(SegmentId, Arc<dyn File>)> = Vec::new();
     for id in segment_ids(files)? {
@@ -76,21 +79,21 @@ fn read(files: &dyn Files, log: &mut Loaded) -> Result<(), LogError> {
     let Some((newest, _)) = segments.last() else { return Ok(()) };
     let synced = synced(files, *newest);
     log.is_note_damaged = matches!(synced, Ok(None));
-    let known_synced = match synced {
-        Ok(Some(upto)) if !quorate_core::planted!(SyncedNoteIgnored) => upto,
-        _ => 0,
-    };
+    let mut known_synced = synced.as_ref().ok().copied().flatten().unwrap_or(0);
+    if quorate_core::planted!(SyncedNoteIgnored) {
+        known_synced = 0;
+    }
     for (place, (id, file)) in segments.iter().enumerate() {
         let size = length(&**file)?;
         let mut bytes = vec![0; size as usize];
-        // From where the disk cannot read on there are zeros, in which nothing is found.
+        // After a read error the rest of the buffer stays zeroed, so no records are found in it.
         let all = file.read_at(0, &mut bytes).map_err(LogError::disk("reading a segment"));
         let head = Head::decode(&bytes, *id, log.identity).map_err(|damage| all.clone().err().unwrap_or(damage))?;
-        // Whoever may read it: all segments are of one node.
+        // Even if the caller accepts any identity, all segments must have the same one.
         log.identity = Some(head.identity);
         let next = segments.get(place + 1);
         let sealed_at = next.map(|(next, file)| sealed_at(head, *next, &**file)).transpose();
-        // What it holds counts, whatever became of the next one.
+        // Replay this segment's records even if the next segment is missing or corrupt.
         let known_end = sealed_at.as_ref().ok().copied().flatten();
         let read = read_segment(&bytes, head, known_end, known_synced, &mut log.replay);
         let end = read.as_ref().map_or(head.base, |(end, _)| *end);
@@ -103,33 +106,35 @@ fn read(files: &dyn Files, log: &mut Loaded) -> Result<(), LogError> {
     synced.map(drop)
 }
 
-/// Where the segment with that head ends, as the next one says, which was begun when it was synced.
+/// Returns the end offset of the segment with `header`, as recorded in the next segment. The next segment was created
+/// only after this one was fully synced.
 fn sealed_at(head: Head, next: SegmentId, file: &dyn File) -> Result<u32, LogError> {
     if next != head.segment.next() {
-        let what = format!("not all segments between {} and {} are there", head.segment.path(), next.path());
+        let what = format!("segments are missing between {} and {}", head.segment.path(), next.path());
         return Err(LogError::Incomplete { what });
     }
     let bytes = file.read_exact_at(0, HEAD.min(length(file)? as usize));
-    let bytes = bytes.map_err(LogError::disk("reading a segment's head"))?;
+    let bytes = bytes.map_err(LogError::disk("reading a segment header"))?;
     Ok(Head::decode(&bytes, next, Some(head.identity))?.previous_end)
 }
 
-/// Refuses a log whose newest segment is gone: what else is there would pass for the whole.
+/// Fails if the newest segment is missing. The remaining segments would otherwise look like a complete log.
 pub(crate) fn has_newest(files: &dyn Files) -> Result<(), LogError> {
     let (names, last) = (names(files)?, segment_ids(files)?.pop());
     let said = names.iter().filter_map(|name| SegmentId::from_newest(name)).max();
     match said.filter(|said| last < Some(*said)) {
-        Some(gone) => Err(LogError::Incomplete { what: format!("its newest segment, {}, is not there", gone.path()) }),
+        Some(gone) => Err(LogError::Incomplete { what: format!("its newest segment, {}, is missing", gone.path()) }),
         None => Ok(()),
     }
 }
 
-/// Up to where the newest segment was synced, as far as that was written down beside it; none where that note is damaged.
+/// Returns the offset up to which the newest segment was synced, according to its checkpoint file. Returns `None` if
+/// the checkpoint is corrupt.
 fn synced(files: &dyn Files, newest: SegmentId) -> Result<Option<u32>, LogError> {
     if quorate_core::planted!(RotCutOff) {
         return Ok(Some(0));
     }
-    let (path, told) = (newest.newest_path(), LogError::disk("reading how far the newest segment was synced"));
+    let (path, told) = (newest.newest_path(), LogError::disk("reading the sync checkpoint"));
     if !names(files)?.iter().any(|name| path.ends_with(name)) {
         return Ok(Some(0));
     }
@@ -139,11 +144,12 @@ fn synced(files: &dyn Files, newest: SegmentId) -> Result<Option<u32>, LogError>
     Ok(newest.synced(&note[..read]))
 }
 
-/// Has the newest segment say what the disk holds of it. The process before may have ended because a sync had failed: then the system
-/// shows entries that no crash would leave. All older segments were synced before it was begun.
+/// Drops the newest segment's cached pages, so that reads return what is really on disk. If the previous process
+/// stopped because a sync failed, the page cache still shows entries that would not survive a crash. Older segments
+/// were fully synced before the newest one was created.
 pub(crate) fn settle(files: &dyn Files) -> Result<(), LogError> {
     let Some(last) = segment_ids(files)?.pop() else { return Ok(()) };
-    files.open(&last.path()).and_then(|file| file.settle()).map_err(LogError::disk("settling the newest segment"))
+    files.open(&last.path()).and_then(|file| file.settle()).map_err(LogError::disk("syncing the newest segment"))
 }
 
 fn length(file: &dyn File) -> Result<u64, LogError> {
@@ -158,8 +164,8 @@ fn names(files: &dyn Files) -> Result<Vec<String>, LogError> {
     if_there(files.list(DIR)).map_err(LogError::disk("listing the segments"))
 }
 
-/// Follows a segment's records, which go on at least to where it was sealed, or the newest was `synced`. Where they end, and up to where an interrupted write left
-/// something after them.
+/// Replays a segment's records, which must extend at least to `sealed_at` or, in the newest segment, to `synced`.
+/// Returns the offset at which the records end, and the end offset of a torn write after them, if any.
 fn read_segment(
     bytes: &[u8],
     head: Head,
@@ -173,9 +179,10 @@ fn read_segment(
         why: why.to_string(),
     };
     if bytes.len() < head.size as usize {
-        return Err(rotten(bytes.len(), "it was cut short"));
+        return Err(rotten(bytes.len(), "the file is truncated"));
     }
-    // What is known to have been on disk: the state of every group, and all of a segment that has a successor.
+    // The prefix that is known to have been synced. It includes the initial state of every group, and all of a segment
+    // that has a successor.
     let known = sealed_at.unwrap_or(synced).max(head.base) as usize;
     let mut records = Records::new(bytes, head.segment, HEAD);
     while sealed_at.is_none_or(|end| records.offset() < end as usize) {
@@ -187,7 +194,11 @@ fn read_segment(
         return Err(rotten(at, records.why()));
     }
     if sealed_at.is_some() {
-        return if at == known { Ok((at as u32, None)) } else { Err(rotten(at, "it goes on where it should end")) };
+        return if at == known {
+            Ok((at as u32, None))
+        } else {
+            Err(rotten(at, "a record extends past the segment's recorded end"))
+        };
     }
     match records.end() {
         End::Clean => Ok((at as u32, None)),
@@ -196,22 +207,22 @@ fn read_segment(
     }
 }
 
-/// Removes another identity's log to which nobody wrote: the node died as it took up a place, which it has given up since. Any other one
-/// stays, and is the error that was `found`.
+/// Removes a log of another identity that was never written to. Such a log remains if the node crashed while it was
+/// assuming an identity that it has since abandoned. If the log has been used, keeps it and returns the error `found`.
 pub(crate) fn remove_unused(files: &dyn Files, found: LogError) -> Result<(), LogError> {
     if load(files, None)?.is_some_and(|log| !log.replay.groups.is_empty()) {
         return Err(found);
     }
     let remove = || {
-        // By name, the segment goes after the file that says that it has to be there.
+        // Names are sorted, so the `.newest` marker is removed before the segment that it requires.
         files.list(DIR)?.iter().try_for_each(|name| files.remove(&format!("{DIR}/{name}")))?;
         files.sync_dir(DIR)
     };
     remove().map_err(LogError::disk("removing a log that was never used"))
 }
 
-/// Makes what was read the durable truth, and the files as a writer wants them: nothing is left of an interrupted write,
-/// nor of a segment that was being prepared.
+/// Makes the loaded state durable and prepares the files for the writer: zeroes any torn write, and removes a leftover
+/// preallocated segment.
 pub(crate) fn make_good(files: &dyn Files, loaded: &Loaded) -> Result<(), LogError> {
     let done = || {
         if_there(files.remove(SPARE))?;
@@ -227,5 +238,5 @@ pub(crate) fn make_good(files: &dyn Files, loaded: &Loaded) -> Result<(), LogErr
         last.file.sync()?;
         files.sync_dir(DIR)
     };
-    done().map_err(LogError::disk("making the log's end good"))
+    done().map_err(LogError::disk("recovering the end of the log"))
 }

@@ -1,7 +1,7 @@
-//! What waits for the log's writer.
+//! The queue of requests for the log's writer task.
 //!
-//! Requests of one group are served in the order in which they came; the committed marks of a group, of which only the
-//! newest counts, go after all requests that wait with them. So a mark never stands before an entry that it covers.
+//! A group's requests are served in arrival order. Only a group's newest committed mark is kept, and it is written
+//! after all requests queued with it. A committed mark therefore never precedes an entry that it covers.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -17,10 +17,10 @@ use super::error::LogError;
 use super::group::Group;
 use crate::locked;
 
-/// Told once what became of a request.
+/// A callback that is called once with the result of a request.
 pub type Done = Box<dyn FnOnce(Result<(), LogError>) + Send>;
 
-/// Something to write.
+/// A request for the writer task.
 pub(crate) enum Request {
     Append {
         group: Arc<Group>,
@@ -41,13 +41,13 @@ pub(crate) enum Request {
         group: GroupId,
         after: Option<EntryId>,
     },
-    /// Nothing: it is done when all before it is.
+    /// Writes nothing, and completes once all earlier requests are durable.
     Flush {
         done: Done,
     },
 }
 
-/// What the writer takes at once.
+/// Everything that the writer takes from the queue in one call.
 #[derive(Default)]
 pub(crate) struct Work {
     pub(crate) requests: Vec<Request>,
@@ -64,21 +64,21 @@ pub(crate) struct Queue {
 #[derive(Default)]
 pub(crate) struct Inner {
     work: Work,
-    /// Somebody waits for something in it.
+    /// True if a caller is waiting for a queued request.
     urgent: bool,
-    /// The writer will look by itself before long.
+    /// True if the writer's idle timer is running, so that non-urgent requests need not wake it.
     armed: bool,
     retractions: u64,
     failed: Option<LogError>,
 }
 
 impl Request {
-    /// Whether somebody waits for it to be durable.
+    /// Returns true if a caller waits for this request to become durable.
     fn urgent(&self) -> bool {
         matches!(self, Request::Append { .. } | Request::Vote { .. } | Request::Flush { .. })
     }
 
-    /// Whether it takes entries back.
+    /// Returns true if this request truncates entries.
     fn retracts(&self) -> bool {
         matches!(self, Request::Truncate { .. })
     }
@@ -94,7 +94,7 @@ impl Request {
 }
 
 impl Inner {
-    /// An error if nothing is taken any more.
+    /// Fails if the log has failed or is closed.
     pub(crate) fn open(&self) -> Result<(), LogError> {
         match &self.failed {
             Some(error) => Err(error.clone()),
@@ -105,7 +105,8 @@ impl Inner {
 }
 
 impl Queue {
-    /// Held while a group's memory is changed and the request is pushed, so that both happen in one order.
+    /// Locks the queue. Callers hold the lock while they update a group's memory and push the request, so that both
+    /// happen in the same order.
     pub(crate) fn lock(&self) -> MutexGuard<'_, Inner> {
         locked(&self.inner)
     }
@@ -130,23 +131,23 @@ impl Queue {
         }
     }
 
-    /// Takes no more requests; the writer ends once it has served those that wait.
+    /// Rejects further requests. The writer ends once it has served the queued ones.
     pub(crate) fn close(&self) {
         self.lock().work.closed = true;
         self.wake.notify_one();
     }
 
-    /// How many requests there ever were to take entries back.
+    /// Returns the total number of truncations ever queued.
     pub(crate) fn retractions(&self) -> u64 {
         self.lock().retractions
     }
 
-    /// Whether it takes no more requests.
+    /// Returns true if the queue is closed.
     pub(crate) fn is_closed(&self) -> bool {
         self.lock().work.closed
     }
 
-    /// Fails all that waits and all that comes.
+    /// Fails all queued requests, and makes all future requests fail.
     pub(crate) fn fail(&self, error: &LogError) {
         let mut inner = self.lock();
         inner.failed.get_or_insert_with(|| error.clone());
@@ -156,7 +157,7 @@ impl Queue {
         work.requests.into_iter().for_each(|request| request.fail(error));
     }
 
-    /// Takes all that waits, without waiting.
+    /// Takes all queued work without waiting.
     pub(crate) fn take(&self) -> Work {
         let mut inner = self.lock();
         inner.urgent = false;
@@ -165,12 +166,12 @@ impl Queue {
         Work { closed, ..std::mem::replace(&mut inner.work, Work { closed, ..Work::default() }) }
     }
 
-    /// Waits until somebody waits for something, or the log is closed, and takes all that is there. If there is something
-    /// to write that nobody waits for (or `restless` says so), it waits for `idle` at most, and in any case until `ends`; then the second
-    /// value is true.
+    /// Waits for an urgent request or for the log to close, then takes all queued work. If non-urgent work is queued or
+    /// `has_idle_work` is set, waits for at most `idle`; otherwise waits until `deadline`, if given. The second return
+    /// value is true if the wait timed out.
     ///
-    /// The alarm is the caller's, and is put off each time: a timer that is made anew takes the runtime's lock twice, and a call to the
-    /// system where it is the next to come.
+    /// The caller owns `alarm`, which is reset for each wait. Creating a new timer instead would take the runtime's
+    /// lock twice, plus a system call if that timer is the next to fire.
     pub(crate) async fn next(
         &self,
         alarm: &mut Pin<Box<Sleep>>,

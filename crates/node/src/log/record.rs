@@ -1,75 +1,75 @@
-//! The records of a segment: their bytes.
+//! The encoding of the records in a segment.
 //!
 //! ```text
-//!  0  crc     u32   of all that follows, padding too, begun with the segment's number and the record's offset in it
+//!  0  crc     u32   of the rest, padding included, seeded with the segment's number and the record's offset
 //!  4  len     u32   of the payload
-//!  8  synced  u32   all of this segment before that offset was durable before this record was written
+//!  8  synced  u32   the segment was durable up to this offset before this record was written
 //! 12  group   u32
 //! 16  term    u64
-//! 24  index   u64   (of a vote: the node)
+//! 24  index   u64   (for a vote: the node)
 //! 32  kind    u8    never 0
-//! 33  flag    u8    (of an entry: what its payload is; of a vote: committed; of a truncation: an entry is left)
+//! 33  flag    u8    (entry: the payload's kind; vote: committed; truncation: whether any entry remains)
 //! 34  zero    u16
 //! 36  payload, padded with zeros to a multiple of 4
 //! ```
 //!
-//! The checksum's beginning is why a record is valid in one place only: what an older file left in a recycled block is
-//! never taken for a record. `synced` is what tells rot from a tear: see [`scan`](super::scan).
-//! All numbers are little-endian. Kinds are permanent.
+//! Seeding the checksum makes a record valid at only one location, so stale data from an older file in a recycled disk
+//! block is never mistaken for a record. `synced` distinguishes corruption from a torn write: see
+//! [`scan`](super::scan). All numbers are little-endian. The kind numbers must never change.
 
 use quorate_core::{GroupId, Index, NodeId, Term};
 
 use super::entry::{Ballot, EntryId, EntryKind};
 use super::marks::Marks;
 
-/// Bytes of a record before its payload.
+/// The size of a record's header, in bytes.
 pub(crate) const HEAD: usize = 36;
-/// Every record begins at a multiple of this.
+/// Every record starts at a multiple of this many bytes.
 pub(crate) const ALIGN: usize = 4;
 
-/// The number of a segment, from 1; one more for each that is begun. Never used twice.
+/// The sequence number of a segment. Numbers start at 1, increase by one, and are never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SegmentId(pub u32);
 
 /// A record with its payload.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Record<'a> {
-    /// An entry, appended or written again to free an old segment. Kind 1.
+    /// An entry, either newly appended or rewritten to free an old segment. Kind 1.
     Entry { id: EntryId, kind: EntryKind, payload: &'a [u8] },
     /// A vote. Kind 2.
     Vote(Ballot),
-    /// All up to here is committed. Kind 3.
+    /// All entries up to and including this one are committed. Kind 3.
     Committed(EntryId),
-    /// All up to here is no longer needed. Kind 4.
+    /// All entries up to and including this one are purged. Kind 4.
     Purged(EntryId),
-    /// All after this entry is taken back; all there is, if none. Kind 5.
+    /// All entries after this one are truncated; with `None`, all entries are. Kind 5.
     Truncated(Option<EntryId>),
-    /// What is known of the group where a segment begins, so that older segments may go. Kind 6.
+    /// The group's marks at the start of a segment, which allow older segments to be deleted. Kind 6.
     State(Box<Marks>),
-    /// Nothing but its `synced`. Kind 7.
+    /// An empty record, written only for its `synced` field. Kind 7.
     Mark,
-    /// The group keeps its vote and nothing else. Older logs may have it; it is no longer written. Kind 8.
+    /// Clears everything about the group except its vote. Never written, but older logs may contain it. Kind 8.
     Cleared,
 }
 
-/// A record as it was found.
+/// A record decoded from a segment, with its offset and header fields.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Found<'a> {
     pub(crate) offset: u32,
-    /// Its bytes, padding included.
+    /// The record's length in bytes, including padding.
     pub(crate) len: u32,
     pub(crate) synced: u32,
     pub(crate) group: GroupId,
     pub(crate) record: Record<'a>,
 }
 
-/// Bytes that a record with that payload takes.
+/// Returns the encoded length of a record with `payload` bytes of payload.
 pub(crate) fn record_len(payload: usize) -> usize {
     (HEAD + payload).next_multiple_of(ALIGN)
 }
 
 impl Record<'_> {
-    /// Appends the record's bytes, which will stand at `offset` of that segment.
+    /// Appends the record's encoding to `into`. The bytes are valid only at `offset` in `segment`.
     pub(crate) fn encode(&self, group: GroupId, segment: SegmentId, offset: u32, synced: u32, into: &mut Vec<u8>) {
         let nothing = EntryId::new(0, 0);
         let state;
@@ -101,38 +101,38 @@ impl Record<'_> {
     }
 }
 
-/// Reads the record that begins a slice and stands at `offset` of that segment.
+/// Decodes the record at the start of `bytes`, which were read from `offset` in `segment`.
 ///
 /// # Errors
-/// Why there is none.
+/// Returns the reason if the bytes are not a valid record.
 pub(crate) fn decode(bytes: &[u8], segment: SegmentId, offset: u32) -> Result<Found<'_>, &'static str> {
     let head: &[u8; HEAD] = bytes.first_chunk().ok_or("the segment ends within a record")?;
     let payload_len = u32_at(head, 4) as usize;
     let [kind, flag, zeros @ ..] = [head[32], head[33], head[34], head[35]];
     if kind == 0 && payload_len == 0 {
-        return Err("no record");
+        return Err("record missing");
     }
     if !(1..=8).contains(&kind) || zeros != [0, 0] {
-        return Err("no record, or one of a kind that is not known");
+        return Err("invalid record header or unknown record kind");
     }
     let len = record_len(payload_len);
     let whole = bytes.get(..len).ok_or("the segment ends within a record")?;
     if checksum(segment, offset, &whole[4..]) != u32_at(head, 0) {
-        return Err("its checksum does not match");
+        return Err("record checksum mismatch");
     }
     let payload = &whole[HEAD..HEAD + payload_len];
     let id = EntryId { term: Term(u64_at(head, 16)), index: Index(u64_at(head, 24)) };
-    // After every entry there is room for another.
+    // Reject the maximum index, so that computing the next index cannot overflow.
     if kind != 2 && id.index == Index(u64::MAX) {
-        return Err("an index that no log reaches");
+        return Err("entry index out of range");
     }
     let record = match kind {
-        1 => Record::Entry { id, kind: EntryKind::from_number(flag).ok_or("an entry of an unknown kind")?, payload },
+        1 => Record::Entry { id, kind: EntryKind::from_number(flag).ok_or("unknown entry kind")?, payload },
         2 => Record::Vote(Ballot { term: id.term, node: NodeId(id.index.0), committed: flag != 0 }),
         3 => Record::Committed(id),
         4 => Record::Purged(id),
         5 => Record::Truncated((flag != 0).then_some(id)),
-        6 => Record::State(Box::new(Marks::decode(payload).ok_or("a group's state that cannot be read")?)),
+        6 => Record::State(Box::new(Marks::decode(payload).ok_or("invalid group state record")?)),
         7 => Record::Mark,
         _ => Record::Cleared,
     };
@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_comes_back() {
+    fn every_record_kind_round_trips_and_detects_corruption() {
         let id = EntryId::new(3, 70);
         let marks = Marks { purged: Some(EntryId::new(1, 4)), first: Index(5), last: Some(id), ..Marks::default() };
         let records = [
@@ -190,7 +190,7 @@ mod tests {
             let found = decode(&bytes, SegmentId(2), 400).unwrap();
             assert_eq!((found.group, found.synced, found.len as usize), (GroupId(8), 44, bytes.len()));
             assert_eq!(found.record, record);
-            // In any other place it is no record.
+            // The record does not decode in another segment or at another offset.
             assert!(decode(&bytes, SegmentId(3), 400).is_err());
             assert!(decode(&bytes, SegmentId(2), 404).is_err());
             for bit in 0..bytes.len() * 8 {

@@ -1,4 +1,4 @@
-//! What a log's records, taken together, say of each group: its marks, and where its entries stand.
+//! Rebuilds each group's marks and entry locations from the log's records.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,38 +9,39 @@ use super::error::LogError;
 use super::marks::Marks;
 use super::record::{Found, Record, SegmentId};
 
-/// Where an entry stands.
+/// The location of an entry's record in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
     pub(crate) segment: SegmentId,
     pub(crate) offset: u32,
-    /// Bytes of its record.
+    /// The length of the record, in bytes.
     pub(crate) len: u32,
 }
 
-/// A group as far as its records were read.
+/// A group's state after the records replayed so far.
 #[derive(Debug, Default)]
 pub(crate) struct ReplayedGroup {
     pub(crate) marks: Marks,
     pub(crate) entries: Entries,
 }
 
-/// Where a group's entries stand: runs without a hole, each by the index of its first. There is one, unless an old segment is gone and what it
-/// held was written again further on. So a node that starts takes no more memory for a long log than one that runs.
+/// The locations of a group's entries, stored as gapless runs keyed by their first index. There is only one run, unless
+/// an old segment was deleted and its entries were rewritten later in the log. Replaying a long log therefore takes no
+/// more memory than a running node needs for it.
 #[derive(Debug, Default)]
 pub(crate) struct Entries(BTreeMap<u64, VecDeque<(Term, Place)>>);
 
-/// All groups as far as the records were read.
+/// The state of all groups after the records replayed so far.
 #[derive(Debug, Default)]
 pub(crate) struct Replay {
     pub(crate) groups: BTreeMap<GroupId, ReplayedGroup>,
 }
 
 impl Replay {
-    /// Follows a record.
+    /// Applies the next record of the log.
     ///
     /// # Errors
-    /// It cannot follow what came before it.
+    /// Fails if the record is inconsistent with the earlier ones.
     pub(crate) fn enter(&mut self, segment: SegmentId, found: &Found<'_>) -> Result<(), String> {
         if found.record == Record::Mark {
             return Ok(());
@@ -63,21 +64,22 @@ impl Replay {
         Ok(())
     }
 
-    /// Looks whether all groups are whole, once every record was read.
+    /// Verifies that every group is complete. Call this after the last record.
     ///
     /// # Errors
-    /// An entry that has to be there is not.
+    /// Fails if an entry within a group's range is missing.
     pub(crate) fn check(&mut self) -> Result<(), LogError> {
         for (id, group) in &mut self.groups {
             let marks = &mut group.marks;
-            // None is there that the marks do not hold.
+            // `entries` holds nothing outside the marks' range, so comparing the counts is enough.
             let count = group.entries.count();
             if count != marks.len() {
                 let (from, upto) = (marks.first.0, marks.last.map_or(0, |last| last.index.0));
-                let what = format!("of group {id}, entries {from} to {upto} should be there, {count} are");
+                let what = format!("group {id} should have entries {from} to {upto}, but only {count} were found");
                 return Err(LogError::Incomplete { what });
             }
-            // A mark that covers what is not here would have other entries applied in its place.
+            // Drop a committed mark whose entry is not in this log. It would cause other entries at those indexes to be
+            // applied.
             let within = |id: &EntryId| {
                 marks.purged.is_some_and(|purged| id.index <= purged.index)
                     || group.entries.since(id.index).next().is_some_and(|(there, _)| there == *id)
@@ -89,7 +91,7 @@ impl Replay {
 }
 
 impl Entries {
-    /// Those from that index on.
+    /// Returns the entries from `index` on.
     pub(crate) fn since(&self, index: Index) -> impl Iterator<Item = (EntryId, Place)> {
         let first = self.0.range(..=index.0).next_back().map_or(index.0, |(first, _)| *first);
         self.0.range(first..).flat_map(move |(first, run)| {
@@ -103,12 +105,13 @@ impl Entries {
         self.0.values().map(|run| run.len() as u64).sum()
     }
 
-    /// Puts an entry in its place, and gives back what was there.
+    /// Stores the entry at `index`, and returns the entry that it replaces, if any.
     fn put(&mut self, index: Index, entry: (Term, Place)) -> Option<(Term, Place)> {
         let before = self.0.range(..=index.0).next_back();
         let joined = before.filter(|(first, run)| index.0 - **first <= run.len() as u64);
         let first = joined.map_or(index.0, |(first, _)| *first);
-        // No run begins where another ends: where there is one, the entry is new, and closes the hole before it.
+        // Runs are never adjacent. So if a run starts at the next index, this entry is new, and that run is merged into
+        // this one.
         let next = self.0.remove(&(index.0 + 1));
         let run = self.0.entry(first).or_default();
         if let Some(there) = run.get_mut((index.0 - first) as usize) {
@@ -119,7 +122,7 @@ impl Entries {
         None
     }
 
-    /// Forgets those that the marks do not hold. What stays is not looked at.
+    /// Removes the entries outside the range of `marks`, without visiting the entries that remain.
     fn keep(&mut self, marks: &Marks) {
         let (first, end) = (marks.first.0, marks.next().map_or(0, |next| next.0));
         for (from, mut run) in std::mem::take(&mut self.0) {
@@ -142,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn however_many_entries_a_log_has_they_are_in_one_run() {
+    fn long_log_replays_into_a_single_run() {
         let (id, mut replay) = (GroupId(1), Replay::default());
         let mut enter = |segment, record| {
             let found = Found { offset: 64, len: 36, synced: 0, group: id, record };
@@ -151,7 +154,7 @@ mod tests {
             (group.marks, group.entries.0.len())
         };
         let entry = |index| Record::Entry { id: EntryId::new(1, index), kind: EntryKind::Blank, payload: &[] };
-        // The segments that held the first hundred are gone: these were written again at the end.
+        // The segments that held entries 1 to 100 were deleted, and those entries were rewritten at the end of the log.
         let mut marks = Marks { first: Index(1), last: Some(EntryId::new(1, 100)), ..Marks::default() };
         for segment in 1..=100 {
             enter(segment, Record::State(Box::new(marks)));
@@ -168,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_hold_what_a_map_of_all_entries_would() {
+    fn runs_match_a_reference_map() {
         let mut random = SmallRng::seed_from_u64(1);
         for _ in 0..200 {
             let (mut entries, mut map) = (Entries::default(), BTreeMap::new());

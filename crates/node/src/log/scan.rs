@@ -1,4 +1,4 @@
-//! Finding out where a segment ends, and whether what ends it is a tear or rot.
+//! Finds the end of a segment's records, and decides whether a bad record there is a torn write or corruption.
 //!
 //! ```text
 //!   ├── batch ──┼── batch ──┼── batch ──┤ zeros …
@@ -7,58 +7,60 @@
 //!               └ those of the second say: synced up to here
 //! ```
 //!
-//! A batch is written only after the one before it is synced, and says so. So when a record is bad, and any valid record
-//! after it says that the log was synced beyond the bad one, then the bad one had been on disk: rot. If none says so, the
-//! bad record may belong to a write that was interrupted, which nobody was told is safe: a tear. The log ends there, and
-//! what stands after it is overwritten with zeros before anything is appended, so that it can never come back.
+//! A batch is written only after the previous one is synced, and each record stores the synced offset. So if a valid
+//! record after a bad one shows that the log was synced past the bad one, the bad record had been durable: this is
+//! corruption. Otherwise the bad record may be part of an interrupted write that was never acknowledged: a torn write.
+//! The log then ends there, and the bytes after it are zeroed before anything is appended, so that they can never
+//! reappear as records.
 //!
-//! The last batch before a crash is vouched for by nobody; that is why a short idle writes a mark.
+//! No later record proves that the last batch was synced. The writer therefore appends a `Mark` record after a short
+//! idle period.
 
 use super::record::{ALIGN, Found, HEAD, SegmentId, decode, u32_at};
 
-/// The records of a segment, in order, up to the first that is none.
+/// Iterates over a segment's records in order, and stops at the first invalid one.
 pub(crate) struct Records<'a> {
     bytes: &'a [u8],
     segment: SegmentId,
     at: usize,
 }
 
-/// What stands where the records end.
+/// The classification of the bytes after a segment's last valid record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum End {
-    /// Zeros only.
+    /// Only zeros follow.
     Clean,
-    /// Something that no one was told is safe, up to that offset.
+    /// An unacknowledged, partly written batch follows, up to offset `upto`.
     Torn { upto: usize },
-    /// Something that had been on disk.
+    /// A record that had been synced is corrupt.
     Rotten { why: &'static str },
 }
 
 impl<'a> Records<'a> {
-    /// Those from `base` on; `bytes` is the whole segment.
+    /// Starts at offset `base`. `bytes` is the whole segment.
     pub(crate) fn new(bytes: &'a [u8], segment: SegmentId, base: usize) -> Self {
         Records { bytes, segment, at: base }
     }
 
-    /// The next record; none where they end.
+    /// Returns the next record, or `None` if there is no valid record at the current offset.
     pub(crate) fn next(&mut self) -> Option<Found<'a>> {
         let found = decode(self.bytes.get(self.at..)?, self.segment, self.at as u32).ok()?;
         self.at += found.len as usize;
         Some(found)
     }
 
-    /// Where the next record would begin.
+    /// Returns the offset at which the next record would start.
     pub(crate) fn offset(&self) -> usize {
         self.at
     }
 
-    /// Why no record begins at [`Records::offset`].
+    /// Returns the reason why there is no valid record at [`Records::offset`].
     pub(crate) fn why(&self) -> &'static str {
         let rest = self.bytes.get(self.at..).unwrap_or_default();
-        decode(rest, self.segment, self.at as u32).err().unwrap_or("no record")
+        decode(rest, self.segment, self.at as u32).err().unwrap_or("record missing")
     }
 
-    /// Judges what stands at [`Records::offset`], where no record is.
+    /// Classifies the bytes from [`Records::offset`] on. Call this after `next` has returned `None`.
     pub(crate) fn end(&self) -> End {
         let rest = self.bytes.get(self.at..).unwrap_or_default();
         let Some(upto) = last_nonzero(rest) else {
@@ -70,8 +72,8 @@ impl<'a> Records<'a> {
         End::Torn { upto: self.at + upto }
     }
 
-    /// Whether a valid record further on says that the log was synced beyond here. Its place is not known, since what
-    /// stands here says nothing: so it is looked for everywhere.
+    /// Returns true if a later valid record shows that the log was synced past the current offset. The bad record's
+    /// length cannot be trusted, so this tries every aligned offset.
     fn vouched_for(&self) -> bool {
         if quorate_core::planted!(RotCutOff) {
             return false;
@@ -88,7 +90,7 @@ impl<'a> Records<'a> {
     }
 }
 
-/// The end of the last block that is not all zeros, if there is one.
+/// Returns the end offset of the last 4 KiB block that contains a nonzero byte, if any.
 fn last_nonzero(bytes: &[u8]) -> Option<usize> {
     const ZEROS: [u8; 4096] = [0; 4096];
     let last = bytes.chunks(ZEROS.len()).rposition(|block| block != &ZEROS[..block.len()])?;
@@ -118,22 +120,22 @@ mod tests {
     }
 
     #[test]
-    fn zeros_end_a_log() {
+    fn trailing_zeros_are_a_clean_end() {
         assert_eq!(end_of(&segment(&[0, 36, 36])), (108, End::Clean));
         assert_eq!(end_of(&[]), (0, End::Clean));
     }
 
     #[test]
-    fn a_bad_record_is_a_tear_until_a_later_one_vouches_for_it() {
-        // The second and the third are one batch, written when only the first was synced.
+    fn bad_record_is_a_torn_write_unless_a_later_record_proves_it_was_synced() {
+        // The second and third records are one batch, written when only the first record was synced.
         let mut bytes = segment(&[0, 36, 36]);
         bytes[36 + 20] ^= 1;
         assert_eq!(end_of(&bytes), (36, End::Torn { upto: 400 }));
-        // A fourth was written when they were synced.
+        // A fourth record was written after that batch was synced.
         let mut bytes = segment(&[0, 36, 36, 108]);
         bytes[36 + 20] ^= 1;
         assert!(matches!(end_of(&bytes), (36, End::Rotten { .. })));
-        // Rotten also where the bad one is nothing but zeros.
+        // A synced record that reads as all zeros is also corruption.
         bytes[36..72].fill(0);
         assert!(matches!(end_of(&bytes), (36, End::Rotten { .. })));
     }

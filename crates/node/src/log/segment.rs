@@ -1,23 +1,24 @@
-//! A segment: one file of the log, preallocated, named by its number, beginning with a head that says whose it is.
+//! The format of a segment: one preallocated log file, named by its number, whose header identifies its owner.
 //!
 //! ```text
 //!  0  magic         "QUORWAL\n"
 //!  8  version       u32
-//! 12  base          u32   where what is appended begins; before it, the state of every group
+//! 12  base          u32   offset of the first appended record; the state of every group precedes it
 //! 16  cluster       u128
 //! 32  node          u64
 //! 40  segment       u64
-//! 48  previous_end  u32   where the segment before this one ended; 0 in the first
-//! 52  size          u32   bytes that were prepared: a file that is shorter was cut
+//! 48  previous_end  u32   end offset of the previous segment; 0 in the first segment
+//! 52  size          u32   preallocated bytes; a shorter file has been truncated
 //! 56  zero          u32
 //! 60  crc           u32   of the 60 bytes before it
 //! 64  records
 //! ```
 //!
-//! Head and state are synced before the file gets its name, and only when all of the segment before is synced: so a
-//! segment that has a name vouches for its own beginning, and for all of the one before. For the newest, an empty file beside
-//! it does, whose name goes on with it (`0000001a.newest`): whoever removes the newest segment alone is found out. In it stands, a few
-//! seconds late, up to where the segment was synced: so an end that was lost, and reads as zeros, is found out too.
+//! The header and the group states are synced before the file gets its final name, and only after the previous segment
+//! is fully synced. A named segment thus proves that its own start and all of its predecessor were durable. The newest
+//! segment has no successor, so a marker file that is renamed with each new segment (`0000001a.newest`) reveals if the
+//! newest segment is deleted. The marker also holds the *sync checkpoint*: the offset up to which the segment was
+//! synced, updated with a delay of a few seconds. The checkpoint reveals a lost tail that reads as zeros.
 
 use quorate_core::{GroupId, NodeId};
 
@@ -26,34 +27,34 @@ use super::marks::Marks;
 use super::record::{Record, SegmentId, u32_at, u64_at};
 use crate::identity::{ClusterId, Identity};
 
-/// The directory of the segments.
+/// The directory that holds the segments.
 pub(crate) const DIR: &str = "log";
-/// A segment that is being prepared.
+/// The path of the file that is being preallocated as the next segment.
 pub(crate) const SPARE: &str = "log/spare";
-/// The newest format this version reads, and the one it writes.
+/// The format version that this program writes, and the newest that it reads.
 pub(crate) const VERSION: u32 = 1;
-/// Bytes of what stands beside the newest segment: its number and up to where it was synced, then a checksum, each 4 bytes.
+/// The size of a sync checkpoint: the segment number, the synced offset and a checksum, 4 bytes each.
 pub(crate) const NOTE: usize = 12;
-/// Bytes of a head.
+/// The size of a segment header, in bytes.
 pub(crate) const HEAD: usize = 64;
 
 const MAGIC: &[u8; 8] = b"QUORWAL\n";
 const SUFFIX: &str = ".wal";
 const NEWEST: &str = ".newest";
 
-/// What a segment's head says.
+/// A decoded segment header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Head {
     pub(crate) identity: Identity,
     pub(crate) segment: SegmentId,
     pub(crate) base: u32,
     pub(crate) previous_end: u32,
-    /// The least length of the file.
+    /// The preallocated size, which is the file's minimum length.
     pub(crate) size: u32,
 }
 
 impl SegmentId {
-    /// The segment's file, relative to the data directory.
+    /// Returns the segment's path, relative to the data directory.
     pub fn path(self) -> String {
         format!("{DIR}/{}", self.name())
     }
@@ -62,23 +63,23 @@ impl SegmentId {
         format!("{:08x}{SUFFIX}", self.0)
     }
 
-    /// The segment of that file name, if it is one.
+    /// Parses a segment's file name. Returns `None` for any other name.
     pub(crate) fn from_name(name: &str) -> Option<Self> {
         let number = u32::from_str_radix(name.strip_suffix(SUFFIX)?, 16).ok()?;
         Some(SegmentId(number)).filter(|segment| segment.name() == name && number > 0)
     }
 
-    /// The segment that a file of that name says is the newest, if it says so.
+    /// Parses the name of a `.newest` marker file. Returns `None` for any other name.
     pub(crate) fn from_newest(name: &str) -> Option<Self> {
         SegmentId::from_name(&format!("{}{SUFFIX}", name.strip_suffix(NEWEST)?))
     }
 
-    /// The file that says that this segment is the newest, relative to the data directory.
+    /// Returns the path of the marker file that names this segment as the newest, relative to the data directory.
     pub(crate) fn newest_path(self) -> String {
         format!("{DIR}/{:08x}{NEWEST}", self.0)
     }
 
-    /// What that file says once the segment is synced up to there.
+    /// Encodes the sync checkpoint which states that this segment is synced up to offset `synced`.
     pub(crate) fn note(self, synced: u32) -> [u8; NOTE] {
         let mut note = [0; NOTE];
         note[..4].copy_from_slice(&self.0.to_le_bytes());
@@ -88,7 +89,8 @@ impl SegmentId {
         note
     }
 
-    /// Up to where the segment was synced, as the file says: 0 where it is still empty, or of the one before. None where it is damaged.
+    /// Decodes a sync checkpoint and returns this segment's synced offset. Returns 0 if the checkpoint is empty or
+    /// belongs to an earlier segment, and `None` if it is corrupt.
     pub(crate) fn synced(self, note: &[u8]) -> Option<u32> {
         let Some(whole) = note.first_chunk::<NOTE>() else { return note.is_empty().then_some(0) };
         let (of, synced) = (SegmentId(u32_at(whole, 0)), u32_at(whole, 4));
@@ -100,7 +102,8 @@ impl SegmentId {
     }
 }
 
-/// The beginning of a new segment: head and the state of every group. Its length is the segment's base.
+/// Encodes the start of a new segment: the header and the state of every group. The result's length is the segment's
+/// `base`.
 pub(crate) fn beginning<'a>(
     identity: Identity,
     segment: SegmentId,
@@ -134,19 +137,21 @@ impl Head {
         bytes
     }
 
-    /// Reads the head of a file that is named as `segment`. `expected` is who may open it; anyone's will do if none.
+    /// Decodes the header of the file named for `segment`. If `expected` is given, the segment must belong to that
+    /// identity.
     pub(crate) fn decode(bytes: &[u8], segment: SegmentId, expected: Option<Identity>) -> Result<Self, LogError> {
         let rotten = |why: &str| LogError::Rotten { file: segment.path(), offset: 0, why: why.to_string() };
-        let head: &[u8; HEAD] = bytes.first_chunk().ok_or_else(|| rotten("it is shorter than its head"))?;
+        let head: &[u8; HEAD] =
+            bytes.first_chunk().ok_or_else(|| rotten("the file is shorter than a segment header"))?;
         if &head[..8] != MAGIC {
-            return Err(rotten("it does not begin as a segment of the log does"));
+            return Err(rotten("wrong magic bytes for a log segment"));
         }
         let version = u32_at(head, 8);
         if version > VERSION {
             return Err(LogError::Newer { file: segment.path(), found: version, known: VERSION });
         }
         if crc32fast::hash(&head[..60]) != u32_at(head, 60) {
-            return Err(rotten("the checksum of its head does not match"));
+            return Err(rotten("header checksum mismatch"));
         }
         let mut cluster = [0; 16];
         cluster.copy_from_slice(&head[16..32]);
@@ -156,7 +161,7 @@ impl Head {
             return Err(LogError::Foreign { file: segment.path(), found: identity, expected });
         }
         if u64_at(head, 40) != u64::from(segment.0) {
-            return Err(rotten("its head is that of another segment"));
+            return Err(rotten("the header has another segment's number"));
         }
         let (base, previous_end, size) = (u32_at(head, 12), u32_at(head, 48), u32_at(head, 52));
         Ok(Head { identity, segment, base, previous_end, size })
@@ -168,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_numbers() {
+    fn file_name_encodes_the_segment_number() {
         assert_eq!(SegmentId(0x1f).path(), "log/0000001f.wal");
         assert_eq!(SegmentId::from_name("0000001f.wal"), Some(SegmentId(0x1f)));
         for other in ["1f.wal", "0000001F.wal", "spare", "00000000.wal", "0000001f.wal.old"] {
@@ -177,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_head_says_whose_it_is() {
+    fn header_round_trips_and_rejects_foreign_newer_or_corrupt_segments() {
         let identity = Identity { cluster: ClusterId(7 << 90), node: NodeId(3) };
         let marks = Marks::default();
         let bytes = beginning(identity, SegmentId(9), 4096, 1234, [(GroupId(1), &marks)].into_iter());

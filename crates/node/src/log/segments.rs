@@ -1,4 +1,4 @@
-//! The segments that are there, and how much of each is still needed.
+//! The table of existing segments, with the number of live bytes in each.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,13 +13,13 @@ use crate::locked;
 #[derive(Debug, Default)]
 pub(crate) struct Segments(Mutex<BTreeMap<SegmentId, Segment>>);
 
-/// One segment.
+/// An open segment file and its usage.
 #[derive(Clone)]
 pub(crate) struct Segment {
     pub(crate) file: Arc<dyn File>,
-    /// Bytes of the file.
+    /// The file's size, in bytes.
     pub(crate) size: u64,
-    /// Bytes of records of entries that a group still has.
+    /// Bytes of entry records that have not been purged, truncated or rewritten.
     pub(crate) live: u64,
 }
 
@@ -38,7 +38,7 @@ impl Segments {
         self.lock().insert(id, segment);
     }
 
-    /// Forgets a segment; whether it was there.
+    /// Removes a segment from the table. Returns true if it was present.
     pub(crate) fn remove(&self, id: SegmentId) -> bool {
         self.lock().remove(&id).is_some()
     }
@@ -47,14 +47,14 @@ impl Segments {
         self.lock().get(&id).map(|segment| segment.file.clone())
     }
 
-    /// The oldest segment, unless it is the only one.
+    /// Returns the oldest segment, unless it is the only one.
     pub(crate) fn oldest(&self) -> Option<(SegmentId, Segment)> {
         let segments = self.lock();
         let (id, segment) = segments.first_key_value()?;
         (segments.len() > 1).then(|| (*id, segment.clone()))
     }
 
-    /// How many there are, their bytes, and how many of those are needed.
+    /// Returns the number of segments, their total bytes, and their live bytes.
     pub(crate) fn totals(&self) -> (u64, u64, u64) {
         let segments = self.lock();
         let sum = |part: fn(&Segment) -> u64| segments.values().map(part).sum();

@@ -1,15 +1,16 @@
-//! The one task that writes the log.
+//! The single task that writes the log.
 //!
 //! ```text
-//!   requests of all groups that wait ──► one batch ──► one write, one fdatasync ──► places, votes, callbacks, in order
+//!   queued requests of all groups ──► one batch ──► one write, one fdatasync ──► locations, votes, callbacks, in order
 //! ```
 //!
-//! While a batch is being synced the next one gathers: nothing lingers, no timer is involved. The first error ends it for
-//! good: everyone who waits is told, a failed sync is never tried again, and the node has to stop.
+//! The next batch accumulates while the current one is being synced, so group commit needs no timer or added delay. The
+//! first error ends the task permanently: every waiting caller gets the error, a failed sync is never retried, and the
+//! node must stop.
 //!
-//! Where the log is synced at intervals, a batch is told of once it is written. Even so a vote, an entry of the control group, or one
-//! that says who votes in another, is told of only when it is on disk, and with it all before it; and no segment is left or unlinked
-//! while anything in the log is not synced, so that what a loss of power takes is always its end.
+//! If the log is synced at intervals, a batch is acknowledged as soon as it is written. Votes, control group entries
+//! and membership entries are still acknowledged only once they, and everything before them, are synced. The writer
+//! also syncs before it switches or unlinks a segment, so a power failure can lose only a suffix of the log.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -35,17 +36,17 @@ use crate::caps;
 use crate::disk::{Disk, File, Files, if_there, look_for_room};
 use crate::locked;
 
-/// The end of the log, where the next record goes.
+/// The write position: the newest segment, and the offset of the next record in it.
 pub(crate) struct Head {
     pub(crate) segment: SegmentId,
     pub(crate) file: Arc<dyn File>,
     pub(crate) end: u32,
-    /// All before it is durable.
+    /// The offset up to which the segment is durable.
     pub(crate) synced: u32,
     pub(crate) size: u64,
 }
 
-/// A file that is to be a segment: all zeros, and durable.
+/// A preallocated file for the next segment, filled with zeros and synced.
 pub(crate) struct Spare {
     file: Arc<dyn File>,
     size: u64,
@@ -54,24 +55,24 @@ pub(crate) struct Spare {
 pub(crate) struct Writer {
     pub(super) shared: Arc<Shared>,
     pub(super) head: Head,
-    /// What the records so far say, those of the batch in hand included.
+    /// Each group's marks according to the records so far, including those in the current batch.
     pub(super) written: BTreeMap<GroupId, Marks>,
     pub(super) batch: Batch,
-    /// All that is written is vouched for by a later record, or is a mark.
+    /// True if a later record proves that every written record, other than `Mark` records, was synced.
     vouched: bool,
-    /// When the first of what is written and not synced was.
+    /// The time of the oldest write that has not been synced, if any.
     unsynced: Option<Instant>,
-    /// When it was last written down beside the segment up to where that is synced, and up to where.
+    /// The time and the synced offset of the last sync checkpoint.
     noted: (Instant, u32),
-    /// For when nobody is in a hurry.
+    /// The timer for idle work, reused for every wait on the queue.
     alarm: Pin<Box<Sleep>>,
     pub(super) spare: Option<JoinHandle<Result<Spare, LogError>>>,
     pub(super) unlinking: Option<JoinHandle<Result<(), LogError>>>,
-    /// How many requests to take entries back are written; the queue knows how many there were.
+    /// The number of truncations written. The queue counts the truncations requested.
     pub(super) retractions: u64,
 }
 
-/// What the next write and sync will carry.
+/// The records and pending completions of the next write and sync.
 #[derive(Default)]
 pub(super) struct Batch {
     bytes: Vec<u8>,
@@ -80,13 +81,13 @@ pub(super) struct Batch {
     done: Vec<Done>,
     cost: usize,
     entries: u64,
-    /// It holds more than marks.
+    /// True if the batch holds any record other than `Mark`.
     counts: bool,
-    /// Somebody waits for something in it that has to be durable, however seldom the log is synced.
+    /// True if the batch must be synced before it is acknowledged, regardless of the sync interval.
     durable: bool,
 }
 
-/// Entries of a group that have a new place once the batch is synced.
+/// Entries of one group whose locations change when the batch completes, as (ID, old location, new location).
 struct Move {
     group: Arc<Group>,
     entries: Vec<(EntryId, Option<Place>, Place)>,
@@ -109,7 +110,7 @@ impl Writer {
         }
     }
 
-    /// Serves requests until the log is closed, or fails.
+    /// Serves requests until the log is closed or fails.
     pub(crate) async fn run(mut self) {
         if let Err(error) = self.serve().await {
             self.shared.fail(error.clone());
@@ -126,8 +127,8 @@ impl Writer {
         loop {
             let cleaning = self.plan_cleaning();
             self.write_again(cleaning.moves).await?;
-            // While an old segment is being freed there is no waiting: all that changed memory before the plan was made
-            // is taken now, and durable when the segment goes.
+            // Do not wait while a segment is being reclaimed. Taking the queue now picks up every request that changed
+            // memory before the plan was made, so those are durable before the segment is unlinked.
             let (mut work, idle) = if cleaning.busy {
                 (self.shared.queue.take(), false)
             } else {
@@ -137,7 +138,8 @@ impl Writer {
             };
             self.write_work(&mut work).await?;
             let at_rest = idle || work.closed;
-            // What is not synced yet no mark can vouch for: the next turn's can.
+            // A `Mark` record proves only what is already synced. If there are unsynced writes, the next iteration
+            // writes it.
             if at_rest && self.unsynced.is_none() && self.batch.bytes.is_empty() && !self.vouched {
                 self.put(GroupId::CONTROL, Record::Mark).await?;
             }
@@ -154,13 +156,13 @@ impl Writer {
         }
     }
 
-    /// When it is to write down how far the segment is synced, if that is further than it was.
+    /// Returns the time at which the next sync checkpoint is due, or `None` if the last one is up to date.
     fn next_note(&self) -> Option<Instant> {
         let (last, upto) = self.noted;
         (self.head.synced > upto).then_some(last + caps::LOG_NOTE)
     }
 
-    /// Writes down beside the segment up to where that is synced. Where the disk has no room for it, it can do without.
+    /// Writes the synced offset to the newest segment's checkpoint file. Skips the checkpoint if the disk is full.
     async fn note(&mut self) -> Result<(), LogError> {
         let (segment, synced) = (self.head.segment, self.head.synced);
         let write = move |files: &dyn Files| {
@@ -170,13 +172,13 @@ impl Writer {
         };
         let noted = self.shared.disk.run(move |files| if_there(write(files))).await;
         self.noted = (Instant::now(), synced);
-        match noted.map_err(LogError::disk("writing down how far the log is synced")) {
+        match noted.map_err(LogError::disk("writing the sync checkpoint")) {
             Err(error) if !error.is_lack_of_room() => Err(error),
             _ => Ok(()),
         }
     }
 
-    /// How long to wait for somebody who is in a hurry.
+    /// Returns how long to wait for an urgent request before doing idle work or an interval sync.
     fn rest(&self) -> Duration {
         match (self.unsynced, self.shared.settings.sync_every) {
             (Some(since), Some(every)) => caps::LOG_IDLE.min((since + every).saturating_duration_since(Instant::now())),
@@ -184,7 +186,7 @@ impl Writer {
         }
     }
 
-    /// Whether the next write has to be synced, as it always is where there is no interval.
+    /// Returns true if the next write must be synced. Always true if no sync interval is configured.
     fn is_due(&self, now: Instant) -> bool {
         let Some(every) = self.shared.settings.sync_every else { return true };
         self.batch.durable || self.unsynced.is_some_and(|since| now >= since + every)
@@ -207,7 +209,7 @@ impl Writer {
     async fn write_request(&mut self, request: Request) -> Result<(), LogError> {
         match request {
             Request::Append { group, entries, cost, done } => {
-                // Whatever fails from here on, whoever waits for this is told.
+                // From here on, every error path must pass `done` to the batch, so that the caller is notified.
                 let mut done = Some(done);
                 for entry in &entries {
                     let record = Record::Entry { id: entry.id, kind: entry.kind, payload: &entry.payload };
@@ -223,10 +225,14 @@ impl Writer {
                 }
                 self.batch.cost += cost;
                 self.batch.done.extend(done);
-                // What the cluster consists of is never forgotten, nor who holds a shard: whoever held it before has let go of it.
-                let says_who_holds_it = entries.iter().any(|entry| entry.kind == EntryKind::Membership);
-                self.batch.durable |=
-                    (group.id == GroupId::CONTROL && !quorate_core::planted!(ControlSyncedLate)) || says_who_holds_it;
+                // Control group entries and membership changes are always synced. They must never be lost, because a
+                // shard's previous replicas discard their data after the change.
+                let changes_membership = entries.iter().any(|entry| entry.kind == EntryKind::Membership);
+                let mut must_sync = group.id == GroupId::CONTROL || changes_membership;
+                if quorate_core::planted!(ControlSyncedLate) {
+                    must_sync = changes_membership;
+                }
+                self.batch.durable |= must_sync;
             }
             Request::Vote { group, ballot, done } => {
                 let put = self.put(group.id, Record::Vote(ballot)).await;
@@ -237,9 +243,11 @@ impl Writer {
             }
             Request::Purge { group, upto } => drop(self.put(group, Record::Purged(upto)).await?),
             Request::Truncate { group, after } => {
-                if !quorate_core::planted!(TruncationNotWritten) {
-                    self.put(group, Record::Truncated(after)).await?;
+                if quorate_core::planted!(TruncationNotWritten) {
+                    self.retractions += 1;
+                    return Ok(());
                 }
+                self.put(group, Record::Truncated(after)).await?;
                 self.retractions += 1;
             }
             Request::Flush { done } => {
@@ -250,13 +258,13 @@ impl Writer {
         Ok(())
     }
 
-    /// Adds a record to the batch; writes what there is first if the batch or the segment is full.
+    /// Adds a record to the batch. Flushes the batch first if it or the segment is full.
     pub(super) async fn put(&mut self, group: GroupId, record: Record<'_>) -> Result<Place, LogError> {
         let payload = if let Record::Entry { payload, .. } = &record { payload.len() } else { 0 };
         if self.batch.bytes.len() > caps::LOG_BATCH_BYTES {
             self.flush(false).await?;
         }
-        // At the end there is always a place left to say of every group what was purged: see `make_room`.
+        // Reserve space for one purge record per group at the end of the segment: see `reclaim_oldest`.
         let len = (record_len(payload) + (self.written.len() + 1) * record_len(0)) as u64;
         if u64::from(self.head.end) + self.batch.bytes.len() as u64 + len > self.head.size {
             self.flush(true).await?;
@@ -265,7 +273,7 @@ impl Writer {
         self.enter(group, &record)
     }
 
-    /// Adds a record to the batch, where the segment has a place for it.
+    /// Adds a record to the batch. The caller must ensure that it fits in the segment.
     pub(super) fn enter(&mut self, group: GroupId, record: &Record<'_>) -> Result<Place, LogError> {
         let offset = self.head.end + self.batch.bytes.len() as u32;
         let before = self.batch.bytes.len();
@@ -279,14 +287,14 @@ impl Writer {
         Ok(Place { segment: self.head.segment, offset, len })
     }
 
-    /// Writes the batch and, where it is due or asked for, syncs the log; then tells everyone.
+    /// Writes the batch, syncs the log if `sync` is set or a sync is due, and notifies the waiting callers.
     pub(super) async fn flush(&mut self, sync: bool) -> Result<(), LogError> {
         if quorate_core::planted!(VoteNotSynced)
             && !sync
             && self.batch.entries == 0
             && u64::from(self.head.end) + (64 << 10) < self.head.size
         {
-            // Votes go to disk with the next entries.
+            // The fault: acknowledge votes now, but write them only with the next entries.
             self.settle();
             return Ok(());
         }
@@ -316,7 +324,8 @@ impl Writer {
                 counters.sync_times.add(took);
             }
             self.head.end += bytes.len() as u32;
-            // Marks alone vouch for all before them that was synced when they were written.
+            // A batch of only `Mark` records proves that everything before it is durable, provided that all of that was
+            // synced when the batch was written.
             self.vouched = !self.batch.counts && !bytes.is_empty() && self.unsynced.is_none();
             if sync {
                 self.head.synced = self.head.end;
@@ -327,7 +336,7 @@ impl Writer {
             bytes.clear();
             bytes.shrink_to(caps::LOG_BATCH_BYTES);
             self.batch.bytes = bytes;
-            // In good time, and not while the node starts: it has better things to do with its disk.
+            // Preallocate the next segment early, but not during startup, when the node needs the disk for other work.
             if self.batch.entries > 0 && self.spare.is_none() && u64::from(self.head.end) >= self.head.size / 4 {
                 self.prepare_spare();
             }
@@ -336,7 +345,7 @@ impl Writer {
         Ok(())
     }
 
-    /// The batch is durable: entries are where they are, votes are known, callbacks are called.
+    /// Completes the written batch: publishes the entries' locations and the votes, and runs the callbacks.
     fn settle(&mut self) {
         let batch = &mut self.batch;
         for moved in batch.moves.drain(..) {
@@ -362,7 +371,8 @@ impl Writer {
         batch.durable = false;
     }
 
-    /// Goes on in a new segment that has room for so many bytes, and is longer than others where that takes it. All of the old one is synced.
+    /// Switches to a new segment with space for `len` bytes of records, larger than usual if necessary. The current
+    /// segment must be fully synced.
     async fn roll(&mut self, len: u64) -> Result<(), LogError> {
         let least = self.next_beginning(0).len() as u64 + len;
         let spare = match self.spare.take() {
@@ -371,20 +381,20 @@ impl Writer {
         };
         let spare = match spare.filter(|spare| spare.size >= least) {
             Some(spare) => spare,
-            // It is too short; or there was no room, perhaps, and there may be by now.
+            // The preallocated file is missing or too small. If the disk was full earlier, it may have space now.
             None => self.await_spare(least).await?,
         };
-        // While it waited, more may have been purged.
+        // Encode the group states only now, because more may have been purged during the wait.
         let (segment, bytes) = (self.head.segment.next(), self.next_beginning(spare.size));
         self.head = begin(&self.shared.disk, spare, segment, bytes).await?;
         self.noted.1 = 0;
-        tracing::debug!(node = self.shared.identity.node.0, segment = segment.0, "the log goes on in a new segment");
+        tracing::debug!(node = self.shared.identity.node.0, segment = segment.0, "started a new log segment");
         let entry = Segment { file: self.head.file.clone(), size: self.head.size, live: 0 };
         self.shared.segments.insert(segment, entry);
         Ok(())
     }
 
-    /// What the next segment begins with, as things stand, where its file has so many bytes.
+    /// Encodes the header and the current group states for the next segment, whose file has `size` bytes.
     fn next_beginning(&self, size: u64) -> Vec<u8> {
         let groups = self.written.iter().map(|(group, marks)| (*group, marks));
         beginning(self.shared.identity, self.head.segment.next(), size as u32, self.head.end, groups)
@@ -396,19 +406,19 @@ impl Writer {
             let spare = shared.try_spare(size, true).await;
             if let Err(error) = &spare {
                 let node = shared.identity.node.0;
-                tracing::warn!(node, %error, "the log's next segment cannot be prepared; it is tried again when it is needed");
+                tracing::warn!(node, %error, "cannot preallocate the next log segment; will retry when the segment is needed");
             }
             spare
         }));
     }
 
-    /// Makes the file of the segment that the log cannot go on without, of so many bytes at least: waits for room if there is none. The log
-    /// is whole, and whoever appends waits, too.
+    /// Preallocates a segment of at least `min_size` bytes that the writer needs now, waiting for disk space if
+    /// necessary. The log stays intact during the wait, and appends wait too.
     async fn await_spare(&mut self, least: u64) -> Result<Spare, LogError> {
         let size = least.max(self.shared.settings.segment_bytes.into());
         let mut told = false;
         loop {
-            // What is being given back is the log's before it is anybody else's.
+            // Wait for a pending unlink, so that the log gets the freed space before any other writer does.
             self.unlinked().await?;
             let error = match self.shared.try_spare(size, false).await {
                 Err(error) if error.is_lack_of_room() && self.shared.may_wait() => error,
@@ -420,8 +430,9 @@ impl Writer {
             {
                 continue;
             }
-            // A segment can go once what waits is written, or there is another place to say so; the newest, once it is not the only one. A
-            // short segment has room for all that.
+            // A smaller segment is enough to make progress in two cases. A dead oldest segment can be freed once the
+            // queued requests or its purge records have somewhere to go, and the only segment can be freed once it has
+            // a successor.
             if free.is_some() || self.shared.segments.oldest().is_none() {
                 match self.shared.short_spare(least, size).await {
                     Err(error) if error.is_lack_of_room() => {}
@@ -430,7 +441,7 @@ impl Writer {
             }
             if !std::mem::replace(&mut told, true) {
                 let node = self.shared.identity.node.0;
-                tracing::error!(node, %error, "the log waits for room on the disk");
+                tracing::error!(node, %error, "the log is waiting for disk space");
             }
             tokio::time::sleep(caps::ROOM_PERIOD).await;
         }
@@ -447,21 +458,22 @@ impl Batch {
 }
 
 impl Shared {
-    /// Makes the file of the next segment, and notes whether there is room for it.
+    /// Preallocates the next segment, and records whether the disk was too full for it.
     async fn try_spare(&self, size: u64, at_leisure: bool) -> Result<Spare, LogError> {
         let spare = new_spare(self.disk.clone(), size, at_leisure).await;
         self.is_short.store(spare.as_ref().is_err_and(LogError::is_lack_of_room), Ordering::Relaxed);
         spare
     }
 
-    /// Makes the file of a segment that takes half the room that there is, within these bounds: the rest is for snapshots.
+    /// Preallocates a segment of half the free disk space, clamped to the given bounds. The other half is left for
+    /// snapshots.
     async fn short_spare(&self, least: u64, most: u64) -> Result<Spare, LogError> {
-        let space = self.disk.run(|files| files.space()).await.map_err(LogError::disk("looking for room"))?;
+        let space = self.disk.run(|files| files.space()).await.map_err(LogError::disk("checking the free space"))?;
         new_spare(self.disk.clone(), (space.free / 2).clamp(least, most), false).await
     }
 }
 
-/// Makes the file of a future segment. `at_leisure` where nobody waits for it yet.
+/// Preallocates the file for a future segment. Set `in_background` if the writer is not waiting for it yet.
 pub(crate) async fn new_spare(disk: Disk, size: u64, at_leisure: bool) -> Result<Spare, LogError> {
     let spare = disk.run(move |files| {
         if_there(files.remove(SPARE))?;
@@ -469,31 +481,35 @@ pub(crate) async fn new_spare(disk: Disk, size: u64, at_leisure: bool) -> Result
         let file = files.create(SPARE)?;
         let filled = file.fill(size, at_leisure);
         if filled.is_err() {
-            // It would hold the last of the room. What cannot be removed now is when it is tried again.
+            // Remove the partial file, which would otherwise occupy the remaining space. If this fails, the next
+            // attempt removes it.
             let _ = files.remove(SPARE);
         }
         filled.map(|()| Spare { file: Arc::from(file), size })
     });
-    spare.await.map_err(LogError::disk("preparing a segment"))
+    spare.await.map_err(LogError::disk("preallocating a segment"))
 }
 
-/// Makes a spare file the segment that begins with `bytes`; durable, name and all.
+/// Turns a preallocated file into `segment`, starting with `bytes`. Both the contents and the name are durable on
+/// return.
 pub(crate) async fn begin(disk: &Disk, spare: Spare, segment: SegmentId, bytes: Vec<u8>) -> Result<Head, LogError> {
     let (end, Spare { file, size }) = (bytes.len() as u32, spare);
     let begun = disk.run(move |files| {
         file.write_at(0, &bytes)?;
         file.sync()?;
         files.rename(SPARE, &segment.path())?;
-        // After the segment, so that no crash leaves it ahead.
+        // Update the `.newest` marker after renaming the segment, so that a crash never leaves it naming a missing
+        // segment.
         let said = files.list(DIR)?.iter().rev().find_map(|name| SegmentId::from_newest(name));
         match said {
             Some(before) => files.rename(&before.newest_path(), &segment.newest_path())?,
             None => drop(files.create(&segment.newest_path())?),
         }
-        if !quorate_core::planted!(SegmentNameNotSynced) {
-            files.sync_dir(DIR)?;
+        if quorate_core::planted!(SegmentNameNotSynced) {
+            return Ok(Head { segment, file, end, synced: end, size });
         }
+        files.sync_dir(DIR)?;
         Ok(Head { segment, file, end, synced: end, size })
     });
-    begun.await.map_err(LogError::disk("beginning a segment"))
+    begun.await.map_err(LogError::disk("starting a segment"))
 }

@@ -1,15 +1,15 @@
-//! What applying an entry answers, to whoever proposed it on this node.
+//! The result of applying a log entry, which is returned to the proposer on this node.
 
 use crate::control::ControlAnswer;
 
-/// The answer to a proposal. Followers, and entries that carry none, build [`Applied::None`].
+/// The response to a proposal. Followers, and entries without a proposal, produce [`Applied::None`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Applied {
-    /// No answer: a blank entry, a membership, or nobody asked.
+    /// No response: the entry is blank or a membership, or no caller is waiting.
     #[default]
     None,
-    /// A shard's.
+    /// The response of a shard.
     Shard(quorate_core::Applied),
-    /// The control group's.
+    /// The response of the control group.
     Control(ControlAnswer),
 }

@@ -1,7 +1,7 @@
-//! Our encodings of openraft's types, for log, snapshots and wire. openraft's own serde is not used: its types may change,
-//! these bytes may not.
+//! Quorate's encodings of openraft's types, for the log, snapshots and the wire. openraft's serde support is not used,
+//! because its types may change while these bytes must stay stable.
 //!
-//! A membership begins with its version. All numbers are little-endian, of fixed width.
+//! A membership starts with its format version. All numbers are little-endian and of fixed width.
 
 use std::collections::BTreeSet;
 
@@ -14,12 +14,12 @@ use crate::log;
 
 const MEMBERSHIP_VERSION: u8 = 1;
 
-/// Bytes that are not what they should be.
+/// A decoding failure. The field names the value that could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("cannot decode {0}: damaged, or written by a newer version of quorated")]
+#[error("cannot decode {0}: the data is corrupt, or was written by a newer version of quorated")]
 pub struct CodecError(pub &'static str);
 
-/// Takes encoded values off the front of bytes.
+/// Decodes values from the front of a byte slice. Each method returns `None` if the input is too short or invalid.
 #[derive(Debug)]
 pub struct Reader<'a>(pub &'a [u8]);
 
@@ -30,26 +30,26 @@ impl<'a> Reader<'a> {
         Some(*head)
     }
 
-    /// A byte.
+    /// Reads a byte.
     pub fn u8(&mut self) -> Option<u8> {
         self.take().map(|[byte]| byte)
     }
 
-    /// A 32-bit number.
+    /// Reads a 32-bit integer.
     pub fn u32(&mut self) -> Option<u32> {
         self.take().map(u32::from_le_bytes)
     }
 
-    /// A 64-bit number.
+    /// Reads a 64-bit integer.
     pub fn u64(&mut self) -> Option<u64> {
         self.take().map(u64::from_le_bytes)
     }
 
-    /// A log id that may be none.
+    /// Reads an optional log ID.
     pub fn log_id(&mut self) -> Option<Option<LogId>> {
         match self.u8()? {
             0 => Some(None),
-            // After every entry there is room for another.
+            // Reject the maximum index, so that computing the next index cannot overflow.
             1 => match (self.u64()?, self.u64()?) {
                 (_, u64::MAX) => None,
                 (term, index) => Some(Some(log_id(term, index))),
@@ -58,7 +58,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// A membership.
+    /// Reads a membership.
     pub fn membership(&mut self) -> Option<Membership> {
         if self.u8()? != MEMBERSHIP_VERSION {
             return None;
@@ -77,18 +77,18 @@ impl<'a> Reader<'a> {
         (0..count).map(|_| self.u64().map(NodeId)).collect()
     }
 
-    /// A membership and the entry that set it.
+    /// Reads a membership and the ID of the entry that set it.
     pub fn stored_membership(&mut self) -> Option<StoredMembership> {
         Some(StoredMembership::new(self.log_id()?, self.membership()?))
     }
 
-    /// What a snapshot covers.
+    /// Reads a snapshot's metadata.
     pub fn snapshot_meta(&mut self) -> Option<SnapshotMeta> {
         Some(SnapshotMeta { last_log_id: self.log_id()?, last_membership: self.stored_membership()? })
     }
 }
 
-/// Appends a log id that may be none.
+/// Appends the encoding of an optional log ID.
 pub fn put_log_id(id: Option<LogId>, into: &mut Vec<u8>) {
     into.push(id.is_some().into());
     if let Some(id) = id {
@@ -97,7 +97,7 @@ pub fn put_log_id(id: Option<LogId>, into: &mut Vec<u8>) {
     }
 }
 
-/// Appends a membership.
+/// Appends the encoding of a membership.
 pub fn put_membership(membership: &Membership, into: &mut Vec<u8>) {
     into.push(MEMBERSHIP_VERSION);
     let configs = membership.get_joint_config();
@@ -113,19 +113,19 @@ fn put_nodes<'a>(nodes: impl Iterator<Item = &'a NodeId>, count: usize, into: &m
     nodes.for_each(|node| into.extend_from_slice(&node.0.to_le_bytes()));
 }
 
-/// Appends a membership and the entry that set it.
+/// Appends the encoding of a membership and of the ID of the entry that set it.
 pub fn put_stored_membership(stored: &StoredMembership, into: &mut Vec<u8>) {
     put_log_id(*stored.log_id(), into);
     put_membership(stored.membership(), into);
 }
 
-/// Appends what a snapshot covers.
+/// Appends the encoding of a snapshot's metadata.
 pub fn put_snapshot_meta(meta: &SnapshotMeta, into: &mut Vec<u8>) {
     put_log_id(meta.last_log_id, into);
     put_stored_membership(&meta.last_membership, into);
 }
 
-/// An entry as the log keeps it.
+/// Converts an openraft entry to the log's representation.
 pub fn to_log(entry: Entry) -> log::Entry {
     let (kind, payload) = match entry.payload {
         Payload::Blank => (log::EntryKind::Blank, Bytes::new()),
@@ -139,10 +139,10 @@ pub fn to_log(entry: Entry) -> log::Entry {
     log::Entry { id: to_entry_id(entry.log_id), kind, payload }
 }
 
-/// An entry as openraft wants it.
+/// Converts an entry from the log's representation to openraft's.
 ///
 /// # Errors
-/// A membership that cannot be read.
+/// Fails if the entry holds a membership that cannot be decoded.
 pub fn from_log(entry: log::Entry) -> Result<Entry, CodecError> {
     let payload = match entry.kind {
         log::EntryKind::Blank => Payload::Blank,
@@ -154,12 +154,12 @@ pub fn from_log(entry: log::Entry) -> Result<Entry, CodecError> {
     Ok(Entry { log_id: from_entry_id(entry.id), payload })
 }
 
-/// A log id as the log keeps it.
+/// Converts an openraft log ID to the log's representation.
 pub fn to_entry_id(id: LogId) -> log::EntryId {
     log::EntryId::new(id.leader_id.term, id.index)
 }
 
-/// A log id as openraft wants it.
+/// Converts an entry ID from the log's representation to openraft's.
 pub fn from_entry_id(id: log::EntryId) -> LogId {
     log_id(id.term.0, id.index.0)
 }
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn everything_comes_back() {
+    fn snapshot_meta_and_membership_entries_round_trip() {
         let ids = |ids: &[u64]| ids.iter().map(|id| NodeId(*id)).collect::<BTreeSet<_>>();
         let memberships = [
             Membership::default(),
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_membership_is_not_guessed_at() {
+    fn membership_with_a_newer_version_is_rejected() {
         let mut bytes = Vec::new();
         put_membership(&Membership::default(), &mut bytes);
         bytes[0] += 1;

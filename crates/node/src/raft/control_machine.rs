@@ -1,7 +1,8 @@
-//! The control group's state machine as Raft drives it.
+//! The Raft state machine of the control group.
 //!
-//! Nothing is decided here; [`ControlState`] decides. Every applied run of entries is committed to the control store in one
-//! transaction with its log id, and then told to those who watch: what is watched is durable on this node.
+//! This file makes no decisions; [`ControlState`] does. The result of applying an entry is committed to the control
+//! store in one transaction with the entry's log ID, and only then published to watchers. Watchers therefore see only
+//! state that is durable on this node.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -22,35 +23,37 @@ use crate::control::{ControlCommand, ControlState, ControlStore};
 use crate::node::CONTROL_DIR;
 use crate::snapshot_files::{SnapshotFiles, SnapshotHandle};
 
-/// The part of the store that says how far it was applied.
+/// The name of the control store part that records the last applied entry and the membership.
 const COVERED: &str = "covered";
 
-/// What Raft drives.
+/// The control group's implementation of openraft's state machine.
 #[derive(Debug)]
 pub struct ControlMachine {
     state: watch::Sender<Arc<ControlState>>,
     covered: SnapshotMeta,
     store: Arc<dyn ControlStore>,
-    /// As they are in the store, so that only what changes is written.
+    /// The parts currently in the store, kept so that only changed parts are written.
     stored: Parts,
     files: SnapshotFiles,
-    /// The newest version of commands that the program knows.
+    /// The newest control command version that this program supports.
     known: u32,
 }
 
 impl ControlMachine {
-    /// The state as the store has it, or the newest snapshot if that covers more, for a program that knows commands up to that version.
+    /// Loads the state from the control store, or from the newest snapshot if that is more recent. `max_version` is the
+    /// newest command version that this program supports.
     ///
     /// # Errors
     ///
-    /// The disk failed, what it holds cannot be read, or the store is another cluster's than the files.
+    /// Fails if the disk fails, the stored data cannot be decoded, or the store and the snapshot files belong to
+    /// different clusters.
     pub async fn open(store: Arc<dyn ControlStore>, files: SnapshotFiles, known: u32) -> io::Result<Self> {
         let stored = store.load().await.map_err(io::Error::other)?;
         let (mut state, mut covered) = from_parts(&stored, known)?;
         if state.is_born() && state.cluster() != files.cluster() {
             let problem = format!(
-                "the control store is of cluster {}, and this node of cluster {}; remove the directory {CONTROL_DIR:?} from its data directory, \
-                 and the node rebuilds it from its log and the other nodes",
+                "the control store belongs to cluster {}, but this node belongs to cluster {}; remove the directory \
+                 {CONTROL_DIR:?} from the data directory, and the node will rebuild it from its log and the other nodes",
                 state.cluster(),
                 files.cluster()
             );
@@ -63,17 +66,17 @@ impl ControlMachine {
         Ok(ControlMachine { state, covered, store, stored, files, known })
     }
 
-    /// How far it was applied.
+    /// Returns the ID of the last applied entry.
     pub fn applied(&self) -> Option<LogId> {
         self.covered.last_log_id
     }
 
-    /// Follows the state.
+    /// Returns a watch channel of the control state.
     pub fn watch(&self) -> watch::Receiver<Arc<ControlState>> {
         self.state.subscribe()
     }
 
-    /// Makes a new state durable, then known.
+    /// Persists a new state, then publishes it to watchers.
     async fn commit(&mut self, state: ControlState) -> io::Result<()> {
         let parts = to_parts(&state, &self.covered);
         let mut changes: BTreeMap<String, Option<Bytes>> = BTreeMap::new();
@@ -93,10 +96,10 @@ impl ControlMachine {
 }
 
 fn from_parts(parts: &Parts, known: u32) -> io::Result<(ControlState, SnapshotMeta)> {
-    let invalid = |what: String| io::Error::new(io::ErrorKind::InvalidData, format!("the control store: {what}"));
+    let invalid = |what: String| io::Error::new(io::ErrorKind::InvalidData, format!("invalid control store: {what}"));
     let Some(covered) = parts.get(COVERED) else { return Ok((ControlState::default(), SnapshotMeta::default())) };
     let covered = Reader(covered).snapshot_meta();
-    let covered = covered.ok_or_else(|| invalid("it does not say how far it was applied".to_owned()))?;
+    let covered = covered.ok_or_else(|| invalid("cannot decode the last applied log ID".to_owned()))?;
     Ok((ControlState::from_parts(parts, known).map_err(invalid)?, covered))
 }
 
@@ -173,7 +176,7 @@ impl RaftStateMachine<TypeConfig> for ControlMachine {
     }
 }
 
-/// A captured control state, to be written down.
+/// A captured control state that can be written as a snapshot.
 #[derive(Debug)]
 pub struct ControlSnapshot {
     state: Arc<ControlState>,

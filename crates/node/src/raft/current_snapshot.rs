@@ -1,7 +1,8 @@
-//! The snapshot that Raft asks a state machine for, to send it to a replica that lacks what the log no longer holds.
+//! Provides the snapshot that Raft sends to a replica that needs entries which have been purged.
 //!
-//! Raft relies on the newest one that it has heard of: with none it ends the group, and an older one may not reach the log. So where that
-//! one has rotted since, it is written anew from memory. The group applies nothing meanwhile.
+//! Raft relies on the newest snapshot that it knows of: it stops the group if there is none, and an older snapshot may
+//! leave a gap before the log. So if that snapshot has become corrupt, it is rebuilt from memory. The group applies no
+//! entries during the rebuild.
 
 use std::io;
 
@@ -10,14 +11,18 @@ use openraft::storage::{RaftSnapshotBuilder as _, RaftStateMachine};
 use super::types::{Snapshot, TypeConfig};
 use crate::snapshot_files::{SnapshotFiles, SnapshotHandle};
 
-/// The newest snapshot of a machine whose snapshots go to those files; none if it never had one.
+/// Returns the newest snapshot of `machine` from `files`, rebuilding it if it was lost. Returns `None` if there never
+/// was one.
 pub(super) async fn of<M>(machine: &mut M, files: SnapshotFiles) -> io::Result<Option<Snapshot<SnapshotHandle>>>
 where
     M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotHandle>,
 {
     let (latest, is_lost) = files.latest_and_loss().await?;
     if is_lost {
-        tracing::error!(group = files.group().0, "this replica's snapshot is lost; it is written anew");
+        tracing::error!(
+            group = files.group().0,
+            "this replica's newest snapshot is missing or corrupt; rebuilding it from memory"
+        );
         return machine.get_snapshot_builder().await.build_snapshot().await.map(Some);
     }
     Ok(latest.map(|handle| Snapshot { meta: handle.meta().clone(), snapshot: handle }))

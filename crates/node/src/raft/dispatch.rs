@@ -1,7 +1,7 @@
-//! Other nodes' questions, brought to the group that they are for.
+//! Routes requests from other nodes to the Raft group that they address.
 //!
-//! Appends of one group from one node have to be taken in the order in which they came: each is handed to Raft before
-//! [`Dispatch::handle`] returns its future to be waited for. Everything else may overtake.
+//! Appends from one node to one group must be processed in arrival order, so each is passed to Raft before
+//! [`Dispatch::handle`] returns its future. All other requests may be reordered.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -22,22 +22,23 @@ use crate::transport::{Call, Handler, SnapshotOut};
 
 type Answer = BoxFuture<'static, Result<Bytes, String>>;
 
-/// Answers what is asked of the node itself, rather than of one of its groups. Takes a question in; the future only waits.
+/// The handler of requests addressed to the node rather than to one of its groups. It accepts the request
+/// synchronously; the returned future only waits for the response.
 pub type NodeCalls = Box<dyn Fn(Kind, Bytes) -> Answer + Send + Sync>;
 
-/// Knows the groups of this node.
+/// Routes incoming peer requests to this node's groups.
 pub struct Dispatch {
     groups: RwLock<BTreeMap<GroupId, Arc<dyn GroupCalls>>>,
     node: NodeCalls,
 }
 
 impl Dispatch {
-    /// Of a node that has no group yet; what it is asked itself goes to `node`.
+    /// Creates a dispatcher without groups. Requests addressed to the node itself go to `node`.
     pub fn new(node: NodeCalls) -> Dispatch {
         Dispatch { groups: RwLock::default(), node }
     }
 
-    /// From now on, calls for this group come to it.
+    /// Starts routing requests for `group` to it.
     pub fn add<M>(&self, group: &Group<M>)
     where
         M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotHandle>,
@@ -46,12 +47,12 @@ impl Dispatch {
         self.groups.write().unwrap_or_else(PoisonError::into_inner).insert(group.id(), calls);
     }
 
-    /// From now on, calls for this group find none: its replica here is about to stop.
+    /// Stops routing requests to `group`. Call this before stopping its replica on this node.
     pub fn remove(&self, group: GroupId) {
         self.groups.write().unwrap_or_else(PoisonError::into_inner).remove(&group);
     }
 
-    /// From now on, calls for groups find none: they are about to stop.
+    /// Stops routing requests to all groups. Call this before stopping them.
     pub fn remove_all(&self) {
         self.groups.write().unwrap_or_else(PoisonError::into_inner).clear();
     }
@@ -66,7 +67,7 @@ impl Handler for Dispatch {
         match call.kind {
             Kind::Append | Kind::Vote | Kind::PreVote | Kind::TransferLeader => match self.group(call.group) {
                 Some(group) => group.handle(call.kind, call.body),
-                None => failed(format!("no replica of group {} is here", call.group)),
+                None => failed(DispatchError::NoReplica(call.group)),
             },
             Kind::Control
             | Kind::Status
@@ -75,21 +76,21 @@ impl Handler for Dispatch {
             | Kind::HandOver
             | Kind::Drain
             | Kind::Clients => (self.node)(call.kind, call.body),
-            Kind::Unspecified => failed("a question of a kind that this release does not know".to_owned()),
+            Kind::Unspecified => failed(DispatchError::UnknownKind),
         }
     }
 
     fn install(&self, snapshot: SnapshotOut) -> Answer {
         match self.group(snapshot.group) {
             Some(group) => group.install(snapshot),
-            None => failed(format!("no replica of group {} is here", snapshot.group)),
+            None => failed(DispatchError::NoReplica(snapshot.group)),
         }
     }
 
     fn snapshot(&self, group: GroupId, at_least: Index) -> BoxFuture<'static, Result<Option<SnapshotOut>, String>> {
         match self.group(group) {
             Some(group) => group.snapshot(at_least),
-            None => ready(Err(format!("no replica of group {group} is here"))).boxed(),
+            None => failed(DispatchError::NoReplica(group)),
         }
     }
 }
@@ -98,7 +99,7 @@ fn failed(problem: String) -> Answer {
     ready(Err(problem)).boxed()
 }
 
-/// A group's ear, whatever its state machine.
+/// The requests that a group serves, as an object-safe trait that hides the type of its state machine.
 trait GroupCalls: Send + Sync {
     fn handle(self: Arc<Self>, kind: Kind, body: Bytes) -> Answer;
     fn install(self: Arc<Self>, snapshot: SnapshotOut) -> Answer;
@@ -111,7 +112,7 @@ where
 {
     fn handle(self: Arc<Self>, kind: Kind, body: Bytes) -> Answer {
         match kind {
-            // A leader may rely on what this node has forgotten.
+            // A leader may still rely on a lease that this node granted before it restarted.
             Kind::Vote | Kind::PreVote if self.is_silent() => {
                 failed("this node has just started, and grants no vote yet".to_owned())
             }
@@ -163,7 +164,7 @@ fn answer<A: Message>(work: impl Future<Output = Result<A, String>> + Send + 'st
     async move { work.await.map(|answer| answer.encode()) }.boxed()
 }
 
-/// Polls the work once, now, so that what it hands over at once is handed over in the order of the calls.
+/// Polls `work` once immediately, so that requests reach Raft in the order of the calls.
 fn started(work: impl Future<Output = Result<Bytes, String>> + Send + 'static) -> Answer {
     let mut work = work.boxed();
     match (&mut work).now_or_never() {

@@ -1,21 +1,24 @@
-//! For how long a leader knows that no other can have been elected.
+//! The leader lease: the period during which a leader knows that no other leader can have been elected.
 //!
-//! A follower that has heard from a leader grants nobody a vote for the longest election timeout. So while a majority has heard
-//! from this leader less than that ago, it is the only one, and its state holds all that was answered to anybody.
+//! A follower that has heard from a leader refuses all votes for its *vote timeout*, which is its maximum election
+//! timeout. So while a majority has heard from this leader within that time, it is the only leader, and its state
+//! includes every decision returned to any client.
 //!
 //! ```text
-//!  leader    sends an append at s ────────────────────────► answered; the lease is counted from s
-//!  follower            hears it, later ─► no vote for anybody for its patience: election_max, which it tells with the answer
-//!  lease               s ├──────── ¾ of the least patience ────────┤ the rest is for clocks that do not go alike
+//!  leader    sends an append at s ────────────────────────► acknowledged; the lease counts from s
+//!  follower            receives it later ─► refuses votes for its vote timeout, which it reports in the response
+//!  lease               s ├──── ¾ of the shortest vote timeout ────┤ the rest allows for clock drift
 //! ```
 //!
-//! Nodes differ in their patience while the setting is being changed. Who has not told its own is not counted on. One gap is left: the first
-//! node that comes back with less may vote before the lease is over that it gave when it had more.
+//! Vote timeouts differ between nodes while the setting is being changed. A follower that has not reported its timeout
+//! does not count toward the lease. One gap remains: the first node that restarts with a shorter timeout may vote
+//! before a lease that it granted under the longer one has expired.
 //!
-//! It is counted by a clock that goes on while the machine sleeps, unless a hypervisor stops that as well (`docs/adr/0008` has the price).
-//! Two things would break it: a follower that forgets what it has heard, so a node that starts grants no vote and stands for no election
-//! for as long (see [`super::dispatch`] and [`super::group`]); and a leadership that is handed over, for which votes are granted at once,
-//! so that it ends the lease first.
+//! The lease uses a clock that keeps running while the machine is suspended, unless a hypervisor stops that clock too
+//! (`docs/adr/0008` describes the consequences). Two events could break the lease. First, a follower forgets it on
+//! restart, so a starting node neither votes nor starts elections for one vote timeout (see [`super::dispatch`] and
+//! [`super::group`]). Second, votes are granted immediately during a leadership transfer, so the leader revokes its
+//! lease first.
 
 use std::sync::{Arc, Mutex};
 
@@ -24,7 +27,7 @@ use quorate_core::{NodeId, Span, Term};
 use crate::clock::{Clock, Monotonic};
 use crate::locked;
 
-/// One group's lease on this node. Clones are the same one.
+/// One group's leader lease on this node. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct Lease(Arc<Shared>);
 
@@ -35,55 +38,57 @@ struct Shared {
     heard: Mutex<Heard>,
 }
 
-/// What is known of one term in which this node leads.
+/// The followers' acknowledgments in one term in which this node leads.
 #[derive(Debug, Default)]
 struct Heard {
     term: Term,
-    /// The newest append that each follower has answered.
+    /// The newest append that each follower has acknowledged.
     answered: Vec<Answered>,
-    /// The leadership was offered to another.
+    /// True if the lease was revoked for this term, because leadership was offered to another node.
     is_over: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Answered {
     by: NodeId,
-    /// When the append was sent.
+    /// The time at which the append was sent.
     sent: Monotonic,
-    /// For how long whoever answered it grants nobody a vote, if it said so.
+    /// The follower's vote timeout, if it reported one.
     patience: Option<Span>,
 }
 
 impl Heard {
-    /// What that follower has answered in that term.
+    /// Returns the newest acknowledgment of `follower` in `term`, if any.
     fn of(&self, term: Term, follower: NodeId) -> Option<&Answered> {
         self.answered.iter().filter(|_| self.term == term).find(|answered| answered.by == follower)
     }
 }
 
-/// For how long one can rely on a follower with that patience.
+/// Returns how long a leader may rely on a follower with the given vote timeout.
 fn lasts(patience: Span) -> Span {
     Span(patience.0 / 4 * 3)
 }
 
 impl Lease {
-    /// None is held yet. `election_max` is how long this node, when it has heard from a leader, grants no vote.
+    /// Creates a lease that is not yet held. `election_max` is how long this node refuses votes after hearing from a
+    /// leader.
     pub fn new(clock: Arc<dyn Clock>, election_max: std::time::Duration) -> Lease {
         let patience = Span(i64::try_from(election_max.as_micros()).unwrap_or(i64::MAX));
         Lease(Arc::new(Shared { clock, patience, heard: Mutex::default() }))
     }
 
-    /// For how long this node grants nobody a vote after it has heard from a leader.
+    /// Returns how long this node refuses votes after hearing from a leader.
     pub fn patience(&self) -> Span {
         self.0.patience
     }
 
-    /// The time that leases are counted by.
+    /// Returns the current time on the clock that measures the lease.
     pub fn now(&self) -> Monotonic {
         self.0.clock.monotonic()
     }
 
-    /// A follower with that patience has accepted what this node sent it as the leader of that term, at that time.
+    /// Records that `follower` accepted an append that this node sent at time `sent` as the leader of `term`.
+    /// `vote_timeout` is the timeout that the follower reported.
     pub fn accepted(&self, term: Term, follower: NodeId, sent: Monotonic, patience: Option<Span>) {
         let mut heard = locked(&self.0.heard);
         if term > heard.term {
@@ -99,7 +104,7 @@ impl Lease {
         }
     }
 
-    /// The leadership of that term is about to be offered to another: nothing is sure any more in it.
+    /// Revokes the lease for the rest of `term`. Call this before offering leadership to another node.
     pub fn give_up(&self, term: Term) {
         let mut heard = locked(&self.0.heard);
         if term >= heard.term {
@@ -107,13 +112,14 @@ impl Lease {
         }
     }
 
-    /// Whether that follower has lately answered this node, which leads in that term.
+    /// Returns true if `follower` has recently acknowledged an append that this node sent as the leader of `term`.
     pub fn hears(&self, term: Term, follower: NodeId) -> bool {
         let heard = locked(&self.0.heard);
         heard.of(term, follower).is_some_and(|newest| self.now().since(newest.sent) < lasts(self.0.patience))
     }
 
-    /// Whether this node, which leads in that term, is the only one that can; of each set of voters a majority has to know it.
+    /// Returns true if this node, the leader of `term`, holds the lease: a majority of each voter set has acknowledged
+    /// it recently.
     pub fn holds<'v, V>(&self, term: Term, me: NodeId, voters: impl IntoIterator<Item = V>) -> bool
     where
         V: IntoIterator<Item = &'v NodeId>,
@@ -122,13 +128,17 @@ impl Lease {
         if heard.term > term || (heard.term == term && heard.is_over) {
             return false;
         }
-        // After everything that is to be vouched for was looked at.
+        // Read the clock last, so that the lease is checked at a time after all the reads that it protects.
         let now = self.now();
-        // Whoever told of more may have been started anew since, with as little as others have.
+        // Use the shortest known timeout, because a follower that reported a longer one may since have restarted with
+        // the shorter one.
         let least = heard.answered.iter().filter_map(|answered| answered.patience).fold(self.0.patience, Span::min);
         let is_fresh = |voter: &NodeId| {
             let told = heard.of(term, *voter).filter(|newest| newest.patience.is_some());
-            told.is_some_and(|newest| quorate_core::planted!(LeaseNeverEnds) || now.since(newest.sent) < lasts(least))
+            if quorate_core::planted!(LeaseNeverEnds) {
+                return told.is_some();
+            }
+            told.is_some_and(|newest| now.since(newest.sent) < lasts(least))
         };
         voters.into_iter().all(|voters| {
             let (mut all, mut fresh) = (0, 0);
@@ -166,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn it_lasts_three_quarters_of_a_follower_s_patience_from_when_was_sent_what_it_answered() {
+    fn lease_lasts_three_quarters_of_the_vote_timeout_from_the_send_time() {
         let (lease, hand) = lease();
         assert!(!holds(&lease, &[1, 2, 3]) && holds(&lease, &[1]));
         let sent = lease.now();
@@ -177,23 +187,23 @@ mod tests {
         assert!(holds(&lease, &[1, 2, 3]));
         hand.advance(Span(1));
         assert!(!holds(&lease, &[1, 2, 3]));
-        // An answer that comes late to something older takes nothing back.
+        // A late acknowledgment of an older append does not shorten the lease.
         accepted(&lease, T, NodeId(3), lease.now());
         accepted(&lease, T, NodeId(3), sent);
         assert!(holds(&lease, &[1, 2, 3]));
-        // A set of voters that is on its way out has to know it, too.
+        // During a membership change, the outgoing voter set needs a majority too.
         let (old, new) = ([NodeId(1), NodeId(2), NodeId(4)], [NodeId(1), NodeId(2), NodeId(3)]);
         assert!(!lease.holds(T, ME, [&old, &new]));
     }
 
     #[test]
-    fn it_lasts_no_longer_than_the_least_patient_of_all_follows() {
+    fn lease_is_limited_by_the_shortest_vote_timeout() {
         let (lease, hand) = lease();
         lease.accepted(T, NodeId(2), lease.now(), Some(Span(5_000_000)));
         hand.advance(Span(749_999));
         assert!(holds(&lease, &[1, 2, 3]));
         hand.advance(Span(1));
-        assert!(!holds(&lease, &[1, 2, 3]), "this node itself has no more");
+        assert!(!holds(&lease, &[1, 2, 3]), "the leader's own timeout limits the lease");
         lease.accepted(T, NodeId(2), lease.now(), Some(Span(5_000_000)));
         lease.accepted(T, NodeId(3), lease.now(), Some(Span(400_000)));
         hand.advance(Span(299_999));
@@ -203,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_tell_its_patience_is_not_counted_on() {
+    fn follower_without_a_reported_vote_timeout_does_not_count() {
         let (lease, _) = lease();
         lease.accepted(T, NodeId(2), lease.now(), None);
         assert!(!holds(&lease, &[1, 2, 3]) && lease.hears(T, NodeId(2)));
@@ -212,20 +222,20 @@ mod tests {
     }
 
     #[test]
-    fn it_hears_who_has_answered_lately() {
+    fn follower_is_responsive_only_after_a_recent_acknowledgment() {
         let (lease, hand) = lease();
         accepted(&lease, T, NodeId(2), lease.now());
         assert_eq!([2, 3].map(|node| lease.hears(T, NodeId(node))), [true, false]);
-        assert!(!lease.hears(Term(4), NodeId(2)), "in another term that is no news");
+        assert!(!lease.hears(Term(4), NodeId(2)), "an acknowledgment counts only in its own term");
         hand.advance(Span(750_000));
         assert!(!lease.hears(T, NodeId(2)));
     }
 
     #[test]
-    fn it_is_of_one_term_and_ends_when_the_leadership_is_offered() {
+    fn lease_is_per_term_and_ends_when_revoked() {
         let (lease, _) = lease();
         accepted(&lease, Term(2), NodeId(2), lease.now());
-        assert!(!holds(&lease, &[1, 2, 3]), "an earlier term's");
+        assert!(!holds(&lease, &[1, 2, 3]), "an acknowledgment from an earlier term does not count");
         accepted(&lease, T, NodeId(2), lease.now());
         accepted(&lease, Term(2), NodeId(3), lease.now());
         assert!(holds(&lease, &[1, 2, 3]));
@@ -233,7 +243,7 @@ mod tests {
         accepted(&lease, T, NodeId(2), lease.now());
         assert!(!holds(&lease, &[1, 2, 3]) && !holds(&lease, &[1]));
         accepted(&lease, Term(4), NodeId(2), lease.now());
-        assert!(lease.holds(Term(4), ME, [&[ME, NodeId(2), NodeId(3)]]), "a later term's is another");
+        assert!(lease.holds(Term(4), ME, [&[ME, NodeId(2), NodeId(3)]]), "revoking does not affect a later term");
         assert!(!holds(&lease, &[1, 2, 3]));
     }
 }

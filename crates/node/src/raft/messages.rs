@@ -1,7 +1,7 @@
-//! What Raft says to other nodes, in bytes: version 1.
+//! The wire encoding of Raft messages between nodes, version 1.
 //!
-//! Integers are little-endian; an optional value has a byte before it that is 0 or 1. Whoever reads checks every length
-//! against what is there. Nodes of one cluster may differ by one release, so the version comes first.
+//! Integers are little-endian. An optional value is preceded by a byte that is 0 or 1. Decoding checks every length
+//! against the remaining input. The version comes first, because the nodes of a cluster may be one release apart.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::raft::{
@@ -15,34 +15,34 @@ use crate::log::{self, EntryKind};
 
 const VERSION: u8 = 1;
 
-/// Bytes that are no message.
+/// A failure to decode a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MessageError {
-    /// Another release wrote it.
+    /// The message has an unsupported version, so another release wrote it.
     #[error(
-        "a message of version {0}, and this program speaks {VERSION}: run the same release on all nodes, or one apart"
+        "received message version {0}, but this program supports {VERSION}: run the same or adjacent releases on all nodes"
     )]
     Version(u8),
-    /// It ends early, or holds what cannot be.
-    #[error("a message that cannot be read: {0}")]
+    /// The message is truncated or contains an invalid value.
+    #[error("malformed message: {0}")]
     Malformed(&'static str),
 }
 
 type Read<T> = Result<T, MessageError>;
 
-/// Something that goes over the wire between nodes.
+/// A value that can be sent between nodes.
 pub trait Message: Sized {
-    /// Adds it to the bytes.
+    /// Appends the value's encoding to `out`.
     fn put(&self, out: &mut BytesMut);
-    /// Takes it off the bytes.
+    /// Decodes a value from the front of `from`.
     fn read(from: &mut Bytes) -> Read<Self>;
 
-    /// How many bytes it takes, about.
+    /// Returns the approximate encoded size in bytes, for preallocating the buffer.
     fn room(&self) -> usize {
         64
     }
 
-    /// As a message.
+    /// Encodes the value as a complete message, with the version first.
     fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(self.room());
         out.put_u8(VERSION);
@@ -50,7 +50,7 @@ pub trait Message: Sized {
         out.freeze()
     }
 
-    /// Reads a message; what follows it is left for a later release to mean something.
+    /// Decodes a complete message. Trailing bytes are ignored, so that a later release can append fields.
     fn decode(mut bytes: Bytes) -> Read<Self> {
         match u8::read(&mut bytes)? {
             VERSION => Self::read(&mut bytes),
@@ -65,7 +65,7 @@ impl Message for u8 {
     }
 
     fn read(from: &mut Bytes) -> Read<Self> {
-        from.try_get_u8().map_err(|_| MessageError::Malformed("it ends early"))
+        from.try_get_u8().map_err(|_| MessageError::Malformed("unexpected end of input"))
     }
 }
 
@@ -75,7 +75,7 @@ impl Message for u64 {
     }
 
     fn read(from: &mut Bytes) -> Read<Self> {
-        from.try_get_u64_le().map_err(|_| MessageError::Malformed("it ends early"))
+        from.try_get_u64_le().map_err(|_| MessageError::Malformed("unexpected end of input"))
     }
 }
 
@@ -102,7 +102,7 @@ impl Message for Bytes {
     fn read(from: &mut Bytes) -> Read<Self> {
         let length = u64::read(from)?;
         if length > from.len() as u64 {
-            return Err(MessageError::Malformed("a length beyond its end"));
+            return Err(MessageError::Malformed("a length exceeds the remaining input"));
         }
         Ok(from.split_to(length as usize))
     }
@@ -129,7 +129,7 @@ impl<T: Message> Message for Vec<T> {
 
     fn read(from: &mut Bytes) -> Read<Self> {
         let count = u64::read(from)?;
-        // Every item is at least a byte: more of them than bytes cannot be.
+        // Every item takes at least one byte, so a larger count is invalid.
         if count > from.len() as u64 {
             return Err(MessageError::Malformed("more items than bytes"));
         }
@@ -155,7 +155,7 @@ impl Message for LogId {
 
     fn read(from: &mut Bytes) -> Read<Self> {
         match (u64::read(from)?, u64::read(from)?) {
-            (_, u64::MAX) => Err(MessageError::Malformed("an index that no log reaches")),
+            (_, u64::MAX) => Err(MessageError::Malformed("entry index out of range")),
             (term, index) => Ok(log_id(term, index)),
         }
     }
@@ -176,22 +176,20 @@ impl Message for Vote {
 
 impl Message for SnapshotMeta {
     fn put(&self, out: &mut BytesMut) {
-        // As snapshots have it, with its length before it.
+        // Uses the same encoding as snapshot files, with a length prefix.
         let mut bytes = Vec::new();
         codec::put_snapshot_meta(self, &mut bytes);
         Bytes::from(bytes).put(out);
     }
 
     fn read(from: &mut Bytes) -> Read<Self> {
-        codec::Reader(&Bytes::read(from)?)
-            .snapshot_meta()
-            .ok_or(MessageError::Malformed("a snapshot's meta that cannot be"))
+        codec::Reader(&Bytes::read(from)?).snapshot_meta().ok_or(MessageError::Malformed("invalid snapshot metadata"))
     }
 }
 
 impl Message for Entry {
     fn put(&self, out: &mut BytesMut) {
-        // As the log has it; what it carries has its length before it.
+        // Uses the same kind and payload as the log, with a length prefix before the payload.
         let log::Entry { kind, payload, .. } = codec::to_log(self.clone());
         self.log_id.put(out);
         (kind as u8).put(out);
@@ -203,14 +201,14 @@ impl Message for Entry {
     fn read(from: &mut Bytes) -> Read<Self> {
         let log_id = LogId::read(from)?;
         let kind = EntryKind::from_number(u8::read(from)?);
-        let kind = kind.ok_or(MessageError::Malformed("an entry of an unknown kind"))?;
+        let kind = kind.ok_or(MessageError::Malformed("unknown entry kind"))?;
         let payload = match kind {
             EntryKind::Blank => Bytes::new(),
-            // A copy: it is kept for long, and would keep all that came with it.
+            // Copy the payload. The entry is long-lived, and a slice would keep the whole receive buffer alive.
             EntryKind::Proposal | EntryKind::Membership => Bytes::copy_from_slice(&Bytes::read(from)?),
         };
         let entry = log::Entry { id: codec::to_entry_id(log_id), kind, payload };
-        codec::from_log(entry).map_err(|_| MessageError::Malformed("a membership that cannot be"))
+        codec::from_log(entry).map_err(|_| MessageError::Malformed("invalid membership"))
     }
 }
 
@@ -259,17 +257,18 @@ impl Message for AppendEntriesResponse<TypeConfig> {
             1 => Ok(AppendEntriesResponse::PartialSuccess(Option::read(from)?)),
             2 => Ok(AppendEntriesResponse::Conflict),
             3 => Ok(AppendEntriesResponse::HigherVote(Vote::read(from)?)),
-            _ => Err(MessageError::Malformed("an unknown answer to an append")),
+            _ => Err(MessageError::Malformed("unknown append response kind")),
         }
     }
 }
 
-/// A follower's answer to an append.
+/// A follower's response to an append.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Appended {
-    /// Raft's own.
+    /// openraft's response.
     pub response: AppendEntriesResponse<TypeConfig>,
-    /// For how long the follower grants nobody a vote after it has heard from a leader; a release before this one did not say.
+    /// The follower's vote timeout: how long it refuses votes after hearing from a leader. `None` if the follower runs
+    /// an older release that does not report it.
     pub patience: Option<Span>,
 }
 
@@ -344,9 +343,9 @@ mod tests {
     use super::super::types::{Membership, Proposal};
     use super::*;
 
-    /// Nodes of two releases send each other entries.
+    /// The encoding must stay stable, because nodes of different releases exchange entries.
     #[test]
-    fn the_bytes_of_an_entry_are_permanent() {
+    fn entry_encoding_is_stable() {
         let node: &[u8] = b"\x01\0\0\0\x05\0\0\0\0\0\0\0";
         let voter = Membership::new_with_defaults(vec![BTreeSet::from([NodeId(5)])], []);
         let cases: [(Payload, &[&[u8]]); 3] = [
@@ -365,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_keeps_nothing_that_came_with_it() {
+    fn decoded_entry_does_not_retain_the_receive_buffer() {
         let payload = Payload::Normal(Proposal(Bytes::from_static(b"a batch")));
         let entry = Entry { log_id: log_id(3, 7), payload };
         let mut whole = BytesMut::zeroed(1 << 20);
@@ -377,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_says_how_patient_the_follower_is_unless_it_is_of_a_release_before() {
+    fn vote_timeout_in_append_response_is_compatible_with_older_releases() {
         let response = AppendEntriesResponse::<TypeConfig>::PartialSuccess(Some(log_id(3, 7)));
         let before = Appended::decode(response.encode());
         assert_eq!(before, Ok(Appended { response: response.clone(), patience: None }));
@@ -386,7 +385,7 @@ mod tests {
         assert_eq!(
             AppendEntriesResponse::<TypeConfig>::decode(appended.encode()),
             Ok(response),
-            "such a release reads it, too"
+            "an older release ignores the trailing vote timeout"
         );
     }
 }

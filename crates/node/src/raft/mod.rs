@@ -1,4 +1,5 @@
-//! Raft as Quorate uses it: openraft's types, and what it needs from us.
+//! Quorate's integration with openraft: the type configuration, groups, state machines, storage, snapshots and
+//! networking.
 
 pub mod applied;
 pub mod codec;

@@ -1,12 +1,12 @@
-//! The async runtime that openraft runs on: tokio, with randomness that can be seeded.
+//! The async runtime for openraft: tokio, with a seedable random number generator.
 //!
-//! openraft draws its election timeouts from the runtime's generator. A process that called [`seed_thread`] gets the
-//! same draws in the same order from that thread; every other thread draws from the operating system. So a simulator on
-//! one thread is deterministic, and what ships is not predictable.
+//! openraft draws its election timeouts from the runtime's generator. A thread that has called [`seed_thread`] gets a
+//! reproducible sequence; every other thread uses the operating system's randomness. A single-threaded simulator is
+//! therefore deterministic, while production stays unpredictable.
 //!
-//! Each group has a timer of its own, which openraft keeps out of step with all others. A process that called
-//! [`wake_together`] has them all on one beat instead: it wakes up once for all of its groups, and what they then have to say to
-//! another node goes in one message. What is to come in a moment is no such timer, and comes in a moment.
+//! Each group has its own timer, which openraft deliberately staggers against the others. After [`align_timers`], all
+//! of a process's timers fire on a common tick instead. The process then wakes once for all its groups, and their
+//! messages to another node are sent together. Very short timers are not aligned.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -24,23 +24,24 @@ thread_local! {
     static SEED: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
-/// Makes every draw of this thread a function of `seed`, from now on; `None` goes back to the operating system's.
+/// Makes this thread's random numbers a function of `seed` from now on. `None` returns to the operating system's
+/// randomness.
 pub fn seed_thread(seed: Option<u64>) {
     SEED.with(|cell| cell.set(seed));
 }
 
 type Instant = <TokioRuntime as AsyncRuntime>::Instant;
 
-/// When this process's timers go off: at whole multiples of a span since a moment.
+/// The origin and the interval of the common tick on which this process's Raft timers fire.
 static BEAT: OnceLock<(Instant, Duration)> = OnceLock::new();
 
-/// From now on, what openraft waits for in this process comes at the next whole multiple of `beat` from now. Only the first call
-/// counts. Not for simulations, which are to see timers in any order.
+/// Delays openraft's timers in this process to the next multiple of `interval`, counted from this call. Only the first
+/// call has an effect. Simulations must not call it, because they should see timers fire in any order.
 pub fn wake_together(beat: Duration) {
     let _first = BEAT.get_or_init(|| (Instant::now(), beat));
 }
 
-/// The next moment on the beat that is not before that one; that one itself where it has come or nearly has.
+/// Rounds `at` up to the next tick. Returns `at` unchanged if it is in the past or imminent.
 fn on_the_beat(at: Instant, now: Instant, (began, beat): (Instant, Duration)) -> Instant {
     if at < now + caps::OFF_BEAT {
         return at;
@@ -50,16 +51,16 @@ fn on_the_beat(at: Instant, now: Instant, (began, beat): (Instant, Duration)) ->
     began + Duration::from_nanos(u64::try_from(until).unwrap_or(u64::MAX))
 }
 
-/// Tokio as openraft sees it.
+/// Tokio, wrapped as openraft's async runtime.
 #[derive(Debug)]
 pub struct Runtime(TokioRuntime);
 
-/// The generator that [`Runtime::thread_rng`](AsyncRuntime::thread_rng) hands out.
+/// The generator that [`Runtime::thread_rng`](AsyncRuntime::thread_rng) returns.
 #[derive(Debug)]
 pub enum ThreadSource {
-    /// Seeded by [`seed_thread`].
+    /// A generator seeded through [`seed_thread`].
     Seeded(SmallRng),
-    /// The operating system's, through the thread's own generator.
+    /// The thread-local generator, seeded by the operating system.
     System(ThreadRng),
 }
 
@@ -137,7 +138,7 @@ impl AsyncRuntime for Runtime {
                 SEED.set(Some(rng.next_u64()));
                 ThreadSource::Seeded(rng)
             }
-            #[expect(clippy::disallowed_methods, reason = "this is where the system's generator comes in")]
+            #[expect(clippy::disallowed_methods, reason = "this is the injection point for system randomness")]
             None => ThreadSource::System(rand::rng()),
         }
     }
@@ -159,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timers_go_off_together() {
+    fn deadlines_round_up_to_the_next_tick() {
         let began = Instant::now();
         let at = |millis| began + Duration::from_millis(millis);
         let beat = (began, Duration::from_millis(20));
@@ -167,11 +168,11 @@ mod tests {
             assert_eq!(on_the_beat(at(asked), began, beat), at(comes), "{asked} ms");
         }
         let past = began - Duration::from_millis(5);
-        assert_eq!(on_the_beat(past, began, beat), past, "what is past comes at once");
+        assert_eq!(on_the_beat(past, began, beat), past, "a past deadline is not delayed");
     }
 
     #[test]
-    fn what_is_to_come_in_a_moment_does_not_wait_for_the_beat() {
+    fn imminent_deadline_is_not_delayed_to_the_next_tick() {
         let began = Instant::now();
         let now = began + Duration::from_millis(3);
         let soon = now + Duration::from_micros(1);
@@ -179,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seeded_thread_draws_the_same_again() {
+    fn seeded_thread_draws_a_reproducible_sequence() {
         let draw = |seed| {
             seed_thread(Some(seed));
             let drawn: Vec<u64> = (0..4).map(|_| Runtime::thread_rng().next_u64()).collect();

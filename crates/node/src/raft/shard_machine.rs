@@ -1,16 +1,16 @@
-//! A shard's state machine as Raft drives it: committed batches in, answers out.
+//! The Raft state machine of a shard, which turns committed batches into responses.
 //!
-//! Nothing is decided here; the core decides. This file decodes what was committed, keeps what Raft has to know (how far it
-//! was applied, the membership), and captures and restores snapshots.
+//! This file makes no decisions; the core does. It decodes committed batches, tracks what Raft needs to know (the last
+//! applied entry and the membership), and captures and restores snapshots.
 //!
 //! ```text
-//!  log ─► decode ─► Shard::apply under a short lock ─► answers, where somebody waits for them
-//!                    │ captured in no time
-//!                    └─► snapshot file, written aside while entries are applied
+//!  log ─► decode ─► Shard::apply under a short lock ─► responses, if a caller is waiting
+//!                    │ cheap capture
+//!                    └─► snapshot file, written in the background while entries are applied
 //! ```
 //!
-//! Invariant: a committed batch that cannot be read ends the group. To skip it would be to decide otherwise than the other
-//! replicas.
+//! Invariant: a committed batch that cannot be decoded stops the group. Skipping it would make this replica diverge
+//! from the others.
 
 use std::io;
 use std::ops::Deref;
@@ -30,11 +30,11 @@ use crate::locked;
 use crate::metrics::Tally;
 use crate::snapshot_files::{SnapshotFiles, SnapshotHandle};
 
-/// A shard's state, to be looked at under a short lock. Clones see the same.
+/// A shard's state behind a lock that is only held briefly. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct SharedShard(Arc<Mutex<Replicated>>);
 
-/// A shard, and the entry of its log that it was brought to.
+/// A shard's state, together with the index of the last entry applied to it.
 #[derive(Debug)]
 pub struct Replicated {
     shard: Shard,
@@ -42,7 +42,7 @@ pub struct Replicated {
 }
 
 impl Replicated {
-    /// The last entry that it holds.
+    /// Returns the index of the last applied entry.
     pub fn applied(&self) -> Index {
         self.applied
     }
@@ -61,7 +61,7 @@ impl SharedShard {
         SharedShard(Arc::new(Mutex::new(Replicated { shard, applied: index(applied) })))
     }
 
-    /// The state as it is now. Held for as long as it takes to look, never across an await.
+    /// Locks the current state. Hold the guard only briefly, and never across an await.
     pub fn lock(&self) -> MutexGuard<'_, Replicated> {
         locked(&self.0)
     }
@@ -71,7 +71,7 @@ fn index(id: Option<LogId>) -> Index {
     Index(id.map_or(0, |id| id.index()))
 }
 
-/// What Raft drives.
+/// A shard's implementation of openraft's state machine.
 #[derive(Debug)]
 pub struct ShardMachine {
     shard: SharedShard,
@@ -83,11 +83,12 @@ pub struct ShardMachine {
 }
 
 impl ShardMachine {
-    /// The shard as its newest readable snapshot has it, counted in that tally; a new one where there is none.
+    /// Loads the shard from its newest readable snapshot, or creates an empty shard if there is none. The machine
+    /// records its metrics in `tally`.
     ///
     /// # Errors
     ///
-    /// The disk failed, or the snapshot is not of this shard.
+    /// Fails if the disk fails, or if the snapshot belongs to another shard.
     pub async fn open(
         id: ShardId,
         arc: quorate_core::Arc,
@@ -99,7 +100,10 @@ impl ShardMachine {
             Some(handle) => (restore(&handle).await?, handle.meta().clone()),
         };
         if shard.id() != id {
-            return Err(io::Error::other(format!("the snapshot is of {} where {id} should be", shard.id())));
+            return Err(io::Error::other(format!(
+                "the snapshot belongs to shard {}, but shard {id} was expected",
+                shard.id()
+            )));
         }
         Ok(ShardMachine {
             shard: SharedShard::new(shard, covered.last_log_id),
@@ -111,12 +115,12 @@ impl ShardMachine {
         })
     }
 
-    /// How far it was applied.
+    /// Returns the ID of the last applied entry.
     pub fn applied(&self) -> Option<LogId> {
         self.covered.last_log_id
     }
 
-    /// The state, for those who look.
+    /// Returns a shared handle for reading the shard's state.
     pub fn shard(&self) -> SharedShard {
         self.shard.clone()
     }
@@ -129,7 +133,7 @@ impl ShardMachine {
         batch
     }
 
-    /// Goes past an entry that is nothing to the shard.
+    /// Advances the applied index past an entry that does not affect the shard.
     fn pass(&self, id: LogId) -> Applied {
         self.shard.lock().applied = Index(id.index());
         Applied::None
@@ -215,7 +219,11 @@ impl RaftStateMachine<TypeConfig> for ShardMachine {
         let restored = restore(&snapshot).await?;
         let mut shard = self.shard.lock();
         if restored.id() != shard.id() {
-            return Err(io::Error::other(format!("a snapshot of {} was sent to {}", restored.id(), shard.id())));
+            return Err(io::Error::other(format!(
+                "cannot install a snapshot of shard {} on shard {}",
+                restored.id(),
+                shard.id()
+            )));
         }
         *shard = Replicated { shard: restored, applied: index(meta.last_log_id) };
         if quorate_core::planted!(InstallKeepsOldVoters) {
@@ -232,7 +240,7 @@ impl RaftStateMachine<TypeConfig> for ShardMachine {
     }
 }
 
-/// A captured shard, to be written down.
+/// A captured shard state that can be written as a snapshot.
 #[derive(Debug)]
 pub struct ShardSnapshot {
     image: Option<Image>,
@@ -245,7 +253,7 @@ impl RaftSnapshotBuilder<TypeConfig> for ShardSnapshot {
     type SnapshotData = SnapshotHandle;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot<SnapshotHandle>, io::Error> {
-        let image = self.image.take().ok_or_else(|| io::Error::other("a snapshot is built once"))?;
+        let image = self.image.take().ok_or_else(|| io::Error::other("this snapshot builder has already been used"))?;
         let began = Instant::now();
         let handle = self.files.create_once_it_fits(self.meta.clone(), move |to| image.write(to)).await?;
         self.tally.snapshots.add(began.elapsed());

@@ -1,8 +1,8 @@
-//! The types that openraft is built with here, each named once. Nobody outside this file writes openraft's generics.
+//! The concrete types that openraft is instantiated with. Other files use these aliases instead of openraft's generics.
 //!
-//! Three choices are safety: [`LeaderId`](openraft::vote::leader_id_std::LeaderId) of the standard kind (one leader a
-//! term at most), our own encodings on disk and wire instead of openraft's serde, and a runtime whose randomness can be
-//! seeded, so that a simulated cluster is deterministic.
+//! Three choices matter for safety: the standard [`LeaderId`](openraft::vote::leader_id_std::LeaderId), which allows at
+//! most one leader per term; Quorate's own encodings on disk and on the wire, instead of openraft's serde support; and
+//! a runtime with seedable randomness, which makes a simulated cluster deterministic.
 
 use std::fmt;
 
@@ -13,8 +13,8 @@ use quorate_core::NodeId;
 use crate::raft::applied::Applied;
 use crate::raft::runtime::Runtime;
 
-/// What a log entry carries: an encoded [`Batch`](quorate_core::Batch) in a shard's log, an encoded control command in
-/// the control group's. Opaque to Raft and to the log.
+/// The payload of a normal log entry: an encoded [`Batch`](quorate_core::Batch) in a shard's log, or an encoded control
+/// command in the control group's log. It is opaque to Raft and to the log.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Proposal(pub Bytes);
 
@@ -31,7 +31,7 @@ impl fmt::Display for Proposal {
 }
 
 openraft::declare_raft_types!(
-    /// The one configuration of openraft that shards and control group share.
+    /// The openraft type configuration, shared by the shards and the control group.
     pub TypeConfig:
         D = Proposal,
         R = Applied,
@@ -42,30 +42,30 @@ openraft::declare_raft_types!(
         AsyncRuntime = Runtime,
 );
 
-/// A term and an index.
+/// The ID of a log entry: its term and index.
 pub type LogId = alias::LogIdOf<TypeConfig>;
-/// Who proposed: a term and a node.
+/// The ID of a leader: its term and node.
 pub type LeaderId = alias::LeaderIdOf<TypeConfig>;
 /// A log entry.
 pub type Entry = alias::EntryOf<TypeConfig>;
-/// What an entry carries: nothing, a proposal, or a membership.
+/// The payload of an entry: blank, a proposal, or a membership.
 pub type Payload = alias::PayloadOf<TypeConfig>;
-/// A node's vote, or a leader's claim.
+/// A vote for a candidate or, once a quorum has granted it, for an established leader.
 pub type Vote = alias::VoteOf<TypeConfig>;
-/// Voters (joint or not) and learners.
+/// A group's voters (more than one set during joint consensus) and learners.
 pub type Membership = openraft::Membership<NodeId, openraft::EmptyNode>;
-/// A membership and the entry that set it.
+/// A membership and the ID of the entry that set it.
 pub type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
-/// What a snapshot covers.
+/// A snapshot's metadata: the last entry that it covers, and the membership at that entry.
 pub type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
-/// A snapshot as openraft passes it around: its meta and a `D`.
+/// A snapshot as openraft passes it around: its metadata, and its data of type `D`.
 pub type Snapshot<D> = alias::SnapshotOf<TypeConfig, D>;
-/// Where a log begins and ends.
+/// The last purged entry and the last entry of a log.
 pub type LogState = openraft::storage::LogState<TypeConfig>;
-/// The call that tells openraft that entries are on disk.
+/// The callback that notifies openraft that appended entries are durable.
 pub type IoFlushed = openraft::storage::IOFlushed<TypeConfig>;
 
-/// A log id of that term and index.
+/// Creates a log ID from a term and an index.
 pub fn log_id(term: u64, index: u64) -> LogId {
     LogId::new_term_index(term, index)
 }

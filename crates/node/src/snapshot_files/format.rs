@@ -1,5 +1,5 @@
-//! The bytes of a snapshot file: version 1. Numbers are little-endian. The head is the same in every version, so that its
-//! checksum can be looked at before its version is believed.
+//! The encoding of a snapshot file, version 1. Numbers are little-endian. The header's layout is the same in every
+//! version, so that its checksum can be verified before the version field is trusted.
 
 use std::io::{self, Read, Write};
 
@@ -14,13 +14,13 @@ use crate::raft::types::SnapshotMeta;
 
 const MAGIC: &[u8; 8] = b"QRTSNAP\n";
 const VERSION: u32 = 1;
-/// Magic, version, cluster, group, length of the meta.
+/// The size of the header's fixed part: magic, version, cluster, group, and the length of the metadata.
 const HEAD: usize = 8 + 4 + 16 + 4 + 4;
 const CHECKSUM: usize = 4;
-/// Length and checksum before each block.
+/// The size of the length and the checksum that precede each block.
 const BLOCK_HEAD: usize = 4 + CHECKSUM;
 
-/// What a file says of itself.
+/// The header of a snapshot file.
 pub(super) struct Head {
     pub(super) cluster: ClusterId,
     pub(super) group: GroupId,
@@ -42,33 +42,36 @@ impl Head {
         bytes
     }
 
-    /// Reads the head, and says how many bytes it takes.
+    /// Reads and verifies the header, and returns it with its length in bytes.
     pub(super) fn read(file: &dyn File) -> io::Result<(Head, u64)> {
         let mut bytes = file.read_exact_at(0, HEAD)?;
         if !bytes.starts_with(MAGIC) {
-            return Err(rot("it does not begin as a snapshot does".to_owned()));
+            return Err(rot("wrong magic bytes for a snapshot file".to_owned()));
         }
         let u32_at =
             |bytes: &[u8], at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
         let meta_len = u32_at(&bytes, HEAD - 4) as usize;
         if meta_len > caps::SNAPSHOT_META_BYTES {
-            return Err(rot("its head is longer than any".to_owned()));
+            return Err(rot("the snapshot header exceeds the maximum length".to_owned()));
         }
         bytes.extend(file.read_exact_at(HEAD as u64, meta_len + CHECKSUM)?);
         let (body, sum) = bytes.split_at(HEAD + meta_len);
         if crc32fast::hash(body).to_le_bytes() != sum {
-            return Err(rot("its head does not fit its checksum".to_owned()));
+            return Err(rot("checksum mismatch in the snapshot header".to_owned()));
         }
         let version = u32_at(body, 8);
         if version > VERSION {
             let problem = format!(
-                "its format is version {version}, and this program reads up to {VERSION}: run a newer version of quorated"
+                "the snapshot has format version {version}, but this program supports up to {VERSION}: run a newer \
+                 version of quorated"
             );
             return Err(io::Error::new(io::ErrorKind::Unsupported, problem));
         }
         let mut cluster = [0; 16];
         cluster.copy_from_slice(&body[12..28]);
-        let meta = Reader(&body[HEAD..]).snapshot_meta().ok_or_else(|| rot("its head cannot be read".to_owned()))?;
+        let meta = Reader(&body[HEAD..])
+            .snapshot_meta()
+            .ok_or_else(|| rot("invalid metadata in the snapshot header".to_owned()))?;
         let head = Head { cluster: ClusterId(u128::from_le_bytes(cluster)), group: GroupId(u32_at(body, 28)), meta };
         Ok((head, bytes.len() as u64))
     }
@@ -81,7 +84,7 @@ fn checksum(number: u64, bytes: &[u8]) -> [u8; CHECKSUM] {
     hasher.finalize().to_le_bytes()
 }
 
-/// Cuts what is written into blocks.
+/// Writes a byte stream to a snapshot file as checksummed blocks.
 pub(super) struct BlockWriter {
     file: Box<dyn File>,
     at: u64,
@@ -103,7 +106,7 @@ impl BlockWriter {
         })
     }
 
-    /// Writes the last block and the end.
+    /// Writes the last block and the end marker.
     pub(super) fn finish(mut self) -> io::Result<Box<dyn File>> {
         if !self.block.is_empty() {
             self.put_block()?;
@@ -145,7 +148,7 @@ impl Write for BlockWriter {
     }
 }
 
-/// Where the next block stands.
+/// The position of the next block in a snapshot file.
 #[derive(Clone, Copy)]
 pub(super) struct Place {
     at: u64,
@@ -159,29 +162,30 @@ impl Place {
     }
 }
 
-/// The next block, and where the one after it stands; no bytes and no place at the end.
+/// Reads and verifies one block, and returns it with the position of the next. At the end marker, returns no bytes and
+/// no position.
 pub(super) fn read_block(file: &dyn File, place: Place) -> io::Result<(Vec<u8>, Option<Place>)> {
     let head = file.read_exact_at(place.at, BLOCK_HEAD)?;
     let (length, sum) = head.split_at(4);
     let length = u32::from_le_bytes([length[0], length[1], length[2], length[3]]) as usize;
     if length > caps::SNAPSHOT_BLOCK_BYTES {
-        return Err(rot(format!("its block {} is longer than any", place.number)));
+        return Err(rot(format!("snapshot block {} exceeds the maximum length", place.number)));
     }
-    // The end carries the total length in place of bytes.
+    // The end marker has length 0, and carries the 8-byte total length instead of data.
     let carried = if length == 0 { 8 } else { length };
     let bytes = file.read_exact_at(place.at + BLOCK_HEAD as u64, carried)?;
     if checksum(place.number, &bytes) != sum {
-        return Err(rot(format!("its block {} does not fit its checksum", place.number)));
+        return Err(rot(format!("checksum mismatch in snapshot block {}", place.number)));
     }
     if length == 0 {
         let whole = place.total.to_le_bytes() == bytes[..];
-        return if whole { Ok((Vec::new(), None)) } else { Err(rot("it has lost a block".to_owned())) };
+        return if whole { Ok((Vec::new(), None)) } else { Err(rot("a snapshot block is missing".to_owned())) };
     }
     let at = place.at + (BLOCK_HEAD + length) as u64;
     Ok((bytes, Some(Place { at, number: place.number + 1, total: place.total + length as u64 })))
 }
 
-/// Reads blocks as one run of bytes.
+/// Reads a snapshot file's blocks as one byte stream.
 pub(super) struct BlockReader<'a> {
     file: &'a dyn File,
     next: Option<Place>,

@@ -1,22 +1,24 @@
-//! A group's snapshots as files.
+//! Stores a Raft group's snapshots as files.
 //!
 //! ```text
-//!  written aside as  snapshots/g3.part ─► synced ─► renamed to snapshots/g3-<index>-<term>.snap ─► directory synced
+//!  written to  snapshots/g3.part ─► synced ─► renamed to snapshots/g3-<index>-<term>.snap ─► directory synced
 //!
-//!  file:   head (magic, version, cluster, group, meta, checksum) │ block │ block │ … │ end
-//!  block:  length, checksum over its number and bytes, bytes         end: a block of no bytes, then the total length
+//!  file:   header (magic, version, cluster, group, metadata, checksum) │ block │ block │ … │ end
+//!  block:  length, checksum of its number and bytes, bytes         end: an empty block, then the total length
 //! ```
 //!
-//! Nothing is believed before it is checked: the head when a file is opened, each block when it is read, and the end, so that
-//! a file that was cut is found. A file that is rotten is passed over for an older one; where none is left the group has no
-//! snapshot, and what its log no longer holds comes from the leader. The newest two are kept; a rotten one never displaces the one just
-//! written. All of a file is read before it counts for the first time, and not again as long as no read of it fails: who leads looks up its
-//! newest for every try to send it, and applies nothing meanwhile.
+//! All data is verified before use: the header when a file is opened, each block when it is read, and the end marker,
+//! which reveals truncation. A corrupt file is skipped in favor of an older one. If none is left, the group has no
+//! snapshot, and the leader supplies what the log no longer holds. The newest two snapshots are kept, and a corrupt
+//! file never displaces the one just written. A file is verified in full before its first use, and again only after a
+//! read of it fails: a leader looks up its newest snapshot for every attempt to send it, and applies no entries during
+//! the lookup.
 //!
-//! Who stops a replica closes its files first: what was being written then never gets a name, and cannot come back when the group has gone
-//! another way. What does not fit on the disk leaves nothing there.
+//! A replica's files are closed when it stops. A snapshot that is still being written then never gets its final name,
+//! so it cannot reappear after the group's history has diverged from it. A snapshot that does not fit on the disk
+//! leaves no partial file.
 //!
-//! A snapshot on its way to another node goes as the content alone, without head and checksums; the receiver writes its own.
+//! A snapshot is sent to another node as content only, without the header and checksums. The receiver writes its own.
 
 mod format;
 
@@ -36,46 +38,48 @@ use crate::locked;
 use crate::raft::types::SnapshotMeta;
 use format::{BlockReader, BlockWriter, Head};
 
-/// The directory of all snapshots.
+/// The directory that holds the snapshots of all groups.
 pub(crate) const DIR: &str = "snapshots";
 
-/// The snapshots of one group. Cheap to clone.
+/// The snapshot files of one group. Cheap to clone.
 #[derive(Clone)]
 pub struct SnapshotFiles {
     disk: Disk,
     cluster: ClusterId,
     group: GroupId,
-    /// Nobody else has what they hold.
+    /// True when salvaging: no other replica has this data, so unreadable files are skipped instead of causing an
+    /// error.
     are_last: bool,
     shared: Arc<Shared>,
 }
 
-/// What all clones have in common.
+/// The state that all clones of a [`SnapshotFiles`] and their handles share.
 #[derive(Default)]
 struct Shared {
-    /// One file is written at a time.
+    /// Ensures that only one file is written at a time.
     writing: tokio::sync::Mutex<()>,
-    /// Held by jobs on the disk, while they give or take names. True: nothing gets one any more.
+    /// True once the files are closed, after which no file is created or renamed. Disk jobs hold this lock while they
+    /// create, rename or remove the temporary file.
     closed: Mutex<bool>,
-    /// The last that was read whole, unless a read of it has failed since.
+    /// The file that was most recently verified in full. Cleared when a read fails.
     sound: Mutex<Option<Sound>>,
-    /// The name of the last that was written; before that, of the first that was found.
+    /// The name of the last snapshot written or, until one is written, of the first one found. Raft relies on it.
     relied_on: Mutex<Option<String>>,
 }
 
-/// What is known of a file whose every block fits its checksum.
+/// The properties of a snapshot file whose blocks have all passed their checksums.
 #[derive(Clone)]
 struct Sound {
     name: String,
-    /// Bytes of the whole file.
+    /// The length of the whole file, in bytes.
     file_len: u64,
     meta: SnapshotMeta,
     head_len: u64,
-    /// Bytes of its content.
+    /// The length of the snapshot's content, in bytes.
     len: u64,
 }
 
-/// A snapshot that is on this node's disk. Cheap to clone.
+/// A handle to a snapshot on this node's disk. Cheap to clone.
 #[derive(Clone)]
 pub struct SnapshotHandle {
     disk: Disk,
@@ -97,31 +101,33 @@ impl fmt::Debug for SnapshotHandle {
 }
 
 impl SnapshotFiles {
-    /// The snapshots of that group, in the data directory behind `disk`.
+    /// Creates the handle for the snapshots of `group` in the data directory of `disk`.
     pub fn new(disk: Disk, cluster: ClusterId, group: GroupId) -> Self {
         SnapshotFiles { disk, cluster, group, are_last: false, shared: Arc::default() }
     }
 
-    /// The same for who saves what is left of a cluster: a file that the disk cannot read is passed over, like a rotten one.
+    /// Like [`new`](Self::new), but for salvaging a lost cluster: a file that the disk cannot read is skipped like a
+    /// corrupt one.
     pub(crate) fn of_lost_cluster(disk: Disk, cluster: ClusterId, group: GroupId) -> Self {
         SnapshotFiles { are_last: true, ..Self::new(disk, cluster, group) }
     }
 
-    /// Whose they are.
+    /// Returns the group that the snapshots belong to.
     pub fn group(&self) -> GroupId {
         self.group
     }
 
-    /// The cluster that they are of.
+    /// Returns the cluster that the snapshots belong to.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// Writes a snapshot: `write` gives its content. When this returns it is durable, and the oldest are gone.
+    /// Writes a snapshot whose content is produced by `write`. When this returns, the snapshot is durable and the
+    /// oldest ones have been removed.
     ///
     /// # Errors
     ///
-    /// The disk failed or is full, or `write` did; what was there before is still there.
+    /// Fails if the disk fails or is full, or if `write` fails. Existing snapshots are then left intact.
     pub async fn create(
         &self,
         meta: SnapshotMeta,
@@ -130,18 +136,19 @@ impl SnapshotFiles {
         self.create_of_length(meta, 0, write).await
     }
 
-    /// The same where the node can wait: as long as the disk has no room for it, it is tried again.
+    /// Like [`create`](Self::create), but retries for as long as the disk is too full for the snapshot.
     ///
     /// # Errors
     ///
-    /// As [`create`](Self::create), but for a disk that is full; or these files were closed meanwhile.
+    /// Same as [`create`](Self::create), except for a full disk. Also fails if the files are closed in the meantime.
     pub async fn create_once_it_fits(
         &self,
         meta: SnapshotMeta,
         write: impl Fn(&mut dyn Write) -> io::Result<()> + Send + Sync + 'static,
     ) -> io::Result<SnapshotHandle> {
         let write = Arc::new(write);
-        // About as long as the last one: what cannot fit is not to take the last of the room from the log.
+        // Assume the size of the previous snapshot, so that a write that cannot fit does not take the remaining space
+        // from the log.
         let mut length = locked(&self.shared.sound).as_ref().map_or(0, |sound| sound.len);
         let mut told = false;
         loop {
@@ -149,7 +156,7 @@ impl SnapshotFiles {
             match self.create_of_length(meta.clone(), length, move |to| again(to)).await {
                 Err(error) if is_lack_of_room(&error) => {
                     if !std::mem::replace(&mut told, true) {
-                        tracing::error!(group = self.group.0, %error, "a snapshot waits for room on the disk");
+                        tracing::error!(group = self.group.0, %error, "a snapshot is waiting for disk space");
                         length = self.measure(Arc::clone(&write)).await?;
                     }
                     tokio::time::sleep(caps::ROOM_PERIOD).await;
@@ -159,11 +166,12 @@ impl SnapshotFiles {
         }
     }
 
-    /// Writes a snapshot that comes in pieces from another node. That the disk has no room for it is told after [`caps::ROOM_PERIOD`].
+    /// Writes a snapshot that is streamed from another node. A full disk is reported only after a delay of
+    /// [`caps::ROOM_PERIOD`].
     ///
     /// # Errors
     ///
-    /// As [`create`](Self::create); or the pieces end early, or give more than `length` bytes.
+    /// Same as [`create`](Self::create). Also fails if the stream yields fewer or more than `length` bytes.
     pub async fn receive(
         &self,
         meta: SnapshotMeta,
@@ -171,11 +179,11 @@ impl SnapshotFiles {
         pieces: BoxStream<'static, io::Result<Bytes>>,
     ) -> io::Result<SnapshotHandle> {
         let this = self.clone();
-        // Whoever waits for it may go away, and it is cleared away all the same.
+        // Run in a separate task, so that a partial file is removed even if the caller's future is dropped.
         let received = tokio::spawn(async move { this.take_in(meta, length, pieces).await });
         let received = received.await.map_err(io::Error::other)?;
         if received.as_ref().is_err_and(is_lack_of_room) {
-            // Whoever sends it tries again as soon as it is told, and there is no more room by then.
+            // Delay the error, because the sender retries immediately and the disk would still be full.
             tokio::time::sleep(caps::ROOM_PERIOD).await;
         }
         received
@@ -190,14 +198,14 @@ impl SnapshotFiles {
         let _one = self.shared.writing.lock().await;
         if let Err(error) = self.write_pieces(self.head(&meta), length, pieces).await {
             let this = self.clone();
-            // What cannot be cleared away now is when the next one is begun.
+            // If the removal fails, the next snapshot removes the file when it starts.
             let _ = self.disk.run(move |files| this.clear_away(files)).await;
             return Err(error);
         }
         self.adopt(meta).await
     }
 
-    /// Writes the pieces aside.
+    /// Writes the streamed chunks to the temporary file and syncs it.
     async fn write_pieces(
         &self,
         head: Head,
@@ -213,13 +221,13 @@ impl SnapshotFiles {
             if received > length {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
-                    format!("a snapshot of {length} bytes goes on beyond them"),
+                    format!("the received snapshot exceeds its declared length of {length} bytes"),
                 ));
             }
             writer = self.disk.run(move |_| writer.write_all(&piece).map(|()| writer)).await?;
         }
         if received < length {
-            let problem = format!("a snapshot of {length} bytes ended after {received}");
+            let problem = format!("the received snapshot ended after {received} of {length} bytes");
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, problem));
         }
         if quorate_core::planted!(FetchedSnapshotNotSynced) {
@@ -228,7 +236,7 @@ impl SnapshotFiles {
         self.disk.run(move |_| writer.finish()?.sync()).await
     }
 
-    /// Writes a snapshot whose content has so many bytes, or 0 where that is not known.
+    /// Writes a snapshot. `length` is the expected size of its content, or 0 if unknown.
     async fn create_of_length(
         &self,
         meta: SnapshotMeta,
@@ -243,7 +251,7 @@ impl SnapshotFiles {
                 writer.finish()?.sync()
             });
             if written.is_err() {
-                // What cannot be cleared away now is when the next one is begun.
+                // If the removal fails, the next snapshot removes the file when it starts.
                 let _ = this.clear_away(files);
             }
             written
@@ -252,7 +260,7 @@ impl SnapshotFiles {
         self.adopt(meta).await
     }
 
-    /// How many bytes that writes.
+    /// Returns the number of bytes that `write` produces, without storing them.
     async fn measure(
         &self,
         write: Arc<impl Fn(&mut dyn Write) -> io::Result<()> + Send + Sync + 'static>,
@@ -264,35 +272,36 @@ impl SnapshotFiles {
         self.disk.run_at_leisure(measure).await
     }
 
-    /// The newest snapshot whose every block fitted its checksum when it was read; none if there is none.
+    /// Returns the newest snapshot that has passed verification, or `None` if there is none.
     ///
     /// # Errors
     ///
-    /// The disk failed. A rotten file is none: it is told to the log and passed over.
+    /// Fails if the disk fails. A corrupt file is not an error: it is logged and skipped.
     pub async fn latest(&self) -> io::Result<Option<SnapshotHandle>> {
         let this = self.clone();
         self.disk.run(move |files| this.find_latest(files)).await
     }
 
-    /// The [latest](Self::latest), and whether a newer one is lost that was written or found through this or a clone of it.
+    /// Returns the [latest](Self::latest) snapshot, and whether a newer one that this handle or a clone wrote or found
+    /// has since been lost.
     ///
     /// # Errors
     ///
-    /// The disk failed.
+    /// Fails if the disk fails.
     pub async fn latest_and_loss(&self) -> io::Result<(Option<SnapshotHandle>, bool)> {
-        // First: one that is written while the files are looked at is not lost.
+        // Read this before listing the files, so that a snapshot written in between is not reported as lost.
         let relied_on = locked(&self.shared.relied_on).clone();
         let latest = self.latest().await?;
         let is_lost = relied_on.as_ref() > latest.as_ref().map(|handle| &handle.about.name);
         Ok((latest, is_lost))
     }
 
-    /// From when this returns, nothing that was or will be begun through this or a clone of it ever counts as a snapshot. Those that are there
-    /// stay.
+    /// Closes the files. After this returns, no write through this handle or a clone, whether in progress or started
+    /// later, produces a snapshot. Existing snapshots are kept.
     ///
     /// # Errors
     ///
-    /// The disk failed.
+    /// Fails if the disk fails.
     pub async fn close(&self) -> io::Result<()> {
         let this = self.clone();
         let close = move |files: &dyn Files| {
@@ -303,42 +312,43 @@ impl SnapshotFiles {
         self.disk.run(close).await
     }
 
-    /// Removes them all, for good. Who has written any has [closed](Self::close) them before.
+    /// Durably removes all of the group's snapshots. Any handle that has written snapshots must be
+    /// [closed](Self::close) first.
     ///
     /// # Errors
     ///
-    /// The disk failed.
+    /// Fails if the disk fails.
     pub async fn remove_all(&self) -> io::Result<()> {
         let this = self.clone();
         let remove = move |files: &dyn Files| {
             let names = this.names(files)?;
-            // Whoever has just written the last one may be removing the oldest.
+            // A job that has just written a snapshot may be removing the oldest one concurrently.
             names.iter().try_for_each(|name| if_there(files.remove(&format!("{DIR}/{name}"))))?;
             if names.is_empty() { Ok(()) } else { files.sync_dir(DIR) }
         };
         self.disk.run(remove).await
     }
 
-    /// Holds the names of the group's files, to change them; an error once they were closed.
+    /// Takes the lock that guards changes to the group's file names. Fails if the files are closed.
     fn hold_names(&self) -> io::Result<MutexGuard<'_, bool>> {
         let closed = locked(&self.shared.closed);
-        if *closed { Err(io::Error::other("the replica whose snapshot it is has stopped")) } else { Ok(closed) }
+        if *closed { Err(io::Error::other("cannot write the snapshot: its replica has stopped")) } else { Ok(closed) }
     }
 
-    /// Begins a file aside, if there is room for so many bytes of content.
+    /// Creates the temporary file, provided that the disk has space for `length` bytes of content.
     fn begin(&self, files: &dyn Files, head: &Head, length: u64) -> io::Result<BlockWriter> {
         let _held = self.hold_names()?;
         let aside = self.aside();
-        // What an interrupted write left behind.
+        // Remove the leftover of an interrupted write.
         if_there(files.remove(&aside))?;
-        // Checksums, and what the file system keeps of the file, take a little more.
+        // Add a margin for the checksums and the file system's own overhead.
         look_for_room(files, length.saturating_add(length / 64))?;
         files.make_dir(DIR)?;
         files.sync_dir("")?;
         BlockWriter::begin(files.create(&aside)?, head)
     }
 
-    /// Removes what was written aside, and will not be finished.
+    /// Removes the temporary file of a snapshot that will not be finished.
     fn clear_away(&self, files: &dyn Files) -> io::Result<()> {
         let _held = self.hold_names()?;
         if_there(files.remove(&self.aside()))
@@ -353,7 +363,7 @@ impl SnapshotFiles {
                     return Ok(Some(handle));
                 }
                 Err(error) if is_rot(&error) || (self.are_last && is_loss(&error)) => {
-                    tracing::error!(group = self.group.0, file = name, %error, "a snapshot is rotten; an older one, or another node's, is used");
+                    tracing::error!(group = self.group.0, file = name, %error, "a snapshot file is corrupt; falling back to an older snapshot or one from another node");
                 }
                 Err(error) => return Err(error),
             }
@@ -361,7 +371,7 @@ impl SnapshotFiles {
         Ok(None)
     }
 
-    /// Opens a file, and reads all of it unless it is the one that is known to be sound.
+    /// Opens a snapshot file, and verifies it in full unless it is the file that `verified` describes.
     fn open(&self, files: &dyn Files, name: &str, sound: Option<&Sound>) -> io::Result<SnapshotHandle> {
         let file: Arc<dyn File> = files.open(&format!("{DIR}/{name}"))?.into();
         let file_len = file.len()?;
@@ -375,7 +385,7 @@ impl SnapshotFiles {
     fn read_whole(&self, file: &dyn File, name: &str, file_len: u64) -> io::Result<Sound> {
         let (head, head_len) = Head::read(file)?;
         if (head.cluster, head.group) != (self.cluster, self.group) {
-            return Err(rot(format!("it is of group {} of cluster {}", head.group.0, head.cluster)));
+            return Err(rot(format!("the snapshot belongs to group {} of cluster {}", head.group.0, head.cluster)));
         }
         let len = io::copy(&mut BlockReader::new(file, head_len), &mut io::sink())?;
         let sound = Sound { name: name.to_owned(), file_len, meta: head.meta, head_len, len };
@@ -383,7 +393,8 @@ impl SnapshotFiles {
         Ok(sound)
     }
 
-    /// Gives a file written aside its name, and removes the oldest, and what only has the name of a newer one.
+    /// Renames the temporary file to its final name. Then removes the oldest snapshots, and any invalid files whose
+    /// names sort after the new one.
     async fn adopt(&self, meta: SnapshotMeta) -> io::Result<SnapshotHandle> {
         let this = self.clone();
         let adopt = move |files: &dyn Files| {
@@ -399,7 +410,7 @@ impl SnapshotFiles {
             for old in names.iter().rev().skip(caps::SNAPSHOTS_KEPT).chain(&shams) {
                 if_there(files.remove(&format!("{DIR}/{old}")))?;
             }
-            tracing::info!(group = this.group.0, file = name, bytes = handle.len(), "a snapshot is on disk");
+            tracing::info!(group = this.group.0, file = name, bytes = handle.len(), "saved a snapshot");
             Ok(handle)
         };
         self.disk.run_at_leisure(adopt).await
@@ -418,7 +429,7 @@ impl SnapshotFiles {
         format!("g{}-{index:020}-{term:020}.snap", self.group.0)
     }
 
-    /// The group's files, oldest first.
+    /// Returns the names of the group's snapshot files, oldest first.
     fn names(&self, files: &dyn Files) -> io::Result<Vec<String>> {
         let prefix = format!("g{}-", self.group.0);
         let mut names = if_there(files.list(DIR))?;
@@ -428,7 +439,7 @@ impl SnapshotFiles {
     }
 }
 
-/// The groups that have snapshots.
+/// Returns the groups that have snapshot files.
 pub(crate) async fn groups(disk: &Disk) -> io::Result<BTreeSet<GroupId>> {
     let group = |name: &String| {
         let (group, _) = name.strip_suffix(".snap")?.strip_prefix('g')?.split_once('-')?;
@@ -437,17 +448,19 @@ pub(crate) async fn groups(disk: &Disk) -> io::Result<BTreeSet<GroupId>> {
     disk.run(move |files| Ok(if_there(files.list(DIR))?.iter().filter_map(group).collect())).await
 }
 
-/// Removes what snapshots that a process did not finish have left: on a full disk it would keep the next one from starting.
+/// Removes the temporary files of snapshots that an earlier process did not finish. On a full disk they could keep the
+/// node from starting.
 pub(crate) fn clear_unfinished(files: &dyn Files) -> io::Result<()> {
     let names = if_there(files.list(DIR))?;
     names.iter().filter(|name| name.ends_with(".part")).try_for_each(|name| files.remove(&format!("{DIR}/{name}")))
 }
 
-/// Bytes that snapshots take only for a while: a group that has enough of them gives an older one back for each that is written.
+/// Returns the bytes that snapshots occupy only temporarily: a group that already has the maximum number of snapshots
+/// deletes an old one for each new one.
 pub(crate) fn borrowed(files: &dyn Files) -> io::Result<u64> {
     let names = if_there(files.list(DIR))?;
     let mut bytes = 0;
-    // By name they are sorted by group, the oldest first, and last what is being written.
+    // The names sort by group, then from oldest to newest, with the temporary file last.
     for of_group in names.chunk_by(|one, next| group_part(one) == group_part(next)) {
         let whole = of_group.iter().filter(|name| name.ends_with(".snap")).count();
         let Some(beyond) = whole.checked_sub(caps::SNAPSHOTS_KEPT) else { continue };
@@ -458,12 +471,12 @@ pub(crate) fn borrowed(files: &dyn Files) -> io::Result<u64> {
     Ok(bytes)
 }
 
-/// What the name of a file says of its group.
+/// Returns the prefix of a file name that identifies its group.
 fn group_part(name: &str) -> &str {
     name.split(['-', '.']).next().unwrap_or_default()
 }
 
-/// Counts what is written to it.
+/// A writer that only counts bytes.
 struct Length(u64);
 
 impl Write for Length {
@@ -477,7 +490,7 @@ impl Write for Length {
     }
 }
 
-/// An error that says that a file is not what was written.
+/// Creates the error for a corrupt snapshot file.
 fn rot(what: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
@@ -487,26 +500,26 @@ fn is_rot(error: &io::Error) -> bool {
 }
 
 impl SnapshotHandle {
-    /// What it covers.
+    /// Returns the snapshot's metadata.
     pub fn meta(&self) -> &SnapshotMeta {
         &self.about.meta
     }
 
-    /// Bytes of its content.
+    /// Returns the length of the snapshot's content, in bytes.
     pub fn len(&self) -> u64 {
         self.about.len
     }
 
-    /// Whether it has no content.
+    /// Returns true if the snapshot's content is empty.
     pub fn is_empty(&self) -> bool {
         self.about.len == 0
     }
 
-    /// Reads the content with a function that may take its time; it runs where waiting for the disk is allowed.
+    /// Passes the content to `read`, which runs as a disk job and may therefore block.
     ///
     /// # Errors
     ///
-    /// The function's, or a block is rotten.
+    /// Fails if `read` fails or a block is corrupt.
     pub async fn read<T: Send + 'static>(
         &self,
         read: impl FnOnce(&mut dyn Read) -> io::Result<T> + Send + 'static,
@@ -516,12 +529,12 @@ impl SnapshotHandle {
         read.inspect_err(|_| self.doubt())
     }
 
-    /// A read of it has failed: before it counts again, all of it is read.
+    /// Forgets the cached verification after a failed read, so that the file is verified in full before its next use.
     fn doubt(&self) {
         *locked(&self.shared.sound) = None;
     }
 
-    /// The content in pieces, each checked. An error ends it.
+    /// Streams the content as verified blocks. The stream ends at the first error.
     pub fn blocks(&self) -> BoxStream<'static, io::Result<Bytes>> {
         let next = |place: Option<format::Place>, handle: SnapshotHandle| async move {
             let Some(place) = place else { return Ok(None) };

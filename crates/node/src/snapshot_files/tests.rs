@@ -1,4 +1,4 @@
-//! Snapshot files come back as they were written, or not at all.
+//! Tests that a snapshot is either read back exactly as it was written, or not used at all.
 
 use std::task::Poll;
 
@@ -21,7 +21,7 @@ fn in_memory(memory: &MemoryDisk) -> SnapshotFiles {
     SnapshotFiles::new(memory.mount().unwrap(), ClusterId(7), GroupId(3))
 }
 
-/// The same as whoever starts next has them.
+/// Returns a fresh handle to the same files, as a restarted replica would create.
 fn again(files: &SnapshotFiles) -> SnapshotFiles {
     SnapshotFiles::new(files.disk.clone(), files.cluster, files.group)
 }
@@ -44,7 +44,7 @@ async fn read(handle: &SnapshotHandle) -> io::Result<Vec<u8>> {
 }
 
 #[tokio::test]
-async fn the_newest_comes_back_and_two_are_kept() {
+async fn latest_returns_the_newest_snapshot_and_two_are_kept() {
     let directory = tempfile::tempdir().unwrap();
     let files = files(&directory).await;
     assert!(files.latest().await.unwrap().is_none());
@@ -62,7 +62,7 @@ async fn the_newest_comes_back_and_two_are_kept() {
 }
 
 #[tokio::test]
-async fn what_another_node_sends_is_whole_or_refused() {
+async fn received_snapshot_with_the_wrong_length_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let files = files(&directory).await;
     let pieces = |count: usize| stream::iter((0..count).map(|_| Ok(Bytes::from(content(1000))))).boxed();
@@ -75,7 +75,7 @@ async fn what_another_node_sends_is_whole_or_refused() {
 }
 
 #[tokio::test]
-async fn every_flipped_bit_and_every_cut_is_found() {
+async fn every_flipped_bit_and_truncation_is_detected() {
     let directory = tempfile::tempdir().unwrap();
     let files = files(&directory).await;
     write(&files, 1, content(10)).await;
@@ -97,12 +97,12 @@ async fn every_flipped_bit_and_every_cut_is_found() {
     }
     for len in 0..good.len() {
         std::fs::write(&path, &good[..len]).unwrap();
-        older(format!("cut after {len} bytes")).await;
+        older(format!("truncated to {len} bytes")).await;
     }
 }
 
 #[tokio::test]
-async fn all_of_a_file_is_read_once_and_again_where_a_read_has_failed() {
+async fn file_is_verified_once_and_again_after_a_failed_read() {
     let memory = MemoryDisk::new(1);
     let files = in_memory(&memory);
     write(&files, 1, content(10)).await;
@@ -123,7 +123,7 @@ async fn all_of_a_file_is_read_once_and_again_where_a_read_has_failed() {
 }
 
 #[tokio::test]
-async fn a_snapshot_of_another_group_is_passed_over() {
+async fn snapshot_of_another_cluster_is_skipped() {
     let directory = tempfile::tempdir().unwrap();
     let files = files(&directory).await;
     write(&files, 1, content(10)).await;
@@ -132,7 +132,7 @@ async fn a_snapshot_of_another_group_is_passed_over() {
 }
 
 #[tokio::test]
-async fn what_only_has_the_name_of_a_newer_one_displaces_none() {
+async fn invalid_file_with_a_newer_name_displaces_no_snapshot() {
     let directory = tempfile::tempdir().unwrap();
     let files = files(&directory).await;
     let strangers = SnapshotFiles::new(files.disk.clone(), ClusterId(8), GroupId(3));
@@ -146,14 +146,14 @@ async fn what_only_has_the_name_of_a_newer_one_displaces_none() {
     let names = |files: SnapshotFiles| async move { files.disk.clone().run(move |disk| files.names(disk)).await };
     assert_eq!(names(files.clone()).await.unwrap(), [1, 2].map(|index| files.name(&meta(index))));
 
-    // One that was fetched may be there before one that was captured earlier.
+    // A snapshot fetched from another node may be saved before an older one that was captured locally.
     write(&files, 9, content(10)).await;
     write(&files, 5, content(10)).await;
     assert_eq!(names(files.clone()).await.unwrap(), [5, 9].map(|index| files.name(&meta(index))));
 }
 
 #[tokio::test]
-async fn one_is_lost_that_has_gone_and_none_that_has_just_come() {
+async fn deleted_snapshot_is_reported_lost_but_a_concurrent_write_is_not() {
     let directory = tempfile::tempdir().unwrap();
     let files = files(&directory).await;
     assert!(matches!(files.latest_and_loss().await, Ok((None, false))));
@@ -170,7 +170,7 @@ async fn one_is_lost_that_has_gone_and_none_that_has_just_come() {
 }
 
 #[tokio::test]
-async fn what_is_being_written_when_they_are_closed_never_counts() {
+async fn snapshot_in_progress_is_discarded_on_close() {
     let directory = tempfile::tempdir().unwrap();
     let files = files(&directory).await;
     write(&files, 1, content(10)).await;
@@ -186,7 +186,7 @@ async fn what_is_being_written_when_they_are_closed_never_counts() {
     has_begun.await.unwrap();
 
     files.close().await.unwrap();
-    // Whoever starts the replica again has files of its own, and writes them meanwhile.
+    // The restarted replica has its own handle, and writes a snapshot while the old write is still blocked.
     let again = again(&files);
     again.remove_all().await.unwrap();
     write(&again, 1, content(20)).await;
@@ -198,7 +198,7 @@ async fn what_is_being_written_when_they_are_closed_never_counts() {
 }
 
 #[tokio::test]
-async fn what_was_removed_is_not_back_after_a_loss_of_power() {
+async fn removed_snapshots_stay_removed_after_a_power_failure() {
     for seed in 0..50 {
         let memory = MemoryDisk::new(seed);
         let files = in_memory(&memory);
@@ -211,7 +211,7 @@ async fn what_was_removed_is_not_back_after_a_loss_of_power() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_does_not_fit_leaves_nothing_and_is_written_once_it_does() {
+async fn snapshot_on_a_full_disk_leaves_no_file_and_succeeds_once_it_fits() {
     let memory = MemoryDisk::new(1);
     let files = in_memory(&memory);
     write(&files, 1, content(1_000)).await;
@@ -222,23 +222,27 @@ async fn what_does_not_fit_leaves_nothing_and_is_written_once_it_does() {
     let fails = bytes.clone();
     let full = files.create(meta(2), move |to| to.write_all(&fails)).await.unwrap_err();
     assert!(is_lack_of_room(&full), "{full}");
-    let pieces = || stream::iter([Ok(Bytes::from(content(50_000))), Err(io::Error::other("it broke"))]).boxed();
+    let pieces =
+        || stream::iter([Ok(Bytes::from(content(50_000))), Err(io::Error::other("the stream failed"))]).boxed();
     let begin = tokio::time::Instant::now();
     assert!(is_lack_of_room(&files.receive(meta(2), 200_000, pieces()).await.unwrap_err()));
-    assert!(begin.elapsed() >= caps::ROOM_PERIOD, "whoever sends it would try again at once");
+    assert!(begin.elapsed() >= caps::ROOM_PERIOD, "the error is delayed to throttle the sender's retries");
     assert!(!is_lack_of_room(&files.receive(meta(2), 90_000, pieces()).await.unwrap_err()));
     assert_eq!(memory.used(), used);
 
     let expected = bytes.clone();
     let mut waits = std::pin::pin!(files.create_once_it_fits(meta(2), move |to| to.write_all(&bytes)));
-    assert!(tokio::time::timeout(10 * caps::ROOM_PERIOD, &mut waits).await.is_err(), "it waits");
+    assert!(
+        tokio::time::timeout(10 * caps::ROOM_PERIOD, &mut waits).await.is_err(),
+        "the snapshot waits for disk space"
+    );
     assert_eq!((memory.used(), files.latest().await.unwrap().unwrap().meta().clone()), (used, meta(1)));
     memory.alter_faults(|faults| faults.capacity = None);
     assert_eq!(read(&waits.await.unwrap()).await.unwrap(), expected);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_as_long_as_the_last_one_and_cannot_fit_is_not_begun() {
+async fn snapshot_is_not_started_if_the_previous_size_does_not_fit() {
     let memory = MemoryDisk::new(1);
     let files = in_memory(&memory);
     let bytes = content(200_000);
@@ -246,14 +250,17 @@ async fn what_is_as_long_as_the_last_one_and_cannot_fit_is_not_begun() {
     let used = memory.used();
     memory.alter_faults(|faults| faults.capacity = Some(used + 100_000));
     let mut waits = std::pin::pin!(files.create_once_it_fits(meta(2), move |to| to.write_all(&bytes)));
-    assert!(tokio::time::timeout(10 * caps::ROOM_PERIOD, &mut waits).await.is_err(), "it waits");
-    assert!(!memory.take_was_full(), "and leaves others what room there is");
+    assert!(
+        tokio::time::timeout(10 * caps::ROOM_PERIOD, &mut waits).await.is_err(),
+        "the snapshot waits for disk space"
+    );
+    assert!(!memory.take_was_full(), "the waiting snapshot never filled the disk");
     memory.alter_faults(|faults| faults.capacity = None);
     assert_eq!(waits.await.unwrap().len(), 200_000);
 }
 
 #[tokio::test]
-async fn what_is_given_back_once_a_snapshot_is_whole_is_only_borrowed() {
+async fn transient_bytes_counts_only_space_that_will_be_freed() {
     let disk = MemoryDisk::new(1).mount().unwrap();
     let borrowed = disk.run(|files| {
         assert_eq!(borrowed(files)?, 0);
@@ -262,7 +269,7 @@ async fn what_is_given_back_once_a_snapshot_is_whole_is_only_borrowed() {
             ("g1-2-1.snap", 1),
             ("g1-3-1.snap", 2),
             ("g1.part", 40),
-            // It is the second, and stays.
+            // Group 10's temporary file will become its second snapshot, so it frees nothing.
             ("g10-2-1.snap", 1_000),
             ("g10.part", 2_000),
             ("g2-2-1.snap", 300),
@@ -278,7 +285,7 @@ async fn what_is_given_back_once_a_snapshot_is_whole_is_only_borrowed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn it_is_known_which_groups_have_snapshots() {
+async fn groups_lists_the_groups_with_snapshots() {
     let memory = MemoryDisk::new(1);
     let files = in_memory(&memory);
     assert_eq!(groups(&files.disk).await.unwrap(), BTreeSet::new());
@@ -290,12 +297,15 @@ async fn it_is_known_which_groups_have_snapshots() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_waits_for_room_ends_when_they_are_closed() {
+async fn close_ends_the_wait_for_disk_space() {
     let memory = MemoryDisk::new(1);
     let files = in_memory(&memory);
     memory.alter_faults(|faults| faults.capacity = Some(0));
     let mut waits = std::pin::pin!(files.create_once_it_fits(meta(1), |to| to.write_all(b"some")));
-    assert!(tokio::time::timeout(10 * caps::ROOM_PERIOD, &mut waits).await.is_err(), "it waits");
+    assert!(
+        tokio::time::timeout(10 * caps::ROOM_PERIOD, &mut waits).await.is_err(),
+        "the snapshot waits for disk space"
+    );
     files.close().await.unwrap();
     assert!(waits.await.is_err());
 }

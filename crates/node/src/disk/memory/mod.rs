@@ -1,10 +1,11 @@
-//! The disk's twin in memory, for tests and the simulator: deterministic, and as bad as the real thing.
+//! An in-memory disk for tests and the simulator. It is deterministic, and fails in the ways that a real disk can.
 //!
-//! What was not synced is lost or torn at a crash; a name that was not synced may be gone, or be back; a sync may fail, and
-//! then what it was to cover is never durable; the disk may be full, slow, rotten, or lose its power between any two
-//! operations. Everything is a function of the seed and of the order of the calls.
+//! A crash loses or tears unsynced writes, and may undo unsynced creates, renames and removes. A sync may fail, and the
+//! writes that it covered then never become durable. The disk may be full, slow or corrupt, or lose power between any
+//! two operations. All behavior depends only on the seed and on the order of the calls.
 //!
-//! Within the range of an unsynced write anything may be left, sector by sector. Bytes outside it never change.
+//! After a crash, each sector within the range of an unsynced write may hold anything. Bytes outside that range never
+//! change.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,29 +21,29 @@ use super::torn::torn;
 use super::{Device, Disk, File, Files, Job, Space};
 use crate::locked;
 
-/// A data directory in memory. Clones are the same one.
+/// An in-memory data directory. Clones share the same contents.
 #[derive(Clone)]
 pub struct MemoryDisk(Arc<Mutex<Machine>>);
 
-/// Faults to come. All off by default.
+/// Faults to inject. All are off by default.
 #[derive(Clone, Debug, Default)]
 pub struct Faults {
-    /// The power fails when so many more changing operations (write, sync, create, rename, remove, …) have begun.
+    /// The power fails after this many more mutating operations (write, sync, create, rename, remove, …).
     pub power_after: Option<u64>,
-    /// The sync that is reached after so many good ones fails, and those that follow do not: what it was to make durable
-    /// is lost at the next crash all the same, as on Linux.
+    /// One sync fails after this many successful ones. Later syncs succeed, but the writes that the failed sync covered
+    /// are still lost at the next crash, as on Linux.
     pub sync_fails_after: Option<u64>,
-    /// Files whose path contains this text cannot be read from that byte on.
+    /// Reads fail from the given byte offset on, in files whose path contains the given text.
     pub unreadable: Option<(String, usize)>,
-    /// The most bytes that all files may have together.
+    /// The maximum total size of all files, in bytes.
     pub capacity: Option<u64>,
-    /// The shortest and the longest that a job takes, in virtual time.
+    /// The minimum and maximum duration of a job, in virtual time.
     pub latency: Option<(Duration, Duration)>,
 }
 
 #[derive(Clone)]
 struct Machine {
-    /// Which start of the machine this is; handles of an earlier one are dead.
+    /// Counts the machine's restarts. Handles from an earlier boot are invalid.
     boot: u64,
     mounted: bool,
     dead: bool,
@@ -55,7 +56,7 @@ struct Machine {
     next_inode: u64,
     names: BTreeMap<String, Node>,
     durable_names: BTreeMap<String, Node>,
-    /// Changes of names that no sync of their directory covers yet, in order.
+    /// Directory changes that no directory sync has covered yet, in order.
     pending_names: Vec<Renaming>,
 }
 
@@ -77,7 +78,7 @@ struct Inode {
     now: Vec<u8>,
     durable: Vec<u8>,
     pending: Vec<Write>,
-    /// Where the last write began that brought more than zeros; 0 where that may not be there any more.
+    /// The offset of the last write that contained a nonzero byte; 0 if that write may have been lost.
     newest: usize,
 }
 
@@ -107,7 +108,7 @@ impl fmt::Debug for MemoryDisk {
 }
 
 impl MemoryDisk {
-    /// An empty disk, whose faults are drawn from the seed.
+    /// Creates an empty disk whose random faults are derived from `seed`.
     pub fn new(seed: u64) -> Self {
         MemoryDisk(Arc::new(Mutex::new(Machine {
             boot: 0,
@@ -126,10 +127,10 @@ impl MemoryDisk {
         })))
     }
 
-    /// Takes the disk into use, as a process that starts does.
+    /// Opens the disk for exclusive use, as a starting process does.
     ///
     /// # Errors
-    /// Another handle on it is still alive and no crash has ended it.
+    /// Fails if an earlier handle still exists and no crash has invalidated it.
     pub fn mount(&self) -> io::Result<Disk> {
         let mut machine = self.lock();
         if machine.mounted {
@@ -142,18 +143,18 @@ impl MemoryDisk {
         Ok(Disk::new(Mount { disk: self.clone(), boot }))
     }
 
-    /// Sets the faults from now on.
+    /// Replaces the injected faults.
     pub fn set_faults(&self, faults: Faults) {
         self.lock().faults = faults;
     }
 
-    /// Changes some of the faults to come.
+    /// Modifies the injected faults in place.
     pub fn alter_faults(&self, change: impl FnOnce(&mut Faults)) {
         change(&mut self.lock().faults);
     }
 
-    /// The power fails: what was not synced is lost or torn, as the seed has it, and every handle is dead. The disk can be
-    /// mounted again, without faults.
+    /// Simulates a power failure: unsynced data is lost or torn, depending on the seed, and all handles become invalid.
+    /// The disk can then be mounted again, with faults cleared.
     pub fn crash(&self) {
         let mut machine = self.lock();
         machine.restart();
@@ -165,17 +166,17 @@ impl MemoryDisk {
         machine.forget_unnamed();
     }
 
-    /// The process is killed, the machine goes on: every handle is dead, what was written stays.
+    /// Simulates killing the process while the machine keeps running: all handles become invalid, but no data is lost.
     pub fn kill(&self) {
         self.lock().restart();
     }
 
-    /// Whether a planned power failure has struck.
+    /// Returns true if the power failure scheduled with [`Faults::power_after`] has occurred.
     pub fn is_dead(&self) -> bool {
         self.lock().dead
     }
 
-    /// A copy that goes its own way, with a seed of its own.
+    /// Returns an independent copy of the disk, with its own seed.
     pub fn fork(&self, seed: u64) -> MemoryDisk {
         let mut machine = self.lock().clone();
         machine.restart();
@@ -183,46 +184,46 @@ impl MemoryDisk {
         MemoryDisk(Arc::new(Mutex::new(machine)))
     }
 
-    /// How many changing operations were begun so far.
+    /// Returns the number of mutating operations started so far.
     pub fn changes(&self) -> u64 {
         self.lock().changes
     }
 
-    /// How many bytes all files have together.
+    /// Returns the total size of all files, in bytes.
     pub fn used(&self) -> u64 {
         self.lock().used()
     }
 
-    /// How many syncs of files and directories were asked for so far.
+    /// Returns the number of file and directory syncs requested so far.
     pub fn syncs(&self) -> u64 {
         self.lock().syncs
     }
 
-    /// Whether a write has found no room since this was last taken.
+    /// Returns true if a write has failed for lack of space since the last call.
     pub fn take_was_full(&self) -> bool {
         std::mem::take(&mut self.lock().was_full)
     }
 
-    /// The paths of all files, sorted.
+    /// Returns the paths of all files, sorted.
     pub fn paths(&self) -> Vec<String> {
         let machine = self.lock();
         machine.names.iter().filter(|(_, node)| **node != Node::Dir).map(|(path, _)| path.clone()).collect()
     }
 
-    /// A file's bytes as a reader sees them now; empty where there is no such file.
+    /// Returns a file's current contents, including unsynced writes. The result is empty if the file does not exist.
     pub fn bytes(&self, path: &str) -> Vec<u8> {
         let machine = self.lock();
         machine.inode_of(path).and_then(|inode| machine.inodes.get(&inode)).map(|i| i.now.clone()).unwrap_or_default()
     }
 
-    /// Where the last write to a file began that brought more than zeros: nothing that was written later can vouch for what stands from
-    /// there on. 0 where it may have been lost, and where there is no such file.
+    /// Returns the offset of a file's last write that contained a nonzero byte. No later write can prove that the data
+    /// from this offset on was synced. Returns 0 if that write may have been lost, or if the file does not exist.
     pub fn newest(&self, path: &str) -> usize {
         let machine = self.lock();
         machine.inode_of(path).and_then(|inode| machine.inodes.get(&inode)).map_or(0, |inode| inode.newest)
     }
 
-    /// Rot: puts other bytes into a file, behind everybody's back. Nothing happens where there is no such file.
+    /// Simulates silent corruption by applying `change` to a file's contents. Does nothing if the file does not exist.
     pub fn rot(&self, path: &str, change: impl FnOnce(&mut Vec<u8>)) {
         let mut machine = self.lock();
         let Some(inode) = machine.inode_of(path) else { return };
@@ -233,7 +234,7 @@ impl MemoryDisk {
         }
     }
 
-    /// Rot: turns one bit over.
+    /// Simulates silent corruption by flipping one bit of a file.
     pub fn flip_bit(&self, path: &str, bit: usize) {
         self.rot(path, |bytes| bytes[bit / 8] ^= 1 << (bit % 8));
     }
@@ -258,7 +259,7 @@ impl Device for Mount {
         let waits = {
             let machine = &mut *self.disk.lock();
             machine.faults.latency.map(|(least, most)| {
-                // Part of the time passes before the work and part after it, so that a crash can fall on either side.
+                // Split the latency around the job, so that a crash can occur either before or after the job runs.
                 let micros = machine.random.random_range(least.as_micros()..=most.as_micros()) as u64;
                 let before = machine.random.random_range(0..=micros);
                 (Duration::from_micros(before), Duration::from_micros(micros - before))
@@ -283,12 +284,12 @@ impl Machine {
         self.faults = Faults::default();
     }
 
-    /// Before an operation that changes nothing.
+    /// Fails if the power is off or the handle is from an earlier boot. Every operation starts with this check.
     fn alive(&self, boot: u64) -> io::Result<()> {
         if self.dead || self.boot != boot { Err(io::Error::other("the machine has no power")) } else { Ok(()) }
     }
 
-    /// Before an operation that changes something.
+    /// Counts a mutating operation, and cuts the power if a failure is scheduled for it.
     fn change(&mut self, boot: u64) -> io::Result<()> {
         self.alive(boot)?;
         self.changes += 1;
@@ -301,7 +302,7 @@ impl Machine {
         self.alive(boot)
     }
 
-    /// Before a sync.
+    /// Counts a sync. Returns false if this sync is scheduled to fail.
     fn sync(&mut self, boot: u64) -> io::Result<bool> {
         self.change(boot)?;
         self.syncs += 1;
@@ -318,7 +319,7 @@ impl Machine {
         })
     }
 
-    /// What was removed takes no room any more.
+    /// Returns the total size of all files. Removed files do not count.
     fn used(&self) -> u64 {
         let files = self.names.values().filter_map(|node| match node {
             Node::File(inode) => self.inodes.get(inode),
@@ -350,7 +351,7 @@ impl Machine {
         if dir.is_empty() || self.names.get(dir) == Some(&Node::Dir) { Ok(()) } else { Err(missing(dir)) }
     }
 
-    /// Of each directory's unsynced changes of names, the first few survive.
+    /// Simulates a crash: in each directory, only a random prefix of the unsynced directory changes survives.
     fn lose_names(&mut self) {
         let mut kept: BTreeMap<String, u64> = BTreeMap::new();
         for renaming in &self.pending_names {
@@ -389,24 +390,24 @@ impl Renaming {
 }
 
 impl Inode {
-    /// What is left of the unsynced writes after a loss of power.
+    /// Simulates a power failure: randomly decides which parts of the unsynced writes survive.
     fn lose(&mut self, random: &mut SmallRng) {
         let pending = std::mem::take(&mut self.pending);
         let kind = random.random_range(0..4);
         let upto = random.random_range(0..=pending.len());
         for (place, write) in pending.into_iter().enumerate() {
             match kind {
-                // Nothing arrived.
+                // No write reached the disk.
                 0 => break,
-                // All did.
+                // Every write reached the disk.
                 1 => write.enter(&mut self.durable),
-                // The first few did, and a part of the next.
+                // A prefix of the writes reached the disk, plus part of the next write.
                 2 if place < upto => write.enter(&mut self.durable),
                 2 => {
                     write.first_part(random).enter(&mut self.durable);
                     break;
                 }
-                // Each sector for itself.
+                // Each sector is kept, lost or garbled independently.
                 _ => write.scattered(random, &mut self.durable),
             }
         }
@@ -456,7 +457,7 @@ impl Files for Mount {
         machine.change(self.boot)?;
         machine.has_dir(parent(path))?;
         if machine.names.contains_key(path) {
-            return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("{path} is there already")));
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("{path} already exists")));
         }
         let inode = machine.next_inode;
         machine.next_inode += 1;
@@ -485,7 +486,7 @@ impl Files for Mount {
         machine.change(self.boot)?;
         let node = *machine.names.get(from).ok_or_else(|| missing(from))?;
         if parent(from) != parent(to) {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "a rename stays in its directory"));
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "cannot rename across directories"));
         }
         machine.rename(Some(from), Some((to, node)));
         Ok(())
@@ -517,7 +518,8 @@ impl Files for Mount {
         let good = machine.sync(self.boot)?;
         machine.has_dir(dir)?;
         if !good {
-            // Names are the file system's own: it keeps what it could not write, and writes it with what comes next.
+            // Unlike file data, directory changes survive a failed sync: the file system keeps them, and writes them
+            // with the next sync.
             return Err(io::Error::other("the sync failed (injected)"));
         }
         let (of_dir, others) = std::mem::take(&mut machine.pending_names).into_iter().partition(|r| r.dir == dir);
@@ -621,7 +623,7 @@ fn parent(path: &str) -> &str {
 }
 
 fn missing(path: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::NotFound, format!("{path} is not there"))
+    io::Error::new(io::ErrorKind::NotFound, format!("{path} does not exist"))
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 use super::*;
 
+/// Writes `d/f` with a synced prefix and an unsynced tail, and creates `d/g` without syncing its directory.
 async fn write_two(disk: &Disk) {
     disk.run(|files| {
         files.make_dir("d")?;
@@ -16,14 +17,14 @@ async fn write_two(disk: &Disk) {
 }
 
 #[tokio::test]
-async fn a_crash_takes_what_was_not_synced() {
+async fn crash_loses_or_tears_unsynced_data() {
     let (mut lost, mut kept, mut torn, mut named) = (0, 0, 0, 0);
     for seed in 0..200 {
         let memory = MemoryDisk::new(seed);
         let disk = memory.mount().unwrap();
         write_two(&disk).await;
         memory.crash();
-        assert!(disk.run(|files| files.list("d")).await.is_err(), "the old handle is dead");
+        assert!(disk.run(|files| files.list("d")).await.is_err(), "a handle from before the crash is invalid");
         let bytes = memory.bytes("d/f");
         assert_eq!(&bytes[..6], b"synced");
         match &bytes[6..] {
@@ -39,7 +40,7 @@ async fn a_crash_takes_what_was_not_synced() {
 }
 
 #[tokio::test]
-async fn the_same_seed_loses_the_same() {
+async fn crash_is_deterministic_for_a_seed() {
     let crash = async |seed| {
         let memory = MemoryDisk::new(seed);
         write_two(&memory.mount().unwrap()).await;
@@ -52,7 +53,7 @@ async fn the_same_seed_loses_the_same() {
 }
 
 #[tokio::test]
-async fn a_kill_takes_nothing() {
+async fn kill_loses_no_data() {
     let memory = MemoryDisk::new(1);
     write_two(&memory.mount().unwrap()).await;
     memory.kill();
@@ -61,7 +62,7 @@ async fn a_kill_takes_nothing() {
 }
 
 #[tokio::test]
-async fn a_removed_file_may_be_back() {
+async fn unsynced_removal_may_be_undone_by_a_crash() {
     let back = (0..50).filter(|seed| {
         let memory = MemoryDisk::new(*seed);
         let disk = memory.mount().unwrap();
@@ -74,7 +75,7 @@ async fn a_removed_file_may_be_back() {
 }
 
 #[tokio::test]
-async fn a_failed_sync_is_lost_for_good() {
+async fn data_of_a_failed_sync_never_becomes_durable() {
     let memory = MemoryDisk::new(1);
     let disk = memory.mount().unwrap();
     let file = disk.run(|files| files.create("f").and_then(|f| files.sync_dir("").map(|()| f))).await.unwrap();
@@ -88,7 +89,7 @@ async fn a_failed_sync_is_lost_for_good() {
 }
 
 #[tokio::test]
-async fn power_capacity_and_rot() {
+async fn capacity_corruption_read_and_power_faults_are_injected() {
     let memory = MemoryDisk::new(1);
     let disk = memory.mount().unwrap();
     assert!(memory.mount().is_err());
@@ -96,14 +97,14 @@ async fn power_capacity_and_rot() {
     memory.set_faults(Faults { capacity: Some(10), ..Faults::default() });
     assert_eq!(file.write_at(4, b"1234567").unwrap_err().kind(), io::ErrorKind::StorageFull);
     file.write_at(4, b"123456").unwrap();
-    assert!(memory.take_was_full() && !memory.take_was_full(), "it is told once");
+    assert!(memory.take_was_full() && !memory.take_was_full(), "reading the flag resets it");
     assert_eq!(disk.run(|files| files.space()).await.unwrap(), Space { free: 0, total: 10 });
     memory.flip_bit("f", 4 * 8);
     assert_eq!(memory.bytes("f"), b"\0\0\0\x00023456");
     memory.set_faults(Faults { unreadable: Some(("f".into(), 5)), ..Faults::default() });
     let mut bytes = [0; 4];
     assert!(file.read_exact_at(0, 5).is_ok() && file.read_at(4, &mut bytes).is_err());
-    assert_eq!(&bytes, b"0\0\0\0", "what stands before that was read");
+    assert_eq!(&bytes, b"0\0\0\0", "the bytes before the unreadable offset were read");
     memory.set_faults(Faults { power_after: Some(1), ..Faults::default() });
     file.write_at(0, b"x").unwrap();
     assert!(file.write_at(0, b"y").is_err() && memory.is_dead() && file.len().is_err());
@@ -115,7 +116,7 @@ async fn power_capacity_and_rot() {
 }
 
 #[tokio::test]
-async fn what_was_removed_gives_its_room_back() {
+async fn removing_a_file_frees_its_space() {
     let memory = MemoryDisk::new(1);
     let disk = memory.mount().unwrap();
     write_two(&disk).await;
@@ -125,28 +126,28 @@ async fn what_was_removed_gives_its_room_back() {
 }
 
 #[tokio::test]
-async fn it_is_known_from_where_on_nothing_is_vouched_for() {
+async fn last_write_offset_tracks_the_last_nonzero_write() {
     let memory = MemoryDisk::new(1);
     let disk = memory.mount().unwrap();
     write_two(&disk).await;
     assert_eq!(memory.newest("d/f"), 6);
     let file = disk.run(|files| files.open("d/f")).await.unwrap();
     file.write_at(2, &[0; 4]).unwrap();
-    assert_eq!(memory.newest("d/f"), 6, "zeros vouch for nothing");
+    assert_eq!(memory.newest("d/f"), 6, "a write of only zeros is ignored");
     file.write_at(2, b"last").unwrap();
     assert_eq!((memory.newest("d/f"), memory.fork(2).newest("d/f"), memory.newest("none")), (2, 2, 0));
     memory.crash();
-    assert_eq!(memory.newest("d/f"), 0, "what was written last may be gone");
+    assert_eq!(memory.newest("d/f"), 0, "the crash may have lost the last write");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_disk_takes_virtual_time() {
+async fn latency_elapses_in_virtual_time() {
     let memory = MemoryDisk::new(1);
     let disk = memory.mount().unwrap();
     let second = Duration::from_secs(1);
     memory.set_faults(Faults { latency: Some((second, second)), ..Faults::default() });
     let start = tokio::time::Instant::now();
     disk.run(|files| files.space()).await.unwrap();
-    // tokio counts in milliseconds and rounds each of the two waits up.
+    // Tokio's timer has millisecond resolution, and rounds up both the sleep before the job and the one after it.
     assert!((1000..=1002).contains(&start.elapsed().as_millis()));
 }

@@ -1,16 +1,16 @@
-//! The way out: purging frees the disk, also where a quiet group holds old segments back.
+//! Tests of segment reclamation: purging frees disk space, even if a quiet group pins old segments.
 
 use futures::future::join_all;
 
 use super::*;
 
-/// Lets everything that waits for an idle moment happen.
+/// Sleeps long enough for the writer to finish its idle work.
 async fn settle() {
     tokio::time::sleep(Duration::from_secs(5)).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn purging_gives_the_disk_back() {
+async fn purging_frees_disk_space() {
     let memory = MemoryDisk::new(1);
     let log = open(&memory).await.unwrap();
     let group = log.group(GROUP);
@@ -24,12 +24,12 @@ async fn purging_gives_the_disk_back() {
     assert!(usage.segments <= 3, "{usage:?}");
     assert!(memory.paths().len() <= 4, "{:?}", memory.paths());
     let before = contents(&log).await;
-    assert_eq!(before[0].1.vote, Some(ballot(1, 2)), "the vote outlives its segment");
+    assert_eq!(before[0].1.vote, Some(ballot(1, 2)), "the vote survives the deletion of its segment");
     drop((log, group));
     memory.crash();
     let log = open(&memory).await.unwrap();
     assert_eq!(contents(&log).await, before);
-    // Everything, and beyond.
+    // Purge every entry, up to an index beyond the last one.
     log.group(GROUP).purge(EntryId::new(2, 1000)).unwrap();
     settle().await;
     append(&log.group(GROUP), vec![entry(2, 1001, 5)]).await.unwrap();
@@ -40,7 +40,7 @@ async fn purging_gives_the_disk_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_quiet_group_does_not_hold_the_disk() {
+async fn quiet_group_does_not_pin_old_segments() {
     let memory = MemoryDisk::new(1);
     let log = open(&memory).await.unwrap();
     let (quiet, busy) = (log.group(GroupId(2)), log.group(GROUP));
@@ -65,7 +65,7 @@ async fn a_quiet_group_does_not_hold_the_disk() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_log_of_one_segment_goes_on_in_a_short_one() {
+async fn single_segment_log_continues_in_a_smaller_segment_on_a_full_disk() {
     let memory = MemoryDisk::new(1);
     let settings = LogSettings { segment_bytes: 32 << 10, ..small() };
     let log = Log::open(memory.mount().unwrap(), identity(), settings).await.unwrap();
@@ -83,7 +83,7 @@ async fn a_log_of_one_segment_goes_on_in_a_short_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_purged_while_the_log_waits_for_room_is_given_back() {
+async fn purge_frees_space_while_the_writer_waits_for_it() {
     let memory = MemoryDisk::new(1);
     let log = open(&memory).await.unwrap();
     let group = log.group(GROUP);
@@ -101,7 +101,10 @@ async fn what_is_purged_while_the_log_waits_for_room_is_given_back() {
     };
     assert!(group.is_in_the_way() && !log.group(GroupId(2)).is_in_the_way());
     group.purge(EntryId::new(1, 180)).unwrap();
-    tokio::time::timeout(Duration::from_secs(60), waits).await.expect("there is room by now").unwrap();
+    tokio::time::timeout(Duration::from_secs(60), waits)
+        .await
+        .expect("the purge freed enough space for the append")
+        .unwrap();
     assert!(!group.is_in_the_way());
     let expected: Vec<Entry> = (181..=index).map(|index| entry(1, index, 60)).collect();
     assert_eq!(all(&group).await, expected);
@@ -111,8 +114,8 @@ async fn what_is_purged_while_the_log_waits_for_room_is_given_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn wherever_the_log_comes_to_wait_it_goes_on_once_enough_is_purged() {
-    // Further on in the last segment that there is room for, up to beyond its end.
+async fn writer_resumes_after_a_purge_wherever_it_stalled() {
+    // Each iteration writes further into the last segment that fits on the disk, and finally past its end.
     for more in 0..50 {
         let memory = MemoryDisk::new(more);
         let log = open(&memory).await.unwrap();
@@ -127,20 +130,20 @@ async fn wherever_the_log_comes_to_wait_it_goes_on_once_enough_is_purged() {
         }
         settle().await;
         busy.purge(EntryId::new(1, 45)).unwrap();
-        // What the quiet ones have in the oldest segment is written again, as far as there is room.
+        // The writer rewrites the quiet groups' entries from the oldest segment, as far as space allows.
         settle().await;
         quiet.iter().for_each(|group| group.purge(EntryId::new(1, 2)).unwrap());
         let written = tokio::time::timeout(Duration::from_secs(60), busy.flush()).await;
-        written.unwrap_or_else(|_| panic!("with {more} more it waits for ever")).unwrap();
+        written.unwrap_or_else(|_| panic!("the writer is stuck with {more} extra entries")).unwrap();
         let before = contents(&log).await;
         drop((log, quiet, busy));
         memory.crash();
-        assert_eq!(contents(&open(&memory).await.unwrap()).await, before, "{more} more");
+        assert_eq!(contents(&open(&memory).await.unwrap()).await, before, "{more} extra entries");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_log_gives_room_back_again_and_again() {
+async fn full_log_can_reclaim_space_repeatedly() {
     for takes_back in [false, true] {
         let (memory, segment_bytes) = (MemoryDisk::new(1), 32 << 10);
         let settings = LogSettings { segment_bytes, ..small() };
@@ -154,7 +157,7 @@ async fn a_full_log_gives_room_back_again_and_again() {
             next += 1;
         }
         settle().await;
-        // That is less than a segment.
+        // Leave less free space than one segment needs.
         let capacity = memory.used() + 30_000;
         memory.alter_faults(|faults| faults.capacity = Some(capacity));
         let mut waits = loop {
@@ -166,14 +169,17 @@ async fn a_full_log_gives_room_back_again_and_again() {
             next += 1;
         };
 
-        // The oldest segment is given back, and somebody else takes its room.
+        // The log frees its oldest segment, but another writer on the disk takes that space.
         let mut upto = 0;
         while groups.iter().any(GroupLog::is_in_the_way) {
             purge_all(upto);
             upto += 1;
         }
         memory.alter_faults(|faults| faults.capacity = Some(capacity - u64::from(segment_bytes)));
-        assert!(tokio::time::timeout(Duration::from_secs(60), &mut waits).await.is_err(), "it still waits");
+        assert!(
+            tokio::time::timeout(Duration::from_secs(60), &mut waits).await.is_err(),
+            "the appends are still blocked"
+        );
 
         if takes_back {
             groups[0].truncate_after(Some(EntryId::new(1, next - 1))).unwrap();
@@ -184,7 +190,7 @@ async fn a_full_log_gives_room_back_again_and_again() {
             groups[0].flush().await.unwrap();
         };
         let went_on = tokio::time::timeout(Duration::from_secs(60), goes_on).await;
-        assert!(went_on.is_ok(), "it waits for ever; entries are taken back: {takes_back}");
+        assert!(went_on.is_ok(), "the writer is stuck; with truncation: {takes_back}");
         let before = contents(&log).await;
         drop((log, groups));
         memory.crash();
@@ -193,7 +199,7 @@ async fn a_full_log_gives_room_back_again_and_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn reading_goes_on_while_segments_go() {
+async fn reads_succeed_while_segments_are_deleted() {
     let memory = MemoryDisk::new(1);
     let log = open(&memory).await.unwrap();
     let latency = Some((Duration::ZERO, Duration::from_millis(3)));

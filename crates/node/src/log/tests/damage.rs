@@ -1,8 +1,9 @@
-//! Every bit of a small log turned over, and its files cut at every length.
+//! Tests of corruption detection, which flip every bit of a small log and truncate its files at every length.
 
 use super::*;
 
-/// A log of two segments. With `vouched`, a mark stands at its end; without, nothing vouches for the last batch.
+/// Returns a disk with a log of two segments. If `closed_cleanly` is set, a final `Mark` record proves that the last
+/// batch was synced; otherwise nothing does.
 async fn small_log(vouched: bool) -> MemoryDisk {
     let memory = MemoryDisk::new(1);
     let settings = LogSettings { segment_bytes: 1024, ..small() };
@@ -34,7 +35,7 @@ fn found(error: &LogError) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_bit_that_is_vouched_for_is_missed() {
+async fn bit_flip_in_synced_data_is_detected() {
     let memory = small_log(true).await;
     let whole = reopened(&memory.fork(0)).await.unwrap();
     let (mut refused, mut cut) = (0, 0);
@@ -54,16 +55,16 @@ async fn every_bit_that_is_vouched_for_is_missed() {
             }
         }
     }
-    assert!(refused > 8000 && cut > 100, "{refused} refused, {cut} harmless");
+    assert!(refused > 8000 && cut > 100, "{refused} rejected, {cut} harmless");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_bit_of_what_nothing_vouches_for_is_cut() {
+async fn bit_flip_in_the_unproven_last_batch_is_truncated_as_a_torn_write() {
     let memory = small_log(false).await;
     let whole = reopened(&memory.fork(0)).await.unwrap();
     let path = "log/00000002.wal";
     let end = memory.bytes(path).iter().rposition(|byte| *byte != 0).unwrap() + 1;
-    // The last batch is the last entry's record alone.
+    // The last batch consists only of the last entry's record.
     let last = (end - 36 - 33) / 4 * 4;
     for bit in last * 8..end * 8 {
         let damaged = memory.fork(0);
@@ -71,7 +72,7 @@ async fn a_bit_of_what_nothing_vouches_for_is_cut() {
         let contents = reopened(&damaged).await.unwrap_or_else(|error| panic!("bit {bit}: {error}"));
         assert_eq!(contents[1], whole[1]);
         assert_eq!(contents[0].2, whole[0].2[..6], "bit {bit}");
-        // It never comes back, and what is appended next is there again.
+        // The torn record is zeroed so that it cannot reappear, and the next append survives a crash.
         assert!(damaged.bytes(path)[last..].iter().all(|byte| *byte == 0));
         damaged.kill();
         let log = Log::open(damaged.mount().unwrap(), identity(), small()).await.unwrap();
@@ -82,20 +83,20 @@ async fn a_bit_of_what_nothing_vouches_for_is_cut() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_file_that_was_cut_is_missed() {
+async fn truncated_segment_is_detected() {
     let memory = small_log(true).await;
     for path in memory.paths().iter().filter(|path| path.ends_with(".wal")) {
         for len in 0..memory.bytes(path).len() {
             let damaged = memory.fork(0);
             damaged.rot(path, |bytes| bytes.truncate(len));
-            let refused = reopened(&damaged).await.expect_err("cut");
+            let refused = reopened(&damaged).await.expect_err("a truncated segment is rejected");
             assert!(found(&refused), "{path}, {len} bytes: {refused}");
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_end_that_reads_as_zeros_is_missed() {
+async fn zeroed_tail_is_detected() {
     let closed = small_log(true).await;
     let running = small_log(false).await;
     let log = Log::open(running.mount().unwrap(), identity(), small()).await.unwrap();
@@ -108,19 +109,19 @@ async fn an_end_that_reads_as_zeros_is_missed() {
         for from in 0..end {
             let damaged = memory.fork(0);
             damaged.rot(path, |bytes| bytes[from..].fill(0));
-            let refused = reopened(&damaged).await.expect_err("its end is gone");
+            let refused = reopened(&damaged).await.expect_err("a segment with a zeroed tail is rejected");
             assert!(found(&refused), "zeros from {from}: {refused}");
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_bit_of_the_note_is_missed() {
+async fn bit_flip_in_the_sync_checkpoint_is_detected() {
     async fn is_told(memory: &MemoryDisk) -> bool {
         let loaded = memory.mount().unwrap().run(|files| Ok(crate::log::open::load(files, None))).await;
         loaded.unwrap().unwrap().unwrap().is_note_damaged
     }
-    assert!(!is_told(&small_log(false).await).await, "nothing was noted yet");
+    assert!(!is_told(&small_log(false).await).await, "an empty checkpoint is not corrupt");
     let (memory, path) = (small_log(true).await, SegmentId(2).newest_path());
     assert!(!is_told(&memory).await);
     let whole = reopened(&memory.fork(0)).await.unwrap();
@@ -128,14 +129,18 @@ async fn every_bit_of_the_note_is_missed() {
         let damaged = memory.fork(0);
         damaged.flip_bit(&path, bit);
         assert!(is_told(&damaged).await, "bit {bit}");
-        assert_eq!(reopened(&damaged).await.unwrap(), whole, "a loss of power may tear it, too");
+        assert_eq!(
+            reopened(&damaged).await.unwrap(),
+            whole,
+            "the log still opens, because a power failure can tear the checkpoint"
+        );
     }
     memory.rot(&path, |bytes| *bytes = SegmentId(1).note(u32::MAX).to_vec());
-    assert!(!is_told(&memory).await, "it is still that of the segment before");
+    assert!(!is_told(&memory).await, "the previous segment's checkpoint is not corrupt");
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_stands_before_the_damage_can_be_read_where_nobody_else_has_it() {
+async fn salvage_reads_the_entries_before_the_corruption() {
     let memory = small_log(true).await;
     let whole = dump::LogDump::open(memory.mount().unwrap()).await.unwrap().unwrap();
     let before = whole.entries(GROUP, 0, 100).await.unwrap();
@@ -146,11 +151,15 @@ async fn what_stands_before_the_damage_can_be_read_where_nobody_else_has_it() {
     assert!(dump::LogDump::open(memory.mount().unwrap()).await.is_err());
     let (dumped, rot) = dump::LogDump::open_damaged(memory.mount().unwrap(), identity()).await.unwrap();
     assert!(found(&rot.unwrap()));
-    assert_eq!(dumped.entries(GROUP, 0, 100).await.unwrap(), before[..6], "all but the last");
+    assert_eq!(
+        dumped.entries(GROUP, 0, 100).await.unwrap(),
+        before[..6],
+        "every entry except the corrupt last one is read"
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_segment_can_be_read_without_the_next() {
+async fn salvage_reads_a_segment_whose_successor_is_missing_or_corrupt() {
     let (gone, headless) = (small_log(true).await, small_log(true).await);
     let path = "log/00000002.wal";
     gone.mount().unwrap().run(move |files| files.remove(path)).await.unwrap();
@@ -163,12 +172,12 @@ async fn a_segment_can_be_read_without_the_next() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_segment_that_is_gone_is_missed() {
+async fn missing_segment_is_detected() {
     let memory = small_log(true).await;
     let damaged = memory.fork(0);
     damaged.mount().unwrap().run(|files| files.remove("log/00000001.wal")).await.unwrap();
     let refused = reopened(&damaged).await.unwrap_err();
-    assert!(refused.to_string().contains("should be there"), "{refused}");
+    assert!(refused.to_string().contains("should have entries"), "{refused}");
     let three = memory.fork(0);
     let settings = LogSettings { segment_bytes: 1024, ..small() };
     let log = Log::open(three.mount().unwrap(), identity(), settings).await.unwrap();
@@ -176,20 +185,20 @@ async fn a_segment_that_is_gone_is_missed() {
     three.kill();
     three.mount().unwrap().run(|files| files.remove("log/00000002.wal")).await.unwrap();
     let refused = reopened(&three).await.unwrap_err();
-    assert!(refused.to_string().contains("are there"), "{refused}");
+    assert!(refused.to_string().contains("segments are missing between"), "{refused}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_newest_segment_is_missed_too() {
+async fn missing_newest_segment_is_detected() {
     let memory = small_log(true).await;
     memory.mount().unwrap().run(|files| files.remove("log/00000002.wal")).await.unwrap();
     let refused = reopened(&memory).await.unwrap_err();
-    assert!(refused.to_string().contains("log/00000002.wal, is not there"), "{refused}");
+    assert!(refused.to_string().contains("log/00000002.wal, is missing"), "{refused}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_an_older_file_left_is_no_record() {
-    // A log whose second segment's file once was its first: every record of it is whole, and in the wrong place.
+async fn stale_records_from_an_older_file_are_ignored() {
+    // Simulate recycled disk blocks: the second segment's unused tail holds intact records of the first segment.
     let memory = small_log(true).await;
     let whole = reopened(&memory.fork(0)).await.unwrap();
     let old = memory.bytes("log/00000001.wal");

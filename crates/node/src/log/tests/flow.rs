@@ -1,8 +1,8 @@
-//! The way in: order, sharing of syncs, backpressure, and what happens when the disk fails.
+//! Tests of the write path: ordering, group commit, backpressure and disk failures.
 
 use super::*;
 
-/// Lets the next segment be prepared, and the log come to rest.
+/// Sleeps long enough for the writer to preallocate the next segment and become idle.
 async fn idle() {
     tokio::time::sleep(Duration::from_secs(1)).await;
 }
@@ -31,7 +31,7 @@ async fn groups_share_a_sync_and_callbacks_come_in_order() {
                         group.save_vote(ballot(index + 1, 1)).await.unwrap();
                         assert_eq!(group.marks().vote, Some(ballot(index + 1, 1)));
                         let told = told.lock().unwrap().contains(&(group.id(), index));
-                        assert!(told, "what came before a vote is durable when the vote is");
+                        assert!(told, "appends before a vote are durable once the vote is");
                     }
                 }
                 group.flush().await.unwrap();
@@ -52,7 +52,7 @@ async fn groups_share_a_sync_and_callbacks_come_in_order() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_log_that_is_synced_at_intervals_is_synced_at_their_end() {
+async fn interval_sync_happens_when_the_interval_ends() {
     let memory = MemoryDisk::new(1);
     let every = Duration::from_millis(10);
     let settings = LogSettings { segment_bytes: 1 << 20, sync_every: Some(every), ..small() };
@@ -62,9 +62,9 @@ async fn a_log_that_is_synced_at_intervals_is_synced_at_their_end() {
     for index in 0..100 {
         append(&group, vec![entry(1, index, 3)]).await.unwrap();
     }
-    assert_eq!(log.usage().syncs, before, "nobody waits for the disk");
+    assert_eq!(log.usage().syncs, before, "appends do not wait for a sync");
     tokio::time::sleep(every + Duration::from_millis(1)).await;
-    assert_eq!(log.usage().syncs, before + 1, "and nobody has to come for it to be synced");
+    assert_eq!(log.usage().syncs, before + 1, "the timer syncs the log without another request");
     drop((log, group));
     memory.crash();
     let log = open(&memory).await.unwrap();
@@ -72,8 +72,8 @@ async fn a_log_that_is_synced_at_intervals_is_synced_at_their_end() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_the_cluster_consists_of_is_on_disk_however_seldom_the_log_is_synced() {
-    // That is all that the control group agrees on, and who votes in the others.
+async fn control_and_membership_entries_are_synced_despite_a_sync_interval() {
+    // Two cases: any entry of the control group, and a membership entry of a shard.
     let voters = Entry { kind: EntryKind::Membership, ..entry(1, 0, 3) };
     for (id, change) in [(GroupId::CONTROL, entry(1, 0, 3)), (GroupId(2), voters)] {
         let memory = MemoryDisk::new(1);
@@ -84,7 +84,7 @@ async fn what_the_cluster_consists_of_is_on_disk_however_seldom_the_log_is_synce
         append(&shard, vec![entry(1, 0, 3)]).await.unwrap();
         assert_eq!(log.usage().syncs, before);
         append(&changed, vec![change]).await.unwrap();
-        assert_eq!(log.usage().syncs, before + 1, "with all that was written before it");
+        assert_eq!(log.usage().syncs, before + 1, "one sync covers the entry and all earlier writes");
         drop((log, shard, changed));
         memory.crash();
         let log = open(&memory).await.unwrap();
@@ -93,7 +93,7 @@ async fn what_the_cluster_consists_of_is_on_disk_however_seldom_the_log_is_synce
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_comes_when_the_queue_is_full_waits() {
+async fn append_waits_while_the_queue_is_full() {
     let memory = MemoryDisk::new(1);
     let settings = LogSettings { queue_bytes: 1000, ..small() };
     let log = Log::open(memory.mount().unwrap(), identity(), settings).await.unwrap();
@@ -107,13 +107,13 @@ async fn who_comes_when_the_queue_is_full_waits() {
         waited.push(start.elapsed().as_millis());
     }
     assert!(waited[1] == 0 && waited[2] >= 50, "{waited:?}");
-    // One that is larger than the queue goes alone.
+    // An entry larger than the whole queue is admitted once the queue is empty.
     append(&group, vec![entry(1, 4, 5000)]).await.unwrap();
     assert_eq!(all(&group).await.len(), 5);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_sync_that_failed_is_never_tried_again() {
+async fn failed_sync_is_never_retried() {
     for good in 0..4 {
         let memory = MemoryDisk::new(1);
         let log = open(&memory).await.unwrap();
@@ -144,13 +144,13 @@ async fn a_sync_that_failed_is_never_tried_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_failed_sync_was_to_cover_is_not_relied_on() {
+async fn reopened_log_ignores_cached_data_of_a_failed_sync() {
     let memory = MemoryDisk::new(1);
     let log = open(&memory).await.unwrap();
     append(&log.group(GROUP), vec![entry(1, 0, 10)]).await.unwrap();
     memory.set_faults(Faults { sync_fails_after: Some(0), ..Faults::default() });
     append(&log.group(GROUP), vec![entry(1, 1, 10)]).await.unwrap_err();
-    // Only the process is started again: the system still shows what never reached the disk.
+    // Restart only the process. The page cache still shows the data that never reached the disk.
     memory.kill();
     let found = all(&open(&memory).await.unwrap().group(GROUP)).await;
     memory.crash();
@@ -158,7 +158,7 @@ async fn what_a_failed_sync_was_to_cover_is_not_relied_on() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn everyone_who_waits_learns_that_it_failed() {
+async fn waiting_appends_receive_the_failure() {
     let memory = MemoryDisk::new(1);
     let log = open(&memory).await.unwrap();
     idle().await;
@@ -183,7 +183,7 @@ async fn everyone_who_waits_learns_that_it_failed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_disk_is_waited_for_and_nothing_is_lost() {
+async fn log_waits_for_space_on_a_full_disk_and_loses_nothing() {
     let memory = MemoryDisk::new(1);
     let log = open(&memory).await.unwrap();
     let full = Faults { capacity: Some(9000), ..Faults::default() };
@@ -203,7 +203,7 @@ async fn a_full_disk_is_waited_for_and_nothing_is_lost() {
     memory.set_faults(Faults::default());
     waits.await.unwrap();
     acknowledged += 1;
-    // A node that is stopped meanwhile does not wait.
+    // Closing the log ends the wait for space with an error.
     memory.set_faults(full);
     let ended = append(&group, (0..100).map(|more| entry(1, acknowledged + more, 100)).collect());
     let (ended, ()) = tokio::join!(ended, log.close());
@@ -216,20 +216,20 @@ async fn a_full_disk_is_waited_for_and_nothing_is_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_entry_longer_than_a_segment_waits_for_room_too() {
+async fn entry_larger_than_a_segment_waits_for_space() {
     let memory = MemoryDisk::new(1);
     let log = open(&memory).await.unwrap();
     let (group, segment) = (log.group(GROUP), small().segment_bytes);
     append(&group, vec![entry(1, 0, 10)]).await.unwrap();
     idle().await;
-    // There is room for a segment, and not for the entry.
+    // Leave space for a regular segment, but not for the large entry.
     let used = memory.used();
     memory.set_faults(Faults { capacity: Some(used + u64::from(segment)), ..Faults::default() });
     let mut long = Box::pin(append(&group, vec![entry(1, 1, 2 * segment as usize)]));
-    assert!(tokio::time::timeout(Duration::from_secs(60), &mut long).await.is_err(), "it waits");
+    assert!(tokio::time::timeout(Duration::from_secs(60), &mut long).await.is_err(), "the append waits for space");
     assert!(log.failed().borrow().is_none());
-    assert_eq!(memory.used(), used, "what does not fit holds no room");
-    assert!(!memory.take_was_full(), "nor takes it from others for a moment");
+    assert_eq!(memory.used(), used, "the waiting append occupies no space");
+    assert!(!memory.take_was_full(), "the log never filled the disk, even briefly");
     memory.set_faults(Faults::default());
     long.await.unwrap();
     append(&group, vec![entry(1, 2, 10)]).await.unwrap();
@@ -241,7 +241,7 @@ async fn an_entry_longer_than_a_segment_waits_for_room_too() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_sync_counts_as_slow_before_it_ends() {
+async fn sync_in_progress_counts_as_slow() {
     let memory = MemoryDisk::new(1);
     let log = open(&memory).await.unwrap();
     let long = Duration::from_secs(3);
@@ -262,7 +262,7 @@ async fn a_sync_counts_as_slow_before_it_ends() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_entry_that_cannot_be_read_fails_the_log() {
+async fn corrupt_entry_found_by_a_read_fails_the_log() {
     let memory = MemoryDisk::new(1);
     let log = open(&memory).await.unwrap();
     let group = log.group(GROUP);
@@ -275,7 +275,7 @@ async fn an_entry_that_cannot_be_read_fails_the_log() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_idle_log_says_how_far_it_was_synced() {
+async fn idle_log_records_how_far_it_was_synced() {
     let memory = MemoryDisk::new(1);
     let log = open(&memory).await.unwrap();
     let group = log.group(GROUP);
@@ -283,7 +283,7 @@ async fn an_idle_log_says_how_far_it_was_synced() {
     tokio::time::sleep(2 * caps::LOG_NOTE).await;
     let syncs = memory.syncs();
     tokio::time::sleep(Duration::from_secs(60)).await;
-    assert_eq!(memory.syncs(), syncs, "an idle log stays idle");
+    assert_eq!(memory.syncs(), syncs, "an idle log does not keep syncing");
     memory.rot("log/00000001.wal", |bytes| bytes[64 + 50] ^= 1);
     memory.kill();
     let refused = open(&memory).await.unwrap_err();
@@ -291,7 +291,7 @@ async fn an_idle_log_says_how_far_it_was_synced() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_writer_ends_with_its_last_handle() {
+async fn writer_ends_when_the_last_handle_is_dropped() {
     let memory = MemoryDisk::new(1);
     let log = open(&memory).await.unwrap();
     let group = log.group(GROUP);

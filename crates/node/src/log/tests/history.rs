@@ -1,8 +1,9 @@
-//! Random histories against a dumb model, with power failing at any point.
+//! Compares random operation histories against a simple reference model, with power failures at arbitrary points.
 //!
-//! The model of a group is the list of what was done to it, one record each. After a crash the group has to be as some
-//! prefix of that list leaves it, and no shorter a one than what was acknowledged; of a log that is synced at intervals, than
-//! what was waited for on disk. A process that is killed loses nothing of either.
+//! A group's model is the list of its operations, one per record. After a crash, the group's state must equal the
+//! result of some prefix of that list. The prefix must include every acknowledged operation or, if the log is synced at
+//! intervals, every operation that was explicitly awaited as durable. In both modes, killing only the process loses
+//! nothing that was acknowledged.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,7 +21,7 @@ enum Op {
     Truncate(Option<EntryId>),
 }
 
-/// What a group is after some operations.
+/// The expected state of a group after a sequence of operations.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Model {
     vote: Option<Ballot>,
@@ -58,10 +59,10 @@ impl Model {
 struct History {
     ops: Vec<Op>,
     acknowledged: Arc<AtomicUsize>,
-    /// What was waited for on disk: votes and flushes.
+    /// The number of operations that a completed vote or flush has made durable.
     durable: usize,
     committed: Vec<EntryId>,
-    /// What is appended next is of no earlier term: an index never comes back in the same term with something else.
+    /// The minimum term of the next append. It ensures that a term and index are never reused for a different payload.
     term: u64,
     now: Model,
 }
@@ -72,13 +73,13 @@ impl History {
         self.ops.push(op);
     }
 
-    /// All up to there was waited for on disk.
+    /// Records that the first `upto` operations are durable.
     fn waited(&mut self, upto: usize) {
         self.acknowledged.fetch_max(upto, Ordering::SeqCst);
         self.durable = self.durable.max(upto);
     }
 
-    /// The length of the prefix that the group is, if it is one.
+    /// Returns the length of the longest prefix of at least `least` operations that produces the given state, if any.
     fn matches(&self, marks: Marks, entries: &[Entry], least: usize) -> Option<usize> {
         let found = Model { vote: marks.vote, purged: marks.purged, entries: entries.to_vec() };
         (least..=self.ops.len()).rev().find(|len| Model::of(&self.ops[..*len]) == found)
@@ -160,7 +161,7 @@ async fn run(seed: u64, sync_every: Option<Duration>) {
     for _ in 0..random.random_range(2..6) {
         let log = open().await.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         check(seed, &log, &mut histories, killed || sync_every.is_none()).await;
-        // Opening it once more changes nothing.
+        // Opening the log a second time must not change its contents.
         drop(log);
         memory.kill();
         let log = open().await.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
@@ -186,7 +187,8 @@ async fn run(seed: u64, sync_every: Option<Duration>) {
     }
 }
 
-/// The log is as the histories say; they are cut back to what is left. Nothing that was acknowledged is lost if it is `whole`.
+/// Asserts that each group matches a prefix of its history, then truncates the history to that prefix. If
+/// `keeps_acknowledged` is set, the prefix must include every acknowledged operation.
 async fn check(seed: u64, log: &Log, histories: &mut BTreeMap<GroupId, History>, whole: bool) {
     for (id, history) in histories {
         let group = log.group(*id);
@@ -195,7 +197,7 @@ async fn check(seed: u64, log: &Log, histories: &mut BTreeMap<GroupId, History>,
         let least = if whole { acknowledged } else { history.durable };
         let Some(len) = history.matches(marks, &entries, least) else {
             panic!(
-                "seed {seed}, {id}: {marks:?} with {} entries is no prefix of\n{:?}\n({least} have to be there)",
+                "seed {seed}, {id}: {marks:?} with {} entries matches no prefix of\n{:?}\n(at least {least} operations must survive)",
                 entries.len(),
                 history.ops
             );
@@ -213,19 +215,19 @@ async fn check(seed: u64, log: &Log, histories: &mut BTreeMap<GroupId, History>,
 }
 
 #[test]
-fn what_was_acknowledged_survives_and_the_rest_is_lost_from_the_end() {
+fn crash_keeps_acknowledged_operations_and_loses_only_a_suffix() {
     let from: u64 = std::env::var("SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(0);
     let count: u64 = std::env::var("SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(300);
     for seed in from..from + count {
-        // Also where one is told of what is not on disk yet.
+        // Every third seed uses a sync interval, so that appends are acknowledged before they are durable.
         let sync_every = (seed % 3 == 2).then(|| Duration::from_millis(1 << (seed % 6)));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
         runtime.block_on(run(seed, sync_every));
     }
 }
 
-/// Tells a fixed history, with segments begun and unlinked, until the power fails after so many changes to a disk that has so much room.
-/// Whether the history had ended before, and how often the log had waited for room.
+/// Runs a fixed history that creates and unlinks segments on a disk of the given capacity, with a power failure after
+/// `power_after` disk operations. Returns whether the history finished first, and how often the log waited for space.
 async fn until_power_fails(power_after: u64, capacity: Option<u64>) -> (bool, u32) {
     let memory = MemoryDisk::new(power_after);
     memory.set_faults(Faults { power_after: Some(power_after), capacity, ..Faults::default() });
@@ -246,7 +248,7 @@ async fn until_power_fails(power_after: u64, capacity: Option<u64>) -> (bool, u3
                 break;
             }
             upto += 5;
-            // Where room never lacks, nobody would purge.
+            // With limited capacity, the timeout above triggers the purges. Without a limit, purge periodically.
             if capacity.is_none() && upto % 20 == 0 && group.purge(EntryId::new(1, upto - 12)).is_err() {
                 break;
             }
@@ -257,13 +259,14 @@ async fn until_power_fails(power_after: u64, capacity: Option<u64>) -> (bool, u3
     memory.crash();
     let log = open(&memory).await.unwrap_or_else(|error| panic!("power after {power_after}: {error}"));
     let next = log.group(GROUP).marks().next().map_or(0, |next| next.0);
-    assert!((upto..=upto + 5).contains(&next), "power after {power_after}: {upto} acknowledged, {next} there");
+    assert!((upto..=upto + 5).contains(&next), "power after {power_after}: {upto} acknowledged, {next} recovered");
     let entries = all(&log.group(GROUP)).await;
     assert!(entries.iter().all(|found| *found == entry(1, found.id.index.0, 40)));
     (survived, waited)
 }
 
-/// The power fails one change later each time, until the history has ended before. How often the log had waited for room then.
+/// Repeats the history with the power failure one operation later each time, until the history finishes first. Returns
+/// how often the log waited for space in that last run.
 fn power_fails_after_each_change(capacity: Option<u64>) -> u32 {
     for power_after in 0..1000 {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
@@ -277,12 +280,12 @@ fn power_fails_after_each_change(capacity: Option<u64>) -> u32 {
 }
 
 #[test]
-fn power_may_fail_while_a_full_log_makes_room() {
-    // There is room for three segments: the log waits for the next until something is purged.
+fn log_survives_power_failure_while_reclaiming_space() {
+    // The disk fits three segments, so the log waits for a fourth until entries are purged.
     assert!(power_fails_after_each_change(Some(3 * 2048 + 100)) > 1);
 }
 
 #[test]
-fn power_may_fail_between_any_two_operations() {
+fn log_survives_power_failure_between_any_two_operations() {
     assert_eq!(power_fails_after_each_change(None), 0);
 }

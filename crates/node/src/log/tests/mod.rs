@@ -1,4 +1,4 @@
-//! The log under everything that disks do.
+//! Tests of the log on an in-memory disk, and the helpers that they share.
 
 mod cleaning;
 mod damage;
@@ -19,7 +19,7 @@ pub(super) fn identity() -> Identity {
     Identity { cluster: ClusterId(77), node: NodeId(3) }
 }
 
-/// Small segments, and next to nothing in memory, so that everything is read back from the files.
+/// Returns settings with small segments and a tiny cache, so that reads go to the files.
 pub(super) fn small() -> LogSettings {
     LogSettings { segment_bytes: 2048, tail_bytes: 200, queue_bytes: 1 << 20, ..LogSettings::default() }
 }
@@ -29,7 +29,7 @@ pub(super) async fn open(memory: &MemoryDisk) -> Result<Log, LogError> {
     Log::open(disk, identity(), small()).await
 }
 
-/// The entry that always is there: its payload follows from its term, index and length.
+/// Returns an entry whose payload is determined by its term, index and length.
 pub(super) fn entry(term: u64, index: u64, len: usize) -> Entry {
     let payload: Vec<u8> = (0..len).map(|at| (term * 31 + index * 7 + at as u64) as u8).collect();
     Entry { id: EntryId::new(term, index), kind: EntryKind::Proposal, payload: payload.into() }
@@ -39,7 +39,7 @@ pub(super) fn ballot(term: u64, node: u64) -> Ballot {
     Ballot { term: Term(term), node: NodeId(node), committed: node.is_multiple_of(2) }
 }
 
-/// Appends, and waits until it is durable.
+/// Appends entries and waits for the acknowledgment.
 pub(super) async fn append(group: &GroupLog, entries: Vec<Entry>) -> Result<(), LogError> {
     let (sender, receiver) = tokio::sync::oneshot::channel();
     let done = Box::new(move |result| drop(sender.send(result)));
@@ -51,7 +51,7 @@ pub(super) async fn all(group: &GroupLog) -> Vec<Entry> {
     group.read(0..u64::MAX, usize::MAX).await.unwrap()
 }
 
-/// Everything that a log says of its groups.
+/// Returns the marks and entries of every group in the log.
 pub(super) async fn contents(log: &Log) -> Vec<(GroupId, Marks, Vec<Entry>)> {
     let mut contents = vec![];
     for id in log.groups() {
@@ -62,7 +62,7 @@ pub(super) async fn contents(log: &Log) -> Vec<(GroupId, Marks, Vec<Entry>)> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_written_is_read_again() {
+async fn entries_and_marks_survive_reopening() {
     let memory = MemoryDisk::new(1);
     let log = open(&memory).await.unwrap();
     let group = log.group(GROUP);
@@ -90,16 +90,16 @@ async fn what_was_written_is_read_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn truncating_and_replacing() {
+async fn entries_can_be_truncated_and_replaced() {
     let memory = MemoryDisk::new(1);
     let log = open(&memory).await.unwrap();
     let group = log.group(GROUP);
     append(&group, (5..25).map(|index| entry(1, index, 40)).collect()).await.unwrap();
-    assert!(append(&group, vec![entry(1, 26, 1)]).await.is_err(), "that would be a hole");
+    assert!(append(&group, vec![entry(1, 26, 1)]).await.is_err(), "an append must not leave a gap");
     assert!(append(&group, vec![entry(1, 25, 1), entry(1, 27, 1)]).await.is_err());
     group.truncate_after(Some(EntryId::new(1, 14))).unwrap();
     append(&group, (15..18).map(|index| entry(2, index, 9)).collect()).await.unwrap();
-    // What is there from the first index on is replaced.
+    // An append replaces the existing entries from its first index on.
     append(&group, (16..20).map(|index| entry(3, index, 9)).collect()).await.unwrap();
     let terms = |entries: &[Entry]| entries.iter().map(|entry| entry.id.term.0).collect::<Vec<_>>();
     let expected = [vec![1; 10], vec![2], vec![3; 4]].concat();
@@ -116,7 +116,7 @@ async fn truncating_and_replacing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_may_open_it() {
+async fn open_rejects_a_missing_or_foreign_log() {
     let memory = MemoryDisk::new(1);
     let never = LogSettings { may_create: false, ..small() };
     let refused = Log::open(memory.mount().unwrap(), identity(), never.clone()).await.unwrap_err();
@@ -129,7 +129,7 @@ async fn who_may_open_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_log_that_nobody_wrote_to_gives_way() {
+async fn unused_log_of_another_identity_is_replaced() {
     let memory = MemoryDisk::new(1);
     drop(open(&memory).await.unwrap());
     memory.kill();
@@ -150,7 +150,7 @@ async fn a_log_that_nobody_wrote_to_gives_way() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_committed_mark_covers_what_is_there() {
+async fn committed_mark_advances_only_to_entries_in_the_log() {
     let memory = MemoryDisk::new(1);
     let log = open(&memory).await.unwrap();
     let group = log.group(GROUP);
@@ -172,7 +172,7 @@ async fn a_committed_mark_covers_what_is_there() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_the_group_has_forgotten_is_told() {
+async fn find_conflict_reports_entries_that_contradict_committed_ones() {
     let memory = MemoryDisk::new(1);
     let log = open(&memory).await.unwrap();
     let group = log.group(GROUP);
@@ -189,7 +189,7 @@ async fn what_the_group_has_forgotten_is_told() {
         (&[(2, 5), (2, 6), (3, 7)][..], None),
         (&[(2, 5), (3, 6), (3, 7)], Some((3, 6))),
         (&[(3, 4)], Some((3, 4))),
-        // Of what is purged only the last one's term is known, and that no earlier one's is higher.
+        // For purged entries, the log knows only the last one's term, and that no earlier entry has a higher term.
         (&[(1, 2), (2, 3)], None),
         (&[(1, 3)], Some((1, 3))),
         (&[(3, 2)], Some((3, 2))),
@@ -198,9 +198,9 @@ async fn what_the_group_has_forgotten_is_told() {
     ] {
         assert_eq!(refuted(4, entries), expected, "{entries:?}");
     }
-    assert_eq!(refuted(3, &[(3, 6)]), None, "a leader that was deposed may not know of it");
+    assert_eq!(refuted(3, &[(3, 6)]), None, "a deposed leader's entries are not a conflict");
 
-    // What is taken back is no longer held for committed, and what a snapshot holds always is.
+    // Truncated entries stop counting as committed. Purged entries, which a snapshot covers, always count.
     group.flush().await.unwrap();
     group.truncate_after(Some(EntryId::new(2, 4))).unwrap();
     assert_eq!(group.marks().committed, Some(EntryId::new(2, 4)));
@@ -214,7 +214,7 @@ async fn what_the_group_has_forgotten_is_told() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stopped_nodes_log_can_be_looked_at() {
+async fn dump_reads_a_stopped_log_without_modifying_it() {
     let memory = MemoryDisk::new(1);
     assert!(dump::LogDump::open(memory.mount().unwrap()).await.unwrap().is_none());
     memory.kill();
@@ -239,5 +239,5 @@ async fn a_stopped_nodes_log_can_be_looked_at() {
     assert!(matches!(decoded, dump::Dumped::Batch(found) if found == batch));
     assert_eq!(dumped.entries(GROUP, 1, 1).await.unwrap().len(), 1);
     assert_eq!(dumped.entries(GroupId(9), 0, 10).await.unwrap(), []);
-    assert_eq!(memory.changes(), changes, "nothing was changed");
+    assert_eq!(memory.changes(), changes, "the dump did not modify the disk");
 }

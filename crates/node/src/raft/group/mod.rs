@@ -1,7 +1,7 @@
-//! One Raft group on this node: proposing to it, and knowing who leads it.
+//! One Raft group on this node: starting and stopping it, proposing to it, and tracking its leader.
 //!
-//! Leadership is told once it is worth something: a new leader counts as leading from when it has applied an entry of its own
-//! term, since before that its state may lack what an earlier leader answered.
+//! A new leader is reported as leading only after it has applied an entry of its own term. Before that, its state may
+//! lack decisions that an earlier leader returned to clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -30,62 +30,64 @@ use crate::log::GroupLog;
 use crate::snapshot_files::{SnapshotFiles, SnapshotHandle};
 use crate::transport::Transport;
 
-/// Who leads a group, as this node knows it.
+/// This node's view of a group's leadership.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
-    /// The term.
+    /// The current term.
     pub term: Term,
-    /// The leader of that term, if it has one that is known here.
+    /// The leader of that term, if this node knows one.
     pub leader: Option<NodeId>,
-    /// Whether that is this node, and it has applied an entry of the term: so its state holds all that was ever answered.
+    /// True if this node is the leader and has applied an entry of the term, so that its state includes every decision
+    /// ever returned.
     pub is_self: bool,
 }
 
-/// Why a proposal has no answer.
+/// The reason why a proposal produced no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// It was not proposed: this node does not lead.
+    /// Nothing was proposed, because this node is not the leader.
     #[error("this node does not lead the group")]
     NotLeader {
-        /// Who does, if it is known.
+        /// The current leader, if known.
         leader: Option<NodeId>,
     },
-    /// It was proposed, and the leadership was lost before it was known to be committed.
-    #[error("the leadership was lost; whether it was committed is not known here")]
+    /// The entry was proposed, but this node lost leadership before it learned whether the entry was committed.
+    #[error("leadership was lost; the proposal may or may not have been committed")]
     Unknown,
     /// The group has stopped on this node.
     #[error("the group has stopped on this node: {0}")]
     Stopped(String),
 }
 
-/// What a group says of itself.
+/// The status of a group's replica on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupStatus {
-    /// Who leads.
+    /// The current term and leader.
     pub leadership: Leadership,
-    /// The last entry of the log.
+    /// The index of the last entry in the log.
     pub last: Index,
-    /// The last that is known to be committed.
+    /// The index of the last entry known to be committed.
     pub committed: Index,
-    /// The last that was applied.
+    /// The index of the last applied entry.
     pub applied: Index,
-    /// The last that a snapshot holds.
+    /// The index of the last entry covered by a snapshot.
     pub snapshot: Index,
-    /// Bytes of its log.
+    /// The size of the group's log, in bytes.
     pub log_bytes: u64,
-    /// Whether this node votes in it.
+    /// True if this node is a voter of the group.
     pub voter: bool,
-    /// Who does, as its log says: a majority of each set decides. Of a change that is not known to be agreed on, also who did before.
+    /// The voter sets according to the log; a quorum needs a majority of each set. While a membership change is not
+    /// known to be committed, this also includes the previous voters.
     pub voters: Vec<BTreeSet<NodeId>>,
-    /// The entry that said so.
+    /// The term and index of the entry that set the current membership.
     pub voters_since: (Term, Index),
-    /// Where this node leads: the other voters that have not answered it lately, or lack much of the log.
+    /// On the leader: the other voters that have not responded recently or are far behind. Empty on other nodes.
     pub lagging: Vec<NodeId>,
-    /// Why it does not work, if it does not.
+    /// The error that stopped the group, if any.
     pub problem: Option<String>,
 }
 
-/// A group on this node. Cheap to clone.
+/// A Raft group's replica on this node. Cheap to clone.
 pub struct Group<M: RaftStateMachine<TypeConfig>> {
     id: GroupId,
     me: NodeId,
@@ -94,9 +96,9 @@ pub struct Group<M: RaftStateMachine<TypeConfig>> {
     files: SnapshotFiles,
     leadership: watch::Receiver<Leadership>,
     lease: Lease,
-    /// Until then this node grants no vote: it may have forgotten a lease.
+    /// Until this time the node grants no votes, because it may have forgotten a leader lease that it granted.
     silent_until: Option<Instant>,
-    /// Where the group has agreed on something else than was committed here.
+    /// The first index at which the group's log was found to conflict with an entry committed on this node.
     refuted: watch::Sender<Option<Index>>,
 }
 
@@ -120,15 +122,17 @@ impl<M> Group<M>
 where
     M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotHandle>,
 {
-    /// Starts the group on what its log and its state machine hold. The machine's snapshots go to those files.
+    /// Starts the group from the contents of its log and its state machine. `files` stores the machine's snapshots.
     ///
-    /// One that may have taken part before grants no vote and stands for no election for the longest election timeout: it has
-    /// forgotten whom it has heard from, who may rely on that. It can have heard nobody after `forgot`: when this process began, or the
-    /// group last stopped in it. Nor does it stand for any before it is told to [`stand`](Self::stand).
+    /// A replica that may have participated before grants no votes and starts no elections for the maximum election
+    /// timeout, because it has forgotten the leader lease that it may have granted. That period counts from
+    /// `last_active`, the latest time at which it can have heard from a leader: the start of this process, or the last
+    /// time the group stopped in it. Such a replica also starts no election until
+    /// [`enable_elections`](Self::enable_elections) is called.
     ///
     /// # Errors
     ///
-    /// Log and state do not join, or the disk failed; in words.
+    /// Returns a description of the problem if the log and the state machine are inconsistent, or if the disk fails.
     pub async fn start(
         log: GroupLog,
         files: SnapshotFiles,
@@ -140,9 +144,14 @@ where
     ) -> Result<Self, String> {
         let (me, id) = (log.log().identity().node, log.id());
         let marks = log.marks();
-        let forgets = (marks.vote.is_some() || marks.last.is_some()) && !quorate_core::planted!(VotesAtOnce);
-        // A vote that was not synced is hidden by a node that grants none for so long, too.
-        let forgets = forgets && !quorate_core::planted!(VoteNotSynced);
+        let mut has_history = marks.vote.is_some() || marks.last.is_some();
+        if quorate_core::planted!(VotesAtOnce) {
+            has_history = false;
+        }
+        if quorate_core::planted!(VoteNotSynced) {
+            // Withholding votes after a restart would hide the lost vote, so this fault disables that too.
+            has_history = false;
+        }
         let election_max = Duration::from_millis(config.election_timeout_max);
         let silent_until = forgets.then(|| forgot + election_max);
         let lease = Lease::new(clock, election_max);
@@ -152,8 +161,9 @@ where
         let storage = LogStorage::new(log.clone());
         let (applied, _) = machine.applied_state().await.map_err(|error| cannot(&error))?;
         storage.follow(applied).await.map_err(|error| cannot(&error))?;
-        // A state that is kept by itself may have outlived the end of its log, which goes on after it then. Who comes anew is brought up by a
-        // snapshot that goes as far, or never.
+        // A state machine with its own storage may be ahead of a log that lost its tail, and the log then resumes after
+        // the applied entry. A new replica can catch up only from a snapshot that reaches that entry, so build one if
+        // necessary.
         let (marks, applied) = (log.marks(), applied.map(to_entry_id));
         let begins_after = marks.purged.max(applied.filter(|applied| marks.last < Some(*applied)));
         let snapshot = machine.get_current_snapshot().await.map_err(|error| cannot(&error))?;
@@ -166,8 +176,8 @@ where
         Ok(Group { id, me, raft, log, files, leadership, lease, silent_until, refuted: watch::Sender::default() })
     }
 
-    /// Has it stand for election from now on, as soon as it may. To be called once, when this node answers others: whoever is elected before
-    /// that serves nobody, and keeps those from leading who would.
+    /// Allows this replica to start elections as soon as its post-restart delay ends. Call this once, when the node
+    /// starts serving requests: a leader elected earlier could serve no one, and would displace nodes that can.
     pub fn stand(&self) {
         let Some(until) = self.silent_until else { return };
         let raft = self.raft.clone();
@@ -177,45 +187,47 @@ where
         });
     }
 
-    /// The group's number.
+    /// Returns the group's ID.
     pub fn id(&self) -> GroupId {
         self.id
     }
 
-    /// openraft's handle.
+    /// Returns the openraft handle.
     pub fn raft(&self) -> &Raft<TypeConfig, M> {
         &self.raft
     }
 
-    /// Its snapshots.
+    /// Returns the group's snapshot files.
     pub fn files(&self) -> &SnapshotFiles {
         &self.files
     }
 
-    /// For how long this node grants nobody a vote after it has heard from a leader.
+    /// Returns how long this node refuses votes after hearing from a leader.
     pub(super) fn patience(&self) -> Span {
         self.lease.patience()
     }
 
-    /// Whether this node grants no vote in it yet.
+    /// Returns true while this replica refuses to vote because it has just restarted.
     pub fn is_silent(&self) -> bool {
         self.silent_until.is_some_and(|until| Instant::now() < until)
     }
 
-    /// Whether this node, which leads in that term, is the only one that can: now, after all that was done before the call.
+    /// Returns true if this node holds the leader lease for `term`. No other leader can then have been elected up to
+    /// this moment, which is after everything that the caller did before the call.
     pub fn has_lease(&self, term: Term) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         self.lease.holds(term, self.me, metrics.membership_config.membership().get_joint_config())
     }
 
-    /// Lets pass what a leader sends if its log, of which these entries are a part, can go on from what was committed here.
+    /// Checks that `entries`, sent by the leader with `vote`, are consistent with the entries committed on this node.
     ///
-    /// It cannot where the group has forgotten something that this replica knows: enough nodes lost power before they had synced it.
+    /// They can conflict only if the group has lost a committed entry that this replica has, because enough nodes lost
+    /// power before syncing it.
     ///
     /// # Errors
     ///
-    /// That, in words. This replica has to start over.
+    /// Fails on a conflict. This replica must then be rebuilt.
     pub(super) fn agrees(&self, vote: &Vote, entries: impl IntoIterator<Item = LogId>) -> Result<(), String> {
         let entries = entries.into_iter().map(to_entry_id);
         let Some(id) = self.log.refuted(Term(vote.leader_id.term), entries) else { return Ok(()) };
@@ -224,24 +236,25 @@ where
             refuted.get_or_insert(id.index);
             first
         });
-        Err(format!("another entry than {id} was committed here; this replica has to start over"))
+        Err(Diverged(id))
     }
 
-    /// Where the group has agreed on something else than was committed here, if it has.
+    /// Returns a watch channel that receives the index at which the group's log conflicts with an entry committed on
+    /// this node, if that ever happens.
     pub fn refuted(&self) -> watch::Receiver<Option<Index>> {
         self.refuted.subscribe()
     }
 
-    /// Follows who leads.
+    /// Returns a watch channel of the group's leadership.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.clone()
     }
 
-    /// Proposes, and gives back the answer to come. Proposals are committed in the order of the calls.
+    /// Submits a proposal and returns a future for its response. Proposals are committed in the order of the calls.
     ///
     /// # Errors
     ///
-    /// The group has stopped. That this node does not lead is told by the answer.
+    /// Fails if the group has stopped. If this node is not the leader, the returned future reports that.
     pub async fn propose(
         &self,
         proposal: Bytes,
@@ -254,17 +267,18 @@ where
                 Ok(Err(ClientWriteError::ForwardToLeader(forward))) => {
                     Err(ProposeError::NotLeader { leader: forward.leader_id })
                 }
-                // Of proposals only these two are possible; both say that it may yet be committed.
+                // In both remaining cases, the proposal may still be committed.
                 Ok(Err(_)) | Err(_) => Err(ProposeError::Unknown),
             }
         })
     }
 
-    /// Gives the group its first members, if it has none and nothing in its log. All who call it give the same ones.
+    /// Bootstraps the group with its first voters, unless it already has members or log entries. Every caller must pass
+    /// the same voters.
     ///
     /// # Errors
     ///
-    /// The group has stopped.
+    /// Fails if the group has stopped.
     pub async fn initialize(&self, voters: &[NodeId]) -> Result<(), String> {
         match self.raft.is_initialized().await {
             Ok(false) => {}
@@ -273,15 +287,15 @@ where
         }
         let members: BTreeMap<NodeId, EmptyNode> = voters.iter().map(|node| (*node, EmptyNode::new())).collect();
         match self.raft.initialize(members).await {
-            Ok(()) => tracing::info!(node = self.me.0, group = self.id.0, ?voters, "a group is born"),
-            // Another member was faster: its first entry came between the look and the call.
+            Ok(()) => tracing::info!(node = self.me.0, group = self.id.0, ?voters, "initialized a Raft group"),
+            // Another member initialized the group first: its entry arrived between the check and the call.
             Err(error) if error.api_error().is_some() => {}
             Err(error) => return Err(error.to_string()),
         }
         Ok(())
     }
 
-    /// Lets these nodes follow the group, if this node leads it and they do not yet.
+    /// Adds those of `nodes` that are not yet members as learners. Has no effect unless this node is the leader.
     pub async fn add_learners(&self, nodes: impl Iterator<Item = NodeId>) {
         for node in nodes {
             let known = self.raft.metrics().borrow_watched().membership_config.membership().get_node(&node).is_some();
@@ -290,23 +304,29 @@ where
             }
             match self.raft.add_learner(node, EmptyNode::new(), false).await {
                 Ok(_) => {
-                    tracing::info!(node = self.me.0, group = self.id.0, learner = node.0, "a node follows the group")
+                    tracing::info!(
+                        node = self.me.0,
+                        group = self.id.0,
+                        learner = node.0,
+                        "added a learner to the group"
+                    )
                 }
                 Err(error) => {
-                    tracing::debug!(node = self.me.0, group = self.id.0, learner = node.0, %error, "no learner was added");
+                    tracing::debug!(node = self.me.0, group = self.id.0, learner = node.0, %error, "cannot add a learner to the group");
                     return;
                 }
             }
         }
     }
 
-    /// Has the group consist of these voters and learners, if this node leads it: a new voter learns first, and votes once it
-    /// lacks little. Whether the group has agreed that it consists of them, so that it needs nobody else; asked again, it goes on where it
-    /// stands, also with what another leader began.
+    /// Takes the next step toward a membership of exactly `voters` and `learners`. A new voter joins as a learner, and
+    /// is promoted once it has nearly caught up. Returns true once that membership is committed, so that the group
+    /// needs no other node. Call it repeatedly: each call continues from the current membership, even if another leader
+    /// started the change.
     ///
     /// # Errors
     ///
-    /// Why it does not go on just now, in words.
+    /// Returns the reason if no step is possible right now, for example because this node is not the leader.
     pub async fn go_over(&self, voters: &BTreeSet<NodeId>, learners: &BTreeSet<NodeId>) -> Result<bool, String> {
         if !self.leadership.borrow().is_self {
             return Err("this node does not lead the group".to_owned());
@@ -323,10 +343,10 @@ where
         let settled = configs.len() == 1 && configs[0] == *voters;
         let all: BTreeSet<NodeId> = voters.union(learners).copied().collect();
         if settled && known == all {
-            // Until then it may take those who are to go to decide anything.
+            // Until the membership is committed, a quorum may still need the departing voters.
             return Ok(agreed);
         }
-        // Who is to go leaves the rest to one who stays, if there is one.
+        // A leader that is being removed transfers leadership to a remaining voter, if one has caught up.
         if !voters.contains(&self.me)
             && let Some(heir) = voters.iter().find(|node| votes(node) && self.keeps_up(**node))
         {
@@ -340,7 +360,7 @@ where
             return Ok(false);
         }
         if let Some(late) = voters.iter().find(|node| **node != self.me && !votes(node) && !self.keeps_up(**node)) {
-            return Err(format!("{late} has yet to receive most of the state"));
+            return Err(format!("{late} has not caught up with the leader yet"));
         }
         let change = if settled {
             ChangeMembers::RemoveNodes(known.difference(&all).copied().collect())
@@ -348,29 +368,31 @@ where
             ChangeMembers::ReplaceAllVoters(voters.clone())
         };
         if !voters.contains(&self.me) {
-            // Who stays need not wait for this node's lease to end: alone among the voters, it leads at once.
+            // The remaining voters need not wait for this node's lease to expire (a sole voter becomes leader
+            // immediately), so revoke the lease first.
             self.lease.give_up(self.leadership.borrow().term);
         }
-        tracing::info!(node = self.me.0, group = self.id.0, ?change, "the group goes over to other replicas");
+        tracing::info!(node = self.me.0, group = self.id.0, ?change, "changing the group's membership");
         soon(self.raft.change_membership(change, false)).await?;
         Ok(false)
     }
 
-    /// Who votes in the group, or is about to, where it goes over to others.
+    /// Returns the group's voters. During a membership change, returns the new voters.
     pub fn voters(&self) -> BTreeSet<NodeId> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         metrics.membership_config.membership().get_joint_config().last().cloned().unwrap_or_default()
     }
 
-    /// Whether that node answers this one, which leads the group, and lacks so little that it could vote at once.
+    /// Returns true if `node` has responded to this leader recently and has nearly caught up, so that it could vote
+    /// immediately.
     pub fn may_vote(&self, node: NodeId) -> bool {
         let term = self.leadership.borrow().term;
         node == self.me || (self.lease.hears(term, node) && self.keeps_up(node))
     }
 
-    /// Whether that node has nearly all that this one has, which leads. Who has acknowledged nothing may not even run, however little there is
-    /// to be had.
+    /// Returns true if `node` has replicated nearly all of this leader's log. A node that has acknowledged nothing
+    /// never qualifies, however short the log, because it may not even be running.
     fn keeps_up(&self, node: NodeId) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -378,11 +400,13 @@ where
         matched.is_some_and(|id| id.index() + caps::BEHIND >= metrics.last_log_index.unwrap_or(0))
     }
 
-    /// Whether this node leads it, where the others want it to: not where it could not do what a leader has to. Then it stands for no
-    /// election, and hands over what it has.
+    /// Sets whether this node may lead the group. Pass false if the node cannot do a leader's work: it then starts no
+    /// elections, and transfers leadership if it has it.
     pub async fn lead(&self, leads: bool) {
-        let stays_off = leads && quorate_core::planted!(ElectionsStayOff);
-        if !self.is_silent() && !stays_off {
+        if quorate_core::planted!(ElectionsStayOff) && leads {
+            return;
+        }
+        if !self.is_silent() {
             self.raft.runtime_config().elect(leads);
         }
         if !leads {
@@ -390,7 +414,7 @@ where
         }
     }
 
-    /// What it says of itself.
+    /// Returns the status of this replica.
     pub fn status(&self) -> GroupStatus {
         let leadership = *self.leadership.borrow();
         let heirs = if leadership.is_self { self.heirs() } else { Vec::new() };
@@ -415,7 +439,7 @@ where
         }
     }
 
-    /// The other voters, as this node sees them, which leads: those first that could best take its place.
+    /// Returns the other voters as this leader sees them, best successor first.
     fn heirs(&self) -> Vec<Heir> {
         let term = self.leadership.borrow().term;
         let metrics = self.raft.metrics();
@@ -434,13 +458,14 @@ where
         heirs
     }
 
-    /// Hands the leadership to the follower that can best take it, if this node has it. Returns when somebody else leads, or after
-    /// a bound.
+    /// Transfers leadership to the most suitable follower, if this node is the leader. Returns once another node leads,
+    /// or after a timeout.
     pub async fn hand_over(&self) {
         self.offer(self.heirs().into_iter().map(|heir| heir.node).collect()).await;
     }
 
-    /// Hands the leadership to that voter, if this node has it. Returns when somebody else leads, or after a bound.
+    /// Transfers leadership to the voter `target`, if this node is the leader. Returns once another node leads, or
+    /// after a timeout.
     pub async fn hand_over_to(&self, heir: NodeId) {
         let mut heirs: Vec<NodeId> = self.heirs().into_iter().map(|heir| heir.node).collect();
         heirs.sort_by_key(|node| *node != heir);
@@ -449,19 +474,17 @@ where
         }
     }
 
-    /// Offers the leadership to one after the other. It proposes nothing any more once it has done so: whom the offer does not reach must
-    /// not keep the rest waiting.
+    /// Offers leadership to each candidate in turn. The leader stops proposing after the first offer, so an unreachable
+    /// candidate must not block the others.
     async fn offer(&self, heirs: Vec<NodeId>) {
         let mut leadership = self.leadership.clone();
         if !leadership.borrow().is_self || heirs.is_empty() {
             return;
         }
-        if !quorate_core::planted!(LeaseOutlivesOffer) {
-            self.lease.give_up(leadership.borrow().term);
-        }
+        self.revoke_lease_for_transfer();
         let offered = async {
             for heir in heirs.iter().cycle() {
-                tracing::info!(node = self.me.0, group = self.id.0, heir = heir.0, "handing the leadership over");
+                tracing::info!(node = self.me.0, group = self.id.0, heir = heir.0, "transferring leadership");
                 if self.raft.trigger().transfer_leader(*heir).await.is_err() {
                     return;
                 }
@@ -474,35 +497,44 @@ where
         let _ = tokio::time::timeout(caps::HAND_OVER, offered).await;
     }
 
-    /// Resolves when the group has stopped, with the reason; an ordered stop has none.
+    /// Revokes the leader lease, because voters grant the target of a leadership transfer their votes immediately.
+    fn revoke_lease_for_transfer(&self) {
+        if quorate_core::planted!(LeaseOutlivesOffer) {
+            return;
+        }
+        self.lease.give_up(self.leadership.borrow().term);
+    }
+
+    /// Waits until the group has stopped. Returns the error that stopped it, or `None` after an orderly shutdown.
     pub async fn stopped(&self) -> Option<String> {
         let mut metrics = self.raft.server_metrics();
         while metrics.changed().await.is_ok() {}
         match self.raft.metrics().borrow_watched().running_state.clone() {
             Err(Fatal::Stopped) => None,
             Err(error) => Some(error.to_string()),
-            // Who ends in order, or by an error, has said so before.
-            Ok(()) => Some("it panicked, as the log tells".to_owned()),
+            // openraft records both an orderly shutdown and an error before it exits, so only a panic leaves `Ok`.
+            Ok(()) => Some("the Raft task panicked; see the node's log output".to_owned()),
         }
     }
 
-    /// Stops the group on this node. A snapshot that is being written is none any more.
+    /// Stops the group on this node, and discards any snapshot that is still being written.
     pub async fn shutdown(&self) {
         if let Err(error) = self.raft.shutdown().await {
-            tracing::error!(node = self.me.0, group = self.id.0, %error, "a group did not stop as it should");
+            tracing::error!(node = self.me.0, group = self.id.0, %error, "a Raft group did not shut down cleanly");
         }
         if let Err(error) = self.files.close().await {
-            tracing::error!(node = self.me.0, group = self.id.0, %error, "what was written of a snapshot cannot be cleared away");
+            tracing::error!(node = self.me.0, group = self.id.0, %error, "cannot remove a partly written snapshot");
         }
     }
 
-    /// Takes a snapshot whenever the log has grown by what `threshold` says since the last one, looking every `period`, and
-    /// purges what the snapshot before it covers: so the log never has much more than twice that, and a follower that is sent a
-    /// snapshot still finds what comes after it when it has arrived. Each entry counts [`caps::LOG_ENTRY`] besides its bytes. Where the disk
-    /// has no room for the log, and the group is in the way, it waits for neither. Ends with the group.
+    /// Compacts the log until the group stops. Checks every `period`, and takes a snapshot once the log has grown by
+    /// `threshold()` bytes since the last one; each entry counts [`caps::LOG_ENTRY`] in addition to its size. Purges
+    /// only the entries covered by the second-newest snapshot. The log thus stays within about twice the threshold, and
+    /// a follower that receives a snapshot can still get the entries after it. If the disk is full and this group pins
+    /// the oldest segment, it takes a snapshot and purges up to it without waiting.
     ///
-    /// Only what is applied counts, as a snapshot covers no more; and it counts until a snapshot does cover it, as asking for one comes
-    /// to nothing while another is written.
+    /// Only applied entries count toward the threshold, because a snapshot covers no others. They keep counting until a
+    /// snapshot covers them, because a snapshot request is ignored while another snapshot is being written.
     pub async fn keep_compact(self, period: Duration, threshold: impl Fn() -> u64) {
         let marks = || {
             let metrics = self.raft.metrics();
@@ -520,11 +552,15 @@ where
                 (counted, grown) = (now, 0);
             }
             let is_in_the_way = self.log.is_in_the_way();
-            let covered = if is_in_the_way { last } else { before_last };
+            let mut due = covered.filter(|upto| purged < Some(*upto));
+            if quorate_core::planted!(LogKept) {
+                due = None;
+            }
             let due = covered.filter(|upto| purged < Some(*upto) && !quorate_core::planted!(LogKept));
             if let Some(upto) = due {
-                // A leader keeps what it is about to send to somebody. One that leads no more has forgotten what it was to purge,
-                // until it is asked for more.
+                // A leader postpones purging entries that it is about to replicate. If it then loses leadership,
+                // openraft forgets the postponed purge until it is asked for a higher index, so each retry asks for one
+                // more.
                 asked = upto.max(asked + 1).min(last.unwrap_or(upto));
                 if self.raft.trigger().purge_log(asked).await.is_err() {
                     return;
@@ -535,7 +571,8 @@ where
             }
             grown += self.log.weight(counted.next_index()..applied.next_index());
             counted = counted.max(applied);
-            // Nothing more may come before there is room: what has been applied since the last snapshot is worth another.
+            // On a full disk no more entries may arrive until space is freed, so any newly applied entry justifies a
+            // snapshot.
             let is_due = if is_in_the_way { applied > last } else { grown >= threshold() };
             if is_due && self.raft.trigger().snapshot().await.is_err() {
                 return;
@@ -544,17 +581,18 @@ where
     }
 }
 
-/// Who may lead after this node; the best first.
+/// A voter that could take over leadership. Better candidates sort first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Heir {
-    /// It has not answered lately, or lacks much.
+    /// True if the voter has not responded recently or is far behind.
     lags: bool,
-    /// Entries that it is not known to have.
+    /// The number of entries that the voter is not known to have.
     lacks: u64,
     node: NodeId,
 }
 
-/// What the group agrees on, unless that takes long: a leader that is voted out in the middle of it never hears that it was agreed on.
+/// Awaits a membership change, with a timeout: a leader that is deposed during the change never learns that it was
+/// committed.
 async fn soon<T, E: std::fmt::Display>(agreed: impl Future<Output = Result<T, E>>) -> Result<T, String> {
     match tokio::time::timeout(caps::GO_OVER, agreed).await {
         Ok(agreed) => agreed.map_err(|error| error.to_string()),
@@ -566,7 +604,7 @@ fn stopped(error: &Fatal<TypeConfig>) -> ProposeError {
     ProposeError::Stopped(error.to_string())
 }
 
-/// Tells who leads, until the group stops.
+/// Publishes the group's leadership to `sender` until the group stops.
 async fn follow<M: RaftStateMachine<TypeConfig>>(
     me: NodeId,
     raft: Raft<TypeConfig, M>,
@@ -583,7 +621,8 @@ async fn follow<M: RaftStateMachine<TypeConfig>>(
         let is_self = leads && leader == Some(me) && applied == Some(term);
         let now = Leadership { term: Term(term), leader, is_self };
         sender.send_if_modified(|before| std::mem::replace(before, now) != now);
-        // Data change with every entry: they are looked at only while a new leader waits for its first.
+        // The data metrics change with every entry, so watch them only while a new leader waits for its first entry to
+        // be applied.
         let changed = if leads && !is_self {
             tokio::select! {
                 changed = server.changed() => changed,

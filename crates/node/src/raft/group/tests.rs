@@ -1,4 +1,4 @@
-//! Groups on disks in memory, whose nodes call each other without a network.
+//! Tests of Raft groups on in-memory disks, whose nodes call each other directly instead of over a network.
 
 use std::fmt;
 use std::sync::Mutex;
@@ -25,16 +25,16 @@ use crate::settings::Settings;
 use crate::transport::{Call, CallError, Handler, SnapshotOut};
 
 const GROUP: GroupId = GroupId(1);
-/// Far longer than anything takes.
+/// A timeout far longer than any step of these tests needs.
 const LONG: Duration = Duration::from_secs(60);
 
-/// Who answers for each node, and what never arrives.
+/// A fake network: the request handler of each node, and a filter that drops selected appends.
 #[derive(Clone, Default)]
 struct Net {
     nodes: Arc<Mutex<BTreeMap<NodeId, Arc<Dispatch>>>>,
-    /// The word that a group consists of these voters alone.
+    /// If set, the network drops appends that carry a membership of exactly these voters.
     held: Arc<Mutex<Option<BTreeSet<NodeId>>>>,
-    /// How many snapshots were sent.
+    /// The number of snapshots sent.
     snapshots: Arc<AtomicU64>,
 }
 
@@ -50,7 +50,7 @@ impl Net {
     }
 }
 
-/// A node's way to the others.
+/// One node's transport over the fake network.
 struct Way {
     from: NodeId,
     net: Net,
@@ -58,7 +58,7 @@ struct Way {
 
 impl fmt::Debug for Way {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Way of {}", self.from)
+        write!(f, "FakeTransport of {}", self.from)
     }
 }
 
@@ -67,7 +67,7 @@ impl Transport for Way {
     fn call(&self, to: NodeId, call: Call, patience: Duration) -> BoxFuture<'static, Result<Bytes, CallError>> {
         let handler = self.net.nodes.lock().unwrap().get(&to).cloned();
         let Some(handler) = handler.filter(|_| !self.net.holds(&call)) else {
-            let lost = CallError::Lost { node: to, problem: "it did not arrive".to_owned() };
+            let lost = CallError::Lost { node: to, problem: "the request was dropped".to_owned() };
             return tokio::time::sleep(patience).map(|()| Err(lost)).boxed();
         };
         let answer = handler.handle(call);
@@ -76,10 +76,10 @@ impl Transport for Way {
 
     async fn send_snapshot(&self, to: NodeId, snapshot: SnapshotOut) -> Result<Bytes, CallError> {
         self.net.snapshots.fetch_add(1, Ordering::Relaxed);
-        // Time passes, so that a test ends in which one is sent in vain again and again.
+        // Let virtual time advance, so that a test's timers still fire if sending the snapshot fails repeatedly.
         tokio::time::sleep(Duration::from_millis(10)).await;
         let handler = self.net.nodes.lock().unwrap().get(&to).cloned();
-        let unreachable = || CallError::Unreachable { node: to, problem: "it is not there".to_owned() };
+        let unreachable = || CallError::Unreachable { node: to, problem: "the node is not running".to_owned() };
         let handler = handler.ok_or_else(unreachable)?;
         let installed = handler.install(snapshot).await;
         installed.map_err(|problem| CallError::Remote { node: to, problem })
@@ -91,7 +91,7 @@ impl Transport for Way {
         _group: GroupId,
         _at_least: Index,
     ) -> Result<Option<SnapshotOut>, CallError> {
-        Err(CallError::Unreachable { node: from, problem: "it gives no snapshots".to_owned() })
+        Err(CallError::Unreachable { node: from, problem: "this fake transport cannot fetch snapshots".to_owned() })
     }
 }
 
@@ -99,14 +99,14 @@ async fn start(net: &Net, node: u64, memory: &MemoryDisk) -> Group<ShardMachine>
     start_with(net, node, memory, 128 << 10).await
 }
 
-/// On a log with segments of that size.
+/// Starts a shard's group on a log with segments of `segment_bytes`.
 async fn start_with(net: &Net, node: u64, memory: &MemoryDisk, segment_bytes: u32) -> Group<ShardMachine> {
     let (log, files) = open(node, memory, segment_bytes).await;
     let machine = ShardMachine::open(ShardId(GROUP.0), quorate_core::Arc::WHOLE, files.clone(), Arc::default()).await;
     start_machine(net, log, files, machine.unwrap()).await
 }
 
-/// What a node's disk holds of the group.
+/// Opens the group's log and snapshot files on a node's disk.
 async fn open(node: u64, memory: &MemoryDisk, segment_bytes: u32) -> (GroupLog, SnapshotFiles) {
     let (disk, identity) = (memory.mount().unwrap(), Identity { cluster: ClusterId(7), node: NodeId(node) });
     let settings = LogSettings { segment_bytes, ..LogSettings::default() };
@@ -123,13 +123,13 @@ where
     let config = config::config("some", &Settings::in_dir("/").raft).unwrap();
     let clock = Arc::new(HandClock::default());
     let group = Group::start(log, files, machine, way, clock, config, Instant::now()).await.unwrap();
-    let dispatch = Dispatch::new(Box::new(|_, _| unreachable!("only groups are asked")));
+    let dispatch = Dispatch::new(Box::new(|_, _| unreachable!("these tests send requests only to groups")));
     dispatch.add(&group);
     net.nodes.lock().unwrap().insert(node, Arc::new(dispatch));
     group
 }
 
-/// Starts the control group, whose state is kept in that store, on the only node.
+/// Starts a single-node control group whose state is kept in `store`.
 async fn start_control(memory: &MemoryDisk, store: &MemoryControlStore) -> Group<ControlMachine> {
     let (log, files) = open(1, memory, 128 << 10).await;
     let machine = ControlMachine::open(Arc::new(store.clone()), files.clone(), COMMANDS_VERSION).await.unwrap();
@@ -141,10 +141,13 @@ where
     M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotHandle>,
 {
     let mut leadership = group.leadership();
-    tokio::time::timeout(LONG, leadership.wait_for(|now| now.is_self)).await.expect("it leads").unwrap();
+    tokio::time::timeout(LONG, leadership.wait_for(|now| now.is_self))
+        .await
+        .expect("the node becomes the leader")
+        .unwrap();
 }
 
-/// Proposes a batch that says nothing, and waits for its answer.
+/// Proposes an empty batch and waits for the response.
 async fn propose(group: &Group<ShardMachine>) -> Result<Applied, ProposeError> {
     let mut batch = Vec::new();
     Batch { stamp: Stamp(1), groups: Vec::new() }.encode(&mut batch);
@@ -152,7 +155,7 @@ async fn propose(group: &Group<ShardMachine>) -> Result<Applied, ProposeError> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_group_has_gone_over_once_it_has_agreed_to() {
+async fn membership_change_completes_only_once_it_is_committed() {
     let net = Net::default();
     let mut groups = BTreeMap::new();
     for node in 1..=4 {
@@ -162,11 +165,11 @@ async fn a_group_has_gone_over_once_it_has_agreed_to() {
     groups[&before[0]].initialize(&before).await.unwrap();
     let mut leadership = groups[&before[0]].leadership();
     let known = tokio::time::timeout(LONG, leadership.wait_for(|now| now.leader.is_some())).await;
-    let led_by = known.expect("somebody leads").unwrap().leader.unwrap();
+    let led_by = known.expect("a leader is elected").unwrap().leader.unwrap();
     let leader = &groups[&led_by];
     leads(leader).await;
 
-    // Another than the leader makes way for the fourth, and nobody hears of the last step.
+    // Replace a follower with node 4, and drop the appends that carry the final membership.
     let leaves = before.into_iter().find(|node| *node != led_by).unwrap();
     let voters: BTreeSet<NodeId> = groups.keys().copied().filter(|node| *node != leaves).collect();
     *net.held.lock().unwrap() = Some(voters.clone());
@@ -179,15 +182,15 @@ async fn a_group_has_gone_over_once_it_has_agreed_to() {
     };
     let proposed = async {
         while !is_proposed() {
-            // It says why not yet.
+            // An error only says why the change cannot proceed yet.
             let _ = go_over().await;
             tokio::time::sleep(caps::PLACE_AGAIN).await;
         }
     };
     tokio::time::timeout(LONG, proposed).await.expect("the last step is proposed");
-    assert_eq!(go_over().await, Ok(false), "nobody but the leader has heard of it");
+    assert_eq!(go_over().await, Ok(false), "only the leader has the final membership");
     let counts = |node: NodeId| leader.status().voters.iter().any(|set| set.contains(&node));
-    assert!(counts(leaves), "should the leader be lost, it takes that vote");
+    assert!(counts(leaves), "the departing voter is still needed if the leader fails");
 
     *net.held.lock().unwrap() = None;
     let agreed = async {
@@ -195,12 +198,12 @@ async fn a_group_has_gone_over_once_it_has_agreed_to() {
             tokio::time::sleep(caps::PLACE_AGAIN).await;
         }
     };
-    tokio::time::timeout(LONG, agreed).await.expect("it is agreed on");
+    tokio::time::timeout(LONG, agreed).await.expect("the final membership is committed");
     assert!(!counts(leaves));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_group_goes_on_while_there_is_no_room_for_its_snapshot() {
+async fn group_keeps_serving_while_its_snapshot_waits_for_disk_space() {
     let memory = MemoryDisk::new(1);
     let group = start(&Net::default(), 1, &memory).await;
     group.initialize(&[NodeId(1)]).await.unwrap();
@@ -215,22 +218,22 @@ async fn a_group_goes_on_while_there_is_no_room_for_its_snapshot() {
     assert_eq!(group.status().snapshot, Index(0));
 
     memory.alter_faults(|faults| faults.capacity = None);
-    let written = group.raft().wait(Some(LONG)).metrics(|now| now.snapshot.is_some(), "there is a snapshot").await;
+    let written = group.raft().wait(Some(LONG)).metrics(|now| now.snapshot.is_some(), "a snapshot exists").await;
     assert!(written.is_ok(), "{written:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_log_makes_room_by_itself() {
+async fn compaction_frees_space_when_the_disk_is_full() {
     let memory = MemoryDisk::new(1);
     let group = start_with(&Net::default(), 1, &memory, 8 << 10).await;
     group.initialize(&[NodeId(1)]).await.unwrap();
     leads(&group).await;
-    // But for that, no snapshot is ever due.
+    // With this threshold, only a full disk can trigger a snapshot.
     tokio::spawn(group.clone().keep_compact(caps::SNAPSHOT_PERIOD, || u64::MAX));
     while group.log.log().usage().segments < 4 {
         propose(&group).await.unwrap();
     }
-    // There is room for snapshots, and none for another segment.
+    // Leave enough space for snapshots, but not for another segment.
     let used = memory.used();
     memory.alter_faults(|faults| faults.capacity = Some(used + (6 << 10)));
     for _ in 0..1000 {
@@ -239,17 +242,18 @@ async fn a_full_log_makes_room_by_itself() {
     }
 }
 
-/// Entries that call for a snapshot.
+/// The number of entries that triggers a snapshot in these tests.
 const MANY: u64 = 100;
 
 async fn has_snapshot_up_to(group: &Group<ShardMachine>, index: u64) {
     let covers = |snapshot: Option<LogId>| snapshot.is_some_and(|id| id.index() >= index);
-    let written = group.raft().wait(Some(LONG)).metrics(|now| covers(now.snapshot), "there is a snapshot").await;
+    let written =
+        group.raft().wait(Some(LONG)).metrics(|now| covers(now.snapshot), "a snapshot covers the index").await;
     assert!(written.is_ok(), "{written:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_small_entries_call_for_a_snapshot_as_many_bytes_do() {
+async fn many_small_entries_trigger_a_snapshot() {
     let group = start(&Net::default(), 1, &MemoryDisk::new(1)).await;
     group.initialize(&[NodeId(1)]).await.unwrap();
     leads(&group).await;
@@ -259,9 +263,9 @@ async fn many_small_entries_call_for_a_snapshot_as_many_bytes_do() {
         for _ in 0..MANY {
             propose(&group).await.unwrap();
         }
-        assert!(group.log.bytes() < MANY * caps::LOG_ENTRY / 2, "their bytes call for none");
+        assert!(group.log.bytes() < MANY * caps::LOG_ENTRY / 2, "the entries' size alone is below the threshold");
         has_snapshot_up_to(&group, before + 1).await;
-        // What the one before covers is purged.
+        // Give compaction time to purge the entries that the previous snapshot covers.
         tokio::time::sleep(3 * caps::SNAPSHOT_PERIOD).await;
     }
     let kept = group.log.marks().len();
@@ -269,7 +273,7 @@ async fn many_small_entries_call_for_a_snapshot_as_many_bytes_do() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_applied_long_after_it_came_calls_for_a_snapshot() {
+async fn entries_count_toward_a_snapshot_when_applied_not_when_appended() {
     let group = start(&Net::default(), 1, &MemoryDisk::new(1)).await;
     tokio::spawn(group.clone().keep_compact(caps::SNAPSHOT_PERIOD, || MANY * caps::LOG_ENTRY));
     let vote = Vote { leader_id: LeaderId { term: 1, voted_for: NodeId(2) }, committed: true };
@@ -284,17 +288,17 @@ async fn what_is_applied_long_after_it_came_calls_for_a_snapshot() {
     let committed = AppendEntriesRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: last };
     assert!(group.raft().append_entries(committed).await.unwrap().is_success());
     has_snapshot_up_to(&group, MANY).await;
-    assert_eq!(early, Index(0), "none is taken that would cover next to nothing");
+    assert_eq!(early, Index(0), "unapplied entries do not trigger a snapshot");
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_comes_while_a_snapshot_is_written_calls_for_another() {
+async fn entries_applied_during_a_snapshot_trigger_another() {
     let memory = MemoryDisk::new(1);
     let group = start(&Net::default(), 1, &memory).await;
     group.initialize(&[NodeId(1)]).await.unwrap();
     leads(&group).await;
     tokio::spawn(group.clone().keep_compact(caps::SNAPSHOT_PERIOD, || MANY * caps::LOG_ENTRY));
-    // The first waits for room.
+    // Fill the disk, so that the first snapshot waits for space.
     let used = memory.used();
     memory.alter_faults(|faults| faults.capacity = Some(used));
     for _ in 0..2 {
@@ -309,7 +313,7 @@ async fn what_comes_while_a_snapshot_is_written_calls_for_another() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_group_whose_log_waits_for_room_can_be_stopped() {
+async fn group_can_shut_down_while_its_log_waits_for_disk_space() {
     let memory = MemoryDisk::new(1);
     let group = start_with(&Net::default(), 1, &memory, 8 << 10).await;
     group.initialize(&[NodeId(1)]).await.unwrap();
@@ -319,28 +323,28 @@ async fn a_group_whose_log_waits_for_room_can_be_stopped() {
     while let Ok(answer) = tokio::time::timeout(10 * caps::ROOM_PERIOD, propose(&group)).await {
         answer.unwrap();
     }
-    // Another leads, and nothing is done in the group before that is on disk.
+    // An append from a new leader blocks the whole group until that leader's vote is on disk.
     let vote = Vote { leader_id: LeaderId { term: 9, voted_for: NodeId(2) }, committed: true };
     let append = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
     let mut taken = std::pin::pin!(group.raft().append_entries(append));
-    assert!(tokio::time::timeout(10 * caps::ROOM_PERIOD, &mut taken).await.is_err(), "it waits");
+    assert!(tokio::time::timeout(10 * caps::ROOM_PERIOD, &mut taken).await.is_err(), "the append waits for disk space");
     group.log.log().stop_waiting();
     let stopped = tokio::time::timeout(5 * caps::ROOM_PERIOD, group.shutdown()).await;
-    assert!(stopped.is_ok(), "it still waits");
+    assert!(stopped.is_ok(), "shutdown is blocked by the full disk");
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_has_no_room_for_a_snapshot_is_seldom_sent_one() {
+async fn snapshot_sends_to_a_full_follower_are_throttled() {
     let net = Net::default();
     let leader = start(&net, 1, &MemoryDisk::new(1)).await;
     leader.initialize(&[NodeId(1)]).await.unwrap();
     leads(&leader).await;
     let raft = leader.raft();
     raft.trigger().snapshot().await.unwrap();
-    let written = raft.wait(Some(LONG)).metrics(|now| now.snapshot.is_some(), "there is a snapshot").await;
+    let written = raft.wait(Some(LONG)).metrics(|now| now.snapshot.is_some(), "a snapshot exists").await;
     let snapshot = written.unwrap().snapshot;
     raft.trigger().purge_log(snapshot.unwrap().index()).await.unwrap();
-    raft.wait(Some(LONG)).metrics(|now| now.purged == snapshot, "what it holds is purged").await.unwrap();
+    raft.wait(Some(LONG)).metrics(|now| now.purged == snapshot, "the log is purged up to the snapshot").await.unwrap();
 
     let memory = MemoryDisk::new(2);
     let follower = start(&net, 2, &memory).await;
@@ -349,29 +353,31 @@ async fn who_has_no_room_for_a_snapshot_is_seldom_sent_one() {
     leader.add_learners([NodeId(2)].into_iter()).await;
     tokio::time::sleep(10 * caps::ROOM_PERIOD).await;
     let sent = net.snapshots.load(Ordering::Relaxed);
-    assert!((2..=11).contains(&sent), "{sent} in ten periods");
+    assert!((2..=11).contains(&sent), "{sent} snapshots were sent in ten retry intervals");
 
     memory.alter_faults(|faults| faults.capacity = None);
-    let taken = follower.raft().wait(Some(LONG)).metrics(|now| now.snapshot == snapshot, "it has it").await;
+    let taken =
+        follower.raft().wait(Some(LONG)).metrics(|now| now.snapshot == snapshot, "the follower has the snapshot").await;
     assert!(taken.is_ok(), "{taken:?}");
 }
 
 async fn has_applied(group: &Group<ShardMachine>, applied: Option<LogId>) {
-    let caught_up = group.raft().wait(Some(LONG)).metrics(|now| now.last_applied >= applied, "it has caught up").await;
+    let caught_up =
+        group.raft().wait(Some(LONG)).metrics(|now| now.last_applied >= applied, "the replica has caught up").await;
     assert!(caught_up.is_ok(), "{caught_up:?}");
 }
 
-/// Has one more entry applied; its id.
+/// Proposes one entry, waits until the leader has applied it, and returns its ID.
 async fn go_on(leader: &Group<ShardMachine>) -> Option<LogId> {
     propose(leader).await.unwrap();
     let raft = leader.raft();
     let is_done = |now: &openraft::RaftMetrics<TypeConfig>| now.last_applied.map(|id| id.index()) == now.last_log_index;
     tokio::task::yield_now().await;
-    raft.wait(Some(LONG)).metrics(is_done, "all is applied").await.unwrap().last_applied
+    raft.wait(Some(LONG)).metrics(is_done, "all entries are applied").await.unwrap().last_applied
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_has_lost_the_end_of_its_log_is_sent_it_again() {
+async fn follower_that_lost_its_log_tail_receives_it_again() {
     let (net, memory) = (Net::default(), MemoryDisk::new(2));
     let (leader, follower) = (start(&net, 1, &MemoryDisk::new(1)).await, start(&net, 2, &memory).await);
     leader.initialize(&[NodeId(1)]).await.unwrap();
@@ -389,8 +395,8 @@ async fn who_has_lost_the_end_of_its_log_is_sent_it_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn snapshots_that_rot_under_a_leader_are_written_anew() {
-    // The older one alone does not reach the log.
+async fn leader_rebuilds_corrupt_snapshots() {
+    // Corrupt the newest snapshot, or both. The older one alone leaves a gap before the log.
     for rotten in [1, 2] {
         let (net, memory) = (Net::default(), MemoryDisk::new(1));
         let leader = start(&net, 1, &memory).await;
@@ -403,7 +409,7 @@ async fn snapshots_that_rot_under_a_leader_are_written_anew() {
             has_snapshot_up_to(&leader, last.unwrap().index()).await;
         }
         raft.trigger().purge_log(last.unwrap().index()).await.unwrap();
-        raft.wait(Some(LONG)).metrics(|now| now.purged == last, "what it holds is purged").await.unwrap();
+        raft.wait(Some(LONG)).metrics(|now| now.purged == last, "the log is purged up to the snapshot").await.unwrap();
         let snapshots: Vec<String> = memory.paths().into_iter().filter(|path| path.ends_with(".snap")).collect();
         for path in &snapshots[2 - rotten..] {
             memory.flip_bit(path, 8 * (memory.bytes(path).len() - 30));
@@ -416,29 +422,33 @@ async fn snapshots_that_rot_under_a_leader_are_written_anew() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_state_that_outlived_the_end_of_its_log_is_in_a_snapshot() {
+async fn state_ahead_of_its_log_is_snapshotted_on_start() {
     let (memory, store) = (MemoryDisk::new(1), MemoryControlStore::default());
     let group = start_control(&memory, &store).await;
     group.initialize(&[NodeId(1)]).await.unwrap();
     leads(&group).await;
     let raft = group.raft();
     raft.trigger().snapshot().await.unwrap();
-    raft.wait(Some(LONG)).metrics(|now| now.snapshot.is_some(), "there is a snapshot").await.unwrap();
-    // What is agreed on from now on is in the store alone.
+    raft.wait(Some(LONG)).metrics(|now| now.snapshot.is_some(), "a snapshot exists").await.unwrap();
+    // Fork the disk here, so that the next command is in the control store but not in the forked log.
     let outlived = memory.fork(2);
     let command = ControlCommand::RaiseVersion(COMMANDS_VERSION).encode();
     group.propose(command.into()).await.unwrap().await.unwrap();
-    let went_on = raft.wait(Some(LONG)).metrics(|now| now.last_applied > now.snapshot, "its state went on").await;
+    let went_on = raft
+        .wait(Some(LONG))
+        .metrics(|now| now.last_applied > now.snapshot, "the state is ahead of the snapshot")
+        .await;
     let applied = went_on.unwrap().last_applied;
     group.shutdown().await;
 
     let group = start_control(&outlived, &store).await;
-    let written = group.raft().wait(Some(LONG)).metrics(|now| now.snapshot >= applied, "a snapshot has it all").await;
+    let written =
+        group.raft().wait(Some(LONG)).metrics(|now| now.snapshot >= applied, "a snapshot covers the whole state").await;
     assert!(written.is_ok(), "{written:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_group_that_was_stopped_writes_no_snapshot() {
+async fn stopped_group_writes_no_snapshot() {
     let group = start(&Net::default(), 1, &MemoryDisk::new(1)).await;
     let (files, meta) = (group.files().clone(), SnapshotMeta::default());
     files.create(meta.clone(), |_| Ok(())).await.unwrap();

@@ -1,7 +1,7 @@
-//! A group's log as openraft wants it.
+//! Adapts a group's log to openraft's storage traits.
 //!
-//! Appends return when they are queued and call back in order once they are durable; a vote returns when it is durable;
-//! everything else only queues. Reads are bounded by bytes.
+//! An append returns once it is queued, and its callback runs, in order, once it is durable. Saving a vote returns once
+//! the vote is durable. All other writes are only queued. Reads are limited by size in bytes.
 
 use std::fmt::Debug;
 use std::io;
@@ -18,26 +18,28 @@ use super::types::{Entry, IoFlushed, LeaderId, LogId, LogState, TypeConfig, Vote
 use crate::caps;
 use crate::log::{Ballot, Done, GroupLog};
 
-/// Storage and reader of one group; cheap to clone.
+/// One group's openraft log storage and log reader. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct LogStorage(GroupLog);
 
 impl LogStorage {
-    /// The storage of that group.
+    /// Creates the storage for a group's log.
     pub fn new(log: GroupLog) -> Self {
         LogStorage(log)
     }
 
-    /// Takes back what stands where another entry was applied.
+    /// Truncates the log if its entry at the last applied index differs from the entry that was applied.
     ///
-    /// An entry may be applied here, because a majority has it, before it is on this node's own disk; and what was applied may be on it
-    /// first. Where the power fails in between, the log has in its place what a leader before had proposed. What was applied was agreed
-    /// on, and is in the state; openraft would take the log for corrupted. So it is with the last place that a replica noted when it left
-    /// this node, where it comes back with the state of the others.
+    /// A node may apply an entry that a majority has before the entry is on its own disk, and the resulting state may
+    /// become durable first. After a power failure in between, the log holds an earlier leader's proposal at that
+    /// index. The applied entry was committed and is in the state, but openraft would treat the mismatch as corruption.
+    /// The same goes for the purged mark that a replica recorded when it left this node, if the replica returns with
+    /// state from the other nodes.
     ///
     /// # Errors
     ///
-    /// The log has failed, or the group has since agreed on something else than the state holds: it had forgotten that.
+    /// Fails if the log has failed, or if the group has lost the applied entry and since committed a different one at
+    /// its index.
     pub async fn follow(&self, applied: Option<LogId>) -> io::Result<()> {
         let Some(applied) = applied else { return Ok(()) };
         let id = to_entry_id(applied);
@@ -50,13 +52,13 @@ impl LogStorage {
         let is_agreed = self.0.marks().committed.is_some_and(|committed| committed.index >= id.index);
         if there > applied && is_agreed {
             return Err(io::Error::other(format!(
-                "its state holds {applied}, and the group has agreed on {there} in that place since: replace this node under a new id, the \
-                 other replicas have what it held"
+                "the state includes entry {applied}, but the group has since committed {there} at that index: replace \
+                 this node under a new ID; the other replicas have its data"
             )));
         }
         let before = found.iter().map(|entry| entry.log_id).find(|before| before.index < applied.index);
         let after = before.map(to_entry_id).or(self.0.marks().purged);
-        tracing::info!(group = self.0.id().0, %applied, "the log had lost what was applied, and gives up what stood in its place");
+        tracing::info!(group = self.0.id().0, %applied, "truncating the log, which conflicts with the last applied entry");
         Ok(self.0.truncate_after(after)?)
     }
 
@@ -73,7 +75,7 @@ impl LogStorage {
     }
 }
 
-/// A range of indexes with its ends.
+/// Converts a range of indexes to an inclusive start and an exclusive end.
 fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let start = match range.start_bound() {
         Bound::Included(start) => *start,
@@ -129,7 +131,8 @@ impl RaftLogReader<TypeConfig> for LogStorage {
     }
 }
 
-/// Reads a range piece by piece, each only if the vote allows it, before and after.
+/// Streams the entries of a range in size-limited chunks. `check_vote` must accept the current vote both before and
+/// after each chunk is read.
 fn pieces<E: From<io::Error> + Send + 'static>(
     log: LogStorage,
     start: u64,
@@ -143,7 +146,7 @@ fn pieces<E: From<io::Error> + Send + 'static>(
         }
         let entries = log.read(start, end, caps::LOG_READ_BYTES).await?;
         allows(log.vote())?;
-        // What was purged is missing at the beginning only; where nothing is left, the range has ended.
+        // Purging removes only a prefix of the range, so an empty read means that the range is exhausted.
         let Some(last) = entries.last() else { return Ok(None) };
         let next = last.log_id.index + 1;
         Ok(Some((stream::iter(entries.into_iter().map(Ok)), (log, next, allows))))
@@ -189,12 +192,11 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         I::IntoIter: OptionalSend,
     {
         let entries = entries.into_iter().map(to_log).collect();
-        let done: Done = if quorate_core::planted!(AnswerBeforeSync) {
+        if quorate_core::planted!(AnswerBeforeSync) {
             callback.io_completed(Ok(()));
-            Box::new(|_| {})
-        } else {
-            Box::new(move |result| callback.io_completed(result.map_err(io::Error::from)))
-        };
+            return Ok(self.0.append(entries, Box::new(|_| {})).await?);
+        }
+        let done: Done = Box::new(move |result| callback.io_completed(result.map_err(io::Error::from)));
         Ok(self.0.append(entries, done).await?)
     }
 

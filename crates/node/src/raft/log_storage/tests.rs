@@ -1,4 +1,4 @@
-//! openraft's own suite of what a log has to do, on ours; and what the suite does not look at.
+//! Runs openraft's storage test suite against the log, and tests the behavior that the suite does not cover.
 
 use std::sync::{Arc, Mutex};
 
@@ -15,7 +15,7 @@ use crate::log::{Log, LogSettings};
 use crate::raft::codec::{from_log, to_log};
 use crate::raft::types::{Payload, Proposal, Snapshot, SnapshotMeta, StoredMembership, log_id};
 
-/// The least that is a state machine: what was applied last.
+/// A minimal state machine that records only the last applied entry, the membership and the last snapshot's metadata.
 #[derive(Clone, Default)]
 struct Machine(Arc<Mutex<(SnapshotMeta, Option<SnapshotMeta>)>>);
 
@@ -89,12 +89,12 @@ impl StoreBuilder<TypeConfig, LogStorage, Machine, Log> for Builder {
 }
 
 #[tokio::test(start_paused = true)]
-async fn openrafts_suite_on_the_tail_in_memory() {
+async fn openraft_suite_passes_with_cached_entries() {
     Suite::test_all(Builder { tail_bytes: 1 << 20 }).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn openrafts_suite_on_the_segments() {
+async fn openraft_suite_passes_with_entries_read_from_segments() {
     Suite::test_all(Builder { tail_bytes: 0 }).await.unwrap();
 }
 
@@ -117,7 +117,7 @@ async fn reads_are_bounded_by_bytes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stream_ends_with_its_leader() {
+async fn leader_bounded_stream_fails_when_the_leader_changes() {
     let log = Builder { tail_bytes: 0 }.open(&MemoryDisk::new(1)).await;
     let mut storage = LogStorage::new(log.group(GroupId(3)));
     storage.blocking_append((0..10).map(|index| proposal(index, caps::LOG_READ_BYTES))).await.unwrap();
@@ -133,7 +133,7 @@ async fn a_stream_ends_with_its_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn everything_is_there_after_a_crash() {
+async fn entries_and_vote_survive_a_crash() {
     let builder = Builder { tail_bytes: 0 };
     let memory = MemoryDisk::new(3);
     let log = builder.open(&memory).await;
@@ -158,7 +158,7 @@ async fn everything_is_there_after_a_crash() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_applied_is_not_disputed_by_the_log() {
+async fn reconcile_removes_entries_that_conflict_with_the_applied_one() {
     let log = Builder { tail_bytes: 0 }.open(&MemoryDisk::new(1)).await;
     let mut storage = LogStorage::new(log.group(GroupId(3)));
     let blank = |(term, index)| Entry { log_id: log_id(term, index), payload: Payload::Blank };
@@ -171,7 +171,7 @@ async fn what_was_applied_is_not_disputed_by_the_log() {
     assert_eq!(storage.get_log_state().await.unwrap().last_log_id, Some(log_id(1, 1)));
     storage.follow(Some(log_id(6, 0))).await.unwrap();
     assert_eq!(storage.get_log_state().await.unwrap().last_log_id, None);
-    // What was proposed in a later term and never agreed on disputes nothing either; what was agreed on does.
+    // An uncommitted entry of a later term is truncated too. A committed one is an error.
     storage.blocking_append([(1, 0), (5, 1), (5, 2)].map(blank)).await.unwrap();
     storage.save_committed(Some(log_id(1, 0))).await.unwrap();
     storage.follow(Some(log_id(4, 2))).await.unwrap();

@@ -1,12 +1,14 @@
-//! Raft's way to the other nodes: every group's messages to one node go over that node's one link.
+//! Raft's network layer. All groups send their messages for a node over the single link to that node.
 //!
-//! Appends are pipelined: each is put on the link as soon as Raft hands it out, in order, and the answers come back in the
-//! same order. Coalescing is the link's: what all groups have for a node at one time, heartbeats included, is one message.
+//! Appends are pipelined: each is put on the link, in order, as soon as Raft produces it, and responses are returned in
+//! the same order. The link does the coalescing: it sends everything that all groups have pending for a node, including
+//! heartbeats, as one message.
 //!
-//! What all groups together have on their way to a node is bounded by bytes: entries wait for room before they are put on the link. Nothing
-//! else does: a heartbeat or a vote that waited for entries would cost a leadership.
+//! The total bytes in flight to a node are limited, so appends with entries wait for capacity before they are put on
+//! the link. No other message waits, because a heartbeat or vote that was delayed behind entries could cost a leader
+//! its leadership.
 //!
-//! How far all is committed a shard's followers are told now and then, and not with every append.
+//! A shard's followers receive a new commit index only periodically, not with every append.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -35,7 +37,7 @@ use crate::transport::{Call, CallError, SnapshotOut, Transport};
 type RpcError = RPCError<TypeConfig>;
 type AppendResult = Result<StreamAppendResult<TypeConfig>, RpcError>;
 
-/// Makes one group's networks.
+/// Creates one group's network client for each peer.
 #[derive(Clone, Debug)]
 pub struct Peers {
     group: GroupId,
@@ -43,18 +45,18 @@ pub struct Peers {
     lease: Lease,
 }
 
-/// One group's way to one node.
+/// One group's network client for one peer.
 #[derive(Clone, Debug)]
 pub struct Peer {
     group: GroupId,
     to: NodeId,
     transport: Arc<dyn Transport>,
-    /// Learns which appends were accepted.
+    /// The group's leader lease, which records every accepted append.
     lease: Lease,
 }
 
 impl Peers {
-    /// The networks of that group, over that transport; the lease learns which appends were accepted.
+    /// Creates the client factory of `group`. Its clients report accepted appends to `lease`.
     pub fn new(group: GroupId, transport: Arc<dyn Transport>, lease: Lease) -> Self {
         Peers { group, transport, lease }
     }
@@ -69,7 +71,7 @@ impl RaftNetworkFactory<TypeConfig> for Peers {
 }
 
 impl Peer {
-    /// Puts a question on the link; its answer comes later.
+    /// Puts a request on the link, and returns a future for the response.
     fn call(&self, kind: Kind, body: Bytes, patience: Duration) -> BoxFuture<'static, Result<Bytes, CallError>> {
         self.transport.call(self.to, Call { group: self.group, kind, body }, patience)
     }
@@ -79,7 +81,7 @@ impl Peer {
         A::decode(answer).map_err(unreadable)
     }
 
-    /// Puts an append on the link, once there is room for the entries that it has; its answer comes later.
+    /// Waits for link capacity if the append has entries, puts it on the link, and returns a future for the response.
     async fn append(&self, request: AppendEntriesRequest<TypeConfig>) -> BoxFuture<'static, (AppendResult, bool)> {
         let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
@@ -105,21 +107,23 @@ impl Peer {
     }
 }
 
-/// What a node was told, by one stream of appends, of how far all is committed.
+/// Limits how often one append stream advances the commit index that it sends to a follower.
 ///
-/// Whenever a follower hears of more, it applies that; and besides it takes a mark in its log, a command to the task of its state machine, a
-/// new stream of entries and a turn of its group for the result, as much for one small batch as for ten. In Raft an older word is as good,
-/// only later. So entries take the last one along once more, but for each [`caps::COMMIT_TOLD`]th: those have the newest for every follower,
-/// so that all are seen at the same places, where their digests can be compared. So has the first append of a stream, and every heartbeat,
-/// which is a stream of its own: where nothing more is written, the next one brings a follower to the end.
+/// Each advance makes the follower apply entries. That costs a committed mark in its log, a command to its state
+/// machine task, a new entry stream, and a turn of its group's task for the result: the same for one small batch as for
+/// ten. In Raft, a stale commit index is safe and only delays the follower. So appends repeat the previous commit
+/// index, except at every [`caps::COMMIT_TOLD`]th entry. Those entries carry the newest commit index for every
+/// follower, so that all followers stop at the same indexes, where their digests can be compared. The first append of a
+/// stream also carries the newest index. Every heartbeat is a stream of its own, so when writes stop, the next
+/// heartbeat brings a follower up to date.
 ///
-/// The price is that followers apply in runs: who takes the lead over has that much more to apply first. Nobody waits for them: answers are
-/// the leader's, and so is the word which policies are in force. Nodes act upon what the control group agrees on, each for itself, so its
-/// followers are told at once.
+/// The cost is that followers apply in bursts, and a new leader has that much more to apply first. No caller waits for
+/// a shard's followers: the leader sends the responses and reports which policies are in force. The control group is
+/// exempt, because every node acts on its own copy of the control state.
 struct Told {
     group: GroupId,
     committed: Option<LogId>,
-    /// Whether there was an append before.
+    /// True once the stream has sent an append.
     begun: bool,
 }
 
@@ -128,7 +132,8 @@ impl Told {
         Told { group, committed: None, begun: false }
     }
 
-    /// The append as it goes out; none where it does nothing but tell a shard's follower.
+    /// Returns the append with the commit index to send, or `None` if its only purpose is to advance a shard follower's
+    /// commit index.
     fn pass(&mut self, mut append: AppendEntriesRequest<TypeConfig>) -> Option<AppendEntriesRequest<TypeConfig>> {
         if self.group == GroupId::CONTROL {
             return Some(append);
@@ -147,7 +152,7 @@ impl Told {
     }
 }
 
-/// What an append's answer means, and whether the pipeline goes on after it.
+/// Converts an append's response to openraft's stream result. The second value is true if the pipeline may continue.
 fn conclude(
     response: Result<AppendEntriesResponse<TypeConfig>, RpcError>,
     prev: Option<LogId>,
@@ -182,7 +187,7 @@ impl NetStreamAppend<TypeConfig> for Peer {
         let input = input.filter_map(move |request| ready(told.pass(request)));
         let peer = &*self;
         let answers = input.then(move |request| peer.append(request)).buffered(caps::APPENDS_IN_FLIGHT);
-        // The answer that ends the pipeline is still told; what follows it is not.
+        // Deliver the response that ends the pipeline, but none after it.
         let answers = answers.scan(true, |goes_on, (answer, whole)| {
             let told = goes_on.then_some(answer);
             *goes_on &= whole;
@@ -221,7 +226,7 @@ impl NetTransferLeader<TypeConfig> for Peer {
             true => Ok(Ok(())),
             false => Err(unreachable(CallError::Remote {
                 node: self.to,
-                problem: "it does not take the leadership".to_owned(),
+                problem: "the node rejected the leadership transfer".to_owned(),
             })),
         }
     }

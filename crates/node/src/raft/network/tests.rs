@@ -1,4 +1,4 @@
-//! What waits on the way to another node, and what must not.
+//! Tests of link backpressure and of commit index throttling.
 
 use std::sync::Mutex;
 
@@ -10,7 +10,7 @@ use super::*;
 use crate::clock::HandClock;
 use crate::raft::types::{Entry, Payload, Proposal, log_id};
 
-/// A node that answers when it is told to.
+/// A fake transport that records requests, and responds only when the test makes it.
 #[derive(Debug)]
 struct Slow {
     calls: Mutex<Vec<(Kind, Bytes, oneshot::Sender<Bytes>)>>,
@@ -18,7 +18,7 @@ struct Slow {
 }
 
 impl Slow {
-    /// What has arrived and is not answered: its kind, and whether it is long.
+    /// Returns each pending request's kind, and whether its body exceeds 1,000 bytes.
     fn open(&self) -> Vec<(Kind, bool)> {
         self.calls.lock().unwrap().iter().map(|(kind, body, _)| (*kind, body.len() > 1_000)).collect()
     }
@@ -29,7 +29,7 @@ impl Transport for Slow {
     fn call(&self, to: NodeId, call: Call, _patience: Duration) -> BoxFuture<'static, Result<Bytes, CallError>> {
         let (answer, answered) = oneshot::channel();
         self.calls.lock().unwrap().push((call.kind, call.body, answer));
-        let lost = move |_| CallError::Lost { node: to, problem: "it is gone".to_owned() };
+        let lost = move |_| CallError::Lost { node: to, problem: "the test dropped the request".to_owned() };
         answered.map(move |answer| answer.map_err(lost)).boxed()
     }
 
@@ -38,7 +38,7 @@ impl Transport for Slow {
     }
 
     async fn send_snapshot(&self, to: NodeId, _snapshot: SnapshotOut) -> Result<Bytes, CallError> {
-        Err(CallError::Unreachable { node: to, problem: "it takes no snapshots".to_owned() })
+        Err(CallError::Unreachable { node: to, problem: "this fake transport cannot send snapshots".to_owned() })
     }
 
     async fn fetch_snapshot(
@@ -47,7 +47,7 @@ impl Transport for Slow {
         _group: GroupId,
         _at_least: Index,
     ) -> Result<Option<SnapshotOut>, CallError> {
-        Err(CallError::Unreachable { node: from, problem: "it gives no snapshots".to_owned() })
+        Err(CallError::Unreachable { node: from, problem: "this fake transport cannot fetch snapshots".to_owned() })
     }
 }
 
@@ -70,7 +70,7 @@ fn option() -> RPCOption {
 }
 
 #[tokio::test]
-async fn entries_wait_for_room_and_nothing_else_does() {
+async fn only_appends_with_entries_wait_for_link_capacity() {
     let slow = Arc::new(Slow { calls: Mutex::default(), room: Arc::new(Semaphore::new(25_000)) });
     let long = |index| append(vec![entry(index, 10_000)]);
     let (mut one, mut other, mut third) = (peer(1, &slow), peer(2, &slow), peer(3, &slow));
@@ -78,7 +78,7 @@ async fn entries_wait_for_room_and_nothing_else_does() {
     let mut answers = one.stream_append(entries, option()).await.unwrap();
     assert!(answers.next().now_or_never().is_none());
     let two = [(Kind::Append, true); 2];
-    assert_eq!(slow.open(), two, "there is no room for a third");
+    assert_eq!(slow.open(), two, "the link has no capacity for a third append");
 
     let mut beats = other.stream_append(futures::stream::iter([append(Vec::new())]), option()).await.unwrap();
     assert!(beats.next().now_or_never().is_none());
@@ -93,12 +93,12 @@ async fn entries_wait_for_room_and_nothing_else_does() {
     answer.send(appended.encode()).unwrap();
     assert!(matches!(answers.next().await, Some(Ok(Ok(_)))));
     assert!(answers.next().now_or_never().is_none());
-    assert_eq!(slow.open().last(), Some(&(Kind::Append, true)), "the third has its room");
+    assert_eq!(slow.open().last(), Some(&(Kind::Append, true)), "the response freed capacity for the third append");
 }
 
 #[tokio::test]
-async fn followers_of_a_shard_are_told_now_and_then_how_far_all_is_committed() {
-    // Of each append the entry that it has, if it has one, and the one up to which it says that all is committed.
+async fn shard_followers_receive_the_commit_index_periodically() {
+    // Returns (entry index, commit index) for each append that is sent. The entry index is 0 for an empty append.
     let told = async |group, first: u64| {
         let slow = Arc::new(Slow { calls: Mutex::default(), room: Arc::new(Semaphore::new(1 << 20)) });
         let of = |index, entries| AppendEntriesRequest {
@@ -121,11 +121,11 @@ async fn followers_of_a_shard_are_told_now_and_then_how_far_all_is_committed() {
     assert_eq!(caps::COMMIT_TOLD, 8);
     let one = [(2, 1), (3, 1), (4, 1), (5, 1), (6, 1), (7, 1), (8, 7), (9, 7), (10, 7), (11, 7), (12, 7), (13, 7)];
     assert_eq!(told(1, 1).await, one);
-    // Another follower's stream, which began later, tells the same at the same places.
+    // A stream to another follower that started later advances the commit index at the same entries.
     let other =
         [(6, 5), (7, 5), (8, 7), (9, 7), (10, 7), (11, 7), (12, 7), (13, 7), (14, 7), (15, 7), (16, 15), (17, 15)];
     assert_eq!(told(1, 5).await, other);
-    // The control group's followers hear of it also where there is nothing else to say.
+    // The control group's followers receive every commit index, even in an append without entries.
     let all =
         [(2, 1), (3, 2), (0, 3), (4, 3), (5, 4), (6, 5), (7, 6), (8, 7), (9, 8), (10, 9), (11, 10), (12, 11), (13, 12)];
     assert_eq!(told(GroupId::CONTROL.0, 1).await, all);
