@@ -7,23 +7,23 @@
 
 use std::time::Duration;
 
-use quorate_tests::outage::{Form, Phase, Run};
+use quorate_tests::outage::{Phase, Run, RunConfig};
 use quorate_tests::service::{Answer, Pace};
 use tokio::time::Instant;
 
-const FORM: Form =
-    Form { shards: None, pace: Pace { rate: 1_000, keys: 24 }, deadline: Duration::from_millis(50), times: 70 };
+const CONFIG: RunConfig =
+    RunConfig { shards: None, pace: Pace { rate: 1_000, keys: 24 }, deadline: Duration::from_millis(50), times: 70 };
 
 fn main() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    let run = runtime.expect("a runtime can be made").block_on(Run::of(FORM));
+    let run = runtime.expect("a runtime can be made").block_on(Run::of(CONFIG));
     println!(
         "{} requests in {:.1} s, {} each second, of {} keys; deadline {:?}; times in ms",
         run.answers.len(),
         run.took.as_secs_f64(),
-        FORM.pace.rate,
-        3 * FORM.pace.keys,
-        FORM.deadline
+        CONFIG.pace.rate,
+        3 * CONFIG.pace.keys,
+        CONFIG.deadline
     );
     println!(
         "{:<22}{:>9}{:>9}{:>9}{:>9}{:>9}{:>10}{:>12}",
@@ -42,8 +42,8 @@ fn main() {
 }
 
 fn name(run: &Run, number: usize) -> String {
-    match (run.phases[number].away, number.checked_sub(1).and_then(|before| run.phases[before].away)) {
-        (Some(away), _) => away.name().to_owned(),
+    match (run.phases[number].outage, number.checked_sub(1).and_then(|before| run.phases[before].outage)) {
+        (Some(outage), _) => outage.name().to_owned(),
         (None, Some(before)) => format!("after {}", before.name()),
         (None, None) => "healthy".to_owned(),
     }
@@ -66,7 +66,7 @@ fn print(name: &str, phase: &Phase, answers: &[&Answer]) {
 fn answered(run: &Run, number: usize) -> [Option<Instant>; 2] {
     let began = run.phases[number].began;
     let mut firsts = std::collections::BTreeMap::<(usize, usize), Instant>::new();
-    for answer in run.answers.iter().filter(|answer| answer.is_of_cluster() && answer.at() >= began) {
+    for answer in run.answers.iter().filter(|answer| answer.is_from_cluster() && answer.at() >= began) {
         let first = firsts.entry((answer.policy, answer.key)).or_insert_with(|| answer.at());
         *first = answer.at().min(*first);
     }

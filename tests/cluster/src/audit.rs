@@ -6,15 +6,15 @@ use quorate_client::Client;
 use quorate_client::admin::Admin;
 
 use crate::Cluster;
-use crate::chaos::load::{Check, LIMIT, Load, POLICY, Said, exact, text};
-use crate::draw::Draw;
-use crate::frail::{Death, Trouble, Write};
-use crate::health::{agree, has_recovered, leader};
+use crate::chaos::load::{Check, CheckResult, LIMIT, Load, POLICY, key_name, verify_limits};
+use crate::draw::SeededRng;
+use crate::frail::{CrashPoint, Fault, WriteKind};
+use crate::health::{agree, leader, wait_for_leaders};
 use crate::ledger::Ledger;
-use crate::operator::{apply, found, yearly};
+use crate::operator::{apply, init_cluster, yearly};
 
 /// Client deadline. Longer than any outage in these tests, so every check gets a decision.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of concurrent callers.
 const CALLERS: usize = 16;
 
@@ -35,12 +35,12 @@ impl Audit {
     /// # Panics
     ///
     /// Panics if the cluster cannot be initialized.
-    pub async fn begin(cluster: Cluster) -> Audit {
-        let admin = found(cluster.endpoints(), Some(2)).await;
+    pub async fn start(cluster: Cluster) -> Audit {
+        let admin = init_cluster(cluster.endpoints(), Some(2)).await;
         apply(&admin, &yearly(POLICY, LIMIT)).await;
-        let client = Client::builder().endpoints(cluster.endpoints()).deadline(PATIENCE);
+        let client = Client::builder().endpoints(cluster.endpoints()).deadline(TIMEOUT);
         let client = client.remember_denials(Duration::ZERO).connect().await.expect("the cluster can be reached");
-        let load = Load::of_callers(&client, CALLERS);
+        let load = Load::closed_loop(&client, CALLERS);
         let audit = Audit { cluster, admin, client, load };
         audit.answers(1).await;
         audit
@@ -53,25 +53,25 @@ impl Audit {
 
     /// Arms `crash` on the leader, on a follower or on all nodes, and waits for the first of them to crash. Kills and
     /// restarts the other armed nodes. Returns the node that crashed first, which stays down.
-    pub async fn dies(&mut self, draw: &mut Draw, death: Death) -> usize {
+    pub async fn crash_one(&mut self, draw: &mut SeededRng, crash: CrashPoint) -> usize {
         let leader = leader(&self.admin, &self.cluster).await;
-        let doomed = match draw.below(3) {
+        let armed = match draw.below(3) {
             0 => vec![leader],
             1 => vec![(leader + 1 + draw.below(2) as usize) % 3],
             _ => vec![0, 1, 2],
         };
-        for node in &doomed {
-            self.cluster.suffer(*node, Trouble::Die(death));
+        for node in &armed {
+            self.cluster.inject(*node, Fault::Crash(crash));
         }
         let admin = self.admin.clone().deadline(Duration::from_secs(1));
         let act = || async {
-            if death.write == Write::Vote {
-                hand_on(&admin).await;
+            if crash.write == WriteKind::Vote {
+                transfer_leaders(&admin).await;
             }
         };
-        let dead = self.cluster.died(&doomed, act).await;
-        doomed.iter().for_each(|node| self.cluster.kill(*node));
-        doomed.iter().filter(|node| **node != dead).for_each(|node| self.cluster.restart(*node));
+        let dead = self.cluster.wait_for_crash(&armed, act).await;
+        armed.iter().for_each(|node| self.cluster.kill(*node));
+        armed.iter().filter(|node| **node != dead).for_each(|node| self.cluster.restart(*node));
         dead
     }
 
@@ -85,9 +85,9 @@ impl Audit {
         let mut ledger = Ledger::default();
         for check in &checks {
             match check.said {
-                Said::Granted(place) => ledger.add(place, text(check.key)),
-                Said::Denied => {}
-                Said::Failed(kind, _) => panic!("{} got no decision: {kind:?}", text(check.key)),
+                CheckResult::Granted(place) => ledger.add(place, key_name(check.key)),
+                CheckResult::Denied => {}
+                CheckResult::Failed(kind, _) => panic!("{} got no decision: {kind:?}", key_name(check.key)),
             }
         }
         (self.cluster, self.admin, self.client, ledger, checks)
@@ -100,26 +100,26 @@ impl Audit {
     ///
     /// Panics if any of these checks fails.
     pub async fn end(self) -> usize {
-        has_recovered(&self.admin).await;
+        wait_for_leaders(&self.admin).await;
         let (mut cluster, admin, client, ledger, checks) = self.close().await;
-        exact(&client, &checks).await.unwrap_or_else(|problem| panic!("{problem}"));
+        verify_limits(&client, &checks).await.unwrap_or_else(|problem| panic!("{problem}"));
         agree(&admin).await;
         for node in 0..cluster.len() {
             assert!(cluster.stopped(node).await, "the node did not shut down cleanly: {}", cluster.log(node));
-            ledger.is_kept_by(&cluster.data_directory(node));
+            ledger.assert_in_log_or_purged(&cluster.data_directory(node));
         }
         ledger.len()
     }
 }
 
 /// Transfers the leadership of every shard, which makes all replicas write a vote.
-async fn hand_on(admin: &Admin) {
+async fn transfer_leaders(admin: &Admin) {
     let Ok(status) = admin.status().await else { return };
     for shard in &status.shards {
-        let heir = shard.replicas.iter().find(|replica| Some(replica.node) != shard.leader);
-        if let Some(heir) = heir {
+        let successor = shard.replicas.iter().find(|replica| Some(replica.node) != shard.leader);
+        if let Some(successor) = successor {
             // The transfer may fail because the node has just crashed.
-            let _ = admin.transfer_leader(shard.id, heir.node).await;
+            let _ = admin.transfer_leader(shard.id, successor.node).await;
         }
     }
 }

@@ -25,11 +25,11 @@ pub fn binary(name: &str) -> PathBuf {
 
 /// Returns a command for the program `name` that inherits no `QUORATE_*` environment variable.
 pub fn command(name: &str) -> Command {
-    alone(Command::new(binary(name)))
+    without_quorate_env(Command::new(binary(name)))
 }
 
 /// Removes all inherited `QUORATE_*` environment variables from `command`.
-pub(crate) fn alone(mut command: Command) -> Command {
+pub(crate) fn without_quorate_env(mut command: Command) -> Command {
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("QUORATE_")) {
         command.env_remove(name);
     }

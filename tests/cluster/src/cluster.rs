@@ -11,15 +11,15 @@ use std::process::{Child, Command, Stdio};
 
 use rustix::process::{Pid, Signal};
 
-use crate::binaries::{alone, binary};
-use crate::draw::Draw;
-use crate::frail::Trouble;
-use crate::lab::{self, Cut, Machine};
-use crate::link::Link;
+use crate::binaries::{binary, without_quorate_env};
+use crate::draw::SeededRng;
+use crate::faulty::Fault;
+use crate::lab::{self, Namespace, Partition};
+use crate::link::Proxy;
 use crate::until;
 
 /// Listen port of a node that runs in its own network namespace.
-const LAB_PORT: u16 = 7600;
+const NAMESPACE_PORT: u16 = 7600;
 
 /// Node processes, each with a data directory and an address. Dropping the cluster kills them all.
 pub struct Cluster {
@@ -30,41 +30,41 @@ pub struct Cluster {
     /// True if each data directory is a separate small file system.
     small_disks: bool,
     /// Generates the seed of each node's simulated power loss. `None` if power loss is not simulated.
-    power: Option<Draw>,
+    power: Option<SeededRng>,
 }
 
 struct Node {
     listen: SocketAddr,
     process: Option<Child>,
-    way: Way,
+    route: Route,
 }
 
 /// The network path to a node, which determines how the node can be partitioned.
-enum Way {
+enum Route {
     /// Directly on loopback. The node cannot be partitioned.
     Direct,
     /// Through a TCP proxy on loopback.
-    Link(Link),
+    Proxy(Proxy),
     /// In its own network namespace.
-    Machine(Machine),
+    Namespace(Namespace),
 }
 
 impl Node {
-    fn here(port: u16, way: Way) -> Node {
-        Node { listen: (Ipv4Addr::LOCALHOST, port).into(), process: None, way }
+    fn here(port: u16, route: Route) -> Node {
+        Node { listen: (Ipv4Addr::LOCALHOST, port).into(), process: None, route }
     }
 
     fn reached_at(&self) -> SocketAddr {
-        match &self.way {
-            Way::Link(link) => (Ipv4Addr::LOCALHOST, link.port()).into(),
-            Way::Direct | Way::Machine(_) => self.listen,
+        match &self.route {
+            Route::Proxy(link) => (Ipv4Addr::LOCALHOST, link.port()).into(),
+            Route::Direct | Route::Namespace(_) => self.listen,
         }
     }
 
     fn command(&self, program: &str) -> Command {
-        match &self.way {
-            Way::Machine(machine) => alone(machine.command(&binary(program))),
-            Way::Direct | Way::Link(_) => alone(Command::new(binary(program))),
+        match &self.route {
+            Route::Namespace(machine) => without_quorate_env(machine.command(&binary(program))),
+            Route::Direct | Route::Proxy(_) => without_quorate_env(Command::new(binary(program))),
         }
     }
 }
@@ -77,7 +77,7 @@ impl Cluster {
 
     /// Chooses loopback ports for `nodes` nodes, without starting them or creating their data directories.
     pub fn planned(nodes: usize) -> Cluster {
-        Self::of(free_ports(nodes).iter().map(|held| Node::here(port(held), Way::Direct)).collect())
+        Self::of(free_ports(nodes).iter().map(|held| Node::here(port(held), Route::Direct)).collect())
     }
 
     /// Like [`planned`](Self::planned), with each node in its own network namespace. Call [`netns::enter`] first.
@@ -85,10 +85,14 @@ impl Cluster {
     /// # Panics
     ///
     /// Panics if a namespace cannot be created.
-    pub fn in_lab(nodes: u8) -> Cluster {
+    pub fn in_namespaces(nodes: u8) -> Cluster {
         let node = |number| {
-            let machine = Machine::new(number).expect("`netns::enter` was called");
-            Node { listen: SocketAddr::new(machine.address(), LAB_PORT), process: None, way: Way::Machine(machine) }
+            let machine = Namespace::new(number).expect("`netns::enter` was called");
+            Node {
+                listen: SocketAddr::new(machine.address(), NAMESPACE_PORT),
+                process: None,
+                route: Route::Namespace(machine),
+            }
         };
         Self::of((1..=nodes).map(node).collect())
     }
@@ -107,7 +111,7 @@ impl Cluster {
 
     /// Runs the nodes as `faulty-node`, so that disk and clock faults can be [injected](Self::inject).
     #[must_use]
-    pub fn frail(mut self) -> Cluster {
+    pub fn faulty(mut self) -> Cluster {
         self.program = "faulty-node";
         self
     }
@@ -116,8 +120,8 @@ impl Cluster {
     /// control database is not affected, because sled does its own I/O.
     #[must_use]
     pub fn losing_power(mut self, seed: u64) -> Cluster {
-        self.power = Some(Draw(seed));
-        self.frail()
+        self.power = Some(SeededRng(seed));
+        self.faulty()
     }
 
     /// Mounts a file system of `bytes` bytes as each node's data directory. Call [`netns::enter`] first.
@@ -131,7 +135,7 @@ impl Cluster {
         for node in 0..self.nodes.len() {
             let disk = self.data_directory(node);
             fs::create_dir(&disk).expect("a directory can be made");
-            lab::small_disk(&disk, bytes).expect("`netns::enter` was called");
+            lab::mount_small_disk(&disk, bytes).expect("`netns::enter` was called");
         }
         self
     }
@@ -147,13 +151,13 @@ impl Cluster {
     /// # Panics
     ///
     /// Panics if a proxy cannot be started.
-    pub async fn linked(nodes: usize) -> Cluster {
+    pub async fn proxied(nodes: usize) -> Cluster {
         // Hold the nodes' ports until the proxies are bound, so that no proxy takes one of them.
-        let (held, mut linked) = (free_ports(nodes), Vec::new());
+        let (held, mut proxied) = (free_ports(nodes), Vec::new());
         for port in held.iter().map(port) {
-            linked.push(Node::here(port, Way::Link(Link::to(port).await.expect("a proxy can be started"))));
+            proxied.push(Node::here(port, Route::Proxy(Proxy::to(port).await.expect("a proxy can be started"))));
         }
-        Self::of(linked)
+        Self::of(proxied)
     }
 
     /// Starts all nodes.
@@ -256,7 +260,11 @@ impl Cluster {
     /// # Panics
     ///
     /// Panics if no node crashes in time, or if one exits in another way.
-    pub async fn died<F: Future<Output = ()>>(&mut self, nodes: &[usize], mut act: impl FnMut() -> F) -> usize {
+    pub async fn wait_for_crash<F: Future<Output = ()>>(
+        &mut self,
+        nodes: &[usize],
+        mut act: impl FnMut() -> F,
+    ) -> usize {
         let dead = until("a node crashes during a write", || {
             let dead = nodes.iter().copied().find(|node| !self.runs(*node));
             let acted = dead.is_none().then(&mut act);
@@ -287,12 +295,14 @@ impl Cluster {
     /// # Panics
     ///
     /// Panics if the node has neither a proxy nor its own network namespace.
-    pub fn cut(&self, node: usize, cut: Option<Cut>) {
-        match (&self.nodes[node].way, cut) {
-            (Way::Link(link), _) => link.cut(cut),
-            (Way::Machine(machine), Some(cut)) => machine.cut(cut, &[]).expect("the partition can be set up"),
-            (Way::Machine(machine), None) => machine.join().expect("the partition can be healed"),
-            (Way::Direct, _) => panic!("the cluster was started without proxies"),
+    pub fn partition(&self, node: usize, partition: Option<Partition>) {
+        match (&self.nodes[node].route, partition) {
+            (Route::Proxy(link), _) => link.partition(partition),
+            (Route::Namespace(machine), Some(partition)) => {
+                machine.partition(partition, &[]).expect("the partition can be set up")
+            }
+            (Route::Namespace(machine), None) => machine.join().expect("the partition can be healed"),
+            (Route::Direct, _) => panic!("the cluster was started without proxies"),
         }
     }
 
@@ -301,8 +311,8 @@ impl Cluster {
     /// # Panics
     ///
     /// Panics if the nodes do not run in network namespaces.
-    pub fn machines(&self, node: usize, other: usize) -> (&Machine, IpAddr) {
-        let Way::Machine(machine) = &self.nodes[node].way else {
+    pub fn machines(&self, node: usize, other: usize) -> (&Namespace, IpAddr) {
+        let Route::Namespace(machine) = &self.nodes[node].route else {
             panic!("the cluster does not run in network namespaces")
         };
         (machine, self.nodes[other].listen.ip())
@@ -313,9 +323,9 @@ impl Cluster {
     /// # Panics
     ///
     /// Panics if the node is not running, or if the cluster is not [faulty](Self::faulty).
-    pub fn suffer(&mut self, node: usize, trouble: Trouble) {
+    pub fn inject(&mut self, node: usize, fault: Fault) {
         let process = self.nodes[node].process.as_mut().expect("the node runs");
-        writeln!(process.stdin.as_mut().expect("the node's stdin is piped"), "{trouble}")
+        writeln!(process.stdin.as_mut().expect("the node's stdin is piped"), "{fault}")
             .expect("a faulty node reads its stdin");
     }
 
@@ -341,8 +351,8 @@ impl Cluster {
     }
 
     /// Like [`restart`](Self::restart), with `fault` active from the start.
-    pub fn restart_to(&mut self, node: usize, trouble: Trouble) {
-        self.start_node(node, &["--fault".to_owned(), trouble.to_string()]);
+    pub fn restart_with(&mut self, node: usize, fault: Fault) {
+        self.start_node(node, &["--fault".to_owned(), fault.to_string()]);
     }
 
     /// Starts a node that joins the cluster through the addresses in `members`.
@@ -421,7 +431,7 @@ impl Drop for Cluster {
             self.kill(node);
             if self.small_disks {
                 // A failed unmount is harmless: the mount is private to this process and disappears with it.
-                let _ = lab::no_disk(&self.data_directory(node));
+                let _ = lab::unmount(&self.data_directory(node));
             }
         }
         if std::thread::panicking() {

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU16, Ordering};
 
 use rustix::process::{Pid, Signal};
 
-use crate::binaries::{alone, binary};
-use crate::tool::{Ended, run};
+use crate::binaries::{binary, without_quorate_env};
+use crate::tool::{ProgramOutput, run};
 use crate::until;
 
 /// A `quorated dev` process, killed on drop.
@@ -39,7 +39,7 @@ impl Dev {
         let log =
             File::options().create(true).append(true).open(directory.join("dev.out")).expect("a log can be opened");
         let errors = log.try_clone().expect("a file handle can be cloned");
-        let process = alone(Command::new(program))
+        let process = without_quorate_env(Command::new(program))
             .args(["dev", "--port", &port.to_string(), "--data-dir"])
             .arg(directory.join("data"))
             .stdin(Stdio::null())
@@ -61,7 +61,7 @@ impl Dev {
     }
 
     /// Runs the `quorate` CLI against this cluster.
-    pub fn quorate(&self, arguments: &[&str]) -> Ended {
+    pub fn quorate(&self, arguments: &[&str]) -> ProgramOutput {
         let endpoints = self.endpoints();
         run("quorate", ["--endpoints", &endpoints, "--timeout", "10s"].iter().chain(arguments))
     }

@@ -2,9 +2,9 @@
 
 /// A splitmix64 generator.
 #[derive(Clone, Debug)]
-pub struct Draw(pub u64);
+pub struct SeededRng(pub u64);
 
-impl Draw {
+impl SeededRng {
     /// Returns a number in `0..bound`.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);

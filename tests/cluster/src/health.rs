@@ -20,7 +20,7 @@ pub async fn healthy(admin: &Admin) {
 }
 
 /// Waits until all nodes are reachable and every shard has a leader and three replicas.
-pub async fn has_recovered(admin: &Admin) {
+pub async fn wait_for_leaders(admin: &Admin) {
     until("every replica follows a leader", || async {
         let status = admin.status().await.ok()?;
         let led = |shard: &ShardStatus| shard.leader.is_some() && shard.replicas.len() == 3;

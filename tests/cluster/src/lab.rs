@@ -22,24 +22,24 @@ const TOOLS: [(&str, &str); 5] =
 
 /// The direction in which a partition drops a node's traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cut {
+pub enum Partition {
     /// Both inbound and outbound traffic is dropped.
     Both,
     /// Traffic to the node is dropped; its outbound traffic arrives.
-    Inwards,
+    Inbound,
     /// Traffic from the node is dropped; it still receives everything.
-    Outwards,
+    Outbound,
 }
 
-impl Cut {
+impl Partition {
     /// Returns true if traffic to the node is dropped.
-    pub fn is_deaf(self) -> bool {
-        self != Cut::Outwards
+    pub fn drops_inbound(self) -> bool {
+        self != Partition::Outbound
     }
 
     /// Returns true if traffic from the node is dropped.
-    pub fn is_mute(self) -> bool {
-        self != Cut::Inwards
+    pub fn drops_outbound(self) -> bool {
+        self != Partition::Inbound
     }
 }
 
@@ -50,7 +50,7 @@ impl Cut {
 /// Returns an error that names the missing tools or the command that failed.
 pub fn enter() -> Result<(), String> {
     if std::env::var_os(INSIDE).is_some() {
-        return furnish();
+        return set_up_bridge();
     }
     let path = std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin";
     let found = |tool: &str| std::env::split_paths(&path).any(|directory| directory.join(tool).is_file());
@@ -69,7 +69,7 @@ pub fn enter() -> Result<(), String> {
 }
 
 /// Creates the bridge, and a private `/run` in which `ip netns` can register namespaces.
-fn furnish() -> Result<(), String> {
+fn set_up_bridge() -> Result<(), String> {
     run("mount -t tmpfs lab /run")?;
     run("ip link set lo up")?;
     run("ip link add lab type bridge")?;
@@ -82,7 +82,7 @@ fn furnish() -> Result<(), String> {
 /// # Errors
 ///
 /// Returns an error if the mount fails.
-pub fn small_disk(at: &Path, bytes: u64) -> Result<(), String> {
+pub fn mount_small_disk(at: &Path, bytes: u64) -> Result<(), String> {
     run(&format!("mount -t tmpfs -o size={bytes} lab {}", at.display()))
 }
 
@@ -91,24 +91,24 @@ pub fn small_disk(at: &Path, bytes: u64) -> Result<(), String> {
 /// # Errors
 ///
 /// Returns an error if the file system is busy or not mounted.
-pub fn no_disk(at: &Path) -> Result<(), String> {
+pub fn unmount(at: &Path) -> Result<(), String> {
     run(&format!("umount {}", at.display()))
 }
 
 /// A network namespace with one IP address, standing in for a machine.
 #[derive(Debug)]
-pub struct Machine {
+pub struct Namespace {
     number: u8,
 }
 
-impl Machine {
+impl Namespace {
     /// Creates namespace `number`, counting from 1. If it already exists, heals its partitions.
     ///
     /// # Errors
     ///
     /// Returns an error if a setup command fails.
-    pub fn new(number: u8) -> Result<Machine, String> {
-        let machine = Machine { number };
+    pub fn new(number: u8) -> Result<Namespace, String> {
+        let machine = Namespace { number };
         if !Path::new("/run/netns").join(machine.name()).exists() {
             let address = machine.address();
             run(&format!("ip netns add {machine}"))?;
@@ -141,8 +141,8 @@ impl Machine {
     /// # Errors
     ///
     /// Returns an error if `nft` fails.
-    pub fn cut(&self, cut: Cut, from: &[IpAddr]) -> Result<(), String> {
-        self.lose(cut, from, "")
+    pub fn partition(&self, partition: Partition, from: &[IpAddr]) -> Result<(), String> {
+        self.lose(partition, from, "")
     }
 
     /// Drops all traffic on existing connections with these addresses, like a firewall that has lost its state. Both
@@ -151,15 +151,18 @@ impl Machine {
     /// # Errors
     ///
     /// Returns an error if `nft` fails.
-    pub fn forget(&self, with: &[IpAddr]) -> Result<(), String> {
-        self.lose(Cut::Both, with, "ct state invalid")
+    pub fn make_half_open(&self, with: &[IpAddr]) -> Result<(), String> {
+        self.lose(Partition::Both, with, "ct state invalid")
     }
 
-    fn lose(&self, cut: Cut, peers: &[IpAddr], what: &str) -> Result<(), String> {
+    fn lose(&self, partition: Partition, peers: &[IpAddr], what: &str) -> Result<(), String> {
         let peers = peers.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
         let only = |side: &str| if peers.is_empty() { String::new() } else { format!("ip {side} {{ {peers} }}") };
         let mut rules = "flush ruleset; add table inet cut; ".to_owned();
-        let ways = [("input", "iifname", "saddr", cut.is_deaf()), ("output", "oifname", "daddr", cut.is_mute())];
+        let ways = [
+            ("input", "iifname", "saddr", partition.drops_inbound()),
+            ("output", "oifname", "daddr", partition.drops_outbound()),
+        ];
         for (hook, device, side, _) in ways.into_iter().filter(|(.., is_cut)| *is_cut) {
             rules += &format!("add chain inet cut {hook} {{ type filter hook {hook} priority 0; }}; ");
             rules += &format!("add rule inet cut {hook} {device} != lo {} {what} drop; ", only(side));
@@ -189,7 +192,7 @@ impl Machine {
     }
 }
 
-impl fmt::Display for Machine {
+impl fmt::Display for Namespace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.name())
     }

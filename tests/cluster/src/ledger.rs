@@ -8,12 +8,12 @@ use std::process::Stdio;
 use crate::command;
 
 /// The position of a command in a shard's log: shard, term, index, and ordinal within the entry.
-pub type Place = (u32, u64, u64, u32);
+pub type LogPosition = (u32, u64, u64, u32);
 
 /// Granted charges: the key of each, by log position.
 #[derive(Debug, Default)]
 pub struct Ledger {
-    charges: BTreeMap<Place, String>,
+    charges: BTreeMap<LogPosition, String>,
 }
 
 impl Ledger {
@@ -21,7 +21,7 @@ impl Ledger {
     ///
     /// # Panics
     /// Panics if another charge has the same position, which means that one charge was granted twice.
-    pub fn add(&mut self, place: Place, key: String) {
+    pub fn add(&mut self, place: LogPosition, key: String) {
         let twice = self.charges.insert(place, key);
         assert!(twice.is_none(), "two granted checks have the same receipt: {place:?}");
     }
@@ -48,16 +48,16 @@ impl Ledger {
     ///
     /// # Panics
     /// Panics if a charge is missing or has the wrong fingerprint.
-    pub fn is_in_log_of(&self, data_directory: &Path) {
-        self.search(data_directory).0.is_empty_for(data_directory);
+    pub fn assert_in_log(&self, data_directory: &Path) {
+        self.search(data_directory).0.assert_none_missing(data_directory);
     }
 
     /// Like [`assert_in_log`](Self::assert_in_log), but skips charges that were compacted into a snapshot.
     ///
     /// # Panics
     /// Panics if a charge is neither in the log nor in its purged prefix.
-    pub fn is_kept_by(&self, data_directory: &Path) {
-        self.lost_by(data_directory).is_empty_for(data_directory);
+    pub fn assert_in_log_or_purged(&self, data_directory: &Path) {
+        self.missing_from(data_directory).assert_none_missing(data_directory);
     }
 
     /// Returns the charges that are neither in the log of a stopped node nor in its purged prefix.
@@ -65,13 +65,13 @@ impl Ledger {
     /// # Panics
     /// Panics if the log cannot be read, or has a different command at a charge's position.
     #[must_use]
-    pub fn lost_by(&self, data_directory: &Path) -> Ledger {
+    pub fn missing_from(&self, data_directory: &Path) -> Ledger {
         let (mut missing, purged) = self.search(data_directory);
         missing.charges.retain(|place, _| purged.get(&place.0).is_none_or(|purged| place.2 > *purged));
         missing
     }
 
-    fn is_empty_for(&self, data_directory: &Path) {
+    fn assert_none_missing(&self, data_directory: &Path) {
         let first = self.charges.iter().next();
         assert!(
             self.is_empty(),

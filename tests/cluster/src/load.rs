@@ -7,7 +7,7 @@ use futures::stream::{self, StreamExt};
 use quorate_client::{Client, Receipt};
 
 /// Deadline of each check. Longer than any failover in these tests, so every check gets a decision.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The results of a batch of checks.
 #[derive(Default)]
@@ -43,7 +43,7 @@ impl Tally {
 pub async fn ask(client: &Client, policy: &str, keys: &[String], each: usize, callers: usize) -> Tally {
     let asked: Vec<String> = (0..each).flat_map(|_| keys.to_vec()).collect();
     let answers = stream::iter(asked).map(|key| async move {
-        let answer = client.check(policy, &key).deadline(PATIENCE).await;
+        let answer = client.check(policy, &key).deadline(TIMEOUT).await;
         (key, answer)
     });
     let fold = |mut tally: Tally, (key, answer): (String, Result<quorate_client::Decision, quorate_client::Error>)| async move {

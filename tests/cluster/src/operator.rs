@@ -17,7 +17,7 @@ pub const FEW_SHARDS: u32 = 3;
 ///
 /// Panics if the cluster is not initialized in time.
 #[expect(clippy::print_stderr, reason = "a failing test must show why initialization failed")]
-pub async fn found(nodes: Vec<String>, shards: Option<u32>) -> Admin {
+pub async fn init_cluster(nodes: Vec<String>, shards: Option<u32>) -> Admin {
     let admin = Admin::new(nodes.clone()).expect("endpoints are addresses").deadline(Duration::from_secs(30));
     let new = NewCluster { nodes, shards, ..NewCluster::default() };
     let made = || async { admin.cluster_init(new.clone()).await.inspect_err(|problem| eprintln!("{problem}")).ok() };

@@ -7,17 +7,17 @@ use std::time::Duration;
 use quorate_client::Client;
 use quorate_client::admin::Admin;
 
-use crate::operator::{apply, found, yearly};
+use crate::operator::{apply, init_cluster, yearly};
 use crate::{Cluster, until};
 
 /// The policy that the canary checks, at a cost of one unit per check.
 pub const POLICY: &str = "canary";
 const LIMIT: u64 = 1_000_000;
 /// Deadline of each check, generous enough for a heavily loaded test machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Sends checks one at a time and asserts that each is granted and charged exactly once.
-pub struct Ordinary {
+pub struct CanaryClient {
     answered: Arc<AtomicU64>,
     over: Arc<AtomicBool>,
     asking: tokio::task::JoinHandle<()>,
@@ -28,20 +28,20 @@ pub struct Ordinary {
 /// # Panics
 ///
 /// Panics if the cluster cannot be initialized.
-pub async fn made(cluster: &Cluster, shards: u32) -> Admin {
-    let admin = found(cluster.endpoints(), Some(shards)).await;
+pub async fn init_for_canary(cluster: &Cluster, shards: u32) -> Admin {
+    let admin = init_cluster(cluster.endpoints(), Some(shards)).await;
     apply(&admin, &yearly(POLICY, LIMIT)).await;
     admin
 }
 
-impl Ordinary {
+impl CanaryClient {
     /// Starts checking `key`, which no other client may use.
     ///
     /// # Panics
     ///
     /// Panics if the cluster is unreachable.
-    pub async fn begin(cluster: &Cluster, key: &'static str) -> Ordinary {
-        let client = Client::builder().endpoints(cluster.endpoints()).connect_timeout(PATIENCE).deadline(PATIENCE);
+    pub async fn start(cluster: &Cluster, key: &'static str) -> CanaryClient {
+        let client = Client::builder().endpoints(cluster.endpoints()).connect_timeout(TIMEOUT).deadline(TIMEOUT);
         let client = client.connect().await.expect("the cluster can be reached");
         let (answered, over) = (Arc::<AtomicU64>::default(), Arc::<AtomicBool>::default());
         let (count, ends) = (Arc::clone(&answered), Arc::clone(&over));
@@ -56,7 +56,7 @@ impl Ordinary {
                 }
             }
         });
-        Ordinary { answered, over, asking }
+        CanaryClient { answered, over, asking }
     }
 
     /// Waits until `more` further checks have been answered.
@@ -64,7 +64,7 @@ impl Ordinary {
     /// # Panics
     ///
     /// Panics if a check fails or gets a wrong decision.
-    pub async fn served(&self, more: u64) {
+    pub async fn wait_for_checks(&self, more: u64) {
         let wanted = self.answered.load(Ordering::Acquire) + more;
         until("canary checks are answered", || async {
             (self.asking.is_finished() || self.answered.load(Ordering::Acquire) >= wanted).then_some(())
@@ -78,10 +78,10 @@ impl Ordinary {
     /// # Panics
     ///
     /// Panics if a check fails, or if `count` keeps changing.
-    pub async fn served_until_still(&self, count: &AtomicU64) {
+    pub async fn wait_until_stalled(&self, count: &AtomicU64) {
         until("the counter stops changing", || async {
             let before = count.load(Ordering::Acquire);
-            self.served(20).await;
+            self.wait_for_checks(20).await;
             (before > 0 && count.load(Ordering::Acquire) == before).then_some(())
         })
         .await;

@@ -15,10 +15,10 @@ use quorate_client::admin::Admin;
 use quorate_client::{Client, ErrorKind, Policy};
 use tokio::time::Instant;
 
-use crate::health::has_recovered;
-use crate::lab::Cut;
-use crate::operator::{apply, found};
-use crate::recorder::Counted;
+use crate::health::wait_for_leaders;
+use crate::lab::Partition;
+use crate::operator::{apply, init_cluster};
+use crate::recorder::TestRecorder;
 use crate::service::{Answer, Load, Pace};
 use crate::{Cluster, until};
 
@@ -49,11 +49,11 @@ share = 0.1
 
 const OPEN_BREAKERS: &str = "quorate_client_breakers_open";
 /// Polling interval for events whose time is measured.
-const GLANCE: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A kind of cluster outage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Away {
+pub enum Outage {
     /// All nodes are killed at once, and later restart from their disks.
     Killed,
     /// All nodes are paused; their connections stay open.
@@ -66,35 +66,35 @@ pub enum Away {
     Slow,
 }
 
-impl Away {
+impl Outage {
     /// All kinds of outage, in the order in which they run.
-    pub const ALL: [Away; 5] = [Away::Killed, Away::Paused, Away::MajorityPaused, Away::CutOff, Away::Slow];
+    pub const ALL: [Outage; 5] = [Outage::Killed, Outage::Paused, Outage::MajorityPaused, Outage::CutOff, Outage::Slow];
 
     /// Returns the outage's label in reports.
     pub fn name(self) -> &'static str {
         match self {
-            Away::Killed => "killed",
-            Away::Paused => "paused",
-            Away::MajorityPaused => "majority paused",
-            Away::CutOff => "partitioned",
-            Away::Slow => "slow",
+            Outage::Killed => "killed",
+            Outage::Paused => "paused",
+            Outage::MajorityPaused => "majority paused",
+            Outage::CutOff => "partitioned",
+            Outage::Slow => "slow",
         }
     }
 
     fn begin(self, cluster: &mut Cluster) {
         match self {
-            Away::Killed => (0..cluster.len()).for_each(|node| cluster.kill(node)),
-            Away::Paused | Away::Slow => (0..cluster.len()).for_each(|node| cluster.pause(node)),
-            Away::MajorityPaused => (1..cluster.len()).for_each(|node| cluster.pause(node)),
-            Away::CutOff => (0..cluster.len()).for_each(|node| cluster.cut(node, Some(Cut::Both))),
+            Outage::Killed => (0..cluster.len()).for_each(|node| cluster.kill(node)),
+            Outage::Paused | Outage::Slow => (0..cluster.len()).for_each(|node| cluster.pause(node)),
+            Outage::MajorityPaused => (1..cluster.len()).for_each(|node| cluster.pause(node)),
+            Outage::CutOff => (0..cluster.len()).for_each(|node| cluster.partition(node, Some(Partition::Both))),
         }
     }
 
     fn end(self, cluster: &mut Cluster) {
         match self {
-            Away::Killed => (0..cluster.len()).for_each(|node| cluster.restart(node)),
-            Away::CutOff => (0..cluster.len()).for_each(|node| cluster.cut(node, None)),
-            Away::Paused | Away::MajorityPaused | Away::Slow => {
+            Outage::Killed => (0..cluster.len()).for_each(|node| cluster.restart(node)),
+            Outage::CutOff => (0..cluster.len()).for_each(|node| cluster.partition(node, None)),
+            Outage::Paused | Outage::MajorityPaused | Outage::Slow => {
                 (0..cluster.len()).for_each(|node| cluster.resume(node));
             }
         }
@@ -103,7 +103,7 @@ impl Away {
 
 /// The parameters of a run.
 #[derive(Clone, Copy, Debug)]
-pub struct Form {
+pub struct RunConfig {
     /// Number of shards, or `None` for the default.
     pub shards: Option<u32>,
     /// Request rate and number of keys.
@@ -118,7 +118,7 @@ pub struct Form {
 #[derive(Clone, Debug)]
 pub struct Phase {
     /// The outage during this phase, or `None` in a healthy or recovery phase.
-    pub away: Option<Away>,
+    pub outage: Option<Outage>,
     /// Start of the phase: just before the outage was injected, or just after it was removed.
     pub began: Instant,
     /// Time at which the circuit breakers of all shards in use were open, if that happened in this phase.
@@ -151,31 +151,31 @@ impl Run {
     /// # Panics
     ///
     /// Panics if the cluster cannot be initialized, or if a phase does not end in time.
-    pub async fn of(form: Form) -> Run {
-        let counted = Counted::here();
-        let mut cluster = Cluster::linked(3).await.started();
-        let admin = found(cluster.endpoints(), form.shards).await;
+    pub async fn of(config: RunConfig) -> Run {
+        let counted = TestRecorder::here();
+        let mut cluster = Cluster::proxied(3).await.started();
+        let admin = init_cluster(cluster.endpoints(), config.shards).await;
         let policies = apply(&admin, POLICY_FILE).await;
-        let client = Client::builder().endpoints(cluster.endpoints()).deadline(form.deadline);
+        let client = Client::builder().endpoints(cluster.endpoints()).deadline(config.deadline);
         let client = client.connect().await.expect("the cluster can be reached");
         until("the client knows the policies", || async {
             (client.policies().policies.len() == POLICIES.len()).then_some(())
         })
         .await;
 
-        let begun = Instant::now();
-        let load = Load::begin(&client, &POLICIES, form.pace).expect("the header name is valid");
-        let mut run = Stretches { form, load: &load, counted, phases: Vec::new(), shards: 0 };
-        run.well().await;
-        for away in Away::ALL {
-            run.away(away, &mut cluster).await;
-            run.back(away, &mut cluster, &admin).await;
+        let started = Instant::now();
+        let load = Load::begin(&client, &POLICIES, config.pace).expect("the header name is valid");
+        let mut run = RunState { config, load: &load, counted, phases: Vec::new(), shards: 0 };
+        run.healthy().await;
+        for outage in Outage::ALL {
+            run.outage(outage, &mut cluster).await;
+            run.recover(outage, &mut cluster, &admin).await;
         }
         let phases = run.phases;
         let (mut answers, served) = load.end().await;
-        let took = begun.elapsed();
+        let took = started.elapsed();
         for answer in &mut answers {
-            let next = phases.get(answer.phase + 1).filter(|next| next.away.is_some());
+            let next = phases.get(answer.phase + 1).filter(|next| next.outage.is_some());
             answer.phase += usize::from(next.is_some_and(|next| answer.at() >= next.began));
         }
         // A busy machine may have tripped a breaker again; it closes without further requests.
@@ -191,46 +191,46 @@ impl Run {
 }
 
 /// The state of a run in progress.
-struct Stretches<'a> {
-    form: Form,
+struct RunState<'a> {
+    config: RunConfig,
     load: &'a Load,
-    counted: &'static Counted,
+    counted: &'static TestRecorder,
     phases: Vec<Phase>,
     /// Number of shards that hold the checked keys. The client has one circuit breaker per shard.
     shards: usize,
 }
 
-impl Stretches<'_> {
-    fn enter(&mut self, away: Option<Away>) {
+impl RunState<'_> {
+    fn enter(&mut self, outage: Option<Outage>) {
         self.load.phase(self.phases.len());
-        self.phases.push(Phase { away, began: Instant::now(), all_open: None, recovered: None });
+        self.phases.push(Phase { outage, began: Instant::now(), all_open: None, recovered: None });
     }
 
     fn last(&mut self) -> &mut Phase {
         self.phases.last_mut().expect("a phase was entered")
     }
 
-    async fn well(&mut self) {
+    async fn healthy(&mut self) {
         self.enter(None);
         until("the cluster answers every key", || async {
-            self.every_key(self.form.times, Answer::is_of_cluster).then_some(())
+            self.every_key(self.config.times, Answer::is_from_cluster).then_some(())
         })
         .await;
-        self.shards = self.load.look(|answers| {
-            let shards = answers.iter().filter(|answer| answer.is_of_cluster()).filter_map(Answer::decided);
+        self.shards = self.load.inspect(|answers| {
+            let shards = answers.iter().filter(|answer| answer.is_from_cluster()).filter_map(Answer::decided);
             shards.map(|decided| decided.receipt.shard).collect::<BTreeSet<_>>().len()
         });
     }
 
-    async fn away(&mut self, away: Away, cluster: &mut Cluster) {
-        self.enter(Some(away));
-        away.begin(cluster);
+    async fn outage(&mut self, outage: Outage, cluster: &mut Cluster) {
+        self.enter(Some(outage));
+        outage.begin(cluster);
         let this = &*self;
-        let enough = || this.every_key(this.form.times, Answer::is_without_cluster);
-        let lasts = async {
+        let enough = || this.every_key(this.config.times, Answer::is_without_cluster);
+        let fault_duration = async {
             until("every key is answered without the cluster", || async {
-                if away == Away::Slow {
-                    slowly(cluster, this.form.deadline).await;
+                if outage == Outage::Slow {
+                    slowly(cluster, this.config.deadline).await;
                 }
                 enough().then_some(())
             })
@@ -238,7 +238,7 @@ impl Stretches<'_> {
         };
         let mut all_open = None;
         tokio::select! {
-            () = lasts => {}
+            () = fault_duration => {}
             () = async {
                 all_open = Some(this.all_open().await);
                 std::future::pending().await
@@ -247,15 +247,15 @@ impl Stretches<'_> {
         self.last().all_open = all_open;
     }
 
-    async fn back(&mut self, away: Away, cluster: &mut Cluster, admin: &Admin) {
-        away.end(cluster);
+    async fn recover(&mut self, outage: Outage, cluster: &mut Cluster, admin: &Admin) {
+        outage.end(cluster);
         self.enter(None);
         let recovered = async {
-            has_recovered(admin).await;
+            wait_for_leaders(admin).await;
             Instant::now()
         };
         let answered = until("the cluster answers every key again, and no breaker is open", || async {
-            let answered = self.every_key(1, Answer::is_of_cluster);
+            let answered = self.every_key(1, Answer::is_from_cluster);
             (answered && self.counted.level(OPEN_BREAKERS) == 0.0).then_some(())
         });
         let (recovered, ()) = tokio::join!(recovered, answered);
@@ -265,19 +265,19 @@ impl Stretches<'_> {
     /// Returns true if every key of every policy has at least `times` answers in this phase that match `sort`.
     fn every_key(&self, times: usize, sort: impl Fn(&Answer) -> bool) -> bool {
         let phase = self.phases.len() - 1;
-        self.load.look(|answers| {
+        self.load.inspect(|answers| {
             let mut counts = BTreeMap::<(usize, usize), usize>::new();
             for answer in answers.iter().filter(|answer| answer.phase == phase && sort(answer)) {
                 *counts.entry((answer.policy, answer.key)).or_default() += 1;
             }
-            counts.len() == POLICIES.len() * self.form.pace.keys && counts.values().all(|count| *count >= times)
+            counts.len() == POLICIES.len() * self.config.pace.keys && counts.values().all(|count| *count >= times)
         })
     }
 
     /// Waits until the circuit breakers of all shards in use are open, and returns that time.
     async fn all_open(&self) -> Instant {
         while self.counted.level(OPEN_BREAKERS) < self.shards as f64 {
-            tokio::time::sleep(GLANCE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Instant::now()
     }
@@ -307,7 +307,7 @@ pub struct Counts {
 impl Counts {
     /// Returns the metrics that the client recorded.
     pub fn counted() -> Counts {
-        let of = |name: &str| Counted::here().of(&format!("quorate_client_{name}"));
+        let of = |name: &str| TestRecorder::here().of(&format!("quorate_client_{name}"));
         Counts {
             decisions: of("decisions_total"),
             errors: of("errors_total"),
@@ -329,7 +329,7 @@ impl Counts {
         let policy = POLICIES[answer.policy];
         let one_more = |counts: &mut BTreeMap<String, u64>, labels: String| *counts.entry(labels).or_default() += 1;
         match &answer.said {
-            crate::service::Said::Decided(decided) => {
+            crate::service::CheckResult::Decided(decided) => {
                 let (by, outcome) = (decided.decided_by, if decided.allowed { "allowed" } else { "denied" });
                 one_more(&mut self.decisions, format!("by={by} outcome={outcome} policy={policy}"));
                 one_more(&mut self.checks, format!("by={by}"));
@@ -338,8 +338,8 @@ impl Counts {
                     one_more(&mut self.degraded, format!("by={by} policy={policy} reason={reason}"));
                 }
             }
-            crate::service::Said::Nothing(kind) => self.add_error(policy, *kind),
-            crate::service::Said::Unmarked => {}
+            crate::service::CheckResult::Nothing(kind) => self.add_error(policy, *kind),
+            crate::service::CheckResult::Unmarked => {}
         }
     }
 

@@ -10,7 +10,7 @@ use metrics::{Counter, Gauge, Histogram, HistogramFn, Key, KeyName, Metadata, Re
 
 /// All recorded values, keyed by `name label=value label=value` with the labels sorted.
 #[derive(Clone, Debug, Default)]
-pub struct Counted {
+pub struct TestRecorder {
     all: Arc<Mutex<BTreeMap<String, Arc<AtomicU64>>>>,
 }
 
@@ -18,16 +18,16 @@ pub struct Counted {
 #[derive(Debug)]
 struct Times(Arc<AtomicU64>);
 
-impl Counted {
+impl TestRecorder {
     /// Returns the process's recorder, installing it on first use.
     ///
     /// # Panics
     ///
     /// Panics if another recorder is already installed.
-    pub fn here() -> &'static Counted {
-        static HERE: OnceLock<Counted> = OnceLock::new();
+    pub fn here() -> &'static TestRecorder {
+        static HERE: OnceLock<TestRecorder> = OnceLock::new();
         HERE.get_or_init(|| {
-            let counted = Counted::default();
+            let counted = TestRecorder::default();
             metrics::set_global_recorder(counted.clone()).expect("no other recorder is installed");
             counted
         })
@@ -60,7 +60,7 @@ impl Counted {
     }
 }
 
-impl Recorder for Counted {
+impl Recorder for TestRecorder {
     fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
 
     fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}

@@ -23,7 +23,7 @@ const KEY: &str = "x-user";
 
 /// The rate-limit result that the layer attached to a response.
 #[derive(Clone, Debug)]
-pub enum Said {
+pub enum CheckResult {
     /// The layer got a decision.
     Decided(Decided),
     /// The layer got no decision, because of an error of this kind.
@@ -48,11 +48,11 @@ pub struct Answer {
     /// HTTP status of the response.
     pub status: StatusCode,
     /// True if the response has rate-limit headers.
-    pub tells_limit: bool,
+    pub has_limit_headers: bool,
     /// True if the response has a `Retry-After` header.
-    pub tells_wait: bool,
+    pub has_retry_after: bool,
     /// The rate-limit result attached to the response.
-    pub said: Said,
+    pub said: CheckResult,
 }
 
 impl Answer {
@@ -64,13 +64,13 @@ impl Answer {
     /// Returns the rate-limit decision, if there was one.
     pub fn decided(&self) -> Option<&Decided> {
         match &self.said {
-            Said::Decided(decided) => Some(decided),
+            CheckResult::Decided(decided) => Some(decided),
             _ => None,
         }
     }
 
     /// Returns true if the cluster decided this request, as opposed to a fallback or the denial cache.
-    pub fn is_of_cluster(&self) -> bool {
+    pub fn is_from_cluster(&self) -> bool {
         self.decided().is_some_and(|decided| decided.decided_by == DecidedBy::Cluster && !decided.remembered)
     }
 
@@ -112,7 +112,7 @@ impl Load {
     /// # Errors
     ///
     /// Fails only if the name of the key header is invalid.
-    pub fn begin(client: &Client, policies: &[&str], pace: Pace) -> Result<Load, IdentityError> {
+    pub fn start(client: &Client, policies: &[&str], pace: Pace) -> Result<Load, IdentityError> {
         let shared = Arc::new(Shared::default());
         let protect = |policy: &&str| protected(client, policy, &shared);
         let services = policies.iter().map(protect).collect::<Result<Vec<_>, _>>()?;
@@ -126,8 +126,8 @@ impl Load {
     }
 
     /// Calls `inspect` with the requests completed so far.
-    pub fn look<T>(&self, look: impl FnOnce(&[Answer]) -> T) -> T {
-        look(&self.shared.lock())
+    pub fn inspect<T>(&self, inspect: impl FnOnce(&[Answer]) -> T) -> T {
+        inspect(&self.shared.lock())
     }
 
     /// Stops the load and waits for the requests in flight. Returns all completed requests, and how many of them
@@ -170,20 +170,20 @@ fn protected(client: &Client, policy: &str, shared: &Arc<Shared>) -> Result<Prot
 }
 
 async fn drive(services: Vec<Protected>, pace: Pace, shared: Arc<Shared>) {
-    let (begun, mut made, mut under_way) = (Instant::now(), 0, JoinSet::new());
+    let (started, mut made, mut in_flight) = (Instant::now(), 0, JoinSet::new());
     while !shared.over.load(Ordering::Acquire) {
-        let due = begun.elapsed().as_micros() * u128::from(pace.rate) / 1_000_000;
+        let due = started.elapsed().as_micros() * u128::from(pace.rate) / 1_000_000;
         while (made as u128) < due {
             let (policy, key) = (made % services.len(), made / services.len() % pace.keys);
             made += 1;
-            under_way.spawn(ask(services[policy].clone(), (policy, key), Instant::now(), Arc::clone(&shared)));
+            in_flight.spawn(ask(services[policy].clone(), (policy, key), Instant::now(), Arc::clone(&shared)));
         }
-        while let Some(ended) = under_way.try_join_next() {
+        while let Some(ended) = in_flight.try_join_next() {
             ended.expect("no request panics");
         }
         tokio::time::sleep(TICK).await;
     }
-    while let Some(ended) = under_way.join_next().await {
+    while let Some(ended) = in_flight.join_next().await {
         ended.expect("no request panics");
     }
 }
@@ -197,14 +197,14 @@ async fn ask(service: Protected, (policy, key): (usize, usize), asked: Instant, 
     };
     let (decided, error) = (response.extensions().get::<Decided>(), response.extensions().get::<ErrorKind>());
     let said = match (decided, error) {
-        (Some(decided), None) => Said::Decided(decided.clone()),
-        (None, Some(kind)) => Said::Nothing(*kind),
-        _ => Said::Unmarked,
+        (Some(decided), None) => CheckResult::Decided(decided.clone()),
+        (None, Some(kind)) => CheckResult::Nothing(*kind),
+        _ => CheckResult::Unmarked,
     };
-    let tells_limit = response.headers().keys().any(|name| name.as_str().contains("ratelimit"));
-    let tells_wait = response.headers().contains_key(http::header::RETRY_AFTER);
+    let has_limit_headers = response.headers().keys().any(|name| name.as_str().contains("ratelimit"));
+    let has_retry_after = response.headers().contains_key(http::header::RETRY_AFTER);
     let (status, took) = (response.status(), asked.elapsed());
-    shared.lock().push(Answer { policy, key, phase, asked, took, status, tells_limit, tells_wait, said });
+    shared.lock().push(Answer { policy, key, phase, asked, took, status, has_limit_headers, has_retry_after, said });
 }
 
 /// Returns the text of the key with index `key`.

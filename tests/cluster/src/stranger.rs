@@ -31,25 +31,25 @@ pub async fn dial(endpoint: &str, from: Ipv4Addr) -> io::Result<TcpStream> {
 }
 
 /// A connection that follows HTTP/2, but leaves gRPC framing and flow control to the test.
-pub struct Stranger {
+pub struct RawH2Client {
     requests: SendRequest<Bytes>,
     driver: tokio::task::JoinHandle<()>,
 }
 
-impl Stranger {
+impl RawH2Client {
     /// Connects to a node. `window` is the initial flow-control window of each response, in bytes.
     ///
     /// # Errors
     ///
     /// Returns an error if the connection or the handshake fails.
-    pub async fn connect(endpoint: &str, from: Ipv4Addr, window: u32) -> Result<Stranger, h2::Error> {
+    pub async fn connect(endpoint: &str, from: Ipv4Addr, window: u32) -> Result<RawH2Client, h2::Error> {
         let stream = dial(endpoint, from).await.map_err(|_| h2::Error::from(Reason::CONNECT_ERROR))?;
         let (requests, connection) = h2::client::Builder::new().initial_window_size(window).handshake(stream).await?;
         let driver = tokio::spawn(async move {
             // A connection error also surfaces on the streams, so it can be ignored here.
             let _ = connection.await;
         });
-        Ok(Stranger { requests, driver })
+        Ok(RawH2Client { requests, driver })
     }
 
     /// Starts a call of `method` with extra `headers`. The caller sends the request messages.
@@ -94,7 +94,7 @@ impl Stranger {
     }
 }
 
-impl Drop for Stranger {
+impl Drop for RawH2Client {
     fn drop(&mut self) {
         self.driver.abort();
     }
@@ -108,11 +108,11 @@ impl Drop for Stranger {
 pub async fn send(stream: &mut SendStream<Bytes>, mut bytes: Bytes, ends: bool) -> Result<(), h2::Error> {
     while !bytes.is_empty() {
         stream.reserve_capacity(bytes.len());
-        let room = match futures::future::poll_fn(|context| stream.poll_capacity(context)).await {
-            Some(room) => room?,
+        let capacity = match futures::future::poll_fn(|context| stream.poll_capacity(context)).await {
+            Some(capacity) => capacity?,
             None => return Err(Reason::STREAM_CLOSED.into()),
         };
-        let piece = bytes.split_to(room.min(bytes.len()));
+        let piece = bytes.split_to(capacity.min(bytes.len()));
         stream.send_data(piece, ends && bytes.is_empty())?;
     }
     Ok(())

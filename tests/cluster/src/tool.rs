@@ -7,7 +7,7 @@ use crate::command;
 
 /// The result of a finished program.
 #[derive(Debug)]
-pub struct Ended {
+pub struct ProgramOutput {
     /// Exit code, or -1 if a signal killed the program.
     pub code: i32,
     /// Standard output.
@@ -16,7 +16,7 @@ pub struct Ended {
     pub stderr: String,
 }
 
-impl Ended {
+impl ProgramOutput {
     /// Parses standard output as JSON.
     ///
     /// # Panics
@@ -28,7 +28,7 @@ impl Ended {
 }
 
 /// Runs `program` to completion, without inherited `QUORATE_*` environment variables.
-pub fn run<A: AsRef<OsStr>>(program: &str, arguments: impl IntoIterator<Item = A>) -> Ended {
+pub fn run<A: AsRef<OsStr>>(program: &str, arguments: impl IntoIterator<Item = A>) -> ProgramOutput {
     end(command(program).args(arguments))
 }
 
@@ -37,9 +37,9 @@ pub fn run<A: AsRef<OsStr>>(program: &str, arguments: impl IntoIterator<Item = A
 /// # Panics
 ///
 /// Panics if the command cannot be started.
-pub fn end(command: &mut Command) -> Ended {
+pub fn end(command: &mut Command) -> ProgramOutput {
     let output = command.stdin(Stdio::null()).output().expect("a program that was built can be run");
-    Ended {
+    ProgramOutput {
         code: output.status.code().unwrap_or(-1),
         stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
         stderr: String::from_utf8_lossy(&output.stderr).into_owned(),

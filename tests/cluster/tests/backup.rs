@@ -11,15 +11,15 @@ use std::time::Duration;
 use quorate_client::Client;
 use quorate_client::admin::Admin;
 use quorate_tests::health::{agree, spread};
-use quorate_tests::operator::{apply, found};
-use quorate_tests::tool::{Ended, end, run};
+use quorate_tests::operator::{apply, init_cluster};
+use quorate_tests::tool::{ProgramOutput, end, run};
 use quorate_tests::{Cluster, command, until};
 use rustix::process::{Pid, Signal};
 
 const LIMIT: u64 = 500;
 const KEYS: usize = 60;
 const POLICY: &str = "[[policy]]\nname = \"drip\"\nalgorithm = \"token_bucket\"\ncapacity = 500\nrefill = \"1/366d\"\n";
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn keys() -> Vec<String> {
     (0..KEYS).map(|number| format!("key-{number}")).collect()
@@ -27,24 +27,24 @@ fn keys() -> Vec<String> {
 
 async fn cluster() -> (Cluster, Admin, Client) {
     let cluster = Cluster::start(3);
-    let admin = found(cluster.endpoints(), None).await;
+    let admin = init_cluster(cluster.endpoints(), None).await;
     apply(&admin, POLICY).await;
     let client = connect(&cluster).await;
     (cluster, admin, client)
 }
 
 async fn connect(cluster: &Cluster) -> Client {
-    let builder = Client::builder().endpoints(cluster.endpoints()).connect_timeout(PATIENCE).deadline(PATIENCE);
+    let builder = Client::builder().endpoints(cluster.endpoints()).connect_timeout(TIMEOUT).deadline(TIMEOUT);
     builder.connect().await.expect("the cluster can be reached")
 }
 
-fn quorate(cluster: &Cluster, arguments: &[&str]) -> Ended {
+fn quorate(cluster: &Cluster, arguments: &[&str]) -> ProgramOutput {
     let endpoints = cluster.endpoints().join(",");
     run("quorate", ["--endpoints", endpoints.as_str()].iter().chain(arguments))
 }
 
 /// Restores the backup `file` into a node's data directory, passing the file as a relative path.
-fn restore(cluster: &Cluster, node: usize, file: &Path, token: &str) -> Ended {
+fn restore(cluster: &Cluster, node: usize, file: &Path, token: &str) -> ProgramOutput {
     let endpoints = cluster.endpoints();
     let mut restore = command("quorated");
     restore.current_dir(file.parent().expect("the backup has a parent directory"));

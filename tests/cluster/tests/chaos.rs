@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
 use quorate_client::Client;
-use quorate_tests::chaos::{Event, Ground};
-use quorate_tests::draw::Draw;
-use quorate_tests::health::{agree, has_recovered};
+use quorate_tests::chaos::{Environment, Scenario};
+use quorate_tests::draw::SeededRng;
+use quorate_tests::health::{agree, wait_for_leaders};
 use quorate_tests::ledger::Ledger;
-use quorate_tests::operator::{apply, found, yearly};
+use quorate_tests::operator::{apply, init_cluster, yearly};
 use quorate_tests::{Cluster, until};
 
 const SEED: u64 = 1;
@@ -23,11 +23,11 @@ const KEYS: usize = 1_000;
 /// Number of checks that the policy grants per key.
 const LIMIT: u64 = 25;
 const CLIENTS: usize = 8;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The results that one client received.
 #[derive(Default)]
-struct Told {
+struct ClientResults {
     granted: Vec<((u32, u64, u64, u32), usize)>,
     asked: BTreeMap<usize, u64>,
     failed: Vec<String>,
@@ -39,8 +39,8 @@ fn name(key: usize) -> String {
 
 /// Checks all keys in rounds, until `over` is set and the clients together have checked each key more often than its
 /// limit.
-async fn ask(client: Client, first: usize, over: &AtomicBool, answered: &AtomicU64) -> Told {
-    let mut told = Told::default();
+async fn ask(client: Client, first: usize, over: &AtomicBool, answered: &AtomicU64) -> ClientResults {
+    let mut result = ClientResults::default();
     let rounds = LIMIT / CLIENTS as u64 + 2;
     let mut round = 0;
     while round < rounds || !over.load(Ordering::Relaxed) {
@@ -48,30 +48,30 @@ async fn ask(client: Client, first: usize, over: &AtomicBool, answered: &AtomicU
         let keys = (0..KEYS).map(|key| (key + first) % KEYS);
         let answers = stream::iter(keys).map(|key| {
             let client = &client;
-            async move { (key, client.check("yearly", name(key)).deadline(PATIENCE).await) }
+            async move { (key, client.check("yearly", name(key)).deadline(TIMEOUT).await) }
         });
         let mut answers = answers.buffer_unordered(32);
         while let Some((key, answer)) = answers.next().await {
             answered.fetch_add(1, Ordering::Relaxed);
-            *told.asked.entry(key).or_default() += 1;
+            *result.asked.entry(key).or_default() += 1;
             match answer {
                 Ok(decision) if decision.allowed => {
                     let receipt = decision.receipt;
-                    told.granted.push(((receipt.shard.0, receipt.term.0, receipt.index.0, receipt.place), key));
+                    result.granted.push(((receipt.shard.0, receipt.term.0, receipt.index.0, receipt.place), key));
                 }
                 Ok(_) => {}
-                Err(error) => told.failed.push(format!("{}: {error}", name(key))),
+                Err(error) => result.failed.push(format!("{}: {error}", name(key))),
             }
         }
     }
-    told
+    result
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repeated_kills_neither_lose_nor_duplicate_charges() {
-    let mut draw = Draw(SEED);
+    let mut draw = SeededRng(SEED);
     let mut cluster = Cluster::start(3);
-    let admin = found(cluster.endpoints(), None).await;
+    let admin = init_cluster(cluster.endpoints(), None).await;
     apply(&admin, &yearly("yearly", LIMIT)).await;
 
     let (over, answered) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
@@ -93,23 +93,23 @@ async fn repeated_kills_neither_lose_nor_duplicate_charges() {
         cluster.kill(victim);
         more(answered.load(Ordering::Relaxed) + draw.below(2_000)).await;
         cluster.restart(victim);
-        has_recovered(&admin).await;
+        wait_for_leaders(&admin).await;
     }
     (0..3).for_each(|node| cluster.kill(node));
     (0..3).for_each(|node| cluster.restart(node));
-    has_recovered(&admin).await;
+    wait_for_leaders(&admin).await;
     over.store(true, Ordering::Relaxed);
 
     let (mut ledger, mut granted, mut asked) =
         (Ledger::default(), BTreeMap::<usize, u64>::new(), BTreeMap::<usize, u64>::new());
-    while let Some(told) = clients.join_next().await {
-        let told = told.expect("a client does not panic");
-        assert!(told.failed.is_empty(), "{} without a decision: {:?}", told.failed.len(), told.failed.first());
-        for (place, key) in told.granted {
+    while let Some(result) = clients.join_next().await {
+        let result = result.expect("a client does not panic");
+        assert!(result.failed.is_empty(), "{} without a decision: {:?}", result.failed.len(), result.failed.first());
+        for (place, key) in result.granted {
             ledger.add(place, name(key));
             *granted.entry(key).or_default() += 1;
         }
-        for (key, count) in told.asked {
+        for (key, count) in result.asked {
             *asked.entry(key).or_default() += count;
         }
     }
@@ -120,26 +120,26 @@ async fn repeated_kills_neither_lose_nor_duplicate_charges() {
     agree(&admin).await;
     for node in 0..3 {
         assert!(cluster.stop(node), "the node did not shut down cleanly");
-        ledger.is_in_log_of(&cluster.data_directory(node));
+        ledger.assert_in_log(&cluster.data_directory(node));
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn limits_hold_when_packets_from_the_leader_are_dropped() {
-    Event::MuteLeader.happen(Ground::Here, SEED).await;
+    Scenario::LeaderOutboundDropped.run(Environment::Loopback, SEED).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn limits_hold_when_packets_to_the_leader_are_dropped() {
-    Event::DeafLeader.happen(Ground::Here, SEED).await;
+    Scenario::LeaderInboundDropped.run(Environment::Loopback, SEED).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn limits_hold_when_fsync_fails() {
-    Event::FailingSync.happen(Ground::Here, SEED).await;
+    Scenario::FailingSync.run(Environment::Loopback, SEED).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn limits_hold_when_the_leaders_clock_jumps() {
-    Event::ClockOfLeader.happen(Ground::Here, SEED).await;
+    Scenario::ClockOfLeader.run(Environment::Loopback, SEED).await;
 }

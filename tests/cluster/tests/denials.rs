@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_client::admin::ClusterStatus;
 use quorate_client::{Client, limit};
-use quorate_tests::operator::{apply, found, yearly};
+use quorate_tests::operator::{apply, init_cluster, yearly};
 use quorate_tests::{Cluster, until};
 
 /// Returns the applied index of each replica of the only shard.
@@ -15,7 +15,7 @@ fn applied(status: &ClusterStatus) -> Vec<quorate_client::Index> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn flood_of_denials_writes_nothing_to_the_log() {
     let cluster = Cluster::start(3);
-    let admin = found(cluster.endpoints(), Some(1)).await;
+    let admin = init_cluster(cluster.endpoints(), Some(1)).await;
     apply(&admin, &yearly("yearly", 10)).await;
     let client = Client::builder()
         .endpoints(cluster.endpoints())

@@ -51,9 +51,9 @@ window = "366d"
 /// Request line and headers of a completion request to the LLM gateway example.
 const COMPLETE: &str = "POST /v1/complete HTTP/1.1\r\nx-tenant: acme\r\ncontent-type: application/json";
 /// The interim response of a service that is waiting for the request body.
-const GO_ON: &str = "HTTP/1.1 100 Continue\r\n\r\n";
+const CONTINUE: &str = "HTTP/1.1 100 Continue\r\n\r\n";
 /// Check deadline of the examples, generous enough for a heavily loaded test machine.
-const PATIENCE_MS: &str = "60000";
+const TIMEOUT_MS: &str = "60000";
 /// Shutdown grace period. Longer than a test waits, so a service that only exits when it expires fails the test.
 const GRACE_MS: &str = "600000";
 
@@ -76,7 +76,7 @@ impl Service {
         let mut process = command(example)
             .env("QUORATE_ENDPOINTS", endpoints)
             .env("LISTEN", listen)
-            .env("DEADLINE_MS", PATIENCE_MS)
+            .env("DEADLINE_MS", TIMEOUT_MS)
             .env("GRACE_MS", grace)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
@@ -117,13 +117,13 @@ impl Service {
     /// Sends the LLM gateway a request without its body, and returns once the gateway is waiting for the body.
     async fn begin_to_complete(&self, length: usize) -> TcpStream {
         let mut stream = self.begin(&format!("{COMPLETE}\r\nexpect: 100-continue"), length, "").await;
-        let mut told = [0; GO_ON.len()];
-        stream.read_exact(&mut told).await.unwrap();
-        assert_eq!(String::from_utf8_lossy(&told), GO_ON);
+        let mut result = [0; CONTINUE.len()];
+        stream.read_exact(&mut result).await.unwrap();
+        assert_eq!(String::from_utf8_lossy(&result), CONTINUE);
         stream
     }
 
-    fn tell_to_stop(&self) {
+    fn send_sigterm(&self) {
         kill_process(Pid::from_child(&self.process), Signal::TERM).unwrap();
     }
 
@@ -263,14 +263,14 @@ async fn each_example_runs_with_its_bundled_policies() {
     let asks =
         ["bench", "--url", &url, "-H", "X-Api-Key: key-alice", "--callers", "1", "--duration", "5s", "-o", "json"];
     let waits = until("the benchmark has retried after a denial", || async {
-        let mut told = dev.quorate(&asks).json();
-        (told["on_time"]["granted"] != 0 || told["on_time"]["refused"] != 0).then(|| told["on_time"].take())
+        let mut result = dev.quorate(&asks).json();
+        (result["on_time"]["granted"] != 0 || result["on_time"]["refused"] != 0).then(|| result["on_time"].take())
     })
     .await;
     assert!(waits["refused"] == 0, "{waits}");
 
     for service in [quotes, gateway, api] {
-        service.tell_to_stop();
+        service.send_sigterm();
         assert!(service.ended().await);
     }
 }
@@ -285,7 +285,7 @@ async fn examples_finish_in_flight_work_on_shutdown() {
     assert_eq!(gateway.complete("Tell me about quotas").await.0, 200);
     let prompt = json!({ "prompt": "Tell me more", "max_tokens": 4000 }).to_string();
     let mut request = gateway.begin_to_complete(prompt.len()).await;
-    gateway.tell_to_stop();
+    gateway.send_sigterm();
     until("the gateway stops accepting connections", || async { TcpStream::connect(&gateway.address).await.err() })
         .await;
     request.write_all(prompt.as_bytes()).await.unwrap();
@@ -301,7 +301,7 @@ async fn examples_finish_in_flight_work_on_shutdown() {
     // A caller that never sends its body cannot delay shutdown beyond the grace period.
     let gateway = Service::start_with("llm-gateway", &endpoints, "127.0.0.1:0", "0");
     let _request = gateway.begin_to_complete(prompt.len()).await;
-    gateway.tell_to_stop();
+    gateway.send_sigterm();
     assert!(gateway.ended().await);
 
     let mut crew = command("paced-worker")
@@ -317,11 +317,11 @@ async fn examples_finish_in_flight_work_on_shutdown() {
     assert!(lines.any(|line| is_call(&line)));
     kill_process(Pid::from_child(&crew), Signal::TERM).unwrap();
     let rest: Vec<_> = lines.collect();
-    let begun = 1 + rest.iter().filter(|line| is_call(line)).count();
-    assert!(begun < 300, "the worker ran all its jobs instead of stopping");
+    let started = 1 + rest.iter().filter(|line| is_call(line)).count();
+    assert!(started < 300, "the worker ran all its jobs instead of stopping");
     assert!(
-        rest.iter().any(|line| line.starts_with(&format!("{begun} calls in"))),
-        "{begun} calls were started: {rest:?}"
+        rest.iter().any(|line| line.starts_with(&format!("{started} calls in"))),
+        "{started} calls were started: {rest:?}"
     );
     assert!(crew.wait().unwrap().success());
 }

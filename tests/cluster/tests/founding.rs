@@ -76,7 +76,7 @@ async fn node_with_a_wiped_directory_cannot_rejoin_under_its_old_id() {
 /// Idle connections must neither hold connection slots for long nor use up the file descriptors that the log needs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_connections_do_not_stop_a_node() {
-    const PLACES: usize = 64;
+    const SLOTS: usize = 64;
     let cluster = Cluster::start_with(1, &["--connections", "64"]);
     listening(&cluster).await;
     until("the cluster is initialized", || async { init_at(&cluster, 0).await.ok() }).await;
@@ -86,7 +86,7 @@ async fn idle_connections_do_not_stop_a_node() {
     let served = || async { client.check("no-such-policy", "key").await.err().map(|error| error.kind()) };
 
     let mut silent = Vec::new();
-    for _ in 0..2 * PLACES {
+    for _ in 0..2 * SLOTS {
         silent.push(TcpStream::connect(&endpoints[0]).await.expect("the system accepts"));
     }
     assert_eq!(served().await, Some(ErrorKind::UnknownPolicy), "an existing client must still be served");

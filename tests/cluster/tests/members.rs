@@ -10,7 +10,7 @@ use quorate_client::admin::{Admin, NodeRemoval};
 use quorate_core::NodeId;
 use quorate_tests::health::{agree, member, spread};
 use quorate_tests::load::{Tally, ask};
-use quorate_tests::operator::{apply, found, yearly};
+use quorate_tests::operator::{apply, init_cluster, yearly};
 use quorate_tests::{Cluster, until};
 
 const KEYS: usize = 500;
@@ -26,7 +26,7 @@ async fn cluster_grows_replaces_a_dead_node_and_shrinks_under_load() {
     (0..3).for_each(|node| cluster.restart(node));
     let first = cluster.endpoints()[..3].to_vec();
     let admin = Admin::new(cluster.endpoints()).expect("endpoints are addresses").deadline(Duration::from_secs(30));
-    apply(&found(first.clone(), Some(6)).await, &yearly("yearly", LIMIT)).await;
+    apply(&init_cluster(first.clone(), Some(6)).await, &yearly("yearly", LIMIT)).await;
 
     let client = Client::builder().endpoints(cluster.endpoints()).connect().await.expect("the cluster is reached");
     let keys: Vec<String> = (0..KEYS).map(|key| format!("key-{key}")).collect();

@@ -4,8 +4,8 @@ use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
 use quorate_client::Client;
-use quorate_tests::frail::Trouble;
-use quorate_tests::operator::{apply, found, yearly};
+use quorate_tests::frail::Fault;
+use quorate_tests::operator::{apply, init_cluster, yearly};
 use quorate_tests::tool::run;
 use quorate_tests::{Cluster, until};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -28,7 +28,7 @@ async fn scrape(address: SocketAddr) -> Option<String> {
     answer.ends_with("\n# EOF\n").then_some(answer)
 }
 
-async fn is_told(address: SocketAddr, line: &str) {
+async fn wait_for_metric(address: SocketAddr, line: &str) {
     until(line, || async { scrape(address).await?.lines().any(|said| said == line).then_some(()) }).await;
 }
 
@@ -36,8 +36,8 @@ async fn is_told(address: SocketAddr, line: &str) {
 async fn node_reports_decisions_per_policy() {
     let (cluster, address) = planned();
     let cluster = cluster.started();
-    is_told(address, "quorate_member 0").await;
-    let admin = found(cluster.endpoints(), Some(2)).await;
+    wait_for_metric(address, "quorate_member 0").await;
+    let admin = init_cluster(cluster.endpoints(), Some(2)).await;
     apply(&admin, &["yearly", "short-lived"].map(|name| yearly(name, 1)).concat()).await;
     let builder = Client::builder().endpoints(cluster.endpoints()).deadline(Duration::from_secs(60));
     let client = builder.remember_denials(Duration::ZERO).connect().await.expect("the cluster can be reached");
@@ -54,7 +54,7 @@ async fn node_reports_decisions_per_policy() {
         "quorate_shard_is_leader{shard=\"1\"} 1",
         "quorate_shard_is_leader{shard=\"2\"} 1",
     ] {
-        is_told(address, line).await;
+        wait_for_metric(address, line).await;
     }
     admin.policy_remove(&["short-lived"], None).await.expect("the policy is removed");
     let gone = || async { (!scrape(address).await?.contains("short-lived")).then_some(()) };
@@ -70,8 +70,8 @@ async fn node_reports_decisions_per_policy() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_blocked_on_its_disk_serves_metrics_and_handles_sigterm() {
     let (cluster, address) = planned();
-    let mut cluster = cluster.frail();
-    cluster.restart_to(0, Trouble::SlowSync(Duration::from_secs(3_600)));
-    is_told(address, "quorate_member 0").await;
+    let mut cluster = cluster.faulty();
+    cluster.restart_with(0, Fault::SlowSync(Duration::from_secs(3_600)));
+    wait_for_metric(address, "quorate_member 0").await;
     assert!(cluster.stopped(0).await, "the node did not shut down cleanly: {}", cluster.log(0));
 }

@@ -47,11 +47,11 @@ async fn cli_acts_on_the_cluster_that_it_inspected() {
         assert_ne!(health.stdout.contains("ANSWER"), health.stdout.contains("elsewhere"), "{health:?}");
     }
     // `node drain` prefers to ask other nodes; here the other endpoint is node 1 of a different cluster.
-    let told = run("quorate", ["--endpoints", &both, "node", "drain", "n1", "--force", "--yes"]);
-    assert_eq!(told.code, 0, "{told:?}");
-    let (mut drained, mut left) = if told.stderr.contains("cluster one:") { (one, other) } else { (other, one) };
-    assert_eq!(drained.ended(0).await, Some(0), "{told:?}");
-    assert!(left.runs(0), "{told:?}");
+    let result = run("quorate", ["--endpoints", &both, "node", "drain", "n1", "--force", "--yes"]);
+    assert_eq!(result.code, 0, "{result:?}");
+    let (mut drained, mut left) = if result.stderr.contains("cluster one:") { (one, other) } else { (other, one) };
+    assert_eq!(drained.ended(0).await, Some(0), "{result:?}");
+    assert!(left.runs(0), "{result:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -84,9 +84,9 @@ async fn node_with_a_wrong_advertised_address_cannot_join() {
         node
     };
     // A node that advertises another member's address exits at once.
-    let told = start(&endpoints[0]).output().expect("quorated can be started");
-    let text = String::from_utf8_lossy(&told.stderr);
-    assert!(told.status.code() == Some(1) && text.contains("set `advertise`"), "{told:?}");
+    let result = start(&endpoints[0]).output().expect("quorated can be started");
+    let text = String::from_utf8_lossy(&result.stderr);
+    assert!(result.status.code() == Some(1) && text.contains("set `advertise`"), "{result:?}");
 
     // A node that advertises an unreachable address keeps retrying, since the address may come up later.
     let log = directory.path().join("log");
@@ -119,8 +119,11 @@ async fn wiped_member_refuses_to_start_a_second_cluster() {
     })
     .await;
     let new = NewCluster { nodes: cluster.endpoints()[2..].to_vec(), shards: Some(1), ..NewCluster::default() };
-    let alone = Admin::new(cluster.endpoints()[2..].to_vec()).expect("an address");
-    let refused = alone.cluster_init(new).await.expect_err("init must fail while another cluster lists this address");
+    let without_quorate_env = Admin::new(cluster.endpoints()[2..].to_vec()).expect("an address");
+    let refused = without_quorate_env
+        .cluster_init(new)
+        .await
+        .expect_err("init must fail while another cluster lists this address");
     assert!(refused.kind() == ErrorKind::Conflict && refused.to_string().contains("--join"), "{refused}");
 }
 
@@ -149,23 +152,23 @@ async fn copied_or_unidentified_data_directory_is_refused() {
     let endpoints = cluster.endpoints();
     let refused = |directory: &Path, advertise: &str| {
         let directory = directory.to_str().expect("the path is UTF-8");
-        let told = run("quorated", ["--data-dir", directory, "--listen", &endpoints[1], "--advertise", advertise]);
-        assert_eq!(told.code, 1, "{told:?}");
-        told.stderr
+        let result = run("quorated", ["--data-dir", directory, "--listen", &endpoints[1], "--advertise", advertise]);
+        assert_eq!(result.code, 1, "{result:?}");
+        result.stderr
     };
 
     // Start the copy while the original runs: first with its own address, then with the original's.
-    let told = refused(&copy, &endpoints[1]);
-    assert!(told.contains("a copy of that node's data directory"), "{told}");
-    let told = refused(&copy, &endpoints[0]);
-    assert!(told.contains("another process runs as this node"), "{told}");
+    let result = refused(&copy, &endpoints[1]);
+    assert!(result.contains("a copy of that node's data directory"), "{result}");
+    let result = refused(&copy, &endpoints[0]);
+    assert!(result.contains("another process runs as this node"), "{result}");
     assert!(cluster.runs(0));
 
     // Start the original without its member file.
     assert!(cluster.stopped(0).await);
     fs::remove_file(own.join("member")).expect("the member file can be removed");
-    let told = refused(&own, &endpoints[0]);
-    assert!(told.contains("\"member\"") && told.contains("log/"), "{told}");
+    let result = refused(&own, &endpoints[0]);
+    assert!(result.contains("\"member\"") && result.contains("log/"), "{result}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -204,7 +207,7 @@ async fn node_started_as_root_runs_as_the_directory_owner_and_follows_no_symlink
     lock.set_permissions(Permissions::from_mode(0o644)).expect("the permissions can be set");
     fchown(&lock, Some(service), None).expect("the owner can be set");
     cluster.restart(0);
-    ordinary::made(&cluster, 1).await;
+    canary::init_for_canary(&cluster, 1).await;
     assert!(cluster.stopped(0).await, "{}", cluster.log(0));
     assert_kept_by(service, &directory);
 

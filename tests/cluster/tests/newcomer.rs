@@ -117,10 +117,10 @@ fn dev_runs_as_root_of_a_user_namespace_in_a_world_writable_directory() {
     // Run a copy, since the service user may not be able to reach the build directory.
     dev.env_clear().uid(service_user()).arg("--map-root-user").arg(copied_into(shared.path()));
     dev.args(["dev", "--port", &port.to_string(), "--data-dir"]).arg(shared.path().join("data"));
-    let told = end(&mut dev);
+    let result = end(&mut dev);
     // Some systems do not let unprivileged users create user namespaces.
-    let may_not = told.stderr.starts_with("unshare: ") && !told.stderr.contains("failed to execute");
-    assert!(told.stderr.contains("is taken") || may_not, "{told:?}");
+    let may_not = result.stderr.starts_with("unshare: ") && !result.stderr.contains("failed to execute");
+    assert!(result.stderr.contains("is taken") || may_not, "{result:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -158,9 +158,9 @@ async fn dev_continues_without_a_corrupt_node_and_can_replace_it() {
     let address = format!("127.0.0.1:{port}");
     until("dev runs, names the corrupt node and gives the remedy", || async {
         let printed = dev.printed();
-        let is_told = printed.contains("node n1 ended with code 1: the file \"member\"");
-        let goes_on = printed.contains("A Quorate cluster runs; it goes on");
-        (is_told && goes_on && printed.contains(&format!("node remove {address}`"))).then_some(())
+        let wait_for_metric = printed.contains("node n1 ended with code 1: the file \"member\"");
+        let resumed = printed.contains("A Quorate cluster runs; it goes on");
+        (wait_for_metric && resumed && printed.contains(&format!("node remove {address}`"))).then_some(())
     })
     .await;
     // Dev keeps restarting the node, which may create files while the directory is removed; so retry.
@@ -243,6 +243,6 @@ async fn cli_exit_codes_match_outcomes() {
     })
     .await;
 
-    let nobody = run("quorate", ["--endpoints", "127.0.0.1:1", "--timeout", "1s", "check", "per-user", "k"]);
-    assert_eq!(nobody.code, 3, "{nobody:?}");
+    let unreachable = run("quorate", ["--endpoints", "127.0.0.1:1", "--timeout", "1s", "check", "per-user", "k"]);
+    assert_eq!(unreachable.code, 3, "{unreachable:?}");
 }

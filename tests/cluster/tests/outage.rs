@@ -15,11 +15,11 @@ use quorate_law::{Limiter, Rule};
 use quorate_tests::health::agree;
 use quorate_tests::ledger::Ledger;
 use quorate_tests::operator::FEW_SHARDS;
-use quorate_tests::outage::{Away, Counts, Form, POLICIES, Run};
-use quorate_tests::service::{Answer, Pace, Said, key_name};
+use quorate_tests::outage::{Counts, Outage, POLICIES, Run, RunConfig};
+use quorate_tests::service::{Answer, CheckResult, Pace, key_name};
 
 /// The deadline is longer than the client's default, to allow for debug builds on a busy machine.
-const FORM: Form = Form {
+const CONFIG: RunConfig = RunConfig {
     shards: Some(FEW_SHARDS),
     pace: Pace { rate: 250, keys: 6 },
     deadline: Duration::from_millis(250),
@@ -31,44 +31,44 @@ const SHARE: Rule = Rule::TokenBucket { capacity: 2, units: 5, period: 10_000_00
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn callers_get_each_policys_fallback_during_outages() {
-    let mut run = Run::of(FORM).await;
+    let mut run = Run::of(CONFIG).await;
     assert!(!run.answers.is_empty());
-    run.answers.iter().for_each(is_what_its_policy_says);
+    run.answers.iter().for_each(assert_matches_policy);
     let passed = run.answers.iter().filter(|answer| answer.status == StatusCode::OK).count();
     assert_eq!(run.served, passed as u64, "only granted requests may reach the service");
     assert_eq!(Counts::counted(), Counts::of(&run.answers), "the client's metrics must match the responses");
-    for (phase, away) in Away::ALL.iter().enumerate().map(|(nth, away)| (2 * nth + 1, away)) {
-        assert_eq!(run.phases[phase].away, Some(*away));
+    for (phase, outage) in Outage::ALL.iter().enumerate().map(|(nth, outage)| (2 * nth + 1, outage)) {
+        assert_eq!(run.phases[phase].outage, Some(*outage));
         for (policy, name) in POLICIES.iter().enumerate() {
             let without = run.of_phase(phase).any(|answer| answer.policy == policy && answer.is_without_cluster());
-            let again = run.of_phase(phase + 1).any(|answer| answer.policy == policy && answer.is_of_cluster());
-            assert!(without && again, "{name} while {}", away.name());
+            let again = run.of_phase(phase + 1).any(|answer| answer.policy == policy && answer.is_from_cluster());
+            assert!(without && again, "{name} while {}", outage.name());
         }
     }
-    let grants = cluster_is_never_over(&run);
-    share_is_kept_exactly(&run);
-    fail_closed_is_never_over_by_the_clock_on_the_wall(&run);
+    let grants = assert_cluster_within_limits(&run);
+    assert_local_share_exact(&run);
+    assert_within_limits_by_wall_clock(&run);
 
     // Every grant must be in every node's log, although the nodes were killed and paused.
     agree(&run.admin).await;
     for node in 0..run.cluster.len() {
         assert!(run.cluster.stop(node), "the node did not shut down cleanly");
-        grants.is_in_log_of(&run.cluster.data_directory(node));
+        grants.assert_in_log(&run.cluster.data_directory(node));
     }
 }
 
 /// Asserts that one response is consistent with its policy's `on_unavailable` mode.
-fn is_what_its_policy_says(answer: &Answer) {
+fn assert_matches_policy(answer: &Answer) {
     let policy = POLICIES[answer.policy];
     let decided = match &answer.said {
-        Said::Decided(decided) => decided,
-        Said::Nothing(kind) => {
+        CheckResult::Decided(decided) => decided,
+        CheckResult::Nothing(kind) => {
             assert_eq!(policy, "fail_closed", "only fail_closed may end without a decision: {answer:?}");
             assert!(kind.is_unavailable(), "{answer:?}");
-            assert!(answer.status == StatusCode::SERVICE_UNAVAILABLE && answer.tells_wait, "{answer:?}");
+            assert!(answer.status == StatusCode::SERVICE_UNAVAILABLE && answer.has_retry_after, "{answer:?}");
             return;
         }
-        Said::Unmarked => panic!("the response carries neither a decision nor an error: {answer:?}"),
+        CheckResult::Unmarked => panic!("the response carries neither a decision nor an error: {answer:?}"),
     };
     let by = match policy {
         "fail_open" => DecidedBy::FailOpen,
@@ -82,8 +82,8 @@ fn is_what_its_policy_says(answer: &Answer) {
     assert!(!(is_without && decided.remembered), "only the cluster's denials may be cached: {answer:?}");
     let status = if decided.allowed { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
     assert_eq!(answer.status, status, "{answer:?}");
-    assert_eq!(answer.tells_wait, !decided.allowed, "{answer:?}");
-    assert_eq!(answer.tells_limit, decided.decided_by != DecidedBy::FailOpen, "{answer:?}");
+    assert_eq!(answer.has_retry_after, !decided.allowed, "{answer:?}");
+    assert_eq!(answer.has_limit_headers, decided.decided_by != DecidedBy::FailOpen, "{answer:?}");
     match decided.decided_by {
         DecidedBy::FailOpen => {
             assert!(decided.allowed && decided.receipt == Receipt::default(), "{answer:?}");
@@ -108,7 +108,7 @@ fn by_key(run: &Run, of: impl Fn(&Decided) -> bool) -> BTreeMap<(usize, usize), 
 
 /// Asserts that the reference model grants everything that the cluster granted, and returns those grants. The model may
 /// see fewer charges than the cluster, because some responses were lost.
-fn cluster_is_never_over(run: &Run) -> Ledger {
+fn assert_cluster_within_limits(run: &Run) -> Ledger {
     let mut ledger = Ledger::default();
     for ((policy, key), granted) in by_key(run, |one| one.decided_by == DecidedBy::Cluster && one.allowed) {
         let name = format!("{}/{}", POLICIES[policy], key_name(key));
@@ -126,7 +126,7 @@ fn cluster_is_never_over(run: &Run) -> Ledger {
 
 /// Asserts that the local fallback decided exactly as the reference model does for a tenth of the limit. All local
 /// decisions are known, so denials and `remaining` must match too.
-fn share_is_kept_exactly(run: &Run) {
+fn assert_local_share_exact(run: &Run) {
     let (mut granted, mut denied) = (0, 0);
     for ((policy, key), decided) in by_key(run, |one| one.decided_by == DecidedBy::Local) {
         let name = format!("{}/{}", POLICIES[policy], key_name(key));
@@ -147,7 +147,7 @@ fn share_is_kept_exactly(run: &Run) {
 
 /// Asserts, by the test's own clock, that no `fail_closed` key was granted more than its capacity plus the refill over
 /// the run. Allows 1% for clock differences.
-fn fail_closed_is_never_over_by_the_clock_on_the_wall(run: &Run) {
+fn assert_within_limits_by_wall_clock(run: &Run) {
     let most = 20.0 + 5.0 * run.took.as_secs_f64() * 1.01;
     let passed = run.answers.iter().filter(|answer| answer.policy == 0 && answer.status == StatusCode::OK);
     let mut granted = BTreeMap::<usize, u32>::new();

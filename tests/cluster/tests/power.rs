@@ -4,10 +4,10 @@
 //! `QUORATE_LONG=1` runs 200 power losses, and `QUORATE_SEED` selects other random choices.
 
 use quorate_tests::audit::Audit;
-use quorate_tests::chaos::load::{LIMIT, POLICY, exact};
-use quorate_tests::draw::{Draw, seed, times};
-use quorate_tests::frail::Trouble;
-use quorate_tests::health::{agree, has_recovered};
+use quorate_tests::chaos::load::{LIMIT, POLICY, verify_limits};
+use quorate_tests::draw::{SeededRng, seed, times};
+use quorate_tests::frail::Fault;
+use quorate_tests::health::{agree, wait_for_leaders};
 use quorate_tests::load::ask;
 use quorate_tests::{Cluster, until};
 
@@ -25,9 +25,9 @@ fn all_lose_power(cluster: &mut Cluster) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn power_loss_on_all_nodes_loses_no_answered_charge() {
-    let mut draw = Draw(seed());
+    let mut draw = SeededRng(seed());
     let cluster = Cluster::planned(3).with_flags(&SMALL).losing_power(draw.below(u64::MAX)).started();
-    let mut audit = Audit::begin(cluster).await;
+    let mut audit = Audit::start(cluster).await;
     for _ in 0..times(5, 200) {
         audit.answers(draw.below(600) as usize).await;
         all_lose_power(&mut audit.cluster);
@@ -42,9 +42,9 @@ const AT_INTERVALS: [&str; 6] =
 /// replicas must agree afterwards, whether or not some of them kept those charges.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn interval_sync_loses_only_the_tail_of_the_log() {
-    let mut draw = Draw(seed());
+    let mut draw = SeededRng(seed());
     let cluster = Cluster::planned(3).with_flags(&AT_INTERVALS).losing_power(draw.below(u64::MAX)).started();
-    let audit = Audit::begin(cluster).await;
+    let audit = Audit::start(cluster).await;
     audit.answers(500).await;
     let (mut cluster, admin, client, ledger, checks) = audit.close().await;
     for round in 0..times(3, 100) {
@@ -52,9 +52,9 @@ async fn interval_sync_loses_only_the_tail_of_the_log() {
         // Force an election: a node syncs its whole log when it votes.
         let status = admin.status().await.expect("the healthy cluster reports its status");
         let shard = status.shards.first().expect("the cluster has shards");
-        let heir =
+        let successor =
             shard.replicas.iter().find(|replica| Some(replica.node) != shard.leader).expect("the shard has a follower");
-        until("the leadership is transferred", || async { admin.transfer_leader(shard.id, heir.node).await.ok() })
+        until("the leadership is transferred", || async { admin.transfer_leader(shard.id, successor.node).await.ok() })
             .await;
         let late: Vec<String> = (0..20).map(|key| format!("late-{round}-{key}")).collect();
         let before = ask(&client, POLICY, &late, LIMIT as usize / 2, 64).await;
@@ -65,7 +65,7 @@ async fn interval_sync_loses_only_the_tail_of_the_log() {
             agree(&admin).await;
         }
         lose_power(&mut cluster, &unlucky);
-        has_recovered(&admin).await;
+        wait_for_leaders(&admin).await;
         let after = ask(&client, POLICY, &late, LIMIT as usize, 64).await;
         assert!(before.failed.is_empty() && after.failed.is_empty(), "{:?} {:?}", before.failed, after.failed);
         for (key, granted) in after.granted {
@@ -74,11 +74,11 @@ async fn interval_sync_loses_only_the_tail_of_the_log() {
             assert!(all == LIMIT || unlucky.len() > 1, "a charge of {key} was lost although only one node lost power");
         }
     }
-    exact(&client, &checks).await.unwrap_or_else(|problem| panic!("{problem}"));
+    verify_limits(&client, &checks).await.unwrap_or_else(|problem| panic!("{problem}"));
     agree(&admin).await;
     for node in 0..3 {
         assert!(cluster.stopped(node).await, "the node did not shut down cleanly: {}", cluster.log(node));
-        ledger.is_in_log_of(&cluster.data_directory(node));
+        ledger.assert_in_log(&cluster.data_directory(node));
     }
 }
 
@@ -86,9 +86,9 @@ async fn interval_sync_loses_only_the_tail_of_the_log() {
 /// that no other node has, and must discard its state and resync.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replica_resets_if_the_majority_lost_committed_entries() {
-    let mut draw = Draw(seed());
+    let mut draw = SeededRng(seed());
     let cluster = Cluster::planned(3).with_flags(&AT_INTERVALS).losing_power(draw.below(u64::MAX)).started();
-    let mut audit = Audit::begin(cluster).await;
+    let mut audit = Audit::start(cluster).await;
     let mut started_over = false;
     // Retry, because a node may happen to lose nothing in a power loss.
     for _ in 0..20 {
@@ -98,7 +98,7 @@ async fn replica_resets_if_the_majority_lost_committed_entries() {
         lose_power(&mut audit.cluster, &[(keeper + 1) % 3, (keeper + 2) % 3]);
         audit.answers(300).await;
         audit.cluster.resume(keeper);
-        has_recovered(&audit.admin).await;
+        wait_for_leaders(&audit.admin).await;
         started_over = audit.cluster.log(keeper).contains("this replica starts over");
         if started_over {
             break;
@@ -113,18 +113,18 @@ async fn replica_resets_if_the_majority_lost_committed_entries() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lying_fsync_is_detected() {
     let cluster = Cluster::planned(3).with_flags(&["--log-segment-bytes", "1048576"]).losing_power(seed()).started();
-    let mut audit = Audit::begin(cluster).await;
+    let mut audit = Audit::start(cluster).await;
     audit.answers(300).await;
-    (0..3).for_each(|node| audit.cluster.suffer(node, Trouble::LyingSync));
+    (0..3).for_each(|node| audit.cluster.inject(node, Fault::LyingSync));
     audit.answers(300).await;
     all_lose_power(&mut audit.cluster);
-    has_recovered(&audit.admin).await;
+    wait_for_leaders(&audit.admin).await;
     let (mut cluster, admin, client, ledger, checks) = audit.close().await;
-    let problem = exact(&client, &checks).await.expect_err("charges were forgotten");
+    let problem = verify_limits(&client, &checks).await.expect_err("charges were forgotten");
     assert!(problem.contains("after a charge was forgotten"), "{problem}");
     agree(&admin).await;
     for node in 0..3 {
         assert!(cluster.stopped(node).await, "the node did not shut down cleanly: {}", cluster.log(node));
-        assert!(!ledger.lost_by(&cluster.data_directory(node)).is_empty(), "every log must have lost charges");
+        assert!(!ledger.missing_from(&cluster.data_directory(node)).is_empty(), "every log must have lost charges");
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_client::{Client, Decision, ErrorKind};
-use quorate_tests::operator::{apply, found, yearly};
+use quorate_tests::operator::{apply, init_cluster, yearly};
 use quorate_tests::{Cluster, until};
 
 async fn denial(client: &Client, key: &str) -> Decision {
@@ -14,7 +14,7 @@ async fn denial(client: &Client, key: &str) -> Decision {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn false_positive_reports_are_summed_over_nodes() {
     let cluster = Cluster::start(3);
-    let admin = found(cluster.endpoints(), Some(6)).await;
+    let admin = init_cluster(cluster.endpoints(), Some(6)).await;
     apply(&admin, &["yearly", "idle"].map(|name| yearly(name, 1)).concat()).await;
     let builder = Client::builder().endpoints(cluster.endpoints()).deadline(Duration::from_secs(60));
     let client = builder.connect().await.expect("the cluster can be reached");
@@ -38,7 +38,7 @@ async fn false_positive_reports_are_summed_over_nodes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_clients_are_counted() {
     let cluster = Cluster::start(3);
-    found(cluster.endpoints(), None).await;
+    init_cluster(cluster.endpoints(), None).await;
     let mut clients = Vec::new();
     for _ in 0..8 {
         let connected = Client::builder().endpoints(cluster.endpoints()).connect().await;

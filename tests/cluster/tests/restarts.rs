@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use quorate_client::Client;
 use quorate_tests::Cluster;
-use quorate_tests::chaos::load::{LIMIT, Load, POLICY, Said, exact};
+use quorate_tests::chaos::load::{CheckResult, LIMIT, Load, POLICY, verify_limits};
 use quorate_tests::health::healthy;
-use quorate_tests::operator::{FEW_SHARDS, apply, found, yearly};
+use quorate_tests::operator::{FEW_SHARDS, apply, init_cluster, yearly};
 
 /// Five times the default Raft timings, so that an election stands out from the delays of a busy machine.
 const TIMINGS: [&str; 3] = ["--raft-heartbeat-ms=500", "--raft-election-min-ms=1500", "--raft-election-max-ms=3500"];
@@ -19,13 +19,13 @@ const CHECKS: usize = 200;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolling_restart_fails_no_check() {
     let mut cluster = Cluster::start_with(3, &TIMINGS);
-    let admin = found(cluster.endpoints(), Some(FEW_SHARDS)).await;
+    let admin = init_cluster(cluster.endpoints(), Some(FEW_SHARDS)).await;
     apply(&admin, &yearly(POLICY, LIMIT)).await;
     healthy(&admin).await;
     let client = Client::builder().endpoints(cluster.endpoints()).deadline(DEADLINE).connect().await;
     let client = client.expect("the cluster is reached");
 
-    let load = Load::of_callers(&client, CALLERS);
+    let load = Load::closed_loop(&client, CALLERS);
     for node in 0..3 {
         load.answers(CHECKS).await;
         assert!(cluster.stopped(node).await, "the node did not shut down cleanly: {}", cluster.log(node));
@@ -34,7 +34,7 @@ async fn rolling_restart_fails_no_check() {
         healthy(&admin).await;
     }
     let checks = load.end().await;
-    let failed: Vec<_> = checks.iter().filter(|check| matches!(check.said, Said::Failed(..))).collect();
+    let failed: Vec<_> = checks.iter().filter(|check| matches!(check.said, CheckResult::Failed(..))).collect();
     assert!(failed.is_empty(), "{} of {} checks failed: {:?}", failed.len(), checks.len(), failed.first());
-    exact(&client, &checks).await.unwrap_or_else(|problem| panic!("{problem}"));
+    verify_limits(&client, &checks).await.unwrap_or_else(|problem| panic!("{problem}"));
 }

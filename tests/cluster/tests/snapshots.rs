@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_client::{Client, limit};
 use quorate_tests::health::agree;
-use quorate_tests::operator::{apply, found, yearly};
+use quorate_tests::operator::{apply, init_cluster, yearly};
 use quorate_tests::{Cluster, until};
 
 const KEYS: usize = 4_000;
@@ -38,7 +38,7 @@ fn snapshots(cluster: &Cluster, node: usize) -> Vec<PathBuf> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshots_replace_the_purged_log() {
     let mut cluster = Cluster::start_with(3, &FLAGS);
-    let admin = found(cluster.endpoints(), Some(1)).await;
+    let admin = init_cluster(cluster.endpoints(), Some(1)).await;
     apply(&admin, &yearly("yearly", 1_000_000)).await;
     let client = Client::builder().endpoints(cluster.endpoints()).connect().await.expect("the cluster is reached");
     until("the policy is known", || async { client.peek("yearly", "key-0").await.ok().map(drop) }).await;

@@ -19,13 +19,13 @@ use quorate_node::identity::ClusterId;
 use quorate_node::transport::{Newcomers as _, TonicNewcomers};
 use quorate_proto::v1::peer_request::Kind;
 use quorate_proto::{CLUSTER, v1};
-use quorate_tests::lab::Cut;
-use quorate_tests::ordinary::{self, Ordinary};
-use quorate_tests::stranger::{self, Stranger, dial, field, frame, headers, message, opening, send};
+use quorate_tests::canary::{self, CanaryClient};
+use quorate_tests::lab::Partition;
+use quorate_tests::raw_h2::{self, RawH2Client, dial, field, frame, headers, message, opening, send};
 use quorate_tests::{Cluster, health, until};
 use tokio::io::AsyncWriteExt as _;
 
-const STRANGER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
+const RAW_CLIENT_IP: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 /// Default flow-control window of a raw client's responses, in bytes.
 const WINDOW: u32 = 64 << 10;
 /// gRPC status codes.
@@ -39,18 +39,18 @@ const INTERNAL: u32 = 13;
 type Flood = Box<dyn Fn(u32) -> Vec<u8> + Send>;
 
 /// Starts a one-node cluster with a canary client.
-async fn served() -> (Cluster, Ordinary) {
+async fn with_canary() -> (Cluster, CanaryClient) {
     let cluster = Cluster::start(1);
-    ordinary::made(&cluster, 1).await;
-    let ordinary = Ordinary::begin(&cluster, "canary").await;
-    ordinary.served(10).await;
-    (cluster, ordinary)
+    canary::init_for_canary(&cluster, 1).await;
+    let canary = CanaryClient::start(&cluster, "canary").await;
+    canary.wait_for_checks(10).await;
+    (cluster, canary)
 }
 
 /// Like `with_canary`, with so many policies that their list takes almost 2 MiB.
-async fn served_with_much_to_tell() -> (Cluster, Ordinary) {
+async fn with_canary_and_many_policies() -> (Cluster, CanaryClient) {
     let cluster = Cluster::start(1);
-    let admin = ordinary::made(&cluster, 1).await;
+    let admin = canary::init_for_canary(&cluster, 1).await;
     let window = Algorithm::FixedWindow { limit: 1, window: Span(1_000_000) };
     let policy = |number: u32| {
         let name = format!("policy-{number}");
@@ -58,20 +58,22 @@ async fn served_with_much_to_tell() -> (Cluster, Ordinary) {
     };
     let apply = Apply { policies: (0..1_900).map(policy).collect(), ..Apply::default() };
     until("policies are applied", || async { admin.policy_apply(apply.clone()).await.ok() }).await;
-    let ordinary = Ordinary::begin(&cluster, "canary").await;
-    ordinary.served(10).await;
-    (cluster, ordinary)
+    let canary = CanaryClient::start(&cluster, "canary").await;
+    canary.wait_for_checks(10).await;
+    (cluster, canary)
 }
 
 /// Encodes a request for the plain `Check` call, which clients in other languages use.
 fn plain_check() -> Bytes {
-    let limits = vec![v1::NamedLimit { policy: ordinary::POLICY.to_owned(), key: "else".to_owned(), cost: None }];
+    let limits = vec![v1::NamedLimit { policy: canary::POLICY.to_owned(), key: "else".to_owned(), cost: None }];
     message(false, &v1::CheckRequest { limits, ..v1::CheckRequest::default() }.encode_to_vec())
 }
 
 /// Connects a raw client to `node`.
-async fn taken(cluster: &Cluster, node: usize, window: u32) -> Stranger {
-    Stranger::connect(&cluster.endpoints()[node], STRANGER, window).await.expect("the node accepts the connection")
+async fn raw_client(cluster: &Cluster, node: usize, window: u32) -> RawH2Client {
+    RawH2Client::connect(&cluster.endpoints()[node], RAW_CLIENT_IP, window)
+        .await
+        .expect("the node accepts the connection")
 }
 
 /// Asserts that node 0's peak memory has grown by less than `mib` MiB since it was `before` bytes.
@@ -83,19 +85,19 @@ fn assert_grown_less(cluster: &Cluster, before: u64, mib: u64) {
 
 /// Sends `bytes` repeatedly on many streams of `method` without reading any response. Asserts that the node applies
 /// backpressure, bounds its memory and keeps serving the canary.
-async fn assert_held_back(
-    (cluster, ordinary): (Cluster, Ordinary),
+async fn assert_backpressure(
+    (cluster, canary): (Cluster, CanaryClient),
     method: &str,
     headers: &[(&'static str, &str)],
     bytes: Bytes,
 ) {
     let before = cluster.peak_memory(0);
     let sent = Arc::<AtomicU64>::default();
-    let mut strangers = Vec::new();
+    let mut raw_clients = Vec::new();
     for _ in 0..16 {
-        let mut stranger = taken(&cluster, 0, 1).await;
+        let mut raw = raw_client(&cluster, 0, 1).await;
         for _ in 0..8 {
-            let (answers, mut messages) = stranger.call(method, headers).await.expect("the node takes the call");
+            let (answers, mut messages) = raw.call(method, headers).await.expect("the node takes the call");
             let answers = answers.await.expect("the node sends response headers");
             assert!(!answers.headers().contains_key("grpc-status"), "{answers:?}");
             let (sent, bytes) = (Arc::clone(&sent), bytes.clone());
@@ -106,23 +108,23 @@ async fn assert_held_back(
                 drop(answers);
             });
         }
-        strangers.push(stranger);
+        raw_clients.push(raw);
     }
-    ordinary.served_until_still(&sent).await;
+    canary.wait_until_stalled(&sent).await;
     assert_grown_less(&cluster, before, 96);
-    ordinary.end().await;
+    canary.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_that_reads_no_responses_gets_backpressure() {
     // The frame names an unknown shard, so answering it takes no queue capacity from the canary.
     let frame = v1::Frame { tag: 1, shard: 9, keys: vec![0; 64 << 10].into(), ..v1::Frame::default() };
-    assert_held_back(served().await, "Checks/Frames", &[], message(false, &frame.encode_to_vec())).await;
+    assert_backpressure(with_canary().await, "Checks/Frames", &[], message(false, &frame.encode_to_vec())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peer_that_reads_no_responses_gets_backpressure() {
-    let (cluster, ordinary) = served().await;
+    let (cluster, canary) = with_canary().await;
     // The cluster ID that peer calls need is public: `Identify` returns it to any caller.
     let node = TonicNewcomers.identify(&cluster.endpoints()[0]).await.expect("the node identifies itself");
     let its = ClusterId::from_bytes(&node.cluster_id).expect("the node is in a cluster").to_string();
@@ -131,14 +133,14 @@ async fn peer_that_reads_no_responses_gets_backpressure() {
     let ask = v1::PeerRequest { kind: Kind::Status.into(), ..v1::PeerRequest::default() };
     let requests = v1::PeerRequests { requests: vec![ask; caps::LINK_MESSAGE_CALLS] };
     let bytes = message(false, &requests.encode_to_vec());
-    assert_held_back((cluster, ordinary), "Peer/Exchange", &headers, bytes).await;
+    assert_backpressure((cluster, canary), "Peer/Exchange", &headers, bytes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_message_uses_bounded_memory() {
-    let (cluster, ordinary) = served().await;
+    let (cluster, canary) = with_canary().await;
     let before = cluster.peak_memory(0);
-    let mut stranger = taken(&cluster, 0, WINDOW).await;
+    let mut raw = raw_client(&cluster, 0, WINDOW).await;
 
     // A gzip bomb that inflates to 2 GiB.
     let mut deflated = vec![0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
@@ -148,15 +150,15 @@ async fn one_message_uses_bounded_memory() {
     (0..128).for_each(|_| deflated.extend(&block));
     for method in ["Checks/Check", "Checks/Frames", "Admin/PolicyApply", "Peer/Identify"] {
         let gzip = [("grpc-encoding", "gzip")];
-        let refused = stranger.ask(method, &gzip, message(true, &deflated)).await.expect("the call ends with a status");
+        let refused = raw.ask(method, &gzip, message(true, &deflated)).await.expect("the call ends with a status");
         assert_eq!(refused.0, UNIMPLEMENTED, "{method}: {refused:?}");
-        let refused = stranger.ask(method, &[], message(true, &deflated)).await.expect("the call ends with a status");
+        let refused = raw.ask(method, &[], message(true, &deflated)).await.expect("the call ends with a status");
         assert_eq!(refused.0, INTERNAL, "{method}: {refused:?}");
     }
 
     // Messages one byte over each method's size limit.
     for (method, mib) in [("Checks/Frames", 4), ("Checks/Check", 4), ("Admin/PolicyApply", 8), ("Peer/Assign", 32)] {
-        let refused = stranger.ask(method, &[], message(false, &vec![0; (mib << 20) + 1])).await;
+        let refused = raw.ask(method, &[], message(false, &vec![0; (mib << 20) + 1])).await;
         let (status, text) = refused.expect("the call ends with a status");
         assert!(status == OUT_OF_RANGE && text.contains("the limit is"), "{method}: {status} {text}");
     }
@@ -176,47 +178,47 @@ async fn one_message_uses_bounded_memory() {
         for number in [(field << 3) | 2, 0] {
             prost::encode_length_delimiter(number, &mut part).expect("writing to a Vec cannot fail");
         }
-        let crowd = part.repeat((mib << 20) / part.len());
+        let empty_parts = part.repeat((mib << 20) / part.len());
         let (status, text) =
-            stranger.ask(method, &[], message(false, &crowd)).await.expect("the call ends with a status");
+            raw.ask(method, &[], message(false, &empty_parts)).await.expect("the call ends with a status");
         assert!(status == OUT_OF_RANGE && text.contains("too many parts"), "{method}: {status} {text}");
     }
     // Other calls on the same connection still work.
-    let answered = stranger.ask("Checks/Check", &[], plain_check()).await;
+    let answered = raw.ask("Checks/Check", &[], plain_check()).await;
     assert_eq!(answered.expect("the call ends with a status").0, OK);
     assert_grown_less(&cluster, before, 192);
-    ordinary.end().await;
+    canary.end().await;
 }
 
 /// Opens 100 calls of `methods` and sends `bytes` (about 4 MiB) on each without closing it. Asserts that the node
 /// rejects some of them and bounds its memory.
 async fn assert_open_calls_are_bounded(methods: &[&str], bytes: Bytes) {
-    let (cluster, ordinary) = served().await;
+    let (cluster, canary) = with_canary().await;
     let before = cluster.peak_memory(0);
-    let mut stranger = taken(&cluster, 0, WINDOW).await;
+    let mut raw = raw_client(&cluster, 0, WINDOW).await;
     let (mut open, mut refused) = (Vec::new(), 0);
     for method in methods.iter().cycle().take(100) {
-        let (answer, mut request) = stranger.call(method, &[]).await.expect("the node takes the call");
+        let (answer, mut request) = raw.call(method, &[]).await.expect("the node takes the call");
         if send(&mut request, bytes.clone(), false).await.is_ok() {
             open.push((answer, request));
         } else {
-            let (status, text) = stranger::status(answer).await.expect("the call ends with a status");
+            let (status, text) = raw_h2::status(answer).await.expect("the call ends with a status");
             assert_eq!(status, RESOURCE_EXHAUSTED, "{text}");
             refused += 1;
         }
     }
-    ordinary.served(10).await;
+    canary.wait_for_checks(10).await;
     assert!(refused > 0);
     assert_grown_less(&cluster, before, 192);
-    ordinary.end().await;
+    canary.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn incomplete_messages_use_bounded_memory() {
     // A message of the maximum size, minus its last byte.
-    let mut begun = message(false, &vec![0; 4 << 20]);
-    begun.truncate(begun.len() - 1);
-    assert_open_calls_are_bounded(&["Checks/Frames", "Checks/Check"], begun).await;
+    let mut partial = message(false, &vec![0; 4 << 20]);
+    partial.truncate(partial.len() - 1);
+    assert_open_calls_are_bounded(&["Checks/Frames", "Checks/Check"], partial).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -228,114 +230,114 @@ async fn request_buffers_count_against_the_budget_until_the_stream_ends() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unread_responses_use_bounded_memory() {
-    let (cluster, ordinary) = served_with_much_to_tell().await;
+    let (cluster, canary) = with_canary_and_many_policies().await;
     let before = cluster.peak_memory(0);
 
-    let mut stranger = taken(&cluster, 0, 1).await;
+    let mut raw = raw_client(&cluster, 0, 1).await;
     let mut unread = Vec::new();
     for _ in 0..120 {
-        let (answer, mut request) = stranger.call("Admin/PolicyList", &[]).await.expect("the node takes the call");
+        let (answer, mut request) = raw.call("Admin/PolicyList", &[]).await.expect("the node takes the call");
         send(&mut request, message(false, &[]), true).await.expect("the request is sent");
         unread.push(answer.await.expect("the node sends response headers"));
     }
-    let mut reader = taken(&cluster, 0, WINDOW).await;
+    let mut reader = raw_client(&cluster, 0, WINDOW).await;
     let (status, text) =
         reader.ask("Admin/PolicyList", &[], message(false, &[])).await.expect("the call ends with a status");
     assert_eq!(status, RESOURCE_EXHAUSTED, "{text}");
-    ordinary.served(10).await;
+    canary.wait_for_checks(10).await;
     assert_grown_less(&cluster, before, 192);
-    ordinary.end().await;
+    canary.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn response_buffers_count_against_the_budget_until_the_stream_ends() {
-    let (cluster, ordinary) = served_with_much_to_tell().await;
+    let (cluster, canary) = with_canary_and_many_policies().await;
     let before = cluster.peak_memory(0);
     let mut open = Vec::new();
     let (status, text) = loop {
-        let mut stranger = taken(&cluster, 0, WINDOW).await;
-        let (answer, mut request) = stranger.call("Topology/Watch", &[]).await.expect("the node takes the call");
+        let mut raw = raw_client(&cluster, 0, WINDOW).await;
+        let (answer, mut request) = raw.call("Topology/Watch", &[]).await.expect("the node takes the call");
         send(&mut request, message(false, &[]), true).await.expect("the request is sent");
         // Read the first update only, and keep the stream open.
-        match stranger::first(answer).await.expect("the node answers") {
-            Ok(rest) => open.push((stranger, rest)),
+        match raw_h2::first(answer).await.expect("the node answers") {
+            Ok(rest) => open.push((raw, rest)),
             Err(refused) => break refused,
         }
         assert!(open.len() < 120, "the node accepted too many streams that each keep a 2 MiB buffer");
     };
     assert_eq!(status, RESOURCE_EXHAUSTED, "{text}");
-    ordinary.served(10).await;
+    canary.wait_for_checks(10).await;
     assert_grown_less(&cluster, before, 192);
-    ordinary.end().await;
+    canary.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_key_table_rejects_new_keys_and_keeps_existing_ones() {
     // The smallest allowed state budget, all of it for one shard.
     let cluster = Cluster::start_with(1, &["--memory-state-bytes", "1048576"]);
-    ordinary::made(&cluster, 1).await;
-    let ordinary = Ordinary::begin(&cluster, "canary").await;
-    ordinary.served(10).await;
+    canary::init_for_canary(&cluster, 1).await;
+    let canary = CanaryClient::start(&cluster, "canary").await;
+    canary.wait_for_checks(10).await;
     let client = Client::builder().endpoints(cluster.endpoints()).deadline(Duration::from_secs(60));
     let client = client.connect().await.expect("the cluster can be reached");
     // The budget allows one key per 100 bytes, and the canary uses one of them.
     let keys: Vec<String> = (1..10_485).map(|key| format!("key-{key}")).collect();
     for keys in keys.chunks(500) {
-        for decision in client.check_many(keys.iter().map(|key| limit(ordinary::POLICY, key.as_str()))).await {
+        for decision in client.check_many(keys.iter().map(|key| limit(canary::POLICY, key.as_str()))).await {
             assert!(decision.expect("a decision").allowed);
         }
     }
-    let refused = client.check(ordinary::POLICY, "one too many").await.expect_err("the key table is full");
+    let refused = client.check(canary::POLICY, "one too many").await.expect_err("the key table is full");
     assert_eq!(refused.kind(), ErrorKind::TableFull, "{refused}");
-    ordinary.served(10).await;
-    ordinary.end().await;
+    canary.wait_for_checks(10).await;
+    canary.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_address_cannot_take_all_connection_slots() {
-    const PLACES: usize = 128;
+    const SLOTS: usize = 128;
     let mut cluster = Cluster::start_with(3, &["--connections", "128"]);
-    let admin = ordinary::made(&cluster, 3).await;
+    let admin = canary::init_for_canary(&cluster, 3).await;
     health::healthy(&admin).await;
-    let ordinary = Ordinary::begin(&cluster, "canary").await;
-    ordinary.served(10).await;
+    let canary = CanaryClient::start(&cluster, "canary").await;
+    canary.wait_for_checks(10).await;
     let before = cluster.peak_memory(0);
 
     // Open one call on each connection, and the maximum number of calls on two of them.
-    let mut strangers = Vec::new();
+    let mut raw_clients = Vec::new();
     for endpoint in cluster.endpoints() {
-        let connected = (0..2 * PLACES).map(|_| Stranger::connect(&endpoint, STRANGER, WINDOW));
-        for (nth, stranger) in join_all(connected).await.into_iter().enumerate() {
+        let connected = (0..2 * SLOTS).map(|_| RawH2Client::connect(&endpoint, RAW_CLIENT_IP, WINDOW));
+        for (nth, raw) in join_all(connected).await.into_iter().enumerate() {
             // A refused connection may only fail at its first call.
-            let Ok(mut stranger) = stranger else { continue };
+            let Ok(mut raw) = raw else { continue };
             let mut calls = Vec::new();
             while calls.len() < if nth < 2 { 256 } else { 1 }
-                && let Ok(call) = stranger.call("Checks/Frames", &[]).await
+                && let Ok(call) = raw.call("Checks/Frames", &[]).await
             {
                 calls.push(call);
             }
-            strangers.push((stranger, calls));
+            raw_clients.push((raw, calls));
         }
     }
-    ordinary.served(10).await;
-    until("the node has free connection slots", || async { (cluster.connections(0) < PLACES).then_some(()) }).await;
+    canary.wait_for_checks(10).await;
+    until("the node has free connection slots", || async { (cluster.connections(0) < SLOTS).then_some(()) }).await;
 
     // New connections from nodes, operators and clients must still be accepted.
     assert!(cluster.stop(2));
     cluster.restart(2);
     health::healthy(&admin).await;
     Client::builder().endpoints(cluster.endpoints()).connect().await.expect("another client can connect");
-    ordinary.served(10).await;
+    canary.wait_for_checks(10).await;
     assert_grown_less(&cluster, before, 192);
-    ordinary.end().await;
+    canary.end().await;
 }
 
 /// Connects clients to `endpoint`, each from its own loopback address, until the node refuses one.
-async fn crowd(endpoint: &str, clients: &mut Vec<Stranger>) {
+async fn fill_slots(endpoint: &str, clients: &mut Vec<RawH2Client>) {
     loop {
         let [high, low] = (clients.len() as u16 + 1).to_be_bytes();
         let from = Ipv4Addr::new(127, 1, high, low);
-        let Ok(mut client) = Stranger::connect(endpoint, from, WINDOW).await else { return };
+        let Ok(mut client) = RawH2Client::connect(endpoint, from, WINDOW).await else { return };
         let Ok((answers, _frames)) = client.call("Checks/Frames", &[]).await else { return };
         match answers.await {
             Ok(answers) if !answers.headers().contains_key("grpc-status") => clients.push(client),
@@ -347,14 +349,14 @@ async fn crowd(endpoint: &str, clients: &mut Vec<Stranger>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_cannot_take_the_slots_of_nodes_and_operators() {
     let mut cluster = Cluster::start_with(3, &["--connections", "64"]);
-    let admin = ordinary::made(&cluster, 3).await;
+    let admin = canary::init_for_canary(&cluster, 3).await;
     health::healthy(&admin).await;
 
     // Stop a node, and let clients grab every slot that is free on the others. Repeat, since refused clients retry.
     assert!(cluster.stop(2));
     let (endpoints, mut clients) = (cluster.endpoints(), Vec::new());
     for endpoint in endpoints[..2].iter().cycle().take(8) {
-        crowd(endpoint, &mut clients).await;
+        fill_slots(endpoint, &mut clients).await;
     }
     assert!(clients.len() > 64, "only {} clients connected, too few to fill two nodes", clients.len());
     cluster.restart(2);
@@ -362,7 +364,7 @@ async fn clients_cannot_take_the_slots_of_nodes_and_operators() {
 
     // A connected client's plain check must succeed, although the node forwards it to itself or a full peer as a client
     // would.
-    crowd(&endpoints[2], &mut clients).await;
+    fill_slots(&endpoints[2], &mut clients).await;
     let caller = clients.last_mut().expect("some clients are connected");
     let (status, text) = caller.ask("Checks/Check", &[], plain_check()).await.expect("the call ends with a status");
     assert_eq!(status, OK, "{text}");
@@ -370,7 +372,7 @@ async fn clients_cannot_take_the_slots_of_nodes_and_operators() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn http2_frame_floods_are_throttled_or_disconnected() {
-    let (cluster, ordinary) = served().await;
+    let (cluster, canary) = with_canary().await;
     let before = cluster.peak_memory(0);
     let call = headers("Checks/Frames");
     let reset =
@@ -388,58 +390,58 @@ async fn http2_frame_floods_are_throttled_or_disconnected() {
         // Empty DATA frames.
         (frame(1, 4, 1, &headers("Checks/Frames")), Box::new(|_| frame(0, 0, 1, &[]).repeat(100))),
     ];
-    for (begin, next) in floods {
+    for (start, next) in floods {
         let sent = Arc::<AtomicU64>::default();
-        let mut stream = dial(&cluster.endpoints()[0], STRANGER).await.expect("the node accepts the connection");
+        let mut stream = dial(&cluster.endpoints()[0], RAW_CLIENT_IP).await.expect("the node accepts the connection");
         let count = Arc::clone(&sent);
         let flood = tokio::spawn(async move {
-            stream.write_all(&[opening(), begin].concat()).await?;
+            stream.write_all(&[opening(), start].concat()).await?;
             for nth in 0.. {
                 stream.write_all(&next(nth)).await?;
                 count.fetch_add(1, Ordering::Release);
             }
             std::io::Result::Ok(stream)
         });
-        ordinary.served_until_still(&sent).await;
+        canary.wait_until_stalled(&sent).await;
         flood.abort();
     }
     assert_grown_less(&cluster, before, 64);
-    ordinary.end().await;
+    canary.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn silently_dropped_connections_are_detected() {
-    let cluster = Cluster::linked(3).await.started();
-    let admin = ordinary::made(&cluster, 1).await;
+    let cluster = Cluster::proxied(3).await.started();
+    let admin = canary::init_for_canary(&cluster, 1).await;
     health::healthy(&admin).await;
-    let ordinary = Ordinary::begin(&cluster, "canary").await;
-    ordinary.served(10).await;
+    let canary = CanaryClient::start(&cluster, "canary").await;
+    canary.wait_for_checks(10).await;
     let leader = health::leader(&admin, &cluster).await;
     let away = (leader + 1) % 3;
-    let mut strangers = Vec::new();
+    let mut raw_clients = Vec::new();
     for _ in 0..16 {
-        strangers.push(taken(&cluster, away, WINDOW).await);
+        raw_clients.push(raw_client(&cluster, away, WINDOW).await);
     }
     until("the node has accepted the connections", || async {
-        (cluster.connections(away) > strangers.len()).then_some(())
+        (cluster.connections(away) > raw_clients.len()).then_some(())
     })
     .await;
 
-    cluster.cut(away, Some(Cut::Both));
+    cluster.partition(away, Some(Partition::Both));
     until("the node has closed the dead connections", || async { (cluster.connections(away) == 0).then_some(()) })
         .await;
     let noticed = || async { cluster.log(leader).contains("the link to another node broke").then_some(()) };
     until("the leader logs the broken link", noticed).await;
-    ordinary.served(10).await;
-    cluster.cut(away, None);
+    canary.wait_for_checks(10).await;
+    cluster.partition(away, None);
     health::healthy(&admin).await;
-    ordinary.end().await;
+    canary.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unreachable_leader_gives_up_leadership() {
-    let cluster = Cluster::linked(3).await.started();
-    let admin = ordinary::made(&cluster, 1).await;
+    let cluster = Cluster::proxied(3).await.started();
+    let admin = canary::init_for_canary(&cluster, 1).await;
     health::healthy(&admin).await;
     let deaf = health::leader(&admin, &cluster).await;
     let mut others = cluster.endpoints();
@@ -447,13 +449,13 @@ async fn unreachable_leader_gives_up_leadership() {
     let others = Admin::new(others).expect("endpoints are addresses");
 
     // The proxy only blocks inbound connections, so the leader keeps its quorum over its outbound ones.
-    cluster.cut(deaf, Some(Cut::Both));
+    cluster.partition(deaf, Some(Partition::Both));
     until("another node leads the shard", || async {
         let status = others.status().await.ok()?;
         let leads = |node: &NodeStatus| node.leads > 0 && node.address != address;
         status.nodes.iter().any(leads).then_some(())
     })
     .await;
-    cluster.cut(deaf, None);
+    cluster.partition(deaf, None);
     health::healthy(&admin).await;
 }

@@ -6,7 +6,7 @@
 
 use std::process::ExitCode;
 
-use quorate_tests::chaos::{Event, Ground, Outcome};
+use quorate_tests::chaos::{Environment, Outcome, Scenario};
 use quorate_tests::lab;
 
 const USAGE: &str = "usage: just chaos [SEED] [WORD…]: runs all scenarios, or those whose name contains a WORD";
@@ -35,12 +35,12 @@ fn main() -> ExitCode {
 }
 
 async fn all(seed: u64, words: &[String]) -> ExitCode {
-    let meant = |event: &Event| words.is_empty() || words.iter().any(|word| event.name().contains(word.as_str()));
+    let meant = |event: &Scenario| words.is_empty() || words.iter().any(|word| event.name().contains(word.as_str()));
     println!("seed {seed}\n\n{}", Outcome::head());
     let mut broken = Vec::new();
-    for event in Event::ALL.into_iter().filter(meant) {
+    for event in Scenario::ALL.into_iter().filter(meant) {
         // Each scenario starts from the seed, so its random choices do not depend on which others run.
-        match tokio::spawn(event.happen(Ground::Lab, seed)).await {
+        match tokio::spawn(event.run(Environment::Namespaces, seed)).await {
             Ok(outcome) => println!("{outcome}"),
             Err(_) => broken.push(event.name()),
         }

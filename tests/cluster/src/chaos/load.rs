@@ -13,7 +13,7 @@ use quorate_client::{Client, ErrorKind, Fallback};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
-use crate::ledger::Place;
+use crate::ledger::LogPosition;
 use crate::{load, until};
 
 /// Number of checks that the policy grants per key.
@@ -21,21 +21,21 @@ pub const LIMIT: u64 = 25;
 /// Name of the policy that the load checks.
 pub const POLICY: &str = "yearly";
 /// Number of checks sent for each key.
-const ASKED: u64 = LIMIT + 2;
+const CHECKS_PER_KEY: u64 = LIMIT + 2;
 /// Number of keys that are checked round-robin before the load moves on to new keys.
-const TURNS: u64 = 64;
+const ACTIVE_KEYS: u64 = 64;
 /// Interval at which the open-loop driver sends the checks that are due.
 const TICK: Duration = Duration::from_millis(1);
 /// Pause of a closed-loop caller after each check.
 const PAUSE: Duration = Duration::from_millis(10);
 /// If the driver itself stalls for longer than this, it skips the checks that were due instead of bursting.
-const HELD_UP: Duration = Duration::from_millis(20);
+const MAX_STALL: Duration = Duration::from_millis(20);
 
 /// The result of one check.
 #[derive(Clone, Copy, Debug)]
-pub enum Said {
+pub enum CheckResult {
     /// Granted, and charged at this log position.
-    Granted(Place),
+    Granted(LogPosition),
     /// Denied by the limit.
     Denied,
     /// Failed with an error, such as a timeout or a rejection.
@@ -55,7 +55,7 @@ pub struct Check {
     /// Latency of the check.
     pub took: Duration,
     /// Result of the check.
-    pub said: Said,
+    pub said: CheckResult,
 }
 
 /// A running load.
@@ -80,13 +80,13 @@ impl Shared {
 
 impl Load {
     /// Starts an open-loop load of `rate` checks per second.
-    pub fn begin(client: &Client, rate: u32) -> Load {
+    pub fn start(client: &Client, rate: u32) -> Load {
         let shared = Arc::new(Shared { rate: AtomicU32::new(rate), checks: Mutex::default() });
         Load { driver: tokio::spawn(drive(client.clone(), Arc::clone(&shared))), shared }
     }
 
     /// Starts a closed-loop load: each of `callers` tasks waits for its decision, so a slow machine is not overloaded.
-    pub fn of_callers(client: &Client, callers: usize) -> Load {
+    pub fn closed_loop(client: &Client, callers: usize) -> Load {
         let shared = Arc::new(Shared { rate: AtomicU32::new(1), checks: Mutex::default() });
         let next = Arc::new(AtomicU64::new(0));
         let callers: JoinSet<()> =
@@ -123,13 +123,13 @@ impl Load {
 }
 
 /// Returns the text of the key with index `key`.
-pub fn text(key: u32) -> String {
+pub fn key_name(key: u32) -> String {
     format!("key-{key}")
 }
 
 /// Returns the key index for the check with sequence number `number`.
 fn key(number: u64) -> u32 {
-    (number / (TURNS * ASKED) * TURNS + number % TURNS) as u32
+    (number / (ACTIVE_KEYS * CHECKS_PER_KEY) * ACTIVE_KEYS + number % ACTIVE_KEYS) as u32
 }
 
 async fn call(client: Client, next: Arc<AtomicU64>, shared: Arc<Shared>) {
@@ -140,39 +140,39 @@ async fn call(client: Client, next: Arc<AtomicU64>, shared: Arc<Shared>) {
 }
 
 async fn drive(client: Client, shared: Arc<Shared>) {
-    let (mut number, mut due, mut looked, mut under_way) = (0_u64, 0.0, Instant::now(), JoinSet::new());
+    let (mut number, mut due, mut looked, mut in_flight) = (0_u64, 0.0, Instant::now(), JoinSet::new());
     loop {
         let rate = shared.rate.load(Ordering::Relaxed);
         if rate == 0 {
             break;
         }
         let now = Instant::now();
-        due += (now - looked).min(HELD_UP).as_secs_f64() * f64::from(rate);
+        due += (now - looked).min(MAX_STALL).as_secs_f64() * f64::from(rate);
         looked = now;
         while due >= 1.0 {
             due -= 1.0;
-            under_way.spawn(ask(client.clone(), key(number), Arc::clone(&shared)));
+            in_flight.spawn(ask(client.clone(), key(number), Arc::clone(&shared)));
             number += 1;
         }
-        while let Some(ended) = under_way.try_join_next() {
+        while let Some(ended) = in_flight.try_join_next() {
             ended.expect("no check panics");
         }
         sleep(TICK).await;
     }
-    while let Some(ended) = under_way.join_next().await {
+    while let Some(ended) = in_flight.join_next().await {
         ended.expect("no check panics");
     }
 }
 
 async fn ask(client: Client, key: u32, shared: Arc<Shared>) {
     let asked = Instant::now();
-    let said = match client.check(POLICY, text(key)).on_unavailable(Fallback::FailClosed).await {
+    let said = match client.check(POLICY, key_name(key)).on_unavailable(Fallback::FailClosed).await {
         Ok(decision) if decision.allowed => {
             let receipt = decision.receipt;
-            Said::Granted((receipt.shard.0, receipt.term.0, receipt.index.0, receipt.place))
+            CheckResult::Granted((receipt.shard.0, receipt.term.0, receipt.index.0, receipt.place))
         }
-        Ok(_) => Said::Denied,
-        Err(error) => Said::Failed(error.kind(), error.may_have_charged()),
+        Ok(_) => CheckResult::Denied,
+        Err(error) => CheckResult::Failed(error.kind(), error.may_have_charged()),
     };
     let took = asked.elapsed();
     shared.checks().push(Check { key, asked, took, said });
@@ -188,21 +188,21 @@ async fn ask(client: Client, key: u32, shared: Arc<Shared>) {
 /// # Panics
 ///
 /// Panics if a check fails; the cluster is expected to be healthy.
-pub async fn exact(client: &Client, checks: &[Check]) -> Result<(), String> {
+pub async fn verify_limits(client: &Client, checks: &[Check]) -> Result<(), String> {
     let (mut granted, mut unknown) = (BTreeMap::<String, u64>::new(), BTreeMap::<String, u64>::new());
     for check in checks {
-        let key = text(check.key);
-        *unknown.entry(key.clone()).or_default() += u64::from(matches!(check.said, Said::Failed(_, true)));
-        *granted.entry(key).or_default() += u64::from(matches!(check.said, Said::Granted(_)));
+        let key = key_name(check.key);
+        *unknown.entry(key.clone()).or_default() += u64::from(matches!(check.said, CheckResult::Failed(_, true)));
+        *granted.entry(key).or_default() += u64::from(matches!(check.said, CheckResult::Granted(_)));
     }
     let mut left: Vec<String> = granted.keys().cloned().collect();
     while !left.is_empty() {
-        let told = load::ask(client, POLICY, &left, 1, 256).await;
-        assert!(told.failed.is_empty(), "a check failed on a healthy cluster: {:?}", told.failed.first());
-        for (key, more) in &told.granted {
+        let result = load::ask(client, POLICY, &left, 1, 256).await;
+        assert!(result.failed.is_empty(), "a check failed on a healthy cluster: {:?}", result.failed.first());
+        for (key, more) in &result.granted {
             *granted.entry(key.clone()).or_default() += more;
         }
-        left = told.granted.into_keys().collect();
+        left = result.granted.into_keys().collect();
     }
     for (key, granted) in granted {
         let unknown = unknown[&key];

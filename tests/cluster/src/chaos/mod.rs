@@ -7,13 +7,13 @@
 //!
 //! `just chaos` runs every scenario with one network namespace per node. `cargo test` runs some of them on loopback.
 
-mod deeds;
 mod event;
 pub mod load;
 pub mod outcome;
+mod scenarios;
 pub mod tide;
 pub mod trial;
 
-pub use event::{Event, Ground};
+pub use event::{Environment, Scenario};
 pub use outcome::Outcome;
 pub use trial::Trial;

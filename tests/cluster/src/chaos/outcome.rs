@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::load::{Check, Said};
+use super::load::{Check, CheckResult};
 
 /// One row of the results table.
 #[derive(Clone, Debug, Default)]
@@ -19,9 +19,9 @@ pub struct Outcome {
     /// The 99th percentile of check latency.
     pub p99: Duration,
     /// Longest time from the injection of a fault to the start of the last check that failed because of it.
-    pub away: Option<Duration>,
+    pub outage: Option<Duration>,
     /// Longest time from the removal of a fault until the cluster was healthy.
-    pub whole: Option<Duration>,
+    pub recovery: Option<Duration>,
     /// Number of new Raft terms, summed over all shards.
     pub terms: u64,
     /// Number of granted charges, all of which were verified.
@@ -31,11 +31,11 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    pub(super) fn of(name: &str, checks: &[Check], faults: &[Instant], whole: &[Duration]) -> Outcome {
-        let failed: Vec<&Check> = checks.iter().filter(|check| matches!(check.said, Said::Failed(..))).collect();
+    pub(super) fn of(name: &str, checks: &[Check], faults: &[Instant], recovery: &[Duration]) -> Outcome {
+        let failed: Vec<&Check> = checks.iter().filter(|check| matches!(check.said, CheckResult::Failed(..))).collect();
         let mut took: Vec<Duration> = checks.iter().map(|check| check.took).collect();
         took.sort_unstable();
-        let away = faults.iter().enumerate().filter_map(|(at, fault)| {
+        let outage = faults.iter().enumerate().filter_map(|(at, fault)| {
             // A check that failed after the next fault was injected is attributed to that fault.
             let until = faults.get(at + 1);
             let ended = |check: &&&Check| check.asked + check.took;
@@ -48,8 +48,8 @@ impl Outcome {
             asked: checks.len(),
             failed: failed.len(),
             p99: took.get(took.len() * 99 / 100).copied().unwrap_or_default(),
-            away: away.max(),
-            whole: whole.iter().copied().max(),
+            outage: outage.max(),
+            recovery: recovery.iter().copied().max(),
             ..Outcome::default()
         }
     }
@@ -89,8 +89,8 @@ impl fmt::Display for Outcome {
             self.asked,
             self.failed,
             format!("{:.0} ms", self.p99.as_secs_f64() * 1e3),
-            span(self.away),
-            span(self.whole),
+            span(self.outage),
+            span(self.recovery),
             self.terms,
             self.charges
         )

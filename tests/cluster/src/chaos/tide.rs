@@ -16,22 +16,22 @@ use tokio::time::{Instant, sleep};
 /// Number of keys to try, enough to find one key on every shard.
 const KEYS: usize = 200;
 /// Interval between two polls of a shard.
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The baseline sample of a shard is retried until its round trip takes no longer than this.
-const SHARP: Duration = Duration::from_millis(5);
+const MAX_BASELINE_RTT: Duration = Duration::from_millis(5);
 /// Maximum number of attempts at the baseline sample.
 const TRIES: usize = 200;
 
 /// Polls every shard in the background until it is stopped.
 #[derive(Debug)]
-pub struct Tide {
+pub struct DriftProbe {
     over: watch::Sender<bool>,
-    looking: JoinHandle<Strays>,
+    polling: JoinHandle<Drift>,
 }
 
 /// The largest drift seen on any shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Strays {
+pub struct Drift {
     /// Largest amount by which a bucket refilled too early.
     pub early: Duration,
     /// Largest amount by which a bucket refilled too late.
@@ -40,20 +40,20 @@ pub struct Strays {
 
 /// One poll of a shard: its start, its end, and the `retry_after` that it returned.
 #[derive(Clone, Copy, Debug)]
-struct Look {
+struct Sample {
     asked: Instant,
-    told: Instant,
+    answered: Instant,
     wait: Duration,
 }
 
-impl Tide {
+impl DriftProbe {
     /// Starts polling every shard.
     ///
     /// # Panics
     ///
     /// Panics if the cluster does not answer; it is expected to be healthy.
-    pub async fn watch(client: &Client) -> Tide {
-        let mut first = BTreeMap::<ShardId, (String, Look)>::new();
+    pub async fn watch(client: &Client) -> DriftProbe {
+        let mut first = BTreeMap::<ShardId, (String, Sample)>::new();
         for number in 0..KEYS {
             let key = format!("drift-{number}");
             let charged = client
@@ -64,14 +64,14 @@ impl Tide {
             if first.contains_key(&charged.receipt.shard) {
                 continue;
             }
-            let mut best: Option<Look> = None;
+            let mut best: Option<Sample> = None;
             for _ in 0..TRIES {
                 // A sample can fail on a busy machine; try again.
-                let Some(seen) = look(client, &key).await else { continue };
-                if best.is_none_or(|best| seen.told - seen.asked < best.told - best.asked) {
+                let Some(seen) = sample(client, &key).await else { continue };
+                if best.is_none_or(|best| seen.answered - seen.asked < best.answered - best.asked) {
                     best = Some(seen);
                 }
-                if best.is_some_and(|best| best.told - best.asked <= SHARP) {
+                if best.is_some_and(|best| best.answered - best.asked <= MAX_BASELINE_RTT) {
                     break;
                 }
             }
@@ -79,12 +79,12 @@ impl Tide {
         }
         let (over, is_over) = watch::channel(false);
         let client = client.clone();
-        let looking = tokio::spawn(async move {
+        let polling = tokio::spawn(async move {
             let shards = first.into_values().map(|(key, first)| follow(client.clone(), key, first, is_over.clone()));
-            let strays = futures::future::join_all(shards).await;
-            strays.into_iter().fold(Strays::default(), Strays::worse)
+            let drift = futures::future::join_all(shards).await;
+            drift.into_iter().fold(Drift::default(), Drift::worse)
         });
-        Tide { over, looking }
+        DriftProbe { over, polling }
     }
 
     /// Stops polling and returns the largest drift.
@@ -92,36 +92,36 @@ impl Tide {
     /// # Panics
     ///
     /// Panics if the polling task panicked.
-    pub async fn end(self) -> Strays {
+    pub async fn end(self) -> Drift {
         self.over.send_replace(true);
-        self.looking.await.expect("the polling task does not panic")
+        self.polling.await.expect("the polling task does not panic")
     }
 }
 
-impl Strays {
-    fn worse(self, other: Strays) -> Strays {
-        Strays { early: self.early.max(other.early), late: self.late.max(other.late) }
+impl Drift {
+    fn worse(self, other: Drift) -> Drift {
+        Drift { early: self.early.max(other.early), late: self.late.max(other.late) }
     }
 }
 
-async fn follow(client: Client, key: String, first: Look, over: watch::Receiver<bool>) -> Strays {
-    let mut worst = Strays::default();
+async fn follow(client: Client, key: String, first: Sample, over: watch::Receiver<bool>) -> Drift {
+    let mut worst = Drift::default();
     while !*over.borrow() {
-        if let Some(now) = look(&client, &key).await {
+        if let Some(now) = sample(&client, &key).await {
             let went = first.wait.saturating_sub(now.wait);
             let back = now.wait.saturating_sub(first.wait);
-            let early = went.saturating_sub(now.told - first.asked);
-            let late = now.asked.saturating_duration_since(first.told).saturating_sub(went) + back;
-            worst = worst.worse(Strays { early, late });
+            let early = went.saturating_sub(now.answered - first.asked);
+            let late = now.asked.saturating_duration_since(first.answered).saturating_sub(went) + back;
+            worst = worst.worse(Drift { early, late });
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
     worst
 }
 
 /// Takes one sample. Returns `None` if the cluster did not answer.
-async fn look(client: &Client, key: &str) -> Option<Look> {
+async fn sample(client: &Client, key: &str) -> Option<Sample> {
     let asked = Instant::now();
     let denied = client.check("drift", key).on_unavailable(Fallback::FailClosed).await.ok()?;
-    Some(Look { asked, told: Instant::now(), wait: denied.retry_after? })
+    Some(Sample { asked, answered: Instant::now(), wait: denied.retry_after? })
 }

@@ -7,13 +7,13 @@ use quorate_client::Client;
 use quorate_client::admin::{Admin, ClusterStatus};
 use tokio::time::{Instant, sleep};
 
-use super::event::Ground;
-use super::load::{self, LIMIT, Load, POLICY, Said, exact};
+use super::event::Environment;
+use super::load::{self, CheckResult, LIMIT, Load, POLICY, verify_limits};
 use super::outcome::Outcome;
-use crate::draw::Draw;
+use crate::draw::SeededRng;
 use crate::health::{agree, healthy, leader};
 use crate::ledger::Ledger;
-use crate::operator::{apply, found, yearly};
+use crate::operator::{apply, init_cluster, yearly};
 use crate::{Cluster, until};
 
 /// Client deadline. A check that takes longer counts as failed.
@@ -21,7 +21,7 @@ pub const DEADLINE: Duration = Duration::from_millis(250);
 /// Default checks per second, capped at a quarter of the cluster's measured peak.
 const RATE: u32 = 1_000;
 /// Duration of the fault-free warm-up.
-const CALM: Duration = Duration::from_secs(2);
+const WARM_UP: Duration = Duration::from_secs(2);
 /// Number of callers used to measure peak throughput.
 const CALLERS: usize = 512;
 /// Number of callers in the closed-loop load on loopback, where latency is not measured.
@@ -38,15 +38,15 @@ pub struct Trial {
     /// The background load.
     pub load: Load,
     /// Duration of a temporary fault.
-    pub lasts: Duration,
+    pub fault_duration: Duration,
     /// Source of the scenario's random choices.
-    pub draw: Draw,
+    pub draw: SeededRng,
     /// True while every replica's log holds all charges. False once replicas have moved between nodes.
-    pub whole_logs: bool,
+    pub logs_are_complete: bool,
     /// Extra measurements for the results table.
     pub notes: Vec<String>,
     faults: Vec<Instant>,
-    whole: Vec<Duration>,
+    recovery: Vec<Duration>,
     terms: u64,
 }
 
@@ -56,47 +56,47 @@ impl Trial {
     /// # Panics
     ///
     /// Panics if the cluster cannot be initialized.
-    pub async fn begin(mut cluster: Cluster, members: usize, ground: Ground, draw: Draw) -> Trial {
+    pub async fn start(mut cluster: Cluster, members: usize, environment: Environment, draw: SeededRng) -> Trial {
         (0..members).for_each(|node| cluster.restart(node));
         let first = cluster.endpoints()[..members].to_vec();
-        apply(&found(first, ground.shards()).await, &policies(1_000_000_000)).await;
+        apply(&init_cluster(first, environment.shards()).await, &policies(1_000_000_000)).await;
         let admin = Admin::new(cluster.endpoints()).expect("endpoints are addresses").deadline(Duration::from_secs(5));
         let client = Client::builder().endpoints(cluster.endpoints()).deadline(DEADLINE);
         let client = client.remember_denials(Duration::ZERO).connect().await.expect("the cluster can be reached");
         healthy(&admin).await;
-        let load = match ground {
-            Ground::Lab => Load::begin(&client, RATE.min(peak(&client, CALM).await / 4).max(1)),
-            Ground::Here => Load::of_callers(&client, FEW_CALLERS),
+        let load = match environment {
+            Environment::Namespaces => Load::start(&client, RATE.min(peak(&client, WARM_UP).await / 4).max(1)),
+            Environment::Loopback => Load::closed_loop(&client, FEW_CALLERS),
         };
         load.answers(1).await;
-        sleep(CALM).await;
+        sleep(WARM_UP).await;
         let terms = terms(&admin).await;
-        let (faults, whole) = (Vec::new(), Vec::new());
+        let (faults, recovery) = (Vec::new(), Vec::new());
         Trial {
             cluster,
             admin,
             client,
             load,
-            lasts: ground.lasts(),
+            fault_duration: environment.fault_duration(),
             draw,
-            whole_logs: true,
+            logs_are_complete: true,
             notes: Vec::new(),
             faults,
-            whole,
+            recovery,
             terms,
         }
     }
 
     /// Records that a fault is injected now.
-    pub fn strike(&mut self) {
+    pub fn record_fault(&mut self) {
         self.faults.push(Instant::now());
     }
 
     /// Waits until the cluster reports itself healthy after a fault was removed, and records how long that took.
-    pub async fn mended(&mut self) {
+    pub async fn wait_for_recovery(&mut self) {
         let began = Instant::now();
         healthy(&self.admin).await;
-        self.whole.push(began.elapsed());
+        self.recovery.push(began.elapsed());
     }
 
     /// Changes the limit of a policy that the load does not use, to force a write to the control store.
@@ -118,7 +118,7 @@ impl Trial {
     ///
     /// Panics if a caller task panicked.
     pub async fn peak(&self) -> u32 {
-        peak(&self.client, 2 * CALM).await
+        peak(&self.client, 2 * WARM_UP).await
     }
 
     /// Stops the load and the nodes, and verifies every decision against the limits and the nodes' logs.
@@ -132,12 +132,12 @@ impl Trial {
         let checks = self.load.end().await;
         let mut ledger = Ledger::default();
         for (check, place) in checks.iter().filter_map(|check| match check.said {
-            Said::Granted(place) => Some((check, place)),
+            CheckResult::Granted(place) => Some((check, place)),
             _ => None,
         }) {
-            ledger.add(place, load::text(check.key));
+            ledger.add(place, load::key_name(check.key));
         }
-        exact(&self.client, &checks).await.unwrap_or_else(|problem| panic!("{problem}"));
+        verify_limits(&self.client, &checks).await.unwrap_or_else(|problem| panic!("{problem}"));
         agree(&self.admin).await;
         let status = self.admin.status().await.expect("the healthy cluster reports its status");
         for node in 0..self.cluster.len() {
@@ -148,12 +148,12 @@ impl Trial {
                     self.cluster.log(node)
                 );
             }
-            if self.whole_logs {
+            if self.logs_are_complete {
                 let held = held(&status, &self.cluster.endpoints()[node]);
-                ledger.of_shards(&held).is_in_log_of(&self.cluster.data_directory(node));
+                ledger.of_shards(&held).assert_in_log(&self.cluster.data_directory(node));
             }
         }
-        let outcome = Outcome::of(name, &checks, &self.faults, &self.whole);
+        let outcome = Outcome::of(name, &checks, &self.faults, &self.recovery);
         Outcome { terms: new_terms, charges: ledger.len(), notes: self.notes, ..outcome }
     }
 }

@@ -14,13 +14,13 @@ use rustix::process::{Signal, getpid, kill_process};
 
 /// The kinds of write that a node makes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Write {
+pub enum WriteKind {
     /// Appending entries and marks to the log.
     Append,
     /// An append that includes a Raft vote.
     Vote,
     /// Zeroing the remains of an interrupted append during recovery.
-    Mend,
+    Repair,
     /// Writing the header of a new log segment.
     Segment,
     /// Renaming a new log segment into place.
@@ -39,7 +39,7 @@ pub enum Write {
 
 /// The stage of a write at which the process crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Moment {
+pub enum Stage {
     /// Before the write has any effect.
     Before,
     /// After half of the bytes are written, or after a rename or removal but before the directory is synced.
@@ -50,72 +50,72 @@ pub enum Moment {
 
 /// Specifies when a process crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Death {
+pub struct CrashPoint {
     /// The stage of the write at which to crash.
-    pub moment: Moment,
+    pub stage: Stage,
     /// The kind of write during which to crash.
-    pub write: Write,
+    pub write: WriteKind,
     /// Which write of that kind, counting from now: 1 is the next one.
     pub count: u64,
 }
 
-impl Write {
+impl WriteKind {
     /// All kinds of write.
-    pub const ALL: [Write; 10] = [
-        Write::Append,
-        Write::Vote,
-        Write::Mend,
-        Write::Segment,
-        Write::SegmentName,
-        Write::Purge,
-        Write::Snapshot,
-        Write::SnapshotName,
-        Write::Member,
-        Write::MemberName,
+    pub const ALL: [WriteKind; 10] = [
+        WriteKind::Append,
+        WriteKind::Vote,
+        WriteKind::Repair,
+        WriteKind::Segment,
+        WriteKind::SegmentName,
+        WriteKind::Purge,
+        WriteKind::Snapshot,
+        WriteKind::SnapshotName,
+        WriteKind::Member,
+        WriteKind::MemberName,
     ];
 
     fn word(self) -> &'static str {
         match self {
-            Write::Append => "append",
-            Write::Vote => "vote",
-            Write::Mend => "repair",
-            Write::Segment => "segment",
-            Write::SegmentName => "segment-name",
-            Write::Purge => "purge",
-            Write::Snapshot => "snapshot",
-            Write::SnapshotName => "snapshot-name",
-            Write::Member => "member",
-            Write::MemberName => "member-name",
+            WriteKind::Append => "append",
+            WriteKind::Vote => "vote",
+            WriteKind::Repair => "repair",
+            WriteKind::Segment => "segment",
+            WriteKind::SegmentName => "segment-name",
+            WriteKind::Purge => "purge",
+            WriteKind::Snapshot => "snapshot",
+            WriteKind::SnapshotName => "snapshot-name",
+            WriteKind::Member => "member",
+            WriteKind::MemberName => "member-name",
         }
     }
 
     /// Classifies a write of `bytes` at offset `at` to the file that was created or opened as `path`.
-    pub(super) fn of_bytes(path: &str, at: u64, bytes: &[u8]) -> Option<Write> {
+    pub(super) fn of_bytes(path: &str, at: u64, bytes: &[u8]) -> Option<WriteKind> {
         match path.split_once('/') {
             // A new segment's header is written at offset 0 of the spare file; later writes are appends.
-            Some(("log", "spare")) if at == 0 => Some(Write::Segment),
-            Some(("log", _)) if bytes.iter().all(|byte| *byte == 0) => Some(Write::Mend),
-            Some(("log", _)) if has_vote(bytes) => Some(Write::Vote),
-            Some(("log", _)) => Some(Write::Append),
-            Some(("snapshots", _)) => Some(Write::Snapshot),
-            None => Some(Write::Member),
+            Some(("log", "spare")) if at == 0 => Some(WriteKind::Segment),
+            Some(("log", _)) if bytes.iter().all(|byte| *byte == 0) => Some(WriteKind::Repair),
+            Some(("log", _)) if has_vote(bytes) => Some(WriteKind::Vote),
+            Some(("log", _)) => Some(WriteKind::Append),
+            Some(("snapshots", _)) => Some(WriteKind::Snapshot),
+            None => Some(WriteKind::Member),
             _ => None,
         }
     }
 
     /// Classifies a rename to `path`.
-    pub(super) fn of_name(path: &str) -> Option<Write> {
+    pub(super) fn of_name(path: &str) -> Option<WriteKind> {
         match path.split_once('/') {
-            Some(("log", _)) => Some(Write::SegmentName),
-            Some(("snapshots", _)) => Some(Write::SnapshotName),
-            None => Some(Write::MemberName),
+            Some(("log", _)) => Some(WriteKind::SegmentName),
+            Some(("snapshots", _)) => Some(WriteKind::SnapshotName),
+            None => Some(WriteKind::MemberName),
             _ => None,
         }
     }
 
     /// Classifies the removal of `path`.
-    pub(super) fn of_removal(path: &str) -> Option<Write> {
-        (path.starts_with("log/") && path != "log/spare").then_some(Write::Purge)
+    pub(super) fn of_removal(path: &str) -> Option<WriteKind> {
+        (path.starts_with("log/") && path != "log/spare").then_some(WriteKind::Purge)
     }
 }
 
@@ -133,44 +133,44 @@ fn has_vote(mut records: &[u8]) -> bool {
     false
 }
 
-impl Moment {
+impl Stage {
     /// All stages.
-    pub const ALL: [Moment; 3] = [Moment::Before, Moment::In, Moment::After];
+    pub const ALL: [Stage; 3] = [Stage::Before, Stage::In, Stage::After];
 
     fn word(self) -> &'static str {
         match self {
-            Moment::Before => "before",
-            Moment::In => "in",
-            Moment::After => "after",
+            Stage::Before => "before",
+            Stage::In => "in",
+            Stage::After => "after",
         }
     }
 }
 
-impl Death {
+impl CrashPoint {
     /// Counts one write against the armed crash point. Returns the stage at which to crash if this is the chosen write.
-    pub(super) fn count(death: &mut Option<Death>, write: Write) -> Option<Moment> {
-        let due = death.as_mut().filter(|death| death.write == write)?;
+    pub(super) fn count(crash: &mut Option<CrashPoint>, write: WriteKind) -> Option<Stage> {
+        let due = crash.as_mut().filter(|crash| crash.write == write)?;
         due.count = due.count.saturating_sub(1);
-        if due.count > 0 { None } else { death.take().map(|death| death.moment) }
+        if due.count > 0 { None } else { crash.take().map(|crash| crash.stage) }
     }
 }
 
-impl fmt::Display for Death {
+impl fmt::Display for CrashPoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {} {}", self.moment.word(), self.write.word(), self.count)
+        write!(f, "{} {} {}", self.stage.word(), self.write.word(), self.count)
     }
 }
 
-impl FromStr for Death {
+impl FromStr for CrashPoint {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         let words: Vec<&str> = text.split(' ').collect();
         let read = || {
-            let [moment, write, count] = words[..] else { return None };
-            let moment = Moment::ALL.into_iter().find(|known| known.word() == moment)?;
-            let write = Write::ALL.into_iter().find(|known| known.word() == write)?;
-            Some(Death { moment, write, count: count.parse().ok()? })
+            let [stage, write, count] = words[..] else { return None };
+            let stage = Stage::ALL.into_iter().find(|known| known.word() == stage)?;
+            let write = WriteKind::ALL.into_iter().find(|known| known.word() == write)?;
+            Some(CrashPoint { stage, write, count: count.parse().ok()? })
         };
         read().ok_or_else(|| {
             format!("{text:?} is not a crash point; examples: `before append 3`, `in vote 1` or `after purge 2`")
@@ -188,7 +188,7 @@ pub(super) fn half(bytes: &[u8]) -> &[u8] {
 }
 
 /// Kills this process with SIGKILL.
-pub(super) fn die() -> ! {
+pub(super) fn crash_now() -> ! {
     // A process can always signal itself.
     let _ = kill_process(getpid(), Signal::KILL);
     loop {
@@ -202,13 +202,13 @@ mod tests {
 
     #[test]
     fn crash_point_round_trips_through_text() {
-        for write in Write::ALL {
-            for moment in Moment::ALL {
-                let death = Death { moment, write, count: 17 };
-                assert_eq!(death.to_string().parse(), Ok(death));
+        for write in WriteKind::ALL {
+            for stage in Stage::ALL {
+                let crash = CrashPoint { stage, write, count: 17 };
+                assert_eq!(crash.to_string().parse(), Ok(crash));
             }
         }
-        assert!("in append".parse::<Death>().is_err() && "in bed 1".parse::<Death>().is_err());
+        assert!("in append".parse::<CrashPoint>().is_err() && "in bed 1".parse::<CrashPoint>().is_err());
     }
 
     #[test]
@@ -221,9 +221,9 @@ mod tests {
 
     #[test]
     fn crash_fires_on_the_chosen_write() {
-        let mut death = Some(Death { moment: Moment::In, write: Write::Vote, count: 2 });
-        let writes = [Write::Append, Write::Vote, Write::Append, Write::Vote, Write::Vote];
-        let struck = writes.map(|write| Death::count(&mut death, write));
-        assert_eq!(struck, [None, None, None, Some(Moment::In), None]);
+        let mut crash = Some(CrashPoint { stage: Stage::In, write: WriteKind::Vote, count: 2 });
+        let writes = [WriteKind::Append, WriteKind::Vote, WriteKind::Append, WriteKind::Vote, WriteKind::Vote];
+        let struck = writes.map(|write| CrashPoint::count(&mut crash, write));
+        assert_eq!(struck, [None, None, None, Some(Stage::In), None]);
     }
 }

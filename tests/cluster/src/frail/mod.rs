@@ -9,7 +9,7 @@
 //!  --small BYTES  log segment size and snapshot threshold; may be below the settings' minimum
 //! ```
 
-mod death;
+mod crash;
 mod power;
 
 use std::fmt;
@@ -25,13 +25,13 @@ use quorate_node::node::Parts;
 use quorate_node::process;
 use quorate_node::settings::{self, SETTINGS, Sources};
 
-pub use death::{Death, Moment, Write};
-use death::{die, half};
-use power::Powered;
+pub use crash::{CrashPoint, Stage, WriteKind};
+use crash::{crash_now, half};
+use power::PowerLossDisk;
 
 /// A fault on a node's machine. It stays active until another fault of the same kind replaces it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Trouble {
+pub enum Fault {
     /// Every fsync takes this much longer.
     SlowSync(Duration),
     /// Every fsync fails.
@@ -41,33 +41,33 @@ pub enum Trouble {
     /// The wall clock is ahead by this many seconds, or behind if the number is negative.
     Clock(i64),
     /// The process crashes during a write.
-    Die(Death),
+    Crash(CrashPoint),
 }
 
-impl fmt::Display for Trouble {
+impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Trouble::SlowSync(longer) => write!(f, "slow-sync {}", longer.as_millis()),
-            Trouble::FailingSync => write!(f, "failing-sync 1"),
-            Trouble::LyingSync => write!(f, "lying-sync 1"),
-            Trouble::Clock(ahead) => write!(f, "clock {ahead}"),
-            Trouble::Die(death) => write!(f, "die {death}"),
+            Fault::SlowSync(longer) => write!(f, "slow-sync {}", longer.as_millis()),
+            Fault::FailingSync => write!(f, "failing-sync 1"),
+            Fault::LyingSync => write!(f, "lying-sync 1"),
+            Fault::Clock(ahead) => write!(f, "clock {ahead}"),
+            Fault::Crash(crash) => write!(f, "die {crash}"),
         }
     }
 }
 
-impl FromStr for Trouble {
+impl FromStr for Fault {
     type Err = String;
 
     fn from_str(line: &str) -> Result<Self, String> {
         let read = || {
             let (what, how) = line.trim().split_once(' ')?;
             match what {
-                "slow-sync" => how.parse().ok().map(|ms| Trouble::SlowSync(Duration::from_millis(ms))),
-                "failing-sync" => Some(Trouble::FailingSync),
-                "lying-sync" => Some(Trouble::LyingSync),
-                "clock" => how.parse().ok().map(Trouble::Clock),
-                "die" => how.parse().ok().map(Trouble::Die),
+                "slow-sync" => how.parse().ok().map(|ms| Fault::SlowSync(Duration::from_millis(ms))),
+                "failing-sync" => Some(Fault::FailingSync),
+                "lying-sync" => Some(Fault::LyingSync),
+                "clock" => how.parse().ok().map(Fault::Clock),
+                "die" => how.parse().ok().map(Fault::Crash),
                 _ => None,
             }
         };
@@ -82,33 +82,33 @@ impl FromStr for Trouble {
 
 /// The faults that are active on a node. Clones share the same state.
 #[derive(Clone, Debug, Default)]
-pub struct Frailty(Arc<State>);
+pub struct ActiveFaults(Arc<State>);
 
 #[derive(Debug, Default)]
 struct State {
     sync_us: AtomicU64,
     sync_fails: AtomicBool,
     sync_lies: AtomicBool,
-    death: Mutex<Option<Death>>,
+    crash: Mutex<Option<CrashPoint>>,
     ahead_us: AtomicI64,
 }
 
-impl Frailty {
+impl ActiveFaults {
     /// Activates `fault`.
-    pub fn suffer(&self, trouble: Trouble) {
-        match trouble {
-            Trouble::SlowSync(longer) => self.0.sync_us.store(longer.as_micros() as u64, Ordering::Relaxed),
-            Trouble::FailingSync => self.0.sync_fails.store(true, Ordering::Relaxed),
-            Trouble::LyingSync => self.0.sync_lies.store(true, Ordering::Relaxed),
-            Trouble::Die(death) => *self.0.death.lock().unwrap_or_else(PoisonError::into_inner) = Some(death),
-            Trouble::Clock(ahead) => self.0.ahead_us.store(ahead.saturating_mul(1_000_000), Ordering::Relaxed),
+    pub fn inject(&self, fault: Fault) {
+        match fault {
+            Fault::SlowSync(longer) => self.0.sync_us.store(longer.as_micros() as u64, Ordering::Relaxed),
+            Fault::FailingSync => self.0.sync_fails.store(true, Ordering::Relaxed),
+            Fault::LyingSync => self.0.sync_lies.store(true, Ordering::Relaxed),
+            Fault::Crash(crash) => *self.0.crash.lock().unwrap_or_else(PoisonError::into_inner) = Some(crash),
+            Fault::Clock(ahead) => self.0.ahead_us.store(ahead.saturating_mul(1_000_000), Ordering::Relaxed),
         }
     }
 
     /// Wraps the disk and the clock of a node's environment so that they show the active faults.
     pub fn of(&self, parts: Parts) -> Parts {
-        let clock = Arc::new(FrailClock { own: parts.clock, frailty: self.clone() });
-        Parts { disk: Disk::new(FrailDisk { disk: parts.disk, frailty: self.clone() }), clock, ..parts }
+        let clock = Arc::new(FaultyClock { own: parts.clock, faults: self.clone() });
+        Parts { disk: Disk::new(FaultyDisk { disk: parts.disk, faults: self.clone() }), clock, ..parts }
     }
 
     fn lies(&self) -> bool {
@@ -117,10 +117,10 @@ impl Frailty {
 
     /// Counts a write that is about to start, and crashes if the crash point is before it. Returns the later stage at
     /// which the caller must crash, if any.
-    fn begin(&self, write: Option<Write>) -> Option<Moment> {
-        let mut death = self.0.death.lock().unwrap_or_else(PoisonError::into_inner);
-        let moment = write.and_then(|write| Death::count(&mut death, write));
-        if moment == Some(Moment::Before) { die() } else { moment }
+    fn begin(&self, write: Option<WriteKind>) -> Option<Stage> {
+        let mut crash = self.0.crash.lock().unwrap_or_else(PoisonError::into_inner);
+        let stage = write.and_then(|write| CrashPoint::count(&mut crash, write));
+        if stage == Some(Stage::Before) { crash_now() } else { stage }
     }
 
     #[expect(clippy::disallowed_methods, reason = "blocking the disk thread is the injected fault")]
@@ -144,12 +144,12 @@ impl Frailty {
 pub fn run(arguments: impl Iterator<Item = String>) -> Result<(), String> {
     let mut arguments = arguments.peekable();
     let (mut flags, mut power, mut small) = (Vec::new(), None, None);
-    let frailty = Frailty::default();
+    let faults = ActiveFaults::default();
     while let Some(flag) = arguments.next() {
         let value = arguments.next_if(|value| !value.starts_with("--")).unwrap_or_else(|| "true".to_owned());
         let number = || value.parse::<u64>().map_err(|_| format!("{flag} takes a number, not {value:?}"));
         match flag.as_str() {
-            "--fault" => frailty.suffer(value.parse()?),
+            "--fault" => faults.inject(value.parse()?),
             "--power" => power = Some(number()?),
             "--small" => small = Some(number()?),
             _ => {
@@ -164,23 +164,23 @@ pub fn run(arguments: impl Iterator<Item = String>) -> Result<(), String> {
     if let Some(bytes) = small {
         (settings.log.segment_bytes, settings.snapshot.log_bytes) = (bytes, bytes);
     }
-    listen(frailty.clone());
+    listen(faults.clone());
     process::run(settings, |parts| {
         let disk = match power {
-            Some(seed) => Powered::over(parts.disk, frailty.clone(), seed),
+            Some(seed) => PowerLossDisk::over(parts.disk, faults.clone(), seed),
             None => parts.disk,
         };
-        frailty.of(Parts { disk, ..parts })
+        faults.of(Parts { disk, ..parts })
     })
     .map_err(|failure| failure.to_string())
 }
 
 #[expect(clippy::disallowed_methods, reason = "stdin is read on a thread outside the node's runtime")]
-fn listen(frailty: Frailty) {
+fn listen(faults: ActiveFaults) {
     std::thread::spawn(move || {
         for line in io::stdin().lock().lines().map_while(Result::ok) {
             match line.parse() {
-                Ok(trouble) => frailty.suffer(trouble),
+                Ok(fault) => faults.inject(fault),
                 Err(problem) => tracing::error!(problem, "cannot parse the fault read from stdin"),
             }
         }
@@ -188,75 +188,75 @@ fn listen(frailty: Frailty) {
 }
 
 #[derive(Debug)]
-struct FrailClock {
+struct FaultyClock {
     own: Arc<dyn Clock>,
-    frailty: Frailty,
+    faults: ActiveFaults,
 }
 
-impl Clock for FrailClock {
+impl Clock for FaultyClock {
     fn monotonic(&self) -> Monotonic {
         self.own.monotonic()
     }
 
     fn wall(&self) -> Wall {
-        Wall(self.own.wall().0 + self.frailty.0.ahead_us.load(Ordering::Relaxed))
+        Wall(self.own.wall().0 + self.faults.0.ahead_us.load(Ordering::Relaxed))
     }
 }
 
 #[derive(Debug)]
-struct FrailDisk {
+struct FaultyDisk {
     disk: Disk,
-    frailty: Frailty,
+    faults: ActiveFaults,
 }
 
 #[async_trait::async_trait]
-impl Device for FrailDisk {
+impl Device for FaultyDisk {
     async fn submit(&self, job: Job) -> io::Result<()> {
-        let frailty = self.frailty.clone();
+        let faults = self.faults.clone();
         self.disk
             .run(move |files| {
-                job(&FrailFiles { files, frailty, dying: AtomicBool::new(false) });
+                job(&FaultyFiles { files, faults, crash_after_sync: AtomicBool::new(false) });
                 Ok(())
             })
             .await
     }
 }
 
-struct FrailFiles<'a> {
+struct FaultyFiles<'a> {
     files: &'a dyn Files,
-    frailty: Frailty,
+    faults: ActiveFaults,
     /// If set, the process crashes after the next directory sync.
-    dying: AtomicBool,
+    crash_after_sync: AtomicBool,
 }
 
-impl FrailFiles<'_> {
-    fn frail(&self, path: &str, file: Box<dyn File>) -> Box<dyn File> {
-        let (frailty, path) = (self.frailty.clone(), path.to_owned());
-        Box::new(FrailFile { file, path, frailty, dying: AtomicBool::new(false) })
+impl FaultyFiles<'_> {
+    fn faulty(&self, path: &str, file: Box<dyn File>) -> Box<dyn File> {
+        let (faults, path) = (self.faults.clone(), path.to_owned());
+        Box::new(FaultyFile { file, path, faults, crash_after_sync: AtomicBool::new(false) })
     }
 
     /// Runs a rename or removal, and crashes at the armed crash point if this is the chosen write.
-    fn change(&self, write: Option<Write>, change: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-        let moment = self.frailty.begin(write);
+    fn change(&self, write: Option<WriteKind>, change: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        let stage = self.faults.begin(write);
         change()?;
-        match moment {
+        match stage {
             None => Ok(()),
-            Some(Moment::After) => {
-                self.dying.store(true, Ordering::Relaxed);
+            Some(Stage::After) => {
+                self.crash_after_sync.store(true, Ordering::Relaxed);
                 Ok(())
             }
-            Some(_) => die(),
+            Some(_) => crash_now(),
         }
     }
 }
 
-impl Files for FrailFiles<'_> {
+impl Files for FaultyFiles<'_> {
     fn create(&self, path: &str) -> io::Result<Box<dyn File>> {
-        self.files.create(path).map(|file| self.frail(path, file))
+        self.files.create(path).map(|file| self.faulty(path, file))
     }
 
     fn open(&self, path: &str) -> io::Result<Box<dyn File>> {
-        self.files.open(path).map(|file| self.frail(path, file))
+        self.files.open(path).map(|file| self.faulty(path, file))
     }
 
     fn list(&self, dir: &str) -> io::Result<Vec<String>> {
@@ -264,11 +264,11 @@ impl Files for FrailFiles<'_> {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.change(Write::of_name(to), || self.files.rename(from, to))
+        self.change(WriteKind::of_name(to), || self.files.rename(from, to))
     }
 
     fn remove(&self, path: &str) -> io::Result<()> {
-        self.change(Write::of_removal(path), || self.files.remove(path))
+        self.change(WriteKind::of_removal(path), || self.files.remove(path))
     }
 
     fn make_dir(&self, dir: &str) -> io::Result<()> {
@@ -276,9 +276,9 @@ impl Files for FrailFiles<'_> {
     }
 
     fn sync_dir(&self, dir: &str) -> io::Result<()> {
-        self.frailty.sync()?;
+        self.faults.sync()?;
         self.files.sync_dir(dir)?;
-        if self.dying.load(Ordering::Relaxed) { die() } else { Ok(()) }
+        if self.crash_after_sync.load(Ordering::Relaxed) { crash_now() } else { Ok(()) }
     }
 
     fn space(&self) -> io::Result<Space> {
@@ -286,16 +286,16 @@ impl Files for FrailFiles<'_> {
     }
 }
 
-struct FrailFile {
+struct FaultyFile {
     file: Box<dyn File>,
     /// The path under which the file was created or opened.
     path: String,
-    frailty: Frailty,
+    faults: ActiveFaults,
     /// If set, the process crashes after the next sync of this file.
-    dying: AtomicBool,
+    crash_after_sync: AtomicBool,
 }
 
-impl File for FrailFile {
+impl File for FaultyFile {
     fn len(&self) -> io::Result<u64> {
         self.file.len()
     }
@@ -305,21 +305,21 @@ impl File for FrailFile {
     }
 
     fn write_at(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
-        match self.frailty.begin(Write::of_bytes(&self.path, at, bytes)) {
+        match self.faults.begin(WriteKind::of_bytes(&self.path, at, bytes)) {
             None => {}
-            Some(Moment::After) => self.dying.store(true, Ordering::Relaxed),
+            Some(Stage::After) => self.crash_after_sync.store(true, Ordering::Relaxed),
             Some(_) => {
                 self.file.write_at(at, half(bytes))?;
-                die();
+                crash_now();
             }
         }
         self.file.write_at(at, bytes)
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.frailty.sync()?;
+        self.faults.sync()?;
         self.file.sync()?;
-        if self.dying.load(Ordering::Relaxed) { die() } else { Ok(()) }
+        if self.crash_after_sync.load(Ordering::Relaxed) { crash_now() } else { Ok(()) }
     }
 
     fn settle(&self) -> io::Result<()> {

@@ -21,14 +21,14 @@ type Contents = (Head, Vec<(Group, Vec<u8>)>);
 
 fn run(bytes: &[u8]) {
     let mut bytes = bytes.to_vec();
-    mend(&mut bytes);
+    fix_checksums(&mut bytes);
     let Ok(contents) = read(&bytes) else { return };
     assert_eq!(streamed(&bytes).as_ref(), Some(&contents), "streaming must yield the same data");
     assert_eq!(read(&written(&contents)).ok().as_ref(), Some(&contents));
 }
 
 /// Sets the sequence number and checksum of every frame to valid values.
-fn mend(bytes: &mut [u8]) {
+fn fix_checksums(bytes: &mut [u8]) {
     let (mut at, mut number) = (FRAMES, 0);
     while let Some(length) = u32_at(bytes, at).map(|length| length as usize)
         && let Some(end) = at.checked_add(FRAME_HEAD + length).filter(|end| *end <= bytes.len())

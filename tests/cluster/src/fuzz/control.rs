@@ -8,17 +8,17 @@ use quorate_node::control::{
     COMMANDS_VERSION, ControlAnswer, ControlCommand, ControlState, Genesis, NodeInfo, PutPolicies, ShardInfo,
 };
 
-use super::{Target, joined, pieces};
+use super::{Target, chunks, joined};
 
 pub(super) const TARGET: Target = Target { name: "control", run, seeds, load: None };
 
 fn run(bytes: &[u8]) {
-    let mut pieces = pieces(bytes);
-    let Some(mut state) = pieces.next().and_then(|state| ControlState::decode(state, COMMANDS_VERSION).ok()) else {
+    let mut chunks = chunks(bytes);
+    let Some(mut state) = chunks.next().and_then(|state| ControlState::decode(state, COMMANDS_VERSION).ok()) else {
         return;
     };
-    comes_back(&state);
-    for command in pieces {
+    assert_round_trip(&state);
+    for command in chunks {
         let Ok(command) = ControlCommand::decode(command, COMMANDS_VERSION) else { continue };
         assert_eq!(ControlCommand::decode(&command.encode(), COMMANDS_VERSION).as_ref(), Ok(&command));
         let before = state.clone();
@@ -26,11 +26,11 @@ fn run(bytes: &[u8]) {
         if matches!(answer, ControlAnswer::Refused(_)) {
             assert_eq!(state, before, "a rejected command must not change the state");
         }
-        comes_back(&state);
+        assert_round_trip(&state);
     }
 }
 
-fn comes_back(state: &ControlState) {
+fn assert_round_trip(state: &ControlState) {
     let written = state.encode();
     let again = ControlState::decode(&written, COMMANDS_VERSION);
     assert_eq!(again.as_ref(), Ok(state));
@@ -58,7 +58,7 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         let expected_version = (!prune).then_some(PolicyVersion(1));
         ControlCommand::PutPolicies(PutPolicies { policies, prune, remove, expected_version, at: Stamp(9) })
     };
-    let born = vec![
+    let bootstrap = vec![
         ControlCommand::Genesis(genesis()),
         put(vec![policy("a", 5), policy("b", 6)], true, vec![]),
         put(vec![policy("a", 7)], false, vec!["b".into()]),
@@ -78,7 +78,7 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         joined([state.encode()].into_iter().chain(commands.iter().map(ControlCommand::encode)))
     };
     let mut state = ControlState::default();
-    let begins = history(&state, &born);
-    born.into_iter().for_each(|command| drop(state.apply(command)));
+    let begins = history(&state, &bootstrap);
+    bootstrap.into_iter().for_each(|command| drop(state.apply(command)));
     vec![("born", begins), ("moves", history(&state, &moves))]
 }

@@ -12,7 +12,7 @@ use quorate_proto::convert::{pack_answers, unpack_answer};
 
 use super::model::{batches, print};
 use super::snapshot::{restored, written};
-use super::{Target, joined, pieces};
+use super::{Target, chunks, joined};
 
 pub(super) const TARGET: Target = Target { name: "entry", run, seeds, load: None };
 
@@ -21,7 +21,7 @@ const SHARD: ShardId = ShardId(1);
 fn run(bytes: &[u8]) {
     let new = || Shard::new(SHARD, Arc::WHOLE);
     let (mut leader, mut follower) = (new(), new());
-    for (index, entry) in (1..).map(Index).zip(pieces(bytes)) {
+    for (index, entry) in (1..).map(Index).zip(chunks(bytes)) {
         let Ok(batch) = Batch::decode(entry) else { continue };
         let mut again = Vec::new();
         batch.encode(&mut again);
@@ -30,14 +30,14 @@ fn run(bytes: &[u8]) {
         let applied = leader.apply(Term(1), index, &batch, true);
         follower.apply(Term(1), index, &batch, false);
         assert_eq!(leader.digest(), follower.digest(), "after {batch:?}");
-        can_be_sent(&batch, &applied);
+        assert_encodable(&batch, &applied);
         if index.0.is_multiple_of(4) {
             follower = restored(&written(&follower)).expect("a fresh snapshot loads");
         }
     }
 }
 
-fn can_be_sent(batch: &Batch, applied: &Applied) {
+fn assert_encodable(batch: &Batch, applied: &Applied) {
     for (group, answers) in batch.groups.iter().zip(&applied.groups) {
         assert_eq!(group.commands.len(), answers.len(), "every command has an answer");
         // Larger groups cannot occur in a node, which limits the commands per frame before it proposes them.

@@ -41,7 +41,7 @@ impl Texts {
             let Charge { policy, key, cost, mark } = *charge;
             ChargeRef { policy, key: text(key), cost, mark }
         };
-        let told =
+        let receipt_at =
             |at: &Position, stamp: Stamp| Receipt { index: at.index, place: at.place, stamp, ..Receipt::default() };
         let mut packer = FramePacker::default();
         for (place, command) in commands {
@@ -51,14 +51,14 @@ impl Texts {
                     packer.check(*place, &limits, check.peek, check.max_delay);
                 }
                 Command::Refund { receipt, at, charges } => {
-                    packer.refund(*place, &told(receipt, *at), &charges.iter().map(charge).collect::<Vec<_>>());
+                    packer.refund(*place, &receipt_at(receipt, *at), &charges.iter().map(charge).collect::<Vec<_>>());
                 }
                 Command::Reserve { check, ttl } => {
                     packer.reserve(*place, &check.limits.iter().map(limit).collect::<Vec<_>>(), *ttl);
                 }
                 Command::Settle { receipt, at, ttl, charges, actual } => {
                     let settled: Vec<_> = charges.iter().map(charge).zip(actual.iter().copied()).collect();
-                    packer.settle(*place, &told(receipt, *at), *ttl, &settled);
+                    packer.settle(*place, &receipt_at(receipt, *at), *ttl, &settled);
                 }
                 Command::Reset { policy, key } => packer.reset(*place, *policy, text(*key)),
                 Command::OpenSession => packer.open_session(*place),

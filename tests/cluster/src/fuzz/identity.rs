@@ -21,14 +21,14 @@ const X_USER: HeaderName = HeaderName::from_static("x-user");
 
 fn run(bytes: &[u8]) {
     let Some((count, rest)) = bytes.split_first() else { return };
-    let Some((hops, made_up)) = rest.split_at_checked(usize::from(count % 8)) else { return };
+    let Some((hops, forged)) = rest.split_at_checked(usize::from(count % 8)) else { return };
     // An HTTP server would reject an invalid header value before the extractor sees it.
-    let Ok(made_up) = HeaderValue::from_bytes(made_up) else { return };
+    let Ok(forged) = HeaderValue::from_bytes(forged) else { return };
     for name in [X_FORWARDED_FOR, FORWARDED] {
-        through_proxies(&name, hops, &made_up);
+        through_proxies(&name, hops, &forged);
     }
-    one_key(&made_up);
-    signed(&made_up);
+    one_key(&forged);
+    signed(&forged);
 }
 
 fn request(peer: IpAddr, headers: &[(&HeaderName, &HeaderValue)]) -> Parts {
@@ -66,7 +66,7 @@ fn is_proxy(address: &IpAddr) -> bool {
     }
 }
 
-fn through_proxies(name: &HeaderName, hops: &[u8], made_up: &HeaderValue) {
+fn through_proxies(name: &HeaderName, hops: &[u8], forged: &HeaderValue) {
     let client = ClientIp::trusted(["10.0.0.0/8", "fd00::/8"]).expect("the CIDR ranges are valid");
     let client = if *name == FORWARDED { client.forwarded() } else { client };
     let peer: IpAddr = Ipv4Addr::new(10, 0, 0, 1).into();
@@ -74,14 +74,14 @@ fn through_proxies(name: &HeaderName, hops: &[u8], made_up: &HeaderValue) {
     let texts: Vec<&str> = hops.iter().map(|(_, text)| text.as_str()).collect();
     let list = HeaderValue::from_str(&texts.join(", ")).expect("addresses are valid header text");
     // The forged value precedes the proxies' list, either as a separate header or on the same line.
-    let line = [made_up.as_bytes(), b",", list.as_bytes()].concat();
+    let line = [forged.as_bytes(), b",", list.as_bytes()].concat();
     let line = HeaderValue::from_bytes(&line).expect("two valid header values joined by a comma are valid");
-    let apart = request(peer, &[(name, made_up), (name, &list)]);
+    let apart = request(peer, &[(name, forged), (name, &list)]);
     let as_one = request(peer, &[(name, &line)]);
-    let stranger = hops.iter().rev().map(|(address, _)| *address).find(|address| !is_proxy(address));
+    let untrusted = hops.iter().rev().map(|(address, _)| *address).find(|address| !is_proxy(address));
     for request in [&apart, &as_one] {
         let address = client.address(request).expect("the connection has an address");
-        assert!(stranger.is_none_or(|stranger| stranger == address), "{address} for {line:?}");
+        assert!(untrusted.is_none_or(|untrusted| untrusted == address), "{address} for {line:?}");
         let key = client.identify(request).expect("a request with an address has a key");
         assert!(key.len() < 64 && !key.contains(['%', '{', '}']), "{key}");
     }
@@ -91,9 +91,9 @@ fn through_proxies(name: &HeaderName, hops: &[u8], made_up: &HeaderValue) {
 }
 
 /// Asserts that a caller-chosen key is bounded, has no `{…}` shard tag, and does not start with a reserved prefix.
-fn one_key(made_up: &HeaderValue) {
+fn one_key(forged: &HeaderValue) {
     let peer: IpAddr = Ipv4Addr::LOCALHOST.into();
-    let of_caller = request(peer, &[(&X_USER, made_up), (&AUTHORIZATION, made_up)]);
+    let of_caller = request(peer, &[(&X_USER, forged), (&AUTHORIZATION, forged)]);
     let user = Header::new("x-user").expect("the header name is valid");
     let keys = [user.identify(&of_caller), ApiKey::bearer().raw().identify(&of_caller)];
     for key in keys.into_iter().flatten() {
@@ -105,12 +105,12 @@ fn one_key(made_up: &HeaderValue) {
 }
 
 /// Asserts that an unsigned value is rejected, a signed value verifies, and a signed value with a suffix is rejected.
-fn signed(made_up: &HeaderValue) {
+fn signed(forged: &HeaderValue) {
     let keys = SigningKeys::new("orders", [("k", [7; 32])]).expect("the secret is long enough");
     let header = SignedHeader::new("x-user", keys.clone()).expect("the header name is valid");
     let peer: IpAddr = Ipv4Addr::LOCALHOST.into();
-    assert_eq!(header.identify(&request(peer, &[(&X_USER, made_up)])), None, "{made_up:?}");
-    let Ok(text) = made_up.to_str() else { return };
+    assert_eq!(header.identify(&request(peer, &[(&X_USER, forged)])), None, "{forged:?}");
+    let Ok(text) = forged.to_str() else { return };
     if let Ok(signed) = keys.sign(text, Duration::from_secs(60)) {
         assert_eq!(keys.verify(&signed).as_deref(), Some(text));
         assert_eq!(keys.verify(&format!("{signed}{text}")), None);
@@ -118,7 +118,7 @@ fn signed(made_up: &HeaderValue) {
 }
 
 fn seeds() -> Vec<(&'static str, Vec<u8>)> {
-    let of = |hops: &[u8], made_up: &str| [&[hops.len() as u8], hops, made_up.as_bytes()].concat();
+    let of = |hops: &[u8], forged: &str| [&[hops.len() as u8], hops, forged.as_bytes()].concat();
     vec![
         ("direct", of(&[], "203.0.113.7")),
         ("proxies", of(&[9, 0, 8], "1.1.1.1, 10.0.0.9")),

@@ -40,7 +40,7 @@ fn settings() -> LogSettings {
 fn run(bytes: &[u8]) {
     block_on(async {
         let disk = disk_with(DIR, segments(bytes, true)).await;
-        let Some((identity, found)) = look(mounted(&disk)).await else { return };
+        let Some((identity, found)) = read_dump(mounted(&disk)).await else { return };
         // Skip logs that have reached the largest index: nothing can be appended, and no real log gets there.
         if found.iter().any(|(_, marks, _)| marks.next() == Some(Index(u64::MAX))) {
             return;
@@ -59,12 +59,16 @@ fn run(bytes: &[u8]) {
         log.close().await;
         drop(log);
         disk.crash();
-        assert_eq!(look(mounted(&disk)).await, Some((identity, expected)), "acknowledged appends must survive a crash");
+        assert_eq!(
+            read_dump(mounted(&disk)).await,
+            Some((identity, expected)),
+            "acknowledged appends must survive a crash"
+        );
     });
 }
 
 /// Splits the input into segment files by their size fields. If `fix_checksums` is set, makes their checksums valid.
-fn segments(mut bytes: &[u8], mend: bool) -> Vec<(String, Vec<u8>)> {
+fn segments(mut bytes: &[u8], fix_checksums: bool) -> Vec<(String, Vec<u8>)> {
     // Keep segment numbers small: they would overflow at 2^32, which no real log reaches.
     let first = u32_at(bytes, 40).unwrap_or_default() % (1 << 16);
     let mut files: Vec<(String, Vec<u8>)> = Vec::new();
@@ -73,8 +77,8 @@ fn segments(mut bytes: &[u8], mend: bool) -> Vec<(String, Vec<u8>)> {
         let size = u32_at(bytes, 52).map_or(0, |size| size as usize).clamp(HEAD, bytes.len().max(HEAD));
         let (segment, rest) = bytes.split_at(size.min(bytes.len()));
         let (number, mut segment) = (SegmentId(first + files.len() as u32), segment.to_vec());
-        if mend {
-            end = mend_segment(&mut segment, number.0, end);
+        if fix_checksums {
+            end = fix_segment_checksums(&mut segment, number.0, end);
         }
         files.push((number.path(), segment));
         bytes = rest;
@@ -84,7 +88,7 @@ fn segments(mut bytes: &[u8], mend: bool) -> Vec<(String, Vec<u8>)> {
 
 /// Sets a segment's number, the end offset of the previous segment, and all checksums. Returns the segment's own end
 /// offset.
-fn mend_segment(bytes: &mut [u8], number: u32, before: u32) -> u32 {
+fn fix_segment_checksums(bytes: &mut [u8], number: u32, before: u32) -> u32 {
     if bytes.len() < HEAD {
         return 0;
     }
@@ -111,7 +115,7 @@ fn mend_segment(bytes: &mut [u8], number: u32, before: u32) -> u32 {
 }
 
 /// Reads the log with the read-only dump. Returns `None` if there is no valid log.
-async fn look(disk: Disk) -> Option<(Identity, Contents)> {
+async fn read_dump(disk: Disk) -> Option<(Identity, Contents)> {
     let dump = LogDump::open(disk).await.ok()??;
     let mut contents = Contents::new();
     for (group, marks) in dump.groups() {
@@ -140,7 +144,7 @@ async fn append(group: &GroupLog, entries: Vec<Entry>) {
 fn load(bytes: &[u8]) -> Option<String> {
     block_on(async {
         let disk = disk_with(DIR, segments(bytes, false)).await;
-        look(mounted(&disk)).await.map(|found| format!("{found:?}"))
+        read_dump(mounted(&disk)).await.map(|found| format!("{found:?}"))
     })
 }
 

@@ -25,24 +25,24 @@ fn run(bytes: &[u8]) {
     let message = Bytes::copy_from_slice(message);
     match kind {
         0 => {
-            let Some(append) = comes_back::<AppendEntriesRequest<TypeConfig>>(message) else { return };
+            let Some(append) = assert_round_trip::<AppendEntriesRequest<TypeConfig>>(message) else { return };
             for entry in append.entries {
                 let kept = from_log(to_log(entry.clone()));
                 assert_eq!(kept, Ok(entry), "a received entry must round-trip through the log encoding");
             }
         }
-        1 => drop(comes_back::<Appended>(message)),
-        2 => drop(comes_back::<VoteRequest<TypeConfig>>(message)),
-        3 => drop(comes_back::<VoteResponse<TypeConfig>>(message)),
-        4 => drop(comes_back::<TransferLeaderRequest<TypeConfig>>(message)),
-        5 => drop(comes_back::<SnapshotResponse<TypeConfig>>(message)),
-        6 => drop(comes_back::<SnapshotMeta>(message)),
+        1 => drop(assert_round_trip::<Appended>(message)),
+        2 => drop(assert_round_trip::<VoteRequest<TypeConfig>>(message)),
+        3 => drop(assert_round_trip::<VoteResponse<TypeConfig>>(message)),
+        4 => drop(assert_round_trip::<TransferLeaderRequest<TypeConfig>>(message)),
+        5 => drop(assert_round_trip::<SnapshotResponse<TypeConfig>>(message)),
+        6 => drop(assert_round_trip::<SnapshotMeta>(message)),
         _ => {}
     }
 }
 
 /// Decodes a message and asserts that it round-trips. Returns `None` if the bytes are not a valid message.
-fn comes_back<M: Message + Debug>(bytes: Bytes) -> Option<M> {
+fn assert_round_trip<M: Message + Debug>(bytes: Bytes) -> Option<M> {
     let message = M::decode(bytes).ok()?;
     let written = message.encode();
     let again = M::decode(written.clone()).expect("an encoded message decodes");

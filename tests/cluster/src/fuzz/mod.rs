@@ -74,7 +74,7 @@ pub fn run(name: &str, bytes: &[u8]) {
 }
 
 /// Splits the input into chunks, each prefixed with a two-byte length. The last chunk may be truncated.
-fn pieces(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+fn chunks(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let (length, rest) = bytes.split_first_chunk::<2>()?;
         let (piece, rest) = rest.split_at(rest.len().min(u16::from_le_bytes(*length).into()));
@@ -84,9 +84,9 @@ fn pieces(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 /// Joins chunks into one input; the inverse of [`chunks`].
-fn joined(pieces: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
+fn joined(chunks: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
     let mut out = Vec::new();
-    for piece in pieces {
+    for piece in chunks {
         out.extend_from_slice(&u16::try_from(piece.len()).expect("a seed is small").to_le_bytes());
         out.extend_from_slice(&piece);
     }

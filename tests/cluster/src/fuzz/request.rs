@@ -40,7 +40,7 @@ fn holds<M: Message + Default + Shaped>(bytes: &[u8]) {
 }
 
 fn parts_in<M: Shaped>(bytes: &[u8]) -> Option<usize> {
-    M::SHAPE.count(bytes, usize::MAX).map(|room| usize::MAX - room)
+    M::SHAPE.count(bytes, usize::MAX).map(|budget| usize::MAX - budget)
 }
 
 fn seeds() -> Vec<(&'static str, Vec<u8>)> {

@@ -22,12 +22,12 @@ const END: u32 = u32::MAX;
 
 fn run(bytes: &[u8]) {
     let mut bytes = bytes.to_vec();
-    let end = mend(&mut bytes);
+    let end = fix_checksums(&mut bytes);
     let mut read = restored(&bytes);
     if let (Err(SnapshotError::Digest { is, .. }), Some(end)) = (&read, end) {
         let digest = is.0.to_le_bytes();
         bytes[end..end + digest.len()].copy_from_slice(&digest);
-        mend(&mut bytes);
+        fix_checksums(&mut bytes);
         read = restored(&bytes);
         assert!(read.is_ok(), "a snapshot with a corrected digest must load");
     }
@@ -36,7 +36,7 @@ fn run(bytes: &[u8]) {
     let mut twin = restored(&snapshot).expect("a fresh snapshot loads");
     assert_eq!(twin.digest(), shard.digest());
     assert_eq!(written(&twin), snapshot, "equal states have equal snapshots");
-    for (index, batch) in (1 << 40..).map(Index).zip(what_comes_next(&shard)) {
+    for (index, batch) in (1 << 40..).map(Index).zip(follow_up_batches(&shard)) {
         let answers = shard.apply(Term(9), index, &batch, true);
         assert_eq!(twin.apply(Term(9), index, &batch, true), answers);
         assert_eq!(twin.digest(), shard.digest());
@@ -51,7 +51,7 @@ fn run(bytes: &[u8]) {
 
 /// Sets the number and checksum of every block to valid values. Returns the offset of the last block's payload, if it
 /// is large enough for a digest.
-fn mend(bytes: &mut [u8]) -> Option<usize> {
+fn fix_checksums(bytes: &mut [u8]) -> Option<usize> {
     let (mut at, mut number) = (BLOCKS, 0);
     loop {
         let end = at.checked_add(BLOCK_HEAD)?.checked_add(u32_at(bytes, at)? as usize)?;
@@ -70,7 +70,7 @@ fn mend(bytes: &mut [u8]) -> Option<usize> {
 
 /// Returns entries that exercise a restored shard: checks of every generated key, possible retries of earlier frames, a
 /// policy change, and a jump of one day that expires all state.
-fn what_comes_next(shard: &Shard) -> Vec<Batch> {
+fn follow_up_batches(shard: &Shard) -> Vec<Batch> {
     let policies = shard.policies().policies.iter().map(|policy| policy.id);
     let limits = policies.chain([PolicyId(1)]).take(12).flat_map(|policy| {
         (1..=KEYS).map(move |key| Limit { policy, key: model::print(policy, key), cost: Cost::ONE })

@@ -23,7 +23,7 @@ const BLOCK_HEAD: usize = 8;
 
 fn run(bytes: &[u8]) {
     let mut bytes = bytes.to_vec();
-    mend(&mut bytes);
+    fix_checksums(&mut bytes);
     let Some((meta, content)) = read(&bytes) else { return };
     let again = file(&meta, &content);
     assert_eq!(read(&again), Some((meta.clone(), content.clone())));
@@ -31,7 +31,7 @@ fn run(bytes: &[u8]) {
 }
 
 /// Sets the file's cluster and group to the expected ones, and makes every checksum valid.
-fn mend(bytes: &mut [u8]) {
+fn fix_checksums(bytes: &mut [u8]) {
     let Some(meta) = u32_at(bytes, HEAD - 4).map(|length| length as usize) else { return };
     let Some(mut at) = HEAD.checked_add(meta).filter(|at| at + 4 <= bytes.len()) else { return };
     bytes[12..28].copy_from_slice(&CLUSTER.0.to_le_bytes());
@@ -63,8 +63,8 @@ fn read(bytes: &[u8]) -> Option<(SnapshotMeta, Vec<u8>)> {
         });
         let whole = whole.await.expect("a validated snapshot can be read");
         assert_eq!(whole.len() as u64, handle.len());
-        let pieces: Vec<_> = handle.blocks().try_collect().await.expect("a validated snapshot can be read");
-        assert_eq!(pieces.concat(), whole);
+        let chunks: Vec<_> = handle.blocks().try_collect().await.expect("a validated snapshot can be read");
+        assert_eq!(chunks.concat(), whole);
         Some((handle.meta().clone(), whole))
     })
 }

@@ -12,7 +12,7 @@ pub(super) const TARGET: Target = Target { name: "text", run, seeds, load: None 
 
 const FILE: &str = "a.toml";
 /// Maximum length of one diagnostic in bytes.
-const FEW: usize = 4096;
+const MAX_DIAGNOSTIC_BYTES: usize = 4096;
 
 fn run(bytes: &[u8]) {
     let Ok(text) = mistakes::text(bytes) else { return };
@@ -20,7 +20,7 @@ fn run(bytes: &[u8]) {
     let file = Some((FILE.to_owned(), text.to_owned()));
     if let Err(problems) = settings::load(&Sources { file, ..Sources::default() }) {
         assert!((1..=caps::MISTAKES_TOLD + 1).contains(&problems.0.len()));
-        assert!(problems.0.iter().all(|problem| problem.to_string().len() < FEW), "{problems}");
+        assert!(problems.0.iter().all(|problem| problem.to_string().len() < MAX_DIAGNOSTIC_BYTES), "{problems}");
     }
     text.lines().for_each(event);
 }
@@ -38,7 +38,7 @@ fn policies(text: &str) {
             let lines = text.lines().count() + 1;
             for problem in &problems {
                 assert!((1..=lines).contains(&problem.line), "{problem} of {lines} lines");
-                assert!(problem.message.len() < FEW, "{problem}");
+                assert!(problem.message.len() < MAX_DIAGNOSTIC_BYTES, "{problem}");
             }
         }
     }
@@ -57,7 +57,7 @@ fn event(line: &str) {
                 EventKind::Refund { .. } => {}
             }
         }
-        Err(problem) => assert!(problem.len() < FEW, "{problem}"),
+        Err(problem) => assert!(problem.len() < MAX_DIAGNOSTIC_BYTES, "{problem}"),
     }
 }
 

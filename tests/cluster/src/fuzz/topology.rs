@@ -8,13 +8,13 @@ use quorate_client::testing::picture::Picture;
 use quorate_core::{Algorithm, Policy, PolicyId, PolicySet, PolicyVersion, Span};
 use quorate_proto::{convert, v1};
 
-use super::{Target, joined, pieces};
+use super::{Target, chunks, joined};
 
 pub(super) const TARGET: Target = Target { name: "topology", run, seeds, load: None };
 
 fn run(bytes: &[u8]) {
     let mut picture = Picture::default();
-    for report in pieces(bytes) {
+    for report in chunks(bytes) {
         let Ok(report) = v1::TopologyUpdate::decode(report) else { continue };
         let (before, policies) = (picture.topology(), picture.policies());
         if picture.hear(report.clone()).is_err() {

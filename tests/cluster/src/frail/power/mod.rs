@@ -17,14 +17,14 @@ use quorate_node::disk::{Device, Disk, File, Files, Job, Space, torn};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use super::Frailty;
+use super::ActiveFaults;
 
 /// Staging directory for files whose directory entry is not durable yet.
-const ASIDE: &str = "unnamed";
+const STAGING_DIR: &str = "unnamed";
 
 /// A device that buffers unsynced writes and directory changes in memory.
 #[derive(Debug)]
-pub(super) struct Powered {
+pub(super) struct PowerLossDisk {
     disk: Disk,
     machine: Arc<Machine>,
 }
@@ -32,7 +32,7 @@ pub(super) struct Powered {
 /// The volatile state that is lost when the process is killed.
 #[derive(Debug)]
 struct Machine {
-    frailty: Frailty,
+    faults: ActiveFaults,
     names: Mutex<Names>,
     random: Mutex<SmallRng>,
 }
@@ -53,7 +53,7 @@ struct Change {
     take: Option<String>,
     put: Option<String>,
     /// Staging path of a newly created file. `None` for every other change.
-    aside: Option<String>,
+    staged: Option<String>,
     synced: bool,
 }
 
@@ -79,16 +79,16 @@ struct View<'a> {
     machine: Arc<Machine>,
 }
 
-impl Powered {
+impl PowerLossDisk {
     /// Wraps `disk` so that killing the process acts as a power loss.
-    pub(super) fn over(disk: Disk, frailty: Frailty, seed: u64) -> Disk {
+    pub(super) fn over(disk: Disk, faults: ActiveFaults, seed: u64) -> Disk {
         let random = Mutex::new(SmallRng::seed_from_u64(seed));
-        Disk::new(Powered { disk, machine: Arc::new(Machine { frailty, names: Mutex::default(), random }) })
+        Disk::new(PowerLossDisk { disk, machine: Arc::new(Machine { faults, names: Mutex::default(), random }) })
     }
 }
 
 #[async_trait::async_trait]
-impl Device for Powered {
+impl Device for PowerLossDisk {
     async fn submit(&self, job: Job) -> io::Result<()> {
         let machine = Arc::clone(&self.machine);
         self.disk
@@ -119,7 +119,7 @@ impl Names {
         let made = self.changes.iter().any(|change| change.put.as_deref() == Some(dir));
         let mut paths: BTreeSet<String> = match files.list(dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound && made => BTreeSet::new(),
-            names => names?.into_iter().map(path).filter(|path| path != ASIDE).collect(),
+            names => names?.into_iter().map(path).filter(|path| path != STAGING_DIR).collect(),
         };
         for change in self.changes.iter().filter(|change| change.dir == dir) {
             if let Some(path) = &change.take {
@@ -164,7 +164,7 @@ impl Names {
 
 impl Change {
     fn enter(&self, files: &dyn Files) -> io::Result<()> {
-        match (&self.aside, &self.take, &self.put) {
+        match (&self.staged, &self.take, &self.put) {
             (Some(from), _, Some(to)) | (None, Some(from), Some(to)) => files.rename(from, to),
             (_, Some(path), None) => files.remove(path),
             (None, None, Some(dir)) => files.make_dir(dir),
@@ -184,12 +184,12 @@ impl View<'_> {
         names: &mut Names,
         take: Option<&str>,
         put: Option<&str>,
-        aside: Option<String>,
+        staged: Option<String>,
     ) -> io::Result<()> {
         let dir = take.or(put).map(parent).unwrap_or_default().to_owned();
         let (take, put) = (take.map(str::to_owned), put.map(str::to_owned));
-        names.changes.push(Change { dir: dir.clone(), take, put, aside, synced: false });
-        if self.machine.frailty.lies() {
+        names.changes.push(Change { dir: dir.clone(), take, put, staged, synced: false });
+        if self.machine.faults.lies() {
             return Ok(());
         }
         let waiting = names.changes.iter().filter(|change| change.dir == dir).count();
@@ -205,16 +205,16 @@ impl Files for View<'_> {
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("{path} already exists")));
         }
         names.created += 1;
-        let aside = format!("{ASIDE}/{}", names.created);
-        self.files.make_dir(ASIDE)?;
+        let staged = format!("{STAGING_DIR}/{}", names.created);
+        self.files.make_dir(STAGING_DIR)?;
         // An earlier process may have left a file at this staging path.
-        match self.files.remove(&aside) {
+        match self.files.remove(&staged) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        let inode = Arc::new(Inode { file: self.files.create(&aside)?, writes: Mutex::default() });
+        let inode = Arc::new(Inode { file: self.files.create(&staged)?, writes: Mutex::default() });
         names.open.insert(path.to_owned(), Arc::clone(&inode));
-        self.change(&mut names, None, Some(path), Some(aside))?;
+        self.change(&mut names, None, Some(path), Some(staged))?;
         Ok(self.handle(inode))
     }
 
@@ -251,7 +251,7 @@ impl Files for View<'_> {
     }
 
     fn sync_dir(&self, dir: &str) -> io::Result<()> {
-        if self.machine.frailty.lies() {
+        if self.machine.faults.lies() {
             return Ok(());
         }
         let mut names = lock(&self.machine.names);
@@ -299,7 +299,7 @@ impl File for Handle {
     fn write_at(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
         let mut writes = lock(&self.inode.writes);
         writes.push((at, bytes.to_vec()));
-        if self.machine.frailty.lies() {
+        if self.machine.faults.lies() {
             return Ok(());
         }
         let random = &mut *lock(&self.machine.random);
@@ -313,7 +313,7 @@ impl File for Handle {
     }
 
     fn sync(&self) -> io::Result<()> {
-        if self.machine.frailty.lies() {
+        if self.machine.faults.lies() {
             return Ok(());
         }
         let mut writes = lock(&self.inode.writes);

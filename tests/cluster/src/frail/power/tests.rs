@@ -5,11 +5,11 @@ use std::path::Path;
 use quorate_node::disk::{MemoryDisk, RealDisk};
 
 use super::*;
-use crate::draw::Draw;
-use crate::frail::Trouble;
+use crate::draw::SeededRng;
+use crate::frail::Fault;
 
-async fn powered(directory: &Path, frailty: &Frailty, seed: u64) -> Disk {
-    Powered::over(RealDisk::open(directory).await.expect("the directory is not locked"), frailty.clone(), seed)
+async fn powered(directory: &Path, faults: &ActiveFaults, seed: u64) -> Disk {
+    PowerLossDisk::over(RealDisk::open(directory).await.expect("the directory is not locked"), faults.clone(), seed)
 }
 
 /// Writes and syncs a file, appends to it without a sync, and creates a second file. Dropping the disk is the power
@@ -33,7 +33,7 @@ async fn power_loss_drops_or_tears_unsynced_writes() {
     let (mut lost, mut kept, mut torn, mut named) = (0, 0, 0, 0);
     for seed in 0..60 {
         let directory = tempfile::tempdir().expect("a temporary directory can be made");
-        write_two(powered(directory.path(), &Frailty::default(), seed).await).await;
+        write_two(powered(directory.path(), &ActiveFaults::default(), seed).await).await;
         let bytes = std::fs::read(directory.path().join("d/f")).expect("the synced file survives");
         assert_eq!(&bytes[..6], b"synced");
         match &bytes[6..] {
@@ -51,9 +51,9 @@ async fn power_loss_drops_or_tears_unsynced_writes() {
 async fn lying_sync_persists_nothing() {
     for seed in 0..5 {
         let directory = tempfile::tempdir().expect("a temporary directory can be made");
-        let frailty = Frailty::default();
-        frailty.suffer(Trouble::LyingSync);
-        let disk = powered(directory.path(), &frailty, seed).await;
+        let faults = ActiveFaults::default();
+        faults.inject(Fault::LyingSync);
+        let disk = powered(directory.path(), &faults, seed).await;
         write_two(disk.clone()).await;
         assert_eq!(disk.run(|files| files.open("d/f")?.len()).await.expect("the file can be read"), 2006);
         drop(disk);
@@ -62,8 +62,8 @@ async fn lying_sync_persists_nothing() {
 }
 
 /// Performs one random file operation and returns its result as text.
-fn act(files: &dyn Files, mut draw: Draw) -> String {
-    let path = |draw: &mut Draw| format!("d/{}", draw.below(4));
+fn act(files: &dyn Files, mut draw: SeededRng) -> String {
+    let path = |draw: &mut SeededRng| format!("d/{}", draw.below(4));
     let (one, other) = (path(&mut draw), path(&mut draw));
     let at = draw.below(2000);
     let done = match draw.below(12) {
@@ -91,7 +91,7 @@ async fn behaves_like_the_memory_disk_until_power_is_lost() {
     for seed in 0..10 {
         let directory = tempfile::tempdir().expect("a temporary directory can be made");
         let disks = [
-            powered(directory.path(), &Frailty::default(), seed).await,
+            powered(directory.path(), &ActiveFaults::default(), seed).await,
             MemoryDisk::new(seed).mount().expect("the disk is not mounted yet"),
         ];
         for disk in &disks {
@@ -100,7 +100,7 @@ async fn behaves_like_the_memory_disk_until_power_is_lost() {
                 .expect("the directory can be created");
         }
         for step in 0..300 {
-            let draw = Draw(seed * 1_000 + step);
+            let draw = SeededRng(seed * 1_000 + step);
             let mut said = Vec::new();
             for disk in &disks {
                 let draw = draw.clone();
