@@ -1,4 +1,4 @@
-//! How a world's cluster is made: asked of one node or of several at once, while some of them die on the way.
+//! Bootstraps a world's cluster, with concurrent requests to several nodes and crashes during the process.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,7 +19,7 @@ use crate::net::Machine;
 use crate::peers::address;
 use crate::world::{PATIENCE, SHARDS, World};
 
-/// Asks a node for a cluster until there is one.
+/// Retries the cluster initialization on `node` until it succeeds, then sets `made`.
 async fn ask_to_found(node: Arc<Node>, made: Arc<AtomicBool>, request: v1::ClusterInitRequest) {
     while Cluster::found(&*node, request.clone()).await.is_err() {
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -27,7 +27,7 @@ async fn ask_to_found(node: Arc<Node>, made: Arc<AtomicBool>, request: v1::Clust
     made.store(true, Ordering::Relaxed);
 }
 
-/// Asks a node to put the policies in force until they are.
+/// Retries the policy request on `node` until it succeeds, then sets `applied`.
 async fn ask_to_apply(node: Arc<Node>, applied: Arc<AtomicBool>, request: v1::PolicyApplyRequest) {
     let admin = Admin::new(node);
     while admin.policy_apply(tonic::Request::new(request.clone())).await.is_err() {
@@ -37,7 +37,8 @@ async fn ask_to_apply(node: Arc<Node>, applied: Arc<AtomicBool>, request: v1::Po
 }
 
 impl World {
-    /// Some of the first nodes, one or all at once, are asked for the same cluster, and some die on the way.
+    /// Sends the same initialization request to a random subset of the nodes at once, and kills up to three machines
+    /// meanwhile. Returns whether all nodes joined the same cluster in time.
     pub(super) fn make_cluster(&mut self) -> bool {
         let nodes = self.plan.nodes;
         let mut askers: Vec<Machine> = (0..nodes).collect();
@@ -66,13 +67,15 @@ impl World {
         self.until(PATIENCE, all_belong)
     }
 
-    /// Has that machine's node put the policies in force on every shard, as they are after all changes so far.
+    /// Applies the current policy set to every shard through the node on machine `via`. Returns whether that finished
+    /// in time.
     pub(super) fn apply_policies(&mut self, asker: Machine) -> bool {
         let request = load::apply_policies(self.policy_changes);
         self.insist(&[asker], |node, applied| ask_to_apply(node, applied, request.clone()).boxed())
     }
 
-    /// Has these nodes asked for something until one has it done, again whenever one starts anew; whether it was done in time.
+    /// Spawns `request` on each of the machines `targets`, and again after each restart, until one of the tasks sets
+    /// its flag. Returns whether that happened in time.
     fn insist(
         &mut self,
         askers: &[Machine],

@@ -1,4 +1,4 @@
-//! A machine's clocks: the monotonic one is the runtime's virtual time, the wall clock may be set wrong, drift or stop.
+//! A machine's clocks. The monotonic clock is the runtime's virtual time; the wall clock can also step, drift or stop.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -6,28 +6,28 @@ use std::time::Duration;
 use quorate_node::clock::{Clock, Monotonic, Wall};
 use tokio::time::Instant;
 
-/// What a right wall clock says when a world begins: microseconds since the Unix epoch.
+/// The correct wall-clock time at the start of a run, in microseconds since the Unix epoch.
 pub const EPOCH: i64 = 1_790_000_000_000_000;
 
-/// How long a node believes what it heard of another's clock.
+/// The time for which a node may still use a sample of another node's clock, plus a margin, in microseconds.
 const REMEMBERED: i64 = quorate_node::caps::CLOCK_SAMPLE_LIFE.0 + 2_000_000;
 
-/// What a clock that has stopped gains in a second, in microseconds.
+/// The drift of a stopped clock, in microseconds per second.
 pub const STANDS_STILL: i64 = -1_000_000;
 
-/// How wrong a machine's wall clock is. Clones share it.
+/// The injected error of a machine's wall clock. Clones share the same error.
 #[derive(Clone, Debug, Default)]
 pub struct Error(Arc<Mutex<Wrong>>);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Wrong {
-    /// By how many microseconds it was wrong when this began.
+    /// The offset at time `since`, in microseconds.
     us: i64,
-    /// How many more they are after each second.
+    /// The drift, in microseconds per second.
     gains: i64,
-    /// When this began, in the world's time.
+    /// The simulated time at which this offset and drift were set.
     since: i64,
-    /// When it was last wrong; 0 if it never was.
+    /// The last simulated time at which the clock was changed to or from a wrong state, or 0 if it was never wrong.
     last: i64,
 }
 
@@ -38,12 +38,12 @@ impl Wrong {
 }
 
 impl Error {
-    /// From now on, that wrong.
+    /// Sets a constant offset of `offset_us` microseconds, with no drift.
     pub fn set(&self, us: i64, now: i64) {
         self.change(Wrong { us, ..Wrong::default() }, now);
     }
 
-    /// It was right until now, and gains so many microseconds in each second from now on.
+    /// Resets the offset to zero and makes the clock gain `drift_ppm` microseconds per second from `now` on.
     pub fn drift(&self, gains: i64, now: i64) {
         self.change(Wrong { gains, ..Wrong::default() }, now);
     }
@@ -54,13 +54,13 @@ impl Error {
         *wrong = Wrong { since: now, last, ..new };
     }
 
-    /// How wrong it is then, in microseconds.
+    /// Returns the offset at time `now`, in microseconds.
     fn at(&self, now: i64) -> i64 {
         let wrong = *self.lock();
         wrong.us + (now - wrong.since) * wrong.gains / 1_000_000
     }
 
-    /// Whether it is wrong, or was a moment ago, so that others may still believe it.
+    /// Returns whether the clock is wrong, or was wrong so recently that other nodes may still use a sample of it.
     pub fn is_remembered(&self, now: i64) -> bool {
         let wrong = *self.lock();
         !wrong.is_right() || (wrong.last > 0 && now < wrong.last + REMEMBERED)
@@ -71,21 +71,22 @@ impl Error {
     }
 }
 
-/// The clocks of a machine since it was started. The monotonic one begins anywhere, and goes at the machine's own pace, as its timers do;
-/// the wall clock is kept right, but for its error.
+/// The clocks of a machine during one boot. The monotonic clock has an arbitrary origin and runs at the machine's own
+/// rate, as its timers do. The wall clock shows the true simulated time plus the injected error.
 #[derive(Clone, Debug)]
 pub struct MachineClock {
     started: Instant,
-    /// The world's time then.
+    /// The simulated time at boot.
     started_at: i64,
-    /// The monotonic clock's then.
+    /// The reading of the monotonic clock at boot.
     origin: i64,
     pace: Pace,
     error: Error,
 }
 
 impl MachineClock {
-    /// The clocks of a machine that starts now, at that time of the world. Has to be called on the machine's runtime.
+    /// Creates the clocks of a machine that boots at simulated time `started_at`. Must be called on the machine's
+    /// runtime.
     pub fn new(started_at: i64, origin: i64, pace: Pace, error: Error) -> MachineClock {
         MachineClock { started: Instant::now(), started_at, origin, pace, error }
     }
@@ -106,17 +107,18 @@ impl Clock for MachineClock {
     }
 }
 
-/// How fast a machine's own time goes: so many thousandths of the true one. Real ones differ by much less, and for longer.
+/// The rate of a machine's monotonic clock, in thousandths of the true rate. Real clocks deviate much less, but run for
+/// much longer than a simulation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pace(pub u32);
 
 impl Pace {
-    /// How much of its own time passes in a true span.
+    /// Converts a true duration to the machine's local time.
     pub fn own(self, span: Duration) -> Duration {
         span * self.0 / 1_000
     }
 
-    /// The true span in which so much of its own time passes.
+    /// Converts a duration in the machine's local time to true time.
     fn truly(self, own: Duration) -> Duration {
         own * 1_000 / self.0
     }
@@ -128,7 +130,7 @@ mod tests {
     use crate::machine::runtime;
 
     #[test]
-    fn a_slow_machine_has_a_right_wall_clock_all_the_same() {
+    fn slow_machine_still_has_correct_wall_clock() {
         runtime(1).block_on(async {
             let clock = MachineClock::new(7, 5_000, Pace(980), Error::default());
             assert_eq!((clock.monotonic(), clock.wall()), (Monotonic(5_000), Wall(EPOCH + 7)));
@@ -138,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_drifts_and_stops_until_it_is_put_right() {
+    fn wall_clock_drifts_and_stops_until_corrected() {
         const SECOND: i64 = 1_000_000;
         runtime(1).block_on(async {
             let error = Error::default();
@@ -149,7 +151,7 @@ mod tests {
             error.drift(STANDS_STILL, 2 * SECOND);
             tokio::time::advance(Duration::from_secs(3)).await;
             assert_eq!(clock.wall(), Wall(EPOCH + 2 * SECOND));
-            assert!(error.is_remembered(100 * SECOND), "it is wrong for as long as it stands still");
+            assert!(error.is_remembered(100 * SECOND), "a stopped clock counts as wrong until it is corrected");
             error.set(0, 5 * SECOND);
             assert_eq!(clock.wall(), Wall(EPOCH + 5 * SECOND));
             assert_eq!([0, REMEMBERED].map(|after| error.is_remembered(5 * SECOND + after)), [true, false]);

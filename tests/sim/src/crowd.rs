@@ -1,4 +1,4 @@
-//! The clients of a world: who asks, and who fills it with keys.
+//! Starts a world's clients: the regular workload, the bulk load of keys, and the clients that check recovery.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -13,10 +13,10 @@ use crate::load::{LAST, Load, TAGS};
 use crate::wire::SimWire;
 use crate::world::{CLIENTS, MACHINES, PATIENCE, World};
 
-/// How many clients there are, unless fewer are asked for.
+/// The default and maximum number of workload clients.
 pub const CLIENT_COUNT: usize = 5;
-/// Checks of 16 keys each that are asked at once to fill a cluster, how many others there are, and how often it is done: for
-/// each shard some thousands of keys, and then several times as much log as a snapshot of them has bytes.
+/// The bulk load sends `FILL_ROUNDS` rounds of `FILL_CHECKS` checks with 16 keys each, cycling through `FILL_ROUTES`
+/// distinct checks. That gives each shard a few thousand keys, and then a log several times the size of their snapshot.
 const FILL_CHECKS: usize = 50;
 const FILL_ROUTES: usize = 700;
 const FILL_ROUNDS: usize = 84;
@@ -41,7 +41,7 @@ impl World {
         }
     }
 
-    /// From now on they ask.
+    /// Starts `count` workload clients, and runs the bulk load if the plan has one.
     pub(super) fn start_clients(&mut self, count: usize) {
         for number in 0..count {
             let (load, seed) = (self.client(number), self.random.random());
@@ -54,7 +54,8 @@ impl World {
         }
     }
 
-    /// Many keys, so that snapshots are large; and while one machine is down for long, more than its log holds.
+    /// Loads many keys, so that snapshots are large. One machine is kept down until the others have compacted their
+    /// logs, so that it needs a snapshot install to catch up.
     fn fill(&mut self) {
         let (load, seed) = (self.client(CLIENT_COUNT), self.random.random());
         let done: Arc<AtomicUsize> = Arc::default();
@@ -70,7 +71,7 @@ impl World {
                     };
                     load.ask_many(&client, (0..FILL_CHECKS).map(limits).collect(), Duration::from_secs(5)).await;
                     rounds.store(round + 1, Ordering::Relaxed);
-                    // So slowly that the log is looked at again and again meanwhile.
+                    // Pace the load, so that the nodes check their log sizes many times while it runs.
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
             });
@@ -79,16 +80,16 @@ impl World {
         let victim = self.random.random_range(0..self.plan.nodes);
         self.machines[victim].stop(false);
         self.until(PATIENCE, |_| done.load(Ordering::Relaxed) == FILL_ROUNDS);
-        // Two more looks at the log, so that it is purged.
+        // Wait for two more of the nodes' periodic log checks, so that the logs are purged.
         let purged = self.now + 2_500_000;
         self.until(PATIENCE, |world| world.now > purged);
-        // What befell it before may have started it again meanwhile.
+        // An action that was scheduled earlier may already have restarted the machine.
         if !self.machines[victim].is_up() {
             self.start(victim);
         }
     }
 
-    /// One more client comes when all is healed; whether it gets all its answers in time.
+    /// Starts a new client after all faults are healed. Returns whether its batch of checks finished in time.
     pub(super) fn serve_another(&mut self) -> bool {
         self.serve(CLIENT_COUNT + 1, |load, client| async move {
             let keys = (0..24).map(|i| vec![Asked { policy: TAGS, key: format!("{LAST}{i}"), cost: 1 }]).collect();
@@ -96,7 +97,8 @@ impl World {
         })
     }
 
-    /// The same while the others still ask, and may fill the queues.
+    /// Starts a new client while the workload is still running and may fill the queues, so its calls are retried.
+    /// Returns whether they finished in time.
     pub(super) fn serve_one_among_others(&mut self) -> bool {
         self.serve(CLIENT_COUNT + 2, |load, client| async move { load.ask_last(&client).await })
     }

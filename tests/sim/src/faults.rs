@@ -1,4 +1,4 @@
-//! What strikes when: a plan drawn from the seed, with its own weight for each kind of fault.
+//! The plan of a run: cluster parameters and a weight for each kind of fault, all drawn from the seed.
 
 use std::time::Duration;
 
@@ -12,83 +12,87 @@ use crate::clock::STANDS_STILL;
 use crate::net::{Machine, Weather};
 use crate::world::{CLIENTS, Options, SHARDS};
 
-/// How wrong a clock is, in microseconds.
+/// One hour in microseconds, the size of a clock step.
 const HOUR: i64 = 3_600_000_000;
-/// Keys that a shard may hold where memory is short.
+/// The number of keys that a shard can hold in a run with too little memory.
 const FEW: u64 = 20;
-/// Commands that may wait for a shard where queues are short: as many as are asked at once when all is healed.
+/// The capacity of a shard's command queue in a run with short queues. It equals the number of checks that the final
+/// client sends at once.
 const SHORT_QUEUE: usize = 24;
 
-/// Something that is done to the world.
+/// A fault to inject, the end of a fault, or an operator action. Durations are in microseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// A machine is started.
+    /// Starts the machine if it is down and should run a node.
     Start(Machine),
-    /// Machines die, with their power or without, for about that long.
+    /// Kills the machines for about the given duration. If the flag is set, they also lose power.
     Kill(Vec<Machine>, i64, bool),
-    /// A machine does nothing for that long.
+    /// Pauses the machine for the given duration.
     Pause(Machine, i64),
-    /// It goes on.
+    /// Resumes a paused machine.
     Wake(Machine),
-    /// Nothing gets from the one to the other, for that long.
+    /// Blocks the `(from, to)` links for the given duration.
     Cut(Vec<(Machine, Machine)>, i64),
-    /// It does again.
+    /// Undoes one cut of each `(from, to)` link.
     Heal(Vec<(Machine, Machine)>),
-    /// Cuts one after the other, each healed before the next.
+    /// Cuts and heals the links repeatedly.
     Flap(Vec<(Machine, Machine)>),
-    /// No other node can call that of a machine, for that long; its own calls are answered.
+    /// Rejects other nodes' calls to the machine for the given duration. Its own calls still get responses.
     Firewall(Machine, i64),
-    /// They can again.
+    /// Removes the machine's firewall.
     Admit(Machine),
-    /// A wall clock is wrong by that much, for that long.
+    /// Offsets the machine's wall clock by the first value, for the duration in the second.
     Step(Machine, i64, i64),
-    /// A wall clock gains so many microseconds in each second, for that long.
+    /// Makes the machine's wall clock gain the first value in microseconds per second, for the duration in the second.
     Drift(Machine, i64, i64),
-    /// It is right again.
+    /// Sets the machine's wall clock to the correct time.
     Right(Machine),
-    /// A machine's clock is wrong, and its node starts anew while those sleep that could tell.
+    /// Steps the machine's clock and restarts its node while a minority of the nodes, which could outvote that clock,
+    /// is paused.
     Doubt(Machine),
-    /// A machine's clock is wrong, and those are down for as long as faults strike that could tell.
+    /// Steps the machine's clock and kills a minority of the nodes, which could outvote that clock, for the whole fault
+    /// phase.
     Tie(Machine),
-    /// The network is like that for that long.
+    /// Applies the network profile for the given duration, or indefinitely if that is 0.
     Weather(Weather, i64),
-    /// A disk takes up to so long for each job, for that long.
+    /// Sets the disk's maximum latency for the given duration, or indefinitely if that is 0.
     Slow(Machine, Duration, i64),
-    /// An operator changes a policy.
+    /// The operator changes one policy.
     ChangePolicy,
-    /// A machine is cut off from another, and a while later from the third, which dies and comes back at once.
+    /// Cuts a leader off from one follower, and later from the rest while one of them restarts, so that two nodes may
+    /// believe that they lead.
     Usurp(Machine),
-    /// A node hands over the shards that it leads, and hears no other node for that long.
+    /// Makes the node transfer its leaderships, and blocks all messages from other nodes to it for the given duration.
     Abdicate(Machine, i64),
-    /// What a node tells clients is held up, while it hands over the shards that it leads to others whose disks are slow.
+    /// Delays the node's responses to clients while it transfers its leaderships to nodes with slow disks.
     Overtake(Machine),
-    /// A node hands over the shards that it leads.
+    /// Makes the node transfer the leadership of every shard that it leads.
     Offer(Machine),
-    /// An operator has nodes come, go, be replaced or restarted.
+    /// The operator adds, removes or replaces a node, or starts a rolling restart.
     ChangeNodes,
-    /// An operator brings a replica or a leadership elsewhere.
+    /// The operator moves a replica or transfers a leadership.
     ChangePlaces,
-    /// An operator takes a backup.
+    /// The operator takes a backup.
     Backup,
-    /// A disk has room for so many bytes more, for that long.
+    /// Limits the disk's free space to the given number of bytes, for the given duration.
     Fill(Machine, u64, i64),
-    /// It has room again.
+    /// Removes the limit on the disk's free space.
     MakeRoom(Machine),
-    /// One of a disk's next syncs fails.
+    /// Makes one fsync fail, after the given number have succeeded.
     FailSync(Machine, u64),
-    /// A disk cannot read the files in that directory, for that long.
+    /// Makes reads of the files in the directory fail for the given duration.
     FailReads(Machine, &'static str, i64),
-    /// It can read all of them again.
+    /// Ends the disk's read errors.
     ReadAgain(Machine),
-    /// A machine is stopped for that long, and a file of its disk is damaged.
+    /// Stops the machine for the given duration and corrupts a file on its disk.
     Rot(Machine, i64),
-    /// A machine is lost for good, with its disk.
+    /// Destroys the machine's disk, if the cluster can tolerate that. The operator then replaces the node.
     Lose(Machine),
-    /// Copies of all disks lose their power, to see what would be left.
+    /// Simulates a power loss on copies of all disks and checks what survives.
     Rehearse,
 }
 
-/// A kind of fault, as it is drawn.
+/// A category of fault. The plan gives each category a weight, and draws an [`Action`] within the category.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Kill,
@@ -136,30 +140,31 @@ impl Kind {
     ];
 }
 
-/// What a world is mostly about: what goes wrong by one road in a thousand is met where that road is taken again and again.
+/// A scenario that a run focuses on. Repeating one kind of fault reaches rare interleavings that a random mix would
+/// seldom hit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Theme {
-    /// Whatever is drawn.
+    /// A random mix of all kinds of fault
     Any,
-    /// A leader that is cut off believes for a while that there is no other.
+    /// A partitioned leader still believes that it leads while another is elected
     Usurpers,
-    /// Frames come late, and were sent again meanwhile.
+    /// Frames arrive late, after the client has already retried them
     LateFrames,
-    /// Machines come and go.
+    /// Nodes are added, removed, replaced and restarted
     Nodes,
-    /// Policies change while leaders are cut off.
+    /// Policies change while leaders are partitioned
     Policies,
-    /// Files rot.
+    /// Files on disk are corrupted
     Rot,
-    /// A long day on which little happens.
+    /// A long run with few faults
     Peace,
-    /// A clock is wrong, and nobody can tell which.
+    /// A node restarts while one clock is wrong and no majority of clocks agrees
     Clocks,
-    /// More keys are asked about than nodes have memory for.
+    /// The clients use more keys than the nodes have memory for
     Crowds,
-    /// A clock is wrong, and a node is away for longer than anybody remembers its clock.
+    /// One clock is wrong, and another node is down until its clock samples have expired
     Absence,
-    /// One node after the other cannot be called, until it has noticed.
+    /// One node at a time rejects incoming calls, for long enough that it notices
     Firewalls,
 }
 
@@ -180,7 +185,7 @@ impl Theme {
         }
     }
 
-    /// The weights of the kinds of faults that strike, where they are not drawn.
+    /// Returns the theme's fixed weight for each kind of fault, or `None` if the weights are random.
     fn weights(self) -> Option<[u32; Kind::ALL.len()]> {
         let kinds: &[(Kind, u32)] = match self {
             Theme::Any => return None,
@@ -197,7 +202,7 @@ impl Theme {
         Some(Kind::ALL.map(|kind| kinds.iter().find(|(of, _)| *of == kind).map_or(0, |(_, weight)| *weight)))
     }
 
-    /// How many times as long as others such a world lasts.
+    /// Returns the factor by which the theme lengthens the fault phase.
     fn length(self) -> i64 {
         if matches!(self, Theme::Usurpers | Theme::Nodes | Theme::Peace | Theme::Firewalls) { 2 } else { 1 }
     }
@@ -212,53 +217,55 @@ impl Theme {
     }
 }
 
-/// What clients are like.
+/// The mix of calls that the clients make.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mood {
-    /// They ask whatever there is to ask.
+    /// Every kind of call.
     Busy,
-    /// Little is asked but what is denied, so that a leader that is cut off has nothing on its way that would keep it from denying.
+    /// Mostly checks that are denied. A partitioned leader then has no entries in flight, which would keep it from
+    /// denying without the log.
     Calm,
-    /// Each asks little, and what it is denied it would soon be granted: so that it matters when a frame comes late that was sent
-    /// again meanwhile.
+    /// Infrequent checks that would be granted soon after a denial. The result then depends on whether a late frame or
+    /// its retry is executed.
     Slow,
-    /// Each asks about any of many keys.
+    /// Checks spread over more keys than the shards can hold.
     Crowded,
 }
 
-/// What a world is in for.
+/// The configuration and fault mix of one run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// Nodes that the cluster is made of.
+    /// The initial number of nodes.
     pub nodes: usize,
-    /// Replicas of each shard as it is asked for; 0: the usual.
+    /// The requested number of replicas per shard, or 0 for the default.
     pub replicas: u32,
-    /// How long faults strike, in microseconds.
+    /// The duration of the fault phase, in microseconds.
     pub lasts: i64,
-    /// Whether there are many keys.
+    /// Whether the cluster is first filled with many keys, to make snapshots large.
     pub large: bool,
-    /// Whether new leaders are struck at once.
+    /// Whether some leaders are attacked right after their election.
     pub ambush: bool,
-    /// What it is mostly about.
+    /// The scenario that the run focuses on.
     theme: Theme,
-    /// What the clients are like.
+    /// The mix of calls that the clients make.
     pub mood: Mood,
-    /// Raft's timing.
+    /// The Raft timeouts.
     pub raft: RaftSettings,
-    /// When logs are synced: at intervals only where no power is lost and no sync fails, so that nothing may be forgotten.
+    /// The log's sync mode. `Interval` is used only in runs without power loss or fsync failures, because only there
+    /// must it lose nothing.
     pub sync: settings::Sync,
-    /// Commands that may wait for a shard.
+    /// The capacity of each shard's command queue.
     pub queue: usize,
-    /// The shortest and the longest pause between two faults, in microseconds.
+    /// The minimum and maximum interval between two strikes, in microseconds.
     rest: (i64, i64),
-    /// The weight of each kind of fault.
+    /// The weight of each kind of fault, in the order of `FaultKind::ALL`.
     weights: [u32; Kind::ALL.len()],
-    /// Whether clients come and go.
+    /// Whether clients are replaced by new ones during the run.
     restless: bool,
 }
 
 impl Plan {
-    /// Draws one, as far as it is not given.
+    /// Draws a plan. Values that are set in `options` override the drawn ones.
     pub fn draw(random: &mut SmallRng, options: &Options) -> Plan {
         let mut weights = [0; Kind::ALL.len()];
         weights.iter_mut().for_each(|weight| *weight = [0, 1, 1, 3, 6][random.random_range(0..5)]);
@@ -271,7 +278,7 @@ impl Plan {
         let (usual, most) = (Settings::in_dir("/"), 6 + (options.seed % 2) as usize);
         let (mut nodes, mut raft) = ([1, 2, 3, 3, 3, 3, 3, 4, 5, most][random.random_range(0..10)], usual.raft);
         if theme == Theme::Usurpers {
-            // The longer a leader may believe that there is no other, the more can go wrong.
+            // Longer election timeouts widen the window in which a stale leader can do harm.
             let times = random.random_range(1..4);
             (raft.election_min, raft.election_max) = (raft.election_min * times, raft.election_max * times);
         }
@@ -281,13 +288,13 @@ impl Plan {
         let nodes = options.nodes.unwrap_or(nodes);
         let (patience, rest) = (raft.election_max.as_micros() as i64, random.random_range(600_000..3_000_000));
         let rest = match theme {
-            // A leader can only be usurped that is one, and is believed to be.
+            // Leave time for a new leader to be elected and accepted before the next strike.
             Theme::Usurpers => (patience * 2, patience * 6),
             Theme::Peace => (2_000_000, 8_000_000),
-            // All are awake again by then, and the clock is right.
+            // Leave time for all nodes to resume and for the clock to be corrected.
             Theme::Clocks => (6_000_000, 9_000_000),
             Theme::Firewalls => (4_000_000, 14_000_000),
-            // Its first strike lasts to the end.
+            // The first strike lasts until the end, so no second one is needed.
             Theme::Absence => (HOUR, 2 * HOUR),
             _ => (50_000, rest),
         };
@@ -297,9 +304,9 @@ impl Plan {
         let strikes = |kind: Kind| Kind::ALL.iter().zip(weights).any(|(of, weight)| *of == kind && weight > 0);
         let may_forget = ambush || strikes(Kind::PowerLoss) || strikes(Kind::FailingDisk);
         let at_intervals = random.random::<bool>() && !may_forget;
-        // A log that is never shortened is out of proportion where there are many keys, and time.
+        // A log that is never compacted only becomes noticeably large with many keys and a long run.
         let large_one_in = if theme == Theme::Peace { 2 } else { 10 };
-        // A machine is stopped while they are put in; its shards have to go on.
+        // One machine is down while the keys are loaded, so every shard must tolerate the loss of a node.
         let large = random.random_range(0..large_one_in) == 0 && nodes >= 3 && replicas != 1 && theme != Theme::Crowds;
         Plan {
             nodes,
@@ -318,17 +325,17 @@ impl Plan {
         }
     }
 
-    /// Bytes that the state of a node's shards may take; the usual where it is not said.
+    /// Returns the memory budget for a node's shard state, in bytes, or `None` for the default.
     pub fn state_bytes(&self) -> Option<u64> {
         (self.mood == Mood::Crowded).then_some(u64::from(SHARDS) * FEW * KEY_MEMORY)
     }
 
-    /// How long it is calm.
+    /// Draws the interval until the next strike, in microseconds.
     pub fn pause(&self, random: &mut SmallRng) -> i64 {
         random.random_range(self.rest.0..self.rest.1)
     }
 
-    /// How long the clients at one place live, one after the other.
+    /// Draws the lifetimes of the successive clients that run under one client index.
     pub fn lives(&self, random: &mut SmallRng) -> Vec<Duration> {
         let mut lives = Vec::new();
         if self.restless {
@@ -338,7 +345,7 @@ impl Plan {
         lives
     }
 
-    /// The next fault, for the machines that nodes run on.
+    /// Draws the next fault to inject. `nodes` lists the machines that should run a node.
     pub fn strike(&self, random: &mut SmallRng, nodes: &[Machine]) -> Action {
         let mut draw = random.random_range(0..self.weights.iter().sum::<u32>());
         let kind = self.weights.iter().position(|weight| {
@@ -398,23 +405,25 @@ impl Plan {
     }
 }
 
-/// So long that a node which nobody speaks to sees to it, and that the others shorten their logs beyond what it has.
+/// Draws an outage, in microseconds, that is long enough for a node to notice that it receives no calls, and for the
+/// other nodes to compact their logs past the end of its log.
 pub fn unheard(random: &mut SmallRng) -> i64 {
     UNHEARD.as_micros() as i64 + random.random_range(500_000..6_000_000)
 }
 
-/// All nodes but one, beginning with the one after it.
+/// Returns all of `nodes` except `of`, in cyclic order starting after `of`.
 fn others(of: Machine, nodes: &[Machine]) -> Vec<Machine> {
     let (before, after): (Vec<Machine>, Vec<Machine>) =
         nodes.iter().filter(|node| **node != of).partition(|node| **node < of);
     [after, before].concat()
 }
 
+/// Returns the links in both directions between `one` and each of `others`.
 fn both(one: Machine, others: impl IntoIterator<Item = Machine>) -> Vec<(Machine, Machine)> {
     others.into_iter().flat_map(|other| [(one, other), (other, one)]).collect()
 }
 
-/// What befalls a link that now holds and now does not, and after how many microseconds each.
+/// Returns the repeated cuts of a flapping link, each with its delay in microseconds.
 pub fn flap(pairs: &[(Machine, Machine)], random: &mut SmallRng) -> Vec<(i64, Action)> {
     let (mut cuts, mut at) = (Vec::new(), 0);
     for _ in 0..random.random_range(5..20) {
@@ -425,7 +434,7 @@ pub fn flap(pairs: &[(Machine, Machine)], random: &mut SmallRng) -> Vec<(i64, Ac
     cuts
 }
 
-/// What a new leader is struck with: it is cut off, and others lose their power, for a moment only.
+/// Returns an attack on a newly elected leader: it is partitioned, and some of the other nodes briefly lose power.
 pub fn ambush(leader: Machine, random: &mut SmallRng, nodes: &[Machine]) -> Vec<Action> {
     let others = others(leader, nodes);
     if others.is_empty() {
@@ -438,8 +447,10 @@ pub fn ambush(leader: Machine, random: &mut SmallRng, nodes: &[Machine]) -> Vec<
     ]
 }
 
-/// What happens to a leader that may believe for a while that it is the only one, although another can be elected: what happens
-/// at once, and what after some microseconds. `patience` is how long a follower grants no vote after it has heard from it.
+/// Returns the actions that let a rival be elected while `leader` may still believe that it leads: an immediate action,
+/// a delay in microseconds, and two actions for after that delay. Returns `None` with fewer than three nodes.
+///
+/// `election_timeout` is the time for which a follower rejects votes after it last heard from the leader.
 pub fn usurp(
     leader: Machine,
     random: &mut SmallRng,
@@ -452,16 +463,16 @@ pub fn usurp(
     }
     let rival = others.remove(random.random_range(0..others.len()));
     let voter = others[random.random_range(0..others.len())];
-    // The rival is about to stand for election when the voter forgets whom it has heard from: that is once it has not heard from the
-    // leader for as long as it grants no vote, and another election timeout.
+    // Restart the voter, which then forgets the leader, just as the rival starts an election. The rival does so after
+    // it has not heard from the leader for the time in which it rejects votes, plus one election timeout.
     let after = random.random_range(patience * 9 / 10..patience * 7 / 4);
     let span = after + random.random_range(patience * 2..patience * 4);
     let kill = Action::Kill(vec![voter], random.random_range(16_000..40_000), false);
     Some((Action::Cut(both(leader, [rival]), span), after, [Action::Cut(both(leader, others), span - after), kill]))
 }
 
-/// What happens, and after how many microseconds each, so that a leader's answers come when the next one has been asked the same, and has
-/// not answered yet.
+/// Returns the actions, with delays in microseconds, that make `leader`'s responses arrive after the client has retried
+/// with the next leader but before that one has responded.
 pub fn overtake(leader: Machine, random: &mut SmallRng, nodes: &[Machine]) -> Vec<(i64, Action)> {
     let (offer, after) = (random.random_range(200_000..900_000), random.random_range(50_000..500_000));
     let slow = |other| (offer, Action::Slow(other, Duration::from_millis(300), after));
@@ -470,12 +481,12 @@ pub fn overtake(leader: Machine, random: &mut SmallRng, nodes: &[Machine]) -> Ve
     all
 }
 
-/// What happens, and after how many microseconds each, so that a node begins while the only clocks that it hears are its own, which is
-/// wrong, and those of as few others as a majority takes. There are at least three nodes.
+/// Returns the actions, with delays in microseconds, that restart the node on `wrong` with a wrong clock while only a
+/// bare majority of the nodes, including itself, is reachable. Requires at least three nodes.
 pub fn doubt(wrong: Machine, random: &mut SmallRng, nodes: &[Machine]) -> Vec<(i64, Action)> {
     let away = minority(wrong, random, nodes);
     let span = random.random_range(3_500_000..5_000_000);
-    // Time that runs ahead is seen at once, and time that stays behind only after a while.
+    // Prefer a step forward: time that runs ahead is detected at once, but time that lags only after a while.
     let by = if random.random_range(0..4) == 0 { -HOUR } else { HOUR };
     let mut all = vec![(0, Action::Step(wrong, by, span + 500_000))];
     all.extend(away.into_iter().map(|here| (0, Action::Pause(here, span))));
@@ -483,13 +494,14 @@ pub fn doubt(wrong: Machine, random: &mut SmallRng, nodes: &[Machine]) -> Vec<(i
     all
 }
 
-/// What happens so that, for that long, a clock is wrong and no more others are heard than a majority takes.
+/// Returns the actions that, for `duration` microseconds, step the clock of `wrong` and leave only a bare majority of
+/// the nodes up.
 pub fn tie(wrong: Machine, random: &mut SmallRng, nodes: &[Machine], span: i64) -> [Action; 2] {
     let by = if random.random() { -HOUR } else { HOUR };
     [Action::Step(wrong, by, span), Action::Kill(minority(wrong, random, nodes), span, false)]
 }
 
-/// As many others as a majority can do without.
+/// Draws the largest set of nodes, not including `wrong`, whose loss still leaves a majority.
 fn minority(wrong: Machine, random: &mut SmallRng, nodes: &[Machine]) -> Vec<Machine> {
     let mut away = others(wrong, nodes);
     let from = random.random_range(0..away.len());
@@ -498,7 +510,7 @@ fn minority(wrong: Machine, random: &mut SmallRng, nodes: &[Machine]) -> Vec<Mac
     away
 }
 
-/// Mostly one machine, sometimes any others with it, and sometimes all.
+/// Draws the machines to kill: usually one, sometimes a random subset, and sometimes all.
 fn set(random: &mut SmallRng, nodes: &[Machine]) -> Vec<Machine> {
     let any = random.random_range(1..=nodes.len());
     let count = [1, 1, 1, any, nodes.len()][random.random_range(0..5)];
@@ -508,7 +520,7 @@ fn set(random: &mut SmallRng, nodes: &[Machine]) -> Vec<Machine> {
     set
 }
 
-/// One direction between two nodes, or from one node to all others.
+/// Draws a one-way partition, inbound or outbound, between `from` and one other node or all other nodes.
 fn one_way(random: &mut SmallRng, from: Machine, nodes: &[Machine]) -> Vec<(Machine, Machine)> {
     let mut others = others(from, nodes);
     let inward = random.random_range(0..2) == 0;
@@ -518,7 +530,7 @@ fn one_way(random: &mut SmallRng, from: Machine, nodes: &[Machine]) -> Vec<(Mach
     others.into_iter().map(|other| if inward { (other, from) } else { (from, other) }).collect()
 }
 
-/// Both directions: two nodes, a node and all others, or a node and all clients.
+/// Draws a two-way partition between `one` and another node, all other nodes, or the clients.
 fn two_way(random: &mut SmallRng, one: Machine, nodes: &[Machine]) -> Vec<(Machine, Machine)> {
     let others = others(one, nodes);
     match random.random_range(0..3) {
@@ -537,19 +549,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_machines_may_die_together() {
+    fn any_subset_of_machines_can_be_killed() {
         let mut random = SmallRng::seed_from_u64(1);
         let mut draw = || set(&mut random, &[0, 2, 5, 7]).into_iter().collect();
         let sets: BTreeSet<BTreeSet<Machine>> = (0..10_000).map(|_| draw()).collect();
-        assert_eq!(sets.len(), 15, "every set of four but the empty one");
+        assert_eq!(sets.len(), 15, "four machines have 15 non-empty subsets");
     }
 
     #[test]
-    fn a_link_that_flaps_holds_in_between() {
+    fn flapping_link_heals_between_cuts() {
         let cuts = flap(&[(0, 1)], &mut SmallRng::seed_from_u64(1));
         let span = |(at, action): &(i64, Action)| match action {
             Action::Cut(_, away) => (*at, at + away),
-            other => panic!("{other:?} is no cut"),
+            other => panic!("expected a cut, got {other:?}"),
         };
         let spans: Vec<(i64, i64)> = cuts.iter().map(span).collect();
         assert!(spans.len() >= 5 && spans.windows(2).all(|two| two[0].1 < two[1].0), "{spans:?}");

@@ -1,4 +1,5 @@
-//! Which faults there are, and how often each struck. A fault that never strikes proves nothing.
+//! Fault coverage: counts how often each fault or rare event occurred. A passing run says nothing about a fault that
+//! never occurred.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,9 +8,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-/// What can go wrong in a world.
+/// A fault or rare event that a full batch of seeds must produce at least once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "the names say it")]
+#[allow(missing_docs, reason = "the variant names are self-explanatory")]
 pub enum Fault {
     MessageLost,
     MessageDelayed,
@@ -78,32 +79,32 @@ impl fmt::Display for Fault {
     }
 }
 
-/// How often each struck. Clones count together.
+/// The number of occurrences of each [`Fault`]. Clones share the same counters.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Fired(Arc<Mutex<BTreeMap<Fault, u64>>>);
 
 impl Fired {
-    /// It struck.
+    /// Records one occurrence of `fault`.
     pub fn count(&self, fault: Fault) {
         self.add(fault, 1);
     }
 
-    /// It struck so often.
+    /// Records `times` occurrences of `fault`.
     pub fn add(&self, fault: Fault, times: u64) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(fault).or_default() += times;
     }
 
-    /// How often that one struck.
+    /// Returns the number of occurrences of `fault`.
     pub fn times(&self, fault: Fault) -> u64 {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&fault).copied().unwrap_or(0)
     }
 
-    /// How often each struck, those that never did included.
+    /// Returns the count of every fault, including those that never occurred.
     pub fn all(&self) -> Vec<(Fault, u64)> {
         Fault::value_variants().iter().map(|fault| (*fault, self.times(*fault))).collect()
     }
 
-    /// Takes another's counts in.
+    /// Adds the counts of `other` to these counters.
     pub fn merge(&self, other: &Fired) {
         other.all().into_iter().for_each(|(fault, times)| self.add(fault, times));
     }

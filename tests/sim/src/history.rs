@@ -1,4 +1,4 @@
-//! What callers asked and what they were told, as they saw it.
+//! The history of client calls: each request and its outcome, as the caller saw them.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -7,132 +7,133 @@ use quorate_core::{PolicyVersion, ShardId};
 
 use crate::trace::Trace;
 
-/// The shard that receipts name where a client has decided by itself, on its share.
+/// The placeholder shard ID in the receipt of a decision that a client made locally, against its share of a limit.
 pub const LOCAL: ShardId = ShardId(u32::MAX);
 
-/// Whether a shard has given that receipt. One of a client's own names none, or [`LOCAL`].
+/// Returns whether a real shard issued `receipt`. A receipt that a client made up has shard 0 or [`LOCAL`].
 pub fn is_of_shard(receipt: &Receipt) -> bool {
     !matches!(receipt.shard, ShardId(0) | LOCAL)
 }
 
-/// A limit as it was asked.
+/// One limit of a request.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Asked {
-    /// The policy's name.
+    /// The policy name.
     pub policy: &'static str,
-    /// The key.
+    /// The key that the policy is applied to.
     pub key: String,
-    /// The cost.
+    /// The cost, in the policy's units.
     pub cost: u64,
 }
 
-/// What was asked.
+/// A call that a client made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Call {
-    /// A check, which charges what it is granted.
+    /// A check, which charges its limits if it is granted.
     Check(Vec<Asked>),
-    /// A look.
+    /// A peek, which charges nothing.
     Peek(Asked),
-    /// A check whose charge may be corrected.
+    /// A reservation: a check whose charge can be settled later.
     Reserve(Vec<Asked>),
-    /// A reservation's end: what was reserved, what was used of each limit that was charged, and where they were.
+    /// A settlement: the reserved limits, the actual cost of each limit that was charged, and the charge's receipt.
     Settle(Vec<Asked>, Vec<u64>, Vec<Receipt>),
-    /// A charge given back: what was asked for it, and where it was charged.
+    /// A refund: the limits of the original check, and the receipts of its charges.
     Refund(Vec<Asked>, Vec<Receipt>),
-    /// A turn that is waited for.
+    /// An acquire, which waits until the limit grants the request.
     Acquire(Asked),
-    /// A key made as good as new.
+    /// A reset of one key to its initial state.
     Reset(Asked),
 }
 
-/// A limit as it was answered.
+/// The result for one limit of a decision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Told {
-    /// The policy and the key.
+    /// The policy name and the key.
     pub of: (Arc<str>, String),
-    /// By itself, it would grant.
+    /// Whether this limit, taken alone, grants the request.
     pub allowed: bool,
-    /// It was charged.
+    /// Whether this limit was charged.
     pub charged: bool,
-    /// It denies nothing.
+    /// Whether the policy is in shadow mode, and so cannot deny the check.
     pub shadow: bool,
-    /// The most.
+    /// The limit's maximum, in units.
     pub limit: u64,
-    /// What is left.
+    /// The units remaining.
     pub remaining: u64,
-    /// The wait after a denial, in microseconds.
+    /// The time to wait after a denial, in microseconds.
     pub retry_after: Option<i64>,
-    /// Until it is as good as new, in microseconds.
+    /// The time until the key is back in its initial state, in microseconds.
     pub reset_after: i64,
-    /// How long to hold back, in microseconds.
+    /// The time that the caller must delay a granted request (leaky bucket), in microseconds.
     pub delay: Option<i64>,
-    /// Where it stands in the log of its shard.
+    /// The position of this limit's decision in its shard's log.
     pub receipt: Receipt,
 }
 
-/// A decision as it was answered.
+/// A decision as the caller received it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verdict {
-    /// It may go ahead.
+    /// Whether the request was granted.
     pub allowed: bool,
-    /// The wait after a denial, in microseconds.
+    /// The time to wait after a denial, in microseconds.
     pub retry_after: Option<i64>,
-    /// Where it stands in the log.
+    /// The position of the decision in the log.
     pub receipt: Receipt,
-    /// It was answered by the client, which remembers an earlier denial.
+    /// Whether the client answered from its denial cache.
     pub remembered: bool,
-    /// The policy set that it names.
+    /// The policy version that the decision reports.
     pub policies: PolicyVersion,
-    /// A shard had no answer: what it was asked is not among the limits, and may be charged.
+    /// Whether a shard failed to respond. That shard's results are missing from `limits`, but it may have charged.
     pub is_partial: bool,
-    /// Each limit's own.
+    /// The result for each limit.
     pub limits: Vec<Told>,
 }
 
-/// What came of a call.
+/// The outcome of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Nothing yet.
+    /// The call is still in flight.
     Pending,
-    /// The caller went away before.
+    /// The caller canceled the call, or its client ended, before the response arrived.
     Abandoned,
-    /// A decision of the cluster's.
+    /// The cluster made the decision.
     Decided(Verdict),
-    /// The cluster could not be asked in time, and all of it or a part was decided without; with what it says all the same.
+    /// The cluster did not respond in time, so the client's fallback made all or part of the decision.
     Alone(DecidedBy, Verdict),
-    /// So many limits were changed.
+    /// A refund or settlement succeeded and changed this many limits.
     Undone(usize),
-    /// It was done.
+    /// The call succeeded and has no result to check.
     Done,
-    /// No answer that says what was decided.
+    /// The call returned an error instead of a decision.
     Failed {
-        /// What kind of failure.
+        /// The error's kind.
         kind: ErrorKind,
-        /// Whether it may have been executed.
+        /// Whether the call may have been executed despite the error.
         may_have_charged: bool,
-        /// In its words.
+        /// The error message.
         text: String,
     },
 }
 
-/// One call.
+/// One call and its outcome.
 #[derive(Clone, Debug)]
 pub struct Op {
-    /// Who called.
+    /// The index of the calling client.
     pub client: usize,
-    /// When, in the world's time.
+    /// The simulated time at which the call started, in microseconds.
     pub asked: i64,
-    /// When the answer came.
+    /// The simulated time at which the call ended, in microseconds.
     pub answered: Option<i64>,
-    /// What was asked.
+    /// The request.
     pub call: Call,
-    /// A key that no other call charges, under the policy [`TAGS`](crate::load::TAGS): so the call can be told in the log.
+    /// A key under the [`TAGS`](super::policies::TAGS) policy that no other call charges. It identifies the call in the
+    /// log.
     pub tag: Option<String>,
-    /// What came of it.
+    /// The result of the call so far.
     pub outcome: Outcome,
 }
 
-/// All calls. Clones are the same.
+/// All calls of one run. Clones share the same history.
 #[derive(Clone, Debug)]
 pub struct History {
     ops: Arc<Mutex<Vec<Op>>>,
@@ -140,38 +141,39 @@ pub struct History {
 }
 
 impl History {
-    /// Nothing was asked yet.
+    /// Creates an empty history that also writes each call to `trace`.
     pub fn new(trace: Trace) -> History {
         History { ops: Arc::default(), trace }
     }
 
-    /// All calls so far.
+    /// Locks and returns all calls so far.
     pub fn ops(&self) -> MutexGuard<'_, Vec<Op>> {
         self.ops.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How many calls the cluster has answered with a decision. In what a client grants by itself there is little to check.
+    /// Returns the number of calls that the cluster decided. Fallback decisions do not count: they leave little to
+    /// check.
     pub fn decided(&self) -> u64 {
         self.ops().iter().filter(|op| matches!(op.outcome, Outcome::Decided(_))).count() as u64
     }
 
-    /// A call begins; its number.
+    /// Records the start of a call and returns its index.
     pub fn begin(&self, client: usize, call: Call, tag: Option<String>, now: i64) -> usize {
         let mut ops = self.ops();
-        self.trace.line(format_args!("client {client} asks {}: {call:?} {tag:?}", ops.len()));
+        self.trace.line(format_args!("client {client} starts call {}: {call:?} {tag:?}", ops.len()));
         ops.push(Op { client, asked: now, answered: None, call, tag, outcome: Outcome::Pending });
         ops.len() - 1
     }
 
-    /// A client goes away, and nobody hears the answers that it still waits for.
+    /// Marks all pending calls of `client` as abandoned.
     pub fn abandon(&self, client: usize) {
         let waits = |op: &&mut Op| op.client == client && op.outcome == Outcome::Pending;
         self.ops().iter_mut().filter(waits).for_each(|op| op.outcome = Outcome::Abandoned);
     }
 
-    /// A call ends.
+    /// Records the outcome of the call with index `op`.
     pub fn end(&self, op: usize, outcome: Outcome, now: i64) {
-        self.trace.line(format_args!("answer to {op}: {outcome:?}"));
+        self.trace.line(format_args!("call {op} returns: {outcome:?}"));
         let mut ops = self.ops();
         (ops[op].outcome, ops[op].answered) = (outcome, Some(now));
     }
@@ -182,7 +184,7 @@ fn us(span: std::time::Duration) -> i64 {
 }
 
 impl Outcome {
-    /// What a decision comes to.
+    /// Converts a client decision to an outcome.
     pub fn of(decision: &Decision) -> Outcome {
         let verdict = Verdict::of(decision);
         match decision.decided_by {
@@ -191,7 +193,7 @@ impl Outcome {
         }
     }
 
-    /// The decision, if it came to one, whoever was asked for it.
+    /// Returns the decision, if there is one, whether the cluster or the fallback made it.
     pub fn verdict(&self) -> Option<&Verdict> {
         match self {
             Outcome::Decided(verdict) | Outcome::Alone(_, verdict) => Some(verdict),
@@ -201,7 +203,7 @@ impl Outcome {
 }
 
 impl Verdict {
-    /// What a decision says.
+    /// Copies the fields of `decision` that the checkers need.
     pub fn of(decision: &Decision) -> Verdict {
         let limits = decision.limits.iter().map(|limit| Told {
             of: (Arc::clone(&limit.policy), limit.key.clone()),
@@ -228,8 +230,8 @@ impl Verdict {
 }
 
 impl Verdict {
-    /// What each shard that was heard has decided, in the order named: one alone in most cases. What the client decided by itself is no
-    /// part of that.
+    /// Groups the limits by the receipt of the shard that decided them, in request order. Most decisions have one part.
+    /// Limits that the client's fallback decided are left out.
     pub fn parts(&self) -> Vec<(Receipt, Vec<&Told>)> {
         let mut parts: Vec<(Receipt, Vec<&Told>)> = Vec::new();
         for limit in self.limits.iter().filter(|limit| is_of_shard(&limit.receipt)) {
@@ -246,7 +248,7 @@ impl Verdict {
 }
 
 impl Call {
-    /// What it names.
+    /// Returns the limits that the call names.
     pub fn asked(&self) -> &[Asked] {
         match self {
             Call::Check(asked) | Call::Refund(asked, _) | Call::Reserve(asked) | Call::Settle(asked, ..) => asked,
@@ -254,7 +256,7 @@ impl Call {
         }
     }
 
-    /// Where the charges are that it corrects.
+    /// Returns the receipts of the charges that the call refunds or settles.
     pub fn corrects(&self) -> &[Receipt] {
         match self {
             Call::Refund(_, charged) | Call::Settle(_, _, charged) => charged,
@@ -262,7 +264,8 @@ impl Call {
         }
     }
 
-    /// Whether it may give something back to shards, and to nobody else.
+    /// Returns whether the call is a refund, settlement or reset that goes only to shards, not to the client's local
+    /// share.
     pub fn gives_back(&self) -> bool {
         matches!(self, Call::Refund(..) | Call::Settle(..) | Call::Reset(_)) && self.corrects().iter().all(is_of_shard)
     }
@@ -279,7 +282,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_clients_decide_by_themselves_is_no_decision_of_the_cluster() {
+    fn fallback_decisions_do_not_count_as_cluster_decisions() {
         let (history, verdict) = (History::new(Trace::default()), Verdict::of(&Decision::default()));
         let alone = [DecidedBy::FailOpen, DecidedBy::Local].map(|by| Outcome::Alone(by, verdict.clone()));
         for outcome in alone.into_iter().chain([Outcome::Decided(verdict)]) {

@@ -1,4 +1,4 @@
-//! Clients that ask, each for itself, until they are told to stop.
+//! A simulated application: drives the real client library with random calls until it is stopped.
 
 use std::future::IntoFuture as _;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,39 +21,42 @@ use crate::net::Machine;
 use crate::peers::address;
 use crate::wire::SimWire;
 
-/// The policy that tells calls from each other.
+/// The policy whose keys are unique to one call, so that the checkers can find that call in the log.
 pub const TAGS: &str = "tags";
-/// The policy that mostly watches: it is enforced now and then.
+/// The policy whose mode cycles through shadow, enforce and disabled.
 pub const SHADOW: &str = "shadow";
-/// The policy that lets everybody through where the cluster cannot be asked.
+/// The fixed-window policy, which fails open if the cluster is unavailable.
 pub const OPEN: &str = "window";
-/// The policy of which each client has a share then.
+/// The token-bucket policy. If the cluster is unavailable, each client enforces a local share of it.
 pub const SHARED: &str = "bucket";
-/// The policy that gives places in a queue.
+/// The leaky-bucket policy.
 pub const LEAKY: &str = "leaky";
-/// The policies that keys are asked about, one for each algorithm and one that mostly watches.
+/// The policies that random calls choose from: one per algorithm, and the shadow policy last.
 const POLICIES: [&str; 6] = [OPEN, "log", "counter", SHARED, LEAKY, SHADOW];
-/// How much [`SHARED`] holds by turns, and what comes back in how many seconds. It never comes to hold less at the same pace: by the law, a
-/// refund of what was charged before can then fill it once more, which would look as if a client had granted more than its share.
+/// The successive settings of [`LOCAL_SHARE`], as `(capacity, (refill units, refill seconds))`.
+///
+/// The capacity never drops while the rate stays the same. In the reference model, refunding an earlier charge could
+/// then refill the bucket, which would look as if a client had granted more than its share.
 const BUCKETS: [(u64, (u64, i64)); 4] = [(8, (4, 1)), (14, (4, 1)), (20, (4, 1)), (5, (9, 2))];
-/// The policy that comes and goes. It is asked alone: what is refused for want of it is asked anew, and stands in the log twice.
+/// The policy that is repeatedly added and removed. A check names no other policy with it, because a check that is
+/// rejected for an unknown policy is sent again and so appears in the log twice.
 const GUEST: &str = "guest";
-/// Keys under each of them that all clients ask about.
+/// The number of ordinary keys, which all clients share.
 const KEYS: usize = 16;
-/// Keys that a client floods, which the others ask about and reset too.
+/// The number of hot keys. One client floods them, and the others also check and reset them.
 const HOT: usize = 4;
-/// Keys that are asked about where there is not room for all.
+/// The number of keys in the `ManyKeys` workload, more than the shards can hold.
 const CROWD: usize = 80;
-/// Calls that one client has under way at most.
+/// The maximum number of concurrent calls per client.
 const UNDER_WAY: usize = 24;
-/// How keys begin that are asked about once all is healed, when everybody has to be served.
+/// The key prefix of the final calls, which are made after all faults are healed and must succeed.
 pub const LAST: &str = "last ";
-/// How many of them each client asks about that has lived through the faults: as a rule some of every shard.
+/// The number of final calls by each client that ran during the faults. It is usually enough to reach every shard.
 const LAST_KEYS: usize = 8;
-/// How long it may take until it is served again.
+/// The time within which a client's final calls must succeed.
 const LAST_PATIENCE: Duration = Duration::from_secs(20);
 
-/// A charge, and what was asked for it.
+/// A refundable charge and the limits of the check that made it.
 type Kept = (Charge, Vec<Asked>);
 
 fn second(seconds: i64) -> Span {
@@ -64,14 +67,15 @@ fn rate((units, seconds): (u64, i64)) -> Rate {
     Rate { units, period: second(seconds) }
 }
 
-/// A client's share of [`SHARED`], which is a half, when it holds so much; none where it never does.
+/// Returns a client's local share (one half) of [`LOCAL_SHARE`], given the share's capacity. Returns `None` if no
+/// setting of the policy has such a share.
 pub fn share(capacity: u64) -> Option<Algorithm> {
     let (_, (units, seconds)) = *BUCKETS.iter().find(|(whole, _)| whole / 2 == capacity)?;
     Some(Algorithm::TokenBucket { capacity, refill: rate((units, 2 * seconds)) })
 }
 
-/// The policies of a world after so many changes. Each is one policy's turn: it has other numbers from then on, or another mode, or has come
-/// or gone.
+/// Returns the policy set after `changes` changes. The policies take turns: each change alters one policy's parameters
+/// or mode, or adds or removes the transient policy.
 pub fn policies(changes: usize) -> Vec<Policy> {
     let turns = |place: usize| (changes + place) / (POLICIES.len() + 1);
 
@@ -85,7 +89,7 @@ pub fn policies(changes: usize) -> Vec<Policy> {
     let (capacity, refill) = BUCKETS[turns(3) % BUCKETS.len()];
     let mut bucket = Policy::new(SHARED, Algorithm::TokenBucket { capacity, refill: rate(refill) });
     bucket.on_unavailable = OnUnavailable::Local { share_ppm: Some(500_000) };
-    // The others refuse new keys where a table is full.
+    // The other policies reject new keys if the table is full.
     (counter.on_full, bucket.on_full) = (OnFull::Evict, OnFull::Evict);
     let (queue, pace) = [(5, (3, 1)), (5, (7, 2)), (8, (3, 1))][turns(4) % 3];
     let leaky = Policy::new(LEAKY, Algorithm::LeakyBucket { queue, rate: rate(pace) });
@@ -98,44 +102,44 @@ pub fn policies(changes: usize) -> Vec<Policy> {
     [window, log, counter, bucket, leaky, shadow, tags].into_iter().chain(guest).collect()
 }
 
-/// Whether these are the policies after some number of changes, whatever their ids.
+/// Returns whether `set` equals one of the sets that [`policies`] returns, ignoring policy IDs.
 pub fn is_applied(set: &PolicySet) -> bool {
     let has = |asked: &Policy| set.policies.iter().any(|policy| *policy == Policy { id: policy.id, ..asked.clone() });
-    // Each goes round in two, three or four turns.
+    // Each policy cycles through 2, 3 or 4 settings, so the sequence repeats after 12 rounds.
     (0..12 * (POLICIES.len() + 1)).map(policies).any(|all| all.len() == set.policies.len() && all.iter().all(has))
 }
 
-/// What an operator asks to have them in force, and no others.
+/// Returns the request that applies the policy set after `changes` changes and removes all other policies.
 pub fn apply_policies(changes: usize) -> v1::PolicyApplyRequest {
     let policies = policies(changes).iter().map(policy_to_wire).collect();
     v1::PolicyApplyRequest { policies, prune: true, ..v1::PolicyApplyRequest::default() }
 }
 
-/// Limits as the client takes them.
+/// Converts recorded limits to the client library's type.
 fn named(asked: &[Asked]) -> impl Iterator<Item = Limit<'_>> {
     asked.iter().map(|one| limit(one.policy, one.key.as_str()).cost(one.cost))
 }
 
-/// One client of the load.
+/// One simulated application, which makes calls through a [`Client`] and records them in the history.
 #[derive(Clone)]
 pub struct Load {
-    /// Its number.
+    /// The index of this client in the history.
     pub number: usize,
-    /// Whether it does nothing but ask what is denied.
+    /// Whether this client only floods hot keys with checks, most of which are denied.
     pub floods: bool,
-    /// What all the others are like.
+    /// The mix of calls to make, unless `floods` is set.
     pub mood: Mood,
-    /// The machines that nodes run on.
+    /// The number of machines whose addresses the client gets as endpoints.
     pub nodes: usize,
-    /// Its way to them.
+    /// The client's transport.
     pub wire: SimWire,
-    /// Where it is counted what went wrong.
+    /// The fault counters.
     pub fired: Fired,
-    /// Where everything is written down.
+    /// The history that records every call.
     pub history: History,
-    /// Stops it.
+    /// The flag that tells the client to make its final calls and stop.
     pub stop: Arc<AtomicBool>,
-    /// The world's time when its machine was started, and the machine's then.
+    /// The simulated time at which the client machine booted, and its runtime's time at that moment.
     pub began: (i64, Instant),
 }
 
@@ -144,14 +148,14 @@ impl Load {
         self.began.0 + self.began.1.elapsed().as_micros() as i64
     }
 
-    /// A client of the cluster. Whatever strikes, some node can be reached within a minute: where none was, that is written down as a last
-    /// question that nobody answered.
+    /// Connects a new client. Some node must be reachable within a minute under any faults, so a failure is recorded as
+    /// a failed final call, which the liveness checker reports.
     pub async fn connect(&self, seed: u64) -> Option<Client> {
         let endpoints = (0..self.nodes).map(address as fn(Machine) -> String);
-        // Some of the calls have less time than this, and some more: those with less are refused by an open breaker.
+        // Calls have deadlines both below and above this default. An open circuit breaker rejects those below it.
         let builder = Client::builder().endpoints(endpoints).deadline(Duration::from_secs(1));
         let builder = builder.connect_timeout(Duration::from_secs(60));
-        // Who floods asks the nodes themselves, as many clients would together.
+        // Disable the denial cache so that repeated checks reach the nodes, as they would from many separate clients.
         let builder =
             if self.floods || self.mood != Mood::Busy { builder.remember_denials(Duration::ZERO) } else { builder };
         let connected = builder.connect_over(Arc::new(self.wire.clone()), seed).await;
@@ -162,8 +166,8 @@ impl Load {
         connected.ok()
     }
 
-    /// Asks until it is stopped, a while with each client that it makes. One goes in peace, so that what it leaves is still looked
-    /// after, the next dies on the spot. The last one has to be served when all is over.
+    /// Makes calls until stopped, with a new [`Client`] for each of `lifetimes`. Each client either closes cleanly, so
+    /// that its background work completes, or dies abruptly. The last one makes the final calls.
     pub async fn run(mut self, seed: u64, lives: Vec<Duration>) {
         let mut random = SmallRng::seed_from_u64(seed);
         for life in lives {
@@ -177,7 +181,7 @@ impl Load {
         }
     }
 
-    /// Asks for as long as the client lives, or until it is stopped; which of the two it was.
+    /// Makes calls until `until` or until stopped. Returns true if it was stopped.
     async fn ask_until(&self, client: &Client, until: Instant, dies: bool, random: &mut SmallRng) -> bool {
         let room = Arc::new(tokio::sync::Semaphore::new(UNDER_WAY));
         let charges: Arc<Mutex<Vec<Kept>>> = Arc::default();
@@ -205,13 +209,13 @@ impl Load {
         is_stopped
     }
 
-    /// What it asks when all is over.
+    /// Returns the limit for this client's `nth` final call.
     fn last(&self, nth: usize) -> Asked {
         Asked { policy: TAGS, key: format!("{LAST}{nth} of {}", self.number), cost: 1 }
     }
 
-    /// Looks at some keys, at each again until it is told. It is in more of a hurry than the client is by itself, which refuses that for
-    /// as long as it takes a shard to be away.
+    /// Makes the final calls: peeks at several keys, retrying each until it succeeds. The deadline is below the
+    /// client's default, so the client rejects the peeks for as long as its circuit breaker for the shard is open.
     pub async fn ask_last(&self, client: &Client) {
         let until = Instant::now() + LAST_PATIENCE;
         for nth in 0..LAST_KEYS {
@@ -242,7 +246,7 @@ impl Load {
         format!("{route}/{}-{:x}", self.number, random.random::<u64>())
     }
 
-    /// Limits whose keys differ, so that most fall to several shards.
+    /// Draws up to three distinct limits with independent keys, which usually span several shards.
     fn apart(random: &mut SmallRng) -> Vec<Asked> {
         let mut limits: Vec<Asked> = Vec::new();
         for _ in 0..random.random_range(2..4) {
@@ -254,6 +258,7 @@ impl Load {
         limits
     }
 
+    /// Makes one random call, or one short sequence of calls.
     async fn one(&self, client: &Client, charges: &Mutex<Vec<Kept>>, random: &mut SmallRng) {
         if self.floods {
             return self.flood(client, charges, random).await;
@@ -269,7 +274,7 @@ impl Load {
             0..=14 => {
                 let limits = Self::apart(random);
                 let tag = self.tag(random, &limits[0].key);
-                // Every fourth caller goes away, at any step of it.
+                // One caller in four cancels the call at a random point.
                 let patience = (random.random_range(0..4) == 0).then(|| random.random_range(0..400));
                 let patience = patience.map_or(Duration::MAX, Duration::from_millis);
                 self.check(client, charges, limits, Some(tag), (deadline, patience)).await;
@@ -305,7 +310,7 @@ impl Load {
         }
     }
 
-    /// Gives any of these charges back.
+    /// Refunds a random one of `charges`, if there is any.
     async fn refund(&self, client: &Client, charges: &Mutex<Vec<Kept>>, random: &mut SmallRng, deadline: Duration) {
         let charge = {
             let mut charges = charges.lock().unwrap_or_else(PoisonError::into_inner);
@@ -331,7 +336,7 @@ impl Load {
         self.history.end(op, outcome, self.now());
     }
 
-    /// Stays with one key, so that charges, resets and refunds meet before time has made it new.
+    /// Makes several calls on one key, so that charges, resets and refunds interact before the key's state expires.
     async fn dwell(&self, client: &Client, one: Asked, random: &mut SmallRng, deadline: Duration) {
         let charges = Mutex::default();
         for _ in 0..8 {
@@ -347,13 +352,13 @@ impl Load {
         }
     }
 
-    /// One limit or two, of one key.
+    /// Draws one or two limits for a reservation, all with the key of `first`.
     fn reservable(first: Asked, random: &mut SmallRng) -> Vec<Asked> {
         let other = Asked { key: first.key.clone(), ..Self::limit(random) };
         let count = random.random_range(1..3);
         let mut limits: Vec<Asked> = Vec::new();
         for one in [first, other].into_iter().take(count) {
-            // A leaky bucket cannot be reserved.
+            // Leaky buckets do not support reservations.
             let policy = if one.policy == LEAKY { SHARED } else { one.policy };
             if limits.iter().all(|limit| limit.policy != policy) {
                 limits.push(Asked { policy, ..one });
@@ -362,7 +367,7 @@ impl Load {
         limits
     }
 
-    /// Asks for a key that others ask for as well, and gives nothing back.
+    /// Checks a hot key that other clients also check. Never refunds.
     async fn hot(&self, client: &Client, charges: &Mutex<Vec<Kept>>, random: &mut SmallRng) {
         let key = format!("{{hot{}}}", random.random_range(0..HOT));
         let tag = self.tag(random, &key);
@@ -374,8 +379,8 @@ impl Load {
         self.check(client, charges, vec![one], Some(tag), (Duration::from_millis(deadline), Duration::MAX)).await;
     }
 
-    /// Asks for one of many keys, under one policy or two, and gives nothing back: who is refunded a charge whose key was thrown out
-    /// meanwhile may be given what others were charged since.
+    /// Checks one of many keys under one or two policies. Never refunds: if the key was evicted since the charge, a
+    /// refund could give back units that other callers were charged.
     async fn crowd(&self, client: &Client, charges: &Mutex<Vec<Kept>>, random: &mut SmallRng) {
         let enforced = &POLICIES[..POLICIES.len() - 1];
         let (key, count) = (format!("{{c{}}}", random.random_range(0..CROWD)), random.random_range(1..3));
@@ -411,7 +416,7 @@ impl Load {
         }
     }
 
-    /// Keeps a charge, to give it back later, perhaps.
+    /// Saves the decision's charge, if any, for a possible refund later.
     fn keep(&self, charges: &Mutex<Vec<Kept>>, answer: &mut Result<Decision, Error>, asked: Vec<Asked>) {
         let Ok(decision) = answer else { return };
         let elsewhere = decision.limits.iter().any(|limit| limit.receipt != decision.receipt);
@@ -423,13 +428,13 @@ impl Load {
         }
     }
 
-    /// The caller goes away before the answer.
+    /// Records that the caller canceled call `op` before its response arrived.
     fn leave(&self, op: usize) {
         self.fired.count(Fault::CallerGone);
         self.history.end(op, Outcome::Abandoned, self.now());
     }
 
-    /// Asks one limit again and again, whatever it says; as often as not together with the one that mostly watches.
+    /// Repeats one check regardless of the result. Half of the time, the check also names the shadow policy.
     async fn insist(&self, client: &Client, charges: &Mutex<Vec<Kept>>, random: &mut SmallRng, deadline: Duration) {
         let one = Asked { cost: 3, ..Self::limit(random) };
         let watched = (one.policy != SHADOW && random.random()).then(|| Asked { policy: SHADOW, ..one.clone() });
@@ -443,7 +448,7 @@ impl Load {
         }
     }
 
-    /// Asks for more than a key has left, as long as it is denied.
+    /// Sends a rapid burst of checks for a hot key, so that most of them are denied.
     async fn flood(&self, client: &Client, charges: &Mutex<Vec<Kept>>, random: &mut SmallRng) {
         let key = format!("{{hot{}}}", random.random_range(0..HOT));
         let one = Asked { policy: OPEN, key, cost: random.random_range(1..9) };
@@ -457,7 +462,7 @@ impl Load {
         }
     }
 
-    /// Waits for a turn, or goes away before it comes.
+    /// Calls `acquire`, and cancels it if it takes longer than a random timeout.
     async fn acquire(&self, client: &Client, charges: &Mutex<Vec<Kept>>, random: &mut SmallRng, deadline: Duration) {
         let policy = [LEAKY, LEAKY, SHARED][random.random_range(0..3)];
         let one = Asked { policy, ..Self::limit(random) };
@@ -465,7 +470,7 @@ impl Load {
         let patience = Duration::from_millis(random.random_range(0..2_500));
         let turn = client.acquire(one.policy, &one.key).cost(one.cost).deadline(deadline).into_future();
         match tokio::time::timeout(patience, turn).await {
-            // What it was told is about the deadline, and not about the key.
+            // This denial means that the deadline was too short. It says nothing checkable about the key.
             Ok(Ok(denied)) if !denied.allowed => self.history.end(op, Outcome::Done, self.now()),
             Ok(mut answer) => {
                 self.keep(charges, &mut answer, vec![one]);
@@ -484,7 +489,8 @@ impl Load {
         self.ask_many(client, checks.collect(), deadline).await;
     }
 
-    /// Asks many checks at once. One of a single key under [`TAGS`] bears that as its tag.
+    /// Sends `checks` with one `check_many` call. A check of a single limit, which must be under [`TAGS`], is tagged
+    /// with its key.
     pub async fn ask_many(&self, client: &Client, checks: Vec<Vec<Asked>>, deadline: Duration) {
         let begin = |check: &Vec<Asked>| {
             let tag = if let [one] = &check[..] { Some(one.key.clone()) } else { None };
@@ -512,7 +518,7 @@ impl Load {
         }
         let told = &reserved.decision().limits;
         let actual: Vec<u64> = told.iter().map(|limit| random.random_range(0..=limit.cost + 2)).collect();
-        // What was not charged cannot be settled, and is sent to nobody.
+        // The client sends a settlement only for the limits that were charged.
         let sent = told.iter().zip(&actual).filter(|(limit, _)| limit.charged).map(|(_, units)| *units).collect();
         let charged = told.iter().find(|limit| limit.charged).map(|limit| limit.receipt);
         let call = Call::Settle(limits, sent, charged.into_iter().collect());
@@ -535,7 +541,7 @@ mod tests {
     use crate::trace::Trace;
 
     #[test]
-    fn who_never_finds_the_cluster_is_missed() {
+    fn client_that_never_connects_is_a_violation() {
         let (history, fired) = (History::new(Trace::default()), Fired::default());
         let wire =
             SimWire { here: 1, net: Net::new(1, 2, fired.clone()), nodes: Nodes::default(), dead: Arc::default() };
@@ -557,13 +563,13 @@ mod tests {
     }
 
     #[test]
-    fn no_two_buckets_have_shares_that_hold_as_much() {
+    fn each_bucket_setting_has_distinct_share_capacity() {
         let first = |capacity: u64| BUCKETS.iter().position(|(other, _)| other / 2 == capacity / 2);
         assert_eq!(BUCKETS.map(|(capacity, _)| first(capacity)), [0, 1, 2, 3].map(Some));
     }
 
     #[test]
-    fn no_bucket_is_lowered_that_old_refunds_can_fill() {
+    fn bucket_capacity_never_drops_at_same_rate() {
         let mut turns = BUCKETS.iter().zip(BUCKETS.iter().cycle().skip(1));
         assert!(turns.all(|((before, pace), (after, then))| after >= before || pace != then));
     }

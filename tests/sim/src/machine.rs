@@ -1,4 +1,4 @@
-//! A machine: a runtime on virtual time, a disk that outlives it, and what runs there.
+//! A simulated machine: a runtime on virtual time, the node that runs on it, and a disk that survives restarts.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -25,7 +25,7 @@ use crate::rot::{self, Aging, Damage, Older};
 use crate::tap::Tap;
 use crate::trace::Trace;
 
-/// A runtime whose chance and whose time are its own.
+/// Returns a single-threaded runtime with virtual time and a seeded random number generator.
 pub fn runtime(seed: u64) -> Runtime {
     Builder::new_current_thread()
         .enable_time()
@@ -33,99 +33,99 @@ pub fn runtime(seed: u64) -> Runtime {
         .rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()))
         .unhandled_panic(UnhandledPanic::ShutdownRuntime)
         .build()
-        .expect("a runtime needs nothing that could be missing")
+        .expect("building a runtime without an I/O driver cannot fail")
 }
 
-/// What all machines of a world share.
+/// The handles that all machines of a world share.
 #[derive(Clone)]
 pub struct Shared {
-    /// The network.
+    /// The simulated network.
     pub net: Net,
-    /// The nodes that run.
+    /// The running nodes, by machine.
     pub nodes: Nodes,
-    /// What is seen of them.
+    /// The observer that records the nodes' logs and states.
     pub tap: Tap,
-    /// The story.
+    /// The trace of the run.
     pub trace: Trace,
-    /// The faults that struck.
+    /// The fault counters.
     pub fired: Fired,
 }
 
-/// How a node came to its end by itself.
+/// The reason that a node exited without being killed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum End {
-    /// It did not start, or has failed; in its words.
+    /// The node failed to start or failed while running, with this message.
     Failed(String),
-    /// An operator wanted it to stop: what it led is handed over, and its log closed.
+    /// An operator drained the node: it transferred its leaderships and closed its log.
     Drained,
 }
 
-/// What a machine is there for.
+/// The role of a machine in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Duty {
-    /// Nothing yet, or nothing any more: its disk is empty.
+    /// The machine is unused and its disk is empty.
     Spare,
-    /// A node is to run on it.
+    /// The machine should run a node, and is restarted if it is down.
     Node,
-    /// What its disk held is gone or damaged, and its node must not come back.
+    /// The machine's data is lost or corrupt, and its node must not restart.
     Lost,
 }
 
-/// What runs on a machine that is up.
+/// The runtime of a machine that is up.
 struct Running {
     runtime: Runtime,
-    /// Its own time when it was started.
+    /// The runtime's own time at boot.
     began: Instant,
-    /// How long that is ago.
+    /// The simulated time since boot.
     lasts: Duration,
 }
 
-/// How long a disk takes with which nothing is wrong.
+/// The minimum and maximum latency of a healthy disk.
 pub const LATENCY: (Duration, Duration) = (Duration::from_micros(200), Duration::from_millis(3));
-/// How long a node that has failed tries to hand over what it leads, as the program gives it.
+/// The time that a failed node gets to transfer its leaderships, the same as in `quorated`.
 const HAND_OVER: Duration = Duration::from_secs(2);
 
-/// A machine that a node runs on.
+/// A machine that can run a node.
 pub struct NodeMachine {
     here: Machine,
-    /// What it is there for.
+    /// The machine's role in the cluster.
     pub duty: Duty,
-    /// The members that its node is to join, if it is in no cluster.
+    /// The node's `join` setting: the member addresses to contact if it is not in a cluster yet.
     pub join: String,
-    /// The program that is installed on it: the newest version of the control group's commands that it knows.
+    /// The installed release, modeled as the newest control command version that the node supports.
     pub program: u32,
     shared: Shared,
     disk: MemoryDisk,
     store: MemoryControlStore,
-    /// What the store held at each start since the disk was empty.
+    /// The contents of the control store at each boot since the last wipe, for rollback faults.
     stored: Vec<Stored>,
-    /// What the log's segments were when one was first started on them.
+    /// Each log segment as it was at the first boot that found it to be the newest, for stale-file faults.
     older: Older,
-    /// What its node has written long ago.
+    /// Tracks which part of the log is old enough that the node must notice its loss.
     aging: Aging,
-    /// How wrong its wall clock is.
+    /// The error of the machine's wall clock.
     pub clock: Error,
-    /// How fast its own time goes.
+    /// The rate of the machine's monotonic clock and timers.
     pace: Pace,
     seed: u64,
     boots: u64,
     wipes: u64,
     running: Option<Running>,
     end: Arc<Mutex<Option<End>>>,
-    /// Whether it sleeps.
+    /// Whether the machine is paused.
     asleep: bool,
-    /// How long its disk takes.
+    /// The disk's current minimum and maximum latency.
     latency: (Duration, Duration),
-    /// How many bytes it takes.
+    /// The disk's capacity in bytes, or `None` if it is unlimited.
     capacity: Option<u64>,
-    /// The directory whose files it cannot read.
+    /// The directory in which all reads fail, if any.
     unreadable: Option<&'static str>,
-    /// What became of its files while it was stopped.
+    /// The corruption that was injected while the machine was down, until the node has repaired it.
     pub damage: Option<Damage>,
 }
 
 impl NodeMachine {
-    /// The machine of that place, which was never started.
+    /// Creates machine `here` as a spare that has never been started.
     pub fn new(here: Machine, seed: u64, shared: Shared) -> NodeMachine {
         NodeMachine {
             here,
@@ -153,27 +153,27 @@ impl NodeMachine {
         }
     }
 
-    /// Whether it is up.
+    /// Returns whether the machine is up. A paused machine is up.
     pub fn is_up(&self) -> bool {
         self.running.is_some()
     }
 
-    /// Its disk.
+    /// Returns the machine's disk.
     pub fn disk(&self) -> &MemoryDisk {
         &self.disk
     }
 
-    /// How often it was started.
+    /// Returns the number of times that the machine has been started.
     pub fn boots(&self) -> u64 {
         self.boots
     }
 
-    /// Whether it sleeps.
+    /// Returns whether the machine is paused.
     pub fn is_asleep(&self) -> bool {
         self.asleep
     }
 
-    /// Starts the node on what the disk holds.
+    /// Boots the machine and starts a node on the current contents of its disk.
     pub fn start(&mut self, plan: &Plan) {
         let settings = self.settings(plan);
         self.aging = Aging::default();
@@ -182,7 +182,7 @@ impl NodeMachine {
         let seed = self.seed.wrapping_add(self.boots.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let runtime = runtime(seed);
         self.shared.trace.runs_on(&runtime, self.here);
-        let disk = self.disk.mount().expect("the process before it is gone");
+        let disk = self.disk.mount().expect("the previous process must have released the disk");
         self.disk.set_faults(self.faults());
         self.shared.net.start(self.here, Some(self.disk.clone()));
         self.shared.trace.line(format_args!("machine {} starts", self.here));
@@ -198,7 +198,7 @@ impl NodeMachine {
         self.end = Arc::clone(&end);
         let (started_at, wipes, program) = (shared.trace.now(), self.wipes, self.program);
         let (origin, pace) = ((seed >> 20) as i64, self.pace);
-        // Now, and not when the node first runs: its machine may be paused before that.
+        // Create the clock here, not in the node's task: the machine may be paused before that task first runs.
         let clock = {
             let _inside = runtime.enter();
             Arc::new(MachineClock::new(started_at, origin, pace, error))
@@ -215,12 +215,12 @@ impl NodeMachine {
                 }),
                 transport: Arc::new(move |me, directory| Arc::new(peers.clone().links(me, directory))),
                 newcomers,
-                // So that shards may hold as much as the core lets them.
+                // Unlimited, so that the machine's memory does not lower the shards' bounds.
                 memory: u64::MAX,
                 commands_version: program,
             };
             let ended = match Node::start(settings, parts).await {
-                Err(why) => End::Failed(format!("it does not start: {why}")),
+                Err(why) => End::Failed(format!("startup failed: {why}")),
                 Ok(node) => {
                     shared.nodes.set(here, Some(Arc::clone(&node)));
                     tokio::spawn(shared.tap.watch(here, wipes, Arc::clone(&node)));
@@ -237,7 +237,7 @@ impl NodeMachine {
         self.running = Some(Running { runtime, began, lasts: Duration::ZERO });
     }
 
-    /// Keeps what it holds as it starts, so that it may be found like that again.
+    /// Saves copies of the control store and the newest log segment, so that a later fault can restore them.
     fn remember(&mut self) {
         self.stored.push(held(&self.store));
         if let Some(path) = rot::newest_segment(&self.disk).filter(|path| !self.older.contains_key(path)) {
@@ -246,7 +246,7 @@ impl NodeMachine {
         }
     }
 
-    /// What is wrong with its disk for a while, and not once only.
+    /// Returns the disk's ongoing faults (latency, capacity, read errors), without one-shot faults.
     fn faults(&self) -> Faults {
         Faults {
             latency: Some(self.latency),
@@ -256,7 +256,8 @@ impl NodeMachine {
         }
     }
 
-    /// The node's settings: what is large in earnest is small here, so that it happens.
+    /// Returns the node's settings. Size thresholds are far below production values, so that segment rotation and
+    /// snapshots happen in a short run.
     fn settings(&self, plan: &Plan) -> Settings {
         let mut settings = Settings::in_dir("/");
         settings.advertise = address(self.here);
@@ -270,19 +271,20 @@ impl NodeMachine {
         settings
     }
 
-    /// Its power fails after so many changes to its disk.
+    /// Makes the power fail after `changes` more modifications of the disk.
     pub fn doom(&self, changes: u64) {
         self.disk.alter_faults(|faults| faults.power_after = Some(changes));
     }
 
-    /// One of the next syncs of its disk fails.
+    /// Makes one fsync fail, after `after` more have succeeded.
     pub fn fail_sync(&self, after: u64) {
         self.disk.alter_faults(|faults| faults.sync_fails_after = Some(after));
     }
 
-    /// Its disk has room for so many bytes more; for any number where it is not said.
+    /// Limits the disk's free space to `free_bytes`, or removes the limit if it is `None`.
     pub fn set_room(&mut self, room: Option<u64>) {
-        // A disk is only full for who wants to write. The log looks before it does.
+        // Count the previous limit as a fault only if a write hit it, or the log noticed it: the log checks for free
+        // space before it writes.
         let log = self.shared.nodes.get(self.here).and_then(|node| node.log());
         if self.disk.take_was_full() || log.is_some_and(|log| log.is_short()) {
             self.shared.fired.count(Fault::DiskFull);
@@ -291,39 +293,39 @@ impl NodeMachine {
         self.disk.alter_faults(|faults| faults.capacity = self.capacity);
     }
 
-    /// From now on its disk cannot read the files in that directory; where none is named, it can read all.
+    /// Makes reads of the files in `directory` fail, or ends the read errors if it is `None`.
     pub fn set_unreadable(&mut self, directory: Option<&'static str>) {
         self.unreadable = directory;
         let faults = self.faults();
         self.disk.alter_faults(|now| now.unreadable = faults.unreadable);
     }
 
-    /// Nothing is wrong with its disk any more, nor about to be.
+    /// Ends all disk faults, including the scheduled ones.
     pub fn heal_disk(&mut self) {
         self.set_room(None);
         (self.latency, self.unreadable) = (LATENCY, None);
         self.disk.set_faults(self.faults());
     }
 
-    /// How long a job of the disk takes at most, from now on.
+    /// Sets the maximum latency of a disk operation.
     pub fn set_latency(&mut self, most: Duration) {
         self.latency.1 = most;
         self.disk.alter_faults(|faults| faults.latency = Some(self.latency));
     }
 
-    /// Whether its node has ever taken up a place in a cluster.
+    /// Returns whether the node's member file shows that it has ever initialized itself as a cluster member.
     pub fn has_begun(&self) -> bool {
         let copy = self.disk.fork(0);
         let record = runtime(0).block_on(async { Record::load(&copy.mount()?).await });
         !matches!(record, Ok(None | Some(Record { began: false, .. })))
     }
 
-    /// Whether the power of its disk has failed.
+    /// Returns whether the disk has lost power.
     pub fn has_no_power(&self) -> bool {
         self.disk.is_dead()
     }
 
-    /// The process dies. With the power, what was not synced is lost or torn.
+    /// Kills the node's process. If `power_loss` is set, writes that were not synced are lost or torn.
     pub fn stop(&mut self, power: bool) {
         let Some(running) = self.running.take() else { return };
         self.shared.net.stop(self.here);
@@ -338,24 +340,24 @@ impl NodeMachine {
         self.shared.trace.line(format_args!(
             "machine {} {}",
             self.here,
-            if power { "loses its power" } else { "is killed" }
+            if power { "loses power" } else { "is killed" }
         ));
     }
 
-    /// Does nothing from now on, until it is woken.
+    /// Pauses the machine: it runs no tasks and receives no messages until it is resumed.
     pub fn sleep(&mut self) {
         self.asleep = true;
         self.shared.net.set_asleep(self.here, true);
         self.shared.trace.line(format_args!("machine {} is paused", self.here));
     }
 
-    /// Goes on, and finds out how late it is.
+    /// Resumes a paused machine and advances its clock by the time that it missed.
     pub fn wake(&mut self) {
         if !std::mem::take(&mut self.asleep) {
             return;
         }
         self.shared.net.set_asleep(self.here, false);
-        self.shared.trace.line(format_args!("machine {} goes on", self.here));
+        self.shared.trace.line(format_args!("machine {} resumes", self.here));
         if let Some(running) = &self.running {
             let due = running.due(self.pace);
             running.runtime.block_on(async move {
@@ -364,7 +366,7 @@ impl NodeMachine {
         }
     }
 
-    /// Something arrives.
+    /// Runs `delivery` in the machine's runtime context, or drops it if the machine is down.
     pub fn take_in(&self, deed: Deed) {
         if let Some(running) = &self.running {
             let _inside = running.runtime.enter();
@@ -372,7 +374,7 @@ impl NodeMachine {
         }
     }
 
-    /// Lets time pass on it.
+    /// Runs the machine for `duration` of simulated time.
     pub fn pass(&mut self, span: Duration) {
         let Some(running) = &mut self.running else { return };
         running.lasts += span;
@@ -383,29 +385,30 @@ impl NodeMachine {
         }
     }
 
-    /// Damages a file of its disk, on which the log is synced like that. Nothing may run on it.
+    /// Corrupts files on the disk and returns whether it did. `sync` is the log's sync mode. The machine must be down.
     pub fn rot(&mut self, sync: settings::Sync, random: &mut SmallRng) -> bool {
         let damage =
             self.aging.damage(&self.disk, random).or_else(|| rot::damage(&self.disk, &self.older, sync, random));
         if let Some(damage) = &damage {
             self.shared.fired.add(Fault::FileStale, u64::from(damage.is_stale()));
-            self.shared.trace.line(format_args!("on the disk of machine {}: {damage:?}", self.here));
+            self.shared.trace.line(format_args!("corrupted the disk of machine {}: {damage:?}", self.here));
             self.damage = Some(damage.clone());
         }
         damage.is_some()
     }
 
-    /// From its next start on, its control store holds what it did at an earlier one; whether that is anything else.
+    /// Rolls the control store back to its contents at an earlier boot, effective from the next boot. Returns false if
+    /// no earlier contents differ from the current ones.
     pub fn fall_back(&mut self, random: &mut SmallRng) -> bool {
         let now = held(&self.store);
         let others: Vec<&Stored> = self.stored.iter().filter(|stored| **stored != now).collect();
         let Some(older) = others.choose(random).copied().cloned() else { return false };
         self.store = older.into();
-        self.shared.trace.line(format_args!("the control store of machine {} falls back", self.here));
+        self.shared.trace.line(format_args!("the control store of machine {} is rolled back", self.here));
         true
     }
 
-    /// Runs something on it, in the background.
+    /// Spawns `work` on the machine's runtime, or drops it if the machine is down.
     pub fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         if let Some(running) = &self.running {
             let _inside = running.runtime.enter();
@@ -413,12 +416,12 @@ impl NodeMachine {
         }
     }
 
-    /// How its node came to its end, if it did by itself.
+    /// Returns the reason that the node exited, if it has exited without being killed.
     pub fn ended(&self) -> Option<End> {
         self.end.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Takes all that its disk holds away. Nothing may run on it.
+    /// Replaces the disk and the control store with empty ones. The machine must be down.
     pub fn wipe(&mut self) {
         self.wipes += 1;
         self.disk = MemoryDisk::new(self.seed ^ 0xd15c ^ (self.wipes << 32));
@@ -426,31 +429,32 @@ impl NodeMachine {
         self.stored.clear();
         self.older.clear();
         self.damage = None;
-        self.shared.trace.line(format_args!("machine {} has an empty disk", self.here));
+        self.shared.trace.line(format_args!("the disk of machine {} is wiped", self.here));
     }
 }
 
 impl Running {
-    /// The machine's own time by now. Timers are no finer than a millisecond, and may have brought it there already.
+    /// Returns the time that the machine's own clock should show. The clock may already be there, because tokio rounds
+    /// timers up to a millisecond.
     fn due(&self, pace: Pace) -> Instant {
         self.began + pace.own(self.lasts)
     }
 }
 
-/// What a control store holds.
+/// Returns the contents of `store`.
 fn held(store: &MemoryControlStore) -> Stored {
-    // In memory it is there at once.
+    // The in-memory store is always ready on the first poll.
     store.load().now_or_never().and_then(Result::ok).unwrap_or_default()
 }
 
-/// Runs a node until it ends by itself, as the program does.
+/// Waits until the node fails or is drained, then shuts it down as `quorated` does.
 async fn serve(node: &Node) -> End {
     tokio::select! {
         biased;
         why = node.failed() => {
-            // What it leads and can still hand over need not wait for an election.
+            // Transfer leaderships if possible, so that the shards need not wait for an election.
             let _ = tokio::time::timeout(HAND_OVER, node.hand_over()).await;
-            End::Failed(format!("it has failed: {why}"))
+            End::Failed(format!("failed while running: {why}"))
         }
         () = node.drained() => {
             node.hand_over().await;

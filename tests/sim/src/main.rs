@@ -1,6 +1,6 @@
-//! `sim`: one seed and its story, or many seeds and what they came to.
+//! The `sim` command: prints the trace of one seed, or runs a batch of seeds and prints a summary.
 
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "it is what the program is for")]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "this is a command-line program")]
 
 use std::num::NonZeroUsize;
 use std::os::unix::process::{CommandExt as _, parent_id};
@@ -8,7 +8,6 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-// These do not panic once the reader has had enough.
 use anstream::{eprintln, println};
 use clap::{CommandFactory as _, Parser};
 #[cfg(feature = "planted")]
@@ -29,90 +28,92 @@ use tracing_subscriber::filter::{EnvFilter, LevelFilter};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// How many seeds are run where nobody says how many.
+/// The default for `--seeds`.
 const SEEDS: u64 = 10_000;
-/// How many it takes for every kind of fault to strike.
+/// The number of seeds in which every kind of fault must occur at least once.
 const ENOUGH: u64 = 200;
-/// After so many it is told how far they are.
+/// The number of seeds between progress lines.
 const GLANCE: u64 = 100;
-/// What a run ends with that was interrupted, as shells have it.
+/// The exit code after Ctrl-C, by the shell convention of 128 + SIGINT.
 const INTERRUPTED: u8 = 130;
 
-/// Runs whole clusters in one thread, on virtual time, each from one seed.
+/// Deterministic simulator: runs a whole Quorate cluster and its clients in one thread, on virtual time, from a seed
 #[derive(Debug, Parser)]
 #[command(name = "sim")]
 struct Args {
-    /// Tell the story of this seed
+    /// Run only this seed and print its trace
     #[arg(conflicts_with_all = ["seeds", "minutes", "from"])]
     seed: Option<u64>,
-    /// How many seeds to run, where none is named [default: 10000]
+    /// Number of seeds to run [default: 10000]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     seeds: Option<u64>,
-    /// Begin no more of them after so many minutes, once there were 200
+    /// Start no new seeds after this many minutes, but run at least 200
     #[arg(long)]
     minutes: Option<u64>,
-    /// The first of them
+    /// First seed to run
     #[arg(long, default_value_t = 1)]
     from: u64,
-    /// How many at a time [default: one for each core]
+    /// Number of seeds to run in parallel [default: one per core]
     #[arg(long)]
     threads: Option<NonZeroUsize>,
-    /// Of so many seeds, one is run twice, and has to come to the same
+    /// Run one in this many seeds twice, and fail if the two traces differ
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     again: u64,
-    /// What the worlds are mostly about; drawn where it is not said
+    /// Scenario that the fault schedule focuses on [default: random]
     #[arg(long)]
     theme: Option<Theme>,
-    /// The cluster is made of so many nodes; drawn where it is not said
+    /// Initial number of nodes [default: random]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=7))]
     nodes: Option<u8>,
-    /// So many clients ask
+    /// Number of clients [default: 5]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=CLIENT_COUNT as i64))]
     clients: Option<u8>,
-    /// Faults strike for so many milliseconds
+    /// Duration of the fault phase, in simulated milliseconds [default: random]
     #[arg(long, value_name = "MS")]
     lasts: Option<u32>,
-    /// Only these strikes come, by their numbers in the story; 0: none
+    /// Inject only these faults, by their `strike` numbers in the trace; 0 injects none
     #[arg(long, value_name = "NUMBERS", value_delimiter = ',')]
     strikes: Option<Vec<u32>>,
-    /// Of the seeds that fail, so many have their stories made shorter
+    /// Number of failing seeds to shrink
     #[arg(long, default_value_t = 2)]
     shrink: usize,
-    /// Plant each fault, or the one of this name, whose story is then made shorter, and see in how many seeds it is found; seeds without one
-    /// follow where --seeds or --minutes is given, too
+    /// Check that each planted fault is detected, or check only FAULT and shrink its run. With --seeds or --minutes,
+    /// also run seeds without a planted fault afterward
     #[cfg(feature = "planted")]
     #[arg(long, value_name = "FAULT", num_args = 0..=1, default_missing_value = "all")]
     planted: Option<String>,
-    /// How many seeds a planted fault is given to be found in
+    /// Maximum number of seeds in which a planted fault must be detected
     #[cfg(feature = "planted")]
     #[arg(long, value_name = "SEEDS", default_value_t = 300, requires = "planted")]
     budget: u64,
-    /// Look for the first seed that finds it, even if that of docs/planted.md still does
+    /// Search for the first seed that detects the fault, instead of trying the seed in planted.toml first
     #[cfg(feature = "planted")]
     #[arg(long, requires = "planted")]
     search: bool,
-    /// Only what came of this seed, as a line of JSON, for as long as the process of this number runs that asked for it
+    /// Run as a child process: print only the result, as one line of JSON, and exit if the parent with this PID exits
     #[arg(long, requires = "seed", hide = true)]
     outcome: Option<u32>,
-    /// With the hash of its story
+    /// Include the hash of the trace in the result
     #[arg(long, requires = "outcome", hide = true)]
     hashed: bool,
-    /// Also tell what the nodes log: a level, or directives. Levels below `info` need a build without the feature `quiet`
+    /// Add the nodes' logs to the trace: a level or filter directives. Levels below `info` need a build without the
+    /// `quiet` feature
     #[arg(long, value_name = "LEVEL", requires = "seed", value_parser = directives)]
     log: Option<String>,
 }
 
-/// A word by itself has to be a level: a misspelt one would be taken for a target, of which nothing is ever told.
+/// Validates `--log`. A bare word must be a level: `EnvFilter` would take a misspelled level for a target and log
+/// nothing.
 fn directives(text: &str) -> Result<String, String> {
     for word in text.split(',').filter(|directive| !directive.contains('=')) {
         word.parse::<LevelFilter>()
-            .map_err(|_| "name a level such as `info`, or directives such as `openraft=info`")?;
+            .map_err(|_| "expected a level such as `info`, or directives such as `openraft=info`")?;
     }
     EnvFilter::try_new(text).map(|_| text.to_owned()).map_err(|error| error.to_string())
 }
 
 impl Args {
-    /// The first world that was asked for.
+    /// Returns the options for the first seed to run.
     fn options(&self) -> Options {
         Options {
             seed: self.seed.unwrap_or(self.from),
@@ -140,10 +141,10 @@ fn main() -> ExitCode {
     if let Some(name) = args.planted.as_deref().filter(|name| Planted::named(name).is_none())
         && (name != "all" || args.seed.is_some())
     {
-        misused(&format!("`--planted` needs one of the faults of {}, and {name:?} is none", planted::PAGE));
+        misused(&format!("unknown planted fault {name:?}: pass `--planted` a name from {}", planted::PAGE));
     }
     if args.from.checked_add(args.seeds.unwrap_or(SEEDS)).is_none() {
-        misused("there are not so many seeds after that of `--from`: begin with a lower one");
+        misused("`--from` plus the number of seeds overflows a 64-bit integer: use a lower `--from`");
     }
     if let Some(level) = &args.log {
         tracing_subscriber::fmt().with_env_filter(level).without_time().with_ansi(false).with_writer(|| Log).init();
@@ -157,11 +158,11 @@ fn main() -> ExitCode {
     }
 }
 
-/// The first of some seeds in which one of the fault's own checkers finds it, and what that says.
+/// Returns the lowest of `seeds` in which one of the planted fault's expected checkers fails, with the violations.
 ///
 /// # Errors
 ///
-/// A seed that fails without the fault, too.
+/// Returns the seed if it also fails without the planted fault.
 #[cfg(feature = "planted")]
 fn search(row: &Row, first: &Options, seeds: Many) -> Result<Option<(u64, Vec<String>)>, u64> {
     let unsound = std::sync::OnceLock::new();
@@ -169,7 +170,7 @@ fn search(row: &Row, first: &Options, seeds: Many) -> Result<Option<(u64, Vec<St
         let mut outcome = apart(options);
         outcome.wrongs.retain(|wrong| row.is_found_by(wrong));
         if !outcome.wrongs.is_empty() {
-            // What goes wrong without the fault says nothing of it.
+            // Control run: a seed that also fails without the fault does not prove that the fault was detected.
             let without = Options { planted: None, ..options.clone() };
             let control = apart(&without);
             if !control.wrongs.is_empty() {
@@ -179,28 +180,28 @@ fn search(row: &Row, first: &Options, seeds: Many) -> Result<Option<(u64, Vec<St
         }
         outcome
     };
-    // None is run twice: that it came to another story would not be the fault's doing.
+    // Skip the determinism check: a differing trace would not be caused by the planted fault.
     let seeds = Many { again: u64::MAX, ..seeds };
     let summary = many(first, seeds, run, |_| {}, |so_far| so_far.failed.is_empty() && !is_interrupted());
     unsound.into_inner().map_or_else(|| Ok(summary.failed.into_iter().min()), Err)
 }
 
-/// Plants faults, one after the other; how many were caught, and of how many.
+/// Runs the planted fault `name`, or each one in turn if `name` is "all". Returns the numbers caught and tried.
 #[cfg(feature = "planted")]
 fn planted(args: &Args, name: &str) -> (usize, usize) {
     let chosen = Planted::named(name).map_or_else(|| Planted::ALL.to_vec(), |fault| vec![fault]);
     let mut rows = planted::table().unwrap_or_else(|problem| misused(&problem));
     if let Some(unknown) = rows.keys().find(|name| Planted::named(name).is_none()) {
-        misused(&format!("{} names {unknown}, and there is no such fault: take its row out", planted::PAGE));
+        misused(&format!("{} lists the unknown planted fault {unknown}: remove its entry", planted::PAGE));
     }
     let mut caught = 0;
     for &fault in &chosen {
         let Some(row) = rows.remove(&format!("{fault:?}")) else {
-            println!("WRONG {fault:?}: give it a row in {}", planted::PAGE);
+            println!("FAILED {fault:?}: add an entry for this fault to {}", planted::PAGE);
             continue;
         };
         let first = Options { planted: Some(fault), theme: args.theme.or(row.theme), ..args.options() };
-        // Any change to the code may make other stories of the seeds. As long as none has, one is enough.
+        // Try the recorded seed first. It is enough unless a code change has altered that seed's run.
         let known = || search(&row, &Options { seed: row.seed, ..first.clone() }, args.many(1));
         let mut found = if args.search { Ok(None) } else { known() };
         if found == Ok(None) {
@@ -215,25 +216,27 @@ fn planted(args: &Args, name: &str) -> (usize, usize) {
                     tell_failure(&options, &apart(&options), args.shrink > 0);
                 }
             }
-            Err(seed) => println!("WRONG {fault:?}: seed {seed} fails without it, too"),
+            Err(seed) => println!("FAILED {fault:?}: seed {seed} also fails without the planted fault"),
             Ok(None) if is_interrupted() => break,
-            Ok(None) => println!("WRONG {fault:?}: not found in {} seeds by {:?}", args.budget, row.checkers),
+            Ok(None) => {
+                println!("FAILED {fault:?}: not detected in {} seeds by the checkers {:?}", args.budget, row.checkers)
+            }
         }
     }
     (caught, chosen.len())
 }
 
-/// Ends the program as for any other wrong argument.
+/// Exits with a usage error, as clap does for an invalid argument.
 fn misused(problem: &str) -> ! {
     Args::command().error(clap::error::ErrorKind::InvalidValue, problem).exit()
 }
 
-/// The CPU time that a world may take, in seconds, and one more for each that it is told to last: most take one, and one that is caught
-/// in itself never ends.
+/// The CPU time limit of one run, in seconds, to which each second of `--lasts` adds one. Most runs take about one
+/// second; the limit ends a run that is stuck in a loop.
 const LONGEST: i64 = 60;
 
-/// Runs the seed in here, for the process that asked. Once that has ended, so does this.
-#[allow(clippy::disallowed_methods, reason = "who is caught in a loop is seen to from outside of it")]
+/// Runs one seed in this process and prints the result for the parent. Exits early if the parent exits.
+#[allow(clippy::disallowed_methods, reason = "the watchdog needs a real thread and real time")]
 fn outcome(options: &Options, asker: u32) -> ExitCode {
     let (seed, longest) = (options.seed, LONGEST + options.lasts.map_or(0, |lasts| lasts.as_secs() as i64));
     std::thread::spawn(move || {
@@ -243,7 +246,7 @@ fn outcome(options: &Options, asker: u32) -> ExitCode {
             }
             std::thread::sleep(Duration::from_secs(1));
         }
-        hand_in(&Outcome::failed(seed, format!("it does not end: {longest} s of CPU time were not enough")));
+        hand_in(&Outcome::failed(seed, format!("timeout: the run did not finish within {longest} s of CPU time")));
         std::process::exit(0);
     });
     hand_in(&quorate_sim::run(options))
@@ -259,21 +262,24 @@ fn hand_in(outcome: &Outcome) -> ExitCode {
     }
 }
 
-/// Runs the seed in a process of its own, so that it comes to what it comes to alone: tokio numbers the tasks of a process, and
-/// drops those of a killed node in an order that depends on their numbers. Ctrl-C does not reach it.
+/// Runs one seed in a child process, so that other runs cannot affect it: tokio assigns task IDs per process, and the
+/// IDs determine the order in which a killed node's tasks are dropped. The child has its own process group, so Ctrl-C
+/// does not reach it.
 fn apart(options: &Options) -> Outcome {
     let failed = |problem: String| Outcome::failed(options.seed, problem);
-    // This very program, also where another has been built in its place meanwhile.
+    // `/proc/self/exe` is the running binary, even if a rebuild has replaced the file since.
     let mut command = std::process::Command::new("/proc/self/exe");
     let asker = std::process::id().to_string();
     command.args(["--outcome", &asker]).args(options.hashed.then_some("--hashed")).args(options.arguments());
     match command.stderr(std::process::Stdio::inherit()).process_group(0).output() {
-        Err(error) => failed(format!("it cannot be run: {error}")),
-        Ok(output) => serde_json::from_slice(&output.stdout)
-            .unwrap_or_else(|_| failed(format!("its process ended with {}", output.status))),
+        Err(error) => failed(format!("cannot start the child process: {error}")),
+        Ok(output) => serde_json::from_slice(&output.stdout).unwrap_or_else(|_| {
+            failed(format!("the child process returned no result and ended with {}", output.status))
+        }),
     }
 }
 
+/// Runs one seed in this process and prints its trace.
 fn one(options: &Options) -> ExitCode {
     let outcome = quorate_sim::run(&Options { told: true, ..options.clone() });
     outcome.story.iter().for_each(|line| println!("{line}"));
@@ -281,14 +287,15 @@ fn one(options: &Options) -> ExitCode {
     if outcome.wrongs.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Whether somebody has pressed Ctrl-C.
+/// Whether the user has pressed Ctrl-C.
 static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
 fn is_interrupted() -> bool {
     IS_INTERRUPTED.load(Ordering::Relaxed)
 }
 
-/// As long as what this returns is kept, Ctrl-C has to be pressed twice to end the program at once.
+/// Installs the Ctrl-C handler, which is active while the returned runtime is alive. The first Ctrl-C sets a flag; the
+/// second exits at once.
 fn heed_interrupts() -> std::io::Result<Runtime> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let mut interrupts = runtime.block_on(async { signal(SignalKind::interrupt()) })?;
@@ -297,13 +304,13 @@ fn heed_interrupts() -> std::io::Result<Runtime> {
             if IS_INTERRUPTED.swap(true, Ordering::Relaxed) {
                 std::process::exit(i32::from(INTERRUPTED));
             }
-            eprintln!("what is under way is finished first; Ctrl-C ends that, too");
+            eprintln!("finishing the running seeds; press Ctrl-C again to stop at once");
         }
     });
     Ok(runtime)
 }
 
-/// The faults that are to be planted, then the seeds; either may be all that is asked for.
+/// Runs the planted faults, then the batch of seeds. The arguments may request only one of the two.
 fn all(args: &Args) -> ExitCode {
     let (began, _heeded) = (Instant::now(), heed_interrupts());
     #[cfg(feature = "planted")]
@@ -325,11 +332,14 @@ fn all(args: &Args) -> ExitCode {
     }
 }
 
-/// Runs the seeds, and tells what they came to; whether that is as it should be.
+/// Runs the batch of seeds and prints its summary. Returns whether it passed.
 fn seeds(args: &Args, began: Instant) -> bool {
     let first = args.options();
     let count = args.seeds.unwrap_or(SEEDS);
-    eprintln!("up to {count} seeds from {} on; Ctrl-C ends them with what they came to by then", first.seed);
+    eprintln!(
+        "running up to {count} seeds, starting at {}; press Ctrl-C to stop early and print the summary",
+        first.seed
+    );
     let left = AtomicUsize::new(args.shrink);
     let told_wrong = |outcome: &Outcome| {
         if outcome.wrongs.is_empty() {
@@ -350,7 +360,7 @@ fn seeds(args: &Args, began: Instant) -> bool {
     told(&summary, first.draws_all() && summary.seeds >= ENOUGH && !is_interrupted())
 }
 
-/// Tells what came of a seed that failed; and of the shortest story in which it does, if it is to shrink.
+/// Prints the result of a failed seed. If `shrinks` is set, also shrinks the run and prints the smallest failure.
 fn tell_failure(options: &Options, outcome: &Outcome, shrinks: bool) {
     tell(options, outcome);
     if shrinks && !is_interrupted() {
@@ -359,38 +369,42 @@ fn tell_failure(options: &Options, outcome: &Outcome, shrinks: bool) {
             false => apart(options),
         };
         let (least, outcome) = shrink(options, outcome.clone(), run);
-        println!("  made shorter:");
+        println!("  after shrinking:");
         tell(&least, &outcome);
     }
 }
 
+/// Prints the result of one run and, if it failed, the command that reproduces it.
 fn tell(options: &Options, outcome: &Outcome) {
     let Outcome { seed, decisions, lasted, hash, .. } = outcome;
-    let story = hash.map(|hash| format!(", story {hash:016x}")).unwrap_or_default();
+    let story = hash.map(|hash| format!(", trace {hash:016x}")).unwrap_or_default();
     println!("seed {seed}: {decisions} decisions in {lasted:?}{story}");
     for wrong in &outcome.wrongs {
-        println!("  WRONG {wrong}");
+        println!("  FAILED {wrong}");
     }
     if !outcome.wrongs.is_empty() {
         let twice = if outcome.wrongs == [ANOTHER_STORY] { "--seeds 1 --again 1 --from " } else { "" };
-        println!("  repeat it: cargo sim {twice}{}", options.arguments().join(" "));
+        println!("  to reproduce: cargo sim {twice}{}", options.arguments().join(" "));
     }
 }
 
-/// With all there is to draw from, a run that leaves a kind of fault out is none.
-fn told(summary: &Summary, draws_all: bool) -> bool {
+/// Prints the summary of a batch and returns whether it passed. If `requires_coverage` is set, the batch also fails if
+/// a kind of fault never occurred or the seeds made too few decisions.
+fn told(summary: &Summary, requires_coverage: bool) -> bool {
     let Summary { seeds, decisions, lasted, cpu, failed, .. } = summary;
     let hours = lasted.as_secs_f64() / 3_600.0;
     println!("{seeds} seeds, {decisions} decisions checked, {hours:.2} simulated hours; {} failed", failed.len());
-    println!("{} of them were run twice, and their stories compared", summary.repeated);
-    println!("{:.1} simulated seconds a second of CPU", lasted.div_duration_f64(*cpu));
+    println!("{} seeds were run twice to check determinism", summary.repeated);
+    println!("{:.1} simulated seconds per CPU second", lasted.div_duration_f64(*cpu));
     for (fault, times) in summary.fired.all() {
         println!("{times:>9} × {fault}");
     }
-    if !draws_all {
-        println!("not every kind of fault has to strike: that takes {ENOUGH} seeds, of which all is drawn");
+    if !requires_coverage {
+        println!(
+            "fault coverage was not checked: that needs {ENOUGH} seeds, no interruption, and no option that narrows the runs"
+        );
     }
-    let shortfalls = if draws_all { summary.shortfalls() } else { Vec::new() };
-    shortfalls.iter().for_each(|shortfall| println!("WRONG {shortfall}"));
+    let shortfalls = if requires_coverage { summary.shortfalls() } else { Vec::new() };
+    shortfalls.iter().for_each(|shortfall| println!("FAILED {shortfall}"));
     failed.is_empty() && shortfalls.is_empty()
 }

@@ -1,4 +1,4 @@
-//! Many seeds, several at a time.
+//! Runs a batch of seeds in parallel and sums up the results.
 
 use std::sync::Mutex;
 use std::sync::PoisonError;
@@ -8,57 +8,60 @@ use std::time::Duration;
 use crate::fired::Fired;
 use crate::world::{Options, Outcome};
 
-/// Decisions of the cluster that a seed has to come to on average.
+/// The minimum average number of cluster decisions per seed. With fewer, the checkers have too little to check.
 const DECISIONS: u64 = 1_000;
 
-/// What is wrong with a seed that does not repeat.
-pub const ANOTHER_STORY: &str = "the same seed came to another story the second time";
+/// The failure message for a seed whose two runs differ.
+pub const ANOTHER_STORY: &str = "nondeterminism: two runs of the same seed produced different traces";
 
-/// What came of many seeds.
+/// The totals of a batch of seeds.
 #[derive(Debug, Default)]
 pub struct Summary {
-    /// How many were run.
+    /// The number of seeds that were run.
     pub seeds: u64,
-    /// How many of them twice.
+    /// The number of seeds that were run twice to check determinism.
     pub repeated: u64,
-    /// Calls that the cluster has answered with a decision.
+    /// The number of calls that the cluster decided.
     pub decisions: u64,
-    /// How long they were together, in their own time.
+    /// The total simulated time.
     pub lasted: Duration,
-    /// The CPU time that they took.
+    /// The total CPU time.
     pub cpu: Duration,
-    /// The faults that struck.
+    /// The number of times that each kind of fault occurred.
     pub fired: Fired,
-    /// Of each seed that failed, what was wrong.
+    /// Each failed seed with its violations.
     pub failed: Vec<(u64, Vec<String>)>,
 }
 
 impl Summary {
-    /// What speaks against the whole run, beside the seeds that failed.
+    /// Returns the batch's coverage gaps: too few decisions per seed, and kinds of fault that never occurred.
     pub fn shortfalls(&self) -> Vec<String> {
         let mut shortfalls = Vec::new();
         if self.seeds > 0 && self.decisions / self.seeds < DECISIONS {
-            shortfalls
-                .push(format!("a seed averages {} decisions; it should be {DECISIONS}", self.decisions / self.seeds));
+            shortfalls.push(format!(
+                "the seeds averaged {} decisions; the minimum is {DECISIONS}",
+                self.decisions / self.seeds
+            ));
         }
         let never = self.fired.all().into_iter().filter(|(_, times)| *times == 0);
-        shortfalls.extend(never.map(|(fault, _)| format!("no seed ever met: {fault}")));
+        shortfalls.extend(never.map(|(fault, _)| format!("this fault never occurred in any seed: {fault}")));
         shortfalls
     }
 }
 
-/// Which seeds to run, and how.
+/// The size and parallelism of a batch.
 #[derive(Debug, Clone, Copy)]
 pub struct Many {
-    /// How many, from the first one's on.
+    /// The number of consecutive seeds to run.
     pub count: u64,
-    /// How many at a time.
+    /// The number of seeds to run in parallel.
     pub threads: usize,
-    /// Of so many seeds, one is run twice.
+    /// Seeds that are a multiple of this number are run twice to check determinism.
     pub again: u64,
 }
 
-/// Runs many seeds, each with `run`, until `goes_on`, which sees after each what they have come to, says no.
+/// Runs consecutive seeds with `run`, starting at `first.seed`, and passes each result to `on_result`. Starts no more
+/// seeds once `should_continue` returns false for the summary so far.
 pub fn many(
     first: &Options,
     seeds: Many,
@@ -118,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_run_twice_has_to_come_to_the_same_story() {
+    fn seed_fails_if_its_two_runs_differ() {
         let stories = AtomicU64::new(0);
         let run = |options: &Options| Outcome {
             hash: options.hashed.then(|| stories.fetch_add(1, Ordering::Relaxed)),
@@ -132,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_are_begun_than_are_wanted() {
+    fn batch_stops_early_on_request() {
         let run = |options: &Options| Outcome::failed(options.seed, String::new());
         let seeds = Many { count: 100, threads: 1, again: u64::MAX };
         let summary = many(&Options::default(), seeds, run, |_| {}, |so_far| so_far.seeds < 3);

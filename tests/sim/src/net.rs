@@ -1,9 +1,9 @@
-//! The network between machines: lanes of messages that wait, are lost, come twice, and break.
+//! The simulated network, which delays, drops and duplicates messages and breaks connections.
 //!
-//! A message is something to be done on the machine that it goes to. A *lane* is one direction of a connection: it delivers
-//! in order until it breaks. What is on it then is dropped, as it is when the machine at its end dies; or it comes late, for
-//! a system goes on sending what its process gave it, whatever has become of the process. All chance is drawn from one generator,
-//! in the order of the calls.
+//! A message is a closure that runs on the destination machine. A *channel* is one direction of a connection, and
+//! delivers in order until it breaks. Messages queued on a broken channel are dropped, as they are when the receiver
+//! dies, or they arrive late, because an operating system keeps sending buffered data whatever happens to the process.
+//! All random choices come from one generator, in call order.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,46 +14,47 @@ use rand::{RngExt, SeedableRng};
 
 use crate::fired::{Fault, Fired};
 
-/// A machine, by its place.
+/// The index of a machine.
 pub type Machine = usize;
 
-/// What a message does where it arrives.
+/// A message: a closure that runs on the destination machine when it arrives.
 pub type Deed = Box<dyn FnOnce() + Send>;
 
-/// How long a cut connection is kept before both sides give it up, in microseconds.
+/// The time after which both sides close a connection that is blocked by a cut, in microseconds.
 const GIVE_UP: i64 = 2_000_000;
-/// How late at most comes what was on a connection that its sender has given up.
+/// The maximum extra delay of a message that still arrives after its connection broke, in microseconds.
 const STRAGGLES: i64 = 3_000_000;
-/// How long a lost message is kept, so that nobody learns of its loss but by waiting.
+/// The time for which a lost message is kept, in microseconds. Dropping it at once would close its response channel,
+/// but the sender must detect the loss only by a timeout.
 const LIMBO: i64 = 20_000_000;
 
-/// What the network is like.
+/// The latency and fault rates of the network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Weather {
-    /// The shortest way of a message, in microseconds.
+    /// The minimum latency, in microseconds.
     pub least: i64,
-    /// The longest, without a delay.
+    /// The maximum latency without an extra delay, in microseconds.
     pub most: i64,
-    /// Of a million messages, how many are lost.
+    /// The number of messages per million that are lost.
     pub loss: u32,
-    /// … come twice.
+    /// The number of messages per million that are duplicated.
     pub twice: u32,
-    /// … are delayed by up to `late`.
+    /// The number of messages per million that get an extra delay.
     pub delays: u32,
-    /// In microseconds.
+    /// The maximum extra delay, in microseconds.
     pub late: i64,
 }
 
 impl Weather {
-    /// Nothing goes wrong.
+    /// A network with no loss, duplication or extra delay.
     pub const FAIR: Weather = Weather { least: 100, most: 12_000, loss: 0, twice: 0, delays: 0, late: 0 };
 }
 
-/// One direction of a connection. 0 is none.
+/// The ID of one direction of a connection. IDs start at 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LaneId(u64);
 
-/// The network. Clones are the same one.
+/// A handle to the simulated network. Clones share the same network.
 #[derive(Clone)]
 pub struct Net(Arc<Mutex<State>>);
 
@@ -63,13 +64,13 @@ struct State {
     weather: Weather,
     machines: Vec<End>,
     lanes: BTreeMap<LaneId, Lane>,
-    /// The lane that nodes talk to each other on.
+    /// The current node-to-node channel for each `(from, to)` pair.
     peers: BTreeMap<(Machine, Machine), LaneId>,
     next: u64,
     cuts: BTreeMap<(Machine, Machine), u32>,
-    /// Copies of messages, which come when they come.
+    /// Deliveries outside any channel's order (duplicates, late messages and break callbacks), by arrival time.
     stray: BTreeMap<(i64, u64), (Machine, u64, Deed)>,
-    /// Lost messages, until when they are kept.
+    /// Lost messages, each with the time at which it is dropped.
     limbo: VecDeque<(i64, Deed)>,
     fired: Fired,
 }
@@ -89,16 +90,16 @@ struct Lane {
     queue: VecDeque<(i64, Deed)>,
     last: i64,
     stuck: Option<i64>,
-    /// It carries answers to a client.
+    /// Whether the channel carries responses to a client.
     answers: bool,
-    /// What breaks with it: the other direction.
+    /// The opposite direction of the connection, which breaks together with this one.
     twin: Option<LaneId>,
-    /// Done at its end when it breaks.
+    /// The callback that runs on the receiving machine when the channel breaks.
     broken: Option<Deed>,
 }
 
 impl Net {
-    /// A network of so many machines, none of them up.
+    /// Creates a network of `machines` machines, all of them down.
     pub fn new(seed: u64, machines: usize, fired: Fired) -> Net {
         Net(Arc::new(Mutex::new(State {
             now: 0,
@@ -119,17 +120,18 @@ impl Net {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The world's time.
+    /// Returns the simulated time, in microseconds.
     pub fn now(&self) -> i64 {
         self.lock().now
     }
 
-    /// From now on it is like that.
+    /// Sets the latency and fault rates for all future messages.
     pub fn set_weather(&self, weather: Weather) {
         self.lock().weather = weather;
     }
 
-    /// A machine starts; what it sends when the power of that disk has failed goes nowhere.
+    /// Marks `machine` as up and returns its boot count. Once `disk` has lost power, the machine's messages are
+    /// dropped.
     pub fn start(&self, machine: Machine, disk: Option<MemoryDisk>) -> u64 {
         let mut state = self.lock();
         let end = &mut state.machines[machine];
@@ -137,7 +139,7 @@ impl Net {
         end.boot
     }
 
-    /// A machine dies: what it sent before may still arrive, what is sent to it does not.
+    /// Marks `machine` as down. Messages that it already sent may still arrive; messages to it are dropped.
     pub fn stop(&self, machine: Machine) {
         let dropped = {
             let mut state = self.lock();
@@ -150,17 +152,17 @@ impl Net {
         drop(dropped);
     }
 
-    /// A machine does nothing for a while, or goes on.
+    /// Pauses or resumes delivery to `machine`.
     pub fn set_asleep(&self, machine: Machine, asleep: bool) {
         self.lock().machines[machine].asleep = asleep;
     }
 
-    /// Nothing gets from one machine to the other any more. Cuts add up; each is healed for itself.
+    /// Blocks messages from `from` to `to`. Cuts are counted, so each needs its own call to `heal`.
     pub fn cut(&self, from: Machine, to: Machine) {
         *self.lock().cuts.entry((from, to)).or_default() += 1;
     }
 
-    /// Takes one cut back.
+    /// Undoes one cut of the link from `from` to `to`.
     pub fn heal(&self, from: Machine, to: Machine) {
         let mut state = self.lock();
         let Some(cuts) = state.cuts.get_mut(&(from, to)) else { return };
@@ -170,24 +172,24 @@ impl Net {
         }
     }
 
-    /// From now on other nodes cannot call that of a machine, or can again. What answers its own calls gets through.
+    /// Sets whether other nodes' calls to `machine` are rejected. Responses to its own calls still arrive.
     pub fn set_firewalled(&self, machine: Machine, firewalled: bool) {
         self.lock().machines[machine].firewalled = firewalled;
     }
 
-    /// Whether they cannot.
+    /// Returns whether other nodes' calls to `machine` are rejected.
     pub fn is_firewalled(&self, machine: Machine) -> bool {
         self.lock().machines[machine].firewalled
     }
 
-    /// Takes all cuts and firewalls back.
+    /// Removes all cuts and firewalls.
     pub fn heal_all(&self) {
         let mut state = self.lock();
         state.cuts.clear();
         state.machines.iter_mut().for_each(|end| end.firewalled = false);
     }
 
-    /// Both directions of a new connection; none where the other machine is down.
+    /// Opens a connection and returns its request and response channels, or `None` if either machine is down.
     pub fn connect(&self, from: Machine, to: Machine) -> Option<(LaneId, LaneId)> {
         let mut state = self.lock();
         if !state.machines[to].up || !state.machines[from].up {
@@ -200,12 +202,13 @@ impl Net {
         Some((there, back))
     }
 
-    /// Whether the connection still holds, as far as anybody knows.
+    /// Returns whether the channel has not broken yet. A channel that is blocked by a cut stays open until it times
+    /// out.
     pub fn is_open(&self, lane: LaneId) -> bool {
         self.lock().lanes.contains_key(&lane)
     }
 
-    /// What is done at the lane's end when it breaks.
+    /// Sets the callback that runs on the receiving machine when the channel breaks.
     pub fn on_break(&self, lane: LaneId, deed: Deed) {
         let left = match self.lock().lanes.get_mut(&lane) {
             Some(lane) => lane.broken.replace(deed),
@@ -214,27 +217,27 @@ impl Net {
         drop(left);
     }
 
-    /// Puts a message on a connection's lane. Where it is lost, the connection breaks: a stream loses nothing in its middle.
+    /// Sends a message on a client connection. A loss breaks the connection, because a stream cannot skip a message.
     pub fn stream(&self, lane: LaneId, deed: Deed) {
         let dropped = self.lock().stream(lane, deed);
         drop(dropped);
     }
 
-    /// Breaks a connection: nobody is at its other end any more.
+    /// Closes the connection that `channel` belongs to.
     pub fn hang_up(&self, lane: LaneId) {
         let dropped = self.lock().break_lane(lane);
         drop(dropped);
     }
 
-    /// Sends a message to another node; false where it is known at once that nobody is there. `copy` is what a message that
-    /// comes twice does the second time.
+    /// Sends a message to another node. Returns false if the destination is down, like a refused connection. `copy`
+    /// builds the extra delivery for a message that is duplicated or arrives late.
     pub fn send(&self, from: Machine, to: Machine, deed: Deed, copy: impl FnOnce() -> Option<Deed>) -> bool {
         let (sent, dropped) = self.lock().send(from, to, deed, copy);
         drop(dropped);
         sent
     }
 
-    /// Lets time pass, and gives back what has arrived by then, in order.
+    /// Advances the network to `now` and returns the messages that have arrived, in order.
     pub fn pass(&self, now: i64) -> Vec<(Machine, Deed)> {
         let (arrived, dropped) = self.lock().pass(now);
         drop(dropped);
@@ -265,7 +268,7 @@ impl State {
         of_a_million > 0 && self.random.random_range(0..1_000_000) < of_a_million
     }
 
-    /// When a message that is sent now arrives.
+    /// Draws the arrival time of a message that is sent now.
     fn due(&mut self) -> i64 {
         let Weather { least, most, delays, late, .. } = self.weather;
         let mut due = self.now + self.random.random_range(least..=most);
@@ -276,7 +279,7 @@ impl State {
         due
     }
 
-    /// Whether that machine, as it was started then, can send.
+    /// Returns whether the machine is still in the given boot and has power.
     fn can_send(&self, (machine, boot): (Machine, u64)) -> bool {
         let end = &self.machines[machine];
         end.up && end.boot == boot && !end.disk.as_ref().is_some_and(MemoryDisk::is_dead)
@@ -356,8 +359,8 @@ impl State {
         (true, Vec::new())
     }
 
-    /// The lane between two nodes breaks. Whoever waits for anything on it is told so at once, and what was last put there comes all the
-    /// same: after what is sent on another lane meanwhile.
+    /// Breaks the channel between two nodes but still delivers `last`, late. Callers that wait on the channel fail at
+    /// once, and `last` may arrive after messages that are sent later on a new channel.
     #[must_use]
     fn straggle(&mut self, from: Machine, to: Machine, last: Deed) -> Vec<Deed> {
         self.fired.count(Fault::CallStraggled);
@@ -367,8 +370,8 @@ impl State {
         self.peers.remove(&(from, to)).map(|lane| self.break_lane(lane)).unwrap_or_default()
     }
 
-    /// Takes the lane and its twin away. What was on them is given back to be dropped where no lock is held; what is to be
-    /// done at their ends is done soon.
+    /// Removes a channel and its opposite direction, and schedules their break callbacks. Returns the undelivered
+    /// messages, which the caller must drop after releasing the lock.
     #[must_use]
     fn break_lane(&mut self, id: LaneId) -> Vec<Deed> {
         let mut dropped = Vec::new();
@@ -456,7 +459,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_straggles_comes_without_an_answer_and_after_what_follows() {
+    fn late_message_arrives_after_later_ones_and_without_response() {
         let fired = Fired::default();
         let net = Net::new(1, 2, fired.clone());
         (0..2).for_each(|machine| _ = net.start(machine, None));
@@ -467,13 +470,13 @@ mod tests {
         };
         net.set_weather(Weather { loss: 1_000_000, ..Weather::FAIR });
         while fired.times(Fault::CallStraggled) == 0 {
-            net.send(0, 1, says("with its answer"), || Some(says("alone")));
+            net.send(0, 1, says("original"), || Some(says("late copy")));
         }
         net.set_weather(Weather::FAIR);
         net.send(0, 1, says("next"), || None);
         for now in (0..STRAGGLES + 100_000).step_by(8_000) {
             net.pass(now).into_iter().for_each(|(_, deed)| deed());
         }
-        assert_eq!(*came.lock().unwrap(), ["next", "alone"]);
+        assert_eq!(*came.lock().unwrap(), ["next", "late copy"]);
     }
 }

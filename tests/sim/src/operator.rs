@@ -1,9 +1,9 @@
-//! An operator's life: nodes come, go, are lost for good and replaced, and are restarted one after another; replicas and
-//! leaderships are brought elsewhere.
+//! The simulated operator, who adds, removes, replaces and restarts nodes, moves replicas and leaderships, and takes
+//! backups.
 //!
-//! The operator is about one [`Errand`] at a time, looks again and again how far the cluster is with it, asks any node that is up for
-//! what is still missing, and is content when the cluster says that it is so. Nobody remembers anything for it: whoever dies
-//! meanwhile, the cluster has to go on by itself.
+//! The operator works on one [`OperatorTask`] at a time. It polls the cluster state, sends the request that is still
+//! missing to any running node, and is done when the cluster state shows the result. It gives the cluster no other
+//! help: the cluster must complete an accepted change by itself, whichever nodes crash.
 
 use std::sync::Arc;
 
@@ -25,29 +25,30 @@ use crate::net::Machine;
 use crate::peers::{address, machine_of};
 use crate::world::{TICK, World};
 
-/// How often the operator looks.
+/// The interval at which the operator checks its task, in microseconds.
 const LOOK: i64 = 200_000;
-/// How long before the same is asked again.
+/// The minimum interval between two requests for a task, in microseconds.
 const AGAIN: i64 = 1_000_000;
-/// How long until what was asked is done, or never will be.
+/// The time after which an earlier request has either taken effect or never will, in microseconds.
 const OVER: i64 = 10_000_000;
 
-/// What an operator is about.
+/// A membership change or rolling restart that the operator is carrying out.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Errand {
-    /// The node of that machine joins.
+    /// Adds the node on this machine to the cluster.
     Add(Machine),
-    /// The node of that machine leaves.
+    /// Removes this node, which runs on this machine.
     Remove(Machine, NodeId),
-    /// The node of that machine was to leave, and stays: another was lost that was to take what it holds.
+    /// Cancels this node's removal, because another node that could have taken its replicas was lost.
     Keep(Machine, NodeId),
-    /// A node was lost with its disk, and the one of that machine takes its place.
+    /// Replaces this node, whose disk was lost, with a new node on this machine.
     Replace(NodeId, Machine),
-    /// The nodes of these machines are restarted, the last one first, which was started that often before.
+    /// Restarts the nodes on these machines one at a time, from last to first. The number is the last machine's boot
+    /// count before its restart.
     Restart(Vec<Machine>, u64),
 }
 
-/// What an operator asks a node.
+/// An admin request that the operator sends to a node.
 enum Request {
     Remove(v1::NodeRemoveRequest),
     Drain(v1::NodeDrainRequest),
@@ -69,7 +70,7 @@ fn stays(state: &ControlState, node: NodeId) -> bool {
     state.nodes.get(&node).is_some_and(|node| node.standing == Standing::Member)
 }
 
-/// A backup of the whole cluster, if it came to its end.
+/// Streams a backup of the whole cluster from `node`. Returns `None` if the backup fails.
 async fn save(node: Arc<Node>) -> Option<Vec<u8>> {
     let pieces = Admin::new(node).snapshot_save(tonic::Request::new(v1::SnapshotSaveRequest {})).await;
     let mut pieces = pieces.ok()?.into_inner();
@@ -81,19 +82,19 @@ async fn save(node: Arc<Node>) -> Option<Vec<u8>> {
 }
 
 impl World {
-    /// What the cluster has agreed on, as the node has it that knows most.
+    /// Returns the control state with the highest epoch among the running nodes.
     pub(super) fn newest(&self) -> Option<Arc<ControlState>> {
         let states = self.nodes().into_iter().filter_map(|here| self.shared.nodes.get(here)?.state());
         states.max_by_key(|state| state.epoch)
     }
 
-    /// The members whose machines are still theirs.
+    /// Returns the members whose machines should still run a node.
     pub(super) fn members(&self, state: &ControlState) -> Vec<(Machine, NodeId)> {
         let members = state.members().filter_map(|node| Some((machine_of(&node.address)?, node.id)));
         members.filter(|(here, _)| self.machines[*here].duty == Duty::Node).collect()
     }
 
-    /// Has any node that is up asked for something.
+    /// Sends `request` to a random running node. If it succeeds, counts the fault `counts`.
     fn ask(&mut self, request: Request, counts: Option<Fault>) {
         let up: Vec<Machine> = self.nodes().into_iter().filter(|here| self.shared.nodes.get(*here).is_some()).collect();
         let Some(&here) = up.choose(&mut self.random) else { return };
@@ -102,21 +103,23 @@ impl World {
         self.machines[here].spawn(async move {
             match ask(node, request).await {
                 Ok(()) => counts.into_iter().for_each(|fault| fired.count(fault)),
-                Err(status) => trace.line(format_args!("the operator is refused: {}", status.message())),
+                Err(status) => trace.line(format_args!("operator request rejected: {}", status.message())),
             }
         });
     }
 
-    /// Begins something, unless there is something to be done still.
+    /// Starts a random operator task. If one is already in progress, changes a shard's placement instead.
     pub(super) fn change_nodes(&mut self) {
         let Some(state) = self.newest().filter(|_| self.errand.is_none()) else { return self.change_places() };
         let members = self.members(&state);
         let spares: Vec<Machine> =
             (0..self.machines.len()).filter(|here| self.machines[*here].duty == Duty::Spare).collect();
-        // Who came last goes first as often as not: what it was given is then nobody's, and must stay so.
+        // Pick the newest member half of the time: once it is removed, the highest node ID is free but must not be
+        // reused.
         let last = members.iter().max_by_key(|(_, node)| *node).filter(|_| self.random.random());
         let member = last.or_else(|| members.choose(&mut self.random)).copied();
-        // With fewer than three there is nobody to take what it holds, or nobody to do without it.
+        // Keep at least three nodes, and enough to hold all replicas. With fewer, no node could take over the removed
+        // node's replicas, or no node could be spared.
         let can_shrink = members.len() > (state.replicas as usize).max(3);
         let errand = match (self.random.random_range(0..10), member, spares.choose(&mut self.random).copied()) {
             (0..3, _, Some(spare)) => {
@@ -125,7 +128,7 @@ impl World {
             }
             (3..7, Some((here, node)), _) if can_shrink => Errand::Remove(here, node),
             (2..8, Some((here, node)), spare) if self.can_lose_one(&state) => {
-                // Another machine, or the same one with another disk.
+                // The replacement runs on a spare machine, or on the same machine with a new disk.
                 let heir = spare.filter(|_| self.random.random()).unwrap_or(here);
                 self.lose((here, node), heir, &state)
             }
@@ -133,7 +136,7 @@ impl World {
                 let all: Vec<Machine> = members.into_iter().map(|(here, _)| here).collect();
                 let Some(first) = all.last() else { return };
                 let boots = self.machines[*first].boots();
-                // As often as not, to run a newer program from then on.
+                // Half of the rolling restarts are upgrades.
                 self.release += u32::from(self.random.random_range(0..2) == 0);
                 Errand::Restart(all, boots)
             }
@@ -142,11 +145,11 @@ impl World {
     }
 
     fn begin(&mut self, errand: Errand) {
-        self.shared.trace.line(format_args!("the operator begins: {errand:?}"));
+        self.shared.trace.line(format_args!("operator task starts: {errand:?}"));
         self.errand = Some(errand);
     }
 
-    /// Starts a node with an empty disk, which is to join the others.
+    /// Starts a node on machine `here`, whose disk is empty, and configures it to join the current members.
     fn join(&mut self, here: Machine, state: &ControlState) {
         let members: Vec<&str> =
             state.members().map(|node| node.address.as_str()).filter(|other| *other != address(here)).collect();
@@ -156,8 +159,9 @@ impl World {
         self.start(here);
     }
 
-    /// Whether the cluster can do without what any one of its machines holds, for good: all groups have a majority without it, on
-    /// their way to other replicas too, and nothing else is missing.
+    /// Returns whether the cluster can permanently lose any one machine's data. That requires that every group,
+    /// including both voter sets of a joint configuration, keeps a majority, and that no other data is lost or node is
+    /// leaving.
     pub(super) fn can_lose_one(&self, state: &ControlState) -> bool {
         let whole = state.nodes.values().all(|node| node.standing == Standing::Member)
             && self.has_all_disks()
@@ -172,13 +176,13 @@ impl World {
             })
     }
 
-    /// Whether no disk that the cluster counts on is damaged or gone.
+    /// Returns whether every disk that the cluster depends on is intact.
     pub(super) fn has_all_disks(&self) -> bool {
         self.machines.iter().all(|machine| machine.duty != Duty::Lost && machine.damage.is_none())
             && !matches!(self.errand, Some(Errand::Replace(..) | Errand::Keep(..)))
     }
 
-    /// A machine's disk is gone, if the cluster can do without it and the operator has time.
+    /// Destroys the disk of machine `here`, if the cluster can tolerate that and the operator is idle.
     pub(super) fn lose_if_spared(&mut self, here: Machine) {
         let Some(state) = self.newest().filter(|state| self.errand.is_none() && self.can_lose_one(state)) else {
             return;
@@ -189,7 +193,7 @@ impl World {
         }
     }
 
-    /// A member's disk is gone, and a node is started to take its place.
+    /// Destroys a member's disk and starts its replacement on machine `replacement`.
     fn lose(&mut self, (here, node): (Machine, NodeId), heir: Machine, state: &ControlState) -> Errand {
         self.shared.fired.count(Fault::DiskLost);
         self.machines[here].stop(true);
@@ -199,29 +203,29 @@ impl World {
         Errand::Replace(node, heir)
     }
 
-    /// A node that found its disk damaged is given up, and another put in its place.
+    /// Replaces a node that exited because its disk is corrupt, adjusting the current task first.
     fn see_to_the_lost(&mut self) {
         let lost = (0..self.machines.len()).find(|here| self.machines[*here].duty == Duty::Lost);
         let Some((here, state)) = lost.zip(self.newest()) else { return };
         self.errand = match self.errand.take() {
             Some(Errand::Restart(..)) => None,
-            // It will never take its place up.
+            // The node that was being added is the lost one, so that task can never finish.
             Some(Errand::Add(added)) if added == here => None,
             Some(Errand::Remove(here, node)) => Some(Errand::Keep(here, node)),
             errand => errand,
         };
-        // One that had not arrived yet gets its number again.
+        // A node that was still joining gets the same ID again, so it is added instead of replaced.
         let had_arrived = |node: &&NodeInfo| node.address == address(here) && node.standing != Standing::Joining;
         let node = state.nodes.values().filter(had_arrived).map(|node| node.id).max();
         if self.errand.is_none() {
             self.machines[here].wipe();
             self.join(here, &state);
             self.errand = Some(node.map_or(Errand::Add(here), |node| Errand::Replace(node, here)));
-            self.shared.trace.line(format_args!("the operator has to see to this: {:?}", self.errand));
+            self.shared.trace.line(format_args!("operator task after a lost disk: {:?}", self.errand));
         }
     }
 
-    /// The operator looks how far it is.
+    /// Checks the progress of the operator's task, and finishes it or sends its next request.
     pub(super) fn see_to_errand(&mut self) {
         if self.now % LOOK >= TICK.as_micros() as i64 {
             return;
@@ -238,7 +242,7 @@ impl World {
                 Some(Fault::NodeRemoved)
             }
             Errand::Keep(_, node) if stays(&state, *node) && self.now >= self.asked + OVER => {
-                self.shared.trace.line(format_args!("{node} stays"));
+                self.shared.trace.line(format_args!("the removal of {node} is canceled"));
                 return;
             }
             Errand::Remove(..) | Errand::Keep(..) => None,
@@ -251,7 +255,7 @@ impl World {
             if fault == Fault::AllRestarted && self.release > state.cluster_version {
                 self.shared.fired.count(Fault::Upgraded);
             }
-            self.shared.trace.line(format_args!("the operator is done: {errand:?}"));
+            self.shared.trace.line(format_args!("operator task done: {errand:?}"));
             self.shared.fired.count(fault);
             if let Errand::Remove(here, _) | Errand::Keep(here, _) = errand {
                 self.machines[here].stop(false);
@@ -263,7 +267,7 @@ impl World {
         self.errand = Some(self.go_on(errand, &state));
     }
 
-    /// Asks for what is missing.
+    /// Sends the next request that `task` needs, if one is due, and returns the updated task.
     fn go_on(&mut self, errand: Errand, state: &ControlState) -> Errand {
         let asks = self.now >= self.asked + AGAIN;
         let request = match &errand {
@@ -287,7 +291,7 @@ impl World {
                     return Errand::Restart(left, boots);
                 }
                 let node = state.members().find(|node| node.address == address(here)).map_or(0, |node| node.id.0);
-                // Where a group cannot do without any of its nodes, it has to be said that it shall.
+                // Force the drain if a group would lose its majority without this node.
                 let few = state.nodes.len() < 3 || state.replicas < 3;
                 Request::Drain(v1::NodeDrainRequest { node, force: few })
             }
@@ -303,15 +307,16 @@ impl World {
         errand
     }
 
-    /// Once all nodes know newer commands, the cluster is to use them.
+    /// Returns a description if all nodes support a newer control command version than the cluster uses.
     pub(super) fn is_behind(&self) -> Option<String> {
         let nodes: Vec<Arc<Node>> = self.nodes().into_iter().filter_map(|here| self.shared.nodes.get(here)).collect();
         let known = nodes.iter().map(|node| node.identify().commands_version).min()?;
         let agreed = nodes.iter().filter_map(|node| node.state()).map(|state| state.cluster_version).min()?;
-        (agreed < known).then(|| format!("all nodes know commands of version {known}, and use those up to {agreed}"))
+        (agreed < known)
+            .then(|| format!("all nodes support command version {known}, but the cluster still uses version {agreed}"))
     }
 
-    /// Has a node that is up save the whole cluster, and keeps what it gives.
+    /// Takes a backup through a random running node and passes it to the observer.
     pub(super) fn take_backup(&mut self) {
         let up: Vec<Machine> = self.nodes().into_iter().filter(|here| self.shared.nodes.get(*here).is_some()).collect();
         let Some(&here) = up.choose(&mut self.random) else { return };
@@ -325,7 +330,7 @@ impl World {
         });
     }
 
-    /// Brings a replica or a leadership to where it need not be.
+    /// Moves a random replica or transfers a random leadership, and sometimes injects a fault during the move.
     pub(super) fn change_places(&mut self) {
         let Some(state) = self.newest() else { return };
         let members: Vec<NodeId> = state.members().map(|node| node.id).collect();
@@ -340,22 +345,23 @@ impl World {
             let request = v1::ShardMoveRequest { shard: shard.id.0, from, to: to.0 };
             self.ask(Request::Move(request), Some(Fault::ReplicaMoved));
             if let Some(there) = machine_of(&state.nodes[&to].address).filter(|_| self.random.random()) {
-                // While the replica is on its way there.
+                // Destroy the target's disk while the replica is moving there.
                 let soon = self.random.random_range(0..300_000);
                 self.later(soon, Action::Lose(there));
             } else if let Some(stays) = shard.replicas.iter().find(|node| node.0 != from)
                 && let Some(there) = machine_of(&state.nodes[stays].address).filter(|_| self.random.random())
             {
-                // It hears of the move only by a snapshot.
+                // Firewall a remaining replica for so long that it learns of the move only from a snapshot.
                 let span = faults::unheard(&mut self.random);
                 self.act(Action::Firewall(there, span));
             }
         }
     }
 
-    /// Whether a node may come to its end for that reason: it is no member any more, or has yet to be given a place.
+    /// Returns whether membership explains the exit of the node on `here`: it was removed, or it is a replacement whose
+    /// join was rejected too early. In the second case, also schedules a restart.
     pub(super) fn may_end(&mut self, here: Machine, why: &str) -> bool {
-        // Whoever told it so may be down by the time that it hears of it.
+        // Also use the observed control state: the node that sent the rejection may be down by now.
         let seen = self.shared.tap.seen().agreed.last_key_value().map(|(_, (_, state))| Arc::clone(state));
         let Some(state) = seen.into_iter().chain(self.newest()).max_by_key(|state| state.epoch) else { return false };
         let id = self.shared.nodes.get(here).map_or(0, |node| node.identify().node_id);
@@ -367,7 +373,7 @@ impl World {
         {
             return !state.nodes.contains_key(&node);
         }
-        // Its address is that of the node that it is to replace, and that one still had its place when it asked.
+        // The replacement has the address of the lost node, which was still a member when the join request arrived.
         let waits = matches!(self.errand, Some(Errand::Replace(lost, heir)) if heir == here
             && why.contains(&format!("{} is {lost}'s address", address(here))));
         if waits {

@@ -1,4 +1,4 @@
-//! How nodes reach each other here: the twin of the streams between real nodes, on the simulated network.
+//! The node-to-node transport on the simulated network. It stands in for the gRPC streams between real nodes.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -22,19 +22,19 @@ use crate::fired::{Fault, Fired};
 use crate::net::{Deed, Machine, Net};
 use crate::tap::Tap;
 
-/// Snapshots of so many keys count as large.
+/// The number of keys from which a snapshot counts as large.
 const LARGE: u64 = 3_000;
-/// How long a snapshot may take.
+/// The timeout for sending or fetching a snapshot.
 const SNAPSHOT: Duration = Duration::from_secs(20);
-/// How long a node that is in no cluster yet is waited for.
+/// The timeout for a bootstrap or join call, in which one side is not a cluster member yet.
 const NEWCOMER: Duration = Duration::from_secs(5);
 
-/// Which node runs on which machine.
+/// The registry of running nodes, by machine. Clones share the same registry.
 #[derive(Clone, Default)]
 pub struct Nodes(Arc<Mutex<Vec<Option<Arc<Node>>>>>);
 
 impl Nodes {
-    /// That node runs there now, or none does.
+    /// Registers `node` as running on `machine`, or clears the entry if it is `None`.
     pub fn set(&self, machine: Machine, node: Option<Arc<Node>>) {
         let mut nodes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if nodes.len() <= machine {
@@ -45,49 +45,49 @@ impl Nodes {
         drop(before);
     }
 
-    /// The node that runs there.
+    /// Returns the node that runs on `machine`.
     pub fn get(&self, machine: Machine) -> Option<Arc<Node>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).get(machine).cloned().flatten()
     }
 
-    /// Who answers there a call that is meant for that node. An address may have gone to another node, which must not answer in
-    /// its stead: the peers' service refuses that, too.
+    /// Returns the handler on `machine` for a call to the node `expected`. Like the real peer service, rejects the call
+    /// if a different node has taken over the address.
     fn handler(&self, machine: Machine, meant: Identity) -> Result<Arc<dyn Handler>, &'static str> {
         let node = self.get(machine).ok_or(NO_CLUSTER)?;
         match (node.identity(), node.handler()) {
             (Some(me), Some(handler)) if me == meant => Ok(handler),
-            (Some(_), _) => Err("its address has moved to another node"),
+            (Some(_), _) => Err("the address now belongs to a different node"),
             _ => Err(NO_CLUSTER),
         }
     }
 }
 
-/// The address of the node on that machine.
+/// Returns the address of the node on `machine`.
 pub fn address(machine: Machine) -> String {
     format!("n{}:7600", machine + 1)
 }
 
-/// The machine of that address.
+/// Returns the machine that has `address`.
 pub fn machine_of(address: &str) -> Option<Machine> {
     address.strip_prefix('n')?.strip_suffix(":7600")?.parse::<usize>().ok()?.checked_sub(1)
 }
 
-/// What a node needs to reach others.
+/// One machine's access to the other nodes. Implements the bootstrap and join calls.
 #[derive(Clone)]
 pub struct Peers {
-    /// The machine that it runs on.
+    /// The local machine.
     pub here: Machine,
-    /// The network.
+    /// The simulated network.
     pub net: Net,
-    /// Who is where.
+    /// The running nodes, by machine.
     pub nodes: Nodes,
-    /// What is seen of it.
+    /// The observer, which sees every outgoing append.
     pub tap: Tap,
-    /// What is counted.
+    /// The fault counters.
     pub fired: Fired,
 }
 
-/// The way to the members that a directory names.
+/// The transport of a cluster member, which looks up the other members' addresses in a [`Directory`].
 #[derive(Clone)]
 pub struct Links {
     me: Identity,
@@ -115,13 +115,13 @@ fn nothing<T: Send + 'static>(problem: &str) -> Work<T> {
 }
 
 impl Peers {
-    /// As the transport of that node.
+    /// Returns the transport for the member `me`.
     pub fn links(self, me: Identity, directory: Directory) -> Links {
         Links { me, directory, peers: self }
     }
 
-    /// Puts work for another machine on the network, so that it keeps its order; its answer is to come. None where nobody is
-    /// there.
+    /// Sends `work` to run on machine `there`, in order with earlier calls, and returns the receiver for its result.
+    /// Returns `None` if the machine is down or firewalled.
     fn begin<T: Send + 'static>(
         &self,
         there: Machine,
@@ -137,7 +137,8 @@ impl Peers {
         self.net.send(self.here, there, deed, copy).then_some(answered)
     }
 
-    /// What is done at the other end: the work, begun in order; its answer is sent back when it is there.
+    /// Returns the delivery that starts `work` on arrival and, if `answer` is set, sends the result back when it is
+    /// ready.
     fn deed<T: Send + 'static>(
         &self,
         there: Machine,
@@ -160,34 +161,34 @@ impl Peers {
         address: &str,
         work: impl FnOnce(Arc<Node>) -> Work<T> + Send + 'static,
     ) -> Result<T, String> {
-        let there = machine_of(address).ok_or_else(|| format!("{address}: nobody knows where"))?;
+        let there = machine_of(address).ok_or_else(|| format!("{address}: unknown address"))?;
         let work = move |nodes: &Nodes| match nodes.get(there) {
             Some(node) => work(node),
             None => nothing("the node is still starting"),
         };
-        let begun = self.begin(there, work, || None).ok_or_else(|| format!("{address}: nobody listens there"))?;
+        let begun = self.begin(there, work, || None).ok_or_else(|| format!("{address}: connection refused"))?;
         let answer = tokio::time::timeout(NEWCOMER, begun).await;
-        answer.ok().and_then(Result::ok).ok_or_else(|| format!("{address}: no answer"))?
+        answer.ok().and_then(Result::ok).ok_or_else(|| format!("{address}: no response"))?
     }
 }
 
 impl Links {
     fn machine(&self, node: NodeId) -> Result<Machine, CallError> {
         let there = self.directory.address(node).and_then(|address| machine_of(&address));
-        there.ok_or_else(|| CallError::Unreachable { node, problem: "nobody knows where".to_owned() })
+        there.ok_or_else(|| CallError::Unreachable { node, problem: "unknown address".to_owned() })
     }
 }
 
-/// Waits for the answer of that node.
+/// Waits up to `timeout` for the response of `node`.
 async fn answer<T>(node: NodeId, begun: Option<Answer<T>>, patience: Duration) -> Result<T, CallError> {
     let Some(begun) = begun else {
-        return Err(CallError::Unreachable { node, problem: "nobody listens there".to_owned() });
+        return Err(CallError::Unreachable { node, problem: "connection refused".to_owned() });
     };
     match tokio::time::timeout(patience, begun).await {
         Ok(Ok(Ok(answer))) => Ok(answer),
         Ok(Ok(Err(problem))) => Err(CallError::Remote { node, problem }),
         Ok(Err(_)) => Err(CallError::Lost { node, problem: "the stream broke".to_owned() }),
-        Err(_) => Err(CallError::Lost { node, problem: "no answer in time".to_owned() }),
+        Err(_) => Err(CallError::Lost { node, problem: "timed out".to_owned() }),
     }
 }
 
@@ -293,9 +294,9 @@ impl Newcomers for Peers {
     }
 }
 
-/// The term and the leader that an append says it comes from.
+/// Decodes the sender's term and node ID from the body of an append request.
 pub fn author(append: &Bytes) -> Option<(u64, NodeId)> {
-    // Behind the version's byte stands the vote.
+    // The vote follows the one-byte version.
     let mut body = append.slice(1..);
     let vote = Vote::read(&mut body).ok()?;
     Some((vote.leader_id.term, vote.leader_id.voted_for))

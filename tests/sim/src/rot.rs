@@ -1,9 +1,10 @@
-//! Rot: what becomes of a stopped machine's files while nobody looks.
+//! Corrupts the files of a stopped machine.
 //!
-//! A log's last batch is vouched for by nothing that comes after it, so that damage to it cannot be told from a write that was
-//! interrupted. Such damage is not done here: it would take away what the node has acknowledged, and no node could know. What it may be is
-//! for the disk to say, which knows what was written last; all other damage a node has to find, and any to a segment that another follows.
-//! So it has where the end of its log is gone, and more of it than it wrote in its last seconds: see [`Aging`].
+//! No later record confirms a log's last batch, so damage to that batch looks like an interrupted write. Such damage is
+//! never injected: it would remove acknowledged data, and no node could detect it. The simulated disk, which knows what
+//! was written last, defines that region. A node must detect all other damage, including any damage to a segment that
+//! has a successor. It must also detect a lost log tail that is longer than what it wrote in its last seconds: see
+//! [`AgedLogEnd`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,34 +22,34 @@ use rand::seq::IndexedRandom;
 
 use crate::machine::runtime;
 
-/// What became of a disk's files.
+/// The corruption that was injected into one disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
-    /// Each of them, and what it has lost or confused.
+    /// The path of each corrupted file and the change made to it.
     pub files: Vec<(String, Change)>,
-    /// Nothing can be made good for it on the node itself: it must not run.
+    /// Whether the damage cannot be repaired, so that the node must refuse to run.
     pub is_fatal: bool,
 }
 
-/// Segments of a log by their paths, each as it was at an earlier start.
+/// The contents of log segments at an earlier boot, by path.
 pub type Older = BTreeMap<String, Vec<u8>>;
 
-/// What is done to a file.
+/// A way to corrupt a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// One bit is another.
+    /// Flips the bit with this index.
     Bit(usize),
-    /// All from there on is gone.
+    /// Truncates the file to this length.
     CutAt(usize),
-    /// A sector from there on is empty.
+    /// Zeroes the 512-byte sector at this offset.
     Blank(usize),
-    /// All from there on is empty.
+    /// Zeroes everything from this offset on.
     BlankFrom(usize),
-    /// It is what it once was.
+    /// Replaces the file with its earlier contents.
     Stale(Content),
 }
 
-/// The bytes of a file, which nobody wants to read.
+/// The contents of a file. `Debug` prints only the length.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Content(Vec<u8>);
 
@@ -59,14 +60,14 @@ impl fmt::Debug for Content {
 }
 
 impl Damage {
-    /// Whether a file is an older one.
+    /// Returns whether any file was replaced with its earlier contents.
     pub fn is_stale(&self) -> bool {
         self.files.iter().any(|(_, what)| matches!(what, Change::Stale(_)))
     }
 }
 
 impl Change {
-    /// One that touches something that was written.
+    /// Draws a change within the written part of `bytes`. Returns `None` if all bytes are zero.
     fn draw(bytes: &[u8], random: &mut SmallRng) -> Option<Change> {
         let written = bytes.iter().rposition(|byte| *byte != 0)?;
         let at = random.random_range(0..=written);
@@ -90,7 +91,7 @@ impl Change {
         }
     }
 
-    /// All after that is as it was.
+    /// Returns the offset from which the file is unchanged.
     fn upto(&self) -> usize {
         match self {
             Change::Bit(bit) => bit / 8 + 1,
@@ -99,26 +100,27 @@ impl Change {
         }
     }
 
-    /// Whether it may pass for a write that was interrupted, in a file of which nothing vouches for what stands from `newest` on.
+    /// Returns whether a node may fail to detect this change, because it could look like an interrupted write or is
+    /// outside the log segments. `newest` is the offset at which the file's unconfirmed tail starts.
     fn may_pass(&self, path: &str, newest: usize) -> bool {
         !path.ends_with(".wal") || self.upto() > newest
     }
 }
 
-/// A node that has run for so long since it wrote something must miss it, whatever else is gone.
+/// A node must detect the loss of any log data after which it kept running for this long.
 const LAST_SECONDS: Duration = Duration::from_secs(8);
 
-/// How far a node's log went before its last seconds. Only the disk is asked for that: a reader of logs that misses a loss would excuse
-/// itself.
+/// Tracks where a node's log ended at least [`DETECTION_AGE`] ago. The position comes from the disk, not from the log
+/// reader: a reader that missed a loss would otherwise excuse its own bug.
 #[derive(Debug, Default)]
 pub struct Aging {
-    /// When it was last looked, and where the log ended then.
+    /// The uptime at the latest sample, and the segment and offset at which the log ended then.
     young: Option<(Duration, (String, usize))>,
     old: Option<(String, usize)>,
 }
 
 impl Aging {
-    /// The node was started so long ago. Time in which it is kept from writing does not count.
+    /// Samples the end of the log at uptime `now`. Time in which the node cannot write does not count.
     pub fn pass(&mut self, disk: &MemoryDisk, now: Duration, is_hindered: bool) {
         if is_hindered {
             self.young = None;
@@ -128,7 +130,7 @@ impl Aging {
         }
     }
 
-    /// As often as not, takes the end of the log away from some old place on, if its newest segment has one.
+    /// With probability one half, zeroes the newest segment from a random offset in its aged part, if it has one.
     pub fn damage(&self, disk: &MemoryDisk, random: &mut SmallRng) -> Option<Damage> {
         let (path, upto) = self.old.clone()?;
         if upto == 0 || newest_segment(disk)? != path || random.random() {
@@ -140,22 +142,22 @@ impl Aging {
     }
 }
 
-/// The newest segment of the log.
+/// Returns the path of the log's newest segment.
 pub fn newest_segment(disk: &MemoryDisk) -> Option<String> {
     disk.paths().into_iter().rfind(|path| path.ends_with(".wal"))
 }
 
-/// From where on nothing vouches for what stands in a file of the log. Of a segment that another follows, that one says where it ends, and was
-/// begun once all of it was on disk.
+/// Returns the offset at which a segment's unconfirmed tail starts. Only the newest segment has one: a successor
+/// records where its predecessor ends, and is created only after the predecessor is fully synced.
 fn unvouched(disk: &MemoryDisk, path: &str) -> usize {
     let is_newest = newest_segment(disk).is_some_and(|newest| newest == path);
     if is_newest { disk.newest(path) } else { usize::MAX }
 }
 
-/// What a log says, if it can be read.
+/// The marks of each group in a log, or the error from reading the log.
 pub type Said = Result<Vec<(GroupId, Marks)>, String>;
 
-/// What the log on that disk says.
+/// Reads the log from a copy of `disk`.
 pub fn log(disk: &MemoryDisk) -> Said {
     let copy = disk.fork(0);
     runtime(0).block_on(async {
@@ -164,7 +166,7 @@ pub fn log(disk: &MemoryDisk) -> Said {
     })
 }
 
-/// One file, or every snapshot of one group: then only other nodes have any.
+/// Draws the files to corrupt: one file, or all snapshots of one group, so that only other nodes still have one.
 fn draw(paths: Vec<String>, random: &mut SmallRng) -> Option<Vec<String>> {
     let one = paths.choose(random)?.clone();
     let group = one.strip_suffix(".snap").and_then(|name| name.split_once('-')).map(|(group, _)| format!("{group}-"));
@@ -175,19 +177,21 @@ fn draw(paths: Vec<String>, random: &mut SmallRng) -> Option<Vec<String>> {
     })
 }
 
-/// Whether damage after which a log says something else, or nothing, is such that its node must not run; none where it may be that no node
-/// can know of it.
+/// Returns whether the node must refuse to run, given how its log reads before and after the damage. Returns `None` if
+/// the damage loses data in a way that no node could be expected to detect.
 fn is_fatal(before: &Said, after: &Said, may_pass: bool) -> Option<bool> {
     let is_missed = after.is_ok() && after != before;
     if is_missed && may_pass { None } else { Some(is_missed || after.is_err()) }
 }
 
-/// Damages a file or some of a disk that nobody uses, if it can be done so that a node can know.
+/// Corrupts one or more files of an unmounted disk. Changes nothing and returns `None` if the drawn damage would be
+/// undetectable.
 pub fn damage(disk: &MemoryDisk, older: &Older, sync: settings::Sync, random: &mut SmallRng) -> Option<Damage> {
     if random.random_range(0..4) > 0 {
         let stale = older.iter().find_map(|(path, bytes)| {
             let (now, written) = (disk.bytes(path), bytes.iter().rposition(|byte| *byte != 0)?);
-            // What was lost and written anew may end where it did before: then no node can tell the one from the other.
+            // Use only a segment that has grown. One that was truncated and rewritten may end at the same offset as
+            // before, and then no node can tell the two versions apart.
             let has_grown = now != *bytes && now.starts_with(&bytes[..=written]);
             let stale = || vec![(path.clone(), Change::Stale(Content(bytes.clone())))];
             has_grown.then(|| spoil(disk, sync, stale()))?
@@ -204,7 +208,7 @@ pub fn damage(disk: &MemoryDisk, older: &Older, sync: settings::Sync, random: &m
     spoil(disk, sync, files)
 }
 
-/// Changes files so, if a node can know.
+/// Applies the changes in `files`, unless the damage would be undetectable.
 fn spoil(disk: &MemoryDisk, sync: settings::Sync, files: Vec<(String, Change)>) -> Option<Damage> {
     let rot = |disk: &MemoryDisk| files.iter().for_each(|(path, what)| disk.rot(path, |bytes| what.make(bytes)));
     let copy = disk.fork(0);
@@ -213,7 +217,7 @@ fn spoil(disk: &MemoryDisk, sync: settings::Sync, files: Vec<(String, Change)>) 
     if before.is_err() {
         return None;
     }
-    // Where the log is synced at intervals, more than its last batch may have been on its way.
+    // With interval syncing, more than the last batch may be unsynced, so any loss could be an interrupted write.
     let may_pass =
         sync == settings::Sync::Interval || files.iter().all(|(path, what)| what.may_pass(path, unvouched(disk, path)));
     let is_fatal = is_fatal(&before, &log(&copy), may_pass)? || files.iter().any(|(path, _)| path == "member");
@@ -233,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_snapshots_of_a_group_rot_at_once_now_and_then() {
+    fn sometimes_corrupts_all_snapshots_of_a_group() {
         let paths = ["member", "snapshots/g1-7.snap", "snapshots/g1-9.snap", "snapshots/g12-9.snap"].map(str::to_owned);
         let mut random = SmallRng::seed_from_u64(1);
         let drawn: BTreeSet<_> = (0..100).filter_map(|_| draw(paths.to_vec(), &mut random)).collect();
@@ -243,9 +247,9 @@ mod tests {
     }
 
     #[test]
-    fn damage_that_is_missed_is_no_excuse_unless_it_is_to_the_last_write() {
+    fn undetected_damage_is_fatal_unless_it_hits_last_write() {
         let said = |groups| -> Said { Ok((0..groups).map(|group| (GroupId(group), Marks::default())).collect()) };
-        let (before, found) = (said(2), Err("it is rotten".to_owned()));
+        let (before, found) = (said(2), Err("the log is corrupt".to_owned()));
         assert_eq!([true, false].map(|may_pass| is_fatal(&before, &said(1), may_pass)), [None, Some(true)]);
         assert_eq!([true, false].map(|may_pass| is_fatal(&before, &found, may_pass)), [Some(true); 2]);
         assert_eq!([true, false].map(|may_pass| is_fatal(&before, &before, may_pass)), [Some(false); 2]);
@@ -258,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn what_another_segment_follows_passes_for_nothing() {
+    fn segment_with_successor_has_no_unconfirmed_tail() {
         let (disk, paths) = (MemoryDisk::new(1), [1, 2].map(|number| SegmentId(number).path()));
         runtime(1).block_on(async {
             let (mounted, segments) = (disk.mount().unwrap(), paths.clone());
@@ -274,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_of_an_earlier_start_is_found() {
+    fn stale_segment_from_earlier_boot_is_fatal() {
         let disk = MemoryDisk::new(1);
         let vote_in = |term| {
             runtime(1).block_on(async {
@@ -283,7 +287,7 @@ mod tests {
                 let log = Log::open(disk.mount().unwrap(), identity, small).await.unwrap();
                 let ballot = Ballot { term: Term(term), node: NodeId(1), committed: true };
                 log.group(GroupId(1)).save_vote(ballot).await.unwrap();
-                // That also notes how far it is synced.
+                // Closing the log also records its synced position.
                 log.close().await;
             });
             disk.kill();

@@ -1,4 +1,5 @@
-//! Makes a failing seed's story shorter: fewer strikes, less time, fewer clients and nodes, as long as the same promise is broken.
+//! Shrinks a failing run: tries fewer strikes, a shorter fault phase, and fewer clients and nodes, and keeps each
+//! change if the same checker still fails.
 
 use std::time::Duration;
 
@@ -6,10 +7,10 @@ use clap::ValueEnum as _;
 
 use crate::world::{Options, Outcome};
 
-/// Worlds that are tried for one seed at most.
+/// The maximum number of runs spent on shrinking one seed.
 const TRIES: usize = 60;
 
-/// The promise that was broken first.
+/// Returns the name of the checker that failed first.
 fn promise(outcome: &Outcome) -> Option<&str> {
     outcome.wrongs.first().map(|wrong| wrong.split(':').next().unwrap_or(wrong))
 }
@@ -22,7 +23,7 @@ struct Shrinking<'r, R> {
 }
 
 impl<R: Fn(&Options) -> Outcome> Shrinking<'_, R> {
-    /// Keeps what was changed if the same promise is broken still.
+    /// Runs the best options so far with `change` applied. Keeps the change and returns true if the same checker fails.
     fn attempt(&mut self, change: impl FnOnce(&mut Options)) -> bool {
         if self.tries == TRIES {
             return false;
@@ -38,7 +39,7 @@ impl<R: Fn(&Options) -> Outcome> Shrinking<'_, R> {
         is_same
     }
 
-    /// Leaves out one half of the strikes after the other, then smaller parts, down to each alone.
+    /// Tries to remove each half of the strikes, then ever smaller chunks, down to single strikes.
     fn strikes(&mut self) {
         let mut part = self.best.1.struck.len().div_ceil(2);
         while part > 0 {
@@ -55,7 +56,7 @@ impl<R: Fn(&Options) -> Outcome> Shrinking<'_, R> {
     }
 }
 
-/// The shortest story that was found of a seed that failed, and how it is asked for.
+/// Returns the options and the result of the smallest failing run found.
 pub fn shrink(options: &Options, outcome: Outcome, run: impl Fn(&Options) -> Outcome) -> (Options, Outcome) {
     let Some(promise) = promise(&outcome).map(str::to_owned) else { return (options.clone(), outcome) };
     let mut shrinking = Shrinking { run: &run, promise, best: (options.clone(), outcome), tries: 0 };
@@ -72,12 +73,12 @@ pub fn shrink(options: &Options, outcome: Outcome, run: impl Fn(&Options) -> Out
 }
 
 impl Options {
-    /// Whether nothing is said but the seed.
+    /// Returns whether only the seed is set, so that every parameter is random.
     pub fn draws_all(&self) -> bool {
         self.arguments().len() == 1
     }
 
-    /// What is said on the command line to have this world again.
+    /// Returns the command-line arguments that reproduce this run.
     pub fn arguments(&self) -> Vec<String> {
         let mut arguments = vec![self.seed.to_string()];
         let mut say = |name: &str, value: Option<String>| {
@@ -88,7 +89,7 @@ impl Options {
         say("clients", self.clients.map(|clients| clients.to_string()));
         say("lasts", self.lasts.map(|lasts: Duration| lasts.as_millis().to_string()));
         let list = |strikes: &Vec<u32>| strikes.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
-        // 0 is none.
+        // No strike has the number 0, so `--strikes 0` injects none.
         say(
             "strikes",
             self.strikes.as_ref().map(|strikes| if strikes.is_empty() { "0".to_owned() } else { list(strikes) }),
@@ -104,21 +105,21 @@ mod tests {
     use super::*;
     use crate::fired::Fired;
 
-    /// Fails where strikes 3 and 7 come, with at least two clients.
+    /// A fake run that fails if strikes 3 and 7 are injected and there are at least two clients.
     fn run(options: &Options) -> Outcome {
         let struck: Vec<u32> =
             (1..10).filter(|strike| options.strikes.as_ref().is_none_or(|strikes| strikes.contains(strike))).collect();
         let fails =
             [3, 7].iter().all(|strike| struck.contains(strike)) && options.clients.is_none_or(|clients| clients > 1);
-        let wrongs = if fails { vec!["never over: it was".to_owned()] } else { Vec::new() };
+        let wrongs = if fails { vec!["never over: example".to_owned()] } else { Vec::new() };
         Outcome { wrongs, struck, fired: Fired::default(), ..Outcome::failed(options.seed, String::new()) }
     }
 
     #[test]
-    fn what_does_not_matter_is_left_out() {
+    fn shrinking_removes_irrelevant_strikes_clients_and_nodes() {
         let options = Options { seed: 5, ..Options::default() };
         let (least, outcome) = shrink(&options, run(&options), run);
         assert_eq!((least.strikes, least.clients, least.nodes), (Some(vec![3, 7]), Some(2), Some(1)));
-        assert_eq!(outcome.wrongs, ["never over: it was"]);
+        assert_eq!(outcome.wrongs, ["never over: example"]);
     }
 }

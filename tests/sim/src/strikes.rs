@@ -1,4 +1,4 @@
-//! What is done to a world, and when it is over.
+//! The nemesis: injects the plan's faults into the world and schedules their ends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,11 +18,12 @@ use crate::machine::{Duty, LATENCY};
 use crate::net::{Machine, Weather};
 use crate::world::{TICK, World};
 
-/// Strikes at new leaders are numbered from here on.
+/// The base of the strike numbers for attacks on new leaders.
 const AMBUSHES: u32 = 1_000;
 
 impl World {
-    /// Whether that strike is to come. Its chance is its own, so that it is the same whatever came before it.
+    /// Starts strike `number` and returns true, unless `--strikes` excludes it. Reseeds the generator from the number,
+    /// so that skipping other strikes while shrinking does not change this one's random choices.
     fn comes(&mut self, number: u32) -> bool {
         self.random = SmallRng::seed_from_u64(self.options.seed ^ (u64::from(number) << 32));
         let comes = self.options.strikes.as_ref().is_none_or(|strikes| strikes.contains(&number));
@@ -33,12 +34,12 @@ impl World {
         comes
     }
 
-    /// The machines that nodes are to run on.
+    /// Returns the machines that should run a node, whether they are up or down.
     pub(super) fn nodes(&self) -> Vec<Machine> {
         (0..self.machines.len()).filter(|here| self.machines[*here].duty == Duty::Node).collect()
     }
 
-    /// The next of the plan's faults.
+    /// Draws and injects the plan's next fault as strike `number`.
     pub(super) fn strike(&mut self, number: u32) {
         if !self.comes(number) {
             return;
@@ -50,7 +51,8 @@ impl World {
         {
             *here = *same;
         }
-        // Of the wall clocks only a minority is ever wrong; one that was put right counts until nobody remembers it.
+        // At most one wall clock, and only a minority, may be wrong. A corrected clock counts as wrong until the other
+        // nodes' samples of it have expired.
         if let Action::Step(here, ..) | Action::Drift(here, ..) | Action::Doubt(here) | Action::Tie(here) = drawn {
             let mut others = self.machines.iter().enumerate().filter(|(other, _)| *other != here);
             if nodes.len() < 3 || others.any(|(_, machine)| machine.clock.is_remembered(self.now)) {
@@ -64,7 +66,7 @@ impl World {
         }
     }
 
-    /// New leaders are struck, some of them.
+    /// Attacks about one in three newly elected leaders, if the plan enables that.
     pub(super) fn ambush(&mut self) {
         let elected = std::mem::take(&mut self.shared.tap.seen().elected);
         if !self.plan.ambush {
@@ -83,7 +85,7 @@ impl World {
         }
     }
 
-    /// Does it.
+    /// Carries out `action` and schedules its follow-up actions.
     pub(super) fn act(&mut self, action: Action) {
         let fired = self.shared.fired.clone();
         let trace = self.shared.trace.clone();
@@ -129,12 +131,12 @@ impl World {
                 cuts.into_iter().for_each(|(after, cut)| self.later(after, cut));
             }
             Action::Firewall(here, span) => {
-                trace.line(format_args!("no node can call machine {here}"));
+                trace.line(format_args!("a firewall blocks calls from other nodes to machine {here}"));
                 self.shared.net.set_firewalled(here, true);
                 self.later(span, Action::Admit(here));
             }
             Action::Admit(here) => {
-                trace.line(format_args!("nodes can call machine {here} again"));
+                trace.line(format_args!("the firewall of machine {here} is removed"));
                 self.shared.net.set_firewalled(here, false);
             }
             Action::Step(here, us, span) => {
@@ -145,12 +147,12 @@ impl World {
             }
             Action::Drift(here, gains, span) => {
                 fired.count(if gains == STANDS_STILL { Fault::ClockStopped } else { Fault::ClockDrifted });
-                trace.line(format_args!("the clock of machine {here} gains {gains} us a second"));
+                trace.line(format_args!("the clock of machine {here} gains {gains} us per second"));
                 self.machines[here].clock.drift(gains, self.now);
                 self.later(span, Action::Right(here));
             }
             Action::Right(here) => {
-                trace.line(format_args!("the clock of machine {here} is right again"));
+                trace.line(format_args!("the clock of machine {here} is corrected"));
                 self.machines[here].clock.set(0, self.now);
             }
             Action::Doubt(here) => {
@@ -171,7 +173,7 @@ impl World {
                 }
             }
             Action::Slow(here, most, span) => {
-                trace.line(format_args!("the disk of machine {here} takes up to {most:?}"));
+                trace.line(format_args!("the disk of machine {here} now has a latency of up to {most:?}"));
                 self.machines[here].set_latency(most);
                 if span > 0 {
                     fired.count(Fault::SlowDisk);
@@ -183,19 +185,19 @@ impl World {
             Action::ChangePlaces => self.change_places(),
             Action::Backup => self.take_backup(),
             Action::Fill(here, room, span) => {
-                trace.line(format_args!("the disk of machine {here} has room for {room} bytes more"));
+                trace.line(format_args!("the disk of machine {here} has only {room} bytes free"));
                 self.machines[here].set_room(Some(room));
                 self.later(span, Action::MakeRoom(here));
             }
             Action::MakeRoom(here) => {
-                trace.line(format_args!("the disk of machine {here} has room again"));
+                trace.line(format_args!("the disk of machine {here} has unlimited free space again"));
                 self.machines[here].set_room(None);
             }
             Action::FailSync(here, after) => self.machines[here].fail_sync(after),
             Action::FailReads(here, directory, span) => {
                 trace.line(format_args!("the disk of machine {here} cannot read {directory}"));
                 self.machines[here].set_unreadable(Some(directory));
-                // Who runs reads little, and who starts all of it.
+                // Force a restart: a running node reads little, but a starting node reads all its files.
                 let soon = self.random.random_range(0..span / 2);
                 self.later(soon, Action::Kill(vec![here], 50_000, false));
                 self.later(span, Action::ReadAgain(here));
@@ -210,6 +212,7 @@ impl World {
         }
     }
 
+    /// Checks what would survive a power loss of all machines right now. Does nothing while a disk is corrupt or lost.
     fn rehearse(&mut self) {
         if !self.has_all_disks() {
             return;
@@ -222,7 +225,7 @@ impl World {
         self.look_at_snapshots();
     }
 
-    /// Holds what the nodes would start from against the log.
+    /// Checks each running node's newest snapshots, from which it would restart, against the applied log.
     pub(super) fn look_at_snapshots(&self) {
         for here in self.nodes() {
             let Some(log) = self.shared.nodes.get(here).and_then(|node| node.log()) else { continue };
@@ -233,7 +236,8 @@ impl World {
         }
     }
 
-    /// A node offers its shards to another, and hears nothing of what comes of it.
+    /// Makes the node on `here` transfer its leaderships, and blocks all messages from other nodes to it for
+    /// `duration`.
     fn abdicate(&mut self, here: Machine, span: i64) {
         if self.offer(here) {
             self.shared.fired.count(Fault::OfferUnanswered);
@@ -242,17 +246,18 @@ impl World {
         }
     }
 
-    /// A node offers its shards to others; whether there is one on that machine.
+    /// Makes the node on `here` transfer each shard that it leads to a random replica. Returns false if no node runs
+    /// there.
     fn offer(&mut self, here: Machine) -> bool {
         let Some((node, state)) = self.shared.nodes.get(here).zip(self.newest()) else { return false };
         for shard in &state.shards {
             let heirs = shard.replicas.iter().copied().filter(|heir| Some(*heir) != node.me());
             let Some(heir) = heirs.choose(&mut self.random) else { continue };
             let (node, group) = (Arc::clone(&node), shard.id.into());
-            // Of a shard that it does not lead, it says so.
+            // The call fails harmlessly for a shard that the node does not lead.
             self.machines[here].spawn(async move { drop(node.hand_over_to(group, heir).await) });
         }
-        self.shared.trace.line(format_args!("machine {here} offers what it leads to others"));
+        self.shared.trace.line(format_args!("machine {here} starts to transfer its leaderships"));
         true
     }
 
@@ -265,12 +270,12 @@ impl World {
             self.machines[here].wake();
             let into = Duration::from_micros(self.random.random_range(0..TICK.as_micros() as u64));
             if power && self.random.random_range(0..3) > 0 {
-                // Between any two things that are done to the disk.
+                // Lose power between two arbitrary disk operations.
                 let changes = self.random.random_range(0..60);
                 self.machines[here].doom(changes);
             } else {
                 self.doomed.insert(here, (into, power));
-                // A database that finds a damaged page may take an older one for the newest.
+                // A database that finds a corrupt page may fall back to an older state.
                 if self.random.random_range(0..10) == 0 && self.machines[here].fall_back(&mut self.random) {
                     self.shared.fired.count(Fault::StoreFellBack);
                 }
@@ -281,7 +286,7 @@ impl World {
         }
     }
 
-    /// Damages a file, unless it may be the last that a group can do without.
+    /// Stops the machine and corrupts a file, unless a group could not tolerate the loss of that machine's data.
     fn rot(&mut self, here: Machine, down: i64) {
         if !self.newest().is_some_and(|state| self.can_lose_one(&state)) {
             return;
@@ -304,7 +309,7 @@ impl World {
             self.shared.net.cut(*from, *to);
         }
         if self.random.random_range(0..3) == 0 {
-            // What the others agree on meanwhile arrives the moment that it is healed.
+            // Change a policy just before the cut heals, so that the change reaches the isolated node right afterward.
             let before = self.random.random_range(50_000..400_000);
             self.later((span - before).max(0), Action::ChangePolicy);
         }

@@ -1,7 +1,7 @@
-//! What can be seen of the nodes from outside: their logs as far as they were applied, their states, who leads.
+//! Observes the nodes from outside (applied log entries, replica states, leaders) and runs the online checkers.
 //!
-//! A watcher runs beside each node, on its machine, and looks again and again. What it sees of the log is kept once for each
-//! group: an entry that was applied anywhere is the entry of its index for ever.
+//! One watcher task polls each node, on that node's machine. The applied log is stored once per group, because an entry
+//! that any replica has applied is the entry at that index forever.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -26,70 +26,70 @@ use crate::net::Machine;
 use crate::peers::author;
 use crate::trace::Trace;
 
-/// How often a watcher looks.
+/// The interval at which a watcher polls its node.
 const PERIOD: Duration = Duration::from_millis(50);
-/// Bytes of entries read at once.
+/// The maximum number of bytes of entries to read per poll and group.
 const READ: usize = 4 << 20;
 
-/// An applied entry.
+/// A log entry that some replica has applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
-    /// The term.
+    /// The entry's Raft term.
     pub term: u64,
-    /// Blank, proposal, membership.
+    /// The entry's `EntryKind`: blank, proposal or membership.
     pub kind: u8,
-    /// What it carries.
+    /// The entry's encoded contents.
     pub payload: Bytes,
-    /// When it was first seen applied, in the world's time.
+    /// The simulated time at which the entry was first observed as applied.
     pub seen: i64,
 }
 
 impl Applied {
-    /// Whether it is the same entry, whenever it was seen.
+    /// Returns whether both are the same entry, ignoring when they were observed.
     pub fn same(&self, other: &Applied) -> bool {
         (self.term, self.kind, &self.payload) == (other.term, other.kind, &other.payload)
     }
 }
 
-/// A replica's state at an index.
+/// The digest of one replica's state at some log index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sighting {
-    /// Where; none: in a backup.
+    /// The replica's machine, or `None` if the state came from a backup.
     pub machine: Option<Machine>,
-    /// The digest of its state then.
+    /// The digest of the state.
     pub digest: u128,
 }
 
-/// What was seen.
+/// Everything that the observer has recorded about the nodes.
 #[derive(Default)]
 pub struct Seen {
-    /// Of each group, the entries that were applied.
+    /// The applied entries of each group, by index.
     pub logs: BTreeMap<GroupId, BTreeMap<u64, Applied>>,
-    /// Of each shard, digests at indices, as they were seen.
+    /// The observed state digests, by shard group and applied index.
     pub digests: BTreeMap<(GroupId, u64), Vec<Sighting>>,
-    /// Who sent appends in which term of which group.
+    /// The node that sent appends, by group and term.
     pub leaders: BTreeMap<(GroupId, u64), NodeId>,
-    /// The machines whose nodes began to lead since somebody looked.
+    /// The machines whose nodes became leaders since the nemesis last took this list.
     pub elected: Vec<Machine>,
-    /// Who votes in each group, as of the last membership that was applied: of one that goes over to another, both sets.
+    /// The voters of each group, from its last applied membership entry. A joint configuration has two sets.
     pub voters: BTreeMap<GroupId, Vec<BTreeSet<NodeId>>>,
-    /// How far each machine's replica was applied when it was last seen.
+    /// The last observed applied index of each replica.
     pub applied: BTreeMap<(GroupId, Machine), u64>,
-    /// The group's leaders as each machine says, now.
+    /// The term and leader ID that each replica last reported.
     pub led: BTreeMap<(GroupId, Machine), (u64, u64)>,
-    /// The version of the policies that were in force in each machine's replica then.
+    /// The last observed policy version of each replica.
     pub policies: BTreeMap<(GroupId, Machine), u64>,
-    /// How many keys each machine's replica had when it was last seen.
+    /// The last observed number of keys of each replica.
     pub keys: BTreeMap<(GroupId, Machine), u64>,
-    /// The machine of each node, and how often its disk had been emptied.
+    /// The disk of each node, identified by its machine and the number of times that machine had been wiped.
     pub homes: BTreeMap<NodeId, (Machine, u64)>,
-    /// What the cluster had agreed on at each epoch, version of the policies and version of commands, and whose node was first seen with it.
+    /// Each control state, by epoch, policy version and command version, with the machine where it was first observed.
     pub agreed: BTreeMap<(Epoch, PolicyVersion, u32), (Machine, Arc<ControlState>)>,
-    /// Of each backup, when it was asked for, and how far it goes.
+    /// For each backup, the time at which it was requested and the last index that it covers in each group.
     pub backups: Vec<(i64, BTreeMap<GroupId, u64>)>,
 }
 
-/// What tells bytes from others, in words. It is found out only where somebody wants the words.
+/// Displays the length and hash of a payload. The hash is computed only if the trace line is actually formatted.
 struct Sum<'a>(&'a [u8]);
 
 impl fmt::Display for Sum<'_> {
@@ -100,7 +100,7 @@ impl fmt::Display for Sum<'_> {
     }
 }
 
-/// Sees. Clones share it.
+/// Records observations and runs the online checkers on them. Clones share the same observations.
 #[derive(Clone)]
 pub struct Tap {
     seen: Arc<Mutex<Seen>>,
@@ -109,17 +109,17 @@ pub struct Tap {
 }
 
 impl Tap {
-    /// Has seen nothing.
+    /// Creates an observer with no observations.
     pub fn new(trace: Trace, fired: Fired) -> Tap {
         Tap { seen: Arc::default(), trace, fired }
     }
 
-    /// What was seen.
+    /// Locks and returns the observations.
     pub fn seen(&self) -> MutexGuard<'_, Seen> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// An append went over the network.
+    /// Records that `machine` sent an append request, and checks that its term has only one leader.
     pub fn append(&self, machine: Machine, group: GroupId, body: &Bytes) {
         let Some((term, node)) = author(body) else { return };
         let found = one_leader::append(&mut self.seen(), group, term, node);
@@ -133,10 +133,10 @@ impl Tap {
         }
     }
 
-    /// A backup was taken that was asked for at that time.
+    /// Records and validates a backup that was requested at time `requested_at`.
     pub fn backup(&self, began: i64, bytes: &[u8]) {
         if let Err(problem) = self.read_backup(began, bytes) {
-            self.trace.wrong("never forgotten", format!("a backup cannot be relied on: {problem}"));
+            self.trace.wrong("never forgotten", format!("a backup is invalid: {problem}"));
         }
     }
 
@@ -157,16 +157,16 @@ impl Tap {
                 self.seen().digests.entry((group.id, group.index.0)).or_default().push(sighting);
             }
         }
-        // A cluster that goes on from it would never bring its policies into force there.
+        // A cluster restored from such a backup could never install its policies on that shard.
         if agreed < in_force {
-            return Err(format!("its policies are {agreed}, and a shard of it has {in_force}"));
+            return Err(format!("the control group has policies {agreed}, but a shard has the newer {in_force}"));
         }
-        self.trace.line(format_args!("a backup was taken: {reach:?}"));
+        self.trace.line(format_args!("a backup was taken, up to the indexes {reach:?}"));
         self.seen().backups.push((began, reach));
         Ok(())
     }
 
-    /// Looks at a node again and again, for as long as it runs.
+    /// Polls `node` until its machine stops.
     pub async fn watch(self, machine: Machine, wipes: u64, node: Arc<Node>) {
         let mut cursors: BTreeMap<GroupId, u64> = BTreeMap::new();
         let mut covered: BTreeMap<GroupId, (u64, u64)> = BTreeMap::new();
@@ -177,7 +177,7 @@ impl Tap {
             let Some(log) = node.log() else { continue };
             let found = members::runs(&mut self.seen(), log.identity().node, machine, wipes);
             self.told("nodes come and go", found);
-            // What has not changed was looked at.
+            // An unchanged control state has already been checked.
             if let Some(state) = Cluster::state(&*node)
                 && known.as_ref().is_none_or(|known| !Arc::ptr_eq(known, &state))
             {
@@ -198,7 +198,8 @@ impl Tap {
                 let whose = |what: String| format!("the log of {group} on machine {machine}: {what}");
                 self.told("bounded", found.map_err(whose));
                 let from = cursors.get(&group).copied().unwrap_or(0);
-                // A log that ends before what was applied is about to go: a snapshot was installed over it, and may contradict it.
+                // Skip a log that ends before the applied index. A snapshot was installed over it, so it is about to be
+                // discarded and may conflict with the snapshot.
                 let is_over = log.marks().last.is_none_or(|last| last.index.0 < applied);
                 if applied < from || is_over {
                     continue;
@@ -233,7 +234,7 @@ impl Tap {
         }
         if purged > before.1 {
             self.fired.count(Fault::LogPurged);
-            self.trace.line(format_args!("{group}: machine {machine} has purged up to {purged}"));
+            self.trace.line(format_args!("{group}: machine {machine} has purged its log up to {purged}"));
         }
     }
 
@@ -264,10 +265,10 @@ impl Tap {
                 match told.map(|entry| decode(group, entry)) {
                     Some(Ok(Dumped::Membership(members))) => {
                         let voters = members.get_joint_config().clone();
-                        self.trace.line(format_args!("{group}: those who vote are now {voters:?}"));
+                        self.trace.line(format_args!("{group}: the voters are now {voters:?}"));
                         self.seen().voters.insert(group, voters);
                     }
-                    Some(Ok(agreed)) => self.trace.line(format_args!("{group}: agreed: {agreed:.200?}")),
+                    Some(Ok(agreed)) => self.trace.line(format_args!("{group}: control command: {agreed:.200?}")),
                     _ => {}
                 }
             }
@@ -286,7 +287,8 @@ mod tests {
 
     use super::*;
 
-    /// What is wrong with a backup of one shard, whose policies are of that version, and of the cluster's.
+    /// Returns the violations for a backup whose only shard has policy version `in_force` and whose control group has
+    /// version `agreed`.
     fn saved(in_force: u64, agreed: u64) -> Vec<String> {
         let set = |version| PolicySet { version: PolicyVersion(version), policies: Vec::new() };
         let mut shard = Shard::new(ShardId(1), quorate_core::Arc::WHOLE);
@@ -305,7 +307,7 @@ mod tests {
         tap.trace.wrongs()
     }
 
-    /// What tells a story from others in which a shard applies one entry, and comes to a state.
+    /// Returns the hash of a trace in which a shard applies one entry and reaches the state `digest`.
     fn story(payload: &'static str, digest: u8) -> Option<u64> {
         let tap = Tap::new(Trace::new(false, true), Fired::default());
         let id = EntryId { term: Term(1), index: Index(1) };
@@ -316,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn stories_are_others_where_entries_or_states_are() {
+    fn trace_hash_depends_on_entries_and_digests() {
         assert!(story("one", 1).is_some());
         assert_eq!(story("one", 1), story("one", 1));
         assert_ne!(story("one", 1), story("two", 1));
@@ -324,8 +326,8 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_whose_policies_are_older_than_its_shards_is_found() {
+    fn backup_with_policies_older_than_a_shards_is_a_violation() {
         assert_eq!(saved(2, 2), [""; 0]);
-        assert!(saved(2, 1)[0].contains("its policies are v1, and a shard of it has v2"));
+        assert!(saved(2, 1)[0].contains("the control group has policies v1, but a shard has the newer v2"));
     }
 }

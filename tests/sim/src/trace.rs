@@ -1,5 +1,7 @@
-//! What happened, line by line: read by people when a seed is looked at, and hashed where two runs of one seed are held against each
-//! other. What nobody wants is not even put into words, which takes a good part of a world's time.
+//! The trace of a run: one line per event, and the invariant violations.
+//!
+//! The lines are printed to debug a seed, and hashed to check that two runs of a seed are identical. If neither is
+//! needed they are not formatted at all, because formatting takes a large share of a run's time.
 
 use std::cell::RefCell;
 use std::hash::{DefaultHasher, Hasher};
@@ -11,11 +13,11 @@ use tokio::runtime::{self, Handle, Runtime};
 use crate::net::Machine;
 
 thread_local! {
-    /// The story into which [`Log`] writes.
+    /// The trace that [`LogWriter`] writes to on this thread.
     static LOGGED: RefCell<Trace> = RefCell::default();
 }
 
-/// The story of one world. Clones write the same one.
+/// The trace of one run. Clones write to the same trace.
 #[derive(Clone, Debug, Default)]
 pub struct Trace(Arc<Mutex<Lines>>);
 
@@ -37,12 +39,12 @@ impl Lines {
     }
 }
 
-/// Takes what nodes and clients log into the story of this thread's world, an event with each write. It does not count for the hash:
-/// some events name the real time.
+/// Copies `tracing` output of nodes and clients into this thread's trace, one event per write. These lines are excluded
+/// from the hash, because some events contain the real time.
 ///
 /// ```
 /// use std::io::Write as _;
-/// use quorate_sim::trace::{Log, Trace};
+/// use quorate_sim::common::trace::{Log, Trace};
 /// let trace = Trace::new(true, false);
 /// trace.take_log();
 /// Log.write_all(b"INFO connected\n").unwrap();
@@ -71,32 +73,33 @@ impl io::Write for Log {
 }
 
 impl Trace {
-    /// A story of which every line is kept for reading, or only the hash; without both, only what is wrong.
+    /// Creates a trace that keeps and hashes its lines if `keep_lines` is set, or only hashes them if `hashed` is set.
+    /// Violations are always recorded.
     pub fn new(kept: bool, hashed: bool) -> Trace {
         Trace(Arc::new(Mutex::new(Lines { kept, hashed: kept || hashed, ..Lines::default() })))
     }
 
-    /// From now on, what this thread writes to [`Log`] goes into this story.
+    /// Directs this thread's writes to [`LogWriter`] into this trace.
     pub fn take_log(&self) {
         LOGGED.set(self.clone());
     }
 
-    /// What is logged on that runtime comes from that machine.
+    /// Attributes the log events of `runtime` to `machine`.
     pub fn runs_on(&self, runtime: &Runtime, machine: Machine) {
         self.lock().machines.push((runtime.handle().id(), machine));
     }
 
-    /// The world's time, in microseconds since it began.
+    /// Returns the simulated time, in microseconds since the start of the run.
     pub fn now(&self) -> i64 {
         self.lock().now
     }
 
-    /// Lets the world's time be that.
+    /// Sets the simulated time.
     pub fn set_now(&self, now: i64) {
         self.lock().now = now;
     }
 
-    /// Something happened.
+    /// Records an event.
     pub fn line(&self, what: fmt::Arguments<'_>) {
         let mut lines = self.lock();
         if !lines.hashed {
@@ -110,26 +113,26 @@ impl Trace {
         }
     }
 
-    /// Something happened that must not.
+    /// Records that the checker named `checker` found an invariant violation.
     pub fn wrong(&self, checker: &str, what: impl fmt::Display) {
-        debug_assert!(crate::check::NAMES.contains(&checker), "{checker} is not among the checkers");
-        self.line(format_args!("WRONG {checker}: {what}"));
+        debug_assert!(NAMES.contains(&checker), "unknown checker name {checker:?}");
+        self.line(format_args!("FAILED {checker}: {what}"));
         let mut lines = self.lock();
         let at = lines.now as f64 / 1e6;
         lines.wrong.push(format!("{checker}: {what} (at {at:.3} s)"));
     }
 
-    /// Everything that must not have happened.
+    /// Returns all violations so far, each prefixed with its checker's name.
     pub fn wrongs(&self) -> Vec<String> {
         self.lock().wrong.clone()
     }
 
-    /// Whether there is any of it.
+    /// Returns whether any violation has been recorded.
     pub fn is_wrong(&self) -> bool {
         !self.lock().wrong.is_empty()
     }
 
-    /// The hash of all lines so far, if there is one.
+    /// Returns the hash of all lines so far, or `None` if hashing is off.
     pub fn hash(&self) -> Option<u64> {
         let lines = self.lock();
         let mut hasher = lines.hasher.clone();
@@ -137,7 +140,7 @@ impl Trace {
         lines.hashed.then(|| hasher.finish())
     }
 
-    /// The lines that were kept.
+    /// Returns the lines so far, which are empty unless the trace keeps them.
     pub fn lines(&self) -> Vec<String> {
         self.lock().lines.clone()
     }

@@ -1,4 +1,4 @@
-//! How clients reach nodes here: the twin of the gRPC streams, on the simulated network.
+//! The client-to-node transport on the simulated network. It stands in for the gRPC streams.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,23 +18,23 @@ use tokio_stream::wrappers::{UnboundedReceiverStream, WatchStream};
 use crate::net::{LaneId, Machine, Net};
 use crate::peers::{Nodes, machine_of};
 
-/// How long a stream may take to open.
+/// The timeout for opening a stream.
 const OPEN: Duration = Duration::from_secs(2);
 
-/// The way from one machine to nodes.
+/// A client's transport to the nodes.
 #[derive(Clone)]
 pub struct SimWire {
     /// The client's machine.
     pub here: Machine,
-    /// The network.
+    /// The simulated network.
     pub net: Net,
-    /// Who is where.
+    /// The running nodes, by machine.
     pub nodes: Nodes,
-    /// Whether the client at this end has died: what it still does reaches nobody.
+    /// Whether the client has died. Nothing that a dead client sends reaches a node.
     pub dead: Arc<AtomicBool>,
 }
 
-/// What listens at one end of a stream; nobody once it broke.
+/// The handle through which deliveries reach the receiving end of a stream. Closing it ends the stream.
 struct Ear<T>(Arc<Mutex<Option<mpsc::UnboundedSender<T>>>>);
 
 impl<T> Clone for Ear<T> {
@@ -51,7 +51,7 @@ impl<T> Ear<T> {
 
     fn tell(&self, what: T) {
         if let Some(sender) = &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
-            // Whoever listened may have gone away; then nobody is told.
+            // If the receiver has been dropped, the message is discarded.
             let _ = sender.send(what);
         }
     }
@@ -62,7 +62,7 @@ impl<T> Ear<T> {
     }
 }
 
-/// What comes back on a connection, which is hung up when nobody listens any more.
+/// The responses on a connection. Dropping the stream closes the connection.
 struct Coming<T> {
     back: LaneId,
     net: Net,
@@ -83,7 +83,7 @@ impl<T> Drop for Coming<T> {
     }
 }
 
-/// A connection to a node, as the client has it.
+/// The client's end of a connection to a node.
 struct Connection<T> {
     to: Machine,
     there: LaneId,
@@ -93,7 +93,7 @@ struct Connection<T> {
 }
 
 impl SimWire {
-    /// The same way, for another client.
+    /// Returns a copy of this transport for a new client, with its own `dead` flag.
     pub fn anew(&self) -> SimWire {
         SimWire { dead: Arc::default(), ..self.clone() }
     }
@@ -104,10 +104,10 @@ impl SimWire {
 
     fn connect<T: Send + 'static>(&self, address: &str) -> Result<Connection<T>, WireError> {
         if self.is_dead() {
-            return Err(WireError::new("who asks is dead"));
+            return Err(WireError::new("the client has died"));
         }
-        let to = machine_of(address).ok_or_else(|| WireError::new("nobody knows where"))?;
-        let (there, back) = self.net.connect(self.here, to).ok_or_else(|| WireError::new("nobody listens there"))?;
+        let to = machine_of(address).ok_or_else(|| WireError::new("unknown address"))?;
+        let (there, back) = self.net.connect(self.here, to).ok_or_else(|| WireError::new("connection refused"))?;
         let (ear, incoming) = Ear::new();
         let broken = ear.clone();
         let deed = move || {
@@ -119,7 +119,7 @@ impl SimWire {
         Ok(Connection { to, there, back, ear, coming })
     }
 
-    /// Has the node begin to answer, and waits until it says that it has.
+    /// Calls `answers` on the node to open the response stream, and waits for the node's confirmation.
     async fn begin<T: Send + 'static, S>(
         &self,
         connection: &Connection<T>,
@@ -143,12 +143,12 @@ impl SimWire {
         match tokio::time::timeout(OPEN, begun).await {
             Ok(Ok(Ok(()))) => Ok(()),
             Ok(Ok(Err(problem))) => Err(WireError::new(problem)),
-            Ok(Err(_)) | Err(_) => Err(WireError::new("it does not answer")),
+            Ok(Err(_)) | Err(_) => Err(WireError::new("the node did not open the stream")),
         }
     }
 }
 
-/// Sends what the node answers, for as long as the connection is there.
+/// Forwards the node's responses to the client until the connection closes.
 async fn forward<T: Send + 'static>(
     net: Net,
     back: LaneId,
@@ -188,8 +188,9 @@ impl Wire for SimWire {
     }
 
     fn report(&self, address: &str, _: v1::FalsePositiveReport) -> BoxFuture<'static, Result<(), ReportError>> {
-        // It has no bearing on any limit, so nobody here reports.
-        let problem = WireError::new(format!("nobody at {address} takes reports"));
+        // False-positive reports affect no limit, so the workload never sends one.
+        let problem =
+            WireError::new(format!("cannot send a report to {address}: the simulator does not support reports"));
         std::future::ready(Err(ReportError::NotReached(problem))).boxed()
     }
 

@@ -1,12 +1,14 @@
-//! A whole cluster and its clients: made, driven through a time of faults, healed, and held to account.
+//! A world is one simulated cluster with its clients. This module runs one world from start to end.
 //!
 //! ```text
-//!  boot ─► cluster is made ─► policies ─► clients ask, faults strike ─► all is healed ─► everything converges ─► checkers
-//!          birth                          crowd        strikes, operator    (or all but one node, at first)
+//!  boot ─► bootstrap ─► apply policies ─► workload and faults ─► heal ─► converge ─► final checks
+//!          bootstrap                      clients, nemesis,      recovery
+//!                                         operator, supervisor
 //! ```
 //!
-//! Time goes in ticks: what has arrived is done, then every machine runs for a tick, one after the other in an order that is
-//! drawn. A message takes at least until the next tick, so that no machine can learn of another's future.
+//! Time advances in ticks. Each tick delivers the messages that are due, then runs every machine for one tick, one at a
+//! time in random order. A message is never delivered before the next tick, so no machine can observe another machine's
+//! future.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -36,45 +38,46 @@ use crate::peers::Nodes;
 use crate::tap::Tap;
 use crate::trace::Trace;
 
-/// Machines that nodes may run on.
+/// The number of machines that can run a node. Their IDs are `0..NODE_MACHINES`.
 pub const MACHINES: usize = 8;
-/// The machine that all clients run on.
+/// The machine that runs all clients.
 pub const CLIENTS: Machine = MACHINES;
-/// Shards of the cluster.
+/// The number of shards in the cluster.
 pub(super) const SHARDS: u32 = 3;
-/// A tick.
+/// The step by which simulated time advances.
 pub(super) const TICK: Duration = Duration::from_millis(8);
-/// How long a cluster may take to be made, and to converge once all is healed.
+/// The time that a cluster gets to bootstrap, or to converge after all faults are healed, in microseconds.
 pub(super) const PATIENCE: i64 = 60_000_000;
-/// How often it is looked whether what is waited for is so: every few ticks, as it may take longer than a tick.
+/// The interval at which `run_until` evaluates its condition, in microseconds. It spans several ticks because
+/// evaluating a condition can cost more than a tick.
 const GLANCE: i64 = 40_000;
 
-/// What is run.
+/// The parameters of one run.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// Everything is drawn from it.
+    /// The seed from which all random choices are derived.
     pub seed: u64,
-    /// Whether the story is kept.
+    /// Whether to keep the lines of the trace.
     pub told: bool,
-    /// Whether only its hash is.
+    /// Whether to hash the trace even if its lines are not kept.
     pub hashed: bool,
-    /// What it is mostly about; drawn where it is not said.
+    /// The theme of the fault schedule. Random if `None`.
     pub theme: Option<Theme>,
-    /// How many nodes the cluster is made of; drawn where it is not said.
+    /// The initial number of nodes. Random if `None`.
     pub nodes: Option<usize>,
-    /// How many clients ask.
+    /// The number of clients. The default if `None`.
     pub clients: Option<usize>,
-    /// How long faults strike.
+    /// The duration of the fault phase. Random if `None`.
     pub lasts: Option<Duration>,
-    /// Only these of them, by their numbers.
+    /// The numbers of the strikes to inject; the others are skipped. All if `None`.
     pub strikes: Option<Vec<u32>>,
-    /// A fault that is planted.
+    /// The planted fault to enable in the product code.
     #[cfg(feature = "planted")]
     pub planted: Option<quorate_core::planted::Planted>,
 }
 
 impl Options {
-    /// That seed, and its story.
+    /// Returns the options that run `seed` and keep its trace.
     pub fn told(seed: u64) -> Options {
         let mut options = Options { seed, ..Options::default() };
         options.told = true;
@@ -82,32 +85,32 @@ impl Options {
     }
 }
 
-/// What came of it.
+/// The result of one run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Outcome {
-    /// The seed.
+    /// The seed of the run.
     pub seed: u64,
-    /// Calls that the cluster has answered with a decision.
+    /// The number of calls that the cluster decided.
     pub decisions: u64,
-    /// How long it was, in the world's time.
+    /// The simulated duration of the run.
     pub lasted: Duration,
-    /// The CPU time that its process took.
+    /// The CPU time that the run's process used.
     pub cpu: Duration,
-    /// What must not have happened.
+    /// The invariant violations and other failures. Empty if the run passed.
     pub wrongs: Vec<String>,
-    /// The hash of the story, if it was asked for.
+    /// The hash of the trace, if the options requested one.
     pub hash: Option<u64>,
-    /// The faults that struck.
+    /// The number of times that each kind of fault occurred.
     pub fired: Fired,
-    /// The numbers of the strikes.
+    /// The numbers of the strikes that were injected.
     pub struck: Vec<u32>,
-    /// The story, if it was kept.
+    /// The lines of the trace, if the options requested them.
     #[serde(skip)]
     pub story: Vec<String>,
 }
 
 impl Outcome {
-    /// Of a seed that came to nothing.
+    /// Returns the result of a run that could not be completed because of `problem`.
     pub fn failed(seed: u64, problem: String) -> Outcome {
         Outcome {
             seed,
@@ -123,13 +126,13 @@ impl Outcome {
     }
 }
 
-/// The world.
+/// One simulated cluster with its clients, network and fault schedule.
 pub struct World {
     pub(super) options: Options,
     pub(super) now: i64,
-    /// What is drawn in the order of the ticks.
+    /// The generator for the order in which machines run within a tick.
     order: SmallRng,
-    /// What is drawn for one strike, and what follows from it.
+    /// The generator for the current strike and its consequences. Each strike reseeds it.
     pub(super) random: SmallRng,
     pub(super) machines: Vec<NodeMachine>,
     pub(super) clients: Runtime,
@@ -137,27 +140,27 @@ pub struct World {
     pub(super) shared: Shared,
     pub(super) history: History,
     pub(super) stop: Arc<AtomicBool>,
-    /// The clients that ask until they are stopped.
+    /// The tasks of the clients, which make calls until `stop` is set.
     pub(super) asking: Vec<JoinHandle<()>>,
     pub(super) plan: Plan,
     actions: BTreeMap<(i64, u64), Action>,
     number: u64,
-    /// Machines that die within this tick, and how far into it.
+    /// The machines that crash during this tick: how far into the tick, and whether they also lose power.
     pub(super) doomed: BTreeMap<Machine, (Duration, bool)>,
-    /// How often the policies were changed; they may have been before the world began.
+    /// The index of the current policy set (see `policies::policies`). It starts at a random value.
     pub(super) policy_changes: usize,
-    /// The strikes that came.
+    /// The numbers of the strikes injected so far.
     pub(super) struck: Vec<u32>,
-    /// Leaders that were elected while they might be ambushed.
+    /// The number of leaders elected while the plan allowed attacks on new leaders.
     pub(super) elections: u32,
-    /// What the operator is about, and when it last asked for it.
+    /// The operator's current task, and the time of its last request for that task.
     pub(super) errand: Option<Errand>,
     pub(super) asked: i64,
-    /// The newest program that there is, as machines have it installed.
+    /// The newest release (control command version), which the operator installs on added and restarted machines.
     pub(super) release: u32,
 }
 
-/// Runs a world from its seed. It is not taken apart afterwards, which would take a while: its process is for it alone, and ends.
+/// Runs one world. The world is leaked, because dropping it is slow and its process exits after this one run.
 pub fn run(options: &Options) -> Outcome {
     quorate_node::raft::runtime::seed_thread(Some(options.seed ^ 0x7a5e_ed00));
     #[cfg(feature = "planted")]
@@ -165,7 +168,7 @@ pub fn run(options: &Options) -> Outcome {
     let mut world = World::new(options);
     let lived = catch_unwind(AssertUnwindSafe(|| world.live()));
     let mut outcome = world.outcome(options.seed);
-    // That is something wrong, too, and has its story and its strikes like anything else.
+    // Report a panic as a failure, so that it gets a trace and can be shrunk like any other.
     if let Err(panic) = lived {
         let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref().copied());
         outcome.wrongs.push(format!("panic: {}", text.unwrap_or_default()));
@@ -227,13 +230,13 @@ impl World {
             self.start(here);
         }
         if !self.make_cluster() {
-            return self.wrong("it comes back", "the cluster could not be made");
+            return self.wrong("it comes back", "cluster bootstrap timed out");
         }
         if !self.apply_policies(0) {
-            return self.wrong("it comes back", "the policies could not be applied");
+            return self.wrong("it comes back", "applying the initial policies timed out");
         }
         self.start_clients(self.options.clients.unwrap_or(CLIENT_COUNT));
-        self.shared.trace.line(format_args!("now faults strike"));
+        self.shared.trace.line(format_args!("fault injection starts"));
         let end = self.now + self.plan.lasts;
         let (mut next, mut number) = (self.now + 500_000, 0);
         let mut pauses = SmallRng::seed_from_u64(self.options.seed);
@@ -257,7 +260,7 @@ impl World {
         check::all(&self.shared.trace, &self.shared.fired, &self.history.ops(), &seen, self.secrets(), self.plan.queue);
     }
 
-    /// Starts the node of a machine.
+    /// Starts the node on machine `here`.
     pub(super) fn start(&mut self, here: Machine) {
         self.machines[here].start(&self.plan);
     }
@@ -281,7 +284,8 @@ impl World {
         self.shared.trace.wrong(checker, what);
     }
 
-    /// What keys are hashed with in this cluster.
+    /// Returns the cluster's hash secrets, shard ranges and policies, or `None` if no running node has the control
+    /// state.
     fn secrets(&self) -> Option<check::Secrets> {
         let state = self.newest()?;
         Some(check::Secrets {
@@ -292,7 +296,7 @@ impl World {
         })
     }
 
-    /// Lets a tick pass.
+    /// Advances the world by one tick.
     pub(super) fn tick(&mut self) {
         while let Some(entry) = self.actions.first_entry().filter(|entry| entry.key().0 <= self.now) {
             let action = entry.remove();
@@ -327,7 +331,7 @@ impl World {
         self.shared.trace.set_now(self.now);
     }
 
-    /// What a machine came to.
+    /// Handles a machine that lost power or whose node exited during this tick, and schedules its restart.
     fn look_after(&mut self, here: Machine) {
         if !self.machines[here].is_up() {
             return;
@@ -350,7 +354,7 @@ impl World {
         }
     }
 
-    /// A node that runs has seen to what is damaged on its disk, or must not run.
+    /// Checks a node that runs on a corrupted disk: fatal damage is a violation, and repaired damage is cleared.
     fn look_for_damage(&mut self, here: Machine) {
         let Some(damage) = &self.machines[here].damage else { return };
         let Some(node) = self.shared.nodes.get(here).filter(|node| node.log().is_some()) else { return };
@@ -361,20 +365,21 @@ impl World {
         }
     }
 
-    /// A node has ended by itself, as it has to where its disk is not good enough, or its cluster does without it.
+    /// Handles a node that exited with the error `why`. An exit is a violation unless a disk fault or the node's
+    /// removal from the cluster explains it.
     fn failed(&mut self, here: Machine, why: &str) {
         let machine = &self.machines[here];
         let is_fatal = machine.damage.as_ref().map(|damage| damage.is_fatal);
         let finds_no_room = why.contains("no space left on the disk") && !machine.has_begun();
-        // Those that have it may have been away.
+        // The nodes that have the snapshot may have been unreachable.
         let lacks_snapshot = is_fatal == Some(false) && why.contains("none could be fetched");
         let of_disks = [
             ("the sync failed (injected)", Fault::DiskFailed),
             ("the disk cannot read this (injected)", Fault::ReadFailed),
-            // It does not tell what the disk has said.
+            // This message does not include the disk's own error.
             ("the snapshot could not be read", Fault::ReadFailed),
         ];
-        // Whoever starts it again does not look why it ended.
+        // Like a service manager, restart the node after a delay that does not depend on the cause.
         let again = self.random.random_range(200_000..2_000_000);
         if let Some((_, fault)) = of_disks.into_iter().find(|(says, _)| why.contains(*says)) {
             self.shared.fired.count(fault);
@@ -385,18 +390,19 @@ impl World {
             self.shared.fired.count(Fault::RotFound);
             self.machines[here].duty = Duty::Lost;
         } else if !self.may_end(here, why) {
-            return self.shared.trace.wrong("it comes back", format!("machine {here}: {why}"));
+            return self.shared.trace.wrong("it comes back", format!("unexpected exit on machine {here}: {why}"));
         }
-        self.shared.trace.line(format_args!("the node of machine {here} has ended: {why}"));
+        self.shared.trace.line(format_args!("the node on machine {here} exited: {why}"));
         self.machines[here].stop(false);
     }
 
+    /// Schedules `action` to run `after` microseconds from now.
     pub(super) fn later(&mut self, after: i64, action: Action) {
         self.number += 1;
         self.actions.insert((self.now + after, self.number), action);
     }
 
-    /// Ticks until something is so; whether it became so in time.
+    /// Ticks until `condition` holds, for at most `timeout` microseconds. Returns whether it holds.
     pub(super) fn until(&mut self, patience: i64, so: impl Fn(&World) -> bool) -> bool {
         let end = self.now + patience;
         while self.now < end {
@@ -408,9 +414,9 @@ impl World {
         so(self)
     }
 
-    /// From now on nothing goes wrong any more.
+    /// Ends all faults, cancels the scheduled ones, and restarts the nodes that are down.
     fn heal(&mut self) {
-        self.shared.trace.line(format_args!("all is healed"));
+        self.shared.trace.line(format_args!("all faults are healed"));
         self.actions.clear();
         self.doomed.clear();
         self.shared.net.heal_all();
@@ -426,7 +432,8 @@ impl World {
         }
     }
 
-    /// A majority has to do: as often as not one node stays away, until the others have changed the policies and served a client.
+    /// Checks that a majority is enough. In half of the runs that can spare a node, keeps one node down until the
+    /// others have changed the policies and served a new client.
     fn do_without_one(&mut self) {
         self.random = SmallRng::seed_from_u64(self.options.seed);
         let Some(state) = self.newest().filter(|state| self.random.random() && self.can_lose_one(state)) else {
@@ -435,20 +442,20 @@ impl World {
         let members: Vec<Machine> = self.members(&state).into_iter().map(|(here, _)| here).collect();
         let Some([away, asker]) = members.sample_array(&mut self.random) else { return };
         self.shared.fired.count(Fault::NodeStayedAway);
-        self.shared.trace.line(format_args!("machine {away} stays away"));
+        self.shared.trace.line(format_args!("machine {away} is kept down"));
         self.machines[away].stop(false);
         self.policy_changes += 1;
         if !self.apply_policies(asker) {
-            self.wrong("it comes back", &format!("no policies come into force without machine {away}"));
+            self.wrong("it comes back", &format!("a policy change timed out while machine {away} was down"));
         } else if !self.serve_one_among_others() {
-            self.wrong("it comes back", &format!("a client gets no answers without machine {away}"));
+            self.wrong("it comes back", &format!("a new client was not served while machine {away} was down"));
         }
         self.act(Action::Start(away));
     }
 
-    /// Everybody is served, and all replicas are the same.
+    /// Checks that every client is served and all replicas converge.
     fn converge(&mut self) {
-        // Clients that lived through the faults ask a little longer, and then once more each.
+        // The clients that ran during the faults continue for one second, then make their final calls.
         let end = self.now + 1_000_000;
         while self.now < end {
             self.tick();
@@ -459,12 +466,12 @@ impl World {
             world.asking.iter().all(JoinHandle::is_finished) && world.history.ops().iter().all(answered)
         };
         if !self.until(PATIENCE, done) {
-            self.wrong("it comes back", "a call has no answer long after its deadline");
+            self.wrong("it comes back", "a call is still pending long after its deadline");
         }
         if !self.serve_another() {
-            return self.wrong("it comes back", "a client gets no answers although all is healed");
+            return self.wrong("it comes back", "a new client was not served after all faults were healed");
         }
-        // What was applied a moment ago has been seen by then.
+        // Wait 500 ms after the last response, so that the observers have seen every applied entry.
         let quiet = |world: &World| {
             let since = world.now - 500_000;
             world.history.ops().iter().all(|op| op.answered.is_none_or(|at| at < since))
@@ -475,13 +482,13 @@ impl World {
         }
     }
 
-    /// What is not yet as it should be when nothing goes wrong any more.
+    /// Describes what has not converged yet, or returns `None` if everything has.
     fn unsettled(&self) -> Option<String> {
         let state = self.newest();
         if let Some(errand) = &self.errand {
             let nodes = state.iter().flat_map(|state| state.nodes.values());
             let nodes: Vec<_> = nodes.map(|node| (node.id, node.standing)).collect();
-            return Some(format!("the operator is still about this: {errand:?}; {nodes:?}"));
+            return Some(format!("the operator's task is unfinished: {errand:?}; nodes: {nodes:?}"));
         }
         if let Some(behind) = self.is_behind() {
             return Some(behind);
@@ -499,14 +506,14 @@ mod tests {
     use super::*;
     use crate::rot::Damage;
 
-    /// Whether the first machine's node may end for that reason.
+    /// Returns whether the simulator accepts `why` as a reason for the node on machine 0 to exit.
     fn may_fail(world: &mut World, why: &str) -> bool {
         let before = world.shared.trace.wrongs().len();
         world.failed(0, why);
         world.shared.trace.wrongs().len() == before
     }
 
-    /// Has something done to a world of one node, which is yet to be started. As it is with worlds that are run, nobody takes it apart.
+    /// Calls `test` with a one-node world that has not started. The world is then leaked, as in a real run.
     fn with_world(look: impl FnOnce(&mut World)) {
         quorate_node::raft::runtime::seed_thread(Some(1));
         let mut world = World::new(&Options { seed: 1, nodes: Some(1), ..Options::default() });
@@ -516,33 +523,36 @@ mod tests {
         quorate_node::raft::runtime::seed_thread(None);
     }
 
-    /// Makes a cluster of the node.
+    /// Starts the node and bootstraps a one-node cluster.
     fn make_cluster(world: &mut World) {
         world.start(0);
         assert!(world.make_cluster());
     }
 
     #[test]
-    fn a_node_ends_for_few_reasons() {
+    fn node_may_exit_only_for_expected_reasons() {
         with_world(|world| {
             let full = "writing a record: no space left on the disk (injected)";
-            assert!(may_fail(world, full), "it belongs to no cluster yet");
+            assert!(may_fail(world, full), "a node outside a cluster may exit on a full disk");
             make_cluster(world);
-            assert!(!may_fail(world, full), "it has to wait for room");
+            assert!(!may_fail(world, full), "a member must wait for free space");
             assert!(may_fail(world, "writing a record: the sync failed (injected)"));
             assert!(may_fail(world, "reading a segment: the disk cannot read this (injected)"));
 
             let (lost, strange) = ("its snapshot is lost, and none could be fetched", "it panicked");
             assert!(!may_fail(world, lost) && !may_fail(world, strange));
             world.machines[0].damage = Some(Damage { files: Vec::new(), is_fatal: false });
-            assert!(may_fail(world, lost) && !may_fail(world, strange), "another's snapshot makes it good");
+            assert!(
+                may_fail(world, lost) && !may_fail(world, strange),
+                "repairable damage only excuses a failed snapshot fetch"
+            );
             world.machines[0].damage = Some(Damage { files: Vec::new(), is_fatal: true });
             assert!(may_fail(world, strange));
         });
     }
 
     #[test]
-    fn no_disk_fails_once_all_is_healed() {
+    fn heal_cancels_pending_disk_faults() {
         with_world(|world| {
             make_cluster(world);
             let machine = &mut world.machines[0];
@@ -552,12 +562,12 @@ mod tests {
             world.heal();
             let boots = world.machines[0].boots();
             assert!(world.apply_policies(0));
-            assert_eq!(world.machines[0].boots(), boots, "it wrote without a failure");
+            assert_eq!(world.machines[0].boots(), boots, "the node must not have restarted");
         });
     }
 
     #[test]
-    fn a_node_brings_an_older_control_store_forward() {
+    fn node_catches_up_after_control_store_rollback() {
         with_world(|world| {
             make_cluster(world);
             assert!(world.apply_policies(0));
@@ -574,34 +584,34 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_holds_though_nobody_is_up_who_gave_it() {
+    fn rejected_join_is_excused_even_if_no_member_is_up() {
         with_world(|world| {
             make_cluster(world);
             assert!(world.until(PATIENCE, |world| !world.shared.tap.seen().agreed.is_empty()));
             world.machines[0].stop(true);
             assert!(world.newest().is_none());
             let refused = "n1:7600 is n1's address, and the node there has an empty data directory";
-            assert!(!world.may_end(0, refused), "no disk was lost");
+            assert!(!world.may_end(0, refused), "the exit is unexpected while no node is being replaced");
             world.errand = Some(Errand::Replace(quorate_core::NodeId(1), 0));
             assert!(world.may_end(0, refused));
-            assert!(!world.may_end(0, "it panicked"), "nothing else is excused by that");
+            assert!(!world.may_end(0, "it panicked"), "a replacement excuses no other error");
         });
     }
 
     #[test]
-    fn a_machine_that_is_paused_as_it_starts_has_a_right_clock_all_the_same() {
+    fn machine_paused_at_startup_has_correct_wall_clock() {
         with_world(|world| {
             world.start(0);
             world.machines[0].sleep();
             (0..500).for_each(|_| world.tick());
             world.machines[0].wake();
             assert!(world.until(PATIENCE, |world| world.shared.nodes.get(0).is_some()));
-            // In no cluster yet, it says what its own wall clock does.
+            // Outside a cluster, a node reports its own wall clock.
             let (node, told) = (world.shared.nodes.get(0).unwrap(), Arc::new(AtomicI64::new(0)));
             let says = Arc::clone(&told);
             world.machines[0].take_in(Box::new(move || says.store(node.now().0, Ordering::Relaxed)));
             let off = told.load(Ordering::Relaxed) - crate::clock::EPOCH - world.now;
-            assert!(off.abs() < 10_000, "it is {off} us off");
+            assert!(off.abs() < 10_000, "the clock is off by {off} us");
         });
     }
 }

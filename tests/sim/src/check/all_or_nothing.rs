@@ -1,8 +1,8 @@
-//! *All or nothing*: what a check of several shards was charged on some of them, and is told as denied and not charged, was refunded.
-//! Where a leaky bucket would have given a place, it was only looked at.
+//! Checker `all or nothing`: if a multi-shard check is denied and reports a limit as not charged, any charge to that
+//! limit was refunded. A leaky bucket in such a check is only peeked at, so it loses no queue slot.
 //!
-//! A client that dies in between may leave it charged. One that lives to tell has given it back, or says that it is still
-//! charged.
+//! A client that dies during the check may leave a charge behind. A client that returns a decision has either refunded
+//! the charge or reports the limit as still charged.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use super::{Found, Secrets};
 use crate::history::{Call, Op, Verdict, is_of_shard};
 use crate::load::{LEAKY, OPEN, SHADOW, SHARED};
 
-/// Looks the refund of each such charge up.
+/// Checks that the log has a refund for each charge of a denied check that is reported as not charged.
 pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>, secrets: &Secrets) -> Found {
     let corrections: BTreeMap<_, _> = replays.iter().map(|(shard, replay)| (*shard, replay.corrections())).collect();
     for (number, op) in ops.iter().enumerate() {
@@ -21,10 +21,10 @@ pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>, secrets: &Secrets)
         if verdict.allowed || verdict.remembered {
             continue;
         }
-        // What a client charged to its own share is in no log.
+        // Charges to a client's local share are not in any log.
         for told in verdict.limits.iter().filter(|told| is_of_shard(&told.receipt)) {
             let Some(asked) = asked.iter().find(|asked| *asked.policy == *told.of.0 && asked.key == told.of.1) else {
-                return Err(format!("call {number} was told of a limit that it did not ask: {told:?}"));
+                return Err(format!("call {number} returned a result for a limit that it did not request: {told:?}"));
             };
             let denied_here =
                 verdict.limits.iter().any(|limit| limit.receipt == told.receipt && !limit.allowed && !limit.shadow);
@@ -34,9 +34,7 @@ pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>, secrets: &Secrets)
                 continue;
             }
             if asked.policy == LEAKY && is_denied_before_places(&op.call, verdict) {
-                return Err(format!(
-                    "call {number} was denied, and took a place of {asked:?} all the same: {verdict:?}"
-                ));
+                return Err(format!("call {number} was denied, but still took a queue slot of {asked:?}: {verdict:?}"));
             }
             if told.charged {
                 continue;
@@ -45,7 +43,7 @@ pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>, secrets: &Secrets)
             let refunds = corrections.get(&told.receipt.shard).and_then(|all| all.get(&(place, policy, key)));
             if refunds.is_none() {
                 return Err(format!(
-                    "call {number} was denied, and its charge of {asked:?} was never given back: {verdict:?}"
+                    "call {number} was denied, but its charge of {asked:?} was never refunded: {verdict:?}"
                 ));
             }
         }
@@ -53,8 +51,9 @@ pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>, secrets: &Secrets)
     Ok(())
 }
 
-/// Whether a limit has denied that has to be heard before a place is taken. What a client may decide by itself is not waited for so long, and
-/// of several leaky buckets one is the first.
+/// Returns whether the check was denied by a limit that the client must wait for before it charges the leaky bucket.
+/// The client does not wait that long for limits that have a fallback. Checks with several leaky buckets are exempt,
+/// because one of the buckets has to be charged first.
 fn is_denied_before_places(call: &Call, verdict: &Verdict) -> bool {
     call.asked().iter().filter(|one| one.policy == LEAKY).count() == 1
         && verdict.limits.iter().any(|told| !told.allowed && ![OPEN, SHARED, SHADOW].contains(&&*told.of.0))

@@ -1,10 +1,11 @@
-//! *Never over*, where the cluster could not be asked in time: a client then grants by itself what the policies want granted, and on its
-//! share of a limit no more than that. Nobody is refused whom they want let through. What the shards that were heard have said counts as
-//! it always does, and is held against the law by the other checkers.
+//! Checker `alone`: a client that cannot reach the cluster in time decides as each policy's `on_unavailable` says. It
+//! grants no more than its local share, and never fails a call whose policies all have a fallback. Results from the
+//! shards that did respond count as usual, and the other checkers compare them with the reference model.
 //!
-//! Of a share, the law is told only what is sure to be charged still. What a caller has given back, went away from, or was denied by another
-//! limit is left out, as nobody sees when that took effect: so it may grant what the client denies, and never the other way round. And where
-//! the share changes it begins anew: what becomes of it then is for `crates/client/tests/share.rs`.
+//! The model of a local share gets only the charges that certainly still stand. Charges that were refunded, canceled,
+//! or undone by another limit's denial are left out, because the time at which that took effect is not observable. So
+//! the model may grant what the client denies, but never the reverse. The model restarts when the share changes;
+//! `crates/client/tests/it/share.rs` tests that transition.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -16,54 +17,54 @@ use super::Found;
 use crate::history::{Asked, Call, LOCAL, Op, Outcome, Told, Verdict};
 use crate::load::{self, OPEN, SHADOW, SHARED};
 
-/// Looks at every call that the cluster has not answered, or not all of it.
+/// Checks every call that the cluster did not decide, or decided only in part.
 pub fn check(ops: &[Op]) -> Found {
     for (number, op) in ops.iter().enumerate() {
         let found = match &op.outcome {
             Outcome::Alone(by, verdict) => is_wanted(&op.call, *by, verdict),
             Outcome::Failed { kind, .. } if kind.is_unavailable() && is_let_through(&op.call) => {
-                Err("its policies want it decided all the same")
+                Err("the call failed although all its policies have a fallback")
             }
             _ => Ok(()),
         };
-        found.map_err(|what| format!("call {number}, {:?}: {what}; it came to {:?}", op.call, op.outcome))?;
+        found.map_err(|what| format!("call {number}, {:?}: {what}; outcome: {:?}", op.call, op.outcome))?;
     }
     shares(ops)
 }
 
-/// Whether all that a call asks can be decided without the cluster.
+/// Returns whether every policy of the call has a fallback, so that the client can decide without the cluster.
 fn is_let_through(call: &Call) -> bool {
     let asks = matches!(call, Call::Check(_) | Call::Peek(_) | Call::Reserve(_) | Call::Acquire(_));
     asks && call.asked().iter().all(|one| [OPEN, SHARED].contains(&one.policy))
 }
 
-/// Whether the policies want that from a client by itself.
+/// Checks that a fallback decision is one that the call's policies allow.
 fn is_wanted(call: &Call, by: DecidedBy, verdict: &Verdict) -> Result<(), &'static str> {
     let is_told = |one: &Asked| verdict.limits.iter().any(|told| *told.of.0 == *one.policy && told.of.1 == one.key);
-    // The one that mostly watches denies nobody then.
+    // The fallback never denies for the shadow policy, so that policy needs no result.
     if !call.asked().iter().all(|one| [OPEN, SHADOW].contains(&one.policy) || is_told(one)) {
-        return Err("a policy was not heard that lets nobody through by itself");
+        return Err("the client decided without a result for a policy that fails closed");
     }
     let mut own = verdict.limits.iter().filter(|told| told.receipt.shard == LOCAL).peekable();
     let who = if own.peek().is_some() { DecidedBy::Local } else { DecidedBy::FailOpen };
     if by != who {
-        return Err("it does not say who decided");
+        return Err("`decided_by` does not match the results");
     }
     if own.any(|told| *told.of.0 != *SHARED) {
-        return Err("a client has no share of that policy");
+        return Err("the client used a local share of a policy that has no share");
     }
     if verdict.allowed && verdict.limits.iter().any(|told| !told.allowed && !told.shadow) {
-        return Err("it was granted although a limit denies it");
+        return Err("the check was granted although a limit denies it");
     }
     Ok(())
 }
 
-/// Which table of a client decided, and where in the order of all that it did.
+/// Identifies a local decision: the term identifies the client's local table, and the position orders its decisions.
 fn place(receipt: &Receipt) -> (Term, Position) {
     (receipt.term, receipt.position())
 }
 
-/// Holds what clients granted on their shares against the law, each client by itself.
+/// Checks each client's grants from its local share against the reference model.
 fn shares(ops: &[Op]) -> Found {
     let given_back: HashSet<_> = ops.iter().flat_map(|op| op.call.corrects()).map(place).collect();
     let mut all: Vec<(usize, &Op, &Verdict, &Told)> = Vec::new();
@@ -76,7 +77,9 @@ fn shares(ops: &[Op]) -> Found {
     let mut tables: BTreeMap<Term, (u64, BTreeMap<&str, Limiter>)> = BTreeMap::new();
     for (number, op, verdict, told) in all {
         let wrong = |what: &str| Err(format!("call {number}, {:?}: {what}: {verdict:?}", op.call));
-        let Some(share) = load::share(told.limit) else { return wrong("that is no client's share") };
+        let Some(share) = load::share(told.limit) else {
+            return wrong("the reported limit matches no share of the policy");
+        };
         let asked = op.call.asked().iter().find(|one| one.policy == SHARED && one.key == told.of.1);
         let (now, cost) = (Time::from(told.receipt.stamp.0), asked.map_or(0, |one| one.cost));
         let (limit, keys) = tables.entry(told.receipt.term).or_default();
@@ -86,7 +89,7 @@ fn shares(ops: &[Op]) -> Found {
         let law = keys.entry(&told.of.1).or_insert_with(|| Limiter::new(Rule::from(&share)));
         law.pass(now);
         if told.allowed && !law.grants(cost, None) {
-            return wrong("that is more than the client's share");
+            return wrong("the client granted more than its share");
         }
         let is_charged = told.allowed && verdict.allowed && !matches!(op.call, Call::Peek(_));
         if is_charged && !given_back.contains(&place(&told.receipt)) {
@@ -108,7 +111,7 @@ mod tests {
         policies.iter().map(|policy| Asked { policy, key: "alice".to_owned(), cost: 3 }).collect()
     }
 
-    /// What a limit said, of a shard or of a client itself.
+    /// Returns a limit result with `receipt`, which may be a shard's or a local one.
     fn told(policy: &str, allowed: bool, receipt: Receipt) -> Told {
         Told {
             of: (policy.into(), "alice".to_owned()),
@@ -137,13 +140,13 @@ mod tests {
         Op { client: 0, asked: 0, answered: Some(1), call, tag: None, outcome: Outcome::Alone(by, verdict) }
     }
 
-    /// The client's own decision of that number, at that time.
+    /// Returns the receipt of the client's local decision number `index`, made at time `at`.
     fn own(index: u64, at: i64) -> Receipt {
         Receipt { shard: LOCAL, term: Term(7), index: Index(index), place: 0, stamp: Stamp(at) }
     }
 
     #[test]
-    fn a_client_decides_by_itself_what_its_policies_want() {
+    fn fallback_decisions_must_follow_policies() {
         let alone =
             |policies: &[&'static str], by, limits| check(&[op(Call::Check(asked(policies)), by, true, limits)]);
         let shard = Receipt { shard: quorate_core::ShardId(1), ..Receipt::default() };
@@ -155,14 +158,14 @@ mod tests {
             let found = alone(policies, by, limits).unwrap_err();
             assert!(found.contains(what), "{found}");
         };
-        found(&["log"], DecidedBy::FailOpen, vec![], "lets nobody through");
-        found(&[OPEN], DecidedBy::Local, vec![], "who decided");
+        found(&["log"], DecidedBy::FailOpen, vec![], "fails closed");
+        found(&[OPEN], DecidedBy::Local, vec![], "`decided_by` does not match");
         found(&["log"], DecidedBy::Local, vec![told("log", true, own(1, 0))], "no share");
         found(&[OPEN, "log"], DecidedBy::FailOpen, vec![told("log", false, shard)], "although a limit denies it");
     }
 
     #[test]
-    fn who_is_to_be_let_through_is_not_refused() {
+    fn call_with_only_fallback_policies_must_not_fail() {
         let refused = |policies: &[&'static str]| {
             let mut op = op(Call::Check(asked(policies)), DecidedBy::FailOpen, true, Vec::new());
             let kind = quorate_client::ErrorKind::Deadline;
@@ -170,19 +173,19 @@ mod tests {
             check(&[op])
         };
         assert_eq!(refused(&[OPEN, "log"]), Ok(()));
-        assert!(refused(&[OPEN, SHARED]).unwrap_err().contains("decided all the same"));
+        assert!(refused(&[OPEN, SHARED]).unwrap_err().contains("all its policies have a fallback"));
     }
 
     #[test]
-    fn a_client_grants_no_more_than_its_share() {
-        // Of the share of 4, 3 are asked; 2 come back in a second.
+    fn client_grants_no_more_than_its_share() {
+        // The share holds 4 units and refills 2 per second. Each check costs 3.
         let granted = |index, at| {
             let limits = vec![told(SHARED, true, own(index, at))];
             op(Call::Check(asked(&[SHARED])), DecidedBy::Local, true, limits)
         };
-        // They are told in another order than they were decided in.
+        // The history lists the calls in a different order than the client decided them.
         assert_eq!(check(&[granted(2, SECOND), granted(1, 0)]), Ok(()));
-        assert!(check(&[granted(2, SECOND - 1), granted(1, 0)]).unwrap_err().contains("more than the client's share"));
+        assert!(check(&[granted(2, SECOND - 1), granted(1, 0)]).unwrap_err().contains("granted more than its share"));
         let given_back = Call::Refund(asked(&[SHARED]), vec![own(1, 0)]);
         let refund = Op { call: given_back, outcome: Outcome::Undone(1), ..granted(3, 0) };
         assert_eq!(check(&[granted(1, 0), granted(2, 1), refund]), Ok(()));

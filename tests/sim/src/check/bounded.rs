@@ -1,10 +1,12 @@
-//! *Bounded*: a log does not grow for ever. What a snapshot covers is taken away once two more have followed it; one is not always
-//! enough, as a leader that is about to send something of it leaves it there, and has forgotten it when another leads. And another
-//! snapshot follows before there is much more in the log than there would be in it.
+//! Checker `bounded`: logs, key tables and queues stay within their limits.
 //!
-//! Nor does a shard hold more than it may, however many keys are asked about; and where there is room, nobody is refused for want of it, and
-//! no key is thrown out. What waits for a shard is bounded as well: a batch is all that waited at one moment, so none is longer
-//! than the queue.
+//! - The entries that a snapshot covers are purged once two more snapshots have followed it. One is not always enough:
+//!   a leader defers the purge of entries that it is about to send, and forgets that purge if it loses leadership.
+//! - A new snapshot is taken before the log grows much larger than that snapshot would be.
+//! - A shard never exceeds its bounds, however many keys the clients use. While it has free capacity, it neither
+//!   rejects nor evicts a key.
+//! - No batch is longer than the shard's queue, because a batch consists of the commands that were waiting at one
+//!   moment.
 
 use std::collections::BTreeMap;
 
@@ -16,23 +18,24 @@ use super::whole::Whole;
 use super::{Found, Logs};
 use crate::history::{Op, Outcome};
 
-/// How often a replica is looked at before what should be gone has to be: some ten seconds.
+/// The number of polls, about ten seconds, within which an overdue purge or snapshot must happen.
 const LOOKS: u64 = 200;
-/// What follows sooner is no other snapshot: the node may not have looked at the log in between.
+/// The minimum number of polls between two snapshots that count separately. The node may not have checked its log
+/// between snapshots that are closer together.
 const APART: u64 = 60;
 
-/// What was seen of one replica's log since its node was started.
+/// Checks that one replica purges its log after snapshots. Covers one boot of its node.
 #[derive(Debug, Default)]
 pub struct Shortened {
     looks: u64,
-    /// How far each snapshot goes, and when it was first seen.
+    /// The last index of each snapshot, and the poll in which the snapshot was first observed.
     snapshots: Vec<(u64, u64)>,
-    /// That it does not get shorter is said once.
+    /// Whether the violation has been reported. It is reported only once.
     told: bool,
 }
 
 impl Shortened {
-    /// Its newest snapshot goes up to there, and so much of its log is gone.
+    /// Records one poll: the last index of the newest snapshot, and the last purged index.
     pub fn look(&mut self, snapshot: u64, purged: u64) -> Found {
         self.looks += 1;
         let (newest, since) = self.snapshots.last().copied().unwrap_or_default();
@@ -42,40 +45,42 @@ impl Shortened {
         let followed = self.snapshots.windows(3).filter(|three| three[2].1 + LOOKS < self.looks);
         match followed.map(|three| three[0].0).next_back() {
             Some(index) if purged < index && !std::mem::replace(&mut self.told, true) => Err(format!(
-                "it holds what follows {purged}, and a snapshot has long gone up to {index}, and two further"
+                "entries are purged only up to {purged}, although the snapshot at {index} was followed by two more long ago"
             )),
             _ => Ok(()),
         }
     }
 }
 
-/// Bytes that a log may have beside its state's: here a snapshot is taken after some 100 KiB.
+/// The number of bytes by which a log may outgrow the shard's state. Simulated nodes take a snapshot after about 100
+/// KiB.
 const ROOM: u64 = 192 << 10;
-/// What an entry counts besides its own bytes, as memory holds where it stands: so small ones are bounded as well.
+/// The bytes counted per entry on top of its size, for its in-memory index. This also bounds logs of small entries.
 const ENTRY: u64 = 1 << 10;
-/// The most that a key takes of a snapshot, and a session.
+/// Upper bounds on the snapshot bytes per key and per session.
 const KEY: u64 = 64;
 const SESSION: u64 = 1 << 10;
-/// More entries than a replica that keeps up has yet to apply.
+/// An upper bound on the unapplied entries of a replica that is keeping up.
 const UNDER_WAY: u64 = 32;
 
-/// What was seen of one replica's log growing since its node was started.
+/// Checks that one replica takes a snapshot when its log has grown large. Covers one boot of its node.
 #[derive(Debug, Default)]
 pub struct Grown {
-    /// How far the newest snapshot goes, and the least that the log was since it was taken.
+    /// The last index of the newest snapshot, and the smallest log size observed since that snapshot.
     since: Option<(u64, u64)>,
-    /// For how many looks it has had too many.
+    /// The number of polls for which the log has been too large.
     long: u64,
 }
 
 impl Grown {
-    /// The replica says that of itself, and its log has so many entries. No disk is full or slow for as long as a snapshot is waited for here.
+    /// Records one poll: the replica's status and the number of entries in its log. No injected full or slow disk lasts
+    /// as long as this check waits for a snapshot.
     pub fn look(&mut self, replica: &ReplicaStatus, entries: u64) -> Found {
         let (snapshot, size) = (replica.snapshot_index, replica.log_bytes + ENTRY * entries);
         let least = self.since.filter(|(before, _)| *before == snapshot).map_or(size, |(_, least)| least.min(size));
         self.since = Some((snapshot, least));
         let is_long = size - least > ROOM + KEY * replica.keys + SESSION * replica.sessions;
-        // No snapshot can cover what is not known to be committed: its time runs from when that is.
+        // A snapshot can cover only committed entries, so the deadline does not run while many entries are unapplied.
         if is_long && replica.last_index > replica.applied_index + UNDER_WAY {
             return Ok(());
         }
@@ -84,28 +89,28 @@ impl Grown {
             return Ok(());
         }
         Err(format!(
-            "it has grown by {} bytes, each entry counted as {ENTRY} more, since the snapshot up to {snapshot}, and no other is taken of {} keys",
+            "grew by {} bytes (counting {ENTRY} extra per entry) since the snapshot at {snapshot}, but no new snapshot of its {} keys was taken",
             size - least,
             replica.keys
         ))
     }
 }
 
-/// Bytes that a check may add to sliding logs when there is hardly any room left for them: far more than it does.
+/// A generous bound on the bytes by which one check may push the sliding logs over their memory budget.
 const LAST_LOGGED: u64 = 1 << 10;
 
-/// Whether a shard holds no more than it may.
+/// Checks that the shard's usage is within its bounds.
 pub fn holds(shard: &Shard) -> Found {
     let (usage, bounds) = (shard.usage(), shard.bounds());
     let is_within = usage.keys + usage.resets <= bounds.keys
         && usage.log_bytes <= bounds.log_bytes + LAST_LOGGED
         && usage.sessions <= bounds.sessions
         && usage.session_bytes <= bounds.session_bytes;
-    if is_within { Ok(()) } else { Err(format!("it holds {usage:?}, and may hold {bounds:?}")) }
+    if is_within { Ok(()) } else { Err(format!("the shard's usage {usage:?} exceeds its bounds {bounds:?}")) }
 }
 
-/// Whether a shard has room for all that an entry may add: then it refuses nobody for want of any, and throws no key out. False rather too
-/// often.
+/// Returns whether the shard certainly has capacity for everything that `batch` can add, so that it must neither reject
+/// nor evict a key. Returns false if in doubt.
 pub fn fits(shard: &Shard, batch: &Batch) -> bool {
     let grows_log = |limit: &Limit| {
         let policy = shard.policies().get(limit.policy);
@@ -118,29 +123,29 @@ pub fn fits(shard: &Shard, batch: &Batch) -> bool {
             Command::Check(check) if !check.limits.iter().any(grows_log) => keys += check.limits.len() as u64,
             Command::Tick | Command::Refund { .. } | Command::Reset { .. } => {}
             Command::OpenSession | Command::OpenNextSession | Command::CloseSession(_) => {}
-            // It may add to logs, or change what there is room for.
+            // Other commands may grow sliding logs or change the bounds.
             _ => return false,
         }
     }
     keys <= shard.bounds().keys
 }
 
-/// Looks at what all shards held, and at who was told that there is no room.
+/// Checks that every shard stayed within its bounds, and that callers got `TableFull` only if some table was full.
 pub fn check(ops: &[Op], wholes: &BTreeMap<ShardId, Whole>) -> Found {
     wholes.values().try_for_each(|whole| whole.within.clone())?;
     let is_refused = |op: &&Op| matches!(op.outcome, Outcome::Failed { kind: ErrorKind::TableFull, .. });
     match ops.iter().find(is_refused).filter(|_| wholes.values().all(|whole| whole.refused() == 0)) {
-        Some(op) => Err(format!("no table was ever full, and {:?} came to {:?}", op.call, op.outcome)),
+        Some(op) => Err(format!("no table was ever full, but {:?} returned {:?}", op.call, op.outcome)),
         None => Ok(()),
     }
 }
 
-/// Looks how much had waited for each entry.
+/// Checks that no log entry has more commands than the queue's capacity.
 pub fn queues(logs: &Logs, most: usize) -> Found {
     for (shard, log) in logs {
         let mut sizes = log.iter().filter_map(|(index, entry)| Some((index, entry.batch.as_ref()?.commands())));
         if let Some((index, waited)) = sizes.find(|(_, waited)| *waited > most) {
-            return Err(format!("{waited} commands waited for entry {index} of {shard}, and {most} may"));
+            return Err(format!("entry {index} of {shard} has {waited} commands, but the queue's capacity is {most}"));
         }
     }
     Ok(())
@@ -155,22 +160,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_that_no_snapshot_follows_is_found() {
+    fn log_growth_without_snapshot_is_a_violation() {
         let mut log = Grown::default();
         let mut look = |snapshot_index, log_bytes, keys| {
             log.look(&ReplicaStatus { snapshot_index, log_bytes, keys, ..ReplicaStatus::default() }, 0)
         };
         assert_eq!(look(0, 0, 0), Ok(()));
-        assert!((0..1_000).all(|_| look(0, 1_000_000, 20_000).is_ok()), "its state is as large");
+        assert!((0..1_000).all(|_| look(0, 1_000_000, 20_000).is_ok()), "a log may be as large as the state");
         assert!((1..LOOKS).all(|_| look(0, 1_000_000, 100).is_ok()));
-        assert_eq!(look(7, 1_000_000, 100), Ok(()), "there is another");
+        assert_eq!(look(7, 1_000_000, 100), Ok(()), "a new snapshot restarts the deadline");
         assert!((1..LOOKS).all(|_| look(7, 2_000_000, 100).is_ok()));
         assert!(look(7, 2_000_000, 100).is_err());
-        assert_eq!(look(7, 2_000_000, 100), Ok(()), "it is said once");
+        assert_eq!(look(7, 2_000_000, 100), Ok(()), "the violation is reported only once");
     }
 
     #[test]
-    fn a_log_of_many_small_entries_is_found_too() {
+    fn many_small_entries_count_as_log_growth() {
         let (mut log, replica) = (Grown::default(), ReplicaStatus { log_bytes: 40_000, ..ReplicaStatus::default() });
         assert_eq!(log.look(&replica, 0), Ok(()));
         assert!((1..LOOKS).all(|_| log.look(&replica, 1_000).is_ok()));
@@ -178,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_waited_for_from_when_the_log_is_applied() {
+    fn snapshot_deadline_starts_once_log_is_applied() {
         let mut log = Grown::default();
         let mut look = |last_index, applied_index| {
             log.look(&ReplicaStatus { last_index, applied_index, ..ReplicaStatus::default() }, last_index)
@@ -190,10 +195,10 @@ mod tests {
     }
 
     #[test]
-    fn what_stays_for_long_is_found() {
+    fn overdue_purge_is_a_violation() {
         let mut log = Shortened::default();
         let long = |log: &mut Shortened, snapshot| (0..1_000).all(|_| log.look(snapshot, 0).is_ok());
-        assert!(long(&mut log, 10) && long(&mut log, 20), "two snapshots need not take anything away");
+        assert!(long(&mut log, 10) && long(&mut log, 20), "no purge is required after only two snapshots");
         assert!((0..=LOOKS).all(|_| log.look(30, 0).is_ok()));
         assert!(log.look(30, 10).is_ok());
         assert!(log.look(30, 9).is_err());
@@ -204,7 +209,7 @@ mod tests {
         Command::Check(Check { limits: [limit].into_iter().collect(), ..Check::default() })
     }
 
-    /// A shard of two keys, which may then hold so many. Its second policy keeps a log.
+    /// Returns a shard that holds two keys and is then limited to `keys` keys. Its policy 2 is a sliding log.
     fn filled(keys: u64) -> Shard {
         let mut shard = Shard::new(ShardId(1), quorate_core::Arc::WHOLE);
         let (limit, window) = (5, Span(1_000_000));
@@ -220,20 +225,20 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_that_holds_too_much_is_found() {
+    fn shard_over_its_bounds_is_a_violation() {
         assert_eq!(holds(&filled(2)), Ok(()));
         assert!(holds(&filled(1)).unwrap_err().contains("keys: 2"));
     }
 
     #[test]
-    fn nobody_may_be_refused_where_all_fits() {
+    fn batch_fits_only_if_capacity_is_certain() {
         let fits = |keys, commands: &[Command]| {
             let commands = (0..).zip(commands.iter().cloned()).collect();
             fits(&filled(keys), &Batch { stamp: Stamp(1), groups: vec![Group { frame: None, commands }] })
         };
         assert!(fits(3, &[check(1, 3)]));
         assert!(!fits(2, &[check(1, 3)]) && !fits(3, &[check(1, 3), check(1, 4)]));
-        assert!(!fits(3, &[check(2, 3)]), "it may lack room for logs");
-        assert!(!fits(3, &[Command::Bounds(Bounds::default()), check(1, 3)]), "there may be less room from then on");
+        assert!(!fits(3, &[check(2, 3)]), "a sliding log may exceed the memory budget for logs");
+        assert!(!fits(3, &[Command::Bounds(Bounds::default()), check(1, 3)]), "new bounds may lower the capacity");
     }
 }

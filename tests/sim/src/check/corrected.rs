@@ -1,8 +1,9 @@
-//! *Corrected*: a refund or a settlement that was told as done stands in the log of every shard that had charged, however often it
-//! had to be sent, and a settlement with what its caller said; one that was told as not done does not stand there. And its caller hears how
-//! many limits it has changed. That none stands there twice is for [`never_twice`](super::never_twice) to say.
+//! Checker `corrected`: a refund or settlement that was reported as successful is in the log of every shard that made
+//! the charge, however often it was retried. A settlement is logged with the costs that its caller gave. A correction
+//! that was reported as not executed is not in the log. The caller learns the exact number of limits that changed.
+//! [`never_twice`](super::never_twice) checks that no correction is executed twice.
 //!
-//! What a client had granted on its own share, it also corrects by itself; that stands in no log.
+//! A client corrects charges to its local share by itself, and those corrections are not in any log.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -12,7 +13,7 @@ use super::Found;
 use super::replay::Replay;
 use crate::history::{Call, Op, Outcome, is_of_shard};
 
-/// Every charge that was corrected, by its place, and what a settlement says that was used of its limits.
+/// Returns the actual costs of each corrected charge, by the charge's position. The list is empty for a refund.
 fn corrections(replay: &Replay) -> BTreeMap<Position, Vec<u64>> {
     let correction = |(_, command): &(i64, Command)| match command {
         Command::Refund { receipt, .. } => Some((*receipt, Vec::new())),
@@ -22,7 +23,7 @@ fn corrections(replay: &Replay) -> BTreeMap<Position, Vec<u64>> {
     replay.executed.values().filter_map(correction).collect()
 }
 
-/// Looks each correction up.
+/// Checks each refund and settlement in the history against the logs.
 pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>) -> Found {
     let corrected: BTreeMap<ShardId, _> = replays.iter().map(|(shard, replay)| (*shard, corrections(replay))).collect();
     for (number, op) in ops.iter().enumerate() {
@@ -35,28 +36,32 @@ pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>) -> Found {
         let correction = |charge: &&Receipt| corrected.get(&charge.shard)?.get(&charge.position());
         let found: Vec<_> = charged.iter().filter_map(correction).collect();
         if let Some(other) = found.iter().find(|actual| ***actual != *said) {
-            return Err(format!("call {number}, {op:?}, stands in the log as {other:?}"));
+            return Err(format!("call {number}, {op:?}, is logged with the different actual costs {other:?}"));
         }
         let fits = match &op.outcome {
             Outcome::Undone(_) => found.len() == charged.len(),
-            // Of several, some may have been asked that had nothing left to give back.
+            // A correction for several shards may have reached some that had nothing left to refund.
             Outcome::Failed { may_have_charged: false, .. } => found.is_empty() || found.len() < charged.len(),
             _ => true,
         };
         if !fits {
-            return Err(format!("call {number}, {op:?}, stands in {} of the logs", found.len()));
+            return Err(format!(
+                "call {number}, {op:?}, is in {} shard logs, which contradicts its outcome",
+                found.len()
+            ));
         }
     }
     Ok(())
 }
 
-/// Holds the number of limits that each caller was told against the law, which says how many were changed of the charge at each place.
+/// Checks the number of changed limits that each correction reported. `changed_limits` has the reference model's number
+/// for each charge.
 pub fn counts(ops: &[Op], undone: &HashMap<(ShardId, Position), usize>) -> Found {
     for (number, op) in ops.iter().enumerate() {
         let (charged, Outcome::Undone(told)) = (op.call.corrects(), &op.outcome) else { continue };
         let changed = charged.iter().filter_map(|charge| undone.get(&(charge.shard, charge.position()))).sum::<usize>();
         if changed != *told && charged.iter().all(is_of_shard) {
-            return Err(format!("call {number}, {op:?}, has changed {changed} limits"));
+            return Err(format!("call {number}, {op:?}, changed {changed} limits according to the reference model"));
         }
     }
     Ok(())
@@ -68,7 +73,7 @@ mod tests {
 
     use super::*;
 
-    /// The caller says that 3 were used of what was charged at a place, and the log that so many were.
+    /// Checks a history in which the caller settles a cost of 3 and the log records the cost `actual`.
     fn settled(actual: u64) -> Found {
         let (shard, charge) = (ShardId(1), Receipt { shard: ShardId(1), ..Receipt::default() });
         let (receipt, at, ttl) = (charge.position(), Stamp(0), Span(1));
@@ -81,18 +86,18 @@ mod tests {
     }
 
     #[test]
-    fn who_hears_of_more_limits_than_were_changed_is_found() {
+    fn wrong_count_of_changed_limits_is_a_violation() {
         let charge = Receipt { shard: ShardId(1), ..Receipt::default() };
         let (call, outcome) = (Call::Refund(Vec::new(), vec![charge]), Outcome::Undone(1));
         let ops = [Op { client: 0, asked: 0, answered: Some(1), call, tag: None, outcome }];
         let changed = |limits| counts(&ops, &[((charge.shard, charge.position()), limits)].into());
         assert_eq!(changed(1), Ok(()));
-        assert!(changed(0).unwrap_err().contains("has changed 0 limits"));
+        assert!(changed(0).unwrap_err().contains("changed 0 limits"));
     }
 
     #[test]
-    fn a_settlement_that_says_something_else_is_found() {
+    fn settlement_logged_with_different_cost_is_a_violation() {
         assert_eq!(settled(3), Ok(()));
-        assert!(settled(0).unwrap_err().contains("stands in the log as [0]"));
+        assert!(settled(0).unwrap_err().contains("is logged with the different actual costs [0]"));
     }
 }

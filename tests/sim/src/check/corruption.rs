@@ -1,5 +1,5 @@
-//! *Corruption is found*: a node whose log or record was damaged where it cannot be made good does not run. That nothing damaged is
-//! served from a snapshot is for [`digests`](super::digests) to say.
+//! Checker `corruption`: a node refuses to run if its log or member file has damage that cannot be repaired.
+//! [`digests`](super::digests) checks that no corrupt snapshot is loaded.
 
 use quorate_core::GroupId;
 use quorate_node::node::Node;
@@ -9,15 +9,15 @@ use super::Found;
 use crate::net::Machine;
 use crate::rot::Damage;
 
-/// Whether a node may run on a disk with that damage.
+/// Checks that a node is allowed to run on a disk with `damage`.
 pub fn may_run(machine: Machine, damage: &Damage) -> Found {
     if damage.is_fatal {
-        return Err(format!("the node of machine {machine} runs in spite of {damage:?}"));
+        return Err(format!("the node on machine {machine} is running despite fatal {damage:?}"));
     }
     Ok(())
 }
 
-/// Whether a node has all again that it is to hold: every replica of it runs.
+/// Returns whether the node has recovered from the damage: it runs every replica that is assigned to it.
 pub fn is_made_good(node: &Node) -> bool {
     let (Some(me), Some(state)) = (Cluster::me(node), Cluster::state(node)) else { return false };
     let running: Vec<GroupId> = Cluster::status(node).replicas.iter().map(|replica| GroupId(replica.shard)).collect();

@@ -1,5 +1,5 @@
-//! *Digest equality*: replicas that have applied as much are the same, and the same as a shard that applied the [`whole`](super::whole)
-//! log in one go. So it is with what the nodes hold that the cluster has agreed on.
+//! Checker `digests`: replicas at the same applied index have the same state, which equals that of a shard that applied
+//! the [`whole`](super::whole) log without interruption. The nodes' copies of the control state must also match.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,25 +12,27 @@ use super::whole::Whole;
 use crate::net::Machine;
 use crate::tap::Seen;
 
-/// What a machine's node holds of the control group's state: the same as all others that have come as far. Each change makes one of these
-/// three numbers greater.
+/// Checks that a node's control state equals every other observed state with the same epoch, policy version and command
+/// version. Every change to the state increases one of those three numbers.
 pub fn agreed(seen: &mut Seen, machine: Machine, state: Arc<ControlState>) -> Found {
     let reached = (state.epoch, state.policies.version, state.cluster_version);
     let (first, known) = seen.agreed.entry(reached).or_insert_with(|| (machine, Arc::clone(&state)));
     if *known == state {
         return Ok(());
     }
-    Err(format!("machines {first} and {machine} have both come to {reached:?}, and hold {known:?} and {state:?}"))
+    Err(format!("machines {first} and {machine} have different control states at {reached:?}: {known:?} and {state:?}"))
 }
 
-/// Holds every sighting against the whole log.
+/// Checks every observed digest against the digest from applying the whole log.
 pub fn check(seen: &Seen, wholes: &BTreeMap<ShardId, Whole>) -> Found {
     for ((group, index), sightings) in &seen.digests {
         let whole = group.shard().and_then(|shard| wholes.get(&shard));
         let Some(digest) = whole.and_then(|whole| whole.digests.get(index)) else { continue };
         if let Some(other) = sightings.iter().find(|sighting| sighting.digest != digest.0) {
             let who = other.machine.map_or("a backup".to_owned(), |machine| format!("machine {machine}"));
-            return Err(format!("{who} is not what the log makes of {group} at {index}"));
+            return Err(format!(
+                "the digest of {group} at index {index} in {who} differs from that of the replayed log"
+            ));
         }
     }
     Ok(())
@@ -41,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_that_have_agreed_on_something_else_are_found() {
+    fn different_control_states_at_same_version_are_a_violation() {
         let (mut seen, state) = (Seen::default(), ControlState::default());
         let mut other = state.clone();
         other.name = "other".to_owned();

@@ -1,4 +1,4 @@
-//! *It comes back*: once nothing goes wrong any more, all replicas come together and every client is served.
+//! Checker `it comes back` (liveness): after all faults are healed, the replicas converge and every client is served.
 
 use std::collections::BTreeMap;
 
@@ -12,15 +12,16 @@ use crate::load::LAST;
 use crate::peers::machine_of;
 use crate::tap::Seen;
 
-/// What is not yet as the cluster has agreed that it should be: every node a member, every shard where it is to be and with the newest
-/// policies, its replicas alike, and the leaderships spread.
+/// Describes how the cluster differs from its converged state, or returns `None` if it has converged. Converged means
+/// that every node is a full member, no shard is moving, all replicas have applied the same log and the newest
+/// policies, and leaderships are balanced.
 pub fn unsettled(seen: &Seen, state: &ControlState) -> Option<String> {
     if let Some(node) = state.nodes.values().find(|node| node.standing != Standing::Member) {
         return Some(format!("{} is still {:?}", node.id, node.standing));
     }
     let wanted = (state.replicas as usize).min(state.nodes.len());
     if let Some(shard) = state.shards.iter().find(|shard| shard.moving || shard.replicas.len() != wanted) {
-        return Some(format!("{shard:?} is not where it is to be"));
+        return Some(format!("{shard:?} is still moving or has the wrong number of replicas"));
     }
     let everywhere = (GroupId::CONTROL, state.nodes.keys().copied().collect::<Vec<_>>());
     let shards = state.shards.iter().map(|shard| (GroupId::from(shard.id), shard.replicas.clone()));
@@ -35,30 +36,32 @@ pub fn unsettled(seen: &Seen, state: &ControlState) -> Option<String> {
             newest = newest.max(seen.led.get(&(group, here)).copied().unwrap_or_default());
         }
         if last.is_none() || applied.iter().any(|applied| *applied != last) {
-            return Some(format!("the replicas of {group} do not come together: {applied:?} of {last:?}"));
+            return Some(format!(
+                "the replicas of {group} have not converged: applied indexes {applied:?}, last index {last:?}"
+            ));
         }
         if group != GroupId::CONTROL {
             let agreed = state.policies.version.0;
             if policies.iter().any(|version| *version != agreed) {
                 return Some(format!(
-                    "the replicas of {group} have the policies {policies:?}, and {agreed} are agreed on"
+                    "the replicas of {group} have the policy versions {policies:?}, but the cluster's version is {agreed}"
                 ));
             }
             *leads.entry(NodeId(newest.1)).or_default() += 1;
         }
     }
     let (most, fewest) = (leads.values().max()?, leads.values().min()?);
-    (most - fewest > 1).then(|| format!("the leaderships are not spread: {leads:?}"))
+    (most - fewest > 1).then(|| format!("the leaderships are not balanced: {leads:?}"))
 }
 
-/// What was asked when all is healed was answered: to a client that came then, and to those that had lived through the faults. That a full
-/// table has no room for it is an answer, too; whether it is full is for [`bounded`](super::bounded) to say.
+/// Checks that the cluster decided all final calls, from new clients and from those that ran during the faults.
+/// `TableFull` also counts as a response; [`bounded`](super::bounded) checks that the table really was full.
 pub fn served(ops: &[Op]) -> Found {
     let is_last = |op: &&Op| op.call.asked().first().is_some_and(|asked| asked.key.starts_with(LAST));
     let is_answered =
         |outcome: &Outcome| matches!(outcome, Outcome::Decided(_) | Outcome::Failed { kind: ErrorKind::TableFull, .. });
     match ops.iter().filter(is_last).find(|op| !is_answered(&op.outcome)) {
-        Some(op) => Err(format!("all is healed, and {:?} came to {:?}", op.call, op.outcome)),
+        Some(op) => Err(format!("after all faults were healed, {:?} returned {:?}", op.call, op.outcome)),
         None => Ok(()),
     }
 }
@@ -70,7 +73,7 @@ mod tests {
     use crate::load::TAGS;
 
     #[test]
-    fn who_is_not_served_when_all_is_healed_is_found() {
+    fn unanswered_final_call_is_a_violation() {
         let asked = |client, key: &str, outcome| {
             let call = Call::Peek(Asked { policy: TAGS, key: key.to_owned(), cost: 1 });
             Op { client, asked: 0, answered: Some(1), call, tag: None, outcome }

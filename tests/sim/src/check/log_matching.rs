@@ -1,5 +1,5 @@
-//! *Log matching*: an entry that was applied anywhere is the entry of its index everywhere, for ever. A snapshot that stands for
-//! entries names the voters that they have left.
+//! Checker `log matching`: all replicas apply the same entry at each index. A snapshot records the voters of the last
+//! membership entry that it covers.
 
 use quorate_core::GroupId;
 use quorate_node::disk::MemoryDisk;
@@ -13,7 +13,7 @@ use crate::machine::runtime;
 use crate::net::Machine;
 use crate::tap::{Applied, Seen};
 
-/// A machine applied an entry; whether it is the first to.
+/// Checks an entry that `machine` applied. Returns whether this is the first observation of that index.
 pub fn applied(seen: &mut Seen, machine: Machine, group: GroupId, index: u64, entry: Applied) -> Result<bool, String> {
     let log = seen.logs.entry(group).or_default();
     let Some(first) = log.get(&index) else {
@@ -24,12 +24,13 @@ pub fn applied(seen: &mut Seen, machine: Machine, group: GroupId, index: u64, en
         return Ok(false);
     }
     Err(format!(
-        "machine {machine} applied another entry {index} of {group}: one of term {}, where one of term {} was",
+        "machine {machine} applied a different entry at index {index} of {group}: it has term {}, and the one applied earlier has term {}",
         entry.term, first.term
     ))
 }
 
-/// Looks at the newest snapshot of each group on a disk. One that cannot be read is for [`corruption`](super::corruption).
+/// Checks the voters in each group's newest snapshot on `disk`. Unreadable snapshots are left to
+/// [`corruption`](super::corruption).
 pub fn snapshots(seen: &Seen, disk: &MemoryDisk, cluster: ClusterId) -> Found {
     let copy = disk.fork(0);
     runtime(0).block_on(async {
@@ -47,11 +48,14 @@ fn names_voters(seen: &Seen, group: GroupId, meta: &SnapshotMeta) -> Found {
     let Some((log, upto)) = seen.logs.get(&group).zip(meta.last_log_id) else { return Ok(()) };
     let changes = log.range(..=upto.index()).rfind(|(_, entry)| entry.kind == EntryKind::Membership as u8);
     let (last, named) = (changes.map(|(index, _)| *index), meta.last_membership.log_id().map(|id| id.index()));
-    // Its last entries may not have been seen yet.
+    // The snapshot's membership may be newer, because the observer may not have seen its last entries yet.
     if named >= last {
         return Ok(());
     }
-    Err(format!("the snapshot of {group} up to {} has the voters of entry {named:?}, not of {last:?}", upto.index()))
+    Err(format!(
+        "the snapshot of {group} up to {} has the voters of entry {named:?}, but must have those of entry {last:?}",
+        upto.index()
+    ))
 }
 
 #[cfg(test)]
@@ -59,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_entry_at_the_same_index_is_found() {
+    fn different_entry_at_same_index_is_a_violation() {
         let mut seen = Seen::default();
         let entry = |term, byte: u8| Applied { term, kind: 1, payload: vec![byte].into(), seen: 0 };
         assert_eq!(applied(&mut seen, 0, GroupId(1), 7, entry(2, 1)), Ok(true));

@@ -1,4 +1,5 @@
-//! *Nodes come and go*: a number is one node's for ever. A node that lost its disk has forgotten what it voted, and gets another.
+//! Checker `nodes come and go`: a node ID is never reused. A node that lost its disk has forgotten its votes, so it
+//! must get a new ID.
 
 use quorate_core::NodeId;
 
@@ -6,12 +7,14 @@ use super::Found;
 use crate::net::Machine;
 use crate::tap::Seen;
 
-/// A node of that number runs on that machine, whose disk was emptied so often.
+/// Checks that `node` has only ever run on one disk, which is identified by `machine` and its number of `wipes`.
 pub fn runs(seen: &mut Seen, node: NodeId, machine: Machine, wipes: u64) -> Found {
     let home = (machine, wipes);
     match *seen.homes.entry(node).or_insert(home) {
         known if known == home => Ok(()),
-        known => Err(format!("{node} runs on the disk {home:?}, and ran on {known:?}")),
+        known => Err(format!(
+            "the ID {node} was reused: it runs on the disk (machine, wipes) = {home:?}, but earlier ran on {known:?}"
+        )),
     }
 }
 
@@ -20,7 +23,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_on_another_disk_is_found() {
+    fn node_id_on_second_disk_is_a_violation() {
         let mut seen = Seen::default();
         assert_eq!(runs(&mut seen, NodeId(3), 2, 0), Ok(()));
         assert_eq!(runs(&mut seen, NodeId(3), 2, 0), Ok(()));

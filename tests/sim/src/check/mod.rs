@@ -1,8 +1,10 @@
-//! What is held against a world: one promise a file.
+//! The invariant checkers, one per file, and the types that they share.
 //!
-//! The checkers know what callers were told ([`History`](crate::history::History)), and what was applied anywhere
-//! ([`Tap`](crate::tap::Tap)); of the nodes they know nothing else. Some look while the world runs ([`one_leader`],
-//! [`log_matching`], [`corruption`], [`durable`], [`members`], and parts of [`bounded`] and [`digests`]), the others once it is over.
+//! The checkers see the clients' calls ([`History`](crate::workload::history::History)) and what the [`observer`]
+//! recorded about the nodes, but not the nodes' internals. The online checkers run during the simulation:
+//! [`one_leader`], [`log_matching`], [`corruption`], [`durable`], [`members`], and parts of [`bounded`] and
+//! [`digests`]. [`final_checks`] runs the others at the end. [`replay`] and [`whole`] are not checkers; they prepare
+//! the logs for the checkers.
 
 pub mod all_or_nothing;
 pub mod alone;
@@ -39,7 +41,7 @@ use crate::history::{Op, Outcome};
 use crate::tap::Seen;
 use crate::trace::Trace;
 
-/// What checkers call themselves when they have found something.
+/// The names under which the invariant checkers report violations.
 pub const NAMES: [&str; 19] = [
     "alone",
     "durable",
@@ -62,57 +64,58 @@ pub const NAMES: [&str; 19] = [
     "nodes come and go",
 ];
 
-/// What keys are hashed with, and where they fall.
+/// The cluster parameters that map a key to its fingerprint and shard.
 #[derive(Clone)]
 pub struct Secrets {
-    /// Places keys on the ring.
+    /// The secret that hashes keys onto the ring.
     pub ring: RingSecret,
-    /// Places keys in tables.
+    /// The secret that hashes keys into a shard's table.
     pub table: TableSecret,
-    /// The shards and what they hold.
+    /// Each shard with its range of the ring.
     pub shards: Vec<(ShardId, quorate_core::Arc)>,
-    /// The policies as they are at the end. All but one that comes and goes have had their ids from the beginning.
+    /// The policies at the end of the run. All but the transient policy keep their IDs for the whole run.
     pub policies: Arc<PolicySet>,
 }
 
 impl Secrets {
-    /// The fingerprint of a key under a policy.
+    /// Returns the ID of the policy named `policy` and the fingerprint of `key` under it, using the final policy set.
     pub fn print(&self, policy: &str, key: &str) -> Option<(PolicyId, Fingerprint)> {
         self.print_under(&self.policies, policy, key)
     }
 
-    /// The same by the policies that were in force then.
+    /// Returns the ID of the policy named `policy` in `set`, and the fingerprint of `key` under it.
     pub fn print_under(&self, set: &PolicySet, policy: &str, key: &str) -> Option<(PolicyId, Fingerprint)> {
         let id = set.policies.iter().find(|known| known.name == policy)?.id;
         Some((id, Fingerprint::new(&self.ring, &self.table, id, key.as_bytes())))
     }
 
-    /// The shard of a key.
+    /// Returns the shard that owns `key`.
     pub fn shard_of(&self, key: Fingerprint) -> Option<ShardId> {
         let here = |arc: &quorate_core::Arc| (arc.start..=arc.end_inclusive).contains(&key.ring);
         self.shards.iter().find(|(_, arc)| here(arc)).map(|(shard, _)| *shard)
     }
 }
 
-/// An entry of a shard's log.
+/// A decoded entry of a shard's log.
 pub struct Entry {
-    /// Its term.
+    /// The entry's Raft term.
     pub term: u64,
-    /// What it carries; none where it is nothing to the shard.
+    /// The entry's commands, or `None` for a blank or membership entry.
     pub batch: Option<Batch>,
-    /// When it was first seen applied.
+    /// The simulated time at which the entry was first observed as applied.
     pub seen: i64,
 }
 
-/// The logs of all shards, as they were applied, from their first entry on.
+/// The complete applied log of each shard, by index.
 pub type Logs = BTreeMap<ShardId, BTreeMap<u64, Entry>>;
 
-/// What a checker has found.
+/// The result of a checker. The error describes the violation.
 pub type Found = Result<(), String>;
 
-/// Everything that is looked at once the world is over, in which `queue` commands could wait for a shard.
+/// Runs all end-of-run checkers and records their violations in `trace`. Also counts the rare events that only the logs
+/// and the history reveal. `queue` is the capacity of a shard's command queue.
 pub fn all(trace: &Trace, fired: &Fired, ops: &[Op], seen: &Seen, secrets: Option<Secrets>, queue: usize) {
-    let Some(secrets) = secrets else { return trace.wrong("it comes back", "no node knows its cluster") };
+    let Some(secrets) = secrets else { return trace.wrong("it comes back", "no running node has the control state") };
     let logs = match logs(seen) {
         Ok(logs) => logs,
         Err(problem) => return trace.wrong("never forgotten", problem),
@@ -162,6 +165,7 @@ pub fn all(trace: &Trace, fired: &Fired, ops: &[Op], seen: &Seen, secrets: Optio
     told("it comes back", it_comes_back::served(ops));
 }
 
+/// Decodes the observed shard logs, and checks that they start at the beginning and have no gaps.
 fn logs(seen: &Seen) -> Result<Logs, String> {
     let mut logs = Logs::new();
     for (group, entries) in &seen.logs {
@@ -169,15 +173,19 @@ fn logs(seen: &Seen) -> Result<Logs, String> {
         let log = logs.entry(shard).or_default();
         let first = *entries.keys().next().unwrap_or(&0);
         if first > 1 {
-            return Err(format!("nobody saw the first entries of {shard}; the first seen is {first}"));
+            return Err(format!(
+                "the first entries of {shard} were never observed; the observed log starts at index {first}"
+            ));
         }
         for (next, (index, applied)) in (first..).zip(entries) {
             if *index != next {
-                return Err(format!("entry {next} of {shard} was applied nowhere, and {index} was"));
+                return Err(format!(
+                    "entry {next} of {shard} was never observed as applied, but the later entry {index} was"
+                ));
             }
             let is_batch = applied.kind == EntryKind::Proposal as u8;
             let batch = is_batch.then(|| Batch::decode(&applied.payload)).transpose();
-            let batch = batch.map_err(|error| format!("entry {index} of {shard} cannot be read: {error}"))?;
+            let batch = batch.map_err(|error| format!("entry {index} of {shard} cannot be decoded: {error}"))?;
             log.insert(*index, Entry { term: applied.term, batch, seen: applied.seen });
         }
     }

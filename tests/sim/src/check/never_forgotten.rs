@@ -1,6 +1,6 @@
-//! *Never forgotten*: what was answered stands in the log of its shard, at the place and in the term that its receipt names,
-//! and so in the log of every replica. A denial that is in no log was given in the term of the entry that it names.
-//! What was answered before a backup was asked for is in the backup.
+//! Checker `never forgotten`: every decision that a caller received is in its shard's log, at the position and term in
+//! its receipt, and so in the log of every replica. An unlogged denial was made in the term of the entry that its
+//! receipt refers to. A backup contains every decision that was returned before the backup was requested.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use super::{Found, Logs};
 use crate::history::{Call, Op};
 use crate::tap::Seen;
 
-/// A backup holds all that was answered before it was asked for.
+/// Checks that each backup contains every decision that was returned before the backup was requested.
 pub fn saved(ops: &[Op], seen: &Seen) -> Found {
     for (began, reach) in &seen.backups {
         for (number, op) in ops.iter().enumerate().filter(|(_, op)| op.answered.is_some_and(|at| at < *began)) {
@@ -21,7 +21,7 @@ pub fn saved(ops: &[Op], seen: &Seen) -> Found {
                 let upto = reach.get(&GroupId::from(receipt.shard)).copied().unwrap_or(0);
                 if upto < receipt.index.0 {
                     return Err(format!(
-                        "call {number} was answered from {receipt:?} before a backup that goes up to {upto}"
+                        "call {number} returned {receipt:?} before a backup was requested, but the backup ends at index {upto}"
                     ));
                 }
             }
@@ -30,12 +30,12 @@ pub fn saved(ops: &[Op], seen: &Seen) -> Found {
     Ok(())
 }
 
-/// Looks every answered call up.
+/// Checks that every decision in the history is in the log.
 pub fn check(ops: &[Op], logs: &Logs, replays: &BTreeMap<ShardId, Replay>) -> Found {
     for (number, op) in ops.iter().enumerate() {
         let Some(verdict) = op.outcome.verdict() else { continue };
         for (receipt, _) in verdict.parts() {
-            // Of several shards, one that would have given a place is only looked at where another denies.
+            // In a denied multi-shard check, the client may only have peeked at a leaky bucket.
             let may_be_look = !verdict.allowed && spans_shards(&op.call);
             stands(number, op, receipt, may_be_look, logs, replays)?;
         }
@@ -43,7 +43,7 @@ pub fn check(ops: &[Op], logs: &Logs, replays: &BTreeMap<ShardId, Replay>) -> Fo
     Ok(())
 }
 
-/// One shard's part of an answer.
+/// Checks that the log has a command of the right kind at `receipt`, which is one shard's part of a decision.
 fn stands(
     number: usize,
     op: &Op,
@@ -54,10 +54,10 @@ fn stands(
 ) -> Found {
     let entry = logs.get(&receipt.shard).and_then(|log| log.get(&receipt.index.0));
     let Some(entry) = entry else {
-        return Err(format!("call {number} was answered from {receipt:?}, and there is no such entry"));
+        return Err(format!("call {number} returned {receipt:?}, but the log has no such entry"));
     };
     if entry.term != receipt.term.0 {
-        return Err(format!("call {number} was answered from {receipt:?}, and that entry is of term {}", entry.term));
+        return Err(format!("call {number} returned {receipt:?}, but that log entry has term {}", entry.term));
     }
     if !receipt.is_logged() {
         return Ok(());
@@ -72,5 +72,5 @@ fn stands(
     if is_it {
         return Ok(());
     }
-    Err(format!("call {number}, {:?}, was answered from {receipt:?}, and there stands {executed:?}", op.call))
+    Err(format!("call {number}, {:?}, returned {receipt:?}, but the command at that position is {executed:?}", op.call))
 }

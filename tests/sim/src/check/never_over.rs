@@ -1,12 +1,14 @@
-//! *Never over*: every answer is the one that the law gives, and no key is granted more than its limit.
+//! Checker `never over`: every decision equals that of the reference model, so no key is granted more than its limit.
 //!
-//! An independent model, exact rationals and nothing of the implementation, executes each shard's log; each answer that a
-//! caller got is held against it at the place that its receipt names: that what was asked stands there, the verdict, and every number of
-//! every limit. Its waits are for [`true_waits`] to judge, by the same model. A denial that is in no log is held against the model as it
-//! was after the entry that it names, at the time that it names. What a client decided without a shard is for [`alone`](super::alone).
+//! The reference model uses exact rational numbers and shares no code with the implementation. It executes each shard's
+//! log, and each decision that a caller received is compared with it at the position in the receipt: the request, the
+//! verdict, and every number of every limit. [`true_waits`] checks the wait times against the same model. An unlogged
+//! denial is compared with the model's state after the entry that its receipt refers to, at the receipt's timestamp.
+//! [`alone`](super::alone) checks the decisions that a client made without a shard.
 //!
-//! Where a table is full, the model passes over what had no room, and lets keys begin anew that were thrown out. Which those are it cannot
-//! know, and takes from the shard; but only of policies that say `evict`.
+//! If a table is full, the model skips the commands that were rejected and resets the keys that were evicted. It cannot
+//! predict which those are, so it takes them from the real shard's answers, but it accepts evictions only for policies
+//! with `on_full = "evict"`.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -22,24 +24,25 @@ use super::whole::Whole;
 use super::{Found, Secrets, true_waits};
 use crate::history::{Asked, Call, Op, Told, Verdict};
 
-/// What the logs have come to, by the law.
+/// The results of executing all logs in the reference model.
 #[derive(Debug, Default)]
 pub struct Lawful {
-    /// Commands that have charged something.
+    /// The positions of the commands that charged at least one limit.
     pub charged: HashSet<(ShardId, Position)>,
-    /// Of each charge that was given back or settled, by its place, how many of its limits that has changed.
+    /// The number of limits that a refund or settlement changed, by the position of the original charge.
     pub undone: HashMap<(ShardId, Position), usize>,
-    /// The first wait that was not true. It keeps nothing else from being found.
+    /// The first incorrect wait time. It is stored instead of returned, so that it does not hide other violations.
     pub untrue: Option<String>,
 }
 
-/// A call that was answered, its number, and what one shard said to it.
+/// A call's index, the call, and one shard's part of its decision.
 type Answered<'a> = (usize, &'a Op, Part<'a>);
 
-/// What came of holding an answer against the law: what is wrong with it, or whether its waits are true.
+/// The result of comparing a decision with the model. The outer error is a wrong decision; the inner one is a wrong
+/// wait time.
 type Held = Result<Found, String>;
 
-/// Executes all logs, and holds the answers against them.
+/// Executes all logs in the reference model and compares the callers' decisions with it.
 pub fn check(
     ops: &[Op],
     replays: &BTreeMap<ShardId, Replay>,
@@ -49,12 +52,12 @@ pub fn check(
     let mut lawful = Lawful::default();
     let mut answers: BTreeMap<(ShardId, Position), Answered<'_>> = BTreeMap::new();
     for (number, op) in ops.iter().enumerate() {
-        // A remembered denial is not decided again: see `remembered`.
+        // A cached denial is not a new decision; the `remembered` checker covers it.
         let Some(verdict) = op.outcome.verdict().filter(|verdict| !verdict.remembered) else { continue };
         for part in Part::all(verdict) {
             let place = (part.receipt.shard, part.receipt.position());
             if let Some((other, ..)) = answers.insert(place, (number, op, part)) {
-                return Err(format!("calls {other} and {number} bear one receipt: {place:?}"));
+                return Err(format!("calls {other} and {number} have the same receipt: {place:?}"));
             }
         }
         if let Err(what) = true_waits::as_a_whole(verdict)
@@ -78,7 +81,10 @@ pub fn check(
             let answer = answers.get(&place);
             let held = match own.and_then(|own| own.get(position)) {
                 Some(Answer::Refused(Refusal::TableFull)) if answer.is_none() => continue,
-                Some(Answer::Refused(Refusal::TableFull)) => Err("there was no room for it".to_owned()),
+                Some(Answer::Refused(Refusal::TableFull)) => {
+                    Err("the caller got a decision, but the shard rejected the command because its table was full"
+                        .to_owned())
+                }
                 own => {
                     if let Some(Answer::Decision(decision)) = own {
                         model.begin_anew(now, command, decision);
@@ -98,7 +104,8 @@ pub fn check(
 }
 
 impl Lawful {
-    /// Says of what stands there, and of the call that was answered from it, what is wrong.
+    /// Adds the log position and the call to any violation in `comparison`. Returns a wrong decision as an error, and
+    /// stores the first wrong wait time.
     fn take_in(&mut self, place: (ShardId, Position), answer: Option<&Answered<'_>>, held: Held) -> Found {
         let told = |what: String| {
             let call = answer.map(|(number, op, part)| format!("; call {number}, {:?}: {part:?}", op.call));
@@ -113,13 +120,14 @@ impl Lawful {
     }
 }
 
-/// What one shard was asked of a check, as it was answered.
+/// One shard's part of a decision.
 #[derive(Debug)]
 struct Part<'a> {
     receipt: Receipt,
     allowed: bool,
     limits: Vec<&'a Told>,
-    /// Another shard denied the check, so that what this one granted was given back, or is being.
+    /// Whether this shard granted its part but another shard denied the check, so that this part was or is being
+    /// refunded.
     taken_back: bool,
 }
 
@@ -133,36 +141,37 @@ impl Part<'_> {
     }
 }
 
-/// A key under a policy.
+/// The model's state of one key under one policy. `generation` counts the key's resets.
 struct Key {
     law: Limiter,
     era: u64,
 }
 
-/// A charge that may still be corrected.
+/// A charge that can still be refunded or settled, with the generations of its policy and key at the time of the
+/// charge.
 struct Open {
     law: law::Charge,
     era: (u64, u64),
 }
 
-/// A shard, by the law.
+/// The reference model of one shard.
 #[derive(Default)]
 struct Model {
     set: Arc<PolicySet>,
-    /// How often each policy changed its course.
+    /// The number of times that each policy's algorithm, window or rate has changed.
     courses: HashMap<PolicyId, u64>,
     keys: HashMap<(PolicyId, Fingerprint), Key>,
     open: HashMap<(Position, PolicyId, Fingerprint), Open>,
-    /// Where something was charged.
+    /// The positions of the commands that charged at least one limit.
     charged: HashSet<Position>,
-    /// How many limits were changed by what corrects the charges of each place.
+    /// The number of limits that a refund or settlement changed, by the position of the original charge.
     undone: HashMap<Position, usize>,
     events: u64,
-    /// Whether any key was ever thrown out of it.
+    /// Whether the real shard evicted any key during the run.
     evicts: bool,
 }
 
-/// What the law says of one limit of a check.
+/// The model's verdict on one limit of a check.
 struct Ruling<'p> {
     policy: &'p Policy,
     key: Fingerprint,
@@ -210,14 +219,15 @@ impl Model {
             }
             Command::Install(set) => self.install(set, now),
             Command::OpenNextSession | Command::OpenSession | Command::CloseSession(_) => {}
-            // An amendment that came to something stands here as the set that it made.
+            // `replay` has already replaced each effective amendment with an `Install` of the resulting set.
             Command::Tick | Command::Bounds(_) | Command::Amend(_) => {}
         }
         Ok(Ok(()))
     }
 
-    /// Lets keys begin anew that were thrown out of the full table since they were last asked: what the shard has answered is then what a new
-    /// key says. One that was charged anything never says that, as even a part of a unit takes one from what is left.
+    /// Resets the keys that the real shard evicted since their last use. An eviction shows in `decision` as the result
+    /// that a new key would give. A key with any charge never gives that result, because even a fraction of a unit
+    /// lowers `remaining` by one.
     fn begin_anew(&mut self, now: Time, command: &Command, decision: &Decision) {
         let (Command::Check(check) | Command::Reserve { check, .. }) = command else { return };
         for answer in &decision.limits {
@@ -238,12 +248,12 @@ impl Model {
         }
     }
 
-    /// The policy, if its keys may have been thrown out.
+    /// Returns the policy if its keys may have been evicted.
     fn evictable(&self, id: PolicyId) -> Option<&Policy> {
         self.policy(id).filter(|policy| self.evicts && policy.on_full == OnFull::Evict)
     }
 
-    /// What a call asks of a shard, by the policies in force.
+    /// Returns the limits of `call` that belong to `shard`, resolved with the current policy set.
     fn asked(&self, call: &Call, shard: ShardId, secrets: &Secrets) -> Vec<Limit> {
         let limit = |one: &Asked| {
             let (policy, key) = secrets.print_under(&self.set, one.policy, &one.key)?;
@@ -253,26 +263,26 @@ impl Model {
         limits.filter(|limit| secrets.shard_of(limit.key) == Some(shard)).collect()
     }
 
-    /// Whether a command names the limits that the call does which was answered from it.
+    /// Checks that `command` has exactly the limits that `call` requested from `shard`.
     fn is_what_was_asked(&self, command: &Command, call: &Call, shard: ShardId, secrets: &Secrets) -> Found {
         let (Command::Check(check) | Command::Reserve { check, .. }) = command else { return Ok(()) };
         let asked = self.asked(call, shard, secrets);
         if check.limits[..] == asked[..] {
             return Ok(());
         }
-        Err(format!("it was asked for {asked:?}, and there stands {:?}", check.limits))
+        Err(format!("the caller requested {asked:?}, but the log has {:?}", check.limits))
     }
 
-    /// Holds a denial that is in no log against the state as it is, as a look at its time.
+    /// Compares an unlogged denial with a peek at the model's current state, at the denial's timestamp.
     fn look(&self, (_, op, part): &Answered<'_>, secrets: &Secrets) -> Held {
         if part.receipt.is_logged() {
-            // That nothing stands there is for `never_forgotten` to say.
+            // A logged receipt with no command at its position is reported by `never_forgotten`.
             return Ok(Ok(()));
         }
         if part.allowed {
-            return Err("what is in no log was granted".to_owned());
+            return Err("a check was granted without a log entry".to_owned());
         }
-        // How long a caller who waits for a turn would wait is not known.
+        // The maximum delay that an acquire sent is not recorded, so the model cannot repeat the decision.
         if matches!(op.call, Call::Acquire(_)) {
             return Ok(Ok(()));
         }
@@ -293,7 +303,7 @@ impl Model {
         self.set.get(id)
     }
 
-    /// What a key of the policy is that nothing was charged to.
+    /// Returns the state of a key that has never been charged under `policy`.
     fn new_key(&self, policy: PolicyId, now: Time) -> Option<Limiter> {
         let mut new = Limiter::new(Rule::from(&self.policy(policy)?.algorithm));
         new.pass(now);
@@ -307,7 +317,8 @@ impl Model {
         Some(key)
     }
 
-    /// Corrects the state that a charge went to, the correction knowing whether the charge is gone.
+    /// Applies `correction` to the key that `charge` was made to, and counts whether the key changed. The flag passed
+    /// to `correction` says whether the charge is void.
     fn correct(
         &mut self,
         receipt: Position,
@@ -323,7 +334,8 @@ impl Model {
         *self.undone.entry(receipt).or_default() += usize::from(changed);
     }
 
-    /// The charge, and whether it is gone: its key was reset, or its policy changed its course, and it is not held.
+    /// Removes and returns the open charge, and whether it is void. A charge is void if the key no longer holds it as a
+    /// reservation, and the key was reset or the policy's algorithm, window or rate changed since.
     fn take(&mut self, receipt: Position, charge: &Charge, now: Time) -> Option<(Open, bool)> {
         let open = self.open.remove(&(receipt, charge.policy, charge.key))?;
         let is_held = self.key(charge.policy, charge.key, now).is_some_and(|key| key.law.holds(&open.law));
@@ -360,7 +372,7 @@ impl Model {
         let late = check.max_delay.map(|span| Time::from(span.0));
         let known = check.limits.iter().all(|limit| self.policy(limit.policy).is_some());
         if !known {
-            let strange = || Err("a policy that is not in force decided".to_owned());
+            let strange = || Err("the decision used a policy that is not installed on the shard".to_owned());
             return if part.is_some() { strange() } else { Ok(Ok(())) };
         }
         let set = Arc::clone(&self.set);
@@ -374,11 +386,12 @@ impl Model {
             rulings.push(Ruling { policy, key: limit.key, cost: limit.cost, granted, delay });
         }
         let allowed = rulings.iter().all(|ruling| ruling.granted || ruling.policy.mode != Mode::Enforce);
-        let told = |problem: &str, law: &dyn std::fmt::Debug| Err(format!("{problem}: the law says {law:?}"));
+        let told =
+            |problem: &str, law: &dyn std::fmt::Debug| Err(format!("{problem}: the reference model expects {law:?}"));
         if let Some(part) = part
             && part.allowed != allowed
         {
-            return told("the check as a whole", &allowed);
+            return told("wrong overall verdict", &allowed);
         }
         let (mut answers, mut waits) = (part.map(|part| part.limits.iter()), Ok(()));
         for ruling in &rulings {
@@ -399,7 +412,7 @@ impl Model {
             }
             let (Some(answers), Some(part)) = (&mut answers, part) else { continue };
             let (Some(answer), Some(key)) = (answers.next(), self.keys.get(&place)) else {
-                return told("a limit has no answer", &ruling.policy.name);
+                return told("the decision lacks the result for a limit", &ruling.policy.name);
             };
             let situation = Situation { allowed, charged: charges, taken_back: part.taken_back, now, late };
             waits = waits.and(stands(ruling, &key.law, answer, &situation)?);
@@ -408,7 +421,7 @@ impl Model {
     }
 }
 
-/// What is so as a limit answers.
+/// The facts about a whole check that determine the expected result of each of its limits.
 struct Situation {
     allowed: bool,
     charged: bool,
@@ -417,18 +430,21 @@ struct Situation {
     late: Option<Time>,
 }
 
-/// What a limit says of itself, against the law.
+/// Compares one limit's result with the reference model.
 fn stands(ruling: &Ruling<'_>, law: &Limiter, answer: &Told, situation: &Situation) -> Held {
     let Situation { allowed, charged, taken_back, now, late } = *situation;
     let differs = |what: &str, law: &dyn std::fmt::Debug| {
-        Err(format!("{what} of {}: the law says {law:?}, and it was {answer:?}", ruling.policy.name))
+        Err(format!(
+            "wrong {what} of {}: the reference model expects {law:?}, but the result was {answer:?}",
+            ruling.policy.name
+        ))
     };
     if answer.allowed != ruling.granted {
-        return differs("the verdict", &ruling.granted);
+        return differs("verdict", &ruling.granted);
     }
-    // What is taken back is told as not charged once that is done.
+    // A part that is rolled back is reported as not charged once its refund has completed.
     if answer.charged != charged && (answer.charged || !taken_back) {
-        return differs("the charge", &charged);
+        return differs("charged flag", &charged);
     }
     if law.limit() != answer.limit.into() {
         return differs("limit", &law.limit());
@@ -463,7 +479,7 @@ mod tests {
         Position { index: Index(1), place }
     }
 
-    /// A policy grants 5 in a window.
+    /// Returns a key space with one policy, which grants 5 units per window.
     fn secrets(on_full: OnFull) -> Secrets {
         let window = Policy::new("window", Algorithm::FixedWindow { limit: 5, window: WINDOW });
         let policies = vec![Policy { id: PolicyId(1), on_full, ..window }];
@@ -475,13 +491,13 @@ mod tests {
         }
     }
 
-    /// A unit for alice.
+    /// Returns a limit of cost 1 for the key "alice".
     fn unit(secrets: &Secrets) -> Limit {
         let (policy, key) = secrets.print("window", "alice").unwrap();
         Limit { policy, key, cost: Cost::ONE }
     }
 
-    /// After the policies and a check of a unit, this command stands in the log, at that time.
+    /// Returns a log that installs the policy, checks one unit, and then executes `command` at time `at`.
     fn replay(secrets: &Secrets, at: i64, command: Command) -> BTreeMap<ShardId, Replay> {
         let install = Command::Install(PolicySet::clone(&secrets.policies));
         let check = Command::Check(Check { limits: [unit(secrets)].into_iter().collect(), ..Check::default() });
@@ -489,7 +505,8 @@ mod tests {
         [(SHARD, Replay { executed, ..Replay::default() })].into()
     }
 
-    /// Another check of a unit follows. Its caller has asked for so much, and was told that so much is left, and until when.
+    /// Runs the checker on a log of two one-unit checks. The history says that the second caller requested `cost` and
+    /// received `remaining` and `reset_after`.
     fn told_until(reset_after: i64, on_full: OnFull, cost: u64, remaining: u64) -> Result<Lawful, String> {
         let secrets = secrets(on_full);
         let limits = [unit(&secrets)].into_iter().collect();
@@ -531,27 +548,27 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_that_is_not_true_is_told_beside_the_rest() {
+    fn wrong_wait_does_not_stop_other_comparisons() {
         let lawful = told_until(WINDOW.0 - 1, OnFull::Refuse, 1, 3).unwrap();
         assert!(lawful.untrue.unwrap().contains("policy window: reset_after is too short"));
         assert_eq!(lawful.charged.len(), 2);
     }
 
     #[test]
-    fn what_stands_in_the_log_is_what_was_asked() {
+    fn logged_command_must_match_request() {
         assert_eq!(told(OnFull::Refuse, 1, 3).unwrap().charged.len(), 2);
-        assert!(told(OnFull::Refuse, 2, 3).unwrap_err().contains("it was asked for"));
+        assert!(told(OnFull::Refuse, 2, 3).unwrap_err().contains("the caller requested"));
     }
 
     #[test]
-    fn a_key_begins_anew_only_where_it_may_be_thrown_out() {
+    fn key_may_restart_only_if_its_policy_evicts() {
         assert!(told(OnFull::Refuse, 1, 4).unwrap_err().contains("remaining of window"));
         assert!(told(OnFull::Evict, 1, 3).is_ok() && told(OnFull::Evict, 1, 4).is_ok());
         assert!(told(OnFull::Evict, 1, 5).unwrap_err().contains("remaining of window"));
     }
 
     #[test]
-    fn a_refund_counts_the_limits_that_it_changes() {
+    fn refund_counts_only_limits_that_it_changes() {
         let secrets = secrets(OnFull::Refuse);
         let Limit { policy, key, cost } = unit(&secrets);
         let charges = [Charge { policy, key, cost, mark: None }].into_iter().collect();
@@ -560,6 +577,6 @@ mod tests {
             let replays = replay(&secrets, at, refund.clone());
             check(&[], &replays, &BTreeMap::new(), &secrets).unwrap().undone[&(SHARD, place(1))]
         };
-        assert_eq!([WINDOW.0 - 1, WINDOW.0].map(undone), [1, 0], "time gives back the rest");
+        assert_eq!([WINDOW.0 - 1, WINDOW.0].map(undone), [1, 0], "a refund after the window has ended changes nothing");
     }
 }

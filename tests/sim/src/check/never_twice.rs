@@ -1,5 +1,5 @@
-//! *Never twice*: a check is executed once, however often it was sent, and so is whatever gives its charge back; and where the
-//! client says that nothing was charged, it was not, or it was given back.
+//! Checker `never twice`: a check, refund or settlement is executed at most once, however often it is retried. If the
+//! client reports that nothing was charged, then nothing was charged or the charge was refunded.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -10,14 +10,15 @@ use super::{Found, Secrets};
 use crate::history::{Call, Op, Outcome};
 use crate::load::TAGS;
 
-/// Whether its keys may fall to several shards: those with the same `{part}` never do.
+/// Returns whether the call is a check whose keys may belong to several shards. Keys with the same `{...}` routing
+/// prefix always share a shard.
 pub(super) fn spans_shards(call: &Call) -> bool {
     let Call::Check(asked) = call else { return false };
     let part = |key: &str| key.split_once('}').map(|(part, _)| part.to_owned());
     asked.iter().any(|one| part(&one.key) != part(&asked[0].key))
 }
 
-/// Finds the calls that bear a tag in the log.
+/// Checks that no charge is corrected twice, and that the executions of each tagged call match its outcome.
 pub fn check(
     ops: &[Op],
     replays: &BTreeMap<ShardId, Replay>,
@@ -30,7 +31,7 @@ pub fn check(
     for (shard, replay) in replays {
         for (charge, times) in replay.corrections() {
             if times > 1 {
-                return Err(format!("the charge {charge:?} on {shard} was given back {times} times"));
+                return Err(format!("the charge {charge:?} on {shard} was refunded or settled {times} times"));
             }
             corrected.insert((*shard, charge.0, charge.2), times);
         }
@@ -47,7 +48,7 @@ pub fn check(
         let stands = |place: &&(ShardId, Position)| {
             charged.contains(place) && !corrected.contains_key(&(place.0, place.1, print))
         };
-        // One of several shards is asked anew where a part could not be answered, once the others' charges are given back.
+        // If one part of a multi-shard check fails, the client refunds the other parts and sends the whole check again.
         let anew = spans_shards(&op.call);
         if (places.len() > 1 && !anew) || places.iter().filter(stands).count() > 1 {
             return Err(format!("call {number} was executed {} times: {places:?}", places.len()));
@@ -55,12 +56,14 @@ pub fn check(
         match &op.outcome {
             Outcome::Failed { may_have_charged: false, text, .. } => {
                 let Some(_) = places.iter().find(stands) else { continue };
-                return Err(format!("call {number} failed ({text}) as not charged, and was executed at {places:?}"));
+                return Err(format!(
+                    "call {number} failed ({text}) and reported that nothing was charged, but was executed at {places:?}"
+                ));
             }
             Outcome::Decided(verdict) if !verdict.is_partial => {
-                // The tag is the limit named last, and its policy is always in force.
+                // The tag is the last limit of the check, and its policy is always enforced, so it always has a result.
                 let Some(told) = verdict.limits.last() else {
-                    return Err(format!("call {number} was answered without a word of its tag"));
+                    return Err(format!("call {number} returned no result for its tag"));
                 };
                 let said = (told.receipt.shard, told.receipt.position());
                 let is_look = replays.get(&said.0).is_some_and(|replay| replay.is_look(said.1));
@@ -69,7 +72,9 @@ pub fn check(
                 let fits =
                     if anew { last() && expected.iter().all(|said| places.contains(said)) } else { places == expected };
                 if !fits {
-                    return Err(format!("call {number} was answered from {said:?}, and was executed at {places:?}"));
+                    return Err(format!(
+                        "call {number} returned a receipt for {said:?}, but was executed at {places:?}"
+                    ));
                 }
             }
             _ => {}

@@ -1,10 +1,10 @@
-//! *One leader a term*: in one term of a group, one node at most sends appends.
+//! Checker `one leader a term`: at most one node sends appends in each term of a group.
 
 use quorate_core::{GroupId, NodeId};
 
 use crate::tap::Seen;
 
-/// An append of that term came from that node; whether it is the term's first.
+/// Checks an append that `node` sent in `term`. Returns whether it is the first append of that term.
 pub fn append(seen: &mut Seen, group: GroupId, term: u64, node: NodeId) -> Result<bool, String> {
     match seen.leaders.insert((group, term), node) {
         None => Ok(true),
@@ -18,7 +18,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_leader_is_found() {
+    fn second_leader_in_a_term_is_a_violation() {
         let mut seen = Seen::default();
         assert_eq!(append(&mut seen, GroupId(1), 4, NodeId(1)), Ok(true));
         assert_eq!(append(&mut seen, GroupId(1), 4, NodeId(1)), Ok(false));

@@ -1,9 +1,10 @@
-//! *One policy at a time*: a shard goes over to another policy set at one place of its log, to a later one only, and each decision names
-//! the set that was in force where it was made. That set is the one of its version that the cluster has agreed on.
-//! That all replicas do so is for [`digests`](super::digests) to say.
+//! Checker `one policy at a time`: a shard switches policy sets at a single log position, and only to a newer version.
+//! Each decision reports the version that was in force at its position, and each installed set equals the control
+//! group's set of that version. [`digests`](super::digests) checks that all replicas switch alike.
 //!
-//! The other checkers believe these sets, and know a key by its policy's id. So here each is held against what the operator has asked for,
-//! and an id against its name: a policy that got another would begin anew, and nobody would miss what it had charged.
+//! The other checkers trust these sets and identify a key by its policy's ID. So this checker also compares each set
+//! with what the operator applied, and each ID with its name. A policy that got a new ID would lose its counters, and
+//! no other checker would notice.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,7 @@ use crate::history::{Op, is_of_shard};
 use crate::load;
 use crate::tap::Seen;
 
-/// Looks up which set was in force where each answer was made.
+/// Checks the installed policy sets, and the policy version that each decision reports.
 pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>, seen: &Seen) -> Found {
     let agreed: BTreeMap<_, _> =
         seen.agreed.values().map(|(_, state)| (state.policies.version, &*state.policies)).collect();
@@ -29,7 +30,9 @@ pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>, seen: &Seen) -> Fo
             {
                 version = set.version;
                 if let Some(agreed) = agreed.get(&version).filter(|agreed| **agreed != set) {
-                    return Err(format!("{shard} goes over to {set:?} at {position:?}, and {agreed:?} was agreed on"));
+                    return Err(format!(
+                        "{shard} installs {set:?} at {position:?}, but the control group committed {agreed:?}"
+                    ));
                 }
                 in_force.insert((*shard, *position), version);
             }
@@ -41,7 +44,7 @@ pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>, seen: &Seen) -> Fo
         let before = in_force.range((place.0, Position::default())..=place).next_back().map(|(_, version)| *version);
         if before != Some(verdict.policies) {
             return Err(format!(
-                "call {number} was decided at {place:?} by {before:?}, and names {:?}",
+                "call {number} was decided at {place:?} under policy version {before:?}, but reports {:?}",
                 verdict.policies
             ));
         }
@@ -49,21 +52,25 @@ pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>, seen: &Seen) -> Fo
     Ok(())
 }
 
-/// Each set is one that the operator applies; a policy keeps its id for as long as it stays, and no other ever has it.
+/// Checks that each set is one that the operator applies, that a policy keeps its ID while it exists, and that no ID is
+/// reused for another policy.
 fn as_asked(agreed: &BTreeMap<PolicyVersion, &PolicySet>) -> Found {
     let mut names = BTreeMap::new();
     for (version, set) in agreed.range(PolicyVersion(1)..) {
         if !load::is_applied(set) {
-            return Err(format!("nobody has asked for {set:?}"));
+            return Err(format!("the operator never applied {set:?}"));
         }
         let before = agreed.get(&PolicyVersion(version.0 - 1)).map_or(&[][..], |before| &before.policies);
         for policy in &set.policies {
             let (name, id) = (&policy.name, policy.id);
             if let Some(was) = before.iter().find(|was| was.name == *name && was.id != id) {
-                return Err(format!("{name} has the id {id:?} in {version}, and had {:?} just before", was.id));
+                return Err(format!(
+                    "policy {name} has the ID {id:?} in {version}, but had {:?} in the previous version",
+                    was.id
+                ));
             }
             if let Some(other) = names.insert(id, name).filter(|other| *other != name) {
-                return Err(format!("{name} has the id {id:?} in {version}, which was that of {other}"));
+                return Err(format!("policy {name} has the ID {id:?} in {version}, which earlier belonged to {other}"));
             }
         }
     }
@@ -77,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_set_is_what_was_asked_for_and_its_ids_stay() {
+    fn policy_sets_must_match_requests_and_keep_ids() {
         let set = |changes: usize| {
             let policies = load::policies(changes).into_iter().zip(1..);
             let policies = policies.map(|(policy, id)| Policy { id: PolicyId(id), ..policy }).collect();
@@ -89,9 +96,11 @@ mod tests {
             as_asked(&[(first.version, &first), (next.version, &next)].into())
         };
         assert_eq!([after(2, |_| {}), after(1_000, |_| {})], [Ok(()), Ok(())]);
-        assert!(after(2, |all| all[0].algorithm = all[1].algorithm).unwrap_err().contains("nobody has asked"));
-        assert!(after(2, |all| all[0].id = PolicyId(99)).unwrap_err().contains("just before"));
+        assert!(
+            after(2, |all| all[0].algorithm = all[1].algorithm).unwrap_err().contains("the operator never applied")
+        );
+        assert!(after(2, |all| all[0].id = PolicyId(99)).unwrap_err().contains("in the previous version"));
         let swap = |all: &mut [Policy]| (all[0].id, all[1].id) = (all[1].id, all[0].id);
-        assert!(after(5, swap).unwrap_err().contains("which was that of log"));
+        assert!(after(5, swap).unwrap_err().contains("which earlier belonged to log"));
     }
 }

@@ -1,5 +1,6 @@
-//! *Order of receipts against real time*: what was asked after another answer had come was decided after it. And a denial that is in
-//! no log overtakes nothing that its leader had stamped before, and that gives something back to its keys.
+//! Checker `receipts` (real-time order): a call that starts after another call has returned is decided at a later
+//! position of the shard's log. An unlogged denial also never overtakes a refund, settlement or reset of its keys that
+//! the same leader stamped earlier.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,8 @@ use quorate_core::{Command, Fingerprint, Position, ShardId};
 use super::{Found, Logs, Secrets};
 use crate::history::Op;
 
-/// Compares every answer with those that were there before it was asked for.
+/// Checks that each decision's position is after those of all decisions on its shard that returned before the call
+/// started.
 pub fn check(ops: &[Op]) -> Found {
     enum Event {
         Answered(Position, usize),
@@ -18,11 +20,11 @@ pub fn check(ops: &[Op]) -> Found {
     for (number, op) in ops.iter().enumerate() {
         let (Some(verdict), Some(answered)) = (op.outcome.verdict(), op.answered) else { continue };
         if verdict.remembered {
-            continue; // It was decided before it was asked: see `remembered`.
+            continue; // A cached denial was decided before the call; `remembered` checks it.
         }
         for (receipt, _) in verdict.parts() {
             let (position, events) = (receipt.position(), events.entry(receipt.shard).or_default());
-            // At one moment, what is asked comes first: the order of two things at one moment is not known.
+            // At equal times, sort starts before returns: the true order is unknown, so the calls count as concurrent.
             events.push((op.asked, 0, Event::Asked(position, number)));
             events.push((answered, 1, Event::Answered(position, number)));
         }
@@ -38,8 +40,8 @@ pub fn check(ops: &[Op]) -> Found {
                         && position <= before
                     {
                         return Err(format!(
-                            "call {number} on {shard} was asked after call {other} was answered, and decided at {position:?}, \
-                             before {before:?}"
+                            "call {number} on {shard} started after call {other} returned, but was decided at {position:?}, \
+                             which is not after {before:?}"
                         ));
                     }
                 }
@@ -49,7 +51,7 @@ pub fn check(ops: &[Op]) -> Found {
     Ok(())
 }
 
-/// Looks what was on its way through the log when a denial was given without it.
+/// Checks that no refund, settlement or reset of a denied key was in flight when the leader denied without the log.
 pub fn unlogged(ops: &[Op], logs: &Logs, secrets: &Secrets) -> Found {
     for (number, op) in ops.iter().enumerate() {
         let Some(verdict) = op.outcome.verdict().filter(|verdict| !verdict.remembered) else { continue };
@@ -71,7 +73,9 @@ pub fn unlogged(ops: &[Op], logs: &Logs, secrets: &Secrets) -> Found {
                 _ => false,
             };
             if let Some((_, command)) = commands.find(|(_, command)| gives_back(command)) {
-                return Err(format!("call {number} was denied at {receipt:?}, while {command:?} was on its way"));
+                return Err(format!(
+                    "call {number} was denied without the log at {receipt:?} while {command:?} was in flight"
+                ));
             }
         }
     }

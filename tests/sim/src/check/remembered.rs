@@ -1,5 +1,6 @@
-//! *Denials remembered*: what a client answers from memory is a denial that it was given before, told with exactly what is left
-//! of its wait, within that wait, and not after it gave something back itself.
+//! Checker `remembered` (denial cache): a cached denial repeats a denial that the same client received for the same
+//! request. It reports exactly the remaining wait, is served only within that wait, and is not served after the
+//! client's own refund, settlement or reset of the key.
 
 use std::collections::HashMap;
 
@@ -8,10 +9,10 @@ use quorate_core::{Position, ShardId};
 use super::Found;
 use crate::history::{Op, Outcome, Told, Verdict};
 
-/// How long a client remembers, in microseconds.
+/// The maximum time for which a client caches a denial, in microseconds.
 const MOST: i64 = 1_000_000;
 
-/// Holds every remembered denial against the one that it repeats. How many there were.
+/// Checks every cached denial against the original denial. Returns the number of cached denials.
 pub fn check(ops: &[Op]) -> Result<u64, String> {
     let mut firsts: HashMap<(ShardId, Position), usize> = HashMap::new();
     for (number, op) in ops.iter().enumerate() {
@@ -30,11 +31,14 @@ pub fn check(ops: &[Op]) -> Result<u64, String> {
         count += 1;
         let first = firsts.get(&(verdict.receipt.shard, verdict.receipt.position()));
         let Some((at, first)) = first.map(|at| (*at, &ops[*at])) else {
-            return Err(format!("call {number} was told a denial that nobody was given: {verdict:?}"));
+            return Err(format!(
+                "call {number} returned a cached denial that no call originally received: {verdict:?}"
+            ));
         };
-        // What came between the two has a number between theirs.
-        repeats(ops.get(at..number).unwrap_or_default(), op, verdict, first)
-            .map_err(|what| format!("call {number}, {op:?}, was told again what call {at}, {first:?}, was: {what}"))?;
+        // Calls are indexed in start order, so the calls between these two have indexes between theirs.
+        repeats(ops.get(at..number).unwrap_or_default(), op, verdict, first).map_err(|what| {
+            format!("call {number}, {op:?}, returned the cached denial of call {at}, {first:?}, but {what}")
+        })?;
     }
     Ok(count)
 }
@@ -42,18 +46,20 @@ pub fn check(ops: &[Op]) -> Result<u64, String> {
 fn repeats(between: &[Op], op: &Op, verdict: &Verdict, first: &Op) -> Found {
     let wrong = |what: &str| Err(what.to_owned());
     let (Outcome::Decided(denial), Some(received)) = (&first.outcome, first.answered) else {
-        return wrong("that has no answer");
+        return wrong("the original call has no decision");
     };
     if first.client != op.client || first.call != op.call {
-        return wrong("that is another's, or another question");
+        return wrong("the original call came from another client or had a different request");
     }
     if denial.allowed || verdict.allowed || denial.limits.iter().any(|limit| limit.shadow) {
-        return wrong("that is no denial by enforced limits");
+        return wrong("one of the two was granted, or the original has a shadow limit");
     }
-    let (Some(now), true) = (op.answered, received <= op.asked) else { return wrong("that came later") };
+    let (Some(now), true) = (op.answered, received <= op.asked) else {
+        return wrong("the original call returned after this one started");
+    };
     let wait = denial.limits.iter().filter(|limit| !limit.allowed).filter_map(|limit| limit.retry_after).min();
     if now - first.asked >= wait.unwrap_or(MOST).min(MOST) {
-        return wrong("its wait is over");
+        return wrong("the cache entry had expired");
     }
     let left = |wait: i64| (wait - (now - received)).max(0);
     let same = |told: &Told, was: &Told| {
@@ -64,10 +70,11 @@ fn repeats(between: &[Op], op: &Op, verdict: &Verdict, first: &Op) -> Found {
         || verdict.limits.len() != denial.limits.len()
         || !verdict.limits.iter().zip(&denial.limits).all(|(told, was)| same(told, was))
     {
-        return wrong("it is not the same, less the time that has passed");
+        return wrong("the result differs from the original with the elapsed time subtracted");
     }
-    // Of its own doings a client knows when they are done. Which keys one has changed is known where it has changed all; when it
-    // has changed each, only that it was after it was asked to.
+    // Consider only this client's own corrections and resets that started after the original call and returned before
+    // the cached one. They must also have changed all their limits, because otherwise the history does not show which
+    // keys changed.
     let between = between.iter().filter(|other| {
         let done = other.asked > first.asked && other.answered.is_some_and(|done| done < op.asked);
         let whole = match other.outcome {
@@ -82,7 +89,7 @@ fn repeats(between: &[Op], op: &Op, verdict: &Verdict, first: &Op) -> Found {
         other.call.asked().iter().any(|asked| keys.clone().any(|key| *key == asked.key))
     };
     match between.into_iter().find(touches) {
-        Some(other) => Err(format!("it had itself given back meanwhile: {other:?}")),
+        Some(other) => Err(format!("the same client had refunded, settled or reset the key in between: {other:?}")),
         None => Ok(()),
     }
 }

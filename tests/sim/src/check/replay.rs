@@ -1,5 +1,5 @@
-//! Which commands of a log are executed, by the rule of sessions alone: the first time that a place of a frame appears, and
-//! never again. Dumb on purpose, and with nothing of the implementation.
+//! Determines which commands of a log are executed, using only the session rule: a command of a frame is executed the
+//! first time that it appears, and never again. Deliberately naive, and independent of the implementation.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -7,27 +7,27 @@ use quorate_core::{Amendment, Command, Fingerprint, Index, Policy, PolicyId, Pol
 
 use super::{Entry, Logs};
 
-/// A shard's log, read.
+/// A shard's log after deduplication.
 #[derive(Default)]
 pub struct Replay {
-    /// Every command that is executed, with its logical time, in order. In the place of an amendment stands the whole policy set that
-    /// it makes, unless it comes to nothing.
+    /// Every executed command with its logical time, in log order. An amendment that takes effect is replaced with an
+    /// `Install` of the resulting policy set.
     pub executed: BTreeMap<Position, (i64, Command)>,
-    /// Amendments that made one.
+    /// The number of amendments that took effect.
     pub amended: u64,
-    /// Places of frames that appeared again after they had been executed.
+    /// The number of commands that appeared again after they had been executed.
     pub retried: u64,
-    /// Refunds and settlements among them.
+    /// The number of refunds and settlements among the `retried` commands.
     pub corrected_again: u64,
 }
 
 impl Replay {
-    /// Whether what stands there was only a look, which charges nothing.
+    /// Returns whether the command at `at` is a peek, which charges nothing.
     pub fn is_look(&self, at: Position) -> bool {
         matches!(self.executed.get(&at), Some((_, Command::Check(check))) if check.peek)
     }
 
-    /// How often each charge, by its place and its key, was refunded or settled.
+    /// Returns the number of times that each charge was refunded or settled, by its position, policy and key.
     pub fn corrections(&self) -> HashMap<(Position, PolicyId, Fingerprint), u64> {
         let mut times = HashMap::new();
         for (_, command) in self.executed.values() {
@@ -42,14 +42,14 @@ impl Replay {
     }
 }
 
-/// What is known of a session.
+/// The deduplication state of one session.
 struct Session {
     lowest: u64,
     used_at: i64,
     seen: HashSet<(u64, u32)>,
 }
 
-/// Reads all logs.
+/// Deduplicates the log of every shard.
 pub fn all(logs: &Logs) -> BTreeMap<ShardId, Replay> {
     logs.iter().map(|(shard, log)| (*shard, read(log))).collect()
 }
@@ -93,7 +93,7 @@ fn read(log: &BTreeMap<u64, Entry>) -> Replay {
                 }
                 match command {
                     Command::OpenSession => {
-                        // Each term has numbers of its own.
+                        // Each term has its own range of session IDs.
                         next = next.max(entry.term.saturating_sub(1) << 32);
                         sessions.insert(next, Session { lowest: 1, used_at: now, seen: HashSet::new() });
                         next += 1;
@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_amendment_stands_for_the_whole_set_that_it_makes() {
+    fn amendment_is_replaced_with_resulting_policy_set() {
         let policy = |id, limit| {
             let algorithm = Algorithm::FixedWindow { limit, window: Span(1_000_000) };
             Policy { id: PolicyId(id), ..Policy::new("window", algorithm) }
@@ -146,7 +146,7 @@ mod tests {
             policies: vec![policy(3, 9), policy(4, 5)],
         };
         let amend = Command::Amend(amendment);
-        // The second time it is made for a set that is in force no more.
+        // The second amendment has no effect, because its base version is no longer in force.
         let commands = (0..).zip([Command::Install(old.clone()), amend.clone(), amend.clone()]).collect();
         let batch = Batch { stamp: Stamp(1), groups: vec![Group { frame: None, commands }] };
         let replay = read(&[(1, Entry { term: 1, batch: Some(batch), seen: 0 })].into());

@@ -1,7 +1,8 @@
-//! *Time forward*: a shard's time never goes back, and keeps pace with the majority's clocks, whatever one node's says.
+//! Checker `time forward`: a shard's time never goes backward, and follows the majority of the clocks even if one
+//! node's clock is wrong.
 //!
-//! A leader that begins while nobody can tell which clock is right goes on from the shard's last decision: its time may be late by as long
-//! as the shard stood still before, and no more.
+//! A leader that is elected while no majority of clocks agrees continues from the shard's last timestamp. Its time may
+//! then lag by at most as long as the shard was idle before.
 
 use std::collections::BTreeMap;
 
@@ -13,22 +14,24 @@ use crate::clock::EPOCH;
 use crate::fired::{Fault, Fired};
 use crate::history::Op;
 
-/// How far a decision's time may be from the callers' own, in microseconds. Clocks are read over the network, on a way of up
-/// to a quarter of a second.
+/// The allowed difference between a decision's timestamp and the true time, in microseconds. Nodes sample each other's
+/// clocks over the network, with delays of up to a quarter of a second.
 const SLACK: i64 = 700_000;
-/// Clocks that differ by no more count as alike: of two, a node that starts may go by the wrong one.
+/// The largest difference at which two clocks count as agreeing, in microseconds. A starting node may follow the wrong
+/// one of two such clocks.
 const ALIKE: i64 = caps::CLOCK_DOUBT.0;
-/// How late time may be in a term that has logged nothing: nobody saw when it began.
+/// The allowed lag in a term that logged no batch, whose start was therefore not observed, in microseconds.
 const LATE: i64 = 30_000_000;
 
-/// Looks at every entry's stamp, and at every answer's.
+/// Checks the timestamp of every log entry and every decision.
 pub fn check(ops: &[Op], logs: &Logs, fired: &Fired) -> Found {
     let has_struck = |fault| fired.times(fault) > 0;
-    // For a while such a clock is wrong by little.
+    // A drifting or stopped clock is at first so close to the true time that nodes accept it.
     let has_drifted = has_struck(Fault::ClockDrifted) || has_struck(Fault::ClockStopped);
     let slack = if has_drifted { SLACK + ALIKE } else { SLACK };
     let clocks_were_right = !has_drifted && !has_struck(Fault::ClockStepped);
-    // How long a shard had stood still when a term logged its first batch, by its own time: what that was late by already is in it.
+    // For each term, the time from the shard's previous timestamp to the term's first batch. That includes any lag that
+    // the previous timestamp already had.
     let mut still: BTreeMap<(ShardId, Term), i64> = BTreeMap::new();
     for (shard, log) in logs {
         let mut last: Option<i64> = None;
@@ -36,10 +39,10 @@ pub fn check(ops: &[Op], logs: &Logs, fired: &Fired) -> Found {
             let Some(batch) = &entry.batch else { continue };
             let (stamp, seen) = (batch.stamp.0, EPOCH + entry.seen);
             if let Some(last) = last.filter(|last| stamp < *last) {
-                return Err(format!("the time of {shard} goes back at {index}: from {last} to {stamp}"));
+                return Err(format!("the time of {shard} goes backward at index {index}: from {last} to {stamp}"));
             }
             if stamp - seen > slack {
-                return Err(format!("the time of {shard} is {} us ahead at {index}", stamp - seen));
+                return Err(format!("the time of {shard} is {} us ahead at index {index}", stamp - seen));
             }
             still.entry((*shard, Term(entry.term))).or_insert_with(|| last.map_or(0, |last| (seen - last).max(0)));
             last = Some(stamp);
@@ -48,7 +51,7 @@ pub fn check(ops: &[Op], logs: &Logs, fired: &Fired) -> Found {
     for (number, op) in ops.iter().enumerate() {
         let (Some(verdict), Some(answered)) = (op.outcome.verdict(), op.answered) else { continue };
         if verdict.remembered {
-            continue; // It was decided before it was asked: see `remembered`.
+            continue; // A cached denial was decided before the call; `remembered` checks it.
         }
         for (receipt, _) in verdict.parts() {
             let at = receipt.stamp.0 - EPOCH;
@@ -56,7 +59,7 @@ pub fn check(ops: &[Op], logs: &Logs, fired: &Fired) -> Found {
             let late = if clocks_were_right { slack } else { slack + stood_still };
             if at < op.asked - late || at > answered + slack {
                 return Err(format!(
-                    "call {number} was asked at {}, answered at {answered}, and decided at {at}; it may be {late} us late",
+                    "call {number} started at {} and returned at {answered}, but its timestamp is {at}; the allowed lag is {late} us",
                     op.asked
                 ));
             }
@@ -76,8 +79,9 @@ mod tests {
 
     const SECOND: i64 = 1_000_000;
 
-    /// A shard decides at 10 s; stands still until 14 s, when another leader goes on from there; and decides at 24 s by a clock that is late
-    /// by so much, as who asked then is told. That has befallen a clock.
+    /// Runs the checker on a shard that decides at 10 s, is idle until a new leader continues from that timestamp at 14
+    /// s, and decides a call at 24 s with a timestamp that lags by `late`. `clock_fault` is the fault that the run
+    /// injected.
     fn decided(late: i64, befell: Option<Fault>) -> Found {
         let fired = Fired::default();
         befell.into_iter().for_each(|fault| fired.count(fault));
@@ -98,17 +102,17 @@ mod tests {
     }
 
     #[test]
-    fn time_is_late_by_no_more_than_the_shard_stood_still() {
+    fn time_may_lag_by_at_most_the_idle_period() {
         let stepped = Some(Fault::ClockStepped);
         assert_eq!([decided(SLACK, None), decided(4 * SECOND + SLACK, stepped)], [Ok(()), Ok(())]);
-        assert!(decided(SLACK + 1, None).unwrap_err().contains("it may be 700000 us late"));
-        assert!(decided(4 * SECOND + SLACK + 1, stepped).unwrap_err().contains("it may be 4700000 us late"));
-        assert!(decided(14 * SECOND + 1, stepped).unwrap_err().contains("goes back"));
+        assert!(decided(SLACK + 1, None).unwrap_err().contains("the allowed lag is 700000 us"));
+        assert!(decided(4 * SECOND + SLACK + 1, stepped).unwrap_err().contains("the allowed lag is 4700000 us"));
+        assert!(decided(14 * SECOND + 1, stepped).unwrap_err().contains("goes backward"));
         assert!(decided(-SLACK - 1, stepped).unwrap_err().contains("700001 us ahead"));
     }
 
     #[test]
-    fn a_clock_that_drifts_may_be_believed_while_it_is_wrong_by_little() {
+    fn drifting_clock_is_tolerated_while_its_error_is_small() {
         for drifted in [Fault::ClockDrifted, Fault::ClockStopped].map(Some) {
             assert_eq!(decided(-SLACK - ALIKE, drifted), Ok(()));
             assert!(decided(-SLACK - ALIKE - 1, drifted).is_err());

@@ -1,46 +1,50 @@
-//! *True waits*: alone, who waits `retry_after` is granted, and a microsecond earlier denied; no `retry_after` means never. So it is
-//! with `reset_after`, by which the key is as good as new. The model that [`never_over`](super::never_over) executes says what would be.
+//! Checker `true waits`: with no other traffic, a retry after exactly `retry_after` is granted, and one a microsecond
+//! earlier is denied. A denial without `retry_after` can never be granted. Likewise, `reset_after` is the exact time
+//! until the key is back in its initial state. The expected values come from the reference model that
+//! [`never_over`](super::never_over) executes.
 
 use quorate_law::{Limiter, Rule, Time};
 
 use super::Found;
 use crate::history::{Told, Verdict};
 
-/// What was asked of a limit.
+/// The request to one limit, and the reference model's verdict on it.
 pub struct Asked {
     /// The time of the decision.
     pub now: Time,
-    /// The cost.
+    /// The requested cost.
     pub cost: u64,
-    /// How long the caller would hold back.
+    /// The longest delay that the caller accepts.
     pub late: Option<Time>,
-    /// What the law says to that.
+    /// Whether the reference model grants the request.
     pub granted: bool,
 }
 
-/// Lets the law wait for as long as the limit has said.
+/// Checks one limit's `reset_after` and `retry_after` by advancing the reference model by those times.
 pub fn of_limit(law: &Limiter, rule: Rule, answer: &Told, asked: &Asked) -> Found {
     let Asked { now, cost, late, granted } = *asked;
     let reset = Time::from(answer.reset_after);
     let is_new = |wait: Time| law.idle_until(now + wait).is_new();
     if !is_new(reset) {
-        return Err(format!("reset_after is too short: after {reset} µs the key is not as good as new"));
+        return Err(format!("reset_after is too short: after {reset} µs the key is not back in its initial state"));
     }
     if reset > 0 && is_new(reset - 1) {
-        return Err(format!("reset_after is too long: the key is as good as new before {reset} µs"));
+        return Err(format!("reset_after is too long: the key is back in its initial state before {reset} µs"));
     }
     let grants = |wait: Time| law.idle_until(now + wait).grants(cost, late);
     match answer.retry_after.map(Time::from) {
-        Some(_) if granted => Err("there is a retry_after after a grant".to_owned()),
+        Some(_) if granted => Err("a granted limit has a retry_after".to_owned()),
         None if granted => Ok(()),
         Some(wait) if wait > 0 && grants(wait) && !grants(wait - 1) => Ok(()),
-        Some(wait) if wait > 0 && grants(wait) => Err(format!("retry_after is too long: less than {wait} µs would do")),
-        Some(wait) => Err(format!("retry_after is too short: after {wait} µs it is still denied")),
+        Some(wait) if wait > 0 && grants(wait) => {
+            Err(format!("retry_after is too long: the request would be granted in less than {wait} µs"))
+        }
+        Some(wait) => Err(format!("retry_after is too short: after {wait} µs the request is still denied")),
         None => {
             let mut idle = Limiter::new(rule);
             idle.pass(now);
             if idle.grants(cost, late) {
-                Err("there is no retry_after, and a wait would do".to_owned())
+                Err("retry_after is missing, but the request would be granted after a wait".to_owned())
             } else {
                 Ok(())
             }
@@ -48,16 +52,17 @@ pub fn of_limit(law: &Limiter, rule: Rule, answer: &Told, asked: &Asked) -> Foun
     }
 }
 
-/// A denial's wait is the longest of the enforced limits that denied, on whatever shard.
+/// Checks that the overall verdict matches the limits' results, and that a denial's wait is the longest among the
+/// enforced limits that denied, across all shards.
 pub fn as_a_whole(verdict: &Verdict) -> Found {
     let denied = verdict.limits.iter().filter(|limit| !limit.allowed && !limit.shadow);
     let longest = denied.map(|limit| limit.retry_after).try_fold(0, |longest: i64, wait| Some(longest.max(wait?)));
     let enforced = verdict.limits.iter().any(|limit| !limit.allowed && !limit.shadow);
     if verdict.allowed == enforced {
-        return Err("the check as a whole is not what its limits say".to_owned());
+        return Err("the overall verdict contradicts the results of the limits".to_owned());
     }
     if verdict.allowed || verdict.retry_after == longest {
         return Ok(());
     }
-    Err(format!("the wait as a whole is not {longest:?}"))
+    Err(format!("the overall retry_after must be {longest:?}, the longest among the denying limits"))
 }

@@ -1,5 +1,5 @@
-//! What the core makes of a shard's whole log in one go, without a snapshot or a restart: so has every replica to be that has applied as
-//! much.
+//! Applies each shard's whole log to a fresh `Shard`, with no snapshot or restart. Every replica must have the same
+//! state at the same index.
 
 use std::collections::BTreeMap;
 
@@ -7,32 +7,33 @@ use quorate_core::{Answer, Digest, Index, Position, Refusal, Shard, ShardId, Ter
 
 use super::{Entry, Found, Logs, Secrets, bounded};
 
-/// A shard that has applied its whole log.
+/// The result of applying a shard's whole log.
 pub struct Whole {
-    /// The digest of its state after each entry.
+    /// The digest of the state after each entry, by index.
     pub digests: BTreeMap<u64, Digest>,
-    /// Whether it held no more than it may after each of them, and refused nothing that it had room for.
+    /// The first violation of the `bounded` invariant: the shard exceeded its bounds, or rejected or evicted a key
+    /// although it had capacity.
     pub within: Found,
-    /// What it has answered, where it may hold so little that its table can be full.
+    /// The shard's answers, recorded only while its key limit is low enough for the table to fill up.
     pub answers: BTreeMap<Position, Answer>,
-    /// Keys that were thrown out of it.
+    /// The number of keys that the shard evicted.
     pub evicted: u64,
 }
 
 impl Whole {
-    /// How often it had no room.
+    /// Returns the number of commands that were rejected because the table was full.
     pub fn refused(&self) -> u64 {
         self.refused_from(0)
     }
 
-    /// The same, from that entry on.
+    /// Returns the number of commands from entry `index` on that were rejected because the table was full.
     fn refused_from(&self, index: u64) -> u64 {
         let answers = self.answers.range(Position { index: Index(index), place: 0 }..);
         answers.filter(|(_, answer)| **answer == Answer::Refused(Refusal::TableFull)).count() as u64
     }
 }
 
-/// Applies all logs.
+/// Applies the log of every shard.
 pub fn all(logs: &Logs, secrets: &Secrets) -> BTreeMap<ShardId, Whole> {
     let shards = secrets.shards.iter().filter_map(|(shard, arc)| Some((*shard, *arc, logs.get(shard)?)));
     shards.map(|(shard, arc, log)| (shard, apply(Shard::new(shard, arc), log))).collect()
@@ -49,10 +50,13 @@ fn apply(mut shard: Shard, log: &BTreeMap<u64, Entry>) -> Whole {
             whole.answers.extend(answers.map(|answer| (answer.receipt.position(), answer.answer)));
             if whole.within.is_ok() {
                 let found = match fits && (whole.refused_from(*index) > 0 || shard.usage().evicted > evicted) {
-                    true => Err("a key was refused or thrown out, and there was room for all".to_owned()),
+                    true => {
+                        Err("a key was rejected or evicted although the table had capacity for the whole batch"
+                            .to_owned())
+                    }
                     false => bounded::holds(&shard),
                 };
-                whole.within = found.map_err(|what| format!("{} at {index}: {what}", shard.id()));
+                whole.within = found.map_err(|what| format!("{} at index {index}: {what}", shard.id()));
             }
         }
         whole.digests.insert(*index, shard.digest());
