@@ -1,4 +1,4 @@
-//! The command line of `quorated`. The flags of a node are made from the table of settings, so that none is forgotten.
+//! The command line of `quorated`. The node's flags are generated from the settings table, so every setting has one.
 
 use clap::builder::PathBufValueParser;
 use clap::{Arg, ArgAction, ArgMatches, Args as _, Command};
@@ -6,27 +6,22 @@ use quorate_node::settings::{Kind, SETTINGS, Setting};
 
 use crate::{dev, dump, restore, salvage};
 
-/// The hidden flag by which `quorated dev` tells a child who its parent is.
+/// Hidden flag that `quorated dev` uses to pass its process ID to each child.
 pub(crate) const PARENT: &str = "dev-parent";
 
 const ABOUT: &str = "A node of the replicated rate limiter Quorate";
-const LONG_ABOUT: &str = "A node of the replicated rate limiter Quorate.
+const LONG_ABOUT: &str = "A node of the replicated rate limiter Quorate.\n\nWithout a command, runs a node until SIGTERM or SIGINT. Settings come from flags, QUORATE_* environment variables, the --config file and defaults, in that order of precedence. `quorated dev` runs a whole cluster on this machine.\n\nExit codes: 0 success, 1 failure, 2 invalid usage or settings, 3 the node was removed from its cluster.";
 
-Without a command it runs a node until SIGTERM or SIGINT. A setting is taken from its flag, else from its QUORATE_*
-variable, else from the file named by --config, else it has its default. `quorated dev` starts a whole cluster here.
-
-Exit codes: 0 ended as asked, 1 failed, 2 wrong usage or settings, 3 the node was removed from its cluster.";
-
-/// The whole command line.
+/// Builds the command-line parser.
 pub(crate) fn command() -> Command {
-    let dev = dev::DevArgs::augment_args(Command::new("dev"))
-        .about("Run a cluster on this machine, to try and to develop against");
-    let dump = dump::DumpArgs::augment_args(Command::new("dump")).about("Print what a stopped node's log holds");
+    let dev =
+        dev::DevArgs::augment_args(Command::new("dev")).about("Run a local cluster for evaluation and development");
+    let dump = dump::DumpArgs::augment_args(Command::new("dump")).about("Print the contents of a stopped node's log");
     let restore = restore::RestoreArgs::augment_args(Command::new("restore"))
-        .about("Make an empty data directory that of a node of a new cluster, which goes on from a backup");
+        .about("Restore a backup into an empty data directory, as a node of a new cluster");
     let salvage = salvage::SalvageArgs::augment_args(Command::new("salvage"))
-        .about("Write a backup of what a stopped node holds: the last resort, where a majority is lost for good");
-    let log = Command::new("log").about("Look into a stopped node's log").subcommand(dump).arg_required_else_help(true);
+        .about("Write a backup from a stopped node's data: the last resort after a majority is permanently lost");
+    let log = Command::new("log").about("Inspect a stopped node's log").subcommand(dump).arg_required_else_help(true);
     let parent = Arg::new(PARENT).long(PARENT).hide(true).value_parser(clap::value_parser!(i32));
     let config = Arg::new("config")
         .long("config")
@@ -49,7 +44,7 @@ pub(crate) fn command() -> Command {
         .subcommand(log)
 }
 
-/// The settings that were given as flags.
+/// Returns the name and value of each setting that was passed as a flag.
 pub(crate) fn given(matches: &ArgMatches) -> Vec<(&'static str, String)> {
     let text = |setting: &Setting| matches.get_one::<String>(setting.name).cloned();
     SETTINGS.iter().filter_map(|setting| Some((setting.name, text(setting)?))).collect()

@@ -1,4 +1,4 @@
-//! Runs the node that was asked for.
+//! `quorated` without a subcommand: loads the settings and runs a node.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -14,14 +14,15 @@ use rustix::thread::set_name;
 use crate::args::{PARENT, given};
 use crate::{Failure, owner};
 
-/// Runs the node that the command line, the environment and the settings file describe.
+/// Runs a node with the settings from the command line, the environment and the settings file.
 pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
     let mut settings = read_settings(matches)?;
     settings.data_dir = owner::enter(&settings.data_dir)?;
     if let Some(parent) = matches.get_one::<i32>(PARENT) {
-        // It was started as `/proc/self/exe`: `ps` and `killall` would know it as "exe". That is no reason to end.
+        // `quorated dev` starts its children as `/proc/self/exe`, which `ps` and `killall` would show as "exe". A
+        // failure to rename the process is harmless.
         let _ = set_name(c"quorated");
-        // Becoming another user would undo it.
+        // This must come after `owner::enter`, because changing the user clears the parent-death signal.
         die_with(*parent)?;
     }
     process::run(settings, |parts| parts).map_err(|failure| match failure {
@@ -46,10 +47,10 @@ fn read_file(path: &Path) -> Result<String, Failure> {
     let name = path.display();
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(caps::SETTINGS_BYTES + 1).read_to_end(&mut bytes));
-    read.map_err(|error| Failure::usage(format!("{name}: cannot be read: {error}")))?;
+    read.map_err(|error| Failure::usage(format!("{name}: cannot read the settings file: {error}")))?;
     if bytes.len() as u64 > caps::SETTINGS_BYTES {
         return Err(Failure::usage(format!(
-            "{name}: larger than a settings file may be ({} bytes)",
+            "{name}: the settings file is larger than the limit of {} bytes",
             caps::SETTINGS_BYTES
         )));
     }
@@ -57,13 +58,14 @@ fn read_file(path: &Path) -> Result<String, Failure> {
     Ok(text.to_owned())
 }
 
-/// Asks the kernel to kill this process as soon as `parent` is gone, however it goes.
+/// Asks the kernel to kill this process when `parent` exits, for whatever reason.
 fn die_with(parent: i32) -> Result<(), Failure> {
-    rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
-        .map_err(|error| Failure::failed(format!("cannot be bound to process {parent}: {error}")))?;
-    // It may have gone before it was asked; then nobody would tell.
+    rustix::process::set_parent_process_death_signal(Some(Signal::KILL)).map_err(|error| {
+        Failure::failed(format!("cannot set the parent-death signal for parent process {parent}: {error}"))
+    })?;
+    // If the parent exited before the signal was set, the kernel will never send it.
     if rustix::process::getppid().map(Pid::as_raw_nonzero).is_none_or(|pid| pid.get() != parent) {
-        return Err(Failure::failed(format!("process {parent}, which this node belongs to, is gone")));
+        return Err(Failure::failed(format!("parent process {parent} has already exited")));
     }
     Ok(())
 }

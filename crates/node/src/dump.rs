@@ -1,4 +1,4 @@
-//! `quorated log dump`: what a stopped node's log holds, for people or as a JSON object a line. Changes nothing.
+//! `quorated log dump`: prints a stopped node's log as text or JSON Lines, without modifying it.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufWriter, ErrorKind, Write};
@@ -13,29 +13,29 @@ use serde_json::{Value, json};
 
 use crate::Failure;
 
-/// Entries that are read at once.
+/// Number of log entries read at a time.
 const AT_ONCE: usize = 256;
 
-/// What `quorated log dump` takes.
+/// The arguments of `quorated log dump`.
 #[derive(Debug, Args)]
 pub(crate) struct DumpArgs {
     /// The stopped node's data directory
     #[arg(long, value_name = "DIR", env = "QUORATE_DATA_DIR", hide_env_values = true)]
     data_dir: PathBuf,
-    /// Only this group: 0 is the control group, any other number the shard of that number
+    /// Print only this group: 0 for the control group, or a shard number
     #[arg(long, value_name = "NUMBER")]
     group: Option<u32>,
-    /// How to print it
+    /// Output format
     #[arg(short, long, value_enum, value_name = "FORMAT", default_value_t)]
     output: Format,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 enum Format {
-    /// A line an entry, for people
+    /// One line of text per entry
     #[default]
     Text,
-    /// A JSON object an entry
+    /// One JSON object per entry
     Jsonl,
 }
 
@@ -50,9 +50,9 @@ pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
     }
 }
 
-/// Why it ended early.
+/// The reason why the dump ended early.
 enum Stopped {
-    /// Nobody reads the output any more.
+    /// The reader of standard output closed the pipe.
     Unread,
     Failed(String),
 }
@@ -61,7 +61,7 @@ impl From<io::Error> for Stopped {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             ErrorKind::BrokenPipe => Stopped::Unread,
-            _ => Stopped::Failed(format!("standard output cannot be written: {error}")),
+            _ => Stopped::Failed(format!("cannot write to standard output: {error}")),
         }
     }
 }
@@ -70,16 +70,16 @@ async fn dump(args: &DumpArgs, out: &mut impl Write) -> Result<(), Stopped> {
     let failed = |problem: &dyn std::fmt::Display| Stopped::Failed(problem.to_string());
     let disk = RealDisk::open_read_only(&args.data_dir).await.map_err(|error| failed(&error))?;
     let log = LogDump::open(disk).await.map_err(|error| failed(&error))?;
-    let log = log.ok_or_else(|| Stopped::Failed(format!("{} holds no log", args.data_dir.display())))?;
+    let log = log.ok_or_else(|| Stopped::Failed(format!("{} contains no log", args.data_dir.display())))?;
     let mut groups = log.groups();
     groups.retain(|(group, _)| args.group.is_none_or(|wanted| wanted == group.0));
     if let (true, Some(wanted)) = (groups.is_empty(), args.group) {
-        return Err(Stopped::Failed(format!("the log holds nothing of group {wanted}")));
+        return Err(Stopped::Failed(format!("the log has no records of group {wanted}")));
     }
     if args.output == Format::Text {
         writeln!(out, "{}", log.identity())?;
         if log.torn_bytes() > 0 {
-            writeln!(out, "{} bytes at its end are of an interrupted write", log.torn_bytes())?;
+            writeln!(out, "the last {} bytes are from an interrupted write", log.torn_bytes())?;
         }
     }
     for (group, marks) in groups {
@@ -115,7 +115,7 @@ fn group_line(format: Format, group: GroupId, marks: &Marks) -> String {
                     "vote for {} in term {}{}",
                     vote.node,
                     vote.term.0,
-                    if vote.committed { ", who leads" } else { "" }
+                    if vote.committed { " (elected leader)" } else { "" }
                 )
             });
             format!(
@@ -179,7 +179,7 @@ fn detail(decoded: Result<&Dumped, &String>) -> Value {
     }
 }
 
-/// How many commands of each kind a batch has.
+/// Counts a batch's commands by kind.
 fn kinds(batch: &Batch) -> BTreeMap<&'static str, usize> {
     let mut kinds = BTreeMap::new();
     for (_, command) in batch.groups.iter().flat_map(|group| &group.commands) {
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_a_line() {
+    fn each_entry_prints_as_one_line() {
         let commands =
             vec![(0, Command::Check(Check::default())), (1, Command::Tick), (2, Command::Check(Check::default()))];
         let batch = Batch { stamp: Stamp(5), groups: vec![Group { frame: None, commands }] };
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_is_a_line() {
+    fn each_group_header_prints_as_one_line() {
         let line = group_line(Format::Text, GroupId(0), &Marks::default());
         assert_eq!(line, "control group: no vote; committed none, purged none, last none");
         assert!(group_line(Format::Jsonl, GroupId(3), &Marks::default()).starts_with(r#"{"committed":null,"group":3"#));

@@ -1,31 +1,34 @@
-//! Whose a data directory is: one node of one cluster, for good.
+//! The identity of a data directory, which permanently belongs to one node of one cluster.
 
 use std::fmt;
 
 use quorate_core::NodeId;
 
-/// A cluster's number: drawn once, when it is made.
+/// A cluster's unique ID, generated when the cluster is created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub u128);
 
 impl ClusterId {
-    /// Reads the 16 bytes that stand for it on wire and disk; none if there are not as many.
+    /// Decodes the 16 big-endian bytes used on the wire and on disk. Returns `None` for any other length.
     pub fn from_bytes(bytes: &[u8]) -> Option<ClusterId> {
         bytes.try_into().ok().map(|bytes| ClusterId(u128::from_be_bytes(bytes)))
     }
 
-    /// Reads what its text says; none if that is none.
+    /// Parses the 32 hexadecimal digits that `Display` produces. Returns `None` for other text.
     pub fn parse(text: &str) -> Option<ClusterId> {
         (text.len() == 32).then(|| u128::from_str_radix(text, 16).ok().map(ClusterId)).flatten()
     }
 }
 
-/// A node of a cluster. Its log and its record name it, its snapshots only the cluster; those of another are refused.
+/// Identifies one node of one cluster.
+///
+/// The log and the member file record the whole identity, and snapshots record only the cluster. A node rejects files
+/// with a different identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster.
+    /// The cluster's ID.
     pub cluster: ClusterId,
-    /// The node. Its id is never used twice in its cluster.
+    /// The node's ID, which is never reused within the cluster.
     pub node: NodeId,
 }
 

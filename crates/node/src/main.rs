@@ -1,7 +1,8 @@
-//! `quorated`: a node, the cluster for one machine, and what can be done with a node's files while it is down.
+//! `quorated`: runs a node or a local development cluster, and provides offline tools for a stopped node's files.
 //!
-//! This file only picks the command and turns its end into an exit code: 0 ended as asked, 1 failed, 2 wrong usage or
-//! settings, 3 removed from its cluster. Whatever goes wrong is one line on standard error (settings: one for each problem).
+//! This file selects the subcommand and maps its result to an exit code: 0 success, 1 failure, 2 invalid usage or
+//! settings, 3 removed from the cluster. Each error is one line on standard error; invalid settings give one line per
+//! problem.
 
 mod args;
 mod daemon;
@@ -18,14 +19,15 @@ use std::process::ExitCode;
 use quorate_core::visible;
 use rustix::fs::Mode;
 
-/// glibc's keeps what a spike of keys took for good; this one gives it back, and costs less CPU time.
+/// mimalloc returns memory to the system after a spike in keys, which glibc's allocator does not, and it uses less CPU
+/// time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The exit code of a node that was removed from its cluster.
 pub(crate) const REMOVED: u8 = 3;
 
-/// Why the process ends with another code than 0.
+/// An error that ends the process with a nonzero exit code.
 #[derive(Debug)]
 pub(crate) struct Failure {
     code: u8,
@@ -33,24 +35,25 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    /// It was asked rightly and did not work.
+    /// The command was valid but failed (exit code 1).
     pub(crate) fn failed(message: impl fmt::Display) -> Failure {
         Failure { code: 1, message: message.to_string() }
     }
 
-    /// The cluster has no place for it any more.
+    /// The node was removed from its cluster (exit code 3).
     pub(crate) fn removed(message: impl fmt::Display) -> Failure {
         Failure { code: REMOVED, message: message.to_string() }
     }
 
-    /// It was asked wrongly.
+    /// The arguments or settings are invalid (exit code 2).
     pub(crate) fn usage(message: impl fmt::Display) -> Failure {
         Failure { code: 2, message: message.to_string() }
     }
 }
 
 fn main() -> ExitCode {
-    // Who reads what a node keeps can craft keys that collide; who opens its lock can hold it, and the node does not start.
+    // Keep files private. A user who can read the node's secrets can craft colliding keys, and a user who can open the
+    // lock file can hold it and keep the node from starting.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let matches = match args::command().try_get_matches() {
         Ok(matches) => matches,
@@ -62,7 +65,7 @@ fn main() -> ExitCode {
         Some(("salvage", matches)) => salvage::run(matches),
         Some(("log", matches)) => match matches.subcommand() {
             Some(("dump", matches)) => dump::run(matches),
-            _ => Err(Failure::usage("log: name what to do; `quorated log --help` lists it")),
+            _ => Err(Failure::usage("log: missing subcommand; see `quorated log --help`")),
         },
         _ => daemon::run(&matches),
     };
@@ -77,10 +80,11 @@ fn main() -> ExitCode {
     }
 }
 
-/// Help that was asked for, or what is wrong with the command line. That nobody reads it is no error.
+/// Prints the requested help or a command-line error, ignoring a closed output, and returns the exit code.
 fn usage(error: &clap::Error) -> ExitCode {
     if error.use_stderr() {
-        // Without colours: it quotes what was typed or set, and what hides in that must not pass for one of them.
+        // Print without colors: the error quotes user input, and escape sequences in that input must not be mistaken
+        // for clap's own.
         let _ = write!(std::io::stderr().lock(), "{}", visible::lines(&error.render().to_string()));
     } else {
         let _ = error.print();
@@ -88,8 +92,8 @@ fn usage(error: &clap::Error) -> ExitCode {
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2))
 }
 
-/// A line for the operator, on standard error, with what a terminal would obey written out. If nobody reads it any more, it is
-/// dropped.
+/// Prints a line for the operator on standard error, with terminal control characters escaped. Write errors are
+/// ignored.
 pub(crate) fn complain(line: impl fmt::Display) {
     let _ = writeln!(std::io::stderr().lock(), "quorated: {}", visible::line(&line.to_string()));
 }

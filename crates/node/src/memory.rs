@@ -1,11 +1,12 @@
-//! How much memory the state of a node's shards may take, and what each of them may hold for it.
+//! Computes the memory budget for a node's shard state, and the capacity of each shard.
 //!
 //! ```text
-//! what the machine has ─ a half ─► memory.state_bytes ─ by the number of shards ─► a shard's part: keys, logs, answers
+//! machine memory ─ half ─► memory.state_bytes ─ ÷ shard count ─► one shard's budget: keys, logs, responses
 //! ```
 //!
-//! A node may come to hold every shard of its cluster once others are lost, so each shard has the same part on every node, however
-//! many are here now. What it may hold is part of its state: whoever leads brings in what its own memory allows.
+//! After other nodes are lost, a node may have to hold every shard. The budget is therefore divided by the cluster's
+//! shard count, not by the number of local replicas. A shard's capacity is part of its replicated state: each leader
+//! proposes the capacity that its own memory allows.
 
 use std::fs;
 use std::path::Path;
@@ -14,19 +15,20 @@ use quorate_core::Bounds;
 
 use crate::caps;
 
-/// Where the system shows what groups of processes may take.
+/// The mount point of the cgroup file system.
 const CGROUPS: &str = "/sys/fs/cgroup";
 
-/// Bytes of memory that this process can have: those of the machine, or fewer where its container or its unit has a limit.
+/// Returns the memory available to this process in bytes: the machine's memory, or its cgroup limit if that is lower.
 pub fn of_machine() -> u64 {
-    // Not from `/proc/meminfo`, which the systemd unit that ships hides.
+    // Use `sysinfo`, because the shipped systemd unit hides `/proc/meminfo`.
     let machine = rustix::system::sysinfo();
     let all = machine.totalram * u64::from(machine.mem_unit);
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     limit_of(&groups, Path::new(CGROUPS)).map_or(all, |limit| limit.min(all))
 }
 
-/// The least that the cgroups of a process and those around them may take, of either version; none: there is no limit.
+/// Returns the lowest memory limit among a process's cgroups (v1 or v2) and their ancestors, or `None` if there is no
+/// limit. `groups` is the content of `/proc/self/cgroup`.
 fn limit_of(groups: &str, root: &Path) -> Option<u64> {
     let limits = groups.lines().filter_map(|line| {
         let (_, group) = line.split_once(':')?;
@@ -36,34 +38,36 @@ fn limit_of(groups: &str, root: &Path) -> Option<u64> {
             "memory" => (root.join("memory"), "memory.limit_in_bytes"),
             _ => return None,
         };
-        // A container may see its own group as the root, and yet be told the whole path.
+        // A container may have its own cgroup mounted as the root while `groups` shows the host's full path.
         let around = Path::new(path.trim_start_matches('/')).ancestors();
         around.filter_map(|group| fs::read_to_string(root.join(group).join(file)).ok()?.trim().parse().ok()).min()
     });
     limits.min()
 }
 
-/// What the shards' state may take of that memory unless it is set: half of it, as the rest is for copies while snapshots are made
-/// and installed, for calls, and for the log. Less a little, so that machines that are nearly equal come to the same.
+/// Returns the default `memory.state_bytes` for a process with `memory` bytes available.
+///
+/// The default is half of the memory; the rest is for open calls, the log, and copies made while snapshots are written
+/// or installed. It is rounded down so that machines of nearly equal size get the same value.
 pub fn usual(memory: u64) -> u64 {
     let half = (memory / 2).max(1);
     let step = 1_u64 << half.ilog2().saturating_sub(2);
     half / step * step
 }
 
-/// Whether a machine with so much memory is short of it once the shards' state takes all that it may: the rest wants a quarter at the least.
+/// Returns whether a shard state of `state_bytes` would leave less than a quarter of `memory` for everything else.
 pub fn is_short(memory: u64, state_bytes: u64) -> bool {
     state_bytes > memory / 4 * 3
 }
 
-/// What each of so many shards may hold where the state of all of them may take so many bytes.
+/// Returns the capacity of each shard if `shards` shards share a budget of `state_bytes`.
 pub fn bounds(state_bytes: u64, shards: usize) -> Bounds {
     let (part, most) = (state_bytes / shards.max(1) as u64, Bounds::default());
-    let session_bytes = (part / 8).clamp(caps::SESSION_BYTES_LEAST, most.session_bytes);
+    let session_bytes = (part / 8).clamp(caps::SESSION_MIN_BYTES, most.session_bytes);
     Bounds {
-        keys: (part / caps::KEY_MEMORY).min(most.keys),
+        keys: (part / caps::MEMORY_BYTES_PER_KEY).min(most.keys),
         log_bytes: (part / 4).min(most.log_bytes),
-        sessions: session_bytes / caps::SESSION_MEMORY,
+        sessions: session_bytes / caps::MEMORY_BYTES_PER_SESSION,
         session_bytes,
     }
 }
@@ -76,18 +80,18 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     #[test]
-    fn a_shard_holds_what_its_part_of_the_memory_allows() {
+    fn shard_capacity_follows_from_its_share_of_memory() {
         let [keys, log_bytes, sessions, session_bytes] = [3_579_139, 89_478_485, 174_762, 44_739_242];
         assert_eq!(bounds(4 * GIB, 12), Bounds { keys, log_bytes, sessions, session_bytes });
         let least = Bounds { keys: 10_485, log_bytes: MIB / 4, sessions: 4_096, session_bytes: MIB };
         assert_eq!(bounds(MIB, 1), least);
         let most = Bounds { sessions: 1 << 20, ..Bounds::default() };
-        assert_eq!(bounds(u64::MAX, 12), most, "never more than the core has room for");
+        assert_eq!(bounds(u64::MAX, 12), most, "capacity must not exceed the core's maximum");
     }
 
     #[test]
-    fn machines_that_are_nearly_equal_come_to_the_same() {
-        // What a system says that it has is a little less than what is built in.
+    fn nearly_equal_machines_get_the_same_default() {
+        // The kernel reports slightly less memory than is installed.
         for (mib, usual_mib) in [(3_750, 1_792), (3_900, 1_792), (15_600, 7_168), (15_900, 7_168), (16_384, 8_192)] {
             assert_eq!(usual(mib * MIB), usual_mib * MIB, "{mib} MiB");
         }
@@ -95,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_of_a_larger_machine_leave_too_little() {
+    fn budget_meant_for_a_larger_machine_lacks_headroom() {
         for (gib, short) in [(2, true), (4, true), (5, true), (6, false), (8, false), (16, false)] {
             assert_eq!(is_short(gib * GIB, 4 * GIB), short, "{gib} GiB");
         }
@@ -103,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tightest_limit_around_a_process_counts() {
+    fn lowest_limit_among_ancestor_cgroups_applies() {
         let root = tempfile::tempdir().unwrap();
         let set = |path: &str, text: &str| {
             let path = root.path().join(path);
@@ -115,7 +119,7 @@ mod tests {
         assert_eq!(limit("0::/system.slice/quorated.service\n"), None);
         set("system.slice/memory.max", "2147483648\n");
         assert_eq!(limit("0::/system.slice/quorated.service\n"), Some(2 * GIB));
-        // The first version; here the container is told a path that it does not see.
+        // cgroup v1, in a container where the listed path does not exist.
         set("memory/memory.limit_in_bytes", "1073741824\n");
         assert_eq!(limit("5:cpu,cpuacct:/docker/1f\n4:memory:/docker/1f\n0::/\n"), Some(GIB));
     }

@@ -1,7 +1,8 @@
-//! Root works in a data directory as whoever has it.
+//! Drops root privileges to the owner of a data directory.
 //!
-//! A service's node runs as a user of its own; operators restore its directory, or start it by hand, as root. The service could not open what
-//! root made there; and where its user has put a link, root would write elsewhere for him. So root becomes that user before it opens anything.
+//! A service runs the node as a dedicated user, but operators restore its directory or start it manually as root. Files
+//! that root created there would be inaccessible to the service, and a symlink planted by that user could make root
+//! write elsewhere. So root switches to the owning user before it opens anything.
 
 use std::fs::{self, Metadata};
 use std::io;
@@ -12,16 +13,23 @@ use rustix::thread::{Gid, Uid, set_thread_gid, set_thread_groups, set_thread_uid
 
 use crate::{Failure, complain};
 
-/// Goes on as the owner of that directory, where this is root and he is not; one that is yet to be made is his who has what it will be in, and
-/// one behind a link his who made that, unless it was root. Returns the way there from now on. It holds for this thread and those that it
-/// starts, so it comes before there are others.
+/// If the process runs as root, switches to the non-root user who owns `directory`. Returns the path to use for the
+/// directory afterward.
+///
+/// A directory that does not exist yet belongs to the owner of its nearest existing ancestor. A directory behind a
+/// symlink belongs to the symlink's owner, unless that is root.
+///
+/// The switch affects only the calling thread and the threads that it spawns later, so call this before starting any
+/// thread.
 pub(crate) fn enter(directory: &Path) -> Result<PathBuf, Failure> {
     if !rustix::process::geteuid().is_root() {
         return Ok(directory.to_owned());
     }
     become_owner(directory).map_err(|error| {
         let directory = directory.display();
-        Failure::failed(format!("cannot go on as the user who has {directory}: {error}; run this as that user"))
+        Failure::failed(format!(
+            "cannot switch to the user who owns {directory}: {error}; run this command as that user"
+        ))
     })
 }
 
@@ -29,18 +37,20 @@ fn become_owner(directory: &Path) -> io::Result<PathBuf> {
     let whole = std::path::absolute(directory)?;
     let there = whole.ancestors().find(|path| path.exists()).unwrap_or(&whole);
     let Some((his, found)) = anothers(there)? else { return Ok(directory.to_owned()) };
-    // systemd keeps what services have where only root gets by its name. Who is there already needs no name.
+    // systemd puts service state under a path that only root can traverse. Enter the directory first, and use a
+    // relative path afterward.
     std::env::set_current_dir(there)?;
     set_thread_groups(&[])?;
     set_thread_gid(Gid::from_raw(found.gid()))?;
     set_thread_uid(Uid::from_raw(found.uid()))?;
-    complain(format!("goes on in {} as user {}, who has {}", there.display(), found.uid(), his.display()));
+    complain(format!("working in {} as user {}, who owns {}", there.display(), found.uid(), his.display()));
     Ok(Path::new(".").join(whole.strip_prefix(there).map_err(io::Error::other)?))
 }
 
-/// What leads to a directory and is not root's, if anything is: the first link that another made, else the directory itself.
+/// Resolves `there` one component at a time, and returns the first symlink that root does not own, or else the
+/// directory itself if root does not own it.
 fn anothers(there: &Path) -> io::Result<Option<(PathBuf, Metadata)>> {
-    // Who is root only in a user namespace sees the machine's root under another number.
+    // In a user namespace, the host's root appears under a different user ID.
     let root = fs::metadata("/")?.uid();
     let steps = |path: &Path| path.components().rev().map(|step| step.as_os_str().to_owned()).collect::<Vec<_>>();
     let (mut at, mut ahead) = (PathBuf::from("/"), steps(there));

@@ -1,6 +1,6 @@
-//! Randomness, from outside: the operating system's, or a seed's.
+//! Injectable sources of randomness: the operating system's generator, or a seeded one.
 //!
-//! Secrets and ids are drawn through [`Random`], so that a simulated cluster draws the same ones from the same seed.
+//! Secrets and IDs are generated through [`Random`], so that a simulation is reproducible from its seed.
 
 use std::fmt::Debug;
 use std::sync::Mutex;
@@ -15,7 +15,7 @@ pub trait Random: Debug + Send + Sync + 'static {
     /// Fills all of `bytes`.
     fn fill(&self, bytes: &mut [u8]);
 
-    /// A number, evenly from all of 64 bits.
+    /// Returns a uniformly distributed `u64`.
     fn next_u64(&self) -> u64 {
         let mut bytes = [0; 8];
         self.fill(&mut bytes);
@@ -23,22 +23,22 @@ pub trait Random: Debug + Send + Sync + 'static {
     }
 }
 
-/// The operating system's, fit for secrets.
+/// The operating system's random number generator. Suitable for secrets.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemRandom;
 
 impl Random for SystemRandom {
     fn fill(&self, bytes: &mut [u8]) {
-        SysRng.try_fill_bytes(bytes).expect("the operating system gives random bytes for as long as it runs");
+        SysRng.try_fill_bytes(bytes).expect("the operating system's random number generator failed");
     }
 }
 
-/// A seed's: the same bytes in the same order from the same seed. For simulation; not fit for secrets.
+/// A deterministic generator for tests and simulation. Not suitable for secrets.
 #[derive(Debug)]
 pub struct SeededRandom(Mutex<StdRng>);
 
 impl SeededRandom {
-    /// A source of its own.
+    /// Creates a generator. The same seed always yields the same bytes.
     pub fn new(seed: u64) -> SeededRandom {
         SeededRandom(Mutex::new(StdRng::seed_from_u64(seed)))
     }
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_gives_the_same_bytes_and_another_gives_others() {
+    fn seeded_output_depends_only_on_the_seed() {
         let draw = |seed| {
             let source = SeededRandom::new(seed);
             [source.next_u64(), source.next_u64()]
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn the_system_gives_bytes() {
+    fn system_output_is_not_all_zeros() {
         assert_ne!((SystemRandom.next_u64(), SystemRandom.next_u64()), (0, 0));
     }
 }

@@ -1,4 +1,4 @@
-//! `quorated restore`: an empty data directory becomes that of a node of a new cluster, which goes on from a backup.
+//! `quorated restore`: restores a backup into an empty data directory, as a node of a new cluster.
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -11,39 +11,39 @@ use quorate_node::identity::ClusterId;
 use crate::salvage::{confirm, running};
 use crate::{Failure, complain, owner};
 
-/// What `quorated restore` takes.
+/// The arguments of `quorated restore`.
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {
-    /// The backup; several, where they are of single nodes: of each group, the one that goes furthest counts
+    /// The backup file, or several files salvaged from single nodes; each group is taken from the most recent one
     #[arg(value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
-    /// The data directory to make; must be empty
+    /// The data directory to restore into; must be empty
     #[arg(long, value_name = "DIR", env = "QUORATE_DATA_DIR", hide_env_values = true)]
     data_dir: PathBuf,
-    /// Every node of the new cluster, as the others reach it; the same on all of them
+    /// The address of every node in the new cluster; must be the same on all nodes
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', required = true)]
     members: Vec<String>,
-    /// Which of them this node is; what its `advertise` will say
+    /// This node's address among --members; must match its `advertise` setting
     #[arg(long, value_name = "HOST:PORT", env = "QUORATE_ADVERTISE")]
     advertise: String,
-    /// Any text that was used for no restore before, such as the date and why; the same on all nodes
+    /// Any text not used for an earlier restore, such as the date and reason; must be the same on all nodes
     #[arg(long, value_name = "TEXT")]
     token: String,
-    /// The zone of each node, in their order; the same on all nodes
+    /// The zone of each node, in --members order; must be the same on all nodes
     #[arg(long, value_name = "ZONE,…", value_delimiter = ',')]
     zones: Vec<String>,
-    /// The new cluster's name; the same on all nodes [default: the old one's]
+    /// The new cluster's name; must be the same on all nodes [default: the old cluster's]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// Replicas of each shard: 1, 3 or 5; the same on all nodes [default: as many as there were to be, once there are nodes for them]
+    /// Replicas per shard: 1, 3 or 5; must be the same on all nodes [default: the old cluster's, as nodes allow]
     #[arg(long, value_name = "COUNT")]
     replicas: Option<usize>,
-    /// Do not ask for the cluster's name where others run already
+    /// Skip the confirmation prompt shown if other nodes of the new cluster are already running
     #[arg(long)]
     yes: bool,
 }
 
-/// Makes the directory.
+/// Restores the data directory.
 pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
     let args = RestoreArgs::from_arg_matches(matches).map_err(Failure::usage)?;
     let contents = Contents::read(&args.files).map_err(failed)?;
@@ -56,7 +56,7 @@ pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
         token: args.token,
     };
     let me = planned(&contents, &plan).map_err(|problem| Failure::usage(format!("restore: {problem}")))?;
-    // The backups, which only root may be able to open, are open.
+    // Switch users only after opening the backup files, which may be readable only by root.
     let data_dir = owner::enter(&args.data_dir)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::failed)?;
     let restored = runtime.block_on(async {
@@ -71,9 +71,7 @@ pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
     let Restored { identity, shards } = restored.map_err(failed)?;
     let of = contents.control();
     let text = format!(
-        "{} is now {}, at {}: {} of {} shards, {} policies (set {}).\n\
-         Do the same on the other nodes, with the same files, --members, --token, --zones, --name and --replicas; then start them all with \
-         their usual settings.\n",
+        "{} is now {}, at {}: {} of {} shards, {} policies (set {}).\nRestore the other nodes with the same files, --members, --token, --zones, --name and --replicas, then start all nodes with their usual settings.\n",
         args.data_dir.display(),
         identity,
         plan.me,
@@ -82,15 +80,16 @@ pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
         of.policies.policies.len(),
         of.policies.version.0
     );
-    // That nobody reads it is no error.
+    // A closed standard output is not an error.
     let _ = std::io::stdout().lock().write_all(text.as_bytes());
     Ok(())
 }
 
-/// The other nodes of the new cluster among those that were found at its addresses.
+/// Returns the addresses in `found` at which other nodes of the new cluster are running.
 ///
 /// # Errors
-/// This node runs already, or a node of another cluster does: the new one would be one short, and this node a stranger to those that run.
+/// Fails if this node is already running, or if a node of a different cluster runs at a member's address. The new
+/// cluster would lack that member, and the running nodes would reject this one.
 fn others_of<'a>(found: &[(&'a str, ClusterId)], me: &str, cluster: ClusterId) -> Result<Vec<&'a str>, String> {
     let of = |this: bool| -> Vec<&'a str> {
         found.iter().filter(|(_, other)| (*other == cluster) == this).map(|(address, _)| *address).collect()
@@ -110,11 +109,11 @@ fn others_of<'a>(found: &[(&'a str, ClusterId)], me: &str, cluster: ClusterId) -
     Ok(ours)
 }
 
-/// Where other nodes of the new cluster run already, this one may have been one of them, and what it acknowledged since is in no backup.
+/// Asks for confirmation because other nodes of the new cluster are running. If this node has already run in that
+/// cluster, no backup contains the writes that it acknowledged since.
 fn ask(contents: &Contents, plan: &Plan, others: &[&str]) -> Result<(), String> {
     complain(format!(
-        "{} of the {} nodes of this cluster run already ({}). Go on only if {} never ran in it: otherwise what it acknowledged is forgotten, \
-         and may be granted again. A node that has lost its directory is taken out with `quorate node remove`, and started with --join",
+        "{} of the {} nodes of this cluster are already running ({}). Continue only if {} has never run in it: otherwise the charges that it acknowledged are lost and may be granted again. If a node has lost its data directory, remove it with `quorate node remove` and start it with --join",
         others.len(),
         plan.members.len(),
         others.join(", "),
@@ -132,12 +131,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_runs_where_the_new_cluster_is_to_be_belongs_to_it() {
+    fn running_nodes_must_be_other_members_of_the_new_cluster() {
         let (one, two) = (ClusterId(1), ClusterId(2));
         assert_eq!(others_of(&[("a:1", one), ("c:1", one)], "b:1", one).unwrap(), ["a:1", "c:1"]);
         let strangers = others_of(&[("a:1", one), ("c:1", two)], "b:1", one).unwrap_err();
         assert!(strangers.starts_with("c:1: a node of another cluster runs there already"), "{strangers}");
         let itself = others_of(&[("b:1", one)], "b:1", one).unwrap_err();
-        assert!(itself.starts_with("b:1 runs already"), "{itself}");
+        assert!(itself.starts_with("b:1 is already running"), "{itself}");
     }
 }

@@ -1,7 +1,7 @@
-//! `quorated salvage`: a backup of what a stopped node holds, where a majority is lost for good.
+//! `quorated salvage`: writes a backup from a stopped node's data after a majority is permanently lost.
 //!
-//! It refuses while a majority answers, or would with this node. It changes nothing, and asks before it writes: a cluster that is restored from the file grants
-//! beside the old one, if that is not dead.
+//! The command refuses to run if a majority is reachable, counting this node. It does not modify the data directory. It
+//! asks for confirmation, because a restored cluster would grant in addition to the old one if that is still running.
 
 use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -19,16 +19,16 @@ use quorate_node::transport::{Newcomers as _, TonicNewcomers};
 
 use crate::{Failure, complain};
 
-/// What `quorated salvage` takes.
+/// The arguments of `quorated salvage`.
 #[derive(Debug, Args)]
 pub(crate) struct SalvageArgs {
-    /// The backup to write; must not exist
+    /// The backup file to write; must not exist
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// The stopped node's data directory, which is not changed
+    /// The stopped node's data directory; it is not modified
     #[arg(long, value_name = "DIR", env = "QUORATE_DATA_DIR", hide_env_values = true)]
     data_dir: PathBuf,
-    /// Do not ask for the cluster's name
+    /// Skip the confirmation prompt
     #[arg(long)]
     yes: bool,
 }
@@ -48,19 +48,19 @@ async fn salvage(args: &SalvageArgs) -> Result<(), String> {
     if args.file.exists() {
         return Err(told(io::ErrorKind::AlreadyExists.into()));
     }
-    // Whether a file can be made there shows before anything is asked. Open during the question, it would be left behind by Ctrl-C.
+    // Check that the file can be created before prompting. Do not keep it open during the prompt, or Ctrl-C would leave
+    // it behind.
     drop(NewFile::beside(&args.file).map_err(told)?);
     let disk = RealDisk::open_read_only(&args.data_dir).await.map_err(|error| error.to_string())?;
     let found = Salvage::open(disk, control_store(args).await).await?;
     refuse_if_alive(&found).await?;
     complain(format!(
-        "this is {} ({}). What other nodes had answered and had not sent here is not in the backup; and where the old \
-         cluster still runs somewhere, what is restored from it grants beside that.",
+        "this is {} ({}). The backup will lack decisions that other nodes made but did not replicate to this node. If the old cluster is still running somewhere, a cluster restored from this backup grants in addition to it.",
         found.identity(),
         found.name()
     ));
     if let Some(damage) = found.damage() {
-        complain(format!("{damage}. What is lost with that is not in the backup: salvage the other nodes, too"));
+        complain(format!("{damage}. The lost entries will be missing from the backup: salvage the other nodes too"));
     }
     if !args.yes {
         confirm(found.name())?;
@@ -72,23 +72,22 @@ async fn salvage(args: &SalvageArgs) -> Result<(), String> {
     Ok(())
 }
 
-/// What the node's control store holds, if that can be read. It is looked at in a copy beside the backup, which is as secret.
+/// Reads the node's control store, or returns no parts if it is unreadable. The temporary copy goes next to the backup
+/// file, which holds the same secrets.
 async fn control_store(args: &SalvageArgs) -> Parts {
     let mut aside = args.file.clone().into_os_string();
     aside.push(format!(".{}", std::process::id()));
     let aside = Path::new(&aside);
     let why = match SledControlStore::look(&args.data_dir.join(CONTROL_DIR), aside).await {
         Ok(Some(parts)) => return parts,
-        Ok(None) => "it is damaged".to_owned(),
+        Ok(None) => "it is corrupt".to_owned(),
         Err(error) => format!("{}: {error}", aside.display()),
     };
-    complain(format!(
-        "its control store is of no use ({why}); what its log and its snapshots hold of the cluster has to do"
-    ));
+    complain(format!("cannot use the node's control store ({why}); using only its log and snapshots"));
     Parts::new()
 }
 
-/// A cluster of which a majority answers, or would if this node were started, is not lost.
+/// Fails if a majority of the cluster is reachable, or would be if this node were started.
 async fn refuse_if_alive(found: &Salvage) -> Result<(), String> {
     let (others, lost) = (found.others(), found.identity().cluster);
     let alive = running(&others).await.into_iter().filter(|(_, cluster)| *cluster == lost);
@@ -105,7 +104,7 @@ async fn refuse_if_alive(found: &Salvage) -> Result<(), String> {
     Ok(())
 }
 
-/// Those of the addresses at which a node of a cluster answers, and which cluster that is.
+/// Returns each address at which a cluster's node responds, with the ID of that cluster.
 pub(crate) async fn running<'a>(addresses: impl IntoIterator<Item = &'a String>) -> Vec<(&'a str, ClusterId)> {
     let asked = addresses.into_iter().map(|address| async move {
         let answer = TonicNewcomers.identify(address).await.ok()?;
@@ -114,7 +113,7 @@ pub(crate) async fn running<'a>(addresses: impl IntoIterator<Item = &'a String>)
     join_all(asked).await.into_iter().flatten().collect()
 }
 
-/// Has the operator type the cluster's name.
+/// Asks the operator to confirm by typing the cluster's name.
 pub(crate) fn confirm(name: &str) -> Result<(), String> {
     if !io::stdin().is_terminal() {
         return Err(
@@ -122,7 +121,7 @@ pub(crate) fn confirm(name: &str) -> Result<(), String> {
                 .to_owned(),
         );
     }
-    complain("type the cluster's name to go on:");
+    complain("type the cluster's name to continue:");
     let mut typed = String::new();
     io::stdin().lock().read_line(&mut typed).map_err(|error| error.to_string())?;
     if typed.trim() == name {
@@ -148,7 +147,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn where_no_backup_can_be_written_nothing_is_read_or_asked() {
+    async fn unusable_output_path_fails_before_reading_or_prompting() {
         let directory = tempfile::tempdir().unwrap();
         let salvaged = async |file: &Path| {
             let args = SalvageArgs { file: file.to_owned(), data_dir: directory.path().join("none"), yes: false };
@@ -158,6 +157,6 @@ mod tests {
         let why = salvaged(&missing.join("n2")).await;
         assert!(why.contains(&format!("there is no directory {}", missing.display())), "{why}");
         std::fs::write(&missing, "a backup").unwrap();
-        assert_eq!(salvaged(&missing).await, format!("{} exists; name another file", missing.display()));
+        assert_eq!(salvaged(&missing).await, format!("{} already exists; choose another file", missing.display()));
     }
 }

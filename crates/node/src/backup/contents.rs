@@ -1,4 +1,4 @@
-//! What backup files hold, read whole and checked before anything of it is used.
+//! Reads backup files and validates them completely before any of their data is used.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,10 +14,12 @@ use crate::control::state::check_ring;
 use crate::control::{COMMANDS_VERSION, ControlState, PutPolicies};
 use crate::identity::ClusterId;
 
-/// No cluster counts so far, and one that begins below it never comes to the end of a counter.
+/// Upper bound for the terms, indexes and versions in a backup. No real cluster reaches it, and a cluster that starts
+/// below it cannot overflow a counter.
 const MOST: u64 = u64::MAX / 4;
 
-/// The groups of one cluster, each from that of several files in which it goes furthest.
+/// The Raft groups of one cluster, merged from one or more backup files. Each group comes from the file with its
+/// highest term and index.
 #[derive(Debug)]
 pub struct Contents {
     head: Head,
@@ -25,23 +27,23 @@ pub struct Contents {
     groups: BTreeMap<GroupId, Found>,
 }
 
-/// A group in a file.
+/// The location of a group's data in a backup file.
 #[derive(Clone, Debug)]
 struct Found {
-    /// Open: who goes on as another user may not get there again.
+    /// Kept open because the process may switch to a user who cannot open the file.
     file: Arc<File>,
     place: Place,
     group: Group,
-    /// That of a shard.
+    /// The shard's hash range, or `None` for the control group.
     arc: Option<quorate_core::Arc>,
 }
 
 impl Contents {
-    /// Reads the files whole, and checks all that is in them. Blocks.
+    /// Reads and validates the files completely. Blocks the thread.
     ///
     /// # Errors
-    /// A file cannot be read or is damaged, they are of different clusters, a group is in none of them, or no cluster could go on from
-    /// them; in words.
+    /// Returns a message if a file is unreadable or corrupt, the files belong to different clusters, a group is missing
+    /// from all files, or the contents are inconsistent.
     pub fn read(paths: &[PathBuf]) -> Result<Contents, String> {
         let mut head: Option<Head> = None;
         let mut control: Option<(Group, ControlState)> = None;
@@ -53,7 +55,7 @@ impl Contents {
             let mut reader = Reader::open(BufReader::new(&*file)).map_err(|error| told(&error))?;
             if let Some(head) = head.as_ref().filter(|head| head.cluster_id != reader.head().cluster_id) {
                 return Err(told(&format!(
-                    "it is of another cluster ({}) than the first file ({})",
+                    "belongs to a different cluster ({}) than the first file ({})",
                     cluster(reader.head()),
                     cluster(head)
                 )));
@@ -73,7 +75,7 @@ impl Contents {
                 } else {
                     let shard = reader.shard().map_err(|error| told(&error))?;
                     if GroupId::from(shard.id()) != group.id {
-                        return Err(told(&format!("what it has of group {} is {}", group.id.0, shard.id())));
+                        return Err(told(&format!("the data of group {} contains shard {}", group.id.0, shard.id())));
                     }
                     arc = Some(shard.arc());
                     in_force.entry(shard.policies().version).or_insert_with(|| Arc::clone(shard.policies()));
@@ -83,38 +85,42 @@ impl Contents {
                 }
             }
         }
-        let head = head.ok_or("no backup is named")?;
-        let (_, mut control) = control.ok_or("the control group is in none of the files")?;
+        let head = head.ok_or("no backup file was given")?;
+        let (_, mut control) = control.ok_or("none of the files contains the control group")?;
         if !control.is_born() {
-            return Err("the cluster had not been made yet when this was saved".to_owned());
+            return Err("the backup was taken before the cluster was initialized".to_owned());
         }
         in_force.into_values().for_each(|policies| adopt(&mut control, policies));
         can_go_on(&control, &groups)
-            .map_err(|problem| format!("no cluster has saved this: {problem}; take another backup"))?;
+            .map_err(|problem| format!("the backup is inconsistent: {problem}; use another backup"))?;
         let missing = control.shards.iter().filter(|shard| !groups.contains_key(&shard.id.into()));
         let missing: Vec<String> = missing.map(|shard| shard.id.to_string()).collect();
         if !missing.is_empty() {
-            return Err(format!("{} are in none of the files; name one of a node that held them", missing.join(", ")));
+            return Err(format!(
+                "none of the files contains shards {}; add a backup from a node that held them",
+                missing.join(", ")
+            ));
         }
         Ok(Contents { head, control, groups })
     }
 
-    /// Of which cluster they are; the newest file's.
+    /// Returns the header of the newest file, which identifies the cluster.
     pub fn head(&self) -> &Head {
         &self.head
     }
 
-    /// The newest of what the cluster had agreed on, as far as any group knows it.
+    /// Returns the newest control state, updated with any newer policies found in the shards.
     pub fn control(&self) -> &ControlState {
         &self.control
     }
 
-    /// How far each group goes.
+    /// Returns each group's ID and the term and index of its last entry.
     pub fn groups(&self) -> impl Iterator<Item = Group> {
         self.groups.values().map(|found| found.group)
     }
 
-    /// A group's data, once more; of those in one file, only one may be read at a time.
+    /// Returns a group's position and a function that copies its data from the file. Groups in the same file share a
+    /// file offset, so only one of them may be copied at a time.
     pub(super) fn data(
         &self,
         group: GroupId,
@@ -125,8 +131,10 @@ impl Contents {
     }
 }
 
-/// Makes the control state fit policies that a shard has in force. Those were committed. What is left of the control group may end before
-/// them, or in another change of the same version that never was; and a shard takes no set of a version that it has.
+/// Updates the control state to match the policies installed in a shard.
+///
+/// A shard's policies are always committed. A salvaged control group may end before them, or with an uncommitted change
+/// that has the same version. The shard's set must win, because a shard ignores a set whose version it already has.
 fn adopt(control: &mut ControlState, policies: Arc<PolicySet>) {
     let ids = policies.policies.iter().map(|policy| policy.id);
     control.last_policy = ids.fold(control.last_policy, Ord::max);
@@ -136,7 +144,8 @@ fn adopt(control: &mut ControlState, policies: Arc<PolicySet>) {
     }
 }
 
-/// Whether nodes can start from it, and clients use them: checksums only say that it is as it was written.
+/// Checks that nodes can start from this state and that clients can use it. Checksums only prove that the files are
+/// unchanged.
 fn can_go_on(control: &ControlState, groups: &BTreeMap<GroupId, Found>) -> Result<(), String> {
     let ends = groups.values().flat_map(|found| [found.group.term.0, found.group.index.0]);
     if ends.chain([control.epoch.0, control.policies.version.0]).any(|count| count > MOST) {
@@ -158,7 +167,7 @@ fn copy(mut file: &File, head: Head, place: Place, to: &mut dyn io::Write) -> io
     io::copy(&mut reader.group_data(), to).map(drop)
 }
 
-/// The cluster's name and id, for people.
+/// Formats the cluster's name and ID for messages.
 fn cluster(head: &Head) -> String {
     format!("{} {}", head.cluster_name, ClusterId(u128::from_be_bytes(head.cluster_id)))
 }
@@ -167,7 +176,7 @@ fn is_further(one: &Group, other: &Group) -> bool {
     (one.term, one.index) > (other.term, other.index)
 }
 
-/// When the state of a shard was, as far as its stamp says.
+/// Returns the newest of the shards' stamps, which serves as the time of the backup.
 pub(super) fn saved_at(stamps: impl Iterator<Item = Stamp>) -> i64 {
     stamps.map(|stamp| stamp.0).max().unwrap_or(0)
 }

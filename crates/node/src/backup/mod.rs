@@ -1,14 +1,14 @@
-//! A cluster out of files: what a backup holds, checked; the data directories of a new cluster that goes on from it; and a backup
-//! out of what a node's data directory holds, where the cluster cannot make one any more.
+//! Offline backup operations: validating backup files, restoring them into the data directories of a new cluster, and
+//! salvaging a backup from a stopped node when the cluster can no longer produce one.
 //!
 //! ```text
 //!  running cluster ──services::admin::save──► backup file ──restore, on each node──► data directory ─► started: a new cluster
 //!  stopped node's data directory ──salvage──► backup file
 //! ```
 //!
-//! A restored cluster is another one, with an id of its own: nodes of the old one are strangers to it. Its groups begin with a
-//! snapshot where the old ones stood and go on with higher terms and indexes, so that every receipt that was ever given is older
-//! than those to come.
+//! A restored cluster gets a new cluster ID, so it rejects nodes of the old cluster. Each group starts from a snapshot
+//! at the old group's position and continues with higher terms and indexes, so every old receipt sorts before every new
+//! one.
 
 mod contents;
 mod restore;

@@ -1,4 +1,4 @@
-//! Writing a node's data directory so that, started with the others', it is a cluster that goes on from a backup.
+//! Restores a backup into one node's data directory. Nodes restored with the same plan form a new cluster.
 
 use std::collections::BTreeSet;
 use std::hash::Hasher as _;
@@ -19,7 +19,7 @@ use crate::raft::Membership;
 use crate::raft::types::{SnapshotMeta, StoredMembership, log_id};
 use crate::snapshot_files::SnapshotFiles;
 
-/// The cluster that a backup is restored into. All its nodes have to be given the same, but for `me`.
+/// The layout of the cluster that a backup is restored into. All fields except `me` must be the same on every node.
 ///
 /// ```
 /// use quorate_node::backup::Plan;
@@ -33,46 +33,48 @@ use crate::snapshot_files::SnapshotFiles;
 /// ```
 #[derive(Clone, Debug, Default)]
 pub struct Plan {
-    /// `host:port` of every node, in the order of their ids.
+    /// `host:port` of every node, in node ID order.
     pub members: Vec<String>,
-    /// Where each of them stands; none: nowhere in particular.
+    /// The zone of each member, or empty if zones are not used.
     pub zones: Vec<String>,
-    /// Which of them this one is.
+    /// This node's address. Must be one of `members`.
     pub me: String,
-    /// The cluster's name; the old one's if none.
+    /// The new cluster's name. Defaults to the old cluster's name.
     pub name: Option<String>,
-    /// Replicas of each shard, which takes as many nodes; if none, as many as there were to be, once there are nodes for them.
+    /// Replicas per shard; must not exceed the number of members. Defaults to the old cluster's target, which is
+    /// reached once there are enough nodes.
     pub replicas: Option<usize>,
-    /// Any text that was used for no restore before: two clusters that are restored from one backup are not to take each other's
-    /// nodes for their own.
+    /// Any text not used for an earlier restore. It is hashed into the cluster ID, so two clusters restored from the
+    /// same backup reject each other's nodes.
     pub token: String,
 }
 
-/// What a data directory has become.
+/// The result of restoring one data directory.
 #[derive(Clone, Debug)]
 pub struct Restored {
-    /// Which node of which cluster.
+    /// The node and cluster that the directory belongs to.
     pub identity: Identity,
-    /// Of which shards it holds a replica.
+    /// The shards that this node holds a replica of.
     pub shards: Vec<ShardId>,
 }
 
-/// Makes an empty data directory that of a node of a new cluster, which begins with what the files hold.
+/// Restores `contents` into an empty data directory, as a node of a new cluster.
 ///
 /// # Errors
-/// The plan cannot be, the directory is not empty, or its disk failed; in words that say what to do.
+/// Returns a message with a remedy if the plan is invalid, the directory is not empty, or the disk fails.
 pub async fn restore(disk: Disk, contents: &Contents, plan: &Plan) -> Result<Restored, String> {
     let told = |error: io::Error| error.to_string();
     let (me, state) = check(contents, plan)?;
     if let Some(record) = Record::load(&disk).await.map_err(told)? {
-        return Err(format!("the data directory is that of {}; give an empty one", record.identity));
+        return Err(format!("the data directory already belongs to {}; give an empty one", record.identity));
     }
     let cluster = state.cluster();
     let identity = Identity { cluster, node: me };
     let shards: Vec<ShardId> = state.shards_of(me).map(|shard| shard.id).collect();
     let log = Log::open(disk.clone(), identity, LogSettings::default()).await.map_err(|error| error.to_string())?;
     for group in shards.iter().map(|shard| GroupId::from(*shard)).chain([GroupId::CONTROL]) {
-        let (saved, copy) = contents.data(group).ok_or_else(|| format!("group {} is in no file", group.0))?;
+        let (saved, copy) =
+            contents.data(group).ok_or_else(|| format!("none of the files contains group {}", group.0))?;
         let voters: BTreeSet<NodeId> = match state.shards.iter().find(|shard| GroupId::from(shard.id) == group) {
             Some(shard) => shard.replicas.iter().copied().collect(),
             None => state.control_voters(),
@@ -88,12 +90,12 @@ pub async fn restore(disk: Disk, contents: &Contents, plan: &Plan) -> Result<Res
             files.create(meta, copy).await
         };
         written.map_err(told)?;
-        // Whoever is elected next has a higher term than any that ever was.
+        // Saving a vote in the last term makes the next leader's term higher than any in the backup.
         let ballot = Ballot { term: Term(saved.term.0), node: me, committed: false };
         log.group(group).save_vote(ballot).await.map_err(|error| error.to_string())?;
     }
     log.close().await;
-    // Last: without it the directory is nobody's.
+    // The member file is written last: without it, a node does not start from a partly restored directory.
     let record = Record {
         identity,
         cluster_name: state.name.clone(),
@@ -105,16 +107,16 @@ pub async fn restore(disk: Disk, contents: &Contents, plan: &Plan) -> Result<Res
     Ok(Restored { identity, shards })
 }
 
-/// Which node of which cluster the directory is going to be of: the same whenever the same is asked.
+/// Returns the identity that [`restore`] would give the data directory. The result depends only on the arguments.
 ///
 /// # Errors
-/// The plan does not fit the backup; in words.
+/// Returns a message if the plan is invalid.
 pub fn planned(contents: &Contents, plan: &Plan) -> Result<Identity, String> {
     let (node, state) = check(contents, plan)?;
     Ok(Identity { cluster: state.cluster(), node })
 }
 
-/// This node's number, and what the new cluster begins with.
+/// Validates the plan, and returns this node's ID and the new cluster's initial control state.
 fn check(contents: &Contents, plan: &Plan) -> Result<(NodeId, ControlState), String> {
     let members = &plan.members;
     let name = plan.name.clone().unwrap_or_else(|| contents.head().cluster_name.clone());
@@ -138,8 +140,10 @@ fn check(contents: &Contents, plan: &Plan) -> Result<(NodeId, ControlState), Str
     Ok((me, state))
 }
 
-/// The same on every node that comes to the same `beginning` out of the same files, with the same token; another wherever anything differs:
-/// nodes that do not agree on who holds a shard, who votes in it, or which policies there are, are strangers to each other.
+/// Derives the new cluster's ID from the backup, the initial control state and the token.
+///
+/// Nodes restored from the same inputs get the same ID. Any difference gives a different ID, so nodes that disagree on
+/// replica placement, voters or policies reject each other.
 fn cluster_id(contents: &Contents, beginning: &ControlState, token: &str) -> [u8; 16] {
     let mut hasher = SipHasher13::new();
     let mut put = |bytes: &[u8]| {
@@ -174,12 +178,13 @@ mod tests {
     use crate::control::state::tests::lived;
     use crate::control::{ControlCommand, PutPolicies};
 
-    /// A backup of three nodes and two shards, the first of which has those policies.
+    /// Returns a backup of three nodes and two shards, with `policies` installed in the first shard.
     fn contents(policies: PolicySet) -> Contents {
         read(&lived(), policies, (2, 40)).unwrap()
     }
 
-    /// The same shards beside any control state; all groups end at that term and index.
+    /// Writes and reads a backup with the two sample shards and the given control state. All groups end at the given
+    /// term and index.
     fn read(state: &ControlState, policies: PolicySet, (term, index): (u64, u64)) -> Result<Contents, String> {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         let head = Head { cluster_id: state.cluster_id, cluster_name: state.name.clone(), ..Head::default() };
@@ -203,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn policies_that_only_a_shard_has_are_the_clusters() {
+    fn restore_adopts_newer_policies_from_a_shard() {
         let policy = |name: &str, id| {
             let window = Algorithm::FixedWindow { limit: 5, window: Span(1_000_000) };
             Policy { id: PolicyId(id), ..Policy::new(name, window) }
@@ -215,14 +220,14 @@ mod tests {
         assert_eq!(*state.policies, newer);
         let put = PutPolicies { policies: vec![policy("next", 0)], ..PutPolicies::default() };
         state.apply(ControlCommand::PutPolicies(put));
-        assert!(state.policies.version > newer.version, "the shard takes it");
+        assert!(state.policies.version > newer.version, "the shard must accept the next version");
         assert_eq!(state.policies.policies, [policy("newer", 9), policy("next", 10)]);
         let cluster = |contents| planned(contents, &plan()).unwrap().cluster;
-        assert_ne!(cluster(&with), cluster(&without), "they begin with other policies");
+        assert_ne!(cluster(&with), cluster(&without), "different policies must give different cluster IDs");
     }
 
     #[test]
-    fn a_change_that_was_never_committed_yields_to_the_one_of_its_version_that_was() {
+    fn committed_policies_replace_an_uncommitted_change_of_the_same_version() {
         let mut committed = PolicySet::clone(&lived().policies);
         let agreed = contents(committed.clone());
         assert_eq!(*agreed.control(), lived());
@@ -232,11 +237,15 @@ mod tests {
         assert_eq!(*forked.control().policies, committed);
         let history: Vec<_> = forked.control().history.iter().map(|record| record.version.0).collect();
         assert_eq!(history, [1, 2]);
-        assert_ne!(planned(&forked, &plan()), planned(&agreed, &plan()), "they begin with other policies");
+        assert_ne!(
+            planned(&forked, &plan()),
+            planned(&agreed, &plan()),
+            "different policies must give different cluster IDs"
+        );
     }
 
     #[test]
-    fn what_no_cluster_could_go_on_from_is_refused() {
+    fn inconsistent_backup_is_rejected() {
         let refused = |change: fn(&mut ControlState), version, end, why: &str| {
             let mut state = lived();
             change(&mut state);
@@ -249,20 +258,20 @@ mod tests {
         refused(|_| {}, u64::MAX / 2, (2, 40), "too high");
         let state = |change, why| refused(change, 0, (2, 40), why);
         state(|state| state.epoch.0 = u64::MAX / 2, "too high");
-        state(|state| state.shards[0].arc.end_inclusive -= 9, "do not make a ring");
-        state(|state| state.shards.clear(), "do not make a ring");
+        state(|state| state.shards[0].arc.end_inclusive -= 9, "do not form a ring");
+        state(|state| state.shards.clear(), "do not form a ring");
         state(|state| state.shards[0].id = ShardId(0), "numbered from 1");
-        state(|state| (state.shards[0].id, state.shards[1].id) = (ShardId(2), ShardId(1)), "another arc");
+        state(|state| (state.shards[0].id, state.shards[1].id) = (ShardId(2), ShardId(1)), "hash range differs");
         state(|state| std::sync::Arc::make_mut(&mut state.policies).policies[1].name = "p0".into(), "twice");
     }
 
     #[test]
-    fn nodes_that_would_place_replicas_otherwise_are_strangers() {
+    fn different_plans_give_different_cluster_ids() {
         let (contents, plan) = (contents(PolicySet::default()), plan());
         let cluster = |plan: Plan| planned(&contents, &plan).unwrap().cluster;
         let first = cluster(plan.clone());
         assert_eq!(cluster(Plan { me: "b:1".into(), ..plan.clone() }), first);
-        assert_eq!(cluster(Plan { replicas: Some(3), ..plan.clone() }), first, "there were to be as many anyway");
+        assert_eq!(cluster(Plan { replicas: Some(3), ..plan.clone() }), first, "3 replicas is the backup's own target");
         let others = [
             Plan { replicas: Some(1), ..plan.clone() },
             Plan { zones: ["x", "x", "y"].map(str::to_owned).to_vec(), ..plan.clone() },

@@ -1,10 +1,13 @@
-//! A backup out of a stopped node's data directory, which it does not change: for a cluster that has lost its majority for good.
+//! Builds a backup from a stopped node's data directory, for a cluster that has permanently lost its majority. The
+//! directory is not modified.
 //!
-//! All that the node's log holds is taken for committed, also what may never have been: a charge too many denies, a charge too few
-//! would grant twice. What the lost nodes had answered and had not sent here is not in it.
+//! Every entry in the node's log is treated as committed, even if it never was: an extra charge only causes a denial,
+//! whereas a missing charge would grant twice. Entries that the lost nodes acknowledged but did not replicate to this
+//! node are missing from the backup.
 //!
-//! Of a damaged log each group has what follows its own snapshot without a gap: the log keeps the entries of a quiet group by writing them
-//! again further on, where the damage may have taken them. What the disk cannot read any more is damaged, too.
+//! If the log is corrupt, each group keeps only the entries that follow its snapshot without a gap. Gaps are possible
+//! because the log copies an idle group's entries to newer segments, which may be the corrupt ones. Unreadable sectors
+//! count as corruption.
 
 use std::io::{BufWriter, Write};
 use std::sync::Arc;
@@ -24,12 +27,12 @@ use crate::raft::ControlMachine;
 use crate::raft::types::LogId;
 use crate::snapshot_files::{self, SnapshotFiles};
 
-/// Entries that are read at once.
+/// Number of log entries read at a time.
 const AT_ONCE: usize = 256;
-/// Bytes that are gathered before they are written.
+/// Size of the output buffer.
 const BUFFER: usize = 256 << 10;
 
-/// What a stopped node holds, opened.
+/// A stopped node's data directory, opened for salvage.
 pub struct Salvage {
     disk: Disk,
     log: LogDump,
@@ -39,27 +42,29 @@ pub struct Salvage {
     reached: Reached,
 }
 
-/// How far a group goes, and up to where it is known to be committed.
+/// A group's last recovered position, and the highest index known to be committed.
 type Reached = (Group, Index);
 
-/// What was found.
+/// A summary of a salvaged backup.
 #[derive(Clone, Debug, Default)]
 pub struct Salvaged {
-    /// How far each group goes, and up to where the node knows that it was committed.
+    /// Each recovered group's last position, with the highest index that the node knew to be committed.
     pub groups: Vec<(Group, Index)>,
-    /// Groups of which the node has nothing that can be used, with why.
+    /// The groups that could not be recovered from this node, each with the reason.
     pub missing: Vec<(GroupId, String)>,
 }
 
 impl Salvage {
-    /// Opens the data directory of a node that does not run, to read it. `store` is what its control store
-    /// [holds](crate::control::SledControlStore::look), where that can be read: its log may not reach as far.
+    /// Opens a stopped node's data directory for reading.
+    ///
+    /// `store` holds the [contents](crate::control::SledControlStore::read_copy) of the node's control store, or is
+    /// empty if the store is unreadable. The store may be more recent than the log.
     ///
     /// # Errors
-    /// It holds no node, what it holds of the cluster is damaged, or its disk failed; in words.
+    /// Returns a message if the directory belongs to no cluster, its control state is corrupt, or the disk fails.
     pub async fn open(disk: Disk, store: Parts) -> Result<Salvage, String> {
         let record = Record::load(&disk).await.map_err(|error| error.to_string())?;
-        let record = record.ok_or("the data directory holds no node of a cluster")?;
+        let record = record.ok_or("the data directory does not belong to a cluster member")?;
         let log = LogDump::open_damaged(disk.clone(), record.identity).await;
         let (log, damage) = log.map_err(|error| error.to_string())?;
         let files = SnapshotFiles::of_lost_cluster(disk.clone(), record.identity.cluster, GroupId::CONTROL);
@@ -74,46 +79,47 @@ impl Salvage {
         });
         let reached = reached.await?;
         if !control.is_born() {
-            return Err("the node has not heard yet that its cluster was made; nothing was decided by it".to_owned());
+            return Err("the node stopped before it learned that its cluster was initialized, so it holds no decisions to salvage".to_owned());
         }
         Ok(Salvage { disk, log, damage, record, control, reached })
     }
 
-    /// Which node of which cluster it is.
+    /// Returns the node and cluster that the directory belongs to.
     pub fn identity(&self) -> Identity {
         self.record.identity
     }
 
-    /// What is damaged of its log, if anything is, in words: what it held from there on is lost.
+    /// Describes the log's corruption, if any. Entries after the corrupt position are lost.
     pub fn damage(&self) -> Option<String> {
         Some(match self.damage.as_ref()? {
             LogError::Rotten { file, offset, why } => format!("{file} is damaged at byte {offset} ({why})"),
-            LogError::Incomplete { what } => format!("its log is incomplete: {what}"),
-            LogError::Disk { source, .. } => format!("the disk cannot read all of its log ({source})"),
-            _ => "its log is gone".to_owned(),
+            LogError::Incomplete { what } => format!("the log is incomplete: {what}"),
+            LogError::Disk { source, .. } => format!("the disk cannot read the whole log ({source})"),
+            _ => "the log is missing".to_owned(),
         })
     }
 
-    /// The cluster's name.
+    /// Returns the cluster's name.
     pub fn name(&self) -> &str {
         &self.control.name
     }
 
-    /// The addresses of the cluster's other nodes.
+    /// Returns the addresses of the cluster's other nodes.
     pub fn others(&self) -> Vec<String> {
         let me = self.identity().node;
         self.control.nodes.values().filter(|node| node.id != me).map(|node| node.address.clone()).collect()
     }
 
-    /// Writes all that the node holds as a backup.
+    /// Writes everything that the node holds to `to`, in the backup format.
     ///
     /// # Errors
-    /// It cannot be read or written; in words. What cannot be used of one group is told, and does not stop the others.
+    /// Returns a message if writing fails. A shard that cannot be recovered is not an error: it is listed in
+    /// [`Salvaged::missing`].
     pub async fn write<W: Write>(&self, to: W) -> Result<(Salvaged, W), String> {
         let me = self.identity().node;
         let mut salvaged = Salvaged::default();
         let mut shards = Vec::new();
-        // A replica that is to leave may have all that there is.
+        // Include replicas that were being moved away: they may be the only complete copy.
         for info in self.control.shards_of(me) {
             match self.shard(info).await {
                 Ok(found) => shards.push(found),
@@ -126,7 +132,7 @@ impl Salvage {
             saved_at_us: saved_at(shards.iter().map(|(_, shard)| shard.stamp())),
             version: env!("CARGO_PKG_VERSION").to_owned(),
         };
-        let told = |error: std::io::Error| format!("it cannot be written: {error}");
+        let told = |error: std::io::Error| format!("cannot write the backup: {error}");
         let mut writer = Writer::begin(to, &head).map_err(told)?;
         for (reached, shard) in shards {
             writer.group(&reached.0).map_err(told)?;
@@ -177,7 +183,7 @@ fn marks(log: &LogDump, group: GroupId) -> Marks {
     log.groups().into_iter().find(|(id, _)| *id == group).map(|(_, marks)| marks).unwrap_or_default()
 }
 
-/// Goes through a group's entries after `last`, the last that its state holds.
+/// Calls `apply` for each of a group's log entries after `last`, the last entry included in its snapshot.
 async fn replay(
     log: &LogDump,
     group: GroupId,
@@ -195,7 +201,8 @@ async fn replay(
         let entries: Vec<Entry> = log.entries(group, next, AT_ONCE).await.map_err(|error| error.to_string())?;
         let before = next;
         for entry in entries {
-            // In a damaged log some are missing, and some are still there that were taken back before the state was written.
+            // A corrupt log can have gaps, and can still contain entries that were truncated before the snapshot was
+            // taken.
             if entry.id.index.0 != next || entry.id.term < reached.0 {
                 break;
             }
@@ -235,7 +242,8 @@ mod tests {
         SnapshotMeta { last_log_id: last, last_membership: StoredMembership::new(last, membership) }
     }
 
-    /// Makes the directory of node 1: a shard that is on its way from there to a node that never took it, and one that is on its way there.
+    /// Creates the data directory of node 1. Shard 1 has a snapshot here and is moving to a node that never received
+    /// it. Shard 2 is assigned to node 1, but none of its data has arrived.
     async fn node(memory: &MemoryDisk) -> Identity {
         let disk = memory.mount().unwrap();
         let mut state = lived();
@@ -257,18 +265,19 @@ mod tests {
         identity
     }
 
-    /// The node's log, in small segments.
+    /// Opens the node's log with small segments.
     async fn log(disk: &Disk, identity: Identity) -> Log {
         let settings = LogSettings { segment_bytes: 2048, ..LogSettings::default() };
         Log::open(disk.clone(), identity, settings).await.unwrap()
     }
 
-    /// Where the payload of that entry stands.
+    /// Returns the offset of entry `index`'s payload in `bytes`.
     fn payload(bytes: &[u8], index: u8) -> Option<usize> {
         bytes.windows(64).position(|payload| payload == [index; 64])
     }
 
-    /// Has all that is there written: up to where the first shard and the control group go, and why the second shard is missing.
+    /// Writes the backup, and asserts the positions of shard 1 and the control group, and the reason why shard 2 is
+    /// missing.
     async fn check(salvage: &Salvage, reached: [(u32, u64); 2], why: &str) {
         let (salvaged, _) = salvage.write(Vec::new()).await.unwrap();
         let groups: Vec<_> = salvaged.groups.iter().map(|(group, _)| (group.id.0, group.index.0)).collect();
@@ -278,27 +287,27 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_on_its_way_elsewhere_is_taken_and_what_never_came_is_named() {
+    async fn departing_replica_is_salvaged_and_empty_replica_is_reported() {
         let memory = MemoryDisk::new(1);
         node(&memory).await;
         let salvage = Salvage::open(memory.mount().unwrap(), Parts::new()).await.unwrap();
         assert_eq!(salvage.damage(), None);
-        check(&salvage, [(1, 40), (0, 40)], "nothing of it had come to this node yet").await;
+        check(&salvage, [(1, 40), (0, 40)], "this node had not received any of the group's data").await;
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_damaged_snapshot_is_not_said_to_have_never_come() {
+    async fn corrupt_snapshot_is_reported_as_corrupt() {
         let memory = MemoryDisk::new(1);
         let identity = node(&memory).await;
         let disk = memory.mount().unwrap();
         SnapshotFiles::new(disk.clone(), identity.cluster, GroupId(2)).create(meta(), |_| Ok(())).await.unwrap();
         memory.flip_bit(&memory.paths().into_iter().find(|path| path.contains("/g2")).unwrap(), 0);
         let salvage = Salvage::open(disk, Parts::new()).await.unwrap();
-        check(&salvage, [(1, 40), (0, 40)], "no snapshot of it is whole, and the log has nothing of it").await;
+        check(&salvage, [(1, 40), (0, 40)], "the group has no intact snapshot and no log entries").await;
     }
 
     #[tokio::test(start_paused = true)]
-    async fn of_a_damaged_log_each_group_has_what_follows_its_snapshot() {
+    async fn corrupt_log_yields_the_entries_that_follow_each_snapshot() {
         let memory = MemoryDisk::new(1);
         let identity = node(&memory).await;
         let log = log(&memory.mount().unwrap(), identity).await;
@@ -307,7 +316,7 @@ mod tests {
             kind: EntryKind::Blank,
             payload: vec![index; 64].into(),
         };
-        // The second shard has no snapshot: the beginning of its log is written again before the first segment goes.
+        // Shard 2 has no snapshot, so its first entry is copied to a newer segment before segment 1 is deleted.
         let (shard, quiet) = (log.group(GroupId(1)), log.group(GroupId(2)));
         quiet.append(vec![entry(0)], Box::new(|_| {})).await.unwrap();
         shard.append((0..=60).map(entry).collect(), Box::new(|_| {})).await.unwrap();
@@ -317,7 +326,7 @@ mod tests {
         }
         log.close().await;
         memory.kill();
-        // That the first entries were purged, and where the others were written again, stands after this one.
+        // The purge record and shard 2's copied entry both come after entry 50, so corrupting entry 50 loses them.
         let found = |path: String| payload(&memory.bytes(&path), 50).map(|at| (path, at));
         let (path, at) = memory.paths().into_iter().find_map(found).unwrap();
         let (flipped, unreadable) = (memory.fork(2), memory.fork(3));
@@ -326,12 +335,12 @@ mod tests {
         for (memory, told) in [(flipped, path.as_str()), (unreadable, "the disk cannot read")] {
             let salvage = Salvage::open(memory.mount().unwrap(), Parts::new()).await.unwrap();
             assert!(salvage.damage().unwrap().contains(told));
-            check(&salvage, [(1, 49), (0, 40)], "it has no snapshot, and the beginning of its log is lost").await;
+            check(&salvage, [(1, 49), (0, 40)], "the group has no snapshot, and the start of its log is lost").await;
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_snapshot_that_the_disk_cannot_read_is_passed_over_for_an_older_one() {
+    async fn unreadable_snapshot_falls_back_to_an_older_one() {
         let memory = MemoryDisk::new(1);
         let identity = node(&memory).await;
         let disk = memory.mount().unwrap();
@@ -342,11 +351,11 @@ mod tests {
         }
         memory.alter_faults(|faults| faults.unreadable = Some(("45-".into(), 0)));
         let salvage = Salvage::open(disk, Parts::new()).await.unwrap();
-        check(&salvage, [(1, 40), (0, 40)], "nothing of it had come to this node yet").await;
+        check(&salvage, [(1, 40), (0, 40)], "this node had not received any of the group's data").await;
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_the_cluster_agreed_on_is_also_in_the_control_store() {
+    async fn control_state_is_recovered_from_the_control_store() {
         let memory = MemoryDisk::new(1);
         let identity = node(&memory).await;
         let files = SnapshotFiles::new(memory.mount().unwrap(), identity.cluster, GroupId::CONTROL);
@@ -359,6 +368,6 @@ mod tests {
         Salvage::open(memory.mount().unwrap(), Parts::new()).await.unwrap_err();
         memory.kill();
         let salvage = Salvage::open(memory.mount().unwrap(), store.load().await.unwrap()).await.unwrap();
-        check(&salvage, [(1, 40), (0, 40)], "nothing of it had come to this node yet").await;
+        check(&salvage, [(1, 40), (0, 40)], "this node had not received any of the group's data").await;
     }
 }

@@ -1,7 +1,7 @@
-//! What the control group can be told, and how that stands in its log.
+//! The commands of the control group, and their encoding in its log.
 //!
-//! A command says which version of the cluster's commands it needs. A node that does not know it must not guess: applying
-//! stops, loudly, until the node runs a newer version.
+//! Each command records the command version that it requires. A node that does not support that version must not guess:
+//! it stops applying entries with an error until it is upgraded.
 
 use std::fmt;
 
@@ -12,105 +12,108 @@ use quorate_proto::v1::{self, control_command::Command};
 
 use super::state::{NodeInfo, ShardInfo, Standing};
 
-/// The version of the commands that this program knows.
+/// The newest command version that this build supports.
 pub const COMMANDS_VERSION: u32 = 2;
 
-/// The version that changes of the membership came with.
+/// The command version that introduced membership changes.
 const MEMBERSHIP: u32 = 2;
 
-/// The first epoch of a topology.
+/// The topology epoch of a newly initialized cluster.
 pub(crate) const FIRST_EPOCH: Epoch = Epoch(1);
 
 /// A command to the control group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ControlCommand {
-    /// The cluster is born; ignored where it is already.
+    /// Initializes the cluster. Ignored if the cluster is already initialized.
     Genesis(Genesis),
-    /// Policies are put in force, or taken away.
+    /// Adds, changes or removes policies.
     PutPolicies(PutPolicies),
-    /// A node is given a number that none had before; the same one again, as long as it has not taken that up.
+    /// Assigns an unused node ID to a joining node. Repeating the command returns the same ID until the node has
+    /// completed its join.
     AddNode {
-        /// `host:port`.
+        /// The node's `host:port`.
         address: String,
-        /// Where it stands.
+        /// The node's zone.
         zone: String,
     },
-    /// A node has taken its place up.
+    /// Completes a node's join, making it a member.
     NodeArrived(NodeId),
-    /// A node is to leave; its replicas go to others first.
+    /// Starts removing a node. Its replicas move to other nodes first.
     RemoveNode {
-        /// The node.
+        /// The node to remove.
         node: NodeId,
-        /// Who takes its replicas; none: whoever has the fewest.
+        /// The preferred target for the node's replicas. If `None`, each goes to the node with the fewest replicas.
         heir: Option<NodeId>,
-        /// It stays after all.
+        /// Cancels the removal instead.
         undo: bool,
     },
-    /// A node that was to leave, and holds nothing any more, is forgotten.
+    /// Deletes a leaving node from the cluster once it holds no replicas.
     ForgetNode(NodeId),
-    /// A shard is to go over to these replicas.
+    /// Starts moving a shard to the given replicas.
     PlaceShard(ShardId, Vec<NodeId>),
-    /// A shard's group consists of these replicas now.
+    /// Completes a move: the shard's Raft group consists of the given replicas.
     ShardPlaced(ShardId, Vec<NodeId>),
-    /// Every node knows the commands of that version.
+    /// Raises the cluster version, once every node supports that command version.
     RaiseVersion(u32),
 }
 
-/// What a cluster is born with.
+/// The initial state of a new cluster.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Genesis {
-    /// The newest version of commands that all of its nodes know. The command itself needs it.
+    /// The newest command version that all initial nodes support. The genesis command itself requires this version.
     pub version: u32,
-    /// Never used twice.
+    /// The cluster's unique ID.
     pub cluster_id: [u8; 16],
-    /// For people.
+    /// The cluster's display name.
     pub name: String,
-    /// The first members.
+    /// The initial members.
     pub nodes: Vec<NodeInfo>,
-    /// The first shards; their arcs cover the ring.
+    /// The initial shards. Their hash ranges cover the whole ring.
     pub shards: Vec<ShardInfo>,
-    /// Places keys on the ring; clients get it.
+    /// The secret for hashing keys onto the ring. Clients receive it.
     pub ring_secret: [u8; 16],
-    /// Places keys in the tables; never leaves the nodes.
+    /// The secret for hashing keys into the key tables. Clients never receive it.
     pub table_secret: [u8; 16],
-    /// Replicas that each shard is to have, once there are as many nodes.
+    /// The target number of replicas per shard, reached once there are enough nodes.
     pub replicas: u32,
 }
 
-/// A change of the policies.
+/// A change to the policy set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PutPolicies {
-    /// Put in place of those of their names, or added. Their ids are not looked at.
+    /// Policies to add, or to replace by name. Their IDs are ignored.
     pub policies: Vec<Policy>,
-    /// Also take away every policy that is not among them.
+    /// Whether to remove every policy that is not in `policies`.
     pub prune: bool,
-    /// Names to take away.
+    /// Names of policies to remove.
     pub remove: Vec<String>,
-    /// Refused if the set in force has another version.
+    /// If set, the change is rejected unless the current policy set has this version.
     pub expected_version: Option<PolicyVersion>,
-    /// When it was asked, for the history.
+    /// The time of the request, recorded in the history.
     pub at: Stamp,
 }
 
-/// Why the bytes of a command cannot be read.
+/// An error from decoding a control command.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ControlDecodeError {
-    /// A newer program wrote it.
-    #[error("a control command needs version {needs}, and this program knows up to {known}: run a newer quorated here")]
+    /// The command was written by a newer version of the program.
+    #[error(
+        "a control command requires version {needs}, but this build supports up to {known}: run a newer quorated on this node"
+    )]
     Newer {
-        /// The version that it needs.
+        /// The command version that the command requires.
         needs: u32,
-        /// The newest one that is known here.
+        /// The newest command version that this build supports.
         known: u32,
     },
-    /// It is not what any program writes.
-    #[error("a control command cannot be read ({0}): it is damaged, or was written by a newer quorated")]
+    /// The bytes are not a valid command.
+    #[error("cannot decode a control command ({0}): it is corrupt, or was written by a newer quorated")]
     Malformed(String),
 }
 
 impl fmt::Debug for Genesis {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The secrets stay out of logs.
+        // Omit the secrets so that they never reach a log.
         f.debug_struct("Genesis").field("name", &self.name).field("nodes", &self.nodes).finish_non_exhaustive()
     }
 }
@@ -119,13 +122,13 @@ fn malformed(problem: impl fmt::Display) -> ControlDecodeError {
     ControlDecodeError::Malformed(problem.to_string())
 }
 
-/// Sixteen bytes, if they are.
+/// Converts a cluster ID or a secret to an array, checking that it has 16 bytes.
 pub(crate) fn sixteen(bytes: &[u8]) -> Result<[u8; 16], &'static str> {
-    bytes.try_into().map_err(|_| "an id or a secret that does not have 16 bytes")
+    bytes.try_into().map_err(|_| "a cluster ID or secret is not 16 bytes long")
 }
 
 impl ControlCommand {
-    /// The version of the cluster's commands that it needs.
+    /// Returns the command version that a node must support to apply this command.
     pub fn needs(&self) -> u32 {
         match self {
             ControlCommand::Genesis(genesis) => genesis.version,
@@ -135,7 +138,7 @@ impl ControlCommand {
         }
     }
 
-    /// As it stands in the log.
+    /// Encodes the command as the payload of a log entry.
     pub fn encode(&self) -> Vec<u8> {
         let command = match self {
             ControlCommand::Genesis(genesis) => Command::Genesis(genesis.to_wire()),
@@ -155,17 +158,17 @@ impl ControlCommand {
         v1::ControlCommand { needs: self.needs(), command: Some(command) }.encode_to_vec()
     }
 
-    /// Reads what [`encode`](Self::encode) wrote, here or on another node, for a program that knows commands up to that version.
+    /// Decodes the output of [`encode`](Self::encode). `known` is the newest command version that the caller supports.
     ///
     /// # Errors
-    /// It needs a newer program, or is damaged.
+    /// Fails if the command requires a newer version than `known`, or is corrupt.
     pub fn decode(bytes: &[u8], known: u32) -> Result<ControlCommand, ControlDecodeError> {
         let wire = v1::ControlCommand::decode(bytes).map_err(malformed)?;
         if wire.needs > known {
             return Err(ControlDecodeError::Newer { needs: wire.needs, known });
         }
         let command = match wire.command {
-            None => Err(malformed("it names no command")),
+            None => Err(malformed("the command field is missing")),
             Some(Command::Genesis(genesis)) => Genesis::from_wire(genesis, wire.needs).map(ControlCommand::Genesis),
             Some(Command::PutPolicies(put)) => PutPolicies::from_wire(put).map(ControlCommand::PutPolicies),
             Some(Command::AddNode(v1::AddNode { address, zone })) => Ok(ControlCommand::AddNode { address, zone }),
@@ -183,7 +186,7 @@ impl ControlCommand {
             Some(Command::RaiseVersion(version)) => Ok(ControlCommand::RaiseVersion(version)),
         }?;
         match command.needs() {
-            // Whatever it said of itself.
+            // The version in the envelope is not trusted: check the decoded command too.
             needs if needs > known => Err(ControlDecodeError::Newer { needs, known }),
             _ => Ok(command),
         }
@@ -198,7 +201,7 @@ fn node_ids(nodes: Vec<u64>) -> Vec<NodeId> {
     nodes.into_iter().map(NodeId).collect()
 }
 
-/// On the wire 0 is no node.
+/// Converts a protobuf node ID, in which 0 means "no node".
 pub(crate) fn some_node(node: u64) -> Option<NodeId> {
     (node > 0).then_some(NodeId(node))
 }
@@ -236,7 +239,7 @@ impl PutPolicies {
             policies: self.policies.iter().map(policy_to_wire).collect(),
             prune: self.prune,
             remove: self.remove.clone(),
-            // Before the first change there is nothing that could be expected.
+            // 0 encodes "no expected version": version 0 is the empty set before the first change.
             expected_version: self.expected_version.map_or(0, |version| version.0),
             at_us: self.at.0,
         }
@@ -328,26 +331,26 @@ mod tests {
     }
 
     #[test]
-    fn commands_come_back() {
+    fn commands_round_trip() {
         for command in commands() {
             assert_eq!(ControlCommand::decode(&command.encode(), COMMANDS_VERSION), Ok(command));
         }
     }
 
     #[test]
-    fn what_is_newer_is_not_guessed_at() {
+    fn newer_commands_are_rejected() {
         let refused = Err(ControlDecodeError::Newer { needs: COMMANDS_VERSION + 1, known: COMMANDS_VERSION });
         let newer = v1::ControlCommand { needs: COMMANDS_VERSION + 1, command: None }.encode_to_vec();
         assert_eq!(ControlCommand::decode(&newer, COMMANDS_VERSION), refused);
         let modest = v1::ControlCommand { needs: 1, command: Some(Command::RaiseVersion(COMMANDS_VERSION + 1)) };
         let modest = ControlCommand::decode(&modest.encode_to_vec(), COMMANDS_VERSION);
-        assert_eq!(modest, refused, "whatever it says that it needs");
+        assert_eq!(modest, refused, "a command that understates its version must be rejected too");
         let unknown = v1::ControlCommand { needs: COMMANDS_VERSION, command: None }.encode_to_vec();
         assert!(matches!(ControlCommand::decode(&unknown, COMMANDS_VERSION), Err(ControlDecodeError::Malformed(_))));
     }
 
     #[test]
-    fn cut_commands_do_not_panic() {
+    fn truncated_commands_do_not_panic() {
         for command in commands() {
             let bytes = command.encode();
             for len in 0..bytes.len() {
@@ -357,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_do_not_print() {
+    fn debug_output_omits_secrets() {
         let shown = format!("{:?}", ControlCommand::Genesis(genesis()));
         assert!(!shown.contains("77, 77") && !shown.contains("88, 88"), "{shown}");
     }

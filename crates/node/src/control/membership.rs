@@ -1,11 +1,12 @@
-//! Nodes that come and go, and shards that move: how the control state takes each such command.
+//! Applies the commands that add and remove nodes and move shards.
 //!
 //! ```text
-//!  node:   AddNode ─► joining ─ NodeArrived ─► member ─ RemoveNode ─► leaving ─ ForgetNode ─► gone, its number with it
-//!  shard:  at rest ─ PlaceShard ─► moving: old and new replicas run ─ ShardPlaced ─► at rest, the old ones stop
+//!  node:   AddNode ─► joining ─ NodeArrived ─► member ─ RemoveNode ─► leaving ─ ForgetNode ─► removed (ID retired)
+//!  shard:  stable ─ PlaceShard ─► moving: old and new replicas run ─ ShardPlaced ─► stable: old replicas stop
 //! ```
 //!
-//! Every command may come twice: whoever drives a change may die in the middle, and the next one begins again where it stands.
+//! Every command is idempotent: the node that drives a change may crash partway, and its successor repeats the current
+//! step.
 
 use std::collections::BTreeSet;
 
@@ -33,25 +34,25 @@ impl ControlState {
             ControlCommand::PlaceShard(shard, replicas) => self.place_shard(shard, replicas),
             ControlCommand::ShardPlaced(shard, replicas) => {
                 let info = self.shard_mut(shard)?;
-                // It may be on its way elsewhere by now.
+                // Ignore the completion of a move that a newer `PlaceShard` has superseded.
                 if info.replicas == replicas {
                     info.leaving.clear();
                     info.moving = false;
                 }
                 Ok(ControlAnswer::Done)
             }
-            _ => Err(ControlRefusal::Invalid("the command changes no member".to_owned())),
+            _ => Err(ControlRefusal::Invalid("the command is not a membership change".to_owned())),
         }
     }
 
     fn add_node(&mut self, address: String, zone: String) -> Answer {
         if !self.is_born() {
-            return Err(ControlRefusal::Conflict("the cluster is not born yet".to_owned()));
+            return Err(ControlRefusal::Conflict("the cluster is not initialized yet".to_owned()));
         }
         if self.nodes.len() >= caps::NODES {
             return Err(ControlRefusal::Conflict(format!("a cluster has at most {} nodes", caps::NODES)));
         }
-        // A node that leaves may be dead, and what is started in its place has its address.
+        // Ignore leaving nodes: one may be dead, and its replacement may reuse its address.
         match self.nodes.values_mut().find(|node| node.address == address && !node.is_leaving()) {
             Some(node) if node.standing == Standing::Joining => {
                 node.zone = zone;
@@ -60,14 +61,12 @@ impl ControlState {
             Some(node) => {
                 let id = node.id;
                 return Err(ControlRefusal::Conflict(format!(
-                    "{address} is {id}'s address, and the node there has an empty data directory. What {id} voted and acknowledged is \
-                     forgotten with it, so it cannot have its place back: put the directory back if there is one, or give the place \
-                     up with `quorate node remove {id}`; this node then joins under a new number"
+                    "{address} is {id}'s address, and the node there has an empty data directory. It has lost {id}'s votes and acknowledged writes, so it cannot rejoin as {id}: restore the original data directory if it still exists, or run `quorate node remove {id}`; this node then joins with a new ID"
                 )));
             }
             None => {}
         }
-        let spent = || ControlRefusal::Conflict("no node numbers are left: make another cluster".to_owned());
+        let spent = || ControlRefusal::Conflict("node IDs are exhausted: create a new cluster".to_owned());
         let last = match quorate_core::planted!(NumberGivenAgain) {
             true => self.nodes.keys().next_back().copied().unwrap_or_default(),
             false => self.last_node,
@@ -83,7 +82,7 @@ impl ControlState {
             && (heir == node || !self.members().any(|member| member.id == heir))
         {
             return Err(ControlRefusal::Invalid(format!(
-                "{heir} is no other member, and cannot take {node}'s replicas"
+                "{heir} cannot take over {node}'s replicas: the replacement must be a different, active member"
             )));
         }
         let others = self.members().filter(|member| member.id != node).count();
@@ -94,7 +93,7 @@ impl ControlState {
             (_, true) => info.standing = Standing::Member,
             (_, false) if others == 0 => {
                 return Err(ControlRefusal::Conflict(format!(
-                    "{node} is the only member: with it the cluster would go; start another with `--join` first"
+                    "cannot remove {node}: it is the only member; start another node with `--join` first"
                 )));
             }
             (_, false) => info.standing = Standing::Leaving { heir },
@@ -105,7 +104,9 @@ impl ControlState {
     fn forget_node(&mut self, node: NodeId) -> Answer {
         let Some(info) = self.nodes.get(&node) else { return Ok(ControlAnswer::Done) };
         if !info.is_leaving() || self.shards_of(node).next().is_some() {
-            return Err(ControlRefusal::Conflict(format!("{node} is to stay, or still holds replicas")));
+            return Err(ControlRefusal::Conflict(format!(
+                "cannot forget {node}: it is not leaving, or still holds replicas"
+            )));
         }
         self.nodes.remove(&node);
         Ok(ControlAnswer::Done)
@@ -114,12 +115,16 @@ impl ControlState {
     fn place_shard(&mut self, shard: ShardId, replicas: Vec<NodeId>) -> Answer {
         let chosen: BTreeSet<NodeId> = replicas.iter().copied().collect();
         if chosen.is_empty() || chosen.len() != replicas.len() {
-            return Err(ControlRefusal::Invalid(format!("{shard} needs replicas, each on another node")));
+            return Err(ControlRefusal::Invalid(format!(
+                "{shard} needs at least one replica, and each must be on a different node"
+            )));
         }
         let members: BTreeSet<NodeId> = self.members().map(|node| node.id).collect();
         let info = self.shard_mut(shard)?;
         if let Some(stranger) = replicas.iter().find(|node| !members.contains(node) && !info.replicas.contains(node)) {
-            return Err(ControlRefusal::Conflict(format!("{stranger} is no member, and cannot hold {shard}")));
+            return Err(ControlRefusal::Conflict(format!(
+                "{stranger} is not an active member, so it cannot hold {shard}"
+            )));
         }
         if info.replicas == replicas {
             return Ok(ControlAnswer::Done);
@@ -131,18 +136,18 @@ impl ControlState {
     }
 
     fn node_mut(&mut self, node: NodeId) -> Result<&mut NodeInfo, ControlRefusal> {
-        let none = || ControlRefusal::NotFound(format!("the cluster has no {node}; look at its nodes"));
+        let none = || ControlRefusal::NotFound(format!("the cluster has no {node}; list the nodes to see their IDs"));
         self.nodes.get_mut(&node).ok_or_else(none)
     }
 
     fn shard_mut(&mut self, shard: ShardId) -> Result<&mut super::state::ShardInfo, ControlRefusal> {
-        let none = || ControlRefusal::NotFound(format!("the cluster has no {shard}; look at its shards"));
+        let none = || ControlRefusal::NotFound(format!("the cluster has no {shard}; list the shards to see their IDs"));
         self.shards.iter_mut().find(|info| info.id == shard).ok_or_else(none)
     }
 }
 
 impl NodeInfo {
-    /// Whether its replicas are to go to others.
+    /// Returns whether the node is being removed from the cluster.
     pub fn is_leaving(&self) -> bool {
         matches!(self.standing, Standing::Leaving { .. })
     }
@@ -163,15 +168,15 @@ mod tests {
     }
 
     #[test]
-    fn a_number_is_given_once() {
+    fn node_ids_are_never_reused() {
         let mut state = lived();
         assert_eq!(add(&mut state, "node-4:7600"), ControlAnswer::Node(NodeId(4)));
-        assert_eq!(add(&mut state, "node-4:7600"), ControlAnswer::Node(NodeId(4)), "it has not taken it up");
+        assert_eq!(add(&mut state, "node-4:7600"), ControlAnswer::Node(NodeId(4)), "an unfinished join keeps its ID");
         assert!(!state.members().any(|node| node.id == NodeId(4)));
         state.apply(ControlCommand::NodeArrived(NodeId(4)));
         assert_eq!(state.members().count(), 4);
         assert!(matches!(add(&mut state, "node-4:7600"), ControlAnswer::Refused(ControlRefusal::Conflict(_))));
-        // Once it is to leave, another may be started where it was.
+        // Once a node is leaving, a new node may reuse its address.
         remove(&mut state, 4);
         assert_eq!(add(&mut state, "node-4:7600"), ControlAnswer::Node(NodeId(5)));
         assert_eq!(state.apply(ControlCommand::ForgetNode(NodeId(4))), ControlAnswer::Done);
@@ -185,14 +190,14 @@ mod tests {
         add(&mut state, "node-4:7600");
         let to = vec![NodeId(4), NodeId(2), NodeId(3)];
         let place = ControlCommand::PlaceShard(ShardId(1), to.clone());
-        assert!(matches!(state.apply(place.clone()), ControlAnswer::Refused(_)), "it has not arrived");
+        assert!(matches!(state.apply(place.clone()), ControlAnswer::Refused(_)), "node 4 has not completed its join");
         state.apply(ControlCommand::NodeArrived(NodeId(4)));
         let epoch = state.epoch;
         assert_eq!(state.apply(place), ControlAnswer::Done);
         assert!(state.epoch > epoch);
         let shard = state.shard(ShardId(1)).unwrap();
         assert_eq!((shard.holders().count(), shard.moving, shard.moved), (4, true, true));
-        // What was decided for another place does not end this move.
+        // Completing a different placement does not end this move.
         let before = vec![NodeId(1), NodeId(2), NodeId(3)];
         state.apply(ControlCommand::ShardPlaced(ShardId(1), before));
         assert!(state.shard(ShardId(1)).unwrap().moving);
@@ -202,11 +207,11 @@ mod tests {
     }
 
     #[test]
-    fn a_node_leaves_only_when_it_holds_nothing() {
+    fn node_is_forgotten_only_when_it_holds_no_replicas() {
         let mut state = lived();
         assert_eq!(remove(&mut state, 3), ControlAnswer::Done);
         assert!(matches!(state.apply(ControlCommand::ForgetNode(NodeId(3))), ControlAnswer::Refused(_)));
-        assert_eq!(state.control_voters(), [1, 2, 3].map(NodeId).into(), "two would outlive no loss");
+        assert_eq!(state.control_voters(), [1, 2, 3].map(NodeId).into(), "two voters would tolerate no failure");
         let mut others = state.clone();
         add(&mut others, "node-4:7600");
         others.apply(ControlCommand::NodeArrived(NodeId(4)));

@@ -1,10 +1,11 @@
-//! The control group: one Raft group on every node, which holds what the whole cluster has to agree on.
+//! The control group: a Raft group that spans all nodes and replicates the cluster's metadata.
 //!
-//! Its state is the nodes, who holds which arc, the policies with their history, and the secrets. Every node follows it: it starts and
-//! stops its replicas, brings newer policies into the shards that it leads, and tells its clients. What the group is told is a
-//! [`ControlCommand`]; what comes of it is decided in [`ControlState::apply`] alone, the same on every node.
+//! Its state holds the nodes, the shards with their hash ranges and replicas, the policies with their history, and the
+//! secrets. Every node watches this state to start and stop its replicas, install new policies in the shards that it
+//! leads, and update its clients. The state changes only through a [`ControlCommand`] passed to
+//! [`ControlState::apply`], which is deterministic.
 //!
-//! `placement` says where replicas and leaderships should go next, `voters` who votes in the group.
+//! [`placement`] plans the moves of replicas and leaderships, and `voters` selects the control group's voters.
 
 pub mod command;
 mod membership;

@@ -1,6 +1,8 @@
-//! The control state as named parts: for the store, which writes only those that changed, and for snapshots, which hold all.
+//! Splits the control state into named key-value *parts*. The store writes only the parts that changed; a snapshot
+//! contains all of them.
 //!
-//! Names are permanent. The part `head` says how many parts of each kind there are, so that a lost one is found.
+//! Part names are an on-disk format and must not change. The `head` part records how many parts of each kind exist, so
+//! that a missing part is detected.
 
 use std::collections::BTreeMap;
 use std::sync;
@@ -15,7 +17,7 @@ use super::command::sixteen;
 use super::policies::PolicyRecord;
 use super::state::{ControlState, NodeInfo, ShardInfo};
 
-/// The parts of a state, by name.
+/// The encoded parts of a control state, by name.
 pub type Parts = BTreeMap<String, Bytes>;
 
 const HEAD: &str = "head";
@@ -25,7 +27,7 @@ const POLICY: &str = "policy/";
 const HISTORY: &str = "history/";
 
 impl ControlState {
-    /// All parts of the state.
+    /// Encodes the state as named parts.
     pub fn to_parts(&self) -> Parts {
         let mut parts = Parts::new();
         let head = v1::ControlHead {
@@ -60,26 +62,27 @@ impl ControlState {
         parts
     }
 
-    /// The state that these parts are of; other parts are not looked at. Without any, the state before the genesis.
+    /// Decodes a state from its parts, ignoring parts with unknown names. No parts decode to the uninitialized state.
     ///
     /// # Errors
-    /// What is wrong with them: they are damaged, or of a newer version.
+    /// Returns a message if the parts are corrupt, or the cluster version is newer than `known`.
     pub fn from_parts(parts: &Parts, known: u32) -> Result<ControlState, String> {
         let Some(head) = parts.get(HEAD) else {
             return match list(parts, NODE, |node: &v1::Node| node.id)?.is_empty() {
                 true => Ok(ControlState::default()),
-                false => Err("its head is missing".to_owned()),
+                false => Err("the head part is missing".to_owned()),
             };
         };
-        let head = v1::ControlHead::decode(head.clone()).map_err(|error| format!("its head: {error}"))?;
+        let head =
+            v1::ControlHead::decode(head.clone()).map_err(|error| format!("cannot decode the head part: {error}"))?;
         if head.cluster_version > known {
             return Err(format!(
-                "it is of cluster version {}, and this program knows up to {known}: run a newer quorated here",
+                "the state has cluster version {}, but this build supports up to {known}: run a newer quorated on this node",
                 head.cluster_version
             ));
         }
         if head.epoch.max(head.policy_version) > u64::MAX / 2 {
-            return Err("it has changed more often than any cluster can".to_owned());
+            return Err("the epoch or the policy version is implausibly high".to_owned());
         }
         let nodes = list(parts, NODE, |node: &v1::Node| node.id)?;
         let shards = list(parts, SHARD, |shard: &v1::Shard| shard.id.into())?;
@@ -87,16 +90,17 @@ impl ControlState {
         let history = list(parts, HISTORY, |record: &v1::PolicyRecord| record.version)?;
         let counts = [nodes.len(), shards.len(), policies.len(), history.len()].map(|count| count as u32);
         if counts != [head.nodes, head.shards, head.policies, head.history] {
-            return Err("parts of it are missing".to_owned());
+            return Err("the number of parts does not match the counts in the head part".to_owned());
         }
         if policies.iter().any(|policy| policy.id > head.last_policy) {
-            return Err("a policy of it has an id that is yet to be given".to_owned());
+            return Err("a policy has an ID above the last assigned policy ID".to_owned());
         }
         let mut shards: Vec<ShardInfo> = shards.into_iter().map(ShardInfo::from_wire).collect();
         shards.sort_by_key(|shard| shard.arc.start);
         let policies: Result<Vec<_>, _> = policies.iter().map(policy_from_wire).collect();
-        let policies = policies.map_err(|error| format!("a policy: {error}"))?;
-        // A head from before these two numbers were in it says 0. Nobody had joined then, nor had a shard moved.
+        let policies = policies.map_err(|error| format!("invalid policy: {error}"))?;
+        // Older heads lack `last_node` and `replicas`, which then decode as 0. Such a cluster has had no joins or
+        // moves, so both values can be derived from the other parts.
         let newest = nodes.iter().map(|node| node.id).max().unwrap_or_default();
         let replicas = match head.replicas {
             0 => shards.first().map_or(0, |shard| shard.replicas.len().max(1) as u32),
@@ -119,23 +123,23 @@ impl ControlState {
         })
     }
 
-    /// The whole state as bytes, for a snapshot.
+    /// Encodes the whole state for a snapshot.
     pub fn encode(&self) -> Vec<u8> {
         let part = |(name, value)| v1::ControlPart { name, value };
         v1::ControlParts { parts: self.to_parts().into_iter().map(part).collect() }.encode_to_vec()
     }
 
-    /// Reads what [`encode`](Self::encode) wrote, for a program that knows commands up to that version.
+    /// Decodes the output of [`encode`](Self::encode). `known` is the newest command version that the caller supports.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Returns a message if the bytes are corrupt, or the cluster version is newer than `known`.
     pub fn decode(bytes: &[u8], known: u32) -> Result<ControlState, String> {
         let parts = v1::ControlParts::decode(bytes).map_err(|error| error.to_string())?.parts;
         ControlState::from_parts(&parts.into_iter().map(|part| (part.name, part.value)).collect(), known)
     }
 }
 
-/// Numbers are padded, so that names go in the order of the numbers.
+/// Returns a part's name. The number is zero-padded so that names sort in numeric order.
 fn name(kind: &str, number: u64) -> String {
     format!("{kind}{number:020}")
 }
@@ -144,7 +148,8 @@ fn put(parts: &mut Parts, kind: &str, number: u64, value: &impl Message) {
     parts.insert(name(kind, number), value.encode_to_vec().into());
 }
 
-/// All parts of a kind, each under the name that its number gives it: two of one number would be one when they are written again.
+/// Decodes all parts of one kind, and checks that each is stored under the name derived from its own number. Otherwise,
+/// two parts with the same number would collapse into one on the next write.
 fn list<T: Message + Default>(parts: &Parts, kind: &str, number: impl Fn(&T) -> u64) -> Result<Vec<T>, String> {
     let of_kind = parts.range(kind.to_owned()..).take_while(|(found, _)| found.starts_with(kind));
     let read = |(found, value): (&String, &Bytes)| {
@@ -154,7 +159,7 @@ fn list<T: Message + Default>(parts: &Parts, kind: &str, number: impl Fn(&T) -> 
     of_kind.map(read).collect()
 }
 
-/// A record of the history, as it is kept and told.
+/// Converts a history record to protobuf, for storage and for the admin API.
 pub(crate) fn record_to_wire(record: &PolicyRecord) -> v1::PolicyRecord {
     v1::PolicyRecord {
         version: record.version.0,
@@ -188,7 +193,7 @@ mod tests {
     use crate::caps;
 
     #[test]
-    fn states_come_back_from_their_parts() {
+    fn state_round_trips_through_parts() {
         for state in [ControlState::default(), lived()] {
             assert_eq!(ControlState::from_parts(&state.to_parts(), COMMANDS_VERSION).as_ref(), Ok(&state));
             assert_eq!(ControlState::decode(&state.encode(), COMMANDS_VERSION), Ok(state));
@@ -197,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn every_missing_part_is_found() {
+    fn any_missing_part_is_detected() {
         let whole = lived().to_parts();
         for name in whole.keys() {
             let mut parts = whole.clone();
@@ -207,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_under_anothers_name_is_found() {
+    fn part_stored_under_the_wrong_name_is_detected() {
         for (name, other) in [(name(SHARD, 1), name(SHARD, 2)), (name(POLICY, 3), name(POLICY, 9))] {
             let mut parts = lived().to_parts();
             let part = parts[&name].clone();
@@ -217,14 +222,18 @@ mod tests {
     }
 
     #[test]
-    fn a_policy_whose_id_would_be_given_again_is_found() {
+    fn policy_id_above_the_last_assigned_id_is_detected() {
         let mut state = lived();
         state.last_policy = PolicyId(state.policies.policies.last().unwrap().id.0 - 1);
-        assert!(ControlState::decode(&state.encode(), COMMANDS_VERSION).unwrap_err().contains("yet to be given"));
+        assert!(
+            ControlState::decode(&state.encode(), COMMANDS_VERSION)
+                .unwrap_err()
+                .contains("above the last assigned policy ID")
+        );
     }
 
     #[test]
-    fn what_an_older_head_does_not_say_is_seen_from_the_other_parts() {
+    fn fields_missing_from_an_older_head_are_derived() {
         let mut parts = lived().to_parts();
         let head = v1::ControlHead::decode(parts[HEAD].clone()).unwrap();
         let older = v1::ControlHead { last_node: 0, replicas: 0, ..head };
@@ -236,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_touches_few_parts() {
+    fn changing_one_policy_changes_three_parts() {
         let mut state = lived();
         let before = state.to_parts();
         let policy = Policy::new("p1", Algorithm::FixedWindow { limit: 99, window: Span(1_000_000) });
@@ -246,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_part_is_one_that_the_store_takes() {
+    fn largest_part_fits_the_store_limit() {
         let mut state = lived();
         let name = |i: usize| format!("{i:0width$}", width = quorate_core::caps::POLICY_NAME_BYTES);
         let policies = (0..4000).map(|i| Policy {
@@ -256,11 +265,11 @@ mod tests {
         let put = PutPolicies { policies: policies.collect(), ..PutPolicies::default() };
         state.apply(ControlCommand::PutPolicies(put));
         assert_eq!(state.policies.policies.len(), 4003);
-        assert!(state.to_parts().values().all(|part| part.len() <= caps::CONTROL_PART));
+        assert!(state.to_parts().values().all(|part| part.len() <= caps::CONTROL_PART_BYTES));
     }
 
     #[test]
-    fn a_newer_cluster_is_not_guessed_at() {
+    fn newer_cluster_version_is_rejected() {
         let state = ControlState { cluster_version: COMMANDS_VERSION + 1, ..lived() };
         assert!(ControlState::decode(&state.encode(), COMMANDS_VERSION).unwrap_err().contains("newer"));
     }

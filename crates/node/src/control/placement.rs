@@ -1,19 +1,20 @@
-//! Where replicas and leaderships should go next, from what the cluster has agreed on and what its nodes say of themselves.
+//! Plans the next moves of replicas and leaderships from the control state and the nodes' status reports.
 //!
-//! Pure. The control group's leader asks again and again and does what it is told; whoever succeeds it in the middle of a move is
-//! told to go on with it. In this order:
+//! The planner is a pure function. The control group's leader calls it repeatedly and executes the returned steps, so a
+//! new leader resumes any move in progress. The priorities are:
 //!
-//! 1. moves that were begun are finished, or overruled where a node that was to hold a replica is to leave;
-//! 2. nodes that leave give their replicas away, and are forgotten when they hold none and have no vote;
-//! 3. shards get as many replicas as they are to have, once there are nodes for them;
-//! 4. replicas go to zones that their shard is not in, then from nodes with many to nodes with few;
-//! 5. leaderships go from nodes with many to nodes with few, also while a move waits for a node that is away.
+//! 1. Finish moves in progress, or redirect them if a target node is leaving.
+//! 2. Move replicas off leaving nodes, and forget those nodes once they hold no replica and no vote.
+//! 3. Add replicas to shards that are below the target count, if there are enough nodes.
+//! 4. Spread each shard's replicas over zones, then balance the number of replicas per node.
+//! 5. Balance the number of leaderships per node, even while a move waits for an unreachable node.
 //!
-//! Where one replica of a shard is away or lags, the others stay, but those on nodes that leave: whoever took one over would be one more that
-//! the shard must not lose.
+//! While one replica of a shard is down or lagging, the shard's other replicas stay in place unless their node is
+//! leaving: the move's target would be one more node that the shard's quorum depends on.
 //!
-//! Invariant: each step of the last two has fewer replicas of a shard share a zone, or has no more do so and makes two nodes more alike by at
-//! least two. So nothing goes to and fro.
+//! Invariant: each step of priorities 4 and 5 either reduces the number of a shard's replicas that share a zone, or
+//! keeps that number and evens out two nodes whose load differs by at least two. Balancing therefore converges and
+//! never oscillates.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -24,40 +25,40 @@ use super::command::{ControlCommand, some_node};
 use super::state::{ControlState, NodeInfo, ShardInfo, Standing};
 use crate::caps;
 
-/// What to do.
+/// An action for the control group's leader to execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Have the control group agree on it.
+    /// Commit this command in the control group.
     Agree(ControlCommand),
-    /// Have the shard's leader go over to these replicas, and agree that it has.
+    /// Ask the shard's leader to change its Raft membership to `replicas`, then commit the completion of the move.
     GoOver {
-        /// The shard.
+        /// The shard to move.
         shard: ShardId,
-        /// Who leads it.
+        /// The shard's current leader.
         leader: NodeId,
-        /// Who is to hold it.
+        /// The target replicas.
         replicas: Vec<NodeId>,
     },
-    /// Have the shard's leader hand the leadership on.
+    /// Ask a group's leader to transfer its leadership.
     HandOver {
-        /// The shard; 0 is the control group.
+        /// The shard, or 0 for the control group.
         shard: ShardId,
-        /// Who leads it.
+        /// The current leader.
         leader: NodeId,
-        /// Who is to.
+        /// The target of the transfer.
         to: NodeId,
     },
 }
 
-/// What to do next, all of it at once; nothing where all is as it should be.
+/// Returns the steps to execute next, or an empty list if the cluster is balanced.
 pub fn next(state: &ControlState, status: &v1::ClusterStatusResponse) -> Vec<Step> {
     let plan = Plan { state, nodes: status.nodes.iter().map(|node| (NodeId(node.id), node)).collect(), status };
     let mut steps: Vec<Step> = plan.begun().collect();
     steps.extend(plan.version());
     steps.extend(plan.forgotten());
-    // A shard without a leader may stand still for good, and is to hold up no other.
+    // A leaderless shard may be stuck forever, so its move does not count toward the limit.
     let moves = state.shards.iter().filter(|shard| shard.moving && plan.leader(shard.id).is_some()).count();
-    if moves < caps::MOVES {
+    if moves < caps::CONCURRENT_MOVES {
         steps
             .extend(plan.placement().map(|(shard, replicas)| Step::Agree(ControlCommand::PlaceShard(shard, replicas))));
     }
@@ -78,7 +79,7 @@ impl Plan<'_> {
         let moving = self.state.shards.iter().filter(|shard| shard.moving);
         moving.filter_map(|shard| {
             let leader = self.leader(shard.id)?;
-            // Who is to leave may be dead, and never come to hold what was meant for it.
+            // A leaving node may be dead and never receive the replica, so redirect the move.
             if let Some((shard, replicas)) = self.left(shard).filter(|_| !quorate_core::planted!(MoveNeverOverruled)) {
                 return Some(Step::Agree(ControlCommand::PlaceShard(shard, replicas)));
             }
@@ -86,20 +87,20 @@ impl Plan<'_> {
         })
     }
 
-    /// Whether a step is in vain until a node is back, or well again.
+    /// Returns whether a step cannot succeed until an unreachable or unhealthy node recovers.
     fn waits(&self, step: &Step) -> bool {
         matches!(step, Step::GoOver { replicas, .. } if replicas.iter().any(|node| !self.is_up(*node)))
     }
 
-    /// The shard without one of its nodes that leave, if another can take that one's replica. Who does not answer goes first: there may be no
-    /// other node for the next one, and who answers can wait for it.
+    /// Returns the shard's replicas with one leaving node replaced, if a replacement exists. An unreachable node is
+    /// replaced first: there may be only one replacement, and a reachable node can keep serving meanwhile.
     fn left(&self, shard: &ShardInfo) -> Option<(ShardId, Vec<NodeId>)> {
         let leaving = shard.replicas.iter().enumerate().filter(|(_, node)| self.leaves(**node));
         let (at, node) = leaving.min_by_key(|(_, node)| self.answers(**node))?;
         self.replaced(shard, at, self.taker(shard, *node)?)
     }
 
-    /// Once every node knows newer commands, they may be given.
+    /// Returns a step that raises the cluster version, if every node supports a newer command version.
     fn version(&self) -> Option<Step> {
         let all = self.state.nodes.values().filter(|node| node.standing != Standing::Joining);
         let known = all.map(|node| self.nodes.get(&node.id).map_or(0, |status| status.commands_version));
@@ -111,29 +112,31 @@ impl Plan<'_> {
         (version > self.state.cluster_version).then_some(Step::Agree(ControlCommand::RaiseVersion(version)))
     }
 
+    /// Returns a step that forgets a leaving node that holds no replica and no vote.
     fn forgotten(&self) -> Option<Step> {
         let holds = |node: NodeId| self.state.shards_of(node).next().is_some() || self.votes(node);
         let gone = self.state.nodes.values().find(|node| node.is_leaving() && !holds(node.id))?;
         Some(Step::Agree(ControlCommand::ForgetNode(gone.id)))
     }
 
-    /// Whether any group still counts on the node's vote, as its leader says: whoever is told that a node is gone may take another away.
+    /// Returns whether any group's leader still lists the node as a voter. Such a node must not be reported as removed,
+    /// because the operator may then take down another node.
     fn votes(&self, node: NodeId) -> bool {
         let replicas = self.status.control.iter().chain(&self.status.shards).flat_map(|group| &group.replicas);
         let mut sets = replicas.filter(|replica| replica.leader == replica.node).flat_map(|replica| &replica.voters);
         sets.any(|set| set.nodes.contains(&node.0))
     }
 
-    /// The next shard to go elsewhere, and where.
+    /// Returns the next shard to move and its new replicas.
     fn placement(&self) -> Option<(ShardId, Vec<NodeId>)> {
-        // Without a leader nothing can be moved.
+        // A shard's membership can only change through its leader.
         let movable = || self.state.shards.iter().filter(|shard| !shard.moving && self.leader(shard.id).is_some());
         let leave = movable().find_map(|shard| self.left(shard));
         let wanted = (self.state.replicas as usize).min(self.state.members().count());
         let grow = || {
             movable().filter(|shard| self.is_whole(shard, None)).find_map(|shard| {
                 let mut replicas = shard.replicas.clone();
-                // Who cannot take one yet gets it later.
+                // Nodes that cannot take a replica yet get one in a later round.
                 while replicas.len() < wanted
                     && let Some(node) = self.fewest(&replicas, None)
                 {
@@ -145,8 +148,8 @@ impl Plan<'_> {
         leave.or_else(grow).or_else(|| self.levelled(movable().collect()))
     }
 
-    /// A replica that shares its zone with others of its shard, for a node where it does so with fewer; else one of a node with many, for one with
-    /// at least two fewer, where it does so with no more.
+    /// Returns the best move of a single replica: one that reduces zone sharing within its shard, or else one to a node
+    /// with at least two fewer replicas that does not increase zone sharing.
     fn levelled(&self, movable: Vec<&ShardInfo>) -> Option<(ShardId, Vec<NodeId>)> {
         let mut best: Option<((usize, usize), ShardId, Vec<NodeId>)> = None;
         for shard in movable {
@@ -166,14 +169,16 @@ impl Plan<'_> {
         best.map(|(_, shard, replicas)| (shard, replicas))
     }
 
-    /// A leadership to hand on, so that a node that leads many comes to lead fewer, and one that leads at least two less more. Where
-    /// no shard is held by both, others in between pass theirs on: the last of the way comes first.
+    /// Returns a transfer that shifts one leadership from a node to another that leads at least two fewer shards.
+    ///
+    /// If the two nodes share no shard, a breadth-first search finds a chain of transfers through other nodes. The last
+    /// transfer of the chain is returned first.
     fn leadership(&self) -> Option<Step> {
         let leads = |node: NodeId| self.state.shards.iter().filter(|shard| self.leader(shard.id) == Some(node)).count();
         let hops = self.hops();
         let mut best: Option<(usize, std::cmp::Reverse<usize>, Step)> = None;
         for from in self.nodes.keys().copied().filter(|node| leads(*node) > 0) {
-            // A node that leaves is to lead nothing, nor one that has something to warn of where another can.
+            // A node that is leaving or has warnings should lead nothing, so treat its load as infinite.
             let many = if self.leaves(from) || self.is_troubled(from) { usize::MAX } else { leads(from) };
             let (mut reached, mut ways) = (BTreeSet::from([from]), VecDeque::from([(from, 0)]));
             while let Some((at, length)) = ways.pop_front() {
@@ -192,7 +197,7 @@ impl Plan<'_> {
         best.map(|(.., step)| step)
     }
 
-    /// The control group's leadership, from a node that has something to warn of to one that has not.
+    /// Returns a transfer of the control group's leadership from a node with warnings to a healthy node.
     fn control(&self) -> Option<Step> {
         let leader = some_node(self.status.control.as_ref()?.leader).filter(|leader| self.is_troubled(*leader))?;
         let mut others = self.nodes.keys().copied().filter(|node| *node != leader);
@@ -200,7 +205,7 @@ impl Plan<'_> {
         Some(Step::HandOver { shard: ShardId(0), leader, to })
     }
 
-    /// Every leadership that could be handed over now, and to whom.
+    /// Returns every currently possible leadership transfer as `(shard, leader, target)`.
     fn hops(&self) -> Vec<(ShardId, NodeId, NodeId)> {
         let mut hops = Vec::new();
         for shard in &self.state.shards {
@@ -211,22 +216,26 @@ impl Plan<'_> {
         hops
     }
 
-    /// Whether that replica has all that it takes: its node has been up for a while, and it lacks little.
+    /// Returns whether the replica on `to` can take over as leader: its node is eligible, and it is a healthy,
+    /// caught-up voter.
     fn may_lead(&self, shard: ShardId, leader: NodeId, to: NodeId) -> bool {
         let replica = |node| self.replica(shard, node);
         let (Some(leader), Some(replica)) = (replica(leader), replica(to)) else { return false };
-        let close = replica.applied_index + caps::BEHIND >= leader.applied_index;
+        let close = replica.applied_index + caps::CAUGHT_UP_LAG_ENTRIES >= leader.applied_index;
         self.is_fit(to) && replica.voter && replica.problem.is_empty() && close
     }
 
-    /// Whether that node has been up for a while, and is to stay.
+    /// Returns whether the node is healthy, is not leaving, and has been up long enough to receive leaderships.
     fn is_fit(&self, node: NodeId) -> bool {
-        let settled = self.nodes.get(&node).is_some_and(|node| node.uptime_us >= caps::SETTLED.as_micros() as u64);
+        let settled =
+            self.nodes.get(&node).is_some_and(|node| node.uptime_us >= caps::LEADER_MIN_UPTIME.as_micros() as u64);
         settled && self.is_up(node) && !self.leaves(node) && !quorate_core::planted!(NeverSettled)
     }
 
-    /// Whether all replicas of the shard work and keep up, as their nodes and its leader say. Of one that is `to_go` it is enough that its node
-    /// answers: who does not keep up is relieved, and who is dead may come back.
+    /// Returns whether all replicas of the shard are running and caught up, according to their nodes and the leader.
+    ///
+    /// The replica that is about to be moved (`departing`) only needs a reachable node: a lagging replica should be
+    /// moved, whereas a dead node may come back.
     fn is_whole(&self, shard: &ShardInfo, to_go: Option<NodeId>) -> bool {
         let works = |node: &NodeId| {
             let Some(replica) = self.replica(shard.id, *node) else { return false };
@@ -260,19 +269,19 @@ impl Plan<'_> {
         self.state.nodes.get(&node).is_none_or(NodeInfo::is_leaving)
     }
 
-    /// How many replicas a node holds, or is to hold.
+    /// Returns the number of replicas assigned to a node, including those still moving to it.
     fn held(&self, node: NodeId) -> usize {
         self.state.shards.iter().filter(|shard| shard.replicas.contains(&node)).count()
     }
 
-    /// How many of the others share a node's zone.
+    /// Returns how many of `others` are in the same zone as `node`.
     fn crowd(&self, node: NodeId, others: &[NodeId]) -> usize {
         let Some(node) = self.state.nodes.get(&node) else { return 0 };
         let others = others.iter().filter_map(|other| self.state.nodes.get(other));
         others.filter(|other| other.shares_zone(node)).count()
     }
 
-    /// Who takes a leaving node's replica of that shard: its heir, if that can.
+    /// Selects the node that takes over a leaving node's replica of `shard`, preferring the designated replacement.
     fn taker(&self, shard: &ShardInfo, leaving: NodeId) -> Option<NodeId> {
         let heir = self.state.nodes.get(&leaving).and_then(|node| match node.standing {
             Standing::Leaving { heir } => heir,
@@ -283,7 +292,8 @@ impl Plan<'_> {
         heir.filter(can).or_else(|| self.fewest(&shard.replicas, Some(&others)))
     }
 
-    /// The member that is up, holds none of these replicas, and holds the fewest: one in a zone with fewer of `others` first.
+    /// Selects a healthy member that is not in `holders`. Prefers the zone with the fewest of `others` (default:
+    /// `holders`), then the node with the fewest replicas.
     fn fewest(&self, holders: &[NodeId], others: Option<&[NodeId]>) -> Option<NodeId> {
         let others = others.unwrap_or(holders);
         let free = self.state.members().filter(|node| self.is_up(node.id) && !holders.contains(&node.id));
@@ -305,16 +315,16 @@ mod tests {
     use super::super::state::tests::genesis;
     use super::*;
 
-    /// A cluster that is played: whatever is to be done is done at once.
+    /// A model cluster in which every step takes effect immediately.
     struct Played {
         state: ControlState,
         leaders: BTreeMap<ShardId, NodeId>,
         down: BTreeSet<NodeId>,
         troubled: BTreeSet<NodeId>,
         advised: BTreeSet<NodeId>,
-        /// Their replicas do not keep up.
+        /// Nodes whose replicas lag.
         slow: BTreeSet<NodeId>,
-        /// Of each shard, the nodes that have a replica of it.
+        /// The nodes that actually hold each shard's data.
         held: BTreeMap<ShardId, Vec<NodeId>>,
     }
 
@@ -322,7 +332,7 @@ mod tests {
         played_in(shards, &vec![""; nodes])
     }
 
-    /// With a node in each of these zones.
+    /// Returns a cluster with one node per entry of `zones`.
     fn played_in(shards: u32, zones: &[&str]) -> Played {
         let node = |(id, zone): (u64, &&str)| NodeInfo::new(NodeId(id), format!("node-{id}:7600"), (*zone).to_owned());
         let nodes: Vec<NodeInfo> = (1..).zip(zones).map(node).collect();
@@ -354,7 +364,7 @@ mod tests {
                 commands_version: COMMANDS_VERSION,
                 replicas: held(node.id).filter(|_| is_up(node.id)).map(replica).collect(),
                 warnings: self.troubled.get(&node.id).map(|_| "its disk is slow".to_owned()).into_iter().collect(),
-                advice: self.advised.get(&node.id).map(|_| "its zone is another".to_owned()).into_iter().collect(),
+                advice: self.advised.get(&node.id).map(|_| "its zone setting differs".to_owned()).into_iter().collect(),
                 ..Default::default()
             };
             let shard = |shard: &ShardInfo| {
@@ -369,7 +379,7 @@ mod tests {
             }
         }
 
-        /// Does what is to be done until nothing is; how many steps that took.
+        /// Executes steps until none are left, and returns the number of rounds.
         fn settle(&mut self) -> usize {
             for taken in 0..1000 {
                 let steps = next(&self.state, &self.status());
@@ -380,7 +390,7 @@ mod tests {
                     let command = match step {
                         Step::Agree(command) => command,
                         Step::GoOver { shard, replicas, .. } => {
-                            // What is down can receive nothing.
+                            // A node that is down cannot receive a replica.
                             if replicas.iter().any(|to| self.down.contains(to) && !self.held[&shard].contains(to)) {
                                 continue;
                             }
@@ -398,7 +408,7 @@ mod tests {
                     assert!(!matches!(self.state.apply(command), super::super::ControlAnswer::Refused(_)));
                 }
             }
-            panic!("it never comes to rest");
+            panic!("placement did not converge");
         }
 
         fn join(&mut self, id: u64) {
@@ -410,7 +420,7 @@ mod tests {
             self.state.apply(ControlCommand::NodeArrived(NodeId(id)));
         }
 
-        /// A node dies, and others lead what it led.
+        /// Marks a node as down and elects other replicas for the shards that it led.
         fn kill(&mut self, node: NodeId) {
             self.down.insert(node);
             for (shard, leader) in self.leaders.iter_mut().filter(|(_, leader)| **leader == node) {
@@ -426,12 +436,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_level_stays() {
+    fn balanced_cluster_needs_no_steps() {
         assert_eq!(played(12, 3).settle(), 0);
     }
 
     #[test]
-    fn new_nodes_get_their_part_and_leaving_ones_give_theirs() {
+    fn replicas_rebalance_when_nodes_join_and_leave() {
         let mut cluster = played(12, 3);
         cluster.join(4);
         cluster.join(5);
@@ -446,32 +456,32 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_node_is_replaced_by_its_heir() {
+    fn removed_dead_node_is_replaced_once_a_node_joins() {
         let mut cluster = played(12, 3);
         cluster.down.insert(NodeId(2));
         cluster.leaders.values_mut().filter(|leader| **leader == NodeId(2)).for_each(|leader| *leader = NodeId(1));
         cluster.state.apply(ControlCommand::RemoveNode { node: NodeId(2), heir: None, undo: false });
         cluster.settle();
-        assert_eq!(cluster.spread().len(), 3, "nobody can take its replicas yet");
+        assert_eq!(cluster.spread().len(), 3, "no node can take over the replicas yet");
         cluster.join(4);
         cluster.settle();
         assert_eq!(cluster.spread(), [(1, 12, 4), (3, 12, 4), (4, 12, 4)]);
     }
 
     #[test]
-    fn a_node_that_comes_while_another_is_dead_takes_only_that_ones_replicas() {
+    fn node_joining_during_an_outage_takes_only_the_dead_nodes_replicas() {
         let mut cluster = played(12, 3);
         cluster.kill(NodeId(3));
         cluster.join(4);
         cluster.settle();
-        assert_eq!(cluster.state.shards_of(NodeId(4)).count(), 0, "no shard could do without it");
+        assert_eq!(cluster.state.shards_of(NodeId(4)).count(), 0, "no healthy replica may move while one is down");
         cluster.state.apply(ControlCommand::RemoveNode { node: NodeId(3), heir: Some(NodeId(4)), undo: false });
         cluster.settle();
         assert_eq!(cluster.spread(), [(1, 12, 4), (2, 12, 4), (4, 12, 4)]);
     }
 
     #[test]
-    fn of_two_nodes_that_leave_the_dead_one_is_replaced_first() {
+    fn dead_leaving_node_is_replaced_before_a_live_one() {
         let mut cluster = played(12, 3);
         cluster.kill(NodeId(2));
         for node in [2, 3].map(NodeId) {
@@ -483,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_node_relieves_one_that_does_not_keep_up() {
+    fn new_node_takes_replicas_from_a_lagging_node() {
         let mut cluster = played(12, 3);
         cluster.slow.insert(NodeId(3));
         cluster.join(4);
@@ -493,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn shards_that_lost_their_majority_on_their_way_hold_up_no_others() {
+    fn stuck_moves_without_a_quorum_do_not_block_other_moves() {
         let mut cluster = played(5, 5);
         for (shard, replicas) in [(3, [2, 4, 5]), (4, [4, 5, 2])] {
             let replicas = replicas.map(NodeId).to_vec();
@@ -517,7 +527,7 @@ mod tests {
             let shards = cluster.state.shards.iter();
             shards.map(|shard| shard.replicas.iter().map(zone).collect::<BTreeSet<_>>().len()).min()
         };
-        // The only node in its zone loses its disk, and comes back as another.
+        // The only node in zone c loses its disk and rejoins with a new ID.
         let mut cluster = played_in(12, &["a", "a", "b", "c"]);
         cluster.settle();
         assert_eq!(zones(&cluster), Some(3));
@@ -528,7 +538,7 @@ mod tests {
         cluster.join_in("c", 5);
         cluster.settle();
         assert_eq!(zones(&cluster), Some(3));
-        // A cluster that began in one zone gets nodes in others.
+        // A cluster created in one zone gains nodes in other zones.
         let mut cluster = played_in(12, &["a", "a", "a"]);
         cluster.join_in("b", 4);
         cluster.join_in("c", 5);
@@ -537,7 +547,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_something_to_warn_of_gives_leaderships_away_while_a_move_waits() {
+    fn node_with_warnings_loses_leaderships_while_a_move_is_blocked() {
         let mut cluster = played(12, 3);
         cluster.join(4);
         let replicas = [1, 2, 4].map(NodeId).to_vec();
@@ -551,7 +561,7 @@ mod tests {
     }
 
     #[test]
-    fn a_move_to_a_node_that_died_is_overruled_once_that_is_to_leave() {
+    fn move_to_a_dead_node_is_redirected_once_the_node_is_removed() {
         let mut cluster = played(2, 3);
         cluster.join(4);
         for shard in [ShardId(1), ShardId(2)] {
@@ -567,7 +577,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_that_grows_gets_the_replicas_that_it_is_to_have() {
+    fn growing_cluster_reaches_its_target_replica_count() {
         let mut cluster = played(2, 1);
         cluster.join(2);
         cluster.join(3);
@@ -576,7 +586,7 @@ mod tests {
     }
 
     #[test]
-    fn who_cannot_take_a_replica_yet_keeps_no_other_from_getting_one() {
+    fn unhealthy_node_does_not_delay_replicas_for_other_nodes() {
         let mut cluster = played(2, 1);
         cluster.join(2);
         cluster.join(3);
@@ -590,7 +600,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_gone_once_nobody_counts_on_its_vote() {
+    fn node_is_forgotten_once_it_is_in_no_voter_set() {
         let mut cluster = played(4, 4);
         cluster.state.apply(ControlCommand::RemoveNode { node: NodeId(4), heir: None, undo: false });
         cluster.state.shards.iter_mut().for_each(|shard| shard.replicas = vec![NodeId(1), NodeId(2), NodeId(3)]);
@@ -610,7 +620,7 @@ mod tests {
     }
 
     #[test]
-    fn leaderships_go_by_way_of_others_where_they_have_to() {
+    fn leaderships_balance_through_intermediate_nodes() {
         let mut cluster = played(4, 5);
         let place = |cluster: &mut Played, shard: u32, replicas: [u64; 3]| {
             let replicas = replicas.map(NodeId).to_vec();
@@ -618,7 +628,7 @@ mod tests {
             cluster.state.apply(ControlCommand::ShardPlaced(ShardId(shard), replicas.clone()));
             cluster.leaders.insert(ShardId(shard), replicas[0]);
         };
-        // n1 leads two, n4 none, and they share no shard.
+        // Node 1 leads two shards and node 4 none, and they have no shard in common.
         for (shard, replicas) in [(1, [1, 2, 3]), (2, [1, 2, 5]), (3, [2, 4, 3]), (4, [5, 4, 3])] {
             place(&mut cluster, shard, replicas);
         }
@@ -629,20 +639,20 @@ mod tests {
     }
 
     #[test]
-    fn who_has_something_to_warn_of_leads_nothing_where_another_can() {
+    fn node_with_warnings_leads_nothing_if_another_node_can() {
         let mut cluster = played(12, 3);
         cluster.troubled.insert(NodeId(2));
         cluster.settle();
         assert_eq!(cluster.spread(), [(1, 12, 6), (2, 12, 0), (3, 12, 6)]);
         cluster.troubled.extend([NodeId(1), NodeId(3)]);
-        assert_eq!(cluster.settle(), 0, "of slow leaders none is better");
+        assert_eq!(cluster.settle(), 0, "no transfer helps if all nodes have warnings");
         cluster.troubled.clear();
         cluster.settle();
         assert_eq!(cluster.spread(), [(1, 12, 4), (2, 12, 4), (3, 12, 4)]);
     }
 
     #[test]
-    fn the_control_group_is_led_by_who_has_something_to_warn_of_only_for_want_of_another() {
+    fn control_leadership_leaves_a_node_with_warnings_if_a_healthy_node_exists() {
         let mut cluster = played(3, 3);
         let steps = |cluster: &Played| {
             let control = v1::ShardStatus { leader: 2, ..Default::default() };
@@ -657,7 +667,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_only_given_advice_takes_a_dead_nodes_replicas() {
+    fn node_with_only_advice_still_receives_replicas() {
         let mut cluster = played(12, 3);
         cluster.join(4);
         cluster.advised.extend([1, 2, 3, 4].map(NodeId));

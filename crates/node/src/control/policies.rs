@@ -1,6 +1,7 @@
-//! How a change of the policies turns one set into the next.
+//! Computes the next policy set from the current set and a change.
 //!
-//! Pure, and the same on every node: ids are given here, in the order of the request, and never given again.
+//! The computation is pure, so every node gets the same result. Policy IDs are assigned here, in request order, and are
+//! never reused.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -10,54 +11,54 @@ use super::command::PutPolicies;
 use super::state::ControlRefusal;
 use crate::caps::POLICY_RECORD_NAMES;
 
-/// What became of one policy.
+/// The effect of a change on one policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChangeKind {
-    /// It was so already.
+    /// An identical policy already existed.
     Unchanged,
-    /// There was none of its name.
+    /// No policy with this name existed.
     Added,
-    /// It was different.
+    /// A policy with this name existed and was replaced.
     Changed,
-    /// It was taken away, and its keys' states with it.
+    /// The policy was removed, along with the state of its keys.
     Removed,
 }
 
-/// What became of the policy of that name.
+/// The outcome of a change for one named policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
     /// The policy's name.
     pub name: String,
-    /// What became of it.
+    /// The effect on the policy.
     pub kind: ChangeKind,
-    /// What the operator ought to know of it.
+    /// A warning for the operator about the change's side effects.
     pub warning: Option<String>,
-    /// Of one that was changed: as it was before.
+    /// The previous definition, if the policy was changed.
     pub before: Option<Policy>,
 }
 
-/// One change of the policies, kept for the history.
+/// An entry in the history of policy changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PolicyRecord {
-    /// The version that it made.
+    /// The policy set version that the change produced.
     pub version: PolicyVersion,
-    /// When it was asked.
+    /// The time of the request.
     pub at: Stamp,
-    /// Names of what was added.
+    /// Names of the added policies.
     pub added: Vec<String>,
-    /// Names of what was changed.
+    /// Names of the changed policies.
     pub changed: Vec<String>,
-    /// Names of what was taken away.
+    /// Names of the removed policies.
     pub removed: Vec<String>,
-    /// How many names more it concerned than are listed.
+    /// The number of affected policies omitted from the lists because of their size limit.
     pub unlisted: u32,
 }
 
-/// The next set, the last id given by then, and what became of each policy named. Where nothing would change, the set keeps
-/// its version.
+/// Applies `put` to `set`. Returns the new set, the last assigned policy ID and the outcome for each affected policy.
+/// If nothing changes, the set keeps its version.
 ///
 /// # Errors
-/// The change is wrong, or does not fit what is there; nothing changes then.
+/// Fails if the change is invalid or conflicts with the current set.
 pub fn next_set(
     set: &PolicySet,
     last_id: PolicyId,
@@ -65,7 +66,7 @@ pub fn next_set(
 ) -> Result<(PolicySet, PolicyId, Vec<Change>), ControlRefusal> {
     if let Some(expected) = put.expected_version.filter(|expected| *expected != set.version) {
         return Err(ControlRefusal::Conflict(format!(
-            "the policies are at {}, not at {expected}: list them again, and apply to what is there",
+            "the policies are at {}, but the request expected {expected}: list them again and reapply the change",
             set.version
         )));
     }
@@ -97,7 +98,7 @@ fn validate(put: &PutPolicies) -> Result<(), ControlRefusal> {
     for name in &put.remove {
         if !names.insert(name) {
             return Err(ControlRefusal::Invalid(format!(
-                "policy {} is named twice, or to be applied and to be removed",
+                "policy {} is removed twice, or both applied and removed",
                 shown(name)
             )));
         }
@@ -105,14 +106,14 @@ fn validate(put: &PutPolicies) -> Result<(), ControlRefusal> {
     Ok(())
 }
 
-/// A name as it may be shown, whatever it holds.
+/// Truncates and escapes an untrusted name for use in a message.
 fn shown(name: &str) -> String {
     format!("{:?}", name.chars().take(caps::POLICY_NAME_BYTES).collect::<String>())
 }
 
-/// The set that is being made.
+/// A policy set under construction.
 struct Next {
-    /// By name.
+    /// The policies by name.
     policies: HashMap<String, Policy>,
     last_id: PolicyId,
     changes: Vec<Change>,
@@ -139,7 +140,7 @@ impl Next {
         Ok(())
     }
 
-    /// Puts one policy in its place, with the id that its name has, or a new one.
+    /// Adds or replaces a policy. A replaced policy keeps its ID, and a new one gets the next ID.
     fn place(&mut self, policy: &Policy) -> Result<(), ControlRefusal> {
         let old = self.policies.get(&policy.name);
         let kept =
@@ -147,7 +148,7 @@ impl Next {
         let new = match kept {
             Some(old) => Policy { id: old.id, ..policy.clone() },
             None => {
-                let spent = || ControlRefusal::Invalid("no policy ids are left: make another cluster".to_owned());
+                let spent = || ControlRefusal::Invalid("policy IDs are exhausted: create a new cluster".to_owned());
                 self.last_id = PolicyId(self.last_id.0.checked_add(1).ok_or_else(spent)?);
                 Policy { id: self.last_id, ..policy.clone() }
             }
@@ -173,7 +174,7 @@ impl Next {
     fn finish(self, version: PolicyVersion) -> Result<(PolicySet, PolicyId, Vec<Change>), ControlRefusal> {
         if self.policies.len() > caps::POLICIES {
             return Err(ControlRefusal::Invalid(format!(
-                "that would make {} policies, and a cluster has at most {}: remove some first",
+                "the change would result in {} policies, but a cluster has at most {}: remove some first",
                 self.policies.len(),
                 caps::POLICIES
             )));
@@ -187,7 +188,7 @@ impl Next {
 }
 
 impl PolicyRecord {
-    /// The record of a change; at most [`POLICY_RECORD_NAMES`] names of each kind.
+    /// Builds the history record of a change, listing at most [`POLICY_RECORD_NAMES`] names of each kind.
     pub(super) fn new(version: PolicyVersion, at: Stamp, changes: &[Change]) -> Self {
         let mut unlisted = 0;
         let mut of = |kind| {
@@ -222,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_are_given_in_order_and_never_again() {
+    fn ids_are_assigned_in_order_and_never_reused() {
         let (set, last, changes) =
             next_set(&PolicySet::default(), PolicyId(0), &put(vec![window("a", 1), window("b", 2)])).unwrap();
         assert_eq!((set.version, last), (PolicyVersion(1), PolicyId(2)));
@@ -237,14 +238,14 @@ mod tests {
     }
 
     #[test]
-    fn what_changes_nothing_keeps_the_version() {
+    fn no_op_change_keeps_the_version() {
         let (set, last, _) = next_set(&PolicySet::default(), PolicyId(0), &put(vec![window("a", 1)])).unwrap();
         let (again, _, changes) = next_set(&set, last, &put(vec![window("a", 1)])).unwrap();
         assert_eq!((again, kinds(&changes)), (set, vec![ChangeKind::Unchanged]));
     }
 
     #[test]
-    fn pruning_takes_away_what_is_not_named() {
+    fn prune_removes_unlisted_policies() {
         let (set, last, _) =
             next_set(&PolicySet::default(), PolicyId(0), &put(vec![window("a", 1), window("b", 2)])).unwrap();
         let prune = PutPolicies { prune: true, ..put(vec![window("b", 2)]) };
@@ -254,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_change_is_refused_whole() {
+    fn invalid_change_is_rejected_as_a_whole() {
         let (set, last, _) = next_set(&PolicySet::default(), PolicyId(0), &put(vec![window("a", 1)])).unwrap();
         let refused = |put: PutPolicies| next_set(&set, last, &put).unwrap_err();
         let expected = PutPolicies { expected_version: Some(PolicyVersion(7)), ..put(vec![window("a", 2)]) };
@@ -274,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn an_algorithm_that_changes_is_warned_of() {
+    fn changing_the_algorithm_gives_a_warning() {
         let (set, last, _) = next_set(&PolicySet::default(), PolicyId(0), &put(vec![window("a", 1)])).unwrap();
         let log = Policy::new("a", Algorithm::SlidingLog { limit: 1, window: Span(1_000_000) });
         let (_, _, changes) = next_set(&set, last, &put(vec![log])).unwrap();
@@ -282,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_is_bounded() {
+    fn history_record_lists_a_bounded_number_of_names() {
         let changes: Vec<Change> = (0..500)
             .map(|i| Change { name: format!("p{i}"), kind: ChangeKind::Added, warning: None, before: None })
             .collect();

@@ -1,7 +1,7 @@
-//! What the control group holds, and how a command changes it.
+//! The control group's state machine.
 //!
-//! Pure: no I/O, no clock, no randomness. What a command does depends on the state and the command alone, so every node comes
-//! to the same. Secrets and ids were drawn by whoever proposed.
+//! It uses no I/O, clock or randomness, so every node reaches the same state from the same commands. The proposer
+//! generates any secrets and cluster IDs, and passes them in the command.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -15,48 +15,48 @@ use super::policies::{Change, PolicyRecord, next_set};
 use crate::caps;
 use crate::identity::ClusterId;
 
-/// A node as the cluster knows it.
+/// A node's entry in the control state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeInfo {
-    /// Its number.
+    /// The node's ID.
     pub id: NodeId,
-    /// `host:port`, for clients and nodes.
+    /// The `host:port` that clients and other nodes connect to.
     pub address: String,
-    /// Where it stands; empty: nowhere in particular.
+    /// The node's zone, or empty if it has none.
     pub zone: String,
-    /// Whether it comes or goes.
+    /// Whether the node is joining, a member or leaving.
     pub standing: Standing,
 }
 
 impl NodeInfo {
-    /// A member.
+    /// Creates the entry of an active member.
     pub fn new(id: NodeId, address: String, zone: String) -> NodeInfo {
         NodeInfo { id, address, zone, standing: Standing::Member }
     }
 
-    /// Whether both stand in the same zone, if they stand in any.
+    /// Returns whether both nodes are in the same zone. Nodes without a zone share none.
     pub(super) fn shares_zone(&self, other: &NodeInfo) -> bool {
         !self.zone.is_empty() && self.zone == other.zone
     }
 }
 
-/// What a node is to its cluster.
+/// A node's stage in the membership life cycle.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Standing {
-    /// It holds replicas, or may.
+    /// The node is an active member and may hold replicas.
     #[default]
     Member,
-    /// It was given its number, and has not taken it up.
+    /// The node has been assigned an ID but has not completed its join.
     Joining,
-    /// Its replicas go to others; then it is forgotten.
+    /// The node's replicas are moving to other nodes, after which it is removed.
     Leaving {
-        /// Who takes them; none: whoever has the fewest.
+        /// The preferred target for the node's replicas. If `None`, each goes to the node with the fewest replicas.
         heir: Option<NodeId>,
     },
 }
 
 impl Standing {
-    /// As the wire has it, with the heir's number.
+    /// Returns the protobuf enum value and the ID of the replacement node (0 if none).
     pub(crate) fn to_wire(self) -> (i32, u64) {
         match self {
             Standing::Member => (v1::node::Standing::Member.into(), 0),
@@ -66,35 +66,37 @@ impl Standing {
     }
 }
 
-/// A shard as the cluster places it.
+/// A shard's entry in the control state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardInfo {
-    /// Its number.
+    /// The shard's ID.
     pub id: ShardId,
-    /// What it owns.
+    /// The range of the ring that the shard owns.
     pub arc: Arc,
-    /// Who is to hold it. The first initialises it at its birth, and leads it then.
+    /// The nodes assigned to hold the shard. For a new shard, the first one initializes the Raft group and becomes its
+    /// leader.
     pub replicas: Vec<NodeId>,
-    /// Who else holds a replica, until the shard's group consists of `replicas`.
+    /// Previous replicas, which keep running until the Raft membership equals `replicas`.
     pub leaving: Vec<NodeId>,
-    /// Whether the group has yet to go over to `replicas`.
+    /// Whether the Raft membership change to `replicas` is still pending.
     pub moving: bool,
-    /// Whether these are others than it was born with: then its group is there, and is never begun anew.
+    /// Whether the shard has ever been moved. If so, its Raft group exists and must never be initialized again.
     pub moved: bool,
 }
 
 impl ShardInfo {
-    /// A new one.
+    /// Creates the entry of a shard that has never moved.
     pub fn new(id: ShardId, arc: Arc, replicas: Vec<NodeId>) -> ShardInfo {
         ShardInfo { id, arc, replicas, leaving: Vec::new(), moving: false, moved: false }
     }
 
-    /// Who holds a replica, or is about to.
+    /// Returns the nodes that hold a replica or are about to receive one.
     pub fn holders(&self) -> impl Iterator<Item = NodeId> {
         self.replicas.iter().chain(&self.leaving).copied()
     }
 
-    /// Places a shard: it starts at the node whose turn it is, and goes round, so that zones share its replicas.
+    /// Chooses a new shard's replicas round-robin, starting at an offset given by the shard ID and spreading them over
+    /// zones.
     pub(crate) fn place(id: ShardId, arc: Arc, nodes: &[NodeInfo], replicas: usize) -> ShardInfo {
         let turn = (id.0 as usize - 1) % nodes.len();
         let round = nodes[turn..].iter().chain(&nodes[..turn]).collect();
@@ -102,7 +104,7 @@ impl ShardInfo {
     }
 }
 
-/// So many of these nodes, in their order, but for this: first comes whoever has the fewest in its zone of those that came before.
+/// Selects `count` nodes. Each pick is the earliest node whose zone has the fewest nodes selected so far.
 pub(super) fn spread(mut nodes: Vec<&NodeInfo>, count: usize) -> Vec<&NodeInfo> {
     let mut chosen: Vec<&NodeInfo> = Vec::new();
     while chosen.len() < count && !nodes.is_empty() {
@@ -113,70 +115,70 @@ pub(super) fn spread(mut nodes: Vec<&NodeInfo>, count: usize) -> Vec<&NodeInfo> 
     chosen
 }
 
-/// Everything that the cluster has agreed on.
+/// The cluster's replicated metadata.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct ControlState {
-    /// All zeros until the genesis.
+    /// The cluster's ID. All zeros until the cluster is initialized.
     pub cluster_id: [u8; 16],
-    /// For people.
+    /// The cluster's display name.
     pub name: String,
-    /// The topology's number; 0 until the genesis.
+    /// The topology's version. 0 until the cluster is initialized.
     pub epoch: Epoch,
-    /// The members.
+    /// All nodes, including those that are joining or leaving.
     pub nodes: BTreeMap<NodeId, NodeInfo>,
-    /// By arc, ascending.
+    /// The shards, sorted by hash range.
     pub shards: Vec<ShardInfo>,
-    /// What is in force.
+    /// The current policy set.
     pub policies: sync::Arc<PolicySet>,
-    /// The last policy id that was given.
+    /// The last assigned policy ID.
     pub last_policy: PolicyId,
-    /// The latest changes of the policies, oldest first; at most [`caps::POLICY_HISTORY`].
+    /// The most recent policy changes, oldest first. Holds at most [`caps::POLICY_HISTORY`] records.
     pub history: VecDeque<PolicyRecord>,
-    /// The version of commands that every node knows.
+    /// The command version that every node is known to support.
     pub cluster_version: u32,
-    /// The last number that was given to a node: none is given twice.
+    /// The last assigned node ID. IDs are never reused.
     pub last_node: NodeId,
-    /// Replicas that each shard is to have, once there are as many nodes.
+    /// The target number of replicas per shard, reached once there are enough nodes.
     pub replicas: u32,
     pub(super) ring_secret: [u8; 16],
     pub(super) table_secret: [u8; 16],
 }
 
-/// Why the control group refused a command. Nothing changed.
+/// The reason why the control group rejected a command. The state is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ControlRefusal {
-    /// The command itself is wrong.
+    /// The command is invalid in any state.
     #[error("{0}")]
     Invalid(String),
-    /// It names something that is not there.
+    /// The command names a node, shard or policy that does not exist.
     #[error("{0}")]
     NotFound(String),
-    /// It does not fit what is there.
+    /// The command conflicts with the current state.
     #[error("{0}")]
     Conflict(String),
 }
 
-/// The control group's answer to a command.
+/// The result of applying a control command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ControlAnswer {
-    /// It was done, or had been.
+    /// The command took effect, or already had.
     Done,
-    /// The number that a node was given.
+    /// The ID assigned to a joining node.
     Node(NodeId),
-    /// The policies are now at that version.
+    /// The result of a policy change.
     Policies {
-        /// The version in force.
+        /// The policy set's version after the change.
         version: PolicyVersion,
-        /// What became of each policy named.
+        /// The outcome for each affected policy.
         changes: Vec<Change>,
     },
-    /// It was refused.
+    /// The command was rejected.
     Refused(ControlRefusal),
 }
 
 impl fmt::Debug for ControlState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The secrets stay out of logs.
+        // Omit the secrets so that they never reach a log.
         f.debug_struct("ControlState")
             .field("name", &self.name)
             .field("epoch", &self.epoch)
@@ -188,48 +190,48 @@ impl fmt::Debug for ControlState {
 }
 
 impl ControlState {
-    /// Whether the cluster was born.
+    /// Returns whether the genesis command has been applied.
     pub fn is_born(&self) -> bool {
         self.epoch >= FIRST_EPOCH
     }
 
-    /// Which cluster it is of.
+    /// Returns the cluster's ID.
     pub fn cluster(&self) -> ClusterId {
         ClusterId(u128::from_be_bytes(self.cluster_id))
     }
 
-    /// Places keys on the ring.
+    /// Returns the secret for hashing keys onto the ring.
     pub fn ring_secret(&self) -> RingSecret {
         RingSecret(self.ring_secret)
     }
 
-    /// Places keys in tables.
+    /// Returns the secret for hashing keys into the key tables.
     pub fn table_secret(&self) -> TableSecret {
         TableSecret(self.table_secret)
     }
 
-    /// Who owns which arc; none before the genesis.
+    /// Returns the mapping from hash ranges to shards, or `None` before the cluster is initialized.
     pub fn ring(&self) -> Option<Ring> {
         Ring::new(self.shards.iter().map(|shard| (shard.arc, shard.id))).ok()
     }
 
-    /// The shard of that number.
+    /// Returns the shard with the given ID.
     pub fn shard(&self, id: ShardId) -> Option<&ShardInfo> {
         self.shards.iter().find(|shard| shard.id == id)
     }
 
-    /// The shards that a node holds a replica of.
+    /// Returns the shards that `node` holds or is about to receive a replica of.
     pub fn shards_of(&self, node: NodeId) -> impl Iterator<Item = &ShardInfo> {
         self.shards.iter().filter(move |shard| shard.holders().any(|holder| holder == node))
     }
 
-    /// The nodes that may hold replicas.
+    /// Returns the active members: the nodes that are neither joining nor leaving.
     pub fn members(&self) -> impl Iterator<Item = &NodeInfo> {
         self.nodes.values().filter(|node| node.standing == Standing::Member)
     }
 
-    /// What another cluster begins with that goes on where this one stood, but for its id: its policies, shards and secrets, on other nodes.
-    /// Each shard is to have so many replicas, once there are as many.
+    /// Returns the initial state of a cluster restored from this one: the same policies, shards and secrets on
+    /// different nodes, with `replicas` as the target replica count. The caller must set the new cluster ID.
     pub(crate) fn moved(&self, name: String, nodes: Vec<NodeInfo>, replicas: u32) -> ControlState {
         let place = |shard: &ShardInfo| ShardInfo::place(shard.id, shard.arc, &nodes, replicas as usize);
         let shards = self.shards.iter().map(place).collect();
@@ -244,7 +246,7 @@ impl ControlState {
         }
     }
 
-    /// Applies the next command. Cannot fail: a command that does not fit is refused, the same on every node.
+    /// Applies a command. Never fails: an invalid command yields [`ControlAnswer::Refused`] on every node alike.
     pub fn apply(&mut self, command: ControlCommand) -> ControlAnswer {
         match command {
             ControlCommand::Genesis(genesis) => self.be_born(genesis),
@@ -306,16 +308,16 @@ impl ControlState {
         ControlAnswer::Policies { version, changes }
     }
 
-    /// What a change would do, without doing it.
+    /// Returns the outcome that a policy change would have, without applying it.
     ///
     /// # Errors
-    /// Why it would be refused.
+    /// Returns the reason why the change would be rejected.
     pub fn preview(&self, put: &PutPolicies) -> Result<Vec<Change>, ControlRefusal> {
         next_set(&self.policies, self.last_policy, put).map(|(_, _, changes)| changes)
     }
 }
 
-/// What is wrong with a genesis, if anything is.
+/// Checks that the genesis command's nodes, shards and replicas are consistent.
 fn check_genesis(genesis: &Genesis) -> Result<(), String> {
     let nodes: BTreeSet<NodeId> = genesis.nodes.iter().map(|node| node.id).collect();
     if nodes.is_empty() || nodes.len() != genesis.nodes.len() || nodes.contains(&NodeId(0)) {
@@ -331,7 +333,7 @@ fn check_genesis(genesis: &Genesis) -> Result<(), String> {
     Ok(())
 }
 
-/// What is wrong with the arcs and the ids of the shards that a cluster begins with, if anything is.
+/// Checks that the shards cover the ring and have unique, nonzero IDs.
 pub(crate) fn check_ring(shards: &[ShardInfo]) -> Result<(), String> {
     Ring::new(shards.iter().map(|shard| (shard.arc, shard.id)))
         .map_err(|error| format!("the shards do not make a ring: {error}"))?;
@@ -349,7 +351,7 @@ pub(crate) mod tests {
     use super::super::command::COMMANDS_VERSION;
     use super::*;
 
-    /// Three nodes and two shards.
+    /// Returns a genesis command with three nodes and two shards.
     pub(crate) fn genesis() -> Genesis {
         let node = |id| NodeInfo::new(NodeId(id), format!("node-{id}:7600"), format!("z{id}"));
         let half = u64::MAX / 2;
@@ -368,7 +370,7 @@ pub(crate) mod tests {
         }
     }
 
-    /// A born state with a few policies and their history.
+    /// Returns an initialized state with three policies and their history.
     pub(crate) fn lived() -> ControlState {
         let mut state = ControlState::default();
         assert_eq!(state.apply(ControlCommand::Genesis(genesis())), ControlAnswer::Done);
@@ -381,7 +383,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_cluster_is_born_once() {
+    fn second_genesis_is_ignored() {
         let mut state = ControlState::default();
         assert!(!state.is_born() && state.ring().is_none());
         state.apply(ControlCommand::Genesis(genesis()));
@@ -393,7 +395,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_genesis_that_cannot_be_is_refused() {
+    fn invalid_genesis_is_rejected() {
         let mut bad = vec![Genesis { nodes: vec![], ..genesis() }, Genesis { shards: vec![], ..genesis() }];
         let mut twins = genesis();
         twins.nodes[1].id = NodeId(1);
@@ -425,7 +427,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn replicas_go_round_and_spread_over_zones() {
+    fn initial_placement_is_round_robin_and_zone_aware() {
         let node = |id, zone: &str| NodeInfo::new(NodeId(id), format!("n{id}:1"), zone.into());
         let nodes = [node(1, "a"), node(2, "a"), node(3, "b"), node(4, "c")];
         let ring = Ring::even(4);
@@ -437,7 +439,7 @@ pub(crate) mod tests {
         assert_eq!(placed, [vec![1, 3, 4], vec![2, 3, 4], vec![3, 4, 1], vec![4, 1, 3]]);
         let two_zones = ["a", "a", "a", "b", "b"].into_iter().zip(1..).map(|(zone, id)| node(id, zone));
         let shard = ShardInfo::place(ShardId(1), Arc::WHOLE, &two_zones.collect::<Vec<_>>(), 4);
-        assert_eq!(shard.replicas, [1, 4, 2, 5].map(NodeId), "neither zone has more than it must");
+        assert_eq!(shard.replicas, [1, 4, 2, 5].map(NodeId), "the replicas must be split evenly between the zones");
         let two = [node(1, "a"), node(2, "a")];
         assert_eq!(
             ShardInfo::place(ShardId(2), Arc { start: 0, end_inclusive: 1 }, &two, 2).replicas,
@@ -446,13 +448,13 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_cluster_that_goes_on_on_fewer_nodes_still_wants_its_replicas() {
+    fn restore_onto_fewer_nodes_keeps_the_target_replica_count() {
         let alone = lived().moved("other".into(), vec![NodeInfo::new(NodeId(1), "a:1".into(), String::new())], 3);
         assert_eq!((alone.replicas, alone.shards[0].replicas.clone()), (3, vec![NodeId(1)]));
     }
 
     #[test]
-    fn secrets_do_not_print() {
+    fn debug_output_omits_secrets() {
         assert!(!format!("{:?}", lived()).contains("77, 77"));
     }
 }

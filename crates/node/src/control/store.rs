@@ -1,17 +1,22 @@
-//! Where the control group's applied state is kept between starts: sled, or its twin in memory.
+//! Persists the control group's applied state across restarts, in sled or (for tests) in memory.
 //!
-//! The state is kept in parts, each under a name, and changed in transactions: what was applied and the index that it was
-//! applied at change together or not at all. Nothing here is the only copy of anything: the log and the snapshots of the
-//! control group could rebuild it, and do where it fell back.
+//! The state is stored as named parts and updated in transactions, so the state and its applied index change
+//! atomically. The store is never the only copy: if it falls behind or is deleted, the node rebuilds it from the
+//! control group's log and snapshots.
 //!
 //! ```text
 //!  commit ─► one sled transaction ─► flush ─► fdatasync of sled's file ─► done
 //!                                    (sled's flush alone asks for a write-back and does not wait for the disk)
 //! ```
 //!
-//! Invariants: a part is at most [`caps::CONTROL_PART`] bytes (sled puts larger values into files that it never syncs) and
-//! carries its checksum; nothing is begun that the disk has no room for, as sled cannot go on after a write that failed; the sum of all parts' hashes changes in the same transaction, because sled takes a damaged page for an
-//! old one: what is loaded is a state as it was committed, or an error; sled is never called on an async worker.
+//! Invariants:
+//!
+//! - A part carries a checksum and has at most [`caps::CONTROL_PART_BYTES`] bytes, because sled puts larger values in
+//!   files that it never syncs.
+//! - A commit starts only if the disk has enough free space, because sled cannot continue after a failed write.
+//! - Each transaction also updates the sum of all parts' hashes, because sled falls back to an older version of a
+//!   corrupt page. A load therefore returns a state that was committed as a whole, or an error.
+//! - sled is never called on an async worker thread.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -30,102 +35,101 @@ use crate::caps;
 use crate::disk::if_there;
 use crate::locked;
 
-/// What went wrong with the store. The node cannot go on with it.
+/// A failure of the control store. The node cannot continue after one.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The database failed.
+    /// sled returned an error.
     #[error("the control store {} failed: {}; {}", path.display(), said(source), advice(source))]
     Database {
-        /// Where it is.
+        /// The store's directory.
         path: PathBuf,
-        /// What it said.
+        /// The underlying error.
         source: sled::Error,
     },
-    /// The disk failed.
+    /// Syncing to disk, or another file operation, failed.
     #[error(
-        "the control store {} could not be made durable: {source}; {}, then start the node again",
+        "cannot sync the control store {}: {source}; {}, then restart the node",
         path.display(),
         crate::disk::remedy(source)
     )]
     Sync {
-        /// Where it is.
+        /// The store's directory.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// A part does not fit its checksum.
+    /// A part does not match its checksum.
     #[error(
-        "the control store {} is damaged: its part {part:?} does not fit its checksum; remove that directory, and the node \
-         rebuilds it from its log and the other nodes",
+        "the control store {} is damaged: part {part:?} does not match its checksum; remove that directory, and the node rebuilds it from its log and the other nodes",
         path.display()
     )]
     Damaged {
-        /// Where it is.
+        /// The store's directory.
         path: PathBuf,
         /// The part's name.
         part: String,
     },
-    /// The parts are not those of one commit.
+    /// The parts come from different commits.
     #[error(
-        "the control store {} is damaged: its parts are of different ages; remove that directory, and the node rebuilds it from \
-         its log and the other nodes",
+        "the control store {} is damaged: its parts come from different commits; remove that directory, and the node rebuilds it from its log and the other nodes",
         .0.display()
     )]
     Mixed(PathBuf),
-    /// A part is larger than the store takes.
-    #[error("the part {0:?} of the control state is larger than {max} bytes; report this", max = caps::CONTROL_PART)]
+    /// A part exceeds the store's size limit.
+    #[error("the part {0:?} of the control state is larger than {max} bytes; this is a bug, please report it", max = caps::CONTROL_PART_BYTES)]
     TooLarge(String),
-    /// The thread that serves the store is gone.
+    /// The blocking task that ran the operation was canceled or panicked.
     #[error("the control store {} was interrupted: the node is stopping", .0.display())]
     Interrupted(PathBuf),
 }
 
 impl StoreError {
-    /// Somebody has the database open.
+    /// Returns whether the error means that the database is open elsewhere.
     fn is_locked(&self) -> bool {
         matches!(self, StoreError::Database { source: sled::Error::Io(error), .. }
             if error.to_string().contains("could not acquire lock"))
     }
 }
 
-/// What sled says, without what only its own makers can read.
+/// Formats a sled error, omitting the internal details of a corruption error.
 fn said(error: &sled::Error) -> String {
     match error {
-        sled::Error::Corruption { .. } => "it cannot read its files".to_owned(),
+        sled::Error::Corruption { .. } => "sled cannot read its files".to_owned(),
         error => error.to_string(),
     }
 }
 
-/// What to do about it. What sled cannot read is only a copy.
+/// Returns the remedy for a sled error. Deleting an unreadable store is safe because the node can rebuild it.
 fn advice(error: &sled::Error) -> String {
     match error {
-        sled::Error::Io(error) => format!("{}, then start the node again", crate::disk::remedy(error)),
+        sled::Error::Io(error) => format!("{}, then restart the node", crate::disk::remedy(error)),
         _ => "its files are damaged: remove that directory, and the node rebuilds it from its log and the other nodes"
             .to_owned(),
     }
 }
 
-/// Keeps the parts of a state.
+/// Durable storage for the parts of the control state.
 #[async_trait]
 pub trait ControlStore: Send + Sync + fmt::Debug {
-    /// All parts, checked.
+    /// Loads and verifies all parts.
     ///
     /// # Errors
-    /// The database or the disk failed, or a part is damaged.
+    /// Fails if the database or the disk fails, or a part is corrupt.
     async fn load(&self) -> Result<Parts, StoreError>;
-    /// Changes parts together: puts those with a value, drops the others. When it returns, the change is durable.
+    /// Atomically writes the parts that have a value and deletes those that are `None`. The change is durable when this
+    /// returns.
     ///
     /// # Errors
-    /// The database or the disk failed, or a part is too large. Whether it was changed is not known then.
+    /// Fails if the database or the disk fails, or a part is too large. The change may or may not have been applied.
     async fn commit(&self, changes: BTreeMap<String, Option<Bytes>>) -> Result<(), StoreError>;
 }
 
-/// The real one, on sled.
+/// The production [`ControlStore`], backed by sled.
 pub struct SledControlStore {
     path: PathBuf,
     database: sled::Db,
     file: Arc<std::fs::File>,
-    /// One commit at a time: each adds to the sum of the one before.
+    /// Serializes commits, because each one updates the hash sum that the previous one wrote.
     committing: Arc<Mutex<()>>,
 }
 
@@ -136,26 +140,30 @@ impl fmt::Debug for SledControlStore {
 }
 
 impl SledControlStore {
-    /// Opens the database in that directory, or makes it.
+    /// Opens the database in `path`, creating it if necessary.
     ///
     /// # Errors
-    /// The database or the disk failed, or somebody else has it open.
+    /// Fails if the database or the disk fails, or another process keeps the database locked.
     pub async fn open(path: &Path) -> Result<Self, StoreError> {
-        let deadline = Instant::now() + caps::CONTROL_LOCK;
+        let deadline = Instant::now() + caps::CONTROL_LOCK_TIMEOUT;
         loop {
             match Self::try_open(path).await {
-                // sled lets go of its lock some time after the last handle is dropped, from a thread of its own.
-                Err(error) if error.is_locked() && Instant::now() < deadline => sleep(caps::CONTROL_LOCK / 100).await,
+                // sled releases its lock from a background thread, some time after the last handle is dropped.
+                Err(error) if error.is_locked() && Instant::now() < deadline => {
+                    sleep(caps::CONTROL_LOCK_TIMEOUT / 100).await
+                }
                 opened => return opened,
             }
         }
     }
 
-    /// What the database of a stopped node holds; none where it is damaged. sled writes wherever it opens one: so it opens a copy, in a new
-    /// directory `aside` that is gone when this returns.
+    /// Reads a stopped node's store without modifying it. Returns `None` if the store is corrupt.
+    ///
+    /// sled writes to any database that it opens, so this opens a copy in the new directory `aside`, and removes that
+    /// directory before returning.
     ///
     /// # Errors
-    /// The copy cannot be made, or not be removed.
+    /// Fails if the copy cannot be created or removed.
     pub async fn look(path: &Path, aside: &Path) -> io::Result<Option<Parts>> {
         tokio::fs::DirBuilder::new().mode(0o700).create(aside).await?;
         let copied = if_there(copy_files(path, aside).await);
@@ -168,7 +176,7 @@ impl SledControlStore {
         Self::try_open(path).await?.load().await
     }
 
-    /// Waits for room on the disk, if there is none.
+    /// Waits until the disk has enough free space for a commit.
     async fn await_room(&self) -> Result<(), StoreError> {
         let mut told = false;
         loop {
@@ -179,13 +187,13 @@ impl SledControlStore {
                 Ok(found.f_bavail * found.f_frsize)
             });
             let free = free.await?;
-            if free >= caps::CONTROL_ROOM {
+            if free >= caps::CONTROL_MIN_FREE_BYTES {
                 return Ok(());
             }
             if !std::mem::replace(&mut told, true) {
-                tracing::error!(path = %self.path.display(), free, "the control store waits for room on the disk");
+                tracing::error!(path = %self.path.display(), free, "the control store is waiting for free disk space");
             }
-            sleep(caps::ROOM_PERIOD).await;
+            sleep(caps::DISK_CHECK_INTERVAL).await;
         }
     }
 
@@ -195,7 +203,8 @@ impl SledControlStore {
         blocking(&at, move || {
             let failed = |source| StoreError::Database { path: path.clone(), source };
             if_there(clear_unfinished(&path)).map_err(|error| failed(error.into()))?;
-            let database = sled::Config::new().path(&path).cache_capacity(caps::CONTROL_CACHE).flush_every_ms(None);
+            let database =
+                sled::Config::new().path(&path).cache_capacity(caps::CONTROL_CACHE_BYTES).flush_every_ms(None);
             let database = database.open().map_err(failed)?;
             database.flush().map_err(failed)?;
             let file = std::fs::File::open(path.join("db"));
@@ -272,8 +281,8 @@ impl ControlStore for SledControlStore {
     }
 }
 
-/// Removes the summary of its file that sled could not finish, as on a full disk: sled would take it for the newest, and the database for
-/// damaged.
+/// Removes sled's partly written snapshot files (`*.generating`), which a full disk can leave behind. sled would read
+/// such a file as its newest snapshot and report the database as corrupt.
 fn clear_unfinished(path: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(path)? {
         let file = entry?.path();
@@ -284,7 +293,8 @@ fn clear_unfinished(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Copies the files of a directory. In one of sled's that is all: only values that are larger than any part have files elsewhere.
+/// Copies the regular files of a directory. That copies a whole store, because sled uses subdirectories only for values
+/// larger than any part.
 async fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
     let mut entries = tokio::fs::read_dir(from).await?;
     while let Some(entry) = entries.next_entry().await? {
@@ -295,8 +305,8 @@ async fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Runs what blocks where it may.
-#[expect(clippy::disallowed_methods, reason = "this is the one place where waiting for sled may block a thread")]
+/// Runs `work` on tokio's blocking thread pool.
+#[expect(clippy::disallowed_methods, reason = "the only place where a thread may block on sled")]
 async fn blocking<T: Send + 'static>(
     path: &Path,
     work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
@@ -306,7 +316,8 @@ async fn blocking<T: Send + 'static>(
 }
 
 fn check_sizes(changes: &BTreeMap<String, Option<Bytes>>) -> Result<(), StoreError> {
-    let large = changes.iter().find(|(_, value)| value.as_ref().is_some_and(|value| value.len() > caps::CONTROL_PART));
+    let large =
+        changes.iter().find(|(_, value)| value.as_ref().is_some_and(|value| value.len() > caps::CONTROL_PART_BYTES));
     match large {
         Some((name, _)) => Err(StoreError::TooLarge(name.clone())),
         None => Ok(()),
@@ -321,10 +332,11 @@ fn checksum(name: &str, value: &[u8]) -> [u8; 4] {
     hasher.finalize().to_le_bytes()
 }
 
-/// Where the sum of the other parts' hashes is kept. No part of the state has this name.
+/// The key of the sum of all other parts' hashes. It cannot collide with the name of a part.
 const SUM: &str = "\0sum";
 
-/// A part's share of the sum. Its secret is none: it finds accidents.
+/// Returns a part's contribution to the hash sum. The hash is unkeyed because it only has to detect accidental
+/// corruption.
 fn hash(name: &[u8], sealed: &[u8]) -> u64 {
     let mut hasher = SipHasher13::new();
     hasher.write_usize(name.len());
@@ -333,16 +345,18 @@ fn hash(name: &[u8], sealed: &[u8]) -> u64 {
     hasher.finish()
 }
 
+/// Prefixes a part's value with a checksum of its name and value.
 fn seal(name: &str, value: &[u8]) -> Vec<u8> {
     [&checksum(name, value)[..], value].concat()
 }
 
+/// Verifies and strips the checksum prefix. Returns `None` if it does not match.
 fn unseal(name: &str, sealed: &[u8]) -> Option<Bytes> {
     let (sum, value) = sealed.split_at_checked(4)?;
     (sum == checksum(name, value)).then(|| Bytes::copy_from_slice(value))
 }
 
-/// The twin in memory. What was committed survives as long as a clone of it does.
+/// An in-memory [`ControlStore`] for tests and simulation. Clones share the same contents.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryControlStore(Arc<Mutex<Parts>>);
 
@@ -380,7 +394,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_committed_is_there_when_it_is_opened_again() {
+    async fn commits_survive_reopening() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("control");
         let store = SledControlStore::open(&path).await.unwrap();
@@ -393,50 +407,54 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_summary_that_was_not_finished_damages_nothing() {
+    async fn unfinished_sled_snapshot_is_ignored() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("control");
         let store = SledControlStore::open(&path).await.unwrap();
         store.commit(changes(&[("a", Some(b"1"))])).await.unwrap();
         let parts = store.load().await.unwrap();
         drop(store);
-        // What a start leaves behind that found no room on the disk.
+        // The file that a start on a full disk leaves behind.
         std::fs::write(path.join("snap.7FFFFFFFFFFFFFFF.generating"), "").unwrap();
         assert_eq!(SledControlStore::open(&path).await.unwrap().load().await.unwrap(), parts);
     }
 
     #[tokio::test]
-    async fn what_a_stopped_node_holds_is_looked_at_in_a_copy() {
+    async fn read_copy_reads_the_store_without_opening_it() {
         let directory = tempfile::tempdir().unwrap();
         let (path, aside) = (directory.path().join("control"), directory.path().join("aside"));
-        assert_eq!(SledControlStore::look(&path, &aside).await.unwrap(), Some(Parts::new()), "there is none");
+        assert_eq!(
+            SledControlStore::look(&path, &aside).await.unwrap(),
+            Some(Parts::new()),
+            "a missing store reads as empty"
+        );
         let store = SledControlStore::open(&path).await.unwrap();
         store.commit(changes(&[("a", Some(b"1"))])).await.unwrap();
         let parts = store.load().await.unwrap();
-        // It is open, and in nobody's way.
+        // Reading a copy works even while the store is open and locked.
         assert_eq!(SledControlStore::look(&path, &aside).await.unwrap(), Some(parts));
         store.database.insert("a", vec![2]).unwrap();
         store.database.flush().unwrap();
-        assert_eq!(SledControlStore::look(&path, &aside).await.unwrap(), None, "it is damaged");
+        assert_eq!(SledControlStore::look(&path, &aside).await.unwrap(), None, "a corrupt store reads as None");
         assert!(path.exists() && !aside.exists());
     }
 
     #[tokio::test]
-    async fn a_database_that_somebody_has_open_is_waited_for() {
+    async fn open_waits_for_the_lock() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("control");
         let store = SledControlStore::open(&path).await.unwrap();
         assert!(SledControlStore::try_open(&path).await.unwrap_err().is_locked());
         let waiting = async { SledControlStore::open(&path).await.unwrap() };
         let leaving = async {
-            sleep(caps::CONTROL_LOCK / 20).await;
+            sleep(caps::CONTROL_LOCK_TIMEOUT / 20).await;
             drop(store);
         };
         tokio::join!(waiting, leaving);
     }
 
     #[tokio::test]
-    async fn a_part_that_changed_by_itself_is_found() {
+    async fn any_flipped_bit_in_a_part_is_detected() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("control");
         let store = SledControlStore::open(&path).await.unwrap();
@@ -451,9 +469,9 @@ mod tests {
         }
     }
 
-    /// Whatever happens to sled's own files: what is loaded was committed, as a whole, or there is an error.
+    /// However sled's files are corrupted, loading returns either a state that was committed as a whole or an error.
     #[tokio::test]
-    async fn damaged_files_give_a_state_that_was_committed_or_an_error() {
+    async fn corrupt_files_yield_a_committed_state_or_an_error() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("control");
         let store = SledControlStore::open(&path).await.unwrap();
@@ -467,7 +485,7 @@ mod tests {
             states.push(store.load().await.unwrap());
         }
         drop(store);
-        // sled lets go of its files from a thread of its own; whoever can open them again knows that it has.
+        // sled closes its files from a background thread. A successful reopen proves that it has finished.
         let whole = SledControlStore::open(&path).await.unwrap();
         assert_eq!(Some(&whole.load().await.unwrap()), states.last());
         let files = ["db", "conf"].map(|name| (name, std::fs::read(path.join(name)).unwrap()));
@@ -477,7 +495,7 @@ mod tests {
             .filter(|entry| entry.path().is_file() && files.iter().all(|(name, _)| entry.file_name() != *name))
             .map(|entry| (entry.file_name(), std::fs::read(entry.path()).unwrap()))
             .collect();
-        // Where sled wrote anything at all.
+        // The end of the region that sled has written to.
         let used = files[0].1.iter().rposition(|byte| *byte != 0).unwrap();
         let (mut old, mut refused) = (0, 0);
         for (round, at) in (0..used).step_by(used / 150).enumerate() {
@@ -501,21 +519,24 @@ mod tests {
             };
             match loaded {
                 Ok(parts) if Some(&parts) == states.last() => {}
-                Ok(_) if round % 5 == 4 => panic!("an undamaged database is not what was committed last"),
-                Err(error) if round % 5 == 4 => panic!("an undamaged database is refused: {error}"),
+                Ok(_) if round % 5 == 4 => panic!("an intact database did not return the last commit"),
+                Err(error) if round % 5 == 4 => panic!("an intact database failed to load: {error}"),
                 Ok(parts) => {
-                    assert!(states.contains(&parts), "damage at {at} mixed states");
+                    assert!(
+                        states.contains(&parts),
+                        "corruption at byte {at} produced a state that was never committed"
+                    );
                     old += 1;
                 }
                 Err(_) => refused += 1,
             }
             std::fs::remove_dir_all(&damaged).unwrap();
         }
-        assert!(old + refused > 10, "{old} old, {refused} refused");
+        assert!(old + refused > 10, "too few corruptions had an effect: {old} older states, {refused} errors");
     }
 
     #[tokio::test]
-    async fn a_part_of_another_age_is_found() {
+    async fn part_from_an_older_commit_is_detected() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("control");
         let store = SledControlStore::open(&path).await.unwrap();
@@ -529,8 +550,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_part_that_sled_would_not_sync_is_refused() {
-        let large = Bytes::from(vec![0; caps::CONTROL_PART + 1]);
+    async fn oversized_part_is_rejected() {
+        let large = Bytes::from(vec![0; caps::CONTROL_PART_BYTES + 1]);
         let error = MemoryControlStore::default().commit([("x".to_owned(), Some(large))].into()).await.unwrap_err();
         assert!(matches!(error, StoreError::TooLarge(_)));
     }

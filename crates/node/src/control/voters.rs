@@ -1,19 +1,20 @@
-//! Who votes in the control group: all nodes follow it, and a few vote.
+//! Selects the control group's voters. All other nodes are learners.
 //!
-//! Who is to, the state alone says:
+//! The target voter set depends only on the control state:
 //!
-//! - An odd number: an even one outlives no more losses than one less, and each voter is one more that has to answer. Of two both vote, so
-//!   that what was agreed on is not on one disk alone.
-//! - Zones share them as evenly as they can, and there are fewer where one zone would else have the majority. Among equals the lowest numbers
-//!   vote, so that a node that comes changes little.
-//! - Who leaves votes for as long as it holds replicas and is missed: a removal that nobody can take over must not have the group outlive fewer
-//!   losses than the shards do.
+//! - The count is odd: an even count tolerates no more failures than one voter fewer, and needs a larger quorum. The
+//!   exception is a cluster of two, where both nodes vote so that committed state is on two disks.
+//! - Voters are spread evenly over zones, and their count is reduced if one zone would otherwise hold a majority. Ties
+//!   go to the lowest node IDs, so that a joining node changes little.
+//! - A leaving node stays a voter while it holds replicas and has no replacement, so that the control group never
+//!   tolerates fewer failures than the shards do.
 //!
-//! How the group comes there depends on who answers its leader, which goes by [`ControlState::next_voters`]. That may take long, or never be:
-//! whatever needs a majority, such as the cluster's clock, asks the group who votes now.
+//! The leader moves toward the target with [`ControlState::next_voters`], which takes reachability into account. The
+//! target may be reached late or never, so code that needs a majority, such as the cluster clock, must ask the Raft
+//! group for its current voters.
 //!
-//! Invariant: a majority of those who are to vote next answers, or nobody's vote is taken away. With the same nodes answering, one step leads
-//! to rest.
+//! Invariant: the voter set changes only if a majority of the new set is reachable. If reachability stays the same, one
+//! step reaches a fixed point.
 
 use std::collections::BTreeSet;
 
@@ -23,28 +24,31 @@ use super::state::{ControlState, NodeInfo, Standing, spread};
 use crate::caps;
 
 impl ControlState {
-    /// The nodes that are to vote in the control group; the others learn.
+    /// Returns the control group's target voter set.
     pub fn control_voters(&self) -> BTreeSet<NodeId> {
         self.voters_among(|_| true)
     }
 
-    /// The nodes that are to vote next, where these do `now`, and `answers` says who of all could. A node that does not is given no vote, and
-    /// keeps the one that it has, unless it is to leave: it may be back in a moment.
+    /// Returns the next voter set, given the current voters `now` and the reachability test `answers`.
+    ///
+    /// An unreachable node is never promoted. An unreachable voter keeps its vote unless it is leaving, because it may
+    /// be back soon.
     pub fn next_voters(&self, now: &BTreeSet<NodeId>, answers: impl Fn(NodeId) -> bool) -> BTreeSet<NodeId> {
         let next = self.voters_among(|node| now.contains(&node) || answers(node));
         let live = next.iter().filter(|node| answers(**node)).count();
         let stays = |node: &NodeId| self.nodes.get(node).is_some_and(|node| node.standing == Standing::Member);
-        // Where nobody has to go and no more are to vote, it can wait until all answer: else a newcomer would be one more that must not be lost.
+        // If no voter is leaving and the set does not grow, postpone the change until all new voters are reachable.
+        // Otherwise the quorum would depend on one more specific node.
         let can_wait = next.len() <= now.len() && now.iter().all(stays);
         let enough = if can_wait { next.len() } else { next.len() / 2 + 1 };
-        let fewest = self.control_voters().len().min(caps::REPLICAS as usize);
+        let fewest = self.control_voters().len().min(caps::DEFAULT_REPLICAS as usize);
         if live >= enough && next.len() >= fewest { next } else { now.clone() }
     }
 
-    /// Who would be to vote if there were no other nodes than these.
+    /// Returns the target voter set, considering only the nodes that pass the filter.
     fn voters_among(&self, is_there: impl Fn(NodeId) -> bool) -> BTreeSet<NodeId> {
         let members: Vec<&NodeInfo> = self.members().filter(|node| is_there(node.id)).collect();
-        let least = self.replicas.max(caps::REPLICAS) as usize;
+        let least = self.replicas.max(caps::DEFAULT_REPLICAS) as usize;
         let missing = least.saturating_sub(members.len());
         let leave = self.nodes.values().filter(|node| node.is_leaving() && is_there(node.id));
         let missed: Vec<&NodeInfo> =
@@ -61,7 +65,7 @@ impl ControlState {
     }
 }
 
-/// Whether one zone has the majority of these.
+/// Returns whether a majority of `nodes` is in a single zone.
 fn is_in_one_zone(nodes: &[&NodeInfo]) -> bool {
     nodes.iter().any(|node| nodes.iter().filter(|other| other.shares_zone(node)).count() * 2 > nodes.len())
 }
@@ -73,7 +77,8 @@ mod tests {
     use super::super::state::ShardInfo;
     use super::*;
 
-    /// Of nodes such as `1`, `2b`, which stands in zone b, `3-`, which leaves, and `4.`, which leaves and holds no replica any more.
+    /// Builds a state from a list of nodes: `1` is a member, `2b` is a member in zone b, `3-` is leaving, and `4.` is
+    /// leaving and holds no replica.
     fn cluster(nodes: &str, replicas: u32) -> ControlState {
         let mut state = ControlState { replicas, ..ControlState::default() };
         let mut held = Vec::new();
@@ -98,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn an_odd_number_votes_spread_over_zones() {
+    fn voter_count_is_odd_and_spread_over_zones() {
         let cases = [
             ("1", 3, "1"),
             ("1 2", 3, "1 2"),
@@ -107,21 +112,22 @@ mod tests {
             ("1 2 3 4", 5, "1 2 3"),
             ("1 2 3 4 5", 3, "1 2 3 4 5"),
             ("1 2 3 4 5 6", 3, "1 2 3 4 5"),
-            // Where there are three zones, none has the majority, but where the shards could not do without it either.
+            // With three zones, no zone holds a majority of the voters, unless it also holds a majority of each shard's
+            // replicas.
             ("1a 2a 3b 4c", 3, "1 3 4"),
             ("1a 2a 3a 4b 5c", 3, "1 4 5"),
             ("1a 2a 3a 4b 5c", 5, "1 2 3 4 5"),
             ("1a 2a 3a 4b 5b", 3, "1 2 3 4 5"),
             ("1a 2a 3a 4b 5b 6c 7c", 3, "1 2 4 5 6"),
             ("1a 2a 3a 4b 5b 6b 7c 8c 9c", 3, "1 2 4 5 7"),
-            // Who leaves is missed until another has come, or it holds nothing any more.
+            // A leaving node votes until it is replaced or holds no replica.
             ("1 2 3-", 3, "1 2 3"),
             ("1 2 3- 4", 3, "1 2 4"),
             ("1 2 3.", 3, "1 2"),
             ("1 2- 3-", 3, "1 2 3"),
             ("1 2 3 4-", 3, "1 2 3"),
             ("1 2 3 4 5-", 3, "1 2 3"),
-            // With five replicas the shards outlive two losses.
+            // With five replicas, the shards tolerate two failures, so the control group must too.
             ("1 2 3 4 5-", 5, "1 2 3 4 5"),
             ("1 2 3 4 5- 6", 5, "1 2 3 4 6"),
             ("1 2 3 4-", 5, "1 2 3"),
@@ -132,42 +138,42 @@ mod tests {
     }
 
     #[test]
-    fn nobody_who_answers_makes_way_for_who_does_not() {
-        // The nodes, who votes, who does not answer, and who votes next.
+    fn reachable_voter_is_never_replaced_by_an_unreachable_node() {
+        // Columns: nodes, current voters, unreachable nodes, expected next voters.
         let cases = [
-            // A node comes while another is dead, and is not needed for anything.
+            // An optional change is postponed while one of the new voters is unreachable.
             ("1 2 3 4", "1 2 3", "3", "1 2 3"),
             ("1a 2a 3b 4c", "1 2 3", "3", "1 2 3"),
             ("1a 2a 3b 4c", "1 2 3", "", "1 3 4"),
             ("1a 2a 3a 4b 5c", "1 2 3 4 5", "4", "1 2 3 4 5"),
-            // Once there are five, the two that came are of help.
+            // With five nodes, promoting the two new ones improves fault tolerance.
             ("1 2 3 4 5", "1 2 3", "3", "1 2 3 4 5"),
             ("1 2 3 4 5", "1 2 3", "3 5", "1 2 3"),
-            // The dead one is replaced, unless its heir is away as well.
+            // A dead, leaving voter is replaced, unless its replacement is unreachable too.
             ("1 2 3- 4", "1 2 3", "3", "1 2 4"),
             ("1 2 3- 4", "1 2 3", "3 4", "1 2 3"),
             ("1 2 3. 4", "1 2 3", "3 4", "1 2 3"),
             ("1 2 3 4 5- 6", "1 2 3 4 5", "5 6", "1 2 3"),
-            // One is removed while the others can do without none.
+            // A node is removed while another voter is unreachable.
             ("1 2 3- 4", "1 2 3", "1", "1 2 4"),
             ("1 2 3- 4", "1 2 3", "1 4", "1 2 3"),
             ("1 2 3 4 5-", "1 2 3 4 5", "1 2", "1 2 3 4 5"),
-            // Who has yet to answer is waited for.
+            // A node is promoted only once it is reachable.
             ("1 2", "1", "2", "1"),
             ("1 2", "1", "", "1 2"),
-            // Who was away comes back, or is only restarted.
+            // A node that returns regains its vote, and a restarting voter keeps its vote.
             ("1 2 3 4", "1 2 4", "", "1 2 3"),
             ("1 2 3 4 5 6", "1 2 3 4 5", "2", "1 2 3 4 5"),
         ];
         for (nodes, now, silent, next) in cases {
             let silent = ids(silent);
             let voters = cluster(nodes, 3).next_voters(&ids(now), |node| !silent.contains(&node));
-            assert_eq!(voters, ids(next), "{nodes}: {now} vote, {silent:?} do not answer");
+            assert_eq!(voters, ids(next), "{nodes}: voters {now}, unreachable {silent:?}");
         }
     }
 
     #[test]
-    fn whoever_votes_and_whoever_answers_it_comes_to_rest_with_a_majority() {
+    fn next_voters_converges_and_keeps_a_reachable_majority() {
         for nodes in ["1a 2a 3b 4c", "1 2 3- 4 5", "1a 2a 3a 4b 5- 6c", "1a 2a 3a 4b 5c", "1 2- 3. 4-"] {
             for replicas in [3, 5] {
                 let state = cluster(nodes, replicas);
@@ -178,7 +184,8 @@ mod tests {
                 for (now, live) in sets.iter().flat_map(|now| sets.iter().map(move |live| (now, live))) {
                     let answers = |node: NodeId| live.contains(&node);
                     let next = state.next_voters(now, answers);
-                    let told = format!("{nodes}, {replicas} replicas: of {now:?} and {live:?} came {next:?}");
+                    let told =
+                        format!("{nodes}, {replicas} replicas: voters {now:?} and reachable {live:?} gave {next:?}");
                     assert!(next == *now || next.intersection(live).count() * 2 > next.len(), "{told}");
                     assert_eq!(state.next_voters(&next, answers), next, "{told}");
                     assert!(live.len() < all.len() || next == state.control_voters(), "{told}");

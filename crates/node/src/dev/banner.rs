@@ -1,25 +1,26 @@
-//! What `quorated dev` says once the cluster works: what runs where, and what to try next. On standard output, because
-//! it is what the command is for; all else goes to standard error.
+//! The banner that `quorated dev` prints once the cluster is ready: the nodes, and commands to try. It is the command's
+//! only output on standard output; everything else goes to standard error.
 
 use std::io::Write as _;
 
 use crate::dev::bootstrap::Started;
 
-/// What is running.
+/// The details of a running development cluster.
 #[derive(Debug)]
 pub(super) struct Running {
     pub(super) data_dir: String,
-    /// Number, process id and port of each node; no process id where it does not run.
+    /// The number, process ID and port of each node. The process ID is `None` if the node is not running.
     pub(super) nodes: Vec<(u8, Option<u32>, u16)>,
     pub(super) started: Started,
-    /// Whether `quorate` finds the cluster without being told.
+    /// Whether the cluster uses the CLI's default endpoints.
     pub(super) default_port: bool,
     pub(super) endpoints: String,
-    /// How the CLI is called.
+    /// The shell command that invokes the CLI.
     pub(super) tool: String,
 }
 
-/// How the CLI is called from a shell: by where it lies, if that is beside this program, else by its name.
+/// Returns the shell command that invokes the CLI: its path if it is next to this program and needs no quoting,
+/// otherwise `quorate`.
 pub(super) fn tool() -> String {
     let beside = std::env::current_exe().ok().map(|program| program.with_file_name("quorate"));
     let Some(path) = beside.filter(|path| path.is_file()) else { return "quorate".to_owned() };
@@ -29,7 +30,7 @@ pub(super) fn tool() -> String {
     if plain { path } else { "quorate".to_owned() }
 }
 
-/// Prints it; that nobody reads is no error.
+/// Prints the banner, ignoring a closed standard output.
 pub(super) fn show(running: &Running) {
     let _ = write!(std::io::stdout().lock(), "{}", text(running));
 }
@@ -40,10 +41,10 @@ fn text(running: &Running) -> String {
         .iter()
         .map(|(number, pid, port)| match pid {
             Some(pid) => format!("  n{number}  127.0.0.1:{port}  pid {pid}"),
-            None => format!("  n{number}  127.0.0.1:{port}  does not run"),
+            None => format!("  n{number}  127.0.0.1:{port}  not running"),
         })
         .collect();
-    let began = if running.started.goes_on { "goes on" } else { "is new" };
+    let began = if running.started.goes_on { "resumed" } else { "created" };
     let policies = match &running.started.policies[..] {
         [] => "none".to_string(),
         names => names.join(", "),
@@ -60,8 +61,8 @@ fn text(running: &Running) -> String {
         None => format!("{tool} policy apply -f FILE"),
     };
     format!(
-        "A Quorate cluster runs; it {began} in {}\n{}\n  policies: {policies}\n\nTry next:\n  {check}\n  {tool} cluster status\n  {tool} policy ls\n\n\
-         Each node's log: {}/nN/quorated.log. Ctrl-C stops the cluster; kill a node, and it is started again.\n",
+        "A Quorate cluster is running; {began} in {}\n{}\n  policies: {policies}\n\nTry next:\n  {check}\n  {tool} cluster status\n  {tool} policy ls\n\n\
+         Each node's log: {}/nN/quorated.log. Ctrl-C stops the cluster; a killed node is restarted.\n",
         running.data_dir,
         nodes.join("\n"),
         running.data_dir,
@@ -73,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_says_what_runs_where_and_what_to_try() {
+    fn banner_lists_nodes_and_commands_to_try() {
         let running = Running {
             data_dir: "/home/me/quorate-dev".into(),
             nodes: vec![(1, Some(11), 7700), (2, None, 7701)],
@@ -84,7 +85,7 @@ mod tests {
         };
         assert_eq!(
             text(&running),
-            "A Quorate cluster runs; it is new in /home/me/quorate-dev
+            "A Quorate cluster is running; created in /home/me/quorate-dev
   n1  127.0.0.1:7700  pid 11
   n2  127.0.0.1:7701  does not run
   policies: login, per-user

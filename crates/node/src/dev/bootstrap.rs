@@ -1,8 +1,9 @@
-//! From running processes to a cluster that works: made if it is new, and given the starter policies then. Only calls that
-//! every operator can make. Whatever is done already is left as it is, so an interrupted start is finished by the next.
+//! Turns the running node processes into a working cluster. A new cluster is initialized and gets the starter policies.
+//! Only public admin calls are used, and each step is idempotent, so the next start completes an interrupted one.
 //!
-//! A new cluster is made by its first node, which is waited for where it is killed meanwhile: it is started again. One that goes on is asked at
-//! any node, and waited for as long as it takes: those of its shards that have a majority are of use meanwhile.
+//! A new cluster is initialized through its first node, with retries in case that node is killed and restarted. An
+//! existing cluster is polled through any node without a time limit, because the shards that have a quorum are usable
+//! meanwhile.
 
 use std::time::Duration;
 
@@ -13,26 +14,26 @@ use tokio::time::Instant;
 
 use crate::complain;
 
-/// The policies of a new cluster.
+/// The policies applied to a new cluster.
 const STARTER: &str = include_str!("../../../../deploy/starter-policies.toml");
-/// How long a call is made anew, and how long a shard without a leader is no news: nodes that go on where they were may
-/// have a log to read first.
+/// Total time for which a call is retried, and the delay before leaderless shards are reported. Restarted nodes may
+/// need this long to replay their logs.
 const TIME: Duration = Duration::from_secs(60);
-/// How long one call may take before it is made anew.
+/// Timeout of a single attempt of a call.
 const CALL: Duration = Duration::from_secs(20);
-/// How long to wait before a call that met a node, or a group without a leader, too early is made again.
+/// Delay before retrying a call that found a node not listening yet or a group without a leader.
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// What was found or made.
+/// The outcome of bringing up the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Started {
-    /// The cluster was there before.
+    /// Whether the cluster already existed.
     pub(super) goes_on: bool,
-    /// The names of the policies in force, sorted.
+    /// The names of the current policies, sorted.
     pub(super) policies: Vec<String>,
 }
 
-/// Brings up the cluster of these nodes, which is new or goes on. Says in one line what is wrong if it cannot.
+/// Initializes a new cluster on `addresses`, or waits for an existing one to elect its leaders.
 pub(super) async fn run(addresses: &[String], goes_on: bool) -> Result<Started, String> {
     let asked = if goes_on { addresses.len() } else { 1 };
     let admin = Admin::new(addresses.iter().take(asked).cloned()).map_err(|error| one_line(&error))?.deadline(CALL);
@@ -47,14 +48,13 @@ pub(super) async fn run(addresses: &[String], goes_on: bool) -> Result<Started, 
     Ok(Started { goes_on, policies })
 }
 
-/// Returns once the cluster is led. Says so if that takes long.
+/// Polls `is_led` until it returns true. Prints a notice once if that takes long.
 async fn until_led(is_led: impl AsyncFn() -> Result<bool, String>) -> Result<(), String> {
     let (begun, mut is_told) = (Instant::now(), false);
     while !is_led().await? {
         if !is_told && begun.elapsed() >= TIME {
             complain(format!(
-                "dev: not every shard has a leader after {TIME:?}: each needs a majority of its replicas. This waits until all have one. The nodes' \
-                 logs say more (nN/quorated.log). To begin anew, stop this, and name another --data-dir"
+                "dev: some shards still have no leader after {TIME:?}; each needs a majority of its replicas. Still waiting. See the nodes' logs (nN/quorated.log) for details. To start over, stop this command and use another --data-dir"
             ));
             is_told = true;
         }
@@ -63,22 +63,24 @@ async fn until_led(is_led: impl AsyncFn() -> Result<bool, String>) -> Result<(),
     Ok(())
 }
 
-/// Whether the control group and every shard have a leader.
+/// Returns whether the control group and every shard have a leader.
 async fn is_led(admin: &Admin) -> Result<bool, String> {
     let status = patiently(async || admin.status().await).await;
     let status = status.map_err(|problem| format!("the cluster's status: {problem}"))?;
-    // A node that has lost its data knows of no shard.
+    // A node that lost its data reports no shards.
     let is_known = !status.shards.is_empty();
     Ok(is_known && status.control.iter().chain(&status.shards).all(|group| group.leader.is_some()))
 }
 
-/// Applies the starter policies to a new cluster, unless an interrupted start has done so. The names of those in force.
+/// Applies the starter policies to a new cluster, unless an interrupted start already did. Returns the names of the
+/// current policies.
 async fn policies(admin: &Admin, goes_on: bool) -> Result<Vec<String>, String> {
     let set = patiently(async || admin.policy_list().await).await;
     let mut set = set.map_err(|problem| format!("the policies cannot be listed: {problem}"))?;
-    // Where it goes on there were policies, though a node that has just joined may have yet to hear of them.
+    // An existing cluster already has its policies, even if the responding node has just joined and reports none.
     if !goes_on && set.version == PolicyVersion::default() {
-        set.policies = policy_file::parse(STARTER, "starter-policies.toml").expect("a test reads the starter policies");
+        set.policies = policy_file::parse(STARTER, "starter-policies.toml")
+            .expect("a unit test checks that the starter policies parse");
         let apply = Apply { policies: set.policies.clone(), ..Apply::default() };
         let applied = patiently(async || admin.policy_apply(apply.clone()).await).await;
         applied.map_err(|problem| format!("the starter policies cannot be applied: {problem}"))?;
@@ -88,7 +90,7 @@ async fn policies(admin: &Admin, goes_on: bool) -> Result<Vec<String>, String> {
     Ok(names)
 }
 
-/// Makes a call until it is no longer too early for it: the node may not listen yet, or be killed in the middle.
+/// Retries `call` on transient errors: the node may not be listening yet, or may be killed during the call.
 async fn patiently<T>(call: impl AsyncFn() -> Result<T, Error>) -> Result<T, String> {
     let until = Instant::now() + TIME;
     loop {
@@ -117,13 +119,13 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn shards_without_a_leader_are_waited_for_as_long_as_it_takes() {
+    async fn waiting_for_leaders_has_no_time_limit() {
         let begun = Instant::now();
         until_led(async || Ok::<bool, String>(begun.elapsed() > TIME * 10)).await.unwrap();
     }
 
     #[test]
-    fn the_starter_policies_show_every_algorithm() {
+    fn starter_policies_cover_every_algorithm() {
         let policies = policy_file::parse(STARTER, "starter-policies.toml").unwrap();
         let mut algorithms: Vec<&str> = policies.iter().map(|policy| policy.algorithm.name()).collect();
         algorithms.sort_unstable();

@@ -1,4 +1,4 @@
-//! One node of the development cluster: a process, the file that its events go to, and when it is started again.
+//! Supervises one node of the development cluster: its process, its log file and its restarts.
 
 use std::fs::{self, File, OpenOptions};
 use std::path::{Path, PathBuf};
@@ -14,27 +14,27 @@ use crate::args::PARENT;
 use crate::dev::directory::Directory;
 use crate::dev::restart::{Restarts, WELL};
 
-/// A log file that has grown beyond this is put aside when the node is started.
+/// A log file larger than this is rotated when the node restarts.
 const LOG_BYTES: u64 = 8 << 20;
-/// Bytes at the log's end in which the reason of a failure is looked for.
+/// Size of the log file's tail that is searched for the cause of a failure.
 const TAIL_BYTES: usize = 8 << 10;
-/// How long a node that has failed is left alone at least: whatever stopped it would stop it again.
+/// Minimum delay before restarting a failed node, since it will probably fail the same way again.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// One node.
+/// A supervised node process.
 pub(super) struct Child {
     number: u8,
     address: String,
-    /// Where the others are, separated by commas.
+    /// The other nodes' addresses, separated by commas.
     others: String,
     data_dir: PathBuf,
     logging_level: String,
-    /// What its shards' state may take, where all nodes are on one machine.
+    /// The node's `memory.state_bytes`: its share of the machine's memory.
     state_bytes: u64,
-    /// Whether it asks the others for a place, if it has none.
+    /// Whether to pass `--join`, so that the node rejoins if its data directory is empty.
     joins: bool,
     restarts: Restarts,
-    /// Why it ended by itself, until it has run for a while again.
+    /// The reason for the node's last failure. Cleared once the node has run for a while again.
     failure: Option<String>,
     state: State,
 }
@@ -46,7 +46,7 @@ enum State {
 }
 
 impl Child {
-    /// Starts a node; its log begins anew. In a cluster that is there already it asks for a place, if it has lost its own.
+    /// Starts a node with a fresh log file. If the cluster already exists, the node is started with `--join`.
     pub(super) fn start(directory: &Directory, number: u8, logging_level: &str, is_there: bool) -> Child {
         let layout = directory.layout();
         let mut others = layout.addresses();
@@ -63,56 +63,55 @@ impl Child {
             failure: None,
             state: State::Waiting { until: Instant::now() },
         };
-        // What fails here fails again in a moment, and is told then.
+        // Errors are ignored here: the node stays in `Waiting`, so `watch` retries at once and reports them.
         let _ = set_aside(&child.log(), 0);
         let _ = child.spawn();
         child
     }
 
-    /// The cluster is there: from now on the node asks for a place when it is started, if it has lost its own.
+    /// Passes `--join` on all later restarts. Call this once the cluster is initialized.
     pub(super) fn may_join(&mut self) {
         self.joins = true;
     }
 
-    /// The node's number, from 1.
+    /// Returns the node's number, starting at 1.
     pub(super) fn number(&self) -> u8 {
         self.number
     }
 
-    /// The process, unless it is there only to fail once more.
+    /// Returns the process ID, unless the node is not running or has failed recently.
     pub(super) fn runs(&self) -> Option<u32> {
         self.pid().filter(|_| self.failure.is_none())
     }
 
-    /// The process, while there is one.
+    /// Returns the process ID while the process is running.
     fn pid(&self) -> Option<u32> {
         if let State::Running { process, .. } = &self.state { process.id() } else { None }
     }
 
-    /// Why it ended by itself; none once it has run for a while again.
+    /// Returns the reason for the node's last failure, or `None` once it has run for a while again.
     pub(super) fn failure(&self) -> Option<&str> {
         self.failure.as_deref()
     }
 
-    /// Whether it belongs to the cluster: not once it was removed.
+    /// Returns whether the node is still supervised. False once it was removed from the cluster.
     pub(super) fn is_member(&self) -> bool {
         !matches!(self.state, State::Gone)
     }
 
-    /// What to do about it where it has failed. `tool` is how the CLI is called.
+    /// Returns advice for the user after the node has failed. `tool` is the command that invokes the CLI.
     pub(super) fn remedy(&self, tool: &str) -> String {
         let (number, data, others, log) = (self.number, self.data_dir.display(), &self.others, self.log());
         let anew = if others.is_empty() {
-            format!("stop this, delete {data}, and start this again: the cluster is new then")
+            format!("stop this command, delete {data}, and run the command again to create a new cluster")
         } else {
             format!(
-                "delete {data}, and run `{tool} --endpoints {others} node remove {}`: it comes back as a new node",
+                "delete {data} and run `{tool} --endpoints {others} node remove {}`: it then rejoins as a new node",
                 self.address
             )
         };
         format!(
-            "n{number} is tried again from time to time, and the cluster goes on while each shard keeps a majority of its replicas. If \
-             n{number} cannot go on with its data, {anew}. Its log: {}",
+            "n{number} will be restarted periodically; the cluster keeps working while each shard has a majority of its replicas. If n{number}'s data is unusable, {anew}. Its log: {}",
             log.display()
         )
     }
@@ -125,7 +124,8 @@ impl Child {
         let spawned = (|| {
             set_aside(&self.log(), LOG_BYTES)?;
             let log = OpenOptions::new().create(true).append(true).open(self.log())?;
-            // This very program: where it lies, another may have taken its place, or this user may not get there.
+            // Use `/proc/self/exe` because the binary may have been replaced on disk, or this user may not have access
+            // to its path.
             let mut command = Command::new("/proc/self/exe");
             command
                 .arg0("quorated")
@@ -156,7 +156,8 @@ impl Child {
         }
     }
 
-    /// Waits for the next thing that happens to the node and deals with it; says what it was, if that is news. Safe to drop at any time.
+    /// Waits for the node's next event (an exit, a due restart or a recovery) and handles it. Returns a message if
+    /// there is something new to report. Cancel safe.
     pub(super) async fn watch(&mut self) -> Option<String> {
         let (status, lived) = match &mut self.state {
             State::Running { process, since } => {
@@ -165,7 +166,7 @@ impl Child {
                     status = process.wait() => (status, since.elapsed()),
                     () = tokio::time::sleep_until(since + WELL), if self.failure.is_some() => {
                         self.failure = None;
-                        return Some(format!("node n{} runs again", self.number));
+                        return Some(format!("node n{} has recovered", self.number));
                     }
                 }
             }
@@ -179,8 +180,7 @@ impl Child {
             self.failure = None;
             self.state = State::Gone;
             return Some(format!(
-                "node n{} was removed from the cluster, and is not started again; to have a new node in its place, stop this, delete {}, and \
-                 start this again",
+                "node n{} was removed from the cluster and will not be restarted; to replace it with a new node, stop this command, delete {}, and run the command again",
                 self.number,
                 self.data_dir.display()
             ));
@@ -190,7 +190,7 @@ impl Child {
         let ended = format!("node n{} {}", self.number, outcome(status));
         let why = last_words(&self.log());
         if by_itself {
-            let why = why.unwrap_or_else(|| format!("{} says more", self.log().display()));
+            let why = why.unwrap_or_else(|| format!("see {}", self.log().display()));
             return self.failed(format!("{ended}: {why}"), wait);
         }
         self.failure = None;
@@ -200,7 +200,7 @@ impl Child {
         }
         let why = why.filter(|_| self.restarts.failing()).map(|why| format!(" ({why})"));
         Some(format!(
-            "{ended} soon after its start{}; starting it again in {wait:?}; its log: {}",
+            "{ended} soon after starting{}; restarting it in {wait:?}; its log: {}",
             why.unwrap_or_default(),
             self.log().display()
         ))
@@ -212,27 +212,27 @@ impl Child {
             return self.failed(problem, wait);
         }
         let pid = self.pid().map(|pid| format!(" (pid {pid})")).unwrap_or_default();
-        // Where it has failed, it will most likely again.
-        self.failure.is_none().then(|| format!("node n{} started again{pid}", self.number))
+        // Do not announce the restart of a failed node, which will probably fail again.
+        self.failure.is_none().then(|| format!("node n{} restarted{pid}", self.number))
     }
 
-    /// Has it tried again after a while. The problem is news unless it was the last one, too.
+    /// Records a failure and schedules a restart. Returns the problem unless it repeats the previous one.
     fn failed(&mut self, problem: String, wait: Duration) -> Option<String> {
         self.state = State::Waiting { until: Instant::now() + wait.max(PAUSE) };
         let before = self.failure.replace(problem.clone());
         (before.as_ref() != Some(&problem)).then_some(problem)
     }
 
-    /// Asks the process to stop in order.
+    /// Sends SIGTERM to request a graceful shutdown.
     pub(super) fn ask_to_stop(&self) {
         let pid = self.pid().and_then(|pid| rustix::process::Pid::from_raw(pid.cast_signed()));
         if let Some(pid) = pid {
-            // It may just have ended by itself; then there is nobody to ask.
+            // The process may have just exited, so ignore errors.
             let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
         }
     }
 
-    /// Waits until the process is gone.
+    /// Waits for the process to exit.
     pub(super) async fn gone(&mut self) {
         if let State::Running { process, .. } = &mut self.state {
             let _ = process.wait().await;
@@ -240,7 +240,7 @@ impl Child {
         self.state = State::Gone;
     }
 
-    /// Ends the process now, if it still runs.
+    /// Kills the process if it is still running.
     pub(super) async fn kill(&mut self) {
         if let State::Running { process, .. } = &mut self.state {
             let _ = process.kill().await;
@@ -249,7 +249,7 @@ impl Child {
     }
 }
 
-/// A node of the development cluster is set by flags alone: what the supervisor's environment says is meant for others.
+/// Removes all `QUORATE_*` variables from a child's environment. Development nodes are configured by flags only.
 fn without_settings(command: &mut Command) -> &mut Command {
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("QUORATE_")) {
         command.env_remove(name);
@@ -257,7 +257,7 @@ fn without_settings(command: &mut Command) -> &mut Command {
     command
 }
 
-/// Makes the directory of a log file, and renames the file to `….1` if it is larger than `bytes`.
+/// Creates the log file's directory, and renames the file to `*.log.1` if it is larger than `bytes`.
 fn set_aside(log: &Path, bytes: u64) -> std::io::Result<()> {
     if let Some(parent) = log.parent() {
         fs::create_dir_all(parent)?;
@@ -274,14 +274,15 @@ fn outcome(status: std::io::Result<ExitStatus>) -> String {
         Ok(status) => match (status.code(), status.signal()) {
             (Some(code), _) => format!("ended with code {code}"),
             (None, Some(9)) => "was killed".into(),
-            (None, Some(signal)) => format!("was ended by signal {signal}"),
+            (None, Some(signal)) => format!("was terminated by signal {signal}"),
             (None, None) => "ended".into(),
         },
-        Err(error) => format!("is lost ({error})"),
+        Err(error) => format!("could not be waited for ({error})"),
     }
 }
 
-/// What the log says last about why the node stopped: its last complaint or error, else its last line.
+/// Returns the log line that best explains why the node exited: the last fatal message, error or panic, or else the
+/// last line.
 fn last_words(log: &Path) -> Option<String> {
     use std::io::{Read as _, Seek as _, SeekFrom};
     let mut file = File::open(log).ok()?;
@@ -305,7 +306,7 @@ mod tests {
     use super::*;
     use crate::dev::too_few;
 
-    /// A node whose process runs this script.
+    /// Returns a node whose process runs the shell script.
     fn node(number: u8, script: &str) -> Child {
         let process = Command::new("sh").args(["-c", script]).kill_on_drop(true).spawn().unwrap();
         Child {
@@ -323,19 +324,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_was_removed_is_not_started_again_and_not_missed() {
+    async fn removed_node_is_not_restarted_and_not_counted_as_a_member() {
         let mut nodes = [node(1, "exit 0"), node(2, "exit 0"), node(3, "exit 1"), node(4, "exit 3")];
         let told = nodes[3].watch().await.unwrap();
-        assert!(told.starts_with("node n4 was removed from the cluster, and is not started again"), "{told}");
+        assert!(told.starts_with("node n4 was removed from the cluster and will not be restarted"), "{told}");
         assert_eq!(too_few(&nodes, true), None);
         let told = nodes[2].watch().await.unwrap();
         assert!(told.starts_with("node n3 ended with code 1"), "{told}");
-        assert_eq!(too_few(&nodes, true), None, "two of the three that are left run");
-        assert_eq!(too_few(&nodes, false), Some(told), "a new cluster is made of all");
+        assert_eq!(too_few(&nodes, true), None, "two of the three remaining nodes are running");
+        assert_eq!(too_few(&nodes, false), Some(told), "a new cluster needs all nodes");
     }
 
     #[test]
-    fn the_last_complaint_is_the_reason() {
+    fn exit_reason_prefers_the_last_fatal_message() {
         let tail = "INFO started\nquorated: data directory n1 is in use by process 5\nINFO stopped\n";
         assert_eq!(last_words_of(tail).unwrap(), "data directory n1 is in use by process 5");
         assert_eq!(last_words_of("INFO a\nERROR disk: gone\nINFO b\n").unwrap(), "ERROR disk: gone");
@@ -344,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_begins_anew_and_the_one_before_is_kept() {
+    fn log_rotation_keeps_the_previous_file() {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("n1/quorated.log");
         set_aside(&log, 0).unwrap();

@@ -1,8 +1,8 @@
-//! The directory of a development cluster: who uses it, and what its cluster was made with.
+//! The directory of a development cluster, with its lock and its recorded layout.
 //!
-//! `dev.lock` is locked by the supervisor that runs there and holds its process id. `dev.toml` is written once the
-//! cluster works; from then on its ports are fixed, because the cluster knows its nodes by them. Once no node's directory is left it is
-//! removed: the next cluster is a new one.
+//! The running supervisor locks `dev.lock`, which holds its process ID. `dev.toml` is written once the cluster works.
+//! From then on the ports are fixed, because the nodes know each other by address. If all node directories have been
+//! deleted, `dev.toml` is removed and a new cluster is created.
 
 use std::fs::{self, File, TryLockError};
 use std::net::{Ipv4Addr, TcpListener};
@@ -10,16 +10,16 @@ use std::path::{Path, PathBuf};
 
 use quorate_node::disk::real::{hold, holder};
 
-/// The nodes and their ports.
+/// The number of nodes and their ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Layout {
     /// The first node's port.
     pub(super) port: u16,
-    /// How many nodes.
+    /// The number of nodes.
     pub(super) nodes: u8,
 }
 
-/// A directory that this process alone uses.
+/// A development cluster's directory, locked by this process.
 #[derive(Debug)]
 pub(super) struct Directory {
     root: PathBuf,
@@ -29,17 +29,17 @@ pub(super) struct Directory {
 }
 
 impl Layout {
-    /// The port of a node, numbered from 1.
+    /// Returns a node's port. Nodes are numbered from 1.
     pub(super) fn port(&self, number: u8) -> u16 {
         self.port + u16::from(number) - 1
     }
 
-    /// `host:port` of every node.
+    /// Returns the `host:port` of every node.
     pub(super) fn addresses(&self) -> Vec<String> {
         (1..=self.nodes).map(|number| format!("127.0.0.1:{}", self.port(number))).collect()
     }
 
-    /// Whether each port can be listened on.
+    /// Checks that every node's port can be bound.
     pub(super) fn ports_are_free(&self) -> Result<(), String> {
         for number in 1..=self.nodes {
             let port = self.port(number);
@@ -55,7 +55,7 @@ impl Layout {
 
     fn to_toml(self) -> String {
         format!(
-            "# Written by `quorated dev`: what the cluster in this directory was made with.\nport = {}\nnodes = {}\n",
+            "# Written by `quorated dev`: the layout of the cluster in this directory.\nport = {}\nnodes = {}\n",
             self.port, self.nodes
         )
     }
@@ -66,7 +66,8 @@ impl Layout {
         Some(Layout { port: u16::try_from(number("port")?).ok()?, nodes: u8::try_from(number("nodes")?).ok()? })
     }
 
-    /// What is run in a directory: as recorded, else as the flags say. Refused where a flag says otherwise than the record.
+    /// Returns the recorded layout if there is one, otherwise the layout from the flags. Fails if a flag contradicts
+    /// the recorded layout.
     fn choose(recorded: Option<Layout>, port: Option<u16>, nodes: Option<u8>) -> Result<Layout, String> {
         let Some(recorded) = recorded else {
             return Ok(Layout { port: port.unwrap_or(7600), nodes: nodes.unwrap_or(3) });
@@ -82,7 +83,7 @@ impl Layout {
 }
 
 impl Directory {
-    /// Takes the directory, making it if need be. `port` and `nodes` are the flags that were given.
+    /// Opens and locks the directory, creating it if necessary. `port` and `nodes` are the command-line flags.
     pub(super) fn open(root: &Path, port: Option<u16>, nodes: Option<u8>) -> Result<Directory, String> {
         let at = |problem: String| format!("{}: {problem}", root.display());
         let io = |error: std::io::Error| at(format!("cannot be used: {error}"));
@@ -101,7 +102,8 @@ impl Directory {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
             Err(error) => return Err(io(error)),
         };
-        // Before any node has a directory again: if this start is interrupted, the next one has to make the cluster, too.
+        // Remove the record before any node directory is recreated, so that the next start also creates the cluster if
+        // this one is interrupted.
         if recorded.is_some_and(|made| (1..=made.nodes).all(|number| !node(&root, number).exists())) {
             fs::remove_file(&record).map_err(io)?;
             recorded = None;
@@ -110,27 +112,27 @@ impl Directory {
         Ok(Directory { root, layout, recorded: recorded.is_some(), _lock: lock })
     }
 
-    /// What is run here.
+    /// Returns the cluster's layout.
     pub(super) fn layout(&self) -> Layout {
         self.layout
     }
 
-    /// The directory itself.
+    /// Returns the directory's canonical path.
     pub(super) fn root(&self) -> &Path {
         &self.root
     }
 
-    /// A node's own directory.
+    /// Returns a node's data directory.
     pub(super) fn of_node(&self, number: u8) -> PathBuf {
         node(&self.root, number)
     }
 
-    /// Whether a cluster has worked here, and something of it is left.
+    /// Returns whether the directory holds a cluster that was initialized earlier.
     pub(super) fn goes_on(&self) -> bool {
         self.recorded
     }
 
-    /// Writes down what the cluster was made with, once it works.
+    /// Writes the layout to `dev.toml`. Call this once the cluster works.
     pub(super) fn record(&self) -> Result<(), String> {
         if self.recorded {
             return Ok(());
@@ -141,12 +143,12 @@ impl Directory {
     }
 }
 
-/// Where a node has its data.
+/// Returns the data directory of node `number`.
 fn node(root: &Path, number: u8) -> PathBuf {
     root.join(format!("n{number}"))
 }
 
-/// Locks the file, or says who has.
+/// Locks the file. If it is already locked, the error names the holder.
 fn lock(path: &Path) -> Result<File, String> {
     hold(path).map_err(|error| match error {
         TryLockError::Error(error) => format!("cannot be locked: {error}"),
@@ -165,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_goes_on_with_what_it_was_made_with() {
+    fn reopened_directory_keeps_its_layout() {
         let dir = tempfile::tempdir().unwrap();
         let made = Layout { port: 9000, nodes: 5 };
         let first = Directory::open(dir.path(), Some(9000), Some(5)).unwrap();
@@ -178,18 +180,18 @@ mod tests {
         drop(again);
         let problem = Directory::open(dir.path(), Some(7600), None).unwrap_err();
         assert!(problem.ends_with(
-            "holds a cluster of 5 nodes from port 9000 on; leave --port and --nodes out, or name another --data-dir"
+            "holds a cluster of 5 nodes starting at port 9000; omit --port and --nodes, or use another --data-dir"
         ));
     }
 
     #[test]
-    fn where_no_node_is_left_the_cluster_is_new_until_it_has_worked() {
+    fn directory_without_node_data_is_new_until_recorded() {
         let dir = tempfile::tempdir().unwrap();
         Directory::open(dir.path(), Some(9000), Some(1)).unwrap().record().unwrap();
         for _ in 0..2 {
             let anew = Directory::open(dir.path(), Some(9001), None).unwrap();
             assert!(!anew.goes_on());
-            // As far as a start gets that is interrupted.
+            // Simulate a start that is interrupted after creating a node's directory.
             fs::create_dir_all(anew.of_node(1)).unwrap();
         }
         Directory::open(dir.path(), Some(9001), None).unwrap().record().unwrap();
@@ -197,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_in_use_says_by_whom() {
+    fn locked_directory_error_names_the_holder() {
         let dir = tempfile::tempdir().unwrap();
         let _held = Directory::open(dir.path(), None, None).unwrap();
         let problem = Directory::open(dir.path(), None, None).unwrap_err();
@@ -205,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_else_can_hold_a_directory_from_before() {
+    fn existing_lock_file_is_made_private() {
         let dir = tempfile::tempdir().unwrap();
         let lock = File::create(dir.path().join("dev.lock")).unwrap();
         lock.set_permissions(Permissions::from_mode(0o644)).unwrap();
@@ -214,21 +216,21 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_directory_is_left_alone() {
+    fn unrelated_directory_is_not_modified() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("thesis.tex"), "x").unwrap();
-        assert!(Directory::open(dir.path(), None, None).unwrap_err().contains("was not made by `quorated dev`"));
+        assert!(Directory::open(dir.path(), None, None).unwrap_err().contains("was not created by `quorated dev`"));
         assert!(!dir.path().join("dev.lock").exists());
     }
 
     #[test]
-    fn a_taken_port_is_named() {
+    fn port_conflict_error_names_the_port() {
         let taken = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let port = taken.local_addr().unwrap().port();
         let problem = Layout { port, nodes: 1 }.ports_are_free().unwrap_err();
         assert_eq!(
             problem,
-            format!("port {port} is taken by another process; stop that, or choose other ports with --port")
+            format!("port {port} is taken by another process; stop that process, or choose other ports with --port")
         );
     }
 }

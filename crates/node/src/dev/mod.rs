@@ -1,18 +1,19 @@
 //! `quorated dev`: a whole cluster on this machine.
 //!
-//! Each node is a child process of this same binary, with a data directory of its own, on a port of its own on loopback.
-//! The supervisor does nothing that an operator could not do: it starts the nodes, makes one cluster of them and applies
-//! the starter policies through the public admin calls, then watches. Invariants:
+//! Each node is a child process of this binary, with its own data directory and loopback port. The supervisor does only
+//! what an operator could do: it starts the nodes, initializes the cluster and applies the starter policies through the
+//! public admin API, and then monitors the processes. Invariants:
 //!
-//! - A child never outlives the supervisor, not even when that is killed with -9: each child asks the kernel for its own
-//!   death with its parent's ([`daemon`](crate::daemon)). So the supervisor runs on the main thread alone: the kernel
-//!   means the thread that started the child.
-//! - A child that ends is started again, at once if it had lived for a while, more and more rarely if not. One that was removed from its
-//!   cluster is not.
-//! - A cluster that was made goes on while each shard keeps a majority of its replicas. Whoever has lost his data may join it again, as
-//!   anywhere else.
-//! - Ctrl-C reaches the supervisor only (children have a process group each), so that a stop is in order.
-//! - A directory goes on where it was: its record says which ports its cluster was made with.
+//! - A child never outlives the supervisor, even after `kill -9`: each child sets a parent-death signal
+//!   ([`daemon`](crate::daemon)). The kernel ties that signal to the thread that spawned the child, so the supervisor
+//!   runs on the main thread only.
+//! - A child that exits is restarted: immediately if it had run for a while, otherwise with backoff. A child that was
+//!   removed from the cluster is not restarted.
+//! - An initialized cluster keeps running while each shard has a majority of its replicas. A node that lost its data
+//!   can rejoin, as in production.
+//! - Each child has its own process group, so Ctrl-C reaches only the supervisor, which then stops the children
+//!   gracefully.
+//! - Starting in an existing directory resumes its cluster on the recorded ports.
 
 mod banner;
 mod bootstrap;
@@ -31,42 +32,42 @@ use crate::dev::child::Child;
 use crate::dev::directory::{Directory, Layout};
 use crate::{Failure, complain, owner};
 
-/// How long children may take to stop before they are killed.
+/// Time that the children have to stop before they are killed.
 const STOP: Duration = Duration::from_secs(15);
-/// Nodes of the cluster.
+/// The allowed number of nodes.
 const NODES: std::ops::RangeInclusive<i64> = 1..=9;
 
-/// What `quorated dev` takes.
+/// The arguments of `quorated dev`.
 #[derive(Debug, Args)]
 pub(crate) struct DevArgs {
-    /// Where the nodes keep their data; a cluster that is there goes on
+    /// Directory for the nodes' data; an existing cluster in it is resumed
     #[arg(long, value_name = "DIR", default_value = "./quorate-dev")]
     data_dir: PathBuf,
-    /// The first node's port; the others take the ones after it [default: 7600, or what the cluster was made with]
+    /// The first node's port; the other nodes use the following ports [default: 7600, or the existing cluster's]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..=65_000))]
     port: Option<u16>,
-    /// How many nodes [default: 3, or what the cluster was made with]
+    /// Number of nodes [default: 3, or the existing cluster's]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(NODES))]
     nodes: Option<u8>,
-    /// What the nodes write into their logs: error, warn, info, debug, trace, or directives
+    /// The nodes' log level: error, warn, info, debug, trace, or filter directives
     #[arg(long, value_name = "TEXT", default_value = "info")]
     logging_level: String,
 }
 
-/// Runs the cluster until it is told to stop.
+/// Runs the cluster until a stop signal arrives.
 pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
     let mut args = DevArgs::from_arg_matches(matches).map_err(Failure::usage)?;
-    // As it is called from where this was started.
+    // Resolve the CLI's path first, because `owner::enter` may change the working directory.
     let tool = banner::tool();
     args.data_dir = owner::enter(&args.data_dir)?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|error| Failure::failed(format!("dev: cannot start: {error}")))?;
+        .map_err(|error| Failure::failed(format!("dev: cannot start the async runtime: {error}")))?;
     runtime.block_on(supervise(args, tool)).map_err(|problem| Failure::failed(format!("dev: {problem}")))
 }
 
-/// Signals that mean "stop".
+/// The signals that stop the cluster.
 struct Stop {
     interrupt: Signal,
     terminate: Signal,
@@ -126,14 +127,14 @@ async fn supervise(args: DevArgs, tool: String) -> Result<(), String> {
     watch(&mut children, &mut stop, &tool).await;
     complain("dev: stopping");
     if stop_all(&mut children, &mut stop).await {
-        complain("dev: stopped; start it again to go on where it was");
+        complain("dev: stopped; run the command again to resume the cluster");
         Ok(())
     } else {
         Err("not every node stopped by itself; the rest were killed (nothing that was answered is lost)".into())
     }
 }
 
-/// Waits until the cluster works, for as long as enough nodes are left.
+/// Waits until the cluster works. Fails early if too many nodes fail.
 async fn bring_up(
     layout: &Layout,
     children: &mut [Child],
@@ -154,8 +155,10 @@ async fn bring_up(
     }
 }
 
-/// Why too few nodes are left, if that is so: whatever stopped the others would stop them again. A new cluster is made of all nodes. One that
-/// goes on decides nothing without a majority of them, and those that were removed are none of them any more.
+/// Returns an error if so many nodes have failed that the cluster cannot come up; restarting them would fail the same
+/// way.
+///
+/// A new cluster needs all nodes. An existing cluster needs a majority of the nodes that have not been removed.
 fn too_few(children: &[Child], goes_on: bool) -> Option<String> {
     let failures: Vec<&str> = children.iter().filter_map(Child::failure).collect();
     let members = children.iter().filter(|child| child.is_member()).count();
@@ -170,7 +173,7 @@ fn too_few(children: &[Child], goes_on: bool) -> Option<String> {
     })
 }
 
-/// Starts children again as they end, until told to stop.
+/// Restarts children as they exit, until a stop signal arrives.
 async fn watch(children: &mut [Child], stop: &mut Stop, tool: &str) {
     loop {
         let (news, child) = tokio::select! {
@@ -181,14 +184,14 @@ async fn watch(children: &mut [Child], stop: &mut Stop, tool: &str) {
     }
 }
 
-/// Waits for the next thing that happens to one of the nodes: what it was, if that is news, and which of them it is.
+/// Waits for the next event of any child. Returns the message to report, if any, and the child's index.
 async fn next(children: &mut [Child]) -> (Option<String>, usize) {
     let events = children.iter_mut().map(|child| Box::pin(child.watch()));
     let (news, child, _) = futures::future::select_all(events).await;
     (news, child)
 }
 
-/// Says what has happened to a node, and what to do about it.
+/// Prints a child's event, followed by advice if the child has failed.
 fn tell(news: Option<String>, child: &Child, tool: &str) {
     let Some(news) = news else { return };
     complain(format!("dev: {news}"));
@@ -197,8 +200,8 @@ fn tell(news: Option<String>, child: &Child, tool: &str) {
     }
 }
 
-/// Asks all children to stop, and kills those that take too long, or all when asked a second time. Whether all ended
-/// by themselves.
+/// Asks all children to stop, and kills the remaining ones after a timeout or a second stop signal. Returns whether all
+/// of them stopped gracefully.
 async fn stop_all(children: &mut [Child], stop: &mut Stop) -> bool {
     children.iter().for_each(Child::ask_to_stop);
     let all = futures::future::join_all(children.iter_mut().map(Child::gone));

@@ -1,20 +1,21 @@
-//! When a child that ended is started again. Pure: time is passed in as the span that the child lived.
+//! Restart backoff for a child process. Reads no clock: the caller passes in how long the child ran.
 
 use std::time::Duration;
 
-/// A child that lived this long had started well.
+/// A child that ran for this long started successfully, which resets the backoff.
 pub(super) const WELL: Duration = Duration::from_secs(10);
-/// The longest wait.
+/// The maximum delay before a restart.
 const LONGEST: Duration = Duration::from_secs(30);
 
-/// How often in a row a child has ended soon after its start.
+/// Counts a child's consecutive early exits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Restarts {
     soon: u32,
 }
 
 impl Restarts {
-    /// A child has ended after `lived`: how long to wait before the next start. It doubles with each early end.
+    /// Records an exit after running for `lived`, and returns the delay before the restart. The delay doubles with each
+    /// consecutive early exit.
     pub(super) fn after(&mut self, lived: Duration) -> Duration {
         if lived >= WELL {
             self.soon = 0;
@@ -27,7 +28,7 @@ impl Restarts {
         }
     }
 
-    /// Whether it has ended early more than once, so that the reason is worth showing.
+    /// Returns whether the child has exited early more than once in a row, so that the reason is worth showing.
     pub(super) fn failing(self) -> bool {
         self.soon > 1
     }
@@ -38,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn early_ends_wait_longer_each_time_and_a_good_life_forgives() {
+    fn backoff_grows_with_early_exits_and_resets_after_a_stable_run() {
         let mut restarts = Restarts::default();
         let waits: Vec<u64> = (0..8).map(|_| restarts.after(Duration::from_millis(5)).as_secs()).collect();
         assert_eq!(waits, [0, 1, 2, 4, 8, 16, 30, 30]);

@@ -1,77 +1,80 @@
-//! Whether a node's disk is fit for a leader's node.
+//! Decides whether a node's disk is nearly full or slow, and builds the warnings for both.
 //!
-//! Where it is *nearly full* or *slow*, others lead in its stead, if there are such: so that the room that is left is there for what they
-//! commit, and nobody waits for the slowest. Where all disks are like that, such a leader is better than none. So this is only a warning:
-//! whoever sees to the leaderships takes them from nodes that have one.
+//! A node with such a disk should not lead: its remaining space is needed for the entries that other leaders commit,
+//! and a slow leader delays every client. If all disks are in that state, however, a poor leader is better than none.
+//! So the result is only a warning, and the rebalancer moves leaderships away from nodes with warnings where it can.
 //!
-//! Pure: told what the disk is like, every [`ROOM_PERIOD`](caps::ROOM_PERIOD).
+//! This module does no I/O. The caller passes in a sample every [`caps::DISK_CHECK_INTERVAL`].
 
 use std::time::Duration;
 
 use crate::caps;
 use crate::disk::Space;
 
-/// What is known of the disk.
+/// Tracks the free space and sync latency of a node's disk.
 #[derive(Clone, Debug)]
 pub(super) struct DiskGuard {
-    /// Less room than that is nearly none.
+    /// The size of a log segment. The disk counts as nearly full if two segments do not fit.
     segment_bytes: u64,
-    /// How much room there was at the last look.
+    /// The disk space at the last sample.
     space: Option<Space>,
-    /// Whether that is nearly none.
+    /// Whether the disk is nearly full.
     is_short: bool,
-    /// A bit for each of the last looks, the newest lowest: whether a sync was slow.
+    /// One bit per recent sample, with the newest in the lowest bit. A set bit means that the sample saw a slow sync.
     looks: u32,
-    /// How slow the slowest was, for as long as the disk counts as slow.
+    /// The slowest sync seen while the disk counts as slow, or `None` if it does not.
     slow: Option<Duration>,
 }
 
 impl DiskGuard {
-    /// A disk that nothing is known of, for a log with segments of that size.
+    /// Creates a guard with no samples, for a log with segments of `segment_bytes`.
     pub(super) fn new(segment_bytes: u64) -> DiskGuard {
         DiskGuard { segment_bytes, space: None, is_short: false, looks: 0, slow: None }
     }
 
-    /// Takes in what the disk is like, how many bytes its snapshots take only for a while, and the longest sync since the last time.
+    /// Records a sample: the disk space, the bytes that snapshots occupy only temporarily, and the slowest sync since
+    /// the previous sample.
     pub(super) fn look(&mut self, space: Space, borrowed: u64, slowest: Duration) {
         self.space = Some(space);
-        // The log's next segment has to fit, and a snapshot beside it; on a small disk, at least a tenth is kept.
+        // The log's next segment and a snapshot must fit. On a small disk, each threshold is capped at a tenth of its
+        // size.
         let segments = (2 * self.segment_bytes).min(space.total / 10);
-        let least = segments.max(caps::DISK_ROOM.min(space.total / 10));
+        let least = segments.max(caps::DISK_RESERVE_BYTES.min(space.total / 10));
         let lacks = |free: u64, least: u64| free < if self.is_short { least + least / 4 } else { least };
-        // A node that hands everything over for each of its own snapshots would never come to rest.
+        // Count temporary snapshot space as free. Otherwise the node would transfer all its leaderships every time it
+        // writes a snapshot.
         self.is_short = lacks(space.free, segments) || lacks(space.free + borrowed, least);
-        self.looks = self.looks << 1 | u32::from(slowest >= caps::SYNC_SLOW);
-        let latest = self.looks & ((1 << caps::SYNC_LOOKS) - 1);
-        if latest.count_ones() > caps::SYNC_LOOKS / 2 {
+        self.looks = self.looks << 1 | u32::from(slowest >= caps::SLOW_SYNC_THRESHOLD);
+        let latest = self.looks & ((1 << caps::SLOW_SYNC_WINDOW_CHECKS) - 1);
+        if latest.count_ones() > caps::SLOW_SYNC_WINDOW_CHECKS / 2 {
             self.slow = self.slow.max(Some(slowest));
         } else if self.looks == 0 {
             self.slow = None;
         }
     }
 
-    /// How much room there is; none before the first look.
+    /// Returns the disk space at the last sample, or `None` before the first.
     pub(super) fn space(&self) -> Option<Space> {
         self.space
     }
 
-    /// Whether there is enough room.
+    /// Returns whether the disk has enough free space.
     pub(super) fn has_room(&self) -> bool {
         !self.is_short
     }
 
-    /// What an operator ought to see to.
+    /// Returns the operator warnings for the disk, each in the form `problem; remedy`.
     pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
         let short = self.space.filter(|_| self.is_short).map(|space| {
             format!(
-                "its disk is nearly full ({} of {} MiB free), so others lead where they can; make room, before the log waits for it",
+                "its disk is nearly full ({} of {} MiB free), so leaderships move to other nodes where possible; free disk space before log writes stall",
                 space.free >> 20,
                 space.total >> 20
             )
         });
         let slow = self.slow.map(|slow| {
             format!(
-                "its disk took {:.1} s for a sync, so others lead where they can; see what else uses the disk, or replace it",
+                "its disk took {:.1} s for a sync, so leaderships move to other nodes where possible; check what else uses the disk, or replace it",
                 slow.as_secs_f64()
             )
         });
@@ -92,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn it_leads_nothing_without_room_and_again_with_a_little_more() {
+    fn nearly_full_warning_has_hysteresis() {
         let mut guard = DiskGuard::new(16 * MIB);
         for (free, leads) in [(128, true), (127, false), (0, false), (159, false), (160, true), (128, true)] {
             guard.look(with(free), 0, FAST);
@@ -100,41 +103,41 @@ mod tests {
         }
         let mut large = DiskGuard::new(256 * MIB);
         large.look(with(511), 0, FAST);
-        assert!(!large.has_room(), "two segments have to fit");
+        assert!(!large.has_room(), "two segments must fit");
         let mut small = DiskGuard::new(16 * MIB);
         small.look(Space { free: 11 * MIB, total: 100 * MIB }, 0, FAST);
-        assert!(small.has_room(), "a small disk keeps a tenth");
+        assert!(small.has_room(), "a small disk reserves only a tenth of its size");
         small.look(Space { free: 9 * MIB, total: 100 * MIB }, 0, FAST);
         assert!(small.warnings().next().unwrap().contains("9 of 100 MiB free"));
     }
 
     #[test]
-    fn a_snapshot_that_takes_an_older_ones_place_makes_no_disk_nearly_full() {
+    fn temporary_snapshot_space_counts_as_free() {
         let mut guard = DiskGuard::new(16 * MIB);
         for written in [0, 130, 200] {
             guard.look(with(250 - written), written * MIB, FAST);
-            assert!(guard.has_room(), "{written} MiB of it are written");
+            assert!(guard.has_room(), "with {written} MiB of the snapshot written");
         }
         guard.look(with(31), 219 * MIB, FAST);
-        assert!(!guard.has_room(), "the log has to go on meanwhile");
+        assert!(!guard.has_room(), "two log segments must still fit");
         guard.look(with(40), 119 * MIB, FAST);
-        assert!(!guard.has_room(), "that is less than it takes to lead again");
+        assert!(!guard.has_room(), "still below the threshold that clears the warning");
         guard.look(with(40), 120 * MIB, FAST);
         assert!(guard.has_room());
     }
 
     #[test]
-    fn a_disk_is_slow_after_several_slow_syncs_and_for_a_while_after_the_last() {
+    fn slow_warning_needs_repeated_slow_syncs_and_clears_with_a_delay() {
         let mut guard = DiskGuard::new(16 * MIB);
         let mut look = |slowest| {
             guard.look(with(5_000), 0, slowest);
-            assert!(guard.has_room(), "a slow disk may have to do");
+            assert!(guard.has_room(), "a slow disk must not count as full");
             guard.warnings().next()
         };
         assert_eq!(
             [SLOW, FAST, SLOW, FAST, FAST, FAST, FAST].map(&mut look),
             [const { None }; 7],
-            "once in a while is nothing"
+            "occasional slow syncs must not cause a warning"
         );
         assert_eq!([SLOW, SLOW].map(&mut look), [const { None }; 2]);
         assert!(look(SLOW).unwrap().contains("1.0 s for a sync"));

@@ -1,8 +1,8 @@
-//! Why a node cannot go on.
+//! Fatal errors of a node, and the channel that reports the first one.
 
 use thiserror::Error;
 
-/// What ends a node that nobody asked to stop, in words that say what to do.
+/// The reason why a node stopped without being asked to. The message includes a remedy.
 ///
 /// ```
 /// use quorate_node::node::Failure;
@@ -12,10 +12,10 @@ use thiserror::Error;
 /// ```
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum Failure {
-    /// It may pass, or be mended: started again, the node may go on.
+    /// The problem may be temporary or repairable, so restarting the node may succeed.
     #[error("{0}")]
     Failed(String),
-    /// The cluster has taken its place away: started again on the same data directory, it ends again.
+    /// The node was removed from its cluster. Restarting it on the same data directory fails again.
     #[error("{0}")]
     Removed(String),
 }

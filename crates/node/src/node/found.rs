@@ -1,19 +1,23 @@
-//! Making a cluster of nodes that are in none.
+//! Bootstraps a new cluster from nodes that are in no cluster (`quorate cluster init`).
 //!
 //! ```text
-//!  asked ─► who is there? ─► each holds its place ─► this node begins ─► the others begin ─► genesis ─► shards begin
-//!             all answer,      a lower cluster's                           its control group    once       by themselves
-//!             none is another's  displaces a higher's                      by itself
+//!  request ─► identify ─► reserve ─► activate this node ─► activate the others ─► genesis ─► shards initialize
+//!             all nodes   a slot on                                               (once)
+//!                         each node
 //! ```
 //!
-//! Every step may be done again: a cluster whose making was interrupted is finished by asking any of its nodes for the same.
-//! The genesis comes last, when every node knows that it is a member; so a cluster that was born is whole.
+//! Every step is idempotent, so repeating the request on any of the nodes completes an interrupted bootstrap. The
+//! genesis command comes last, when every node knows that it is a member, so an initialized cluster always has all its
+//! members.
 //!
-//! A place that is only held has no vote, and no log that anybody wrote to, and may be given up. Once one node has begun, all
-//! have held their places; a node that holds none then was emptied since, and may have voted: it is never given its place again.
+//! A *reserved* node has saved its node ID and cluster ID, but has not voted or written to a log, so its reservation
+//! can be replaced. No node is *activated* (started as a member) until all nodes are reserved. So once any node is
+//! active, a node without a reservation must have lost its data directory. It may have voted, and must never get its ID
+//! back.
 //!
-//! Two operators may ask different nodes at once. The cluster with the lower id displaces the other wherever that is only
-//! held, and whoever made the other goes on with this one: a node begins only what all were seen to hold, so never both.
+//! Two operators may send requests to different nodes at once. A reservation for a lower cluster ID replaces one for a
+//! higher ID, and the losing coordinator continues with the winning cluster. A coordinator activates only a cluster
+//! that it saw reserved on all nodes, so at most one of the two is activated.
 
 use futures::future::join_all;
 use quorate_client::address::is_same;
@@ -32,18 +36,18 @@ use crate::settings::{is_advertisable, is_zone};
 
 use super::record::{Record, same_nodes};
 
-/// What was asked, checked.
+/// A validated bootstrap request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Plan {
     nodes: Vec<String>,
     name: String,
     shards: u32,
     replicas: u32,
-    /// Replicas that each shard is to have, once there are as many nodes.
+    /// The target number of replicas per shard. `replicas`, the initial number, is lower if there are too few nodes.
     wanted: u32,
 }
 
-/// A node that answered.
+/// A prospective member's response to `Identify`.
 #[derive(Clone, Debug)]
 pub(super) struct Candidate {
     address: String,
@@ -51,17 +55,17 @@ pub(super) struct Candidate {
     pub(super) cluster: Option<ClusterId>,
     members: Vec<String>,
     cluster_name: String,
-    /// It has taken its place up.
+    /// Whether the node has been activated as a member.
     pub(super) began: bool,
-    /// The newest version of commands that its program knows.
+    /// The newest command version that the node supports.
     commands_version: u32,
-    /// The cluster that takes it for one of its nodes, though it holds no place.
+    /// The cluster whose members call this node as one of their own, although it has no member file.
     missed_by: Option<ClusterId>,
 }
 
-/// Makes the cluster, or finishes making it.
+/// Creates the cluster, or completes an interrupted bootstrap.
 pub(super) async fn found(node: &Node, request: v1::ClusterInitRequest) -> Result<v1::ClusterInitResponse, Status> {
-    let deadline = Instant::now() + caps::FOUND_PATIENCE;
+    let deadline = Instant::now() + caps::BOOTSTRAP_TIMEOUT;
     let asked = request.clone();
     let plan = plan(request).map_err(Status::invalid_argument)?;
     let own = node.advertise();
@@ -69,7 +73,7 @@ pub(super) async fn found(node: &Node, request: v1::ClusterInitRequest) -> Resul
         Some(member) => same_members(&own, member.identity().cluster, &member.record().members, &plan)?,
         None if !plan.nodes.contains(&own) => {
             return Err(Status::invalid_argument(format!(
-                "this node is {own}, and it is not among the nodes named; name it so, or ask one of them"
+                "this node advertises {own}, which is not among the nodes listed; add that address, or send the request to a listed node"
             )));
         }
         None => {}
@@ -81,8 +85,7 @@ pub(super) async fn found(node: &Node, request: v1::ClusterInitRequest) -> Resul
     until_born(node, deadline).await?;
     until_none_lags(node, PolicyVersion(0), deadline).await.map_err(|lagging| {
         unfinished(format!(
-            "the cluster is made, and these shards have no leader yet: {lagging}; look at the cluster's status, or ask for the \
-             same again to wait for them"
+            "the cluster is initialized, but these shards have no leader yet: {lagging}; check the cluster's status, or repeat the request to wait for them"
         ))
     })?;
     let Some(member) = node.member() else { return Err(Status::unavailable(crate::services::JOINING)) };
@@ -106,14 +109,11 @@ fn plan(request: v1::ClusterInitRequest) -> Result<Plan, String> {
     if shards > caps::SHARDS {
         return Err(format!("{shards} shards; a cluster is made with 1 to {}", caps::SHARDS));
     }
-    let wanted = if replicas == 0 { caps::REPLICAS } else { replicas };
+    let wanted = if replicas == 0 { caps::DEFAULT_REPLICAS } else { replicas };
     Ok(Plan { replicas: wanted.min(nodes.len() as u32), nodes, name, shards, wanted })
 }
 
-/// Whether there can be a cluster of that name that is made of these nodes, with so many replicas of each shard where that is said.
-///
-/// # Errors
-/// Why not, in words.
+/// Validates a new cluster's node addresses, name and optional replica count.
 pub(crate) fn can_be(nodes: &[String], name: &str, replicas: Option<usize>) -> Result<(), String> {
     if !(1..=caps::NODES).contains(&nodes.len()) {
         return Err(format!("{} nodes; a cluster is made of 1 to {}", nodes.len(), caps::NODES));
@@ -142,7 +142,8 @@ pub(crate) fn can_be(nodes: &[String], name: &str, replicas: Option<usize>) -> R
     }
 }
 
-/// Whoever asks again for a cluster that is there hears where a node of it has lost its data. One that cannot be reached is another matter.
+/// Fails if a node of the existing cluster has lost its data, so that a repeated request reports it. Unreachable nodes
+/// are ignored.
 async fn none_is_blank(node: &Node, plan: &Plan, cluster: ClusterId) -> Result<(), Status> {
     for candidate in join_all(plan.nodes.iter().map(|address| identify(node, address))).await.into_iter().flatten() {
         if candidate.cluster.is_none() {
@@ -152,18 +153,18 @@ async fn none_is_blank(node: &Node, plan: &Plan, cluster: ClusterId) -> Result<(
     Ok(())
 }
 
-/// A cluster is made once; that it was made otherwise than it is asked for now is no success.
+/// Checks that the existing cluster matches the request. A repeated request with different parameters must not succeed.
 fn is_as_asked(asked: &v1::ClusterInitRequest, state: &ControlState) -> Result<(), String> {
     let (shards, replicas) = (state.shards.len() as u32, state.replicas);
     let mut others = Vec::new();
     if !asked.name.is_empty() && asked.name != state.name {
-        others.push(format!("is called {}, not {}", state.name, asked.name));
+        others.push(format!("is named {}, not {}", state.name, asked.name));
     }
     if ![0, shards].contains(&asked.shards) {
         others.push(format!("has {shards} shards, not {}", asked.shards));
     }
     if ![0, replicas].contains(&asked.replicas) {
-        others.push(format!("keeps {replicas} replicas of each, not {}", asked.replicas));
+        others.push(format!("has {replicas} replicas per shard, not {}", asked.replicas));
     }
     if others.is_empty() {
         return Ok(());
@@ -174,20 +175,20 @@ fn is_as_asked(asked: &v1::ClusterInitRequest, state: &ControlState) -> Result<(
     ))
 }
 
-/// Makes every node a member, and the cluster be born.
+/// Activates every node as a member, then commits the genesis command.
 async fn assemble(node: &Node, plan: &Plan, deadline: Instant) -> Result<(), Status> {
     let (candidates, records) = loop {
         match gather(node, plan).await? {
             Gathered::Begun { candidates, records } => break (candidates, records),
-            // Another cluster is being made of the same nodes: one of the two gets ahead.
+            // A concurrent bootstrap is using the same nodes. Retry until one of the two wins.
             Gathered::Displaced(problem) if Instant::now() >= deadline => return Err(Status::aborted(problem)),
-            Gathered::Displaced(_) => sleep(caps::ADMIN_RETRY).await,
+            Gathered::Displaced(_) => sleep(caps::ADMIN_RETRY_DELAY).await,
         }
     };
     let Some(Record { identity: Identity { cluster, .. }, cluster_name: name, members, .. }) =
         records.into_iter().next()
     else {
-        return Err(Status::internal("a cluster of no node was made"));
+        return Err(Status::internal("cannot create a cluster without nodes"));
     };
     let genesis = genesis(node, plan, cluster, name, &members, &candidates);
     loop {
@@ -198,22 +199,22 @@ async fn assemble(node: &Node, plan: &Plan, deadline: Instant) -> Result<(), Sta
         };
         if Instant::now() >= deadline {
             return Err(Status::unavailable(format!(
-                "the nodes are members, and their control group does not work yet ({problem}); ask for the same again"
+                "the nodes are members, but their control group is not working yet ({problem}); repeat the request"
             )));
         }
-        sleep(caps::ADMIN_RETRY).await;
+        sleep(caps::ADMIN_RETRY_DELAY).await;
     }
 }
 
-/// How far the nodes were brought.
+/// The outcome of one attempt to reserve and activate all nodes.
 enum Gathered {
-    /// All have taken up their places.
+    /// All nodes are active members.
     Begun { candidates: Vec<Candidate>, records: Vec<Record> },
-    /// A place was given to another cluster that is being made; in words.
+    /// A node rejected its assignment, usually because a concurrent bootstrap reserved it. Holds the error message.
     Displaced(String),
 }
 
-/// Gives every node its place, and lets them take it up.
+/// Reserves all nodes, then activates them.
 async fn gather(node: &Node, plan: &Plan) -> Result<Gathered, Status> {
     let mut candidates = Vec::new();
     for answer in join_all(plan.nodes.iter().map(|address| identify(node, address))).await {
@@ -231,7 +232,7 @@ async fn gather(node: &Node, plan: &Plan) -> Result<Gathered, Status> {
         }
     };
     if !began {
-        // In order: of two who make a cluster at once, the same node tells both who is ahead.
+        // Reserve sequentially, so that two concurrent coordinators meet at the same node and agree on the winner.
         for (record, address) in records.iter().zip(&records[0].members) {
             if let Err(problem) = tell(record, address, false).await {
                 return Ok(Gathered::Displaced(problem));
@@ -250,8 +251,8 @@ async fn gather(node: &Node, plan: &Plan) -> Result<Gathered, Status> {
     Ok(Gathered::Begun { candidates, records })
 }
 
-/// The places of all nodes: in the cluster that has begun, in the one with the lowest id of those that are being made, or in a
-/// new one.
+/// Returns the member file for each node. The cluster is the one already active on some node, or else the reserved one
+/// with the lowest ID, or else a new one.
 fn records(node: &Node, plan: &Plan, candidates: &[Candidate]) -> Result<Vec<Record>, Status> {
     if let Some((found, cluster)) = candidates.iter().find_map(|found| Some((found, found.missed_by?))) {
         return Err(Status::failed_precondition(lost_its_memory(&found.address, cluster)));
@@ -266,8 +267,7 @@ fn records(node: &Node, plan: &Plan, candidates: &[Candidate]) -> Result<Vec<Rec
         same_members(&candidate.address, other, &candidate.members, plan)?;
         if other != cluster && candidate.began {
             return Err(Status::already_exists(format!(
-                "{} belongs to cluster {other}, and another of the nodes to cluster {cluster}; empty the data directories of \
-                 those that are to begin anew",
+                "{} belongs to cluster {other}, but another listed node belongs to cluster {cluster}; empty the data directories of the nodes that should form the new cluster",
                 candidate.address
             )));
         }
@@ -305,12 +305,12 @@ pub(super) async fn identify(node: &Node, address: &String) -> Result<Candidate,
     };
     if answer.address != *address {
         return Err(Status::invalid_argument(format!(
-            "the node at {address} calls itself {}; name it so, or set its `advertise` to {address}",
+            "the node at {address} advertises {}; use that address, or set its `advertise` to {address}",
             answer.address
         )));
     }
     if !is_zone(&answer.zone) {
-        return Err(Status::invalid_argument(format!("the node at {address} names a zone that cannot be")));
+        return Err(Status::invalid_argument(format!("the node at {address} reports an invalid zone name")));
     }
     Ok(Candidate {
         address: address.clone(),
@@ -324,7 +324,8 @@ pub(super) async fn identify(node: &Node, address: &String) -> Result<Candidate,
     })
 }
 
-/// The node that was asked is the first: it votes in the control group, however many nodes there are.
+/// Orders the members with the coordinating node first, which makes it a voter of the control group in a cluster of any
+/// size.
 fn in_order(own: &str, nodes: &[String]) -> Vec<String> {
     let others = nodes.iter().filter(|node| *node != own);
     std::iter::once(own.to_owned()).chain(others.cloned()).collect()
@@ -335,9 +336,7 @@ fn same_members(address: &str, cluster: ClusterId, members: &[String], plan: &Pl
         return Ok(());
     }
     Err(Status::already_exists(format!(
-        "{address} belongs to cluster {cluster} already, which was made of {}; name the same nodes to finish making it, or \
-         others to make another. Where two clusters were made of them at once and neither can be finished, nothing is in them yet: stop \
-         the nodes, empty their data directories, and begin anew",
+        "{address} already belongs to cluster {cluster}, whose nodes are {}; list the same nodes to finish creating that cluster, or other nodes to create a new one. If two concurrent attempts block each other, neither holds data yet: stop the nodes, empty their data directories, and start over",
         members.join(", ")
     )))
 }
@@ -359,14 +358,14 @@ pub(super) fn assign_to_wire(record: &Record, begin: bool) -> v1::AssignRequest 
 }
 
 pub(super) fn assign_from_wire(request: v1::AssignRequest) -> Result<Record, &'static str> {
-    let cluster = ClusterId::from_bytes(&request.cluster_id).ok_or("a cluster's id has 16 bytes")?;
+    let cluster = ClusterId::from_bytes(&request.cluster_id).ok_or("the cluster ID is not 16 bytes long")?;
     let members = request.nodes.len() as u64;
     if !(1..=members).contains(&request.node_id) || request.nodes.len() > caps::NODES {
-        return Err("the node's number is not one of the nodes named");
+        return Err("the node ID is not in the list of nodes, or the list is too long");
     }
     if !request.nodes.iter().all(|node| is_advertisable(node)) || request.cluster_name.len() > caps::CLUSTER_NAME_BYTES
     {
-        return Err("the nodes named, or the cluster's name, cannot be");
+        return Err("a node address or the cluster name is invalid");
     }
     Ok(Record {
         identity: Identity { cluster, node: NodeId(request.node_id) },
@@ -398,7 +397,7 @@ fn genesis(
     node.parts().random.fill(&mut ring_secret);
     node.parts().random.fill(&mut table_secret);
     let cluster_id = cluster.0.to_be_bytes();
-    // One that does not say it knows the first.
+    // A node that reports no command version supports version 1.
     let version = candidates.iter().map(|candidate| candidate.commands_version.max(1)).min().unwrap_or(1);
     ControlCommand::Genesis(Genesis {
         version,
@@ -412,7 +411,7 @@ fn genesis(
     })
 }
 
-/// Returns once this node knows that the cluster was born.
+/// Waits until this node has applied the genesis command.
 async fn until_born(node: &Node, deadline: Instant) -> Result<(), Status> {
     let Some(member) = node.member() else { return Err(Status::unavailable(crate::services::JOINING)) };
     let mut state = member.watch_state();
@@ -433,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_made_is_refused() {
+    fn invalid_requests_are_rejected() {
         assert!(plan(request(&[])).unwrap_err().contains("1 to 64"));
         for twice in [["a:1", "a:1"], ["a:1", "A:01"]] {
             assert!(plan(request(&twice)).unwrap_err().contains("name each node once"), "{twice:?}");
@@ -449,7 +448,7 @@ mod tests {
         (state.name, state.replicas) = ("quorate".into(), 3);
         assert_eq!(is_as_asked(&with(0, 3), &state), Ok(()));
         let other = is_as_asked(&v1::ClusterInitRequest { name: "ours".into(), ..with(24, 1) }, &state).unwrap_err();
-        for part in ["called quorate, not ours", "has 0 shards, not 24", "3 replicas of each, not 1"] {
+        for part in ["named quorate, not ours", "has 0 shards, not 24", "3 replicas per shard, not 1"] {
             assert!(other.contains(part), "{other}");
         }
         assert_eq!(plan(with(0, 0)).unwrap().shards, 12);

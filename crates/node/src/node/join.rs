@@ -1,22 +1,16 @@
-//! A node's way into a cluster that is there already.
+//! Joins an existing cluster. [`admission`](super::admission) is the members' side of the protocol.
 //!
 //! ```text
-//!  the node                                     any member ─► the control group
-//!  a place? ──────────────────────────────────► is it where it says?
-//!                                               AddNode: a number that none had before
-//!  writes down who it is, and holds that
-//!  may I? ────────────────────────────────────► NodeArrived: from now on it is given replicas
-//!  takes its place up
+//!   joining node                            any member ─► control group
+//!   Join (no ID) ─────────────────────────► checks that the node is reachable at its address
+//!                                           AddNode: assigns an unused node ID
+//!   saves the ID in its member file
+//!   Join (with ID) ───────────────────────► NodeArrived: the node may receive replicas
+//!   starts as a member
 //! ```
 //!
-//! Interrupted anywhere, it goes on where it stopped: until it has arrived, its address gets the same number again, and once it has,
-//! its number is on its disk.
-//!
-//! A node that was away while its place was given up hears of that from nobody: the members do not speak to it any more. Members are
-//! asked for their status and their clocks all the time; so whoever is not asks whether it still has its place. Whoever is asked that by a
-//! member calls it: a node that hears nothing even then can call the others, and they cannot call it. It would keep its majority, and lead
-//! shards that no client reaches; so others lead in its stead. Nor does anybody notice a second process with a copy of a member's data
-//! directory; so each member looks who answers at its own address.
+//! An interrupted join resumes where it stopped. Before `NodeArrived`, the same address gets the same ID again; after
+//! it, the ID is on the node's disk.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
@@ -45,7 +39,7 @@ use crate::services::admin::members::without;
 use crate::settings::{is_advertisable, is_zone};
 use crate::transport::JoinError;
 
-/// Asks these members until the node has a place, and has taken it up. Ends also where it becomes a member otherwise.
+/// Retries joining through `members` until the node is a member, by this or any other means, or is rejected.
 pub(super) async fn join(node: Arc<Node>, members: Vec<String>) {
     let mut told = String::new();
     while node.member().is_none() {
@@ -55,23 +49,25 @@ pub(super) async fn join(node: Arc<Node>, members: Vec<String>) {
                 Err(JoinError::Refused(problem)) => return node.fail(problem),
                 Err(JoinError::Removed(problem)) => return node.fail(Failure::Removed(problem)),
                 Err(JoinError::NotNow(problem)) if problem != told => {
-                    tracing::warn!(problem, "this node has yet to be taken in; it asks again");
+                    tracing::warn!(problem, "cannot join the cluster yet; retrying");
                     told = problem;
                 }
                 Err(JoinError::NotNow(_)) => {}
             }
         }
-        sleep(caps::JOIN_RETRY).await;
+        sleep(caps::JOIN_RETRY_DELAY).await;
     }
 }
 
-/// Asks the other members whether this node still has its place, whenever none of them has spoken to it for a while. Where it has none any
-/// more, the node has failed; where they cannot call it, it leads only what has no majority without it, until they can.
+/// Runs whenever no member has called this node for a while, and asks the others whether it is still a member.
+///
+/// If the node was removed, it fails. If the others cannot call it, it gives up the leadership of every group that has
+/// a quorum without it, until they can again.
 pub(super) async fn keep_place(node: Weak<Node>, spoken_to: Arc<Notify>) {
-    // What it leaves to the others.
+    // The groups that this node currently declines to lead.
     let mut left = BTreeSet::new();
     loop {
-        let is_heard = tokio::time::timeout(caps::UNHEARD, spoken_to.notified()).await.is_ok();
+        let is_heard = tokio::time::timeout(caps::PEER_SILENCE_TIMEOUT, spoken_to.notified()).await.is_ok();
         if is_heard && left.is_empty() {
             continue;
         }
@@ -96,25 +92,25 @@ pub(super) async fn keep_place(node: Weak<Node>, spoken_to: Arc<Notify>) {
     }
 }
 
-/// Who leads from now on what this node led, in words: whether others call it, and whether it leaves them nothing, say why.
+/// Returns the log message for a change in the set of groups that this node declines to lead.
 fn who_leads(is_called: bool, leaves_nothing: bool) -> &'static str {
     match (is_called, leaves_nothing) {
-        (true, _) => "other members call this node again",
+        (true, _) => "other members can reach this node again",
         (false, true) => {
-            "the others have no majority without this node, so it leads again, though none of them can call it"
+            "the other members have no quorum without this node, so it leads again although they cannot reach it"
         }
         (false, false) => {
-            "no other member can call this node, though it reaches them, so they lead in its stead; see to its firewall, and whether \
-             `advertise` leads here"
+            "other members cannot reach this node although it can reach them, so it gives up its leaderships; check its firewall and that `advertise` points to it"
         }
     }
 }
 
-/// Asks the other members, all at once, whether this node has a place; in words, if one says that it has none any more.
+/// Asks all other members concurrently about this node's membership. Returns the error message if any of them says that
+/// it was removed.
 async fn is_removed(node: &Node, member: &Member) -> Option<String> {
     let (me, state) = (member.identity(), member.state());
     let others = state.nodes.values().map(|other| &other.address);
-    // Who was killed as it came, and has heard nothing yet of the cluster, asks those that it came by.
+    // A node that was killed while joining has no control state yet, so it asks the members in its member file.
     let others = others.chain(member.record().members.iter().filter(|_| state.nodes.is_empty()));
     let others = others.filter(|address| **address != node.settings.advertise);
     let answers = join_all(others.map(|other| take_up(node, other, me))).await;
@@ -124,13 +120,16 @@ async fn is_removed(node: &Node, member: &Member) -> Option<String> {
     })
 }
 
-/// The groups on a node that have a majority without it.
+/// Returns the groups with a replica on `node` that have a quorum without it.
 fn spared(status: &v1::ClusterStatusResponse, node: NodeId) -> BTreeSet<GroupId> {
     without(status, node).filter(|(_, goes_on)| *goes_on).map(|(group, _)| group).collect()
 }
 
-/// Looks whether another process answers at this node's address, and as this node: then one of the two has a copy of the other's data
-/// directory. The address leads to one of them, and the other has failed: the cluster would take what each acknowledges for the other's, too.
+/// Periodically checks whether another process answers at this node's address with this node's identity, which means
+/// that the data directory was copied.
+///
+/// The process that the address does not lead to fails. Otherwise the cluster would attribute the acknowledgments of
+/// both processes to one node.
 pub(super) async fn keep_alone(node: Weak<Node>) {
     loop {
         let Some(this) = node.upgrade() else { return };
@@ -148,11 +147,10 @@ pub(super) async fn keep_alone(node: Weak<Node>) {
             && let Some(this) = node.upgrade()
         {
             return this.fail(format!(
-                "another process runs as this node at {address}: this one has a copy of its data directory, or that one of this one's. Both together \
-                 forget what was acknowledged: keep the one that has run all the time, and start the other with `join` on an empty directory"
+                "another process runs as this node at {address}: one of the two uses a copy of the other's data directory. Running both can lose acknowledged writes: keep the one that has been running all along, and start the other with `join` on an empty directory"
             ));
         }
-        sleep(caps::ALONE_PERIOD).await;
+        sleep(caps::DUPLICATE_CHECK_INTERVAL).await;
     }
 }
 
@@ -170,7 +168,8 @@ async fn ask(node: &Node, address: &str) -> Result<(), JoinError> {
     node.begin(&record).await.map_err(JoinError::Refused)
 }
 
-/// Says that the node takes its place up: the same, however often it is said.
+/// Sends the second `Join` call, which confirms the assigned identity. The call is idempotent, so members also use it
+/// to check that they have not been removed.
 async fn take_up(node: &Node, address: &str, place: Identity) -> Result<(), JoinError> {
     let Identity { cluster, node: id } = place;
     let arrives = v1::JoinRequest { node_id: id.0, cluster_id: cluster.0.to_be_bytes().to_vec().into(), ..here(node) };
@@ -186,9 +185,10 @@ fn here(node: &Node) -> v1::JoinRequest {
 }
 
 fn from_wire(place: v1::JoinResponse) -> Result<Record, &'static str> {
-    let cluster = ClusterId::from_bytes(&place.cluster_id).ok_or("a cluster's id has 16 bytes")?;
+    let cluster =
+        ClusterId::from_bytes(&place.cluster_id).ok_or("the cluster ID in the join response is not 16 bytes long")?;
     if place.node_id == 0 || place.nodes.is_empty() {
-        return Err("it names no place");
+        return Err("the join response has no node ID or no nodes");
     }
     let (ids, members) = place.nodes.into_iter().map(|node| (NodeId(node.id), node.address)).unzip();
     Ok(Record {
@@ -200,24 +200,25 @@ fn from_wire(place: v1::JoinResponse) -> Result<Record, &'static str> {
     })
 }
 
-/// Whether a node that asks for a place is where it says: the cluster would go on without it, and wait for it again and again.
+/// Checks that a joining node is reachable at its advertised address. Otherwise the cluster would add a node that it
+/// cannot reach, and keep waiting for it.
 async fn is_there(node: &Node, address: &String, cluster: ClusterId) -> Result<(), Status> {
     let found = identify(node, address).await.map_err(|status| match status.code() {
         Code::Unavailable => Status::unavailable(format!(
-            "the cluster cannot reach the node that wants to join ({}): `advertise` has to be an address at which its members can",
+            "the cluster cannot reach the node that wants to join ({}): set its `advertise` to an address that the members can reach",
             status.message()
         )),
         _ => status,
     })?;
     if found.began && found.cluster == Some(cluster) {
         return Err(Status::already_exists(format!(
-            "{address} is the address of a node that is in the cluster already, and runs: set `advertise` of the one that wants to join to its own"
+            "{address} is the address of a running member of this cluster: set the joining node's `advertise` to its own address"
         )));
     }
     Ok(())
 }
 
-/// Gives a place in this cluster, or leave to take it up.
+/// Handles a `Join` call: assigns a node ID if the request has none, and otherwise completes the join.
 pub(super) async fn admit(node: &Node, request: v1::JoinRequest) -> Result<v1::JoinResponse, Status> {
     let Some(member) = node.member().filter(|member| member.state().is_born()) else {
         return Err(Status::unavailable(JOINING));
@@ -225,7 +226,7 @@ pub(super) async fn admit(node: &Node, request: v1::JoinRequest) -> Result<v1::J
     let cluster = member.identity().cluster.0.to_be_bytes();
     if !request.cluster_id.is_empty() && request.cluster_id[..] != cluster {
         return Err(Status::already_exists(format!(
-            "the node at {} holds a place in another cluster; empty its data directory to have it join this one",
+            "the node at {} belongs to another cluster; empty its data directory to let it join this one",
             request.address
         )));
     }
@@ -233,15 +234,16 @@ pub(super) async fn admit(node: &Node, request: v1::JoinRequest) -> Result<v1::J
         let (id, state) = (NodeId(request.node_id), member.state());
         belongs(id, &state).map_err(|removed| Status::not_found(removed.to_string()))?;
         if state.nodes.get(&id).is_some_and(|node| node.standing != Standing::Joining) {
-            // It has heard nothing for a while. What it says does not matter: that it is called is what it wants to know.
-            let _ = member.call(id, Kind::Clock, Bytes::new(), caps::STATUS_PATIENCE).await;
+            // An existing member is asking because it has received no calls for a while. Call it back so that it learns
+            // whether it is reachable; the response is irrelevant.
+            let _ = member.call(id, Kind::Clock, Bytes::new(), caps::STATUS_TIMEOUT).await;
         }
     }
     if !is_advertisable(&request.address) {
-        return Err(Status::invalid_argument("the node names no address that others can reach it by"));
+        return Err(Status::invalid_argument("the joining node's address is not a valid host and port"));
     }
     if !is_zone(&request.zone) {
-        return Err(Status::invalid_argument("the node names a zone that cannot be"));
+        return Err(Status::invalid_argument("the joining node's zone name is invalid"));
     }
     if request.node_id == 0 {
         is_there(node, &request.address, member.identity().cluster).await?;
@@ -250,7 +252,7 @@ pub(super) async fn admit(node: &Node, request: v1::JoinRequest) -> Result<v1::J
         0 => ControlCommand::AddNode { address: request.address.clone(), zone: request.zone },
         id => ControlCommand::NodeArrived(NodeId(id)),
     };
-    let deadline = Instant::now() + caps::FORWARD_PATIENCE;
+    let deadline = Instant::now() + caps::FORWARD_TIMEOUT;
     let reply = agree(node, &command, true, deadline).await.map_err(|status| match status.code() {
         Code::Aborted => Status::already_exists(status.message()),
         _ => status,
@@ -278,10 +280,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_leads_again_without_being_called_does_not_say_that_it_is() {
-        assert!(who_leads(true, true).starts_with("other members call this node again"));
-        assert!(who_leads(false, false).contains("they lead in its stead"));
+    fn log_message_distinguishes_reachable_again_from_needed_for_quorum() {
+        assert!(who_leads(true, true).starts_with("other members can reach this node again"));
+        assert!(who_leads(false, false).contains("it gives up its leaderships"));
         let alone = who_leads(false, true);
-        assert!(alone.contains("it leads again") && alone.contains("none of them can call it"), "{alone}");
+        assert!(alone.contains("it leads again") && alone.contains("they cannot reach it"), "{alone}");
     }
 }

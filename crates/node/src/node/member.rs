@@ -1,13 +1,16 @@
-//! A node that is in a cluster: its log, its groups, and its way to the other members.
+//! The running state of a cluster member: its log, its Raft groups and its links to the other members.
 //!
 //! ```text
-//!  record ─► log ─► control group ─► state of the cluster ─┬► front: ingress, sequencers, clock, clients
-//!                                                          ├► directory: where the other nodes are
-//!                                                          └► a group for every shard that this node holds
+//!  member file ─► log ─► control group ─► control state ─┬► shard registry: ingress, sequencers, clock, clients
+//!                                                        ├► directory: the other nodes' addresses
+//!                                                        └► one Raft group per shard that this node holds
 //! ```
 //!
-//! Invariant: whatever stops any of it fails the whole node. A node that runs without one of its groups would answer for a
-//! cluster that it no longer follows.
+//! `replicas` starts and stops shard replicas, `recovery` repairs those that lost state, `leadership` changes leaders
+//! and voters, and `health` reports status and warnings.
+//!
+//! Invariant: the failure of any component fails the whole node. A node that kept running without one of its groups
+//! would serve stale state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -49,10 +52,10 @@ use crate::settings::{self, Settings};
 use crate::snapshot_files::{self, SnapshotFiles, SnapshotHandle};
 use crate::transport::{Call, CallError, Directory, Handler as _, SnapshotOut, Transport};
 
-/// Holds why the node has failed, once it has.
+/// A channel that holds the node's first fatal error, once there is one.
 pub(super) type Failed = watch::Sender<Option<Failure>>;
 
-/// The node has failed; the first reason is the one that is told.
+/// Marks the node as failed. Only the first reason is kept.
 pub(super) fn fail(failed: &Failed, why: impl Into<Failure>) {
     failed.send_if_modified(|failed| {
         let first = failed.is_none();
@@ -61,7 +64,7 @@ pub(super) fn fail(failed: &Failed, why: impl Into<Failure>) {
     });
 }
 
-/// The running parts of a member.
+/// The running components of a cluster member.
 pub(super) struct Member {
     record: Record,
     parts: Parts,
@@ -75,25 +78,27 @@ pub(super) struct Member {
     state: watch::Receiver<Arc<ControlState>>,
     front: Front,
     replicas: Mutex<Arc<BTreeMap<ShardId, Replica>>>,
-    /// Replicas that look for the snapshot that they lost. They are not started meanwhile.
+    /// Shards that are fetching a lost snapshot. Their replicas are not started until the fetch ends.
     mending: Mutex<BTreeSet<ShardId>>,
-    /// Replicas are to be started or stopped, though the cluster's state is the same.
+    /// Triggers a reconciliation of the replicas although the control state has not changed.
     look_again: Notify,
-    /// It knows of the cluster what it knew when it last ran, at least. Until then a replica may seem to be elsewhere that has long come back.
+    /// Whether the control state is at least as recent as it was before the restart. Until then no replica may be
+    /// deleted: the state may show a shard as moved away although it has since moved back.
     is_current: AtomicBool,
     disk_guard: Mutex<DiskGuard>,
     tally: Arc<Tally>,
-    /// It is about to stop.
+    /// Whether the node is about to stop.
     stops: AtomicBool,
     failed: Failed,
 }
 
 impl Member {
-    /// Starts everything that the record and the disk know of. What is learned of the cluster later is started then.
+    /// Opens the log, and starts the control group and the replicas known from disk. Replicas assigned later are
+    /// started in the background.
     ///
     /// # Errors
     ///
-    /// The disk, or what is on it; in words that say what to do.
+    /// Fails if the disk or its contents are unusable, or the node was removed from its cluster.
     pub(super) async fn start(
         mut record: Record,
         parts: Parts,
@@ -130,12 +135,16 @@ impl Member {
         let mut machine = open().await?;
         if lacks(machine.applied(), &group_log) {
             let members: Vec<NodeId> = record.numbered().map(|(node, _)| node).collect();
-            tracing::error!(node = me.node.0, group = 0, "this replica's snapshot is lost; another's is fetched");
+            tracing::error!(
+                node = me.node.0,
+                group = 0,
+                "this replica's snapshot is lost; fetching one from another replica"
+            );
             mend(me.node, &members, &files, &group_log, &*transport).await?;
             machine = open().await?;
         }
         let state = machine.watch();
-        // Before it may vote.
+        // Check before the control group starts, so that a removed or copied node never votes.
         belongs(me.node, &state.borrow())?;
         at_its_address(me.node, &record, &state.borrow(), &settings.advertise)?;
         let (way, own_clock) = (Arc::clone(&transport), Arc::clone(&parts.clock));
@@ -181,57 +190,57 @@ impl Member {
         Ok(member)
     }
 
-    /// What the node was told when it became a member.
+    /// Returns the member file that the node started with.
     pub(super) fn record(&self) -> &Record {
         &self.record
     }
 
-    /// Which node it is.
+    /// Returns the node's identity.
     pub(super) fn identity(&self) -> Identity {
         self.record.identity
     }
 
-    /// Its log.
+    /// Returns the write-ahead log.
     pub(super) fn log(&self) -> &Log {
         &self.log
     }
 
-    /// Answers the other members.
+    /// Returns the handler for calls from other members.
     pub(super) fn dispatch(&self) -> Arc<Dispatch> {
         Arc::clone(&self.dispatch)
     }
 
-    /// What the cluster has agreed on, as far as it is known here.
+    /// Returns the latest control state applied on this node.
     pub(super) fn state(&self) -> Arc<ControlState> {
         Arc::clone(&self.state.borrow())
     }
 
-    /// Follows it.
+    /// Subscribes to changes of the control state.
     pub(super) fn watch_state(&self) -> watch::Receiver<Arc<ControlState>> {
         self.state.clone()
     }
 
-    /// Who leads the control group.
+    /// Returns the control group's leadership as this node sees it.
     pub(super) fn control_leadership(&self) -> Leadership {
         *self.control.leadership().borrow()
     }
 
-    /// The cluster's clock as it is known here.
+    /// Returns this node's estimate of the cluster clock.
     pub(super) fn clock(&self) -> &ClusterClock {
         self.front.clock()
     }
 
-    /// Proposes to the control group.
+    /// Proposes a command to the control group and waits for its result.
     ///
     /// # Errors
     ///
-    /// This node does not lead it, or lost the leadership meanwhile.
+    /// Fails if this node is not the control group's leader, or loses the leadership before the command commits.
     pub(super) async fn propose(&self, command: &ControlCommand) -> Result<ControlAnswer, ProposeError> {
         let (needs, known) = (command.needs(), self.state().cluster_version);
         let raises = matches!(command, ControlCommand::Genesis(_) | ControlCommand::RaiseVersion(_));
         if needs > known && !raises {
             return Ok(ControlAnswer::Refused(ControlRefusal::Conflict(format!(
-                "that takes version {needs} of the cluster's commands, and not every node knows more than {known}: upgrade them all first"
+                "this operation requires command version {needs}, but the cluster is at version {known}: upgrade all nodes first"
             ))));
         }
         match self.control.propose(command.encode().into()).await?.await? {
@@ -240,7 +249,7 @@ impl Member {
         }
     }
 
-    /// Asks another member.
+    /// Sends a call to another member.
     pub(super) fn call(
         &self,
         node: NodeId,
@@ -251,7 +260,8 @@ impl Member {
         self.transport.call(node, Call { group: GroupId::CONTROL, kind, body }, patience)
     }
 
-    /// A snapshot of a group that holds `at_least`, from a member; none if it has none, and is making one.
+    /// Fetches a snapshot of `group` that includes index `at_least` from `node`, which may be this node. Returns `None`
+    /// if that node has no such snapshot yet and is building one.
     pub(super) async fn snapshot(
         &self,
         node: NodeId,
@@ -264,7 +274,7 @@ impl Member {
         self.dispatch.snapshot(group, at_least).await.map_err(|problem| CallError::Remote { node, problem })
     }
 
-    /// What it says of itself and of its replicas.
+    /// Returns the status of this node and its replicas.
     pub(super) fn status(&self) -> v1::NodeStatus {
         let mut replicas = vec![status_to_wire(0, &self.control.status())];
         replicas.extend(self.replicas().values().map(Replica::status));
@@ -283,7 +293,7 @@ impl Member {
         }
     }
 
-    /// What its metrics are told from.
+    /// Collects the current values for the metrics endpoint.
     pub(super) fn reading(&self) -> MemberReading {
         MemberReading {
             status: self.status(),
@@ -294,58 +304,60 @@ impl Member {
         }
     }
 
-    /// So many clients all nodes have together.
+    /// Records the total number of clients connected to all nodes.
     pub(super) fn hear_of_clients(&self, all: u64) {
         self.front.hear_of_clients(all);
     }
 
-    /// Whether it says of itself that it is about to stop.
+    /// Sets whether the node's status reports that it is about to stop.
     pub(super) fn say_it_stops(&self, stops: bool) {
         self.stops.store(stops, Ordering::Relaxed);
     }
 
-    /// Hands over what it leads before it stops, and says so, that nobody hands it anything back. Who did so a moment ago did not know:
-    /// so it looks once more.
+    /// Prepares for shutdown: reports that the node is stopping, so that it receives no more leaderships, and transfers
+    /// those that it has. Repeats the transfer in case another node handed it a leadership just before seeing the
+    /// report.
     pub(super) async fn leave(&self) {
         self.say_it_stops(true);
-        let ends = Instant::now() + caps::HAND_OVER;
+        let ends = Instant::now() + caps::LEADER_TRANSFER_TIMEOUT;
         loop {
             self.hand_over().await;
-            tokio::time::sleep(caps::LAST_LOOK).await;
+            tokio::time::sleep(caps::TRANSFER_RECHECK_DELAY).await;
             let shards = self.replicas();
             let mut led =
                 shards.values().map(|replica| replica.group().leadership()).chain([self.control.leadership()]);
-            // What nobody takes stays here: the others may have stopped before.
+            // Give up at the deadline: the other nodes may have stopped already.
             if !led.any(|leadership| leadership.borrow().is_self) || Instant::now() >= ends {
                 return;
             }
         }
     }
 
-    /// Hands over every group that it leads, so that nobody has to wait for an election.
+    /// Transfers the leadership of every group that this node leads, so that no group has to wait for an election.
     pub(super) async fn hand_over(&self) {
         let replicas = self.replicas();
         let shards = join_all(replicas.values().map(|replica| replica.group().hand_over()));
         futures::join!(shards, self.control.hand_over());
     }
 
-    /// Leads those groups of which `leads` says so, where the others want it to, and no other.
+    /// Allows this node to lead only the groups for which `leads` returns true, and gives up the others.
     pub(super) async fn lead_only(&self, leads: impl Fn(GroupId) -> bool) {
         let replicas = self.replicas();
         let shards = join_all(replicas.iter().map(|(shard, replica)| replica.group().lead(leads((*shard).into()))));
         futures::join!(shards, self.control.lead(leads(GroupId::CONTROL)));
     }
 
-    /// Has a group that this node leads consist of these replicas; whether it does by now.
+    /// Advances the membership of a shard that this node leads toward `replicas`. Returns whether the change is
+    /// complete.
     ///
     /// # Errors
     ///
-    /// Why not yet, in words.
+    /// Fails if the shard has no replica here, the control state names different replicas, or the Raft change fails.
     pub(super) async fn go_over(&self, shard: ShardId, replicas: &[NodeId]) -> Result<bool, String> {
         let Some(replica) = self.replicas().get(&shard).cloned() else {
             return Err(format!("no replica of {shard} is here"));
         };
-        // What was asked for may have been long on its way, and be overruled since.
+        // The request may have been delayed, and superseded by a newer placement.
         let state = Arc::clone(&self.state.borrow());
         if state.shards.iter().find(|known| known.id == shard).is_none_or(|known| known.replicas != replicas) {
             return Err(format!("{shard} is to go elsewhere, as far as this node has heard"));
@@ -353,11 +365,11 @@ impl Member {
         replica.group().go_over(&replicas.iter().copied().collect(), &BTreeSet::new()).await
     }
 
-    /// Hands the leadership of a group that this node leads to that node.
+    /// Transfers the leadership of a group that this node leads to `heir`.
     ///
     /// # Errors
     ///
-    /// It does not lead it, or the other did not take it.
+    /// Fails if the group has no replica here, or `heir` is not the leader afterward.
     pub(super) async fn hand_over_to(&self, group: GroupId, heir: NodeId) -> Result<(), String> {
         let leadership = match group.shard() {
             None => {
@@ -379,64 +391,62 @@ impl Member {
         }
     }
 
-    /// What an operator ought to see to on this node. Until then it is given nothing to hold, and others lead in its stead where they can.
+    /// Returns the problems that make this node unfit, each in the form `problem; remedy`. A node with warnings
+    /// receives no new replicas, and its leaderships move to other nodes where possible.
     fn warnings(&self) -> Vec<String> {
         let clock = self.clock().status();
         let off = clock.own_offset_us;
-        let off = (off.unsigned_abs() > caps::CLOCK_OFF.0.unsigned_abs()).then(|| {
-            format!("its clock is {:.1} s off the cluster's; see to its time synchronisation", off as f64 / 1e6)
+        let off = (off.unsigned_abs() > caps::CLOCK_SKEW_THRESHOLD.0.unsigned_abs()).then(|| {
+            format!("its clock is {:.1} s off the cluster's; check its time synchronization", off as f64 / 1e6)
         });
         let cut_off = clock.estimate.is_cut_off.then(|| {
-            "no majority of the nodes that vote answers it in time, so others lead where they can; see to its firewall and its name \
-             resolution, or start the others"
+            "it cannot reach a majority of the voters in time, so leaderships move to other nodes where possible; check its firewall and DNS, or start the other nodes"
                 .to_owned()
         });
         let stops = self.stops.load(Ordering::Relaxed).then(|| "it is about to stop".to_owned());
         let is_silent = self.control.is_silent() || self.replicas().values().any(|replica| replica.group().is_silent());
-        let starts = is_silent.then(|| "it has just started, and does not vote yet; wait a second".to_owned());
+        let starts = is_silent.then(|| "it has just started and does not vote yet; wait a second".to_owned());
         locked(&self.disk_guard).warnings().chain(off).chain(cut_off).chain(stops).chain(starts).collect()
     }
 
-    /// What an operator ought to see to as well, though the node is as fit as any.
+    /// Returns configuration problems, each in the form `problem; remedy`. Unlike warnings, they do not affect
+    /// placement.
     fn advice(&self) -> impl Iterator<Item = String> {
         let (state, set) = (self.state(), &self.settings.zone);
         let known = state.nodes.get(&self.identity().node).map(|node| &node.zone);
         let zone = known.filter(|known| !set.is_empty() && set != *known).map(|known| {
             format!(
-                "its `zone` is set to {set:?}, and the cluster has it in {known:?}: a zone is taken when a node joins; replace it by one that \
-                 joins with the new one, or set the old one again"
+                "its `zone` is set to {set:?}, but the cluster recorded {known:?} when it joined; restore the old setting, or replace the node with one that joins in the new zone"
             )
         });
         let own = self.bounds();
-        // A shard that has applied anything goes by the bounds of a leader.
+        // Once a shard has applied an entry, its bounds come from a leader's memory budget.
         let is_others = |replica: &Replica| replica.stamp() > Stamp(0) && replica.bounds() != own;
         let memory = self.replicas().values().any(is_others).then(|| {
-            "its shards may hold what another node's memory allows, and that is not what its own does; set `memory.state_bytes` to the same on \
-             all nodes"
+            "its shards' capacity was set by a node with a different memory budget; set `memory.state_bytes` to the same value on all nodes"
                 .to_owned()
         });
         let is_short = memory::is_short(self.parts.memory, self.state_bytes());
         let short = is_short.then(|| {
-            "its shards may come to take nearly all memory of its machine, or more, and then it is killed; set `memory.state_bytes` lower on all \
-             nodes, or give this one more memory"
+            "its shards may grow to use nearly all of the machine's memory, which would get the process killed; lower `memory.state_bytes` on all nodes, or give this node more memory"
                 .to_owned()
         });
         zone.into_iter().chain(memory).chain(short)
     }
 
-    /// Bytes of memory that the state of its shards may take.
+    /// Returns the memory budget for the state of all shards on this node.
     fn state_bytes(&self) -> u64 {
         self.settings.memory.state_bytes.unwrap_or_else(|| memory::usual(self.parts.memory))
     }
 
-    /// What a shard may hold while this node leads it.
+    /// Returns the capacity that this node sets for the shards that it leads.
     fn bounds(&self) -> Bounds {
         memory::bounds(self.state_bytes(), self.state().shards.len())
     }
 
     /// Stops every group, then the log.
     pub(super) async fn shutdown(&self) {
-        // A group cannot stop as long as it waits for the log.
+        // Stop waiting for disk space first, because a group cannot shut down while it is blocked on the log.
         self.log.stop_waiting();
         self.dispatch.remove_all();
         let replicas = self.replicas();
@@ -445,16 +455,17 @@ impl Member {
         self.log.close().await;
     }
 
-    /// Those that run now. They are looked at often, and seldom change: so who changes them makes the copy.
+    /// Returns the running replicas. The map is copy-on-write because it is read often and rarely changes.
     fn replicas(&self) -> Arc<BTreeMap<ShardId, Replica>> {
         Arc::clone(&locked(&self.replicas))
     }
 
-    /// The node has failed.
+    /// Marks the node as failed.
     fn fail(&self, why: impl Into<Failure>) {
         fail(&self.failed, why);
     }
 
+    /// Spawns a task that fails the node if the log fails.
     fn watch_log(self: &Arc<Self>) {
         let (member, mut failed) = (Arc::clone(self), self.log.failed());
         tokio::spawn(async move {
@@ -464,7 +475,8 @@ impl Member {
         });
     }
 
-    /// Looks after a group for as long as it runs: its birth, its snapshots, and that the node does not outlive it.
+    /// Spawns a group's background tasks: one fails the node if the group stops, one initializes a new group with
+    /// `voters`, and one takes snapshots.
     fn keep<M>(self: &Arc<Self>, group: &Group<M>, voters: Vec<NodeId>, state_bytes: impl Fn() -> u64 + Send + 'static)
     where
         M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotHandle>,
@@ -473,7 +485,7 @@ impl Member {
         tokio::spawn(async move {
             tokio::select! {
                 problem = running.stopped() => if let Some(problem) = problem {
-                    member.fail(format!("group {} has failed: {problem}", running.id()));
+                    member.fail(format!("group {} failed: {problem}", running.id()));
                 },
                 _ = refuted.wait_for(Option::is_some) => member.look_again.notify_one(),
             }
@@ -481,23 +493,25 @@ impl Member {
         let (member, born) = (Arc::clone(self), group.clone());
         tokio::spawn(async move {
             if voters.first() != Some(&member.identity().node) {
-                tokio::time::sleep(caps::BIRTH).await;
+                tokio::time::sleep(caps::GROUP_INIT_TIMEOUT).await;
             }
             if voters.contains(&member.identity().node)
                 && let Err(problem) = born.initialize(&voters).await
             {
-                tracing::debug!(group = born.id().0, problem, "a group was not begun here");
+                tracing::debug!(group = born.id().0, problem, "this node did not initialize the group");
             }
         });
         let least = self.settings.snapshot.log_bytes;
-        // Shards fill their logs at the same pace, and so do the replicas of one; a share of its own keeps each one's snapshots apart from
-        // the others', and a majority free of them.
+        // All shards, and all replicas of a shard, fill their logs at about the same rate. An offset per group and node
+        // staggers their snapshots, so that a majority is never busy with one at the same time.
         let share = least / 16 * ((u64::from(group.id().0) + 3 * self.identity().node.0) % 8);
-        tokio::spawn(group.clone().keep_compact(caps::SNAPSHOT_PERIOD, move || least.max(state_bytes()) + share));
+        tokio::spawn(
+            group.clone().keep_compact(caps::SNAPSHOT_CHECK_INTERVAL, move || least.max(state_bytes()) + share),
+        );
     }
 
-    /// Keeps up with what the cluster agrees on, until the control group stops. Nobody else starts or stops a replica while the node
-    /// runs: two of one shard would write the same log.
+    /// Starts and stops replicas as the control state changes, until the control group stops. After startup, only this
+    /// task may do so: two replicas of one shard would write to the same log.
     async fn follow(self: Arc<Self>) {
         let mut state = self.state.clone();
         loop {
@@ -511,7 +525,8 @@ impl Member {
         }
     }
 
-    /// Has what is elsewhere by now taken away, once it is known what is.
+    /// Waits until the control group has recovered its previous state, then allows deleting the replicas that moved
+    /// away.
     async fn catch_up(self: Arc<Self>) {
         if self.control.raft().wait_for_recovery(None).await.is_ok() {
             self.is_current.store(true, Ordering::Relaxed);
@@ -525,7 +540,8 @@ impl Member {
         self.stop_replicas().await.map_err(Failure::from)
     }
 
-    /// Stops the replicas that know for committed what their groups have forgotten, and has them know only what they all agree on.
+    /// Resets each replica that has committed entries which the rest of its group has lost, so that it restarts from
+    /// the group's log. Fails if that happened in the control group.
     async fn take_back_refuted(&self) -> Result<(), String> {
         let me = self.identity().node;
         if self.control.refuted().borrow().is_some() {
@@ -541,8 +557,7 @@ impl Member {
                 node = me.0,
                 group = group.0,
                 index = refuted.0,
-                "the group has forgotten what was committed here: enough nodes lost power before they had synced it; this replica starts \
-                 over from what they agree on"
+                "the group lost entries that were committed on this node, because too many nodes lost power before syncing them; this replica starts over from the group's log"
             );
             self.withdraw(shard, replica).await;
             self.log.group(group).doubt_committed();
@@ -555,7 +570,7 @@ impl Member {
         Ok(())
     }
 
-    /// Stops a replica.
+    /// Unregisters a replica and shuts down its group.
     async fn withdraw(&self, shard: ShardId, replica: &Replica) {
         Arc::make_mut(&mut locked(&self.replicas)).remove(&shard);
         self.dispatch.remove(shard.into());
@@ -563,14 +578,15 @@ impl Member {
         replica.group().shutdown().await;
     }
 
-    /// Stops the replicas that other nodes hold instead, whose groups no longer consist of this node, and takes away what the disk holds of
-    /// them: also what was left when the node ended in the middle of that, and what was fetched for one that has left again meanwhile.
+    /// Stops the replicas that have moved to other nodes and deletes their data. This also cleans up after an
+    /// interrupted deletion, and removes snapshots fetched for a shard that has moved away again.
     async fn stop_replicas(&self) -> Result<(), String> {
         if !self.is_current.load(Ordering::Relaxed) {
             return Ok(());
         }
         let Identity { cluster, node: me } = self.identity();
-        // Looked at before the state: what was fetched for a shard that is back by then is not to go.
+        // Read this before the control state, so that a snapshot fetched for a shard that has moved back is not
+        // deleted.
         let mending = locked(&self.mending).clone();
         let state = self.state();
         let others = state.shards.iter().filter(|shard| shard.holders().all(|node| node != me));
@@ -578,13 +594,13 @@ impl Member {
             others.filter(|shard| !mending.contains(&shard.id)).map(|shard| shard.id.into()).collect();
         for (&shard, replica) in self.replicas().iter() {
             if elsewhere.contains(&GroupId::from(shard)) {
-                tracing::info!(node = me.0, group = shard.0, "a replica leaves this node");
+                tracing::info!(node = me.0, group = shard.0, "stopping a replica that moved to another node");
                 self.withdraw(shard, replica).await;
             }
         }
         for group in self.log.groups().into_iter().filter(|group| elsewhere.contains(group)) {
-            // The vote and the last place stay: should the replica come back, it must not help a node to the leadership that knows less
-            // than this one did.
+            // Keep the vote and the last log position. If the replica returns, it must not vote for a candidate whose
+            // log is behind the one it had.
             let log = self.log.group(group);
             let marks = log.marks();
             if let Some(last) = marks.last.filter(|_| !marks.is_empty()) {
@@ -599,7 +615,8 @@ impl Member {
         Ok(())
     }
 
-    /// Starts a replica of every shard that this node holds and does not run. None of them can have heard a leader after `forgot`.
+    /// Starts a replica of each shard that is assigned to this node and not running. `forgot` is the latest time at
+    /// which any of them can have heard from a leader.
     async fn start_replicas(self: &Arc<Self>, forgot: Instant) -> Result<(), Failure> {
         let state = self.state();
         if !state.is_born() {
@@ -622,7 +639,7 @@ impl Member {
                 self.start_replica(shard, machine, files, forgot).await?;
             }
         }
-        // Not before all are started: a node that starts answers nobody until then.
+        // Enable elections only after all replicas have started, because a starting node answers no calls until then.
         for (&shard, replica) in self.replicas().iter() {
             if !running.contains_key(&shard) {
                 replica.group().stand();
@@ -631,8 +648,8 @@ impl Member {
         Ok(())
     }
 
-    /// Fetches a replica's lost snapshot from another, then has it started: aside, so that this node meanwhile serves those that
-    /// look for theirs here.
+    /// Fetches a replica's lost snapshot from another node, then triggers the replica's start. Runs in the background
+    /// so that this node can meanwhile serve snapshots to nodes in the same situation.
     fn mend_replica(self: &Arc<Self>, shard: &ShardInfo, files: SnapshotFiles) {
         locked(&self.mending).insert(shard.id);
         let (member, id) = (Arc::clone(self), shard.id);
@@ -643,20 +660,25 @@ impl Member {
                 tracing::info!(
                     node = me.0,
                     group = id.0,
-                    "a replica comes to this node again; it fetches its state from another"
+                    "a replica is moving back to this node; fetching its state from another replica"
                 );
             } else {
-                tracing::error!(node = me.0, group = id.0, "this replica's snapshot is lost; another's is fetched");
+                tracing::error!(
+                    node = me.0,
+                    group = id.0,
+                    "this replica's snapshot is lost; fetching one from another replica"
+                );
             }
-            // It may be to leave again meanwhile, and others hold it than before.
+            // Reread the placement before each attempt: the shard may have moved away, or have different holders.
             while let Some(shard) = member.state().shards_of(me).find(|shard| shard.id == id) {
                 let holders: Vec<NodeId> = shard.holders().collect();
                 let Err(problem) = mend(me, &holders, &files, &log, &*member.transport).await else { break };
-                // One that came back after it had left has lost nothing that anybody relies on.
+                // A replica that is moving back deleted its state on purpose, so nothing was lost and it can keep
+                // retrying.
                 if !shard.moved {
                     return member.fail(problem);
                 }
-                tracing::warn!(node = me.0, shard = id.0, problem, "a replica waits for its state");
+                tracing::warn!(node = me.0, shard = id.0, problem, "cannot fetch a replica's state yet; retrying");
             }
             locked(&member.mending).remove(&id);
             member.look_again.notify_one();
@@ -680,13 +702,13 @@ impl Member {
         let counted = replica.clone();
         self.front.add_shard(replica.clone(), shard.arc, self.bounds(), move || counted.sessions());
         let measured = replica.clone();
-        // The group of a shard that has moved is there.
+        // A shard that has moved already has a Raft group, which must not be initialized again.
         let founders = if shard.moved { Vec::new() } else { shard.replicas.clone() };
         self.keep(replica.group(), founders, move || measured.state_bytes());
         Ok(())
     }
 
-    /// While it leads the control group: has it consist of the cluster's nodes, those that vote in it and those that follow it.
+    /// While this node leads the control group, keeps the group's voters and learners in line with the cluster's nodes.
     async fn keep_followed(self: Arc<Self>) {
         let (mut state, mut leadership) = (self.state.clone(), self.control.leadership());
         loop {
@@ -696,16 +718,21 @@ impl Member {
             if leads && !now.is_born() {
                 self.control.add_learners(self.record.numbered().map(|(node, _)| node)).await;
             } else if leads {
-                // A node that was forgotten hears of it as long as it follows.
-                tokio::time::sleep(caps::FAREWELL).await;
-                // Who votes is looked up at the last moment: a node that has gone meanwhile is never counted on again.
+                // Keep a removed node as a learner for a moment, so that it learns of its removal.
+                tokio::time::sleep(caps::REMOVAL_GRACE).await;
+                // Choose the voters from the newest state, so that a node removed during the delay is never made a
+                // voter.
                 let newest = Arc::clone(&self.state.borrow());
                 let voters = newest.next_voters(&self.control.voters(), |node| self.control.may_vote(node));
                 let known = now.nodes.values().chain(newest.nodes.values());
                 let here = known.filter(|node| node.standing != Standing::Joining).map(|node| node.id);
                 let learners = here.filter(|node| !voters.contains(node)).collect();
                 settled = self.control.go_over(&voters, &learners).await.unwrap_or_else(|problem| {
-                    tracing::debug!(node = self.identity().node.0, problem, "the control group has yet to go over");
+                    tracing::debug!(
+                        node = self.identity().node.0,
+                        problem,
+                        "the control group's membership change is not complete"
+                    );
                     false
                 });
                 settled &= voters == newest.control_voters();
@@ -713,12 +740,13 @@ impl Member {
             tokio::select! {
                 changed = state.changed() => if changed.is_err() { return },
                 changed = leadership.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(caps::PLACE_AGAIN), if !settled => {}
+                () = tokio::time::sleep(caps::REBALANCE_ACTIVE_INTERVAL), if !settled => {}
             }
         }
     }
 
-    /// Looks after the disk, and hands over what it leads when that becomes nearly full. Who takes it back, for want of a better one, keeps it.
+    /// Samples the disk periodically, and fails the node if its data directory was emptied. Transfers all leaderships
+    /// once when the disk becomes nearly full; any that come back for lack of a better node are kept.
     async fn keep_room(self: Arc<Self>) {
         while self.log.failed().borrow().is_none() {
             let look = |files: &dyn Files| {
@@ -728,8 +756,7 @@ impl Member {
             let (is_there, space, borrowed) = self.parts.disk.run(look).await.unwrap_or_default();
             if is_there == Some(false) {
                 return self.fail(format!(
-                    "its data directory was emptied while it ran, and what it acknowledged is gone from it: give its place up with `quorate node \
-                     remove {}`, then start it with `join`",
+                    "its data directory was emptied while it ran, so its acknowledged writes are lost: remove it with `quorate node remove {}`, then start it with `join`",
                     self.identity().node
                 ));
             }
@@ -741,31 +768,31 @@ impl Member {
                     (had, guard.has_room())
                 };
                 if has != had {
-                    let says = if has { "the disk has room again" } else { "the disk is nearly full" };
+                    let says = if has { "the disk has enough free space again" } else { "the disk is nearly full" };
                     tracing::warn!(node = self.identity().node.0, free = space.free, "{says}");
                 }
                 if had && !has {
                     self.hand_over().await;
                 }
             }
-            tokio::time::sleep(caps::ROOM_PERIOD).await;
+            tokio::time::sleep(caps::DISK_CHECK_INTERVAL).await;
         }
     }
 }
 
-/// A node that was removed is nothing to its cluster any more, whatever its disk holds.
+/// Fails if the control state shows that node `me` was removed, whatever its disk still holds.
 pub(super) fn belongs(me: NodeId, state: &ControlState) -> Result<(), Failure> {
-    // A node that joined is told of the time before it, too.
+    // A node that joined also replays states from before its ID was assigned, which do not list it.
     if state.last_node < me || state.nodes.contains_key(&me) {
         return Ok(());
     }
     Err(Failure::Removed(format!(
-        "{me} was removed from the cluster, and others hold what it held; to have a node here again, empty the data directory and start \
-         it with `join`"
+        "{me} was removed from the cluster, and its replicas have moved to other nodes; to run a node here again, empty the data directory and start it with `join`"
     )))
 }
 
-/// A node stays where the cluster knows it: whoever has its data directory and gives another address is a copy of it.
+/// Checks that `advertise` is the address that the cluster recorded for this node. A different address suggests a
+/// copied data directory.
 fn at_its_address(me: NodeId, record: &Record, state: &ControlState, advertise: &str) -> Result<(), String> {
     let told = record.numbered().find(|(node, _)| *node == me).map(|(_, address)| address);
     match state.nodes.get(&me).map(|node| &node.address).or(told) {
@@ -777,12 +804,12 @@ fn at_its_address(me: NodeId, record: &Record, state: &ControlState, advertise: 
     }
 }
 
-/// Whether what was purged from the log is in no state that this node has: its snapshot was lost or is rotten.
+/// Returns whether the log was purged beyond the `applied` position, which means that the snapshot is lost or corrupt.
 fn lacks(applied: Option<LogId>, log: &GroupLog) -> bool {
     log.marks().purged.is_some_and(|purged| applied.is_none_or(|applied| applied.index() < purged.index.0))
 }
 
-/// Fetches a snapshot that covers what was purged from the log here, from another replica.
+/// Fetches a snapshot that covers the purged part of the local log from one of `replicas`.
 async fn mend(
     me: NodeId,
     replicas: &[NodeId],
@@ -792,7 +819,7 @@ async fn mend(
 ) -> Result<(), String> {
     let group = files.group();
     let at_least = log.marks().purged.map(|purged| purged.index).unwrap_or_default();
-    let (mut deadline, mut told) = (Instant::now() + caps::MEND, false);
+    let (mut deadline, mut told) = (Instant::now() + caps::SNAPSHOT_FETCH_TIMEOUT, false);
     let mut problem = "no other node holds a replica".to_owned();
     while Instant::now() < deadline {
         for &other in replicas.iter().filter(|other| **other != me) {
@@ -806,19 +833,19 @@ async fn mend(
                         }
                         Err(error) if is_lack_of_room(&error) => {
                             if !std::mem::replace(&mut told, true) {
-                                tracing::error!(node = me.0, group = group.0, %error, "a lost snapshot waits for room on the disk");
+                                tracing::error!(node = me.0, group = group.0, %error, "waiting for free disk space to store the fetched snapshot");
                             }
-                            // However long that takes.
-                            deadline = Instant::now() + caps::MEND;
+                            // Time spent waiting for disk space does not count toward the timeout.
+                            deadline = Instant::now() + caps::SNAPSHOT_FETCH_TIMEOUT;
                         }
                         Err(error) => problem = format!("{other}: {error}"),
                     }
                 }
-                Ok(None) => problem = format!("{other} has none that covers enough yet"),
+                Ok(None) => problem = format!("{other} has no recent enough snapshot yet"),
                 Err(error) => problem = error.to_string(),
             }
         }
-        tokio::time::sleep(caps::MEND_RETRY).await;
+        tokio::time::sleep(caps::SNAPSHOT_FETCH_RETRY_DELAY).await;
     }
     Err(format!(
         "the snapshot of group {group} is lost, its log no longer holds what the snapshot did, and none could be fetched \
@@ -826,11 +853,11 @@ async fn mend(
     ))
 }
 
-/// Asks another node's clock, over the link to it.
+/// Returns a function that reads another node's clock through `transport`.
 fn ask_clock(transport: Arc<dyn Transport>) -> Box<AskClock> {
     Box::new(move |node| {
         let call = Call { group: GroupId::CONTROL, kind: Kind::Clock, body: Bytes::new() };
-        read_clock(transport.call(node, call, caps::STATUS_PATIENCE)).boxed()
+        read_clock(transport.call(node, call, caps::STATUS_TIMEOUT)).boxed()
     })
 }
 

@@ -1,14 +1,24 @@
-//! A whole node: what it serves from its first moment, and what it runs once it is in a cluster.
+//! A whole node: the services that it offers from startup, and the components that it runs once it is a cluster member.
 //!
 //! ```text
-//!  Node ─ services: ingress, clients' topology, health, operator's calls, other nodes' calls
-//!    │ assigned to a cluster: held until that has begun
-//!    └► Member ─ log, control group, shards' groups, links to the other members
+//!  Node ─ services: checks, topology, health, admin calls, peer calls
+//!    │ assigned to a cluster: first reserved, then activated
+//!    └► Member ─ log, control group, shard groups, links to the other members
 //! ```
 //!
-//! `parts` is what it takes from its machine, `record` whose the data directory is, `member` what runs in a cluster, `replica` a shard
-//! of it, `disk_guard` whether its disk is fit for a leader, `found` the making of a cluster, `join` the way into one, `placing` where
-//! replicas go, `peer` what other nodes ask, `failure` why a node cannot go on.
+//! | Module | Purpose |
+//! |---|---|
+//! | [`process`] | runs a node as a process, with signals and listeners |
+//! | `environment` | the injected clock, randomness, disk and network |
+//! | `member_file` | the file that records the node's identity |
+//! | `spec`, `bootstrap` | validating the parameters of a new cluster, and creating it |
+//! | `join`, `admission` | joining a cluster: the new node's side and the members' side |
+//! | `assignment` | reserving and activating a node's membership |
+//! | `member`, `replica` | the components of a running member, and one shard replica |
+//! | `rebalancer` | moving replicas and leaderships |
+//! | `watchdog`, `disk_guard` | detecting removal, unreachability, duplicates and disk problems |
+//! | `peer`, `admin` | the node's side of the peer and admin services |
+//! | `failure` | fatal errors |
 
 mod disk_guard;
 mod failure;
@@ -62,18 +72,18 @@ use found::assign_from_wire;
 use member::{Failed, Member};
 use peer::Peers;
 
-/// Why a node did not become a member.
+/// The reason why a node rejected an assignment to a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AssignError {
-    /// The request says what cannot be.
+    /// The request is malformed or meant for a different node.
     #[error("{0}")]
     Invalid(String),
-    /// It is another member, or its disk failed.
+    /// The node has a conflicting assignment or none to activate, or its disk failed.
     #[error("{0}")]
     Taken(String),
 }
 
-/// A node. It runs on the tokio runtime that it was started on.
+/// A Quorate node. Its tasks run on the tokio runtime that started it.
 pub struct Node {
     settings: Settings,
     parts: Parts,
@@ -82,32 +92,34 @@ pub struct Node {
     followers: Followers,
     health: Health,
     member: OnceLock<Arc<Member>>,
-    /// What this node was assigned and has not taken up.
+    /// The node's assignment while it is reserved but not yet activated.
     held: watch::Sender<Option<Record>>,
-    /// Which cluster takes this node for one of its own, though it holds no place in it, and when one of its members last called.
+    /// The cluster whose members call this node as one of their own although it has no assignment, and the time of the
+    /// last such call.
     missed: watch::Sender<Option<(ClusterId, Instant)>>,
-    /// One at a time changes what this node is.
+    /// Serializes changes to the node's assignment.
     joining: Arc<Mutex<()>>,
-    /// One at a time makes a cluster.
+    /// Serializes bootstrap requests.
     founding: Mutex<()>,
     failed: Failed,
     started: Monotonic,
-    /// Another member has asked this one something.
+    /// Notified whenever another member calls this node.
     spoken_to: Arc<Notify>,
     reports: Arc<Reports>,
-    /// Tells this process from others that run as the same node.
+    /// A random ID that distinguishes this process from others that run with the same node identity.
     process: u64,
-    /// An operator wants it to stop.
+    /// Set when an operator drains the node.
     drained: watch::Sender<bool>,
     me: Weak<Node>,
 }
 
 impl Node {
-    /// Starts a node on what its data directory holds.
+    /// Starts a node from the contents of its data directory.
     ///
     /// # Errors
     ///
-    /// The disk, or what is on it; in words that say what to do.
+    /// Fails if the disk or its contents are unusable, or the node was removed from its cluster. The message includes a
+    /// remedy.
     pub async fn start(settings: Settings, parts: Parts) -> Result<Arc<Node>, Failure> {
         settle_names(&parts.disk).await.map_err(|error| error.to_string())?;
         let record = Record::load(&parts.disk).await.map_err(|error| error.to_string())?;
@@ -147,7 +159,10 @@ impl Node {
                 tokio::spawn(join::join(Arc::clone(&node), join));
             }
             Some(record) => {
-                tracing::info!(address = node.advertise(), "the cluster that this node is meant for has not begun yet");
+                tracing::info!(
+                    address = node.advertise(),
+                    "this node is reserved for a cluster that is not initialized yet"
+                );
                 node.held.send_replace(Some(record));
             }
             None => tracing::info!(address = node.advertise(), "this node is in no cluster yet"),
@@ -155,48 +170,48 @@ impl Node {
         Ok(node)
     }
 
-    /// Its services, for a server.
+    /// Returns the node's gRPC services, ready to be served.
     pub fn routes(&self) -> Routes {
         let newest = self.clients.subscribe();
         let checks = Checks::new(Arc::clone(&self.ingress), self.advertise(), Arc::clone(&self.reports), newest);
         let topology = Topology::new(self.clients.subscribe(), self.followers.clone());
-        // Whoever has the node has it alive.
-        let node = self.me.upgrade().expect("a node outlives the calls on it");
+        // The caller's reference keeps the `Arc` alive, so the upgrade cannot fail.
+        let node = self.me.upgrade().expect("a node is always inside its Arc");
         routes(checks, topology, Admin::new(Arc::clone(&node)), Peers::new(node), &self.health)
     }
 
-    /// Where its clients' frames are taken in.
+    /// Returns the entry point for clients' frames.
     pub fn ingress(&self) -> &Arc<Ingress> {
         &self.ingress
     }
 
-    /// What its clients are told of the cluster.
+    /// Subscribes to the topology that the node publishes to its clients.
     pub fn topology(&self) -> Newest {
         self.clients.subscribe()
     }
 
-    /// What answers other members; none before it is one.
+    /// Returns the handler for calls from other members, or `None` if the node is not a member yet.
     pub fn handler(&self) -> Option<Arc<dyn Handler>> {
         self.member().map(|member| member.dispatch() as Arc<dyn Handler>)
     }
 
-    /// Which node of which cluster it is; none before it is a member.
+    /// Returns the node's identity, or `None` if it is not a member yet.
     pub fn identity(&self) -> Option<Identity> {
         self.member().map(|member| member.identity())
     }
 
-    /// Its log; none before it is a member.
+    /// Returns the write-ahead log, or `None` if the node is not a member yet.
     pub fn log(&self) -> Option<Log> {
         self.member().map(|member| member.log().clone())
     }
 
-    /// What its metrics are told from.
+    /// Collects the current values for the metrics endpoint.
     pub fn reading(&self) -> Reading {
         let member = self.member().map(|member| member.reading());
         Reading { refusals: self.ingress.refusals().counts(), member }
     }
 
-    /// Resolves when the node has failed and has to be stopped, with the reason.
+    /// Resolves with the reason when the node fails. The caller must then stop the node.
     pub fn failed(&self) -> impl Future<Output = Failure> + Send + 'static {
         let mut failed = self.failed.subscribe();
         async move {
@@ -207,7 +222,7 @@ impl Node {
         }
     }
 
-    /// Resolves when an operator wants the node to stop.
+    /// Resolves when an operator drains the node. The caller should then stop it.
     pub fn drained(&self) -> impl Future<Output = ()> + Send + 'static {
         let mut drained = self.drained.subscribe();
         async move {
@@ -217,11 +232,11 @@ impl Node {
         }
     }
 
-    /// Gives a node that is in no cluster a place in this one, or leave to take it up.
+    /// Handles another node's `Join` call: assigns it a node ID, or completes its join.
     ///
     /// # Errors
     ///
-    /// There is none for it, or none now.
+    /// Fails if the request is invalid or rejected, or the control group is unavailable.
     pub async fn admit(&self, request: v1::JoinRequest) -> Result<v1::JoinResponse, Status> {
         join::admit(self, request).await
     }
@@ -230,7 +245,8 @@ impl Node {
         member::fail(&self.failed, why);
     }
 
-    /// Takes no more new clients, and hands over every group that it leads. Answers go on until [`shutdown`](Self::shutdown).
+    /// Reports the node as not serving and transfers all its leaderships. The node keeps answering calls until
+    /// [`shutdown`](Self::shutdown).
     pub async fn hand_over(&self) {
         self.health.set_serving(false).await;
         if let Some(member) = self.member() {
@@ -238,7 +254,7 @@ impl Node {
         }
     }
 
-    /// Stops every group, then the log: when this returns, all that was logged is durable.
+    /// Stops every group, then the log. When this returns, every logged entry is durable.
     pub async fn shutdown(&self) {
         if let Some(member) = self.member() {
             member.shutdown().await;
@@ -261,7 +277,7 @@ impl Node {
         self.settings.advertise.clone()
     }
 
-    /// Who it is.
+    /// Returns the node's address, version and cluster assignment.
     pub fn identify(&self) -> v1::IdentifyResponse {
         let mut answer = v1::IdentifyResponse {
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -272,7 +288,7 @@ impl Node {
             ..v1::IdentifyResponse::default()
         };
         let missed = *self.missed.borrow();
-        if let Some((cluster, _)) = missed.filter(|(_, called)| called.elapsed() < caps::MISSED) {
+        if let Some((cluster, _)) = missed.filter(|(_, called)| called.elapsed() < caps::MISDIRECTED_CALL_TTL) {
             answer.missed_by = cluster.0.to_be_bytes().to_vec().into();
         }
         if let Some(record) = self.record() {
@@ -285,7 +301,7 @@ impl Node {
         answer
     }
 
-    /// What this node was assigned, whether it has taken that up or not.
+    /// Returns the node's assignment, whether it is reserved or active.
     fn record(&self) -> Option<Record> {
         match self.member() {
             Some(member) => Some(member.record().clone()),
@@ -293,11 +309,12 @@ impl Node {
         }
     }
 
-    /// Holds what whoever makes a cluster assigns to this node, or takes it up.
+    /// Handles a bootstrap coordinator's `Assign` call: reserves this node for a cluster, or activates it if
+    /// `request.begin` is set.
     ///
     /// # Errors
     ///
-    /// Another node is meant, it is another already, or the request says what cannot be.
+    /// Fails if the request is invalid or meant for another node, or conflicts with this node's assignment.
     pub async fn assign(&self, request: v1::AssignRequest) -> Result<(), AssignError> {
         let begin = request.begin;
         let record = assign_from_wire(request).map_err(|problem| AssignError::Invalid(problem.to_owned()))?;
@@ -305,18 +322,20 @@ impl Node {
         let meant = record.numbered().find(|(node, _)| *node == record.identity.node).map(|(_, address)| address);
         if meant != Some(&own) {
             let meant = meant.cloned().unwrap_or_default();
-            return Err(AssignError::Invalid(format!("this node is {own}, and {meant} is to become a member")));
+            return Err(AssignError::Invalid(format!("the assignment is for {meant}, but this node advertises {own}")));
         }
         let done = if begin { self.follow(record).await } else { self.hold(record).await };
         done.map_err(AssignError::Taken)
     }
 
-    /// Holds an assignment, until it is begun or gives way to one of a cluster with a lower id, made of the same nodes: so
-    /// that of two clusters that are made at once, one is. Done twice it is the same as done once.
+    /// Saves `record` as the node's reservation. Idempotent.
+    ///
+    /// An existing reservation is replaced only by one for the same nodes with a lower cluster ID, so that exactly one
+    /// of two concurrent bootstraps wins.
     ///
     /// # Errors
     ///
-    /// It is or holds another, or its disk failed.
+    /// Fails if the node is already a member or has a reservation that takes precedence, or the disk fails.
     async fn hold(&self, record: Record) -> Result<(), String> {
         let one = Arc::clone(&self.joining).lock_owned().await;
         match self.record() {
@@ -335,11 +354,12 @@ impl Node {
         see_through(one, hold.boxed()).await
     }
 
-    /// Takes up what this node holds, as the first of its cluster or after it: all members were seen to hold theirs.
+    /// Activates the node's reservation, which must equal `record`. During a bootstrap, the caller must have seen all
+    /// members reserved.
     ///
     /// # Errors
     ///
-    /// It holds something else by now, or its disk failed.
+    /// Fails if the reservation is missing or has been replaced, or the member cannot start.
     async fn begin(&self, record: &Record) -> Result<(), String> {
         let one = Arc::clone(&self.joining).lock_owned().await;
         match self.record() {
@@ -350,12 +370,13 @@ impl Node {
         }
     }
 
-    /// Takes up a place in a cluster that has begun, whatever else of the same nodes this node held. A node that holds
-    /// nothing is not the one that the place was given to: that one may have voted, and has lost its memory.
+    /// Activates this node in a cluster that is already active elsewhere, replacing any reservation for the same nodes.
+    ///
+    /// A node without a reservation is rejected: it has lost its data directory, and may have voted before.
     ///
     /// # Errors
     ///
-    /// It is another, or none, or its disk failed.
+    /// Fails if the node has a conflicting assignment or none, or the member cannot start.
     async fn follow(&self, record: Record) -> Result<(), String> {
         let one = Arc::clone(&self.joining).lock_owned().await;
         match self.record() {
@@ -367,14 +388,16 @@ impl Node {
     }
 
     async fn take_up(&self, record: Record, one: OwnedMutexGuard<()>) -> Result<(), String> {
-        // Whoever has the node has it alive.
-        let node = self.me.upgrade().expect("a node outlives the calls on it");
+        // The caller's reference keeps the `Arc` alive, so the upgrade cannot fail.
+        let node = self.me.upgrade().expect("a node is always inside its Arc");
         let take_up = async move { node.become_member(record).await.map_err(|failure| failure.to_string()) };
         see_through(one, take_up.boxed()).await
     }
 
-    /// A member of that cluster calls this node: takes up the place in it that this node holds, if it was made with it. Only who has
-    /// begun calls. A node that joins has to arrive first: else the cluster would wait for that for ever.
+    /// Handles a call from a member of `cluster` to this node before it is a member itself.
+    ///
+    /// Only active members make calls, so a bootstrap reservation for that cluster is activated. A joining node is not
+    /// activated here: it must send its second `Join` call first, or the cluster would wait for that call forever.
     pub async fn called_by_member_of(&self, cluster: ClusterId) {
         let held = self.held.borrow().clone();
         if held.is_none() {
@@ -383,7 +406,7 @@ impl Node {
         if let Some(record) = held.filter(|held| held.identity.cluster == cluster && !held.joined())
             && let Err(problem) = self.follow(record).await
         {
-            tracing::warn!(problem, "the place in the cluster that this node holds cannot be taken up");
+            tracing::warn!(problem, "cannot activate this node's reserved cluster membership");
         }
     }
 
@@ -411,7 +434,7 @@ impl Node {
         Ok(())
     }
 
-    /// Answers other members' questions to the node itself.
+    /// Returns the handler for peer calls that address the node rather than one of its Raft groups.
     fn calls(&self) -> NodeCalls {
         let node = self.me.clone();
         Box::new(move |kind, body| match node.upgrade() {
@@ -521,8 +544,9 @@ impl Cluster for Node {
     }
 }
 
-/// Changes what a node is, in a task that alone does so until it is done. A slow disk takes longer than callers wait: whoever hangs up leaves
-/// it going, and the next one finds it done.
+/// Runs a change of the node's assignment in its own task, which holds the assignment lock until it finishes.
+///
+/// A slow disk can outlast the caller's timeout. The change then completes anyway, and a retry finds it done.
 async fn see_through(one: OwnedMutexGuard<()>, change: BoxFuture<'static, Result<(), String>>) -> Result<(), String> {
     let changed = tokio::spawn(async move {
         let _one = one;
@@ -531,11 +555,11 @@ async fn see_through(one: OwnedMutexGuard<()>, change: BoxFuture<'static, Result
     changed.await.unwrap_or_else(|error| Err(error.to_string()))
 }
 
-/// Makes durable what files are called, and clears away what was to become a snapshot. The process before this one may have died, or have
-/// failed, before it did: what this one reads and relies on could be gone after a loss of power.
+/// Deletes unfinished snapshots and syncs the directories. The previous process may have crashed before syncing them,
+/// so a power failure could otherwise remove files that this process relies on.
 async fn settle_names(disk: &Disk) -> io::Result<()> {
     let sync = |files: &dyn Files| {
-        // First: nothing else may have room.
+        // Delete first, because the disk may be too full for anything else.
         snapshot_files::clear_unfinished(files)?;
         files.sync_dir("")?;
         if_there(files.sync_dir(snapshot_files::DIR))

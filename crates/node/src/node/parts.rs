@@ -1,4 +1,4 @@
-//! What a node takes from the machine that it runs on. A simulator gives its own.
+//! The node's dependencies on its machine. The simulator injects its own implementations.
 
 use std::fmt;
 use std::path::Path;
@@ -14,32 +14,33 @@ use crate::memory;
 use crate::random::{Random, SystemRandom};
 use crate::transport::{Directory, Newcomers, TonicNewcomers, TonicPeers, Transport};
 
-/// The control database's directory in the data directory.
+/// The name of the control database's directory within the data directory.
 pub const CONTROL_DIR: &str = "control";
 
-/// Opens the control database.
+/// A function that opens the control database.
 pub type OpenStore = dyn Fn() -> BoxFuture<'static, Result<Arc<dyn ControlStore>, StoreError>> + Send + Sync;
-/// Makes the way to the other nodes.
+/// A function that creates the transport to the other members.
 pub type MakeTransport = dyn Fn(Identity, Directory) -> Arc<dyn Transport> + Send + Sync;
 
-/// Clocks, randomness, disk, network and memory.
+/// The clock, randomness, disk, network and memory that a node runs on.
 #[derive(Clone)]
 pub struct Parts {
-    /// The node's own clocks.
+    /// The node's monotonic and wall clocks.
     pub clock: Arc<dyn Clock>,
-    /// What secrets and ids are drawn from.
+    /// The source of secrets and IDs.
     pub random: Arc<dyn Random>,
     /// The data directory.
     pub disk: Disk,
-    /// Opens the control database; called once a process at most.
+    /// Opens the control database. Called at most once per process.
     pub store: Arc<OpenStore>,
-    /// Makes the way to the other members.
+    /// Creates the transport to the other members.
     pub transport: Arc<MakeTransport>,
-    /// The way to nodes that are in no cluster yet.
+    /// The transport for bootstrap and join calls, which work without cluster membership.
     pub newcomers: Arc<dyn Newcomers>,
-    /// Bytes of memory that the process can have.
+    /// The memory available to the process, in bytes.
     pub memory: u64,
-    /// The newest version of the control group's commands that the program knows: [`COMMANDS_VERSION`], unless it stands for another.
+    /// The newest control command version that the node supports: [`COMMANDS_VERSION`], unless a test simulates a
+    /// different build.
     pub commands_version: u32,
 }
 
@@ -50,11 +51,11 @@ impl fmt::Debug for Parts {
 }
 
 impl Parts {
-    /// The real ones, with that data directory, which is locked for as long as they are there.
+    /// Returns the production environment. `data_dir` stays locked until the environment's disk is dropped.
     ///
     /// # Errors
     ///
-    /// The directory cannot be used, or another process uses it.
+    /// Fails if the directory is unusable or locked by another process.
     pub async fn real(data_dir: &Path) -> std::io::Result<Parts> {
         let disk = RealDisk::open(data_dir).await?;
         let control = data_dir.join(CONTROL_DIR);

@@ -1,4 +1,4 @@
-//! What other nodes ask over the wire: members, each other; whoever makes a cluster, who is there.
+//! The node's `Peer` gRPC service: Raft traffic between members, and the bootstrap and join calls.
 
 use std::sync::Arc;
 
@@ -12,10 +12,11 @@ use super::{AssignError, Node};
 use crate::identity::ClusterId;
 use crate::transport::tonic::{PeerService, cluster_of};
 
-/// What a member hears that takes this node for another one.
-const BLANK: &str = "it is in no cluster: its data directory was emptied, or is another's";
+/// The error for a member that calls this node although it is in no cluster. Released tools match the text `in no
+/// cluster`.
+const BLANK: &str = "it is in no cluster: its data directory was emptied or replaced";
 
-/// The service.
+/// The implementation of the `Peer` service.
 pub(super) struct Peers {
     node: Arc<Node>,
 }
@@ -25,7 +26,8 @@ impl Peers {
         Peers { node }
     }
 
-    /// The ear for members; none before this node is one, which it becomes when its cluster speaks to it.
+    /// Returns the service for calls between members. A call from the cluster that this node is reserved for activates
+    /// the node; otherwise this fails until the node is a member.
     async fn members(&self, caller: &MetadataMap) -> Result<PeerService, Status> {
         if self.node.member().is_none()
             && let Some(cluster) = ClusterId::parse(cluster_of(caller))

@@ -1,6 +1,7 @@
-//! What the control group's leader sees to: that replicas and leaderships are where they should be.
+//! The rebalancer, which moves replicas and leaderships while this node leads the control group.
 //!
-//! What that is, [`placement`] says; here it is looked and done, step by step, for as long as this node leads the control group.
+//! Each round collects the cluster's status, asks [`placement`] for the next steps and executes them. It also publishes
+//! the cluster-wide client count.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -19,13 +20,13 @@ use crate::services::Cluster as _;
 use crate::services::admin::cluster_status;
 use crate::services::admin::members::{go_over, hand_over};
 
-/// Looks and does, until the node is gone.
+/// Runs rebalancing rounds until the node is dropped.
 pub(super) async fn keep_placing(node: Weak<Node>) {
-    let (mut pause, mut clients) = (caps::PLACE_PERIOD, Clients::default());
+    let (mut pause, mut clients) = (caps::REBALANCE_INTERVAL, Clients::default());
     loop {
         sleep(pause).await;
         let Some(node) = node.upgrade() else { return };
-        pause = caps::PLACE_PERIOD;
+        pause = caps::REBALANCE_INTERVAL;
         let leads = node.leadership().is_self;
         let Some(state) = node.state().filter(|_| leads) else {
             clients.since = None;
@@ -34,7 +35,7 @@ pub(super) async fn keep_placing(node: Weak<Node>) {
         let status = cluster_status(&*node).await;
         let leader = status.control.as_ref().and_then(|control| some_node(control.leader));
         if leader.is_some_and(|leader| Some(leader) != node.me()) {
-            // Another leads by now, and nobody could tell this node.
+            // Another node has been elected, and this node has not heard of it.
             clients.since = None;
             continue;
         }
@@ -42,30 +43,31 @@ pub(super) async fn keep_placing(node: Weak<Node>) {
             tokio::spawn(tell_of_clients(Arc::clone(&node), all));
         }
         for step in placement::next(&state, &status) {
-            tracing::debug!(?step, "something is not where it should be");
+            tracing::debug!(?step, "executing a rebalancing step");
             let taken = take(&node, &step).await;
-            // A shard stands still while its leadership is offered in vain: that is not done again and again. It comes last of all steps.
+            // A failed leadership transfer stalls its shard, so do not retry it quickly. A transfer is always the last
+            // step, so no later step overwrites this delay.
             let in_vain = taken.is_err() && matches!(step, Step::HandOver { .. });
-            pause = if in_vain { caps::PLACE_PERIOD } else { caps::PLACE_AGAIN };
+            pause = if in_vain { caps::REBALANCE_INTERVAL } else { caps::REBALANCE_ACTIVE_INTERVAL };
             if let Err(problem) = taken {
-                tracing::info!(?step, problem, "it is tried again");
+                tracing::info!(?step, problem, "a rebalancing step failed and will be retried");
             }
         }
     }
 }
 
-/// How many clients there are.
+/// Sums the nodes' client counts.
 #[derive(Default)]
 struct Clients {
-    /// What each node said last that it has: one that is not heard counts as it did.
+    /// The last count that each node reported. An unreachable node keeps its last count.
     of_nodes: BTreeMap<u64, u64>,
-    /// Since when this node leads, and hears a majority.
+    /// The time since which this node has led the control group with a quorum.
     since: Option<Instant>,
 }
 
 impl Clients {
-    /// Of all nodes together, once that is known: clients that lost their node with the leader before, or with the majority, have yet to come
-    /// back.
+    /// Returns the total number of clients, or `None` during the grace period after an election or a quorum loss, while
+    /// clients may still be reconnecting.
     fn count(&mut self, status: &v1::ClusterStatusResponse) -> Option<u64> {
         self.of_nodes.retain(|id, _| status.nodes.iter().any(|node| node.id == *id));
         self.of_nodes.extend(status.nodes.iter().filter(|node| node.reachable).map(|node| (node.id, node.clients)));
@@ -73,18 +75,19 @@ impl Clients {
             self.since = None;
             return None;
         }
-        let are_back = self.since.get_or_insert_with(Instant::now).elapsed() >= caps::CLIENTS_BACK;
+        let are_back = self.since.get_or_insert_with(Instant::now).elapsed() >= caps::CLIENT_RECONNECT_GRACE;
         are_back.then(|| self.of_nodes.values().fold(0, |all: u64, here| all.saturating_add(*here)))
     }
 }
 
-/// Tells every node, which tells its clients. Who does not hear it is told again soon.
+/// Sends the total client count to every node, which forwards it to its clients. Errors are ignored because the next
+/// round sends it again.
 async fn tell_of_clients(node: Arc<Node>, all: u64) {
     let (Some(me), Some(state)) = (node.me(), node.state()) else { return };
     node.hear_of_clients(all);
     let others = state.nodes.keys().filter(|other| **other != me);
     let told =
-        others.map(|other| node.call(*other, Kind::Clients, all.to_le_bytes().to_vec().into(), caps::STATUS_PATIENCE));
+        others.map(|other| node.call(*other, Kind::Clients, all.to_le_bytes().to_vec().into(), caps::STATUS_TIMEOUT));
     join_all(told).await;
 }
 
@@ -115,7 +118,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn clients_are_counted_for_a_while_and_only_among_a_majority() {
+    async fn client_total_needs_a_quorum_and_a_grace_period() {
         let status = |leader, clients: [u64; 2]| {
             let node = |(id, clients)| v1::NodeStatus { id, clients, reachable: clients > 0, ..Default::default() };
             v1::ClusterStatusResponse {
@@ -125,12 +128,12 @@ mod tests {
             }
         };
         let mut clients = Clients::default();
-        assert_eq!(clients.count(&status(1, [2, 3])), None, "some may have yet to come back");
-        sleep(caps::CLIENTS_BACK).await;
+        assert_eq!(clients.count(&status(1, [2, 3])), None, "clients may still be reconnecting");
+        sleep(caps::CLIENT_RECONNECT_GRACE).await;
         assert_eq!(clients.count(&status(1, [2, 3])), Some(5));
-        assert_eq!(clients.count(&status(1, [4, 0])), Some(7), "who is not heard counts as before");
+        assert_eq!(clients.count(&status(1, [4, 0])), Some(7), "an unreachable node keeps its last count");
         assert_eq!(clients.count(&status(0, [4, 0])), None);
-        sleep(caps::CLIENTS_BACK).await;
+        sleep(caps::CLIENT_RECONNECT_GRACE).await;
         assert_eq!(clients.count(&status(1, [4, 3])), None);
     }
 }

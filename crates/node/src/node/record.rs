@@ -1,8 +1,8 @@
-//! The file `member` of a data directory: which node of which cluster it belongs to, for good.
+//! The `member` file, which permanently records the node and cluster that a data directory belongs to.
 //!
 //! ```text
-//!  written aside as  member.new ─► synced ─► renamed to member ─► directory synced
-//!  file:   magic, version, length, checksum │ the record
+//!  write:   member.new ─► sync ─► rename to member ─► sync the directory
+//!  layout:  magic, version, length, checksum │ protobuf payload
 //! ```
 
 use std::collections::BTreeSet;
@@ -23,48 +23,51 @@ const MAGIC: &[u8; 8] = b"QRMEMBER";
 const VERSION: u32 = 1;
 const HEAD: usize = 20;
 
-/// What a node was told when it became a member.
+/// The contents of the `member` file: the node's assignment to a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// Which node it is.
+    /// The node's ID and its cluster's ID.
     pub identity: Identity,
-    /// The cluster's name, for people.
+    /// The cluster's display name.
     pub cluster_name: String,
-    /// The addresses of the members that it was told of.
+    /// The members' addresses at the time of the assignment.
     pub members: Vec<String>,
-    /// Their numbers, for a node that joined; none for the cluster's first members, which are numbered from 1.
+    /// The IDs of `members` if this node joined an existing cluster. Empty for a cluster's initial members, which are
+    /// numbered from 1.
     pub ids: Vec<NodeId>,
-    /// Whether the node has taken this up: its log was begun, and from then on must be there. Before, the record is only held.
+    /// Whether the node has been activated. If so, its log was created and must exist. If not, the assignment is only a
+    /// reservation.
     pub began: bool,
 }
 
 impl Record {
-    /// Whether both make the same node the same member.
+    /// Returns whether both files have the same identity and member list.
     pub(super) fn is_same_as(&self, other: &Record) -> bool {
         (self.identity, &self.members) == (other.identity, &other.members)
     }
 
-    /// Whether both clusters are made of the same nodes, in whatever order.
+    /// Returns whether both files list the same members, in any order.
     pub(super) fn has_members_of(&self, other: &Record) -> bool {
         same_nodes(&self.members, &other.members)
     }
 
-    /// The members with their numbers.
+    /// Returns the ID and address of each member.
     pub(super) fn numbered(&self) -> impl Iterator<Item = (NodeId, &String)> {
         let numbers = (1..).map(NodeId).take(if self.joined() { 0 } else { self.members.len() });
         self.ids.iter().copied().chain(numbers).zip(&self.members)
     }
 
-    /// Whether the cluster was there before the node.
+    /// Returns whether the node joined an existing cluster, rather than being an initial member.
     pub(super) fn joined(&self) -> bool {
         !self.ids.is_empty()
     }
 
-    /// Reads the record of a data directory; none where it belongs to nobody yet.
+    /// Reads the member file. Returns `None` if the data directory does not belong to a cluster yet.
     ///
     /// # Errors
     ///
-    /// The disk failed, the record is damaged, or it is gone and what it was the record of is there.
+    /// Fails if the disk fails, the file is corrupt, or the file is missing although the directory holds a member's
+    /// data.
     pub async fn load(disk: &Disk) -> io::Result<Option<Record>> {
         let bytes = disk.run(|files| {
             let names = files.list("")?;
@@ -73,28 +76,28 @@ impl Record {
             }
             let file = files.open(NAME)?;
             let length = file.len()?;
-            if length > caps::MEMBER_BYTES {
-                return Err(damaged("it is too long"));
+            if length > caps::MEMBER_FILE_BYTES {
+                return Err(damaged("too long"));
             }
             file.read_exact_at(0, length as usize).map(Some)
         });
         bytes.await?.map(|bytes| Record::decode(&bytes)).transpose()
     }
 
-    /// Whether a data directory has a record, whatever it says.
+    /// Returns whether the member file exists, without reading it.
     ///
     /// # Errors
     ///
-    /// The disk failed.
+    /// Fails if the directory cannot be listed.
     pub(super) fn is_there(files: &dyn Files) -> io::Result<bool> {
         Ok(if_there(files.list(""))?.iter().any(|name| name == NAME))
     }
 
-    /// Makes this the record of the data directory. When it returns, that is durable.
+    /// Atomically replaces the member file. The new contents are durable when this returns.
     ///
     /// # Errors
     ///
-    /// The disk failed; what was there before is still there.
+    /// Fails if the disk fails. The previous file is then still intact.
     pub async fn save(&self, disk: &Disk) -> io::Result<()> {
         let bytes = self.encode();
         disk.run(move |files: &dyn Files| {
@@ -127,27 +130,26 @@ impl Record {
     }
 
     fn decode(bytes: &[u8]) -> io::Result<Record> {
-        let (head, record) = bytes.split_at_checked(HEAD).ok_or_else(|| damaged("it is cut short"))?;
+        let (head, record) = bytes.split_at_checked(HEAD).ok_or_else(|| damaged("truncated"))?;
         let number = |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
         if &head[..8] != MAGIC {
-            return Err(damaged("it does not begin as one"));
+            return Err(damaged("wrong magic number"));
         }
         if number(8) != VERSION {
             let problem = format!(
-                "the file {NAME:?} says that it is of version {}, and this program knows {VERSION}: run a newer quorated; if none has ever run \
-                 here, the file is damaged",
+                "the file {NAME:?} has format version {}, but this build supports version {VERSION}: run a newer quorated; if no newer version has ever run here, the file is damaged",
                 number(8)
             );
             return Err(io::Error::new(io::ErrorKind::InvalidData, problem));
         }
         if number(12) as usize != record.len() || number(16) != crc32fast::hash(record) {
-            return Err(damaged("it does not fit its checksum"));
+            return Err(damaged("checksum mismatch"));
         }
-        let record = v1::Member::decode(record).map_err(|_| damaged("it cannot be decoded"))?;
-        let cluster = ClusterId::from_bytes(&record.cluster_id).ok_or_else(|| damaged("it names no cluster"))?;
+        let record = v1::Member::decode(record).map_err(|_| damaged("invalid protobuf"))?;
+        let cluster = ClusterId::from_bytes(&record.cluster_id).ok_or_else(|| damaged("invalid cluster ID"))?;
         let ids: Vec<NodeId> = record.member_ids.into_iter().map(NodeId).collect();
         if record.node_id == 0 || record.members.is_empty() || ![0, record.members.len()].contains(&ids.len()) {
-            return Err(damaged("it names no node"));
+            return Err(damaged("invalid node ID or member list"));
         }
         Ok(Record {
             identity: Identity { cluster, node: NodeId(record.node_id) },
@@ -159,7 +161,7 @@ impl Record {
     }
 }
 
-/// A directory without a record has to be without everything else that a member writes.
+/// Checks that a directory without a member file holds no log, snapshots or control database.
 fn nothing_is_left(files: &dyn Files, names: &[String]) -> io::Result<()> {
     let mut left: Vec<&str> = Vec::new();
     for dir in [log::DIR, snapshot_files::DIR] {
@@ -172,24 +174,20 @@ fn nothing_is_left(files: &dyn Files, names: &[String]) -> io::Result<()> {
         return Ok(());
     }
     let problem = format!(
-        "the data directory holds {}, and the file {NAME:?}, which says whose they are, is missing; put that \
-         file back if you have it, never an older copy of the directory, which has forgotten what it acknowledged; or give the node an \
-         empty directory: it is a new node then, and may not take its old place",
+        "the data directory holds {}, but the file {NAME:?}, which identifies their node, is missing; restore that file if you have it (never an older copy of the whole directory, which would lack acknowledged writes), or start with an empty directory, as a new node that cannot reuse the old ID",
         left.iter().map(|name| format!("{name}/")).collect::<Vec<_>>().join(", ")
     );
     Err(io::Error::new(io::ErrorKind::InvalidData, problem))
 }
 
-/// Whether two lists name the same nodes.
+/// Returns whether two lists contain the same addresses, in any order.
 pub(super) fn same_nodes(some: &[String], others: &[String]) -> bool {
     some.iter().collect::<BTreeSet<_>>() == others.iter().collect::<BTreeSet<_>>()
 }
 
 fn damaged(how: &str) -> io::Error {
     let problem = format!(
-        "the file {NAME:?}, which says whose the data directory is, is damaged ({how}); put that \
-         file back if you have it, never an older copy of the directory, which has forgotten what it acknowledged; or give the node an \
-         empty directory: it is a new node then, and may not take its old place"
+        "the file {NAME:?}, which identifies the data directory's node, is damaged ({how}); restore that file if you have it (never an older copy of the whole directory, which would lack acknowledged writes), or start with an empty directory, as a new node that cannot reuse the old ID"
     );
     io::Error::new(io::ErrorKind::InvalidData, problem)
 }
@@ -210,7 +208,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_directory_says_whose_it_is() {
+    async fn load_returns_the_last_saved_file() {
         let disk = MemoryDisk::new(1).mount().unwrap();
         assert_eq!(Record::load(&disk).await.unwrap(), None);
         let first = Record { began: false, ..record() };
@@ -220,11 +218,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_member_wrote_is_nobodys_without_its_record() {
+    async fn member_data_without_a_member_file_is_rejected() {
         for left in [log::DIR, snapshot_files::DIR] {
             let disk = MemoryDisk::new(1).mount().unwrap();
             disk.run(move |files| files.make_dir(left)).await.unwrap();
-            assert_eq!(Record::load(&disk).await.unwrap(), None, "an empty {left} is nothing");
+            assert_eq!(Record::load(&disk).await.unwrap(), None, "an empty {left} directory must be ignored");
             disk.run(move |files| files.create(&format!("{left}/0001")).map(drop)).await.unwrap();
             let error = Record::load(&disk).await.unwrap_err().to_string();
             assert!(error.contains(left) && error.contains("\"member\""), "{error}");
@@ -234,11 +232,11 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_found() {
+    fn any_flipped_bit_or_truncation_is_detected() {
         let bytes = record().encode();
         assert_eq!(Record::decode(&bytes).unwrap(), record());
         for len in 0..bytes.len() {
-            assert!(Record::decode(&bytes[..len]).is_err(), "cut after {len}");
+            assert!(Record::decode(&bytes[..len]).is_err(), "truncated to {len} bytes");
         }
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();

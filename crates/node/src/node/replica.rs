@@ -1,4 +1,4 @@
-//! A shard's replica on this node: what the sequencer proposes to, and what it says of itself.
+//! A shard's local replica: the sequencer's [`Proposer`], and the source of the replica's status.
 
 use std::collections::BTreeSet;
 use std::pin::Pin;
@@ -16,7 +16,7 @@ use crate::metrics::Tally;
 use crate::raft::{self, Group, GroupStatus, Leadership, ProposeError, ShardMachine, SharedShard};
 use crate::sequencer::{Proposer, Suspect};
 
-/// A replica. Clones are the same one.
+/// A handle to a shard's local replica. Clones refer to the same replica.
 #[derive(Clone)]
 pub(super) struct Replica {
     shard: ShardId,
@@ -25,7 +25,7 @@ pub(super) struct Replica {
     tally: Arc<Tally>,
 }
 
-/// The answer to a proposal, to come.
+/// A future that resolves to the result of a proposed batch.
 pub(super) struct Ticket(BoxFuture<'static, Result<raft::Applied, ProposeError>>);
 
 impl Future for Ticket {
@@ -34,7 +34,7 @@ impl Future for Ticket {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         Poll::Ready(match ready!(self.0.poll_unpin(context)) {
             Ok(raft::Applied::Shard(applied)) => Ok(applied),
-            // Only what a snapshot covered is committed without an answer.
+            // An entry commits without a result only if a snapshot install covered it.
             Ok(raft::Applied::None | raft::Applied::Control(_)) => Err(ProposeError::Unknown),
             Err(error) => Err(error),
         })
@@ -42,28 +42,28 @@ impl Future for Ticket {
 }
 
 impl Replica {
-    /// The replica of a shard that this group replicates into that state, counted in that tally.
+    /// Creates the handle for `group`, which applies entries to `state`. `tally` receives the shard's metrics.
     pub(super) fn new(shard: ShardId, state: SharedShard, group: Group<ShardMachine>, tally: Arc<Tally>) -> Replica {
         Replica { shard, state, group, tally }
     }
 
-    /// Its group.
+    /// Returns the shard's Raft group.
     pub(super) fn group(&self) -> &Group<ShardMachine> {
         &self.group
     }
 
-    /// Bytes of its state, about: what a snapshot of it takes.
+    /// Returns the approximate size of the shard's state, which is also the size of its snapshot.
     pub(super) fn state_bytes(&self) -> u64 {
         let usage = self.state.lock().usage();
         usage.keys * 48 + usage.log_bytes + usage.session_bytes
     }
 
-    /// Sessions that it knows of: clients that are about, and those that crashed within the hour.
+    /// Returns the number of open sessions: those of live clients, and of clients that crashed within the last hour.
     pub(super) fn sessions(&self) -> u64 {
         self.state.lock().usage().sessions
     }
 
-    /// What it says of itself.
+    /// Returns the replica's status.
     pub(super) fn status(&self) -> v1::ReplicaStatus {
         let state = self.state.lock();
         let (usage, bounds) = (state.usage(), state.bounds());
@@ -76,7 +76,7 @@ impl Replica {
             policy_version: state.policies().version.0,
             stamp_us: state.stamp().0,
             digest: state.digest().0.to_be_bytes().to_vec().into(),
-            // The one that the digest is of.
+            // Read under the same lock as the digest, so that the two correspond.
             applied_index: state.applied().0,
             ..status_to_wire(self.shard.0, &self.group.status())
         }
@@ -131,7 +131,8 @@ impl Proposer for Replica {
         let answers: Vec<_> = suspects.iter().map(look).collect();
         let in_force = Arc::clone(state.policies());
         drop(state);
-        // After the look: had another been elected since, it might have answered something that this state lacks.
+        // Check the leader lease after reading the state: a newer leader could have made decisions that this state
+        // lacks.
         if !self.group.has_lease(term) {
             return vec![None; suspects.len()];
         }
@@ -144,7 +145,7 @@ impl Proposer for Replica {
     }
 }
 
-/// What a group says of itself, as it goes over the wire; 0 is the control group.
+/// Converts a group's status to protobuf. `shard` is 0 for the control group.
 pub(super) fn status_to_wire(shard: u32, status: &GroupStatus) -> v1::ReplicaStatus {
     v1::ReplicaStatus {
         shard,
@@ -178,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_as_full_as_it_may_be_and_no_fuller() {
+    fn percent_rounds_down_and_is_capped_at_100() {
         let full = [(0, 10), (8_999, 10_000), (9_000, 10_000), (11, 10), (1, 0)];
         assert_eq!(full.map(|(part, whole)| percent(part, whole)), [0, 89, 90, 100, 100]);
     }

@@ -1,4 +1,4 @@
-//! Whole nodes on disks in memory, which call each other without a network.
+//! Tests of whole nodes that use in-memory disks and call each other directly, without a network.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,19 +17,19 @@ use crate::random::SystemRandom;
 use crate::snapshot_files::SnapshotFiles;
 use crate::transport::{Call, Directory, JoinError, Newcomers, Transport};
 
-/// Far longer than anything takes.
+/// A timeout far longer than any operation should take.
 const LONG: Duration = Duration::from_secs(60);
 
-/// The nodes that run, by their addresses.
+/// An in-process network: the running nodes by address.
 #[derive(Clone)]
 struct Net {
     nodes: Arc<Mutex<BTreeMap<String, Arc<Node>>>>,
     began: Instant,
-    /// A node that does not run yet, or not any more, has asked for votes.
+    /// Set if a node requested votes while it was not reachable, before its start completed or after it stopped.
     stood_early: Arc<AtomicBool>,
 }
 
-/// What outlives a node's process.
+/// The state that survives a restart of a node.
 struct Machine {
     address: String,
     disk: MemoryDisk,
@@ -37,11 +37,11 @@ struct Machine {
     memory: u64,
 }
 
-/// Clocks that go with the runtime's time.
+/// A clock that follows tokio's (paused) time.
 #[derive(Debug)]
 struct Clocks(Instant);
 
-/// A member's way to the others.
+/// A member's transport, which calls the other nodes' handlers directly.
 struct Way {
     me: NodeId,
     directory: Directory,
@@ -64,7 +64,7 @@ impl Net {
         Net { nodes: Arc::default(), began: Instant::now(), stood_early: Arc::default() }
     }
 
-    /// A cluster of so many nodes and two shards, each with so many replicas; 0: as many as usual.
+    /// Creates a cluster with `nodes` nodes and two shards of `replicas` replicas each (0 for the default).
     async fn cluster(nodes: u64, replicas: u32) -> (Net, Vec<Machine>) {
         let net = Net::new();
         let machines: Vec<Machine> = (1..=nodes).map(Machine::new).collect();
@@ -80,14 +80,14 @@ impl Net {
         let founder = net.node(&machines[0]);
         let made = async {
             while founder.found(request.clone()).await.is_err() {
-                tokio::time::sleep(caps::ADMIN_RETRY).await;
+                tokio::time::sleep(caps::ADMIN_RETRY_DELAY).await;
             }
         };
-        tokio::time::timeout(LONG, made).await.expect("the cluster is made");
+        tokio::time::timeout(LONG, made).await.expect("bootstrap timed out");
         (net, machines)
     }
 
-    /// Starts a node on what its machine holds.
+    /// Starts a node from the machine's stored state.
     async fn start(&self, machine: &Machine) {
         self.try_to_start(machine).await.unwrap();
     }
@@ -117,20 +117,20 @@ impl Net {
         Ok(())
     }
 
-    /// Ends the node there. It hands nothing over.
+    /// Stops the machine's node without transferring its leaderships.
     async fn stop(&self, machine: &Machine) {
         let node = self.nodes.lock().unwrap().remove(&machine.address).unwrap();
         node.shutdown().await;
         machine.disk.kill();
     }
 
-    /// The node that runs there.
+    /// Returns the node that runs on `machine`.
     fn node(&self, machine: &Machine) -> Arc<Node> {
         self.find(&machine.address).unwrap()
     }
 
     fn find(&self, address: &str) -> Result<Arc<Node>, String> {
-        self.nodes.lock().unwrap().get(address).cloned().ok_or_else(|| format!("{address}: nobody listens there"))
+        self.nodes.lock().unwrap().get(address).cloned().ok_or_else(|| format!("{address}: connection refused"))
     }
 }
 
@@ -152,7 +152,7 @@ impl fmt::Debug for Net {
 
 impl fmt::Debug for Way {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Way of {}", self.me)
+        write!(f, "DirectTransport({})", self.me)
     }
 }
 
@@ -175,7 +175,7 @@ impl Newcomers for Net {
 impl Way {
     fn handler(&self, to: NodeId) -> Result<Arc<dyn Handler>, CallError> {
         let node = self.directory.address(to).and_then(|address| self.net.find(&address).ok());
-        let unreachable = || CallError::Unreachable { node: to, problem: "it does not run".to_owned() };
+        let unreachable = || CallError::Unreachable { node: to, problem: "the node is not running".to_owned() };
         node.and_then(|node| node.handler()).ok_or_else(unreachable)
     }
 }
@@ -190,7 +190,7 @@ impl Transport for Way {
             Ok(handler) => handler.handle(call),
             Err(error) => return ready(Err(error)).boxed(),
         };
-        let lost = move |_| CallError::Lost { node: to, problem: "no answer in time".to_owned() };
+        let lost = move |_| CallError::Lost { node: to, problem: "timed out".to_owned() };
         async move {
             let answer = tokio::time::timeout(patience, answer).await.map_err(lost)?;
             answer.map_err(|problem| CallError::Remote { node: to, problem })
@@ -214,18 +214,18 @@ impl Transport for Way {
     }
 }
 
-/// Waits until that is so.
+/// Polls until the condition holds. Panics with `what` on a timeout.
 async fn until(what: &str, is_so: impl Fn() -> bool) {
     let waited = async {
         while !is_so() {
-            tokio::time::sleep(caps::ADMIN_RETRY).await;
+            tokio::time::sleep(caps::ADMIN_RETRY_DELAY).await;
         }
     };
-    assert!(tokio::time::timeout(LONG, waited).await.is_ok(), "{what}");
+    assert!(tokio::time::timeout(LONG, waited).await.is_ok(), "timed out waiting until {what}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_hangs_up_leaves_a_node_on_its_way_into_its_cluster() {
+async fn assignment_completes_after_the_caller_disconnects() {
     let (net, machine) = (Net::new(), Machine::new(1));
     net.start(&machine).await;
     let node = net.node(&machine);
@@ -239,18 +239,18 @@ async fn whoever_hangs_up_leaves_a_node_on_its_way_into_its_cluster() {
             nodes: vec![machine.address.clone()],
             begin,
         };
-        assert!(node.assign(request).now_or_never().is_none(), "it takes its time");
+        assert!(node.assign(request).now_or_never().is_none(), "the call must still be pending when it is dropped");
     };
     hang_up(false);
-    until("it holds its place", || node.identify().node_id == 1).await;
+    until("the node is reserved", || node.identify().node_id == 1).await;
     hang_up(true);
-    until("it has taken it up", || node.identify().began).await;
+    until("the node is activated", || node.identify().began).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_the_control_store_could_not_hold_of_a_node_is_not_agreed_on() {
+async fn join_with_an_oversized_address_or_zone_is_rejected() {
     let (net, machines) = Net::cluster(1, 0).await;
-    let zeros = "0".repeat(caps::CONTROL_PART);
+    let zeros = "0".repeat(caps::CONTROL_PART_BYTES);
     for (address, zone) in [(format!("n2:{zeros}7600"), String::new()), ("n2:7600".to_owned(), zeros)] {
         let request = v1::JoinRequest { address, zone, ..v1::JoinRequest::default() };
         let refused = net.node(&machines[0]).admit(request).await.unwrap_err();
@@ -259,7 +259,7 @@ async fn what_the_control_store_could_not_hold_of_a_node_is_not_agreed_on() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_control_store_of_an_earlier_cluster_at_the_same_address_is_refused() {
+async fn control_store_of_another_cluster_is_rejected() {
     let stopped = async || {
         let (net, mut machines) = Net::cluster(1, 0).await;
         let (machine, node) = (machines.remove(0), net.find("n1:7600").unwrap());
@@ -274,11 +274,12 @@ async fn the_control_store_of_an_earlier_cluster_at_the_same_address_is_refused(
 
     let emptied = Machine { store: MemoryControlStore::default(), ..machine };
     net.start(&emptied).await;
-    until("it is rebuilt", || net.node(&emptied).state().is_some_and(|state| state.cluster() == own)).await;
+    until("the control store is rebuilt", || net.node(&emptied).state().is_some_and(|state| state.cluster() == own))
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_left_of_a_replica_that_was_leaving_when_its_node_ended_is_taken_away() {
+async fn leftover_data_of_a_moved_replica_is_deleted_on_restart() {
     let (net, machines) = Net::cluster(2, 1).await;
     let machine = &machines[1];
     let (identity, state) = (net.node(machine).identity().unwrap(), net.node(machine).state().unwrap());
@@ -300,12 +301,15 @@ async fn what_is_left_of_a_replica_that_was_leaving_when_its_node_ended_is_taken
     let log = net.node(machine).log().unwrap();
     let snapshots = format!("{}/g{}-", snapshot_files::DIR, other.0);
     let has_snapshot = || machine.disk.paths().iter().any(|path| path.starts_with(&snapshots));
-    until("nothing is left", || log.group(other).marks().is_empty() && !has_snapshot()).await;
-    assert!(!log.group(own).marks().is_empty(), "what it holds stays");
+    until("the moved replica's log and snapshot are deleted", || {
+        log.group(other).marks().is_empty() && !has_snapshot()
+    })
+    .await;
+    assert!(!log.group(own).marks().is_empty(), "the node's own replica must be kept");
 }
 
 #[tokio::test(start_paused = true)]
-async fn where_all_disks_are_nearly_full_leaders_stay_and_lost_ones_are_replaced() {
+async fn leaders_stay_and_fail_over_when_all_disks_are_nearly_full() {
     let (net, machines) = Net::cluster(3, 0).await;
     for machine in &machines {
         let used = machine.disk.used();
@@ -313,8 +317,8 @@ async fn where_all_disks_are_nearly_full_leaders_stay_and_lost_ones_are_replaced
     }
     let status = |machine: &Machine| net.node(machine).status();
     let says_so = |machine: &Machine| status(machine).warnings.iter().any(|warning| warning.contains("nearly full"));
-    until("each says so", || machines.iter().all(&says_so)).await;
-    // Each hands over once what it leads.
+    until("every node warns that its disk is nearly full", || machines.iter().all(&says_so)).await;
+    // Each node transfers its leaderships once; wait for that to finish.
     tokio::time::sleep(Duration::from_secs(10)).await;
     let terms = || {
         let replicas = status(&machines[0]).replicas;
@@ -329,33 +333,37 @@ async fn where_all_disks_are_nearly_full_leaders_stay_and_lost_ones_are_replaced
     let (lost, left): (Vec<&Machine>, Vec<&Machine>) = machines.iter().partition(leads);
     net.stop(lost[0]).await;
     let is_led = |replica: &v1::ReplicaStatus| replica.leader != 0 && replica.leader != leader;
-    until("others lead", || left.iter().all(|machine| status(machine).replicas.iter().all(is_led))).await;
+    until("the remaining nodes lead all groups", || {
+        left.iter().all(|machine| status(machine).replicas.iter().all(is_led))
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_waits_for_an_election_while_every_node_is_restarted() {
+async fn rolling_restart_needs_no_election_timeout() {
     let (net, machines) = Net::cluster(3, 0).await;
     let statuses = || net.nodes.lock().unwrap().values().map(|node| node.status()).collect::<Vec<_>>();
     let led = || {
         let by = |node: v1::NodeStatus| node.replicas.into_iter().filter(move |replica| replica.leader == node.id);
         statuses().into_iter().flat_map(by).collect::<Vec<_>>()
     };
-    // The control group, and two shards.
+    // The control group and two shards.
     let groups = 3;
     for machine in &machines {
         let keep_up = || led().iter().filter(|replica| replica.lagging.is_empty()).count() == groups;
-        until("all is well", || keep_up() && statuses().iter().all(|status| status.warnings.is_empty())).await;
+        until("the cluster is healthy", || keep_up() && statuses().iter().all(|status| status.warnings.is_empty()))
+            .await;
         let began = Instant::now();
         net.node(machine).hand_over().await;
         net.stop(machine).await;
-        assert_eq!(led().len(), groups, "others lead once {} is gone", machine.address);
-        assert!(began.elapsed() < Settings::in_dir("/").raft.election_min, "that took {:?}", began.elapsed());
+        assert_eq!(led().len(), groups, "every group must have a leader after {} stops", machine.address);
+        assert!(began.elapsed() < Settings::in_dir("/").raft.election_min, "the shutdown took {:?}", began.elapsed());
         net.start(machine).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_died_before_it_voted_is_not_needed_to_know_what_time_it_is() {
+async fn cluster_clock_does_not_need_a_node_that_never_became_a_voter() {
     let (net, machines) = Net::cluster(1, 0).await;
     let (founder, second) = (&machines[0], NodeId(2));
     let add = ControlCommand::AddNode { address: "n2:7600".to_owned(), zone: String::new() };
@@ -367,46 +375,46 @@ async fn a_node_that_died_before_it_voted_is_not_needed_to_know_what_time_it_is(
         let member = net.node(founder).member();
         member.is_some_and(|member| member.clock().status().estimate.trusted)
     };
-    until("its own clock is enough", is_trusted).await;
+    until("the only voter trusts its own clock", is_trusted).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_stands_for_no_election_before_others_can_call_it() {
+async fn node_starts_no_election_before_it_is_reachable() {
     let (net, machines) = Net::cluster(3, 0).await;
     let is_led = |machine: &Machine| {
         let replicas = net.node(machine).status().replicas;
         replicas.len() == 3 && replicas.iter().all(|replica| replica.leader != 0)
     };
-    until("each holds all shards", || machines.iter().all(&is_led)).await;
+    until("every node sees a leader for every group", || machines.iter().all(&is_led)).await;
     for machine in &machines {
         net.stop(machine).await;
     }
     net.stood_early.store(false, Ordering::Relaxed);
-    // That one takes longer to start than its groups wait for a leader.
+    // Make the first node's startup take longer than its groups' election timeout.
     let latency = Duration::from_secs(1);
     machines[0].disk.alter_faults(|faults| faults.latency = Some((latency, latency)));
     futures::join!(net.start(&machines[0]), net.start(&machines[1]));
     assert!(!net.stood_early.load(Ordering::Relaxed));
     machines[0].disk.alter_faults(|faults| faults.latency = None);
-    until("the two go on", || machines[..2].iter().all(&is_led)).await;
+    until("the two restarted nodes have elected leaders", || machines[..2].iter().all(&is_led)).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_with_other_memory_than_the_rest_says_so() {
+async fn node_with_a_different_memory_budget_reports_advice() {
     let (net, mut machines) = Net::cluster(3, 0).await;
     let status = |machine: &Machine| net.node(machine).status();
     let says_so = |machine: &Machine| status(machine).advice.iter().any(|advice| advice.contains("memory.state_bytes"));
     let is_bounded = |machine: &Machine| status(machine).replicas[1..].iter().all(|replica| replica.stamp_us > 0);
-    until("each shard goes by its leader's bounds", || machines.iter().all(is_bounded)).await;
+    until("every shard has applied its leader's bounds", || machines.iter().all(is_bounded)).await;
     assert!(!machines.iter().any(says_so));
     net.stop(&machines[2]).await;
     machines[2].memory *= 2;
     net.start(&machines[2]).await;
-    until("it says so", || says_so(&machines[2])).await;
+    until("the node reports the memory advice", || says_so(&machines[2])).await;
 }
 
 #[tokio::test]
-async fn what_was_to_become_a_snapshot_is_cleared_away_before_anything_needs_room() {
+async fn startup_deletes_unfinished_snapshots() {
     let memory = MemoryDisk::new(1);
     let disk = memory.mount().unwrap();
     let write = |files: &dyn Files| {

@@ -1,9 +1,9 @@
-//! A node for as long as its process lives: until it is told to stop, or fails.
+//! Runs a node as a process: starts it, serves requests, and stops it on a signal or a failure.
 //!
 //! ```text
-//!  starting ─── SIGTERM, SIGINT ─► ended well
-//!  serving ─┬─ SIGTERM, SIGINT, drained ─► hands over what it leads ─► answers what is under way ─► log synced ─► ended well
-//!           └─ failed ───────────────────► hands over what it still can ─────────────────────────────────────────► why
+//!  starting ─── SIGTERM, SIGINT ─► Ok
+//!  serving ─┬─ SIGTERM, SIGINT, drain ─► transfer leaderships ─► finish open calls ─► sync the log ─► Ok
+//!           └─ failure ────────────────► transfer leaderships (best effort) ────────────────────────► Err
 //! ```
 
 mod observe;
@@ -23,22 +23,25 @@ use crate::raft::runtime::wake_together;
 use crate::settings::Settings;
 use crate::{caps, metrics, services};
 
-/// Runs a node until it is told to stop, on the machine's parts as `parts` hands them on. Once a process.
+/// Runs a node until it is asked to stop. Call this at most once per process.
+///
+/// `parts` receives the real [`Parts`] and may replace some of its components.
 ///
 /// # Errors
 ///
-/// Why it did not start, failed, was removed, or did not stop as it should, in words that say what to do.
+/// Returns the cause and a remedy if the node cannot start, fails, is removed from its cluster, or does not stop in
+/// time.
 pub fn run(settings: Settings, parts: impl FnOnce(Parts) -> Parts) -> Result<(), Failure> {
     observe::start(&settings.logging);
-    wake_together(settings.raft.heartbeat.mul_f64(caps::BEAT_OF_HEARTBEAT));
+    wake_together(settings.raft.heartbeat.mul_f64(caps::TIMER_TICK_PER_HEARTBEAT));
     let mut builder = match settings.threads {
         1 => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),
     };
     let runtime = builder.worker_threads(settings.threads).enable_all().build();
-    let runtime = runtime.map_err(|error| format!("cannot start: {error}"))?;
+    let runtime = runtime.map_err(|error| format!("cannot start the async runtime: {error}"))?;
     let done = runtime.block_on(serve(settings, parts));
-    // Whatever still runs has nothing more to say to anybody.
+    // Any remaining tasks have no responses left to send, so do not wait long for them.
     runtime.shutdown_timeout(Duration::from_secs(1));
     done
 }
@@ -71,16 +74,17 @@ async fn serve(settings: Settings, change: impl FnOnce(Parts) -> Parts) -> Resul
     tracing::info!(listen = %settings.listen, data_dir = %settings.data_dir.display(), "starting");
     let node = tokio::select! {
         node = Node::start(settings, parts) => node?,
-        // It may wait for room on the disk, however long that takes, and has answered nobody yet.
+        // Startup can wait indefinitely for free disk space. No request has been answered yet, so it is safe to
+        // abandon.
         () = &mut told_to_stop => {
-            tracing::info!("stopping before it has started");
+            tracing::info!("stopping before startup completed");
             return Ok(());
         }
     };
     let _ = told_of.set(Arc::downgrade(&node));
     let (stop, stopped) = oneshot::channel::<()>();
     let stopped = async move {
-        // A sender that is gone stops the server, too.
+        // Dropping the sender also stops the server.
         let _ = stopped.await;
     };
     let mut server = tokio::spawn(services::serve(listener, room, node.routes(), stopped));
@@ -89,18 +93,18 @@ async fn serve(settings: Settings, change: impl FnOnce(Parts) -> Parts) -> Resul
         () = node.drained() => None,
         why = node.failed() => Some(why),
         ended = &mut server => Some(match ended {
-            Ok(Ok(())) => "the server has ended".into(),
-            Ok(Err(error)) => format!("the server has failed: {error}").into(),
-            Err(error) => format!("the server has failed: {error}").into(),
+            Ok(Ok(())) => "the gRPC server stopped unexpectedly".into(),
+            Ok(Err(error)) => format!("the gRPC server failed: {error}").into(),
+            Err(error) => format!("the gRPC server failed: {error}").into(),
         }),
     };
     if let Some(why) = failed {
         match &why {
-            Failure::Failed(why) => tracing::error!("the node has failed and stops: {why}"),
-            Failure::Removed(why) => tracing::warn!("the node stops for good: {why}"),
+            Failure::Failed(why) => tracing::error!("the node failed and is stopping: {why}"),
+            Failure::Removed(why) => tracing::warn!("the node is stopping permanently: {why}"),
         }
-        // What it leads and can still hand over need not wait for an election.
-        let _ = tokio::time::timeout(caps::HAND_OVER, node.hand_over()).await;
+        // Transfer what leaderships can still be transferred, so that those groups need no election.
+        let _ = tokio::time::timeout(caps::LEADER_TRANSFER_TIMEOUT, node.hand_over()).await;
         return Err(why);
     }
     tracing::info!("stopping");
@@ -115,11 +119,11 @@ async fn serve(settings: Settings, change: impl FnOnce(Parts) -> Parts) -> Resul
 }
 
 async fn within_reason(stopping: impl Future<Output = ()>) -> Result<(), String> {
-    let late = |_| format!("did not stop within {:?}; nothing that was answered is lost", caps::STOP);
-    tokio::time::timeout(caps::STOP, stopping).await.map_err(late)
+    let late = |_| format!("did not stop within {:?}; nothing that was answered is lost", caps::SHUTDOWN_TIMEOUT);
+    tokio::time::timeout(caps::SHUTDOWN_TIMEOUT, stopping).await.map_err(late)
 }
 
-/// Takes the address that this setting names.
+/// Binds `address`. `setting` names the setting that it came from, for error messages.
 async fn listen_on(setting: &str, address: SocketAddr) -> Result<TcpListener, String> {
     TcpListener::bind(address).await.map_err(|error| match error.kind() {
         ErrorKind::AddrInUse => format!("{address} is taken already; stop who has it, or set another `{setting}`"),

@@ -1,18 +1,19 @@
-//! Where a node's events go: standard error, as lines or as JSON. Nothing else in the process writes there while a node runs.
+//! Sets up logging to standard error, as text or JSON. Nothing else in the process writes there while a node runs.
 
 use std::io::IsTerminal as _;
 
 use crate::settings::{LogFormat, LoggingSettings};
 use tracing_subscriber::EnvFilter;
 
-/// Libraries that would tell an operator more than can be used; a directive of the setting's own overrides each. openraft warns
-/// at every heartbeat that a dead node does not answer; that a link broke is told by this program, once.
+/// Default filters for noisy libraries; directives in `logging.level` override them. For example, openraft warns on
+/// every heartbeat that a dead node misses, whereas the transport logs a broken link once.
 const QUIET: &str = "openraft=error,sled=warn,h2=warn,hyper=warn,hyper_util=warn,tower=warn,tonic=warn";
 
-/// Starts writing events. Once a process.
+/// Installs the global tracing subscriber. Call this at most once per process.
 pub(super) fn start(logging: &LoggingSettings) {
     let filter = EnvFilter::new(format!("{QUIET},{}", logging.level));
-    // An event that cannot be written is lost: to complain of it where it could not be written would end the task that it is about.
+    // Drop events that cannot be written. Reporting the error on the same broken stream would panic the task that
+    // logged the event.
     let lines = tracing_subscriber::fmt().log_internal_errors(false);
     let lines = lines.with_env_filter(filter).with_writer(std::io::stderr);
     match logging.format {

@@ -1,4 +1,5 @@
-//! Puts the layers over each other: defaults, file, environment, flags; the later wins. Every problem is collected.
+//! Merges the defaults, the settings file, the environment and the flags, in increasing order of precedence, and
+//! collects every problem.
 
 use std::collections::BTreeMap;
 
@@ -10,27 +11,27 @@ use crate::settings::problem::{Problem, Problems, Source, nearest};
 use crate::settings::table::{SETTINGS, Setting, Value, is_loopback};
 use crate::settings::{Settings, is_advertisable};
 
-/// Where settings are read from.
+/// The raw inputs that settings are loaded from.
 #[derive(Clone, Debug, Default)]
 pub struct Sources {
-    /// The file's name and its text.
+    /// The settings file's name and contents.
     pub file: Option<(String, String)>,
-    /// Environment variables; those whose name does not begin with `QUORATE_` are not looked at.
+    /// Environment variables. Names that do not start with `QUORATE_` are ignored.
     pub env: Vec<(String, String)>,
-    /// Flags that were given: the setting's name, and the value.
+    /// Command-line flags, as pairs of setting name and value.
     pub flags: Vec<(&'static str, String)>,
 }
 
-/// Characters that are shown of a name or a value that is wrong.
+/// Maximum number of characters of an invalid name or value that a message quotes.
 const SHOWN: usize = 80;
 
-/// Variables that are read elsewhere: by the command line's parser, or by the tool `quorate`.
+/// `QUORATE_*` variables that are not settings: the argument parser or the `quorate` CLI reads them.
 const OTHER_VARIABLES: [&str; 3] = ["QUORATE_CONFIG", "QUORATE_ENDPOINTS", "QUORATE_TIMEOUT"];
 
-/// Reads all layers.
+/// Loads and validates the settings from all sources.
 ///
 /// # Errors
-/// Every name that is not known and every value that is not possible, with where it stands.
+/// Returns every unknown name and invalid value, each with its source.
 ///
 /// ```
 /// use quorate_node::settings::{Sources, load};
@@ -54,7 +55,7 @@ pub fn load(sources: &Sources) -> Result<Settings, Problems> {
     if layers.problems.is_empty() {
         return Ok(layers.settings);
     }
-    let rest = |first: Problem, more| Problem { message: format!("and {more} more mistakes"), ..first };
+    let rest = |first: Problem, more| Problem { message: format!("and {more} more errors"), ..first };
     Err(Problems(layers.problems.told(rest)))
 }
 
@@ -64,7 +65,7 @@ fn find(name: &str) -> Option<&'static Setting> {
 
 struct Layers {
     settings: Settings,
-    /// Where each setting that was set, well or badly, comes from.
+    /// The source of each setting that was given, even if its value was invalid.
     from: BTreeMap<&'static str, Source>,
     problems: Mistakes<Problem>,
 }
@@ -92,9 +93,8 @@ impl Layers {
             let is_section = SETTINGS.iter().any(|s| s.name.strip_prefix(&name).is_some_and(|r| r.starts_with('.')));
             match (value.get_ref(), find(&name)) {
                 (DeValue::Table(inner), None) if is_section => self.file_table(&format!("{name}."), inner, source),
-                (_, None) if is_section => {
-                    self.problem(at, format!("{name} is a table: write [{name}] and what it holds below"))
-                }
+                (_, None) if is_section => self
+                    .problem(at, format!("{name} is a section: write [{name}] and put its settings below that line")),
                 (DeValue::Table(inner), None) => self.unknown_section(&name, inner, at, source),
                 (value, None) => {
                     if !self.misplaced(prefix.trim_end_matches('.'), key.get_ref(), value, &at) {
@@ -106,7 +106,8 @@ impl Layers {
         }
     }
 
-    /// What stands in a section that is only misspelt stands where it should.
+    /// Reports an unknown section. Its keys are reported as misplaced only if they do not belong to the section that
+    /// was probably meant.
     fn unknown_section(&mut self, name: &str, table: &DeTable<'_>, at: Source, source: &dyn Fn(usize) -> Source) {
         let sections = || SETTINGS.iter().filter_map(|s| s.name.split_once('.')).map(|(section, _)| section);
         self.problem(at, unknown(name, sections()));
@@ -118,8 +119,8 @@ impl Layers {
         }
     }
 
-    /// Tells of a setting that stands in a section (none: above the first) where there is none of its name, if there is one elsewhere. It
-    /// counts as set: nobody is told to set what he has set.
+    /// Reports `key` if it is a setting of a different section, and returns whether it is. An empty `section` means the
+    /// top level. A misplaced setting counts as given, so that it is not also reported as missing.
     fn misplaced(&mut self, section: &str, key: &str, value: &DeValue<'_>, source: &Source) -> bool {
         let place = |section: &str| match section {
             "" => "above the first section".to_owned(),
@@ -131,7 +132,7 @@ impl Layers {
             return false;
         }
         let belongs: Vec<String> = meant.iter().map(|setting| place(parts(setting).0)).collect();
-        let message = format!("`{key}` stands {}; it belongs {}", place(section), belongs.join(" or "));
+        let message = format!("`{key}` is {}, but belongs {}", place(section), belongs.join(" or "));
         self.problem(source.clone(), message);
         if let [setting] = meant[..] {
             self.file_value(setting, value, source.clone());
@@ -189,11 +190,11 @@ impl Layers {
         names.iter().find_map(|name| self.from.get(name)).cloned().unwrap_or(Source::Default)
     }
 
-    /// What no setting says alone. A setting that was refused has kept the value below it, so nothing is reported twice
-    /// in other words, except `data_dir`, which has none below.
+    /// Checks the constraints between settings. A setting with an invalid value keeps its lower-precedence value, so it
+    /// is not reported again here. The exception is `data_dir`, which has no default.
     fn relations(&mut self) {
         if !self.from.contains_key("data_dir") {
-            let message = "data_dir is not set; name the directory that holds the node's state (--data-dir, QUORATE_DATA_DIR, or in the file)";
+            let message = "data_dir is not set; specify the node's data directory with --data-dir, QUORATE_DATA_DIR or the settings file";
             self.problem(Source::Default, message.into());
         }
         self.addresses();
@@ -224,8 +225,7 @@ impl Layers {
         }
         let open = |name: &str, address: &str| {
             format!(
-                "{name} is {address}, which is not loopback: nothing on it would be encrypted and anybody who reaches it \
-                 could call; if that is what you want, say so with --insecure (insecure = true)"
+                "{name} is {address}, which is not loopback: traffic would be unencrypted and unauthenticated; to allow that, pass --insecure (insecure = true)"
             )
         };
         let metrics = self.settings.metrics.listen.filter(|metrics| !metrics.ip().is_loopback());
@@ -243,21 +243,21 @@ impl Layers {
         } else if !advertised && !is_advertisable(&listen) {
             let source = self.source(&["listen"]);
             let message = format!(
-                "listen is {listen}, where nobody can connect to; set advertise to the host:port by which others reach this node"
+                "listen is {listen}, which other machines cannot connect to; set advertise to the host:port by which others reach this node"
             );
             self.problem(source, message);
         }
     }
 }
 
-/// The entries of a table, as they follow each other in the file.
+/// Returns a table's entries in file order.
 fn as_written<'a, 'i>(table: &'a DeTable<'i>) -> Vec<(&'a Spanned<DeString<'i>>, &'a Spanned<DeValue<'i>>)> {
     let mut rows: Vec<_> = table.iter().collect();
     rows.sort_by_key(|(key, _)| key.span().start);
     rows
 }
 
-/// As much of a name or a value as is shown.
+/// Truncates a name or value for use in a message.
 fn shown(text: &str) -> String {
     text.chars().take(SHOWN).collect()
 }
@@ -270,7 +270,7 @@ fn unknown<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> String {
     }
 }
 
-/// Variables that Kubernetes sets in every pod for a service whose name begins with `quorate`.
+/// Returns whether `name` is a variable that Kubernetes sets in every pod for a service named `quorate*`.
 fn is_service_link(name: &str) -> bool {
     name.contains("_SERVICE_HOST")
         || name.contains("_SERVICE_PORT")

@@ -1,8 +1,12 @@
-//! A node's settings: from flags, then `QUORATE_*` environment variables, then a TOML file, then defaults.
+//! A node's settings. In order of precedence, they come from flags, `QUORATE_*` environment variables, a TOML file and
+//! defaults.
 //!
-//! Invariants: every setting is one row of `table`, which alone gives its name, bounds, default and meaning; what is
-//! read here is valid, nobody checks it again; a name that is not in the table is refused, and all problems are reported
-//! at once, each with where it stands. Reads no file and no environment by itself: [`Sources`] is passed in.
+//! Invariants:
+//!
+//! - Each setting is one row of [`SETTINGS`], the only definition of its name, range, default and help text.
+//! - Loaded settings are valid, and no other code checks them again.
+//! - Unknown names are rejected. All problems are reported at once, each with its source.
+//! - This module reads no files or environment variables: the caller passes in [`Sources`].
 
 mod layers;
 mod problem;
@@ -19,124 +23,125 @@ pub use problem::{Problem, Problems, Source};
 pub(crate) use table::is_zone;
 pub use table::{Kind, SETTINGS, Setting, is_advertisable};
 
-/// Everything that an operator can set of a node.
+/// All settings of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// The directory that holds this node's state, and no other's.
+    /// The directory that holds this node's state. It must not be shared with another node.
     pub data_dir: PathBuf,
-    /// The address that clients and other nodes connect to, as this machine names it.
+    /// The local address on which the node listens for clients and other nodes.
     pub listen: SocketAddr,
-    /// The same, `host:port`, as the others name it.
+    /// The `host:port` that clients and other nodes use to reach this node.
     pub advertise: String,
-    /// Where the node stands; replicas of a shard are spread over zones. Empty: nowhere in particular.
+    /// The node's zone, or empty for none. A shard's replicas are spread over zones.
     pub zone: String,
-    /// Members of the cluster that the node joins, if it is in none: `host:port`, separated by commas. Empty: it waits for a cluster to
-    /// be made.
+    /// Comma-separated `host:port` addresses of the members of a cluster to join, used if the node is in no cluster. If
+    /// empty, the node waits for `quorate cluster init`.
     pub join: String,
-    /// Whether an address that is not loopback is accepted without encryption.
+    /// Whether to allow non-loopback addresses although traffic is unencrypted.
     pub insecure: bool,
-    /// Threads of the runtime; with 1 it runs on the main thread alone.
+    /// The number of async runtime threads. With 1, the runtime uses only the main thread.
     pub threads: usize,
-    /// Connections that are served at once.
+    /// The maximum number of concurrent connections.
     pub connections: usize,
-    /// Memory.
+    /// Memory settings.
     pub memory: MemorySettings,
-    /// The write-ahead log.
+    /// Write-ahead log settings.
     pub log: LogSettings,
-    /// Snapshots.
+    /// Snapshot settings.
     pub snapshot: SnapshotSettings,
-    /// Raft's timing.
+    /// Raft timing settings.
     pub raft: RaftSettings,
-    /// The way in for checks.
+    /// Settings for queueing checks.
     pub checks: CheckSettings,
-    /// What the node tells scrapers.
+    /// Settings of the metrics endpoint.
     pub metrics: MetricsSettings,
-    /// What the node writes about itself.
+    /// Settings for diagnostic logging.
     pub logging: LoggingSettings,
 }
 
-/// Memory.
+/// Memory settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemorySettings {
-    /// Bytes that the state of the node's shards may take; none: [what is usual](crate::memory::usual) on its machine.
+    /// The memory budget for the state of the node's shards. If `None`, the
+    /// [default](crate::memory::default_state_bytes) for the machine applies.
     pub state_bytes: Option<u64>,
 }
 
-/// The write-ahead log.
+/// Write-ahead log settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogSettings {
-    /// When the log is synced.
+    /// When to sync the log to disk.
     pub sync: Sync,
-    /// The longest that what was acknowledged may not be on stable storage yet, with [`Sync::Interval`].
+    /// With [`Sync::Interval`], the longest time for which an acknowledged write may remain unsynced.
     pub sync_interval: Duration,
-    /// Bytes of one segment file.
+    /// The size of one segment file.
     pub segment_bytes: u64,
 }
 
-/// When the log is synced.
+/// The policy for syncing the log to disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Sync {
-    /// Before anything that it holds is acknowledged.
+    /// Sync every write before acknowledging it.
     #[default]
     Always,
-    /// At intervals. What was acknowledged since the last time can be lost where a node loses power, and then no other
-    /// replica may have it: an answer given is forgotten. A process that is killed loses nothing.
+    /// Sync periodically. A power failure can lose the writes acknowledged since the last sync, and if no other replica
+    /// has them, decisions already sent to clients are forgotten. Killing the process loses nothing.
     Interval,
 }
 
-/// Snapshots.
+/// Snapshot settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotSettings {
-    /// A shard whose log has grown by this many bytes since its last snapshot gets another.
+    /// A shard takes a snapshot when its log has grown by this many bytes since the previous one.
     pub log_bytes: u64,
 }
 
-/// Raft's timing. `heartbeat` is at most a third of `election_min`, which is less than `election_max`.
+/// Raft timing settings. `heartbeat` is at most a third of `election_min`, which is less than `election_max`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftSettings {
-    /// How often an idle leader shows that it lives.
+    /// The interval between an idle leader's heartbeats.
     pub heartbeat: Duration,
-    /// The shortest wait without a leader before a node stands for election.
+    /// The minimum election timeout.
     pub election_min: Duration,
-    /// The longest such wait.
+    /// The maximum election timeout.
     pub election_max: Duration,
 }
 
-/// The way in for checks.
+/// Settings for queueing checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckSettings {
-    /// Commands that may wait for one shard; beyond it a check is answered `overloaded` at once.
+    /// The maximum number of commands queued per shard. Further checks fail immediately with `overloaded`.
     pub queue: usize,
 }
 
-/// What the node tells scrapers.
+/// Settings of the metrics endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MetricsSettings {
-    /// Where it answers `GET /metrics`; none: nowhere.
+    /// The address that serves `GET /metrics`, or `None` to disable the endpoint.
     pub listen: Option<SocketAddr>,
 }
 
-/// What the node writes about itself, to standard error.
+/// Settings for diagnostic logging to standard error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoggingSettings {
-    /// How an event is written.
+    /// The format of log events.
     pub format: LogFormat,
-    /// What is written: a level, or directives such as `info,quorate_node::raft=debug`.
+    /// The log filter: a level, or directives such as `info,quorate_node::raft=debug`.
     pub level: String,
 }
 
-/// How an event is written.
+/// The format of log events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LogFormat {
-    /// A line for people.
+    /// One human-readable line per event.
     #[default]
     Text,
-    /// A JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
 impl Settings {
-    /// The defaults, for a node whose state is in `data_dir`.
+    /// Returns the default settings with the given data directory.
     ///
     /// ```
     /// let settings = quorate_node::settings::Settings::in_dir("quorate-data");
@@ -152,7 +157,7 @@ impl Settings {
         settings
     }
 
-    /// Nothing set yet: the ground on which the table's defaults are put.
+    /// Returns placeholder values, which the caller overwrites with the table's defaults.
     fn blank() -> Settings {
         Settings {
             data_dir: PathBuf::new(),

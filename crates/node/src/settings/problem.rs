@@ -1,35 +1,36 @@
-//! What is wrong with the settings: each problem says where it stands, what is wrong, and what is allowed.
+//! Errors in the settings. Each one gives its source, the mistake and the allowed values.
 
 use std::fmt;
 
-/// Where a value comes from.
+/// The origin of a setting's value.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Source {
-    /// Nobody set it.
+    /// The setting was not given.
     Default,
-    /// A line of a file; from 1.
+    /// A line of the settings file.
     File {
-        /// The file, as it was named.
+        /// The file's name as the operator gave it.
         name: String,
-        /// The line.
+        /// The line number, starting at 1.
         line: usize,
     },
     /// An environment variable.
     Env(String),
-    /// A flag, with its dashes.
+    /// A command-line flag, including its leading dashes.
     Flag(String),
 }
 
-/// One thing that is wrong.
+/// One error in the settings.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Problem {
-    /// Where it stands.
+    /// The location of the error.
     pub source: Source,
-    /// What is wrong, and what is allowed instead.
+    /// A description of the error and of what is allowed.
     pub message: String,
 }
 
-/// What is wrong; never empty. Each mistake is there once; if there are very many, the last one says how many more.
+/// A nonempty list of distinct errors in the settings. If the list was truncated, its last item says how many were
+/// omitted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct Problems(pub Vec<Problem>);
 
@@ -61,7 +62,8 @@ impl fmt::Display for Problems {
     }
 }
 
-/// The name among `known` that was probably meant by `name`: close to it as a whole, or to the part behind its dots.
+/// Returns the name in `known` that `name` is probably a misspelling of. Compares with both the full name and its last
+/// dotted component.
 pub(crate) fn nearest<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let leaf = |name: &'a str| name.rsplit('.').next().unwrap_or(name);
     let distance = |candidate: &'a str| {

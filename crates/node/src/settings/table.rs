@@ -1,5 +1,5 @@
-//! The table of all settings. A new setting is a field of [`Settings`], a row here, and a paragraph of
-//! `deploy/node.toml`; a test holds the three together.
+//! The table of all settings. A new setting needs a field in [`Settings`], a row here and a paragraph in
+//! `deploy/node.toml`. A test checks that they agree.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -7,34 +7,34 @@ use std::time::Duration;
 
 use crate::settings::{LogFormat, Settings, Sync};
 
-/// One setting.
+/// The definition of one setting.
 #[derive(Debug)]
 pub struct Setting {
-    /// Its name in the file; dots part the tables.
+    /// The setting's name in the TOML file. A dot separates the section from the key.
     pub name: &'static str,
-    /// What values it takes.
+    /// The type and range of the setting's values.
     pub kind: Kind,
-    /// What it is if nobody sets it, as an environment variable would say it; empty: none.
+    /// The default value, written as in an environment variable. Empty if there is no fixed default.
     pub default: &'static str,
-    /// What it means, in one sentence.
+    /// The help text, shown by `--help` and in `docs/settings.md`.
     pub meaning: &'static str,
     set: fn(&mut Settings, Value),
 }
 
-/// What values a setting takes.
+/// The type and range of a setting's values.
 #[derive(Clone, Copy, Debug)]
 pub enum Kind {
     /// `true` or `false`.
     Bool,
-    /// A whole number from the first to the last.
+    /// An integer between the two bounds, inclusive.
     Whole(u64, u64),
-    /// One of these words.
+    /// One of the listed words.
     Word(&'static [&'static str]),
-    /// A text that passes the test; described by the first.
+    /// A string that passes the predicate. The first field describes the allowed values.
     Text(&'static str, fn(&str) -> bool),
 }
 
-/// A value that its setting's kind has accepted.
+/// A parsed value of a setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Value {
     Bool(bool),
@@ -50,77 +50,72 @@ pub const SETTINGS: &[Setting] = &[
         name: "data_dir",
         kind: Kind::Text("a path", |text| !text.is_empty()),
         default: "",
-        meaning: "The directory that holds this node's state. It belongs to one node of one cluster for good.",
+        meaning: "The directory for this node's state. It permanently belongs to one node of one cluster.",
         set: |settings, value| settings.data_dir = PathBuf::from(value.text()),
     },
     Setting {
         name: "listen",
         kind: Kind::Text("an IP address and a port, such as 127.0.0.1:7600", |text| text.parse::<SocketAddr>().is_ok()),
         default: "127.0.0.1:7600",
-        meaning: "Where clients and other nodes connect. An address that is not loopback needs `insecure`.",
-        set: |settings, value| settings.listen = value.text().parse().expect("the kind has parsed it"),
+        meaning: "The address to listen on for clients and other nodes. A non-loopback address needs `insecure`.",
+        set: |settings, value| {
+            settings.listen = value.text().parse().expect("the value was validated as a socket address")
+        },
     },
     Setting {
         name: "advertise",
         kind: Kind::Text("a host and a port, such as node-1.example.com:7600", is_advertisable),
         default: "",
-        meaning: "The same address as the others name it; `listen` unless set.",
+        meaning: "The address others use to reach this node; defaults to `listen`.",
         set: |settings, value| settings.advertise = value.text(),
     },
     Setting {
         name: "zone",
         kind: Kind::Text("at most 64 letters, digits, - _ and .", is_zone),
         default: "",
-        meaning: "Where the node stands: replicas of a shard are spread over zones. Taken when the cluster is made or the node joins.",
+        meaning: "The node's zone; a shard's replicas are spread over zones. Fixed once the node becomes a member.",
         set: |settings, value| settings.zone = value.text(),
     },
     Setting {
         name: "join",
         kind: Kind::Text("hosts and ports, such as node-1.example.com:7600,node-2.example.com:7600", are_advertisable),
         default: "",
-        meaning: "Members of a running cluster. A node with an empty data directory asks them for a place and becomes a member under a new number; of a node that is a member it changes nothing.",
+        meaning: "Members of a running cluster to join. A node with an empty data directory joins through them and gets a new ID. Ignored once the node is a member.",
         set: |settings, value| settings.join = value.text(),
     },
     Setting {
         name: "insecure",
         kind: Kind::Bool,
         default: "false",
-        meaning: "Accept an address that is not loopback, although nothing on it is encrypted and anybody may call.",
+        meaning: "Allow non-loopback addresses, although traffic is unencrypted and unauthenticated.",
         set: |settings, value| settings.insecure = value.bool(),
     },
     Setting {
         name: "threads",
         kind: Kind::Whole(1, 256),
         default: "1",
-        meaning: "Threads that serve calls and Raft; the log and the control database have their own. One thread spends \
-                  the least CPU time on a check; more serve more of them.",
+        meaning: "Threads that serve calls and Raft; the log and the control database have their own. One thread uses the least CPU per check; more give more throughput.",
         set: |settings, value| settings.threads = value.whole() as usize,
     },
     Setting {
         name: "connections",
         kind: Kind::Whole(crate::caps::CONNECTIONS_MIN as u64, 1 << 20),
         default: "4096",
-        meaning: "Connections that are served at once. One address has at most as many as it leaves free. Once all are taken, nodes and \
-                  operators still find a place, and clients are refused. Set it to one and a half times as many as there are processes that \
-                  are clients, or more.",
+        meaning: "Maximum concurrent connections. One address may hold at most as many as remain free. At the limit, clients are refused, but nodes and operators can still connect. Set it to at least 1.5 times the number of client processes.",
         set: |settings, value| settings.connections = value.whole() as usize,
     },
     Setting {
         name: "memory.state_bytes",
         kind: Kind::Whole(MIB, 4 * 1024 * 1024 * MIB),
         default: "",
-        meaning: "Bytes of memory that the state of this node's shards may take: keys, sliding logs, reservations and remembered \
-                  answers. From it follows how much each shard may hold. Set it to the same on all nodes. Unless set, half of what \
-                  the machine or the container has, or a little less.",
+        meaning: "Memory budget in bytes for this node's shard state: keys, sliding logs, reservations and cached responses. It determines each shard's capacity. Use the same value on all nodes. Defaults to about half of the machine's or container's memory.",
         set: |settings, value| settings.memory.state_bytes = Some(value.whole()),
     },
     Setting {
         name: "log.sync",
         kind: Kind::Word(&["always", "interval"]),
         default: "always",
-        meaning: "When the log reaches stable storage: `always` before anything in it is acknowledged, or at an `interval`. With \
-                  that, what was answered in the last one is forgotten where enough nodes lose power that no other has it; a \
-                  process that is killed forgets nothing, and votes are synced always.",
+        meaning: "When to sync the log to disk: `always` before acknowledging, or at an `interval`. With `interval`, the last interval's decisions are lost if all nodes that have them lose power. Killing a process loses nothing, and votes are always synced.",
         set: |settings, value| {
             settings.log.sync = if value.text() == "interval" { Sync::Interval } else { Sync::Always }
         },
@@ -129,68 +124,64 @@ pub const SETTINGS: &[Setting] = &[
         name: "log.sync_interval_ms",
         kind: Kind::Whole(1, 10_000),
         default: "10",
-        meaning: "Milliseconds between two syncs of the log, where `log.sync` is `interval`.",
+        meaning: "Milliseconds between log syncs if `log.sync` is `interval`.",
         set: |settings, value| settings.log.sync_interval = Duration::from_millis(value.whole()),
     },
     Setting {
         name: "log.segment_bytes",
         kind: Kind::Whole(MIB, 1024 * MIB),
         default: "16777216",
-        meaning: "Bytes of one file of the log; it is laid out in full when it is begun, and given back as a whole. A node that \
-                  starts again reads the newest one from the disk before it takes part.",
+        meaning: "Size of one log file in bytes. Each file is preallocated and is deleted as a whole. A restarting node reads the newest file before it rejoins.",
         set: |settings, value| settings.log.segment_bytes = value.whole(),
     },
     Setting {
         name: "snapshot.log_bytes",
         kind: Kind::Whole(MIB, 64 * 1024 * MIB),
         default: "67108864",
-        meaning: "A shard gets a snapshot when its log has grown by this many bytes since the last one, or by as many as its state takes \
-                  (about 48 for each key) where that is more. Each entry counts as 1 KiB more than it takes, because memory holds where it \
-                  stands.",
+        meaning: "A shard takes a snapshot when its log has grown by this many bytes, or by the size of its state (about 48 bytes per key) if that is larger. Each entry counts 1 KiB extra for its in-memory index.",
         set: |settings, value| settings.snapshot.log_bytes = value.whole(),
     },
     Setting {
         name: "raft.heartbeat_ms",
         kind: Kind::Whole(10, 10_000),
         default: "100",
-        meaning: "Milliseconds between an idle leader's signs of life; at most a third of `raft.election_min_ms`.",
+        meaning: "Milliseconds between an idle leader's heartbeats; at most a third of `raft.election_min_ms`.",
         set: |settings, value| settings.raft.heartbeat = Duration::from_millis(value.whole()),
     },
     Setting {
         name: "raft.election_min_ms",
         kind: Kind::Whole(30, 60_000),
         default: "300",
-        meaning: "Milliseconds that a node waits before it stands for election, at the least, once `raft.election_max_ms` have gone by without a sign of its leader.",
+        meaning: "Minimum wait in milliseconds before a node starts an election. The wait begins once the leader has been silent for `raft.election_max_ms`.",
         set: |settings, value| settings.raft.election_min = Duration::from_millis(value.whole()),
     },
     Setting {
         name: "raft.election_max_ms",
         kind: Kind::Whole(31, 120_000),
         default: "700",
-        meaning: "The same, at the most; each node draws its own wait between the two. For as long after a leader's last sign nobody gets a vote.",
+        meaning: "Maximum of that wait; each node picks a random value in between. Also, no node votes within this time of hearing from a leader.",
         set: |settings, value| settings.raft.election_max = Duration::from_millis(value.whole()),
     },
     Setting {
         name: "checks.queue",
-        // A frame that is longer than the queue would never be taken in.
+        // A frame with more commands than the queue holds could never be admitted.
         kind: Kind::Whole(quorate_core::caps::COMMANDS_PER_FRAME as u64, 1 << 20),
         default: "16384",
-        meaning: "Commands that may wait for one shard; beyond it a check is answered `overloaded` at once.",
+        meaning: "Maximum commands queued per shard. Further checks fail at once with `overloaded`.",
         set: |settings, value| settings.checks.queue = value.whole() as usize,
     },
     Setting {
         name: "metrics.listen",
         kind: Kind::Text("an IP address and a port, such as 127.0.0.1:7680", |text| text.parse::<SocketAddr>().is_ok()),
         default: "",
-        meaning: "Where the node answers `GET /metrics`, for Prometheus and whatever else reads OpenMetrics; nowhere unless set. An \
-                  address that is not loopback needs `insecure`.",
+        meaning: "The address that serves `GET /metrics` in OpenMetrics (Prometheus) format; disabled unless set. A non-loopback address needs `insecure`.",
         set: |settings, value| settings.metrics.listen = value.text().parse().ok(),
     },
     Setting {
         name: "logging.format",
         kind: Kind::Word(&["text", "json"]),
         default: "text",
-        meaning: "How the node writes its events to standard error: lines for people, or a JSON object a line.",
+        meaning: "Format of the log on standard error: lines of text, or one JSON object per line.",
         set: |settings, value| {
             settings.logging.format = if value.text() == "json" { LogFormat::Json } else { LogFormat::Text }
         },
@@ -202,23 +193,23 @@ pub const SETTINGS: &[Setting] = &[
             is_filter,
         ),
         default: "info",
-        meaning: "Which events are written.",
+        meaning: "Which events to log.",
         set: |settings, value| settings.logging.level = value.text(),
     },
 ];
 
 impl Setting {
-    /// The environment variable that sets it.
+    /// Returns the name of the setting's environment variable.
     pub fn env(&self) -> String {
         format!("QUORATE_{}", self.name.replace('.', "_").to_uppercase())
     }
 
-    /// The flag that sets it, without its dashes.
+    /// Returns the name of the setting's flag, without leading dashes.
     pub fn flag(&self) -> String {
         self.name.replace(['.', '_'], "-")
     }
 
-    /// What is allowed, in words that follow "it must be".
+    /// Describes the allowed values, as a phrase that completes "it must be".
     pub fn allowed(&self) -> String {
         match self.kind {
             Kind::Bool => "true or false".into(),
@@ -229,7 +220,7 @@ impl Setting {
         }
     }
 
-    /// Takes a value as text, from a flag or a variable. False: it is not allowed.
+    /// Parses and applies the text of a flag or an environment variable. Returns false if the value is invalid.
     pub(super) fn set_text(&self, settings: &mut Settings, text: &str) -> bool {
         let value = match self.kind {
             Kind::Bool => text.parse().ok().map(Value::Bool),
@@ -239,7 +230,7 @@ impl Setting {
         value.is_some_and(|value| self.set_value(settings, value))
     }
 
-    /// Takes a value of whatever type. False: it is not allowed.
+    /// Applies a parsed value. Returns false if its type or range is invalid.
     pub(super) fn set_value(&self, settings: &mut Settings, value: Value) -> bool {
         let ok = match (&self.kind, &value) {
             (Kind::Bool, Value::Bool(_)) => true,
@@ -256,7 +247,7 @@ impl Setting {
 
     pub(super) fn set_default(&self, settings: &mut Settings) {
         let ok = self.set_text(settings, self.default);
-        assert!(ok, "the default of {} is allowed", self.name);
+        assert!(ok, "the default of {} must be valid", self.name);
     }
 }
 
@@ -274,14 +265,15 @@ impl Value {
     }
 }
 
-/// Whether others can reach a node by each part of that text, between commas.
+/// Returns whether `text` is a comma-separated list of addresses that pass [`is_advertisable`].
 fn are_advertisable(text: &str) -> bool {
     text.split(',').all(is_advertisable)
 }
 
-/// Whether others can reach a node by that text: a host and a port. A host is an IP address (v6 in brackets) or a DNS name.
+/// Returns whether `text` is a `host:port` that other machines could connect to. The host is an IP address (IPv6 in
+/// brackets) or a DNS name.
 pub fn is_advertisable(text: &str) -> bool {
-    // Before the digits of a port there can be zeros without end.
+    // Limit the total length, because a port can have any number of leading zeros.
     if text.len() > 253 + ":65535".len() {
         return false;
     }
@@ -302,13 +294,14 @@ fn is_port(text: &str) -> bool {
     text.bytes().all(|b| b.is_ascii_digit()) && text.parse::<u16>().is_ok_and(|port| port != 0)
 }
 
-/// Whether a `host:port` stays on this machine.
+/// Returns whether `host:port` is a loopback address.
 pub(super) fn is_loopback(text: &str) -> bool {
     let host = text.rsplit_once(':').map_or(text, |(host, _)| host);
     let host = host.trim_start_matches('[').trim_end_matches(']');
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
+/// Returns whether `text` is a valid zone name. The empty string means "no zone".
 pub(crate) fn is_zone(text: &str) -> bool {
     text.len() <= 64 && text.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.'))
 }
@@ -317,8 +310,8 @@ fn is_filter(text: &str) -> bool {
     !text.trim().is_empty() && tracing_subscriber::EnvFilter::try_new(text).is_ok() && directives_have_levels(text)
 }
 
-/// A misspelt level ("inof") would be taken for the name of a module that nobody has; a directive of one word has to be a
-/// level.
+/// Returns whether every directive is a level or ends in `=level`. Without this check, a misspelled level such as
+/// "inof" would be accepted as a module name.
 fn directives_have_levels(text: &str) -> bool {
     let level = |word: &str| word.parse::<tracing_subscriber::filter::LevelFilter>().is_ok();
     text.split(',').all(|directive| match directive.rsplit_once('=') {

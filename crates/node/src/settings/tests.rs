@@ -1,4 +1,4 @@
-//! Settings, text in, text out.
+//! Tests of loading settings, of their error messages, and of the shipped configuration files.
 
 use super::*;
 
@@ -11,11 +11,11 @@ fn sources(file: &str, env: &[(&str, &str)], flags: &[(&'static str, &str)]) -> 
 }
 
 fn problems(file: &str, env: &[(&str, &str)], flags: &[(&'static str, &str)]) -> String {
-    load(&sources(file, env, flags)).expect_err("something is wrong").to_string()
+    load(&sources(file, env, flags)).expect_err("the settings must be rejected").to_string()
 }
 
 #[test]
-fn a_flag_beats_the_environment_beats_the_file_beats_the_default() {
+fn precedence_is_flag_then_environment_then_file_then_default() {
     let file = "data_dir = \"f\"\nzone = \"file\"\nthreads = 2\n[raft]\nheartbeat_ms = 90\n";
     let env = [("QUORATE_ZONE", "env"), ("QUORATE_THREADS", "3"), ("HOME", "/root")];
     let settings = load(&sources(file, &env, &[("zone", "flag")])).unwrap();
@@ -28,7 +28,7 @@ fn a_flag_beats_the_environment_beats_the_file_beats_the_default() {
 }
 
 #[test]
-fn everything_that_is_wrong_is_said_at_once() {
+fn all_problems_are_reported_at_once() {
     let file = "\
 data_dir = 7
 thread = 4
@@ -64,7 +64,7 @@ QUORATE_LOG_SEGMENT_BITES: QUORATE_LOG_SEGMENT_BITES is not a setting; QUORATE_L
 }
 
 #[test]
-fn a_setting_in_the_wrong_section_is_told_where_it_belongs_and_not_that_it_is_missing() {
+fn setting_in_the_wrong_section_is_reported_as_misplaced_not_missing() {
     let file = "\
 listen = \"0.0.0.0:7600\"
 segment_bytes = 67108864
@@ -103,7 +103,7 @@ node.toml:16: `threads` stands in [server]; it belongs above the first section"
 }
 
 #[test]
-fn a_file_that_is_not_toml_says_where() {
+fn toml_syntax_error_reports_its_line() {
     let said = problems("data_dir = \"d\"\nzone = \n", &[], &[]);
     assert!(said.starts_with("node.toml:2: not TOML: "), "{said}");
     let said = problems("data_dir = \"d\"\nzone = \"a\"\nzone = \"b\"\n", &[], &[]);
@@ -111,12 +111,11 @@ fn a_file_that_is_not_toml_says_where() {
 }
 
 #[test]
-fn a_network_is_opened_only_when_it_is_said() {
+fn non_loopback_address_requires_insecure() {
     let said = problems("data_dir = \"d\"\nlisten = \"0.0.0.0:7600\"\n", &[], &[]);
     assert_eq!(
         said,
-        "node.toml:2: listen is 0.0.0.0:7600, which is not loopback: nothing on it would be encrypted and anybody who \
-         reaches it could call; if that is what you want, say so with --insecure (insecure = true)"
+        "node.toml:2: listen is 0.0.0.0:7600, which is not loopback: traffic would be unencrypted and unauthenticated; to allow that, pass --insecure (insecure = true)"
     );
     let said = problems("data_dir = \"d\"\n", &[("QUORATE_ADVERTISE", "node-1:7600")], &[]);
     assert!(said.starts_with("QUORATE_ADVERTISE: advertise is node-1:7600, which is not loopback"), "{said}");
@@ -132,7 +131,7 @@ fn a_network_is_opened_only_when_it_is_said() {
 }
 
 #[test]
-fn timings_that_do_not_fit_each_other_are_refused() {
+fn inconsistent_raft_timings_are_rejected() {
     assert_eq!(
         problems("data_dir = \"d\"\n[raft]\nheartbeat_ms = 250\nelection_max_ms = 300\n", &[], &[]),
         "node.toml:3: raft.heartbeat_ms (250) must be at most a third of raft.election_min_ms (300)
@@ -141,13 +140,13 @@ node.toml:4: raft.election_max_ms (300) must be more than raft.election_min_ms (
 }
 
 #[test]
-fn a_node_needs_a_directory() {
+fn data_dir_is_required() {
     let said = load(&Sources::default()).unwrap_err().to_string();
     assert!(said.starts_with("settings: data_dir is not set"), "{said}");
 }
 
 #[test]
-fn what_kubernetes_puts_into_the_environment_is_not_taken_for_a_setting() {
+fn kubernetes_service_variables_are_ignored() {
     let env = [
         ("QUORATE_SERVICE_HOST", "10.0.0.1"),
         ("QUORATE_PORT", "tcp://10.0.0.1:7600"),
@@ -157,7 +156,7 @@ fn what_kubernetes_puts_into_the_environment_is_not_taken_for_a_setting() {
 }
 
 #[test]
-fn addresses_that_nobody_can_reach_are_not_advertised() {
+fn unreachable_addresses_are_not_advertisable() {
     for good in ["a:1", "node-1.example.com:7600", "10.0.0.1:7600", "[::1]:7600", "localhost:7600"] {
         assert!(is_advertisable(good), "{good}");
     }
@@ -169,7 +168,7 @@ fn addresses_that_nobody_can_reach_are_not_advertised() {
 }
 
 #[test]
-fn levels_are_levels() {
+fn logging_level_must_be_a_valid_filter() {
     for (level, good) in [
         ("info", true),
         ("DEBUG", true),
@@ -183,20 +182,20 @@ fn levels_are_levels() {
 }
 
 #[test]
-fn mistakes_are_told_once_and_not_without_end() {
+fn errors_are_deduplicated_and_bounded() {
     let told = |text: &str| problems(text, &[], &[]);
     let deep = told(&"[".repeat(200_000));
     assert!(deep.lines().count() <= 3, "{deep}");
     let hordes: String = (0..200).map(|i| format!("nonsense_{i} = 1\n")).collect();
     let hordes = told(&hordes);
     assert_eq!(hordes.lines().count(), quorate_core::caps::MISTAKES_TOLD + 1);
-    assert_eq!(hordes.lines().last().unwrap(), "node.toml:51: and 151 more mistakes");
+    assert_eq!(hordes.lines().last().unwrap(), "node.toml:51: and 151 more errors");
     let long = told(&format!("{} = 1\n", "x".repeat(100_000)));
     assert!(long.len() < 500, "{} bytes", long.len());
 }
 
 #[test]
-fn a_port_is_digits() {
+fn port_must_be_a_plain_number_in_range() {
     for bad in ["a:+1", "a:-1", "a: 1", "a:", "a:0", "a:65536"] {
         assert!(!is_advertisable(bad), "{bad}");
     }
@@ -206,7 +205,7 @@ fn a_port_is_digits() {
     }
 }
 
-/// The annotated example names every setting once, says its true default, and is accepted as it stands.
+/// `deploy/node.toml` must list every setting once with its real default, and must load unmodified.
 #[test]
 fn the_annotated_example_is_complete() {
     let example = include_str!("../../../../deploy/node.toml");
@@ -236,30 +235,31 @@ fn the_annotated_example_is_complete() {
 }
 
 #[test]
-fn a_queue_has_room_for_a_full_frame() {
+fn queue_must_hold_a_full_frame() {
     let queue = |commands: usize| load(&sources("data_dir = \"d\"", &[], &[("checks.queue", &commands.to_string())]));
     assert_eq!(queue(quorate_core::caps::COMMANDS_PER_FRAME).unwrap().checks.queue, 1_024);
     assert!(queue(quorate_core::caps::COMMANDS_PER_FRAME - 1).is_err());
 }
 
-/// For systemd a process that a hangup ends has ended well: it would stay down.
+/// systemd treats death by SIGHUP as a clean exit, and would not restart the node by default.
 #[test]
-fn under_systemd_a_node_comes_back_after_a_hangup() {
+fn systemd_unit_restarts_the_node_after_sighup() {
     let unit = include_str!("../../../../deploy/quorated.service");
     assert!(unit.lines().any(|line| line == "RestartForceExitStatus=SIGHUP"));
 }
 
-/// What writes snapshots steps back behind the rest of the node, which takes one of the calls in `@resources`.
+/// Snapshot threads lower their priority, which needs a system call from the `@resources` group.
 #[test]
-fn under_systemd_snapshots_may_step_back() {
+fn systemd_unit_allows_lowering_thread_priority() {
     let unit = include_str!("../../../../deploy/quorated.service");
     let mut forbidden = unit.lines().filter_map(|line| line.strip_prefix("SystemCallFilter=~")).peekable();
     assert!(forbidden.peek().is_some() && forbidden.all(|calls| !calls.contains("@resources")));
 }
 
-/// `docs/settings.md` is written from the table: `BLESS=1 cargo test -p quorate-node --lib settings`.
+/// `docs/settings.md` is generated from the table. Regenerate it with `BLESS=1 cargo test -p quorate-node --lib
+/// settings`.
 #[test]
-fn the_page_of_settings_is_the_table() {
+fn settings_page_matches_the_table() {
     let row = |setting: &Setting| {
         let default = if setting.default.is_empty() { String::new() } else { format!("`{}`", setting.default) };
         let (name, env, flag) = (setting.name, setting.env(), setting.flag());
@@ -267,10 +267,7 @@ fn the_page_of_settings_is_the_table() {
     };
     let rows: String = SETTINGS.iter().map(row).collect();
     let page = format!(
-        "# Settings of a node\n\nA setting is taken from its flag, else from its environment variable, else from the file named by `--config`, else it\n\
-         has its default. [deploy/node.toml](../deploy/node.toml) is a file to start from. An unknown name or an impossible value is\n\
-         refused at the start, all of them at once, each with where it stands.\n\n\
-         | setting | default | allowed | meaning |\n|---|---|---|---|\n{rows}"
+        "# Node settings\n\nSettings come from flags, environment variables, the `--config` file and defaults, in that order of precedence.\n[deploy/node.toml](../deploy/node.toml) is an annotated file to start from. A node with unknown or invalid settings does\nnot start, and reports all of them at once, each with its source.\n\n| setting | default | allowed | meaning |\n|---|---|---|---|\n{rows}"
     );
     let file = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../docs/settings.md");
     if std::env::var_os("BLESS").is_some() {

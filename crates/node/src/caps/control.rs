@@ -1,0 +1,22 @@
+//! Limits of the control group and its database.
+
+use std::time::Duration;
+
+/// Maximum number of voters in the control group. All other nodes are learners.
+pub const CONTROL_VOTERS: usize = 5;
+/// Maximum size of one database value of the control state. sled stores much larger values in files that it never
+/// syncs.
+pub const CONTROL_PART_BYTES: usize = 60 << 10;
+/// Timeout for another process to release its lock on the control database.
+pub const CONTROL_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+/// Size of the control database's (sled's) cache.
+pub const CONTROL_CACHE_BYTES: u64 = 8 << 20;
+/// Free disk space that the control store requires before it writes: a few sled segments.
+pub const CONTROL_MIN_FREE_BYTES: u64 = 4 << 20;
+/// Number of policy changes kept in the history.
+pub const POLICY_HISTORY: usize = 100;
+/// Maximum number of policy names in each list (added, changed, removed) of a history record.
+pub const POLICY_RECORD_NAMES: usize = 64;
+
+const _: () = assert!(CONTROL_PART_BYTES < 64 << 10);
+const _: () = assert!(3 * POLICY_RECORD_NAMES * (quorate_core::caps::POLICY_NAME_BYTES + 4) + 64 < CONTROL_PART_BYTES);

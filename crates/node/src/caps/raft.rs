@@ -1,0 +1,33 @@
+//! Limits and timeouts of the Raft groups: timers, compaction, leadership transfer and recovery.
+
+use std::time::Duration;
+
+/// Length of the shared timer tick, as a multiple of the heartbeat interval. All groups of a process check their timers
+/// on this tick. It is slightly more than 1 so that every tick sends a heartbeat and an idle node wakes only once per
+/// tick. An election can start up to one tick late.
+pub const TIMER_TICK_PER_HEARTBEAT: f64 = 1.1;
+/// Timers shorter than this are not aligned to the shared timer tick: openraft uses a one-microsecond timer to batch
+/// the log's completions.
+pub const TIMER_ALIGNMENT_THRESHOLD: Duration = Duration::from_micros(100);
+/// Number of log entries that are purged at once.
+pub const PURGE_BATCH_ENTRIES: u64 = 512;
+/// Number of entries that a replica applies before it yields to other tasks.
+pub const APPLY_YIELD_ENTRIES: usize = 64;
+/// After transferring its leaderships, a stopping node waits this long and checks whether it has received new ones in
+/// the meantime.
+pub const TRANSFER_RECHECK_DELAY: Duration = Duration::from_millis(100);
+/// Time that the target of a leadership transfer has to take over before another replica is tried.
+pub const TRANSFER_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout of a leadership transfer, over all attempts.
+pub const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of a graceful shutdown, which transfers leaderships, sends pending responses and syncs the log.
+pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval at which a group checks whether its log has grown enough to take a snapshot.
+pub const SNAPSHOT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Time for which a replica that lost its snapshot tries to fetch one from the other replicas. After that, the node
+/// fails.
+pub const SNAPSHOT_FETCH_TIMEOUT: Duration = Duration::from_secs(60);
+/// Delay between attempts to fetch a lost snapshot.
+pub const SNAPSHOT_FETCH_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// If a new group's first replica has not initialized the group within this time, the other replicas do.
+pub const GROUP_INIT_TIMEOUT: Duration = Duration::from_secs(3);

@@ -1,0 +1,48 @@
+//! Limits of the sequencer: batching, queueing, admission control and idle ticks.
+
+use std::time::Duration;
+
+use quorate_core::Span;
+
+use super::admin::ADMIN_MESSAGE_BYTES;
+
+/// Maximum number of batches per shard that have been proposed but not yet applied.
+pub const PROPOSALS_IN_FLIGHT: usize = 3;
+/// Approximate maximum size of the frames in one batch. A single larger frame forms a batch of its own.
+pub const BATCH_BYTES: usize = 1 << 20;
+/// Approximate maximum size of the frames in one shard's queue.
+pub const QUEUE_BYTES: usize = 16 << 20;
+/// One client address may occupy at most this multiple of the free space in a shard's queue, so that no address can
+/// fill the queue.
+pub const QUEUE_SHARE_FACTOR: usize = 8;
+/// Admission control's latency target: the mean fraction of their timeout that a shard's commands may have used by the
+/// time they are answered. Above it, the shard admits fewer commands.
+pub const ADMISSION_TARGET_RATIO: f64 = 0.7;
+/// Time for which every batch must miss the latency target before the admission limit is lowered, so that a single disk
+/// stall does not count as overload.
+pub const ADMISSION_OVERLOAD_WINDOW: Span = Span(500_000);
+/// Lower bound of a shard's admission limit: this many commands may be queued or in flight regardless of latency.
+pub const ADMISSION_MIN_COMMANDS: usize = 64;
+/// A shard removes its admission limit this long after the last late or rejected command.
+pub const ADMISSION_RESET_DELAY: Span = Span(1_000_000);
+/// Admission control treats shorter caller timeouts as if they were this long.
+pub const ADMISSION_MIN_TIMEOUT: Span = Span(10_000);
+/// Interval at which the leader checks in-flight frames for expired deadlines.
+pub const OVERDUE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// Minimum interval between ticks. A tick is an entry that advances the time of an idle shard so that its state can
+/// expire.
+pub const TICK_MIN_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum interval between ticks of an idle shard that has state to expire, because the next expiry time can change
+/// during the wait.
+pub const TICK_MAX_INTERVAL: Duration = Duration::from_secs(60);
+
+// A frame's size estimate counts at most 64 bytes per limit and 64 per command, so no batch exceeds the maximum size of
+// a log entry.
+const _: () = assert!(
+    BATCH_BYTES + quorate_core::caps::COMMANDS_PER_FRAME * (64 + 64 * quorate_core::caps::LIMITS_PER_CHECK) + 32
+        <= quorate_core::caps::BATCH_BYTES
+);
+// The leader proposes its own commands, such as a policy update, as a separate batch. That batch must be able to hold
+// all policies of a cluster.
+const _: () = assert!(ADMIN_MESSAGE_BYTES <= quorate_core::caps::BATCH_BYTES);
+const _: () = assert!(TICK_MIN_INTERVAL.as_micros() <= TICK_MAX_INTERVAL.as_micros());

@@ -1,0 +1,39 @@
+//! Limits and timeouts of the client-facing gRPC services.
+
+use std::time::Duration;
+
+use quorate_core::Span;
+
+use super::admin::STATUS_TIMEOUT;
+use super::transport::{LINK_PING_INTERVAL, LINK_PING_TIMEOUT};
+
+/// Maximum number of unanswered frames per stream. At the limit, the node stops reading from the stream.
+pub const FRAMES_IN_FLIGHT: usize = 1024;
+/// Default and maximum timeout of a frame.
+pub const FRAME_TIMEOUT: Span = Span(30_000_000);
+/// Default and maximum timeout of a unary `Check` call.
+pub const UNARY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Topology changes within this time are sent to subscribers as one update.
+pub const TOPOLOGY_DEBOUNCE: Duration = Duration::from_millis(10);
+/// Interval at which a node refreshes the number of connected clients.
+pub const CLIENT_COUNT_INTERVAL: Duration = Duration::from_secs(1);
+/// A cluster-wide client count that reaches a node this long after a client connected is certain to include that
+/// client.
+pub const CLIENT_COUNT_MAX_LAG: Duration = Duration::from_secs(6);
+/// Longest time from one node receiving the cluster-wide client count until the clients of all nodes have received it.
+pub const CLIENT_COUNT_PROPAGATION_DELAY: Duration = Duration::from_secs(3);
+/// Maximum size of the note in a false-positive report.
+pub const REPORT_NOTE_BYTES: usize = 1_024;
+/// Minimum interval between log lines about false-positive reports.
+pub const REPORT_LOG_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum size of a gRPC message from or to a client.
+pub const CLIENT_MESSAGE_BYTES: usize = 4 << 20;
+
+const _: () = assert!(
+    CLIENT_COUNT_MAX_LAG.as_millis()
+        > STATUS_TIMEOUT.as_millis() + LINK_PING_INTERVAL.as_millis() + LINK_PING_TIMEOUT.as_millis()
+);
+const _: () = assert!(
+    CLIENT_COUNT_PROPAGATION_DELAY.as_millis()
+        > STATUS_TIMEOUT.as_millis() + CLIENT_COUNT_INTERVAL.as_millis() + TOPOLOGY_DEBOUNCE.as_millis()
+);

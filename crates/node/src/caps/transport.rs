@@ -1,0 +1,57 @@
+//! Limits and timeouts of the links between nodes.
+
+use std::time::Duration;
+
+use quorate_core::caps::SHARDS;
+
+use super::log::LOG_READ_BYTES;
+
+/// Maximum number of calls queued for a link. Further calls are rejected.
+pub const LINK_QUEUE_CALLS: usize = 8192;
+/// Maximum number of messages buffered for a stream between nodes.
+pub const LINK_MESSAGES: usize = 4;
+/// Size at which a message between nodes takes no more calls. A single call may be larger.
+pub const LINK_MESSAGE_BYTES: usize = 4 << 20;
+/// Maximum number of calls in one message between nodes.
+pub const LINK_MESSAGE_CALLS: usize = 1024;
+/// Maximum number of calls from one peer that are handled concurrently; further calls wait in the peer's stream. Large
+/// enough that unanswered heartbeats cannot block other calls, even if the peer leads every shard.
+pub const LINK_IN_FLIGHT: usize = 64 << 10;
+/// Maximum size of a message between nodes. Larger messages are not decoded.
+pub const PEER_MESSAGE_BYTES: usize = 32 << 20;
+/// Timeout for connecting to another node.
+pub const PEER_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval between pings on an idle link.
+pub const LINK_PING_INTERVAL: Duration = Duration::from_secs(2);
+/// Timeout for the response to a ping on a link.
+pub const LINK_PING_TIMEOUT: Duration = Duration::from_secs(2);
+/// Initial backoff after a failed attempt to connect to another node.
+pub const RECONNECT_MIN_BACKOFF: Duration = Duration::from_millis(50);
+/// Maximum backoff between attempts to connect to another node.
+pub const RECONNECT_MAX_BACKOFF: Duration = Duration::from_millis(500);
+/// Timeout of an `AppendEntries` call.
+pub const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of concurrent `AppendEntries` calls from one group to one node.
+pub const APPENDS_IN_FLIGHT: usize = 16;
+/// Maximum total size of the `AppendEntries` calls in flight to one node, over all groups. A single call may be larger.
+///
+/// Urgent calls queue behind these in the same stream, so this much must be sendable in a fraction of an election
+/// timeout. The receiver also holds about this much of timed-out calls for groups that are not processing them.
+pub const APPEND_BYTES: u32 = 4 << 20;
+/// An `AppendEntries` call up to this size is sent even if its caller has stopped waiting, because a late heartbeat is
+/// still useful to the follower.
+pub const SMALL_APPEND_BYTES: usize = 1 << 10;
+/// Maximum number of entries in one `AppendEntries` call. [`LOG_READ_BYTES`] bounds their size.
+pub const APPEND_ENTRIES: u64 = 512;
+/// The commit index sent to a shard's followers advances once per this many entries.
+pub const COMMIT_UPDATE_ENTRIES: u64 = 8;
+/// Timeout for sending a whole snapshot to another node.
+pub const SNAPSHOT_TRANSFER_TIMEOUT: Duration = Duration::from_secs(600);
+/// Timeout for the next block of a snapshot transfer. Pings cannot replace it: a node with a hung disk still answers
+/// them.
+pub const SNAPSHOT_BLOCK_TIMEOUT: Duration = Duration::from_secs(30);
+
+const _: () = assert!(LOG_READ_BYTES + quorate_core::caps::BATCH_BYTES + LINK_MESSAGE_BYTES < PEER_MESSAGE_BYTES);
+const _: () = assert!(LOG_READ_BYTES < APPEND_BYTES as usize);
+// Assumes ten heartbeats per second and shard.
+const _: () = assert!(LINK_IN_FLIGHT > 10 * APPEND_TIMEOUT.as_secs() as usize * SHARDS as usize);
