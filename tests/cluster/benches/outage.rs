@@ -1,14 +1,14 @@
 //! Measures request latency behind `RateLimitLayer` during outages, and the time to recover: `just outage`.
 //!
-//! Runs the scenario of `quorate_tests::outage` on local processes, with the client's default deadline of 50 ms.
+//! Runs the scenario of `quorate_tests::load::outage` on local processes, with the client's default deadline of 50 ms.
 //! Latency is measured from the creation of a request to the response of a no-op service behind the layer.
 
 #![allow(clippy::print_stdout, reason = "a benchmark prints its report")]
 
 use std::time::Duration;
 
-use quorate_tests::outage::{Phase, Run, RunConfig};
-use quorate_tests::service::{Answer, Pace};
+use quorate_tests::load::outage::{Phase, Run, RunConfig};
+use quorate_tests::load::service::{Answer, Pace};
 use tokio::time::Instant;
 
 const CONFIG: RunConfig =

@@ -12,11 +12,11 @@ use http::StatusCode;
 use quorate_client::layer::Decided;
 use quorate_client::{DecidedBy, Receipt};
 use quorate_law::{Limiter, Rule};
-use quorate_tests::health::agree;
-use quorate_tests::ledger::Ledger;
-use quorate_tests::operator::FEW_SHARDS;
-use quorate_tests::outage::{Counts, Outage, POLICIES, Run, RunConfig};
-use quorate_tests::service::{Answer, CheckResult, Pace, key_name};
+use quorate_tests::harness::health::agree;
+use quorate_tests::harness::operator::FEW_SHARDS;
+use quorate_tests::load::ledger::Ledger;
+use quorate_tests::load::outage::{Counts, Outage, POLICIES, Run, RunConfig};
+use quorate_tests::load::service::{Answer, CheckResult, Pace, key_name};
 
 /// The deadline is longer than the client's default, to allow for debug builds on a busy machine.
 const CONFIG: RunConfig = RunConfig {

@@ -7,7 +7,7 @@
 use std::process::ExitCode;
 
 use quorate_tests::chaos::{Environment, Outcome, Scenario};
-use quorate_tests::lab;
+use quorate_tests::faults::netns;
 
 const USAGE: &str = "usage: just chaos [SEED] [WORD…]: runs all scenarios, or those whose name contains a WORD";
 
@@ -21,7 +21,7 @@ fn main() -> ExitCode {
     if seed.is_some() {
         words.remove(0);
     }
-    if let Err(problem) = lab::enter() {
+    if let Err(problem) = netns::enter() {
         eprintln!("chaos: {problem}");
         return ExitCode::FAILURE;
     }

@@ -7,13 +7,12 @@
 //!
 //! `just chaos` runs every scenario with one network namespace per node. `cargo test` runs some of them on loopback.
 
-mod event;
-pub mod load;
+mod catalog;
+pub mod drift_probe;
 pub mod outcome;
 mod scenarios;
-pub mod tide;
 pub mod trial;
 
-pub use event::{Environment, Scenario};
+pub use catalog::{Environment, Scenario};
 pub use outcome::Outcome;
 pub use trial::Trial;

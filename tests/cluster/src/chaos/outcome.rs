@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::load::{Check, CheckResult};
+use crate::load::background::{Check, CheckResult};
 
 /// One row of the results table.
 #[derive(Clone, Debug, Default)]

@@ -7,14 +7,15 @@ use quorate_client::Client;
 use quorate_client::admin::{Admin, ClusterStatus};
 use tokio::time::{Instant, sleep};
 
-use super::event::Environment;
-use super::load::{self, CheckResult, LIMIT, Load, POLICY, verify_limits};
+use super::catalog::Environment;
 use super::outcome::Outcome;
-use crate::draw::SeededRng;
-use crate::health::{agree, healthy, leader};
-use crate::ledger::Ledger;
-use crate::operator::{apply, init_cluster, yearly};
-use crate::{Cluster, until};
+use crate::harness::Cluster;
+use crate::harness::health::{agree, healthy, leader};
+use crate::harness::operator::{apply, init_cluster, yearly};
+use crate::load::background::{self, CheckResult, LIMIT, Load, POLICY, verify_limits};
+use crate::load::ledger::Ledger;
+use crate::random::SeededRng;
+use crate::wait::until;
 
 /// Client deadline. A check that takes longer counts as failed.
 pub const DEADLINE: Duration = Duration::from_millis(250);
@@ -135,7 +136,7 @@ impl Trial {
             CheckResult::Granted(place) => Some((check, place)),
             _ => None,
         }) {
-            ledger.add(place, load::key_name(check.key));
+            ledger.add(place, background::key_name(check.key));
         }
         verify_limits(&self.client, &checks).await.unwrap_or_else(|problem| panic!("{problem}"));
         agree(&self.admin).await;

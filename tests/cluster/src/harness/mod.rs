@@ -1,0 +1,12 @@
+//! Starts, stops and inspects the programs under test.
+
+pub mod binaries;
+pub mod cluster;
+pub mod dev;
+pub mod health;
+pub mod operator;
+pub mod recorder;
+pub mod tool;
+
+pub use binaries::command;
+pub use cluster::Cluster;

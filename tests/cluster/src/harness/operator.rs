@@ -1,0 +1,44 @@
+//! An operator's first steps: initializing a cluster and applying policies.
+
+use std::time::Duration;
+
+use quorate_client::Policy;
+use quorate_client::admin::{Admin, Apply, NewCluster};
+
+use crate::wait::until;
+
+/// Shard count for tests that do not depend on it: one shard per node. In a debug build, the default count can keep a
+/// busy test machine from ever becoming idle.
+pub const FEW_SHARDS: u32 = 3;
+
+/// Initializes a cluster of `nodes`, retrying until they are reachable. `None` selects the default shard count.
+///
+/// # Panics
+///
+/// Panics if the cluster is not initialized in time.
+#[expect(clippy::print_stderr, reason = "a failing test must show why initialization failed")]
+pub async fn init_cluster(nodes: Vec<String>, shards: Option<u32>) -> Admin {
+    let admin = Admin::new(nodes.clone()).expect("endpoints are addresses").deadline(Duration::from_secs(30));
+    let new = NewCluster { nodes, shards, ..NewCluster::default() };
+    let made = || async { admin.cluster_init(new.clone()).await.inspect_err(|problem| eprintln!("{problem}")).ok() };
+    until("the cluster is initialized", made).await;
+    admin
+}
+
+/// Returns the TOML of a policy that grants each key `limit` units per year, so that a window practically never ends
+/// during a test.
+pub fn yearly(name: &str, limit: u64) -> String {
+    format!("[[policy]]\nname = \"{name}\"\nalgorithm = \"fixed_window\"\nlimit = {limit}\nwindow = \"366d\"\n")
+}
+
+/// Parses `file` as a policy file, applies it, and returns the policies.
+///
+/// # Panics
+///
+/// Panics if the file is invalid or the cluster rejects the policies.
+pub async fn apply(admin: &Admin, file: &str) -> Vec<Policy> {
+    let policies = quorate_core::policy_file::parse(file, "policies.toml").expect("the policy file is valid");
+    let apply = Apply { policies: policies.clone(), ..Apply::default() };
+    admin.policy_apply(apply).await.expect("policies are applied");
+    policies
+}

@@ -1,0 +1,54 @@
+//! The leader answers repeated denials without writing to the Raft log.
+
+use std::time::Duration;
+
+use quorate_client::admin::ClusterStatus;
+use quorate_client::{Client, limit};
+use quorate_tests::harness::Cluster;
+use quorate_tests::harness::operator::{apply, init_cluster, yearly};
+use quorate_tests::wait::until;
+
+/// Returns the applied index of each replica of the only shard.
+fn applied(status: &ClusterStatus) -> Vec<quorate_client::Index> {
+    status.shards.iter().flat_map(|shard| shard.replicas.iter().map(|replica| replica.applied_index)).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn flood_of_denials_writes_nothing_to_the_log() {
+    let cluster = Cluster::start(3);
+    let admin = init_cluster(cluster.endpoints(), Some(1)).await;
+    apply(&admin, &yearly("yearly", 10)).await;
+    let client = Client::builder()
+        .endpoints(cluster.endpoints())
+        .deadline(Duration::from_secs(60))
+        .remember_denials(Duration::ZERO)
+        .connect()
+        .await
+        .expect("the cluster can be reached");
+
+    let granted = client.check("yearly", "alice").cost(10).await.expect("a decision");
+    assert!(granted.allowed && granted.receipt.is_logged());
+    // The first denial marks the key as exhausted. After that, the leader denies from its own state while its leader
+    // lease holds.
+    until("a denial is answered without the log", || async {
+        let denied = client.check("yearly", "alice").await.expect("a decision");
+        assert!(!denied.allowed && denied.retry_after.is_some());
+        (!denied.receipt.is_logged()).then_some(())
+    })
+    .await;
+
+    // On a busy machine the leader lease can lapse, and denials then correctly go through the log. So retry until one
+    // whole flood has avoided the log.
+    until("a whole flood is denied without log entries", || async {
+        let before = admin.status().await.ok()?;
+        for decision in client.check_many((0..2_000).map(|_| limit("yearly", "alice"))).await {
+            assert!(!decision.expect("a decision").allowed);
+        }
+        let after = admin.status().await.ok()?;
+        let (before, after) = (applied(&before), applied(&after));
+        (before.len() == 3 && before == after).then_some(())
+    })
+    .await;
+    let others = client.check("yearly", "bob").await.expect("a decision");
+    assert!(others.allowed && others.receipt.is_logged());
+}

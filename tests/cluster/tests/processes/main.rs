@@ -1,0 +1,19 @@
+//! Tests that run real `quorated` processes. They share one binary, so that slow tests overlap.
+//!
+//! The `outage` test has a binary of its own, because it counts the metrics of every client in its process.
+
+mod backup;
+mod bootstrap;
+mod chaos;
+mod crashes;
+mod denials;
+mod examples;
+mod membership;
+mod metrics;
+mod operator_errors;
+mod power_loss;
+mod quick_start;
+mod reports;
+mod restarts;
+mod snapshots;
+mod transport;

@@ -1,0 +1,78 @@
+//! The `/metrics` endpoint of a real node, from startup on.
+
+use std::net::{SocketAddr, TcpListener};
+use std::time::Duration;
+
+use quorate_client::Client;
+use quorate_tests::faults::faulty_node::Fault;
+use quorate_tests::harness::Cluster;
+use quorate_tests::harness::operator::{apply, init_cluster, yearly};
+use quorate_tests::harness::tool::run;
+use quorate_tests::wait::until;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+
+/// Returns a one-node cluster that has not been started, and the address of its metrics endpoint.
+fn planned() -> (Cluster, SocketAddr) {
+    // Hold this port until the node's port is chosen, so that the two differ.
+    let held = TcpListener::bind("127.0.0.1:0").expect("the system has a free port");
+    let address = held.local_addr().expect("a bound listener has an address");
+    (Cluster::planned(1).with_flags(&["--metrics-listen", &address.to_string()]), address)
+}
+
+/// Scrapes the metrics. Returns `None` if the endpoint gives no complete response.
+async fn scrape(address: SocketAddr) -> Option<String> {
+    let mut stream = TcpStream::connect(address).await.ok()?;
+    stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: node\r\n\r\n").await.ok()?;
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).await.ok()?;
+    answer.ends_with("\n# EOF\n").then_some(answer)
+}
+
+async fn wait_for_metric(address: SocketAddr, line: &str) {
+    until(line, || async { scrape(address).await?.lines().any(|said| said == line).then_some(()) }).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_reports_decisions_per_policy() {
+    let (cluster, address) = planned();
+    let cluster = cluster.started();
+    wait_for_metric(address, "quorate_member 0").await;
+    let admin = init_cluster(cluster.endpoints(), Some(2)).await;
+    apply(&admin, &["yearly", "short-lived"].map(|name| yearly(name, 1)).concat()).await;
+    let builder = Client::builder().endpoints(cluster.endpoints()).deadline(Duration::from_secs(60));
+    let client = builder.remember_denials(Duration::ZERO).connect().await.expect("the cluster can be reached");
+
+    for (policy, allowed) in [("yearly", true), ("yearly", false), ("yearly", false), ("short-lived", true)] {
+        assert_eq!(client.check(policy, "alice").await.expect("the node answers").allowed, allowed);
+    }
+    for line in [
+        "quorate_member 1",
+        "quorate_decisions_total{policy=\"yearly\",outcome=\"allowed\"} 1",
+        "quorate_decisions_total{policy=\"yearly\",outcome=\"denied\"} 2",
+        "quorate_decisions_total{policy=\"short-lived\",outcome=\"allowed\"} 1",
+        "quorate_control_is_leader 1",
+        "quorate_shard_is_leader{shard=\"1\"} 1",
+        "quorate_shard_is_leader{shard=\"2\"} 1",
+    ] {
+        wait_for_metric(address, line).await;
+    }
+    admin.policy_remove(&["short-lived"], None).await.expect("the policy is removed");
+    let gone = || async { (!scrape(address).await?.contains("short-lived")).then_some(()) };
+    until("the removed policy has no time series", gone).await;
+
+    let directory = tempfile::tempdir().expect("a temporary directory can be made");
+    let directory = directory.path().to_str().expect("the path is UTF-8");
+    let own = ["--data-dir", directory, "--listen", "127.0.0.1:0", "--advertise", "127.0.0.1:1"];
+    let ended = run("quorated", own.into_iter().chain(["--metrics-listen", &address.to_string()]));
+    assert!(ended.code == 1 && ended.stderr.contains("set another `metrics.listen`"), "{ended:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_blocked_on_its_disk_serves_metrics_and_handles_sigterm() {
+    let (cluster, address) = planned();
+    let mut cluster = cluster.faulty();
+    cluster.restart_with(0, Fault::SlowSync(Duration::from_secs(3_600)));
+    wait_for_metric(address, "quorate_member 0").await;
+    assert!(cluster.stopped(0).await, "the node did not shut down cleanly: {}", cluster.log(0));
+}

@@ -1,0 +1,57 @@
+//! Figures that are summed over all nodes: false-positive reports and the number of live clients.
+
+use std::time::Duration;
+
+use quorate_client::{Client, Decision, ErrorKind};
+use quorate_tests::harness::Cluster;
+use quorate_tests::harness::operator::{apply, init_cluster, yearly};
+use quorate_tests::wait::until;
+
+async fn denial(client: &Client, key: &str) -> Decision {
+    until("the key is denied", || async { client.check("yearly", key).await.ok().filter(|decision| !decision.allowed) })
+        .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn false_positive_reports_are_summed_over_nodes() {
+    let cluster = Cluster::start(3);
+    let admin = init_cluster(cluster.endpoints(), Some(6)).await;
+    apply(&admin, &["yearly", "idle"].map(|name| yearly(name, 1)).concat()).await;
+    let builder = Client::builder().endpoints(cluster.endpoints()).deadline(Duration::from_secs(60));
+    let client = builder.connect().await.expect("the cluster can be reached");
+
+    // Use keys on all shards, so that the reports go to several leaders.
+    for key in 0..12 {
+        let denied = denial(&client, &format!("key{key}")).await;
+        client.report_false_positive(&denied, "a test\n\u{1b}[31mwith escapes").await.expect("the report is accepted");
+    }
+    let reports = admin.policy_reports().await.expect("a node answers");
+    assert_eq!(reports.false_positives.into_iter().collect::<Vec<_>>(), [("yearly".to_owned(), 12)]);
+    assert_eq!(reports.unheard, Vec::<String>::new());
+
+    let denied = denial(&client, "last").await;
+    admin.policy_remove(&["yearly"], None).await.expect("the policy is removed");
+    let gone = client.report_false_positive(&denied, "").await.expect_err("a report for a removed policy must fail");
+    assert_eq!(gone.kind(), ErrorKind::Invalid);
+    assert!(admin.policy_reports().await.expect("a node answers").false_positives.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idle_clients_are_counted() {
+    let cluster = Cluster::start(3);
+    init_cluster(cluster.endpoints(), None).await;
+    let mut clients = Vec::new();
+    for _ in 0..8 {
+        let connected = Client::builder().endpoints(cluster.endpoints()).connect().await;
+        clients.push(connected.expect("the cluster can be reached"));
+    }
+    // The clients send no checks, so no shard has a session for them.
+    for client in &clients {
+        until("every client sees all 8 clients", || async { (client.topology().live_clients == 8).then_some(()) })
+            .await;
+    }
+    clients.truncate(3);
+    let rest = &clients[0];
+    until("dropped clients are no longer counted", || async { (rest.topology().live_clients == 3).then_some(()) })
+        .await;
+}

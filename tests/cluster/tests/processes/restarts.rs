@@ -1,0 +1,40 @@
+//! A rolling restart under load must not fail any check.
+
+use std::time::Duration;
+
+use quorate_client::Client;
+use quorate_tests::harness::Cluster;
+use quorate_tests::harness::health::healthy;
+use quorate_tests::harness::operator::{FEW_SHARDS, apply, init_cluster, yearly};
+use quorate_tests::load::background::{CheckResult, LIMIT, Load, POLICY, verify_limits};
+
+/// Five times the default Raft timings, so that an election stands out from the delays of a busy machine.
+const TIMINGS: [&str; 3] = ["--raft-heartbeat-ms=500", "--raft-election-min-ms=1500", "--raft-election-max-ms=3500"];
+/// Client deadline: the minimum time to detect a lost leader with `TIMINGS` (one second with the defaults).
+const DEADLINE: Duration = Duration::from_secs(5);
+const CALLERS: usize = 16;
+/// Number of checks to complete while each node is down and after it is back, enough to reach every shard.
+const CHECKS: usize = 200;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rolling_restart_fails_no_check() {
+    let mut cluster = Cluster::start_with(3, &TIMINGS);
+    let admin = init_cluster(cluster.endpoints(), Some(FEW_SHARDS)).await;
+    apply(&admin, &yearly(POLICY, LIMIT)).await;
+    healthy(&admin).await;
+    let client = Client::builder().endpoints(cluster.endpoints()).deadline(DEADLINE).connect().await;
+    let client = client.expect("the cluster is reached");
+
+    let load = Load::closed_loop(&client, CALLERS);
+    for node in 0..3 {
+        load.answers(CHECKS).await;
+        assert!(cluster.stopped(node).await, "the node did not shut down cleanly: {}", cluster.log(node));
+        load.answers(CHECKS).await;
+        cluster.restart(node);
+        healthy(&admin).await;
+    }
+    let checks = load.end().await;
+    let failed: Vec<_> = checks.iter().filter(|check| matches!(check.said, CheckResult::Failed(..))).collect();
+    assert!(failed.is_empty(), "{} of {} checks failed: {:?}", failed.len(), checks.len(), failed.first());
+    verify_limits(&client, &checks).await.unwrap_or_else(|problem| panic!("{problem}"));
+}
