@@ -1,7 +1,7 @@
-//! How the services here end: told by SIGTERM, as whenever a new version is deployed, or by Ctrl-C, they take no more requests, and finish
-//! those that they have begun.
+//! Graceful shutdown for the example services. On SIGTERM (as in a deployment) or Ctrl-C, a service stops accepting
+//! requests and finishes the ones in flight.
 
-#![allow(clippy::print_stderr, reason = "what an example shows")]
+#![allow(clippy::print_stderr, reason = "examples print their output")]
 
 use std::io;
 use std::time::Duration;
@@ -11,11 +11,11 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-/// The end of this process, once it is told to end.
+/// Tracks the shutdown of this process.
 #[derive(Clone, Debug)]
 pub struct Stop {
     stage: watch::Receiver<Stage>,
-    /// Whatever was [spawned](Self::spawn) has a receiver of it, until it is done.
+    /// Each [spawned](Self::spawn) task holds a receiver of this channel until it finishes.
     work: watch::Sender<()>,
 }
 
@@ -27,11 +27,11 @@ enum Stage {
 }
 
 impl Stop {
-    /// Listens for the signals, which no longer end the process by themselves. What is under way when one comes has ten seconds, or as many
-    /// milliseconds as `GRACE_MS` says.
+    /// Installs the signal handlers, so that the signals no longer kill the process. After a signal, work in flight
+    /// gets a grace period of `GRACE_MS` milliseconds, or 10 s by default.
     ///
     /// # Errors
-    /// `GRACE_MS` is no number, or the system lets nobody listen.
+    /// Fails if `GRACE_MS` is not a number or a signal handler cannot be installed.
     pub fn listen() -> io::Result<Stop> {
         let grace = std::env::var("GRACE_MS").map_or(Ok(10_000), |text| text.parse::<u64>());
         let grace = grace.map_err(|error| io::Error::other(format!("GRACE_MS must be milliseconds: {error}")))?;
@@ -49,12 +49,12 @@ impl Stop {
         Ok(Stop { stage: seen, work: watch::Sender::new(()) })
     }
 
-    /// Returns once the process is told to end.
+    /// Completes when shutdown is requested.
     pub fn told(&self) -> impl Future<Output = ()> + use<> {
         self.reaches(Stage::Told)
     }
 
-    /// Returns once what was under way then has had its time.
+    /// Completes when the grace period has expired.
     pub fn overdue(&self) -> impl Future<Output = ()> + use<> {
         self.reaches(Stage::Overdue)
     }
@@ -66,8 +66,8 @@ impl Stop {
         }
     }
 
-    /// Begins work that goes on when its caller has gone, and that [`finish`](Self::finish) waits for. It has to end soon once it is
-    /// [overdue](Self::overdue).
+    /// Spawns a task that outlives its caller, and that [`finish`](Self::finish) waits for. The task must end promptly
+    /// once shutdown is [overdue](Self::overdue).
     pub fn spawn<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
         let under_way = self.work.subscribe();
         tokio::spawn(async move {
@@ -77,16 +77,16 @@ impl Stop {
         })
     }
 
-    /// Waits for a server that ends once it is [told](Self::told) to, and cuts it off when it is [overdue](Self::overdue). Then waits for
-    /// what was [spawned](Self::spawn).
+    /// Runs a server that stops when shutdown is [requested](Self::told), and drops it if shutdown is
+    /// [overdue](Self::overdue). Then waits for the [spawned](Self::spawn) tasks.
     ///
     /// # Errors
-    /// Those of the server.
+    /// Returns the server's error.
     pub async fn finish<E>(&self, server: impl IntoFuture<Output = Result<(), E>>) -> Result<(), E> {
         let ended = tokio::select! {
             ended = server.into_future() => ended,
             () = self.overdue() => {
-                eprintln!("what is still under way has had its time, and is cut off");
+                eprintln!("the grace period has expired; aborting the remaining work");
                 Ok(())
             }
         };

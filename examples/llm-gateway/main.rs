@@ -1,9 +1,10 @@
-//! A gateway to a language model that limits by tokens: it reserves what an answer may use, and settles what it did use.
+//! A gateway to a language model that limits by tokens. It reserves the most that a response can use, and settles the
+//! actual usage.
 //!
-//! Nobody knows the price of an answer before it is written. Charging afterwards lets a burst through unpaid; charging the most
-//! it may be makes callers pay for what they never got. A reservation does neither.
+//! The cost of a response is unknown until it has been generated. Charging afterward would let a burst exceed the
+//! limit, and charging the maximum would bill callers for tokens that they never got. A reservation avoids both.
 
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "what an example shows")]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "examples print their output")]
 
 use std::error::Error;
 use std::net::SocketAddr;
@@ -26,19 +27,19 @@ use tokio::time::timeout;
 
 /// The policy that counts tokens.
 const TOKENS: &str = "llm-tokens";
-/// The most that one answer may have.
+/// The maximum number of tokens in one response.
 const MOST_TOKENS: u64 = 4_000;
-/// Bytes of a tenant's name.
+/// The maximum length of a tenant name.
 const MOST_TENANT: usize = 256;
-/// How long tokens are reserved: what is not settled by then is taken as used up.
+/// The lifetime of a reservation. If it is not settled by then, the whole reservation stays charged.
 const RESERVED: Duration = Duration::from_secs(120);
-/// How long an answer may take, so that it can still be settled.
+/// The time limit for the model. It is shorter than the reservation's lifetime, to leave time for settling.
 const ANSWER: Duration = Duration::from_secs(115);
 
 #[derive(Deserialize)]
 struct Prompt {
     prompt: String,
-    #[serde(default = "usual")]
+    #[serde(default = "default_max_tokens")]
     max_tokens: u64,
 }
 
@@ -53,31 +54,32 @@ async fn complete(
 ) -> Response {
     let tenant = headers.get("x-tenant").and_then(|value| value.to_str().ok());
     let Some(tenant) = tenant.filter(|tenant| (1..=MOST_TENANT).contains(&tenant.len())) else {
-        return (StatusCode::BAD_REQUEST, format!("say for whom in X-Tenant, in 1 to {MOST_TENANT} bytes\n"))
+        return (StatusCode::BAD_REQUEST, format!("send an X-Tenant header of 1 to {MOST_TENANT} bytes\n"))
             .into_response();
     };
-    // What the prompt has, and the most that the answer may add.
+    // The prompt's tokens plus the most that the response can add.
     let most = tokens(&asked.prompt) + asked.max_tokens.min(MOST_TOKENS);
     let reservation = match client.reserve(TOKENS, tenant).cost(most).ttl(RESERVED).await {
         Ok(reservation) if reservation.allowed() => reservation,
         Ok(denied) => return too_many_requests(denied.decision()).map(Body::from),
         Err(error) => {
-            eprintln!("no tokens could be reserved: {error}");
-            // What is not a matter of time is this service's own fault: a policy that nobody applied, a call that is wrong.
+            eprintln!("failed to reserve tokens: {error}");
+            // Any error other than an outage is a fault of this service, such as a missing policy or an invalid call.
             return match error.kind().is_unavailable() {
                 true => service_unavailable(TOKENS).map(Body::from),
                 false => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
             };
         }
     };
-    // Whoever hangs up ends this handler, and has the model answer all the same: what it used is settled in a task that goes on.
+    // If the caller disconnects, this handler is dropped, but the model still uses tokens. A separate task makes sure
+    // they are settled.
     match stop.spawn(answer(asked, tenant.to_owned(), most, reservation, stop.overdue())).await {
         Ok(response) => response,
         Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }
 }
 
-/// Asks the model, and corrects what was reserved.
+/// Calls the model, and settles or refunds the reservation.
 async fn answer(
     asked: Prompt,
     tenant: String,
@@ -88,11 +90,11 @@ async fn answer(
     let remaining = reservation.decision().remaining;
     let answered = tokio::select! {
         answered = timeout(ANSWER, model(&asked)) => answered.ok().flatten(),
-        // The gateway ends, and has waited long enough.
+        // The gateway is shutting down and the grace period is over.
         () = overdue => None,
     };
     let Some((answer, used)) = answered else {
-        // It gave nothing, so it costs nothing. Where the refund fails, the tokens stay charged: it errs on the limit's side.
+        // No response, so no cost. If the refund fails the tokens stay charged, which never exceeds the limit.
         if let Err(error) = reservation.refund().await {
             eprintln!("{most} tokens of {tenant} stay reserved: {error}");
         }
@@ -104,19 +106,19 @@ async fn answer(
     Json(report(&answer, most, used, remaining)).into_response()
 }
 
-/// `remaining` is what was left beside the reservation.
+/// Builds the response body. `remaining` is the number of tokens that were left after the reservation.
 fn report(answer: &str, reserved: u64, used: u64, remaining: u64) -> Value {
-    // Null where no limit applies: the policy is disabled, or lets requests pass while the cluster is away.
+    // `null` if no limit applies: the policy is disabled, or failed open during an outage.
     let remaining = (remaining != u64::MAX).then(|| remaining + reserved.saturating_sub(used));
     json!({ "answer": answer, "tokens": { "reserved": reserved, "used": used, "remaining": remaining } })
 }
 
-/// Four characters a token, as a rule of thumb.
+/// Estimates the number of tokens, at four characters per token.
 fn tokens(text: &str) -> u64 {
     (text.chars().count() as u64).div_ceil(4)
 }
 
-/// Stands for the model: an answer and the tokens it took, or nothing where it fails.
+/// A stand-in for the model. Returns the response and the tokens used, or `None` on failure.
 async fn model(asked: &Prompt) -> Option<(String, u64)> {
     tokio::time::sleep(Duration::from_millis(50)).await;
     if asked.prompt.contains("fail") {
@@ -135,8 +137,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let builder = Client::builder().endpoints([endpoints]).deadline(Duration::from_millis(deadline));
     let client = builder.connect().await?;
     let stop = Stop::listen()?;
-    // Requests are cheap to count, and stop a flood before any prompt is read. The header is taken from a gateway in front
-    // that has authenticated the tenant and overwrites it.
+    // A request limit is cheap, and stops a flood before any prompt is read. This example assumes a proxy in front that
+    // authenticates the tenant and overwrites the header.
     let by_tenant = RateLimitLayer::new(client.clone(), "llm-requests").key(Header::new("x-tenant")?);
     let state = (client.clone(), stop.clone());
     let app = Router::new().route("/v1/complete", post(complete)).layer(by_tenant).with_state(state);
@@ -160,14 +162,14 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn what_the_model_writes_for_who_has_gone_is_settled_before_the_end() {
+    async fn reservation_of_a_disconnected_caller_is_settled_before_shutdown() {
         let cluster = FakeCluster::from_toml(include_str!("policies.toml")).unwrap();
         let (client, stop) = (cluster.connect().await.unwrap(), Stop::listen().unwrap());
         let mut headers = HeaderMap::new();
         headers.insert("x-tenant", HeaderValue::from_static("acme"));
         let asked = Prompt { prompt: "Tell me about quotas".into(), max_tokens: 4_000 };
         let caller = tokio::spawn(complete(State((client, stop.clone())), headers, Json(asked)));
-        // Half of what the model takes, on a clock that stands still while anything is done.
+        // Wait for half of the model's latency, on tokio's paused clock.
         sleep(Duration::from_millis(25)).await;
         assert_eq!(cluster.remaining(TOKENS, "acme"), Some(10_000 - 4_005));
         caller.abort();
@@ -176,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_used_is_left_and_where_no_limit_applies_nothing_is_told() {
+    fn report_adds_unused_tokens_and_is_null_without_a_limit() {
         let left = |remaining| report("", 100, 30, remaining)["tokens"]["remaining"].clone();
         assert_eq!((left(5), left(u64::MAX)), (json!(75), Value::Null));
     }

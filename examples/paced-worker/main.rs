@@ -1,9 +1,9 @@
-//! Workers that call a fragile API together, no faster than it bears, however many of them there are on however many machines.
+//! Workers that share the rate limit of a fragile API, no matter how many workers run on how many machines.
 //!
-//! A leaky bucket gives each call its place in one queue. A worker waits for its turn; where the queue is full it stands back
-//! for as long as it is told.
+//! A leaky bucket assigns each call a slot in one shared queue, and the worker waits for its slot. If the queue is
+//! full, the worker backs off for the time that the denial specifies.
 
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "what an example shows")]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "examples print their output")]
 
 use std::error::Error;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-/// How long a worker waits for its turn: where that would take longer, it says so, and stands back first.
+/// The longest that a worker waits in the queue. If the wait would be longer, it prints a message and backs off first.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Waits until the next call may be made.
@@ -26,13 +26,13 @@ async fn turn(client: &Client) -> Result<(), Box<dyn Error + Send + Sync>> {
             Ok(turn) if turn.allowed => return Ok(()),
             Ok(busy) => {
                 println!("no turn within {PATIENCE:?}; it would take {:?}", busy.retry_after);
-                // From then on a place can be had that comes within its patience.
+                // Back off until the remaining wait fits within the timeout.
                 let pause = busy.retry_after.map_or(PATIENCE, |needed| needed.saturating_sub(PATIENCE));
                 sleep(pause.max(Duration::from_secs(1))).await;
             }
-            // A place may be taken and lost. It is better lost than called twice as fast.
+            // The failed call may have taken a slot. Wasting that slot is better than calling the API too fast.
             Err(error) if error.kind().is_transient() => {
-                println!("{error}; again in a second");
+                println!("{error}; retrying in one second");
                 sleep(Duration::from_secs(1)).await;
             }
             Err(error) if error.kind() == ErrorKind::UnknownPolicy => {
@@ -52,19 +52,19 @@ async fn work(
     stop: Stop,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     loop {
-        // Each job is given to one worker.
+        // Claim the next job number.
         let job = next.fetch_add(1, Ordering::Relaxed);
         if job > jobs {
             return Ok(());
         }
-        // Told to stop, it finishes its call, and gives up its place in the queue.
+        // On shutdown, a worker finishes a call in progress but gives up a slot that it is still waiting for.
         tokio::select! {
             come = turn(&client) => come?,
             () = stop.told() => return Ok(()),
         }
         let called = Instant::now();
         println!("worker {name} calls for job {job}");
-        // The call itself would stand here; it may take as long as it likes.
+        // The real API call would go here. Its duration does not affect the pacing.
         sleep(Duration::from_millis(300)).await;
         done.send(called)?;
     }
@@ -94,7 +94,7 @@ async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
         Ok::<_, Box<dyn Error + Send + Sync>>(())
     };
     let ended = stop.finish(all_jobs).await;
-    // Where one has failed, whoever still waits for his turn is dropped; closing the client sees to it that his place is given back.
+    // If a worker failed, cancel the ones that are still waiting. Closing the client then refunds their queue slots.
     crew.shutdown().await;
 
     let mut times = Vec::new();
@@ -119,18 +119,18 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_worker_stands_back_where_the_queue_is_longer_than_its_patience() {
+    async fn worker_backs_off_if_the_queue_is_longer_than_its_timeout() {
         let slow = include_str!("policies.toml").replace("5/s", "1/m");
         let cluster = FakeCluster::builder().toml(&slow).follow_tokio_time().build().unwrap();
         let client = cluster.connect().await.unwrap();
         assert!(client.check("fragile-api", "partner").await.unwrap().allowed);
         let began = Instant::now();
         let worker = tokio::spawn(async move { turn(&client).await });
-        // The clock stands still meanwhile.
+        // Yielding does not advance the paused clock, so the worker can only make its first attempt.
         for _ in 0..1_000 {
             yield_now().await;
         }
-        assert_eq!(cluster.asked("fragile-api", "partner"), 2, "one more than the one that was granted");
+        assert_eq!(cluster.asked("fragile-api", "partner"), 2, "the granted check, plus one attempt by the worker");
         worker.await.unwrap().unwrap();
         assert!(began.elapsed() >= Duration::from_secs(59), "{:?}", began.elapsed());
     }

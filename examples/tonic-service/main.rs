@@ -1,8 +1,8 @@
-//! A gRPC service with a limit for each API key, and a caller that backs off as it is told.
+//! A gRPC service with a limit per API key, and a client that backs off for the time in `RetryInfo`.
 //!
-//! `tonic-service` serves; `tonic-service call COUNT` asks it that often, one after the other.
+//! `tonic-service` runs the server. `tonic-service call COUNT` makes COUNT sequential calls to it.
 
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "what an example shows")]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "examples print their output")]
 
 use std::error::Error;
 use std::time::Duration;
@@ -41,7 +41,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let mut arguments = std::env::args().skip(1);
     match arguments.next().as_deref() {
         Some("call") => call(arguments.next().unwrap_or_else(|| "10".into()).parse()?).await,
-        Some(other) => Err(format!("what is {other}? Say nothing to serve, or: call COUNT").into()),
+        Some(other) => Err(format!("unknown argument {other}; usage: tonic-service [call COUNT]").into()),
         None => serve().await,
     }
 }
@@ -53,7 +53,7 @@ fn address() -> String {
 async fn serve() -> Result<(), Box<dyn Error>> {
     let endpoints = std::env::var("QUORATE_ENDPOINTS").unwrap_or_else(|_| "127.0.0.1:7600".into());
     let client = Client::builder().endpoints([endpoints]).deadline(Duration::from_millis(250)).connect().await?;
-    // A real service would check the key first: here anybody can make one up, and has an allowance for it.
+    // A real service would validate the key first. Here, anyone can make up a key and get a fresh limit.
     let by_key = ApiKey::header("x-api-key")?.or_else(ClientIp::peer());
     let limit = RateLimitLayer::new(client.clone(), "quotes-per-key").key(by_key);
     let stop = Stop::listen()?;
@@ -73,7 +73,7 @@ async fn call(count: usize) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Asks until there is an answer, and never before it may.
+/// Calls the service, and retries after the wait that each rejection specifies.
 async fn get(quotes: &mut QuotesClient<tonic::transport::Channel>) -> Result<u64, Status> {
     loop {
         let mut request = Request::new(GetRequest { symbol: "ACME".into() });
@@ -92,7 +92,7 @@ async fn get(quotes: &mut QuotesClient<tonic::transport::Channel>) -> Result<u64
     }
 }
 
-/// How long the service asks a caller to wait; none where waiting does not help.
+/// Returns the wait that the service asks for, or `None` if retrying cannot help.
 fn wait(status: &Status) -> Option<Duration> {
     let is_temporary = matches!(status.code(), Code::ResourceExhausted | Code::Unavailable);
     status.get_details_retry_info().filter(|_| is_temporary)?.retry_delay

@@ -1,12 +1,12 @@
-//! What the layer costs over a bare check: `cargo bench -p quorate-client --bench layer`, in CPU time, or in instructions with
-//! `-- --instructions`.
+//! Measures the overhead of `RateLimitLayer` over a bare check. Run `cargo bench -p quorate-client --bench layer` for
+//! CPU time, or add `-- --instructions` for instruction counts.
 //!
-//! A request through the layer takes what the request and its service take by themselves, what the check takes, and what the
-//! layer adds: whom the request is for, the decision among its extensions, the headers of its answer. All run in this process,
-//! on a cluster in memory, in turns; the median of the rounds is told. What a remembered denial costs with its answer, 429 and
-//! problem included, is told apart.
+//! The overhead is the cost of a request through the layer, minus the cost of the bare service and of the check. It
+//! covers key extraction, the decision in the request extensions, and the response headers. The three measurements
+//! alternate in this process against an in-memory cluster, and the median of the rounds is printed. A separate case
+//! measures a cached denial, including its 429 response and problem body.
 
-#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a measurement")]
+#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "benchmark code")]
 
 mod cost;
 
@@ -27,7 +27,7 @@ const KEY: &str = "customer-4711";
 
 fn request() -> Request<()> {
     let request = Request::get("/orders/7").header("x-user", KEY).header("accept", "application/json");
-    // As servers hand them on: with what they know of it, and an answer with its type.
+    // Realistic messages: the request carries its peer address, and the response has a content type.
     request.extension(Peer("203.0.113.7:4711".parse().unwrap())).body(()).unwrap()
 }
 
@@ -63,7 +63,7 @@ fn main() {
              [[policy]]\nname = \"none\"\nalgorithm = \"fixed_window\"\nlimit = 0\nwindow = \"1h\"\n",
         )
         .unwrap();
-        // Callgrind and busy machines are slow.
+        // Long timeouts, because callgrind and busy machines are slow.
         let remembering = Client::builder().remember_denials(Duration::from_secs(3_600)).deadline(Duration::from_secs(60));
         let client = cluster.connect_with(remembering).await.unwrap();
         let layer = |policy: &str, dialects: &[Dialect]| {
@@ -75,7 +75,7 @@ fn main() {
             ("granted, X-RateLimit", "plenty", &[Dialect::XRateLimit][..]),
             ("granted, X-RateLimit and draft 8", "plenty", &[Dialect::XRateLimit, Dialect::Draft8]),
             ("granted, no headers", "plenty", &[]),
-            ("denied from memory, with its answer", "none", &[Dialect::XRateLimit]),
+            ("cached denial, with its response", "none", &[Dialect::XRateLimit]),
         ] {
             let layered = layer(policy, dialects);
             let (mut checks, mut layers) = (Vec::new(), Vec::new());
@@ -86,7 +86,7 @@ fn main() {
                 layers.push(through(&costs, name, &layered).await - service - check);
             }
             let (layer, check, unit) = (median(layers), median(checks), costs.unit());
-            println!("{name}: the layer {layer} {unit} over a check of {check}");
+            println!("{name}: the layer adds {layer} {unit} to a check that takes {check}");
         }
     });
 }

@@ -1,11 +1,11 @@
-//! What a check costs that is not sent: `cargo bench -p quorate-client --bench unasked`, in CPU time, or in instructions with
-//! `-- --instructions`.
+//! Measures checks that the client answers without contacting the cluster. Run `cargo bench -p quorate-client --bench
+//! unasked` for CPU time, or add `-- --instructions` for instruction counts.
 //!
-//! A denial that is remembered, of one limit and of two; and a check while its shard's breaker is open, under a policy of each
-//! kind. Beside them, what a check takes that goes to the cluster in memory and back. The least and the median of the rounds are
-//! told, for one thread.
+//! The cases are a cached denial (of one limit and of two), and a check while the shard's circuit breaker is open, for
+//! each `on_unavailable` setting. A round trip to the in-memory cluster serves as the baseline. Prints the minimum and
+//! the median of the rounds, on one thread.
 
-#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a measurement")]
+#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "benchmark code")]
 
 mod cost;
 
@@ -18,7 +18,7 @@ use quorate_client::{Client, DecidedBy, limit};
 use tokio::time::Instant;
 
 const TIMES: u32 = 200_000;
-/// For what is really asked: callgrind and busy machines are slow.
+/// Deadline of the checks that do reach the cluster. It is long because callgrind and busy machines are slow.
 const PATIENCE: Duration = Duration::from_secs(60);
 const KEY: &str = "customer-4711/endpoint-12";
 const POLICIES: &str = r#"
@@ -60,15 +60,15 @@ fn main() {
             assert_eq!(client.check("per-user", KEY).deadline(PATIENCE).await.unwrap().allowed, allowed);
             assert_eq!(client.check_all(pair.clone()).deadline(PATIENCE).await.unwrap().allowed, allowed);
         }
-        tell(&costs, "asked, in memory", TIMES / 50, || async {
+        tell(&costs, "round trip, in memory", TIMES / 50, || async {
             let _ = black_box(client.peek("per-user", KEY).deadline(PATIENCE).await.unwrap());
         })
         .await;
-        tell(&costs, "remembered, one limit", TIMES, || async {
+        tell(&costs, "cached denial, one limit", TIMES, || async {
             assert!(black_box(client.check("per-user", KEY).await.unwrap()).remembered);
         })
         .await;
-        tell(&costs, "remembered, two limits", TIMES, || async {
+        tell(&costs, "cached denial, two limits", TIMES, || async {
             assert!(black_box(client.check_all(pair.clone()).await.unwrap()).remembered);
         })
         .await;
@@ -89,7 +89,7 @@ fn main() {
     });
 }
 
-/// Asks until an answer comes without any wait.
+/// Sends checks until one fails immediately, which means that the circuit breaker is open.
 async fn breaker_opens(client: &Client) {
     loop {
         let asked = Instant::now();

@@ -1,4 +1,4 @@
-//! Asks a limit once, and says what it answered. Start a cluster first: `cargo run --release --bin quorated -- dev`.
+//! Makes one check and prints the decision. Start a cluster first: `cargo run --release --bin quorated -- dev`.
 
 #![allow(clippy::print_stdout)]
 
@@ -7,7 +7,7 @@ use quorate_client::Client;
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let endpoints = std::env::var("QUORATE_ENDPOINTS").unwrap_or_else(|_| "127.0.0.1:7600".to_owned());
-    // How long a call may take, all told. A service chooses what its requests can wait for: 50 ms unless set.
+    // The total time that a call may take, 50 ms by default. Choose what your requests can afford to wait.
     let patience = std::time::Duration::from_secs(1);
     let client = Client::builder().endpoints([endpoints]).deadline(patience).connect().await?;
 

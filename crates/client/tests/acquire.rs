@@ -1,4 +1,5 @@
-//! Waiting one's turn: in time, or not at all, and given back by who goes away.
+//! Tests `Client::acquire`: it waits for a grant within the deadline, denies early if it cannot, and refunds when
+//! canceled.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -47,13 +48,13 @@ async fn start_with(deadline: Duration) -> (FakeCluster, Client) {
     (cluster, client)
 }
 
-/// Milliseconds since then.
+/// Returns the milliseconds since `then`, rounded to the nearest.
 fn ms_since(then: Instant) -> u128 {
     (then.elapsed().as_micros() + 500) / 1_000
 }
 
 #[tokio::test(start_paused = true)]
-async fn turns_come_one_after_the_other() {
+async fn concurrent_acquires_are_paced_one_second_apart() {
     let (_cluster, client) = start().await;
     let began = Instant::now();
     let turns: Vec<_> = (0..5)
@@ -76,7 +77,7 @@ async fn turns_come_one_after_the_other() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_turn_that_cannot_come_in_time_is_denied_at_once() {
+async fn acquire_is_denied_immediately_if_the_wait_exceeds_the_deadline() {
     let (cluster, client) = start().await;
     assert!(client.check("paced", "a").cost(3).await.unwrap().allowed);
     let began = Instant::now();
@@ -84,8 +85,11 @@ async fn a_turn_that_cannot_come_in_time_is_denied_at_once() {
     assert!(!denied.allowed && ms_since(began) < 50);
     let needed = denied.retry_after.unwrap();
     assert!(needed > secs(2) && needed <= secs(3), "{needed:?}");
-    assert_eq!(cluster.granted("paced", "a"), 3, "no place was taken");
-    assert!(client.acquire("paced", "a").deadline(needed).await.unwrap().allowed, "it was the deadline that it takes");
+    assert_eq!(cluster.granted("paced", "a"), 3, "the denied acquire took no queue slot");
+    assert!(
+        client.acquire("paced", "a").deadline(needed).await.unwrap().allowed,
+        "retry_after is a sufficient deadline"
+    );
     assert!((2_900..3_100).contains(&ms_since(began)), "{}", ms_since(began));
 
     let never = client.acquire("paced", "b").cost(6).await.unwrap();
@@ -93,7 +97,7 @@ async fn a_turn_that_cannot_come_in_time_is_denied_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn where_the_queue_is_full_it_waits_to_get_in() {
+async fn acquire_waits_for_space_in_a_full_queue() {
     let (_cluster, client) = start().await;
     assert!(client.check("paced", "a").cost(5).await.unwrap().allowed);
     let began = Instant::now();
@@ -102,7 +106,7 @@ async fn where_the_queue_is_full_it_waits_to_get_in() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn under_another_algorithm_it_asks_again() {
+async fn acquire_retries_a_token_bucket_after_retry_after() {
     let (cluster, client) = start().await;
     assert!(client.check("bucket", "a").cost(2).await.unwrap().allowed);
     let began = Instant::now();
@@ -114,16 +118,19 @@ async fn under_another_algorithm_it_asks_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_goes_away_gives_the_place_back() {
+async fn canceled_acquire_refunds_its_queue_slot() {
     let (cluster, client) = start().await;
     assert!(client.check("paced", "a").await.unwrap().allowed);
     assert!(timeout(Duration::from_millis(500), client.acquire("paced", "a").into_future()).await.is_err());
     tokio::time::sleep(Duration::from_millis(10)).await;
     assert_eq!((cluster.granted("paced", "a"), cluster.corrected("paced", "a")), (2, 1));
     let next = client.check("paced", "a").await.unwrap();
-    assert!(next.delay.unwrap() < Duration::from_millis(500), "nobody waits behind who has gone: {next:?}");
+    assert!(
+        next.delay.unwrap() < Duration::from_millis(500),
+        "the canceled slot does not delay the next check: {next:?}"
+    );
 
-    // Before its answer has come.
+    // Cancel before the response arrives.
     assert!(client.check("paced", "b").await.unwrap().allowed);
     cluster.set_slow(secs(1) / 2);
     assert!(timeout(Duration::from_millis(100), client.acquire("paced", "b").into_future()).await.is_err());
@@ -132,7 +139,7 @@ async fn who_goes_away_gives_the_place_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_goes_away_while_he_reserves_holds_nothing() {
+async fn canceled_reserve_is_refunded() {
     let (cluster, client) = start().await;
     assert!(client.check("bucket", "a").await.unwrap().allowed);
     cluster.set_slow(secs(1) / 2);
@@ -145,11 +152,11 @@ async fn who_goes_away_while_he_reserves_holds_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn of_turns_that_are_given_up_together_every_place_comes_back() {
+async fn acquires_canceled_together_are_all_refunded() {
     let (cluster, client) = start().await;
     for (key, slow, gone, rest) in [("a", 0, 500, 10), ("b", 500, 100, 1_000)] {
         assert!(client.check("paced", key).await.unwrap().allowed);
-        // Before or after their answers have come.
+        // Key "a" cancels after the responses arrive, and key "b" before.
         cluster.set_slow(Duration::from_millis(slow));
         let turns = join_all((0..3).map(|_| client.acquire("paced", key).into_future()));
         assert!(timeout(Duration::from_millis(gone), turns).await.is_err());
@@ -161,7 +168,7 @@ async fn of_turns_that_are_given_up_together_every_place_comes_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_closes_the_client_gives_back_what_was_dropped() {
+async fn close_flushes_refunds_of_canceled_acquires() {
     let (cluster, client) = start().await;
     assert!(client.check("paced", "a").await.unwrap().allowed);
     assert!(timeout(Duration::from_millis(500), client.acquire("paced", "a").into_future()).await.is_err());
@@ -170,21 +177,21 @@ async fn who_closes_the_client_gives_back_what_was_dropped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn errors_come_through() {
+async fn acquire_returns_errors_and_applies_the_fallback() {
     let (cluster, client) = start().await;
     cluster.set_unavailable(true);
     let began = Instant::now();
     let error = client.acquire("paced", "a").await.unwrap_err();
     assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Unavailable, false));
-    assert!((10_000..10_100).contains(&ms_since(began)), "who had rather be late than refused waits");
+    assert!((10_000..10_100).contains(&ms_since(began)), "a fail-closed acquire waits for its whole deadline");
     let granted = client.acquire("paced", "a").on_unavailable(Fallback::FailOpen).await.unwrap();
     assert_eq!(granted.decided_by, DecidedBy::FailOpen);
-    assert!(ms_since(began) < 12_000, "and not where the cluster is not needed");
+    assert!(ms_since(began) < 12_000, "a fail-open acquire does not wait that long");
     assert_eq!(client.acquire("paced", "").await.unwrap_err().kind(), ErrorKind::Invalid);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cluster_that_returns_in_time_gives_the_turn() {
+async fn acquire_succeeds_if_the_cluster_recovers_before_the_deadline() {
     let (cluster, client) = start().await;
     cluster.set_unavailable(true);
     let waits = tokio::spawn({
@@ -198,7 +205,7 @@ async fn a_cluster_that_returns_in_time_gives_the_turn() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_turn_waits_for_the_cluster_though_a_layer_gives_its_requests_more_time() {
+async fn acquire_waits_out_an_open_breaker_even_if_a_layer_has_a_longer_deadline() {
     let (cluster, client) = start().await;
     drop(RateLimitLayer::new(client.clone(), "paced").deadline(secs(3)));
     cluster.set_unavailable(true);
@@ -217,17 +224,17 @@ async fn a_turn_waits_for_the_cluster_though_a_layer_gives_its_requests_more_tim
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_is_told_to_ask_again_at_once_asks_no_longer_than_his_deadline() {
+async fn acquire_respects_its_deadline_if_retry_after_is_zero() {
     let (cluster, client) = start().await;
     cluster.deny("bucket", Some(Duration::ZERO)).unwrap();
     let turn = client.acquire("bucket", "a").deadline(Duration::from_millis(3)).into_future();
-    assert!(!timeout(secs(60), turn).await.expect("it ends").unwrap().allowed);
+    assert!(!timeout(secs(60), turn).await.expect("the acquire stops at its deadline").unwrap().allowed);
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_goes_away_before_anybody_could_decide_takes_no_place() {
+async fn acquire_canceled_while_leaderless_charges_nothing() {
     let (cluster, client) = start().await;
-    // One of the shards has a session, so that what is asked of it is sent, and refused.
+    // Open a session on one shard, so that its checks are actually sent and then rejected.
     assert!(client.peek("paced", "a").await.unwrap().allowed);
     cluster.set_leaderless(true);
     for key in ["a", "b"] {
@@ -240,7 +247,7 @@ async fn who_goes_away_before_anybody_could_decide_takes_no_place() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cluster_that_is_slower_than_the_clients_deadline_charges_a_turn_once() {
+async fn acquire_charges_once_if_the_cluster_is_slower_than_the_client_deadline() {
     let (cluster, client) = start_with(Duration::from_millis(50)).await;
     cluster.set_slow(Duration::from_millis(60));
     for key in ["a", "b", "c"] {
@@ -248,7 +255,7 @@ async fn a_cluster_that_is_slower_than_the_clients_deadline_charges_a_turn_once(
         assert_eq!((turn.allowed, turn.decided_by), (true, DecidedBy::Cluster));
         assert_eq!(cluster.granted("bucket", key), 1);
     }
-    // Where the policy grants it sooner, what the cluster charged is given back.
+    // If the fallback grants first, the cluster's late charge is refunded.
     let turn = client.acquire("bucket", "a").on_unavailable(Fallback::FailOpen).await.unwrap();
     assert_eq!((turn.allowed, turn.decided_by), (true, DecidedBy::FailOpen));
     sleep(secs(1)).await;
@@ -256,9 +263,9 @@ async fn a_cluster_that_is_slower_than_the_clients_deadline_charges_a_turn_once(
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_granted_after_the_turns_own_deadline_is_given_back() {
+async fn grant_that_arrives_after_the_acquire_deadline_is_refunded() {
     let (cluster, client) = start_with(Duration::from_millis(50)).await;
-    // So that the turn is sent at once.
+    // Open the session first, so that the acquire is sent immediately.
     assert!(client.peek("bucket", "a").await.unwrap().allowed);
     cluster.set_slow(Duration::from_millis(150));
     let turn = client.acquire("bucket", "a").deadline(Duration::from_millis(100)).on_unavailable(Fallback::FailOpen);
@@ -270,7 +277,7 @@ async fn what_is_granted_after_the_turns_own_deadline_is_given_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn where_this_process_has_no_share_the_cluster_is_waited_for() {
+async fn acquire_waits_for_the_cluster_if_the_local_share_is_zero() {
     let (cluster, client) = start().await;
     cluster.set_unavailable(true);
     let back = async {
@@ -286,11 +293,11 @@ async fn where_this_process_has_no_share_the_cluster_is_waited_for() {
     let denied = client.acquire("shared", "a").deadline(secs(3)).await.unwrap();
     assert_eq!((denied.allowed, denied.decided_by), (false, DecidedBy::Local));
     assert!((3_000..3_100).contains(&ms_since(began)), "{}", ms_since(began));
-    assert_eq!(denied.retry_after, Some(secs(5)), "it may be back by then: that is not never");
+    assert_eq!(denied.retry_after, Some(secs(5)), "the wait is finite, since the cluster may recover");
 }
 
 #[tokio::test(start_paused = true)]
-async fn where_the_breaker_is_open_a_policy_grants_the_turn_at_once() {
+async fn fail_open_acquire_is_immediate_if_the_breaker_is_open() {
     let (cluster, client) = start().await;
     cluster.set_unavailable(true);
     for _ in 0..5 {

@@ -1,4 +1,4 @@
-//! The layer in a real axum server, asked over real HTTP.
+//! Tests `RateLimitLayer` in a real axum server, over HTTP on loopback.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -68,7 +68,7 @@ async fn each_route_has_its_policy() {
     assert_eq!(fetch(address, "/free", &[]).await.2, "none");
     assert_eq!(fetch(address, "/wrong", &[]).await.0, StatusCode::INTERNAL_SERVER_ERROR);
 
-    // Who names nobody is known by his address, as the proxy in front of him saw it.
+    // A request without `x-user` is keyed by its address, as forwarded by the trusted proxy.
     fetch(address, "/few", &[]).await;
     fetch(address, "/few", &[("x-forwarded-for", "1.1.1.1, 203.0.113.7")]).await;
     assert_eq!((fake.used("ten", "%or:127.0.0.1"), fake.used("ten", "%or:203.0.113.7")), (1, 1));
@@ -76,7 +76,7 @@ async fn each_route_has_its_policy() {
 }
 
 #[tokio::test]
-async fn a_layer_on_trial_refuses_nobody_for_want_of_a_decision() {
+async fn shadow_layer_passes_requests_without_a_decision() {
     let fake = Fake::new(3);
     let trial = RateLimitLayer::new(fake.connect().await, "ten").key(Header::new("x-user").unwrap()).shadow(true);
     let left = |decided: Decided| async move { decided.remaining.to_string() };
@@ -87,7 +87,7 @@ async fn a_layer_on_trial_refuses_nobody_for_want_of_a_decision() {
 }
 
 #[tokio::test]
-async fn the_exact_limit_is_granted_to_a_crowd() {
+async fn concurrent_requests_are_granted_exactly_the_limit() {
     let fake = Fake::new(3);
     let client = fake.connect().await;
     let layer = RateLimitLayer::new(client.clone(), "ten").key(Header::new("x-user").unwrap());

@@ -1,4 +1,4 @@
-//! The breaker: a dead cluster costs no check its deadline for long, and its return is noticed without a storm.
+//! Tests the circuit breaker: during an outage checks soon fail without waiting, and recovery causes no retry storm.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 use tower::{Layer as _, ServiceExt as _};
 
 const DEADLINE: Duration = Duration::from_millis(50);
-/// A second has so many of them: some request at every moment.
+/// The interval between generated requests. It is much shorter than the deadline, so some request is always in flight.
 const PACE: Duration = Duration::from_millis(5);
 
 async fn start(shards: u32) -> (Fake, Client) {
@@ -32,12 +32,13 @@ async fn start(shards: u32) -> (Fake, Client) {
     (fake, client)
 }
 
-/// Asks for a while, one task for each check; gives how long each took, and whether it was answered.
+/// Sends checks for the given duration, each in its own task. Returns each check's latency and whether it got a
+/// decision.
 async fn traffic(client: &Client, span: Duration) -> Vec<(Duration, bool)> {
     traffic_of(client, span, |client, key| async move { works(&client, &key).await.is_ok() }).await
 }
 
-/// The same of anything that is asked with a key.
+/// Like `traffic`, but sends whichever call `ask` makes for a key.
 async fn traffic_of<F>(client: &Client, span: Duration, ask: impl Fn(Client, String) -> F) -> Vec<(Duration, bool)>
 where
     F: Future<Output = bool> + Send + 'static,
@@ -60,7 +61,8 @@ where
     all
 }
 
-/// The same of requests that a layer gives so much time; whether each was served.
+/// Like `traffic`, but sends HTTP requests through a layer with the given deadline. The flag says whether the response
+/// was a success.
 async fn requests(client: &Client, deadline: Duration, span: Duration) -> Vec<(Duration, bool)> {
     let layer = RateLimitLayer::new(client.clone(), "plenty").key(Everyone).deadline(deadline);
     let service = layer.layer(tower::service_fn(async |_: Request<()>| Ok::<_, Infallible>(Response::new(()))));
@@ -71,7 +73,8 @@ async fn requests(client: &Client, deadline: Duration, span: Duration) -> Vec<(D
     traffic_of(client, span, ask).await
 }
 
-/// Each takes the client's deadline at most, and after a moment none takes any time.
+/// Asserts that no call exceeded the client's deadline, and that only the calls of about the first 160 ms waited at
+/// all.
 fn assert_waits_end(asked: &[(Duration, bool)]) {
     assert!(asked.iter().all(|(took, _)| *took <= DEADLINE));
     let waited = asked.iter().filter(|(took, _)| *took > Duration::ZERO).count();
@@ -80,13 +83,13 @@ fn assert_waits_end(asked: &[(Duration, bool)]) {
     assert!(asked.iter().rev().take(1_900).all(|(took, _)| took.is_zero()));
 }
 
-/// A check that is refused without waiting.
+/// Returns the error of a check that fails immediately, or `None` if the check would wait.
 fn refused_at_once(client: &Client, key: &str) -> Option<quorate_client::Error> {
     client.check("ten", key).into_future().now_or_never().map(|result| result.unwrap_err())
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dead_cluster_costs_the_deadline_for_a_moment_then_nothing() {
+async fn checks_fail_fast_shortly_after_an_outage_begins() {
     let (fake, client) = start(1).await;
     fake.set_all_down(true);
     let dead = traffic(&client, Duration::from_secs(10)).await;
@@ -95,11 +98,11 @@ async fn a_dead_cluster_costs_the_deadline_for_a_moment_then_nothing() {
 
     let error = refused_at_once(&client, "a").unwrap();
     assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Unavailable, false));
-    assert!(error.to_string().contains("connection refused"), "it says what is wrong: {error}");
+    assert!(error.to_string().contains("connection refused"), "the error names the cause: {error}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_is_refused_at_once_lets_others_have_their_turn() {
+async fn calls_rejected_by_an_open_breaker_yield_to_other_tasks() {
     let (fake, client) = start(1).await;
     fake.set_all_down(true);
     traffic(&client, Duration::from_secs(1)).await;
@@ -113,7 +116,7 @@ async fn who_is_refused_at_once_lets_others_have_their_turn() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn turns_that_their_policy_grants_wait_no_longer_than_checks() {
+async fn fail_open_acquires_wait_no_longer_than_checks() {
     let troubles: [fn(&Fake); 3] = [
         |fake| fake.set_all_down(true),
         |fake| (1..=3).for_each(|node| fake.set_hung(node)),
@@ -133,7 +136,7 @@ async fn turns_that_their_policy_grants_wait_no_longer_than_checks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_is_answered_in_his_own_time_opens_no_breaker() {
+async fn slow_calls_that_meet_their_own_deadline_do_not_open_the_breaker() {
     let (fake, client) = start(3).await;
     fake.set_slow(DEADLINE + Duration::from_millis(10));
     let keys = || (0..40).map(|i| i.to_string());
@@ -146,7 +149,7 @@ async fn who_is_answered_in_his_own_time_opens_no_breaker() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cluster_that_returns_is_asked_again_within_two_seconds() {
+async fn breaker_closes_within_two_seconds_of_recovery() {
     let (fake, client) = start(3).await;
     for away in [1, 7, 60] {
         fake.set_all_down(true);
@@ -157,14 +160,14 @@ async fn a_cluster_that_returns_is_asked_again_within_two_seconds() {
         let last = seen.split_off(seen.len() - 10);
         assert!(
             last.iter().all(|(_, answered)| *answered),
-            "after {away} s away, {:?} after its return",
+            "checks still fail {:?} after the end of a {away} s outage",
             back.elapsed()
         );
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_return_is_no_storm() {
+async fn recovery_causes_no_retry_storm() {
     let fake = Fake::new(4);
     let mut clients = Vec::new();
     for seed in 0..20 {
@@ -179,26 +182,26 @@ async fn a_return_is_no_storm() {
     let before = fake.frames().len();
     assert!(clients.iter().all(|client| refused_at_once(client, "a").is_some()));
     fake.set_all_down(false);
-    // Nobody asks: what comes now is what the clients do by themselves.
+    // No checks are made here, so every frame is background traffic of the clients.
     sleep(Duration::from_secs(2)).await;
     let frames = fake.frames().split_off(before);
     let pairs = clients.len() * 4;
     assert!(
         frames.len() >= pairs && frames.len() <= 3 * pairs,
-        "{} frames for {pairs} shards of clients",
+        "{} frames for {pairs} client-shard pairs",
         frames.len()
     );
-    assert!(frames.iter().all(|frame| frame.keys.is_empty()), "not one check is sent again");
+    assert!(frames.iter().all(|frame| frame.keys.is_empty()), "no failed check is resent");
     let first = frames.len();
     sleep(Duration::from_secs(60)).await;
-    assert_eq!(fake.frames().len() - before, first, "and then there is silence");
+    assert_eq!(fake.frames().len() - before, first, "the probes stop after recovery");
     for client in &clients {
         assert!(works(client, "again").await.unwrap());
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn probes_are_few_and_never_more_than_one_at_once() {
+async fn probes_of_a_hung_shard_are_infrequent() {
     let (fake, client) = start(1).await;
     let before = fake.frames().len();
     fake.set_hung(1);
@@ -209,16 +212,20 @@ async fn probes_are_few_and_never_more_than_one_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shard_that_answers_too_late_is_not_asked_until_it_answers_in_time() {
+async fn breaker_stays_open_until_a_slow_shard_responds_in_time() {
     let (fake, client) = start(1).await;
     let late = Fate::AnsweredLate(Duration::from_millis(200));
     fake.script(std::iter::repeat_n(late, 100_000));
     traffic(&client, Duration::from_millis(400)).await;
-    // Probes are in no session, so they are answered in time at once: the breaker opens and closes again.
+    // The script does not apply to probes, which have no session, so they succeed and close the breaker again. Delay
+    // them too.
     fake.set_slow(Duration::from_millis(200));
     traffic(&client, Duration::from_secs(1)).await;
     let slow = traffic(&client, Duration::from_secs(5)).await;
-    assert!(slow.iter().all(|(took, answered)| took.is_zero() && !answered), "late answers are no answers");
+    assert!(
+        slow.iter().all(|(took, answered)| took.is_zero() && !answered),
+        "late probe responses keep the breaker open"
+    );
     fake.set_slow(Duration::ZERO);
     fake.script([]);
     let mut well = traffic(&client, Duration::from_secs(2)).await;
@@ -226,7 +233,7 @@ async fn a_shard_that_answers_too_late_is_not_asked_until_it_answers_in_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shard_that_answers_now_and_then_costs_the_deadline_for_a_moment() {
+async fn breaker_stays_mostly_open_for_a_flapping_shard() {
     let (fake, client) = start(1).await;
     let flaps = tokio::spawn({
         let fake = fake.clone();
@@ -247,11 +254,14 @@ async fn a_shard_that_answers_now_and_then_costs_the_deadline_for_a_moment() {
     flaps.abort();
     fake.release();
     let mut well = traffic(&client, Duration::from_secs(2)).await;
-    assert!(well.split_off(well.len() - 100).iter().all(|(_, answered)| *answered), "and it is asked again");
+    assert!(
+        well.split_off(well.len() - 100).iter().all(|(_, answered)| *answered),
+        "the breaker closes once the shard is stable"
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_shard_without_a_leader_is_no_reason_not_to_ask_the_others() {
+async fn leaderless_shard_does_not_open_the_breakers_of_other_shards() {
     let (fake, client) = start(3).await;
     let key = |shard| (0..).map(|i| format!("k{i}")).find(|key| fake.shard_of(key) == shard).unwrap();
     fake.elect(1, 0);
@@ -270,7 +280,7 @@ async fn one_shard_without_a_leader_is_no_reason_not_to_ask_the_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_hiccup_opens_nothing() {
+async fn one_late_frame_does_not_open_the_breaker() {
     let (fake, client) = start(1).await;
     fake.script([Fate::Delayed(Duration::from_millis(90))]);
     let results = client.check_many((0..1_000).map(|i| quorate_client::limit("ten", i.to_string()))).await;
@@ -281,20 +291,20 @@ async fn one_hiccup_opens_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_overloaded_shard_is_not_asked_again() {
+async fn overload_rejections_are_not_retried_and_do_not_open_the_breaker() {
     let (fake, client) = start(1).await;
     fake.script(std::iter::repeat_n(Fate::Refused(ErrorCode::Overloaded), 10_000));
     let before = fake.frames().len();
     let refused = traffic(&client, Duration::from_secs(1)).await;
     assert!(refused.iter().all(|(took, answered)| took.is_zero() && !answered), "{refused:?}");
     let sent = fake.frames().len() - before;
-    assert!(sent <= refused.len(), "what was refused is not sent again: {sent} frames for {} checks", refused.len());
+    assert!(sent <= refused.len(), "rejected checks are not retried: {sent} frames for {} checks", refused.len());
     fake.script([]);
-    assert!(works(&client, "a").await.unwrap(), "refusals open no breaker: the next one may find room");
+    assert!(works(&client, "a").await.unwrap(), "overload rejections do not open the breaker");
 }
 
 #[tokio::test(start_paused = true)]
-async fn callers_without_time_say_nothing_of_the_shard() {
+async fn calls_with_a_zero_deadline_do_not_open_the_breaker() {
     let (fake, client) = start(1).await;
     fake.set_slow(Duration::from_millis(20));
     let hurried = tokio::spawn({
@@ -314,7 +324,7 @@ async fn callers_without_time_say_nothing_of_the_shard() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn callers_with_little_time_open_no_breaker_for_the_others() {
+async fn calls_with_a_short_deadline_do_not_open_the_breaker_for_others() {
     let (fake, client) = start(1).await;
     fake.set_slow(DEADLINE / 2);
     let hurried = tokio::spawn({
@@ -337,7 +347,7 @@ async fn callers_with_little_time_open_no_breaker_for_the_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn callers_with_little_time_wait_for_a_dead_cluster_for_a_moment_only() {
+async fn calls_with_a_short_deadline_open_the_breaker_during_an_outage() {
     let fake = Fake::new(1);
     let client = fake.builder().deadline(5 * DEADLINE).connect_over(fake.wire(), 1).await.unwrap();
     works(&client, "a").await.unwrap();
@@ -349,16 +359,16 @@ async fn callers_with_little_time_wait_for_a_dead_cluster_for_a_moment_only() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_that_have_more_time_wait_for_a_dead_cluster_for_a_moment_only() {
+async fn layer_with_a_long_deadline_fails_fast_shortly_after_an_outage_begins() {
     let (fake, client) = start(1).await;
     fake.set_all_down(true);
     let dead = requests(&client, 5 * DEADLINE, Duration::from_secs(10)).await;
     assert!(dead.iter().all(|(took, served)| *took <= 5 * DEADLINE && !served));
-    // Those who come within twice their deadline.
+    // Only the requests that arrive within about two deadlines of the start of the outage wait.
     let waited = dead.iter().filter(|(took, _)| !took.is_zero()).count();
     assert!(waited < 110, "{waited} of {} waited", dead.len());
 
-    // What is late for others is in time for them.
+    // Responses that miss the client's deadline still meet the layer's.
     fake.set_all_down(false);
     fake.set_slow(DEADLINE + Duration::from_millis(10));
     let mut slow = requests(&client, 5 * DEADLINE, Duration::from_secs(3)).await;
@@ -366,7 +376,7 @@ async fn requests_that_have_more_time_wait_for_a_dead_cluster_for_a_moment_only(
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_that_have_the_time_for_a_slow_shard_are_served_whoever_has_less() {
+async fn layer_with_a_long_deadline_is_served_by_a_slow_shard_while_other_calls_time_out() {
     let (fake, client) = start(1).await;
     fake.set_slow(4 * DEADLINE);
     let span = Duration::from_secs(3);

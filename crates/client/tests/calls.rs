@@ -1,4 +1,4 @@
-//! Every call of the client, on a wire that works: what comes back is what the state machine decided.
+//! Tests each client call on a healthy cluster: the results must match the state machine's decisions.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -32,7 +32,7 @@ async fn a_check_is_decided_and_charged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_peek_charges_nothing_and_a_reset_makes_new() {
+async fn peek_charges_nothing_and_reset_restores_the_limit() {
     let fake = Fake::new(3);
     let client = fake.connect().await;
     assert_eq!(client.peek("ten", "alice").await.unwrap().remaining, 10);
@@ -44,7 +44,7 @@ async fn a_peek_charges_nothing_and_a_reset_makes_new() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn several_limits_are_one_question() {
+async fn check_all_is_atomic_on_one_shard() {
     let fake = Fake::new(12);
     let client = fake.connect().await;
     let limits = [limit("plenty", "{acme}"), limit("ten", "{acme}/7").cost(2), limit("ten", "{acme}/7").cost(3)];
@@ -52,7 +52,7 @@ async fn several_limits_are_one_question() {
     fake.assert_true(&decision);
     let seen: Vec<_> = decision.limits.iter().map(|one| (&*one.policy, one.key.as_str(), one.cost)).collect();
     assert_eq!(seen, [("plenty", "{acme}", 1), ("ten", "{acme}/7", 5)]);
-    assert_eq!((decision.limit, decision.remaining), (10, 5), "those of the tightest");
+    assert_eq!((decision.limit, decision.remaining), (10, 5), "the totals come from the tightest limit");
 
     let denied = client.check_all([limit("plenty", "{acme}"), limit("ten", "{acme}/7").cost(6)]).await.unwrap();
     assert!(!denied.allowed && denied.limits[0].allowed && !denied.limits[1].allowed);
@@ -60,7 +60,7 @@ async fn several_limits_are_one_question() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reservation_over_several_shards_is_refused_and_the_way_is_named() {
+async fn multi_shard_reservation_is_rejected_with_a_hint() {
     let fake = Fake::new(12);
     let client = fake.connect().await;
     let (one, other) = fake.keys_apart();
@@ -71,7 +71,7 @@ async fn a_reservation_over_several_shards_is_refused_and_the_way_is_named() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn modes_and_delays_come_through() {
+async fn decisions_report_shadow_mode_disabled_policies_and_delays() {
     let fake = Fake::new(3);
     let client = fake.connect().await;
     assert!(client.check("shadowed", "a").await.unwrap().allowed);
@@ -90,18 +90,18 @@ async fn modes_and_delays_come_through() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_charge_is_given_back_once() {
+async fn charge_is_refunded_once() {
     let fake = Fake::new(3);
     let client = fake.connect().await;
     let mut decision = client.check("ten", "alice").cost(4).await.unwrap();
     let charge = decision.take_charge().unwrap();
     assert!(decision.take_charge().is_none());
-    assert_eq!(client.refund(decision).await.unwrap(), 0, "it was taken out before");
+    assert_eq!(client.refund(decision).await.unwrap(), 0, "the charge was already taken from the decision");
     assert_eq!(client.refund(charge).await.unwrap(), 1);
     assert_eq!(fake.used("ten", "alice"), 0);
 
     let paced = client.check("paced", "a").cost(2).await.unwrap();
-    assert_eq!(client.refund(paced).await.unwrap(), 1, "the mark travels along");
+    assert_eq!(client.refund(paced).await.unwrap(), 1, "the refund identifies the leaky bucket's queue slot");
     assert_eq!(client.peek("paced", "a").await.unwrap().remaining, 6);
 
     assert!(client.check("ten", "alice").cost(10).await.unwrap().allowed);
@@ -123,7 +123,7 @@ async fn a_reservation_is_settled_once() {
     client.reserve("ten", "alice").cost(2).await.unwrap().refund().await.unwrap();
     assert_eq!(fake.used("ten", "alice"), 3);
     drop(client.reserve("ten", "alice").cost(2).await.unwrap());
-    assert_eq!(fake.used("ten", "alice"), 5, "dropped, it stays charged");
+    assert_eq!(fake.used("ten", "alice"), 5, "a dropped reservation stays charged");
 
     let denied = client.reserve("ten", "alice").cost(9).await.unwrap();
     assert!(!denied.allowed());
@@ -142,7 +142,7 @@ async fn a_reservation_is_settled_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_settlement_outlasts_the_loss_of_a_leader() {
+async fn settle_survives_a_leader_outage() {
     let fake = Fake::new(3);
     let client = fake.connect().await;
     let reservation = client.reserve("ten", "alice").cost(8).await.unwrap();
@@ -162,7 +162,7 @@ async fn a_settlement_outlasts_the_loss_of_a_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_are_answered_in_order_and_travel_together() {
+async fn check_many_keeps_order_and_batches_frames() {
     let fake = Fake::new(3);
     let client = fake.connect().await;
     let mut questions: Vec<_> =
@@ -193,7 +193,7 @@ async fn many_are_answered_in_order_and_travel_together() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn checks_of_many_tasks_travel_together() {
+async fn checks_from_many_tasks_are_batched() {
     let fake = Fake::new(1);
     let client = fake.connect().await;
     fake::works(&client, "warm").await.unwrap();
@@ -214,7 +214,7 @@ async fn checks_of_many_tasks_travel_together() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_policy_applied_a_moment_later_is_found_and_a_wrong_name_waits_once() {
+async fn new_policy_is_awaited_and_an_unknown_name_waits_only_once() {
     let fake = Fake::new(3);
     let client = fake.connect().await;
     let mut more = policies();
@@ -234,13 +234,17 @@ async fn a_policy_applied_a_moment_later_is_found_and_a_wrong_name_waits_once() 
     assert!(error.to_string().contains("did you mean \"other\""), "{error}");
     let before = tokio::time::Instant::now();
     assert!(client.check("othre", "a").await.is_err());
-    assert!(before.elapsed() <= Duration::from_millis(25), "it is known to be unknown: {:?}", before.elapsed());
+    assert!(
+        before.elapsed() <= Duration::from_millis(25),
+        "a name already found unknown fails fast: {:?}",
+        before.elapsed()
+    );
 }
 
 use std::future::IntoFuture;
 
 #[tokio::test(start_paused = true)]
-async fn topology_and_policies_can_be_looked_at() {
+async fn client_exposes_topology_and_policies() {
     let fake = Fake::new(4);
     let client = fake.connect().await;
     let topology = client.topology();
@@ -250,7 +254,7 @@ async fn topology_and_policies_can_be_looked_at() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn closing_ends_the_sessions_and_refuses_what_comes_later() {
+async fn close_ends_sessions_and_rejects_later_calls() {
     let fake = Fake::new(3);
     let client = fake.connect().await;
     for i in 0..20 {
@@ -269,11 +273,11 @@ async fn closing_ends_the_sessions_and_refuses_what_comes_later() {
     assert_eq!(fake.sessions(), 1);
     drop(client);
     tokio::time::sleep(Duration::from_millis(1)).await;
-    assert_eq!(fake.sessions(), 0, "dropping it does the same");
+    assert_eq!(fake.sessions(), 0, "dropping the client also closes its sessions");
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_cannot_be_connected_to_is_named() {
+async fn connect_error_lists_the_failure_of_each_endpoint() {
     let fake = Fake::new(1);
     fake.set_down(1, true);
     fake.set_hung(2);
@@ -291,7 +295,7 @@ async fn what_cannot_be_connected_to_is_named() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_that_are_asked_again_are_asked_together() {
+async fn check_many_retries_its_checks_concurrently() {
     let fake = Fake::new(1);
     let client = fake.connect().await;
     let mut policies = policies();

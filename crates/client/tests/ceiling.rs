@@ -1,4 +1,4 @@
-//! The client's own ceiling: whatever the cluster says, and whatever the policies want.
+//! Tests the client's in-flight limit, which applies regardless of the cluster's state and the policies' fallbacks.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -25,7 +25,7 @@ fn is_ceiling<T: std::fmt::Debug>(result: Option<Result<T, quorate_client::Error
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_too_many_is_refused_at_once_and_no_policy_lets_it_in() {
+async fn excess_call_is_rejected_immediately_even_if_fail_open() {
     let (fake, client) = start(2, 1).await;
     fake.script([Fate::AnsweredLate(Duration::from_millis(200))]);
     let check = |key: &'static str| client.check("ten", key).on_unavailable(Fallback::FailOpen).into_future();
@@ -43,11 +43,11 @@ async fn one_too_many_is_refused_at_once_and_no_policy_lets_it_in() {
 
     let (first, second, waits) = tokio::join!(first, second, waits);
     assert!(first.unwrap().allowed && second.unwrap().allowed && waits.unwrap().allowed);
-    assert!(check("d").await.unwrap().allowed, "all places are free again");
+    assert!(check("d").await.unwrap().allowed, "all permits were released");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_place_is_free_when_its_check_was_dropped_or_has_failed() {
+async fn permit_is_released_if_its_check_is_dropped_or_fails() {
     let (fake, client) = start(1, 0).await;
     for fate in [Fate::Swallowed, Fate::Lost] {
         fake.script([fate]);
@@ -67,7 +67,7 @@ async fn a_place_is_free_when_its_check_was_dropped_or_has_failed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_waits_for_a_place_waits_no_longer_than_it_said() {
+async fn wait_for_a_permit_is_bounded_by_the_deadline() {
     let (fake, client) = start(1, 5).await;
     fake.script([Fate::AnsweredLate(Duration::from_millis(500))]);
     let mut first = client.check("ten", "a").into_future();
@@ -79,7 +79,7 @@ async fn who_waits_for_a_place_waits_no_longer_than_it_said() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_turn_waits_for_a_place_as_long_as_for_the_cluster() {
+async fn acquire_waits_for_a_permit_for_its_whole_deadline() {
     let (fake, client) = start(1, 1).await;
     fake.script([Fate::AnsweredLate(Duration::from_millis(1_200))]);
     let turn = |key: &'static str| client.acquire("ten", key).into_future();
@@ -88,24 +88,24 @@ async fn a_turn_waits_for_a_place_as_long_as_for_the_cluster() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_is_refused_at_once_lets_others_have_their_turn() {
+async fn rejected_calls_yield_to_other_tasks() {
     let ceiling = Ceiling::new(1, 0).unwrap();
     let _place = ceiling.enter(Duration::ZERO).await.unwrap();
     others_have_their_turn(async || assert!(ceiling.enter(Duration::ZERO).await.is_err())).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_ceiling_of_nothing_is_refused() {
+async fn zero_in_flight_limit_is_invalid() {
     let fake = Fake::new(1);
     let connect = fake.builder().max_in_flight(0).connect_over(fake.wire(), 1);
     assert_eq!(connect.await.unwrap_err().kind(), ErrorKind::Invalid);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_denial_that_is_over_when_a_place_is_free_is_not_told() {
+async fn cached_denial_that_expires_while_waiting_for_a_permit_is_not_used() {
     let (fake, client) = start(1, 1).await;
     assert!(client.check("bucket", "a").cost(10).await.unwrap().allowed);
-    assert!(!client.check("bucket", "a").await.unwrap().allowed, "for a second");
+    assert!(!client.check("bucket", "a").await.unwrap().allowed, "the bucket is empty for one second");
     let patience = Duration::from_secs(5);
     fake.script([Fate::AnsweredLate(Duration::from_millis(1_200))]);
     let first = client.check("ten", "a").deadline(patience).into_future();

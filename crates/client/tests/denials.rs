@@ -1,4 +1,4 @@
-//! Denials remembered: for as long as they are true and no longer, and never where something was given back.
+//! Tests the denial cache: an entry is served only while the denial still holds, and refunds invalidate it.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -51,7 +51,7 @@ async fn start_with(builder: quorate_client::ClientBuilder) -> (FakeCluster, Cli
     (cluster, client)
 }
 
-/// Takes all that the key has, and is denied once by the cluster.
+/// Exhausts the key's limit and gets one denial from the cluster, which the client caches.
 async fn used_up(client: &Client, policy: &str, key: &str) {
     assert!(client.check(policy, key).cost(10).await.unwrap().allowed);
     let denied = client.check(policy, key).await.unwrap();
@@ -59,7 +59,7 @@ async fn used_up(client: &Client, policy: &str, key: &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_denial_is_told_again_with_what_is_left_of_its_wait() {
+async fn cached_denial_reports_the_remaining_wait() {
     let (cluster, client) = start().await;
     assert!(client.check("bucket", "alice").cost(10).await.unwrap().allowed);
     let first = client.check("bucket", "alice").await.unwrap();
@@ -71,18 +71,18 @@ async fn a_denial_is_told_again_with_what_is_left_of_its_wait() {
     assert_eq!((again.limits[0].retry_after, again.limits[0].reset_after), (Some(ms(150)), ms(2_400)));
     assert_eq!((again.receipt, again.policy_version), (first.receipt, first.policy_version));
     assert_eq!((&*again.limits[0].policy, &*again.limits[0].key, again.limits[0].cost), ("bucket", "alice", 1));
-    assert_eq!(client.refund(again).await.unwrap(), 0, "it has no charge");
+    assert_eq!(client.refund(again).await.unwrap(), 0, "a cached denial has no charge to refund");
     assert_eq!(cluster.asked("bucket", "alice"), 2);
 
     cluster.advance(ms(149));
     assert!(client.check("bucket", "alice").await.unwrap().remembered);
     cluster.advance(ms(1));
-    assert!(client.check("bucket", "alice").await.unwrap().allowed, "granted exactly then");
+    assert!(client.check("bucket", "alice").await.unwrap().allowed, "granted exactly when retry_after elapses");
     assert_eq!(cluster.asked("bucket", "alice"), 3);
 }
 
 #[tokio::test(start_paused = true)]
-async fn it_is_remembered_a_second_unless_set() {
+async fn denials_are_cached_for_one_second_by_default() {
     let (cluster, client) = start().await;
     used_up(&client, "hour", "alice").await;
     let never = client.check("hour", "alice").cost(11).await.unwrap();
@@ -109,7 +109,7 @@ async fn it_is_remembered_a_second_unless_set() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn another_question_is_asked() {
+async fn cached_denial_applies_only_to_an_identical_check() {
     let (_cluster, client) = start().await;
     used_up(&client, "hour", "alice").await;
     assert!(client.check("hour", "alice").await.unwrap().remembered);
@@ -124,11 +124,11 @@ async fn another_question_is_asked() {
     assert!(client.check("paced", "a").cost(3).await.unwrap().allowed);
     assert!(!patience(ms(1_000)).await.unwrap().allowed);
     assert!(patience(ms(1_000)).await.unwrap().remembered);
-    assert!(patience(ms(3_000)).await.unwrap().allowed, "the more patient one gets a place");
+    assert!(patience(ms(3_000)).await.unwrap().allowed, "a longer max_delay gets a queue slot");
 }
 
 #[tokio::test(start_paused = true)]
-async fn it_is_gone_with_the_policies() {
+async fn policy_change_invalidates_cached_denials() {
     let (cluster, client) = start().await;
     used_up(&client, "hour", "alice").await;
     let raised = POLICIES.replacen("limit = 10", "limit = 11", 1);
@@ -137,11 +137,11 @@ async fn it_is_gone_with_the_policies() {
     while client.policies().version == version {
         tokio::task::yield_now().await;
     }
-    assert!(client.check("hour", "alice").await.unwrap().allowed, "the higher limit helps at once");
+    assert!(client.check("hour", "alice").await.unwrap().allowed, "the higher limit applies immediately");
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_one_cluster_denied_the_one_in_its_place_is_asked() {
+async fn cluster_change_invalidates_cached_denials() {
     let fake = Fake::new(1);
     let remembering = fake.builder().remember_denials(Duration::from_secs(3_600));
     let client = remembering.connect_over(fake.wire(), 1).await.unwrap();
@@ -157,7 +157,7 @@ async fn what_one_cluster_denied_the_one_in_its_place_is_asked() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_this_client_gives_back_is_seen_at_once() {
+async fn refund_reset_and_settle_invalidate_cached_denials() {
     let (_cluster, client) = start().await;
     let ask = async |key: &'static str| client.check("hour", key).cost(5).await.unwrap();
     let full = async |key: &'static str| {
@@ -180,7 +180,7 @@ async fn what_this_client_gives_back_is_seen_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_denial_from_before_a_refund_is_not_remembered_after_it() {
+async fn denial_decided_before_a_refund_is_not_cached_after_it() {
     let (cluster, client) = start().await;
     let taken = client.check("hour", "alice").cost(10).await.unwrap();
     cluster.set_slow(ms(50));
@@ -191,12 +191,12 @@ async fn a_denial_from_before_a_refund_is_not_remembered_after_it() {
     tokio::time::sleep(ms(10)).await;
     cluster.set_slow(Duration::ZERO);
     client.refund(taken).await.unwrap();
-    assert!(!late.await.unwrap().allowed, "it was decided before");
+    assert!(!late.await.unwrap().allowed, "the check was decided before the refund");
     assert!(client.check("hour", "alice").await.unwrap().allowed);
 }
 
 #[tokio::test(start_paused = true)]
-async fn several_limits_are_remembered_together_and_shadow_never() {
+async fn multi_limit_denials_are_cached_unless_a_limit_is_in_shadow_mode() {
     let (cluster, client) = start().await;
     used_up(&client, "bucket", "{a}").await;
     used_up(&client, "hour", "{a}").await;
@@ -219,7 +219,7 @@ async fn several_limits_are_remembered_together_and_shadow_never() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_flood_costs_the_cluster_nothing_and_outlives_it() {
+async fn cached_denials_are_served_without_the_cluster() {
     let (cluster, client) = start().await;
     used_up(&client, "hour", "alice").await;
     cluster.set_unavailable(true);
@@ -229,12 +229,12 @@ async fn a_flood_costs_the_cluster_nothing_and_outlives_it() {
     assert_eq!(cluster.asked("hour", "alice"), 2);
     let clone = client.clone();
     client.close().await;
-    assert!(clone.check("hour", "alice").await.is_err(), "a closed client knows nothing");
+    assert!(clone.check("hour", "alice").await.is_err(), "a closed client serves no cached denials");
 }
 
-/// Random questions of few keys, with every way to give back: no remembered denial says what the cluster would not.
+/// Runs random checks, refunds and resets on a few keys. A cached denial must never contradict the cluster.
 #[tokio::test(start_paused = true)]
-async fn what_is_remembered_is_what_the_cluster_would_say() {
+async fn cached_denials_agree_with_the_cluster() {
     use rand::{RngExt as _, SeedableRng as _};
     let mut remembered = 0;
     for seed in 0..20 {
@@ -252,13 +252,15 @@ async fn what_is_remembered_is_what_the_cluster_would_say() {
                 }
                 1 => client.reset(policy, key).await.unwrap(),
                 _ => {
-                    // The truth first: a peek is never remembered.
+                    // A peek bypasses the cache, so it gives the cluster's real decision.
                     let truth = client.peek(policy, key).cost(cost).await.unwrap();
                     let mut told = client.check(policy, key).cost(cost).await.unwrap();
-                    let what =
-                        format!("seed {seed}, step {step}: {policy} {key} {cost}: {told:?}, and it is {truth:?}");
+                    let what = format!(
+                        "seed {seed}, step {step}: {policy} {key} {cost}: {told:?}, but the cluster says {truth:?}"
+                    );
                     assert_eq!(told.allowed, truth.allowed, "{what}");
-                    // What was granted since to cheaper checks may have made the wait longer; never shorter.
+                    // Grants to cheaper checks may have lengthened the wait since the denial was cached, but never
+                    // shortened it.
                     let forever = Duration::MAX;
                     let (said, is) = (told.retry_after.unwrap_or(forever), truth.retry_after.unwrap_or(forever));
                     assert!(if told.remembered { said <= is } else { said == is }, "{what}");
@@ -272,7 +274,7 @@ async fn what_is_remembered_is_what_the_cluster_would_say() {
 }
 
 #[tokio::test]
-async fn who_is_answered_from_memory_lets_others_have_their_turn() {
+async fn cache_hits_yield_to_other_tasks() {
     let (_cluster, client) = start().await;
     used_up(&client, "hour", "a").await;
     others_have_their_turn(async || assert!(client.check("hour", "a").await.unwrap().remembered)).await;

@@ -1,4 +1,4 @@
-//! What a service's own tests get: the cluster without nodes, its clock, and every fault it can be given.
+//! Tests the public `FakeCluster`: its clock, its counters, and each fault that it can inject.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -31,7 +31,7 @@ async fn start() -> (FakeCluster, Client) {
 }
 
 #[tokio::test]
-async fn its_clock_stands_still_until_it_is_turned() {
+async fn clock_moves_only_when_advanced() {
     let (cluster, client) = start().await;
     for left in [2, 1, 0] {
         assert_eq!(client.check("login", "alice").await.unwrap().remaining, left);
@@ -49,7 +49,7 @@ async fn its_clock_stands_still_until_it_is_turned() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_it_was_asked_is_told() {
+async fn counters_report_checks_denials_and_refunds() {
     let (cluster, client) = start().await;
     let taken = client.check("login", "alice").cost(2).await.unwrap();
     assert!(client.peek("login", "alice").await.unwrap().allowed);
@@ -63,7 +63,7 @@ async fn what_it_was_asked_is_told() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_queue_that_denies_a_check_of_several_shards_is_told() {
+async fn counters_include_a_leaky_bucket_that_denies_a_multi_shard_check() {
     let (cluster, client) = start().await;
     let queue = "[[policy]]\nname = \"calls\"\nalgorithm = \"leaky_bucket\"\nqueue = 1\nrate = \"1/m\"\n";
     cluster.apply_toml(queue).unwrap();
@@ -76,7 +76,7 @@ async fn a_queue_that_denies_a_check_of_several_shards_is_told() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn faults_come_and_go() {
+async fn faults_can_be_injected_and_cleared() {
     let (cluster, client) = start().await;
     let ask = async |key: &'static str| client.check("login", key).deadline(SHORT).await;
     assert!(ask("alice").await.unwrap().allowed);
@@ -103,7 +103,7 @@ async fn faults_come_and_go() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_held_up_is_decided_when_it_is_released() {
+async fn held_checks_are_decided_on_release() {
     let (cluster, client) = start().await;
     assert!(client.check("login", "warm").await.unwrap().allowed);
     cluster.hang();
@@ -123,7 +123,7 @@ async fn a_lost_answer_is_charged_once() {
     let (cluster, client) = start().await;
     assert!(client.check("login", "alice").await.unwrap().allowed);
     cluster.break_next_connection();
-    assert_eq!(client.check("login", "alice").await.unwrap().remaining, 1, "it was told what was decided first");
+    assert_eq!(client.check("login", "alice").await.unwrap().remaining, 1, "the retry got the original decision");
     cluster.lose_next_answer();
     let error = client.check("login", "alice").deadline(SHORT).await.unwrap_err();
     assert!(error.may_have_charged());
@@ -149,11 +149,11 @@ async fn answers_can_be_forced() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn policies_are_checked_and_changed_as_a_cluster_does() {
+async fn policies_are_validated_and_applied_like_in_a_real_cluster() {
     let bad = FakeCluster::from_toml("[[policy]]\nname = \"p\"\n").unwrap_err();
     assert_eq!(bad.kind(), ErrorKind::Invalid);
     assert!(bad.to_string().contains("policies:1"), "{bad}");
-    assert!(FakeCluster::builder().toml(POLICIES).toml(POLICIES).build().is_err(), "names are used once");
+    assert!(FakeCluster::builder().toml(POLICIES).toml(POLICIES).build().is_err(), "policy names must be unique");
     assert!(FakeCluster::builder().shards(0).build().is_err());
 
     let (cluster, client) = start().await;
@@ -165,6 +165,6 @@ async fn policies_are_checked_and_changed_as_a_cluster_does() {
     cluster
         .apply_toml("[[policy]]\nname = \"new\"\nalgorithm = \"fixed_window\"\nlimit = 1\nwindow = \"1m\"\n")
         .unwrap();
-    assert!(client.check("new", "alice").await.unwrap().allowed, "and the others are still there");
+    assert!(client.check("new", "alice").await.unwrap().allowed, "the new policy is enforced");
     assert!(client.check("watched", "alice").await.unwrap().allowed);
 }

@@ -1,4 +1,4 @@
-//! What a check comes to when the cluster is dead, slow, or back again: as its policies want it.
+//! Tests the `on_unavailable` fallbacks while the cluster is down or slow, and after it recovers.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -17,7 +17,7 @@ const YEAR: Span = Span(366 * 24 * 3_600 * 1_000_000);
 const TENTH: OnUnavailable = OnUnavailable::Local { share_ppm: Some(100_000) };
 const PART: OnUnavailable = OnUnavailable::Local { share_ppm: None };
 
-/// One policy for each wish, and what else the tests name.
+/// Returns the standard policies, plus policies for each `on_unavailable` setting.
 fn wishes() -> Vec<Policy> {
     let window = |name: &str, limit, wish| Policy {
         on_unavailable: wish,
@@ -50,7 +50,7 @@ async fn start() -> (Fake, Client) {
     (fake, client)
 }
 
-/// With the deadline that a service has.
+/// Connects with a deadline of 50 ms, the default for real services.
 async fn connect(
     fake: &Fake,
     with: impl FnOnce(quorate_client::ClientBuilder) -> quorate_client::ClientBuilder,
@@ -64,7 +64,7 @@ async fn ask(client: &Client, policy: &str, key: &str) -> Result<Decision, Error
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_policy_has_its_way_with_a_cluster_that_is_dead() {
+async fn each_policy_applies_its_fallback_during_an_outage() {
     let (fake, client) = start().await;
     fake.set_all_down(true);
 
@@ -90,19 +90,19 @@ async fn each_policy_has_its_way_with_a_cluster_that_is_dead() {
     }
     let denied = ask(&client, "tenth", "a").await.unwrap();
     assert!(!denied.allowed && denied.degraded);
-    // Its share comes back in a year, the cluster perhaps in a second.
+    // The local share resets only in a year, but the cluster may recover much sooner, so the wait is capped.
     assert_eq!([denied.retry_after, denied.limits[0].retry_after], [Some(Duration::from_secs(5)); 2]);
-    assert!(ask(&client, "tenth", "b").await.unwrap().allowed, "each key has its own");
+    assert!(ask(&client, "tenth", "b").await.unwrap().allowed, "each key has its own share");
     assert_eq!(fake.used("tenth", "a"), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cluster_that_is_slow_is_as_good_as_dead_and_may_have_charged() {
+async fn slow_cluster_triggers_the_fallback_and_may_have_charged() {
     let (fake, client) = start().await;
     fake.script([Fate::AnsweredLate(Duration::from_millis(80))]);
     let before = Instant::now();
     let open = ask(&client, "open", "a").await.unwrap();
-    assert_eq!(before.elapsed(), Duration::from_millis(48), "what is left is for the way back to the caller");
+    assert_eq!(before.elapsed(), Duration::from_millis(48), "2 ms are reserved for returning to the caller");
     assert_eq!(open.decided_by, DecidedBy::FailOpen);
     let cause = open.cause().unwrap();
     assert_eq!((cause.kind(), cause.may_have_charged()), (ErrorKind::Deadline, true));
@@ -114,12 +114,12 @@ async fn a_cluster_that_is_slow_is_as_good_as_dead_and_may_have_charged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_the_cluster_did_answer_is_never_replaced() {
+async fn fallback_never_replaces_a_denial_or_a_definite_error() {
     let (fake, client) = start().await;
     for _ in 0..10 {
         assert!(ask(&client, "open", "a").await.unwrap().allowed);
     }
-    assert!(!ask(&client, "open", "a").await.unwrap().allowed, "a denial is an answer");
+    assert!(!ask(&client, "open", "a").await.unwrap().allowed, "fail_open does not override a denial");
     fake.script([Fate::Refused(ErrorCode::TableFull)]);
     assert_eq!(ask(&client, "open", "b").await.unwrap_err().kind(), ErrorKind::TableFull);
     assert_eq!(ask(&client, "nonesuch", "b").await.unwrap_err().kind(), ErrorKind::UnknownPolicy);
@@ -129,7 +129,7 @@ async fn what_the_cluster_did_answer_is_never_replaced() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_strictest_of_several_limits_rules_and_all_or_none_is_charged() {
+async fn strictest_fallback_wins_and_local_charges_are_atomic() {
     let (fake, client) = start().await;
     fake.set_all_down(true);
     let closed = client.check_all([limit("open", "{a}"), limit("tenth", "{a}"), limit("closed", "{a}")]).await;
@@ -146,7 +146,7 @@ async fn the_strictest_of_several_limits_rules_and_all_or_none_is_charged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shadow_and_disabled_policies_are_no_reason_to_refuse() {
+async fn shadow_and_disabled_policies_never_fail_closed() {
     let (fake, client) = start().await;
     fake.set_all_down(true);
     for policy in ["closed-shadow", "closed-off", "tenth-shadow"] {
@@ -170,7 +170,7 @@ async fn a_share_of_less_than_one_unit_grants_nothing() {
         let denied = ask(&client, policy, "a").await.unwrap();
         assert!(!denied.allowed && denied.degraded, "{policy}");
         assert_eq!((denied.limit, denied.remaining, denied.retry_after), (0, 0, None), "{policy}");
-        assert!(client.check(policy, "a").cost(0).await.unwrap().allowed, "{policy}: it only reports");
+        assert!(client.check(policy, "a").cost(0).await.unwrap().allowed, "{policy}: cost 0 is always granted");
     }
     let with_other = client.check_all([limit("tenth", "{a}"), limit("short-queue", "{a}")]).await.unwrap();
     assert!(!with_other.allowed && with_other.retry_after.is_none());
@@ -179,7 +179,7 @@ async fn a_share_of_less_than_one_unit_grants_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_live_client_has_one_part() {
+async fn default_share_is_the_limit_divided_by_the_live_clients() {
     let (fake, client) = start().await;
     let remaining = async |key| client.peek("part", key).await.unwrap().remaining;
     fake.set_live_clients(5);
@@ -192,14 +192,14 @@ async fn each_live_client_has_one_part() {
     fake.set_all_down(false);
     fake.set_live_clients(10);
     sleep(Duration::from_secs(2)).await;
-    assert_eq!(remaining("a").await, 40, "the cluster is back, and knows nothing of it");
+    assert_eq!(remaining("a").await, 40, "local charges are not sent to the cluster");
     fake.set_all_down(true);
     assert_eq!(remaining("b").await, 4);
-    assert_eq!(remaining("a").await, 0, "what was used is not forgotten");
+    assert_eq!(remaining("a").await, 0, "local charges persist between outages");
 }
 
 #[tokio::test(start_paused = true)]
-async fn code_has_the_last_word() {
+async fn check_and_builder_override_the_policy_fallback() {
     let fake = Fake::new(1);
     fake.apply(wishes());
     let fifth = OnUnavailable::Local { share_ppm: Some(200_000) };
@@ -207,10 +207,10 @@ async fn code_has_the_last_word() {
         connect(&fake, |b| b.on_unavailable("closed", fifth).on_unavailable("open", OnUnavailable::FailClosed)).await;
     works(&client, "warm").await.unwrap();
     fake.set_all_down(true);
-    assert_eq!(ask(&client, "closed", "a").await.unwrap().limit, 2, "the builder before the policy");
+    assert_eq!(ask(&client, "closed", "a").await.unwrap().limit, 2, "the builder overrides the policy");
     assert!(ask(&client, "open", "a").await.is_err());
     let open = client.check("open", "a").on_unavailable(Fallback::FailOpen).await.unwrap();
-    assert_eq!(open.decided_by, DecidedBy::FailOpen, "the check before the builder");
+    assert_eq!(open.decided_by, DecidedBy::FailOpen, "the check overrides the builder");
     assert!(client.check("closed", "a").on_unavailable(Fallback::FailClosed).await.is_err());
     let many = [limit("open", "a"), limit("closed", "a")];
     for result in client.check_many(many).on_unavailable(Fallback::Local).await {
@@ -221,7 +221,7 @@ async fn code_has_the_last_word() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_are_each_answered_as_their_policy_wants() {
+async fn check_many_applies_the_fallback_of_each_policy() {
     let (fake, client) = start().await;
     fake.set_all_down(true);
     let questions = (0..30).map(|i| limit(["open", "closed", "tenth"][i % 3], "same"));
@@ -236,7 +236,7 @@ async fn many_are_each_answered_as_their_policy_wants() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_this_process_granted_is_given_back_and_settled_here() {
+async fn local_grants_are_refunded_and_settled_locally() {
     let (fake, client) = start().await;
     fake.set_all_down(true);
     let remaining = async || client.peek("tenth", "a").await.unwrap().remaining;
@@ -246,22 +246,26 @@ async fn what_this_process_granted_is_given_back_and_settled_here() {
     let open = client.reserve_all([limit("open", "{c}"), limit("open", "{c}/2")]).cost(9).await.unwrap();
     assert_eq!((open.allowed(), open.decision().decided_by), (true, DecidedBy::FailOpen));
     assert!(client.reserve("closed", "a").await.unwrap_err().kind().is_unavailable());
-    assert_eq!(client.reserve("queue", "a").await.unwrap_err().kind(), ErrorKind::Invalid, "a leaky bucket");
+    assert_eq!(
+        client.reserve("queue", "a").await.unwrap_err().kind(),
+        ErrorKind::Invalid,
+        "leaky buckets cannot be reserved"
+    );
 
-    // It goes on while the cluster is away, and when it is back.
+    // Local corrections work both during the outage and after it.
     assert_eq!(client.refund(decision).await.unwrap(), 1);
     assert_eq!(remaining().await, 4);
-    assert_eq!(open.settle_each(&[1, 2]).await.unwrap(), 0, "it held nothing");
+    assert_eq!(open.settle_each(&[1, 2]).await.unwrap(), 0, "a fail-open reservation charged nothing");
     fake.set_all_down(false);
     sleep(Duration::from_secs(2)).await;
     assert_eq!(reservation.settle(1).await.unwrap(), 1);
-    assert_eq!((fake.used("tenth", "a"), fake.used("tenth", "b")), (0, 0), "the cluster hears nothing of it");
+    assert_eq!((fake.used("tenth", "a"), fake.used("tenth", "b")), (0, 0), "nothing is sent to the cluster");
     fake.set_all_down(true);
     assert_eq!(client.peek("tenth", "b").await.unwrap().remaining, 3);
 }
 
 #[tokio::test(start_paused = true)]
-async fn calls_that_a_policy_refuses_are_refused_here_too() {
+async fn local_fallback_enforces_max_cost_and_max_delay() {
     let (fake, client) = start().await;
     fake.set_all_down(true);
     let error = client.check("dear", "a").cost(3).await.unwrap_err();
@@ -270,12 +274,16 @@ async fn calls_that_a_policy_refuses_are_refused_here_too() {
     assert_eq!((paced.allowed, paced.limit, paced.delay), (true, 3, Some(Duration::ZERO)));
     let decided = Instant::now();
     let later = client.check("queue", "a").await.unwrap();
-    assert_eq!(later.delay, Some(Duration::from_secs(2) - decided.elapsed()), "a tenth of the pace");
+    assert_eq!(
+        later.delay,
+        Some(Duration::from_secs(2) - decided.elapsed()),
+        "the local rate is a tenth of the policy's"
+    );
     assert!(!client.check("queue", "a").max_delay(Duration::from_millis(1)).await.unwrap().allowed);
 }
 
 #[tokio::test(start_paused = true)]
-async fn windows_end_with_the_clusters() {
+async fn local_windows_align_with_the_cluster_clock() {
     let (fake, client) = start().await;
     let cluster = client.peek("tenth", "a").await.unwrap();
     assert!(client.check("tenth", "a").await.unwrap().allowed);
@@ -284,12 +292,12 @@ async fn windows_end_with_the_clusters() {
     fake.set_all_down(true);
     let local = ask(&client, "tenth", "a").await.unwrap();
     assert_eq!(local.decided_by, DecidedBy::Local);
-    assert_eq!(local.reset_after + at.elapsed(), before.reset_after, "no later and no sooner");
+    assert_eq!(local.reset_after + at.elapsed(), before.reset_after, "both windows end at the same time");
     assert_eq!(local.receipt.stamp.0 - cluster.receipt.stamp.0, at.elapsed().as_micros() as i64);
 }
 
 #[tokio::test(start_paused = true)]
-async fn windows_end_with_the_clusters_though_its_first_answer_was_late() {
+async fn local_windows_align_even_if_the_first_response_was_late() {
     let fake = Fake::new(1);
     fake.apply(wishes());
     let client = connect(&fake, |builder| builder).await;
@@ -306,13 +314,13 @@ async fn windows_end_with_the_clusters_though_its_first_answer_was_late() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_waits_gets_the_cluster_when_it_returns() {
+async fn check_with_a_long_deadline_waits_for_the_cluster_to_recover() {
     let (fake, client) = start().await;
     fake.set_all_down(true);
     for i in 0..20 {
         assert!(ask(&client, "closed", &i.to_string()).await.is_err());
     }
-    let patient = client.check("closed", "patient").deadline(Duration::from_secs(30)).into_future();
+    let patient = client.check("closed", "worker").deadline(Duration::from_secs(30)).into_future();
     let back = async {
         sleep(Duration::from_secs(5)).await;
         fake.set_all_down(false);
@@ -324,14 +332,14 @@ async fn who_waits_gets_the_cluster_when_it_returns() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_another_client_granted_by_itself_is_nobody_elses_to_give_back() {
+async fn local_grant_cannot_be_refunded_through_another_client() {
     let (fake, client) = start().await;
     let builder = fake.builder().deadline(Duration::from_millis(50));
     let other = builder.connect_over(fake.wire(), 2).await.unwrap();
     assert!(other.check("tenth", "a").cost(20).await.unwrap().allowed);
     fake.set_all_down(true);
     let granted = [ask(&client, "tenth", "a").await.unwrap(), ask(&client, "tenth", "a").await.unwrap()];
-    // The other has decided something by itself as well.
+    // Give the other client local state of its own.
     assert_eq!(ask(&other, "tenth", "a").await.unwrap().remaining, 3);
     fake.set_all_down(false);
     sleep(Duration::from_secs(2)).await;
@@ -339,7 +347,7 @@ async fn what_another_client_granted_by_itself_is_nobody_elses_to_give_back() {
         assert_eq!((decision.allowed, decision.decided_by), (true, DecidedBy::Local));
         assert_eq!(other.refund(decision).await.unwrap(), 0);
     }
-    assert_eq!(client.peek("tenth", "a").await.unwrap().remaining, 20, "the cluster gave nothing back");
+    assert_eq!(client.peek("tenth", "a").await.unwrap().remaining, 20, "the cluster refunded nothing");
     fake.set_all_down(true);
-    assert_eq!(other.peek("tenth", "a").await.unwrap().remaining, 3, "nor did the other's share");
+    assert_eq!(other.peek("tenth", "a").await.unwrap().remaining, 3, "the other client's share is unchanged");
 }

@@ -1,4 +1,5 @@
-//! One fault at a time: what was executed is charged once, and whoever cannot know says so.
+//! Injects one fault at a time. An executed check must be charged exactly once, and an unknown outcome must be reported
+//! as such.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -19,7 +20,7 @@ use quorate_proto::v1::{self, ErrorCode};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-/// One shard, and a client with a session on it.
+/// Returns a cluster with one shard, and a client that has a session on it.
 async fn start() -> (Fake, Client) {
     let fake = Fake::new(1);
     let client = fake.connect().await;
@@ -27,9 +28,9 @@ async fn start() -> (Fake, Client) {
     (fake, client)
 }
 
-/// Faults after which the check is granted, charged once, and within its deadline.
+/// After each of these faults, the check is still granted within its deadline and charged once.
 #[tokio::test(start_paused = true)]
-async fn faults_that_are_survived() {
+async fn recoverable_faults_charge_exactly_once() {
     let fates = [
         Fate::Served,
         Fate::BrokenBefore,
@@ -65,16 +66,16 @@ async fn faults_that_are_survived() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_moved_is_followed_at_once() {
+async fn client_follows_a_leader_hint_immediately() {
     let (fake, client) = start().await;
     fake.elect(1, 3);
     let before = Instant::now();
     assert!(works(&client, "a").await.unwrap());
-    assert!(before.elapsed() < Duration::from_millis(5), "the old leader says who leads: {:?}", before.elapsed());
+    assert!(before.elapsed() < Duration::from_millis(5), "the old leader names the new one: {:?}", before.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_dies_with_the_answer_is_replaced() {
+async fn retry_after_failover_charges_once() {
     let (fake, client) = start().await;
     fake.script([Fate::Swallowed]);
     let check = tokio::spawn({
@@ -90,13 +91,13 @@ async fn a_leader_that_dies_with_the_answer_is_replaced() {
     let decision = check.await.unwrap().unwrap();
     assert!(decision.allowed);
     fake.assert_true(&decision);
-    assert_eq!(fake.used("ten", "alice"), 3, "the next leader gives the first answer");
+    assert_eq!(fake.used("ten", "alice"), 3, "the new leader returns the original decision");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_denial_that_is_in_no_log_does_not_answer_what_was_sent_again() {
+async fn unlogged_denial_is_ignored_after_the_frame_was_resent() {
     let (fake, client) = start().await;
-    // The old leader's denial arrives when the next one has granted the check, and has not said so yet.
+    // The old leader's denial arrives after the new leader has granted the check, but before that grant arrives.
     fake.script([Fate::DeniedLate(Duration::from_millis(300)), Fate::AnsweredLate(Duration::from_secs(1))]);
     let check = tokio::spawn(async move { client.check("ten", "alice").deadline(Duration::from_secs(5)).await });
     tokio::time::sleep(Duration::from_millis(10)).await;
@@ -108,11 +109,11 @@ async fn a_denial_that_is_in_no_log_does_not_answer_what_was_sent_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_hangs_is_left_when_another_node_knows_better() {
+async fn client_leaves_a_hung_leader_after_a_topology_update() {
     let (fake, client) = start().await;
     fake.set_hung(1);
     fake.elect(1, 2);
-    // The change is not published: only a stream to another node, opened anew, tells of it.
+    // Delay publishing the new leader, so that the check first goes to the hung node.
     let stale = fake.clone();
     let check = tokio::spawn(async move { client.check("ten", "alice").deadline(Duration::from_secs(10)).await });
     tokio::time::sleep(Duration::from_millis(50)).await;
@@ -122,8 +123,8 @@ async fn a_leader_that_hangs_is_left_when_another_node_knows_better() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn new_policies_are_found_where_the_node_that_tells_of_them_is_cut_off() {
-    // One of the three is the one that the client follows.
+async fn new_policy_is_found_if_the_watched_node_is_stale() {
+    // Try each node, since the client watches the topology on one of them.
     for cut_off in 1..=3 {
         for asks_more in [true, false] {
             let fake = Fake::new(1);
@@ -133,7 +134,7 @@ async fn new_policies_are_found_where_the_node_that_tells_of_them_is_cut_off() {
             policies.push(Policy::new("new", Algorithm::FixedWindow { limit: 1, window: Span(3_600_000_000) }));
             fake.apply(policies);
             if asks_more {
-                // The answer names the newer policies.
+                // The response carries the newer policy version, which shows the client that it is behind.
                 works(&client, "a").await.unwrap();
             }
             let (begun, most) = (Instant::now(), Duration::from_secs(if asks_more { 2 } else { 10 }));
@@ -146,7 +147,7 @@ async fn new_policies_are_found_where_the_node_that_tells_of_them_is_cut_off() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn for_a_name_that_is_no_policys_other_nodes_are_asked_ever_more_rarely() {
+async fn topology_refreshes_for_an_unknown_policy_back_off() {
     let (fake, asked) = (Fake::new(1), Arc::<AtomicU64>::default());
     let (known, other) = (Nodes::clone(&fake), Nodes::clone(&fake));
     let wire = Mixed { known, other, others: Arc::default(), told: Arc::default(), asked: asked.clone() };
@@ -154,20 +155,20 @@ async fn for_a_name_that_is_no_policys_other_nodes_are_asked_ever_more_rarely() 
     let asked_within = async |seconds| {
         let (before, until) = (asked.load(Ordering::Relaxed), Instant::now() + Duration::from_secs(seconds));
         while Instant::now() < until {
-            assert!(client.check("nobodys", "a").await.is_err());
+            assert!(client.check("unknown", "a").await.is_err());
             sleep(Duration::from_secs(1)).await;
         }
         asked.load(Ordering::Relaxed) - before
     };
     let times = asked_within(600).await;
     assert!(times < 20, "{times} times in ten minutes");
-    // It may be among the next ones.
+    // A new policy set might contain the name, so it resets the backoff.
     fake.apply(fake::policies());
     assert!(asked_within(30).await >= 2);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_node_that_leads_is_found_where_the_one_that_tells_of_it_is_cut_off() {
+async fn new_leader_node_is_found_if_the_watched_node_is_stale() {
     for cut_off in 1..=3 {
         let fake = Fake::new(1);
         fake.set_members(2);
@@ -182,9 +183,9 @@ async fn a_new_node_that_leads_is_found_where_the_one_that_tells_of_it_is_cut_of
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_takes_no_connection_holds_nobody_up() {
+async fn stalled_connection_does_not_block_finding_the_leader() {
     let (fake, client) = start().await;
-    // The old leader knows of none, the next replica is just starting; the third leads, and nobody says so.
+    // Node 1 knows no leader and node 2 accepts no connections. Node 3 becomes the leader, but that is not published.
     fake.set_deaf(2);
     fake.elect(1, 0);
     let check = tokio::spawn(async move { client.check("ten", "alice").deadline(Duration::from_millis(250)).await });
@@ -195,7 +196,7 @@ async fn a_node_that_takes_no_connection_holds_nobody_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_expired_session_is_replaced_where_nothing_can_have_run() {
+async fn expired_session_is_replaced_if_the_frame_cannot_have_run() {
     let (fake, client) = start().await;
     fake.expire_sessions(1);
     let results = client.check_many((0..50).map(|i| limit("ten", format!("k{i}")))).await;
@@ -212,7 +213,7 @@ async fn a_frame_that_may_have_run_in_an_expired_session_is_unknown() {
         fake.script([fate]);
         let mut check = client.check("ten", "alice").into_future();
         assert!((&mut check).now_or_never().is_none());
-        // Let it reach the node, then take the session away before it is sent again.
+        // Let the frame reach the node, then expire the session before the frame is resent.
         while fake.frames().len() < 3 {
             assert!((&mut check).now_or_never().is_none());
             tokio::task::yield_now().await;
@@ -226,7 +227,7 @@ async fn a_frame_that_may_have_run_in_an_expired_session_is_unknown() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_is_resumed_from_an_older_image_goes_on_in_another_session() {
+async fn client_restored_from_an_old_memory_snapshot_opens_a_new_session() {
     let (fake, client) = start().await;
     fake.outrun_sessions(1);
     for _ in 0..2 {
@@ -241,7 +242,7 @@ fn kind(result: Result<quorate_client::Decision, Error>) -> (ErrorKind, bool, St
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_deadline_says_what_is_known() {
+async fn errors_report_the_cause_and_whether_it_may_have_charged() {
     let (fake, client) = start().await;
     let before = Instant::now();
     fake.script([Fate::AnsweredLate(Duration::from_secs(3))]);
@@ -259,7 +260,7 @@ async fn a_deadline_says_what_is_known() {
     assert_eq!(
         (before.elapsed(), fake.frames().len() - sent),
         (Duration::ZERO, 1),
-        "told at once, and not asked again"
+        "the overload is reported immediately, without a retry"
     );
     assert_eq!(fake.used("ten", "much"), 0);
 
@@ -274,11 +275,11 @@ async fn a_deadline_says_what_is_known() {
     fake.set_all_down(false);
     fake.elect(1, 2);
     fake.publish();
-    assert!(works(&client, "back").await.unwrap(), "it comes back by itself");
+    assert!(works(&client, "back").await.unwrap(), "the client recovers by itself");
 }
 
 #[tokio::test(start_paused = true)]
-async fn retries_are_spread_out() {
+async fn retries_back_off() {
     for code in [ErrorCode::Overloaded, ErrorCode::Unavailable] {
         let (fake, client) = start().await;
         let before = fake.frames().len();
@@ -288,34 +289,36 @@ async fn retries_are_spread_out() {
             assert!(matches!(result.unwrap_err().kind(), ErrorKind::Overloaded | ErrorKind::Unavailable));
         }
         let sent = fake.frames().len() - before;
-        // Each of them waits 125 ms between two attempts, on average; those for whom the shard is away go together.
+        // The average backoff is 125 ms. Overloaded checks retry individually; checks of an unavailable shard retry in
+        // shared frames.
         let most = if code == ErrorCode::Overloaded { 200 * 9_000 / 100 } else { 3 * 200 };
         assert!(sent < most, "{code:?}: {sent} frames in ten seconds");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_has_time_asks_an_overloaded_shard_again() {
+async fn calls_with_a_long_deadline_retry_an_overloaded_shard() {
     let (fake, client) = start().await;
     let refused = |times| fake.script(std::iter::repeat_n(Fate::Refused(ErrorCode::Overloaded), times));
     refused(8);
     let decision = client.check("ten", "worker").cost(3).deadline(Duration::from_secs(10)).await.unwrap();
     assert_eq!((decision.allowed, fake.used("ten", "worker")), (true, 3));
     refused(3);
-    assert_eq!((client.refund(decision).await.unwrap(), fake.used("ten", "worker")), (1, 0), "no request waits for it");
+    assert_eq!((client.refund(decision).await.unwrap(), fake.used("ten", "worker")), (1, 0), "refunds retry too");
     refused(3);
     let many = client.check_many([limit("ten", "a"), limit("ten", "b")]).deadline(Duration::from_secs(10)).await;
     assert!(many.into_iter().all(|result| result.unwrap().allowed));
     assert_eq!((fake.used("ten", "a"), fake.used("ten", "b")), (1, 1));
 
-    // A frame that may have been executed is sent again whatever it meets: only its number tells.
+    // A frame that may have been executed is resent even after a rejection, because only its sequence number can reveal
+    // the outcome.
     fake.script([Fate::BrokenAfter, Fate::Refused(ErrorCode::Overloaded)]);
     let decision = client.check("ten", "once").await.unwrap();
     assert_eq!((decision.allowed, fake.used("ten", "once")), (true, 1));
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_refused_is_not_sent_again_at_once() {
+async fn overload_retries_wait_before_resending() {
     let mut paused = Duration::ZERO;
     for seed in 0..20 {
         let fake = Fake::new(1);
@@ -329,15 +332,15 @@ async fn what_was_refused_is_not_sent_again_at_once() {
         assert!(many.into_iter().all(|one| one.unwrap().allowed));
         paused += before.elapsed();
     }
-    // Each of the forty pauses is drawn from up to 5 ms.
+    // Each of the 40 backoffs is random, up to 5 ms.
     assert!(paused > Duration::from_millis(50), "{paused:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_gives_up_is_forgotten() {
+async fn canceled_checks_are_not_sent() {
     let (fake, client) = start().await;
     fake.script([Fate::Lost, Fate::Lost, Fate::Lost]);
-    // Three frames that are never answered fill the lane.
+    // Three unanswered frames fill the shard's in-flight window.
     let mut stuck: Vec<_> = Vec::new();
     for i in 0..3 {
         let mut check = client.check("ten", format!("stuck{i}")).deadline(Duration::from_millis(200)).into_future();
@@ -348,7 +351,7 @@ async fn who_gives_up_is_forgotten() {
         }
         stuck.push(check);
     }
-    // These wait in line; all but one give up.
+    // These checks are queued behind them. All but the last are canceled.
     let gone: Vec<_> = (0..5)
         .map(|i| {
             let mut check = client.check("ten", format!("gone{i}")).into_future();
@@ -359,24 +362,25 @@ async fn who_gives_up_is_forgotten() {
     let mut stays = client.check("ten", "stays").into_future();
     assert!((&mut stays).now_or_never().is_none());
     drop((gone, stuck));
-    assert!(stays.await.unwrap().allowed, "the lane is free when the last caller of a frame has no time left");
+    assert!(stays.await.unwrap().allowed, "a frame is abandoned once all its deadlines have passed");
     for i in 0..5 {
-        assert_eq!(fake.used("ten", &format!("gone{i}")), 0, "what nobody waits for is not sent");
+        assert_eq!(fake.used("ten", &format!("gone{i}")), 0, "a canceled check is not sent");
     }
     let last = fake.frames().pop().unwrap();
     assert_eq!((last.places.as_slice(), last.keys.as_ref()), (&[5][..], &b"stays"[..]));
-    assert_eq!(last.lowest_unanswered, last.sequence, "what was given up is not awaited any more");
+    assert_eq!(last.lowest_unanswered, last.sequence, "abandoned frames no longer count as unanswered");
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_waits_is_bounded() {
+async fn shard_queue_is_bounded() {
     let (fake, client) = start().await;
     fake.script([Fate::Lost, Fate::Lost, Fate::Lost]);
     fake.set_hung(1);
     let calls = 16 * 1_024 + 3 * 1_024 + 10;
     let mut checks: Vec<_> = Vec::with_capacity(calls);
     let mut refused = 0;
-    // Polled without tokio's budget for one task, which would make the rest of them wait for no reason of ours.
+    // Disable tokio's cooperative budget, which would otherwise make later checks return `Pending` before they are
+    // queued.
     let ask_all = async {
         for i in 0..calls {
             let mut check = client.check("ten", i.to_string()).into_future();
@@ -391,21 +395,22 @@ async fn what_waits_is_bounded() {
         }
     };
     tokio::task::unconstrained(ask_all).await;
-    assert_eq!(refused, calls - 16 * 1_024, "the engine had no turn yet, so nothing was taken out of line");
+    assert_eq!(refused, calls - 16 * 1_024, "the engine has not run yet, so nothing has left the queue");
     for check in checks {
         assert!(check.await.is_err());
     }
     assert!(fake.frames().len() < 10);
 }
 
-/// Nodes of two clusters at the same addresses: some of them are the other's.
+/// A transport over two clusters that share their addresses. The first `others` addresses lead to `other`, and the rest
+/// to `known`.
 struct Mixed {
     known: Nodes,
     other: Nodes,
     others: Arc<AtomicU64>,
-    /// What the client said last of what it knows.
+    /// The client's most recent topology request.
     told: Arc<Mutex<v1::WatchTopologyRequest>>,
-    /// How often it asked for the topology.
+    /// The number of topology requests.
     asked: Arc<AtomicU64>,
 }
 
@@ -442,10 +447,10 @@ impl Wire for Mixed {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_of_another_cluster_is_not_believed_unless_all_are() {
+async fn client_switches_cluster_only_if_all_nodes_belong_to_the_new_one() {
     let (fake, other, others) = (Fake::new(1), Fake::new(1), Arc::new(AtomicU64::new(0)));
     other.set_cluster(7);
-    // Each has that policy, in a set of the same version.
+    // Both clusters have the policy `differs` at the same policy version, but with different limits.
     for (cluster, limit) in [(&fake, 100), (&other, 4)] {
         let window = Algorithm::FixedWindow { limit, window: Span(3_600_000_000) };
         let mut policies = fake::policies();
@@ -458,7 +463,7 @@ async fn a_node_of_another_cluster_is_not_believed_unless_all_are() {
         cluster.set_all_down(false);
         (decision.decided_by, decision.limits[0].limit)
     };
-    // Who leads is not the first to be another's.
+    // Make node 3 the leader, because node 1 is the first to be replaced by the other cluster.
     fake.elect(1, 3);
     fake.publish();
     let told = Arc::<Mutex<v1::WatchTopologyRequest>>::default();
@@ -467,9 +472,9 @@ async fn a_node_of_another_cluster_is_not_believed_unless_all_are() {
     let client = fake.builder().connect_over(Arc::new(wire), 1).await.unwrap();
     works(&client, "a").await.unwrap();
     let known = client.topology();
-    assert_eq!(*told.lock().unwrap(), v1::WatchTopologyRequest::default(), "it has yet to be counted");
+    assert_eq!(*told.lock().unwrap(), v1::WatchTopologyRequest::default(), "the first request names no cluster");
     assert_eq!(limit_in_outage(&fake, &client).await, (DecidedBy::Local, 100));
-    // Streams that stand are those of before: they have to end for anything else to be heard.
+    // Open streams still lead to the old nodes, so break them to make the client reconnect.
     let stir = async || {
         for node in 1..=3 {
             fake.set_down(node, true);
@@ -491,20 +496,20 @@ async fn a_node_of_another_cluster_is_not_believed_unless_all_are() {
     let charged = client.check("plenty", "a").await.unwrap();
     others.store(3, Ordering::Relaxed);
     stir().await;
-    assert_eq!(client.topology().cluster_id, vec![7; 16], "nobody else is there");
+    assert_eq!(client.topology().cluster_id, vec![7; 16], "no node of the old cluster is left");
     assert!(works(&client, "a").await.unwrap());
     assert_eq!(other.used("plenty", "a"), 1);
-    assert_eq!(client.refund(charged).await.unwrap(), 0, "that was the other's to give back");
+    assert_eq!(client.refund(charged).await.unwrap(), 0, "a charge on the old cluster is not refunded on the new one");
     assert_eq!(other.used("plenty", "a"), 1);
     assert_eq!(
         limit_in_outage(&other, &client).await,
         (DecidedBy::Local, 4),
-        "what the one allowed the other does not"
+        "the fallback uses the new cluster's policy"
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cluster_that_goes_on_on_fewer_nodes_is_found_once_the_old_one_is_gone() {
+async fn client_switches_to_a_smaller_restored_cluster_once_the_old_one_is_gone() {
     let (fake, other, others) = (Fake::new(1), Fake::new(1), Arc::new(AtomicU64::new(0)));
     other.set_cluster(7);
     let (known, restored, asked) = (Nodes::clone(&fake), Nodes::clone(&other), Arc::<AtomicU64>::default());
@@ -513,7 +518,7 @@ async fn a_cluster_that_goes_on_on_fewer_nodes_is_found_once_the_old_one_is_gone
     works(&client, "a").await.unwrap();
     let cluster = || client.topology().cluster_id.clone();
 
-    // The first node is the other's, the second is gone; the third still belongs to the old cluster.
+    // Node 1 belongs to the restored cluster, node 2 is down, and node 3 still belongs to the old cluster.
     others.store(1, Ordering::Relaxed);
     fake.set_all_down(true);
     fake.set_down(3, false);
@@ -522,9 +527,9 @@ async fn a_cluster_that_goes_on_on_fewer_nodes_is_found_once_the_old_one_is_gone
     fake.set_down(3, true);
     let before = asked.load(Ordering::Relaxed);
     sleep(Duration::from_secs(20)).await;
-    assert_eq!(cluster(), [9; 16], "it may be back in a moment");
+    assert_eq!(cluster(), [9; 16], "a short outage of the old cluster causes no switch");
     let asked = asked.load(Ordering::Relaxed) - before;
-    assert!(asked < 500, "the nodes were asked {asked} times");
+    assert!(asked < 500, "{asked} topology requests");
     sleep(Duration::from_secs(20)).await;
     assert_eq!(cluster(), [7; 16]);
     assert!(works(&client, "a").await.unwrap());

@@ -1,4 +1,4 @@
-//! The wire that ships: the same fake nodes behind real gRPC servers on loopback.
+//! Tests the real gRPC transport and the admin client, against fake nodes served on loopback.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -25,16 +25,16 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, Streaming};
 
-/// A fake node behind a socket.
+/// A fake node that is served over gRPC.
 #[derive(Clone)]
 struct Node {
     fake: Fake,
     id: u64,
-    /// Told when it was asked to remove policies.
+    /// Notified when a `policy_remove` call arrives.
     removing: Arc<Notify>,
-    /// How often it was asked for a policy.
+    /// The number of `policy_get` calls received.
     got: Arc<AtomicUsize>,
-    /// How it sees the cluster, if it does.
+    /// The response to `cluster_status`. If unset, that call fails as unavailable.
     sees: Arc<OnceLock<v1::ClusterStatusResponse>>,
 }
 
@@ -61,7 +61,7 @@ impl v1::checks_server::Checks for Node {
 
     async fn frames(&self, request: Request<Streaming<v1::Frame>>) -> Result<Response<Self::FramesStream>, Status> {
         let cluster = request.metadata().get(CLUSTER).map(|cluster| cluster.to_str().unwrap().to_owned());
-        assert_eq!(cluster.as_deref(), Some("09".repeat(16).as_str()), "whom it is for");
+        assert_eq!(cluster.as_deref(), Some("09".repeat(16).as_str()), "the stream names its cluster");
         let (frames, taken) = mpsc::channel(16);
         let mut input = request.into_inner();
         tokio::spawn(async move {
@@ -80,15 +80,15 @@ impl v1::checks_server::Checks for Node {
         &self,
         _: Request<v1::FalsePositiveReport>,
     ) -> Result<Response<v1::FalsePositiveReported>, Status> {
-        Err(Status::unimplemented("nobody here asks for it"))
+        Err(Status::unimplemented("not used by these tests"))
     }
 
     async fn check(&self, _: Request<v1::CheckRequest>) -> Result<Response<v1::CheckResponse>, Status> {
-        Err(Status::unimplemented("not asked by this client"))
+        Err(Status::unimplemented("not used by this client"))
     }
 }
 
-/// An operator's service that answers from a script.
+/// An admin service with canned responses.
 #[tonic::async_trait]
 impl v1::admin_server::Admin for Node {
     async fn cluster_init(
@@ -119,7 +119,7 @@ impl v1::admin_server::Admin for Node {
         }
         let added = |policy: v1::Policy| v1::PolicyChange { name: policy.name, kind: 1 };
         let changes = request.policies.into_iter().map(added).collect();
-        let warnings = vec!["mind".into()];
+        let warnings = vec!["a warning".into()];
         Ok(Response::new(v1::PolicyApplyResponse { version: 6, changes, warnings, ..Default::default() }))
     }
 
@@ -137,8 +137,8 @@ impl v1::admin_server::Admin for Node {
     ) -> Result<Response<v1::PolicyGetResponse>, Status> {
         let name = request.into_inner().name;
         match (name.as_str(), self.got.fetch_add(1, Ordering::Relaxed)) {
-            ("unled", 0) => Err(Status::unavailable("no majority of the control group")),
-            ("unled", _) => std::future::pending().await,
+            ("leaderless", 0) => Err(Status::unavailable("no majority of the control group")),
+            ("leaderless", _) => std::future::pending().await,
             _ => Err(Status::not_found(format!("no policy {name:?}"))),
         }
     }
@@ -151,7 +151,7 @@ impl v1::admin_server::Admin for Node {
         std::future::pending().await
     }
 
-    /// Only the first node is of this release.
+    /// Only node 1 implements this call. The others act like an older release.
     async fn policy_log(&self, _: Request<v1::PolicyLogRequest>) -> Result<Response<v1::PolicyLogResponse>, Status> {
         if self.id > 1 {
             return Err(Status::unimplemented(""));
@@ -200,18 +200,18 @@ impl v1::admin_server::Admin for Node {
     }
 }
 
-/// Refused, with what was asked.
+/// Returns an error whose message is the request, so that tests can check what was received.
 fn heard(request: &impl std::fmt::Debug) -> Status {
     Status::failed_precondition(format!("{request:?}"))
 }
 
-/// A server that can be stopped.
+/// Starts a server for node `id`. Returns its address and a sender that stops it when used or dropped.
 async fn serve(fake: &Fake, id: u64) -> (String, oneshot::Sender<()>) {
     let (address, stop, _) = serve_node(fake, id).await;
     (address, stop)
 }
 
-/// The same, and what it was asked.
+/// Like `serve`, but also returns the node, so that tests can inspect and configure it.
 async fn serve_node(fake: &Fake, id: u64) -> (String, oneshot::Sender<()>, Node) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -229,7 +229,7 @@ async fn serve_node(fake: &Fake, id: u64) -> (String, oneshot::Sender<()>, Node)
     (address, stop, node)
 }
 
-/// Passes on what goes to that address and what comes from it, until it is aborted: then its connections break.
+/// Starts a TCP proxy to `to`. Aborting the returned task breaks the proxy's connections.
 async fn pass_on(to: String) -> (String, JoinHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -244,7 +244,7 @@ async fn pass_on(to: String) -> (String, JoinHandle<()>) {
 }
 
 #[tokio::test]
-async fn a_node_that_dies_in_a_call_is_named_with_what_happened() {
+async fn connection_lost_during_a_call_names_the_node_and_the_cause() {
     let fake = Fake::new(1);
     let (behind, _stop, node) = serve_node(&fake, 1).await;
     let (address, passing) = pass_on(behind).await;
@@ -255,24 +255,24 @@ async fn a_node_that_dies_in_a_call_is_named_with_what_happened() {
     let error = call.await.unwrap().unwrap_err();
     assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Unavailable, true), "{error}");
     let text = error.to_string();
-    assert!(text.starts_with(&format!("{address}: it was lost during the call (")), "{text}");
+    assert!(text.starts_with(&format!("{address}: connection lost during the call (")), "{text}");
     assert!(text.contains("it may have been done") && !text.contains("transport error"), "{text}");
 }
 
 #[tokio::test]
-async fn a_deadline_in_the_middle_of_a_try_keeps_the_reason() {
+async fn deadline_during_a_retry_reports_the_earlier_failure() {
     let fake = Fake::new(1);
     let (address, _stop, node) = serve_node(&fake, 1).await;
-    // Time enough for the first answer on the slowest machine; the second never comes.
+    // Long enough for the first response on a slow machine. The second response never comes.
     let admin = Admin::new([address]).unwrap().deadline(Duration::from_secs(4));
-    let error = admin.policy_get("unled").await.unwrap_err();
+    let error = admin.policy_get("leaderless").await.unwrap_err();
     assert_eq!((error.kind(), node.got.load(Ordering::Relaxed)), (ErrorKind::NoLeader, 2), "{error}");
     assert!(error.to_string().contains("no majority of the control group"), "{error}");
     assert!(error.to_string().contains("deadline of 4s"), "{error}");
 }
 
 #[tokio::test]
-async fn a_cluster_is_not_made_of_one_node_twice() {
+async fn cluster_init_rejects_a_duplicate_node() {
     let admin = Admin::new(["127.0.0.1:1", "127.0.0.1:1"]).unwrap();
     let nodes = vec!["a:1".to_owned(), "b:1".to_owned(), "http://A:1".to_owned()];
     let error = admin.cluster_init(NewCluster { nodes, ..NewCluster::default() }).await.unwrap_err();
@@ -281,7 +281,7 @@ async fn a_cluster_is_not_made_of_one_node_twice() {
 }
 
 #[tokio::test]
-async fn checks_go_over_real_connections_and_outlive_a_node() {
+async fn checks_over_grpc_survive_the_loss_of_a_node() {
     let fake = Fake::new(3);
     let mut nodes = Vec::new();
     for id in 1..=3 {
@@ -296,7 +296,7 @@ async fn checks_go_over_real_connections_and_outlive_a_node() {
     }
     let keys: Vec<_> = (0..20).map(|i| format!("k{i}")).collect();
 
-    // Node 1 goes away, connections and all, and its shard is led by another.
+    // Stop node 1, which breaks its connections, and move its shard's leadership to node 2.
     let (_, stop) = nodes.remove(0);
     fake.set_down(1, true);
     drop(stop);
@@ -313,7 +313,7 @@ async fn checks_go_over_real_connections_and_outlive_a_node() {
 }
 
 #[tokio::test]
-async fn nobody_listening_is_an_error_that_says_so() {
+async fn refused_connection_is_reported() {
     let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
     let connect = Client::builder().endpoints([&free]).connect_timeout(Duration::from_millis(200)).connect();
     let error = connect.await.unwrap_err();
@@ -325,7 +325,7 @@ async fn nobody_listening_is_an_error_that_says_so() {
 }
 
 #[tokio::test]
-async fn the_operator_calls_pass_on_what_the_node_says() {
+async fn admin_calls_return_the_responses_and_errors_of_the_node() {
     let fake = Fake::new(1);
     let (address, _stop) = serve(&fake, 1).await;
     let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
@@ -344,11 +344,12 @@ async fn the_operator_calls_pass_on_what_the_node_says() {
     assert_eq!((error.kind(), error.to_string().as_str()), (ErrorKind::Conflict, "version 5 is in force, not 4"));
     let error = admin.policy_get("nonesuch").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NotFound);
-    // The node never answers that; it has to be reached before the time is over, however slow this machine is.
+    // The node never responds to this call. The deadline must be long enough to reach the node even on a slow machine.
     let hasty = admin.clone().deadline(Duration::from_secs(2));
     let error = hasty.policy_remove(&["ten"], None).await.unwrap_err();
     assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Deadline, true), "{error}");
-    // On a busy machine the time may be over in the middle of a try, which then says less.
+    // On a busy machine the deadline may expire before any response, which gives a less specific error. Retry in that
+    // case.
     let brief = admin.clone().deadline(Duration::from_secs(1));
     let error = loop {
         let error = brief.status().await.unwrap_err();
@@ -360,7 +361,7 @@ async fn the_operator_calls_pass_on_what_the_node_says() {
     assert_eq!(Admin::new(["nonsense"]).unwrap_err().kind(), ErrorKind::Invalid);
 }
 
-/// Three nodes that vote in the control group, as one of them sees it that hears these.
+/// Returns the status of a three-voter control group, as reported by a node that can reach the nodes in `hears`.
 fn seen(hears: &[u64], leader: u64) -> v1::ClusterStatusResponse {
     let replica = |node| v1::ReplicaStatus { node, voter: true, ..Default::default() };
     let node = |id| v1::NodeStatus { id, reachable: hears.contains(&id), ..Default::default() };
@@ -373,8 +374,8 @@ fn seen(hears: &[u64], leader: u64) -> v1::ClusterStatusResponse {
 }
 
 #[tokio::test]
-async fn a_node_that_is_cut_off_does_not_speak_for_the_cluster() {
-    // Where it only missed an election, it is not cut off.
+async fn status_prefers_the_majority_view_over_a_partitioned_node() {
+    // A node that reaches the others but has missed an election gets no partition warning.
     for (hears, cut_off) in [(&[1][..], vec![NodeId(1)]), (&[1, 2, 3], vec![])] {
         let fake = Fake::new(1);
         let ((first, _stop, lone), (second, _stop_too, other)) =
@@ -388,14 +389,14 @@ async fn a_node_that_is_cut_off_does_not_speak_for_the_cluster() {
     }
 }
 
-/// Where connections are taken, and nothing is ever said: a node that hangs.
+/// Simulates a hung node: a listener that accepts connections and never responds.
 async fn mute() -> (String, TcpListener) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     (listener.local_addr().unwrap().to_string(), listener)
 }
 
 #[tokio::test]
-async fn a_change_is_asked_of_a_node_that_answered_before() {
+async fn write_goes_to_a_node_that_responded_before() {
     let fake = Fake::new(1);
     let ((mute, _listener), (address, _stop)) = (mute().await, serve(&fake, 1).await);
     let one = OneCluster::default();
@@ -406,11 +407,11 @@ async fn a_change_is_asked_of_a_node_that_answered_before() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_silent_leaves_time_for_the_next() {
+async fn read_is_hedged_past_a_hung_node() {
     let fake = Fake::new(1);
     let ((mute, _listener), (address, _stop, node)) = (mute().await, serve_node(&fake, 1).await);
     node.sees.set(seen(&[1, 2, 3], 1)).unwrap();
-    // Less than it takes to give up a node that is silent. On a busy machine it may be over before the other has answered.
+    // The deadline is shorter than the usual wait for a hung node. Retry, since a busy machine may miss it anyway.
     let look = || Admin::new([&mute, &address]).unwrap().deadline(Duration::from_secs(2));
     let mut tries = 1;
     while let Err(error) = look().status().await {
@@ -420,13 +421,13 @@ async fn a_node_that_is_silent_leaves_time_for_the_next() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_silent_does_not_hide_who_leads() {
+async fn status_finds_the_leader_despite_a_hung_node() {
     let fake = Fake::new(1);
     let ((first, _stop, lone), (second, _stop_too, other)) = (serve_node(&fake, 1).await, serve_node(&fake, 2).await);
     let (mute, _listener) = mute().await;
     lone.sees.set(seen(&[1], 0)).unwrap();
     other.sees.set(seen(&[2, 3], 2)).unwrap();
-    // On a busy machine the time may be over before the last has answered.
+    // Retry, since on a busy machine the deadline may expire before the last node responds.
     let look = || Admin::new([&first, &mute, &second]).unwrap().deadline(Duration::from_secs(3));
     let mut tries = 1;
     loop {
@@ -440,7 +441,7 @@ async fn a_node_that_is_silent_does_not_hide_who_leads() {
 }
 
 #[tokio::test]
-async fn what_is_asked_about_nodes_and_shards_arrives() {
+async fn node_and_shard_requests_reach_the_server_intact() {
     let fake = Fake::new(1);
     let (address, _stop) = serve(&fake, 1).await;
     let admin = Admin::new([address]).unwrap();
@@ -458,18 +459,18 @@ async fn what_is_asked_about_nodes_and_shards_arrives() {
 }
 
 #[tokio::test]
-async fn what_an_older_node_does_not_know_another_may() {
+async fn call_unimplemented_by_an_older_node_is_tried_on_the_next() {
     let fake = Fake::new(1);
     let ((old, _stop), (new, _stop_too)) = (serve(&fake, 2).await, serve(&fake, 1).await);
     let log = Admin::new([&old, &new]).unwrap().policy_log().await.unwrap();
     assert_eq!(log.iter().map(|record| record.version.0).collect::<Vec<_>>(), [6, 5]);
     let error = Admin::new([&old]).unwrap().policy_log().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Protocol);
-    assert!(error.to_string().contains("a node of an older release"), "{error}");
+    assert!(error.to_string().contains("runs an older release"), "{error}");
 }
 
 #[tokio::test]
-async fn a_backup_that_ends_early_says_so() {
+async fn interrupted_backup_returns_an_error() {
     let fake = Fake::new(1);
     let (address, _stop) = serve(&fake, 1).await;
     let admin = Admin::new([address]).unwrap();

@@ -1,7 +1,9 @@
-//! Random histories under every fault at once: nothing is charged twice, and every answer is the state machine's.
+//! Runs random calls under all faults at once. Nothing may be charged twice, and every decision must match the state
+//! machine's.
 //!
-//! Each call has a key of its own, so that what it charged can be read off afterwards and held against what it was told.
-//! `SEED=7 cargo test -p quorate-client --test histories` repeats one seed; `SEEDS=1000` runs more.
+//! Each call uses its own key, so its actual charge can be read afterward and compared with the result that it got.
+//!
+//! `SEED=7 cargo test -p quorate-client --test it histories::` repeats one seed; `SEEDS=1000` runs more.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test")]
 
@@ -21,7 +23,7 @@ const SHARDS: u32 = 3;
 const CALLERS: u64 = 12;
 const CALLS: u64 = 40;
 
-/// What may have been charged to a key.
+/// The range of units that may have been charged to a key, given the call's result.
 #[derive(Debug)]
 struct Told {
     key: String,
@@ -42,7 +44,7 @@ struct Tally {
 type Book = Arc<Mutex<(Vec<Told>, Tally)>>;
 
 #[test]
-fn nothing_is_charged_twice_and_every_answer_is_true() {
+fn nothing_is_charged_twice_and_decisions_match_the_log() {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     let seeds = match number("SEED") {
         Some(seed) => seed..seed + 1,
@@ -74,11 +76,11 @@ fn the_same_seed_sends_the_same_bytes() {
         let (first, second) = (run(seed).1, run(seed).1);
         assert_eq!(first.len(), second.len(), "SEED={seed}");
         let differs = first.iter().zip(&second).position(|(one, other)| one != other);
-        assert_eq!(differs, None, "SEED={seed}: that frame differs");
+        assert_eq!(differs, None, "SEED={seed}: the frame at this index differs");
     }
 }
 
-/// A history and every frame that came in it.
+/// Runs one history. Returns its outcome counts and every frame that the nodes received.
 fn run(seed: u64) -> (Tally, Vec<v1::Frame>) {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_time().start_paused(true).rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
@@ -104,7 +106,7 @@ async fn history(seed: u64) -> (Tally, Vec<v1::Frame>) {
     heal(&fake).await;
     for shard_key in ["a", "b", "c", "d", "e", "f", "g", "h"] {
         let served = client.check("plenty", shard_key).deadline(Duration::from_secs(10)).await;
-        assert!(served.unwrap().allowed, "it serves once the faults have stopped");
+        assert!(served.unwrap().allowed, "checks succeed once the faults have stopped");
     }
     client.close().await;
     let (told, tally) = std::mem::take(&mut *book.lock().unwrap());
@@ -115,7 +117,7 @@ async fn history(seed: u64) -> (Tally, Vec<v1::Frame>) {
     (tally, fake.frames())
 }
 
-/// Lets everything that is under way come to its end.
+/// Stops all faults and waits for delayed frames to finish.
 async fn heal(fake: &Fake) {
     fake.chaos(None);
     fake.set_all_down(false);
@@ -126,7 +128,7 @@ async fn heal(fake: &Fake) {
     sleep(Duration::from_secs(10)).await;
 }
 
-/// Leaders move, nodes fall, streams break, sessions expire, news comes late.
+/// Injects faults forever: leader changes, node outages, broken streams, expired sessions and late topology updates.
 async fn trouble(fake: Fake, seed: u64) {
     let mut rng = SmallRng::seed_from_u64(seed ^ 0xdead);
     loop {

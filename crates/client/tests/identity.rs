@@ -1,4 +1,4 @@
-//! The client's address from headers, honest and hostile: a table of cases, and what holds for all.
+//! Tests the identity extractors with valid and malicious headers, using tables of cases and property tests.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -43,25 +43,25 @@ fn x_forwarded_for_is_walked_from_the_right() {
     let wide = format!("203.0.113.7, {}10.0.0.9", " ".repeat(70_000));
     let commas = format!("203.0.113.7{}", ",".repeat(5_000));
     let cases: &[(&str, &[&str], &str)] = &[
-        // Who connects directly is believed nothing.
+        // Headers from an untrusted peer are ignored.
         ("203.0.113.7", &["1.1.1.1"], "203.0.113.7"),
         ("203.0.113.7", &["1.1.1.1, 10.0.0.1"], "203.0.113.7"),
-        // The rightmost that is not a proxy; the rest is invention.
+        // The client is the rightmost untrusted address. Anything to its left may be forged.
         ("10.0.0.5", &["203.0.113.7"], "203.0.113.7"),
         ("10.0.0.5", &["1.1.1.1, 203.0.113.7"], "203.0.113.7"),
         ("10.0.0.5", &["1.1.1.1, 203.0.113.7, 10.0.0.9"], "203.0.113.7"),
         ("10.0.0.5", &["10.9.9.9, 203.0.113.7, 192.0.2.1 ,10.0.0.9"], "203.0.113.7"),
         ("10.0.0.5", &["1.1.1.1, 192.0.2.2"], "192.0.2.2"),
-        // Several headers are one list.
+        // Repeated headers form one list.
         ("10.0.0.5", &["1.1.1.1", "203.0.113.7"], "203.0.113.7"),
         ("10.0.0.5", &["1.1.1.1, 203.0.113.7", "10.0.0.9, 10.0.0.8"], "203.0.113.7"),
-        // Nothing to walk over, and nothing but proxies.
+        // Empty lists, and lists that contain only proxies.
         ("10.0.0.5", &[], "10.0.0.5"),
         ("10.0.0.5", &[""], "10.0.0.5"),
         ("10.0.0.5", &[" , ,, "], "10.0.0.5"),
         ("10.0.0.5", &["10.0.0.9, 10.0.0.8"], "10.0.0.9"),
         ("10.0.0.5", &["203.0.113.7,, ,10.0.0.9,"], "203.0.113.7"),
-        // A hop that writes no address stands for its clients.
+        // If a proxy forwards something other than an address, the proxy's own address is used.
         ("10.0.0.5", &["203.0.113.7, unknown"], "10.0.0.5"),
         ("10.0.0.5", &["203.0.113.7, _hidden, 10.0.0.9"], "10.0.0.9"),
         ("10.0.0.5", &["203.0.113.7, 10.0.0.9.1"], "10.0.0.5"),
@@ -70,7 +70,7 @@ fn x_forwarded_for_is_walked_from_the_right() {
         ("10.0.0.5", &["203.0.113.7, localhost"], "10.0.0.5"),
         ("10.0.0.5", &["203.0.113.7, 10.0.0.9 10.0.0.8"], "10.0.0.5"),
         ("10.0.0.5", &["203.0.113.7, \u{ff11}0.0.0.9"], "10.0.0.5"),
-        // What is left of the client may be anything.
+        // Garbage to the left of the client is ignored.
         ("10.0.0.5", &["\", unknown, \\\", 203.0.113.7"], "203.0.113.7"),
         ("10.0.0.5", &["\u{1f980}, 203.0.113.7"], "203.0.113.7"),
         ("10.0.0.5", &[&long], "203.0.113.7"),
@@ -83,7 +83,7 @@ fn x_forwarded_for_is_walked_from_the_right() {
         ("10.0.0.5", &["\"203.0.113.7"], "10.0.0.5"),
         ("10.0.0.5", &["\""], "10.0.0.5"),
         ("10.0.0.5", &["[203.0.113.7]"], "10.0.0.5"),
-        // IPv6: its first 64 bits, whatever is written around it.
+        // An IPv6 key is the first 64 bits, in any notation.
         ("10.0.0.5", &["2001:db8:1:2:3:4:5:6"], "2001:db8:1:2::/64"),
         ("10.0.0.5", &["[2001:db8:1:2::9]"], "2001:db8:1:2::/64"),
         ("10.0.0.5", &["[2001:DB8:1:2::9]:4711"], "2001:db8:1:2::/64"),
@@ -93,22 +93,23 @@ fn x_forwarded_for_is_walked_from_the_right() {
         ("10.0.0.5", &["[]"], "10.0.0.5"),
         ("10.0.0.5", &["2001:db8::1::2"], "10.0.0.5"),
         ("fd00::5", &["203.0.113.7, fd00::9"], "203.0.113.7"),
-        // Zones are the business of who wrote them.
+        // IPv6 zones are dropped.
         ("10.0.0.5", &["fe80::1%eth0"], "fe80::/64"),
         ("10.0.0.5", &["[fe80::1%25eth0]:80"], "fe80::/64"),
         ("10.0.0.5", &["fe80::1%"], "10.0.0.5"),
         ("10.0.0.5", &["203.0.113.7%eth0"], "10.0.0.5"),
-        // IPv4 within IPv6 is IPv4, on both sides.
+        // IPv4-mapped addresses count as IPv4, both as the peer and in the header.
         ("::ffff:10.0.0.5", &["203.0.113.7"], "203.0.113.7"),
         ("::ffff:203.0.113.7", &["1.1.1.1"], "203.0.113.7"),
         ("10.0.0.5", &["::ffff:203.0.113.7, ::ffff:10.0.0.9"], "203.0.113.7"),
         ("10.0.0.5", &["[::ffff:cb00:7107]"], "203.0.113.7"),
-        // As a translator writes it: all behind it would have one key otherwise. It is trusted as the address that it is.
+        // NAT64 addresses get an IPv4 key, or all clients behind the translator would share one. Trust is decided on
+        // the IPv6 address.
         ("64:ff9b::203.0.113.7", &["1.1.1.1"], "203.0.113.7"),
         ("10.0.0.5", &["64:ff9b::cb00:7107"], "203.0.113.7"),
         ("64:ff9b::10.0.0.5", &["1.1.1.1"], "10.0.0.5"),
         ("64:ff9b:1::203.0.113.7", &["1.1.1.1"], "64:ff9b:1::/64"),
-        // At the caps it stops at what it has.
+        // At the hop and byte limits, the last address read is used.
         ("10.0.0.5", &[&own], "203.0.113.7"),
         ("10.0.0.5", &[&too_many], "10.0.0.9"),
         ("10.0.0.5", &[&wide], "10.0.0.9"),
@@ -132,16 +133,16 @@ fn forwarded_is_walked_from_the_right() {
         ("10.0.0.5", &["for=1.1.1.1", "for=203.0.113.7"], "203.0.113.7"),
         ("10.0.0.5", &["for=\"[2001:db8:cafe::17]:4711\""], "2001:db8:cafe::/64"),
         ("10.0.0.5", &["for=\"[2001:db8:cafe::17]:_gazonk\""], "2001:db8:cafe::/64"),
-        // Nothing in quotes parts anything.
+        // Separators inside quotes do not split.
         ("10.0.0.5", &["for=203.0.113.7;host=\"a, for=1.1.1.1\""], "203.0.113.7"),
         ("10.0.0.5", &["for=203.0.113.7;host=\"a\\\", for=1.1.1.1\""], "203.0.113.7"),
         ("10.0.0.5", &["for=203.0.113.7;host=\"a\\\\\", for=10.0.0.9"], "203.0.113.7"),
         ("10.0.0.5", &["host=\"x;for=1.1.1.1\";for=203.0.113.7"], "203.0.113.7"),
-        // A quote that a client leaves open swallows nothing of what proxies add.
+        // An unclosed quote from the client does not swallow the entries that proxies append.
         ("10.0.0.5", &["for=\"1.1.1.1, for=203.0.113.7"], "203.0.113.7"),
         ("10.0.0.5", &["for=1.1.1.1;host=\"\\, for=203.0.113.7, for=\"10.0.0.9\""], "203.0.113.7"),
         ("10.0.0.5", &["\"", "for=203.0.113.7"], "203.0.113.7"),
-        // A hop that hides stands for its clients.
+        // If a proxy hides the previous hop, the proxy's own address is used.
         ("10.0.0.5", &["for=203.0.113.7, for=unknown"], "10.0.0.5"),
         ("10.0.0.5", &["for=203.0.113.7, for=_SEVKISEK, for=10.0.0.9"], "10.0.0.9"),
         ("10.0.0.5", &["for=203.0.113.7, for=\"_hidden:_port\""], "10.0.0.5"),
@@ -152,7 +153,7 @@ fn forwarded_is_walked_from_the_right() {
         ("10.0.0.5", &["for=\""], "10.0.0.5"),
         ("10.0.0.5", &["203.0.113.7"], "10.0.0.5"),
         ("10.0.0.5", &["forty=203.0.113.7"], "10.0.0.5"),
-        // A proxy copies the host from whoever asks: nothing in it moves him to the proxy's own allowance.
+        // A proxy copies `host` from the caller, so its content must not move the caller to the proxy's key.
         ("10.0.0.5", &[&padded], "203.0.113.7"),
         ("10.0.0.5", &["for=203.0.113.7;host=\"\u{80}\""], "203.0.113.7"),
         ("10.0.0.5", &["for=203.0.113.7;host"], "203.0.113.7"),
@@ -166,7 +167,7 @@ fn forwarded_is_walked_from_the_right() {
     let mut odd = request(Some("10.0.0.5"), &[]);
     odd.headers.insert("forwarded", HeaderValue::from_bytes(b"for=203.0.113.7;host=\"\xff\"").unwrap());
     let client = ClientIp::trusted(PROXIES).unwrap().forwarded();
-    assert_eq!(client.identify(&odd).as_deref(), Some("203.0.113.7"), "a quoted string may have such bytes");
+    assert_eq!(client.identify(&odd).as_deref(), Some("203.0.113.7"), "quoted strings may contain non-UTF-8 bytes");
 }
 
 #[test]
@@ -188,7 +189,7 @@ fn only_the_header_that_was_chosen_is_read() {
 }
 
 #[test]
-fn a_connection_without_an_address_is_believed_only_if_told() {
+fn connection_without_an_address_is_trusted_only_with_local_proxy() {
     let unknown = request(None, &[("x-forwarded-for", "1.1.1.1, 203.0.113.7")]);
     let client = ClientIp::trusted(PROXIES).unwrap();
     assert_eq!(client.identify(&unknown), None);
@@ -199,11 +200,11 @@ fn a_connection_without_an_address_is_believed_only_if_told() {
 }
 
 #[test]
-fn prefixes_join_neighbours() {
+fn prefix_length_groups_neighboring_addresses() {
     let key = |client: ClientIp, peer: &str| client.identify(&request(Some(peer), &[])).unwrap();
     assert_eq!(key(ClientIp::peer().ipv6_prefix(56), "[2001:db8:0:12ff::1]:9"), "2001:db8:0:1200::/56");
     assert_eq!(key(ClientIp::peer().ipv6_prefix(128), "2001:db8::1"), "2001:db8::1");
-    assert_eq!(key(ClientIp::peer().ipv6_prefix(0), "ffff::1"), "8000::/1", "at least a bit");
+    assert_eq!(key(ClientIp::peer().ipv6_prefix(0), "ffff::1"), "8000::/1", "the prefix has at least one bit");
     assert_eq!(key(ClientIp::peer().ipv4_prefix(24), "203.0.113.7"), "203.0.113.0/24");
     assert_eq!(key(ClientIp::peer().ipv4_prefix(255), "203.0.113.7"), "203.0.113.7");
     let whole = ClientIp::peer().address(&request(Some("2001:db8::1"), &[]));
@@ -211,7 +212,7 @@ fn prefixes_join_neighbours() {
 }
 
 #[test]
-fn networks_are_read_or_refused() {
+fn trusted_networks_are_validated() {
     for good in ["10.0.0.0/8", "10.1.2.3/8", "::1", "::1/128", "192.0.2.1", " fd00::/8 ", "0.0.0.0/0"] {
         assert!(ClientIp::trusted([good]).is_ok(), "{good}");
     }
@@ -234,10 +235,10 @@ fn headers_and_api_keys() {
     assert_eq!(header(&[("x-user", "a{b}")]).as_deref(), Some("a%7Bb%7D"));
     assert_eq!(header(&[]), None);
     assert_eq!(header(&[("x-user", "  ")]), None);
-    assert_eq!(header(&[("x-user", "alice"), ("x-user", "bob")]), None, "nobody knows which");
+    assert_eq!(header(&[("x-user", "alice"), ("x-user", "bob")]), None, "a repeated header gives no key");
     let is_ambiguous = |headers: &[(&str, &str)]| Header::new("x-user").unwrap().is_ambiguous(&request(None, headers));
     assert!(is_ambiguous(&[("x-user", "alice"), ("x-user", "")]));
-    assert!(!is_ambiguous(&[("x-user", "  ")]) && !is_ambiguous(&[]), "who says nothing");
+    assert!(!is_ambiguous(&[("x-user", "  ")]) && !is_ambiguous(&[]), "a blank or missing header is not ambiguous");
     assert!(Header::new("a b").unwrap_err().to_string().contains("a b"));
     let mut binary = request(None, &[]);
     binary.headers.insert("x-user", HeaderValue::from_bytes(b"\xff\xfe").unwrap());
@@ -256,7 +257,7 @@ fn headers_and_api_keys() {
 }
 
 #[test]
-fn nobody_stands_in_for_who_says_twice_who_he_is() {
+fn ambiguous_identity_disables_the_fallback() {
     let key = || ApiKey::header("x-api-key").unwrap().raw();
     let user = || Header::new("x-user").unwrap();
     let one = request(Some("203.0.113.7"), &[("x-api-key", "a"), ("x-user", "u"), ("x-user", "v")]);
@@ -271,7 +272,7 @@ fn nobody_stands_in_for_who_says_twice_who_he_is() {
 }
 
 #[test]
-fn what_authentication_found() {
+fn key_is_derived_from_an_extension() {
     struct User(Option<&'static str>);
     let by_user = FromExtension::new(|user: &User| user.0.map(str::to_owned));
     let seen = |user: Option<User>| {
@@ -280,13 +281,13 @@ fn what_authentication_found() {
         FromExtension::new(|user: &std::sync::Arc<User>| user.0.map(str::to_owned)).identify(&request)
     };
     assert_eq!(seen(Some(User(Some("7")))).as_deref(), Some("7"));
-    assert_eq!(seen(Some(User(Some("7 ")))).as_deref(), Some("7 "), "another user than 7");
+    assert_eq!(seen(Some(User(Some("7 ")))).as_deref(), Some("7 "), "the value is not trimmed");
     assert_eq!([seen(Some(User(Some("")))), seen(Some(User(None))), seen(None)], [None, None, None]);
     assert_eq!(by_user.identify(&request(None, &[])), None);
 }
 
 #[test]
-fn a_signed_header_is_believed_until_it_ends() {
+fn signed_header_is_accepted_until_it_expires() {
     use std::time::{Duration, SystemTime};
     let keys = SigningKeys::new("orders", [("k", [7; 32])]).unwrap();
     let signed = keys.sign("user-{7}", Duration::from_secs(3600)).unwrap();
@@ -296,7 +297,7 @@ fn a_signed_header_is_believed_until_it_ends() {
         request(None, &headers)
     };
     assert_eq!(header.identify(&sent(&[&signed])).as_deref(), Some("user-%7B7%7D"));
-    assert_eq!(header.identify(&sent(&[&signed])).as_deref(), Some("user-%7B7%7D"), "as often as it is sent");
+    assert_eq!(header.identify(&sent(&[&signed])).as_deref(), Some("user-%7B7%7D"), "the value can be reused");
     let twice = sent(&[&signed, &signed]);
     assert_eq!((header.identify(&twice), header.is_ambiguous(&twice)), (None, true));
     assert_eq!(header.identify(&sent(&[&signed[..signed.len() - 1]])), None);
@@ -304,11 +305,11 @@ fn a_signed_header_is_believed_until_it_ends() {
     let late = keys.clock(|| SystemTime::UNIX_EPOCH + Duration::from_secs(1 << 40));
     let signed_late = late.sign(" alice", Duration::from_secs(1)).unwrap();
     let header = SignedHeader::new("x-identity", late).unwrap();
-    assert_eq!(header.identify(&sent(&[&signed])), None, "replayed after its end");
-    assert_eq!(header.identify(&sent(&[&signed_late])).as_deref(), Some(" alice"), "another user than alice");
+    assert_eq!(header.identify(&sent(&[&signed])), None, "the value has expired");
+    assert_eq!(header.identify(&sent(&[&signed_late])).as_deref(), Some(" alice"), "the signed value is not trimmed");
 }
 
-/// Whether it is one of the addresses that the tests trust.
+/// Returns whether the address is in `PROXIES`.
 fn is_proxy(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => address.octets()[0] == 10 || address.octets() == [192, 0, 2, 1],
@@ -329,7 +330,7 @@ fn any_address() -> impl Strategy<Value = IpAddr> {
     ]
 }
 
-/// The same address in one of the ways that proxies write it.
+/// Formats the address in one of the notations that proxies use.
 fn written(address: IpAddr, style: u8) -> String {
     match (address, style % 4) {
         (IpAddr::V4(address), 0) => address.to_string(),
@@ -345,7 +346,7 @@ fn written(address: IpAddr, style: u8) -> String {
 
 proptest! {
     #[test]
-    fn the_client_is_the_rightmost_that_is_no_proxy(
+    fn client_is_the_rightmost_untrusted_address(
         hops in prop::collection::vec((any_address(), any::<u8>()), 1..20),
         noise in "[ -~]{0,60}",
     ) {
@@ -355,7 +356,7 @@ proptest! {
         let client = ClientIp::trusted(PROXIES).unwrap();
         let honest = request(Some("10.0.0.5"), &[("x-forwarded-for", &text.join(", "))]);
         prop_assert_eq!(client.address(&honest), Some(expected));
-        // Whatever the client put left of it changes nothing, if there is a client at all.
+        // If the list has an untrusted address, text that the client prepends must not change the result.
         if hops.iter().any(|(address, _)| !is_proxy(address.to_canonical())) {
             let noisy = request(Some("10.0.0.5"), &[("x-forwarded-for", &format!("{noise}, {}", text.join(",")))]);
             prop_assert_eq!(client.address(&noisy), Some(expected));
@@ -381,7 +382,7 @@ proptest! {
     }
 
     #[test]
-    fn a_direct_client_is_never_anyone_else(peer in any::<[u8; 16]>(), line in "[ -~]{0,100}") {
+    fn untrusted_peer_cannot_spoof_its_address(peer in any::<[u8; 16]>(), line in "[ -~]{0,100}") {
         let peer = Ipv6Addr::from(peer);
         prop_assume!(!is_proxy(IpAddr::from(peer).to_canonical()));
         let request = request(Some(&peer.to_string()), &[("x-forwarded-for", &line), ("forwarded", &line)]);

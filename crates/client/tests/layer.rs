@@ -1,4 +1,4 @@
-//! `RateLimitLayer` in front of a service, on a cluster in memory: what callers and the service see.
+//! Tests `RateLimitLayer` against an in-memory cluster, as seen by callers and by the inner service.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -23,13 +23,13 @@ use tokio::time::Instant;
 use tower::limit::ConcurrencyLimit;
 use tower::{Layer as _, Service, ServiceExt as _};
 
-/// Answers what is left, and the cost of its own.
+/// The inner service. It responds with the decision's remaining units, or `-` if the request has no decision.
 async fn handle(request: Request<Full<Bytes>>) -> Result<Response<Full<Bytes>>, Infallible> {
     let left = request.extensions().get::<Decided>().map_or("-".into(), |decided| decided.remaining.to_string());
     Ok(Response::new(left.into()))
 }
 
-/// What it answers where nobody has decided.
+/// The response body of `handle` for a placeholder decision.
 fn nothing_known() -> String {
     u64::MAX.to_string()
 }
@@ -49,7 +49,8 @@ fn policies() -> Vec<Policy> {
     all
 }
 
-/// A cluster with those policies, 20 s into a minute, and a layer of one of them by the header `x-user`.
+/// Returns a cluster with `policies()`, 20 s into a minute, and a layer that checks `policy` keyed by the `x-user`
+/// header.
 async fn by_user(policy: &str) -> (Fake, RateLimitLayer) {
     let fake = Fake::new(3);
     fake.apply(policies());
@@ -62,7 +63,7 @@ fn from(user: &str) -> Request<Full<Bytes>> {
     Request::get("/").header("x-user", user).body(Full::default()).unwrap()
 }
 
-/// The same by somebody who says that he speaks gRPC.
+/// Like `from`, but with the given method and a gRPC content type.
 fn grpc_from(user: &str, method: Method) -> Request<Full<Bytes>> {
     let mut request = from(user);
     *request.method_mut() = method;
@@ -110,7 +111,7 @@ async fn answer(response: Response<ResponseBody<Full<Bytes>>>) -> Answer {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_granted_reaches_the_service_with_its_decision() {
+async fn granted_request_reaches_the_service_with_its_decision() {
     let (fake, layer) = by_user("per-user").await;
     for left in ["2", "1", "0"] {
         let granted = ask(&layer, from("alice")).await;
@@ -122,7 +123,7 @@ async fn what_is_granted_reaches_the_service_with_its_decision() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_denied_says_when_to_come_again() {
+async fn denied_request_gets_429_with_retry_after() {
     let (_fake, layer) = by_user("per-user").await;
     for _ in 0..3 {
         ask(&layer, from("alice")).await;
@@ -148,7 +149,7 @@ async fn what_is_denied_says_when_to_come_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_is_at_least_a_second_and_absent_where_it_never_helps() {
+async fn retry_after_is_at_least_one_second_or_absent_if_waiting_cannot_help() {
     let (_fake, layer) = by_user("per-user").await;
     let never = ask(&layer.clone().cost(4), from("alice")).await;
     assert_eq!((never.status, never.header("retry-after")), (StatusCode::TOO_MANY_REQUESTS, None));
@@ -166,7 +167,7 @@ async fn a_wait_is_at_least_a_second_and_absent_where_it_never_helps() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_dialects_say_the_same() {
+async fn all_dialects_report_the_same_limit() {
     let (_fake, layer) = by_user("bucket").await;
     let layer = layer.headers([Dialect::Draft8, Dialect::Draft6, Dialect::XRateLimitEpoch]).cost(7);
     let seen = ask(&layer, from("alice")).await;
@@ -175,20 +176,20 @@ async fn all_dialects_say_the_same() {
         let all = seen.headers.get_all("ratelimit-policy").iter();
         all.map(|value| value.to_str().unwrap().to_owned()).collect::<Vec<_>>()
     };
-    assert_eq!(policies(&seen), ["\"bucket\";q=200;w=120"], "one field has one form");
+    assert_eq!(policies(&seen), ["\"bucket\";q=200;w=120"], "only draft 8 writes ratelimit-policy");
     assert_eq!(policies(&ask(&layer.clone().headers([Dialect::Draft6]), from("carol")).await), ["200;w=120"]);
     assert_eq!(
         seen.headers(["ratelimit-limit", "ratelimit-remaining", "ratelimit-reset"]),
         [Some("200"), Some("193"), Some("5")]
     );
     let reset: u64 = seen.header("x-ratelimit-reset").unwrap().parse().unwrap();
-    assert!(reset > 1_700_000_000, "an epoch's second: {reset}");
+    assert!(reset > 1_700_000_000, "expected a Unix time: {reset}");
     let none = ask(&layer.headers([]), from("bob")).await;
     assert!(none.headers.is_empty(), "{:?}", none.headers);
 }
 
 #[tokio::test(start_paused = true)]
-async fn windows_follow_the_policies() {
+async fn window_header_follows_policy_changes() {
     let (fake, layer) = by_user("per-user").await;
     let layer = layer.headers([Dialect::Draft8]);
     assert_eq!(ask(&layer, from("alice")).await.header("ratelimit-policy"), Some("\"per-user\";q=3;w=60"));
@@ -201,7 +202,7 @@ async fn windows_follow_the_policies() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn several_limits_are_all_or_nothing_and_all_told() {
+async fn several_limits_are_charged_atomically_and_all_reported() {
     let (fake, layer) = by_user("per-user").await;
     let tenant = Header::new("x-tenant").unwrap().tagged();
     let user = (tenant.clone(), Header::new("x-user").unwrap());
@@ -212,7 +213,7 @@ async fn several_limits_are_all_or_nothing_and_all_told() {
         request
     };
     let granted = ask(&layer, request()).await;
-    assert_eq!(granted.headers(X), [Some("3"), Some("2"), Some("40")], "of the tightest");
+    assert_eq!(granted.headers(X), [Some("3"), Some("2"), Some("40")], "the headers describe the tightest limit");
     assert_eq!(granted.header("ratelimit"), Some("\"per-user\";r=2;t=40, \"per-tenant\";r=90;t=40"));
     assert_eq!((fake.used("per-tenant", "{acme}"), fake.used("per-user", "{acme}|alice")), (10, 1));
     let denied = ask(&layer.clone().cost(3), request()).await;
@@ -222,7 +223,7 @@ async fn several_limits_are_all_or_nothing_and_all_told() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_that_names_nobody() {
+async fn request_without_a_key_follows_the_missing_key_setting() {
     let (fake, layer) = by_user("per-user").await;
     let nobody = || Request::get("/").body(Full::default()).unwrap();
     for request in [nobody(), from(""), from("  ")] {
@@ -238,15 +239,15 @@ async fn a_request_that_names_nobody() {
     }
     assert_eq!(ask(&anonymous, nobody()).await.status, StatusCode::TOO_MANY_REQUESTS);
     assert_eq!(fake.used("per-user", "%anonymous"), 3);
-    assert_eq!(ask(&anonymous, from("alice")).await.body, "2", "who says his name has his own");
+    assert_eq!(ask(&anonymous, from("alice")).await.body, "2", "a request with a key has its own limit");
 
-    // One limit is left out, the other is asked.
+    // Only the limit without a key is skipped. The other is still checked.
     let both = layer.also("per-tenant", Everyone).missing_key(MissingKey::Skip);
     assert_eq!(ask(&both, nobody()).await.body, "99");
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_says_twice_who_he_is_escapes_no_limit() {
+async fn ambiguous_key_is_rejected_under_every_missing_key_setting() {
     let (fake, layer) = by_user("per-user").await;
     let by_key = || ApiKey::header("x-api-key").unwrap().raw();
     let sends = |keys: &[&str]| {
@@ -266,18 +267,22 @@ async fn who_says_twice_who_he_is_escapes_no_limit() {
     }
     assert_eq!((fake.used("per-user", "%or:203.0.113.7"), fake.used("per-user", "%anonymous")), (0, 0));
     assert_eq!(ask(&or_by_address, sends(&[])).await.status, StatusCode::OK);
-    assert_eq!(fake.used("per-user", "%or:203.0.113.7"), 1, "who says nothing is known otherwise");
+    assert_eq!(fake.used("per-user", "%or:203.0.113.7"), 1, "a missing key uses the fallback");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_policy_that_denies_nobody_needs_no_key() {
+async fn unenforced_policy_needs_no_key() {
     for policy in ["shadowed", "off"] {
         let (fake, layer) = by_user(policy).await;
         let nobody = || Request::get("/").body(Full::default()).unwrap();
         let passed = ask(&layer, nobody()).await;
         assert_eq!((passed.status, passed.body), (StatusCode::OK, nothing_known()), "{policy}");
         assert!(passed.headers.is_empty(), "{policy}: {:?}", passed.headers);
-        assert_eq!(ask(&layer.also("per-user", Everyone), nobody()).await.body, "2", "the other limit is asked");
+        assert_eq!(
+            ask(&layer.also("per-user", Everyone), nobody()).await.body,
+            "2",
+            "the enforced limit is still checked"
+        );
         assert_eq!(fake.used("per-user", "everyone"), 1);
     }
 }
@@ -289,7 +294,7 @@ async fn keys_of_any_size_are_limited() {
     for status in [200, 200, 200, 429] {
         assert_eq!(ask(&layer, from(&long)).await.status, status);
     }
-    assert_eq!(ask(&layer, from(&long[1..])).await.status, StatusCode::OK, "another");
+    assert_eq!(ask(&layer, from(&long[1..])).await.status, StatusCode::OK, "a different long key has its own limit");
 }
 
 #[tokio::test(start_paused = true)]
@@ -304,7 +309,7 @@ async fn costs_are_taken_from_the_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shadow_is_felt_by_nobody() {
+async fn shadow_layer_charges_but_never_rejects() {
     let (fake, layer) = by_user("per-user").await;
     let layer = layer.shadow(true);
     for left in ["2", "1", "0", "0", "0"] {
@@ -315,7 +320,7 @@ async fn a_shadow_is_felt_by_nobody() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shadow_without_a_decision_is_felt_by_nobody() {
+async fn shadow_layer_passes_requests_without_a_decision() {
     let (fake, layer) = by_user("per-user").await;
     let mut bounded = policies();
     bounded[1].max_cost = Cost::new(2);
@@ -324,7 +329,7 @@ async fn a_shadow_without_a_decision_is_felt_by_nobody() {
     let by_all = |policy: &str| RateLimitLayer::new(client.clone(), policy).key(Everyone).shadow(true);
     let nameless = by_all("per-tenant").key(Header::new("x-tenant").unwrap());
     for trial in [by_all("no-such"), by_all("per-tenant").cost(3), nameless] {
-        // What another layer has decided is not taken for its decision.
+        // The service must see the shadow layer's placeholder, not the outer layer's decision.
         let both = layer.layer(trial.layer(tower::service_fn(handle)));
         let response = both.oneshot(from("alice")).await.unwrap();
         assert_eq!(response.status(), StatusCode::OK);
@@ -336,7 +341,7 @@ async fn a_shadow_without_a_decision_is_felt_by_nobody() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn limits_that_are_not_enforced_are_not_told() {
+async fn unenforced_limits_add_no_headers() {
     for policy in ["shadowed", "off"] {
         let (_fake, layer) = by_user(policy).await;
         let layer = layer.headers([Dialect::XRateLimit, Dialect::Draft6, Dialect::Draft8]);
@@ -348,7 +353,7 @@ async fn limits_that_are_not_enforced_are_not_told() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_place_in_a_queue_is_waited_for() {
+async fn layer_waits_for_the_leaky_bucket_delay() {
     let (_fake, layer) = by_user("paced").await;
     let took = |began: Instant| began.elapsed().as_millis() / 1000;
     let began = Instant::now();
@@ -362,32 +367,36 @@ async fn a_place_in_a_queue_is_waited_for() {
         std::future::ready(Ok::<_, Infallible>(Response::new(Full::from(format!("{:?}", decided.delay)))))
     };
     let held = answer(layer.layer(tower::service_fn(waits)).oneshot(from("alice")).await.unwrap()).await;
-    assert_eq!((held.status, took(began), held.body.as_str()), (StatusCode::OK, 60, "None"), "it need not wait again");
+    assert_eq!(
+        (held.status, took(began), held.body.as_str()),
+        (StatusCode::OK, 60, "None"),
+        "the layer consumed the delay"
+    );
     let told = ask(&layer.clone().wait_turn(false), from("alice")).await;
-    assert_eq!((told.status, took(began)), (StatusCode::OK, 60), "the service waits for itself");
+    assert_eq!((told.status, took(began)), (StatusCode::OK, 60), "the layer leaves the wait to the service");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_caller_that_goes_away_gives_its_place_back() {
+async fn request_canceled_during_its_delay_is_refunded() {
     let (fake, layer) = by_user("paced").await;
     ask(&layer, from("alice")).await;
     let service = layer.layer(tower::service_fn(handle));
-    // It gets the place at 60 s, and goes at 5 s.
+    // This request's queue slot is at 60 s, and it is canceled at 5 s.
     let gone = tokio::time::timeout(Duration::from_secs(5), service.oneshot(from("alice"))).await;
     assert!(gone.is_err());
     let client = fake.connect().await;
     let began = Instant::now();
     while client.peek("paced", "alice").await.unwrap().delay > Some(Duration::from_secs(60)) {
-        assert!(began.elapsed() < Duration::from_secs(20), "the place was not given back");
+        assert!(began.elapsed() < Duration::from_secs(20), "the queue slot was not refunded");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let next = ask(&layer, from("alice")).await;
     assert_eq!(next.status, StatusCode::OK);
-    assert!(began.elapsed() < Duration::from_secs(61), "the next one has the place of the one that went");
+    assert!(began.elapsed() < Duration::from_secs(61), "the next request gets the refunded slot");
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_waits_for_its_turn_keeps_nobody_else_out() {
+async fn delayed_request_does_not_hold_a_concurrency_permit() {
     let (_fake, layer) = by_user("paced").await;
     let service = layer.layer(ConcurrencyLimit::new(tower::service_fn(handle), 1));
     let began = Instant::now();
@@ -401,7 +410,8 @@ async fn who_waits_for_its_turn_keeps_nobody_else_out() {
     assert_eq!((waited.1.as_secs(), passed.1.as_secs()), (60, 1));
 }
 
-/// May be called once for each time that it said it was ready; a clone has to become ready for itself.
+/// A service that enforces tower's readiness contract: one call per successful `poll_ready`, and clones start out not
+/// ready.
 struct Touchy {
     ready: bool,
     turns: u64,
@@ -442,7 +452,7 @@ impl Service<Request<Full<Bytes>>> for Touchy {
 }
 
 #[tokio::test(start_paused = true)]
-async fn readiness_and_errors_are_the_services_own() {
+async fn readiness_and_errors_come_from_the_inner_service() {
     let (_fake, layer) = by_user("per-user").await;
     let calls = Arc::new(AtomicU64::new(0));
     let mut service = layer.layer(Touchy { ready: false, turns: 2, calls: calls.clone() });
@@ -452,9 +462,9 @@ async fn readiness_and_errors_are_the_services_own() {
     }
     let denied = service.ready().await.unwrap().call(from("alice")).await.unwrap();
     assert_eq!(denied.status(), StatusCode::TOO_MANY_REQUESTS);
-    assert_eq!(calls.load(Ordering::Relaxed), 3, "the service is not asked what was denied");
+    assert_eq!(calls.load(Ordering::Relaxed), 3, "a denied request does not reach the service");
 
-    // Whatever the error is, it stays.
+    // The layer keeps any error type.
     fn is_kept<S: Service<Request<()>, Error = Odd>>(_: &S) {}
     let odd = tower::service_fn(|_: Request<()>| Box::pin(async { Err::<Response<()>, _>("odd") }));
     let odd = layer.layer(odd.map_err(|text: &str| Odd(text.into())));
@@ -474,7 +484,7 @@ async fn clones_share_one_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cluster_that_is_away_is_no_error_of_the_service() {
+async fn outage_gives_503_instead_of_a_service_error() {
     let (fake, layer) = by_user("per-user").await;
     let layer = layer.deadline(Duration::from_millis(50));
     ask(&layer, from("alice")).await;
@@ -492,18 +502,18 @@ async fn a_cluster_that_is_away_is_no_error_of_the_service() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wrong_set_up_is_the_services_fault() {
+async fn misconfigured_layer_gives_500() {
     let (fake, layer) = by_user("no-such-policy").await;
     for layer in [layer, by_user("per-user").await.1.cost(1_000_000_000_001)] {
         let refused = ask(&layer, from("alice")).await;
         assert_eq!((refused.status, refused.header("retry-after")), (StatusCode::INTERNAL_SERVER_ERROR, None));
-        assert!(refused.json().get("policies").is_none(), "callers need not know: {}", refused.body);
+        assert!(refused.json().get("policies").is_none(), "the body does not name the policy: {}", refused.body);
     }
     drop(fake);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_denial_is_answered_as_the_service_likes() {
+async fn on_denied_customizes_the_response() {
     let (_fake, layer) = by_user("per-user").await;
     let layer = layer.cost(2).on_denied(|denied, mut response| {
         assert_eq!(response.headers()["retry-after"], "40");
@@ -518,7 +528,7 @@ async fn a_denial_is_answered_as_the_service_likes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_has_not_signed_in_can_be_told_so() {
+async fn on_missing_key_customizes_the_response() {
     let (_fake, layer) = by_user("ten").await;
     let layer = layer.on_missing_key(|_, mut response| {
         *response.status_mut() = StatusCode::UNAUTHORIZED;
@@ -529,7 +539,7 @@ async fn who_has_not_signed_in_can_be_told_so() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn layers_within_each_other_tell_of_the_tighter() {
+async fn nested_layers_report_the_tighter_limit() {
     let (fake, narrow) = by_user("per-user").await;
     let wide = RateLimitLayer::new(fake.connect().await, "per-tenant").key(Everyone);
     for (outer, inner) in [(&wide, &narrow), (&narrow, &wide)] {
@@ -541,12 +551,12 @@ async fn layers_within_each_other_tell_of_the_tighter() {
         ));
         let seen = answer(service.oneshot(from("alice")).await.unwrap()).await;
         assert_eq!(seen.header("x-ratelimit-limit"), Some("3"));
-        assert_eq!(seen.headers.get_all("ratelimit").iter().count(), 2, "the draft tells of both");
+        assert_eq!(seen.headers.get_all("ratelimit").iter().count(), 2, "draft 8 lists both limits");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_denial_tells_of_the_limit_that_denied() {
+async fn nested_layers_report_the_limit_that_denied() {
     let (fake, outer) = by_user("per-user").await;
     let inner = RateLimitLayer::new(fake.connect().await, "per-tenant").key(Everyone);
     let ask = async |inner: RateLimitLayer, request: Request<Full<Bytes>>| {
@@ -566,7 +576,7 @@ async fn a_denial_tells_of_the_limit_that_denied() {
         let denied = ask(inner.clone().cost(cost), request).await;
         assert_eq!((denied.status, denied.header("retry-after")), (status, retry_after));
         let told = (denied.header("x-ratelimit-limit"), denied.header("x-ratelimit-remaining"));
-        assert_eq!(told, (Some("100"), Some("40")), "though the other leaves less");
+        assert_eq!(told, (Some("100"), Some("40")), "the denying limit is reported, though the outer one is tighter");
     }
 
     let mut bounded = policies();
@@ -576,12 +586,16 @@ async fn a_denial_tells_of_the_limit_that_denied() {
     let dear = [(from("dave"), StatusCode::TOO_MANY_REQUESTS), (grpc_from("dave", Method::POST), StatusCode::OK)];
     for (request, status) in dear {
         let refused = ask(inner.clone(), request).await;
-        assert_eq!((refused.status, refused.headers(X)), (status, [None; 3]), "no limit is used up");
+        assert_eq!(
+            (refused.status, refused.headers(X)),
+            (status, [None; 3]),
+            "a max_cost rejection has no limit headers"
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_service_denies_by_itself_stays_told() {
+async fn layer_keeps_the_headers_of_a_denial_by_the_service() {
     let (fake, layer) = by_user("per-user").await;
     let client = fake.connect().await;
     let service = layer.layer(tower::service_fn(move |_: Request<Full<Bytes>>| {
@@ -600,21 +614,21 @@ async fn what_a_service_denies_by_itself_stays_told() {
         Ok::<_, Infallible>(denied.unwrap())
     }));
     let denied = answer(service.oneshot(from("alice")).await.unwrap()).await;
-    assert_eq!(denied.headers(X), [None; 3], "the service knows why, and this limit has granted");
+    assert_eq!(denied.headers(X), [None; 3], "a limit that granted adds no headers to the service's 429");
 }
 
 #[tokio::test(start_paused = true)]
-async fn in_the_drafts_a_denials_reset_is_its_wait() {
+async fn draft_reset_of_a_denial_equals_retry_after() {
     let (_fake, layer) = by_user("bucket").await;
     let layer = layer.headers([Dialect::Draft6, Dialect::Draft8]);
     ask(&layer.clone().cost(200), from("alice")).await;
     let denied = ask(&layer.cost(7), from("alice")).await;
     assert_eq!((denied.header("retry-after"), denied.header("ratelimit-reset")), (Some("5"), Some("5")));
-    assert_eq!(denied.header("ratelimit"), Some("\"bucket\";r=0;t=5"), "though it takes two minutes to be full");
+    assert_eq!(denied.header("ratelimit"), Some("\"bucket\";r=0;t=5"), "t is the wait, not the two minutes to refill");
 }
 
 #[tokio::test(start_paused = true)]
-async fn of_limits_that_are_used_up_alike_the_longest_is_told() {
+async fn equally_exhausted_limits_report_the_longest_reset() {
     let (fake, _) = by_user("per-user").await;
     let hour = Algorithm::FixedWindow { limit: 3, window: Span(3_600_000_000) };
     fake.apply(policies().into_iter().chain([Policy::new("per-hour", hour)]).collect());
@@ -625,17 +639,17 @@ async fn of_limits_that_are_used_up_alike_the_longest_is_told() {
         let reset: u64 = seen.header("x-ratelimit-reset").unwrap().parse().unwrap();
         assert!(seen.status == status && seen.header("x-ratelimit-remaining") == Some("0") && reset > 60, "{reset}");
         if status != StatusCode::OK {
-            assert_eq!(seen.header("retry-after"), seen.header("ratelimit-reset"), "one moment");
+            assert_eq!(seen.header("retry-after"), seen.header("ratelimit-reset"), "both headers name the same time");
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_that_costs_too_much_is_told_which_limit_says_so() {
+async fn cost_above_max_names_the_policy() {
     let (fake, layer) = by_user("per-user").await;
     let mut bounded = policies();
     bounded[1].max_cost = Cost::new(2);
-    // On trial it denies nothing.
+    // A policy in shadow mode does not enforce its `max_cost`.
     bounded[4].max_cost = Cost::new(1);
     fake.apply(bounded);
     let user = || Header::new("x-user").unwrap();
@@ -646,7 +660,7 @@ async fn a_request_that_costs_too_much_is_told_which_limit_says_so() {
     assert_eq!((dear.status, dear.header("retry-after")), (StatusCode::TOO_MANY_REQUESTS, None));
     assert_eq!(dear.json()["policies"], serde_json::json!(["per-tenant"]));
     assert_eq!(fake.used("per-user", "bob"), 0);
-    // The service can tell it from a cluster that is away.
+    // The callback can distinguish this case from an outage.
     let told = layer.on_no_decision(|none, mut response| {
         assert_eq!((none.error.kind(), response.status()), (ErrorKind::CostAboveMax, StatusCode::TOO_MANY_REQUESTS));
         *response.status_mut() = StatusCode::PAYLOAD_TOO_LARGE;
@@ -656,7 +670,7 @@ async fn a_request_that_costs_too_much_is_told_which_limit_says_so() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_charge_is_given_back_once() {
+async fn charge_can_be_taken_and_refunded_once() {
     let (fake, layer) = by_user("per-user").await;
     let client = fake.connect().await;
     let kept = Arc::new(std::sync::Mutex::new(None));
@@ -675,7 +689,7 @@ async fn a_charge_is_given_back_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reset_counts_from_when_it_is_told() {
+async fn reset_header_accounts_for_the_time_in_the_service() {
     let (_fake, layer) = by_user("per-user").await;
     let slow = tower::service_fn(async |request| {
         tokio::time::sleep(Duration::from_secs(15)).await;
@@ -688,7 +702,7 @@ async fn a_reset_counts_from_when_it_is_told() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_share_can_never_grant_the_cluster_may() {
+async fn local_denial_always_has_retry_after() {
     let (fake, layer) = by_user("per-user").await;
     let mut policies = policies();
     policies[0].on_unavailable = OnUnavailable::Local { share_ppm: Some(1_000) };
@@ -704,7 +718,7 @@ async fn what_a_share_can_never_grant_the_cluster_may() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_costs_too_much_does_so_while_the_cluster_is_away() {
+async fn max_cost_is_enforced_during_an_outage() {
     let fake = Fake::new(3);
     let mut policies = policies();
     policies[0].max_cost = Cost::new(2);
@@ -718,18 +732,18 @@ async fn what_costs_too_much_does_so_while_the_cluster_is_away() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_call_of_grpc_is_refused_with_status_200() {
+async fn only_a_grpc_post_is_rejected_with_status_200() {
     let (_fake, layer) = by_user("per-user").await;
     let layer = layer.cost(4);
     let page = ask(&layer, grpc_from("alice", Method::GET)).await;
-    assert_eq!(page.status, StatusCode::TOO_MANY_REQUESTS, "a cache would keep a 200 for everybody");
+    assert_eq!(page.status, StatusCode::TOO_MANY_REQUESTS, "a 200 to a GET could be cached");
     assert_eq!(page.header("cache-control"), Some("no-store"));
     let call = ask(&layer, grpc_from("alice", Method::POST)).await;
     assert_eq!((call.status, call.header("grpc-status")), (StatusCode::OK, Some("8")));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_service_that_panics_harms_nobody_else() {
+async fn panic_in_the_service_does_not_affect_other_requests() {
     let (fake, layer) = by_user("per-user").await;
     let service = layer.layer(tower::service_fn(async |request: Request<Full<Bytes>>| {
         assert!(request.headers()["x-user"] != "mallory", "a panic on purpose");
@@ -739,7 +753,7 @@ async fn a_service_that_panics_harms_nobody_else() {
         let panicked = tokio::spawn(service.clone().oneshot(from("mallory"))).await;
         assert!(panicked.unwrap_err().is_panic());
     }
-    assert_eq!(fake.used("per-user", "mallory"), 3, "who makes it panic is charged for it");
+    assert_eq!(fake.used("per-user", "mallory"), 3, "requests that panic stay charged");
     let denied = answer(service.clone().oneshot(from("mallory")).await.unwrap()).await;
     assert_eq!(denied.status, StatusCode::TOO_MANY_REQUESTS);
     assert_eq!(answer(service.oneshot(from("alice")).await.unwrap()).await.body, "2");

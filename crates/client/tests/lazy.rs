@@ -1,4 +1,4 @@
-//! A client that begins while its cluster cannot be reached.
+//! Tests a client that starts while its cluster is unreachable.
 
 #![allow(clippy::unwrap_used)]
 
@@ -28,7 +28,7 @@ fn builder() -> ClientBuilder {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_waits_no_longer_than_its_deadline_and_later_not_at_all() {
+async fn calls_wait_until_their_deadline_then_fail_fast_after_the_connect_timeout() {
     let cluster = away();
     let client = cluster.connect_lazily_with(builder()).unwrap();
     let begun = Instant::now();
@@ -43,13 +43,13 @@ async fn a_call_waits_no_longer_than_its_deadline_and_later_not_at_all() {
         assert_eq!(client.reset("one", "alice").await.unwrap_err().kind(), ErrorKind::Unavailable);
     }
     assert_eq!(begun.elapsed(), Duration::ZERO);
-    // Among them those who find the cluster.
+    // Failing calls must yield, or they would starve the task that connects to the cluster.
     others_have_their_turn(async || assert!(client.reset("one", "alice").await.is_err())).await;
     others_have_their_turn(async || assert!(client.acquire("one", "alice").await.is_err())).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_code_says_is_done_and_nothing_else() {
+async fn only_fail_open_overrides_apply_before_the_first_topology() {
     let cluster = away();
     let open = builder().on_unavailable("one", OnUnavailable::FailOpen);
     let client =
@@ -58,7 +58,7 @@ async fn what_code_says_is_done_and_nothing_else() {
     let granted = client.check("one", "alice").await.unwrap();
     assert!(granted.allowed && granted.degraded);
     assert_eq!((granted.decided_by, granted.cause().unwrap().kind()), (DecidedBy::FailOpen, ErrorKind::Unavailable));
-    // Nobody here knows what the policy in the cluster says, nor what a part of it would be.
+    // Without the policies, the client knows neither their fallbacks nor the limits to take a local share of.
     assert_eq!(client.check("two", "alice").await.unwrap_err().kind(), ErrorKind::Unavailable);
     assert_eq!(client.check("mine", "alice").await.unwrap_err().kind(), ErrorKind::Unavailable);
     let both = [limit("one", "alice"), limit("two", "alice")];
@@ -67,10 +67,10 @@ async fn what_code_says_is_done_and_nothing_else() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_first_topology_is_waited_for_and_ends_it() {
+async fn call_waits_for_the_first_topology() {
     let cluster = away();
     let client = cluster.connect_lazily_with(builder()).unwrap();
-    // Keys of several shards, so that the way is only known once the topology is.
+    // Use keys on different shards, so that routing the check requires the topology.
     let key = (0..).map(|n| format!("bob{n}")).find(|key| !cluster.on_one_shard("alice", key)).unwrap();
     let both = client.check_all([limit("one", "alice"), limit("two", key.as_str())]).deadline(Duration::from_secs(60));
     let back = async {
@@ -83,7 +83,7 @@ async fn the_first_topology_is_waited_for_and_ends_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_its_patience_it_still_finds_the_cluster() {
+async fn client_keeps_connecting_after_the_connect_timeout() {
     let cluster = away();
     let client = cluster.connect_lazily_with(builder()).unwrap();
     advance(PATIENCE * 10).await;
@@ -98,13 +98,13 @@ async fn after_its_patience_it_still_finds_the_cluster() {
 }
 
 #[tokio::test]
-async fn a_setting_that_cannot_be_is_refused_at_once() {
+async fn invalid_endpoint_is_rejected_immediately() {
     let error = Client::builder().endpoints(["no address"]).connect_lazily().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Invalid);
 }
 
 #[test]
-fn a_call_after_the_end_of_the_runtime_it_was_made_on_is_closed() {
+fn calls_fail_as_closed_after_the_runtime_of_the_client_is_dropped() {
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (first, second) = (runtime(), runtime());
     let cluster = first.block_on(async { FakeCluster::from_toml(POLICIES).unwrap() });

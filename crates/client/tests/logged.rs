@@ -1,4 +1,4 @@
-//! What a service's log says: of denials samples, and never whom; and why requests are refused that nobody denied.
+//! Tests the client's log output: denials are sampled and never include keys, and other rejections state their cause.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -36,12 +36,12 @@ impl std::io::Write for Log {
 }
 
 impl Log {
-    /// Of this thread, until the guard is dropped.
+    /// Captures this thread's log at `INFO` and above until the guard is dropped.
     fn here() -> (Log, DefaultGuard) {
         Log::down_to(Level::INFO)
     }
 
-    /// The same with what is less than that; of spans it has the end.
+    /// Captures this thread's log at `level` and above, including a line for each span that closes.
     fn down_to(level: Level) -> (Log, DefaultGuard) {
         let log = Log::default();
         let writer = log.clone();
@@ -50,7 +50,7 @@ impl Log {
         (log, tracing::subscriber::set_default(subscriber.finish()))
     }
 
-    /// What was logged since, of lines with these words.
+    /// Drains the captured log, and returns the lines that contain `words`.
     fn take(&self, words: &str) -> Vec<String> {
         let text = String::from_utf8(std::mem::take(&mut *self.0.lock().unwrap())).unwrap();
         text.lines().filter(|line| line.contains(words)).map(ToOwned::to_owned).collect()
@@ -81,7 +81,7 @@ async fn denials_are_logged_once_a_second_for_each_policy_and_without_keys() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_the_cluster_each_limit_is_logged_with_who_decided_it() {
+async fn degraded_decisions_are_logged_per_policy_with_their_fallback() {
     let policy = |name, wish| {
         let window = "algorithm = \"fixed_window\"\nlimit = 10\nwindow = \"1h\"";
         format!("[[policy]]\nname = \"{name}\"\n{window}\non_unavailable = \"{wish}\"\n")
@@ -100,7 +100,7 @@ async fn without_the_cluster_each_limit_is_logged_with_who_decided_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_service_is_told_once_a_second_why_its_requests_are_refused() {
+async fn layer_logs_the_cause_of_rejections_once_per_second() {
     let (log, _guard) = Log::here();
     let cluster = FakeCluster::from_toml(POLICIES).unwrap();
     let client = cluster.connect_with(Client::builder()).await.unwrap();
@@ -109,62 +109,62 @@ async fn a_service_is_told_once_a_second_why_its_requests_are_refused() {
         let request = Request::get("/").header("x-user", "secret-user").body(()).unwrap();
         layer.layer(service).oneshot(request).await.unwrap().status()
     };
-    // A server that does not tell the address of a connection.
+    // The requests have no peer address, as with a misconfigured server.
     let by_address = RateLimitLayer::new(client.clone(), "one");
     let by_all = RateLimitLayer::new(client.clone(), "one").key(Everyone);
     for _ in 0..5 {
         assert_eq!(ask(&by_address).await, StatusCode::BAD_REQUEST);
     }
-    let told = log.take("names nobody");
+    let told = log.take("cannot derive a rate limit key");
     let is_of_the_address = |told: &[String]| {
         let parts = ["into_make_service_with_connect_info", "the feature axum"];
         told.len() == 1 && parts.iter().all(|part| told[0].contains(part))
     };
     assert!(is_of_the_address(&told), "{told:?}");
 
-    // Where such requests pass, nobody would notice that there is no limit.
+    // Log it even if such requests pass, or the missing limit would go unnoticed.
     for missing in [MissingKey::Skip, MissingKey::Anonymous] {
         tokio::time::advance(Duration::from_secs(1)).await;
         assert_eq!(ask(&by_address.clone().missing_key(missing)).await, StatusCode::OK);
-        assert_eq!(log.take("names nobody").len(), 1, "{missing:?}");
+        assert_eq!(log.take("cannot derive a rate limit key").len(), 1, "{missing:?}");
     }
 
-    // A limit that lies outside of authentication.
+    // A layer that runs before authentication has inserted its extension.
     #[derive(Clone)]
     struct User;
     let user = FromExtension::new(|_: &User| Some("all".into()));
     let by_user = RateLimitLayer::new(client.clone(), "one").key(user.clone());
     assert_eq!(ask(&by_user).await, StatusCode::BAD_REQUEST);
-    let told = log.take("names nobody");
+    let told = log.take("cannot derive a rate limit key");
     assert!(told.len() == 1 && told[0].contains("::User: put the layer"), "{told:?}");
 
-    // Nobody has signed in, which is nobody's fault: what is missing is what he would be known by instead.
+    // With a fallback, a missing user is normal. The log reports the fallback's missing peer address instead.
     let by_either = RateLimitLayer::new(client.clone(), "one").key(user.or_else(ClientIp::peer()));
     assert_eq!(ask(&by_either).await, StatusCode::BAD_REQUEST);
-    let told = log.take("names nobody");
+    let told = log.take("cannot derive a rate limit key");
     assert!(is_of_the_address(&told), "{told:?}");
 
     cluster.set_unavailable(true);
     for _ in 0..5 {
         assert_eq!(ask(&by_all).await, StatusCode::SERVICE_UNAVAILABLE);
     }
-    let told = log.take("no decision");
+    let told = log.take("no rate limit decision");
     assert!(told.len() == 1 && told[0].contains("policy=\"one\""), "{told:?}");
     client.close().await;
     tokio::time::advance(Duration::from_secs(1)).await;
     assert_eq!(ask(&by_all).await, StatusCode::SERVICE_UNAVAILABLE);
-    let told = log.take("no decision");
+    let told = log.take("no rate limit decision");
     assert!(told.len() == 1 && told[0].contains("closed") && told[0].contains("before=4"), "{told:?}");
 
-    // A request may be of both kinds, and neither is left out for the other.
+    // One request can cause both messages, and each is sampled separately.
     assert_eq!(ask(&by_address.missing_key(MissingKey::Anonymous)).await, StatusCode::SERVICE_UNAVAILABLE);
-    let told = log.take("a request");
+    let told = log.take(" request");
     let is_told = |words: &str| told.iter().any(|line| line.contains(words));
-    assert!(is_told("names nobody") && is_told("no decision"), "{told:?}");
+    assert!(is_told("cannot derive a rate limit key") && is_told("no rate limit decision"), "{told:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_what_is_settled_after_its_life_is_said_to_be() {
+async fn only_a_settle_after_the_ttl_is_logged_as_late() {
     let (log, _guard) = Log::here();
     let cluster = FakeCluster::from_toml(POLICIES).unwrap();
     let client = cluster.connect().await.unwrap();
@@ -174,14 +174,14 @@ async fn only_what_is_settled_after_its_life_is_said_to_be() {
     assert!(log.take("after its life").is_empty());
     let late = reserve("b").await;
     cluster.advance(ttl);
-    assert!(!client.check("one", "b").await.unwrap().allowed, "which is logged, too");
+    assert!(!client.check("one", "b").await.unwrap().allowed, "this denial is also logged");
     assert_eq!(late.settle(0).await.unwrap(), 0);
     let told = log.take("after its life");
     assert!(told.len() == 1 && told[0].contains("times=1"), "{told:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn turns_that_nobody_waits_for_in_an_outage_leave_nothing_to_give_back() {
+async fn acquires_canceled_during_an_outage_log_no_failed_refunds() {
     let (log, _guard) = Log::here();
     let cluster = FakeCluster::from_toml(POLICIES).unwrap();
     let client = cluster.connect().await.unwrap();
@@ -195,7 +195,7 @@ async fn turns_that_nobody_waits_for_in_an_outage_leave_nothing_to_give_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_call_has_a_span_that_says_what_it_does() {
+async fn each_call_has_a_span_without_keys() {
     let (log, _guard) = Log::down_to(Level::TRACE);
     let client = FakeCluster::from_toml(POLICIES).unwrap().connect().await.unwrap();
     let checked = client.check("one", "secret-user").await.unwrap();

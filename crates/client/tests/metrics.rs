@@ -1,4 +1,4 @@
-//! What is counted, and under which names: dashboards lean on them.
+//! Tests the names, labels and values of the client's metrics, which dashboards depend on.
 
 #![cfg(feature = "metrics")]
 #![allow(clippy::unwrap_used, reason = "a test")]
@@ -12,7 +12,7 @@ use fake::{Fake, Fate, works};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use quorate_client::{Fallback, limit};
 
-/// Every counter and gauge that is not 0, as it would be written by hand, and how often checks were timed.
+/// Returns every nonzero metric by name and labels. The value of a histogram is its number of samples.
 fn counted(snapshot: metrics_util::debugging::Snapshot) -> BTreeMap<String, i64> {
     let mut all = BTreeMap::new();
     for (key, _, description, value) in snapshot.into_vec() {
@@ -33,14 +33,14 @@ fn counted(snapshot: metrics_util::debugging::Snapshot) -> BTreeMap<String, i64>
 }
 
 #[test]
-fn everything_that_happens_is_counted_under_its_policy() {
+fn metrics_count_every_event_of_a_scenario() {
     let recorder = DebuggingRecorder::new();
     let snapshotter = recorder.snapshotter();
     let snapshot = metrics::with_local_recorder(&recorder, || {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         let runtime = builder.enable_time().start_paused(true).build().unwrap();
         runtime.block_on(story());
-        // While the client lives: what an operator would see now.
+        // The client is still alive, so the gauges show what an operator would see.
         snapshotter.snapshot()
     });
     let counted: Vec<_> = counted(snapshot).into_iter().collect();
@@ -71,13 +71,13 @@ frames_sent_again_total: 2";
     assert_eq!(told.join("\n"), expected);
 }
 
-/// One thing after another.
+/// Triggers each kind of event that the client counts.
 async fn story() {
     let fake = Fake::new(1);
     let builder = fake.builder().deadline(Duration::from_millis(50)).max_in_flight(1);
     let client = builder.connect_over(fake.wire(), 1).await.unwrap();
     works(&client, "warm").await.unwrap();
-    // It goes to another node, and from there back to the one that leads.
+    // The frame is resent twice: to another node, and from there back to the leader.
     fake.script([Fate::BrokenBefore]);
     assert!(client.check("ten", "a").deadline(Duration::from_secs(5)).await.unwrap().allowed);
     for remembered in [false, true] {
@@ -87,7 +87,7 @@ async fn story() {
     assert!(client.check("shadowed", "a").await.unwrap().allowed);
     let all = [limit("shadowed", "{a}").cost(2), limit("ten", "{a}"), limit("plenty", "{a}")];
     assert!(client.check_all(all).await.unwrap().allowed);
-    // A name that is nobody's, looked up once more before it is refused; and one call too many.
+    // An unknown policy is retried once before it fails. The concurrent pair also exceeds the in-flight limit.
     client.check("nonesuch", "a").await.unwrap_err();
     let (one, other) = tokio::join!(
         std::future::IntoFuture::into_future(client.check("nonesuch", "a")),
@@ -95,7 +95,7 @@ async fn story() {
     );
     assert!(one.is_err() && other.is_err());
     fake.set_all_down(true);
-    // Virtual time: until the client has heard that its streams are over.
+    // Let the client notice that its streams have closed.
     tokio::time::sleep(Duration::from_millis(1)).await;
     for _ in 0..5 {
         client.check("ten", "a").await.unwrap_err();
@@ -104,6 +104,6 @@ async fn story() {
     let both = [limit("ten", "{a}"), limit("plenty", "{a}")];
     assert!(client.check_all(both).on_unavailable(Fallback::FailOpen).await.unwrap().allowed);
     assert!(client.check("ten", "a").on_unavailable(Fallback::Local).await.unwrap().allowed);
-    // The last one that is dropped would end what is counted here.
+    // Leak the client, because dropping it would reset the gauges.
     std::mem::forget(client);
 }

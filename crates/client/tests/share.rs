@@ -1,7 +1,7 @@
-//! What this process grants by itself is never more than its share, by any burst and over any span: held against the law, in
-//! exact rationals, on the exact share of every number.
+//! Tests that the local fallback never grants more than its share, in any burst or interval. Its decisions are compared
+//! with the reference model, which uses exact rational numbers.
 //!
-//! `SEED=7 cargo test -p quorate-client --test share` repeats one seed; `SEEDS=1000` runs more.
+//! `SEED=7 cargo test -p quorate-client --test it share::` repeats one seed; `SEEDS=1000` runs more.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test")]
 
@@ -19,7 +19,7 @@ use tokio::time::sleep;
 
 const CHECKS: usize = 200;
 
-/// The share as a fraction.
+/// A client's share of a limit, as the fraction `part / whole`.
 #[derive(Clone, Copy, Debug)]
 struct Share {
     part: u64,
@@ -31,7 +31,7 @@ impl Share {
         (u128::from(units) * u128::from(self.part) / u128::from(self.whole)) as u64
     }
 
-    /// The exact share of a rule; none where that is less than one place in a queue.
+    /// Returns the model's rule for exactly this share of the algorithm, or `None` if that is less than one queue slot.
     fn rule(self, algorithm: Algorithm) -> Option<Rule> {
         let period = |rate: Rate| Time::from(rate.period.0) * Time::from(self.whole);
         Some(match algorithm {
@@ -74,24 +74,25 @@ fn policies(random: &mut SmallRng, wish: OnUnavailable) -> Vec<Policy> {
     all
 }
 
-/// The models of all keys, under the shares in force.
+/// The reference model of every key, under the current shares.
 struct Models {
     algorithms: Vec<(String, Algorithm)>,
     shares: Vec<Share>,
-    /// Until when the share of a token bucket may only shrink.
+    /// The time until which a token bucket's share may shrink but not grow.
     held_until: Time,
     keys: BTreeMap<(usize, u8), Limiter>,
 }
 
 impl Models {
-    /// What is taken as the rule where there is no share: the pace stays, so that what was used before is still known.
+    /// Returns the model's rule for a policy. A leaky bucket without a share keeps its rate, so that earlier usage is
+    /// still tracked.
     fn rule(&self, policy: usize) -> Rule {
         let algorithm = self.algorithms[policy].1;
         self.shares[policy].rule(algorithm).unwrap_or_else(|| match algorithm {
             Algorithm::LeakyBucket { rate, .. } => {
                 Rule::LeakyBucket { queue: 0, units: rate.units, period: rate.period.0.into() }
             }
-            other => panic!("{other:?} has a share"),
+            other => panic!("{other:?} always has a share"),
         })
     }
 
@@ -100,6 +101,7 @@ impl Models {
         self.keys.entry((policy, key)).or_insert_with(|| Limiter::new(rule))
     }
 
+    /// Changes the models to the `wanted` share, as the client does if the number of live clients changes.
     fn follow(&mut self, now: Time, wanted: Share) {
         for policy in 0..self.shares.len() {
             let share = self.shares[policy];
@@ -134,7 +136,7 @@ struct Tally {
 }
 
 #[test]
-fn what_is_granted_here_is_within_the_share() {
+fn local_grants_stay_within_the_share() {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     let seeds = match number("SEED") {
         Some(seed) => seed..seed + 1,
@@ -164,7 +166,7 @@ async fn history(seed: u64, tally: &mut Tally) {
     let builder = fake.builder().deadline(Duration::from_millis(50));
     let client: Client = builder.connect_over(fake.wire(), seed).await.unwrap();
     works(&client, "warm").await.unwrap();
-    // The shard has lost its leader for good; the node that is left still tells of the topology.
+    // The shard's leader stays down. Node 3 stays up to deliver topology updates.
     fake.set_down(1, true);
     fake.set_down(2, true);
     let first = Share { part: u64::from(ppm.unwrap_or(1)), whole: ppm.map_or(1, |_| 1_000_000) };
@@ -193,8 +195,8 @@ async fn history(seed: u64, tally: &mut Tally) {
         model.pass(now);
         let grants = model.grants(cost, None) && has_share;
         let what = || format!("seed {seed}, check {id}: {cost} of {name} k{key} on {share:?}: {decision:?}");
-        assert!(!decision.allowed || grants, "over: {}", what());
-        // Only periods are rounded, and not where the share is a whole part of them.
+        assert!(!decision.allowed || grants, "granted more than the share: {}", what());
+        // The client rounds only periods, and not for a share of 1/n. In that case it must match the model exactly.
         if share.part == 1 || share.whole == 1 {
             assert_eq!(decision.allowed, grants, "{}", what());
             if has_share {
@@ -211,7 +213,7 @@ async fn history(seed: u64, tally: &mut Tally) {
         }
         if random.random_range(0..12) == 0
             && let Some((policy, key, charge, decision, whole)) = charges.pop()
-            // A charge of before its rate changed is gone.
+            // A rate change voids earlier charges.
             && whole == models.shares[policy].whole
         {
             let changed = client.refund(decision).await.unwrap();
@@ -225,9 +227,9 @@ async fn history(seed: u64, tally: &mut Tally) {
     }
 }
 
-/// As clients come and go, what was granted and not refunded is at most what the largest share grants by itself.
+/// While the number of clients changes, the net grants never exceed what the largest share alone would grant.
 #[tokio::test(start_paused = true)]
-async fn a_bucket_that_was_smaller_for_a_while_forgets_nothing() {
+async fn temporarily_smaller_bucket_keeps_its_usage() {
     for seed in 0..20 {
         let mut random = SmallRng::seed_from_u64(seed);
         let (capacity, period) = (random.random_range(20..200), random.random_range(10_000..500_000));
@@ -272,7 +274,7 @@ async fn a_bucket_that_was_smaller_for_a_while_forgets_nothing() {
     }
 }
 
-/// The first charge that a bucket of that capacity, with one unit each `period`, would not have had the units for.
+/// Returns the index of the first charge that would overdraw a bucket of `capacity` that refills one unit per `period`.
 fn overdrawn(charges: &[(Time, u64)], capacity: u64, period: Time) -> Option<usize> {
     let full = Time::from(capacity) * period;
     let (mut level, mut last) = (full, 0);
@@ -283,7 +285,7 @@ fn overdrawn(charges: &[(Time, u64)], capacity: u64, period: Time) -> Option<usi
     })
 }
 
-/// What this process takes the time for.
+/// Returns the local fallback's current time, read from the receipt of a zero-cost check.
 async fn decision_time(client: &Client, policy: &str) -> i64 {
     client.check(policy, "time").cost(0).await.unwrap().receipt.stamp.0
 }

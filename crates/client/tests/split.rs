@@ -1,4 +1,5 @@
-//! Checks over several shards: granted by all, or given back; also where the caller goes away, or an answer never comes.
+//! Tests checks that span several shards. Unless all shards grant, the charges are refunded, even if the caller cancels
+//! or a response is lost.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -15,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 const SHORT: Duration = Duration::from_millis(100);
 
-/// A cluster, its client with a session on both shards, and two keys of different shards.
+/// Returns a cluster, a client, and two keys on different shards. The client has a session on both shards.
 async fn start() -> (Fake, Client, String, String) {
     let fake = Fake::new(12);
     let client = fake.connect().await;
@@ -27,33 +28,37 @@ async fn start() -> (Fake, Client, String, String) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_of_them_grant_or_nothing_stays_charged() {
+async fn all_shards_grant_or_nothing_stays_charged() {
     let (fake, client, one, other) = start().await;
     let ask = |cost| client.check_all([limit("bucket", &one), limit("ten", &other).cost(cost), limit("plenty", &one)]);
     let granted = ask(4).await.unwrap();
     assert!(granted.allowed && granted.limits.iter().all(|limit| limit.charged));
     let named: Vec<_> = granted.limits.iter().map(|limit| (&*limit.policy, &*limit.key)).collect();
-    assert_eq!(named, [("bucket", &*one), ("ten", &*other), ("plenty", &*one)], "in the order named");
-    assert_eq!((granted.limit, granted.remaining), (10, 6), "those of the tightest");
+    assert_eq!(named, [("bucket", &*one), ("ten", &*other), ("plenty", &*one)], "the limits keep the caller's order");
+    assert_eq!((granted.limit, granted.remaining), (10, 6), "the totals come from the tightest limit");
     let shards: Vec<_> = granted.receipts().map(|receipt| receipt.shard.0).collect();
     assert_eq!(shards, [fake.shard_of(&one), fake.shard_of(&other)]);
     assert_eq!(granted.receipt.shard.0, fake.shard_of(&one));
-    assert_eq!(granted.limits[0].receipt, granted.limits[2].receipt, "one command a shard");
+    assert_eq!(granted.limits[0].receipt, granted.limits[2].receipt, "limits on one shard share a command");
     assert_ne!(granted.limits[0].receipt, granted.limits[1].receipt);
-    assert_eq!(client.refund(granted).await.unwrap(), 3, "a refund gives all of it back");
+    assert_eq!(client.refund(granted).await.unwrap(), 3, "the refund covers all three limits");
     assert_eq!((fake.used("ten", &other), fake.used("bucket", &one), fake.used("plenty", &one)), (0, 0, 1));
 
     let denied = ask(11).await.unwrap();
     assert!(!denied.allowed && denied.retry_after.is_none());
-    assert_eq!(denied.receipt.shard.0, fake.shard_of(&other), "that of the shard that denied");
+    assert_eq!(denied.receipt.shard.0, fake.shard_of(&other), "the receipt is from the shard that denied");
     let told: Vec<_> = denied.limits.iter().map(|limit| (limit.allowed, limit.charged, limit.remaining)).collect();
     assert_eq!(told, [(true, false, 10), (false, false, 10), (true, false, 999_999_999)]);
-    assert_eq!((fake.used("bucket", &one), fake.used("plenty", &one)), (0, 1), "given back before it is told");
+    assert_eq!(
+        (fake.used("bucket", &one), fake.used("plenty", &one)),
+        (0, 1),
+        "refunds finish before the denial returns"
+    );
     assert_eq!(client.refund(denied).await.unwrap(), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn shadow_limits_deny_nothing_and_disabled_ones_say_nothing() {
+async fn shadow_limits_never_deny_and_disabled_limits_are_omitted() {
     let (fake, client, one, other) = start().await;
     let ask = |cost| client.check_all([limit("ten", &one).cost(cost), limit("shadowed", &other), limit("off", &other)]);
     let first = ask(1).await.unwrap();
@@ -62,11 +67,15 @@ async fn shadow_limits_deny_nothing_and_disabled_ones_say_nothing() {
     assert!(second.allowed && !second.shadow_denied && second.limits[1].shadow && !second.limits[1].allowed);
     client.reset("shadowed", &other).await.unwrap();
     assert!(!ask(11).await.unwrap().allowed);
-    assert_eq!((fake.used("ten", &one), fake.used("shadowed", &other)), (2, 0), "denied, it is not charged either");
+    assert_eq!(
+        (fake.used("ten", &one), fake.used("shadowed", &other)),
+        (2, 0),
+        "a denial also refunds the shadow limit"
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_longest_wait_is_the_checks() {
+async fn retry_after_is_the_longest_wait_of_all_limits() {
     let (_fake, client, one, other) = start().await;
     assert!(client.check("bucket", &one).cost(10).await.unwrap().allowed);
     assert!(client.check("paced", &other).cost(6).await.unwrap().allowed);
@@ -80,7 +89,7 @@ async fn the_longest_wait_is_the_checks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_and_peeks_may_be_of_several_shards() {
+async fn check_many_and_peeks_can_span_shards() {
     let (fake, client, one, other) = start().await;
     let both = |cost| [limit("ten", &*one).cost(cost), limit("ten", &*other).cost(cost)];
     let questions = [
@@ -100,10 +109,10 @@ async fn many_and_peeks_may_be_of_several_shards() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_goes_away_leaves_nothing_charged() {
+async fn canceled_check_leaves_nothing_charged() {
     let (fake, client, one, other) = start().await;
     for wait in 0..8 {
-        // Each answer comes 30 ms after its decision: so it goes away before any came, between them, and while it refunds.
+        // Each response takes 30 ms, so the cancellation falls before the responses, at them, or during the refund.
         fake.set_slow(Duration::from_millis(30));
         let check = client.check_all([limit("ten", &one).cost(3), limit("ten", &other).cost(11)]);
         let gone = timeout(Duration::from_millis(10 * wait), check.into_future()).await;
@@ -114,17 +123,17 @@ async fn who_goes_away_leaves_nothing_charged() {
     }
 }
 
-/// Somebody else's place, asked for while the first answers are on their way.
+/// Simulates a competing caller, which takes a queue slot while the first responses are in flight.
 async fn next(client: &Client, key: &str) -> Decision {
     sleep(Duration::from_millis(10)).await;
     client.check("paced", key).await.unwrap()
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_is_denied_elsewhere_takes_no_place_in_a_queue() {
+async fn check_denied_by_another_shard_takes_no_queue_slot() {
     let (fake, client, one, other) = start().await;
     assert!(client.check("ten", &other).cost(10).await.unwrap().allowed);
-    // Somebody else asks for a place before the denial is heard.
+    // A competing caller takes a queue slot before the denial arrives.
     fake.set_slow(Duration::from_millis(20));
     let both = client.check_all([limit("paced", &*one), limit("ten", &*other)]);
     let (denied, next) = tokio::join!(both, next(&client, &one));
@@ -132,19 +141,19 @@ async fn who_is_denied_elsewhere_takes_no_place_in_a_queue() {
     let told: Vec<_> = denied.limits.iter().map(|limit| (limit.allowed, limit.charged, limit.remaining)).collect();
     assert_eq!((denied.allowed, told), (false, vec![(true, false, 6), (false, false, 0)]));
     assert!(denied.limits.iter().all(|limit| limit.delay.is_none()));
-    assert_eq!(next.delay, Some(Duration::ZERO), "nobody stands before");
+    assert_eq!(next.delay, Some(Duration::ZERO), "the queue was empty");
     assert!(client.peek("paced", &one).await.unwrap().delay.unwrap() <= Duration::from_secs(1));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_place_is_taken_once_all_others_have_granted() {
+async fn queue_slot_is_taken_after_all_other_limits_grant() {
     let (fake, client, one, other) = start().await;
     let granted = client.check_all([limit("paced", &*one), limit("ten", &*other).cost(3)]).await.unwrap();
     assert!(granted.allowed && granted.limits.iter().all(|limit| limit.charged));
     assert_eq!((granted.receipt.shard.0, granted.delay), (fake.shard_of(&one), Some(Duration::ZERO)));
     assert_eq!(client.refund(granted).await.unwrap(), 2);
 
-    // Where the queue has filled up by then, the others are given back.
+    // If the queue has filled up in the meantime, the other limits are refunded.
     fake.set_slow(Duration::from_millis(20));
     let both = client.check_all([limit("ten", &*other).cost(3), limit("paced", &*one).cost(6)]);
     let (denied, next) = tokio::join!(both, next(&client, &one));
@@ -154,10 +163,11 @@ async fn a_place_is_taken_once_all_others_have_granted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_place_that_somebody_stands_behind_stays_taken_and_is_told_so() {
+async fn queue_slot_with_a_successor_stays_charged_and_is_reported() {
     let (fake, client, one, other) = start().await;
     fake.set_slow(Duration::from_millis(20));
-    // Both would grant; then somebody fills the second queue, and somebody else stands behind the place in the first.
+    // Both queues would grant. Then one competitor takes space in the second queue, and another queues behind this
+    // check in the first.
     let others = async {
         let second = next(&client, &other).await;
         let first = client.check("paced", &one).await.unwrap();
@@ -172,10 +182,10 @@ async fn a_place_that_somebody_stands_behind_stays_taken_and_is_told_so() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_goes_away_leaves_no_place_taken() {
+async fn canceled_check_leaves_no_queue_slot_taken() {
     let (fake, client, one, other) = start().await;
     for wait in 0..=6 {
-        // The look is answered after 30 ms, and the charge 30 ms later.
+        // The peek is answered after 30 ms, and the charge 30 ms later.
         fake.set_slow(Duration::from_millis(30));
         let check = client.check_all([limit("paced", &*one), limit("ten", &*other).cost(3)]);
         assert!(timeout(Duration::from_millis(10 * wait), check).await.is_err(), "{wait}");
@@ -187,22 +197,22 @@ async fn who_goes_away_leaves_no_place_taken() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_denial_is_told_in_time_also_where_giving_back_takes_longer() {
+async fn denial_returns_by_the_deadline_even_if_the_refund_is_slower() {
     let (fake, client, one, other) = start().await;
     fake.set_slow(Duration::from_millis(60));
     let check = client.check_all([limit("ten", &one).cost(3), limit("ten", &other).cost(11)]).deadline(SHORT);
     let mut denied = check.await.unwrap();
-    assert!(!denied.allowed && denied.limits[0].charged, "it is not known to be given back yet");
-    assert!(denied.take_charge().is_none(), "and is no charge of the caller's");
+    assert!(!denied.allowed && denied.limits[0].charged, "the refund is not confirmed yet");
+    assert!(denied.take_charge().is_none(), "the caller cannot refund it a second time");
     sleep(Duration::from_secs(1)).await;
     assert_eq!(fake.used("ten", &one), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn where_one_has_no_answer_the_others_are_given_back() {
+async fn other_shards_are_refunded_if_one_does_not_respond() {
     let (fake, client, one, other) = start().await;
     let both = || client.check_all([limit("ten", &*one).cost(3), limit("ten", &*other).cost(3)]).deadline(SHORT);
-    // One shard without a leader: nothing was charged there, and what the other took is back.
+    // The leaderless shard charges nothing, and the other shard's charge is refunded.
     fake.elect(fake.shard_of(&other), 0);
     let error = both().await.unwrap_err();
     assert!(error.kind().is_transient());
@@ -217,18 +227,18 @@ async fn where_one_has_no_answer_the_others_are_given_back() {
     assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Deadline, true));
     sleep(Duration::from_secs(2)).await;
     let used = [fake.used("ten", &one), fake.used("ten", &other)];
-    assert_eq!(used.iter().sum::<u64>(), 3, "only what nobody can know of stays: {used:?}");
+    assert_eq!(used.iter().sum::<u64>(), 3, "only the charge whose response was lost remains: {used:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refund_reaches_every_shard_that_can_be_asked() {
+async fn refund_reaches_every_available_shard() {
     let (fake, client, one, other) = start().await;
     for away in [&one, &other] {
         let granted = client.check_all([limit("ten", &one).cost(3), limit("ten", &other).cost(3)]).await.unwrap();
         let (shard, leader) = (fake.shard_of(away), u64::from(fake.shard_of(away) - 1) % 3 + 1);
         fake.elect(shard, 0);
         let error = client.refund(granted).deadline(SHORT).await.unwrap_err();
-        assert!(error.kind().is_transient() && error.may_have_charged(), "one part was given back: {error:?}");
+        assert!(error.kind().is_transient() && error.may_have_charged(), "one shard was refunded: {error:?}");
         assert_eq!((fake.used("ten", &one) + fake.used("ten", &other), fake.used("ten", away)), (3, 3));
         fake.elect(shard, leader);
         fake.publish();
@@ -238,7 +248,7 @@ async fn a_refund_reaches_every_shard_that_can_be_asked() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn retries_of_parts_and_refunds_charge_and_give_back_once() {
+async fn retried_parts_and_refunds_apply_once() {
     let fates = [
         Fate::BrokenAfter,
         Fate::BrokenBefore,
@@ -269,7 +279,7 @@ async fn an_unknown_policy_charges_nothing() {
     assert_eq!(fake.used("ten", &one), 0);
 }
 
-/// The other key's shard has no leader from now on.
+/// Like `start`, but the second key's shard has no leader.
 async fn one_is_away() -> (Fake, Client, String, String) {
     let (fake, client, one, other) = start().await;
     fake.elect(fake.shard_of(&other), 0);
@@ -277,7 +287,7 @@ async fn one_is_away() -> (Fake, Client, String, String) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_one_shard_denied_no_other_makes_a_grant() {
+async fn fallback_for_one_shard_does_not_override_a_denial_by_another() {
     let (fake, client, one, other) = one_is_away().await;
     assert!(client.check("ten", &one).cost(10).await.unwrap().allowed);
     for fallback in [Fallback::FailOpen, Fallback::Local, Fallback::FailClosed] {
@@ -290,7 +300,7 @@ async fn what_one_shard_denied_no_other_makes_a_grant() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_the_part_that_is_away_is_decided_without_the_cluster() {
+async fn only_the_unavailable_shard_uses_the_fallback() {
     let (fake, client, one, other) = one_is_away().await;
     let both = || client.check_all([limit("ten", &*one).cost(3), limit("bucket", &*other)]).deadline(SHORT);
     let open = both().on_unavailable(Fallback::FailOpen).await.unwrap();
@@ -299,23 +309,23 @@ async fn only_the_part_that_is_away_is_decided_without_the_cluster() {
     let local = both().on_unavailable(Fallback::Local).await.unwrap();
     assert_eq!((local.allowed, local.decided_by, local.limits.len()), (true, DecidedBy::Local, 2));
     assert_eq!(fake.used("ten", &one), 6);
-    assert_eq!(client.refund(local).await.unwrap(), 2, "each where it was charged");
+    assert_eq!(client.refund(local).await.unwrap(), 2, "one refund in the cluster and one locally");
     assert_eq!(fake.used("ten", &one), 3);
     assert!(both().await.unwrap_err().kind().is_unavailable());
     sleep(Duration::from_secs(2)).await;
-    assert_eq!(fake.used("ten", &one), 3, "refused, it is given back");
+    assert_eq!(fake.used("ten", &one), 3, "the fail-closed check was refunded");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_limit_without_a_say_refuses_nothing_by_being_away() {
+async fn unavailable_shard_of_an_unenforced_limit_does_not_fail_the_check() {
     let (fake, client, one, other) = one_is_away().await;
     let mut policies = fake::policies();
     let queue = policies.iter().find(|policy| policy.name == "paced").unwrap().clone();
-    policies.push(Policy { name: "queue-on-trial".into(), mode: Mode::Shadow, ..queue });
+    policies.push(Policy { name: "shadow-queue".into(), mode: Mode::Shadow, ..queue });
     fake.apply(policies);
-    assert!(client.peek("queue-on-trial", &one).await.unwrap().allowed, "the client has heard of it");
-    for silent in ["shadowed", "off", "queue-on-trial"] {
-        // A leaky bucket is charged last, and has its time all the same.
+    assert!(client.peek("shadow-queue", &one).await.unwrap().allowed, "the client knows the new policy");
+    for silent in ["shadowed", "off", "shadow-queue"] {
+        // A leaky bucket is charged last, but must still get enough of the deadline.
         for asked in ["ten", "paced"] {
             let both = client.check_all([limit(asked, &*one), limit(silent, &*other)]).deadline(SHORT).await.unwrap();
             assert!(both.allowed && both.limits.iter().any(|limit| limit.charged), "{asked} {silent}");
@@ -324,7 +334,7 @@ async fn a_limit_without_a_say_refuses_nothing_by_being_away() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_queue_that_is_away_keeps_no_other_from_being_charged() {
+async fn unavailable_queue_does_not_prevent_charging_another() {
     let (fake, client, one, other) = one_is_away().await;
     let ask = async |keys: [&String; 2], deadline| {
         let both = client.check_all(keys.map(|key| limit("paced", key))).deadline(deadline);
@@ -335,7 +345,7 @@ async fn a_queue_that_is_away_keeps_no_other_from_being_charged() {
     for keys in [[&one, &other], [&other, &one]] {
         assert_eq!(ask(keys, SHORT).await, (DecidedBy::FailOpen, vec![one.clone()]));
     }
-    // One that comes back before the time is over is charged as well.
+    // A shard that recovers before the deadline is charged too.
     let comes_back = async {
         sleep(SHORT * 7).await;
         fake.elect(fake.shard_of(&other), 1);
@@ -346,7 +356,7 @@ async fn a_queue_that_is_away_keeps_no_other_from_being_charged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shard_that_misses_its_looks_is_soon_asked_no_more() {
+async fn timed_out_peeks_open_the_breaker() {
     let (_fake, client, one, other) = one_is_away().await;
     for _ in 0..6 {
         let both = client.check_all([limit("paced", &*one), limit("paced", &*other)]);
@@ -358,9 +368,9 @@ async fn a_shard_that_misses_its_looks_is_soon_asked_no_more() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_grant_says_that_it_may_have_been_charged_whichever_shard_may_have() {
+async fn fallback_grant_reports_a_possible_charge_on_any_shard() {
     let (fake, client, one, other) = start().await;
-    // One has no leader and has charged nothing; the other has, and its answer is lost.
+    // One shard has no leader and charges nothing. The other charges, but its response is lost.
     fake.elect(fake.shard_of(&one), 0);
     fake.script([Fate::Swallowed]);
     let both = client.check_all([limit("ten", &*one), limit("ten", &*other)]).deadline(SHORT);
@@ -370,10 +380,10 @@ async fn a_grant_says_that_it_may_have_been_charged_whichever_shard_may_have() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_denial_by_the_cluster_is_told_as_its_own_whoever_was_done_without() {
+async fn cluster_denial_is_not_degraded_even_if_another_shard_fell_back() {
     let (fake, client, one, other) = start().await;
     fake.set_overloaded(fake.shard_of(&other));
-    // The queue fills up once it was looked at.
+    // The queue fills up between the peek and the charge.
     fake.set_slow(Duration::from_millis(20));
     let both = client.check_all([limit("plenty", &*other), limit("paced", &*one).cost(6)]);
     let (denied, next) = tokio::join!(both.on_unavailable(Fallback::FailOpen), next(&client, &one));
@@ -383,7 +393,7 @@ async fn a_denial_by_the_cluster_is_told_as_its_own_whoever_was_done_without() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_denial_is_remembered_although_another_limit_is_given_back() {
+async fn denial_is_cached_although_another_limit_is_refunded() {
     let (fake, client, one, other) = start().await;
     assert!(client.check("ten", &one).cost(10).await.unwrap().allowed);
     let both = || client.check_all([limit("ten", &*one), limit("plenty", &*other)]);
@@ -394,20 +404,20 @@ async fn a_denial_is_remembered_although_another_limit_is_given_back() {
         assert!(denied.remembered && !denied.allowed && denied.limits.iter().all(|limit| !limit.charged));
     }
     assert_eq!(fake.frames().len(), frames);
-    // Where the one that denied is given something back, it is asked again.
+    // Resetting the limit that denied invalidates the cached denial.
     client.reset("ten", &one).await.unwrap();
     assert!(both().await.unwrap().allowed);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shard_that_takes_no_more_is_no_reason_to_forget_what_another_granted() {
+async fn overloaded_shard_does_not_discard_the_grant_of_another() {
     let (fake, _client, one, other) = start().await;
     fake.set_overloaded(fake.shard_of(&other));
     let before = fake.used("plenty", &one);
     for seed in 0..20 {
         let builder = fake.builder().deadline(Duration::from_millis(50));
         let client = builder.connect_over(fake.wire(), seed).await.unwrap();
-        // There is time for some attempts, and none for another at the end.
+        // The deadline allows several attempts, and then leaves no time for the next.
         let both = client.check_all([limit("plenty", &*one), limit("ten", &*other)]).deadline(SHORT * 3);
         let decision = both.on_unavailable(Fallback::FailOpen).await.unwrap();
         assert_eq!((decision.allowed, decision.decided_by), (true, DecidedBy::FailOpen), "seed {seed}");
@@ -416,7 +426,7 @@ async fn a_shard_that_takes_no_more_is_no_reason_to_forget_what_another_granted(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_that_has_moved_nobody_knows_where_is_no_reason_either() {
+async fn wrong_shard_error_does_not_discard_the_grant_of_another() {
     let (fake, client, one, other) = start().await;
     fake.script([Fate::Served, Fate::Refused(ErrorCode::WrongShard)]);
     let both = client.check_all([limit("ten", &*one), limit("ten", &*other)]).deadline(SHORT);

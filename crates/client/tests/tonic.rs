@@ -1,4 +1,4 @@
-//! The layer in a real tonic server, asked by a real tonic client.
+//! Tests `RateLimitLayer` in a real tonic server, called by a real tonic client.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -22,7 +22,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 use tonic_types::StatusExt as _;
 
-/// Where a server takes its callers from, and the way of one to there.
+/// Returns a loopback listener for a server, and a client channel to it.
 async fn listen() -> (TcpListenerStream, Channel) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -57,7 +57,7 @@ async fn a_denial_is_a_status_with_its_details() {
     assert_eq!(denied.code(), Code::ResourceExhausted);
     assert!(denied.message().starts_with("the limit ten is used up"), "{}", denied.message());
     let wait = denied.get_details_retry_info().unwrap().retry_delay.unwrap();
-    assert!(wait > Duration::from_secs(1), "the exact wait: {wait:?}");
+    assert!(wait > Duration::from_secs(1), "RetryInfo holds the actual wait: {wait:?}");
     let quota = denied.get_details_quota_failure().unwrap();
     assert_eq!(quota.violations.len(), 1);
     assert_eq!(quota.violations[0].subject, "policy:ten");
@@ -68,7 +68,7 @@ async fn a_denial_is_a_status_with_its_details() {
 }
 
 #[tokio::test]
-async fn what_waiting_does_not_help_says_no_wait() {
+async fn no_retry_info_if_waiting_cannot_help() {
     let fake = Fake::new(3);
     let layer = RateLimitLayer::new(fake.connect().await, "ten").key(Header::new("x-user").unwrap());
     let mut client = serve(layer.cost(11)).await;
@@ -79,7 +79,7 @@ async fn what_waiting_does_not_help_says_no_wait() {
 }
 
 #[tokio::test]
-async fn a_cluster_that_is_away_is_unavailable() {
+async fn outage_is_unavailable_and_misconfiguration_is_internal() {
     let fake = Fake::new(3);
     let layer = RateLimitLayer::new(fake.connect().await, "ten").key(ClientIp::peer());
     let mut client = serve(layer.deadline(Duration::from_millis(50))).await;
@@ -95,7 +95,7 @@ async fn a_cluster_that_is_away_is_unavailable() {
     assert_eq!(wrong.code(), Code::Internal);
 }
 
-/// Another service than that for health.
+/// A second gRPC service, to run beside the health service.
 struct Silent;
 
 #[tonic::async_trait]

@@ -1,42 +1,45 @@
-//! What something costs each time that it is done: in CPU time, in which a busy machine shows less than in time on the wall; or, with
-//! `-- --instructions`, in instructions, which are the same on a busy machine as on an idle one.
+//! Measures the cost of one iteration of a benchmark. The default unit is CPU time, which load on the machine distorts
+//! less than wall-clock time. With `-- --instructions` the unit is instructions, which do not depend on load at all.
 //!
-//! Instructions are counted by callgrind: this program runs itself under it, with one thing alone to do, once often and once more
-//! often. What is more is what the thing itself has cost, and not what came before it.
+//! To count instructions, the program runs itself twice under callgrind with a single benchmark selected and two
+//! different iteration counts. Subtracting the two totals removes the setup cost.
 
 use std::process::{Command, exit};
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// How instructions are asked for, and how the program asks itself.
+/// Flag that selects instruction counting.
 const INSTRUCTIONS: &str = "--instructions";
+/// Flag with which the program runs itself under callgrind: `--only NAME ITERATIONS`.
 const ONLY: &str = "--only";
-/// How often a thing is done under callgrind at first: so often that what a client does by itself meanwhile is nothing beside it.
+/// Iterations of the shorter callgrind run: enough to make the client's background work negligible.
 const COUNTED: u32 = 10_000;
 
-/// What costs are told in.
+/// The measurement mode.
 #[derive(Debug)]
 pub(crate) enum Costs {
     Nanoseconds,
     Instructions,
-    /// Nothing is told; the thing of that name is done so often, and the program ends.
+    /// Runs the named benchmark this many times and exits without reporting anything.
     Only(String, u32),
 }
 
 impl Costs {
-    /// As the program was asked.
+    /// Reads the mode from the command line.
     pub(crate) fn asked() -> Costs {
         let arguments: Vec<String> = std::env::args().collect();
         let after = |name: &str| Some(arguments.iter().skip_while(|one| *one != name).skip(1).collect::<Vec<_>>());
         match after(ONLY).as_deref() {
-            Some([what, times]) => Costs::Only((*what).clone(), times.parse().expect("this program says how often")),
+            Some([what, times]) => {
+                Costs::Only((*what).clone(), times.parse().expect("--only takes a name and an iteration count"))
+            }
             _ if arguments.iter().any(|one| one == INSTRUCTIONS) => Costs::Instructions,
             _ => Costs::Nanoseconds,
         }
     }
 
-    /// How often it is worth to measure the same.
+    /// Returns how many times to repeat a measurement. Instruction counts do not vary, so one round is enough for them.
     pub(crate) fn rounds(&self) -> usize {
         if matches!(self, Costs::Nanoseconds) { 9 } else { 1 }
     }
@@ -45,7 +48,7 @@ impl Costs {
         if matches!(self, Costs::Nanoseconds) { "ns" } else { "instructions" }
     }
 
-    /// What it costs each of so many times.
+    /// Returns the average cost of one call of `once`. CPU time is averaged over `times` calls.
     pub(crate) async fn each<F: Future<Output = ()>>(
         &self,
         what: &str,
@@ -72,20 +75,20 @@ impl Costs {
     }
 }
 
-/// CPU time of this process.
+/// Returns the CPU time that this process has used.
 fn cpu_time() -> Duration {
     let used = clock_gettime(ClockId::ProcessCPUTime);
     Duration::new(used.tv_sec.unsigned_abs(), used.tv_nsec.unsigned_abs() as u32)
 }
 
-/// Instructions of this program where it does that so often and nothing else.
+/// Returns the total instruction count of a child process that runs only the named benchmark, `times` times.
 fn counted(what: &str, times: u32) -> i64 {
-    let program = std::env::current_exe().expect("a program knows where it is");
+    let program = std::env::current_exe().expect("the path of the benchmark executable is available");
     let mut valgrind = Command::new("valgrind");
     valgrind.args(["--tool=callgrind", "--callgrind-out-file=/dev/null"]).arg(program);
     let output = valgrind.args([ONLY, what, &times.to_string()]).output().expect("valgrind is installed");
     let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "this program fails under callgrind: {said}");
+    assert!(output.status.success(), "the benchmark failed under callgrind: {said}");
     let count = said.lines().find_map(|line| line.split_once("Collected : ")?.1.trim().parse().ok());
-    count.unwrap_or_else(|| panic!("callgrind tells no count of {what}: {said}"))
+    count.unwrap_or_else(|| panic!("callgrind printed no instruction count for {what}: {said}"))
 }

@@ -1,4 +1,4 @@
-//! A backup on its way from a node.
+//! Streaming a backup of the cluster from a node.
 
 use quorate_proto::v1;
 use tonic::Streaming;
@@ -8,14 +8,14 @@ use super::call::{Twice, refused};
 use crate::error::{Error, ErrorKind};
 use crate::wire::broke;
 
-/// A backup of a whole cluster, in pieces; made by [`Admin::snapshot_save`].
+/// A backup of the whole cluster, streamed in chunks. Returned by [`Admin::snapshot_save`].
 ///
 /// ```no_run
 /// # async fn f(admin: quorate_client::admin::Admin, mut file: std::fs::File) -> Result<(), Box<dyn std::error::Error>> {
 /// use std::io::Write as _;
 /// let mut backup = admin.snapshot_save().await?;
-/// while let Some(piece) = backup.next().await? {
-///     file.write_all(&piece)?;
+/// while let Some(chunk) = backup.next().await? {
+///     file.write_all(&chunk)?;
 /// }
 /// # Ok(()) }
 /// ```
@@ -25,18 +25,20 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// The next bytes of the file; none at its end. The node waits for who takes them.
+    /// Returns the next chunk of the backup file, or `None` at its end. The node sends only as fast as the caller
+    /// reads.
     ///
     /// # Errors
-    /// The backup could not be made to its end: what came so far is of no use.
+    /// Fails if the backup could not be completed. The chunks received so far are then unusable.
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, Error> {
         match self.pieces.message().await {
             Ok(piece) => Ok(piece.map(|response| response.piece.to_vec())),
             Err(status) => Err(match broke(&status) {
-                None => refused(status, "the node that makes the backup"),
+                None => refused(status, "the node sending the backup"),
                 Some(why) => {
                     let text = format!(
-                        "the node that made the backup went away ({why}); what came so far is of no use: try again"
+                        "lost the connection to the node that was sending the backup ({why}); \
+                         the data received so far is unusable: try again"
                     );
                     Error::new(ErrorKind::Unavailable, text)
                 }
@@ -46,11 +48,11 @@ impl Backup {
 }
 
 impl Admin {
-    /// Begins a backup of the whole cluster: every charge that was answered before the call is in it. The cluster goes on meanwhile.
-    /// The deadline is for its beginning alone.
+    /// Starts a backup of the whole cluster. It contains every charge that was acknowledged before this call, and the
+    /// cluster keeps serving while it runs. The deadline applies only to starting the backup, not to streaming it.
     ///
     /// # Errors
-    /// [`ErrorKind::Unavailable`] where no node answers, or none belongs to a cluster.
+    /// [`ErrorKind::Unavailable`] if no node responds, or no node belongs to a cluster.
     pub async fn snapshot_save(&self) -> Result<Backup, Error> {
         let request = v1::SnapshotSaveRequest {};
         let pieces = self.call(Twice::Reads, request, async |mut admin, request| admin.snapshot_save(request).await);

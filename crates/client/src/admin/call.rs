@@ -1,11 +1,12 @@
-//! One call to whichever node can do it: round and round until the deadline, and in the end an error that says what each node
-//! answered.
+//! Sends one admin call to whichever node can serve it. The endpoints are tried in rounds until the deadline, and the
+//! final error lists the last failure of each node.
 //!
-//! A node that takes a call and never answers it looks like one that is at work. So what changes nothing is soon asked of another as
-//! well, and who was silent is asked last from then on: a change, which is never asked of two at once, goes to one that answers.
+//! A node that accepts a call and never responds looks the same as a busy node. Read-only calls are therefore hedged:
+//! after a short delay they also go to the next node. Endpoints that did not respond are tried last in later calls, so
+//! that a write, which is never sent to two nodes at once, goes to a responsive node.
 //!
-//! Whatever was learned before the deadline says more than that it passed: a cluster without a leader is told as one, also where
-//! the time ends in the middle of another try.
+//! A failure seen before the deadline is more informative than the timeout itself. For example, a cluster without a
+//! leader is reported as such even if the deadline expires during a later attempt.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -25,7 +26,7 @@ use crate::error::{Error, ErrorKind};
 use crate::wire::{broke, channel, said};
 
 impl Admin {
-    /// Asks one node after another, round and round until the deadline, as long as that may help.
+    /// Tries the endpoints in rounds until one succeeds, a failure is not retryable, or the deadline expires.
     pub(super) async fn call<Q: Clone, A>(
         &self,
         twice: Twice,
@@ -35,7 +36,7 @@ impl Admin {
         self.find(twice, request, call).await.map(|(_, answer)| answer)
     }
 
-    /// The same, and who has answered.
+    /// Like [`call`](Self::call), but also returns the address of the node that responded.
     pub(super) async fn find<Q: Clone, A>(
         &self,
         twice: Twice,
@@ -47,7 +48,7 @@ impl Admin {
         let mut answers = Answers::new(twice, self.deadline);
         let (request, call) = (&request, &call);
         for round in 1_u32.. {
-            // What one node cannot do as it is, another may: the first may be in no cluster any more, or of an older release.
+            // Another node may succeed where this one cannot: it may have left the cluster, or run an older release.
             let mut unfit = None;
             let (mut others, mut asked) = (self.in_turn(), FuturesUnordered::new());
             while let Some(address) = others.pop_front() {
@@ -79,7 +80,8 @@ impl Admin {
                 return Err(error);
             }
             let again = Instant::now() + chance.wait(round + 3);
-            // Nobody listens at all: whoever waits for nodes to start says so with a longer deadline, and sees it at once.
+            // If no node is reachable, fail after a few rounds instead of at the deadline, so that the caller learns it
+            // quickly.
             if again >= deadline || (!answers.somebody_answered() && round >= caps::ADMIN_ROUNDS) {
                 break;
             }
@@ -88,7 +90,7 @@ impl Admin {
         Err(answers.given_up())
     }
 
-    /// The endpoints as they are to be asked: those that were silent come last.
+    /// Returns the endpoints in the order in which to try them: those that did not respond earlier come last.
     pub(super) fn in_turn(&self) -> VecDeque<&str> {
         let silent = self.cluster.silent();
         let (last, first): (Vec<&str>, Vec<&str>) =
@@ -96,7 +98,7 @@ impl Admin {
         first.into_iter().chain(last).collect()
     }
 
-    /// Asks one node, once.
+    /// Makes a single attempt against one node.
     pub(super) async fn ask<Q: Clone, A>(
         &self,
         address: &str,
@@ -133,46 +135,47 @@ impl Admin {
     }
 }
 
-/// How long a node has for what changes nothing, where so many more may have to be asked before the deadline.
+/// Returns how long a read-only call waits for one node before it also tries the next, given that `more` endpoints may
+/// still have to be tried before the deadline.
 pub(super) fn turn(deadline: Instant, more: usize) -> Duration {
     caps::ADMIN_TURN.min(deadline.saturating_duration_since(Instant::now()) / (more as u32 + 1))
 }
 
-/// What it means that a call may have been executed twice.
+/// The effect of executing a call twice, which determines whether it may be hedged or retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Twice {
-    /// It changes nothing.
+    /// The call changes nothing.
     Reads,
-    /// Twice is the same as once.
+    /// Executing the call twice has the same effect as executing it once.
     Safe,
-    /// The second time it is refused, or does something else.
+    /// A second execution fails or has a different effect.
     Differs,
 }
 
-/// Why one try gave no answer.
+/// The reason why a single attempt failed.
 pub(super) enum Refused {
-    /// It was not sent.
+    /// The connection failed, so the request was not sent.
     Unreachable(String),
-    /// The connection broke after it was sent.
+    /// The connection broke after the request was sent.
     Lost(Status),
-    /// The deadline passed.
+    /// The deadline expired.
     Late { sent: bool },
-    /// The node said no.
+    /// The node returned an error status.
     Status(Status),
 }
 
-/// Whether the status is what tonic makes, here or there, of the deadline that the call carries.
+/// Returns whether tonic generated `status`, on the client or on the server, because the call's deadline expired.
 fn timed_out(status: &Status) -> bool {
     matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled)
         && matches!(status.message(), "" | "Timeout expired")
 }
 
-/// What each node answered last, to explain why nothing came of the call.
+/// The last failure of each node, collected for the call's final error.
 struct Answers {
     twice: Twice,
     deadline: Duration,
     last: BTreeMap<String, (ErrorKind, String)>,
-    /// A node that may have done it was lost.
+    /// An earlier attempt may have taken effect even though it failed.
     may_be_done: bool,
 }
 
@@ -185,15 +188,16 @@ impl Answers {
         self.last.insert(address.to_owned(), (kind, why));
     }
 
+    /// Returns whether some node was reached and reported a temporary failure, such as a missing leader.
     fn somebody_answered(&self) -> bool {
         self.last.values().any(|(kind, _)| *kind == ErrorKind::NoLeader)
     }
 
-    /// A node was lost in the middle of the call. An error where another node must not be asked the same.
+    /// Records a connection that broke during the call. Returns an error if the call is not safe to retry.
     fn lost(&mut self, address: &str, status: Status) -> Result<(), Error> {
-        let how = format!("it was lost during the call ({})", said(&status));
+        let how = format!("connection lost during the call ({})", said(&status));
         if self.twice == Twice::Differs {
-            let text = format!("{address}: {how}; it may have been done: look, then try again");
+            let text = format!("{address}: {how}; it may have been done: check the result before you retry");
             return Err(Error::new(ErrorKind::Unavailable, text).charged(true).caused_by(status));
         }
         self.may_be_done |= self.twice == Twice::Safe;
@@ -201,7 +205,8 @@ impl Answers {
         Ok(())
     }
 
-    /// That node cannot tell whether it was done. An error unless the same may be asked again.
+    /// Records that the node does not know whether the call took effect. Returns an error unless the call is an
+    /// idempotent write.
     fn unsure(&mut self, address: &str, status: Status) -> Result<(), Error> {
         if self.twice != Twice::Safe {
             return Err(self.refused(address, status));
@@ -211,7 +216,7 @@ impl Answers {
         Ok(())
     }
 
-    /// That node said no; another may have done it before.
+    /// Builds the error for a node's rejection, taking into account that an earlier attempt may have taken effect.
     fn refused(&self, address: &str, status: Status) -> Error {
         let error = refused(status, address);
         let may_be_done = self.may_be_done || error.may_have_charged();
@@ -222,16 +227,17 @@ impl Answers {
         self.last.iter().map(|(address, (_, why))| format!("{address}: {why}")).collect::<Vec<_>>().join("; ")
     }
 
-    /// The deadline passed in the middle of a try at that node: what was known before says more than that.
+    /// Builds the error for a deadline that expired during an attempt at `address`. Earlier failures take precedence
+    /// over the timeout.
     fn late(mut self, address: &str, sent: bool) -> Error {
         let deadline = self.deadline;
         self.may_be_done |= sent && self.twice != Twice::Reads;
         if !self.somebody_answered() && sent {
             let others = if self.last.is_empty() { String::new() } else { format!(" ({})", self.text()) };
             let hint = if self.twice == Twice::Reads {
-                "try again with more time"
+                "retry with a longer deadline"
             } else {
-                "it may still be done: look, then try again with more time"
+                "the change may still take effect: check the result, then retry with a longer deadline"
             };
             let text = format!("{address} did not finish within {deadline:?}{others}; {hint}");
             return Error::new(ErrorKind::Deadline, text).charged(self.may_be_done);
@@ -240,15 +246,17 @@ impl Answers {
         self.given_up()
     }
 
-    /// No node could do it before the deadline.
+    /// Builds the error for a call that no node could complete before the deadline.
     fn given_up(self) -> Error {
         let (deadline, tried) = (self.deadline, self.text());
         let done = if self.may_be_done { "; it may have been done" } else { "" };
         let (kind, text) = if self.somebody_answered() {
-            let what = "try again, or look at the cluster's status";
+            let what = "try again, or check the cluster status";
             (
                 ErrorKind::NoLeader,
-                format!("no node could do it within the deadline of {deadline:?} ({tried}){done}; {what}"),
+                format!(
+                    "no node could complete the request within the deadline of {deadline:?} ({tried}){done}; {what}"
+                ),
             )
         } else {
             let what = "check the endpoints, and that the nodes run";
@@ -258,6 +266,7 @@ impl Answers {
     }
 }
 
+/// Converts an error status from the node at `address` into an [`Error`].
 pub(super) fn refused(status: Status, address: &str) -> Error {
     let kind = match status.code() {
         Code::InvalidArgument | Code::OutOfRange => ErrorKind::Invalid,
@@ -272,7 +281,7 @@ pub(super) fn refused(status: Status, address: &str) -> Error {
     };
     let text = match (kind, status.message()) {
         (ErrorKind::Protocol, _) => format!(
-            "{address} does not know this call ({}): it is a node of an older release, or no node of Quorate; \
+            "{address} does not implement this call ({}): it runs an older release or is not a Quorate node; \
              upgrade it, or check the endpoints",
             said(&status)
         ),
@@ -301,7 +310,7 @@ mod tests {
     const REFUSED: (&str, ErrorKind, &str) = ("a:1", ErrorKind::Unavailable, "connection refused");
 
     #[test]
-    fn what_was_known_before_the_deadline_is_the_reason() {
+    fn earlier_failure_takes_precedence_over_the_timeout() {
         for sent in [true, false] {
             let error = answers(Twice::Differs, &[NO_MAJORITY]).late("a:1", sent);
             assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::NoLeader, sent));
@@ -314,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deadline_without_a_reason_is_one() {
+    fn timeout_is_reported_if_no_node_responded() {
         let error = answers(Twice::Differs, &[REFUSED]).late("b:1", true);
         assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Deadline, true));
         assert!(error.to_string().starts_with("b:1 did not finish within 2s (a:1: connection refused)"), "{error}");
@@ -323,42 +332,42 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_answer_of_a_node_counts() {
+    fn only_the_last_failure_of_a_node_is_reported() {
         let error = answers(Twice::Safe, &[NO_MAJORITY, REFUSED]).given_up();
         assert_eq!(error.kind(), ErrorKind::Unavailable);
         assert!(!error.to_string().contains("no majority"), "{error}");
     }
 
     #[test]
-    fn a_lost_node_ends_only_what_must_not_be_done_twice() {
+    fn lost_connection_is_fatal_only_for_non_idempotent_calls() {
         let broken = || Status::from_error(Box::new(std::io::Error::from(std::io::ErrorKind::BrokenPipe)));
         for (twice, may_be_done) in [(Twice::Reads, false), (Twice::Safe, true)] {
             let mut answers = answers(twice, &[]);
             assert!(answers.lost("a:1", broken()).is_ok());
             let error = answers.given_up();
             assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Unavailable, may_be_done));
-            assert!(error.to_string().contains("a:1: it was lost during the call (broken pipe)"), "{error}");
+            assert!(error.to_string().contains("a:1: connection lost during the call (broken pipe)"), "{error}");
         }
         let error = answers(Twice::Differs, &[]).lost("a:1", broken()).unwrap_err();
         assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Unavailable, true));
-        assert!(error.to_string().starts_with("a:1: it was lost during the call (broken pipe)"), "{error}");
+        assert!(error.to_string().starts_with("a:1: connection lost during the call (broken pipe)"), "{error}");
     }
 
     #[test]
-    fn what_may_have_been_done_is_remembered() {
-        let unsure = || Status::unknown("its leader was lost");
+    fn unknown_outcome_carries_over_to_later_errors() {
+        let unsure = || Status::unknown("the leader was lost");
         let error = answers(Twice::Differs, &[]).unsure("a:1", unsure()).unwrap_err();
         assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Unknown, true));
         let mut answers = answers(Twice::Safe, &[]);
         assert!(answers.unsure("a:1", unsure()).is_ok());
-        let refused = answers.refused("b:1", Status::not_found("it is gone"));
+        let refused = answers.refused("b:1", Status::not_found("no such node"));
         assert_eq!((refused.kind(), refused.may_have_charged()), (ErrorKind::NotFound, true));
         let error = answers.given_up();
         assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::NoLeader, true));
     }
 
     #[test]
-    fn what_is_agreed_on_is_not_told_as_a_node_that_is_late() {
+    fn committed_change_is_reported_as_unfinished_not_as_timeout() {
         let mut status = Status::deadline_exceeded("shard 7 has no leader");
         assert_eq!(refused(status.clone(), "a:1").kind(), ErrorKind::Deadline);
         status.metadata_mut().insert(AGREED, "true".parse().unwrap());
@@ -366,10 +375,10 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_know_the_call_is_told_in_his_own_words() {
+    fn unimplemented_error_quotes_the_server_message() {
         let error = refused(Status::unimplemented("unknown service quorate.v1.Admin"), "a:1");
         assert_eq!(error.kind(), ErrorKind::Protocol);
         let text = error.to_string();
-        assert!(text.contains("(unknown service quorate.v1.Admin)") && text.contains("no node of Quorate"), "{text}");
+        assert!(text.contains("(unknown service quorate.v1.Admin)") && text.contains("not a Quorate node"), "{text}");
     }
 }

@@ -1,7 +1,7 @@
-//! The operator's calls: making a cluster, looking at it, its nodes and its policies.
+//! Operator calls: create a cluster, inspect it, and manage its nodes and policies.
 //!
-//! A thin layer over the `Admin` service: it finds a node that answers, waits out an election within its deadline (`admin/call.rs`),
-//! and gives errors of the same kinds as the rest of this crate.
+//! This is a thin wrapper around the `Admin` gRPC service. It finds a responsive node, retries through an election
+//! until the deadline, and returns the same error kinds as the rest of this crate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -26,10 +26,10 @@ pub use backup::Backup;
 pub use nodes::NodeRemoval;
 pub use status::{ClusterStatus, NodeStatus, ReplicaStatus, ShardStatus, Standing};
 
-/// Makes and runs a cluster.
+/// A client for creating and operating a cluster.
 ///
-/// Each call connects anew: an operator's calls are few, and the nodes may have changed in between. All of them go to [one
-/// cluster](OneCluster), whatever the endpoints are of.
+/// Each call opens a new connection, because operator calls are rare and the nodes may have changed since the last one.
+/// All calls are [pinned to one cluster](OneCluster), even if the endpoints belong to several.
 ///
 /// ```no_run
 /// # async fn f() -> Result<(), quorate_client::Error> {
@@ -47,28 +47,29 @@ pub struct Admin {
     cluster: OneCluster,
 }
 
-/// Keeps calls to one cluster: that of the node that answers first. Nodes of another refuse them from then on. Clones keep to the same.
+/// Pins calls to the cluster of the first node that responds. From then on, nodes of any other cluster reject the
+/// calls. Clones share the pin.
 ///
-/// Whoever looks at a cluster and then changes it, asked at other endpoints perhaps, changes what was looked at; and the change is asked of a
-/// node that answers, not of one that has just been waited for in vain.
+/// Share a pin between [`Admin`]s so that a change goes to the same cluster that was inspected, even through other
+/// endpoints. The pin also records which endpoints did not respond, so that later calls try them last.
 ///
 /// ```
 /// use quorate_client::admin::{Admin, OneCluster};
 /// # fn f() -> Result<(), quorate_client::Error> {
-/// let one = OneCluster::default();
-/// let looks = Admin::new(["a:7600"])?.within(&one);
-/// let changes = Admin::new(["b:7600"])?.within(&one);
+/// let pin = OneCluster::default();
+/// let reader = Admin::new(["a:7600"])?.within(&pin);
+/// let writer = Admin::new(["b:7600"])?.within(&pin);
 /// # Ok(()) }
 /// # f().unwrap();
 /// ```
 #[derive(Clone, Debug, Default)]
 pub struct OneCluster(Arc<Known>);
 
-/// What calls have learned of the cluster that they keep to.
+/// The state shared by all calls that use one pin.
 #[derive(Debug, Default)]
 struct Known {
     id: OnceLock<String>,
-    /// Endpoints that were asked, and have not answered.
+    /// Endpoints whose latest attempt has not received a response.
     silent: Mutex<BTreeSet<String>>,
 }
 
@@ -77,7 +78,7 @@ impl OneCluster {
         self.0.id.get().map(String::as_str)
     }
 
-    /// It is that one, unless a node has named another before.
+    /// Pins to the cluster `id`, unless a cluster is already pinned.
     fn keep_to(&self, id: &str) {
         self.0.id.get_or_init(|| id.to_owned());
     }
@@ -87,7 +88,7 @@ impl OneCluster {
     }
 }
 
-/// How to make a cluster: see [`Admin::cluster_init`].
+/// The parameters of a new cluster, for [`Admin::cluster_init`].
 ///
 /// ```
 /// use quorate_client::admin::NewCluster;
@@ -96,41 +97,41 @@ impl OneCluster {
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NewCluster {
-    /// host:port of every node, as the others reach it.
+    /// The `host:port` of every node, as reachable from the other nodes.
     pub nodes: Vec<String>,
-    /// Letters, digits and `-`; `quorate` if none.
+    /// The cluster name: letters, digits and `-`. Defaults to `quorate`.
     pub name: Option<String>,
-    /// 12 if none.
+    /// The number of shards. Defaults to 12.
     pub shards: Option<u32>,
-    /// Replicas of each shard: 1, 3 or 5, and no more than there are nodes. 3 if none; with fewer nodes, a shard has one on each of them
-    /// until others join.
+    /// The number of replicas per shard: 1, 3 or 5, and at most the number of nodes. Defaults to 3; with fewer than 3
+    /// nodes, each shard then has a replica on every node until more nodes join.
     pub replicas: Option<u32>,
 }
 
-/// The cluster that was made.
+/// The cluster that [`Admin::cluster_init`] created.
 ///
 /// ```no_run
 /// # async fn f(admin: quorate_client::admin::Admin) -> Result<(), quorate_client::Error> {
 /// use quorate_client::admin::NewCluster;
 /// let nodes = vec!["10.0.0.1:7600".to_owned(), "10.0.0.2:7600".to_owned(), "10.0.0.3:7600".to_owned()];
-/// let made = admin.cluster_init(NewCluster { nodes, ..NewCluster::default() }).await?;
-/// println!("{} with {} shards", made.name, made.shards);
+/// let created = admin.cluster_init(NewCluster { nodes, ..NewCluster::default() }).await?;
+/// println!("{} with {} shards", created.name, created.shards);
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MadeCluster {
-    /// 16 bytes, drawn when it was made.
+    /// The cluster ID: 16 random bytes, generated at creation.
     pub cluster_id: Vec<u8>,
-    /// Its name.
+    /// The cluster name.
     pub name: String,
-    /// The numbers its nodes were given, in the order they were named.
+    /// The IDs assigned to the nodes, in the order of [`NewCluster::nodes`].
     pub nodes: Vec<u64>,
-    /// How many shards it has.
+    /// The number of shards.
     pub shards: u32,
 }
 
-/// A change of the policies: see [`Admin::policy_apply`].
+/// A request to change the policies, for [`Admin::policy_apply`].
 ///
 /// ```
 /// use quorate_client::admin::Apply;
@@ -139,17 +140,17 @@ pub struct MadeCluster {
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Apply {
-    /// Put in place of those of their names, or added. Their ids are not looked at.
+    /// The policies to add, or to replace those with the same names. Their IDs are ignored.
     pub policies: Vec<Policy>,
-    /// Also take away every policy that is not named.
+    /// Also removes every policy that is not listed in `policies`.
     pub prune: bool,
-    /// Only if this is the version in force; none: whatever it is.
+    /// If set, the change applies only if this is the current version of the policy set.
     pub expected_version: Option<PolicyVersion>,
-    /// Say what would change, and change nothing.
+    /// Reports what would change, without changing anything.
     pub dry_run: bool,
 }
 
-/// What a change of the policies came to.
+/// The result of a policy change.
 ///
 /// ```no_run
 /// # async fn f(admin: quorate_client::admin::Admin) -> Result<(), quorate_client::Error> {
@@ -160,17 +161,17 @@ pub struct Apply {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Applied {
-    /// The version now in force.
+    /// The version of the policy set after the change.
     pub version: PolicyVersion,
-    /// What became of each policy.
+    /// The name of each policy, and how the change affected it.
     pub changes: Vec<(String, Change)>,
-    /// What the operator ought to know.
+    /// Warnings for the operator.
     pub warnings: Vec<String>,
-    /// The policies that were changed, as they were before; older nodes do not say it.
+    /// The previous definitions of the changed policies. Older nodes leave this empty.
     pub before: Vec<Policy>,
 }
 
-/// One change of the policies: see [`Admin::policy_log`].
+/// One entry in the history of policy changes, returned by [`Admin::policy_log`].
 ///
 /// ```no_run
 /// # async fn f(admin: quorate_client::admin::Admin) -> Result<(), quorate_client::Error> {
@@ -182,21 +183,21 @@ pub struct Applied {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PolicyRecord {
-    /// The version that it made.
+    /// The version of the policy set that the change produced.
     pub version: PolicyVersion,
-    /// When it was asked.
+    /// The time at which the change was requested.
     pub at: Stamp,
-    /// Names of what was added.
+    /// The names of the added policies.
     pub added: Vec<String>,
-    /// Names of what was changed.
+    /// The names of the changed policies.
     pub changed: Vec<String>,
-    /// Names of what was taken away.
+    /// The names of the removed policies.
     pub removed: Vec<String>,
-    /// How many names more it concerned than are listed.
+    /// The number of affected policies that the three lists omit.
     pub unlisted: u32,
 }
 
-/// What became of one policy.
+/// The effect of a policy change on one policy.
 ///
 /// ```
 /// use quorate_client::admin::Change;
@@ -205,18 +206,18 @@ pub struct PolicyRecord {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Change {
-    /// It was so already.
+    /// The policy already had this definition.
     Unchanged,
-    /// It is new.
+    /// The policy is new.
     Added,
-    /// It is another than before.
+    /// The policy has a new definition.
     Changed,
-    /// It is gone, and its keys' states with it.
+    /// The policy was removed, along with the state of its keys.
     Removed,
 }
 
 impl Change {
-    /// In one lower-case word.
+    /// Returns the variant's name in lowercase.
     pub fn as_str(self) -> &'static str {
         match self {
             Change::Unchanged => "unchanged",
@@ -227,7 +228,7 @@ impl Change {
     }
 }
 
-/// Policies, and what was said of them: see [`Admin::policy_reports`].
+/// The policies and their false-positive counts, returned by [`Admin::policy_reports`].
 ///
 /// ```no_run
 /// # async fn f(admin: quorate_client::admin::Admin) -> Result<(), quorate_client::Error> {
@@ -239,44 +240,48 @@ impl Change {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct PolicyReports {
-    /// The set in force.
+    /// The current policy set.
     pub policies: PolicySet,
-    /// By policy's name: denials that were [reported as wrong](crate::Client::report_false_positive), over all nodes that answered,
-    /// each since it started. Policies without a report are not among them.
+    /// The number of denials [reported as false positives](crate::Client::report_false_positive), by policy name. It is
+    /// summed over the nodes that responded, each of which counts since it started. Policies without reports are
+    /// omitted.
     pub false_positives: BTreeMap<String, u64>,
-    /// The addresses of the nodes that did not answer, so that their reports are not counted here.
+    /// The addresses of the nodes that did not respond. Their reports are missing from the counts.
     pub unheard: Vec<String>,
 }
 
 impl Admin {
-    /// For the cluster of these nodes, [written](address::endpoints) as `host:port`; any that answers will do.
+    /// Creates an admin client from endpoints in [`host:port` form](address::endpoints). One responsive endpoint is
+    /// enough.
     ///
     /// # Errors
-    /// [`ErrorKind::Invalid`] where an endpoint cannot be one.
+    /// [`ErrorKind::Invalid`] if an endpoint is malformed.
     pub fn new<E: Into<String>>(endpoints: impl IntoIterator<Item = E>) -> Result<Admin, Error> {
         let endpoints: Vec<_> = endpoints.into_iter().take(caps::ENDPOINTS + 1).map(Into::into).collect();
         let cluster = OneCluster::default();
         Ok(Admin { endpoints: address::endpoints(&endpoints)?, deadline: caps::ADMIN, cluster })
     }
 
-    /// Keeps to the cluster that others keep to.
+    /// Shares the given pin, so that this client talks to the same cluster as the pin's other users.
     pub fn within(mut self, cluster: &OneCluster) -> Self {
         self.cluster = cluster.clone();
         self
     }
 
-    /// How long a call may take: 10 s if not set, at most an hour.
+    /// Sets the time limit for each call. The default is 10 s and the maximum is one hour.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline.min(caps::DEADLINE_MAX);
         self
     }
 
-    /// Makes one cluster of nodes that belong to none yet. Sent again with the same nodes, it finishes what was interrupted.
+    /// Creates a cluster from nodes that do not belong to one yet. Calling it again with the same nodes completes an
+    /// interrupted attempt.
     ///
     /// # Errors
-    /// [`ErrorKind::Invalid`] where a node is named twice; [`ErrorKind::Conflict`] where a node belongs to a cluster with other
-    /// members; [`ErrorKind::Unavailable`] where a node cannot be reached; [`ErrorKind::Unfinished`] where it is made, and a shard has no
-    /// leader yet.
+    /// - [`ErrorKind::Invalid`] if a node is listed twice.
+    /// - [`ErrorKind::Conflict`] if a node belongs to a cluster with different members.
+    /// - [`ErrorKind::Unavailable`] if a node is unreachable.
+    /// - [`ErrorKind::Unfinished`] if the cluster was created but some shard has no leader yet.
     pub async fn cluster_init(&self, new: NewCluster) -> Result<MadeCluster, Error> {
         let request = v1::ClusterInitRequest {
             nodes: address::nodes(&new.nodes)?,
@@ -285,7 +290,8 @@ impl Admin {
             replicas: new.replicas.unwrap_or(0),
         };
         let made = self.call(Twice::Safe, request, async |mut admin, request| admin.cluster_init(request).await).await;
-        // Of a cluster that is being made nobody can say that it has no leader: a node that is needed was not reached.
+        // "No leader" makes no sense for a cluster that does not exist yet: here it means that a required node was
+        // unreachable.
         let made = made.map_err(|error| match error.kind() {
             ErrorKind::NoLeader => {
                 Error::new(ErrorKind::Unavailable, error.to_string()).charged(error.may_have_charged())
@@ -296,12 +302,13 @@ impl Admin {
         Ok(MadeCluster { cluster_id: cluster_id.to_vec(), name, nodes, shards })
     }
 
-    /// Puts policies in force; returns once every shard enforces the new set.
+    /// Applies policies, and returns once every shard enforces the new set.
     ///
     /// # Errors
-    /// [`ErrorKind::Invalid`] where a policy is wrong, then nothing was applied; [`ErrorKind::Conflict`] where another version
-    /// is in force than was expected; [`ErrorKind::Unfinished`] where the set is stored, and a shard that has no leader does not enforce it
-    /// yet. After a [`ErrorKind::Deadline`] it may have been applied: applying the same again is safe.
+    /// - [`ErrorKind::Invalid`] if a policy is invalid. Nothing was applied.
+    /// - [`ErrorKind::Conflict`] if the current version is not the expected one.
+    /// - [`ErrorKind::Unfinished`] if the set is stored but a shard without a leader does not enforce it yet.
+    /// - [`ErrorKind::Deadline`]: the change may have been applied. Applying it again is safe.
     pub async fn policy_apply(&self, apply: Apply) -> Result<Applied, Error> {
         let request = v1::PolicyApplyRequest {
             policies: apply.policies.iter().map(convert::policy_to_wire).collect(),
@@ -317,18 +324,18 @@ impl Admin {
         Ok(applied(self.call(twice, request, async |mut admin, request| admin.policy_apply(request).await).await?))
     }
 
-    /// All policies in force.
+    /// Returns the current policy set.
     ///
     /// # Errors
-    /// As [`status`](Self::status).
+    /// Same as [`status`](Self::status).
     pub async fn policy_list(&self) -> Result<PolicySet, Error> {
         Ok(self.list(false).await?.policies)
     }
 
-    /// All policies in force, and how many of each one's denials were reported as wrong.
+    /// Returns the current policy set, with the number of reported false positives for each policy.
     ///
     /// # Errors
-    /// As [`status`](Self::status).
+    /// Same as [`status`](Self::status).
     pub async fn policy_reports(&self) -> Result<PolicyReports, Error> {
         self.list(true).await
     }
@@ -342,10 +349,10 @@ impl Admin {
         Ok(PolicyReports { policies, false_positives, unheard: list.unheard })
     }
 
-    /// One policy, and the version of the set that it is in.
+    /// Returns the named policy and the version of the current policy set.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`] where no policy has that name.
+    /// [`ErrorKind::NotFound`] if no policy has that name.
     pub async fn policy_get(&self, name: &str) -> Result<(Policy, PolicyVersion), Error> {
         let request = v1::PolicyGetRequest { name: name.to_owned() };
         let got = self.call(Twice::Reads, request, async |mut admin, request| admin.policy_get(request).await).await?;
@@ -353,11 +360,11 @@ impl Admin {
         Ok((policy, PolicyVersion(got.version)))
     }
 
-    /// Takes policies away, and their keys' states with them; all that are named, or none.
+    /// Removes the named policies and the state of their keys. Either all are removed or none.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`] where a name is not in force; [`ErrorKind::Conflict`] where another version is in force than was
-    /// expected.
+    /// - [`ErrorKind::NotFound`] if one of the policies does not exist.
+    /// - [`ErrorKind::Conflict`] if the current version is not the expected one.
     pub async fn policy_remove(
         &self,
         names: &[&str],
@@ -371,10 +378,10 @@ impl Admin {
         Ok(applied(self.call(twice, request, async |mut admin, request| admin.policy_remove(request).await).await?))
     }
 
-    /// The latest changes of the policies, the newest first; a cluster remembers a hundred.
+    /// Returns the most recent policy changes, newest first. The cluster keeps the last 100.
     ///
     /// # Errors
-    /// As [`status`](Self::status); [`ErrorKind::Protocol`] where the nodes are older than this call.
+    /// Same as [`status`](Self::status), and [`ErrorKind::Protocol`] if the nodes are too old to implement this call.
     pub async fn policy_log(&self) -> Result<Vec<PolicyRecord>, Error> {
         let request = v1::PolicyLogRequest {};
         let log = self.call(Twice::Reads, request, async |mut admin, request| admin.policy_log(request).await).await?;
@@ -391,7 +398,7 @@ impl Admin {
 }
 
 fn malformed(problem: &convert::Malformed) -> Error {
-    Error::new(ErrorKind::Protocol, format!("the node's answer means nothing ({problem}); check its version"))
+    Error::new(ErrorKind::Protocol, format!("the node sent a malformed response ({problem}); check its version"))
 }
 
 fn applied(answer: v1::PolicyApplyResponse) -> Applied {
@@ -408,7 +415,7 @@ fn applied(answer: v1::PolicyApplyResponse) -> Applied {
         version: PolicyVersion(answer.version),
         changes: answer.changes.into_iter().map(change).collect(),
         warnings: answer.warnings,
-        // It was done, whatever this program knows of what was there.
+        // The change succeeded, so skip previous definitions that this client cannot decode instead of failing.
         before: answer.before.iter().filter_map(|policy| convert::policy_from_wire(policy).ok()).collect(),
     }
 }

@@ -1,4 +1,4 @@
-//! Who is in the cluster, who holds its shards, and who leads them.
+//! Operator calls that change cluster membership, replica placement and shard leadership.
 
 use quorate_core::{NodeId, ShardId};
 use quorate_proto::v1;
@@ -7,7 +7,7 @@ use super::Admin;
 use super::call::Twice;
 use crate::error::Error;
 
-/// How to take a node out of the cluster: see [`Admin::node_remove`].
+/// A request to remove a node from the cluster, for [`Admin::node_remove`].
 ///
 /// ```
 /// use quorate_client::{NodeId, admin::NodeRemoval};
@@ -16,17 +16,18 @@ use crate::error::Error;
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeRemoval {
-    /// Who leaves; it may be dead.
+    /// The node to remove. It does not have to be running.
     pub node: NodeId,
-    /// Takes its replicas; whoever has the fewest if none.
+    /// The node that takes over the replicas. By default each goes to the node with the fewest.
     pub heir: Option<NodeId>,
-    /// It stays after all.
+    /// Cancels a removal in progress, so that the node stays in the cluster.
     pub undo: bool,
 }
 
 impl Admin {
-    /// Takes a node out of the cluster: returns once that is agreed on. Its replicas then go to others by themselves, as far as there
-    /// are nodes to take them; once it has none, it is gone from the [status](Self::status), and its process stops.
+    /// Removes a node from the cluster, and returns once the removal is committed. The node's replicas then move to
+    /// other nodes in the background, provided that there are nodes to take them. When it has no replicas left, the
+    /// node disappears from the [status](Self::status) and its process exits.
     ///
     /// ```no_run
     /// # async fn f(admin: quorate_client::admin::Admin) -> Result<(), quorate_client::Error> {
@@ -36,9 +37,9 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) where there is no such node;
-    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) where its heir is no other member;
-    /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) where it is the only one.
+    /// - [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the node does not exist.
+    /// - [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if `heir` is not another member of the cluster.
+    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the node is the only one.
     pub async fn node_remove(&self, removal: NodeRemoval) -> Result<(), Error> {
         let request = v1::NodeRemoveRequest {
             node: removal.node.0,
@@ -49,8 +50,8 @@ impl Admin {
         Ok(())
     }
 
-    /// Has a node hand over what it leads, finish what is under way, and stop, as SIGTERM does; with `force` also where a shard is left
-    /// without a majority.
+    /// Shuts a node down gracefully, as SIGTERM does: it transfers its leaderships, finishes the requests in flight and
+    /// exits. With `force`, it does so even if a shard loses its quorum.
     ///
     /// ```no_run
     /// # async fn f(admin: quorate_client::admin::Admin) -> Result<(), quorate_client::Error> {
@@ -59,17 +60,17 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) where there is no such node;
-    /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) where a shard would be left without a majority.
+    /// - [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the node does not exist.
+    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if a shard would lose its quorum.
     pub async fn node_drain(&self, node: NodeId, force: bool) -> Result<(), Error> {
         let request = v1::NodeDrainRequest { node: node.0, force };
-        // Whoever looks after the node may have started it again by the second time.
+        // Not idempotent: a supervisor may have restarted the node before a retry arrives.
         self.call(Twice::Differs, request, async |mut admin, request| admin.node_drain(request).await).await?;
         Ok(())
     }
 
-    /// Moves a shard's replica from one node to another: returns once that is agreed on;
-    /// [`moving_to`](super::ShardStatus::moving_to) is empty once it is done.
+    /// Moves a shard's replica from one node to another, and returns once the move is committed. The move has finished
+    /// when [`moving_to`](super::ShardStatus::moving_to) is empty.
     ///
     /// ```no_run
     /// # async fn f(admin: quorate_client::admin::Admin) -> Result<(), quorate_client::Error> {
@@ -79,17 +80,19 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) where there is no such shard;
-    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) where the one holds no replica of it, or the other does already;
-    /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) where the shard is on its way already, or the other is no node of the cluster, or
-    /// does not answer.
+    /// - [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the shard does not exist.
+    /// - [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if `from` has no replica of the shard, or `to` already has
+    ///   one.
+    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the shard is already moving, or `to` is not a member or
+    ///   is unreachable.
     pub async fn shard_move(&self, shard: ShardId, from: NodeId, to: NodeId) -> Result<(), Error> {
         let request = v1::ShardMoveRequest { shard: shard.0, from: from.0, to: to.0 };
         self.call(Twice::Differs, request, async |mut admin, request| admin.shard_move(request).await).await?;
         Ok(())
     }
 
-    /// Hands the leadership of a shard to another of its replicas; returns once that leads. Shard 0 is the control group.
+    /// Transfers the leadership of a shard to its replica on node `to`, and returns once that replica leads. Shard 0 is
+    /// the control group.
     ///
     /// ```no_run
     /// # async fn f(admin: quorate_client::admin::Admin) -> Result<(), quorate_client::Error> {
@@ -99,9 +102,9 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) where there is no such shard;
-    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) where that node holds no replica of it, or is no node of the cluster;
-    /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) where it does not take the leadership.
+    /// - [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the shard does not exist.
+    /// - [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if `to` has no replica of the shard, or is not a member.
+    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if `to` does not become the leader.
     pub async fn transfer_leader(&self, shard: ShardId, to: NodeId) -> Result<(), Error> {
         let request = v1::LeaderTransferRequest { shard: shard.0, to: to.0 };
         self.call(Twice::Safe, request, async |mut admin, request| admin.leader_transfer(request).await).await?;

@@ -1,4 +1,4 @@
-//! What the nodes say of themselves, in plain words.
+//! The status of a cluster, its nodes, shards and replicas, converted from protobuf to plain Rust types.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,8 +14,9 @@ use super::Admin;
 use super::call::{Twice, turn};
 use crate::error::Error;
 
-/// What is said of a node that runs, and does not hear enough of the others to know how they are.
-const CUT_OFF: &str = "it runs, and is cut off from most of the others; mend the network between them";
+/// The warning for a running node that is on the minority side of a network partition.
+const CUT_OFF: &str =
+    "the node is running but cannot reach a majority of the cluster; repair the network between the nodes";
 
 /// The cluster's status.
 ///
@@ -29,19 +30,19 @@ const CUT_OFF: &str = "it runs, and is cut off from most of the others; mend the
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ClusterStatus {
-    /// 16 bytes.
+    /// The cluster ID, 16 bytes.
     pub cluster_id: Vec<u8>,
-    /// Its name.
+    /// The cluster name.
     pub name: String,
-    /// The topology's number.
+    /// The version of the topology.
     pub epoch: Epoch,
-    /// The policy set's number, as the control group has it.
+    /// The version of the policy set, according to the control group.
     pub policy_version: PolicyVersion,
-    /// Every node.
+    /// The status of every node.
     pub nodes: Vec<NodeStatus>,
-    /// Every shard.
+    /// The status of every shard.
     pub shards: Vec<ShardStatus>,
-    /// The control group; its id is 0.
+    /// The status of the control group, whose shard ID is 0.
     pub control: Option<ShardStatus>,
 }
 
@@ -57,41 +58,42 @@ pub struct ClusterStatus {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeStatus {
-    /// Its number.
+    /// The node ID.
     pub id: NodeId,
-    /// host:port.
+    /// The node's `host:port`.
     pub address: String,
-    /// Its zone; empty if none was set.
+    /// The node's zone, or empty if none is configured.
     pub zone: String,
-    /// Whether it answered just now; if not, what follows is empty.
+    /// Whether the node responded to this status request. If not, the fields after `problem` are empty.
     pub reachable: bool,
-    /// Why it does not answer; empty if it does.
+    /// The reason why the node is unreachable, or empty if it is reachable.
     pub problem: String,
-    /// The version that it runs.
+    /// The software version that the node runs.
     pub version: String,
-    /// Since it was started.
+    /// The time since the node started.
     pub uptime: Duration,
-    /// How many shards it leads.
+    /// The number of shards that the node leads.
     pub leads: u32,
-    /// Its own clock less the cluster's, in microseconds.
+    /// The node's local clock minus the cluster clock, in microseconds.
     pub clock_offset_us: i64,
-    /// Bytes of its log, of all groups together.
+    /// The size of the node's log in bytes, for all Raft groups together.
     pub log_bytes: u64,
-    /// Every replica on it.
+    /// The status of every replica on the node.
     pub replicas: Vec<ReplicaStatus>,
-    /// Whether it belongs to the cluster for good.
+    /// Whether the node is a full member, joining or leaving.
     pub standing: Standing,
-    /// The newest control commands that it knows.
+    /// The newest version of the control commands that the node supports.
     pub commands_version: u32,
-    /// What an operator ought to see to: a disk that is nearly full, a clock that is off.
+    /// Problems that need an operator's attention, such as a nearly full disk or clock skew.
     pub warnings: Vec<String>,
-    /// What an operator ought to see to as well, though the node is as fit as any: a zone that was changed in its settings alone.
+    /// Notices for the operator that do not affect the node's health, such as a zone that was changed only in the
+    /// node's settings.
     pub advice: Vec<String>,
-    /// It was asked to stop, and hands over what it leads.
+    /// Whether the node is shutting down and transferring its leaderships.
     pub stops: bool,
 }
 
-/// How a node stands to its cluster.
+/// A node's membership state in its cluster.
 ///
 /// ```
 /// use quorate_client::admin::Standing;
@@ -100,17 +102,17 @@ pub struct NodeStatus {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Standing {
-    /// It belongs to it.
+    /// The node is a full member.
     #[default]
     Member,
-    /// It was given its number, and has not taken it up.
+    /// The node has been assigned an ID but has not finished joining.
     Joining,
-    /// Its replicas go to others; then it is forgotten.
+    /// The node's replicas are moving to other nodes, after which it is removed.
     Leaving,
 }
 
 impl Standing {
-    /// In one lower-case word.
+    /// Returns the variant's name in lowercase.
     pub fn as_str(self) -> &'static str {
         match self {
             Standing::Member => "member",
@@ -132,19 +134,19 @@ impl Standing {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ShardStatus {
-    /// Its number.
+    /// The shard ID.
     pub id: ShardId,
-    /// The first place on the ring that it owns.
+    /// The first hash of the shard's range on the ring.
     pub first: u64,
-    /// The last one; included.
+    /// The last hash of the shard's range, inclusive.
     pub last: u64,
-    /// Who leads it.
+    /// The shard's leader, if one is known.
     pub leader: Option<NodeId>,
-    /// In that term.
+    /// The leader's Raft term.
     pub term: Term,
-    /// Every replica of it.
+    /// The status of every replica of the shard.
     pub replicas: Vec<ReplicaStatus>,
-    /// It is on its way to the replicas on these nodes; empty: it is where it is to be.
+    /// The nodes that will hold the shard's replicas when the current move finishes. Empty if the shard is not moving.
     pub moving_to: Vec<NodeId>,
 }
 
@@ -158,60 +160,63 @@ pub struct ShardStatus {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ReplicaStatus {
-    /// The shard; 0 for the control group.
+    /// The shard ID, or 0 for the control group.
     pub shard: ShardId,
-    /// The node that it is on.
+    /// The node that holds the replica.
     pub node: NodeId,
-    /// Whom it takes for the leader.
+    /// The leader, according to this replica.
     pub leader: Option<NodeId>,
-    /// In that term.
+    /// The replica's current Raft term.
     pub term: Term,
-    /// The last entry of its log.
+    /// The index of the last entry in the replica's log.
     pub last_index: Index,
-    /// The last that it knows to be committed.
+    /// The highest index that the replica knows to be committed.
     pub commit_index: Index,
-    /// The last that it has applied.
+    /// The highest index that the replica has applied.
     pub applied_index: Index,
-    /// The last that its newest snapshot holds.
+    /// The last index included in the replica's latest snapshot.
     pub snapshot_index: Index,
-    /// Bytes of its log.
+    /// The size of the replica's log in bytes.
     pub log_bytes: u64,
-    /// Keys that it holds a state of.
+    /// The number of keys for which the replica holds state.
     pub keys: u64,
-    /// The policy set in force in it.
+    /// The version of the policy set that the replica enforces.
     pub policy_version: PolicyVersion,
-    /// Its logical time.
+    /// The replica's logical time.
     pub stamp: Stamp,
-    /// Of its state: 16 bytes, equal on all replicas at equal applied index.
+    /// A 16-byte digest of the replica's state. Replicas with the same applied index have the same digest.
     pub digest: Vec<u8>,
-    /// Open sessions.
+    /// The number of open sessions.
     pub sessions: u64,
-    /// Whether it votes.
+    /// Whether the replica is a voter rather than a learner.
     pub voter: bool,
-    /// Where it leads: the other voters that have not answered it lately, or lack much of its log.
+    /// On the leader: the other voters that have not responded recently or are far behind in the log.
     pub lagging: Vec<NodeId>,
-    /// Why it does not work; empty if it does.
+    /// The reason why the replica is not working, or empty if it is healthy.
     pub problem: String,
-    /// How much it holds of the keys that it may, in percent; at 100 a new one is refused, or another thrown out for it.
+    /// The used share of the key capacity, in percent. At 100, a new key is rejected or evicts another.
     pub keys_percent: u32,
-    /// The same of the bytes that sliding logs and reservations may take.
+    /// The used share of the memory budget for sliding logs and reservations, in percent.
     pub sliding_logs_percent: u32,
-    /// Keys of enforced policies that were ever thrown out for want of room: each may have been granted its limit anew.
+    /// The total number of keys of enforced policies that were evicted because the shard was full. Each may have been
+    /// granted its full limit again.
     pub evicted: u64,
 }
 
+/// Decodes an optional node ID, where 0 means none.
 fn node(id: u64) -> Option<NodeId> {
     (id != 0).then_some(NodeId(id))
 }
 
 impl Admin {
-    /// What every node says of itself and its shards.
+    /// Returns the status of every node and shard.
     ///
-    /// A node that is cut off takes the others for dead. So where the one that answers knows no leader of the control group, the others are
-    /// asked, too: if one of them knows it, its word counts, and the first is [warned](NodeStatus::warnings) of.
+    /// A node in a minority partition reports all the others as down. So if the first node to respond knows no control
+    /// group leader, the other endpoints are queried too. If one of them knows a leader, its status is returned, with a
+    /// [warning](NodeStatus::warnings) on the partitioned nodes.
     ///
     /// # Errors
-    /// [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable) where no node answers.
+    /// [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable) if no node responds.
     pub async fn status(&self) -> Result<ClusterStatus, Error> {
         let deadline = Instant::now() + self.deadline;
         let (answered, first) = self.find(Twice::Reads, v1::ClusterStatusRequest {}, look).await?;
@@ -222,7 +227,7 @@ impl Admin {
         let mut others = self.in_turn();
         others.retain(|address| *address != answered);
         while let Some(address) = others.pop_front() {
-            // One that hangs leaves time for the next.
+            // Limit each attempt, so that a hanging node leaves time for the rest.
             let until = Instant::now() + turn(deadline, others.len());
             let Ok(other) = self.ask(address, until, &v1::ClusterStatusRequest {}, &look).await else { continue };
             let other = ClusterStatus::of(other);
@@ -245,12 +250,13 @@ async fn look(
 }
 
 impl ClusterStatus {
-    /// Whether a majority of the control group is heard, and follows a leader.
+    /// Returns whether the reporting node reaches a majority of the control group that has a leader.
     fn is_led(&self) -> bool {
         self.control.as_ref().is_some_and(|control| control.leader.is_some())
     }
 
-    /// The nodes that hear each other, and no majority of the control group; none where that only has no leader just now.
+    /// Returns the reachable nodes if they are a minority of the control group's voters. Returns an empty set if they
+    /// are a majority, which merely has no leader at the moment.
     fn cut_off(&self) -> BTreeSet<NodeId> {
         let Some(control) = &self.control else { return BTreeSet::new() };
         let heard: BTreeSet<NodeId> = self.nodes.iter().filter(|node| node.reachable).map(|node| node.id).collect();
@@ -259,6 +265,7 @@ impl ClusterStatus {
         if live * 2 > voters().count() { BTreeSet::new() } else { heard }
     }
 
+    /// Adds the partition warning to each of the given nodes.
     fn warned_of(mut self, cut_off: &BTreeSet<NodeId>) -> Self {
         for node in self.nodes.iter_mut().filter(|node| cut_off.contains(&node.id)) {
             node.warnings.push(CUT_OFF.to_owned());
@@ -266,7 +273,7 @@ impl ClusterStatus {
         self
     }
 
-    /// As a node tells it. No part of the interface: for this repository's own tools.
+    /// Converts a node's response. Not part of the public API: it exists for this repository's own tools.
     #[doc(hidden)]
     pub fn of(status: v1::ClusterStatusResponse) -> Self {
         ClusterStatus {

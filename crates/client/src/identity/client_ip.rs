@@ -1,4 +1,4 @@
-//! The client's address, through as many proxies as are trusted.
+//! Identifies a client by its IP address, looking through trusted proxies.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -14,17 +14,19 @@ use crate::caps;
 
 const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
-/// The client's IP address: that of the connection or, where that is a trusted proxy's, the one that it wrote down.
+/// The client's IP address: the peer address of the connection or, if the peer is a trusted proxy, the address that the
+/// proxy forwarded.
 ///
-/// The header is read from the right, over the addresses of trusted proxies; the first one that is not trusted is the client.
-/// What stands left of it is whatever the client sent, and is never looked at. A trusted hop that wrote something else than
-/// an address (`unknown`, `_hidden`) stands for its clients itself.
+/// The forwarding header is read from right to left, skipping trusted proxies. The first untrusted address is the
+/// client. Everything to its left is under the client's control and is ignored. If a trusted proxy forwarded something
+/// other than an address (`unknown`, `_hidden`), the proxy's own address is used for its clients.
 ///
-/// One header is read, `X-Forwarded-For` unless [`forwarded`](Self::forwarded) says otherwise: a proxy that writes one lets a
-/// client's other one pass, so who reads both believes the client.
+/// Only one header is read: `X-Forwarded-For`, unless [`forwarded`](Self::forwarded) selects `Forwarded`. A proxy that
+/// maintains one of the two passes the other through from the client, so reading both would allow spoofing.
 ///
-/// A key is an IPv4 address, or the first 64 bits of an IPv6 address, because one customer has so many addresses; addresses
-/// of IPv4 within IPv6, as a dual socket (`::ffff:203.0.113.7`) or a translator (`64:ff9b::203.0.113.7`) writes them, are IPv4. The address has to be known to the server: see [`Peer`](super::Peer).
+/// The key is an IPv4 address or the first 64 bits of an IPv6 address, since one customer typically has a whole /64. An
+/// IPv4 address embedded in IPv6 by a dual-stack socket (`::ffff:203.0.113.7`) or by NAT64 (`64:ff9b::203.0.113.7`)
+/// counts as IPv4. The server must provide the peer address: see [`Peer`](super::Peer).
 ///
 /// ```
 /// use quorate_client::identity::{ClientIp, Identify, Peer};
@@ -34,7 +36,7 @@ const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 /// request.headers_mut().insert("x-forwarded-for", "1.1.1.1, 203.0.113.7, 10.0.0.9".parse().unwrap());
 /// request.extensions_mut().insert(Peer("10.0.0.5:4711".parse().unwrap()));
 /// let (parts, ()) = request.into_parts();
-/// assert_eq!(client.identify(&parts).as_deref(), Some("203.0.113.7"), "1.1.1.1 is what the client made up");
+/// assert_eq!(client.identify(&parts).as_deref(), Some("203.0.113.7"), "the client could have forged 1.1.1.1");
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]
@@ -49,12 +51,12 @@ pub struct ClientIp {
 #[derive(Clone, Debug)]
 enum Source {
     List(HeaderName, Syntax),
-    /// One address, the whole value.
+    /// A header whose whole value is a single address.
     One(HeaderName),
 }
 
 impl ClientIp {
-    /// The address of the connection, whatever headers say: where clients connect directly.
+    /// Uses the peer address of the connection and ignores all headers. Suitable if clients connect directly.
     pub fn peer() -> ClientIp {
         ClientIp {
             trusted: Vec::new(),
@@ -65,16 +67,17 @@ impl ClientIp {
         }
     }
 
-    /// Believes proxies of those networks, written `10.0.0.0/8`, `fd00::/8` or as single addresses; at most 256. Name those
-    /// that hold nothing but your proxies: a client from a trusted network can be whoever it likes.
+    /// Trusts proxies in the given networks, at most 256, written as `10.0.0.0/8`, `fd00::/8` or single addresses. List
+    /// only networks that contain nothing but your proxies: a client in a trusted network can claim any address.
     ///
     /// # Errors
-    /// Where one is no network.
+    /// Fails if a network is malformed, or there are too many.
     pub fn trusted<N: AsRef<str>>(networks: impl IntoIterator<Item = N>) -> Result<ClientIp, IdentityError> {
         let networks = networks.into_iter().take(caps::TRUSTED_NETWORKS + 1);
         let trusted = networks.map(|one| network(one.as_ref())).collect::<Result<Vec<_>, _>>()?;
         if trusted.len() > caps::TRUSTED_NETWORKS {
-            let text = format!("more than {} trusted networks; name larger ones", caps::TRUSTED_NETWORKS);
+            let text =
+                format!("more than {} trusted networks; combine them into larger networks", caps::TRUSTED_NETWORKS);
             return Err(IdentityError::new(text));
         }
         Ok(ClientIp { trusted, ..ClientIp::peer() })
@@ -87,39 +90,40 @@ impl ClientIp {
         self
     }
 
-    /// Reads one address from a header that the trusted proxy overwrites on every request, such as `cf-connecting-ip` or
-    /// `x-real-ip`, instead of a list. Where it is no address, or stands there twice, the proxy stands for its clients.
+    /// Reads a single address from a header that the trusted proxy overwrites on every request, such as
+    /// `cf-connecting-ip` or `x-real-ip`. If the header is not an address or occurs twice, the proxy's own address is
+    /// used.
     ///
     /// # Errors
-    /// Where no header can have that name.
+    /// Fails if `name` is not a valid header name.
     pub fn single(mut self, name: &str) -> Result<ClientIp, IdentityError> {
         self.source = Source::One(header_name(name)?);
         Ok(self)
     }
 
-    /// How many bits of an IPv6 address make the key, 1 to 128; 64 if not set. A household often has 56, a customer of a
-    /// hoster 48; a shorter prefix joins more strangers.
+    /// Sets how many leading bits of an IPv6 address form the key, from 1 to 128. The default is 64. A household often
+    /// has a /56 and a hosting customer a /48. A shorter prefix makes more unrelated clients share a key.
     #[must_use]
     pub fn ipv6_prefix(mut self, bits: u8) -> ClientIp {
         self.v6_prefix = bits.clamp(1, 128);
         self
     }
 
-    /// How many bits of an IPv4 address make the key, 1 to 32; 32 if not set.
+    /// Sets how many leading bits of an IPv4 address form the key, from 1 to 32. The default is 32.
     #[must_use]
     pub fn ipv4_prefix(mut self, bits: u8) -> ClientIp {
         self.v4_prefix = bits.clamp(1, 32);
         self
     }
 
-    /// Trusts a connection without an address, such as that of a proxy over a Unix socket.
+    /// Trusts connections that have no peer address, such as from a proxy over a Unix socket.
     #[must_use]
     pub fn local_proxy(mut self) -> ClientIp {
         self.local_proxy = true;
         self
     }
 
-    /// The client's whole address, for a log; none where the server does not know the connection's.
+    /// Returns the client's full address, for logging, or `None` if the server did not provide the peer address.
     pub fn address(&self, request: &Parts) -> Option<IpAddr> {
         let peer = peer(&request.extensions);
         match peer {
@@ -162,8 +166,8 @@ impl Identify for ClientIp {
     }
 }
 
-/// The IPv4 address that a translator has put into an IPv6 address of its prefix (RFC 6052): all who come through it would share one
-/// key otherwise.
+/// Extracts the IPv4 address from an IPv6 address with the NAT64 prefix (RFC 6052). Otherwise all clients behind the
+/// translator would share one key.
 fn translated(address: IpAddr) -> IpAddr {
     match address {
         IpAddr::V6(v6) if v6.segments()[..6] == [0x64, 0xff9b, 0, 0, 0, 0] => {
@@ -178,12 +182,14 @@ fn network(text: &str) -> Result<IpNet, IdentityError> {
     let text = text.trim();
     let whole = || forwarded::address(text).map(IpNet::from);
     let network = text.parse().ok().or_else(whole).ok_or_else(|| {
-        IdentityError::new(format!("{text:?} is no network; write an address and its bits, as 10.0.0.0/8 or fd00::/8"))
+        IdentityError::new(format!(
+            "{text:?} is not a valid network; use CIDR notation, such as 10.0.0.0/8 or fd00::/8"
+        ))
     })?;
     Ok(unmapped(network))
 }
 
-/// A network of IPv4 addresses within IPv6 as one of IPv4, as addresses are compared.
+/// Converts an IPv4-mapped IPv6 network to IPv4, because addresses are compared in that form.
 fn unmapped(network: IpNet) -> IpNet {
     let as_v4 = |network: Ipv6Net| {
         let bits = network.prefix_len().checked_sub(96)?;

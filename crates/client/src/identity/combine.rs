@@ -1,4 +1,4 @@
-//! Identities made of others.
+//! Identity combinators: fallbacks, shard tags and tuples.
 
 use std::borrow::Cow;
 
@@ -6,16 +6,18 @@ use super::text::{bounded, digest, escape};
 use super::{Identify, Parts};
 use crate::caps;
 
-/// Stands before the keys of an identity, once for each that was tried before it.
+/// Prefix of a fallback identity's keys, repeated once for each identity that was tried before it.
 const OTHER: &str = "%or:";
 
-/// What `|` is written as in braces. Between the parts of a tuple it is none of theirs: they have their own `|` and `%` escaped.
+/// Replaces `|` inside a shard tag. It cannot be confused with the content of a tuple's parts, whose own `|` and `%`
+/// are escaped.
 const AND: &str = "%and:";
 
-/// One identity, or another where the first finds nothing; made by [`Identify::or_else`].
+/// An identity with a fallback that is used if the first one finds no key. Created by [`Identify::or_else`].
 ///
-/// Keys of the other begin with `%or:`, so that a user who is called like an address has an allowance of his own. Where the first is
-/// [ambiguous](Identify::is_ambiguous) there is no key: who has an identity cannot trade it for the other one.
+/// The fallback's keys start with `%or:`, so a user whose name looks like an IP address does not share that address's
+/// limit. If the first identity is [ambiguous](Identify::is_ambiguous) there is no key, so that an identified caller
+/// cannot switch to the fallback's limit.
 ///
 /// ```
 /// use quorate_client::identity::{ClientIp, Header, Identify, Peer};
@@ -55,7 +57,7 @@ impl<A: Identify, B: Identify> Identify for OrElse<A, B> {
     }
 
     fn lacks(&self, request: &Parts) -> Option<Cow<'static, str>> {
-        // The first may rightly find nothing, as of somebody who has not signed in; the last resort should not.
+        // The first identity may legitimately find nothing, as for an anonymous caller, but the fallback should not.
         self.second.lacks(request).or_else(|| self.first.lacks(request))
     }
 
@@ -64,7 +66,7 @@ impl<A: Identify, B: Identify> Identify for OrElse<A, B> {
     }
 }
 
-/// An identity in braces; made by [`Identify::tagged`].
+/// An identity whose key is wrapped in braces, so that it selects the shard. Created by [`Identify::tagged`].
 ///
 /// ```
 /// use quorate_client::identity::{Everyone, Identify};
@@ -95,7 +97,7 @@ impl<I: Identify> Identify for Tagged<I> {
     }
 }
 
-/// All of them, joined by `|`; nothing where one of them finds nothing.
+/// Joins the keys with `|`. There is no key if either identity finds none.
 impl<A: Identify, B: Identify> Identify for (A, B) {
     fn identify(&self, request: &Parts) -> Option<String> {
         Some(join([present(&self.0, request)?, present(&self.1, request)?]))
@@ -110,7 +112,7 @@ impl<A: Identify, B: Identify> Identify for (A, B) {
     }
 }
 
-/// All of them, joined by `|`; nothing where one of them finds nothing.
+/// Joins the keys with `|`. There is no key if any of the identities finds none.
 impl<A: Identify, B: Identify, C: Identify> Identify for (A, B, C) {
     fn identify(&self, request: &Parts) -> Option<String> {
         Some(join([present(&self.0, request)?, present(&self.1, request)?, present(&self.2, request)?]))
@@ -129,18 +131,19 @@ fn present(identity: &impl Identify, request: &Parts) -> Option<String> {
     identity.identify(request).filter(|key| !key.is_empty())
 }
 
-/// A key as it stands in braces. Those that the extractors have written otherwise already are no braces any more. As it stands here,
-/// it also stands among other parts: the shard is the same.
+/// Escapes a key for use inside braces. Braces that an extractor has already escaped are not escaped again. The result
+/// needs no further escaping inside a tuple, so the tag selects the same shard there.
 fn as_tag(key: &str) -> String {
     key.replace('{', "%7B").replace('}', "%7D").replace('|', AND)
 }
 
-/// Different parts make different keys, and the whole is never longer than a key may be.
+/// Joins the parts so that different parts give different keys, and the result never exceeds the maximum key length.
 fn join<const N: usize>(parts: [String; N]) -> String {
     parts.map(|part| as_part(&part)).join("|")
 }
 
-/// A part as it stands among others. What [`Tagged`] has put in braces stays as it is; a closure may have put anything there.
+/// Escapes and bounds one part of a tuple. A tag from [`Tagged`] is left unchanged. A tag from a closure can contain
+/// anything, so it is hashed if it is too long or contains `|`.
 fn as_part(part: &str) -> String {
     match part.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')) {
         Some(tag) if part.len() > caps::KEY_PART_BYTES || tag.contains('|') => {
@@ -176,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_has_all_parts_or_is_none() {
+    fn tuple_needs_all_parts_and_fallback_needs_one() {
         let key = |identity: &dyn Identify| identity.identify(&parts());
         assert_eq!(key(&(fixed("a_b"), fixed("c"))).as_deref(), Some("a_b|c"));
         assert_eq!(key(&(fixed("a"), fixed("b|c"), fixed("%"))).as_deref(), Some("a|b%7Cc|%25"));
@@ -188,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_can_be_called_like_one_who_is_known_otherwise() {
+    fn caller_cannot_forge_a_reserved_key() {
         let named = |name: &str| http::Request::get("/").header("x-user", name).body(()).unwrap().into_parts().0;
         let user = || Header::new("x-user").unwrap();
         let (address, shared) = (fixed("10.0.0.1"), fixed("all"));
@@ -196,7 +199,7 @@ mod tests {
         for name in known {
             assert_ne!(user().identify(&named(name)).as_deref(), Some(name));
         }
-        // However three are put together, each has keys of its own.
+        // The prefix depends only on an identity's position in the chain, not on how `or_else` is nested.
         let last = |identity: &dyn Identify| identity.identify(&parts_of_nobody());
         let none = || nothing.or_else(nothing);
         assert_eq!(last(&user().or_else(nothing).or_else(shared)).as_deref(), Some(known[1]));
@@ -224,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_tagged_has_one_shard_wherever_it_stands() {
+    fn tag_is_the_same_alone_and_in_a_tuple() {
         let names = ["acme", "50% off", "a|b", "{x}", "%7C", &"}".repeat(70), &"y".repeat(300)];
         let mut tags = std::collections::BTreeSet::new();
         for name in names {

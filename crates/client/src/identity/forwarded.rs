@@ -1,9 +1,10 @@
-//! The addresses that proxies have written down, read from the right: what is nearest to us was written by who is nearest.
+//! Parses `X-Forwarded-For` and `Forwarded` from right to left, so the entry added by the nearest proxy comes first.
 //!
-//! What stands further left may be anybody's invention, so nothing of it may change how what stands right of it is read. That
-//! is why elements are also parted from the right, quoted strings included: a quote that a caller left open is met last.
+//! Entries further left may be forged, so they must not affect how the entries to their right are parsed. The list is
+//! therefore also split from the right, including its quoted strings: an unclosed quote sent by the caller is reached
+//! last.
 //!
-//! An element that is no address ends the walk: whoever wrote it hides whom it had it from.
+//! An entry that is not an address ends the search, because the proxy that wrote it did not reveal the previous hop.
 
 use std::borrow::Cow;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -13,17 +14,17 @@ use http::header::{HeaderName, HeaderValue};
 
 use crate::caps;
 
-/// How a header lists addresses.
+/// The syntax of a forwarding header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Syntax {
-    /// `X-Forwarded-For`: addresses, parted by commas.
+    /// `X-Forwarded-For`: comma-separated addresses.
     Plain,
-    /// `Forwarded` of RFC 7239: `for=` among parameters.
+    /// `Forwarded` (RFC 7239): each entry is a list of parameters, with the address in `for=`.
     Parameters,
 }
 
-/// The addresses of all headers of that name, the nearest first; `None` for an element that is no address. Ends at whichever
-/// cap is met first, with a `None`.
+/// Iterates over the entries of all headers called `name`, nearest proxy first. Yields `None` for an entry that is not
+/// an address, and for every entry past `caps::HOPS_BYTES`. Stops after `caps::HOPS` entries.
 pub(super) fn from_the_right<'a>(
     headers: &'a HeaderMap,
     name: &HeaderName,
@@ -35,7 +36,7 @@ pub(super) fn from_the_right<'a>(
     elements
         .map_while(move |element| {
             let (hops, bytes) = room;
-            // The element's comma counts as well, so that a list of nothing but commas ends.
+            // Count the comma too, so that empty entries also use up the byte budget.
             room = (hops.checked_sub(1)?, bytes.saturating_sub(element.len() + 1));
             match element.trim_ascii() {
                 _ if bytes == 0 => Some(Hop::Unreadable),
@@ -51,13 +52,13 @@ pub(super) fn from_the_right<'a>(
 }
 
 enum Hop {
-    /// An empty element, which a list may have.
+    /// An empty entry, which HTTP list syntax allows.
     Nothing,
     Unreadable,
     Address(IpAddr),
 }
 
-/// Parts a list at its commas, from the right; those in quotes are none.
+/// Splits a list at its commas, from right to left. If `quotes` is set, commas inside quoted strings do not split.
 struct FromRight<'a> {
     rest: Option<&'a [u8]>,
     quotes: bool,
@@ -82,7 +83,7 @@ impl<'a> Iterator for FromRight<'a> {
     }
 }
 
-/// The last comma that is not in a quoted string, as who reads from the right sees quoted strings.
+/// Finds the last comma outside a quoted string, matching quotes from the right.
 fn comma_outside_quotes(text: &[u8]) -> Option<usize> {
     let mut quoted = false;
     for at in (0..text.len()).rev() {
@@ -96,7 +97,7 @@ fn comma_outside_quotes(text: &[u8]) -> Option<usize> {
     None
 }
 
-/// Whether an odd number of backslashes stands before that place.
+/// Returns whether an odd number of backslashes precedes position `at`.
 fn is_escaped(text: &[u8], at: usize) -> bool {
     text[..at].iter().rev().take_while(|byte| **byte == b'\\').count() % 2 == 1
 }
@@ -108,8 +109,8 @@ fn read(element: &[u8], syntax: Syntax) -> Option<IpAddr> {
     }
 }
 
-/// What `for` is in an element of `Forwarded`; none where it is not there, or more than once. What the others are, however long and
-/// strange, is no matter: a proxy copies `host` from whoever asks.
+/// Returns the value of `for` in a `Forwarded` entry, or `None` if it is missing or repeated. Other parameters are
+/// ignored however long or malformed they are, because a proxy copies `host` from the caller.
 fn parameter_for(element: &[u8]) -> Option<&[u8]> {
     let mut found = None;
     let mut rest = Some(element);
@@ -129,7 +130,7 @@ fn parameter_for(element: &[u8]) -> Option<&[u8]> {
     found
 }
 
-/// A quoted string may have a backslash before any of its characters (RFC 9110, 5.6.4).
+/// Removes the backslash escapes from a quoted string, in which any character may be escaped (RFC 9110, 5.6.4).
 fn unescaped(text: &str) -> Cow<'_, str> {
     if !(text.starts_with('"') && text.contains('\\')) {
         return Cow::Borrowed(text);
@@ -154,8 +155,8 @@ fn semicolon_outside_quotes(text: &[u8]) -> Option<usize> {
     None
 }
 
-/// An address with or without quotes, brackets, zone and port. Anything else, obfuscated identifiers (`_hidden`) and
-/// `unknown` included, is none.
+/// Parses an IP address with optional quotes, brackets, zone and port. Returns `None` for anything else, including
+/// `unknown` and obfuscated identifiers (`_hidden`).
 pub(super) fn address(text: &str) -> Option<IpAddr> {
     let text = match text.strip_prefix('"') {
         Some(rest) => rest.strip_suffix('"')?.trim(),
@@ -178,7 +179,7 @@ fn v4(text: &str) -> Option<IpAddr> {
     text.parse::<Ipv4Addr>().ok().map(IpAddr::V4)
 }
 
-/// A zone names an interface of the machine that wrote it, and nothing to anybody else.
+/// Parses an IPv6 address and drops its zone, which is only meaningful on the machine that wrote it.
 fn v6(text: &str) -> Option<IpAddr> {
     let address = match text.split_once('%') {
         Some((_, zone)) if zone.is_empty() || !zone.bytes().all(|byte| byte.is_ascii_graphic()) => return None,
@@ -188,7 +189,7 @@ fn v6(text: &str) -> Option<IpAddr> {
     address.parse::<Ipv6Addr>().ok().map(|address| IpAddr::V6(address).to_canonical())
 }
 
-/// Digits, or an obfuscated port.
+/// Returns whether `text` is a port number or an obfuscated port (RFC 7239).
 fn is_port(text: &str) -> bool {
     match text.strip_prefix('_') {
         Some(rest) => {

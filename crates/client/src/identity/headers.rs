@@ -1,4 +1,4 @@
-//! Identities that stand in a request as they are.
+//! Identities read directly from a request's headers or extensions.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -10,13 +10,14 @@ use http::header::{AUTHORIZATION, HeaderName};
 use super::text::{digest, found, named};
 use super::{Identify, IdentityError, Parts};
 
-/// The name of a header, or what is wrong with it.
+/// Parses a header name.
 pub(super) fn header_name(name: &str) -> Result<HeaderName, IdentityError> {
     HeaderName::from_bytes(name.as_bytes())
-        .map_err(|_| IdentityError::new(format!("{name:?} cannot be a header's name; use letters, digits and dashes")))
+        .map_err(|_| IdentityError::new(format!("{name:?} is not a valid header name; use letters, digits and dashes")))
 }
 
-/// A header's value as text. Where it stands there more than once, nobody can say which one is meant: then there is none.
+/// Returns the value of a header that occurs exactly once and is UTF-8. A repeated header gives `None`, because it is
+/// unclear which value counts.
 pub(super) fn only<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
     let mut values = headers.get_all(name).iter();
     let value = values.next()?;
@@ -26,14 +27,16 @@ pub(super) fn only<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a 
     }
 }
 
-/// Whether that header is there, and [`only`] takes none.
+/// Returns whether the header is present but [`only`] rejects it.
 pub(super) fn is_ambiguous(headers: &HeaderMap, name: &HeaderName) -> bool {
     headers.contains_key(name) && only(headers, name).is_none()
 }
 
-/// A header's value. A caller can choose it, unless a proxy in front overwrites it on every request.
+/// The value of a header. The caller controls it, unless a proxy in front of the service overwrites it on every
+/// request.
 ///
-/// It has to stand there once, in UTF-8, and not be empty. A request that has it twice is [ambiguous](Identify::is_ambiguous).
+/// The header must occur exactly once, be UTF-8 and not be empty. A request that repeats it is
+/// [ambiguous](Identify::is_ambiguous).
 ///
 /// ```
 /// use quorate_client::identity::{Header, Identify};
@@ -47,10 +50,10 @@ pub(super) fn is_ambiguous(headers: &HeaderMap, name: &HeaderName) -> bool {
 pub struct Header(HeaderName);
 
 impl Header {
-    /// The header of that name, in any case.
+    /// Uses the header called `name`, which is case-insensitive.
     ///
     /// # Errors
-    /// Where no header can have that name.
+    /// Fails if `name` is not a valid header name.
     pub fn new(name: &str) -> Result<Header, IdentityError> {
         header_name(name).map(Header)
     }
@@ -66,10 +69,9 @@ impl Identify for Header {
     }
 }
 
-/// An API key: as its digest, unless [`raw`](Self::raw), so that no log of keys and no list of hot keys shows it.
+/// An API key. It is hashed unless [`raw`](Self::raw) is set, so that logs and lists of hot keys do not reveal it.
 ///
-/// Nothing checks that the key is one that was given out: unless something does before, an invented one is an identity of its
-/// own.
+/// The key is not validated. Unless an earlier layer validates it, every made-up key gets a limit of its own.
 ///
 /// ```
 /// use quorate_client::identity::{ApiKey, Identify};
@@ -85,17 +87,18 @@ pub struct ApiKey {
 }
 
 impl ApiKey {
-    /// The whole value of that header, such as `x-api-key`.
+    /// Uses the whole value of a header such as `x-api-key`.
     ///
     /// # Errors
-    /// Where no header can have that name.
+    /// Fails if `name` is not a valid header name.
     pub fn header(name: &str) -> Result<ApiKey, IdentityError> {
         Ok(ApiKey { header: header_name(name)?, bearer: false, raw: false })
     }
 
-    /// What follows `Bearer` in `Authorization`: only for keys that a caller cannot get anew at will, as each has an allowance of its own.
+    /// Uses the bearer token in `Authorization`. Each token has its own limit, so use this only if callers cannot
+    /// obtain new tokens at will.
     ///
-    /// For tokens that are renewed (OAuth, JWT, sessions), take the subject that authentication found: [`FromExtension`].
+    /// For renewable tokens (OAuth, JWT, sessions), use the authenticated subject instead: see [`FromExtension`].
     ///
     /// ```
     /// use quorate_client::identity::{ApiKey, Identify};
@@ -109,7 +112,8 @@ impl ApiKey {
         ApiKey { header: AUTHORIZATION, bearer: true, raw: false }
     }
 
-    /// The key itself instead of its digest: easier to look up with `quorate peek`, and then shown wherever keys are shown.
+    /// Uses the API key itself instead of its hash. This makes it easier to look up with `quorate peek`, but exposes it
+    /// wherever keys are shown.
     #[must_use]
     pub fn raw(mut self) -> ApiKey {
         self.raw = true;
@@ -132,7 +136,7 @@ impl Identify for ApiKey {
     }
 }
 
-/// What an earlier layer has put into the request's extensions: the user that authentication has found.
+/// An identity taken from a request extension that an earlier layer inserted, such as the authenticated user.
 ///
 /// ```
 /// use quorate_client::identity::{FromExtension, Identify};
@@ -154,7 +158,7 @@ where
     T: Send + Sync + 'static,
     F: Fn(&T) -> Option<String> + Send + Sync + 'static,
 {
-    /// The key that `key` makes of the extension; none where the request has no such extension.
+    /// Derives the key by calling `key` on the extension of type `T`. A request without that extension has no key.
     pub fn new(key: F) -> Self {
         FromExtension { key, of: PhantomData }
     }
@@ -173,7 +177,7 @@ where
         let missing = || {
             let of = std::any::type_name::<T>();
             format!(
-                "it has no extension of the type {of}: put the layer that inserts one around this one, or insert that very type"
+                "it has no extension of type {of}: put the layer that inserts it outside this one, and check that the types match"
             )
         };
         request.extensions.get::<T>().is_none().then(|| missing().into())

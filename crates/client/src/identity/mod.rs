@@ -1,36 +1,39 @@
-//! Whom a limit is applied to: from a request to a key.
+//! Extractors that derive a rate limit key from an HTTP request.
 //!
-//! An identity says whose allowance a request is charged to. It is **not authentication**: it opens no door, and nothing
-//! here says that a caller may do anything. Where callers are authenticated, let that come first, and take the identity from
-//! what it established: [`FromExtension`].
+//! An identity determines whose limit a request is charged to. It is **not authentication** and grants no access. If
+//! callers are authenticated, run authentication first and take the identity from its result with [`FromExtension`].
 //!
-//! # Which of them an attacker can choose
+//! # Which identities an attacker can choose
 //!
-//! Who can choose his key at will is not limited: each request gets an allowance of its own, and may use up that of others.
+//! A caller that can choose its key is effectively unlimited: it can use a fresh limit for each request, or exhaust the
+//! limits of others.
 //!
 //! | identity | whether an attacker can choose it |
 //! |---|---|
-//! | [`ClientIp::peer`] | no: it is the address of the connection. Behind a proxy it is the proxy's |
-//! | [`ClientIp::trusted`] | no, if every network that is named holds only proxies that add to the header. Who has many addresses has many keys: IPv6 is cut to a prefix |
-//! | [`FromExtension`] | as whatever put it there: no after authentication |
-//! | [`SignedHeader`] | no: only who holds the secret can make one. Who sees one can use it until it ends |
-//! | [`ApiKey`] | **yes**, unless keys are checked before the limit, and no caller can get new ones at will: an invented key is a new identity, and so is a renewed token |
+//! | [`ClientIp::peer`] | no: it is the peer address of the connection. Behind a proxy, that is the proxy's address |
+//! | [`ClientIp::trusted`] | no, if the listed networks contain only proxies that append to the header. A caller with many addresses has many keys, so IPv6 addresses are truncated to a prefix |
+//! | [`FromExtension`] | depends on the layer that inserts the extension: no, if that layer authenticates |
+//! | [`SignedHeader`] | no: signing requires the secret. Anyone who sees a signed value can replay it until it expires |
+//! | [`ApiKey`] | **yes**, unless keys are validated before the limit and callers cannot obtain new ones at will: a made-up key is a new identity, and so is a renewed token |
 //! | [`Header`] | **yes**, unless a proxy in front overwrites the header on every request |
-//! | closures | as what they read: a path, a query or a body is the attacker's |
+//! | closures | depends on what they read: the attacker controls the path, the query and the body |
 //!
-//! So put the limit behind authentication where there is any, and one by address before it, as authentication costs
-//! something too.
+//! If the service authenticates callers, put the per-user limit after authentication. Authentication has a cost too, so
+//! put a per-address limit before it.
 //!
 //! # Keys
 //!
-//! A key is at most 1024 bytes; a longer one is replaced by its digest, so that it is limited like any other. What the
-//! extractors here take from a request has its `{`, `}` and `%` written as `%7B`, `%7D` and `%25`, because a part of a key in
-//! braces chooses the shard that holds it: no caller chooses that. [`Identify::tagged`] puts braces around a part, and a
-//! tuple joins parts so that no two different ones make the same key. What a closure returns is taken as it is.
+//! A key is at most 1024 bytes. A longer one is replaced by its hash and limited like any other. A part of a key in
+//! braces selects the shard, so the extractors escape `{`, `}` and `%` in request data as `%7B`, `%7D` and `%25`:
+//! callers cannot choose their shard. [`Identify::tagged`] wraps a part in braces, and a tuple joins parts so that
+//! different parts never give the same key. A key returned by a closure is not escaped.
 //!
-//! Words of this crate begin with a bare `%`, so that no caller can be called like them: `%or:` before the keys of an identity that
-//! [stands in](Identify::or_else) for another, `%and:` between parts that are in braces together, `%anonymous` for [all who have
-//! none](crate::layer::MissingKey::Anonymous), `%sha256:` before a digest.
+//! This crate's reserved markers start with an unescaped `%`, so callers cannot forge them:
+//!
+//! - `%or:` precedes the keys of a [fallback identity](Identify::or_else).
+//! - `%and:` separates parts inside one pair of braces.
+//! - `%anonymous` is shared by [all requests without a key](crate::layer::MissingKey::Anonymous).
+//! - `%sha256:` precedes a hash.
 //!
 //! ```
 //! use quorate_client::identity::{ClientIp, Header, Identify, Parts};
@@ -62,18 +65,18 @@ use std::fmt;
 pub use client_ip::ClientIp;
 pub use combine::{OrElse, Tagged};
 pub use headers::{ApiKey, FromExtension, Header};
-/// A request without its body: what identities and costs are taken from.
+/// A request without its body. Keys and costs are derived from it.
 pub use http::request::Parts;
 pub use peer::Peer;
 pub use signed::{SignedHeader, SigningKeys};
 pub(crate) use text::fit;
 
-/// Takes a key from a request: closures, the extractors of this module, and combinations of them.
+/// Derives a key from a request. Implemented by closures, the extractors in this module, and their combinations.
 ///
 /// ```
 /// use quorate_client::identity::{Identify, Parts};
 ///
-/// /// One key for each host that is asked for.
+/// /// One key per requested host.
 /// struct Host;
 ///
 /// impl Identify for Host {
@@ -85,17 +88,19 @@ pub(crate) use text::fit;
 /// assert_eq!(Host.identify(&parts).as_deref(), Some("a.example"));
 /// ```
 pub trait Identify: Send + Sync + 'static {
-    /// The key of whom the request is charged to; none where the request does not say. An empty one counts as none.
+    /// Returns the key to charge the request to, or `None` if the request has none. An empty key counts as `None`.
     fn identify(&self, request: &Parts) -> Option<String>;
 
-    /// Whether there is no key because the request names somebody in a way that cannot be taken: by a header that stands there
-    /// twice, say, of which authentication may have believed one. Nobody else is charged for such a caller: no other identity
-    /// [stands in](Self::or_else) for this one, and a layer refuses him, whatever its [`MissingKey`](crate::layer::MissingKey).
+    /// Returns whether the request has no key because its identity is present but unusable. An example is a repeated
+    /// header, of which authentication may have accepted one value. Such a request is never charged to another key: no
+    /// [fallback](Self::or_else) applies, and the layer rejects it regardless of its
+    /// [`MissingKey`](crate::layer::MissingKey) setting.
     fn is_ambiguous(&self, _: &Parts) -> bool {
         false
     }
 
-    /// Another identity for requests that this one says nothing of. Its keys begin with `%or:`; see [`OrElse`].
+    /// Falls back to `other` for requests in which this identity finds no key. The fallback's keys start with `%or:`;
+    /// see [`OrElse`].
     fn or_else<I: Identify>(self, other: I) -> OrElse<Self, I>
     where
         Self: Sized,
@@ -103,8 +108,8 @@ pub trait Identify: Send + Sync + 'static {
         OrElse::new(self, other)
     }
 
-    /// The same in braces, which makes it the part of a key that chooses the shard: limits whose keys share it are asked in
-    /// one command. In a tuple, put it in one place, and do not nest the tuple in another.
+    /// Wraps the key in braces, which makes it the part that selects the shard. Limits whose keys share this tag are
+    /// checked in one command. In a tuple, tag only one element, and do not nest that tuple in another.
     fn tagged(self) -> Tagged<Self>
     where
         Self: Sized,
@@ -112,13 +117,14 @@ pub trait Identify: Send + Sync + 'static {
         Tagged::new(self)
     }
 
-    /// What the service itself has failed to put into the request, so that nobody can be named: for its log.
+    /// Describes, for the service's log, a misconfiguration that keeps this identity from finding a key, such as a
+    /// missing extension.
     #[doc(hidden)]
     fn lacks(&self, _: &Parts) -> Option<Cow<'static, str>> {
         None
     }
 
-    /// How many identities are tried, one after the other.
+    /// Returns the number of identities in this chain of fallbacks.
     #[doc(hidden)]
     fn alternatives(&self) -> usize {
         1
@@ -134,7 +140,7 @@ where
     }
 }
 
-/// One key for everybody: a limit of the whole service.
+/// A single key for all requests, which limits the service as a whole.
 ///
 /// ```
 /// use quorate_client::identity::{Everyone, Identify};
@@ -150,7 +156,7 @@ impl Identify for Everyone {
     }
 }
 
-/// An identity that cannot be set up as it was asked for: a wrong header name, network or secret. Its text says what to do.
+/// An invalid identity configuration, such as a bad header name, network or secret. The message says how to fix it.
 ///
 /// ```
 /// use quorate_client::identity::ClientIp;

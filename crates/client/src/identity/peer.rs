@@ -1,11 +1,13 @@
-//! The address at the other end of the connection.
+//! Finds the peer address of a request's connection.
 
 use std::net::{IpAddr, SocketAddr};
 
 use http::Extensions;
 
-/// The address of the connection that a request came by, as a request's extension: for servers of which it is not found without. It is of
-/// axum 0.8 with the feature `axum`, where it is served `into_make_service_with_connect_info`, and of tonic 0.14 with the feature `tonic`.
+/// A request extension that holds the peer address of the connection.
+///
+/// Insert it if the address is not found automatically. It is found for axum 0.8 (feature `axum`, served with
+/// `into_make_service_with_connect_info`) and for tonic 0.14 (feature `tonic`).
 ///
 /// ```
 /// use quorate_client::identity::{ClientIp, Identify, Peer};
@@ -16,22 +18,22 @@ use http::Extensions;
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Peer(
-    /// The address and port of the other end.
+    /// The peer's address and port.
     pub SocketAddr,
 );
 
-/// The other end's address, whoever put it there.
+/// Returns the peer address from a [`Peer`] extension, or else from axum's or tonic's connection info.
 pub(super) fn peer(extensions: &Extensions) -> Option<IpAddr> {
     let own = extensions.get::<Peer>().map(|peer| peer.0);
     let found = own.or_else(|| of_axum(extensions)).or_else(|| of_tonic(extensions))?;
     Some(found.ip().to_canonical())
 }
 
-/// What is to be done where nobody tells where a request came from, or not in a way that is understood here.
-pub(super) const UNTOLD: &str = "the address of its connection is not known: serve axum 0.8 with \
+/// The advice to log if the server provides no peer address in a supported form.
+pub(super) const UNTOLD: &str = "the peer address of its connection is not known: serve axum 0.8 with \
                                  into_make_service_with_connect_info::<SocketAddr>(), and build quorate-client with the \
                                  feature axum; with tonic 0.14, build it with the feature tonic; for any other server, \
-                                 insert identity::Peer among the request's extensions";
+                                 insert identity::Peer into the request's extensions";
 
 #[cfg(feature = "axum")]
 fn of_axum(extensions: &Extensions) -> Option<SocketAddr> {

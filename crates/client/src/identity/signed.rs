@@ -1,8 +1,8 @@
-//! An identity that a caller carries and cannot make: a header signed by who knows the secret.
+//! An identity that callers carry but cannot forge: a header signed with a shared secret.
 //!
-//! A signed identity is text in five parts: `v1.ID.END.VALUE.MAC`. ID names the key that signed it, END is the Unix second
-//! it ends at, VALUE is base64url, and MAC is base64url of the HMAC-SHA-256 of the audience, a zero byte, and all that stands
-//! before it. Everything is covered by the MAC, so no part can be changed or moved to another place.
+//! A signed identity has five parts: `v1.ID.END.VALUE.MAC`. ID names the signing key, END is the expiry in Unix
+//! seconds, and VALUE is base64url. MAC is the base64url HMAC-SHA-256 of the audience, a zero byte, and the first four
+//! parts. The MAC covers everything, so no part can be changed or moved.
 
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -20,10 +20,13 @@ use crate::{caps, wall};
 
 const VERSION: &str = "v1";
 
-/// The secrets that identities are signed and verified with, each under an id.
+/// The secrets that sign and verify identities, each with an ID.
 ///
-/// The first one signs, all of them verify. To change the secret: add the new one last on every verifier; then put it first;
-/// then, once nothing that the old one signed can live any more, take the old one away.
+/// The first key signs, and all keys verify. To rotate the secret:
+///
+/// 1. Add the new key in last position on every verifier.
+/// 2. Move it to first position.
+/// 3. Remove the old key once everything that it signed has expired.
 ///
 /// ```
 /// use std::time::Duration;
@@ -45,14 +48,14 @@ pub struct SigningKeys {
 }
 
 impl SigningKeys {
-    /// Keys as ids and secrets, the one that signs first; 1 to 16. An id is 1 to 32 letters, digits, `-` and `_`; a secret
-    /// has 32 bytes or more, of good randomness.
+    /// Creates a key set from 1 to 16 pairs of ID and secret, with the signing key first. An ID consists of 1 to 32
+    /// letters, digits, `-` and `_`. A secret must be at least 32 cryptographically random bytes.
     ///
-    /// What is signed for one audience is worth nothing at another: name the service, so that who sees an identity there
-    /// cannot use it here.
+    /// An identity signed for one audience is invalid for any other. Use the service's name as `audience`, so that an
+    /// identity captured at another service cannot be replayed at this one.
     ///
     /// # Errors
-    /// Where an id or a secret does not fit, an id stands there twice, or there is none or too many.
+    /// Fails if an ID or secret is invalid, an ID is repeated, or there are no keys or too many.
     pub fn new<I: Into<String>, S: AsRef<[u8]>>(
         audience: impl Into<String>,
         keys: impl IntoIterator<Item = (I, S)>,
@@ -63,9 +66,10 @@ impl SigningKeys {
             signing.add(id.into(), secret.as_ref())?;
         }
         match signing.keys.len() {
-            0 => Err(IdentityError::new("no signing key is given; give at least one")),
+            0 => Err(IdentityError::new("no signing keys; provide at least one")),
             n if n > caps::SIGNING_KEYS => {
-                let text = format!("more than {} signing keys; take away those that have ended", caps::SIGNING_KEYS);
+                let text =
+                    format!("more than {} signing keys; remove the ones that are no longer in use", caps::SIGNING_KEYS);
                 Err(IdentityError::new(text))
             }
             _ => Ok(signing),
@@ -76,16 +80,16 @@ impl SigningKeys {
         let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
         if id.is_empty() || id.len() > caps::SIGNING_KEY_ID_BYTES || !id.bytes().all(allowed) {
             let most = caps::SIGNING_KEY_ID_BYTES;
-            let text = format!("{id:?} cannot be a signing key's id; use 1 to {most} letters, digits, - and _");
+            let text = format!("{id:?} is not a valid signing key id; use 1 to {most} letters, digits, - and _");
             return Err(IdentityError::new(text));
         }
         if self.keys.iter().any(|(other, _)| *other == id) {
-            return Err(IdentityError::new(format!("two signing keys have the id {id}; give each its own")));
+            return Err(IdentityError::new(format!("two signing keys have the id {id}; ids must be unique")));
         }
         if secret.len() < caps::SIGNING_SECRET_BYTES {
             let (least, len) = (caps::SIGNING_SECRET_BYTES, secret.len());
             let text =
-                format!("the secret of signing key {id} has {len} bytes; it needs {least} or more, drawn at random");
+                format!("the secret of signing key {id} has {len} bytes; it needs at least {least} random bytes");
             return Err(IdentityError::new(text));
         }
         let mac = Hmac::new_from_slice(secret)
@@ -94,34 +98,35 @@ impl SigningKeys {
         Ok(())
     }
 
-    /// Signs and verifies by another clock than the system's, for tests.
+    /// Replaces the system clock for signing and verifying. Intended for tests.
     #[must_use]
     pub fn clock(mut self, clock: fn() -> SystemTime) -> SigningKeys {
         self.clock = clock;
         self
     }
 
-    /// Since the Unix epoch.
+    /// Returns the time since the Unix epoch.
     fn now(&self) -> Duration {
         (self.clock)().duration_since(UNIX_EPOCH).unwrap_or_default()
     }
 
-    /// Signs a value, to be sent in the header that [`SignedHeader`] reads, for that long from now: a whole number of
-    /// seconds, 1 to a day. Keep it short: until then, whoever sees it can send it as well.
+    /// Signs a value for the header that [`SignedHeader`] reads. The result expires after `life`, counted in whole
+    /// seconds from one second to one day. Keep it short: anyone who sees the result can replay it until it expires.
     ///
     /// # Errors
-    /// Where the value is empty or longer than 1024 bytes, or the life is out of bounds.
+    /// Fails if the value is empty or longer than 1024 bytes, or `life` is out of range.
     pub fn sign(&self, value: &str, life: Duration) -> Result<String, IdentityError> {
         self.sign_at(value, life, self.now())
     }
 
     fn sign_at(&self, value: &str, life: Duration, now: Duration) -> Result<String, IdentityError> {
         if value.is_empty() || value.len() > caps::KEY_BYTES {
-            let text = format!("a signed value has 1 to {} bytes, this one {}", caps::KEY_BYTES, value.len());
+            let text = format!("a value to sign must have 1 to {} bytes, but has {}", caps::KEY_BYTES, value.len());
             return Err(IdentityError::new(text));
         }
         if life.as_secs() == 0 || life > caps::SIGNED_LIFE {
-            let text = format!("a signed identity lives 1 s to {:?}; it was asked for {life:?}", caps::SIGNED_LIFE);
+            let text =
+                format!("the lifetime of a signed identity must be 1 s to {:?}, but is {life:?}", caps::SIGNED_LIFE);
             return Err(IdentityError::new(text));
         }
         let Some((id, _)) = self.keys.first() else { return Err(IdentityError::new("there is no signing key")) };
@@ -132,7 +137,7 @@ impl SigningKeys {
         Ok(format!("{covered}.{}", URL_SAFE_NO_PAD.encode(mac)))
     }
 
-    /// The value, if one of the keys signed exactly this and it has not ended.
+    /// Returns the signed value if the signature is valid for one of the keys and has not expired.
     pub fn verify(&self, signed: &str) -> Option<String> {
         self.verify_at(signed, self.now())
     }
@@ -147,7 +152,7 @@ impl SigningKeys {
         if version != VERSION || parts.next().is_some() {
             return None;
         }
-        // Before the MAC is known to be right, nothing of what it covers is believed.
+        // Verify the MAC before trusting anything that it covers.
         self.mac(id, covered)?.verify_slice(&URL_SAFE_NO_PAD.decode(mac).ok()?).ok()?;
         let left = end.parse::<u64>().ok()?.checked_sub(now.as_secs())?;
         if left == 0 || left > (caps::SIGNED_LIFE + caps::SIGNED_SKEW).as_secs() {
@@ -165,7 +170,7 @@ impl SigningKeys {
     }
 }
 
-/// Without the secrets.
+/// Omits the secrets.
 impl fmt::Debug for SigningKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ids: Vec<_> = self.keys.iter().map(|(id, _)| id).collect();
@@ -173,12 +178,12 @@ impl fmt::Debug for SigningKeys {
     }
 }
 
-/// A header with a signed identity: what [`SigningKeys::sign`] made, sent by whoever got it. A gateway signs whom it has
-/// authenticated, and services behind it need not trust the network between.
+/// A header that carries an identity signed by [`SigningKeys::sign`]. Typically a gateway signs the user that it has
+/// authenticated, so that the services behind it need not trust the network in between.
 ///
-/// One that is missing, changed, made for another audience, ended, or signed by a key that is not known any more counts as not
-/// there; a request that has two is [ambiguous](Identify::is_ambiguous). Within its life it can be sent again and again, as it has to
-/// be: it says who asks, not that he asks once.
+/// The request has no key if the header is missing, tampered with, expired, signed for another audience, or signed by
+/// an unknown key. A request that repeats the header is [ambiguous](Identify::is_ambiguous). By design, the value can
+/// be reused until it expires: it identifies the caller, not a single request.
 ///
 /// ```
 /// use std::time::Duration;
@@ -200,10 +205,10 @@ pub struct SignedHeader {
 }
 
 impl SignedHeader {
-    /// Reads the header of that name.
+    /// Reads the header called `name`, and verifies it with `keys`.
     ///
     /// # Errors
-    /// Where no header can have that name.
+    /// Fails if `name` is not a valid header name.
     pub fn new(name: &str, keys: SigningKeys) -> Result<SignedHeader, IdentityError> {
         Ok(SignedHeader { header: header_name(name)?, keys })
     }
@@ -233,20 +238,20 @@ mod tests {
     }
 
     #[test]
-    fn what_was_signed_is_believed_until_it_ends() {
+    fn signed_value_is_valid_until_it_expires() {
         let keys = keys("orders", &[("a", 1)]);
         let signed = keys.sign_at("user-7", MINUTE, NOW).unwrap();
         let seen = |after: u64| keys.verify_at(&signed, NOW + Duration::from_secs(after));
         assert_eq!([seen(0), seen(59)].map(|seen| seen.as_deref() == Some("user-7")), [true, true]);
         assert_eq!([seen(60), seen(61), seen(1 << 40)], [None, None, None]);
         let longest = keys.sign_at("user-7", caps::SIGNED_LIFE, NOW + caps::SIGNED_SKEW).unwrap();
-        assert!(keys.verify_at(&longest, NOW).is_some(), "whoever signs may be ahead by a minute");
+        assert!(keys.verify_at(&longest, NOW).is_some(), "the signer's clock may be a minute ahead");
         let far = Duration::from_secs(25 * 3600);
-        assert_eq!(keys.verify_at(&signed, NOW.saturating_sub(far)), None, "longer than any is signed for");
+        assert_eq!(keys.verify_at(&signed, NOW.saturating_sub(far)), None, "the expiry is beyond the maximum lifetime");
     }
 
     #[test]
-    fn nothing_else_is_believed() {
+    fn forged_values_are_rejected() {
         let ours = keys("orders", &[("a", 1)]);
         let signed = ours.sign_at("user-7", MINUTE, NOW).unwrap();
         let [version, id, end, value, mac] = signed.split('.').collect::<Vec<_>>().try_into().unwrap();
@@ -276,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_is_changed_without_a_gap() {
+    fn secret_rotates_without_rejecting_valid_values() {
         let (old, both, turned, new) = (
             keys("o", &[("1", 1)]),
             keys("o", &[("1", 1), ("2", 2)]),
@@ -291,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_do_not_fit_are_refused() {
+    fn invalid_keys_values_and_lifetimes_are_rejected() {
         let refused = |keys: &[(&str, &[u8])]| SigningKeys::new("a", keys.to_vec()).unwrap_err().to_string();
         assert!(refused(&[]).contains("at least one"));
         assert!(refused(&[("a.b", &[1; 32])]).contains("a.b"));
@@ -305,12 +310,12 @@ mod tests {
         assert!(keys.sign("u", caps::SIGNED_LIFE + MINUTE).is_err() && keys.sign(&"u".repeat(1025), MINUTE).is_err());
         assert!(!format!("{keys:?}").contains("[1"), "secrets are not shown");
         let longest = keys.sign(&"u".repeat(1024), caps::SIGNED_LIFE).unwrap();
-        assert!(keys.verify(&longest).is_some(), "whatever can be signed fits");
+        assert!(keys.verify(&longest).is_some(), "the longest signed value is within the size limit");
     }
 
     proptest! {
         #[test]
-        fn no_text_is_believed_that_was_not_signed(text in ".*", at in 0usize..120, byte in 32u8..127) {
+        fn arbitrary_or_modified_text_is_rejected(text in ".*", at in 0usize..120, byte in 32u8..127) {
             let keys = keys("orders", &[("a", 1)]);
             prop_assert_eq!(keys.verify_at(&text, NOW), None);
             let signed = keys.sign_at("user-7", MINUTE, NOW).unwrap();

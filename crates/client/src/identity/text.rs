@@ -1,7 +1,7 @@
-//! Keys as text: bounded, and joined so that different ones stay different.
+//! Escapes keys and bounds their length, while keeping different keys distinct.
 //!
-//! What callers choose and what this crate makes up stand side by side in one table of keys. So every `%` of a caller is written
-//! as `%25`, and a word of the crate's own begins with a bare one: nobody can be called like it.
+//! Caller-supplied text and this crate's reserved markers share one key space. Every `%` from a caller is escaped as
+//! `%25` and every marker starts with an unescaped `%`, so callers cannot forge a marker.
 
 use std::borrow::Cow;
 
@@ -9,17 +9,17 @@ use sha2::{Digest as _, Sha256};
 
 use crate::caps;
 
-/// The key as it is, or its digest where it is longer than a key may be.
+/// Returns `key`, or its hash if it exceeds the maximum key length.
 pub(crate) fn fit(key: String) -> String {
     bounded(key, caps::KEY_BYTES)
 }
 
-/// The text as it is, or its digest where it is longer than that.
+/// Returns `text`, or its hash if it is longer than `most` bytes.
 pub(super) fn bounded(text: String, most: usize) -> String {
     if text.len() <= most { text } else { format!("%sha256:{}", digest(text.as_bytes())) }
 }
 
-/// The first half of the SHA-256, as 32 hexadecimal digits: nobody finds two texts that share it.
+/// Returns the first 128 bits of the SHA-256 as 32 hex digits, which is enough to make collisions impractical.
 pub(super) fn digest(bytes: &[u8]) -> String {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     let hash = Sha256::digest(bytes);
@@ -27,7 +27,7 @@ pub(super) fn digest(bytes: &[u8]) -> String {
     half.flat_map(|byte| [byte >> 4, byte & 15]).map(|digit| char::from(DIGITS[usize::from(digit)])).collect()
 }
 
-/// Writes `%` and those characters as `%` and two hexadecimal digits.
+/// Percent-encodes `%` and the `special` characters.
 pub(super) fn escape<'a>(text: &'a str, special: &[char]) -> Cow<'a, str> {
     let is_special = |c: char| c == '%' || special.contains(&c);
     if !text.contains(is_special) {
@@ -43,12 +43,13 @@ pub(super) fn escape<'a>(text: &'a str, special: &[char]) -> Cow<'a, str> {
     Cow::Owned(escaped)
 }
 
-/// What was found in a header. The spaces that frame its value are none of it (RFC 9110, 5.5); any other is a name's own.
+/// Turns a header value into a key. Trims only surrounding spaces and tabs (RFC 9110, 5.5); other whitespace is part of
+/// the key.
 pub(super) fn found(text: &str) -> Option<String> {
     named(text.trim_matches([' ', '\t']))
 }
 
-/// Whom a request names, without the braces that would choose a shard; none if that is empty.
+/// Turns caller-supplied text into a key, escaping the braces that would select a shard. Returns `None` for empty text.
 pub(super) fn named(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| escape(text, &['{', '}']).into_owned())
 }
@@ -60,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_too_long_is_digested() {
+    fn overlong_key_is_hashed() {
         assert_eq!(fit("x".repeat(1024)), "x".repeat(1024));
         let digested = fit("x".repeat(1025));
         assert_eq!(digested.len(), "%sha256:".len() + 32);
@@ -69,12 +70,12 @@ mod tests {
     }
 
     #[test]
-    fn braces_are_not_the_callers() {
+    fn caller_text_is_trimmed_and_escaped() {
         assert_eq!(found(" {a}%b "), Some("%7Ba%7D%25b".into()));
         assert_eq!(found(" \t"), None);
         assert_ne!(found("alice\u{3000}"), found("alice"));
         assert_eq!(found("Zoë"), Some("Zoë".into()));
-        assert_eq!(named(" alice"), Some(" alice".into()), "another user than alice");
+        assert_eq!(named(" alice"), Some(" alice".into()), "only header values are trimmed");
     }
 
     proptest! {

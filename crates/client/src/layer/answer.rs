@@ -1,6 +1,7 @@
-//! What is answered instead of the service: a problem (RFC 9457) over HTTP, a status over gRPC.
+//! The responses that the layer sends instead of calling the service: problem details (RFC 9457) over HTTP, a status
+//! over gRPC.
 //!
-//! No answer names a key: a caller knows who he is, and need not learn how the service tells callers apart.
+//! No response contains a key, because callers need not learn how the service tells them apart.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use crate::error::Error;
 use crate::identity::Parts;
 use crate::wall;
 
-/// A request that was denied, as [`RateLimitLayer::on_denied`](super::RateLimitLayer::on_denied) sees it.
+/// A denied request, as passed to [`RateLimitLayer::on_denied`](super::RateLimitLayer::on_denied).
 ///
 /// ```
 /// use quorate_client::layer::Denied;
@@ -30,12 +31,13 @@ use crate::wall;
 pub struct Denied<'a> {
     /// The request, without its body.
     pub request: &'a Parts,
-    /// What was decided.
+    /// The decision that denied the request.
     pub decision: &'a Decision,
 }
 
-/// A request without a decision, as [`RateLimitLayer::on_no_decision`](super::RateLimitLayer::on_no_decision) sees it; also one that costs
-/// more than its policy's `max_cost`.
+/// A request that got no decision, as passed to
+/// [`RateLimitLayer::on_no_decision`](super::RateLimitLayer::on_no_decision). This includes a request that costs more
+/// than its policy's `max_cost`.
 ///
 /// ```
 /// use quorate_client::layer::NoDecision;
@@ -48,24 +50,24 @@ pub struct Denied<'a> {
 pub struct NoDecision<'a> {
     /// The request, without its body.
     pub request: &'a Parts,
-    /// Why there is no decision.
+    /// The reason why there is no decision.
     pub error: &'a Error,
 }
 
-/// What a refusal says, whatever it is written in.
+/// The content of a rejection, independent of its encoding as HTTP or gRPC.
 pub(super) struct Refusal<'a> {
     pub(super) status: StatusCode,
     pub(super) detail: String,
-    /// The policies that denied, or could not be asked.
+    /// The policies that denied the request or could not be checked.
     pub(super) policies: Vec<&'a str>,
-    /// What each of them says, if they denied.
-    #[cfg_attr(not(feature = "tonic"), expect(dead_code, reason = "what gRPC says of it"))]
+    /// For a denial: the description of each policy's quota violation in the gRPC status.
+    #[cfg_attr(not(feature = "tonic"), expect(dead_code, reason = "only gRPC responses use it"))]
     pub(super) denial: Option<&'static str>,
-    /// The exact wait.
+    /// The wait before a retry, not rounded to seconds.
     pub(super) retry_after: Option<Duration>,
 }
 
-/// What a problem says beyond what every problem says.
+/// The extension members of the problem details object.
 #[derive(Serialize)]
 struct Members<'a> {
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
@@ -74,8 +76,8 @@ struct Members<'a> {
     retry_after_seconds: Option<u64>,
 }
 
-/// The answer that a layer gives to what is denied, for services that ask by themselves: 429 with `Retry-After`, a problem that
-/// names the policy, and [`Dialect::XRateLimit`].
+/// Builds the layer's response to a denial, for services that call the client directly: a 429 with `Retry-After`, the
+/// [`Dialect::XRateLimit`] headers, and a problem body that names the policy.
 ///
 /// ```
 /// # async fn f(client: quorate_client::Client) -> Result<http::Response<bytes::Bytes>, quorate_client::Error> {
@@ -95,7 +97,8 @@ pub fn too_many_requests(decision: &Decision) -> Response<Bytes> {
 const USED_UP: &str = "this limit is used up";
 const TOO_DEAR: &str = "this limit never grants as much as the request costs";
 
-/// The answer that a layer gives where there is no decision: 503 with `Retry-After`, and a problem that names the policy.
+/// Builds the layer's response to a request without a decision: a 503 with `Retry-After` and a problem body that names
+/// the policy.
 ///
 /// ```
 /// let response = quorate_client::layer::service_unavailable("per-user");
@@ -136,7 +139,7 @@ fn no_decision(policies: Vec<&str>) -> Refusal<'_> {
     }
 }
 
-/// What is never granted, however long its caller waits.
+/// Builds the 429 for a request that costs more than the policy's `max_cost`, which no wait can fix.
 pub(super) fn too_dear(request: &Parts, policy: &str) -> Response<Bytes> {
     let refusal = Refusal {
         status: StatusCode::TOO_MANY_REQUESTS,
@@ -159,7 +162,7 @@ pub(super) fn missing_key(request: &Parts, policy: &str) -> Response<Bytes> {
     write(request, &refusal)
 }
 
-/// What is wrong is for the service's log, not for its callers.
+/// Builds the 500 for a misconfigured layer. The details go to the service's log, not to the caller.
 pub(super) fn misused(request: &Parts) -> Response<Bytes> {
     let refusal = Refusal {
         status: StatusCode::INTERNAL_SERVER_ERROR,
@@ -186,7 +189,7 @@ fn problem(refusal: &Refusal<'_>) -> Response<Bytes> {
     let members = Members { policies: &refusal.policies, retry_after_seconds: retry_after };
     let problem =
         ProblemDetails::from_status_code(refusal.status).with_detail(refusal.detail.as_str()).with_extensions(members);
-    // Names, numbers and text: nothing that JSON cannot say.
+    // Serializing strings and numbers cannot fail.
     let body = serde_json::to_vec(&problem).unwrap_or_default();
     let mut response = Response::new(Bytes::from(body));
     *response.status_mut() = refusal.status;

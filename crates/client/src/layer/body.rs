@@ -1,4 +1,4 @@
-//! The body of a response: the service's, or that of a refusal.
+//! The response body type, which holds either the inner service's body or the layer's rejection.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -8,7 +8,8 @@ use http_body::{Body, Frame, SizeHint};
 use pin_project_lite::pin_project;
 
 pin_project! {
-    /// The body of a response that passed a [`RateLimit`](super::RateLimit): the service's own, or a short text of the layer.
+    /// The body of a response from [`RateLimit`](super::RateLimit): the inner service's body, or the layer's short
+    /// rejection text.
     ///
     /// ```
     /// use http_body::Body;
@@ -41,7 +42,7 @@ impl<B> ResponseBody<B> {
     }
 }
 
-/// An empty one.
+/// Returns an empty body.
 impl<B> Default for ResponseBody<B> {
     fn default() -> Self {
         ResponseBody::refused(Bytes::new())

@@ -1,8 +1,8 @@
-//! What a request costs.
+//! Computes the cost of a request.
 
 use crate::identity::Parts;
 
-/// The cost of a request, in units: a number, or a closure of the request.
+/// The cost of a request in units: a constant, or a closure that takes the request.
 ///
 /// ```
 /// use quorate_client::identity::Parts;
@@ -12,7 +12,7 @@ use crate::identity::Parts;
 /// assert_eq!((2.cost(&request), by_method.cost(&request)), (2, 5));
 /// ```
 pub trait RequestCost: Send + Sync + 'static {
-    /// Units, 0 to 10^12. 0 is always granted, and only reports.
+    /// Returns the cost, from 0 to 10^12 units. A cost of 0 is always granted and only reports the state of the limit.
     fn cost(&self, request: &Parts) -> u64;
 }
 

@@ -1,4 +1,4 @@
-//! The decision among a request's extensions.
+//! The request extension that carries the decision to the handler.
 
 use std::fmt;
 use std::ops::Deref;
@@ -11,11 +11,11 @@ use tokio::time::Instant;
 use crate::charge::Charge;
 use crate::decision::Decision;
 
-/// What was decided about the request, for the service that handles it: among the request's extensions, and among those of
-/// the response of a denied one. It reads as the [`Decision`]; clones are the same one.
+/// The rate limit decision for a request. The layer inserts it into the request's extensions, or into the response's
+/// extensions if the request is denied. It dereferences to [`Decision`], and clones share one decision.
 ///
-/// With the feature `axum` it is an extractor as well. Where several layers lie within each other, it is the innermost one's. One that is on
-/// trial, and has no decision, has the request granted [by nobody](crate::DecidedBy::FailOpen).
+/// With the `axum` feature it is also an extractor. With nested layers, it holds the innermost layer's decision. If a
+/// layer in shadow mode gets no decision, it inserts a grant marked [`FailOpen`](crate::DecidedBy::FailOpen).
 ///
 /// ```
 /// use quorate_client::layer::Decided;
@@ -23,7 +23,7 @@ use crate::decision::Decision;
 /// async fn handle(request: http::Request<String>) -> String {
 ///     match request.extensions().get::<Decided>() {
 ///         Some(decided) => format!("{} of {} left", decided.remaining, decided.limit),
-///         None => "no limit was asked".to_owned(),
+///         None => "no limit was checked".to_owned(),
 ///     }
 /// }
 /// ```
@@ -41,13 +41,14 @@ impl Decided {
         Decided(Arc::new(Inner { decision, made: Instant::now(), taken: AtomicBool::new(false) }))
     }
 
-    /// Takes the charge out, to give it back by [`Client::refund`](crate::Client::refund): for a request that turned out to
-    /// cost nothing. It can be taken once, of all clones; a decision that charged nothing has none.
+    /// Takes the charge, so that a request that turned out to cost nothing can be refunded with
+    /// [`Client::refund`](crate::Client::refund). Only the first call across all clones returns it. Returns `None` if
+    /// the decision charged nothing.
     ///
     /// ```
     /// # async fn f(client: quorate_client::Client, decided: quorate_client::layer::Decided) {
     /// if let Some(charge) = decided.take_charge() {
-    ///     // The answer came from a cache.
+    ///     // The response came from a cache.
     ///     client.refund(charge).await.ok();
     /// }
     /// # }
@@ -56,12 +57,13 @@ impl Decided {
         if self.0.taken.swap(true, Ordering::Relaxed) { None } else { self.charge() }
     }
 
-    /// How long ago it was decided: the service may take its time, and what is told of the limit is told after that.
+    /// Returns the time since the decision. The reset times in the response headers are reduced by it, since the
+    /// handler may be slow.
     pub(super) fn age(&self) -> Duration {
         self.0.made.elapsed()
     }
 
-    /// The charge, for as long as nobody else has seen the decision.
+    /// Returns the charge without marking it as taken. Only valid before the handler has seen the decision.
     pub(super) fn charge(&self) -> Option<Charge> {
         Charge::of(&self.0.decision)
     }
@@ -91,8 +93,8 @@ mod extract {
 
     use super::Decided;
 
-    /// Refuses with 500 where there is no layer on the route, or `MissingKey::Skip` has left all its limits out; take an `Option<Decided>`
-    /// where that may be.
+    /// Rejects with 500 if the route has no layer, or `MissingKey::Skip` skipped all its limits. Extract
+    /// `Option<Decided>` if that can happen.
     impl<S: Send + Sync> FromRequestParts<S> for Decided {
         type Rejection = (StatusCode, &'static str);
 

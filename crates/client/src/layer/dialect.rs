@@ -1,7 +1,7 @@
-//! The headers that tell a caller of his limit, in the dialects that callers know.
+//! Writes the rate limit response headers in the formats that HTTP clients understand.
 //!
-//! Numbers are whole: counts as the decision has them, times in seconds, rounded up. A limit in shadow mode is not told, nor is
-//! one that is disabled or of which nothing is known.
+//! All values are integers, and times are in seconds, rounded up. The headers omit limits that are in shadow mode,
+//! disabled, or of unknown state.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -14,10 +14,10 @@ use super::decided::Decided;
 use crate::caps;
 use crate::decision::{DecidedBy, Decision, LimitDecision};
 
-/// Which headers tell of a limit.
+/// A format of rate limit response headers.
 ///
-/// Those of the Internet-Draft `draft-ietf-httpapi-ratelimit-headers` are named by its number, because they have changed with
-/// it and it is no standard yet: a dialect here stays as its draft has it.
+/// The formats from the Internet-Draft `draft-ietf-httpapi-ratelimit-headers` are named by draft number, because they
+/// have changed between drafts and are not yet a standard. Each variant keeps the format of its draft.
 ///
 /// ```
 /// use quorate_client::layer::{Dialect, RateLimitLayer};
@@ -28,16 +28,18 @@ use crate::decision::{DecidedBy, Decision, LimitDecision};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Dialect {
-    /// `X-RateLimit-Limit`, `-Remaining` and `-Reset`: the most that can be granted at once, what would be granted now, and
-    /// the seconds until all of it is. Of several limits, of the one that denied or has least left.
+    /// `X-RateLimit-Limit`, `-Remaining` and `-Reset`: the most that can be granted at once, the units available now,
+    /// and the seconds until the full limit is available. With several limits, they describe the one that denied or has
+    /// the fewest units left.
     XRateLimit,
-    /// The same with `X-RateLimit-Reset` as a Unix time in seconds, by this machine's clock.
+    /// Like `XRateLimit`, but `X-RateLimit-Reset` is a Unix time in seconds, by this machine's clock.
     XRateLimitEpoch,
-    /// Internet-Draft 6: `RateLimit-Limit`, `-Remaining` and `-Reset` as above, but that a denial's reset is its `Retry-After`; and
-    /// `RateLimit-Policy` for each limit: `200;w=120`, which gives way to draft 8's where both are told.
+    /// Internet-Draft 6: `RateLimit-Limit`, `-Remaining` and `-Reset` as in `XRateLimit`, except that the reset of a
+    /// denial equals its `Retry-After`. `RateLimit-Policy` lists each limit as `200;w=120`, unless `Draft8` is also
+    /// enabled and writes that header.
     Draft6,
-    /// Internet-Draft 8: `RateLimit-Policy: "per-user";q=200;w=120` and `RateLimit: "per-user";r=137;t=38` for each limit; of one that
-    /// denied, `t` is how long it does, as `Retry-After` is.
+    /// Internet-Draft 8: `RateLimit-Policy: "per-user";q=200;w=120` and `RateLimit: "per-user";r=137;t=38` for each
+    /// limit. For a limit that denied, `t` is the wait before a retry, as in `Retry-After`.
     Draft8,
 }
 
@@ -46,7 +48,7 @@ const DRAFT: Names = Names::new("ratelimit-limit", "ratelimit-remaining", "ratel
 const POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
 const LIMIT: HeaderName = HeaderName::from_static("ratelimit");
 
-/// The names of three headers that speak of one limit.
+/// The names of the three headers that describe one limit.
 struct Names {
     limit: HeaderName,
     remaining: HeaderName,
@@ -62,7 +64,8 @@ impl Names {
         }
     }
 
-    /// Puts them in, unless somebody else denies, or there are ones already that leave the caller no more.
+    /// Sets the three headers, unless the response is a denial from elsewhere or already reports a limit at least as
+    /// tight.
     fn put(&self, headers: &mut HeaderMap, limit: &LimitDecision, reset: u64, another_denies: bool) {
         let told = headers.get(&self.remaining).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
         if another_denies || told.is_some_and(|told| told <= limit.remaining) {
@@ -74,13 +77,13 @@ impl Names {
     }
 }
 
-/// In one piece of memory, where `HeaderValue::from` takes two.
+/// Formats a number with one allocation; `HeaderValue::from` needs two.
 fn number(value: u64) -> HeaderValue {
-    HeaderValue::from_str(itoa::Buffer::new().format(value)).expect("digits can be in a header")
+    HeaderValue::from_str(itoa::Buffer::new().format(value)).expect("digits are a valid header value")
 }
 
-/// Adds what the dialects say of a decision that was made `age` ago. `window` is how long a policy's limit lasts, in seconds; `now` is since
-/// the Unix epoch.
+/// Adds the headers of each dialect for a decision that was made `age` ago. `window` returns a policy's window in
+/// seconds, and `now` returns the time since the Unix epoch.
 pub(super) fn tell<B>(
     dialects: &[Dialect],
     decision: &Decision,
@@ -89,16 +92,16 @@ pub(super) fn tell<B>(
     now: impl Fn() -> Duration,
     response: &mut Response<B>,
 ) {
-    // What was granted without asking knows no limit.
+    // A limit of `u64::MAX` marks a grant that was made without consulting a limit, so there is nothing to report.
     let enforced = || decision.limits.iter().filter(|one| !one.shadow && one.limit != u64::MAX);
-    // Of several that deny, the one that does so longest.
+    // If several limits deny, report the one with the longest wait.
     let lasts = |one: &LimitDecision| if one.allowed { Some(one.reset_after) } else { one.retry_after };
     let longest = |one: &LimitDecision| Reverse((lasts(one).is_none(), lasts(one)));
     let Some(tightest) = enforced().min_by_key(|one| (one.allowed, one.remaining, longest(one))) else { return };
     let another_denies = tightest.allowed && is_denial(response);
     let headers = response.headers_mut();
     let left = |limit: &LimitDecision| limit.reset_after.saturating_sub(age);
-    // The drafts want a denial's reset to name the same moment as `Retry-After`, where that is there.
+    // The drafts require the reset of a denial to match `Retry-After`, if that header is present.
     let again = |allowed: bool, retry_after: Option<Duration>| {
         if allowed { None } else { wait(decision, retry_after).map(retry_seconds) }
     };
@@ -111,7 +114,7 @@ pub(super) fn tell<B>(
                 let reset = again(decision.allowed, decision.retry_after).unwrap_or(reset);
                 DRAFT.put(headers, tightest, reset, another_denies);
                 if dialects.contains(&Dialect::Draft8) {
-                    // Draft 8 says the same in a field of that name, written otherwise.
+                    // Draft 8 writes the same header in a different syntax.
                     continue;
                 }
                 let mut list = ListSerializer::new();
@@ -138,8 +141,8 @@ pub(super) fn tell<B>(
     }
 }
 
-/// Whether it refuses what would be too much, whoever says so. Over gRPC its status is 200, and that of a layer's denial may have been
-/// changed to any.
+/// Returns whether the response is a rate limit denial, from an inner layer or from the service. The HTTP status is not
+/// enough: over gRPC it is 200, and `on_denied` can change it to anything.
 fn is_denial<B>(response: &Response<B>) -> bool {
     response.status() == StatusCode::TOO_MANY_REQUESTS
         || response.headers().get("grpc-status").is_some_and(|status| status == "8")
@@ -153,31 +156,31 @@ fn parameters<const N: usize>(item: sfv::ParameterSerializer<&mut String>, named
     });
 }
 
-/// Added to what other layers say: the fields are lists.
+/// Appends to the header instead of replacing it, because it is a list to which other layers contribute.
 fn append(headers: &mut HeaderMap, name: &HeaderName, list: ListSerializer<String>) {
     if let Some(value) = list.finish().and_then(|list| HeaderValue::try_from(list).ok()) {
         headers.append(name, value);
     }
 }
 
-/// The largest that a structured field can say, where it is more.
+/// Converts to a structured field integer, saturating at its maximum.
 fn integer(value: u64) -> Integer {
     i64::try_from(value).ok().and_then(|value| Integer::try_from(value).ok()).unwrap_or(Integer::MAX)
 }
 
-/// Whole seconds, rounded up, so that nobody who waits for as long comes too early.
+/// Rounds up to whole seconds, so that a caller that waits this long does not retry too early.
 fn seconds(span: Duration) -> u64 {
     span.as_secs() + u64::from(span.subsec_nanos() > 0)
 }
 
-/// How long to wait after a denial with that `retry_after`; none where waiting never helps. What this process may never grant the
-/// cluster may, once it can be asked.
+/// Returns the wait to advertise for a denial, or `None` if waiting cannot help. A local fallback denial always gets a
+/// wait, because the cluster may grant the request once it is reachable again.
 pub(super) fn wait(decision: &Decision, retry_after: Option<Duration>) -> Option<Duration> {
     let is_local = decision.decided_by == DecidedBy::Local;
     retry_after.or(is_local.then_some(caps::RETRY_UNAVAILABLE))
 }
 
-/// For `Retry-After`: at least 1, as 0 would ask for a storm.
+/// Returns the value for `Retry-After`. It is at least 1, because 0 would invite a retry storm.
 pub(super) fn retry_seconds(wait: Duration) -> u64 {
     seconds(wait).max(1)
 }
@@ -187,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_as_their_fields_want_them() {
+    fn header_numbers_round_up_and_saturate() {
         let waits = [0, 1, 1_000_000, 1_000_001, 1 << 62].map(|micros| retry_seconds(Duration::from_micros(micros)));
         assert_eq!(waits, [1, 1, 1, 2, 4_611_686_018_428]);
         assert_eq!([7, u64::MAX].map(|value| integer(value).to_string()), ["7", "999999999999999"]);

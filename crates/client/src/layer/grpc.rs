@@ -1,4 +1,4 @@
-//! Refusals over gRPC: a status in a response of headers alone, with the details that clients know.
+//! Encodes a rejection for gRPC callers: a trailers-only response whose status carries the standard error details.
 
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
@@ -9,17 +9,17 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 use super::answer::Refusal;
 use crate::identity::Parts;
 
-/// Whether a request is a call of gRPC, by its method and content type: it gets an answer that its client understands.
+/// Returns whether the request is a gRPC call, judging by its method and content type.
 ///
-/// That answer has the status 200. Whoever got it for a GET, by saying that he speaks gRPC, could have a cache in front keep it, and
-/// give it to everybody who asks for that page.
+/// The method matters because a gRPC rejection has HTTP status 200. If a GET with a gRPC content type could get one, a
+/// cache in front of the service might store it and serve it to everyone who requests that page.
 pub(super) fn is_grpc(request: &Parts) -> bool {
     if request.method != Method::POST {
         return false;
     }
     let content_type = request.headers.get(CONTENT_TYPE).map(|value| value.as_bytes());
     content_type.and_then(|value| value.strip_prefix(b"application/grpc")).is_some_and(|rest| {
-        // `application/grpc`, `application/grpc+proto`; also as grpc-web writes it.
+        // Accepts `application/grpc`, suffixes such as `+proto`, parameters, and `application/grpc-web`.
         rest.first().is_none_or(|byte| b"+;-".contains(byte))
     })
 }
@@ -37,7 +37,8 @@ pub(super) fn write(refusal: &Refusal<'_>) -> Response<Bytes> {
     }
     if let Some(denial) = refusal.denial {
         for policy in &refusal.policies {
-            // The message names them all; to say it again with each could outgrow the headers that carry it.
+            // The status message already names every policy. Repeating it per violation could exceed the header size
+            // limit.
             details.add_quota_failure_violation(format!("policy:{policy}"), denial);
         }
     }

@@ -1,4 +1,4 @@
-//! `RateLimitLayer`: a limit in front of any tower service of HTTP requests, axum and tonic included.
+//! [`RateLimitLayer`]: rate limiting middleware for any tower HTTP service, including axum and tonic.
 //!
 //! ```no_run
 //! use quorate_client::Client;
@@ -15,27 +15,26 @@
 //! # let _ = layer; Ok(()) }
 //! ```
 //!
-//! # What a caller sees
+//! # Responses to rejected requests
 //!
 //! | case | HTTP | gRPC (with the feature `tonic`) |
 //! |---|---|---|
-//! | denied | 429 with `Retry-After` and `application/problem+json`; without `Retry-After` where waiting never helps | `RESOURCE_EXHAUSTED` with `RetryInfo` and `QuotaFailure` |
-//! | no decision, and the policy does not let requests pass then | 503 with `Retry-After` | `UNAVAILABLE` with `RetryInfo` |
-//! | the request does not say whom it is for, and [`MissingKey::Reject`]; or [says it twice](Identify::is_ambiguous) | 400 | `INVALID_ARGUMENT` |
-//! | the layer is set up wrongly: an unknown policy, a cost out of bounds | 500 | `INTERNAL` |
+//! | denied | 429 with `Retry-After` and `application/problem+json`; no `Retry-After` if waiting cannot help | `RESOURCE_EXHAUSTED` with `RetryInfo` and `QuotaFailure` |
+//! | no decision, and the policy fails closed | 503 with `Retry-After` | `UNAVAILABLE` with `RetryInfo` |
+//! | no key under [`MissingKey::Reject`], or an [ambiguous](Identify::is_ambiguous) key | 400 | `INVALID_ARGUMENT` |
+//! | the layer is misconfigured: an unknown policy, a cost out of range | 500 | `INTERNAL` |
 //!
-//! Why a request got no decision, and that the server does not tell where requests come from, is logged at most once a second for
-//! each layer.
+//! Each layer logs failed checks, and a server that provides no peer address, at most once per second.
 //!
-//! The service's error type stays as it is, and all clones of a layer share one [`Client`].
+//! The layer keeps the inner service's error type, and all clones of a layer share one [`Client`].
 //!
 //! # Several layers
 //!
-//! A layer for each route, or group of routes, is natural: each names its policy. Where layers lie within each other, each
-//! is a check of its own: one that denies does not give back what an outer one has charged. Limits that belong together are
-//! [`also`](RateLimitLayer::also)s of one layer, charged together or not at all.
+//! Use one layer per route or group of routes, each with its own policy. Nested layers make independent checks: if an
+//! inner layer denies, the outer layer's charge is not refunded. To charge several limits together or not at all, add
+//! them to one layer with [`also`](RateLimitLayer::also).
 //!
-//! On a tonic server, `named_layer` puts one around a single service:
+//! On a tonic server, `named_layer` applies a layer to a single service:
 //!
 //! ```
 //! # fn f(limit: quorate_client::layer::RateLimitLayer) {
@@ -76,9 +75,10 @@ use crate::client::Client;
 use crate::fallback::Fallback;
 use crate::identity::{ClientIp, Identify, Parts};
 
-/// What becomes of a request that does not say whom it is for. Where the policy is in shadow mode, or disabled, it always passes.
+/// The handling of a request for which the identity finds no key. If the policy is in shadow mode or disabled, the
+/// request always passes.
 ///
-/// One that says it [in a way that cannot be taken](Identify::is_ambiguous) is refused, whichever of these is set.
+/// A request with an [ambiguous](Identify::is_ambiguous) identity is rejected under every setting.
 ///
 /// ```
 /// use quorate_client::layer::MissingKey;
@@ -87,20 +87,21 @@ use crate::identity::{ClientIp, Identify, Parts};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum MissingKey {
-    /// The limit is left out: whoever leaves the key out is not limited. Only where something else limits him.
+    /// Skips the limit, so a caller can avoid it by omitting the key. Use this only if another limit covers such
+    /// callers.
     Skip,
-    /// It is refused, as 400 Bad Request; see [`RateLimitLayer::on_missing_key`].
+    /// Rejects the request with 400 Bad Request; see [`RateLimitLayer::on_missing_key`].
     #[default]
     Reject,
-    /// All such requests share the key `%anonymous`, which no caller can be called.
+    /// Charges all such requests to the shared key `%anonymous`, which no caller can forge.
     Anonymous,
 }
 
-/// Asks a limit before a service gets a request; a tower `Layer`.
+/// A tower `Layer` that checks a rate limit before each request reaches the service.
 ///
-/// Without [`key`](Self::key) it limits by the address of the connection. That of axum is found with the feature `axum`, where it is served
-/// `into_make_service_with_connect_info::<SocketAddr>()`, and that of tonic with the feature `tonic`; other servers insert a
-/// [`Peer`](crate::identity::Peer). Cheap to clone; all clones share the client.
+/// Unless [`key`](Self::key) is set, it limits by the connection's peer address. For axum, that requires the `axum`
+/// feature and `into_make_service_with_connect_info::<SocketAddr>()`. For tonic, it requires the `tonic` feature. Other
+/// servers must insert a [`Peer`](crate::identity::Peer). Cloning is cheap, and all clones share the client.
 ///
 /// ```
 /// use http::{Request, Response, StatusCode};
@@ -129,15 +130,16 @@ pub struct RateLimitLayer {
 }
 
 impl RateLimitLayer {
-    /// Asks that policy for each request. It may be applied after the service was started; where it is not in force yet, that is logged
-    /// at `warn`, and requests are refused until it is.
+    /// Creates a layer that checks `policy` for each request. The policy may be applied to the cluster after the
+    /// service starts. Until it exists, the layer rejects requests, and the client logs a warning.
     pub fn new(client: Client, policy: impl Into<Arc<str>>) -> Self {
         let rule = Rule { policy: policy.into(), key: Arc::new(ClientIp::peer()), cost: None };
         client.inner.expect_policy(&rule.policy);
         RateLimitLayer { rules: Arc::new(Rules::new(client, rule)) }
     }
 
-    /// Whom requests are charged to: an extractor of [`identity`](crate::identity), a combination, or a closure.
+    /// Sets the key that requests are charged to: an extractor from [`identity`](crate::identity), a combination of
+    /// them, or a closure.
     ///
     /// ```
     /// # fn f(layer: quorate_client::layer::RateLimitLayer) {
@@ -150,9 +152,9 @@ impl RateLimitLayer {
         self.with(|rules| rules.first.key = Arc::new(key))
     }
 
-    /// What a request costs, in units: a number, or a closure of the request. 1 if not set; it counts for every limit of this
-    /// layer that has no cost of its own. Above 10^12 is a fault of the service: a cost taken from what a caller says has to
-    /// be bounded.
+    /// Sets the cost of a request in units: a constant, or a closure that takes the request. The default is 1. It
+    /// applies to every limit of this layer that has no cost of its own. A cost above 10^12 counts as a bug in the
+    /// service, so bound any cost derived from caller input.
     ///
     /// ```
     /// # fn f(layer: quorate_client::layer::RateLimitLayer) {
@@ -165,9 +167,9 @@ impl RateLimitLayer {
         self.with(|rules| rules.cost = Arc::new(cost))
     }
 
-    /// One more limit for each request, up to 16 in all: every one of them has to grant, or none is charged.
+    /// Adds another limit to each request, up to 16 in total. Unless all limits grant the request, none is charged.
     ///
-    /// Keys of one shard are charged in one command: give them a shared part with [`Identify::tagged`].
+    /// Keys on the same shard are charged in one command. Use [`Identify::tagged`] to put them on the same shard.
     ///
     /// ```
     /// # fn f(layer: quorate_client::layer::RateLimitLayer) -> Result<(), quorate_client::identity::IdentityError> {
@@ -181,29 +183,30 @@ impl RateLimitLayer {
         self.with(|rules| rules.others.push(Rule { policy: policy.into(), key: Arc::new(key), cost: None }))
     }
 
-    /// As [`also`](Self::also), at a cost of its own.
+    /// Like [`also`](Self::also), but the limit has its own cost.
     #[must_use]
     pub fn also_costing(self, policy: impl Into<Arc<str>>, key: impl Identify, cost: impl RequestCost) -> Self {
         let cost: Arc<dyn RequestCost> = Arc::new(cost);
         self.with(|rules| rules.others.push(Rule { policy: policy.into(), key: Arc::new(key), cost: Some(cost) }))
     }
 
-    /// What becomes of requests that do not say whom they are for; [`MissingKey::Reject`] if not set.
+    /// Sets the handling of requests without a key. The default is [`MissingKey::Reject`].
     #[must_use]
     pub fn missing_key(self, missing: MissingKey) -> Self {
         self.with(|rules| rules.missing = missing)
     }
 
-    /// Which headers tell of the limit, on granted and denied requests; [`Dialect::XRateLimit`] if not set, none for `[]`.
-    /// `Retry-After` comes with every denial that a wait helps against, whatever is set here.
+    /// Sets the rate limit headers for granted and denied requests. The default is [`Dialect::XRateLimit`], and `[]`
+    /// disables them. Regardless of this setting, a denial has `Retry-After` if waiting can help.
     #[must_use]
     pub fn headers(self, dialects: impl IntoIterator<Item = Dialect>) -> Self {
         let dialects = dialects.into_iter().collect();
         self.with(|rules| rules.dialects = dialects)
     }
 
-    /// Changes what a denied caller is answered: gets the answer that would be sent, and returns the one that is. A request that costs more
-    /// than its policy's `max_cost` is refused without a decision: that is for [`on_no_decision`](Self::on_no_decision).
+    /// Customizes the response to a denied request. The callback receives the default response and returns the one to
+    /// send. A request that costs more than its policy's `max_cost` gets no decision, and goes to
+    /// [`on_no_decision`](Self::on_no_decision) instead.
     ///
     /// ```
     /// # fn f(layer: quorate_client::layer::RateLimitLayer) {
@@ -224,11 +227,12 @@ impl RateLimitLayer {
         self.with(|rules| rules.on_denied = Some(Arc::new(answer)))
     }
 
-    /// As [`on_denied`](Self::on_denied), where there is no decision, and the policy lets no request pass then: the cluster could not be
-    /// asked in time or had no room for the key, or this process's own ceiling was reached.
+    /// Like [`on_denied`](Self::on_denied), for a request that got no decision under a policy that fails closed. That
+    /// happens if the cluster did not respond in time or had no capacity for the key, or this process reached its
+    /// in-flight limit.
     ///
-    /// Also where a request costs more than its policy's `max_cost`: `none.error.kind()` is
-    /// [`CostAboveMax`](crate::ErrorKind::CostAboveMax) then, the answer a 429, and no wait helps.
+    /// The callback also runs if a request costs more than its policy's `max_cost`. The error kind is then
+    /// [`CostAboveMax`](crate::ErrorKind::CostAboveMax), the response is a 429, and waiting does not help.
     #[must_use]
     pub fn on_no_decision(
         self,
@@ -237,7 +241,8 @@ impl RateLimitLayer {
         self.with(|rules| rules.on_no_decision = Some(Arc::new(answer)))
     }
 
-    /// Changes what is answered to a request that does not say whom it is for: to 401, where that means that nobody has signed in.
+    /// Customizes the response to a request without a key, for example to return 401 if a missing key means that the
+    /// caller is not signed in.
     ///
     /// ```
     /// # fn f(layer: quorate_client::layer::RateLimitLayer) {
@@ -255,37 +260,40 @@ impl RateLimitLayer {
         self.with(|rules| rules.on_missing_key = Some(Arc::new(answer)))
     }
 
-    /// What is done where the cluster cannot be asked in time, whatever the policies say; as
+    /// Sets the fallback for when the cluster does not respond in time, overriding the policies. See
     /// [`Check::on_unavailable`](crate::Check::on_unavailable).
     #[must_use]
     pub fn on_unavailable(self, fallback: Fallback) -> Self {
         self.with(|rules| rules.on_unavailable = Some(fallback))
     }
 
-    /// Asks and charges, and refuses nothing: for seeing what a limit would do. Callers notice nothing of it, no headers and
-    /// no waits; the service finds the decision among the extensions, and denials are logged at `debug`. Where there is none, it finds one that
-    /// knows nothing of the limit, and says [why](crate::Decision::cause).
+    /// Enables shadow mode, which shows what a limit would do: the layer checks and charges, but rejects nothing.
+    /// Callers see no headers and no delays. The service finds the decision in the request extensions, and denials are
+    /// logged at `debug`. If the check fails, the service finds a placeholder decision that has no limit data and holds
+    /// the [cause](crate::Decision::cause).
     #[must_use]
     pub fn shadow(self, shadow: bool) -> Self {
         self.with(|rules| rules.shadow = shadow)
     }
 
-    /// Whether a request that a leaky bucket grants is held back for the decision's `delay`, before the service gets it; it
-    /// is, if not set. Otherwise the service finds the delay among the extensions, and has to wait itself.
+    /// Sets whether the layer waits for the `delay` of a leaky bucket's grant before it calls the service. The default
+    /// is `true`. If `false`, the service must read the delay from the request extensions and wait itself.
     #[must_use]
     pub fn wait_turn(self, wait: bool) -> Self {
         self.with(|rules| rules.wait_turn = wait)
     }
 
-    /// Denies requests that a leaky bucket would hold back for longer than this. The queue is the only bound if not set:
-    /// choose one that callers wait for.
+    /// Denies requests that a leaky bucket would delay for longer than this. By default only the queue size bounds the
+    /// delay. Choose a value that callers are willing to wait.
     #[must_use]
     pub fn max_delay(self, delay: Duration) -> Self {
         self.with(|rules| rules.max_delay = Some(delay))
     }
 
-    /// How long to wait for the decision; the client's deadline if not set. A cluster that is away costs requests so much for a moment only,
-    /// also where it is more than the client's: the breakers of the whole client go by the longest deadline that one of its layers was given.
+    /// Sets how long to wait for a decision. The default is the client's deadline.
+    ///
+    /// During an outage, requests wait this long only until the circuit breakers open. This also holds for a deadline
+    /// longer than the client's, because the client's breakers use the longest deadline of any of its layers.
     #[must_use]
     pub fn deadline(self, deadline: Duration) -> Self {
         self.with(|rules| rules.set_deadline(deadline))

@@ -1,4 +1,4 @@
-//! What a layer was told to do, and the check that it makes of a request.
+//! A layer's configuration, and the check that it makes for each request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,22 +25,22 @@ use crate::question::{Limit, Question, limit};
 use crate::throttle::Throttle;
 use crate::wall;
 
-/// The key of all who have none.
+/// The key shared by all requests without one, under `MissingKey::Anonymous`.
 const ANONYMOUS: &str = "%anonymous";
 
-/// Why a limit on trial was not asked.
-const NAMELESS: &str = "the request does not say whom it is for, so no limit was asked";
+/// The cause recorded in the placeholder decision if a limit in shadow mode finds no key.
+const NAMELESS: &str = "the request has no rate limit key, so no limit was checked";
 
 type OnDenied = dyn Fn(&Denied<'_>, Response<Bytes>) -> Response<Bytes> + Send + Sync;
 type OnMissingKey = dyn Fn(&Parts, Response<Bytes>) -> Response<Bytes> + Send + Sync;
 type OnNoDecision = dyn Fn(&NoDecision<'_>, Response<Bytes>) -> Response<Bytes> + Send + Sync;
 
-/// A limit that is asked for each request.
+/// One limit that is checked for each request.
 #[derive(Clone)]
 pub(super) struct Rule {
     pub(super) policy: Arc<str>,
     pub(super) key: Arc<dyn Identify>,
-    /// The layer's, if it has none of its own.
+    /// If `None`, the layer's cost applies.
     pub(super) cost: Option<Arc<dyn RequestCost>>,
 }
 
@@ -60,20 +60,21 @@ pub(super) struct Rules {
     pub(super) wait_turn: bool,
     pub(super) max_delay: Option<Duration>,
     deadline: Option<Duration>,
-    /// Requests that name nobody, for the log.
+    /// Limits how often requests without a key are logged.
     nameless: Arc<Throttle>,
-    /// Requests without a decision, for the log.
+    /// Limits how often requests without a decision are logged.
     undecided: Arc<Throttle>,
 }
 
-/// What becomes of a request.
+/// The outcome of checking a request.
 pub(super) enum Verdict {
-    /// It goes on, with what was decided, unless all its limits are skipped, and once it has been held back for so long.
+    /// Forward the request. Holds the decision and the delay to wait first, or `None` if all limits were skipped.
     Pass(Option<(Decided, Duration)>),
     Refuse(Response<Bytes>),
 }
 
-/// Lets a request pass for which there is no decision: the service finds one that knows nothing, rather than none, or that of another layer.
+/// Forwards a request that has no decision. A placeholder is inserted so that the service finds neither a missing
+/// extension nor another layer's decision.
 fn undecided(why: Error) -> Verdict {
     let decision = Decision { degraded: true, cause: Some(why), ..granted(PolicyVersion::default()) };
     Verdict::Pass(Some((Decided::new(decision), Duration::ZERO)))
@@ -101,7 +102,8 @@ impl Rules {
         }
     }
 
-    /// How long requests wait for their decision. The breakers go by it, so that none of them is taken for a worker that had rather wait.
+    /// Sets how long requests wait for a decision. Also raises the circuit breakers' slow-call threshold; otherwise
+    /// they would treat these requests as background work that prefers to wait.
     pub(super) fn set_deadline(&mut self, deadline: Duration) {
         self.client.inner.shared.patience.raise(answered_within(deadline));
         self.deadline = Some(deadline);
@@ -111,7 +113,7 @@ impl Rules {
         std::iter::once(&self.first).chain(&self.others)
     }
 
-    /// Asks all limits of the request.
+    /// Checks all limits that apply to the request.
     pub(super) async fn ask(&self, request: &Parts) -> Verdict {
         let mut question = Question { shadow: self.shadow, ..Question::default() };
         let mut is_on_trial = false;
@@ -142,6 +144,7 @@ impl Rules {
         }
     }
 
+    /// Returns the limit to check for `rule`, or `None` if the request has no usable key.
     fn limit<'a>(&self, rule: &'a Rule, request: &Parts) -> Option<Limit<'a>> {
         let key = rule.key.identify(request).filter(|key| !key.is_empty());
         if key.is_none() {
@@ -154,12 +157,12 @@ impl Rules {
         Some(limit(&rule.policy, fit(key)).cost(self.cost(rule, request)))
     }
 
-    /// Whether that policy is in shadow mode, or disabled.
+    /// Returns whether the policy is in shadow mode or disabled.
     fn denies_nobody(&self, policy: &str) -> bool {
         self.client.inner.of_policy(policy, |policy| policy.mode).is_some_and(|mode| mode != Mode::Enforce)
     }
 
-    /// Whether that policy refuses a request for costing so much.
+    /// Returns whether the policy is enforced and `cost` exceeds its `max_cost`.
     fn is_above_max(&self, policy: &str, cost: u64) -> bool {
         let enforced = |policy: &Policy| policy.max_cost.filter(|_| policy.mode == Mode::Enforce);
         self.client.inner.of_policy(policy, enforced).flatten().is_some_and(|max| cost > max.get())
@@ -169,13 +172,13 @@ impl Rules {
         rule.cost.as_ref().unwrap_or(&self.cost).cost(request)
     }
 
-    /// Where the service itself is to blame that a request names nobody, none does, and all are refused, or none is limited: so it is said
-    /// how to mend it.
+    /// Logs how to fix the service if its configuration is the reason for the missing key. Such a mistake affects every
+    /// request: all are rejected, or none is limited.
     fn note_nameless(&self, request: &Parts, rule: &Rule) {
         if let Some(lacks) = rule.key.lacks(request)
             && let Some(before) = self.nameless.pass(Instant::now())
         {
-            tracing::warn!(policy = &*rule.policy, before, "a request names nobody: {lacks}");
+            tracing::warn!(policy = &*rule.policy, before, "cannot derive a rate limit key from the request: {lacks}");
         }
     }
 
@@ -192,7 +195,7 @@ impl Rules {
             if !decision.allowed {
                 tracing::debug!(policy = &*self.first.policy, "a request would have been denied");
             }
-            // What is waited for here, the service need not wait for again.
+            // Take the delay out of the decision, so that the service does not wait for it a second time.
             let wait = if self.wait_turn && !self.shadow { decision.delay.take() } else { None };
             return Verdict::Pass(Some((Decided::new(decision), wait.unwrap_or_default())));
         }
@@ -214,9 +217,9 @@ impl Rules {
         {
             let policy = &*self.first.policy;
             if is_misuse {
-                tracing::error!(policy, %error, before, "a limit cannot be asked as this service asks it");
+                tracing::error!(policy, %error, before, "the rate limit layer is misconfigured");
             } else {
-                tracing::warn!(policy, %error, before, "there is no decision about a request");
+                tracing::warn!(policy, %error, before, "no rate limit decision for a request");
             }
         }
         if self.shadow {
@@ -238,7 +241,7 @@ impl Rules {
         Verdict::Refuse(response)
     }
 
-    /// Adds the headers that tell of a decision.
+    /// Adds the rate limit headers for a decision to the response.
     pub(super) fn tell<B>(&self, decided: &Decided, response: &mut Response<B>) {
         if self.shadow || self.dialects.is_empty() {
             return;
@@ -247,7 +250,7 @@ impl Rules {
         tell(&self.dialects, decided, decided.age(), window, wall::now, response);
     }
 
-    /// Holds it back for so long. Where the caller goes away meanwhile, its place is given back.
+    /// Delays the request by `wait`. If the request is canceled meanwhile, its charge is refunded.
     pub(super) async fn hold(&self, decided: &Decided, wait: Duration) {
         let held = Held::new(&self.client.inner, decided.charge());
         tokio::time::sleep(wait).await;

@@ -1,4 +1,4 @@
-//! The service that a layer makes of another.
+//! The tower service that `RateLimitLayer` wraps around an inner service.
 
 use std::fmt;
 use std::future::{Future, poll_fn};
@@ -13,11 +13,12 @@ use tower_service::Service;
 use super::body::ResponseBody;
 use super::rules::{Rules, Verdict};
 
-/// Asks a limit before the service within gets a request; made by [`RateLimitLayer`](super::RateLimitLayer).
+/// A service that checks a rate limit before it calls the inner service. Created by
+/// [`RateLimitLayer`](super::RateLimitLayer).
 ///
-/// It is ready when the service within is, and has its error type. A request that is refused takes up the readiness of the
-/// service that it would have gone to, and gives it back untouched; so does one that waits for its turn, which asks for it again
-/// when that has come.
+/// It is ready when the inner service is ready, and has the same error type. A rejected request releases the inner
+/// service's readiness without using it. A request that a leaky bucket delays releases it too, and waits for readiness
+/// again after the delay.
 ///
 /// ```
 /// use quorate_client::layer::{RateLimit, RateLimitLayer};
@@ -60,7 +61,7 @@ where
     }
 
     fn call(&mut self, request: Request<Q>) -> Self::Future {
-        // It is the one in `self` that is ready, not its clone.
+        // Take the instance that was polled ready; its clone may not be ready.
         let clone = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, clone);
         let rules = self.rules.clone();
@@ -73,7 +74,7 @@ where
             if let Some((decided, wait)) = &passed {
                 parts.extensions.insert(decided.clone());
                 if !wait.is_zero() {
-                    // Until its turn has come, others may have its place in the service within.
+                    // Drop the ready instance, so that other requests can use its capacity during the delay.
                     inner = inner.clone();
                     rules.hold(decided, *wait).await;
                     poll_fn(|cx| inner.poll_ready(cx)).await?;
@@ -88,11 +89,11 @@ where
     }
 }
 
-/// The answer of a [`RateLimit`] under way.
+/// The response future of [`RateLimit`].
 ///
 /// ```
 /// use quorate_client::layer::ResponseFuture;
-/// /// The future of a service that wraps a limited one, which cannot fail.
+/// /// The response future of an infallible rate-limited service.
 /// type Answer<B> = ResponseFuture<B, std::convert::Infallible>;
 /// # fn is_future<B>() where Answer<B>: Future {}
 /// ```

@@ -1,8 +1,9 @@
-//! How long a policy's limit lasts, for the headers that tell it: no decision says so.
+//! Computes a policy's window for the rate limit headers, since decisions do not include it.
 
 use quorate_core::{Algorithm, Policy, Rate};
 
-/// Seconds, rounded up, in which a whole limit comes back: a window, the time a bucket takes to fill, or a queue to drain.
+/// Returns the seconds, rounded up, until an exhausted limit is fully restored: the window length, or the time for a
+/// bucket to fill or a queue to drain.
 pub(super) fn window(policy: &Policy) -> u64 {
     let span = |units: u64, rate: Rate| {
         let micros = u128::from(units) * u128::from(rate.period.0.unsigned_abs());
@@ -25,7 +26,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_window_is_what_a_whole_limit_takes() {
+    fn window_is_the_time_to_restore_the_full_limit() {
         let second = Span(1_000_000);
         let seconds = |algorithm| window(&Policy::new("p", algorithm));
         assert_eq!(seconds(Algorithm::FixedWindow { limit: 9, window: Span(60 * 1_000_000) }), 60);

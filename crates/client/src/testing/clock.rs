@@ -1,4 +1,4 @@
-//! The fake cluster's time: turned by hand, and, where that is wanted, carried along by tokio's.
+//! The fake cluster's clock. It is advanced manually, and can also follow tokio's clock.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,17 +7,17 @@ use std::time::Duration;
 use quorate_core::Stamp;
 use tokio::time::Instant;
 
-/// When every fake cluster begins: 2027-01-15 08:00:00 UTC, the start of a whole hour and of a whole minute.
+/// The start time of every fake cluster: 2027-01-15 08:00:00 UTC, which is aligned to the hour.
 pub(super) const BEGINS: Stamp = Stamp(1_800_000_000_000_000);
 
-/// The farthest that it can be turned: a hundred years. No limit lasts longer, and no clock of a process shows much more.
+/// The maximum total advance, 100 years. No limit lasts longer, and `Instant` may overflow not far beyond it.
 const FARTHEST: Duration = Duration::from_secs(100 * 366 * 24 * 3600);
 
-/// Clones are the same one.
+/// A handle to the clock. Clones share the same time.
 #[derive(Clone, Debug)]
 pub(super) struct Clock {
     born: Instant,
-    /// By so many nanoseconds.
+    /// The total manual advance in nanoseconds.
     turned: Arc<AtomicU64>,
     follows_tokio: bool,
 }
@@ -32,7 +32,7 @@ impl Clock {
         self.turned.update(Ordering::AcqRel, Ordering::Acquire, turned);
     }
 
-    /// The moment of this clock that a client takes `now` for.
+    /// Converts tokio's instant `now` to this clock's time, which clients use to age their cached state.
     pub(super) fn at(&self, now: Instant) -> Instant {
         (if self.follows_tokio { now } else { self.born }) + Duration::from_nanos(self.turned.load(Ordering::Acquire))
     }
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn time_stands_still_unless_it_is_turned_or_follows() {
+    async fn clock_moves_only_if_advanced_or_following_tokio() {
         let (by_hand, follows) = (Clock::new(false), Clock::new(true));
         tokio::time::advance(Duration::from_secs(2)).await;
         assert_eq!((by_hand.stamp().0 - BEGINS.0, follows.stamp().0 - BEGINS.0), (0, 2_000_000));

@@ -1,4 +1,4 @@
-//! Lets the examples of the documentation run: on a cluster in memory, with the policies that they name.
+//! Runs the documentation's examples against an in-memory cluster that has the policies they use.
 
 use std::fmt::Debug;
 
@@ -40,15 +40,15 @@ queue = 20
 rate = "5/s"
 "#;
 
-/// Runs an example with a client of its own.
+/// Runs `example` with a client of a new fake cluster.
 ///
 /// # Panics
-/// Where it fails.
+/// Panics if the example returns an error.
 pub fn example<E: Debug, F: Future<Output = Result<(), E>>>(example: impl FnOnce(Client) -> F) {
-    let runtime = Builder::new_current_thread().enable_time().build().expect("a runtime can be made");
+    let runtime = Builder::new_current_thread().enable_time().build().expect("the runtime starts");
     runtime.block_on(async {
-        let cluster = FakeCluster::from_toml(POLICIES).expect("the policies are right");
-        let client = cluster.connect().await.expect("a cluster in memory can be reached");
-        example(client).await.expect("the example runs");
+        let cluster = FakeCluster::from_toml(POLICIES).expect("the example policies are valid");
+        let client = cluster.connect().await.expect("the in-memory cluster is reachable");
+        example(client).await.expect("the example succeeds");
     });
 }

@@ -1,4 +1,4 @@
-//! What a frame meets on its way.
+//! The faults that the fake nodes can inject into the handling of a frame.
 
 use std::time::Duration;
 
@@ -6,39 +6,39 @@ use quorate_proto::v1::ErrorCode;
 use rand::RngExt as _;
 use rand::rngs::SmallRng;
 
-/// What one frame meets.
+/// The way in which a fake node handles one frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// Nothing.
+    /// The frame is executed and answered normally.
     Served,
-    /// The stream breaks; nothing was executed.
+    /// The stream breaks before the frame is executed.
     BrokenBefore,
-    /// The stream breaks; it was executed.
+    /// The stream breaks after the frame is executed.
     BrokenAfter,
-    /// Not executed, and answered with that code.
+    /// The frame is rejected with this error code, and not executed.
     Refused(ErrorCode),
-    /// Executed, and answered with that code.
+    /// The frame is executed, but answered with this error code.
     Denounced(ErrorCode),
-    /// Executed that much later, whoever leads then; then answered.
+    /// The frame is executed and answered after this delay, even if the leader has changed by then.
     Delayed(Duration),
-    /// Executed; answered that much later.
+    /// The frame is executed immediately, and answered after this delay.
     AnsweredLate(Duration),
-    /// Not executed, but denied from the state alone, as a leader may; answered that much later.
+    /// The frame is denied without a log entry, as in a leader's early denial, and answered after this delay.
     DeniedLate(Duration),
-    /// Executed; never answered.
+    /// The frame is executed but never answered.
     Swallowed,
-    /// Neither executed nor answered.
+    /// The frame is neither executed nor answered.
     Lost,
-    /// Executed twice, answered twice.
+    /// The frame is executed twice and answered twice.
     Twice,
-    /// Executed in two entries and answered in two messages, the second that much later.
+    /// The frame is split into two log entries and two responses. The second response is sent after this delay.
     Halves(Duration),
-    /// The first half executed and answered, the second not; then the stream breaks.
+    /// Only the first half of the frame is executed and answered, and then the stream breaks.
     HalfThenBroken,
 }
 
 impl Fate {
-    /// One of them: nothing, mostly.
+    /// Picks a random outcome. `Served` is the most likely one.
     pub(super) fn draw(rng: &mut SmallRng) -> Fate {
         let mut wait = |most: u64| Duration::from_micros(rng.random_range(0..most));
         let (short, long) = (wait(20_000), wait(2_000_000));

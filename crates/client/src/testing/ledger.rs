@@ -1,4 +1,5 @@
-//! One shard of the fake cluster: the real state machine behind a log of its own, and an account of what was asked of it.
+//! One shard of the fake cluster: the real state machine, a simulated log position, and per-key counters for tests to
+//! inspect.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -7,7 +8,7 @@ use quorate_core::{
     Refusal, Sequence, SessionId, Shard, ShardId, Span, Stamp, Term,
 };
 
-/// What was asked of a key under a policy, and what it was granted.
+/// The counters for one key under one policy. The `FakeCluster` methods with the same names describe them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Tally {
     pub(super) asked: u64,
@@ -16,23 +17,23 @@ pub(super) struct Tally {
     pub(super) corrected: u64,
 }
 
-/// What checks of a policy are answered with, instead of what the state says.
+/// A result that overrides the state machine's decision for all checks of a policy.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Forced {
-    /// A denial with that wait.
+    /// Deny, with this `retry_after`.
     Denial(Option<Span>),
-    /// The key table has no room.
+    /// Fail as if the key table were full.
     TableFull,
 }
 
-/// What the client's own tests want to know besides: everything that was ever decided and sent.
+/// A record of every frame and decision, with which this crate's own tests detect protocol violations.
 #[derive(Debug, Default)]
 pub(super) struct Audit {
-    /// What was decided, by its place in the log.
+    /// The first answer for each log index and position in the entry.
     pub(super) decided: HashMap<(u64, u32), Answer>,
-    /// What each place of each numbered frame carried.
+    /// The first command received for each session, sequence number and position in the frame.
     numbered: HashMap<(u64, u64, u32), Command>,
-    /// What broke the protocol.
+    /// Descriptions of the protocol violations found.
     pub(super) violations: Vec<String>,
 }
 
@@ -65,14 +66,14 @@ impl Ledger {
         self.tallies.get(key).copied().unwrap_or_default()
     }
 
-    /// Ends every session behind its client's back.
+    /// Closes every session without notifying its client.
     pub(super) fn expire_sessions(&mut self, stamp: Stamp) {
         for session in std::mem::take(&mut self.sessions) {
             self.apply(stamp, None, vec![(0, Command::CloseSession(session))]);
         }
     }
 
-    /// Goes on with every session far beyond what its client has sent.
+    /// Advances every session to a sequence number far beyond what its client has sent.
     pub(super) fn outrun_sessions(&mut self, stamp: Stamp) {
         let ahead = Sequence(1 << 20);
         for session in self.sessions.clone() {
@@ -81,19 +82,21 @@ impl Ledger {
         }
     }
 
-    /// Holds a numbered frame against what came under its number before.
+    /// Records a violation if a retried frame carries different commands than the first frame with the same ID.
     pub(super) fn note_numbered(&mut self, id: FrameId, commands: &Commands) {
         let Some(audit) = &mut self.audit else { return };
         for (place, command) in commands {
             let number = (id.session.0, id.sequence.0, *place);
             let before = audit.numbered.entry(number).or_insert_with(|| command.clone());
             if before != command {
-                audit.violations.push(format!("{number:?} carried {before:?}, and now carries {command:?}"));
+                audit.violations.push(format!(
+                    "(session, sequence, position) {number:?} first carried {before:?}, then {command:?}"
+                ));
             }
         }
     }
 
-    /// Executes the commands, but for those whose answer is forced.
+    /// Executes the commands. Checks of a policy in `forced` get the forced result instead.
     pub(super) fn execute(
         &mut self,
         stamp: Stamp,
@@ -108,7 +111,7 @@ impl Ledger {
         let (aside, free): (Commands, Commands) = commands.into_iter().partition(|(_, one)| force(one).is_some());
         let mut answers = if free.is_empty() { Vec::new() } else { self.apply(stamp, frame, free) };
         for (place, command) in aside {
-            // A place of its own in the log, so that its receipt is nobody else's.
+            // Apply a no-op, so that the forced answer has a unique receipt.
             let Some(ticked) = self.apply(stamp, None, vec![(place, Command::Tick)]).pop() else { continue };
             let answer = match force(&command) {
                 Some(Forced::TableFull) | None => Answer::Refused(Refusal::TableFull),
@@ -120,7 +123,7 @@ impl Ledger {
         answers
     }
 
-    /// The denial that a check is forced to; in shadow mode it denies nothing.
+    /// Builds the forced denial for a check. A limit in shadow mode reports the denial without denying the check.
     fn deny(&self, stamp: Stamp, command: &Command, forced: &BTreeMap<PolicyId, Forced>) -> Answer {
         let (Command::Check(check) | Command::Reserve { check, .. }) = command else { return Answer::Done };
         let mut answer = self.shard.evaluate(stamp, check);
@@ -135,7 +138,7 @@ impl Ledger {
         answer
     }
 
-    /// Denies checks without a trace in the log.
+    /// Denies the checks without writing a log entry.
     pub(super) fn deny_unlogged(&self, stamp: Stamp, commands: &Commands) -> Vec<PlaceAnswer> {
         let (shard, term, index) = (self.shard.id(), Term(self.term), Index(self.index));
         let deny = |(place, command): &(u32, Command)| {
@@ -156,7 +159,7 @@ impl Ledger {
             if let Answer::SessionOpened(session) = answer.answer {
                 self.sessions.push(session);
             }
-            // What was decided before is answered as it was then.
+            // Do not count a duplicate, which is answered with the receipt of its original entry.
             if answer.receipt.index.0 == self.index {
                 self.count(&answer.receipt, command, &answer.answer);
             }
@@ -171,7 +174,9 @@ impl Ledger {
             let place = (answer.receipt.index.0, answer.receipt.place);
             let first = audit.decided.entry(place).or_insert_with(|| answer.answer.clone());
             if *first != answer.answer {
-                audit.violations.push(format!("{place:?} was answered {first:?}, then {:?}", answer.answer));
+                audit
+                    .violations
+                    .push(format!("log position {place:?} was first answered {first:?}, then {:?}", answer.answer));
             }
         }
     }
@@ -209,7 +214,7 @@ fn limits(command: &Command) -> &[Limit] {
     }
 }
 
-/// The overall verdict that follows from the limits' own.
+/// Recomputes the overall verdict of a decision from its individual limits.
 fn overall(decision: &mut Decision) {
     let denied = || decision.limits.iter().filter(|limit| !limit.allowed && !limit.shadow);
     let mut waits = denied().map(|limit| limit.retry_after);

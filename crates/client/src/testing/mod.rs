@@ -1,15 +1,15 @@
-//! A cluster without nodes, for the tests of a service that asks Quorate: feature `testing`.
+//! An in-memory cluster for testing services that use Quorate. Requires the `testing` feature.
 //!
-//! [`FakeCluster`] decides with the state machine that real nodes run, in this process and without a network, on a clock that
-//! stands still until it is turned. The [`Client`] that it gives is the real one: its retries, its sessions, its
-//! memory of denials and what it does when the cluster cannot be asked are what a service meets in production.
+//! [`FakeCluster`] runs the same state machine as real nodes, in this process and without a network. Its clock moves
+//! only when the test advances it. It hands out the real [`Client`], so retries, sessions, the denial cache and
+//! fallbacks behave as in production.
 //!
 //! ```toml
 //! [dev-dependencies]
 //! quorate-client = { git = "https://github.com/quorate/quorate", features = ["testing"] }
 //! ```
 //!
-//! Without tokio's paused time, the cluster's clock is turned by hand and nothing has to be waited for:
+//! A test can advance the cluster's clock manually, so it never has to sleep:
 //!
 //! ```
 //! use std::time::Duration;
@@ -40,8 +40,8 @@
 //! # Ok(()) }
 //! ```
 //!
-//! With it (`#[tokio::test(start_paused = true)]`, tokio's feature `test-util`), let the cluster's clock follow tokio's: then
-//! what the service sleeps, the cluster passes too, and neither takes any time.
+//! If the test pauses tokio's clock (`#[tokio::test(start_paused = true)]`, with tokio's `test-util` feature), let the
+//! cluster's clock follow it. A sleep in the service then advances the cluster's clock too, and takes no real time.
 //!
 //! ```
 //! use std::time::Duration;
@@ -84,11 +84,10 @@ pub use example::example;
 use ledger::Forced;
 use nodes::{Fate, Nodes, Setup};
 
-/// A cluster in this process; see the [module](self) for how it is used.
+/// An in-process cluster. See the [module documentation](self) for examples.
 ///
-/// Its clock starts at a fixed moment, the same in every test: 2027-01-15 08:00:00 UTC, which begins a window of every length
-/// that an hour is a multiple of. Clones are the same cluster. It has to be made, and its clients have to live, within a tokio
-/// runtime.
+/// Its clock always starts at 2027-01-15 08:00:00 UTC, which is the start of every window whose length divides an hour.
+/// Clones refer to the same cluster. The cluster must be created, and its clients used, inside a tokio runtime.
 #[derive(Clone)]
 pub struct FakeCluster {
     nodes: Nodes,
@@ -100,7 +99,7 @@ impl std::fmt::Debug for FakeCluster {
     }
 }
 
-/// Collects what a [`FakeCluster`] is made with; made by [`FakeCluster::builder`].
+/// A builder for a [`FakeCluster`]. Created by [`FakeCluster::builder`].
 ///
 /// ```
 /// use quorate_client::testing::FakeCluster;
@@ -121,7 +120,7 @@ pub struct FakeClusterBuilder {
 }
 
 impl FakeClusterBuilder {
-    /// Adds the policies of a policy file's text.
+    /// Adds policies from text in the policy file format.
     pub fn toml(mut self, text: &str) -> Self {
         match (policy_file::parse(text, "policies"), &mut self.policies) {
             (Ok(more), Ok(policies)) => policies.extend(more),
@@ -131,7 +130,7 @@ impl FakeClusterBuilder {
         self
     }
 
-    /// Adds policies. Their ids are given by the cluster.
+    /// Adds policies. The cluster assigns their IDs.
     pub fn policies(mut self, policies: impl IntoIterator<Item = Policy>) -> Self {
         if let Ok(all) = &mut self.policies {
             all.extend(policies);
@@ -139,27 +138,27 @@ impl FakeClusterBuilder {
         self
     }
 
-    /// How many shards the keys fall to, 1 to 4096: 12 if not set, as in a new cluster.
+    /// Sets the number of shards, from 1 to 4096. The default is 12, as in a real cluster.
     pub fn shards(mut self, shards: u32) -> Self {
         self.shards = shards;
         self
     }
 
-    /// Lets the cluster's clock follow tokio's, for tests that run on its paused time; it can be turned besides.
+    /// Makes the cluster's clock follow tokio's, for tests with paused time. It can still be advanced manually.
     pub fn follow_tokio_time(mut self) -> Self {
         self.follows_tokio = true;
         self
     }
 
-    /// Makes the cluster.
+    /// Creates the cluster.
     ///
     /// # Errors
-    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) where a policy is wrong, saying where and how, or the number of shards
-    /// is.
+    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if a policy or the number of shards is invalid. The message
+    /// locates the problem.
     pub fn build(self) -> Result<FakeCluster, Error> {
         let policies = self.policies.map_err(Error::invalid)?;
         if !(1..=caps::SHARDS as u32).contains(&self.shards) {
-            return Err(Error::invalid(format!("{} shards; allowed are 1 to {}", self.shards, caps::SHARDS)));
+            return Err(Error::invalid(format!("cannot create {} shards; use 1 to {}", self.shards, caps::SHARDS)));
         }
         validate(&policies)?;
         let setup = Setup { shards: self.shards, follows_tokio: self.follows_tokio, audited: false };
@@ -177,35 +176,35 @@ fn validate(policies: &[Policy]) -> Result<(), Error> {
     for (at, policy) in policies.iter().enumerate() {
         policy.validate().map_err(|problem| Error::invalid(format!("policy {:?}: {problem}", policy.name)))?;
         if policies.iter().take(at).any(|other| other.name == policy.name) {
-            return Err(Error::invalid(format!("there are two policies {:?}; a name is used once", policy.name)));
+            return Err(Error::invalid(format!("two policies are named {:?}; names must be unique", policy.name)));
         }
     }
     Ok(())
 }
 
 impl FakeCluster {
-    /// Begins to make a cluster.
+    /// Returns a builder with the default settings.
     pub fn builder() -> FakeClusterBuilder {
         FakeClusterBuilder { policies: Ok(Vec::new()), shards: 12, follows_tokio: false }
     }
 
-    /// A cluster with the policies of a policy file's text, on a clock that is turned by hand.
+    /// Creates a cluster with a manual clock, from text in the policy file format.
     ///
     /// # Errors
-    /// As [`FakeClusterBuilder::build`].
+    /// Same as [`FakeClusterBuilder::build`].
     pub fn from_toml(text: &str) -> Result<FakeCluster, Error> {
         FakeCluster::builder().toml(text).build()
     }
 
-    /// A client of this cluster, with the settings of [`Client::builder`], but a deadline of a second.
+    /// Connects a client with the defaults of [`Client::builder`], except for a deadline of one second.
     ///
     /// # Errors
-    /// As [`ClientBuilder::connect`]: the cluster is [unavailable](Self::set_unavailable).
+    /// Fails like [`ClientBuilder::connect`] if the cluster is [unavailable](Self::set_unavailable).
     pub async fn connect(&self) -> Result<Client, Error> {
         self.connect_with(Client::builder().deadline(caps::TEST_DEADLINE)).await
     }
 
-    /// A client of this cluster with settings of its own; endpoints need not be named.
+    /// Connects a client with custom settings. The builder does not need endpoints.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -218,40 +217,41 @@ impl FakeCluster {
     /// ```
     ///
     /// # Errors
-    /// As [`ClientBuilder::connect`].
+    /// Same as [`ClientBuilder::connect`].
     pub async fn connect_with(&self, builder: ClientBuilder) -> Result<Client, Error> {
         builder.endpoints(Nodes::endpoints()).connect_over(Arc::new(self.nodes.clone()), 1).await
     }
 
-    /// As [`connect_with`](Self::connect_with), of a client that [connects in the background](ClientBuilder::connect_lazily):
-    /// for what a service does that starts while its cluster is away.
+    /// Like [`connect_with`](Self::connect_with), but the client [connects in the
+    /// background](ClientBuilder::connect_lazily). Use it to test a service that starts during an outage.
     ///
     /// # Errors
-    /// As [`ClientBuilder::connect_lazily`].
+    /// Same as [`ClientBuilder::connect_lazily`].
     pub fn connect_lazily_with(&self, builder: ClientBuilder) -> Result<Client, Error> {
         builder.endpoints(Nodes::endpoints()).begin(Arc::new(self.nodes.clone()), 1)
     }
 
-    /// Turns the cluster's clock forward, by a hundred years in all at the most. What its clients remember ages with it; nothing
-    /// else in them does.
+    /// Advances the cluster's clock, up to a total of 100 years. The clients' cached denials age with it, but their
+    /// other timers do not.
     pub fn advance(&self, by: Duration) {
         self.nodes.advance(by);
     }
 
-    /// Adds policies, or changes those of the same name, as `quorate policy apply` does. Its clients hear of it a moment later:
-    /// a new name is waited for, a changed policy is enforced at once.
+    /// Adds policies or replaces those with the same names, like `quorate policy apply`. The change is enforced
+    /// immediately. Clients learn of it a moment later, and a check of a new policy waits for that.
     ///
     /// # Errors
-    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) where a policy is wrong, saying where and how; nothing is changed then.
+    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if a policy is invalid. The message locates the problem, and
+    /// nothing is changed.
     pub fn apply_toml(&self, text: &str) -> Result<(), Error> {
         let new = policy_file::parse(text, "policies").map_err(|problems| Error::invalid(lines(problems)))?;
         self.apply(new)
     }
 
-    /// As [`apply_toml`](Self::apply_toml), from policies.
+    /// Like [`apply_toml`](Self::apply_toml), but takes [`Policy`] values.
     ///
     /// # Errors
-    /// The same.
+    /// Same as [`apply_toml`](Self::apply_toml).
     pub fn apply(&self, policies: impl IntoIterator<Item = Policy>) -> Result<(), Error> {
         let new: Vec<_> = policies.into_iter().collect();
         validate(&new)?;
@@ -262,22 +262,22 @@ impl FakeCluster {
         Ok(())
     }
 
-    /// Takes every node down, so that connections break and none can be made, or up again.
+    /// Takes all nodes down, which breaks existing connections and refuses new ones, or brings them back up.
     pub fn set_unavailable(&self, unavailable: bool) {
         self.nodes.set_all_down(unavailable);
     }
 
-    /// Takes all shards their leaders, as while a majority of the nodes is lost, or gives them back.
+    /// Removes the leader of every shard, as if the cluster had lost its quorum, or restores the leaders.
     pub fn set_leaderless(&self, leaderless: bool) {
         self.nodes.set_leaderless(leaderless);
     }
 
-    /// Has every answer come that much later than its decision, by tokio's time; zero ends it.
+    /// Delays every response by this duration after its decision, on tokio's clock. Zero removes the delay.
     pub fn set_slow(&self, by: Duration) {
         self.nodes.set_slow(by);
     }
 
-    /// Holds up everything that is asked from now on, decided by nobody, until it is [released](Self::release).
+    /// Holds all further requests without deciding them, until [`release`](Self::release) is called.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -296,25 +296,25 @@ impl FakeCluster {
         self.nodes.hold();
     }
 
-    /// Decides what was held up, in the order that it came, and everything that comes after it.
+    /// Decides the held requests in arrival order, and resumes normal operation.
     pub fn release(&self) {
         self.nodes.release();
     }
 
-    /// The next message to the cluster is executed, and its answer never comes: its caller cannot know, so the error says that
-    /// it [may have charged](Error::may_have_charged). Each call makes that so for one message more.
+    /// Makes the cluster execute the next message but never answer it. The caller gets an error that [may have
+    /// charged](Error::may_have_charged). Each call affects one more message.
     pub fn lose_next_answer(&self) {
         self.nodes.script_another(Fate::Swallowed);
     }
 
-    /// The next message to the cluster is executed, and then its connection breaks: the client asks again by itself, and is
-    /// told what was decided first. Each call makes that so for one message more.
+    /// Makes the cluster execute the next message and then break its connection. The client retries automatically and
+    /// gets the original decision. Each call affects one more message.
     pub fn break_next_connection(&self) {
         self.nodes.script_another(Fate::BrokenAfter);
     }
 
-    /// Denies every check that names the policy, whatever its state, with that wait; none says that it never will be granted.
-    /// Nothing is charged. In shadow mode the denial is told, and denies nothing.
+    /// Denies every check of the policy regardless of its state, and charges nothing. A `retry_after` of `None` means
+    /// that waiting cannot help. A policy in shadow mode reports the denial without denying the check.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -331,24 +331,25 @@ impl FakeCluster {
     /// ```
     ///
     /// # Errors
-    /// [`ErrorKind::UnknownPolicy`](crate::ErrorKind::UnknownPolicy).
+    /// [`ErrorKind::UnknownPolicy`](crate::ErrorKind::UnknownPolicy) if the policy does not exist.
     pub fn deny(&self, policy: &str, retry_after: Option<Duration>) -> Result<(), Error> {
         self.force(policy, Some(Forced::Denial(retry_after.map(span))))
     }
 
-    /// Answers every check that names the policy with the error [`TableFull`](crate::ErrorKind::TableFull): no decision.
+    /// Makes every check of the policy fail with [`TableFull`](crate::ErrorKind::TableFull) instead of getting a
+    /// decision.
     ///
     /// # Errors
-    /// [`ErrorKind::UnknownPolicy`](crate::ErrorKind::UnknownPolicy).
+    /// [`ErrorKind::UnknownPolicy`](crate::ErrorKind::UnknownPolicy) if the policy does not exist.
     pub fn fail(&self, policy: &str) -> Result<(), Error> {
         self.force(policy, Some(Forced::TableFull))
     }
 
-    /// Decides checks of the policy by its state again. Clients that remember denials do so for up to a second of the cluster's time: let it
-    /// pass by [`advance`](Self::advance).
+    /// Undoes [`deny`](Self::deny) or [`fail`](Self::fail) for the policy. Clients may serve cached denials for up to
+    /// another second of cluster time; skip it with [`advance`](Self::advance).
     ///
     /// # Errors
-    /// [`ErrorKind::UnknownPolicy`](crate::ErrorKind::UnknownPolicy).
+    /// [`ErrorKind::UnknownPolicy`](crate::ErrorKind::UnknownPolicy) if the policy does not exist.
     pub fn decide(&self, policy: &str) -> Result<(), Error> {
         self.force(policy, None)
     }
@@ -357,38 +358,39 @@ impl FakeCluster {
         if self.nodes.force(policy, how) { Ok(()) } else { Err(Error::unknown_policy(policy)) }
     }
 
-    /// How many checks of that key and policy the cluster has decided, and peeks that it denied: a check of several shards may be denied by
-    /// one. What the client answered by itself is not among them.
+    /// Returns how many checks of this policy and key the cluster has decided. Denied peeks count too, because a peek
+    /// can deny a multi-shard check. Checks that the client answered locally do not count.
     pub fn asked(&self, policy: &str, key: &str) -> u64 {
         self.nodes.tally(policy, key).asked
     }
 
-    /// How many of those the policy by itself would not have granted.
+    /// Returns how many of the checks counted by [`asked`](Self::asked) this policy denied.
     pub fn denied(&self, policy: &str, key: &str) -> u64 {
         self.nodes.tally(policy, key).denied
     }
 
-    /// The units that were charged to that key under the policy, all told: what was given back later is not taken off.
+    /// Returns the total units charged to the key under the policy. Refunds are not subtracted.
     pub fn granted(&self, policy: &str, key: &str) -> u64 {
         self.nodes.tally(policy, key).granted
     }
 
-    /// How many refunds and settlements named that key and policy.
+    /// Returns the number of refunds and settlements for this policy and key.
     pub fn corrected(&self, policy: &str, key: &str) -> u64 {
         self.nodes.tally(policy, key).corrected
     }
 
-    /// How many denials by that policy were [reported as wrong](crate::Client::report_false_positive).
+    /// Returns how many of the policy's denials were [reported as false
+    /// positives](crate::Client::report_false_positive).
     pub fn false_positives(&self, policy: &str) -> u64 {
         self.nodes.false_positives(policy)
     }
 
-    /// How many units the key would be granted now under the policy; none where there is no such policy, or it is disabled.
+    /// Returns the units currently available to the key, or `None` if the policy does not exist or is disabled.
     pub fn remaining(&self, policy: &str, key: &str) -> Option<u64> {
         Some(self.nodes.look(policy, key)?.limits.first()?.remaining)
     }
 
-    /// Whether two keys fall to one shard, so that one check of both is one atomic command.
+    /// Returns whether two keys belong to the same shard, in which case a check of both is one atomic command.
     pub fn on_one_shard(&self, one: &str, other: &str) -> bool {
         self.nodes.shard_of(one) == self.nodes.shard_of(other)
     }

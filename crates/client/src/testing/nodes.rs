@@ -1,8 +1,10 @@
-//! Three nodes in memory behind a wire that can lose, delay and repeat: what [`FakeCluster`](super::FakeCluster) is made of.
+//! Three in-memory nodes behind a transport that can lose, delay and duplicate frames.
+//! [`FakeCluster`](super::FakeCluster) is built on them.
 //!
-//! Each shard is one state machine with one log, as if every entry were replicated at once; who leads it can be changed. What
-//! a frame meets is scripted, frame by frame, or drawn from a seed. Audited, the nodes hold the client to the protocol: a
-//! number of a session always carries the same commands, a retry gets the first answers, tags are never used twice.
+//! Each shard is a single state machine, as if replication were instantaneous, and tests can change its leader. The
+//! outcome of each frame is scripted or drawn from a seeded generator. With auditing on, the nodes check that the
+//! client follows the protocol: a session's sequence number always carries the same commands, a retry gets the original
+//! answers, and no tag is reused on a stream.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::future::ready;
@@ -31,9 +33,9 @@ pub use super::fate::Fate;
 
 const RING: RingSecret = RingSecret([3; 16]);
 const TABLE: TableSecret = TableSecret([4; 16]);
-/// Nodes of every fake cluster.
+/// The number of nodes in every fake cluster.
 const NODES: u64 = 3;
-/// Answers that wait on one stream.
+/// The capacity of each stream's response channel.
 const ANSWERS: usize = 64;
 
 struct World {
@@ -49,29 +51,29 @@ struct World {
     script: VecDeque<Fate>,
     chaos: Option<SmallRng>,
     slow: Duration,
-    /// What came since everything was held up; none where nothing is.
+    /// The frames received since `Nodes::hold`, or `None` if frames are not being held.
     held: Option<Vec<Held>>,
     forced: BTreeMap<PolicyId, Forced>,
-    /// Every frame, where it is audited.
+    /// Every frame received, if auditing is on.
     frames: Option<Vec<v1::Frame>>,
     violations: Vec<String>,
-    /// Ends every stream to a node when it is changed.
+    /// One counter per node. Incrementing it breaks every stream to that node.
     cuts: BTreeMap<u64, watch::Sender<u64>>,
     cluster_id: u8,
     epoch: u64,
-    /// Nodes that the topology names.
+    /// The number of nodes listed in the topology.
     members: u64,
-    /// What nodes tell that hear nothing new.
+    /// The frozen topology that each stale node keeps reporting.
     stale: BTreeMap<u64, v1::TopologyUpdate>,
-    /// As nodes tell it.
+    /// The client count that the nodes report.
     live_clients: u64,
-    /// Reported denials, by policy.
+    /// The number of reported false positives, by policy name.
     false_positives: HashMap<String, u64>,
-    /// Where nodes really listen, if they do.
+    /// Real listening addresses that replace the fake ones in the topology.
     addresses: BTreeMap<u64, String>,
 }
 
-/// A frame that waits to be served.
+/// A frame that is held until `Nodes::release`.
 struct Held {
     frame: v1::Frame,
     id: Option<FrameId>,
@@ -79,18 +81,18 @@ struct Held {
     answers: Answers,
 }
 
-/// How nodes are made.
+/// The configuration of [`Nodes`].
 #[derive(Clone, Copy, Debug)]
 pub struct Setup {
-    /// Shards, at least 1.
+    /// The number of shards, at least 1.
     pub shards: u32,
-    /// Whether time passes with tokio's.
+    /// Whether the cluster's clock follows tokio's.
     pub follows_tokio: bool,
-    /// Whether everything is kept and held against the protocol.
+    /// Whether to record all frames and decisions and check them for protocol violations.
     pub audited: bool,
 }
 
-/// The nodes. Clones are the same ones.
+/// A handle to the fake nodes. Clones share the same nodes.
 #[derive(Clone)]
 pub struct Nodes {
     world: Arc<Mutex<World>>,
@@ -98,13 +100,13 @@ pub struct Nodes {
     topology: Arc<watch::Sender<v1::TopologyUpdate>>,
 }
 
-/// Where the clients find a node.
+/// Returns the fake address of a node.
 pub fn address(node: u64) -> String {
     format!("node-{node}:7600")
 }
 
 impl Nodes {
-    /// Three nodes, whose shards are led by one after another.
+    /// Creates three nodes, and assigns shard leaders round-robin.
     pub fn new(setup: Setup) -> Nodes {
         let ring = Ring::even(setup.shards.max(1));
         let ledger =
@@ -140,17 +142,17 @@ impl Nodes {
     }
 
     fn lock(&self) -> MutexGuard<'_, World> {
-        // Nothing that can panic runs under the lock.
+        // Nothing that can panic runs under the lock, so poisoning can be ignored.
         self.world.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The endpoints of all nodes.
+    /// Returns the endpoints of all nodes.
     pub fn endpoints() -> impl Iterator<Item = String> {
         (1..=NODES).map(address)
     }
 
-    /// Puts that set of policies in force everywhere, and tells the clients. Their ids are those that a cluster would give: a name keeps
-    /// its own, none is used twice.
+    /// Replaces the policy set on all shards and notifies the clients. IDs are assigned as in a real cluster: an
+    /// existing name keeps its ID, and IDs are never reused.
     pub fn apply(&self, mut policies: Vec<Policy>) {
         let mut world = self.lock();
         for policy in &mut policies {
@@ -167,18 +169,19 @@ impl Nodes {
         self.publish();
     }
 
-    /// The policies in force.
+    /// Returns the current policies.
     pub fn policies(&self) -> Vec<Policy> {
         self.lock().policies.policies.clone()
     }
 
-    /// Tells the clients how things are.
+    /// Sends the current topology to the clients.
     pub fn publish(&self) {
         let update = self.lock().update();
         self.topology.send_replace(update);
     }
 
-    /// Gives a shard another leader, 0 for none; clients hear of it when it is published.
+    /// Sets a shard's leader, or removes it if `leader` is 0. Clients are not notified until
+    /// [`publish`](Self::publish).
     pub fn elect(&self, shard: u32, leader: u64) {
         if let Some(ledger) = self.lock().shards.get_mut(&shard) {
             ledger.term += 1;
@@ -186,7 +189,7 @@ impl Nodes {
         }
     }
 
-    /// Takes every shard its leader, or gives it back, and tells the clients.
+    /// Removes or restores the leader of every shard, and notifies the clients.
     pub fn set_leaderless(&self, leaderless: bool) {
         for (id, ledger) in &mut self.lock().shards {
             ledger.term += 1;
@@ -195,51 +198,51 @@ impl Nodes {
         self.publish();
     }
 
-    /// Turns the clock.
+    /// Advances the cluster's clock.
     pub fn advance(&self, by: Duration) {
         self.clock.advance(by);
     }
 
-    /// The time on the clock.
+    /// Returns the cluster's current time.
     pub fn now(&self) -> Stamp {
         self.clock.stamp()
     }
 
-    /// What the next frames meet, one after another; then all are served.
+    /// Sets the outcomes of the next session frames, in order. Later frames are served normally.
     pub fn script(&self, fates: impl IntoIterator<Item = Fate>) {
         self.lock().script = fates.into_iter().collect();
     }
 
-    /// What the frame after those meets.
+    /// Appends one outcome to the script.
     pub fn script_another(&self, fate: Fate) {
         self.lock().script.push_back(fate);
     }
 
-    /// From now on, what frames meet is drawn.
+    /// Draws the outcome of every further frame at random from `seed`. `None` turns this off.
     pub fn chaos(&self, seed: Option<u64>) {
         self.lock().chaos = seed.map(SmallRng::seed_from_u64);
     }
 
-    /// From now on every answer comes that much later, by tokio's time.
+    /// Delays every further response by this duration, on tokio's clock.
     pub fn set_slow(&self, by: Duration) {
         self.lock().slow = by;
     }
 
-    /// Holds up every frame that comes from now on.
+    /// Holds every further frame until [`release`](Self::release).
     pub fn hold(&self) {
         self.lock().held.get_or_insert_default();
     }
 
-    /// Serves what was held up, in the order that it came, and everything after it.
+    /// Serves the held frames in arrival order, and stops holding frames.
     pub fn release(&self) {
         let held = self.lock().held.take().unwrap_or_default();
         for one in held {
-            // Whoever asked may have gone.
+            // Ignore send failures: the stream may have closed meanwhile.
             say(&one.answers, self.execute(&one.frame, one.id, one.commands));
         }
     }
 
-    /// Has checks of a policy answered like that; false where there is no such policy.
+    /// Sets or clears the forced result for a policy. Returns `false` if the policy does not exist.
     pub(super) fn force(&self, policy: &str, how: Option<Forced>) -> bool {
         let mut world = self.lock();
         let Some(id) = world.policy(policy).map(|policy| policy.id) else { return false };
@@ -257,7 +260,7 @@ impl Nodes {
         }
     }
 
-    /// Takes the node down, or up again.
+    /// Takes the node down, or brings it back up.
     pub fn set_down(&self, node: u64, down: bool) {
         let mut world = self.lock();
         if down {
@@ -271,44 +274,44 @@ impl Nodes {
         }
     }
 
-    /// Takes all nodes down, or up again.
+    /// Takes all nodes down, or brings them back up.
     pub fn set_all_down(&self, down: bool) {
         (1..=NODES).for_each(|node| self.set_down(node, down));
     }
 
-    /// Lets the node accept streams and say nothing.
+    /// Makes the node accept streams but never respond on them.
     pub fn set_hung(&self, node: u64) {
         self.lock().hung.insert(node);
     }
 
-    /// Lets the node neither accept new connections nor refuse them, as one does that is just starting, or cut off.
+    /// Makes new connections to the node hang, as if it were still starting or partitioned.
     pub fn set_deaf(&self, node: u64) {
         self.lock().deaf.insert(node);
     }
 
-    /// Lets the shard refuse every frame of a session, as one does that has no room.
+    /// Makes the shard reject every session frame as overloaded.
     pub fn set_overloaded(&self, shard: u32) {
         self.lock().overloaded.insert(shard);
     }
 
-    /// Tells the clients that the node listens there.
+    /// Changes the node's address in the topology, and notifies the clients.
     pub fn set_address(&self, node: u64, address: String) {
         self.lock().addresses.insert(node, address);
         self.publish();
     }
 
-    /// Denials by that policy that were reported as wrong.
+    /// Returns how many of the policy's denials were reported as false positives.
     pub fn false_positives(&self, policy: &str) -> u64 {
         self.lock().false_positives.get(policy).copied().unwrap_or(0)
     }
 
-    /// Tells the clients that so many of them are about.
+    /// Sets the reported number of live clients, and notifies the clients.
     pub fn set_live_clients(&self, live_clients: u64) {
         self.lock().live_clients = live_clients;
         self.publish();
     }
 
-    /// Makes another topology, which names that many nodes, and tells the clients.
+    /// Publishes a topology with a new epoch that lists this many nodes.
     pub fn set_members(&self, members: u64) {
         let mut world = self.lock();
         world.members = members;
@@ -317,20 +320,20 @@ impl Nodes {
         self.publish();
     }
 
-    /// Lets the node tell clients nothing but what there is to tell now, as one does that is cut off from the others.
+    /// Makes the node keep reporting the current topology, as if it were partitioned from the others.
     pub fn set_stale(&self, node: u64) {
         let mut world = self.lock();
         let update = world.update();
         world.stale.insert(node, update);
     }
 
-    /// Makes it another cluster.
+    /// Changes the cluster ID, as if another cluster had taken over the addresses, and notifies the clients.
     pub fn set_cluster(&self, id: u8) {
         self.lock().cluster_id = id;
         self.publish();
     }
 
-    /// Ends every session of a shard behind its clients' backs.
+    /// Closes every session of a shard without notifying the clients.
     pub fn expire_sessions(&self, shard: u32) {
         let mut world = self.lock();
         let stamp = world.clock.stamp();
@@ -339,7 +342,8 @@ impl Nodes {
         }
     }
 
-    /// Goes on with every session of a shard, so that its clients are as if they were resumed from an older image of their memory.
+    /// Advances every session of a shard far beyond its client, as if the clients had been restored from an old memory
+    /// snapshot.
     pub fn outrun_sessions(&self, shard: u32) {
         let mut world = self.lock();
         let stamp = world.clock.stamp();
@@ -348,36 +352,37 @@ impl Nodes {
         }
     }
 
-    /// Sessions of all shards together.
+    /// Returns the number of open sessions across all shards.
     pub fn sessions(&self) -> u64 {
         self.lock().shards.values().map(|ledger| ledger.shard.usage().sessions).sum()
     }
 
-    /// Every frame that has come so far, where it is audited.
+    /// Returns every frame received so far. Empty unless auditing is on.
     pub fn frames(&self) -> Vec<v1::Frame> {
         self.lock().frames.clone().unwrap_or_default()
     }
 
-    /// What broke the protocol so far, where it is audited.
+    /// Returns the protocol violations found so far. Most are detected only if auditing is on.
     pub fn violations(&self) -> Vec<String> {
         let world = self.lock();
         let audits = world.shards.values().filter_map(|ledger| ledger.audit.as_ref());
         world.violations.iter().chain(audits.flat_map(|audit| &audit.violations)).cloned().collect()
     }
 
-    /// What was decided at a place of a log, where it is audited.
+    /// Returns the answer recorded at the receipt's log position. Requires auditing.
     pub fn decided(&self, receipt: &Receipt) -> Option<Answer> {
         let world = self.lock();
         let audit = world.shards.get(&receipt.shard.0)?.audit.as_ref()?;
         audit.decided.get(&(receipt.index.0, receipt.place)).cloned()
     }
 
-    /// The shard that a key falls to.
+    /// Returns the shard that owns `key`.
     pub fn shard_of(&self, key: &str) -> u32 {
         self.lock().ring.shard_of(RING.hash(key.as_bytes())).0
     }
 
-    /// What a check of one unit would be told now; none where there is no such policy.
+    /// Returns the decision that a check of cost 1 would get now, without charging. Returns `None` if the policy does
+    /// not exist.
     pub fn look(&self, policy: &str, key: &str) -> Option<Decision> {
         let world = self.lock();
         let (policy, key) = world.place(policy, key)?;
@@ -396,7 +401,7 @@ impl Nodes {
     }
 }
 
-/// The node that leads a shard at first.
+/// Returns the initial leader of a shard.
 fn home(shard: u32) -> u64 {
     u64::from(shard.saturating_sub(1)) % NODES + 1
 }
@@ -455,6 +460,7 @@ impl World {
         Ok(())
     }
 
+    /// Picks the outcome of the next frame. The script applies only to frames that belong to a session.
     fn fate(&mut self, in_session: bool) -> Fate {
         if let Some(rng) = &mut self.chaos {
             return Fate::draw(rng);
@@ -466,7 +472,8 @@ impl World {
         }
     }
 
-    /// The frame's commands, held to the protocol; or what is wrong with it.
+    /// Decodes a frame and records any protocol violations in it. Fails if the frame is malformed or its shard does not
+    /// exist.
     fn unpack(&mut self, frame: &v1::Frame) -> Result<(Option<FrameId>, Commands), String> {
         let head = convert::unpack_head(frame).map_err(|problem| problem.to_string())?;
         let hash = |policy, key: &[u8]| Ok::<_, String>(Fingerprint::new(&RING, &TABLE, policy, key));
@@ -478,10 +485,11 @@ impl World {
             ledger.note_numbered(id, &commands);
         }
         if frame.budget_us == 0 {
-            self.violations.push("a frame does not say how long it is waited for".to_owned());
+            self.violations.push("a frame has no time budget".to_owned());
         }
         if frame.policy_version > self.policies.version.0 {
-            self.violations.push(format!("a frame is of policy set {}, which there is not", frame.policy_version));
+            self.violations
+                .push(format!("a frame names policy version {}, which does not exist yet", frame.policy_version));
         }
         Ok((head.frame, commands))
     }
@@ -491,7 +499,7 @@ type Answers = mpsc::Sender<Result<v1::FrameAnswer, WireError>>;
 type Commands = Vec<(u32, Command)>;
 
 impl Nodes {
-    /// Returns where the node takes a connection.
+    /// Completes immediately, or never if connections to the node are stalled.
     async fn hear(&self, node: u64) {
         let deaf = self.lock().deaf.contains(&node);
         if deaf {
@@ -517,7 +525,7 @@ impl Wire for Nodes {
             let mut known = is_of_here.then_some(client.policy_version);
             let updates = WatchStream::new(nodes.topology.subscribe()).map(move |update| {
                 let mut update = nodes.lock().stale.get(&node).cloned().unwrap_or(update);
-                // Those that the client has are not told again.
+                // Omit the policies if the client already has this version.
                 update.policies.take_if(|set| known.replace(set.version) == Some(set.version));
                 Ok(update)
             });
@@ -537,7 +545,7 @@ impl Wire for Nodes {
             let (node, cut) = nodes.reach(&address)?;
             nodes.hear(node).await;
             if cluster != [nodes.lock().cluster_id; 16] {
-                return Err(WireError::new("another cluster is meant"));
+                return Err(WireError::new("the stream is addressed to a different cluster"));
             }
             let (answers, received) = mpsc::channel(ANSWERS);
             tokio::spawn(async move {
@@ -553,7 +561,7 @@ impl Wire for Nodes {
                         }
                     }
                 };
-                // Executions that are under way go on when the stream is cut, as they do on a node.
+                // As on a real node, delayed executions continue after the stream is cut.
                 tokio::select! { biased; () = cut => {}, () = serve => {} }
                 drop(answers.try_send(Err(WireError::new("the stream was cut"))));
             });
@@ -577,7 +585,7 @@ impl Wire for Nodes {
 }
 
 impl Nodes {
-    /// The node of that address, and what ends when it is cut.
+    /// Resolves an address to a running node. Also returns a future that completes when the node's streams are cut.
     fn reach(&self, address: &str) -> Result<(u64, impl Future<Output = ()> + Send + 'static), WireError> {
         let number = address.strip_prefix("node-").and_then(|rest| rest.strip_suffix(":7600"));
         let node = number.and_then(|number| number.parse().ok()).unwrap_or(0);
@@ -591,7 +599,7 @@ impl Nodes {
         }
     }
 
-    /// Whether the stream goes on.
+    /// Handles one frame that arrived at `node`. Returns whether the stream stays open.
     fn meet(&self, node: u64, frame: v1::Frame, answers: &Answers) -> bool {
         let mut world = self.lock();
         if let Some(frames) = &mut world.frames {
@@ -625,6 +633,7 @@ impl Nodes {
         self.serve(fate, frame, id, commands, answers)
     }
 
+    /// Executes and answers a frame as `fate` prescribes. Returns whether the stream stays open.
     fn serve(&self, fate: Fate, frame: v1::Frame, id: Option<FrameId>, commands: Commands, answers: &Answers) -> bool {
         let run = |commands: Commands| self.execute(&frame, id, commands);
         let refusal = |code: ErrorCode| {
@@ -709,6 +718,7 @@ fn failed(frame: &v1::Frame, error: v1::Error) -> v1::FrameAnswer {
     v1::FrameAnswer { tag: frame.tag, shard: frame.shard, error: Some(error), ..Default::default() }
 }
 
+/// Sends responses on a stream. Returns `false` if the stream is closed or full.
 fn say(answers: &Answers, all: Vec<v1::FrameAnswer>) -> bool {
     all.into_iter().all(|answer| answers.try_send(Ok(answer)).is_ok())
 }

@@ -1,4 +1,5 @@
-//! What a client makes of what nodes report of their cluster, without a client: for reports that no node would send.
+//! Exposes the client's handling of topology updates without a client, so that tests can feed it updates that no real
+//! node would send.
 
 use std::sync::Arc;
 
@@ -10,32 +11,32 @@ use crate::queue::Queue;
 use crate::routes::Routes;
 use crate::topology::Topology;
 
-/// What is known after the reports that were heard.
+/// The client's view of the cluster after a series of topology updates.
 #[derive(Default)]
 pub struct Picture(Option<Arc<Routes>>);
 
 impl Picture {
-    /// Takes in another report.
+    /// Applies a topology update.
     ///
     /// # Errors
-    /// What is wrong with it; then nothing has changed.
+    /// Returns the reason if the update is invalid. The view is then unchanged.
     pub fn hear(&mut self, report: v1::TopologyUpdate) -> Result<(), String> {
         let queue = |shard| Arc::new(Queue::new(shard, mpsc::unbounded_channel().0));
         self.0 = Some(Routes::after(self.0.as_ref(), report, queue)?);
         Ok(())
     }
 
-    /// The cluster.
+    /// Returns the current topology.
     pub fn topology(&self) -> Topology {
         self.0.as_ref().map(|routes| Topology::clone(&routes.topology)).unwrap_or_default()
     }
 
-    /// The policies in force.
+    /// Returns the current policies.
     pub fn policies(&self) -> PolicySet {
         self.0.as_ref().map(|routes| routes.policies.set.clone()).unwrap_or_default()
     }
 
-    /// The shard in whose queue a key's checks wait.
+    /// Returns the shard whose queue would receive the checks of `key`.
     pub fn queue_of(&self, key: &str) -> Option<ShardId> {
         let routes = self.0.as_ref()?;
         routes.queue(routes.shard_of(key.as_bytes())).map(|queue| queue.shard)

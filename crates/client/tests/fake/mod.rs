@@ -1,4 +1,5 @@
-//! The fake cluster of `quorate_client::testing` as the client's own tests use it: audited, its policies ready, its time tokio's.
+//! The fake cluster as this crate's own tests use it: with protocol auditing, a standard set of policies, and tokio's
+//! clock.
 
 #![allow(
     dead_code,
@@ -19,7 +20,8 @@ use quorate_client::{Client, Error, limit};
 use quorate_core::{Algorithm, Answer, Policy, Rate, Span};
 use quorate_proto::v1;
 
-/// The nodes; whatever broke the protocol fails the test that looks at them next, or their last clone's end.
+/// The fake nodes. A protocol violation fails the test at the next call of `frames` or `used`, or when the last clone
+/// is dropped.
 #[derive(Clone)]
 pub struct Fake {
     nodes: Nodes,
@@ -44,7 +46,7 @@ impl Drop for End {
     }
 }
 
-/// One for each algorithm and mode that the tests use.
+/// Returns the standard policies: one for each algorithm and mode that the tests use.
 pub fn policies() -> Vec<Policy> {
     let year = Span(366 * 24 * 3_600 * 1_000_000);
     let mut all = vec![
@@ -64,7 +66,7 @@ pub fn policies() -> Vec<Policy> {
 }
 
 impl Fake {
-    /// Three nodes and that many shards, led by one node after another.
+    /// Creates three nodes with this many shards, whose leaders are assigned round-robin.
     pub fn new(shards: u32) -> Fake {
         let nodes = Nodes::new(Setup { shards, follows_tokio: true, audited: true });
         nodes.apply(policies());
@@ -83,20 +85,20 @@ impl Fake {
         Arc::new(self.nodes.clone())
     }
 
-    /// Every frame that has come so far.
+    /// Returns every frame received so far.
     pub fn frames(&self) -> Vec<v1::Frame> {
         assert_eq!(self.violations(), Vec::<String>::new());
         self.nodes.frames()
     }
 
-    /// What the shard holds as charged under a fixed window.
+    /// Returns the units of the limit that the key has used, according to its shard.
     pub fn used(&self, policy: &str, key: &str) -> u64 {
         assert_eq!(self.violations(), Vec::<String>::new());
         let decision = self.look(policy, key).unwrap();
         decision.limits[0].limit - decision.limits[0].remaining
     }
 
-    /// Two keys of different shards.
+    /// Returns two keys that belong to different shards.
     pub fn keys_apart(&self) -> (String, String) {
         let mut keys = (0..).map(|i| format!("apart{i}"));
         let one = keys.next().unwrap();
@@ -104,7 +106,7 @@ impl Fake {
         (one, other)
     }
 
-    /// Holds a decision of one shard against what the state machine decided at that place of its log.
+    /// Asserts that a single-shard decision equals the state machine's decision at the log position in its receipt.
     pub fn assert_true(&self, decision: &quorate_client::Decision) {
         let Some(Answer::Decision(core)) = self.decided(&decision.receipt) else { panic!("{decision:?}") };
         assert_eq!((decision.allowed, decision.policy_version), (core.allowed, core.version));
@@ -126,7 +128,8 @@ fn micros(span: Span) -> Duration {
     Duration::from_micros(span.0 as u64)
 }
 
-/// Asks again and again on a runtime of one thread, until something else has had its turn there.
+/// Asserts that `ask` yields to the scheduler: calling it in a loop on a single-threaded runtime must let another task
+/// run.
 pub async fn others_have_their_turn(mut ask: impl AsyncFnMut()) {
     let turn = tokio::spawn(async {});
     for _ in 0..100_000 {
@@ -138,7 +141,7 @@ pub async fn others_have_their_turn(mut ask: impl AsyncFnMut()) {
     panic!("the other task never ran");
 }
 
-/// Whether the check of one unit under `plenty` is granted now.
+/// Checks one unit under the `plenty` policy, and returns whether it was granted.
 pub async fn works(client: &Client, key: &str) -> Result<bool, Error> {
     client.check_all([limit("plenty", key)]).await.map(|decision| decision.allowed)
 }
