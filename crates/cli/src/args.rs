@@ -1,4 +1,4 @@
-//! The command line of `quorate`.
+//! The top-level command line of `quorate`: common options and the list of subcommands.
 
 use std::time::Duration;
 
@@ -12,24 +12,24 @@ use crate::endpoints::Endpoints;
 use crate::exit;
 use crate::output::Format;
 
-/// Asks and operates a Quorate cluster.
+/// The parsed command line of `quorate`.
 #[derive(Debug, Parser)]
 #[command(name = "quorate", version, about, after_help = exit::HELP, max_term_width = 110)]
 #[command(propagate_version = false, subcommand_required = true, arg_required_else_help = true)]
 pub struct Cli {
-    /// Options of every command.
+    /// Options that every command accepts.
     #[command(flatten)]
     pub global: Global,
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub command: Command,
 }
 
 impl Cli {
-    /// What this process was started with.
+    /// Parses the arguments of this process.
     ///
     /// # Errors
-    /// What is wrong with it; or the help that was asked for.
+    /// Returns clap's error if the arguments are invalid, or if they request help or the version.
     pub fn read() -> Result<Cli, clap::Error> {
         let mut matches = Cli::command().try_get_matches()?;
         let names_endpoints = matches.value_source("endpoints") == Some(ValueSource::CommandLine);
@@ -39,10 +39,10 @@ impl Cli {
     }
 }
 
-/// Options of every command.
+/// Options that every command accepts.
 #[derive(Clone, Debug, Args)]
 pub struct Global {
-    /// Nodes of the cluster, if any were named.
+    /// The nodes to contact, if `--endpoints` or `QUORATE_ENDPOINTS` is set.
     #[arg(
         long,
         global = true,
@@ -50,78 +50,78 @@ pub struct Global {
         value_name = "NODES",
         env = "QUORATE_ENDPOINTS",
         hide_env_values = true,
-        help = format!("Nodes of the cluster, host:port,host:port; a port alone means the host before it [default: {DEFAULT_ENDPOINTS}]")
+        help = format!("Nodes to contact, as host:port,host:port; a bare port reuses the previous host [default: {DEFAULT_ENDPOINTS}]")
     )]
     pub endpoints: Option<Endpoints>,
-    /// Whether the command line names them, and not the environment.
+    /// True if `endpoints` came from the command line rather than from the environment.
     #[arg(skip)]
     pub(crate) names_endpoints: bool,
-    /// How long to wait for the answer
-    #[arg(long, global = true, help_heading = COMMON, value_name = "SPAN", env = "QUORATE_TIMEOUT", default_value = "10s", value_parser = duration, hide_env_values = true)]
+    /// How long to wait for a response, such as 500ms or 10s
+    #[arg(long, global = true, help_heading = COMMON, value_name = "DURATION", env = "QUORATE_TIMEOUT", default_value = "10s", value_parser = duration, hide_env_values = true)]
     pub timeout: Duration,
-    /// How to write data to standard output; everything else goes to standard error
+    /// Format of the data on standard output; messages and errors go to standard error
     #[arg(short, long, global = true, help_heading = COMMON, value_enum, value_name = "FORMAT", default_value_t)]
     pub output: Format,
-    /// The cluster that a command has begun with.
+    /// Pins all admin calls of one command to the first cluster that responds.
     #[arg(skip)]
     pub(crate) cluster: OneCluster,
 }
 
-/// Over the options that every command has.
+/// Help heading for the options that every command accepts.
 const COMMON: &str = "Common options";
 
-/// Where `quorated dev` runs its nodes.
+/// The addresses on which `quorated dev` runs its nodes.
 const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7600,7601,7602";
 
 impl Global {
-    /// `host:port` of the nodes to ask: those named, else those of `quorated dev`.
+    /// Returns the `host:port` of each node to contact. Defaults to the addresses of `quorated dev`.
     pub fn nodes(&self) -> Vec<String> {
-        let default = || DEFAULT_ENDPOINTS.parse().expect("the default is well formed");
+        let default = || DEFAULT_ENDPOINTS.parse().expect("the default endpoints are valid");
         self.endpoints.clone().unwrap_or_else(default).0
     }
 }
 
-/// What `quorate` can do.
+/// The subcommands of `quorate`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Ask a limit, and charge it if it grants
+    /// Check a rate limit, and charge it if the request is allowed
     Check(commands::check::CheckArgs),
-    /// Ask a limit, and charge nothing
+    /// Check a rate limit without charging it
     Peek(commands::check::CheckArgs),
-    /// Make a key as good as new
+    /// Clear a key's usage under a policy
     Reset(commands::reset::ResetArgs),
-    /// Look at policies, and change them
+    /// List, apply, validate and remove policies
     #[command(subcommand)]
     Policy(commands::policy::PolicyCommand),
-    /// Make a cluster, see how it is, and who leads it
+    /// Initialize a cluster, check its health and transfer leadership
     #[command(subcommand)]
     Cluster(commands::cluster::ClusterCommand),
-    /// Look at nodes, stop one, and take one out for good
+    /// List, inspect, drain, remove and replace nodes
     #[command(subcommand)]
     Node(commands::node::NodeCommand),
-    /// Look at shards, and move them between nodes
+    /// List shards and move their replicas between nodes
     #[command(subcommand)]
     Shard(commands::shard::ShardCommand),
-    /// Save a whole cluster to a file, and look into one
+    /// Back up a cluster to a file, or inspect a backup
     #[command(subcommand)]
     Snapshot(commands::snapshot::SnapshotCommand),
-    /// Run a recorded trace through policies, offline
+    /// Replay a recorded trace against policies, offline
     Backtest(commands::backtest::BacktestArgs),
-    /// Put load on a cluster and measure it
+    /// Benchmark a cluster or a rate-limited HTTP service
     Bench(commands::bench::BenchArgs),
-    /// Print a script that completes this tool's command line
+    /// Print a shell completion script
     Completions(commands::completions::CompletionsArgs),
-    /// Print this tool's version
+    /// Print the version
     Version,
 }
 
-/// A span such as `250ms`, `10s`, `5m`; not zero.
+/// Parses a nonzero duration such as `250ms`, `10s` or `5m`.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let span = span(text)?;
-    if span.0 == 0 { Err("must be more than zero".into()) } else { Ok(Duration::from_micros(span.0.unsigned_abs())) }
+    if span.0 == 0 { Err("must be greater than zero".into()) } else { Ok(Duration::from_micros(span.0.unsigned_abs())) }
 }
 
-/// A span such as `250ms`, `10s`, `5m`, or `0s`.
+/// Parses a duration such as `250ms`, `10s` or `5m`. Accepts `0s`.
 pub(crate) fn span(text: &str) -> Result<Span, String> {
     Span::parse(text).map_err(|error| error.to_string())
 }

@@ -1,12 +1,12 @@
-//! Every maximum of the tool, in one place. What a cluster bounds is in [`quorate_core::caps`].
+//! The CLI's size limits. The cluster's limits are in [`quorate_core::caps`].
 
-/// Bytes of a policy file: the largest set of policies, generously written, is far below.
+/// Maximum size of a policy file. Even a verbose file with the largest possible policy set is far smaller.
 pub(crate) const POLICY_FILE_BYTES: u64 = 16 << 20;
-/// Policies that are named, or told of, in one sentence; the rest is counted.
+/// Maximum number of policies or warnings listed in one message. The rest are only counted.
 pub(crate) const NAMED: usize = 10;
-/// Nodes that are asked about another one that goes away.
+/// Maximum number of other nodes added as endpoints while a node is drained or removed.
 pub(crate) const OTHERS: usize = 16;
-/// Keys that are made up, at most, to find one for each shard: some thirty for each of as many shards as there can be.
+/// Maximum number of keys tried to find one on every shard: about 30 per shard at the maximum shard count.
 pub(crate) const PROBE_KEYS: u32 = 1 << 17;
-/// Bytes of one line of a trace: the largest check that can be asked is far below.
+/// Maximum length of a trace line. The largest valid check is far shorter.
 pub(crate) const TRACE_LINE_BYTES: u64 = 1 << 20;

@@ -45,16 +45,17 @@ impl From<Error> for Failure {
     }
 }
 
-/// How long one node may take to accept a connection, when it is only asked whether it is there.
+/// Timeout of the TCP connection attempt that tests whether a node is listening.
 const KNOCK: Duration = Duration::from_secs(2);
 
-/// What no cluster would take is wrong usage, and no node is asked.
+/// Reports a check that no cluster would accept as a usage error, before any node is contacted.
 fn usage(mut question: Question<'_>) -> Result<Question<'_>, Failure> {
     question.validate().map_err(Failure::usage)?;
     Ok(question)
 }
 
-/// The client waits for nodes that are not there yet, as a service should. A person wants to know at once.
+/// Fails at once if the connection to every node fails. The client would wait for the nodes to come up, which suits a
+/// service but not an operator. A connection attempt that times out is left for the client to handle.
 async fn somebody_listens(nodes: &[String]) -> Result<(), Failure> {
     let mut refused = Vec::new();
     for node in nodes {
@@ -65,19 +66,20 @@ async fn somebody_listens(nodes: &[String]) -> Result<(), Failure> {
         }
     }
     let message =
-        format!("no node can be reached ({}); check the endpoints, and that the nodes run", refused.join("; "));
+        format!("no node can be reached ({}); check the endpoints and that the nodes are running", refused.join("; "));
     Err(Failure::new(Code::Unreachable, message))
 }
 
+/// Connects a client for checks, with its denial cache disabled.
 async fn client(global: &Global) -> Result<Client, Failure> {
     somebody_listens(&global.nodes()).await?;
-    // Each call says that it waits for all of the time: longer than the client would, so through an open breaker too. And a
-    // benchmark measures the cluster, not what this process remembers of it.
+    // Every call sets its own deadline. A deadline longer than the client's default also makes the call wait through an
+    // open circuit breaker. The denial cache is off so that a benchmark measures the cluster.
     let builder = Client::builder().endpoints(global.nodes()).connect_timeout(global.timeout);
     Ok(builder.remember_denials(Duration::ZERO).connect().await?)
 }
 
-/// The cluster, for whoever operates it.
+/// Returns an admin client for the configured endpoints.
 pub(crate) fn admin(global: &Global) -> Result<Admin, Failure> {
     admin_at(global, global.nodes())
 }
@@ -86,7 +88,7 @@ fn admin_at(global: &Global, nodes: Vec<String>) -> Result<Admin, Failure> {
     Ok(Admin::new(nodes)?.deadline(global.timeout).within(&global.cluster))
 }
 
-/// Asks the limits together.
+/// Sends one check, which may have several limits, and returns the decision.
 pub(crate) async fn check(
     global: &Global,
     limits: &[Also],
@@ -101,25 +103,25 @@ pub(crate) async fn check(
     if let Some(span) = max_delay {
         question = question.max_delay(Duration::from_micros(span.0.unsigned_abs()));
     }
-    // What the cluster says is asked for, and nothing in its place.
+    // Fail closed: the operator wants the cluster's decision, never a local fallback.
     let asked = client.check_many([question]).deadline(global.timeout).on_unavailable(Fallback::FailClosed);
     let decided = asked.await.pop();
     client.close().await;
-    let decision = decided.ok_or_else(|| Failure::failed("the check was not answered"))??;
+    let decision = decided.ok_or_else(|| Failure::failed("the client returned no result for the check"))??;
     Ok(view(decision, peek))
 }
 
-/// How long a shard has when it is only asked whether it decides.
+/// Time that each shard has to respond to a health probe.
 const PROBE: Duration = Duration::from_secs(1);
 
-/// Has every shard of the cluster that was looked at decide something that charges nothing, through its log.
+/// Sends a zero-cost peek through the Raft log of every shard of the cluster that `status` describes.
 pub(crate) async fn probe(global: &Global, status: &StatusView) -> Result<Vec<ProbeView>, Failure> {
-    // Endpoints may be of several clusters, and a client begins with any of them.
+    // Use the nodes in `status`: the configured endpoints may span several clusters, and a client could pick any.
     let own = status.nodes.iter().filter(|node| node.reachable).map(|node| node.address.clone()).collect();
     let client = client(&Global { endpoints: Some(Endpoints(own)), ..global.clone() }).await?;
     let Some(policy) = client.policies().policies.into_iter().find(|policy| policy.mode != Mode::Disabled) else {
         client.close().await;
-        return Err(Failure::failed("that takes a policy that is in force, and there is none; apply one first"));
+        return Err(Failure::failed("probing needs a policy that is not disabled, and there is none; apply one first"));
     };
     let (all, mut keys) = (client.topology().shards.len(), BTreeMap::new());
     for number in 0..caps::PROBE_KEYS {
@@ -136,7 +138,7 @@ pub(crate) async fn probe(global: &Global, status: &StatusView) -> Result<Vec<Pr
         let (client, policy) = (client.clone(), policy.name.clone());
         asked.spawn(async move {
             let begun = Instant::now();
-            // What costs nothing is granted under any policy, and only the log grants.
+            // Every policy grants a zero-cost check, and a grant always goes through the log.
             let peek = client.peek(&policy, key).cost(0).deadline(PROBE).on_unavailable(Fallback::FailClosed);
             let problem = peek.await.err().map(|error| error.kind().as_str());
             let answered_in_us = problem.is_none().then(|| micros(begun.elapsed()));
@@ -149,7 +151,7 @@ pub(crate) async fn probe(global: &Global, status: &StatusView) -> Result<Vec<Pr
     Ok(probes)
 }
 
-/// Makes a key as good as new.
+/// Clears the usage of `key` under `policy`.
 pub(crate) async fn reset(global: &Global, policy: &str, key: &str) -> Result<(), Failure> {
     usage(limit(policy, key).into())?;
     let client = client(global).await?;
@@ -205,27 +207,28 @@ fn limit_view(limit: LimitDecision) -> LimitView {
     }
 }
 
-/// Makes one cluster of nodes. Asked of the nodes themselves, unless the command line names others: what the environment names may be
-/// another cluster.
+/// Initializes a cluster. The request goes to the new cluster's own nodes unless `--endpoints` is on the command line.
+/// `QUORATE_ENDPOINTS` is ignored because it may point to a different cluster.
 pub(crate) async fn cluster_init(global: &Global, new: NewCluster) -> Result<MadeCluster, Failure> {
     let ask = if global.names_endpoints { global.nodes() } else { new.nodes.clone() };
     Ok(admin_at(global, ask)?.cluster_init(new).await?)
 }
 
-/// What every node says of itself and its shards, for whoever goes on with it: a node that is in no cluster has nothing to say.
+/// Fetches the status of all nodes and shards. Fails with [`Code::Conflict`] if the contacted node is not in a cluster.
 pub(crate) async fn cluster(global: &Global) -> Result<StatusView, Failure> {
     let view = StatusView::from(admin(global)?.status().await?);
     if view.in_cluster { Ok(view) } else { Err(Failure::new(Code::Conflict, view.problems.join("\n"))) }
 }
 
-/// The same nodes, and another one first: for whoever was told what is so no more.
+/// Returns `global` with its endpoints rotated by one, so that a retry after a stale read starts at another node.
 pub(crate) fn another_first(global: &Global) -> Global {
     let nodes = global.nodes();
     let turned = nodes.iter().skip(1).chain(nodes.first()).cloned().collect();
     Global { endpoints: Some(Endpoints(turned)), ..global.clone() }
 }
 
-/// Where to ask about a node that goes away: those that were named, and the others; itself only if none of them answers.
+/// Returns `global` with endpoints that outlive `node`: the other configured endpoints, then other reachable nodes, and
+/// `node` itself last if it was configured.
 pub(crate) fn apart_from(global: &Global, status: &StatusView, node: &NodeView) -> Global {
     let (own, mut nodes): (Vec<_>, Vec<_>) =
         global.nodes().into_iter().partition(|named| address::is_same(named, &node.address));
@@ -236,19 +239,19 @@ pub(crate) fn apart_from(global: &Global, status: &StatusView, node: &NodeView) 
     Global { endpoints: Some(Endpoints(nodes)), ..global.clone() }
 }
 
-/// The latest changes of the policies.
+/// Fetches the recent policy changes.
 pub(crate) async fn policy_log(global: &Global) -> Result<LogView, Failure> {
     let log = admin(global)?.policy_log().await?;
     Ok(LogView { changes: log.into_iter().map(RecordView::from).collect() })
 }
 
-/// Puts policies in force.
+/// Applies policies, or performs a dry run.
 pub(crate) async fn policy_apply(global: &Global, apply: Apply) -> Result<ChangesView, Failure> {
     let (dry_run, policies) = (apply.dry_run, apply.policies.clone());
     Ok(changes(admin(global)?.policy_apply(apply).await?, &policies, dry_run))
 }
 
-/// Takes policies away, of that set only.
+/// Removes the named policies if the active policy set has the version `expected`.
 pub(crate) async fn policy_remove(
     global: &Global,
     names: &[String],
@@ -258,7 +261,7 @@ pub(crate) async fn policy_remove(
     Ok(changes(admin(global)?.policy_remove(&names, Some(expected)).await?, &[], false))
 }
 
-/// What became of each policy, of which these were applied.
+/// Describes the change to each policy. `policies` holds the new definitions that were sent.
 fn changes(applied: Applied, policies: &[Policy], dry_run: bool) -> ChangesView {
     let (were, are) = (by_name(&applied.before), by_name(policies));
     let change = |(name, change): (String, Change)| {
@@ -277,7 +280,7 @@ fn by_name(policies: &[Policy]) -> BTreeMap<&str, &Policy> {
     policies.iter().map(|policy| (policy.name.as_str(), policy)).collect()
 }
 
-/// Asks one policy for a benchmark.
+/// Sends a benchmark's checks of one policy to a cluster.
 #[derive(Clone)]
 pub(crate) struct Asker {
     client: Client,
@@ -288,7 +291,7 @@ pub(crate) struct Asker {
 }
 
 impl Asker {
-    /// Connects; makes sure, with one of the keys, that the policy can be asked before any load is made.
+    /// Connects, and peeks at `key` to verify the policy and cost before any load is generated.
     pub(crate) async fn connect(global: &Global, policy: &str, key: &str, cost: u64) -> Result<Asker, Failure> {
         usage(limit(policy, key).cost(cost).into())?;
         let client = client(global).await?;
@@ -297,7 +300,7 @@ impl Asker {
         Ok(Asker { client, policy: policy.into(), cost, timeout, last: Arc::default() })
     }
 
-    /// The failure of a check that failed last, if one did.
+    /// Returns the error of the most recent failed check, if any.
     pub(crate) fn last_failure(&self) -> Option<Failure> {
         self.last.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -339,7 +342,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_cluster_goes_on_with_is_not_unreachable() {
+    fn error_kinds_map_to_distinct_exit_codes() {
         let kinds = [ErrorKind::Unfinished, ErrorKind::Deadline, ErrorKind::NoLeader, ErrorKind::Unknown];
         assert_eq!(kinds.map(Code::from), [Code::Unfinished, Code::Unreachable, Code::NoLeader, Code::Failed]);
     }

@@ -1,4 +1,4 @@
-//! Asking before something is destroyed or risked.
+//! The confirmation prompt for destructive or risky commands.
 
 use std::io::{self, BufRead, IsTerminal as _};
 
@@ -7,38 +7,38 @@ use clap::Args;
 use crate::exit::Failure;
 use crate::output::note;
 
-/// How an operator agrees.
+/// The option that skips the confirmation prompt.
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct Consent {
-    /// Do not ask for the cluster's name
+    /// Skip the confirmation prompt, which asks for the cluster's name
     #[arg(long)]
     yes: bool,
 }
 
 impl Consent {
-    /// Makes sure that there is somebody to ask.
+    /// Checks that confirmation is possible: either `--yes` was given or standard input is a terminal.
     ///
     /// # Errors
-    /// There is nobody, and no `--yes`.
+    /// Returns a usage error otherwise.
     pub(crate) fn can_be_asked(self) -> Result<(), Failure> {
         if self.yes || io::stdin().is_terminal() {
             return Ok(());
         }
         Err(Failure::usage(
-            "this asks for the cluster's name, and standard input is no terminal; --yes goes on without asking",
+            "this command needs confirmation, but standard input is not a terminal; use --yes to skip the prompt",
         ))
     }
 
-    /// Says what will be done to the cluster of that name, and has the name typed.
+    /// Prints the planned `action` and, unless `--yes` was given, asks the operator to type the cluster's name.
     ///
     /// # Errors
-    /// It was not typed.
+    /// Fails if the operator types anything else.
     pub(crate) fn ask(self, cluster: &str, what: &str) -> Result<(), Failure> {
         note(&format!("quorate: cluster {cluster}: {what}"));
         if self.yes {
             return Ok(());
         }
-        note("quorate: type the cluster's name to go on:");
+        note("quorate: type the cluster's name to confirm:");
         typed(cluster, &mut io::stdin().lock())
     }
 }
@@ -49,7 +49,7 @@ fn typed(cluster: &str, input: &mut impl BufRead) -> Result<(), Failure> {
     if line.trim() == cluster && !cluster.is_empty() {
         return Ok(());
     }
-    Err(Failure::failed("that is not its name; nothing was done (--yes goes on without asking)"))
+    Err(Failure::failed("the name does not match; nothing was done (use --yes to skip the prompt)"))
 }
 
 #[cfg(test)]
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_name_is_a_yes() {
+    fn only_the_exact_cluster_name_confirms() {
         assert_eq!(typed("quorate", &mut &b"quorate\n"[..]), Ok(()));
         for other in ["", "\n", "yes\n", "Quorate\n", "quorate-2\n"] {
             let failure = typed("quorate", &mut other.as_bytes()).unwrap_err();

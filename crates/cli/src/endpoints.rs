@@ -1,14 +1,14 @@
-//! Where nodes are, as arguments: `host:port,host:port`, which the client crate reads.
+//! Argument types for lists of node addresses (`host:port,host:port`). The client crate does the parsing.
 
 use std::str::FromStr;
 
 use quorate_client::{Error, address};
 
-/// Nodes to ask, in this order; never empty. One that is named twice is asked once.
+/// The nodes to contact, in order. Never empty; duplicates are dropped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoints(pub(crate) Vec<String>);
 
-/// The nodes that a cluster is to be made of; never empty, and none named twice.
+/// The nodes of a new cluster. Never empty; duplicates are an error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Nodes(pub(crate) Vec<String>);
 

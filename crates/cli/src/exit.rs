@@ -1,84 +1,84 @@
-//! How a command ends: a code that scripts can rely on, and, where it failed, one message that says what to do.
+//! Exit codes, and the error type that pairs a code with a message for the operator.
 //!
-//! The numbers are part of the interface: documented in `--help` and docs/cli.md, never changed.
+//! Scripts depend on the numbers, which are documented in `--help` and `docs/cli.md`. They must never change.
 
 use std::fmt;
 
 use crate::policies::PolicyFileError;
 
-/// A process's exit code.
+/// The exit code of the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Code {
-    /// Done; of a check: allowed.
+    /// The command succeeded. For a check: the request is allowed.
     Ok = 0,
-    /// It did not work, and no other code says why: a wrong policy file, a call that the cluster refused as wrong.
+    /// A failure without a more specific code, such as an invalid policy file or a request rejected as invalid.
     Failed = 1,
-    /// The command line is wrong: all that the tool can see of that by itself, before any node is asked.
+    /// The command line is invalid. Covers every error that the CLI can detect without contacting a node.
     Usage = 2,
-    /// No endpoint answered in time.
+    /// No endpoint responded in time.
     Unreachable = 3,
-    /// The cluster does not permit it to this caller.
+    /// The cluster does not permit this caller to perform the operation.
     NotPermitted = 4,
-    /// A node answered, but the shard or the control group has no leader.
+    /// A node responded, but the shard or the control group has no leader.
     NoLeader = 5,
-    /// There is no such policy or node.
+    /// The policy or node does not exist.
     NotFound = 6,
-    /// It does not fit what is there: somebody else changed it first, the node belongs to another cluster, a shard would be left
-    /// without a majority.
+    /// The request conflicts with the cluster's state: there was a concurrent change, the node belongs to another
+    /// cluster, or a shard would lose its quorum.
     Conflict = 7,
     /// The check was denied.
     Denied = 8,
-    /// `cluster status` and `cluster health`: a node or a shard does not work.
+    /// `cluster status` or `cluster health` found a problem with a node or shard.
     Unhealthy = 9,
-    /// The cluster agreed to it and goes on with it, and it was not done in the time given with `--wait`, or for a call.
+    /// The cluster accepted the operation and is still working on it, but `--wait` or the call's timeout expired.
     Unfinished = 10,
 }
 
-/// The codes as `--help` prints them.
+/// The list of exit codes that `--help` prints.
 pub const HELP: &str = "\
 Exit codes:
-  0  done; of a check: allowed
-  1  failed
-  2  wrong usage
-  3  unreachable: no endpoint answered in time
+  0  success; for check and peek: allowed
+  1  failure without a more specific code
+  2  invalid usage
+  3  unreachable: no endpoint responded in time
   4  not permitted
-  5  no leader: the shard or the control group has none just now
+  5  no leader: the shard or the control group currently has no leader
   6  not found: no such policy or node
-  7  conflict: changed by somebody else, a node of another cluster, or a shard left without a majority
-  8  denied: the check, or what was peeked at
-  9  unhealthy: cluster status or health saw a node or a shard that does not work
- 10  unfinished: the cluster goes on with it, and the time to wait is over";
+  7  conflict: a concurrent change, a node of another cluster, or a shard would lose its quorum
+  8  denied: the check or peek was denied
+  9  unhealthy: cluster status or cluster health found a problem
+ 10  unfinished: the wait timed out, and the operation continues in the background";
 
-/// Why a command failed.
+/// A failed command's exit code and message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     /// The exit code.
     pub code: Code,
-    /// What went wrong and what to do about it; may have several lines.
+    /// A description of the failure and its remedy. May span several lines.
     pub message: String,
-    /// Nobody knows whether it was done all the same.
+    /// True if the outcome is unknown: the operation may have taken effect despite the failure.
     pub may_be_done: bool,
 }
 
 impl Failure {
-    /// A failure with its code.
+    /// Creates a failure with the given exit code.
     pub fn new(code: Code, message: impl fmt::Display) -> Failure {
         Failure { code, message: message.to_string(), may_be_done: false }
     }
 
-    /// Code 1.
+    /// Creates a general failure (exit code 1).
     pub fn failed(message: impl fmt::Display) -> Failure {
         Failure::new(Code::Failed, message)
     }
 
-    /// Code 2.
+    /// Creates a usage error (exit code 2).
     pub fn usage(message: impl fmt::Display) -> Failure {
         Failure::new(Code::Usage, message)
     }
 }
 
-/// What every command returns.
+/// The result of a command.
 pub type Outcome = Result<Code, Failure>;
 
 impl From<PolicyFileError> for Failure {

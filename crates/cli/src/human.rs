@@ -1,7 +1,7 @@
-//! Numbers as people read them. What has to be exact is in the JSON output.
+//! Human-readable durations, times, counts and sizes. These may be rounded; the JSON output has the exact values.
 
-/// A span of microseconds: `350µs`, `1.5ms`, `12.35s`, `2m5s`, `3h12m`, `2d3h`. Rounded up, so that nobody who waits for as
-/// long comes too early.
+/// Formats a duration in microseconds, such as `350µs`, `1.5ms`, `12.35s`, `2m5s`, `3h12m` or `2d3h`. Rounds up, so
+/// that a caller who waits for the displayed time never retries too early.
 ///
 /// ```
 /// assert_eq!(quorate_cli::human::span(1_500_000), "1.5s");
@@ -18,7 +18,7 @@ pub fn span(us: u64) -> String {
     }
 }
 
-/// `us` in `unit`s, with as many decimals as `parts` (a power of ten) of a unit show.
+/// Formats `us` as a decimal number of `unit`s, rounded up to 1/`parts` of a unit. `parts` is a power of ten.
 fn decimal(us: u64, unit: u64, parts: u64, name: &str) -> String {
     let scaled = us.div_ceil(unit / parts);
     let (whole, fraction) = (scaled / parts, scaled % parts);
@@ -30,6 +30,8 @@ fn decimal(us: u64, unit: u64, parts: u64, name: &str) -> String {
     }
 }
 
+/// Formats `us` in two units, as in `2m5s`, rounded up. Each unit is given as its length in microseconds and its
+/// suffix.
 fn pair(us: u64, large: (u64, &str), small: (u64, &str)) -> String {
     let smalls = us.div_ceil(small.0);
     let each = large.0 / small.0;
@@ -39,7 +41,7 @@ fn pair(us: u64, large: (u64, &str), small: (u64, &str)) -> String {
     }
 }
 
-/// Microseconds since the Unix epoch as `2026-12-01 01:05:54.123456 UTC`.
+/// Formats microseconds since the Unix epoch, as in `2026-12-01 01:05:54.123456 UTC`.
 ///
 /// ```
 /// assert_eq!(quorate_cli::human::time(0), "1970-01-01 00:00:00 UTC");
@@ -57,7 +59,8 @@ pub fn time(us: i64) -> String {
     )
 }
 
-/// The Gregorian date of a day counted from 1970-01-01. Years begin in March here, so that the leap day comes last.
+/// Converts days since 1970-01-01 to a Gregorian (year, month, day). The calculation starts each year in March, so that
+/// the leap day comes last.
 fn date(days: i64) -> (i64, i64, i64) {
     let days = days + 719_468;
     let era = days.div_euclid(146_097);
@@ -70,7 +73,7 @@ fn date(days: i64) -> (i64, i64, i64) {
     (year_of_era + era * 400 + i64::from(month <= 2), month, day)
 }
 
-/// A whole number with its thousands parted: `1,234,567`.
+/// Formats an integer with thousands separators, as in `1,234,567`.
 ///
 /// ```
 /// assert_eq!(quorate_cli::human::count(1_234_567), "1,234,567");
@@ -79,7 +82,7 @@ pub fn count(number: u64) -> String {
     indicatif::HumanCount(number).to_string()
 }
 
-/// Bytes: `512 B`, `1.5 KiB`, `64 MiB`.
+/// Formats a size in binary units, such as `512 B`, `1.5 KiB` or `64 MiB`.
 ///
 /// ```
 /// assert_eq!(quorate_cli::human::bytes(64 << 20), "64 MiB");
@@ -104,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_are_rounded_up_and_short() {
+    fn durations_are_short_and_rounded_up() {
         let shown: Vec<String> = [
             0,
             1,
@@ -132,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_dates() {
+    fn times_format_as_utc_dates() {
         assert_eq!(time(1_000_000_000_000_000), "2001-09-09 01:46:40 UTC");
         assert_eq!(time(951_782_400_000_001), "2000-02-29 00:00:00.000001 UTC");
         assert_eq!(time(-1_000_000), "1969-12-31 23:59:59 UTC");
@@ -140,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_and_bytes() {
+    fn counts_get_separators_and_sizes_get_units() {
         assert_eq!([0, 999, 1_000, 12_345_678].map(count), ["0", "999", "1,000", "12,345,678"]);
         assert_eq!([0, 1023, 1536, 1 << 30].map(bytes), ["0 B", "1023 B", "1.5 KiB", "1 GiB"]);
     }

@@ -1,7 +1,8 @@
-//! The operator's and the newcomer's tool for Quorate, as a library, so that tests reach every part of it.
+//! The `quorate` command-line tool, as a library so that tests can reach all of it.
 //!
-//! One file per command in [`commands`]; what they show is plain data in [`views`], rendered by pure functions. Talks to a
-//! cluster through its public interface only. Nothing here decides a limit: `backtest` runs the core.
+//! [`commands`] has one module per subcommand. A command's output is plain data in [`views`], rendered by pure
+//! functions. The tool uses only a cluster's public API and contains no rate-limiting logic: `backtest` runs
+//! `quorate_core`.
 
 pub mod args;
 pub mod backtest;
@@ -25,7 +26,7 @@ use std::process::ExitCode;
 use crate::args::Cli;
 use crate::exit::Code;
 
-/// Runs the tool on this process's arguments.
+/// Runs the tool with the arguments of this process.
 pub fn main() -> ExitCode {
     let cli = match Cli::read() {
         Ok(cli) => cli,
@@ -43,10 +44,11 @@ pub fn main() -> ExitCode {
     ExitCode::from(code as u8)
 }
 
-/// Help that was asked for, or what is wrong with the command line. That nobody reads it is no error.
+/// Prints clap's help or usage error and returns its exit code. Write errors, such as a closed pipe, are ignored.
 fn usage(error: &clap::Error) -> ExitCode {
     if error.use_stderr() {
-        // Without colours: it quotes what was typed or set, and what hides in that must not pass for one of them.
+        // Print without colors: the error quotes user input, whose escape sequences must be escaped, not mistaken for
+        // clap's styling.
         error.render().to_string().lines().for_each(output::note);
     } else {
         let _ = error.print();

@@ -1,4 +1,4 @@
-//! `quorate`: the operator's and the newcomer's tool. All of it is in the library, where tests reach it.
+//! The `quorate` binary. All logic is in the library, where tests can reach it.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! What an operator calls a cluster, a node or a shard.
+//! Parsers for the names of clusters, nodes and shards on the command line.
 
 use std::str::FromStr;
 
@@ -9,12 +9,12 @@ use quorate_core::caps::CLUSTER_NAME_BYTES;
 use crate::exit::{Code, Failure};
 use crate::views::cluster::{NodeView, StatusView};
 
-/// A node: `n3`, `3` or its `host:port`.
+/// A reference to a node: `n3`, `3` or `host:port`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeName {
-    /// By its number.
+    /// The node's ID.
     Number(u64),
-    /// By its address.
+    /// The node's address.
     Address(String),
 }
 
@@ -31,12 +31,12 @@ impl FromStr for NodeName {
             Some(number) => Ok(NodeName::Number(number)),
             None => address::read(text)
                 .map(NodeName::Address)
-                .map_err(|_| "must be a node's number, as n3, or its host:port".into()),
+                .map_err(|_| "must be a node ID such as n3, or a host:port address".into()),
         }
     }
 }
 
-/// The digits of a number from 1, with or without its letter.
+/// Returns the digits of `text` if it is a positive integer, optionally prefixed with `letter`.
 fn numbered(text: &str, letter: char) -> Option<&str> {
     let digits = text.strip_prefix(letter).unwrap_or(text);
     let is_number = digits.bytes().all(|byte| byte.is_ascii_digit()) && digits.bytes().any(|byte| byte != b'0');
@@ -44,10 +44,10 @@ fn numbered(text: &str, letter: char) -> Option<&str> {
 }
 
 impl NodeName {
-    /// The one of that name.
+    /// Looks up the node in `status`.
     ///
     /// # Errors
-    /// There is none, or more than one: a node that leaves, and the one that came in its place.
+    /// Fails if no node matches or several do. A leaving node and its replacement can share an address.
     pub(crate) fn find<'a>(&self, status: &'a StatusView) -> Result<&'a NodeView, Failure> {
         let is_it = |node: &&NodeView| match self {
             NodeName::Number(number) => node.id == *number,
@@ -56,41 +56,43 @@ impl NodeName {
         let found: Vec<&NodeView> = status.nodes.iter().filter(is_it).collect();
         match (found.as_slice(), self) {
             ([node], _) => Ok(node),
-            ([], NodeName::Number(number)) => {
-                Err(Failure::new(Code::NotFound, format!("there is no node n{number}; `quorate node ls` lists all")))
-            }
-            ([], NodeName::Address(address)) => {
-                Err(Failure::new(Code::NotFound, format!("there is no node at {address}; `quorate node ls` lists all")))
-            }
+            ([], NodeName::Number(number)) => Err(Failure::new(
+                Code::NotFound,
+                format!("there is no node n{number}; list nodes with `quorate node ls`"),
+            )),
+            ([], NodeName::Address(address)) => Err(Failure::new(
+                Code::NotFound,
+                format!("there is no node at {address}; list nodes with `quorate node ls`"),
+            )),
             (several, _) => {
                 let said: Vec<String> = several.iter().map(|node| format!("n{} ({})", node.id, node.state())).collect();
-                Err(Failure::usage(format!("that is the address of {}; name it by its number", said.join(" and "))))
+                Err(Failure::usage(format!("the address is shared by {}; use the node ID instead", said.join(" and "))))
             }
         }
     }
 }
 
-/// The name of a cluster.
+/// Validates a cluster name.
 pub(crate) fn cluster(text: &str) -> Result<String, String> {
     let letters = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
     match letters && (1..=CLUSTER_NAME_BYTES).contains(&text.len()) {
         true => Ok(text.into()),
-        false => Err(format!("must be 1 to {CLUSTER_NAME_BYTES} letters, digits and -")),
+        false => Err(format!("must be 1 to {CLUSTER_NAME_BYTES} letters, digits or hyphens")),
     }
 }
 
-/// A shard: `7` or `s7`.
+/// Parses a shard number: `7` or `s7`.
 pub(crate) fn shard(text: &str) -> Result<ShardId, String> {
     let number = numbered(text, 's').and_then(|digits| digits.parse().ok());
-    number.map(ShardId).ok_or_else(|| "must be a shard's number".into())
+    number.map(ShardId).ok_or_else(|| "must be a shard number".into())
 }
 
-/// The same, or `control`.
+/// Parses a shard number, or `control` for the control group (shard 0).
 pub(crate) fn group(text: &str) -> Result<ShardId, String> {
     if text == "control" {
         return Ok(ShardId(0));
     }
-    shard(text).map_err(|_| "must be a shard's number, or control".into())
+    shard(text).map_err(|_| "must be a shard number or `control`".into())
 }
 
 #[cfg(test)]
@@ -98,25 +100,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_has_a_number_and_an_address() {
+    fn node_name_parses_as_id_or_address() {
         let parsed = |text: &str| text.parse::<NodeName>();
         assert_eq!([parsed("n3"), parsed("3")], [Ok(NodeName::Number(3)), Ok(NodeName::Number(3))]);
         assert_eq!(parsed("http://n3:7600/"), Ok(NodeName::Address("n3:7600".into())));
         for bad in ["", "n", "n0", "0", "-1", "+1", "s3", "n3x", "a", "99999999999999999999"] {
-            assert_eq!(parsed(bad), Err("must be a node's number, as n3, or its host:port".into()), "{bad:?}");
+            assert_eq!(parsed(bad), Err("must be a node ID such as n3, or a host:port address".into()), "{bad:?}");
         }
     }
 
     #[test]
-    fn a_cluster_has_a_name_that_nodes_take() {
+    fn cluster_name_follows_the_rules_that_nodes_enforce() {
         assert_eq!(cluster("eu-2"), Ok("eu-2".into()));
         for bad in ["", "a b", "a_b", "ä", &"a".repeat(65)] {
-            assert_eq!(cluster(bad), Err("must be 1 to 64 letters, digits and -".into()), "{bad:?}");
+            assert_eq!(cluster(bad), Err("must be 1 to 64 letters, digits or hyphens".into()), "{bad:?}");
         }
     }
 
     #[test]
-    fn a_shard_has_a_number_and_the_control_group_a_name() {
+    fn shard_parses_by_number_and_control_group_by_name() {
         assert_eq!([shard("7"), shard("s7"), group("control")], [Ok(ShardId(7)), Ok(ShardId(7)), Ok(ShardId(0))]);
         for bad in ["", "0", "s0", "n7", "control", "4294967296"] {
             assert!(shard(bad).is_err(), "{bad:?}");
@@ -124,15 +126,18 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_looked_up() {
+    fn node_lookup_requires_exactly_one_match() {
         let node = |id, address: &str| NodeView { id, address: address.into(), reachable: true, ..NodeView::default() };
         let nodes = vec![node(1, "a:7600"), node(2, "b:7600"), node(4, "b:7600")];
         let status = StatusView { nodes, ..StatusView::default() };
         let find = |name: &str| name.parse::<NodeName>().unwrap().find(&status).map(|node| node.id);
         assert_eq!([find("n2"), find("A:7600")], [Ok(2), Ok(1)]);
         assert_eq!(find("n3").unwrap_err().code, Code::NotFound);
-        assert_eq!(find("c:7600").unwrap_err().message, "there is no node at c:7600; `quorate node ls` lists all");
+        assert_eq!(
+            find("c:7600").unwrap_err().message,
+            "there is no node at c:7600; list nodes with `quorate node ls`"
+        );
         let twice = find("b:7600").unwrap_err();
-        assert_eq!(twice.message, "that is the address of n2 (up) and n4 (up); name it by its number");
+        assert_eq!(twice.message, "the address is shared by n2 (up) and n4 (up); use the node ID instead");
     }
 }

@@ -1,8 +1,7 @@
-//! What a command says: its data on standard output, as a table for people or as JSON for programs; everything else on
-//! standard error. Views are plain data and are rendered by pure functions.
+//! Command output. Data goes to standard output, as a table or as JSON; everything else goes to standard error.
 //!
-//! Whatever goes to people is made harmless here ([`visible`]): names, keys and messages come from files and from the cluster,
-//! and a terminal obeys what it is shown.
+//! All human-readable output has its control characters escaped here (see [`visible`]). Names, keys and messages come
+//! from files and from the cluster, and could otherwise inject terminal escape sequences.
 
 use std::io::{ErrorKind, Write as _};
 
@@ -13,28 +12,28 @@ use serde::Serialize;
 
 use crate::exit::Failure;
 
-/// How data is written.
+/// The format of the data on standard output.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Format {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Table,
-    /// One JSON document, on one line; units are in the fields' names.
+    /// One JSON document on a single line; field names include their units.
     Json,
-    /// One JSON object a line; of `backtest` only.
+    /// One JSON object per line; only for `backtest`.
     Jsonl,
 }
 
-/// Something that a command can say.
+/// The output of a command, which can be rendered as text or serialized as JSON.
 pub trait View: Serialize {
-    /// For people; ends with a newline unless empty.
+    /// Renders the human-readable form. The text ends with a newline unless it is empty.
     fn table(&self) -> String;
 }
 
 /// Writes a view to standard output.
 ///
 /// # Errors
-/// The output cannot be written. That its reader has gone is no error.
+/// Fails if the output cannot be written or `format` is [`Format::Jsonl`]. A closed pipe is not an error.
 pub fn show(format: Format, view: &impl View) -> Result<(), Failure> {
     match format {
         Format::Table => print(&visible::lines(&view.table())),
@@ -42,38 +41,38 @@ pub fn show(format: Format, view: &impl View) -> Result<(), Failure> {
             let json = serde_json::to_string(view);
             print(&format!(
                 "{}\n",
-                json.map_err(|error| Failure::failed(format!("cannot be written as JSON: {error}")))?
+                json.map_err(|error| Failure::failed(format!("cannot serialize the output as JSON: {error}")))?
             ))
         }
-        Format::Jsonl => Err(Failure::usage("--output jsonl is for backtest; here it is table or json")),
+        Format::Jsonl => Err(Failure::usage("only backtest supports --output jsonl; use table or json")),
     }
 }
 
-/// Writes text to standard output as it is.
+/// Writes text to standard output without escaping it.
 ///
 /// # Errors
-/// As [`show`].
+/// Fails if the output cannot be written. A closed pipe is not an error.
 pub fn print(text: &str) -> Result<(), Failure> {
     let mut out = std::io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {
-            Err(Failure::failed(format!("standard output cannot be written: {error}")))
+            Err(Failure::failed(format!("cannot write to standard output: {error}")))
         }
         _ => Ok(()),
     }
 }
 
-/// Writes a line to standard error. That nobody reads it is no error.
+/// Writes an escaped line to standard error, ignoring write errors.
 pub fn note(line: &str) {
     let _ = writeln!(std::io::stderr().lock(), "{}", visible::line(line));
 }
 
-/// A table without lines: a header, and rows. Columns whose name is in `right` are aligned to the right.
+/// Renders a borderless table. The columns named in `right` are right-aligned.
 pub fn columns<const N: usize>(header: [&str; N], right: &[&str], rows: Vec<[String; N]>) -> String {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_header(header);
     for row in rows {
-        // A cell is one line: what breaks one could pass for another row.
+        // Escape line breaks, so that a cell's content cannot pose as another row.
         table.add_row(row.map(|cell| visible::line(&cell).into_owned()));
     }
     for (at, name) in header.iter().enumerate() {
@@ -93,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cell_cannot_break_out_of_its_row() {
+    fn control_characters_in_cells_are_escaped() {
         let rows = vec![["a\nroot  allowed".into(), "\u{1b}[31mred".into()], ["b".into(), "\u{202e}x".into()]];
         assert_eq!(
             columns(["KEY", "WHAT"], &[], rows),

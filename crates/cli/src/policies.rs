@@ -1,4 +1,4 @@
-//! Policy files as commands read them: from disk or from standard input, whole, and not without end.
+//! Reads and parses a policy file from disk or standard input, up to a size limit.
 
 use std::io::{self, Read as _};
 use std::path::Path;
@@ -8,7 +8,7 @@ use quorate_core::{Policy, mistakes, policy_file, visible};
 
 use crate::caps::POLICY_FILE_BYTES;
 
-/// Why a policy file gives no policies.
+/// An error from reading or parsing a policy file.
 ///
 /// ```
 /// let error = quorate_cli::policies::read("/nowhere/policies.toml".as_ref()).unwrap_err();
@@ -16,36 +16,36 @@ use crate::caps::POLICY_FILE_BYTES;
 /// ```
 #[derive(Debug, thiserror::Error)]
 pub enum PolicyFileError {
-    /// It cannot be read; see that it is there and readable.
+    /// The file could not be read.
     #[error("{name} cannot be read: {source}")]
     Read {
-        /// The file, as it was named.
+        /// The file's display name.
         name: String,
-        /// Why.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// No sensible policy file is as large.
-    #[error("{name} is larger than a policy file may be ({POLICY_FILE_BYTES} bytes)")]
+    /// The file exceeds the size limit, which is far above any realistic policy file.
+    #[error("{name} exceeds the maximum size of a policy file ({POLICY_FILE_BYTES} bytes)")]
     TooLarge {
-        /// The file, as it was named.
+        /// The file's display name.
         name: String,
     },
-    /// It has mistakes.
+    /// The file is invalid. Holds every error found.
     #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))]
     Mistakes(Vec<Problem>),
 }
 
-/// How a file is called: its path, or what `-` stands for.
+/// Returns the file's display name: its path, or "standard input" for `-`.
 pub fn name(file: &Path) -> String {
     if file.as_os_str() == "-" { "standard input".into() } else { file.display().to_string() }
 }
 
-/// Reads a policy file; `-` is standard input.
+/// Reads and parses a policy file. The path `-` means standard input.
 ///
 /// # Errors
-/// It cannot be read, or what is wrong with it, by line.
+/// Fails if the file is unreadable, too large or invalid. Parse errors include their line numbers.
 pub fn read(file: &Path) -> Result<Vec<Policy>, PolicyFileError> {
-    // In a message, a name is one line of it.
+    // Escape the name so that it cannot break an error message across lines.
     let name = visible::line(&name(file)).into_owned();
     let bytes = match bytes(file) {
         Ok(bytes) if bytes.len() as u64 > POLICY_FILE_BYTES => return Err(PolicyFileError::TooLarge { name }),

@@ -1,29 +1,31 @@
-//! How far a change is that the cluster has agreed on and goes on with by itself.
+//! Tracks operations that the cluster completes in the background: node removal, node drain and replica moves.
 //!
-//! Any node may answer, also one that lags behind: what was not begun by its word may be under way.
+//! A status can come from a lagging node. An operation that a status does not show yet may therefore already be
+//! running, and counts as canceled only if an earlier status showed it.
 
 use quorate_client::admin::Standing;
 
 use crate::views::cluster::{NodeView, StatusView};
 use crate::views::health::{Problem, holds_up, replicas};
 
-/// How far it is.
+/// The state of a background operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Progress {
-    /// It is done.
+    /// The operation has completed.
     Done,
-    /// It is under way; what is missing, and what holds it up.
+    /// The operation is in progress. The text says what remains and what, if anything, blocks it.
     Waits(String),
-    /// It will not be done: somebody wanted it otherwise meanwhile.
+    /// Another command canceled or superseded the operation. The text says how.
     Over(String),
 }
 
-/// A node on its way out.
+/// Tracks the removal of a node.
 #[derive(Clone, Debug)]
 pub(crate) struct Leaving {
     node: u64,
     begun: bool,
-    /// What held it up at the last look: what is over by the next one nobody has to see to.
+    /// The blocker seen at the previous poll. A blocker is reported only if two consecutive polls show it, since a
+    /// transient one needs no action.
     held_up: Option<Problem>,
 }
 
@@ -32,21 +34,21 @@ impl Leaving {
         Leaving { node, begun: false, held_up: None }
     }
 
-    /// How far it is by that status.
+    /// Returns the state of the removal according to `status`.
     pub(crate) fn progress(&mut self, status: &StatusView) -> Progress {
         let Some(node) = status.nodes.iter().find(|node| node.id == self.node) else { return Progress::Done };
         if node.standing == Standing::Leaving {
             self.begun = true;
         } else if self.begun {
-            return Progress::Over(format!("n{} stays: somebody has kept it with --undo", node.id));
+            return Progress::Over(format!("the removal of n{} was canceled with --undo", node.id));
         }
         if node.replicas == 0 {
-            return Progress::Waits(format!("n{} holds no replica any more, and is about to be forgotten", node.id));
+            return Progress::Waits(format!("n{} holds no more replicas and is about to be removed", node.id));
         }
         let holds = still_holds(node);
         let held_up = holds_up(status, node.id);
         let before = std::mem::replace(&mut self.held_up, held_up.clone());
-        // It is the same if the same is to be done: a clock that is off is a little more so each time.
+        // Compare remedies, not descriptions: a description can contain a changing value, such as a clock offset.
         let is_same = |held_up: &Problem| before.as_ref().is_some_and(|before| before.what_to_do == held_up.what_to_do);
         Progress::Waits(match held_up.filter(is_same) {
             Some(problem) => format!("{holds}: {problem}"),
@@ -55,18 +57,18 @@ impl Leaving {
     }
 }
 
-/// Why a node that is to leave is not gone yet.
+/// Describes the replicas that a leaving node has left.
 pub(crate) fn still_holds(node: &NodeView) -> String {
     format!("n{} still holds {}", node.id, replicas(node.replicas))
 }
 
-/// A node that was told to stop.
+/// Tracks the shutdown of a drained node.
 #[derive(Clone, Debug)]
 pub(crate) struct Stopping {
     node: u64,
-    /// How long it had run before.
+    /// The node's uptime before the drain. A lower uptime means that the node has stopped and restarted.
     uptime_us: u64,
-    /// It did not answer at the last look: what it writes last is written by the next one.
+    /// True if the node was unreachable at the previous poll. One more poll gives it time to finish its last writes.
     is_silent: bool,
 }
 
@@ -75,21 +77,21 @@ impl Stopping {
         Stopping { node: before.id, uptime_us: before.uptime_us, is_silent: false }
     }
 
-    /// How far it is by that status. It may have been started again already.
+    /// Returns the state of the shutdown according to `status`. A node that has already restarted counts as done.
     pub(crate) fn progress(&mut self, status: &StatusView) -> Progress {
         match status.nodes.iter().find(|node| node.id == self.node) {
             Some(node) if node.reachable && node.uptime_us >= self.uptime_us => {
-                Progress::Waits(format!("n{} hands over what it leads, and finishes what is under way", node.id))
+                Progress::Waits(format!("n{} is transferring leadership and finishing requests in flight", node.id))
             }
             Some(node) if !node.reachable && !std::mem::replace(&mut self.is_silent, true) => {
-                Progress::Waits(format!("n{} answers no more, and is about to end", node.id))
+                Progress::Waits(format!("n{} has stopped responding and is about to exit", node.id))
             }
             _ => Progress::Done,
         }
     }
 }
 
-/// A replica on its way to another node.
+/// Tracks the move of a replica to another node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Moving {
     shard: u32,
@@ -102,11 +104,13 @@ impl Moving {
         Moving { shard, to, begun: false }
     }
 
-    /// How far it is by that status.
+    /// Returns the state of the move according to `status`.
     pub(crate) fn progress(&mut self, status: &StatusView) -> Progress {
         let (id, to) = (self.shard, self.to);
         let waits = |what: &str| Progress::Waits(format!("shard {id} {what}"));
-        let Some(shard) = status.shards.iter().find(|shard| shard.id == id) else { return waits("is not known yet") };
+        let Some(shard) = status.shards.iter().find(|shard| shard.id == id) else {
+            return waits("is not in the cluster status yet");
+        };
         let there = shard.replicas.iter().any(|replica| replica.node == to && replica.voter);
         if shard.moving_to.is_empty() && there {
             return Progress::Done;
@@ -114,19 +118,19 @@ impl Moving {
         if !shard.moving_to.contains(&to) && !there {
             return match self.begun {
                 true => {
-                    Progress::Over(format!("shard {id} does not go to n{to} any more: somebody moved it elsewhere"))
+                    Progress::Over(format!("shard {id} is no longer moving to n{to}: another move superseded this one"))
                 }
-                false => waits("has yet to set out"),
+                false => waits("has not started moving yet"),
             };
         }
         self.begun = true;
         if shard.leader == 0 {
-            return waits("has no leader, and cannot move without one; `quorate cluster health` says what to do");
+            return waits("cannot move without a leader; run `quorate cluster health` for suggested fixes");
         }
         if status.unreachable().contains(&to) {
-            return waits(&format!("is on its way to n{to}, which does not answer; start it"));
+            return waits(&format!("is moving to n{to}, which is unreachable; start that node"));
         }
-        waits(&format!("is on its way to n{to}"))
+        waits(&format!("is moving to n{to}"))
     }
 }
 
@@ -142,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_leaves() {
+    fn removal_progress_follows_the_status() {
         let mut leaving = Leaving::new(3);
         let mut seen = status(4, &[&[1, 2, 3], &[2, 3, 4]]);
         assert_eq!(leaving.progress(&view(seen.clone())), waits("n3 still holds 2 replicas"));
@@ -152,78 +156,84 @@ mod tests {
         assert_eq!(
             leaving.progress(&view(seen.clone())),
             waits("n3 still holds 1 replica"),
-            "that may be over by the next look"
+            "a blocker is not reported until a second poll shows it"
         );
         assert_eq!(
             leaving.progress(&view(seen.clone())),
-            waits("n3 still holds 1 replica: every other node has one too; start another node with --join")
+            waits(
+                "n3 still holds 1 replica: every other node already has a replica of this shard; start another node \
+                 with --join"
+            )
         );
         seen.shards.clear();
         assert_eq!(
             leaving.progress(&view(seen.clone())),
-            waits("n3 holds no replica any more, and is about to be forgotten")
+            waits("n3 holds no more replicas and is about to be removed")
         );
         let mut kept = seen.clone();
         stands(&mut kept, 3, Member);
-        assert_eq!(leaving.progress(&view(kept)), Progress::Over("n3 stays: somebody has kept it with --undo".into()));
+        assert_eq!(leaving.progress(&view(kept)), Progress::Over("the removal of n3 was canceled with --undo".into()));
         seen.nodes.retain(|node| node.id != 3);
         assert_eq!(leaving.progress(&view(seen)), Progress::Done);
     }
 
     #[test]
-    fn what_holds_it_up_is_told_though_it_gets_worse() {
+    fn blocker_is_reported_even_if_its_description_changes() {
         let (mut leaving, mut seen) = (Leaving::new(3), status(4, &[&[1, 2, 3]]));
         let mut look = |off| {
             let taker = seen.nodes.iter_mut().find(|node| node.id == 4).unwrap();
-            taker.warnings = vec![format!("its clock is {off} s off the cluster's; see to its time synchronisation")];
+            taker.warnings = vec![format!("its clock is {off} s off the cluster's; check time synchronization")];
             leaving.progress(&view(seen.clone()))
         };
         assert_eq!(look(3), waits("n3 still holds 1 replica"));
         assert_eq!(
             look(4),
             waits(
-                "n3 still holds 1 replica: n4 could take them, and is given nothing while it says: its clock is 4 s off the cluster's; see \
-                 to that, or start another node with --join"
+                "n3 still holds 1 replica: n4 cannot receive replicas while it has a warning (its clock is 4 s off the \
+                 cluster's); resolve the warning, or start another node with --join"
             )
         );
     }
 
     #[test]
-    fn a_node_stops() {
+    fn drain_is_done_once_the_node_stops_or_restarts() {
         let running = status(3, &[&[1, 2, 3]]);
         let mut stopping = Stopping::new(&view(running.clone()).nodes[2]);
-        let hands_over = waits("n3 hands over what it leads, and finishes what is under way");
+        let hands_over = waits("n3 is transferring leadership and finishing requests in flight");
         assert_eq!(stopping.progress(&view(running.clone())), hands_over);
         let mut again = running.clone();
         again.nodes.iter_mut().for_each(|node| node.uptime_us = 1);
-        assert_eq!(stopping.progress(&view(again)), Progress::Done, "somebody has started it again");
+        assert_eq!(stopping.progress(&view(again)), Progress::Done, "a lower uptime means that the node restarted");
         let mut stopped = running;
         kill(&mut stopped, 3);
         let stopped = view(stopped);
-        assert_eq!(stopping.progress(&stopped), waits("n3 answers no more, and is about to end"));
+        assert_eq!(stopping.progress(&stopped), waits("n3 has stopped responding and is about to exit"));
         assert_eq!(stopping.progress(&stopped), Progress::Done);
     }
 
     #[test]
-    fn a_replica_moves() {
+    fn move_progress_follows_the_status() {
         let mut moving = Moving::new(1, 4);
         let mut seen = status(4, &[&[1, 2, 3]]);
-        assert_eq!(moving.progress(&view(seen.clone())), waits("shard 1 has yet to set out"));
+        assert_eq!(moving.progress(&view(seen.clone())), waits("shard 1 has not started moving yet"));
         let before = seen.clone();
         seen.shards[0].moving_to = vec![1, 2, 4];
-        assert_eq!(moving.progress(&view(seen.clone())), waits("shard 1 is on its way to n4"));
+        assert_eq!(moving.progress(&view(seen.clone())), waits("shard 1 is moving to n4"));
         let mut dead = seen.clone();
         kill(&mut dead, 4);
-        assert_eq!(moving.progress(&view(dead)), waits("shard 1 is on its way to n4, which does not answer; start it"));
+        assert_eq!(
+            moving.progress(&view(dead)),
+            waits("shard 1 is moving to n4, which is unreachable; start that node")
+        );
         seen.shards[0].leader = 0;
         assert_eq!(
             moving.progress(&view(seen)),
-            waits("shard 1 has no leader, and cannot move without one; `quorate cluster health` says what to do")
+            waits("shard 1 cannot move without a leader; run `quorate cluster health` for suggested fixes")
         );
         assert_eq!(moving.progress(&view(status(4, &[&[1, 2, 4]]))), Progress::Done);
         assert_eq!(
             moving.progress(&view(before)),
-            Progress::Over("shard 1 does not go to n4 any more: somebody moved it elsewhere".into())
+            Progress::Over("shard 1 is no longer moving to n4: another move superseded this one".into())
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Waiting for what the cluster has agreed on and goes on with by itself.
+//! The `--wait` and `--no-wait` options, and the loop that polls a background operation until it completes.
 
 use std::time::Duration;
 
@@ -12,48 +12,49 @@ use crate::output::note;
 use crate::progress::Progress;
 use crate::views::cluster::StatusView;
 
-/// Between two looks at the cluster.
+/// Interval between two requests for the cluster's status.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Whether to wait, and for how long.
+/// Options that control waiting for a background operation.
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct Patience {
-    /// Return once the cluster has agreed; it goes on by itself
+    /// Return as soon as the cluster accepts the operation, which continues in the background
     #[arg(long, conflicts_with = "wait")]
     no_wait: bool,
-    /// How long to wait until it is done; the cluster goes on after that as well
-    #[arg(long, value_name = "SPAN", value_parser = duration, default_value = "10m")]
+    /// How long to wait for completion; after that, the operation continues in the background
+    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "10m")]
     wait: Duration,
 }
 
-/// How the waiting ended.
+/// The result of waiting for a background operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Ended {
-    /// It is done.
+    /// The operation completed.
     Done,
-    /// It was not to be waited for.
+    /// The command did not wait for the operation.
     NotWaited,
-    /// The time was over; what it still waits for.
+    /// `--wait` expired. Holds the latest progress message.
     Late(String),
 }
 
 impl Ended {
-    /// The exit code that says so.
+    /// Returns the command's exit code.
     pub(crate) fn code(&self) -> Code {
         if matches!(self, Ended::Late(_)) { Code::Unfinished } else { Code::Ok }
     }
 
-    /// What it still waits for, if that is known.
+    /// Returns the latest progress message if the wait timed out.
     pub(crate) fn waits_for(self) -> Option<String> {
         if let Ended::Late(what) = self { Some(what) } else { None }
     }
 }
 
 impl Patience {
-    /// Asks the cluster until it is done, as long as that is wanted, and tells on standard error what changes.
+    /// Unless `--no-wait` was given, polls the cluster until the operation completes or `--wait` expires. Prints each
+    /// new progress message to standard error.
     ///
     /// # Errors
-    /// It will not be done.
+    /// Fails with [`Code::Conflict`] if the operation is canceled or superseded.
     pub(crate) async fn wait(
         self,
         global: &Global,
@@ -65,20 +66,21 @@ impl Patience {
         let tell = |line: &str| note(&format!("quorate: {line}"));
         let ended = until_done(self.wait, async || connect::cluster(global).await, progress, tell).await?;
         if matches!(ended, Ended::Late(_)) {
-            note("quorate: that took longer than --wait; the cluster goes on with it by itself");
+            note("quorate: --wait expired; the operation continues in the background");
         }
         Ok(ended)
     }
 }
 
-/// Looks until it is done, and tells each time that something has changed.
+/// Polls until the operation completes or `max_wait` expires, and calls `report` whenever the progress message changes.
+/// A failed poll counts as a progress message. A status with an older topology epoch than one already seen is ignored.
 async fn until_done(
     patience: Duration,
     mut look: impl AsyncFnMut() -> Result<StatusView, Failure>,
     mut progress: impl FnMut(&StatusView) -> Progress,
     mut tell: impl FnMut(&str),
 ) -> Result<Ended, Failure> {
-    let mut waits_for = "no node has said yet how far it is".to_owned();
+    let mut waits_for = "no node has reported progress yet".to_owned();
     let done = timeout(patience, async {
         let mut newest = 0;
         loop {
@@ -112,7 +114,8 @@ async fn until_done(
 mod tests {
     use super::*;
 
-    /// What is told of looks at a cluster, and how it ends; the last one stays.
+    /// Runs [`until_done`] on scripted polls, each an (epoch, progress message) or an error. The last poll repeats.
+    /// Returns the reported messages and the result.
     async fn told(looks: &[Result<(u64, &str), &str>]) -> (Vec<String>, Result<Ended, Failure>) {
         let (mut at, mut told) = (0, Vec::new());
         let look = async || {
@@ -130,19 +133,19 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn it_tells_what_changes_until_it_is_done() {
+    async fn progress_changes_are_reported_until_done() {
         let looks =
-            [Ok((1, "two")), Ok((1, "two")), Err("nobody there"), Ok((2, "one")), Ok((1, "two")), Ok((2, "done"))];
-        assert_eq!(told(&looks).await, (vec!["two".into(), "nobody there".into(), "one".into()], Ok(Ended::Done)));
+            [Ok((1, "two")), Ok((1, "two")), Err("unreachable"), Ok((2, "one")), Ok((1, "two")), Ok((2, "done"))];
+        assert_eq!(told(&looks).await, (vec!["two".into(), "unreachable".into(), "one".into()], Ok(Ended::Done)));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn it_ends_with_what_it_waits_for() {
+    async fn timeout_returns_the_last_progress_and_cancellation_fails() {
         assert_eq!(told(&[Ok((1, "two"))]).await, (vec!["two".into()], Ok(Ended::Late("two".into()))));
         let (_, ended) = told(&[Ok((1, "two")), Ok((2, "over"))]).await;
         assert_eq!(ended, Err(Failure::new(Code::Conflict, "over")));
         let unanswered = async || std::future::pending::<Result<StatusView, Failure>>().await;
         let ended = until_done(PAUSE, unanswered, |_| Progress::Done, |_| ()).await;
-        assert_eq!(ended, Ok(Ended::Late("no node has said yet how far it is".into())));
+        assert_eq!(ended, Ok(Ended::Late("no node has reported progress yet".into())));
     }
 }

@@ -1,4 +1,4 @@
-//! What `quorate backtest` says of traces and policies that cannot be run, and what it sums up of those that can.
+//! Tests of the errors and the summary of `quorate backtest`.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -22,6 +22,7 @@ limit = 3
 window = "1s"
 "#;
 
+/// Runs a backtest on temporary files. Returns its output and its error message, if any.
 fn backtest(policies: &str, trace: &[u8], output: Format) -> (String, Option<String>) {
     let folder = tempfile::tempdir().unwrap();
     let args = BacktestArgs { policies: folder.path().join("p.toml"), trace: folder.path().join("t.jsonl"), output };
@@ -34,14 +35,14 @@ fn backtest(policies: &str, trace: &[u8], output: Format) -> (String, Option<Str
 }
 
 #[test]
-fn a_line_that_cannot_be_run_is_named_by_file_and_line_after_the_answers_before_it() {
+fn invalid_line_is_reported_with_file_and_line_after_earlier_results() {
     let good = r#"{"at_us": 0, "policy": "user", "key": "k"}"#;
     let twice = r#"{"at_us": 0, "limits": [{"policy": "tenant", "key": "k", "cost": 1000000000000}, {"policy": "tenant", "key": "k"}]}"#;
     for (bad, says) in [
-        ("{", "t.jsonl:2: not JSON: EOF while parsing an object (column 1)"),
+        ("{", "t.jsonl:2: invalid JSON: EOF while parsing an object (column 1)"),
         (
             r#"{"at_us": 0, "policy": "usr", "key": "k"}"#,
-            "t.jsonl:2: there is no policy \"usr\" in force here; there are user, tenant",
+            "t.jsonl:2: unknown policy \"usr\"; known policies: user, tenant",
         ),
         (
             r#"{"at_us": 0, "policy": "user", "key": "k", "cost": 11}"#,
@@ -49,7 +50,7 @@ fn a_line_that_cannot_be_run_is_named_by_file_and_line_after_the_answers_before_
         ),
         (
             r#"{"at_us": 0, "refund": 1}"#,
-            "t.jsonl:2: refund names line 1, counted from 0; this is line 1: name an earlier one",
+            "t.jsonl:2: refund must refer to an earlier line, but line 1 refers to line 1 (counting from 0)",
         ),
         (
             r#"{"at_us": 0, "apply": {"name": "user", "algorithm": "fixed_window", "limit": 1}}"#,
@@ -71,17 +72,17 @@ fn a_line_that_cannot_be_run_is_named_by_file_and_line_after_the_answers_before_
 }
 
 #[test]
-fn a_last_line_without_an_end_and_empty_lines_are_fine() {
+fn blank_lines_and_missing_final_newline_are_accepted() {
     let trace = b"{\"at_us\": 0, \"policy\": \"user\", \"key\": \"k\"}\n\n{\"at_us\": 0, \"refund\": 0}";
     let (out, error) = backtest(POLICIES, trace, Format::Jsonl);
     assert_eq!((out.lines().count(), error), (2, None));
 }
 
 #[test]
-fn a_charge_is_refunded_once() {
+fn charge_is_refunded_only_once() {
     let check = |key: &str| format!(r#"{{"at_us": 0, "policy": "user", "key": "{key}", "cost": 2}}"#);
     let refund = |line: usize| format!(r#"{{"at_us": 0, "refund": {line}}}"#);
-    // A charge, one that is denied, and refunds of both; then the key has room for one charge again, not for two.
+    // One granted and one denied check, then refunds of both. Afterward the key allows one more charge, not two.
     let trace = [check("k"), check("k"), refund(0), refund(0), refund(1), check("k"), check("k"), refund(0)];
     let (out, error) = backtest(POLICIES, trace.join("\n").as_bytes(), Format::Jsonl);
     assert_eq!(error, None);
@@ -93,17 +94,14 @@ fn a_charge_is_refunded_once() {
 }
 
 #[test]
-fn a_field_given_twice_is_refused_by_line() {
+fn duplicate_field_is_reported_with_its_line() {
     let trace = b"{\"at_us\": 0, \"policy\": \"user\", \"key\": \"a\"}\n{\"at_us\": 0, \"policy\": \"user\", \"key\": \"a\", \"key\": \"b\"}\n";
     let (out, error) = backtest(POLICIES, trace, Format::Jsonl);
-    assert_eq!(
-        (out.lines().count(), error.unwrap().as_str()),
-        (1, "t.jsonl:2: the field \"key\" is given twice (column 48)")
-    );
+    assert_eq!((out.lines().count(), error.unwrap().as_str()), (1, "t.jsonl:2: duplicate field \"key\" (column 48)"));
 }
 
 #[test]
-fn policies_that_are_no_text_are_told_by_line() {
+fn non_utf8_policy_file_is_reported_with_its_line() {
     let folder = tempfile::tempdir().unwrap();
     let args = BacktestArgs { policies: folder.path().join("p.toml"), trace: "t".into(), output: Format::Jsonl };
     fs::write(&args.policies, b"[[policy]]\nname = \"\xe9\"\n").unwrap();
@@ -115,14 +113,14 @@ fn policies_that_are_no_text_are_told_by_line() {
 }
 
 #[test]
-fn keys_cannot_command_a_terminal() {
+fn control_characters_in_keys_are_escaped() {
     let trace = [r#"{"at_us": 0, "policy": "user", "key": "\u001b[2J", "cost": 9}"#; 1];
     let (table, error) = backtest(POLICIES, trace[0].as_bytes(), Format::Table);
     assert!(error.is_none() && table.contains("\"\\u001b[2J\" 1") && !table.contains('\u{1b}'), "{table}");
 }
 
 #[test]
-fn another_algorithm_is_warned_of() {
+fn changing_the_algorithm_produces_a_warning() {
     let apply = |rest: &str| format!(r#"{{"at_us": 0, "apply": {{"name": "user", {rest}}}}}"#);
     let same = apply(r#""algorithm": "fixed_window", "limit": 1, "window": "1s""#);
     let other = apply(r#""algorithm": "sliding_log", "limit": 1, "window": "1s""#);
@@ -134,7 +132,7 @@ fn another_algorithm_is_warned_of() {
 }
 
 #[test]
-fn policies_with_mistakes_are_told_all_at_once() {
+fn all_policy_errors_are_reported_together() {
     let (_, error) = backtest("[[policy]]\nname = \"p\"\nalgorithm = \"fixed\"\n[[policy]]\n", b"", Format::Table);
     let error = error.unwrap();
     assert_eq!(error.lines().count(), 3, "{error}");
@@ -142,7 +140,7 @@ fn policies_with_mistakes_are_told_all_at_once() {
 }
 
 #[test]
-fn a_file_that_is_not_there_is_named() {
+fn missing_file_is_named_in_the_error() {
     let args =
         BacktestArgs { policies: "/nowhere/p.toml".into(), trace: "/nowhere/t.jsonl".into(), output: Format::Json };
     let error = backtest::run(&args, &mut Vec::new()).unwrap_err();
@@ -154,7 +152,7 @@ fn a_file_that_is_not_there_is_named() {
 }
 
 #[test]
-fn the_summary_says_who_was_denied_and_by_what() {
+fn summary_counts_denials_by_policy_and_key() {
     let check = |key: &str| {
         format!(
             r#"{{"at_us": 0, "limits": [{{"policy": "user", "key": "{key}"}}, {{"policy": "tenant", "key": "t"}}]}}"#

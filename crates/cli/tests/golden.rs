@@ -1,5 +1,7 @@
-//! The command line, text in, text out: what needs no cluster. Each file of `tests/golden` shows one command with its exit
-//! code and both outputs; `BLESS=1 cargo test -p quorate-cli --test golden` writes them anew.
+//! End-to-end tests of the commands that need no cluster.
+//!
+//! Each `.txt` file in `tests/golden` records one command with its exit code, standard output and standard error.
+//! Regenerate them with `QUORATE_BLESS=1 cargo test -p quorate-cli --test it golden`.
 
 #![allow(clippy::unwrap_used)]
 
@@ -8,7 +10,7 @@ use std::process::{Command, Stdio};
 
 use quorate_core::visible;
 
-/// Runs `quorate` in `tests/golden` and compares.
+/// Runs `quorate` in `tests/golden` and compares the result with the golden file `{name}.txt`.
 fn check(name: &str, args: &[&str]) {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let output = Command::new(env!("CARGO_BIN_EXE_quorate"))
@@ -18,26 +20,30 @@ fn check(name: &str, args: &[&str]) {
         .env("COLUMNS", "100")
         .stdin(Stdio::null())
         .output()
-        .expect("quorate can be started");
+        .expect("quorate should start");
     let words: Vec<String> =
         args.iter().map(|arg| if arg.contains(' ') { format!("'{arg}'") } else { visible::line(arg).into() }).collect();
     let shown = format!(
         "$ quorate {}\nexit {}\n---- stdout\n{}---- stderr\n{}",
         words.join(" "),
-        output.status.code().expect("it ended by itself"),
+        output.status.code().expect("quorate should not be killed by a signal"),
         String::from_utf8_lossy(&output.stdout),
         String::from_utf8_lossy(&output.stderr),
     );
     let file = folder.join(format!("{name}.txt"));
-    if std::env::var_os("BLESS").is_some() {
-        std::fs::write(&file, &shown).expect("the golden file can be written");
+    if std::env::var_os("QUORATE_BLESS").is_some() {
+        std::fs::write(&file, &shown).expect("the golden file should be writable");
     }
     let golden = std::fs::read_to_string(&file).unwrap_or_default();
-    assert!(golden == shown, "{} differs; bless it with BLESS=1 if this is right:\n{shown}", file.display());
+    assert!(
+        golden == shown,
+        "{} differs; if the new output is correct, rerun with QUORATE_BLESS=1:\n{shown}",
+        file.display()
+    );
 }
 
 #[test]
-fn help_of_everything() {
+fn help_texts_match() {
     check("help", &["--help"]);
     let commands = [
         "check",
@@ -61,7 +67,7 @@ fn help_of_everything() {
 }
 
 #[test]
-fn wrong_usage() {
+fn usage_errors_match() {
     check("usage-no-command", &[]);
     check("usage-unknown-command", &["chekc", "a", "b"]);
     check("usage-cost", &["check", "per-user", "alice", "--cost", "many"]);
@@ -79,7 +85,7 @@ fn wrong_usage() {
     check("usage-bench", &["bench", "--policy", "p", "--callers", "0"]);
 }
 
-/// Runs `quorate` where the environment names a node that is not there: its exit code, and what it says beside its data.
+/// Runs `quorate` with `QUORATE_ENDPOINTS` set to a closed port. Returns the exit code and standard error.
 fn told(args: &[&str]) -> (Option<i32>, String) {
     let output = Command::new(env!("CARGO_BIN_EXE_quorate"))
         .args(args)
@@ -87,12 +93,12 @@ fn told(args: &[&str]) -> (Option<i32>, String) {
         .env("QUORATE_ENDPOINTS", "127.0.0.1:2")
         .stdin(Stdio::null())
         .output()
-        .expect("quorate can be started");
+        .expect("quorate should start");
     (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
 #[test]
-fn what_the_tool_itself_sees_to_be_wrong_is_wrong_usage() {
+fn locally_detectable_errors_exit_with_the_usage_code() {
     let many = (0..65).map(|node| format!("a{node}:1")).collect::<Vec<_>>().join(",");
     let (long, dear) = ("k".repeat(1025), "1000000000001");
     let cases: &[&[&str]] = &[
@@ -117,9 +123,9 @@ fn what_the_tool_itself_sees_to_be_wrong_is_wrong_usage() {
     }
 }
 
-/// What the command line says goes before what the environment does.
+/// `cluster init` contacts `--endpoints` if given and otherwise `--nodes`, but never `QUORATE_ENDPOINTS`.
 #[test]
-fn a_cluster_is_made_by_the_nodes_that_are_named() {
+fn cluster_init_ignores_endpoints_from_the_environment() {
     let init = ["cluster", "init", "--nodes", "127.0.0.1:1"];
     let (_, text) = told(&init);
     assert!(text.contains("(127.0.0.1:1: "), "{text}");
@@ -131,19 +137,19 @@ fn a_cluster_is_made_by_the_nodes_that_are_named() {
 }
 
 #[test]
-fn who_saves_into_a_directory_that_is_missing_is_told_which() {
+fn snapshot_save_names_the_missing_directory() {
     let text = "quorate: nowhere/backup: there is no directory nowhere; make it first, or name another\n".to_owned();
     assert_eq!(told(&["snapshot", "save", "nowhere/backup"]), (Some(1), text));
 }
 
 #[test]
-fn version() {
+fn version_output_matches() {
     check("version", &["version"]);
     check("version-json", &["version", "-o", "json"]);
 }
 
 #[test]
-fn a_policy_file_is_validated() {
+fn policy_validation_output_matches() {
     check("validate-good", &["policy", "validate", "-f", "../../../../deploy/starter-policies.toml"]);
     check("validate-good-json", &["policy", "validate", "-f", "one.toml", "-o", "json"]);
     check("validate-bad", &["policy", "validate", "-f", "bad.toml"]);
@@ -156,7 +162,7 @@ fn a_policy_file_is_validated() {
 }
 
 #[test]
-fn a_trace_is_run() {
+fn backtest_output_matches() {
     for format in ["table", "json", "jsonl"] {
         let args = ["backtest", "--policies", "one.toml", "--trace", "trace.jsonl", "--output", format];
         check(&format!("backtest-{format}"), &args);
@@ -165,34 +171,34 @@ fn a_trace_is_run() {
 }
 
 #[test]
-fn nobody_there() {
-    // Nothing can listen on port 1 without being root, and nothing does.
+fn unreachable_cluster_errors_match() {
+    // Ports 1 and 2 are privileged and unused, so connections to them are refused.
     check("unreachable", &["cluster", "status", "--endpoints", "127.0.0.1:1"]);
     check("unreachable-check", &["check", "per-user", "alice", "--endpoints", "127.0.0.1:1"]);
     check("unreachable-policy", &["policy", "ls", "--endpoints", "127.0.0.1:1,2"]);
     check("unreachable-init", &["cluster", "init", "--nodes", "127.0.0.1:1"]);
 }
 
-/// Standard input is no terminal here; no node is asked either.
+/// Without `--yes` and without a terminal, these commands fail before they contact a node.
 #[test]
-fn nobody_to_ask() {
+fn confirmation_requires_a_terminal_or_yes() {
     check("unasked-remove", &["node", "remove", "n3", "--endpoints", "127.0.0.1:1"]);
     check("unasked-replace", &["node", "replace", "n3", "--with", "d:7600", "--endpoints", "127.0.0.1:1"]);
     check("unasked-drain", &["node", "drain", "n3", "--force", "--endpoints", "127.0.0.1:1"]);
     check("unreachable-remove", &["node", "remove", "n3", "--yes", "--endpoints", "127.0.0.1:1"]);
 }
 
-/// Whoever reads the output may stop early: `quorate … | head`.
+/// The reader of the output may exit early, as in `quorate … | head`.
 #[test]
-fn a_closed_pipe_is_no_error() {
+fn closed_pipe_is_not_an_error() {
     let mut child = Command::new(env!("CARGO_BIN_EXE_quorate"))
         .args(["completions", "bash"])
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .expect("quorate can be started");
+        .expect("quorate should start");
     drop(child.stdout.take());
-    let output = child.wait_with_output().expect("quorate ends");
+    let output = child.wait_with_output().expect("quorate should exit");
     assert_eq!((output.status.code(), String::from_utf8_lossy(&output.stderr).as_ref()), (Some(0), ""));
 }
 
@@ -202,7 +208,7 @@ fn every_shell_has_completions() {
         let output = Command::new(env!("CARGO_BIN_EXE_quorate"))
             .args(["completions", shell])
             .output()
-            .expect("quorate can be started");
+            .expect("quorate should start");
         assert!(output.status.success() && String::from_utf8_lossy(&output.stdout).contains("backtest"), "{shell}");
     }
 }

@@ -1,4 +1,4 @@
-//! Every line of every trace under `vectors/` gets exactly the answer that stands beside it.
+//! Replays each trace in `tests/vectors` and compares every result with the same line of its `expect.jsonl`.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -17,19 +17,19 @@ fn folders() -> Vec<PathBuf> {
     folders
 }
 
-/// Fields whose absence is part of the answer.
+/// Fields that must be absent from a result if the expected result omits them. Other extra fields are ignored.
 const TELLING: [&str; 4] = ["retry_after_us", "delay_us", "shadow_denied", "limits"];
 
-/// Where `got` is not the answer `want`, if anywhere.
+/// Describes the first difference between `got` and `want`, or returns `None` if they match.
 fn differs(got: &Value, want: &Value) -> Option<String> {
     match (got, want) {
         (Value::Object(got), Value::Object(want)) => {
             if let Some(extra) = TELLING.iter().find(|field| got.contains_key(**field) && !want.contains_key(**field)) {
-                return Some(format!("has {extra}"));
+                return Some(format!("unexpected field {extra}"));
             }
             want.iter().find_map(|(name, want)| match got.get(name) {
                 Some(got) => differs(got, want).map(|why| format!("{name}: {why}")),
-                None => Some(format!("has no {name}")),
+                None => Some(format!("missing field {name}")),
             })
         }
         (Value::Array(got), Value::Array(want)) if got.len() == want.len() => got
@@ -37,12 +37,12 @@ fn differs(got: &Value, want: &Value) -> Option<String> {
             .zip(want)
             .enumerate()
             .find_map(|(i, (got, want))| differs(got, want).map(|why| format!("[{i}] {why}"))),
-        _ => (got != want).then(|| format!("is {got}, has to be {want}")),
+        _ => (got != want).then(|| format!("got {got}, expected {want}")),
     }
 }
 
 #[test]
-fn every_line_of_every_trace_is_answered_exactly() {
+fn every_trace_produces_the_expected_results() {
     let mut lines = 0;
     for folder in folders() {
         let name = folder.file_name().unwrap().to_str().unwrap();
@@ -59,7 +59,7 @@ fn every_line_of_every_trace_is_answered_exactly() {
             lines += 1;
         }
         assert!(done.is_ok(), "{name}: {}", done.unwrap_err());
-        assert_eq!(got.len(), expect.lines().count(), "{name}: every event has an answer");
+        assert_eq!(got.len(), expect.lines().count(), "{name}: every event must produce a result");
     }
     assert!(lines >= 3000, "only {lines} lines were found");
 }

@@ -1,4 +1,4 @@
-//! What is measured: who is started, and how each is asked.
+//! The comparison's contenders (the servers to start) and cases (the load to send to each).
 
 use std::path::PathBuf;
 
@@ -9,33 +9,33 @@ use crate::servers::{Servers, runs};
 use crate::texts::Texts;
 use crate::{echo, quorate, redis, throttlecrab};
 
-/// Units of everybody's bucket: nothing is denied, but by the flooded one.
+/// Token bucket capacity for every contender. It is large enough that only the flooded key's policy ever denies.
 pub(crate) const CAPACITY: u64 = 1_000_000;
-/// Units that come back in a minute: slow enough that every key stays.
+/// Token bucket refill rate. It is slow enough that no bucket refills completely and expires during a run.
 pub(crate) const REFILL_PER_MINUTE: u64 = 100;
 
-/// Checks of one call where many are asked together.
+/// Checks per `check_many` call.
 const MANY: usize = 128;
-/// Commands of one packet, where Redis is asked so.
+/// Commands per write in the pipelined Redis-protocol cases.
 const PIPELINED: usize = 16;
-/// Connections to those that have one for each caller.
+/// Number of callers for servers that need one connection per caller.
 const CONNECTIONS: usize = 50;
 
-/// Where data directories are, and the node.
+/// The parents of the data directories, and the path of the `quorated` binary.
 pub(crate) struct Directories {
     pub(crate) disk: PathBuf,
     pub(crate) tmpfs: PathBuf,
     pub(crate) quorated: PathBuf,
 }
 
-/// Servers that are started together.
+/// A set of servers that are started and measured together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Stand {
-    /// Three nodes on a disk.
+    /// Three Quorate nodes with their data on disk.
     Quorate,
-    /// Three nodes in memory.
+    /// Three Quorate nodes with their data on tmpfs.
     QuorateTmpfs,
-    /// Redis, in memory.
+    /// Redis without persistence.
     Redis,
     /// Redis with `appendfsync always`.
     RedisFsync,
@@ -43,18 +43,18 @@ pub(crate) enum Stand {
     RedisReplicas,
     /// throttlecrab-server.
     Throttlecrab,
-    /// A bare tonic server.
+    /// A bare tonic echo server.
     Echo,
 }
 
-/// What is measured in one way.
+/// One load pattern against one contender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Case {
-    /// Unique.
+    /// The unique name shown in the report.
     pub(crate) name: &'static str,
-    /// At the same time.
+    /// Number of concurrent callers.
     pub(crate) callers: usize,
-    /// Checks of one call.
+    /// Number of checks per call.
     pub(crate) batch: usize,
 }
 
@@ -69,7 +69,7 @@ pub(crate) const CHECK_1: Case = case("quorate check(), one caller, disk", 1, 1)
 pub(crate) const CHECK_1_TMPFS: Case = case("quorate check(), one caller, tmpfs", 1, 1);
 pub(crate) const CHECK_MANY: Case = case("quorate check_many() of 128", 32, MANY);
 pub(crate) const DENIALS: Case = case("quorate check_many() of 128, one flooded key", 32, MANY);
-pub(crate) const DENIALS_ASKED: Case = case("quorate check_many() of 128, one flooded key, not remembered", 32, MANY);
+pub(crate) const DENIALS_ASKED: Case = case("quorate check_many() of 128, one flooded key, no denial cache", 32, MANY);
 pub(crate) const REDIS: Case = case("redis lua", CONNECTIONS, 1);
 pub(crate) const REDIS_PIPELINED: Case = case("redis lua, pipelined by 16", CONNECTIONS, PIPELINED);
 pub(crate) const REDIS_FSYNC: Case = case("redis lua, fsync", CONNECTIONS, 1);
@@ -105,25 +105,25 @@ impl Stand {
         }
     }
 
-    /// What it needs and is not there, if anything.
+    /// Returns installation advice if the contender's server binary is missing.
     pub(crate) fn missing(self, directories: &Directories) -> Option<String> {
         match self {
             Stand::Quorate | Stand::QuorateTmpfs if !directories.quorated.exists() => Some(format!(
-                "there is no {}: build it, or name another with --quorated",
+                "{} not found: build it, or pass its path with --quorated",
                 directories.quorated.display()
             )),
             Stand::Redis | Stand::RedisFsync | Stand::RedisReplicas if !runs("redis-server") => {
-                Some("there is no redis-server (Debian: apt-get install redis-server)".to_owned())
+                Some("redis-server not found (Debian: apt-get install redis-server)".to_owned())
             }
             Stand::Throttlecrab if !runs("throttlecrab-server") => Some(
-                "there is no throttlecrab-server (cargo install throttlecrab-server --locked; it needs protoc)"
+                "throttlecrab-server not found (cargo install throttlecrab-server --locked; it needs protoc)"
                     .to_owned(),
             ),
             _ => None,
         }
     }
 
-    /// One turn: starts the servers, measures every case of theirs whose name has `only` in it, stops them.
+    /// Runs one round: starts the servers, measures each case whose name contains `only`, and stops the servers.
     pub(crate) fn run(
         self,
         directories: &Directories,
@@ -131,7 +131,7 @@ impl Stand {
         times: Times,
         only: &str,
     ) -> Result<Vec<(Case, Measured)>, String> {
-        // As the nodes and the others' servers are: one thread.
+        // The load runs on one thread, like the nodes and the other servers.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.map_err(|error| error.to_string())?.block_on(self.turn(directories, texts, times, only))
     }
@@ -186,12 +186,12 @@ impl Stand {
     }
 }
 
-/// One turn of a stand.
+/// The state of one contender during one round.
 struct Turn<'a> {
     servers: Servers,
     texts: &'a Texts,
     times: Times,
-    /// What the names of the cases to measure have in them.
+    /// Only cases whose name contains this text are measured.
     only: &'a str,
     results: Vec<(Case, Measured)>,
 }

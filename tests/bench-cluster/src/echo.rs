@@ -1,4 +1,4 @@
-//! A bare gRPC call: a server that gives back what it is sent, in a process of its own.
+//! The gRPC baseline: an echo server in its own process, and its client.
 
 use std::process::Command;
 
@@ -27,7 +27,7 @@ impl Echo for Wall {
     }
 }
 
-/// Serves until the process is killed, on one thread as a node does.
+/// Runs the echo server until the process is killed. Like a node, it uses one thread.
 pub(crate) fn serve(port: u16) -> Result<(), String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(|error| error.to_string())?.block_on(async {
@@ -38,7 +38,7 @@ pub(crate) fn serve(port: u16) -> Result<(), String> {
     })
 }
 
-/// Starts it. The port to ask.
+/// Starts the echo server as a child process and returns its port.
 pub(crate) async fn start(servers: &mut Servers) -> Result<u16, String> {
     let port = free_ports(1)?[0];
     let mut command = Command::new(crate::this_program()?);
@@ -47,11 +47,11 @@ pub(crate) async fn start(servers: &mut Servers) -> Result<u16, String> {
     Ok(port)
 }
 
-/// Calls it once for each text.
+/// A caller that makes one echo call per key.
 pub(crate) struct Calls(EchoClient<Channel>);
 
 impl Calls {
-    /// So many of them, over one connection.
+    /// Creates `callers` callers that share one connection.
     pub(crate) async fn connect(port: u16, callers: usize) -> Result<Vec<Calls>, String> {
         let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{port}")).map_err(|error| error.to_string())?;
         let channel = endpoint.tcp_nodelay(true).connect().await.map_err(|error| error.to_string())?;

@@ -1,12 +1,12 @@
-//! How soon a shard decides again after the node that led it was killed, as a caller sees it.
+//! Measures failover time as a caller sees it: from killing a shard's leader until the shard decides again.
 //!
 //! ```text
-//!  kill -9 the node that leads most ─► a check of each shard that it led, with a long deadline ─► granted by the next leader
-//!                                      the time from the kill is the failover of that shard
-//!  start it again ─► until every replica has caught up ─► the next
+//! 1. kill -9 the node that leads the most shards
+//! 2. check one key on each of those shards, with a long deadline; the time from the kill to the decision is one sample
+//! 3. restart the node, wait until every replica has caught up, and repeat
 //! ```
 //!
-//! Meanwhile others ask at a fixed pace, so that elections happen under load.
+//! Background callers send checks at a fixed rate throughout, so that elections happen under load.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -24,43 +24,43 @@ use crate::machine;
 use crate::quorate::{Nodes, connect, settle, told};
 use crate::servers::Servers;
 
-/// How long a shard may take to have another leader.
+/// Maximum time for a shard to elect a new leader and decide a check.
 const DEADLINE: Duration = Duration::from_secs(30);
-/// How long the cluster may take to be whole again after a node was started.
+/// Maximum time for the cluster to recover fully after a node restarts.
 const RECOVERY: Duration = Duration::from_secs(60);
-/// How often it is looked whether it is.
+/// Interval between status requests while waiting for recovery.
 const LOOK: Duration = Duration::from_millis(100);
-/// A cluster that is whole is left alone for that long before the next kill.
+/// Pause between full recovery and the next kill.
 const REST: Duration = Duration::from_secs(1);
-/// Callers of the load; each asks at its own pace.
+/// Number of background callers, each with its own schedule.
 const CALLERS: u64 = 100;
-/// Keys among which there is one of every shard, for as many shards as there can be.
+/// Number of keys tried to find one on every shard. Sufficient for the maximum shard count.
 const KEYS: usize = 16_000;
-/// Entries that a replica may lack and still count as caught up, under load.
+/// Number of log entries by which a replica may lag under load and still count as caught up.
 const BEHIND: u64 = 1_000;
 const POLICY: &str = "plenty";
 
-/// What `bench-cluster failover` takes.
+/// Arguments of `bench-cluster failover`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// How many failovers of shards there are at least
+    /// Minimum number of shard failovers to measure
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..))]
     failovers: u64,
-    /// Checks a second, of all callers together
+    /// Background checks per second across all callers
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
     rate: u64,
-    /// How many shards there are
+    /// Number of shards
     #[arg(long, default_value_t = 12)]
     shards: u32,
-    /// How many nodes there are
+    /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(3..=9))]
     nodes: u64,
-    /// The `quorated` to measure [default: the one beside this program]
+    /// Path of the `quorated` to measure [default: next to this program]
     #[arg(long)]
     quorated: Option<PathBuf>,
 }
 
-/// What became of the load.
+/// The counters and the stop flag of the background load.
 #[derive(Default)]
 struct Load {
     asked: Cell<u64>,
@@ -87,15 +87,28 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
         while (took.len() as u64) < args.failovers {
             let status = whole(&admin).await?;
             let (victim, led) = leads_most(&status)?;
-            let at = addresses.iter().position(|address| *address == victim.1).ok_or("the leader is no node")?;
+            let at = addresses
+                .iter()
+                .position(|address| *address == victim.1)
+                .ok_or("the leader's address is not one of the started nodes")?;
             servers.kill(at)?;
             let killed = Instant::now();
             let first = led.iter().filter_map(|shard| keys.get(shard)).map(|key| first_grant(&patient, key, killed));
             let each = try_join_all(first).await?;
             let worst = each.iter().max().copied().unwrap_or_default();
-            eprintln!("{} of {} killed: {} shards, the last after {worst:.2?}", took.len(), args.failovers, each.len());
+            eprintln!(
+                "{} of {} failovers done; killed the leader of {} shards, slowest failover {worst:.2?}",
+                took.len(),
+                args.failovers,
+                each.len()
+            );
             took.extend(each);
-            let port = victim.1.rsplit(':').next().and_then(|port| port.parse().ok()).ok_or("a node has no port")?;
+            let port = victim
+                .1
+                .rsplit(':')
+                .next()
+                .and_then(|port| port.parse().ok())
+                .ok_or("the node's address has no port")?;
             servers.start_again(at, nodes.command(&servers, port), port).await?;
         }
         load.over.set(true);
@@ -108,19 +121,19 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
 fn tell(args: &Args, took: &mut [Duration], load: &Load) {
     took.sort_unstable();
     let at = |percent: usize| took[(took.len() * percent / 100).min(took.len() - 1)];
-    println!("{} shards on {} nodes, {} checks/s asked, {}", args.shards, args.nodes, args.rate, machine::describe());
+    println!("{} shards on {} nodes, {} checks/s offered, {}", args.shards, args.nodes, args.rate, machine::describe());
     println!(
-        "{} failovers of shards: p50 {:.2?}, p90 {:.2?}, p99 {:.2?}, longest {:.2?}",
+        "{} shard failovers: p50 {:.2?}, p90 {:.2?}, p99 {:.2?}, longest {:.2?}",
         took.len(),
         at(50),
         at(90),
         at(99),
         at(100)
     );
-    println!("of the load's {} checks {} were not decided in time", load.asked.get(), load.failed.get());
+    println!("background load: {} checks, {} not decided in time", load.asked.get(), load.failed.get());
 }
 
-/// A text whose key belongs to it, for every shard.
+/// Returns, for every shard, one key that hashes to it.
 async fn key_of_each_shard(client: &Client) -> Result<BTreeMap<ShardId, String>, String> {
     let texts: Vec<String> = (0..KEYS).map(|number| format!("probe:{number}")).collect();
     let decided = client.check_many(texts.iter().map(|text| limit(POLICY, text.as_str()))).await;
@@ -131,7 +144,7 @@ async fn key_of_each_shard(client: &Client) -> Result<BTreeMap<ShardId, String>,
     Ok(keys)
 }
 
-/// The status, once all nodes answer, every shard has a leader, and every replica has caught up.
+/// Waits until all nodes are reachable, every shard has a leader and every replica has caught up. Returns the status.
 async fn whole(admin: &Admin) -> Result<ClusterStatus, String> {
     let until = Instant::now() + RECOVERY;
     loop {
@@ -149,20 +162,20 @@ async fn whole(admin: &Admin) -> Result<ClusterStatus, String> {
             return admin.status().await.map_err(told);
         }
         if Instant::now() > until {
-            return Err(format!("the cluster is not whole again: {status:?}"));
+            return Err(format!("the cluster did not recover in time: {status:?}"));
         }
         sleep(LOOK).await;
     }
 }
 
-/// The node that leads most shards, its address, and those.
+/// Returns the ID and address of the node that leads the most shards, and those shards.
 fn leads_most(status: &ClusterStatus) -> Result<((NodeId, String), Vec<ShardId>), String> {
     let led = |node: NodeId| status.shards.iter().filter(move |shard| shard.leader == Some(node)).map(|shard| shard.id);
-    let most = status.nodes.iter().max_by_key(|node| led(node.id).count()).ok_or("there is no node")?;
+    let most = status.nodes.iter().max_by_key(|node| led(node.id).count()).ok_or("the status lists no nodes")?;
     Ok(((most.id, most.address.clone()), led(most.id).collect()))
 }
 
-/// How long after the kill the first check of that key was granted.
+/// Retries a check of `key` until it is decided, and returns the time since `killed`.
 async fn first_grant(client: &Client, key: &str, killed: Instant) -> Result<Duration, String> {
     loop {
         match client.check(POLICY, key).await {
@@ -173,7 +186,7 @@ async fn first_grant(client: &Client, key: &str, killed: Instant) -> Result<Dura
     }
 }
 
-/// Asks at its pace until it is over.
+/// Spawns a background caller that sends its share of `rate` until the load is stopped.
 fn call(load: &Rc<Load>, client: &Client, rate: u64, caller: u64) -> tokio::task::JoinHandle<()> {
     let (load, client) = (Rc::clone(load), client.clone());
     let every = Duration::from_nanos(1_000_000_000 * CALLERS / rate);
@@ -185,7 +198,7 @@ fn call(load: &Rc<Load>, client: &Client, rate: u64, caller: u64) -> tokio::task
             let decided = client.check(POLICY, format!("user:{}", number % 100_000)).await;
             load.asked.set(load.asked.get() + 1);
             load.failed.set(load.failed.get() + u64::from(decided.is_err()));
-            // Who was held up goes on from now: the load is the same, not made up for.
+            // After a stall, continue from now. Catching up would add a burst to the load.
             due = (due + every).max(Instant::now());
         }
     })

@@ -1,4 +1,4 @@
-//! What a cluster costs that nobody asks: its CPU time, and how often its processes wake up.
+//! Measures the CPU time and wake-ups of an idle cluster.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,19 +10,19 @@ use crate::machine;
 use crate::quorate::Nodes;
 use crate::servers::Servers;
 
-/// How long the cluster is left alone before it is measured.
+/// Pause between starting the cluster and measuring it.
 const REST: Duration = Duration::from_secs(10);
 
-/// What `bench-cluster idle` takes.
+/// Arguments of `bench-cluster idle`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Seconds for which it is measured
+    /// Length of the measurement in seconds
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: u64,
-    /// How many shards there are
+    /// Number of shards
     #[arg(long, default_value_t = 12)]
     shards: u32,
-    /// The `quorated` to measure [default: the one beside this program]
+    /// Path of the `quorated` to measure [default: next to this program]
     #[arg(long)]
     quorated: Option<PathBuf>,
 }
@@ -36,7 +36,9 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
         sleep(REST).await;
         let pids = servers.pids();
         let look = || -> Result<Vec<(Duration, u64)>, String> {
-            pids.iter().map(|pid| Ok((cpu::of(*pid).ok_or("a node has ended")?, wakes(*pid)?))).collect()
+            pids.iter()
+                .map(|pid| Ok((cpu::of(*pid).ok_or("a node exited during the measurement")?, wakes(*pid)?)))
+                .collect()
         };
         let (before, began) = (look()?, Instant::now());
         sleep(Duration::from_secs(args.seconds)).await;
@@ -49,12 +51,12 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
             println!("node {}: {core:.2} % of a core, {wakes:.0} wake-ups/s", number + 1);
             (all, all_wakes) = (all + core, all_wakes + wakes);
         }
-        println!("together: {all:.2} % of a core, {all_wakes:.0} wake-ups/s");
+        println!("total: {all:.2} % of a core, {all_wakes:.0} wake-ups/s");
         Ok(())
     })
 }
 
-/// How often the threads of a process have given their core up and were given one again.
+/// Returns the number of voluntary context switches of all threads of a process. Each is one sleep and wake-up.
 fn wakes(pid: u32) -> Result<u64, String> {
     let told = |error: std::io::Error| format!("process {pid}: {error}");
     let mut wakes = 0;

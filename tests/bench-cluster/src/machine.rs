@@ -1,8 +1,8 @@
-//! What machine it was measured on.
+//! Describes the machine that the benchmark runs on.
 
 use std::fs::read_to_string;
 
-/// In one line: processor, cores, memory, system.
+/// Returns one line with the core count, CPU model, memory size and kernel version.
 pub(crate) fn describe() -> String {
     let field = |file: &str, name: &str| {
         let text = read_to_string(file).unwrap_or_default();
@@ -15,7 +15,7 @@ pub(crate) fn describe() -> String {
     format!("{cores} cores of {}, {} GiB, Linux {}", field("/proc/cpuinfo", "model name"), kib >> 20, system.trim())
 }
 
-/// The part of the last minute in which somebody waited for a core, in percent, if the kernel tells.
+/// Returns the percentage of the last minute in which some task waited for a CPU, if the kernel reports it.
 pub(crate) fn contention() -> Option<f64> {
     let text = read_to_string("/proc/pressure/cpu").ok()?;
     let some = text.lines().find(|line| line.starts_with("some"))?;

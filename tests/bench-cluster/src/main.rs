@@ -1,16 +1,16 @@
-//! `bench-cluster`: whole clusters measured, as real processes on one machine.
+//! `bench-cluster`: benchmarks of whole clusters, run as real processes on one machine.
 //!
-//! `idle`, `failover`, `snapshot` and `overload` measure Quorate by itself, each in the file of its name. `peers` puts it beside other
-//! limiters: every contender is started, asked, and stopped before the next one starts; then all of it again, several times over, and
-//! each figure is the median of its turns. So what else the machine does falls on all alike, and ratios mean something where
-//! single figures do not. Same callers, same keys, same bucket for all.
+//! `idle`, `failover`, `snapshot` and `overload` measure Quorate alone, each in the module of that name. `peers`
+//! compares Quorate with other rate limiters, using the same callers, keys and token bucket for all. In each round,
+//! every contender is started, measured and stopped in turn, and each reported figure is the median over the rounds.
+//! Noise from the machine thus affects all contenders alike, so ratios are meaningful even if absolute figures are not.
 //!
 //! ```text
-//! round ─► stand: servers started ─► case: callers warm up, then are measured ─► … ─► servers stopped ─► next stand
+//! round ─► start a contender ─► for each case: warm up, then measure ─► stop the contender ─► next contender
 //! ```
 //!
-//! Never a gate: nothing here fails for being slow.
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a report is printed, and how far it is")]
+//! These benchmarks are not a CI gate: nothing here fails for being slow.
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "prints a report and progress")]
 
 mod cases;
 mod echo;
@@ -41,13 +41,13 @@ use crate::cases::{Directories, Stand};
 use crate::measure::Times;
 use crate::report::Report;
 
-/// The same for every contender's client; the nodes run on it, too.
+/// Every contender's client uses the same allocator, which is also the one that nodes use.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// What `bench-cluster` takes.
+/// Arguments of `bench-cluster`.
 #[derive(Debug, Parser)]
-#[command(about = "Measures whole Quorate clusters, as processes of this machine")]
+#[command(about = "Benchmarks whole Quorate clusters, run as local processes")]
 struct Args {
     #[command(subcommand)]
     what: What,
@@ -55,55 +55,55 @@ struct Args {
 
 #[derive(Debug, Subcommand)]
 enum What {
-    /// Quorate beside Redis, throttlecrab-server and bare gRPC
+    /// Compare Quorate with Redis, throttlecrab-server and bare gRPC
     Peers(Peers),
-    /// What a cluster costs that nobody asks
+    /// Measure the CPU usage of an idle cluster
     Idle(idle::Args),
-    /// How soon shards have another leader after theirs was killed
+    /// Measure how quickly shards recover after their leader is killed
     Failover(failover::Args),
-    /// What callers notice of a snapshot of many keys
+    /// Measure the effect of a large snapshot on latency and memory
     Snapshot(snapshot::Args),
-    /// What a cluster does with ten times the load that it can carry
+    /// Measure a cluster under ten times its peak load
     Overload(overload::Args),
-    /// Serves the echo on that port, and does nothing else
+    /// Run only the echo server, on the given port
     #[command(hide = true)]
     Echo { port: u16 },
-    /// A node whose disk takes its time to sync
+    /// Run a node with artificially slow fsync
     #[command(hide = true)]
     Node(slow::Args),
 }
 
-/// What `bench-cluster peers` takes.
+/// Arguments of `bench-cluster peers`.
 #[derive(Debug, clap::Args)]
 struct Peers {
-    /// Turns of every contender; the report has the medians
+    /// Number of rounds; the report shows the medians
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: u32,
-    /// Seconds for which each case is measured, after a fifth of that to warm up
+    /// Seconds to measure each case, after a warm-up of a fifth of that
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: u64,
-    /// How many keys there are
+    /// Number of distinct keys
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
-    /// Only these contenders [default: all]
+    /// Run only these contenders [default: all]
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<Stand>,
-    /// Only cases whose name, as the report has it, has this in it
+    /// Run only the cases whose name in the report contains this text
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     case: String,
-    /// Where data directories are made that are on a disk [default: the temporary directory]
+    /// Parent of the on-disk data directories [default: the temporary directory]
     #[arg(long)]
     disk: Option<PathBuf>,
-    /// Where data directories are made that are in memory
+    /// Parent of the in-memory data directories
     #[arg(long, default_value = "/dev/shm")]
     tmpfs: PathBuf,
-    /// The `quorated` to measure [default: the one beside this program]
+    /// Path of the `quorated` to measure [default: next to this program]
     #[arg(long)]
     quorated: Option<PathBuf>,
-    /// Write every run and every median there, as JSON
+    /// Write all runs and medians to this file as JSON
     #[arg(long)]
     json: Option<PathBuf>,
-    /// Write a plot there, as SVG
+    /// Write a bar chart to this file as SVG
     #[arg(long)]
     plot: Option<PathBuf>,
 }
@@ -139,7 +139,7 @@ fn run(args: Peers) -> Result<(), String> {
     let mut report = Report::new(args.rounds, args.keys, args.seconds);
     for stand in &stands {
         if let Some(missing) = stand.missing(&directories) {
-            eprintln!("{}: left out: {missing}", stand.name());
+            eprintln!("{}: skipped: {missing}", stand.name());
             report.leave_out(stand.name(), missing);
         }
     }
@@ -153,7 +153,7 @@ fn run(args: Peers) -> Result<(), String> {
         }
         Ok(())
     });
-    // What was measured until something failed is told all the same.
+    // Report the completed measurements even if a later one failed.
     println!("{report}");
     if let Some(path) = &args.json {
         let text = serde_json::to_string_pretty(&report.json()).map_err(|error| error.to_string())?;
@@ -165,7 +165,7 @@ fn run(args: Peers) -> Result<(), String> {
     ended
 }
 
-/// The `quorated` that was named, or the one beside this program.
+/// Returns the given path of `quorated`, or by default the path next to this program.
 fn quorated(named: Option<&Path>) -> Result<PathBuf, String> {
     match named {
         Some(path) => Ok(path.to_owned()),
@@ -174,10 +174,10 @@ fn quorated(named: Option<&Path>) -> Result<PathBuf, String> {
 }
 
 fn this_program() -> Result<PathBuf, String> {
-    std::env::current_exe().map_err(|error| format!("cannot tell where this program is: {error}"))
+    std::env::current_exe().map_err(|error| format!("cannot find the path of this program: {error}"))
 }
 
-/// Runs it on one thread, as the nodes do.
+/// Runs `work` on a single-threaded runtime, as the nodes do.
 fn on_one_thread<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(|error| error.to_string())?.block_on(tokio::task::LocalSet::new().run_until(work))

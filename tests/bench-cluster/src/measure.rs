@@ -1,6 +1,6 @@
-//! Callers under load, and what is measured of them.
+//! Runs closed-loop callers and measures their throughput, latency and CPU time.
 //!
-//! All callers run on one thread, so that what they count needs no lock.
+//! All callers run on one thread, so their shared counters need no lock.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -15,23 +15,23 @@ use tokio::time::Instant;
 
 use crate::texts::Texts;
 
-/// Latencies are kept in nanoseconds up to a minute, to three digits; longer ones count as that.
+/// Upper bound of the latency histogram, which keeps three significant digits. Longer latencies are clamped.
 const LONGEST_NS: u64 = 60_000_000_000;
 
-/// One that asks, waits for the answers, and asks again.
+/// A client of one contender, with one call in flight at a time.
 pub(crate) trait Caller: 'static {
-    /// Asks one check for each text; how many were granted.
+    /// Sends one check per key and returns the number granted.
     fn ask(&mut self, texts: &[String]) -> impl Future<Output = Result<usize, String>>;
 }
 
-/// How long a case is asked.
+/// The lengths of a case's warm-up and measurement.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Times {
     pub(crate) warm: Duration,
     pub(crate) measured: Duration,
 }
 
-/// What one case came to in one turn.
+/// The measurements of one case in one round.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Measured {
     pub(crate) decisions: u64,
@@ -40,9 +40,9 @@ pub(crate) struct Measured {
     pub(crate) p50_us: f64,
     pub(crate) p99_us: f64,
     pub(crate) p99_9_us: f64,
-    /// CPU time a decision of this process: client and load.
+    /// CPU time per decision of this process, which runs the client and generates the load.
     pub(crate) client_us: f64,
-    /// CPU time a decision of all servers together.
+    /// CPU time per decision of all servers together.
     pub(crate) servers_us: f64,
 }
 
@@ -67,7 +67,7 @@ struct Run {
     failed: RefCell<Option<String>>,
 }
 
-/// Lets the callers ask, and measures once they are warm. `servers` are the processes whose CPU time counts.
+/// Runs the callers through a warm-up and a measurement. `servers` holds the PIDs whose CPU time is counted.
 pub(crate) async fn measure<C: Caller>(
     callers: Vec<C>,
     batch: usize,
@@ -83,7 +83,7 @@ pub(crate) async fn measure<C: Caller>(
         latency: RefCell::new(latency),
         failed: RefCell::new(None),
     });
-    let cpu_of_servers = || servers.iter().map(|pid| cpu::of(*pid).ok_or("a server has ended")).sum::<Result<_, _>>();
+    let cpu_of_servers = || servers.iter().map(|pid| cpu::of(*pid).ok_or("a server exited")).sum::<Result<_, _>>();
     let local = LocalSet::new();
     let timed = local.run_until(async {
         let calling = callers.into_iter().enumerate().map(|(number, caller)| {
@@ -107,7 +107,7 @@ pub(crate) async fn measure<C: Caller>(
     }
     let (decisions, latency) = (run.decisions.get(), run.latency.borrow());
     if decisions == 0 {
-        return Err("nothing was decided in time".to_owned());
+        return Err("no check was decided during the measurement".to_owned());
     }
     let each = |cpu: Duration| cpu.as_secs_f64() * 1e6 / decisions as f64;
     let quantile = |at: f64| latency.value_at_quantile(at) as f64 / 1e3;

@@ -1,9 +1,9 @@
-//! What a cluster does with far more load than it can carry: how much of its peak it still decides, how soon the rest is
-//! refused, and whether its memory stays where it was.
+//! Measures a cluster under far more load than it can handle: its goodput relative to its peak, how quickly it rejects
+//! the excess, and whether its memory stays flat.
 //!
-//! The nodes' disks take their time to sync, so that the peak is far below what the machine could do, and the overload can be
-//! made on the same machine. The peak is what callers get that wait for each answer; the overload comes at a fixed pace,
-//! whatever is answered.
+//! The nodes' fsync is slowed down so that their peak is far below the machine's capacity, which leaves enough CPU to
+//! generate the overload locally. The peak is measured with closed-loop callers, which wait for each response. The
+//! overload is open-loop: checks are sent at a fixed rate regardless of responses.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -21,46 +21,46 @@ use crate::machine;
 use crate::quorate::{Nodes, connect, settle, told};
 use crate::servers::{Servers, resident};
 
-/// Clients, each with sessions of its own.
+/// Number of clients. Each has its own sessions.
 const CLIENTS: usize = 8;
 const POLICY: &str = "plenty";
-/// How often checks are sent.
+/// Interval between bursts of checks during the overload.
 const BEAT: Duration = Duration::from_millis(2);
 
-/// What `bench-cluster overload` takes.
+/// Arguments of `bench-cluster overload`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Seconds of overload
+    /// Length of the overload in seconds
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: u64,
-    /// Milliseconds that each sync takes more than it would
+    /// Delay added to each fsync, in milliseconds
     #[arg(long, default_value_t = 5)]
     sync_ms: u64,
-    /// KiB a second that a sync puts on the disk, beyond that
+    /// Simulated disk bandwidth in KiB per second, which delays each fsync further
     #[arg(long, default_value_t = 1024)]
     sync_kib: u64,
-    /// How many callers find the peak
+    /// Number of callers used to measure the peak
     #[arg(long, default_value_t = 1024)]
     callers: usize,
-    /// How many times the peak is asked
+    /// Offered load as a multiple of the peak
     #[arg(long, default_value_t = 10.0)]
     times: f64,
-    /// How long a check may take, in milliseconds
+    /// Deadline of each check, in milliseconds
     #[arg(long, default_value_t = 500)]
     deadline_ms: u64,
-    /// The most checks a second that are asked, whatever the peak was
+    /// Upper bound of the offered load, in checks per second
     #[arg(long, default_value_t = 250_000.0)]
     most: f64,
-    /// Where the nodes' data is [default: the temporary directory]
+    /// Parent of the nodes' data directories [default: the temporary directory]
     #[arg(long)]
     disk: Option<PathBuf>,
 }
 
-/// What became of the checks.
+/// The results of the checks, shared by all tasks.
 struct Told {
     granted: Cell<u64>,
     refused: RefCell<BTreeMap<&'static str, u64>>,
-    /// How long answers took, and how long refusals, in microseconds.
+    /// Latencies of decided checks (`decision_latency`) and failed checks (`rejection_latency`), in microseconds.
     answers: RefCell<Histogram<u64>>,
     refusals: RefCell<Histogram<u64>>,
     waiting: Cell<u64>,
@@ -119,7 +119,7 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
         }
         settle(&clients[0], POLICY).await?;
         let (nodes, ms, kib) = (nodes.count, args.sync_ms, args.sync_kib);
-        println!("{nodes} nodes, {ms} ms and a second for each {kib} KiB added to each sync, {}", machine::describe());
+        println!("{nodes} nodes, each fsync delayed by {ms} ms plus 1 s per {kib} KiB, {}", machine::describe());
         let peak = peak(args, &clients).await?;
         overload(args, &clients, peak, &servers.pids()).await?;
         for client in clients {
@@ -129,7 +129,7 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
     })
 }
 
-/// Decisions a second of callers that wait for each answer.
+/// Measures the peak: decisions per second with callers that wait for each response.
 async fn peak(args: &Args, clients: &[Client]) -> Result<f64, String> {
     let told = Told::new()?;
     let callers: Vec<_> = (0..args.callers)
@@ -152,7 +152,7 @@ async fn peak(args: &Args, clients: &[Client]) -> Result<f64, String> {
     for caller in callers {
         caller.await.map_err(|error| error.to_string())?;
     }
-    println!("peak: {peak:.0} decisions/s of {} callers that wait for each answer", args.callers);
+    println!("peak: {peak:.0} decisions/s with {} closed-loop callers", args.callers);
     Ok(peak)
 }
 
@@ -160,7 +160,7 @@ async fn overload(args: &Args, clients: &[Client], peak: f64, nodes: &[u32]) -> 
     let (told, rate) = (Told::new()?, (peak * args.times).min(args.most));
     let memory = || nodes.iter().chain(&[std::process::id()]).map(|pid| resident(*pid)).collect::<Result<Vec<_>, _>>();
     let mib = |bytes: &[u64]| bytes.iter().map(|bytes| (bytes >> 20).to_string()).collect::<Vec<_>>().join(" ");
-    println!("memory before, of the nodes and this program: {} MiB", mib(&memory()?));
+    println!("memory before the overload (each node, then this program): {} MiB", mib(&memory()?));
     let (began, mut asked, mut told_at, mut granted) = (Instant::now(), 0_u64, 0_u64, 0_u64);
     let ends = began + Duration::from_secs(args.seconds);
     let mut next = began;
@@ -187,14 +187,14 @@ async fn overload(args: &Args, clients: &[Client], peak: f64, nodes: &[u32]) -> 
     }
     let took = began.elapsed().as_secs_f64();
     let goodput = told.granted.get() as f64 / took;
-    println!("asked: {:.0}/s, {:.1} times the peak", asked as f64 / took, asked as f64 / took / peak);
+    println!("offered: {:.0}/s, {:.1} times the peak", asked as f64 / took, asked as f64 / took / peak);
     println!("goodput: {goodput:.0} granted/s, {:.0} % of the peak", 100.0 * goodput / peak);
     let quantiles = |times: &Histogram<u64>| {
         let at = |quantile| times.value_at_quantile(quantile) as f64 / 1e3;
         format!("p50 {:.2} ms, p99 {:.2} ms", at(0.5), at(0.99))
     };
-    println!("answers: {}", quantiles(&told.answers.borrow()));
-    println!("refusals: {}; {:?}", quantiles(&told.refusals.borrow()), told.refused.borrow());
+    println!("decisions: {}", quantiles(&told.answers.borrow()));
+    println!("rejections: {}; {:?}", quantiles(&told.refusals.borrow()), told.refused.borrow());
     while told.waiting.get() > 0 {
         sleep(BEAT).await;
     }

@@ -1,4 +1,4 @@
-//! The plot: CPU time a decision, client and servers, of each case with many callers.
+//! Draws a bar chart of client and server CPU time per decision, for each case with more than one caller.
 
 use std::path::Path;
 
@@ -13,11 +13,11 @@ const INK: RGBColor = RGBColor(0x22, 0x22, 0x22);
 const WIDTH: u32 = 960;
 const ROW: u32 = 34;
 const TOP: u32 = 64;
-/// Where bars begin, and the most pixels that one takes.
+/// The x coordinate at which bars start, and the width of the longest bar, in pixels.
 const LEFT: i32 = 395;
 const ROOM: f64 = 445.0;
 
-/// Draws it.
+/// Writes the chart to `path` as SVG.
 pub(crate) fn draw(medians: &[Median], path: &Path) -> Result<(), String> {
     let shown: Vec<&Median> = medians.iter().filter(|median| median.case.callers > 1).collect();
     let longest = shown.iter().map(|median| median.of.all_us()).fold(1.0, f64::max);
@@ -31,7 +31,7 @@ type Area<'a> = DrawingArea<SVGBackend<'a>, plotters::coord::Shift>;
 fn rows(area: &Area<'_>, shown: &[&Median], scale: f64) -> Result<(), Box<dyn std::error::Error>> {
     let text = |size: i32| ("sans-serif", size).into_font().color(&INK);
     area.fill(&WHITE)?;
-    area.draw(&Text::new("CPU time a decision, all processes (µs; less is better)", (16, 12), text(18)))?;
+    area.draw(&Text::new("CPU time per decision, all processes (µs; lower is better)", (16, 12), text(18)))?;
     for (x, color, label) in [(LEFT, CLIENT, "client"), (LEFT + 100, SERVERS, "servers")] {
         area.draw(&Rectangle::new([(x, 40), (x + 14, 54)], color.filled()))?;
         area.draw(&Text::new(label, (x + 20, 40), text(14)))?;

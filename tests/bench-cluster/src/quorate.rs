@@ -1,4 +1,4 @@
-//! Quorate on processes, asked through the client crate.
+//! Starts a Quorate cluster as child processes, and sends checks to it through the client crate.
 
 use std::path::Path;
 use std::process::Command;
@@ -13,31 +13,31 @@ use crate::cases::{CAPACITY, REFILL_PER_MINUTE};
 use crate::measure::Caller;
 use crate::servers::{Servers, free_ports};
 
-/// How long the cluster may take until it decides.
+/// Maximum time for the cluster to start deciding checks.
 const START: Duration = Duration::from_secs(30);
 
-/// The bucket that grants.
+/// Name of the policy that grants every check.
 const PLENTY: &str = "plenty";
-/// The bucket that denies.
+/// Name of the policy that denies almost every check.
 const FLOODED: &str = "flooded";
 
-/// The nodes of a cluster.
+/// The configuration of a cluster's node processes.
 pub(crate) struct Nodes<'a> {
     pub(crate) program: &'a Path,
-    /// Before where its data is and where it listens.
+    /// Arguments placed before `--data-dir` and `--listen`.
     pub(crate) arguments: &'a [String],
     pub(crate) count: usize,
-    /// As many as usual, if none.
+    /// Number of shards, or `None` for the default.
     pub(crate) shards: Option<u32>,
 }
 
 impl<'a> Nodes<'a> {
-    /// Three `quorated` as they are.
+    /// Returns three `quorated` nodes with default settings.
     pub(crate) fn usual(quorated: &'a Path) -> Nodes<'a> {
         Nodes { program: quorated, arguments: &[], count: 3, shards: None }
     }
 
-    /// Starts them and makes them a cluster, without policies. Their addresses.
+    /// Starts the nodes and initializes a cluster without policies. Returns an admin client and the nodes' addresses.
     pub(crate) async fn start(&self, servers: &mut Servers) -> Result<(Admin, Vec<String>), String> {
         let ports = free_ports(self.count)?;
         let addresses: Vec<String> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
@@ -49,7 +49,7 @@ impl<'a> Nodes<'a> {
         Ok((admin, addresses))
     }
 
-    /// What starts the one that listens on that port, or starts it again.
+    /// Returns the command that starts or restarts the node on `port`.
     pub(crate) fn command(&self, servers: &Servers, port: u16) -> Command {
         let mut command = Command::new(self.program);
         command.args(self.arguments).arg("--data-dir").arg(servers.directory().join(port.to_string()));
@@ -58,12 +58,12 @@ impl<'a> Nodes<'a> {
     }
 }
 
-/// The same for everybody who asks Quorate.
+/// Formats a Quorate client error for the report.
 pub(crate) fn told(error: quorate_client::Error) -> String {
     format!("quorate: {error}")
 }
 
-/// Starts three nodes, makes them a cluster with two policies, and connects to it once every shard decides.
+/// Starts a three-node cluster with both policies, and returns a client once every shard is deciding checks.
 pub(crate) async fn start(servers: &mut Servers, quorated: &Path) -> Result<Client, String> {
     let (admin, addresses) = Nodes::usual(quorated).start(servers).await?;
     let minute = Span(60_000_000);
@@ -74,13 +74,13 @@ pub(crate) async fn start(servers: &mut Servers, quorated: &Path) -> Result<Clie
         bucket(FLOODED, 1, refill(1, Span(60 * minute.0))),
     ];
     admin.policy_apply(Apply { policies, ..Apply::default() }).await.map_err(told)?;
-    // The others' clients wait as long as it takes, too.
+    // Use a long deadline, because the other contenders' clients have no timeout at all.
     let client = connect(Client::builder().deadline(START), &addresses).await?;
     settle(&client, PLENTY).await?;
     Ok(client)
 }
 
-/// Another client of that one's cluster, which asks it about every denial anew.
+/// Connects a second client to the same cluster with the denial cache disabled.
 pub(crate) async fn forgetful(client: &Client) -> Result<Client, String> {
     let addresses: Vec<String> = client.topology().nodes.iter().map(|node| node.address.clone()).collect();
     connect(Client::builder().deadline(START).remember_denials(Duration::ZERO), &addresses).await
@@ -90,7 +90,7 @@ pub(crate) async fn connect(builder: ClientBuilder, addresses: &[String]) -> Res
     builder.endpoints(addresses.to_vec()).connect_timeout(START).connect().await.map_err(told)
 }
 
-/// Makes the cluster; asked again, a call that ended early goes on where it was.
+/// Initializes the cluster, retrying on errors. A retry resumes an interrupted initialization.
 async fn make(admin: &Admin, new: NewCluster) -> Result<(), String> {
     let until = Instant::now() + START;
     loop {
@@ -102,7 +102,7 @@ async fn make(admin: &Admin, new: NewCluster) -> Result<(), String> {
     }
 }
 
-/// Returns once so many keys, of all shards, were decided without an error.
+/// Waits until a batch of 512 keys, enough to cover all shards, is decided without an error.
 pub(crate) async fn settle(client: &Client, policy: &str) -> Result<(), String> {
     let until = Instant::now() + START;
     loop {
@@ -116,7 +116,7 @@ pub(crate) async fn settle(client: &Client, policy: &str) -> Result<(), String> 
     }
 }
 
-/// Asks through `check()` where a call has one text, else through `check_many()`.
+/// A caller that uses `check()` for a single key and `check_many()` for several.
 #[derive(Clone)]
 pub(crate) struct Checks {
     client: Client,
@@ -124,7 +124,7 @@ pub(crate) struct Checks {
 }
 
 impl Checks {
-    /// So many callers of one client, under a policy that denies or one that does not.
+    /// Creates `callers` callers that share `client`. They use the denying policy if `flooded` is true.
     pub(crate) fn of(client: &Client, callers: usize, flooded: bool) -> Vec<Checks> {
         vec![Checks { client: client.clone(), policy: if flooded { FLOODED } else { PLENTY } }; callers]
     }

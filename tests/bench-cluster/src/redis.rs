@@ -1,4 +1,4 @@
-//! Redis with a token bucket in Lua: what most people use.
+//! The Redis contender: a token bucket in a Lua script, the most common way to build a shared rate limiter.
 
 use std::process::Command;
 use std::time::Duration;
@@ -10,7 +10,8 @@ use crate::measure::Caller;
 use crate::resp::Connection;
 use crate::servers::{Servers, free_ports};
 
-/// The same bucket as everybody's: full at first, `ARGV[1]` units at most, `ARGV[2]` more a microsecond, `ARGV[3]` taken.
+/// The same token bucket that the other contenders use, initially full. `ARGV[1]` is the capacity, `ARGV[2]` the refill
+/// per microsecond and `ARGV[3]` the cost.
 const SCRIPT: &str = r"
 local time = redis.call('TIME')
 local now = time[1] * 1000000 + time[2]
@@ -30,18 +31,18 @@ end
 return {allowed, math.floor(level)}
 ";
 
-/// How safe an answer is.
+/// The durability of a charge when Redis responds.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Safety {
-    /// In the memory of one process.
+    /// The charge is only in the memory of one process.
     Memory,
-    /// On its disk: `appendfsync always`.
+    /// The charge is on disk (`appendfsync always`).
     Disk,
-    /// On its disk, and two replicas follow, each with a disk of its own.
+    /// The charge is on disk, and two replicas with their own files follow the primary.
     Replicas,
 }
 
-/// Starts a master, and replicas where that is wanted. The port to ask.
+/// Starts a primary, and two replicas if `durability` requires them. Returns the primary's port.
 pub(crate) async fn start(servers: &mut Servers, safety: Safety) -> Result<u16, String> {
     let count = if safety == Safety::Replicas { 3 } else { 1 };
     let ports = free_ports(count)?;
@@ -67,7 +68,7 @@ pub(crate) async fn start(servers: &mut Servers, safety: Safety) -> Result<u16, 
     Ok(master)
 }
 
-/// Returns once both replicas have acknowledged a write.
+/// Waits until both replicas have acknowledged a write.
 async fn wait_for_replicas(master: u16) -> Result<(), String> {
     let mut connection = Connection::to(master).await?;
     let until = Instant::now() + Duration::from_secs(20);
@@ -78,12 +79,12 @@ async fn wait_for_replicas(master: u16) -> Result<(), String> {
             return Ok(());
         }
         if Instant::now() > until {
-            return Err("redis: its replicas do not follow".to_owned());
+            return Err("redis: the replicas did not acknowledge a write in time".to_owned());
         }
     }
 }
 
-/// One connection that asks checks, each a script.
+/// A caller with its own connection, which runs the script once per check.
 pub(crate) struct Scripts {
     connection: Connection,
     before_key: Vec<u8>,
@@ -92,7 +93,7 @@ pub(crate) struct Scripts {
 }
 
 impl Scripts {
-    /// So many of them. With `wait`, an answer counts once a replica has it, too.
+    /// Creates `callers` callers. If `wait` is true, a call completes only once a replica has acknowledged it.
     pub(crate) async fn connect(port: u16, callers: usize, wait: bool) -> Result<Vec<Scripts>, String> {
         let mut all = Vec::with_capacity(callers);
         for _ in 0..callers {
@@ -126,7 +127,7 @@ impl Caller for Scripts {
         let integers = self.connection.call(texts.len() + usize::from(self.wait)).await?;
         let (checks, replicas) = integers.split_at(2 * texts.len());
         if self.wait && replicas.first().is_none_or(|acknowledged| *acknowledged < 1) {
-            return Err("redis: no replica has acknowledged within a second".to_owned());
+            return Err("redis: no replica acknowledged the write within a second".to_owned());
         }
         Ok(checks.iter().step_by(2).filter(|allowed| **allowed == 1).count())
     }

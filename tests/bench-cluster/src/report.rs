@@ -1,4 +1,4 @@
-//! Medians, ratios, and how they are printed.
+//! The report of `bench-cluster peers`: medians and ratios, as text and as JSON.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,7 +14,7 @@ use crate::cases::{
 use crate::machine;
 use crate::measure::Measured;
 
-/// In the order in which they are told.
+/// The cases in the order in which the report lists them.
 const ORDER: [Case; 18] = [
     CHECK_1024,
     CHECK_256,
@@ -36,7 +36,7 @@ const ORDER: [Case; 18] = [
     ECHO_1,
 ];
 
-/// A figure of one case beside that of another.
+/// A comparison of one figure between two cases: `of` divided by `to`.
 struct Ratio {
     what: &'static str,
     of: Case,
@@ -46,13 +46,13 @@ struct Ratio {
 
 const RATIOS: [Ratio; 7] = [
     Ratio {
-        what: "CPU a decision, check() at 1,024 callers / redis lua pipelined by 16",
+        what: "CPU per decision, check() at 1,024 callers / redis lua pipelined by 16",
         of: CHECK_1024,
         to: REDIS_PIPELINED,
         figure: Measured::all_us,
     },
     Ratio {
-        what: "CPU a decision, check() at 1,024 callers / redis lua, fsync, WAIT 1, pipelined by 16",
+        what: "CPU per decision, check() at 1,024 callers / redis lua, fsync, WAIT 1, pipelined by 16",
         of: CHECK_1024,
         to: REDIS_REPLICAS_PIPELINED,
         figure: Measured::all_us,
@@ -70,7 +70,7 @@ const RATIOS: [Ratio; 7] = [
         figure: |measured| measured.per_second,
     },
     Ratio {
-        what: "CPU a decision, check_many() of 128 / throttlecrab RESP at 50",
+        what: "CPU per decision, check_many() of 128 / throttlecrab RESP at 50",
         of: CHECK_MANY,
         to: THROTTLECRAB,
         figure: Measured::all_us,
@@ -89,7 +89,7 @@ const RATIOS: [Ratio; 7] = [
     },
 ];
 
-/// Every run so far.
+/// The measurements collected so far.
 pub(crate) struct Report {
     rounds: u32,
     keys: u64,
@@ -98,7 +98,7 @@ pub(crate) struct Report {
     left_out: BTreeMap<&'static str, String>,
 }
 
-/// The medians of a case's turns, each figure for itself.
+/// The medians of one case over all rounds, taken separately for each figure.
 pub(crate) struct Median {
     pub(crate) case: Case,
     pub(crate) of: Measured,
@@ -126,7 +126,7 @@ impl Report {
         ORDER.iter().filter_map(measured).collect()
     }
 
-    /// A ratio is taken in each turn, and then the median of the turns.
+    /// Computes the ratio within each round and returns the median over the rounds.
     fn ratio(&self, ratio: &Ratio) -> Option<f64> {
         let (of, to) = (self.runs.get(&ratio.of)?, self.runs.get(&ratio.to)?);
         Some(median(of.iter().zip(to).map(|(of, to)| (ratio.figure)(of) / (ratio.figure)(to)).collect()))
@@ -154,14 +154,14 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}", machine::describe())?;
         if let Some(contention) = machine::contention() {
-            writeln!(f, "in the last minute somebody waited for a core {contention:.0} % of the time")?;
+            writeln!(f, "CPU pressure: tasks waited for a core during {contention:.0} % of the last minute")?;
         }
         let turns = self.runs.values().map(Vec::len).min().unwrap_or(0);
-        writeln!(f, "medians of {turns} turns of {} s, {} keys\n", self.seconds, self.keys)?;
+        writeln!(f, "medians of {turns} rounds of {} s, {} keys\n", self.seconds, self.keys)?;
         let mut table = Table::new();
         table.load_preset(presets::ASCII_MARKDOWN);
         table.set_header([
-            "asked by",
+            "case",
             "callers",
             "decisions/s",
             "p50 ms",
@@ -193,7 +193,7 @@ impl fmt::Display for Report {
             }
         }
         for (stand, why) in &self.left_out {
-            writeln!(f, "{stand} was left out: {why}")?;
+            writeln!(f, "{stand} was skipped: {why}")?;
         }
         Ok(())
     }
@@ -213,7 +213,7 @@ fn medians(runs: &[Measured]) -> Measured {
     }
 }
 
-/// The one in the middle, or the mean of the two that are.
+/// Returns the median: the middle value, the mean of the two middle values, or 0 if there are none.
 pub(crate) fn median(mut figures: Vec<f64>) -> f64 {
     figures.sort_by(f64::total_cmp);
     let middle = figures.len() / 2;

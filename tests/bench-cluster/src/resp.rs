@@ -1,18 +1,18 @@
-//! The protocol of Redis, as far as scripts and small answers need it.
+//! A minimal client for the Redis protocol (RESP), sufficient for scripts and small replies.
 //!
-//! By hand and not by the `redis` crate: each caller here owns its connection, writes a call's commands in one packet and
-//! reads the answers where they come, with no channel, task or value tree between. So what is measured of the others is
-//! never the price of a client that one could do without.
+//! The `redis` crate is deliberately not used. Here each caller owns its connection, sends a call's commands in one
+//! write and parses the replies in place, without channels, tasks or value trees. The other contenders' figures
+//! therefore include no avoidable client overhead.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-/// A connection with one call under way at a time.
+/// A connection with one call in flight at a time. A call may pipeline several commands.
 pub(crate) struct Connection {
     stream: TcpStream,
     out: Vec<u8>,
     input: Vec<u8>,
-    /// Integers of the answers of the call, nested or not, in order.
+    /// All integers in the current call's replies, in order, including those nested in arrays.
     integers: Vec<i64>,
 }
 
@@ -24,7 +24,7 @@ impl Connection {
         Ok(Connection { stream, out: Vec::new(), input: Vec::new(), integers: Vec::new() })
     }
 
-    /// Adds a command to the next call.
+    /// Queues a command for the next call.
     pub(crate) fn add(&mut self, words: &[&str]) {
         self.out.extend_from_slice(format!("*{}\r\n", words.len()).as_bytes());
         for word in words {
@@ -34,14 +34,14 @@ impl Connection {
         }
     }
 
-    /// Adds a command that was encoded before.
+    /// Queues a command that is already encoded, given as consecutive pieces.
     pub(crate) fn add_encoded(&mut self, parts: &[&[u8]]) {
         parts.iter().for_each(|part| self.out.extend_from_slice(part));
     }
 
-    /// Sends what was added and waits for so many answers; the integers in them.
+    /// Sends the queued commands, waits for `replies` replies, and returns the integers in them.
     pub(crate) async fn call(&mut self, answers: usize) -> Result<&[i64], String> {
-        let told = |error: std::io::Error| format!("the server is gone: {error}");
+        let told = |error: std::io::Error| format!("connection to the server failed: {error}");
         self.stream.write_all(&self.out).await.map_err(told)?;
         self.out.clear();
         self.input.clear();
@@ -63,7 +63,7 @@ impl Connection {
         Ok(&self.integers)
     }
 
-    /// Sends one command; its answer if that is a string.
+    /// Sends one command and returns its string reply.
     pub(crate) async fn text(&mut self, words: &[&str]) -> Result<String, String> {
         self.add(words);
         self.call(1).await?;
@@ -71,14 +71,14 @@ impl Connection {
     }
 }
 
-/// Reads one answer: adds its integers, and tells how many bytes it had; none where it is not all there.
+/// Parses one reply and appends its integers. Returns its length in bytes, or `None` if it is incomplete.
 fn read(input: &[u8], integers: &mut Vec<i64>) -> Result<Option<usize>, String> {
     let Some(end) = input.windows(2).position(|two| two == b"\r\n") else { return Ok(None) };
     let (line, used) = (String::from_utf8_lossy(&input[1..end]), end + 2);
-    let number = || line.parse::<i64>().map_err(|_| format!("an answer that makes no sense: {line}"));
+    let number = || line.parse::<i64>().map_err(|_| format!("invalid integer in a reply: {line}"));
     match input[0] {
         b'+' => Ok(Some(used)),
-        b'-' => Err(format!("the server answered: {line}")),
+        b'-' => Err(format!("the server returned an error: {line}")),
         b':' => {
             integers.push(number()?);
             Ok(Some(used))
@@ -101,6 +101,6 @@ fn read(input: &[u8], integers: &mut Vec<i64>) -> Result<Option<usize>, String> 
             }
             Ok(Some(at))
         }
-        other => Err(format!("an answer of an unknown kind: {}", char::from(other))),
+        other => Err(format!("unknown reply type: {}", char::from(other))),
     }
 }

@@ -1,4 +1,4 @@
-//! Servers as processes of this machine, in a directory of their own.
+//! Runs servers as child processes with a shared temporary directory.
 
 use std::fs::File;
 use std::net::TcpListener;
@@ -10,17 +10,17 @@ use tempfile::TempDir;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-/// How long a server may take until it listens.
+/// Maximum time for a server to start listening.
 const START: Duration = Duration::from_secs(20);
 
-/// Some servers; all killed, and their directory removed, when this is dropped.
+/// A set of server processes. Dropping it kills them and removes their directory.
 pub(crate) struct Servers {
     directory: TempDir,
     children: Vec<Child>,
 }
 
 impl Servers {
-    /// None yet, with an empty directory under `under`.
+    /// Creates an empty set with a new temporary directory inside `under`.
     pub(crate) fn under(under: &Path) -> Result<Servers, String> {
         let directory = tempfile::Builder::new().prefix("quorate-bench-").tempdir_in(under);
         let directory = directory.map_err(|error| format!("{}: {error}", under.display()))?;
@@ -31,20 +31,20 @@ impl Servers {
         self.directory.path()
     }
 
-    /// Starts one and waits until it listens on that port.
+    /// Starts a server and waits until it listens on `port`.
     pub(crate) async fn start(&mut self, command: Command, port: u16) -> Result<(), String> {
         let child = self.started(self.children.len(), command, port).await?;
         self.children.push(child);
         Ok(())
     }
 
-    /// Kills the one that was started as that, as `kill -9` does.
+    /// Kills a server with SIGKILL. `at` is its index in start order.
     pub(crate) fn kill(&mut self, at: usize) -> Result<(), String> {
         let child = &mut self.children[at];
         child.kill().and_then(|()| child.wait()).map(drop).map_err(|error| format!("process {}: {error}", child.id()))
     }
 
-    /// Starts one again that was killed.
+    /// Restarts the killed server at index `at`.
     pub(crate) async fn start_again(&mut self, at: usize, command: Command, port: u16) -> Result<(), String> {
         self.children[at] = self.started(at, command, port).await?;
         Ok(())
@@ -56,7 +56,7 @@ impl Servers {
         let told = |error: std::io::Error| format!("{name}: {error}");
         let output = File::create(&log).map_err(told)?;
         let errors = output.try_clone().map_err(told)?;
-        // What is set in the surroundings is no part of the measurement.
+        // Keep `QUORATE_*` variables in the caller's environment from affecting the measurement.
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("QUORATE_")) {
             command.env_remove(name);
         }
@@ -64,11 +64,11 @@ impl Servers {
         let until = Instant::now() + START;
         while TcpStream::connect(("127.0.0.1", port)).await.is_err() {
             if !matches!(child.try_wait(), Ok(None)) || Instant::now() > until {
-                // It may have ended by itself.
+                // Ignore errors: the process may already have exited.
                 let _ = child.kill();
                 let _ = child.wait();
                 let said = std::fs::read_to_string(&log).unwrap_or_default();
-                return Err(format!("{name} does not listen on port {port}; it said: {said}"));
+                return Err(format!("{name} did not start listening on port {port}; its output: {said}"));
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -83,23 +83,23 @@ impl Servers {
 impl Drop for Servers {
     fn drop(&mut self) {
         for child in &mut self.children {
-            // It may have ended by itself.
+            // Ignore errors: the process may already have exited.
             let _ = child.kill();
             let _ = child.wait();
         }
     }
 }
 
-/// Bytes of memory that a process has.
+/// Returns the resident memory of a process in bytes.
 pub(crate) fn resident(pid: u32) -> Result<u64, String> {
     let told = |problem: &str| format!("process {pid}: {problem}");
     let text = std::fs::read_to_string(format!("/proc/{pid}/status")).map_err(|error| told(&error.to_string()))?;
     let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kib = line.and_then(|line| line.trim().trim_end_matches(" kB").parse::<u64>().ok());
-    kib.map(|kib| kib << 10).ok_or_else(|| told("it does not tell its memory"))
+    kib.map(|kib| kib << 10).ok_or_else(|| told("no VmRSS in its /proc status"))
 }
 
-/// So many ports on which nobody listens now.
+/// Returns `count` ports that are currently free.
 pub(crate) fn free_ports(count: usize) -> Result<Vec<u16>, String> {
     let told = |error: std::io::Error| format!("no free port: {error}");
     let listeners =
@@ -107,7 +107,7 @@ pub(crate) fn free_ports(count: usize) -> Result<Vec<u16>, String> {
     listeners.iter().map(|listener| Ok(listener.local_addr().map_err(told)?.port())).collect()
 }
 
-/// Whether there is a program of that name that can be run.
+/// Returns true if `program` is installed and can be started.
 pub(crate) fn runs(program: &str) -> bool {
     Command::new(program).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok()
 }

@@ -1,4 +1,5 @@
-//! A node as it ships, on a disk that takes its time to sync: what a cluster can do is held where overload costs little.
+//! A production node on a disk with artificially slow fsync. This lowers a cluster's peak, so that overloading it is
+//! cheap.
 
 use std::io;
 use std::path::PathBuf;
@@ -11,13 +12,13 @@ use quorate_node::services;
 use quorate_node::settings::Settings;
 use tokio::net::TcpListener;
 
-/// What the hidden `node` takes.
+/// Arguments of the hidden `node` subcommand.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Milliseconds that a sync takes more than it would
+    /// Delay added to each fsync, in milliseconds
     #[arg(long)]
     sync_ms: u64,
-    /// KiB a second that a sync puts on the disk, beyond that
+    /// Simulated disk bandwidth in KiB per second, which delays each fsync further
     #[arg(long)]
     sync_kib: u64,
     #[arg(long)]
@@ -26,7 +27,7 @@ pub(crate) struct Args {
     listen: std::net::SocketAddr,
 }
 
-/// Serves until the process is killed.
+/// Runs the node until the process is killed.
 pub(crate) fn serve(args: &Args) -> Result<(), String> {
     tracing_subscriber::fmt().with_ansi(false).with_env_filter("openraft=error,info").init();
     crate::on_one_thread(async {
@@ -42,7 +43,7 @@ pub(crate) fn serve(args: &Args) -> Result<(), String> {
     })
 }
 
-/// How long a sync takes.
+/// The delay added to each fsync: a fixed part, plus a part proportional to the bytes written since the last one.
 #[derive(Clone, Copy, Debug)]
 struct Pace {
     sync: Duration,
@@ -113,7 +114,7 @@ impl Files for SlowFiles<'_> {
 struct SlowFile {
     file: Box<dyn File>,
     pace: Pace,
-    /// Bytes since the last sync.
+    /// Bytes written since the last fsync.
     written: AtomicU64,
 }
 
@@ -131,7 +132,7 @@ impl File for SlowFile {
         self.file.write_at(at, bytes)
     }
 
-    #[expect(clippy::disallowed_methods, reason = "a thread of the disk's is what is to be slow")]
+    #[expect(clippy::disallowed_methods, reason = "blocking the disk thread is what simulates a slow disk")]
     fn sync(&self) -> io::Result<()> {
         let written = self.written.swap(0, Ordering::Relaxed) as f64 / self.pace.bytes_a_second as f64;
         std::thread::sleep(self.pace.sync + Duration::from_secs_f64(written));
@@ -146,7 +147,7 @@ impl File for SlowFile {
         self.file.set_len(len)
     }
 
-    /// What is laid out ahead is no part of what is measured.
+    /// Preallocation does not count toward the simulated bandwidth.
     fn fill(&self, len: u64, at_leisure: bool) -> io::Result<()> {
         self.file.fill(len, at_leisure)
     }

@@ -1,7 +1,7 @@
-//! What callers notice of a snapshot of many keys: their latency while it is written against that before, and its memory.
+//! Measures the effect of a large snapshot: caller latency and leader memory while it is written, compared with before.
 //!
-//! A snapshot begins when its file appears and ends when the file has its name. Callers ask at a fixed pace, and a latency
-//! counts from when the check was due, so that a stall is felt by all that it holds up.
+//! A snapshot starts when its temporary file appears and ends when that file is renamed. Callers send checks at a fixed
+//! rate, and latency counts from each check's scheduled time, so a stall counts against every check that it delays.
 
 use std::cell::{Cell, RefCell};
 use std::path::{Path, PathBuf};
@@ -18,47 +18,47 @@ use crate::quorate::{Nodes, connect, settle, told};
 use crate::report::median;
 use crate::servers::{Servers, resident};
 
-/// Keys of one call while the table is filled, and such calls at once.
+/// Keys per call while the shard is filled, and the number of such calls in flight.
 const FILL: u64 = 512;
 const FILLERS: u64 = 16;
-/// Callers; each asks at its own pace.
+/// Number of callers, each with its own schedule.
 const CALLERS: u64 = 500;
-/// How often it is looked whether a snapshot is being written.
+/// Interval between checks for the snapshot's temporary file.
 const LOOK: Duration = Duration::from_millis(5);
-/// How often memory is looked at.
+/// Interval between samples of the leader's memory.
 const LOOK_MEMORY: Duration = Duration::from_millis(50);
-/// What belongs to a snapshot before and after its file is there.
+/// Time before the temporary file appears and after it is renamed that still counts as part of the snapshot.
 const AROUND: Duration = Duration::from_millis(100);
-/// How long a check may take.
+/// Deadline of each check.
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// What `bench-cluster snapshot` takes.
+/// Arguments of `bench-cluster snapshot`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// How many keys are held, by one shard
+    /// Number of keys in the single shard
     #[arg(long, default_value_t = 10_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
-    /// Checks a second, of all callers together
+    /// Checks per second across all callers
     #[arg(long, default_value_t = 50_000, value_parser = clap::value_parser!(u64).range(1..))]
     rate: u64,
-    /// Snapshots that are measured
+    /// Number of snapshots to measure
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=100))]
     snapshots: u64,
-    /// How many nodes hold the shard
+    /// Number of nodes that hold the shard
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=9))]
     nodes: u64,
-    /// The `quorated` to measure [default: the one beside this program]
+    /// Path of the `quorated` to measure [default: next to this program]
     #[arg(long)]
     quorated: Option<PathBuf>,
 }
 
-/// What was seen, by time since the callers began.
+/// The samples collected so far. Times are in microseconds since the callers started.
 #[derive(Default)]
 struct Seen {
-    /// When a check was due and how long it took, in microseconds.
+    /// The scheduled time and the latency of each check.
     checks: RefCell<Vec<(u64, u32)>>,
     failed: Cell<u64>,
-    /// When, and the leader's bytes.
+    /// The time of each memory sample and the leader's resident bytes.
     memory: RefCell<Vec<(u64, u64)>>,
     over: Cell<bool>,
 }
@@ -78,7 +78,7 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
         let directory = std::fs::read_dir(servers.directory()).map_err(|error| error.to_string())?;
         let port = addresses[leader].rsplit(':').next().unwrap_or_default().to_owned();
         let data = directory.flatten().map(|entry| entry.path()).find(|path| path.ends_with(&port));
-        let part = data.ok_or("the leader has no directory")?.join("snapshots/g1.part");
+        let part = data.ok_or("the leader's data directory was not found")?.join("snapshots/g1.part");
         let pid = servers.pids()[leader];
         measure(args, &client, &part, pid).await?;
         client.close().await;
@@ -88,7 +88,7 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
 
 const NAMES: [&str; 3] = ["bucket", "window", "counter"];
 
-/// Nothing is denied, and every key stays.
+/// Returns policies that deny nothing and whose keys do not expire during the run.
 fn policies() -> Vec<Policy> {
     let (limit, window) = (100_000, Span(366 * 86_400 * 1_000_000));
     let algorithms = [
@@ -122,11 +122,15 @@ async fn fill(client: &Client, keys: u64) -> Result<(), String> {
     futures::future::try_join_all((0..FILLERS).map(|_| fill())).await.map(drop)
 }
 
-/// Which of the nodes leads the only shard.
+/// Returns the index of the node that leads the only shard.
 async fn leader(admin: &Admin) -> Result<usize, String> {
     let status = admin.status().await.map_err(told)?;
     let leader = status.shards.first().and_then(|shard| shard.leader).ok_or("the shard has no leader")?;
-    status.nodes.iter().position(|node| node.id == leader).ok_or_else(|| "the leader is no node".to_owned())
+    status
+        .nodes
+        .iter()
+        .position(|node| node.id == leader)
+        .ok_or_else(|| "the leader is not in the node list".to_owned())
 }
 
 async fn measure(args: &Args, client: &Client, part: &Path, pid: u32) -> Result<(), String> {
@@ -161,7 +165,7 @@ async fn measure(args: &Args, client: &Client, part: &Path, pid: u32) -> Result<
     );
     let (mut slower, mut larger) = (Vec::new(), Vec::new());
     for _ in 0..args.snapshots {
-        // One that is under way already has no before.
+        // Skip a snapshot that is already in progress, since there is no baseline for it.
         until(|| !part.exists()).await;
         until(|| part.exists()).await;
         let from = micros(began);

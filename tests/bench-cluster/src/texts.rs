@@ -1,26 +1,26 @@
-//! Key texts, drawn ahead: making them is no part of what is measured.
+//! Keys generated in advance, so that formatting them is not measured.
 
 use std::rc::Rc;
 
-/// Texts that are drawn, more than there are callers and batches.
+/// Length of the key sequence. It exceeds the number of callers times the batch size in every case.
 const DRAWN: usize = 1 << 17;
 
-/// Texts in the order in which they are asked. Clones share them.
+/// A sequence of keys in the order in which they are checked. Clones share the storage.
 #[derive(Clone)]
 pub(crate) struct Texts(Rc<[String]>);
 
 impl Texts {
-    /// Draws among so many keys, each equally often.
+    /// Draws the sequence uniformly from `keys` distinct keys.
     pub(crate) fn drawn(keys: u64) -> Texts {
         Texts((1..=DRAWN as u64).map(|draw| format!("user:{:08}", mix(draw) % keys)).collect())
     }
 
-    /// One key, over and over.
+    /// Returns a sequence that repeats a single key.
     pub(crate) fn one() -> Texts {
         Texts(std::iter::repeat_n("user:flooded".to_owned(), DRAWN).collect())
     }
 
-    /// The texts of a caller's call; every caller goes through them from a place of its own.
+    /// Returns the `batch` keys for call number `call` of `caller`. Each caller starts at a different offset.
     pub(crate) fn of(&self, caller: usize, call: usize, batch: usize) -> &[String] {
         let turns = DRAWN / batch;
         let turn = (caller * 7919 + call) % turns;
@@ -28,7 +28,7 @@ impl Texts {
     }
 }
 
-/// A bijection of 64 bits that looks like chance.
+/// The SplitMix64 finalizer: a pseudorandom permutation of 64-bit integers.
 fn mix(number: u64) -> u64 {
     let z = (number ^ number >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let z = (z ^ z >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);

@@ -1,4 +1,4 @@
-//! throttlecrab-server over its Redis protocol, the fastest of those that it speaks.
+//! The throttlecrab-server contender. It is called over the Redis protocol, the fastest one that it supports.
 
 use std::process::Command;
 
@@ -7,7 +7,7 @@ use crate::measure::Caller;
 use crate::resp::Connection;
 use crate::servers::{Servers, free_ports};
 
-/// Starts it. The port to ask.
+/// Starts the server and returns its port.
 pub(crate) async fn start(servers: &mut Servers) -> Result<u16, String> {
     let port = free_ports(1)?[0];
     let mut command = Command::new("throttlecrab-server");
@@ -16,7 +16,7 @@ pub(crate) async fn start(servers: &mut Servers) -> Result<u16, String> {
     Ok(port)
 }
 
-/// One connection that asks checks.
+/// A caller with its own connection, which sends one `THROTTLE` command per check.
 pub(crate) struct Throttles {
     connection: Connection,
     burst: String,
@@ -24,7 +24,7 @@ pub(crate) struct Throttles {
 }
 
 impl Throttles {
-    /// So many of them.
+    /// Creates `callers` callers.
     pub(crate) async fn connect(port: u16, callers: usize) -> Result<Vec<Throttles>, String> {
         let mut all = Vec::with_capacity(callers);
         for _ in 0..callers {

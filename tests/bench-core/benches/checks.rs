@@ -1,8 +1,8 @@
-//! Time of a check in the core, beside other limiters in one process, on one thread.
+//! Measures the time per check in the core and in other in-process rate limiters, on one thread.
 //!
-//! `cargo bench -p quorate-bench --bench checks -- [filter]`. Ten million keys take minutes and gigabytes, and are left out
-//! unless `QUORATE_LONG=1`.
-#![allow(missing_docs, reason = "criterion makes the entry points")]
+//! Run with `cargo bench -p quorate-bench --bench checks -- [filter]`. The cases with ten million keys take minutes and
+//! gigabytes, so they run only with `QUORATE_LONG=1`.
+#![allow(missing_docs, reason = "criterion generates the entry points")]
 
 use std::hint::black_box;
 use std::num::NonZeroU32;
@@ -14,7 +14,8 @@ use quorate_bench::keys::{self, Spread};
 use quorate_bench::load::{BATCH, Load, algorithms};
 use quorate_bench::plain_map::PlainMap;
 
-/// Texts that are asked before they are asked again: more than caches hold of a large table.
+/// Maximum length of the key sequence before it repeats. For a large table, it touches more memory than CPU caches
+/// hold.
 const DRAWS: u64 = 1 << 20;
 
 fn sizes() -> Vec<u64> {
@@ -25,7 +26,7 @@ fn sizes() -> Vec<u64> {
     sizes
 }
 
-/// Measures batches of checks of texts that are drawn so.
+/// Benchmarks `batch` on batches of keys drawn from `keys` distinct keys according to `spread`.
 fn measure(
     c: &mut Criterion,
     group: &str,
@@ -42,7 +43,7 @@ fn measure(
     group.bench_function(BenchmarkId::new(name, keys), |b| {
         b.iter(|| {
             let granted = batch(batches.next().unwrap_or_default());
-            assert_eq!(black_box(granted), BATCH, "a check was denied: this is not what is to be measured");
+            assert_eq!(black_box(granted), BATCH, "a check was denied, but this benchmark must measure only grants");
         });
     });
 }
@@ -50,7 +51,7 @@ fn measure(
 fn core(c: &mut Criterion) {
     for algorithm in algorithms() {
         for keys in sizes() {
-            // Every granted check of a sliding log stays for its window: memory bounds how many can be measured.
+            // A sliding log stores every granted check for a whole window, so larger sizes need too much memory.
             if algorithm == "sliding_log" && keys > 100_000 {
                 continue;
             }
@@ -62,7 +63,7 @@ fn core(c: &mut Criterion) {
     }
 }
 
-/// The same with every answer remembered, until the client has it.
+/// Benchmarks checks sent through a session, for which the shard stores each response until the client acknowledges it.
 fn session(c: &mut Criterion) {
     let mut load = Load::new("token_bucket", 100_000).with_session();
     measure(c, "core", "token_bucket through a session", 100_000, Spread::Cold, |texts| {
@@ -71,7 +72,7 @@ fn session(c: &mut Criterion) {
 }
 
 fn governor(c: &mut Criterion) {
-    const PLENTY: NonZeroU32 = NonZeroU32::new(1_000_000_000).expect("it is not 0");
+    const PLENTY: NonZeroU32 = NonZeroU32::new(1_000_000_000).expect("the constant is nonzero");
     for keys in sizes() {
         let limiter = RateLimiter::dashmap(Quota::per_hour(PLENTY));
         for number in 0..keys {

@@ -1,10 +1,11 @@
-//! Instructions of a check in the core, counted by callgrind: the same on a busy machine as on an idle one.
+//! Counts the instructions per check with callgrind. Unlike timings, the counts do not depend on the machine's load.
 //!
-//! `cargo bench -p quorate-bench --bench instructions`. Each count is of [`CHECKS`] checks in batches, of any of so many
-//! keys. Ten million keys take many minutes to be entered under valgrind, and are left out unless `QUORATE_LONG=1`.
+//! Run with `cargo bench -p quorate-bench --bench instructions`. Each count covers [`CHECKS`] batched checks of
+//! uniformly drawn keys. Inserting ten million keys takes many minutes under valgrind, so that case runs only with
+//! `QUORATE_LONG=1`.
 
-#![allow(clippy::print_stderr, reason = "it speaks to whoever runs it")]
-#![allow(missing_docs, reason = "gungraun makes the entry points")]
+#![allow(clippy::print_stderr, reason = "reports missing tools to the user")]
+#![allow(missing_docs, reason = "gungraun generates the entry points")]
 
 use std::hint::black_box;
 use std::num::NonZeroU32;
@@ -16,13 +17,13 @@ use quorate_bench::keys::{self, Spread};
 use quorate_bench::load::{BATCH, Load};
 use quorate_bench::plain_map::PlainMap;
 
-/// Checks of one count.
+/// Number of checks in each measurement.
 const CHECKS: usize = 80 * BATCH;
 
-/// The release of gungraun that `Cargo.toml` names; the runner has to be of the same.
+/// The gungraun version in `Cargo.toml`. The installed runner must have the same version.
 const RUNNER: &str = "0.20.0";
 
-/// A limiter that holds its keys, and what it will be asked.
+/// A limiter that is already filled with keys, and the keys to check.
 struct Ready<L> {
     limiter: L,
     texts: Vec<String>,
@@ -41,7 +42,7 @@ fn held_in_session(policy: &'static str, keys: u64) -> Ready<(Load, &'static str
 }
 
 fn governed(keys: u64) -> Ready<DefaultKeyedRateLimiter<String>> {
-    const PLENTY: NonZeroU32 = NonZeroU32::new(1_000_000_000).expect("it is not 0");
+    const PLENTY: NonZeroU32 = NonZeroU32::new(1_000_000_000).expect("the constant is nonzero");
     let limiter = RateLimiter::dashmap(Quota::per_hour(PLENTY));
     for number in 0..keys {
         let _ = limiter.check_key(&keys::text(number));
@@ -70,7 +71,7 @@ fn in_core(mut ready: Ready<(Load, &'static str)>) -> Ready<(Load, &'static str)
     let (load, policy) = &mut ready.limiter;
     let granted: usize = ready.texts.chunks(BATCH).map(|texts| load.check(policy, texts)).sum();
     assert_eq!(black_box(granted), CHECKS);
-    // It is given back so that its end is not counted.
+    // Return the input so that dropping it is not counted.
     ready
 }
 
@@ -121,7 +122,7 @@ mod all {
 }
 
 fn main() -> ExitCode {
-    // The runner calls this program again, under valgrind and with no environment, for each count.
+    // For each measurement, the runner executes this program again under valgrind, with an empty environment.
     if std::env::args().any(|arg| arg == "--gungraun-run") {
         all::run();
         return ExitCode::SUCCESS;
@@ -134,7 +135,7 @@ fn main() -> ExitCode {
         missing.push(format!("gungraun-runner (cargo install gungraun-runner --locked --version {RUNNER})"));
     }
     if !missing.is_empty() {
-        eprintln!("instructions: counting them needs {}; install it and try again", missing.join(" and "));
+        eprintln!("instructions: this benchmark needs {}; install it and try again", missing.join(" and "));
         return ExitCode::from(2);
     }
     if std::env::var_os("QUORATE_LONG").is_some() {
@@ -145,7 +146,7 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Whether there is a program of that name that can be run.
+/// Returns true if `program` is installed and can be started.
 fn runs(program: &str) -> bool {
     Command::new(program).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok()
 }

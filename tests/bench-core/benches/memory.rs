@@ -1,7 +1,8 @@
-//! Memory of a shard with ten million keys of three policies, all told, and what is given back once they have expired.
+//! Measures the total memory of a shard with ten million keys under three policies, and how much is released after they
+//! expire.
 //!
-//! `just bench-memory [KEYS]`. What is measured is what the system says that the process has, with the allocator that a node has.
-#![allow(clippy::print_stdout, missing_docs, reason = "a measurement")]
+//! Run with `just bench-memory [KEYS]`. The figure is the process's resident memory, with the allocator that nodes use.
+#![allow(clippy::print_stdout, missing_docs, reason = "a benchmark that prints its results")]
 
 use std::time::Duration;
 
@@ -10,11 +11,11 @@ use quorate_bench::load::Load;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// An idle shard's time is moved on that often while something in it awaits expiry.
+/// Interval at which an idle shard's time advances while it has keys waiting to expire.
 const TICK_US: i64 = 100_000;
-/// Beyond the life of every key.
+/// A time after which every key has expired.
 const EXPIRED_US: i64 = 3 * 3_600_000_000;
-/// How long the allocator may take to give back what it holds.
+/// Time allowed for the allocator to return freed memory to the operating system.
 const REST: Duration = Duration::from_secs(3);
 
 fn main() {
@@ -22,21 +23,21 @@ fn main() {
     let before = resident();
     let mut load = Load::of(&["token_bucket", "fixed_window", "sliding_counter"], keys);
     let full = resident().saturating_sub(before);
-    println!("{keys} keys: {:.1} bytes a key, {:.1} MB", full as f64 / keys as f64, full as f64 / 1e6);
+    println!("{keys} keys: {:.1} bytes per key, {:.1} MB", full as f64 / keys as f64, full as f64 / 1e6);
     load.pass(EXPIRED_US);
     let mut ticks = 0;
     while load.keys() > 0 {
         load.pass(TICK_US);
         ticks += 1;
     }
-    println!("gone after {:.1} s of logical time", f64::from(ticks) * TICK_US as f64 / 1e6);
-    #[expect(clippy::disallowed_methods, reason = "the allocator goes by the clock")]
+    println!("all keys freed after {:.1} s of logical time", f64::from(ticks) * TICK_US as f64 / 1e6);
+    #[expect(clippy::disallowed_methods, reason = "the allocator releases memory after a real-time delay")]
     std::thread::sleep(REST);
     load.pass(TICK_US);
-    println!("{:.1} MB stay with the process", resident().saturating_sub(before) as f64 / 1e6);
+    println!("{:.1} MB remain resident", resident().saturating_sub(before) as f64 / 1e6);
 }
 
-/// Bytes of memory that this process has.
+/// Returns the resident memory of this process in bytes.
 fn resident() -> u64 {
     let text = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap_or_default();

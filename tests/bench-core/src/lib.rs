@@ -1,7 +1,7 @@
-//! What the benchmarks share.
+//! Code shared by the core benchmarks.
 //!
-//! A package of its own, and none of its targets is one of `cargo test`: other people's limiters, and what measures, are not
-//! built to test Quorate.
+//! This is a separate package with no test targets, so that `cargo test` does not build the other rate limiters or the
+//! benchmark harnesses.
 
 pub mod keys;
 pub mod load;

@@ -1,7 +1,8 @@
-//! Checks as a node applies them, from policy name and key text to the answers.
+//! Drives a shard as a node does, from policy name and key text to the decision.
 //!
-//! For each check what client and node do together: the policy is found by its name, the key hashed under both secrets, its
-//! place on the ring compared with the shard's arc; then the batch is applied: decided, the digest kept, the sweep paid.
+//! Each check includes the work of both client and node: looking up the policy by name, hashing the key with both
+//! secrets, and testing the ring position against the shard's hash range. Applying the batch then includes deciding,
+//! updating the digest and sweeping expired keys.
 
 use std::collections::HashMap;
 
@@ -12,14 +13,14 @@ use quorate_core::{
 
 use crate::keys::text;
 
-/// Checks of a batch: what a busy node puts in one log entry.
+/// Checks per batch, typical for one log entry of a busy node.
 pub const BATCH: usize = 128;
 
-/// Microseconds of logical time from one batch to the next.
+/// Logical time between consecutive batches, in microseconds.
 const PACE_US: i64 = 100;
 
-/// Every algorithm, each a policy of its own that denies nothing here, and whose keys outlast what is measured; but for the
-/// sliding log, whose entries go after a second, so that memory bounds nothing.
+/// Returns one policy per algorithm, named after it. None denies a check in these benchmarks, and their keys outlive
+/// the measurement. The exception is the sliding log, whose entries expire after a second to keep its memory small.
 pub fn policies() -> PolicySet {
     let (limit, window) = (100_000_000, Span(3_600_000_000));
     let rate = Rate { units: 100, period: window };
@@ -38,12 +39,12 @@ pub fn policies() -> PolicySet {
     PolicySet { version: PolicyVersion(1), policies: policies.collect() }
 }
 
-/// Names of [`policies`].
+/// Returns the names of the [`policies`].
 pub fn algorithms() -> Vec<String> {
     policies().policies.into_iter().map(|policy| policy.name).collect()
 }
 
-/// A shard under load.
+/// A shard, with the state needed to send batches to it.
 pub struct Load {
     shard: Shard,
     ids: HashMap<String, PolicyId>,
@@ -52,7 +53,7 @@ pub struct Load {
     arc: Arc,
     index: u64,
     stamp: i64,
-    /// The session that checks come through, and how many frames it has sent.
+    /// The session that checks are sent through, if any, and the number of frames sent in it.
     session: Option<(SessionId, u64)>,
 }
 
@@ -63,18 +64,18 @@ impl std::fmt::Debug for Load {
 }
 
 impl Load {
-    /// A shard that holds `keys` keys of that policy. Without a session, a check's answer is not remembered.
+    /// Creates a shard with `keys` keys under `policy`. It has no session, so responses are not stored.
     ///
     /// # Panics
-    /// Where no policy is called that.
+    /// Panics if `policy` is not one of the [`policies`].
     pub fn new(policy: &str, keys: u64) -> Load {
         Load::of(&[policy], keys)
     }
 
-    /// A shard that holds `keys` keys in all, as many of each of those policies.
+    /// Creates a shard with `keys` keys in total, divided evenly among `policies`.
     ///
     /// # Panics
-    /// Where no policy is called that.
+    /// Panics if a policy name is unknown.
     pub fn of(policies: &[&str], keys: u64) -> Load {
         let set = self::policies();
         let ids = set.policies.iter().map(|policy| (policy.name.clone(), policy.id)).collect();
@@ -94,33 +95,34 @@ impl Load {
             let texts: Vec<String> = (first..keys.min(first + 1024)).map(text).collect();
             load.check(policy, &texts);
         }
-        assert_eq!(load.shard.keys(), keys, "every key is held, or another benchmark runs than is told");
+        assert_eq!(load.shard.keys(), keys, "the shard must hold every key, or the benchmark's stated size is wrong");
         load
     }
 
-    /// The same, and checks come as frames of a session from then on: their answers are remembered until the next but one.
+    /// Opens a session and sends all later batches as its frames. The shard stores a frame's responses until two frames
+    /// later.
     pub fn with_session(mut self) -> Load {
         self.apply(vec![(0, Command::OpenSession)]);
-        // The first that the shard opens.
+        // The first session that a shard opens has ID 1.
         self.session = Some((SessionId(1), 0));
         self
     }
 
-    /// Keys that it holds.
+    /// Returns the number of keys in the shard.
     pub fn keys(&self) -> u64 {
         self.shard.keys()
     }
 
-    /// Lets so much logical time pass, in microseconds, in one step.
+    /// Advances logical time by `micros` microseconds in a single tick.
     pub fn pass(&mut self, span: i64) {
         self.stamp += span - PACE_US;
         self.apply(vec![(0, Command::Tick)]);
     }
 
-    /// Asks one check for each text, all in one batch; how many were granted.
+    /// Checks all keys in `texts` in one batch and returns the number granted.
     ///
     /// # Panics
-    /// Where no policy is called that.
+    /// Panics if `policy` is not one of the [`policies`].
     pub fn check(&mut self, policy: &str, texts: &[String]) -> usize {
         let check = |(place, text): (u32, &String)| {
             let policy = self.ids[policy];

@@ -1,6 +1,6 @@
-//! The least that could be called a limiter: token buckets in a hash map, in one process, forgotten when it ends.
+//! The simplest possible rate limiter, as a baseline: token buckets in an in-process hash map.
 //!
-//! Exact only as far as a nanosecond, never expires a key, is not replicated.
+//! It is exact only to the nanosecond, never expires keys, and is neither persisted nor replicated.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -11,18 +11,18 @@ pub struct PlainMap {
     began: Instant,
     capacity_ns: u64,
     unit_ns: u64,
-    /// When each bucket will be full, in nanoseconds.
+    /// The time at which each key's bucket will be full, in nanoseconds since creation.
     full_at: HashMap<String, u64>,
 }
 
 impl PlainMap {
-    /// Buckets of that capacity, which take that many nanoseconds to get a unit back.
-    #[allow(clippy::disallowed_methods, reason = "a limiter in one process reads the clock itself")]
+    /// Creates a limiter whose buckets hold `capacity` units and regain one unit every `unit_ns` nanoseconds.
+    #[allow(clippy::disallowed_methods, reason = "an in-process limiter reads the clock itself")]
     pub fn new(capacity: u64, unit_ns: u64) -> PlainMap {
         PlainMap { began: Instant::now(), capacity_ns: capacity * unit_ns, unit_ns, full_at: HashMap::new() }
     }
 
-    /// Takes a unit of the key's bucket, if there is one.
+    /// Takes one unit from the key's bucket. Returns false if the bucket is empty.
     pub fn check(&mut self, key: &str) -> bool {
         let now = self.began.elapsed().as_nanos() as u64;
         let Some(full_at) = self.full_at.get_mut(key) else {

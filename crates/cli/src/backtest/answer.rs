@@ -1,4 +1,4 @@
-//! Answers as lines of JSON, one for each event of a trace.
+//! The output of `--output jsonl`: one JSON line for each event of the trace.
 
 use quorate_core::LimitAnswer;
 use serde::Serialize;
@@ -47,7 +47,10 @@ fn one<'a>(answered: &'a Answered, answer: &LimitAnswer) -> One<'a> {
     }
 }
 
-/// The answer to a check: of several limits as a list, of one by itself; a disabled policy asked alone only grants.
+/// Formats the result of a check.
+///
+/// The result has a `limits` array if the event had one (`list`), and otherwise the fields of its only limit. A single
+/// disabled policy produces no limit result, so its line has only `allowed`.
 pub(super) fn line(answered: &Answered, list: bool) -> serde_json::Result<String> {
     let decision = &answered.decision;
     if let ([answer], false) = (decision.limits.as_slice(), list) {
@@ -62,7 +65,7 @@ pub(super) fn line(answered: &Answered, list: bool) -> serde_json::Result<String
     })
 }
 
-/// The answer to a policy put in force.
+/// Formats the result of an `apply` event.
 pub(super) fn applied(warning: Option<&String>) -> serde_json::Result<String> {
     #[derive(Serialize)]
     struct Applied<'a> {
@@ -73,7 +76,7 @@ pub(super) fn applied(warning: Option<&String>) -> serde_json::Result<String> {
     serde_json::to_string(&Applied { applied: true, warning })
 }
 
-/// The answer to a refund: false where that charge had been refunded before.
+/// Formats the result of a `refund` event. `refunded` is false if the charge had already been refunded.
 pub(super) fn refunded(refunded: bool) -> serde_json::Result<String> {
     #[derive(Serialize)]
     struct Refunded {

@@ -1,22 +1,22 @@
-//! JSON in which every field is given once: of two that differ, taking either would be a guess.
+//! A JSON parser that rejects duplicate object fields, because choosing either value would be a guess.
 
 use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Number, Value};
 
-/// Reads one value; says what is wrong with the text, and at which column, if it is none.
+/// Parses one JSON value. The error describes the problem and gives its column.
 pub(super) fn read(text: &str) -> Result<Value, String> {
     serde_json::from_str::<Once>(text).map(|Once(value)| value).map_err(|error| {
-        // The text is one line of a file whose number the caller tells.
+        // Drop serde's line number: `text` is a single line, and the caller reports its number in the file.
         let (what, place) = (error.to_string(), format!(" at line {} column {}", error.line(), error.column()));
         let what = what.strip_suffix(&place).unwrap_or(&what);
-        let not_json = if error.is_data() { "" } else { "not JSON: " };
+        let not_json = if error.is_data() { "" } else { "invalid JSON: " };
         format!("{not_json}{what} (column {})", error.column())
     })
 }
 
-/// A value in which no object has a field twice.
+/// A JSON value in which no object has a duplicate field.
 struct Once(Value);
 
 impl<'de> Deserialize<'de> for Once {
@@ -75,7 +75,7 @@ impl<'de> Visitor<'de> for Reader {
         while let Some(name) = fields.next_key::<String>()? {
             if all.contains_key(&name) {
                 let shown: String = name.chars().take(64).collect();
-                return Err(A::Error::custom(format!("the field {shown:?} is given twice")));
+                return Err(A::Error::custom(format!("duplicate field {shown:?}")));
             }
             let Once(value) = fields.next_value()?;
             all.insert(name, value);
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_read_is_what_serde_json_reads() {
+    fn valid_input_parses_like_serde_json() {
         for text in [
             r#"{"a": [1, -2, 3.5, "x\u00e9\n", true, null], "b": {"c": {}, "d": []}}"#,
             "18446744073709551615",
@@ -102,17 +102,17 @@ mod tests {
     }
 
     #[test]
-    fn a_field_is_given_once_at_every_depth() {
+    fn duplicate_field_is_rejected_at_any_depth() {
         for text in [r#"{"a": 1, "a": 1}"#, r#"[{"b": {"a": 1, "\u0061": 2}}]"#] {
-            assert!(read(text).unwrap_err().starts_with("the field \"a\" is given twice (column "), "{text}");
+            assert!(read(text).unwrap_err().starts_with("duplicate field \"a\" (column "), "{text}");
         }
         assert!(read(r#"{"a": {"b": 1}, "b": {"a": 1}}"#).is_ok());
     }
 
     #[test]
-    fn what_is_no_json_is_told_by_its_column() {
-        assert_eq!(read("{\"a\": tru}").unwrap_err(), "not JSON: expected ident (column 10)");
-        assert_eq!(read("{} {}").unwrap_err(), "not JSON: trailing characters (column 4)");
-        assert!(read(&"[".repeat(100_000)).unwrap_err().starts_with("not JSON: recursion limit exceeded"));
+    fn syntax_error_reports_its_column() {
+        assert_eq!(read("{\"a\": tru}").unwrap_err(), "invalid JSON: expected ident (column 10)");
+        assert_eq!(read("{} {}").unwrap_err(), "invalid JSON: trailing characters (column 4)");
+        assert!(read(&"[".repeat(100_000)).unwrap_err().starts_with("invalid JSON: recursion limit exceeded"));
     }
 }

@@ -1,8 +1,8 @@
-//! `quorate backtest`: what policies would have done to a trace of checks.
+//! `quorate backtest`: replays a trace of checks against a policy file, offline.
 //!
-//! The trace runs through the same core that a shard runs, so the answers are those a cluster would give, to the microsecond.
-//! Nothing is asked of any cluster. A line that cannot be run stops the run, by file and line: passing over it would make the
-//! figures wrong without anybody seeing it.
+//! The trace runs through the same state machine as a real shard, so the results match a cluster's to the microsecond.
+//! No cluster is contacted. An invalid line stops the run with its file and line number, because skipping it would
+//! silently distort the totals.
 
 mod answer;
 mod json;
@@ -25,7 +25,7 @@ use crate::caps::TRACE_LINE_BYTES;
 use crate::output::Format;
 use crate::policies::{self, PolicyFileError};
 
-/// What to run, and what to show.
+/// The input files and output format of a backtest.
 ///
 /// ```
 /// use quorate_cli::{backtest::BacktestArgs, output::Format};
@@ -34,53 +34,54 @@ use crate::policies::{self, PolicyFileError};
 /// ```
 #[derive(Clone, Debug)]
 pub struct BacktestArgs {
-    /// The policies in force at the start: a policy file.
+    /// The policy file that is in effect at the start of the trace.
     pub policies: PathBuf,
-    /// The events: JSON lines.
+    /// The trace file, with one JSON event per line.
     pub trace: PathBuf,
-    /// What is printed: with [`Format::Jsonl`] each event's answer, else a summary by policy.
+    /// The output format. [`Format::Jsonl`] prints each event's result; the others print a summary per policy.
     pub output: Format,
 }
 
-/// Why a backtest stopped.
+/// An error that stopped a backtest.
 ///
 /// ```
 /// use quorate_cli::backtest::BacktestError;
-/// let error = BacktestError::Trace { file: "trace.jsonl".into(), line: 3, message: "not JSON".into() };
-/// assert_eq!(error.to_string(), "trace.jsonl:3: not JSON");
+/// let error = BacktestError::Trace { file: "trace.jsonl".into(), line: 3, message: "invalid JSON".into() };
+/// assert_eq!(error.to_string(), "trace.jsonl:3: invalid JSON");
 /// ```
 #[derive(Debug, thiserror::Error)]
 pub enum BacktestError {
-    /// The trace could not be read; see that it is there and readable.
+    /// The trace file could not be read.
     #[error("{} cannot be read: {source}", visible::line(&file.to_string_lossy()))]
     Read {
-        /// The file.
+        /// The path of the trace.
         file: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The policy file gives no policies.
+    /// The policy file is unreadable or invalid.
     #[error(transparent)]
     Policies(#[from] PolicyFileError),
-    /// A line of the trace cannot be run.
+    /// A line of the trace is invalid, or the shard rejected its event.
     #[error("{}:{line}: {message}", visible::line(&file.to_string_lossy()))]
     Trace {
-        /// The file.
+        /// The path of the trace.
         file: PathBuf,
-        /// The line, from 1.
+        /// The line number, starting at 1.
         line: usize,
-        /// Why, and what is allowed.
+        /// A description of the problem and of the valid values.
         message: String,
     },
-    /// The answers could not be written.
-    #[error("cannot write the answers: {0}")]
+    /// The results could not be written.
+    #[error("cannot write the results: {0}")]
     Write(#[source] io::Error),
 }
 
-/// Runs the trace and writes what was asked for.
+/// Replays the trace and writes the results to `out` in the requested format.
 ///
 /// # Errors
-/// Stops at the first line that cannot be run; what came before it has been written.
+/// Fails if a file cannot be read, or at the first invalid line. With [`Format::Jsonl`], the results of the earlier
+/// lines have been written by then.
 ///
 /// ```
 /// use quorate_cli::backtest::{self, BacktestArgs};
@@ -111,7 +112,7 @@ pub fn run(args: &BacktestArgs, out: &mut impl Write) -> Result<(), BacktestErro
 struct Backtest {
     replay: Replay,
     summary: Summary,
-    /// What was charged, by its line; none once it was refunded.
+    /// Charges by zero-based trace line. An entry becomes `None` when its charge is refunded.
     granted: HashMap<usize, Option<Granted>>,
 }
 
@@ -147,19 +148,20 @@ impl Backtest {
         written.map_err(BacktestError::Write)
     }
 
-    /// Runs the event of a line, counted from 0; its answer, if answers are wanted.
+    /// Runs the event on the zero-based `line` and returns its result as JSON. A check returns an empty string unless
+    /// `output` is [`Format::Jsonl`].
     fn step(&mut self, line: usize, event: Event, output: Format) -> Result<String, String> {
         match event.kind {
             EventKind::Check { limits, list, peek, max_delay } => {
                 let answered = self.replay.check(event.at, limits, peek, max_delay)?;
                 self.answer(line, answered, list, peek, output)
             }
-            EventKind::Refund { line: undone } if undone >= line => {
-                Err(format!("refund names line {undone}, counted from 0; this is line {line}: name an earlier one"))
-            }
+            EventKind::Refund { line: undone } if undone >= line => Err(format!(
+                "refund must refer to an earlier line, but line {line} refers to line {undone} (counting from 0)"
+            )),
             EventKind::Refund { line: undone } => {
                 let charge = self.granted.get_mut(&undone).map(Option::take);
-                // Of what charged nothing, nothing is left to undo; a charge is undone once.
+                // Only a repeated refund reports false. Refunding a line that charged nothing is a successful no-op.
                 let refunded = !matches!(charge, Some(None));
                 self.replay.refund(event.at, charge.flatten())?;
                 answer::refunded(refunded).map_err(unwritable)
@@ -193,5 +195,5 @@ impl Backtest {
 }
 
 fn unwritable(error: serde_json::Error) -> String {
-    format!("the answer cannot be written: {error}")
+    format!("cannot serialize the result: {error}")
 }

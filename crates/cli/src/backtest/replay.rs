@@ -1,7 +1,7 @@
-//! Runs a trace's events through a shard of the core, one log entry each.
+//! Applies a trace's events to an in-memory shard, one log entry per command.
 //!
-//! Invariants: the answers are the shard's, unaltered; an event's index is its number. The hashing secrets are fixed, as nobody
-//! here has an interest in collisions; key text is not kept.
+//! The shard's results are passed on unchanged, and log indexes count the commands applied. The hashing secrets are
+//! fixed because an offline replay has no attacker who could exploit collisions. Key text is not stored.
 
 use std::collections::HashMap;
 
@@ -15,17 +15,17 @@ use super::trace::NamedLimit;
 const RING: RingSecret = RingSecret(*b"a backtest: ring");
 const TABLE: TableSecret = TableSecret(*b"a backtest: keys");
 
-/// A shard, and the names of its policies.
+/// An in-memory shard, with a lookup of its policies by name.
 #[derive(Debug)]
 pub(super) struct Replay {
     shard: Shard,
     events: u64,
     set: PolicySet,
-    /// Where each policy stands in the set.
+    /// The index of each policy in `set.policies`, by name.
     places: HashMap<String, usize>,
 }
 
-/// A granted check that can be undone.
+/// The data needed to refund a granted check.
 #[derive(Debug)]
 pub(super) struct Granted {
     receipt: Position,
@@ -33,29 +33,29 @@ pub(super) struct Granted {
     charges: Vec<Charge>,
 }
 
-/// A decision, and which limit each of its answers is about.
+/// A decision, with the policy and key of each limit in it.
 #[derive(Debug)]
 pub(super) struct Answered {
     pub(super) decision: Decision,
-    /// The limits in the order first named, equal ones joined; an answer's ordinal is the place here.
+    /// The limits in order of first mention, with duplicates merged. A limit result's `ordinal` indexes this list.
     pub(super) limits: Vec<NamedLimit>,
-    /// What there is to refund, if anything was charged.
+    /// The refundable charges, or `None` if nothing was charged.
     pub(super) granted: Option<Granted>,
 }
 
 impl Replay {
-    /// A shard with these policies in force.
+    /// Creates a shard with `policies` installed.
     pub(super) fn new(policies: Vec<Policy>) -> Result<Replay, String> {
         let (shard, set, places) = (Shard::new(ShardId(1), Arc::WHOLE), PolicySet::default(), HashMap::new());
         let mut replay = Replay { shard, events: 0, set, places };
-        // The machine's memory is the only bound here.
+        // Lift the shard's capacity limits: only the machine's memory bounds a backtest.
         let bounds = Bounds { keys: u64::MAX, log_bytes: u64::MAX, ..Bounds::default() };
         replay.apply(Stamp(0), &Command::Bounds(bounds))?;
         replay.install(Stamp(0), policies)?;
         Ok(replay)
     }
 
-    /// The policies in force.
+    /// Returns the installed policies.
     pub(super) fn policies(&self) -> &[Policy] {
         &self.set.policies
     }
@@ -64,7 +64,7 @@ impl Replay {
         self.places.get(name).map(|place| &self.set.policies[*place])
     }
 
-    /// Hands the shard its next entry.
+    /// Applies `command` as the shard's next log entry. A rejection becomes an error message.
     fn apply(&mut self, at: Stamp, command: &Command) -> Result<(Receipt, Answer), String> {
         self.events += 1;
         let told = self.shard.apply_one(Term(1), Index(self.events), at, command);
@@ -74,7 +74,7 @@ impl Replay {
         }
     }
 
-    /// Puts policies in force, each in place of the one of its name; warns of what is lost by it.
+    /// Installs `policies`, replacing those with the same names. Returns warnings about key state that is discarded.
     pub(super) fn install(&mut self, at: Stamp, policies: Vec<Policy>) -> Result<Vec<String>, String> {
         self.set.version.0 += 1;
         let mut warnings = Vec::new();
@@ -96,7 +96,7 @@ impl Replay {
         self.apply(at, &Command::Install(self.set.clone())).map(|_| warnings)
     }
 
-    /// Asks a check; why it cannot be asked, if it cannot.
+    /// Runs a check. Fails if a policy is unknown or the shard rejects the check.
     pub(super) fn check(
         &mut self,
         at: Stamp,
@@ -106,7 +106,9 @@ impl Replay {
     ) -> Result<Answered, String> {
         let limits = named.iter().map(|limit| self.limit(limit)).collect::<Result<_, _>>()?;
         let (receipt, answer) = self.apply(at, &Command::Check(Check { limits, peek, max_delay }))?;
-        let Answer::Decision(decision) = answer else { return Err("the shard did not decide".into()) };
+        let Answer::Decision(decision) = answer else {
+            return Err("the shard returned no decision for the check".into());
+        };
         let limits = join(named);
         let charged = decision.limits.iter().filter(|answer| answer.charged);
         let charges: Vec<Charge> = charged
@@ -125,13 +127,13 @@ impl Replay {
         let Some(policy) = self.find(&named.policy) else {
             let names: Vec<&str> = self.set.policies.iter().map(|policy| policy.name.as_str()).take(20).collect();
             let name: String = named.policy.chars().take(128).collect();
-            return Err(format!("there is no policy {name:?} in force here; there are {}", names.join(", ")));
+            return Err(format!("unknown policy {name:?}; known policies: {}", names.join(", ")));
         };
         let key = Fingerprint::new(&RING, &TABLE, policy.id, named.key.as_bytes());
         Ok(Limit { policy: policy.id, key, cost: named.cost })
     }
 
-    /// Undoes what a check charged, as far as it is still there; without one, lets time pass.
+    /// Refunds the part of a charge that has not expired. If `granted` is `None`, only advances time to `at`.
     pub(super) fn refund(&mut self, at: Stamp, granted: Option<Granted>) -> Result<(), String> {
         let command = granted.map_or(Command::Tick, |Granted { receipt, at, charges }| Command::Refund {
             receipt,
@@ -142,7 +144,7 @@ impl Replay {
     }
 }
 
-/// As the shard joins them: the same (policy, key) named twice is one limit, at its first place, with the costs added.
+/// Merges limits with the same policy and key as the shard does: the first keeps its position and the costs add up.
 fn join(named: Vec<NamedLimit>) -> Vec<NamedLimit> {
     let mut joined: Vec<NamedLimit> = Vec::with_capacity(named.len());
     for limit in named {

@@ -1,4 +1,4 @@
-//! What a trace comes to, policy by policy.
+//! Per-policy totals of a backtest, printed as a table or as JSON.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{self, Write};
@@ -9,10 +9,10 @@ use serde::Serialize;
 
 use super::replay::{Answered, Replay};
 
-/// How many of the most denied keys are shown.
+/// Number of most-denied keys listed for each policy.
 const KEYS_SHOWN: usize = 5;
 
-/// Counts by policy.
+/// Check counts by policy name.
 #[derive(Debug, Default)]
 pub(super) struct Summary {
     policies: BTreeMap<String, Counts>,
@@ -27,8 +27,8 @@ struct Counts {
     denied_keys: HashMap<String, u64>,
 }
 
-/// A check counts as denied where this policy would have denied it by itself (in shadow mode too), and as denied elsewhere where
-/// only another limit of the same check did.
+/// The totals of one policy. A check counts as `denied` if this policy alone would deny it, even in shadow mode, and as
+/// `denied_elsewhere` if only another limit of the same check denied it.
 #[derive(Default, Serialize)]
 struct Row<'a> {
     policy: &'a str,
@@ -48,7 +48,7 @@ struct Denied<'a> {
 }
 
 impl Summary {
-    /// Counts a check; peeks are not for the caller to add.
+    /// Counts a check. The caller must not pass peeks.
     pub(super) fn add(&mut self, answered: &Answered) {
         for answer in &answered.decision.limits {
             let limit = &answered.limits[usize::from(answer.ordinal)];
@@ -102,14 +102,14 @@ impl Summary {
         writeln!(out)
     }
 
-    /// Writes a table for people.
+    /// Writes a human-readable table.
     pub(super) fn write_table(&self, replay: &Replay, out: &mut impl Write) -> io::Result<()> {
         let mut table = Table::new();
         table.load_preset(presets::UTF8_HORIZONTAL_ONLY);
         table.set_header([
             "policy",
             "mode",
-            "asked",
+            "checks",
             "granted",
             "denied",
             "denied elsewhere",

@@ -1,8 +1,8 @@
-//! The lines of a trace: one JSON object each, to one event.
+//! The trace format: one JSON object per line, each describing one event.
 //!
-//! A trace comes from anywhere, so nothing in it is trusted: what is not an event is refused by file and line, with what is
-//! allowed. Two things may be asked here that a cluster refuses, because recorded traces have them: costs and the limits of
-//! applied policies go up to [`caps::EXACT_UNITS`], as far as the algorithms are exact, and a key may be empty.
+//! A trace is untrusted input. An invalid line is rejected with a message that lists the valid values. The parser is
+//! more lenient than a cluster in two ways, because recorded traces need it: a key may be empty, and costs and the
+//! limits of applied policies may be as large as [`caps::EXACT_UNITS`], the bound for exact arithmetic.
 
 use quorate_core::policy_fields::{self, Field, FieldValue};
 use quorate_core::{Cost, Policy, Span, Stamp, caps};
@@ -19,13 +19,13 @@ use super::json;
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// When; earlier than the last one is taken as at the last one.
+    /// The time of the event. A time before the previous event's is treated as equal to it.
     pub at: Stamp,
-    /// What.
+    /// The operation to perform.
     pub kind: EventKind,
 }
 
-/// What an event is.
+/// The operation that an event performs.
 ///
 /// ```
 /// use quorate_cli::backtest::trace::EventKind;
@@ -33,27 +33,27 @@ pub struct Event {
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EventKind {
-    /// A check, of one limit or of several.
+    /// A check of one or more limits.
     Check {
-        /// The limits, as named.
+        /// The limits, in the order given.
         limits: Vec<NamedLimit>,
-        /// They were given as a list, so the answer has one.
+        /// True if the limits were given as a `limits` array. The result then has such an array too.
         list: bool,
-        /// Charge nothing.
+        /// True if the check must not charge anything.
         peek: bool,
-        /// The longest delay that is taken.
+        /// The longest leaky-bucket delay that the caller accepts.
         max_delay: Option<Span>,
     },
-    /// Undoes the check on that line, counted from 0.
+    /// Refunds the check on an earlier line.
     Refund {
-        /// The line.
+        /// The zero-based line number of the check.
         line: usize,
     },
-    /// Puts a policy in force, in place of the one of its name.
+    /// Installs a policy, replacing any policy with the same name.
     Apply(Box<Policy>),
 }
 
-/// A limit by its policy's name and its key's text.
+/// A limit identified by policy name and key text.
 ///
 /// ```
 /// use quorate_cli::backtest::trace::NamedLimit;
@@ -66,18 +66,18 @@ pub struct NamedLimit {
     pub policy: String,
     /// The key.
     pub key: String,
-    /// What is asked.
+    /// The cost to charge.
     pub cost: Cost,
 }
 
 type Fields = Map<String, Value>;
 
 impl Event {
-    /// Reads one line; says what is wrong with it and what is allowed, if it is no event.
+    /// Parses one line of a trace. The error describes the problem and the valid values.
     pub fn parse(line: &str) -> Result<Event, String> {
         let value = json::read(line)?;
         let Value::Object(fields) = value else {
-            return Err(format!("the line is {}; write one JSON object", kind(&value)));
+            return Err(format!("the line is {}; expected a JSON object", kind(&value)));
         };
         let at = Stamp(whole(&fields, "at_us", caps::LONGEST_US as u64)?.ok_or("the event has no at_us")? as i64);
         let kind = if fields.contains_key("refund") {
@@ -102,20 +102,20 @@ fn read_check(fields: &Fields) -> Result<EventKind, String> {
         Some(Value::Array(limits)) => {
             only(fields, &["at_us", "limits", "peek", "max_delay_us"])?;
             if limits.is_empty() || limits.len() > caps::LIMITS_PER_CHECK {
-                return Err(format!("limits has {}; allowed are 1 to {}", limits.len(), caps::LIMITS_PER_CHECK));
+                return Err(format!("limits has {} entries; expected 1 to {}", limits.len(), caps::LIMITS_PER_CHECK));
             }
             let limits = limits.iter().map(|limit| match limit {
                 Value::Object(fields) => only(fields, &["policy", "key", "cost"]).and_then(|()| read_limit(fields)),
-                other => Err(format!("a limit is {}; write an object with policy, key and cost", kind(other))),
+                other => Err(format!("a limit is {}; expected an object with policy, key and cost", kind(other))),
             });
             (limits.collect::<Result<_, _>>()?, true)
         }
-        Some(other) => return Err(format!("limits is {}; write a list", kind(other))),
+        Some(other) => return Err(format!("limits is {}; expected an array", kind(other))),
     };
     let peek = match fields.get("peek") {
         None => false,
         Some(Value::Bool(peek)) => *peek,
-        Some(other) => return Err(format!("peek is {}; write true or false", kind(other))),
+        Some(other) => return Err(format!("peek is {}; expected true or false", kind(other))),
     };
     let max_delay = whole(fields, "max_delay_us", caps::LONGEST_US as u64)?.map(|us| Span(us as i64));
     Ok(EventKind::Check { limits, list, peek, max_delay })
@@ -124,14 +124,14 @@ fn read_check(fields: &Fields) -> Result<EventKind, String> {
 fn read_limit(fields: &Fields) -> Result<NamedLimit, String> {
     let text = |name: &str| match fields.get(name) {
         Some(Value::String(text)) => Ok(text.clone()),
-        Some(other) => Err(format!("{name} is {}; write text", kind(other))),
+        Some(other) => Err(format!("{name} is {}; expected a string", kind(other))),
         None => Err(format!(
-            "the check has no {name}; an event is a check (policy, key), a check of limits, a refund, or apply"
+            "the check has no {name}; an event needs either policy and key, or one of limits, refund and apply"
         )),
     };
     let (policy, key) = (text("policy")?, text("key")?);
     if key.len() > caps::KEY_BYTES {
-        return Err(format!("the key has {} bytes; allowed are {}", key.len(), caps::KEY_BYTES));
+        return Err(format!("the key has {} bytes; the maximum is {}", key.len(), caps::KEY_BYTES));
     }
     let cost = whole(fields, "cost", caps::EXACT_UNITS)?.map_or(Some(Cost::ONE), Cost::exact);
     Ok(NamedLimit { policy, key, cost: cost.ok_or("the cost is too large")? })
@@ -139,7 +139,7 @@ fn read_limit(fields: &Fields) -> Result<NamedLimit, String> {
 
 fn read_policy(value: &Value) -> Result<Policy, String> {
     let Value::Object(fields) = value else {
-        return Err(format!("apply is {}; write an object with the policy's fields", kind(value)));
+        return Err(format!("apply is {}; expected an object with the policy's fields", kind(value)));
     };
     let fields: Vec<Field<'_>> = fields.iter().map(|(name, value)| Field { name, value: field_value(value) }).collect();
     policy_fields::read(&fields, caps::EXACT_UNITS).map_err(|mistakes| {
@@ -159,7 +159,7 @@ fn field_value(value: &Value) -> FieldValue<'_> {
     }
 }
 
-/// The field as a whole number up to `most`, if it is there.
+/// Returns the field `name` as an integer from 0 to `max`, or `None` if the field is absent.
 fn whole(fields: &Fields, name: &str, most: u64) -> Result<Option<u64>, String> {
     match fields.get(name) {
         None => Ok(None),
@@ -167,30 +167,31 @@ fn whole(fields: &Fields, name: &str, most: u64) -> Result<Option<u64>, String> 
             Some(number) => Ok(Some(number)),
             None => {
                 let is = if value.is_number() { value.to_string() } else { kind(value).to_owned() };
-                Err(format!("{name} is {is}; allowed is a whole number from 0 to {most}"))
+                Err(format!("{name} is {is}; expected an integer from 0 to {most}"))
             }
         },
     }
 }
 
-/// Refuses a field that is none of `known`: it is a mistake, and passing over it would hide one.
+/// Fails if `fields` has a field that is not in `known`. Ignoring it would hide a typo.
 fn only(fields: &Fields, known: &[&str]) -> Result<(), String> {
     match fields.keys().find(|name| !known.contains(&name.as_str())) {
         Some(name) => {
             let shown: String = name.chars().take(64).collect();
-            Err(format!("there is no field {shown:?} in such an event; allowed are {}", known.join(", ")))
+            Err(format!("unknown field {shown:?} for this kind of event; expected one of {}", known.join(", ")))
         }
         None => Ok(()),
     }
 }
 
+/// Names the JSON type of `value`, for error messages.
 fn kind(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
-        Value::Bool(_) => "true or false",
+        Value::Bool(_) => "a boolean",
         Value::Number(_) => "a number",
-        Value::String(_) => "text",
-        Value::Array(_) => "a list",
+        Value::String(_) => "a string",
+        Value::Array(_) => "an array",
         Value::Object(_) => "an object",
     }
 }
@@ -200,44 +201,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_event_is_refused_with_what_is_allowed() {
+    fn invalid_event_error_says_what_is_expected() {
         for (line, says) in [
-            ("", "not JSON"),
-            ("[]", "the line is a list; write one JSON object"),
+            ("", "invalid JSON"),
+            ("[]", "the line is an array; expected a JSON object"),
             ("{}", "the event has no at_us"),
-            (r#"{"at_us": -1}"#, "at_us is -1; allowed is a whole number from 0 to 4611686018427387904"),
-            (r#"{"at_us": 1.5}"#, "at_us is 1.5; allowed"),
+            (r#"{"at_us": -1}"#, "at_us is -1; expected an integer from 0 to 4611686018427387904"),
+            (r#"{"at_us": 1.5}"#, "at_us is 1.5; expected"),
             (r#"{"at_us": 99999999999999999999}"#, "at_us is "),
-            (r#"{"at_us": 1}"#, "the check has no policy; an event is"),
+            (r#"{"at_us": 1}"#, "the check has no policy; an event needs"),
             (r#"{"at_us": 1, "policy": "p"}"#, "the check has no key"),
-            (r#"{"at_us": 1, "policy": "p", "key": 7}"#, "key is a number; write text"),
-            (r#"{"at_us": 1, "policy": "p", "key": "k", "costs": 7}"#, "there is no field \"costs\""),
-            (
-                r#"{"at_us": 1, "policy": "p", "key": "k", "cost": -1}"#,
-                "cost is -1; allowed is a whole number from 0 to",
-            ),
+            (r#"{"at_us": 1, "policy": "p", "key": 7}"#, "key is a number; expected a string"),
+            (r#"{"at_us": 1, "policy": "p", "key": "k", "costs": 7}"#, "unknown field \"costs\""),
+            (r#"{"at_us": 1, "policy": "p", "key": "k", "cost": -1}"#, "cost is -1; expected an integer from 0 to"),
             (r#"{"at_us": 1, "policy": "p", "key": "k", "peek": 1}"#, "peek is a number"),
-            (r#"{"at_us": 1, "limits": []}"#, "limits has 0; allowed are 1 to 16"),
+            (r#"{"at_us": 1, "limits": []}"#, "limits has 0 entries; expected 1 to 16"),
             (r#"{"at_us": 1, "limits": [1]}"#, "a limit is a number"),
-            (r#"{"at_us": 1, "limits": [{"policy": "p", "key": "k", "peek": true}]}"#, "there is no field \"peek\""),
-            (r#"{"at_us": 1, "refund": "x"}"#, "refund is text"),
-            (r#"{"at_us": 1, "at_us": 2, "policy": "p", "key": "k"}"#, "the field \"at_us\" is given twice"),
-            (
-                r#"{"at_us": 1, "limits": [{"policy": "p", "key": "k", "key": "k"}]}"#,
-                "the field \"key\" is given twice",
-            ),
+            (r#"{"at_us": 1, "limits": [{"policy": "p", "key": "k", "peek": true}]}"#, "unknown field \"peek\""),
+            (r#"{"at_us": 1, "refund": "x"}"#, "refund is a string"),
+            (r#"{"at_us": 1, "at_us": 2, "policy": "p", "key": "k"}"#, "duplicate field \"at_us\""),
+            (r#"{"at_us": 1, "limits": [{"policy": "p", "key": "k", "key": "k"}]}"#, "duplicate field \"key\""),
             (
                 r#"{"at_us": 1, "policy": "p", "key": "k", "cost": 4000000000001}"#,
-                "cost is 4000000000001; allowed is a whole number from 0 to 4000000000000",
+                "cost is 4000000000001; expected an integer from 0 to 4000000000000",
             ),
             (r#"{"at_us": 1, "apply": {"name": "p"}}"#, "apply: the policy has no algorithm"),
-            (r#"{"at_us": 1, "apply": []}"#, "apply is a list"),
+            (r#"{"at_us": 1, "apply": []}"#, "apply is an array"),
         ] {
             let error = Event::parse(line).unwrap_err();
             assert!(error.contains(says), "{line}: {error}");
         }
         let deep = "[".repeat(100_000);
-        assert!(Event::parse(&deep).unwrap_err().contains("not JSON"));
+        assert!(Event::parse(&deep).unwrap_err().contains("invalid JSON"));
         let long = format!(r#"{{"at_us": 1, "policy": "p", "key": "{}"}}"#, "k".repeat(1025));
         assert!(Event::parse(&long).unwrap_err().contains("the key has 1025 bytes"));
     }

@@ -1,20 +1,20 @@
-//! Which key each check asks for.
+//! Generates the keys that a benchmark checks.
 
 use clap::ValueEnum;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use rand_distr::{Distribution as _, Zipf};
 
-/// How checks are spread over the keys.
+/// The distribution of checks over keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Distribution {
-    /// Each key equally often.
+    /// Every key is equally likely.
     Uniform,
-    /// A few keys most of the time: the n-th is asked n^-s as often as the first, where s is the skew.
+    /// A few keys get most checks: key n is checked n^-s times as often as key 1, where s is the skew.
     Zipf,
 }
 
-/// Draws keys, the same ones for the same seed.
+/// A random key generator. The same seed produces the same sequence.
 #[derive(Debug)]
 pub struct Keys {
     prefix: String,
@@ -24,7 +24,8 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// Keys `{prefix}1` to `{prefix}{keys}`; at least one. `skew` is more than 0 and finite.
+    /// Creates a generator of the keys `{prefix}1` to `{prefix}{keys}`. A `keys` of 0 is treated as 1. `skew` must be
+    /// positive and finite.
     pub fn new(prefix: &str, keys: u64, distribution: Distribution, skew: f64, seed: u64) -> Keys {
         let keys = keys.max(1);
         let zipf = match distribution {
@@ -34,7 +35,7 @@ impl Keys {
         Keys { prefix: prefix.into(), keys, zipf, random: SmallRng::seed_from_u64(seed) }
     }
 
-    /// The next key.
+    /// Returns the next random key.
     pub fn draw(&mut self) -> String {
         let number = match &self.zipf {
             None => self.random.random_range(1..=self.keys),
@@ -60,13 +61,13 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_draws_the_same_again() {
+    fn same_seed_draws_same_keys() {
         assert_eq!(drawn(Distribution::Zipf, 3), drawn(Distribution::Zipf, 3));
         assert_ne!(drawn(Distribution::Uniform, 3), drawn(Distribution::Uniform, 4));
     }
 
     #[test]
-    fn zipf_favours_the_first_and_uniform_nobody() {
+    fn zipf_favors_first_keys_and_uniform_is_even() {
         let zipf = drawn(Distribution::Zipf, 1);
         assert!(zipf["k1"] > 1_500 && zipf["k1"] > 5 * zipf["k10"]);
         let uniform = drawn(Distribution::Uniform, 1);

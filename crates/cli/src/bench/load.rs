@@ -1,4 +1,4 @@
-//! The callers.
+//! The load generator for a cluster: concurrent callers that send checks, either back to back or at a fixed rate.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -11,44 +11,44 @@ use crate::bench::keys::Keys;
 use crate::bench::stop::Stop;
 use crate::bench::tally::{self, Tallies};
 
-/// Whoever is asked.
+/// The system under test: a cluster, or a stub in tests.
 pub trait Ask: Clone + Send + Sync + 'static {
-    /// Asks one check for each key; an answer for each.
+    /// Sends one check per key and returns one result per key.
     fn ask(&self, keys: Vec<String>) -> impl Future<Output = Vec<tally::Result>> + Send;
 }
 
-/// How much is asked, and when it ends.
+/// The shape of the load and the conditions that end the run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// How many ask at the same time; at least 1.
+    /// Number of concurrent callers; at least 1.
     pub callers: usize,
-    /// Checks of one call; at least 1.
+    /// Number of checks per call; at least 1.
     pub batch: usize,
-    /// Checks a second, of all callers together; none: as many as they can.
+    /// Checks per second across all callers, or `None` for as fast as possible.
     pub rate: Option<u64>,
-    /// When to end, at the latest.
+    /// Maximum length of the run.
     pub duration: Option<Duration>,
-    /// Checks of all callers together, at the most.
+    /// Maximum number of checks across all callers.
     pub checks: Option<u64>,
 }
 
-/// A run under way.
+/// The state that all callers of a run share.
 #[derive(Debug, Default)]
 pub struct Run {
-    /// What came of it so far.
+    /// The results so far.
     pub tallies: Tallies,
     stop: Stop,
-    /// Checks that callers have taken on.
+    /// Number of checks that callers have claimed from [`Plan::checks`].
     taken: AtomicU64,
 }
 
 impl Run {
-    /// Lets every caller end after the call that it waits for, and at once where it waits for its turn.
+    /// Stops the run. A caller finishes its call in flight; a caller waiting for its next scheduled call ends at once.
     pub fn stop(&self) {
         self.stop.say();
     }
 
-    /// Takes up to `batch` of the checks that are left.
+    /// Claims up to `plan.batch` of the remaining checks and returns the number claimed.
     fn take(&self, plan: &Plan) -> usize {
         let Some(checks) = plan.checks else { return plan.batch };
         let before = self.taken.fetch_add(plan.batch as u64, Ordering::Relaxed);
@@ -56,14 +56,14 @@ impl Run {
     }
 }
 
-/// Runs all callers to the end; how long it took.
+/// Runs all callers to completion and returns the elapsed time. `keys` creates each caller's key generator.
 pub async fn run(run: &Arc<Run>, plan: &Plan, ask: impl Ask, keys: impl Fn(usize) -> Keys) -> Duration {
     let began = Instant::now();
     let callers: Vec<_> = (0..plan.callers)
         .map(|caller| tokio::spawn(call(Arc::clone(run), plan.clone(), ask.clone(), keys(caller), caller, began)))
         .collect();
     for caller in callers {
-        // A caller only ends early by a panic, which has been reported already.
+        // A join error means that the caller panicked, which the panic hook has already reported.
         let _ = caller.await;
     }
     began.elapsed()
@@ -103,13 +103,13 @@ async fn call(run: Arc<Run>, plan: Plan, ask: impl Ask, mut keys: Keys, caller: 
     }
 }
 
-/// How many checks are due before a caller's turn: callers take turns evenly.
+/// Returns the number of checks scheduled before call number `turn` of `caller`. Callers go in round-robin order.
 fn before(plan: &Plan, caller: usize, turn: u64) -> u128 {
     let call = u128::from(turn) * plan.callers as u128 + caller as u128;
     call * plan.batch as u128
 }
 
-/// When the check is due that has so many before it, where all callers together ask `rate` checks a second.
+/// Returns the time since the start at which a check is due if `before` checks precede it, at `rate` checks per second.
 fn due(before: u128, rate: u64) -> Duration {
     let nanos = before * 1_000_000_000 / u128::from(rate.max(1));
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
     use crate::bench::keys::Distribution;
 
-    /// Answers after a while, every fourth key denied.
+    /// A stub that responds after a fixed delay and denies one of the four keys.
     #[derive(Clone)]
     struct Slow(Duration);
 
@@ -143,7 +143,7 @@ mod tests {
     const PLAN: Plan = Plan { callers: 4, batch: 1, rate: None, duration: None, checks: None };
 
     #[test]
-    fn exactly_so_many_checks_are_asked() {
+    fn run_sends_exactly_the_planned_number_of_checks() {
         let (run, took) = ran(Plan { checks: Some(103), batch: 5, ..PLAN }, Duration::from_millis(10));
         let total = run.tallies.total();
         assert_eq!(total.decided(), 103);
@@ -152,14 +152,14 @@ mod tests {
     }
 
     #[test]
-    fn it_ends_in_time() {
+    fn run_ends_after_the_planned_duration() {
         let (run, took) = ran(Plan { duration: Some(Duration::from_secs(1)), ..PLAN }, Duration::from_millis(100));
         assert_eq!(run.tallies.total().decided(), 40);
         assert_eq!(took, Duration::from_secs(1));
     }
 
     #[test]
-    fn a_rate_is_kept_and_a_stall_counts_from_when_a_check_was_due() {
+    fn rate_is_kept_and_latency_counts_from_the_scheduled_time() {
         let plan = Plan { rate: Some(100), duration: Some(Duration::from_secs(1)), ..PLAN };
         let (run, _) = ran(plan.clone(), Duration::from_millis(1));
         assert_eq!(run.tallies.total().decided(), 100);
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_a_turn_that_has_no_check() {
+    fn callers_do_not_wait_for_calls_beyond_the_check_limit() {
         let plan = Plan { callers: 64, rate: Some(10), checks: Some(100), ..PLAN };
         let (run, took) = ran(plan, Duration::from_millis(1));
         assert_eq!(run.tallies.total().decided(), 100);
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_waits_for_a_turn_hears_that_there_is_none() {
+    async fn stop_wakes_callers_waiting_for_their_next_call() {
         let under_way = Arc::new(Run::default());
         let plan = Plan { rate: Some(1), ..PLAN };
         let keys = |caller| Keys::new("k", 4, Distribution::Uniform, 1.0, caller as u64);

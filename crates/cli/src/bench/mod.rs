@@ -1,8 +1,9 @@
-//! Load on a cluster through the client crate, and what is measured of it.
+//! Load generation and measurement for `quorate bench`.
 //!
-//! Each caller asks, waits for the answer, and asks again. With a rate, callers ask on a schedule instead, and latency
-//! counts from the moment at which a check was due: a cluster that stalls cannot hide the checks that it kept from being
-//! asked. Reads the clock (through tokio), because measuring is what it is for; its randomness is seeded.
+//! By default each caller sends a check, waits for the response and sends the next. With a fixed rate, callers follow a
+//! schedule, and latency is measured from the time a check was due. This avoids coordinated omission: a stalled cluster
+//! is also blamed for the checks that it delayed. This module reads tokio's clock, since measuring time is its job; its
+//! randomness is seeded.
 
 pub mod cpu;
 pub mod keys;

@@ -1,24 +1,24 @@
-//! The end of a run before its time, also for callers that wait for their turn.
+//! A signal that ends a run early and wakes sleeping callers.
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-/// Whether a run is to end.
+/// A stop flag that tasks can wait on.
 #[derive(Debug, Default)]
 pub(super) struct Stop(watch::Sender<bool>);
 
 impl Stop {
-    /// It is, from now on.
+    /// Sets the flag permanently.
     pub(super) fn say(&self) {
         self.0.send_replace(true);
     }
 
-    /// Whether that was said.
+    /// Returns true if the flag is set.
     pub(super) fn is_said(&self) -> bool {
         *self.0.borrow()
     }
 
-    /// Waits until then, or until that is said; whether the run goes on.
+    /// Sleeps until `due` and returns true, or returns false as soon as the flag is set.
     pub(super) async fn sleep_until(&self, due: Instant) -> bool {
         let mut said = self.0.subscribe();
         tokio::select! {

@@ -1,4 +1,4 @@
-//! What came of the checks.
+//! Result counts and latencies of a cluster benchmark.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -6,34 +6,34 @@ use std::time::Duration;
 
 use hdrhistogram::Histogram;
 
-/// Latencies are kept in nanoseconds up to this, to three digits; longer ones count as this.
+/// Upper bound of the latency histogram, which keeps three significant digits. Longer latencies are clamped.
 const LONGEST_NS: u64 = 600_000_000_000;
 
-/// Counts of one run.
+/// Result counts and latencies of one run.
 #[derive(Debug)]
 pub struct Tally {
     /// Checks that were allowed.
     pub granted: u64,
     /// Checks that were denied.
     pub denied: u64,
-    /// Checks without a decision, by the kind of error.
+    /// Checks that failed without a decision, by error kind.
     pub failures: BTreeMap<&'static str, u64>,
-    /// Nanoseconds of every check that was decided.
+    /// Latency of each decided check, in nanoseconds.
     pub latency: Histogram<u64>,
 }
 
-/// What came of one check.
+/// The result of one check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Result {
-    /// Allowed.
+    /// The check was allowed.
     Granted,
-    /// Denied.
+    /// The check was denied.
     Denied,
-    /// No decision: the kind of error.
+    /// The check failed without a decision. Holds the error kind.
     Failed(&'static str),
 }
 
-/// An empty histogram of nanoseconds.
+/// Returns an empty histogram for latencies in nanoseconds.
 pub(crate) fn latencies() -> Histogram<u64> {
     Histogram::new_with_bounds(1, LONGEST_NS, 3).expect("the bounds are valid")
 }
@@ -45,7 +45,7 @@ impl Default for Tally {
 }
 
 impl Tally {
-    /// Counts one check.
+    /// Records one check. The latency of a failed check is not recorded.
     pub fn add(&mut self, result: Result, took: Duration) {
         match result {
             Result::Granted => self.granted += 1,
@@ -57,12 +57,12 @@ impl Tally {
         }
     }
 
-    /// Checks without a decision.
+    /// Returns the number of checks that failed without a decision.
     pub fn failed(&self) -> u64 {
         self.failures.values().sum()
     }
 
-    /// Checks with one.
+    /// Returns the number of checks that were allowed or denied.
     pub fn decided(&self) -> u64 {
         self.granted + self.denied
     }
@@ -77,23 +77,23 @@ impl Tally {
     }
 }
 
-/// A tally that many callers share: in a few parts, so that callers on several threads seldom wait for each other.
+/// A [`Tally`] shared by many callers. It is striped so that callers on different threads rarely contend for a lock.
 #[derive(Debug, Default)]
 pub struct Tallies([Mutex<Tally>; 8]);
 
 impl Tallies {
-    /// Counts one check of a caller.
+    /// Records one check in the stripe of `caller`.
     pub fn add(&self, caller: usize, result: Result, took: Duration) {
         locked(&self.0[caller % self.0.len()]).add(result, took);
     }
 
-    /// Checks decided and failed so far.
+    /// Returns the numbers of decided and of failed checks so far.
     pub fn so_far(&self) -> (u64, u64) {
         let parts = self.0.iter().map(locked);
         parts.fold((0, 0), |(decided, failed), part| (decided + part.decided(), failed + part.failed()))
     }
 
-    /// All parts together.
+    /// Returns the sum of all stripes.
     pub fn total(&self) -> Tally {
         let mut total = Tally::default();
         self.0.iter().for_each(|part| total.merge(&locked(part)));
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_add_up() {
+    fn stripes_add_up_to_the_total() {
         let tallies = Tallies::default();
         for caller in 0..20 {
             tallies.add(caller, Result::Granted, Duration::from_micros(10));

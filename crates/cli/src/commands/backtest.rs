@@ -1,4 +1,4 @@
-//! `quorate backtest`.
+//! `quorate backtest`: the command-line front end of [`crate::backtest`].
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -9,29 +9,32 @@ use crate::args::Global;
 use crate::backtest::{self, BacktestError};
 use crate::exit::{Code, Failure, Outcome};
 
-/// What `backtest` takes.
+/// Arguments of `backtest`.
 #[derive(Debug, Args)]
-#[command(after_help = "The trace has one JSON object a line:
-  {\"at_us\": 0, \"policy\": \"per-user\", \"key\": \"alice\", \"cost\": 2}      a check (also: \"peek\", \"max_delay_us\")
-  {\"at_us\": 0, \"limits\": [{\"policy\": …, \"key\": …, \"cost\": …}, …]}     a check of several limits
-  {\"at_us\": 0, \"refund\": 17}                                          undoes the check on line 17, counted from 0
-  {\"at_us\": 0, \"apply\": {\"name\": …, \"algorithm\": …, …}}               puts a policy in force
-Logical time never goes back: an earlier at_us counts as the last one. Costs and applied limits may go up to
-4000000000000, as far as the arithmetic is exact; a cluster takes a quarter of that. A charge is undone once: a
-second refund of it answers false. --output jsonl prints every answer.")]
+#[command(after_help = r#"The trace has one JSON event per line:
+  {"at_us": 0, "policy": "per-user", "key": "alice", "cost": 2}     check (optional: "peek", "max_delay_us")
+  {"at_us": 0, "limits": [{"policy": …, "key": …, "cost": …}, …]}   check of several limits
+  {"at_us": 0, "refund": 17}                                        refund the check on line 17, counting from 0
+  {"at_us": 0, "apply": {"name": …, "algorithm": …, …}}             add or replace a policy
+
+Time never runs backward: an at_us before the previous event's is treated as equal to it. Costs and the
+limits of applied policies can be up to 4000000000000, the bound for exact arithmetic; a cluster accepts
+only a quarter of that. Refunding a charge a second time has no effect and reports false.
+
+Prints a summary per policy. With --output jsonl, prints the result of every event instead."#)]
 pub struct BacktestArgs {
-    /// The policies in force at the trace's start
+    /// Policy file in effect at the start of the trace
     #[arg(long, value_name = "FILE")]
     policies: PathBuf,
-    /// The trace: JSON lines
+    /// Trace file, with one JSON event per line
     #[arg(long, value_name = "FILE")]
     trace: PathBuf,
 }
 
-/// Runs the trace.
+/// Replays the trace and prints the results.
 ///
 /// # Errors
-/// A file cannot be read, or says what cannot be run.
+/// Fails if a file is unreadable or invalid.
 pub fn run(global: &Global, args: BacktestArgs) -> Outcome {
     let args = backtest::BacktestArgs { policies: args.policies, trace: args.trace, output: global.output };
     match backtest::run(&args, &mut std::io::stdout().lock()) {

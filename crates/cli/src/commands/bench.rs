@@ -1,4 +1,4 @@
-//! `quorate bench`: load on a cluster, or on a service that it protects.
+//! `quorate bench`: generates load on a cluster, or on an HTTP service that the cluster protects.
 
 use std::io::IsTerminal as _;
 use std::sync::Arc;
@@ -20,70 +20,73 @@ use crate::output::{note, show};
 use crate::views::bench::BenchView;
 use crate::views::bench_url::BenchUrlView;
 
-/// What `bench` takes.
+/// Arguments of `bench`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Exits 0 once anything was decided, whatever it was; else as the last failure does. Ctrl-C ends it and reports."
+    after_help = "Ctrl-C stops the run and prints the report. Exits 0 if at least one check was allowed or denied; \
+                  otherwise exits with the code of the last failure."
 )]
 pub struct BenchArgs {
-    /// The policy that is asked
+    /// Policy to check
     #[arg(long, required_unless_present = "url", conflicts_with = "url")]
     policy: Option<String>,
-    /// Ask a protected service over HTTP/1.1 instead; who is denied waits as Retry-After says, and it is reported whether that
-    /// was true. {caller} stands for a caller's number, here and in --header
+    /// Benchmark a rate-limited HTTP/1.1 service instead of a cluster
+    ///
+    /// A rejected caller waits as long as Retry-After says, and the report shows whether that wait was accurate.
+    /// {caller} is replaced by the caller's number, here and in --header.
     #[arg(long, conflicts_with_all = NOT_OF_URL)]
     url: Option<String>,
-    /// Of --url: a header to send, 'Name: value'
+    /// With --url: header to send, as 'Name: value'; can be repeated
     #[arg(short = 'H', long = "header", value_name = "HEADER", requires = "url", conflicts_with = "policy")]
     headers: Vec<String>,
-    /// Of --url: the method
+    /// With --url: HTTP method
     #[arg(short = 'X', long, value_name = "METHOD", requires = "url", default_value = "GET")]
     method: Method,
-    /// Of --url: the body to send
+    /// With --url: request body
     #[arg(long, value_name = "TEXT", requires = "url", default_value = "", hide_default_value = true)]
     body: String,
-    /// How many ask at the same time
+    /// Number of concurrent callers
     #[arg(long, value_name = "COUNT", default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     callers: u64,
-    /// How many keys there are
+    /// Number of distinct keys
     #[arg(long, value_name = "COUNT", default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
-    /// What every key begins with
+    /// Prefix of every key
     #[arg(long, value_name = "TEXT", default_value = "bench-")]
     key_prefix: String,
-    /// How checks are spread over the keys
+    /// Distribution of checks over the keys
     #[arg(long, value_enum, default_value = "uniform")]
     distribution: Distribution,
-    /// Of zipf: how uneven it is
+    /// With --distribution zipf: the exponent, from 0.01 to 10; higher is more uneven
     #[arg(long, value_name = "NUMBER", default_value_t = 1.1, value_parser = skew)]
     skew: f64,
-    /// What each check costs
+    /// Cost of each check
     #[arg(long, value_name = "UNITS", default_value_t = 1)]
     cost: u64,
-    /// Checks a second of all callers together; latency then counts from when a check was due [default: as many as can be]
+    /// Checks per second across all callers; latency then counts from each check's scheduled time [default: unlimited]
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     rate: Option<u64>,
-    /// How long [default: 10s, unless --checks is given]
-    #[arg(long, value_name = "SPAN", value_parser = duration)]
+    /// Length of the run [default: 10s, unless --checks is given]
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
     duration: Option<Duration>,
-    /// How many checks, at the most
+    /// Stop after this many checks
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     checks: Option<u64>,
-    /// Checks that a caller asks in one call
+    /// Number of checks per call
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=1024))]
     batch: u64,
-    /// Threads of this tool
+    /// Number of threads that generate load
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=64))]
     threads: u64,
-    /// Draws other keys, the same ones for the same seed
+    /// Random seed; the same seed draws the same keys
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     seed: u64,
-    /// Report the CPU time of these processes of this machine as well: the nodes
+    /// Also report the CPU time of these local processes, such as the nodes
     #[arg(long, value_name = "PID,PID", value_delimiter = ',')]
     cpu_of: Vec<u32>,
 }
 
-/// Options that say nothing where a URL is asked.
+/// Options that conflict with `--url`.
 const NOT_OF_URL: [&str; 9] =
     ["policy", "keys", "key_prefix", "distribution", "skew", "cost", "rate", "batch", "cpu_of"];
 
@@ -95,16 +98,16 @@ fn skew(text: &str) -> Result<f64, String> {
 }
 
 impl BenchArgs {
-    /// Whether a service is asked, and no node.
+    /// Returns true if the target is an HTTP service rather than a cluster.
     pub(crate) fn asks_a_service(&self) -> bool {
         self.url.is_some()
     }
 }
 
-/// Runs the load and reports.
+/// Runs the benchmark and prints the report.
 ///
 /// # Errors
-/// Nothing was decided.
+/// Fails if the arguments are invalid, or if no request got a decision or response.
 pub fn run(global: &Global, args: BenchArgs) -> Outcome {
     let mut builder = match args.threads {
         1 => tokio::runtime::Builder::new_current_thread(),
@@ -112,11 +115,11 @@ pub fn run(global: &Global, args: BenchArgs) -> Outcome {
     };
     let threads = usize::try_from(args.threads).unwrap_or(1);
     let runtime = builder.worker_threads(threads).enable_all().build();
-    let runtime = runtime.map_err(|error| Failure::failed(format!("cannot start: {error}")))?;
+    let runtime = runtime.map_err(|error| Failure::failed(format!("cannot start the async runtime: {error}")))?;
     match (&args.url, &args.policy) {
         (Some(url), _) => runtime.block_on(bench_url(global, url.clone(), &args)),
         (None, Some(policy)) => runtime.block_on(bench(global, policy.clone(), &args)),
-        (None, None) => Err(Failure::usage("say --policy or --url")),
+        (None, None) => Err(Failure::usage("either --policy or --url is required")),
     }
 }
 
@@ -128,7 +131,8 @@ async fn bench_url(global: &Global, url: String, args: &BenchArgs) -> Outcome {
     let targets = targets.map_err(Failure::usage)?;
     if callers > 1 && !template.tells_callers_apart() {
         note(
-            "all callers may be one to the service, and then take what others wait for: put {caller} into --url or --header, or say --callers 1",
+            "all callers send the same request, so they may share one limit and distort the Retry-After results; put \
+             {caller} in --url or --header, or use --callers 1",
         );
     }
     let duration = args.duration.unwrap_or(Duration::from_secs(10));
@@ -137,12 +141,14 @@ async fn bench_url(global: &Global, url: String, args: &BenchArgs) -> Outcome {
     let so_far = || under_way.tally(|tally| (tally.answered(), tally.failed()));
     let elapsed = tokio::select! {
         elapsed = url::run(&under_way, plan, targets) => elapsed,
-        never = watch("answers", so_far, || under_way.stop(), args.checks) => match never {},
+        never = watch("responses", so_far, || under_way.stop(), args.checks) => match never {},
     };
     let tally = under_way.tally(std::mem::take);
     show(global.output, &BenchUrlView { url, callers, ..Default::default() }.measured(&tally, elapsed))?;
     match tally.failures.keys().next() {
-        Some(kind) if tally.answered() == 0 => Err(Failure::new(Code::Unreachable, format!("no answer came: {kind}"))),
+        Some(kind) if tally.answered() == 0 => {
+            Err(Failure::new(Code::Unreachable, format!("no request got a response: {kind}")))
+        }
         _ => Ok(Code::Ok),
     }
 }
@@ -157,7 +163,7 @@ async fn bench(global: &Global, policy: String, args: &BenchArgs) -> Outcome {
         checks: args.checks,
     };
     let others = || args.cpu_of.iter().map(|pid| cpu_of(*pid)).sum::<Result<Duration, Failure>>();
-    // Before anybody is asked.
+    // Reject an invalid --cpu-of before contacting the cluster.
     others()?;
     let longest = format!("{}{}", args.key_prefix, args.keys);
     let asker = connect::Asker::connect(global, &policy, &longest, args.cost).await?;
@@ -191,10 +197,10 @@ async fn bench(global: &Global, policy: String, args: &BenchArgs) -> Outcome {
 }
 
 fn cpu_of(pid: u32) -> Result<Duration, Failure> {
-    cpu::of(pid).ok_or_else(|| Failure::usage(format!("--cpu-of: process {pid} does not run on this machine")))
+    cpu::of(pid).ok_or_else(|| Failure::usage(format!("--cpu-of: there is no process {pid} on this machine")))
 }
 
-/// Shows how it goes, on a terminal, and stops the run at Ctrl-C; never ends by itself.
+/// Shows progress if standard error is a terminal, and calls `stop` on Ctrl-C. Never returns.
 async fn watch(
     what: &str,
     so_far: impl Fn() -> (u64, u64),

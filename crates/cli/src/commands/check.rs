@@ -1,4 +1,4 @@
-//! `quorate check` and `quorate peek`.
+//! `quorate check` and `quorate peek`: check one or more limits, with or without charging them.
 
 use std::str::FromStr;
 
@@ -10,37 +10,38 @@ use crate::connect;
 use crate::exit::{Code, Outcome};
 use crate::output::show;
 
-/// What `check` and `peek` take.
+/// Arguments of `check` and `peek`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Several limits are charged together or not at all. Keys with the same part in braces, as in {acme} and \
-                        {acme}/alice, fall on one shard and are one atomic step; others are charged at the same time, and given \
-                        back if one denies.\n\nExits 0 when allowed, 8 when denied."
+    after_help = "With --also, either all limits are charged or none is. Keys that share a part in braces, such as \
+                  {acme} and {acme}/alice, are on the same shard and are charged atomically. Limits on different \
+                  shards are charged in parallel and refunded if any of them denies.\n\n\
+                  Exits 0 if allowed and 8 if denied."
 )]
 pub struct CheckArgs {
-    /// The policy
+    /// Name of the policy
     pub policy: String,
-    /// The key that it is applied to
+    /// Key to apply the policy to, such as a user ID
     pub key: String,
-    /// What is asked, in units; 0 only reports
+    /// Cost of the request; 0 only reports the limit's state
     #[arg(long, value_name = "UNITS", default_value_t = 1)]
     pub cost: u64,
-    /// Another limit that has to grant as well; a number behind the last colon is its cost, else that is 1
+    /// Additional limit that must also allow the request; COST defaults to 1; can be repeated
     #[arg(long, value_name = "POLICY=KEY[:COST]")]
     pub also: Vec<Also>,
-    /// Of a leaky bucket: take a place only if the wait for it is at most this, such as 250ms
-    #[arg(long, value_name = "SPAN", value_parser = span)]
+    /// For a leaky bucket: deny the request if it would be delayed longer than this, such as 250ms
+    #[arg(long, value_name = "DURATION", value_parser = span)]
     pub max_delay: Option<Span>,
 }
 
-/// A limit named in one word.
+/// A limit given as `POLICY=KEY[:COST]`. Digits after the last colon are the cost; anything else is part of the key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Also {
-    /// The policy.
+    /// The policy's name.
     pub policy: String,
     /// The key.
     pub key: String,
-    /// The cost.
+    /// The cost to charge.
     pub cost: u64,
 }
 
@@ -62,10 +63,10 @@ impl FromStr for Also {
     }
 }
 
-/// Asks.
+/// Runs the check and prints the decision. Nothing is charged if `peek` is true.
 ///
 /// # Errors
-/// There is no decision.
+/// Fails if the arguments are invalid or the cluster returns no decision.
 pub async fn run(global: &Global, args: CheckArgs, peek: bool) -> Outcome {
     let first = Also { policy: args.policy, key: args.key, cost: args.cost };
     let limits: Vec<Also> = std::iter::once(first).chain(args.also).collect();
@@ -79,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_limit_in_one_word() {
+    fn limit_argument_parses_policy_key_and_cost() {
         let also = |text: &str| text.parse::<Also>().map(|also| (also.policy, also.key, also.cost));
         assert_eq!(also("p=k"), Ok(("p".into(), "k".into(), 1)));
         assert_eq!(also("p=k:3"), Ok(("p".into(), "k".into(), 3)));

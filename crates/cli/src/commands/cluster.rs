@@ -1,4 +1,4 @@
-//! `quorate cluster`: make a cluster of nodes, see how it is, and who leads it.
+//! `quorate cluster`: initializes a cluster, reports its status and health, and transfers leadership.
 
 use clap::{Args, Subcommand};
 use quorate_client::admin::NewCluster;
@@ -14,33 +14,35 @@ use crate::views::cluster::{InitView, StatusView};
 use crate::views::health::HealthView;
 use crate::views::shard::LeaderView;
 
-/// What can be done with a cluster.
+/// The subcommands of `cluster`.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Make one cluster of nodes that belong to none yet; sent again, it finishes what was interrupted
+    /// Create a cluster from new nodes; safe to rerun if interrupted
     Init(InitArgs),
-    /// Show nodes and shards; exits 9 if one of them does not work
+    /// Show all nodes and shards; exits 9 if the cluster is unhealthy
     Status,
-    /// Say what is wrong and what to do about it, or `healthy`; exits 9 if anything is wrong
+    /// List problems and how to fix them, or print `healthy`; exits 9 if there are problems
     Health(HealthArgs),
-    /// Hand the leadership of a shard, or of the control group, to another of its replicas
+    /// Transfer leadership of a shard, or of the control group, to another replica
     TransferLeader(TransferLeaderArgs),
 }
 
-/// What `cluster init` takes.
+/// Arguments of `cluster init`.
 #[derive(Debug, Args)]
 pub struct InitArgs {
-    /// Every node, as the others reach it: host:port,host:port. One of them is asked, unless --endpoints names others
+    /// All nodes, as host:port,host:port, using the addresses at which they reach each other
+    ///
+    /// The request is sent to one of these nodes, unless --endpoints is given.
     #[arg(long, value_name = "NODES")]
     nodes: Nodes,
-    /// The cluster's name: letters, digits and -
+    /// Name of the cluster: letters, digits and hyphens
     #[arg(long, value_name = "NAME", default_value = "quorate", value_parser = cluster)]
     name: String,
-    /// Shards of the ring [default: 12]
+    /// Number of shards [default: 12]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=i64::from(caps::SHARDS)))]
     shards: Option<u32>,
-    /// Replicas of each shard, on as many nodes: 1, 3 or 5, which outlive the loss of none, one or two [default: 3; on fewer
-    /// nodes, one on each until others join]
+    /// Replicas per shard: 1, 3 or 5, tolerating 0, 1 or 2 failed nodes [default: 3, or one per node until enough nodes
+    /// join]
     #[arg(long, value_name = "COUNT", value_parser = replicas)]
     replicas: Option<u32>,
 }
@@ -50,29 +52,29 @@ fn replicas(text: &str) -> Result<u32, String> {
     count.ok_or_else(|| format!("must be {}", caps::REPLICA_COUNTS_TOLD))
 }
 
-/// What `cluster health` takes.
+/// Arguments of `cluster health`.
 #[derive(Debug, Args)]
 pub struct HealthArgs {
-    /// Also have every shard decide something that charges nothing, and say how long each takes
+    /// Also send a zero-cost check to every shard and report its latency
     #[arg(long)]
     probe: bool,
 }
 
-/// What `cluster transfer-leader` takes.
+/// Arguments of `cluster transfer-leader`.
 #[derive(Debug, Args)]
 pub struct TransferLeaderArgs {
-    /// The shard's number, or control
+    /// Shard number, or `control` for the control group
     #[arg(long, value_name = "SHARD", value_parser = group)]
     shard: ShardId,
-    /// Who is to lead: n3, 3 or its host:port
+    /// New leader, as n3, 3 or host:port
     #[arg(long, value_name = "NODE")]
     to: NodeName,
 }
 
-/// Does it.
+/// Runs a `cluster` subcommand.
 ///
 /// # Errors
-/// It was not done.
+/// Fails if the arguments are invalid, or if the cluster is unreachable or rejects the request.
 pub async fn run(global: &Global, command: ClusterCommand) -> Outcome {
     match command {
         ClusterCommand::Init(args) => init(global, args).await,
@@ -86,7 +88,7 @@ async fn init(global: &Global, args: InitArgs) -> Outcome {
     let nodes = args.nodes.0;
     if args.replicas.is_some_and(|replicas| replicas as usize > nodes.len()) {
         return Err(Failure::usage(format!(
-            "--replicas: a shard has at most one replica on each of the {} nodes",
+            "--replicas cannot exceed the number of nodes ({}): a node holds at most one replica of a shard",
             nodes.len()
         )));
     }
@@ -103,7 +105,7 @@ async fn status(global: &Global) -> Outcome {
         note(&format!("quorate: {problem}"));
     }
     if view.in_cluster && !view.healthy {
-        note("quorate: `quorate cluster health` says what to do");
+        note("quorate: run `quorate cluster health` for suggested fixes");
     }
     Ok(if view.healthy { Code::Ok } else { Code::Unhealthy })
 }
@@ -121,12 +123,13 @@ async fn health(global: &Global, probe: bool) -> Outcome {
     ended(view.healthy, unasked)
 }
 
-/// How `cluster health` ends once it has told all that it knows. Why the shards could not be asked matters less than what is wrong.
+/// Returns the outcome of `cluster health`. If the cluster is unhealthy, that exit code takes precedence over the code
+/// of a failure to probe.
 fn ended(healthy: bool, unasked: Option<Failure>) -> Outcome {
     let code = if healthy { Code::Ok } else { Code::Unhealthy };
     let Some(failure) = unasked else { return Ok(code) };
     let code = if healthy { failure.code } else { code };
-    Err(Failure::new(code, format!("the shards were not asked: {}", failure.message)))
+    Err(Failure::new(code, format!("cannot probe the shards: {}", failure.message)))
 }
 
 async fn transfer_leader(global: &Global, args: TransferLeaderArgs) -> Outcome {
@@ -142,12 +145,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn that_shards_could_not_be_asked_hides_no_problem() {
+    fn probe_failure_does_not_hide_the_unhealthy_exit_code() {
         let ends = |healthy, unasked: Option<Code>| {
             ended(healthy, unasked.map(|code| Failure::new(code, "why")))
                 .map_err(|failure| (failure.code, failure.message))
         };
-        let why = "the shards were not asked: why".to_owned();
+        let why = "cannot probe the shards: why".to_owned();
         assert_eq!(ends(true, None), Ok(Code::Ok));
         assert_eq!(ends(false, None), Ok(Code::Unhealthy));
         assert_eq!(ends(true, Some(Code::Unreachable)), Err((Code::Unreachable, why.clone())));

@@ -1,4 +1,4 @@
-//! `quorate completions`.
+//! `quorate completions`: prints a shell completion script.
 
 use clap::{Args, CommandFactory as _};
 use clap_complete::Shell;
@@ -7,18 +7,18 @@ use crate::args::Cli;
 use crate::exit::{Code, Outcome};
 use crate::output::print;
 
-/// What `completions` takes.
+/// Arguments of `completions`.
 #[derive(Debug, Args)]
 #[command(after_help = "For bash: quorate completions bash > ~/.local/share/bash-completion/completions/quorate")]
 pub struct CompletionsArgs {
-    /// The shell
+    /// Shell to generate the script for
     shell: Shell,
 }
 
-/// Prints the script.
+/// Prints the completion script.
 ///
 /// # Errors
-/// The output cannot be written.
+/// Fails if standard output cannot be written.
 pub fn run(args: CompletionsArgs) -> Outcome {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut Cli::command(), "quorate", &mut script);

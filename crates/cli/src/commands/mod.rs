@@ -1,4 +1,4 @@
-//! The commands, one a file.
+//! The subcommands of `quorate`, one module each, and the dispatch to them.
 
 pub mod backtest;
 pub mod bench;
@@ -18,14 +18,14 @@ use crate::args::{Cli, Command, Global};
 use crate::exit::{Code, Failure, Outcome};
 use crate::output::Format;
 
-/// Runs one command.
+/// Runs the command given on the command line.
 ///
 /// # Errors
-/// Whatever made it fail, with the exit code that says so.
+/// Returns the command's failure, with its message and exit code.
 pub fn run(cli: Cli) -> Outcome {
     let Cli { global, command } = cli;
     if global.output == Format::Jsonl && !matches!(command, Command::Backtest(_)) {
-        return Err(Failure::usage("--output jsonl is for backtest; here it is table or json"));
+        return Err(Failure::usage("only backtest supports --output jsonl; use table or json"));
     }
     let named = match &command {
         Command::Cluster(cluster::ClusterCommand::Init(_)) => true,
@@ -35,7 +35,7 @@ pub fn run(cli: Cli) -> Outcome {
     dispatch(&global, command).map_err(|mut failure| {
         if failure.code == Code::Unreachable && !named {
             failure.message +=
-                "\n`quorated dev` starts a cluster on this machine; --endpoints names the nodes of another";
+                "\nstart a local cluster with `quorated dev`, or use --endpoints to connect to another cluster";
         }
         failure
     })
@@ -58,8 +58,8 @@ fn dispatch(global: &Global, command: Command) -> Outcome {
     }
 }
 
-/// Runs a command that talks to a cluster.
+/// Runs an async command to completion on a new single-threaded runtime.
 pub(crate) fn on_runtime(command: impl Future<Output = Outcome>) -> Outcome {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| Failure::failed(format!("cannot start: {error}")))?.block_on(command)
+    runtime.map_err(|error| Failure::failed(format!("cannot start the async runtime: {error}")))?.block_on(command)
 }

@@ -1,4 +1,4 @@
-//! `quorate node`: look at nodes, stop one, and take one out of the cluster for good.
+//! `quorate node`: lists, inspects, drains, removes and replaces nodes.
 
 use clap::{Args, Subcommand};
 use quorate_client::admin::NodeRemoval;
@@ -16,36 +16,36 @@ use crate::views::health::{holds_up, need, replicas, titles, troubled};
 use crate::views::node::{Fate, FateView, NodeInfoView, NodesView};
 use crate::wait::{Ended, Patience};
 
-/// What can be done with nodes.
+/// The subcommands of `node`.
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
-    /// List the nodes
+    /// List all nodes
     Ls,
-    /// Show one node, and the replicas on it
+    /// Show a node and its replicas
     Info(InfoArgs),
-    /// Have a node hand over what it leads, finish what is under way, and stop, as SIGTERM does
+    /// Stop a node gracefully, as SIGTERM does: transfer its leaderships and finish requests in flight
     Drain(DrainArgs),
-    /// Take a node out for good, alive or dead: others take its replicas, then it stops
+    /// Permanently remove a node, running or not: its replicas move to other nodes, then it stops
     Remove(RemoveArgs),
-    /// The same, and a node that has joined takes its replicas
+    /// Permanently remove a node and move its replicas to a node that has already joined
     Replace(ReplaceArgs),
 }
 
-/// What `node info` takes.
+/// Arguments of `node info`.
 #[derive(Debug, Args)]
 pub struct InfoArgs {
-    /// The node: n3, 3 or its host:port
+    /// Node to show, as n3, 3 or host:port
     #[arg(value_name = "NODE")]
     node: NodeName,
 }
 
-/// What `node drain` takes.
+/// Arguments of `node drain`.
 #[derive(Debug, Args)]
 pub struct DrainArgs {
-    /// The node: n3, 3 or its host:port
+    /// Node to drain, as n3, 3 or host:port
     #[arg(value_name = "NODE")]
     node: NodeName,
-    /// Also if shards are left without a majority; asks first
+    /// Drain even if shards would lose their quorum; asks for confirmation
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -54,13 +54,13 @@ pub struct DrainArgs {
     patience: Patience,
 }
 
-/// What `node remove` takes.
+/// Arguments of `node remove`.
 #[derive(Debug, Args)]
 pub struct RemoveArgs {
-    /// The node: n3, 3 or its host:port
+    /// Node to remove, as n3, 3 or host:port
     #[arg(value_name = "NODE")]
     node: NodeName,
-    /// It stays after all, if it is not gone yet
+    /// Cancel a removal that has not finished yet
     #[arg(long)]
     undo: bool,
     #[command(flatten)]
@@ -69,13 +69,13 @@ pub struct RemoveArgs {
     patience: Patience,
 }
 
-/// What `node replace` takes.
+/// Arguments of `node replace`.
 #[derive(Debug, Args)]
 pub struct ReplaceArgs {
-    /// Who leaves: n3, 3 or its host:port
+    /// Node to remove, as n3, 3 or host:port
     #[arg(value_name = "OLD")]
     old: NodeName,
-    /// Who takes its replicas: n4, 4 or its host:port
+    /// Node that takes over the replicas, as n4, 4 or host:port
     #[arg(long, value_name = "NEW")]
     with: NodeName,
     #[command(flatten)]
@@ -84,10 +84,10 @@ pub struct ReplaceArgs {
     patience: Patience,
 }
 
-/// Does it.
+/// Runs a `node` subcommand.
 ///
 /// # Errors
-/// It was not done.
+/// Fails if the node is unknown, the operator does not confirm, or the cluster is unreachable or rejects the request.
 pub async fn run(global: &Global, command: NodeCommand) -> Outcome {
     match command {
         NodeCommand::Ls => {
@@ -117,10 +117,8 @@ async fn drain(global: &Global, args: DrainArgs) -> Outcome {
     let status = connect::cluster(global).await?;
     let node = args.node.find(&status)?;
     if !node.reachable {
-        let message = format!(
-            "{} does not answer, and has nothing to hand over; `quorate cluster health` says more",
-            node.name()
-        );
+        let message =
+            format!("{} is unreachable and cannot be drained; run `quorate cluster health` for details", node.name());
         return Err(Failure::new(Code::Unreachable, message));
     }
     if args.force {
@@ -128,7 +126,8 @@ async fn drain(global: &Global, args: DrainArgs) -> Outcome {
     }
     let others = connect::apart_from(global, &status, node);
     connect::admin(&others)?.node_drain(NodeId(node.id), args.force).await?;
-    // Whoever starts it again at once would find it running still. Without another node nobody can tell.
+    // Wait until the node has stopped, so that an immediate restart does not find it still running. Only another node
+    // can observe that.
     let is_seen = status.nodes.iter().any(|other| other.id != node.id && other.reachable);
     let ended = match is_seen {
         true => {
@@ -142,6 +141,7 @@ async fn drain(global: &Global, args: DrainArgs) -> Outcome {
     Ok(code)
 }
 
+/// Cancels a removal in progress.
 async fn keep(global: &Global, node: &NodeName) -> Outcome {
     let status = connect::cluster(global).await?;
     let node = node.find(&status)?;
@@ -163,10 +163,10 @@ async fn remove(
     let node = node.find(&status)?;
     let heir = heir.map(|heir| heir.find(&status)).transpose()?;
     if heir.is_some_and(|heir| heir.id == node.id) {
-        return Err(Failure::usage(format!("n{} cannot take its own place", node.id)));
+        return Err(Failure::usage(format!("n{} cannot replace itself", node.id)));
     }
     consent.ask(&status.name, &removal_plan(&status, node, heir))?;
-    // The others outlast it.
+    // Prefer the other nodes as endpoints, because this one stops when the removal completes.
     let global = connect::apart_from(global, &status, node);
     let heir = heir.map(|heir| NodeId(heir.id));
     connect::admin(&global)?.node_remove(NodeRemoval { node: NodeId(node.id), heir, undo: false }).await?;
@@ -177,7 +177,7 @@ async fn remove(
     Ok(code)
 }
 
-/// What has become of a node that is to leave; `status` is from before that.
+/// Builds the output of a removal. `status` is the cluster's status from before the removal started.
 fn removed(status: &StatusView, node: &NodeView, ended: Ended) -> FateView {
     match ended {
         Ended::Done => fate(node, Fate::Gone),
@@ -189,33 +189,35 @@ fn removed(status: &StatusView, node: &NodeView, ended: Ended) -> FateView {
     }
 }
 
-/// What comes of a node that stops although it is needed.
+/// Describes the consequences of a forced drain, for the confirmation prompt.
 fn drain_plan(status: &StatusView, node: &NodeView) -> String {
     let needed = need(status, node.id);
     let then = if needed.is_empty() {
-        "every shard on it keeps a majority".into()
+        "all of its shards keep their quorum".into()
     } else {
-        format!("nothing can be decided in {} until a majority runs again", titles(&needed))
+        format!("{} will be unavailable until quorum is restored", titles(&needed))
     };
-    format!("{} stops; {then}", node.name())
+    format!("{} will stop; {then}", node.name())
 }
 
-/// What comes of a removal.
+/// Describes the consequences of a removal, for the confirmation prompt.
 fn removal_plan(status: &StatusView, node: &NodeView, heir: Option<&NodeView>) -> String {
     let to = heir.map_or("other nodes".to_owned(), NodeView::name);
     let held_up = match holds_up(status, node.id) {
-        Some(problem) => format!(". That cannot begin yet: {problem}"),
+        Some(problem) => format!(". The removal cannot start yet: {problem}"),
         None => match heir.map(|heir| (heir, troubled(heir))) {
             Some((heir, _)) if !heir.reachable => {
-                format!(". As long as n{} does not answer, others take them", heir.id)
+                format!(". While n{} is unreachable, replicas go to other nodes instead", heir.id)
             }
-            Some((heir, Some(trouble))) => format!(". As long as n{} says: {trouble}, others take them", heir.id),
+            Some((heir, Some(warning))) => {
+                format!(". While n{} has a warning ({warning}), replicas go to other nodes instead", heir.id)
+            }
             _ => String::new(),
         },
     };
-    let go = if node.replicas == 1 { "goes" } else { "go" };
-    let stops = if node.reachable { ", then it stops" } else { "" };
-    format!("{} leaves for good: {} on it {go} to {to}{stops}{held_up}", node.name(), replicas(node.replicas))
+    let stops = if node.reachable { ", then it will stop" } else { "" };
+    let (name, count) = (node.name(), replicas(node.replicas));
+    format!("{name} will be removed permanently: its {count} will move to {to}{stops}{held_up}")
 }
 
 #[cfg(test)]
@@ -224,45 +226,57 @@ mod tests {
     use crate::views::made_up::{kill, status, view};
 
     #[test]
-    fn an_operator_hears_what_will_be_done() {
+    fn confirmation_prompt_describes_the_consequences() {
         let mut three = status(3, &[&[1, 2, 3], &[2, 1, 3]]);
         let plan = |status: &StatusView| removal_plan(status, &status.nodes[2], None);
         assert_eq!(
             plan(&view(three.clone())),
-            "n3 (127.0.0.1:7602) leaves for good: 2 replicas on it go to other nodes, then it stops. That cannot begin yet: every \
-             other node has one of each; start another node with --join"
+            "n3 (127.0.0.1:7602) will be removed permanently: its 2 replicas will move to other nodes, then it will \
+             stop. The removal cannot start yet: every other node already has a replica of these shards; start another \
+             node with --join"
         );
         let five = view(status(5, &[&[1, 2, 3]]));
         assert_eq!(
             removal_plan(&five, &five.nodes[2], Some(&five.nodes[4])),
-            "n3 (127.0.0.1:7602) leaves for good: 1 replica on it goes to n5 (127.0.0.1:7604), then it stops"
+            "n3 (127.0.0.1:7602) will be removed permanently: its 1 replica will move to n5 (127.0.0.1:7604), then it \
+             will stop"
         );
         let mut dead = status(5, &[&[1, 2, 3]]);
         kill(&mut dead, 5);
         let dead = view(dead);
         let plan = removal_plan(&dead, &dead.nodes[2], Some(&dead.nodes[4]));
-        assert!(plan.ends_with("then it stops. As long as n5 does not answer, others take them"), "{plan}");
+        assert!(
+            plan.ends_with("then it will stop. While n5 is unreachable, replicas go to other nodes instead"),
+            "{plan}"
+        );
         let mut unfit = status(5, &[&[1, 2, 3]]);
         unfit.nodes[0].warnings = vec!["its disk is slow; replace it".into()];
         let unfit = view(unfit);
         let plan = removal_plan(&unfit, &unfit.nodes[2], Some(&unfit.nodes[4]));
-        assert!(plan.ends_with("then it stops. As long as n5 says: its disk is slow, others take them"), "{plan}");
-        assert_eq!(drain_plan(&five, &five.nodes[2]), "n3 (127.0.0.1:7602) stops; every shard on it keeps a majority");
+        let expected =
+            "then it will stop. While n5 has a warning (its disk is slow), replicas go to other nodes instead";
+        assert!(plan.ends_with(expected), "{plan}");
+        assert_eq!(
+            drain_plan(&five, &five.nodes[2]),
+            "n3 (127.0.0.1:7602) will stop; all of its shards keep their quorum"
+        );
         kill(&mut three, 1);
         let two = view(three);
         assert_eq!(
             drain_plan(&two, &two.nodes[1]),
-            "n2 (127.0.0.1:7601) stops; nothing can be decided in the control group and shards 1, 2 until a majority runs again"
+            "n2 (127.0.0.1:7601) will stop; the control group and shards 1, 2 will be unavailable until quorum is \
+             restored"
         );
     }
 
     #[test]
-    fn who_does_not_wait_hears_that_a_removal_cannot_begin() {
+    fn removal_without_waiting_still_reports_a_blocker() {
         let waits_for = |status: &StatusView| removed(status, &status.nodes[2], Ended::NotWaited).waits_for;
         assert_eq!(waits_for(&view(status(5, &[&[1, 2, 3]]))), None);
         assert_eq!(
             waits_for(&view(status(3, &[&[1, 2, 3], &[2, 1, 3]]))).unwrap(),
-            "n3 still holds 2 replicas: every other node has one of each; start another node with --join"
+            "n3 still holds 2 replicas: every other node already has a replica of these shards; start another node \
+             with --join"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! `quorate policy`: files of policies, and the set that is in force.
+//! `quorate policy`: validates policy files, and lists, applies and removes the cluster's policies.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -21,76 +21,76 @@ use crate::output::{Format, note, print, show};
 use crate::policies;
 use crate::views::policy::{ChangesView, PolicySetView, PolicyView, ValidView};
 
-/// Before another look, at most.
+/// Upper bound of the random delay before a retry.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// What can be done with policies.
+/// The subcommands of `policy`.
 #[derive(Debug, Subcommand)]
 pub enum PolicyCommand {
-    /// Put a file's policies in force; returns once every shard enforces them
+    /// Apply the policies in a file; returns once every shard enforces them
     Apply(ApplyArgs),
-    /// List the policies in force
+    /// List the active policies
     Ls,
-    /// Print policies as a file that can be applied again; all of them if none is named
+    /// Print policies in the file format that `policy apply` reads
     Get(GetArgs),
-    /// Show the latest changes of the policies, the newest first
+    /// Show recent policy changes, newest first
     Log,
-    /// Take policies away, and their keys' states with them
+    /// Remove policies and discard the usage recorded under them
     Rm(RmArgs),
-    /// Say everything that is wrong with a file; asks no cluster
+    /// Check a policy file and report all errors, without contacting a cluster
     Validate(FileArgs),
 }
 
-/// A policy file.
+/// The policy file argument.
 #[derive(Debug, Args)]
 pub struct FileArgs {
-    /// The policy file; - is standard input
+    /// Policy file, or - for standard input
     #[arg(short, long, value_name = "FILE")]
     file: PathBuf,
 }
 
-/// What `policy apply` takes.
+/// Arguments of `policy apply`.
 #[derive(Debug, Args)]
 pub struct ApplyArgs {
     #[command(flatten)]
     file: FileArgs,
-    /// Also take away every policy that is not in the file
+    /// Also remove every policy that is not in the file
     #[arg(long)]
     prune: bool,
-    /// Say what would change, and change nothing
+    /// Show what would change without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Only if this is the version of the set in force; else exit 7
+    /// Apply only if the active policy set has this version; otherwise exit 7
     #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
     expect_version: Option<u64>,
     #[command(flatten)]
     consent: Consent,
 }
 
-/// What `policy get` takes.
+/// Arguments of `policy get`.
 #[derive(Debug, Args)]
 pub struct GetArgs {
-    /// Their names
+    /// Names of the policies to print [default: all]
     names: Vec<String>,
 }
 
-/// What `policy rm` takes.
+/// Arguments of `policy rm`.
 #[derive(Debug, Args)]
 pub struct RmArgs {
-    /// Their names
+    /// Names of the policies to remove
     #[arg(required = true)]
     names: Vec<String>,
-    /// Only if this is the version of the set in force; else exit 7
+    /// Remove only if the active policy set has this version; otherwise exit 7
     #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
     expect_version: Option<u64>,
     #[command(flatten)]
     consent: Consent,
 }
 
-/// Does it.
+/// Runs a `policy` subcommand.
 ///
 /// # Errors
-/// It was not done; of a file, everything that is wrong with it.
+/// Fails if the cluster is unreachable or rejects the request. For an invalid file, the message lists every error.
 pub fn run(global: &Global, command: PolicyCommand) -> Outcome {
     match command {
         PolicyCommand::Validate(file) => {
@@ -104,7 +104,7 @@ pub fn run(global: &Global, command: PolicyCommand) -> Outcome {
             if policies.is_empty() {
                 let name = policies::name(&args.file.file);
                 return Err(Failure::failed(format!(
-                    "{name} has no policy; to take policies away, name them: quorate policy rm"
+                    "{name} contains no policies; to remove policies, use `quorate policy rm`"
                 )));
             }
             on_runtime(apply(global, policies, args))
@@ -132,7 +132,8 @@ async fn apply(global: &Global, policies: Vec<Policy>, args: ApplyArgs) -> Outco
     let see = async |at: &Global| before_apply(at, &apply).await;
     let agrees = async |lost: &str| agree(global, consent, lost).await;
     let put = async |version: PolicyVersion| {
-        // Where no policy ever was there is none to take away, and no version to say so with.
+        // Version 0 means that no policy has ever been applied. There is nothing to prune then, and 0 cannot be sent as
+        // an expected version, so pruning could remove policies that were applied concurrently.
         let prune = prune && version != PolicyVersion::default();
         connect::policy_apply(global, Apply { prune, expected_version: Some(version), ..apply.clone() }).await
     };
@@ -148,14 +149,14 @@ async fn remove(global: &Global, args: RmArgs) -> Outcome {
     changes(global, change_seen(global, again, see, agrees, put).await?)
 }
 
-/// After which failures a change is begun anew, with another look.
+/// The failures after which an update reads the policies again and retries.
 #[derive(Clone, Copy, Debug)]
 enum Again {
-    /// None: whoever names a version wants no other.
+    /// Never retry: the operator gave `--expect-version` and accepts no other version.
     Never,
-    /// Other policies are in force by then.
+    /// Retry if the policy set changed between the read and the write.
     Changed,
-    /// That, and nobody knows whether it was done: for what is the same done twice as once.
+    /// Also retry if the outcome of the write is unknown. Only for idempotent updates.
     ChangedOrUnsure,
 }
 
@@ -170,13 +171,13 @@ impl Again {
     }
 }
 
-/// The policies before they are changed.
+/// The effect that an update would have on the current policy set.
 struct Seen {
-    /// Only this set is changed.
+    /// The version that was read. The write succeeds only against this version.
     version: PolicyVersion,
-    /// It is not yet as it is wanted.
+    /// True if the update would change anything.
     differs: bool,
-    /// What is lost by it for good.
+    /// Descriptions of the state that the update would discard permanently.
     lost: Vec<String>,
 }
 
@@ -186,12 +187,12 @@ async fn before_apply(global: &Global, apply: &Apply) -> Result<Seen, Failure> {
     Ok(Seen { version: PolicyVersion(planned.version), differs, lost: planned.warnings })
 }
 
-/// What would change, and all that is lost by it.
+/// Performs a dry run, and returns the changes with warnings about all state that would be discarded.
 async fn planned(global: &Global, apply: &Apply) -> Result<ChangesView, Failure> {
     Ok(warned(connect::policy_apply(global, Apply { dry_run: true, ..apply.clone() }).await?))
 }
 
-/// Warns of what comes of the policies that are taken away.
+/// Prepends a warning about the consequences of removing policies, if `planned` removes any.
 fn warned(mut planned: ChangesView) -> ChangesView {
     let removed = planned.changes.iter().filter(|change| change.change == "removed").map(|change| &*change.name);
     let removed: Vec<&str> = removed.collect();
@@ -205,15 +206,19 @@ async fn before_remove(global: &Global, args: &RmArgs) -> Result<Seen, Failure> 
     let set = connect::admin(global)?.policy_list().await?;
     let version = args.expect_version.map_or(set.version, PolicyVersion);
     let there = |name: &String| set.policies.iter().any(|policy| policy.name == *name);
-    // Of a name that is not there the cluster says so, if it is held to the set that was seen; it cannot be to one that never was.
+    // Skip the confirmation if the cluster is certain to reject an unknown name. That is certain only if the write is
+    // conditional on the version just read, which is impossible for version 0 (no policy was ever applied).
     let is_refused = !args.names.iter().all(there) && version == set.version && version != PolicyVersion::default();
     let names: Vec<&str> = args.names.iter().map(String::as_str).collect();
     let lost = if is_refused { Vec::new() } else { vec![taken_away(&names)] };
     Ok(Seen { version, differs: true, lost })
 }
 
-/// Changes the policies that were seen, once the operator agrees to what is lost. It begins anew as long as there is time, and looks at
-/// another node first. Where it may have been done, and others have changed them since, it is theirs that counts.
+/// Updates the policy set by compare-and-swap: `preview` reads it, `confirm` has the operator accept any loss of state,
+/// and `write` applies the update if the version is unchanged.
+///
+/// Retries as `retry_on` permits until `--timeout` expires, reading from a different node first each time. If a write's
+/// outcome is unknown and someone else has changed the policies since, fails rather than overwrite their change.
 async fn change_seen(
     global: &Global,
     again: Again,
@@ -235,7 +240,7 @@ async fn change_seen(
             if !lost.is_empty() {
                 let asked = Instant::now();
                 agree(&few(&lost, "; ")).await?;
-                // The time is the cluster's, and not the operator's.
+                // Time spent at the prompt does not count against the timeout.
                 until += asked.elapsed();
             }
             let failure = match put(version).await {
@@ -243,35 +248,36 @@ async fn change_seen(
                 done => return done,
             };
             if failure.may_be_done {
-                note("quorate: whether that was done is not known; looking again");
+                note("quorate: the outcome of the change is unknown; checking again");
                 unsure = Some((failure, version));
             } else {
-                note("quorate: the policies have changed meanwhile; looking again");
+                note("quorate: the policies were changed concurrently; retrying");
             }
             sleep(pause()).await;
             at = connect::another_first(&at);
         }
     };
-    // After one that may have been done, no failure says that nothing was.
+    // If a write may have succeeded, report that failure: a later error would wrongly suggest that nothing changed.
     changed.await.map_err(|failure| unsure.map_or(failure, |(first, _)| first))
 }
 
-/// Drawn, so that those who were refused together do not come back together.
+/// Returns a random delay, so that writers that conflicted do not retry at the same time.
 fn pause() -> Duration {
     let seed = SysRng.try_next_u64().unwrap_or_default();
     SmallRng::seed_from_u64(seed).random_range(Duration::ZERO..=PAUSE)
 }
 
+/// Returns the warning shown before the policies in `names` are removed.
 fn taken_away(names: &[&str]) -> String {
-    let (policy, it) = if names.len() == 1 { ("the policy", "it") } else { ("the policies", "one of them") };
+    let (policy, it) = if names.len() == 1 { ("policy", "it") } else { ("policies", "them") };
     format!(
-        "what was charged under {} is forgotten with {policy}, and where a service still asks for {it}, requests are \
-         refused",
+        "removing {policy} {} discards the usage recorded under {it}, and checks that still use {it} will be \
+         rejected",
         few(names, ", ")
     )
 }
 
-/// The first of them, and how many more there are.
+/// Joins the first [`caps::LISTED_ITEMS`] items with `separator`, followed by a count of the rest.
 fn few(all: &[impl AsRef<str>], between: &str) -> String {
     let told = all.iter().take(caps::NAMED).map(|one| one.as_ref().to_owned());
     let more = all.len().saturating_sub(caps::NAMED) as u64;
@@ -279,7 +285,7 @@ fn few(all: &[impl AsRef<str>], between: &str) -> String {
     told.chain(more).collect::<Vec<_>>().join(between)
 }
 
-/// Has the operator agree to what cannot be undone.
+/// Asks the operator to confirm an irreversible change.
 async fn agree(global: &Global, consent: Consent, what: &str) -> Result<(), Failure> {
     consent.can_be_asked()?;
     consent.ask(&connect::cluster(global).await?.name, what)
@@ -299,7 +305,8 @@ async fn get(global: &Global, args: GetArgs) -> Outcome {
     let missing: Vec<String> =
         args.names.iter().filter(|name| !set.policies.iter().any(|policy| policy.name == **name)).cloned().collect();
     if !missing.is_empty() {
-        let message = format!("no policy is named {}; `quorate policy ls` lists all", missing.join(" or "));
+        let message =
+            format!("there is no policy named {}; list policies with `quorate policy ls`", missing.join(" or "));
         return Err(Failure::new(Code::NotFound, message));
     }
     let mut wanted: Vec<Policy> = set.policies;
@@ -312,11 +319,13 @@ async fn get(global: &Global, args: GetArgs) -> Outcome {
     for name in wanted.iter().map(|policy| &policy.name) {
         if let Some(count) = reports.false_positives.get(name).filter(|_| matches!(global.output, Format::Table)) {
             let times = if *count == 1 { "once".to_owned() } else { format!("{} times", human::count(*count)) };
-            note(&format!("quorate: {name}: a denial was reported as wrong {times} since the nodes started"));
+            note(&format!(
+                "quorate: {name}: a denial was reported as a false positive {times} since the nodes started"
+            ));
         }
     }
     if !reports.unheard.is_empty() {
-        note(&format!("quorate: what was reported to {} is not counted: no answer", reports.unheard.join(", ")));
+        note(&format!("quorate: the false-positive counts omit {}: no response", reports.unheard.join(", ")));
     }
     Ok(Code::Ok)
 }
@@ -347,24 +356,24 @@ mod tests {
     }
 
     #[test]
-    fn whoever_takes_policies_away_hears_who_will_be_refused() {
+    fn removal_warns_that_checks_will_be_rejected() {
         let change = |name: &str, change| ChangeView::new(name.into(), change, None);
         let changes = vec![change("login", "removed"), change("gate", "added")];
         let planned = warned(ChangesView { changes, warnings: vec!["mind".into()], ..ChangesView::default() });
-        let lost = "what was charged under login is forgotten with the policy, and where a service still asks for it, \
-                    requests are refused";
+        let lost = "removing policy login discards the usage recorded under it, and checks that still use it will be \
+                    rejected";
         assert_eq!(planned.warnings, [lost, "mind"]);
-        assert_eq!(taken_away(&["login"]), lost, "`policy rm` says the same");
+        assert_eq!(taken_away(&["login"]), lost, "`policy rm` shows the same warning");
         let both = taken_away(&["login", "gate"]);
-        assert!(both.contains("with the policies, and where a service still asks for one of them,"), "{both}");
+        assert!(both.contains("policies login, gate discards the usage recorded under them, and checks"), "{both}");
         let all = taken_away(&["p"; 4096]);
-        assert!(all.contains("under p, p, p, p, p, p, p, p, p, p, and 4,086 more is forgotten"), "{all}");
+        assert!(all.contains("policies p, p, p, p, p, p, p, p, p, p, and 4,086 more discards"), "{all}");
         assert!(warned(ChangesView::default()).warnings.is_empty());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_others_applied_meanwhile_is_not_taken_away_unasked() {
-        // Somebody applies `login` after the first look.
+    async fn concurrently_added_policy_is_not_removed_without_confirmation() {
+        // Another operator applies `login` after the first read.
         let in_force = Cell::new(1);
         let see = async |_: &Global| {
             let version = PolicyVersion(in_force.get());
@@ -373,14 +382,14 @@ mod tests {
         };
         let put = async |version: PolicyVersion| match version.0 == in_force.get() {
             true => Ok(ChangesView::default()),
-            false => Err(Failure::new(Code::Conflict, "others are in force")),
+            false => Err(Failure::new(Code::Conflict, "version conflict")),
         };
         let changed = change_seen(&global(), Again::Changed, see, nobody_agrees, put).await;
         assert_eq!(changed, Err(Failure::usage("login")));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn all_who_apply_at_the_same_time_succeed() {
+    async fn concurrent_applies_all_succeed() {
         let (all, in_force) = (LocalSet::new(), Rc::new(Cell::new(1)));
         for _ in 0..10 {
             let in_force = Rc::clone(&in_force);
@@ -389,7 +398,7 @@ mod tests {
                 let put = async |version: PolicyVersion| {
                     sleep(Duration::from_millis(20)).await;
                     if version.0 != in_force.get() {
-                        return Err(Failure::new(Code::Conflict, "others are in force"));
+                        return Err(Failure::new(Code::Conflict, "version conflict"));
                     }
                     in_force.set(version.0 + 1);
                     Ok(ChangesView::default())
@@ -402,19 +411,19 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_may_have_been_applied_is_applied_again() {
-        let unsure = || Failure { may_be_done: true, ..Failure::failed("its leader was lost") };
+    async fn only_idempotent_update_is_retried_after_unknown_outcome() {
+        let unsure = || Failure { may_be_done: true, ..Failure::failed("leader lost") };
         for (again, is_back, ends) in [
             (Again::ChangedOrUnsure, true, Ok(ChangesView::default())),
-            // That nobody answers any more does not mean that nothing was done.
+            // The cluster becomes unreachable: the error must still say that the write may have succeeded.
             (Again::ChangedOrUnsure, false, Err(unsure())),
-            // Removed, a policy cannot be removed again.
+            // A removal is not idempotent, so it is not retried.
             (Again::Changed, true, Err(unsure())),
         ] {
             let tries = Cell::new(0);
             let see = async |_: &Global| match is_back || tries.get() == 0 {
                 true => Ok(seen(1)),
-                false => Err(Failure::new(Code::Unreachable, "nobody answers")),
+                false => Err(Failure::new(Code::Unreachable, "unreachable")),
             };
             let put = async |_: PolicyVersion| match tries.replace(tries.get() + 1) {
                 0 => Err(unsure()),
@@ -425,11 +434,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_others_have_made_of_it_since_is_left_to_them() {
+    async fn retry_after_unknown_outcome_does_not_overwrite_a_later_change() {
         let tries = Cell::new(0);
-        // It was done, as set 2, and somebody who saw that has applied set 3.
+        // The write succeeded as version 2, and another operator then applied version 3.
         let see = async |_: &Global| Ok(seen(if tries.get() == 0 { 1 } else { 3 }));
-        let unsure = || Failure { may_be_done: true, ..Failure::failed("its leader was lost") };
+        let unsure = || Failure { may_be_done: true, ..Failure::failed("leader lost") };
         let put = async |_: PolicyVersion| {
             tries.set(tries.get() + 1);
             Err(unsure())

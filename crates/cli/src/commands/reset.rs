@@ -1,4 +1,4 @@
-//! `quorate reset`.
+//! `quorate reset`: clears a key's usage under one policy.
 
 use clap::Args;
 use quorate_core::visible;
@@ -9,12 +9,12 @@ use crate::connect;
 use crate::exit::{Code, Outcome};
 use crate::output::{View, show};
 
-/// What `reset` takes.
+/// Arguments of `reset`.
 #[derive(Debug, Args)]
 pub struct ResetArgs {
-    /// The policy
+    /// Name of the policy
     pub policy: String,
-    /// The key that becomes as good as new under it
+    /// Key whose usage to clear
     pub key: String,
 }
 
@@ -27,14 +27,14 @@ struct ResetView {
 
 impl View for ResetView {
     fn table(&self) -> String {
-        format!("{} {} is as good as new\n", visible::line(&self.policy), visible::line(&self.key))
+        format!("{} {} was reset\n", visible::line(&self.policy), visible::line(&self.key))
     }
 }
 
-/// Resets.
+/// Resets the key and prints a confirmation.
 ///
 /// # Errors
-/// It was not done, or that is not known.
+/// Fails if the key was not reset, or if the outcome is unknown.
 pub async fn run(global: &Global, args: ResetArgs) -> Outcome {
     connect::reset(global, &args.policy, &args.key).await?;
     show(global.output, &ResetView { policy: args.policy, key: args.key, reset: true })?;

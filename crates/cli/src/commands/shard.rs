@@ -1,4 +1,4 @@
-//! `quorate shard`: look at shards, and move one's replica to another node.
+//! `quorate shard`: lists shards and moves replicas between nodes.
 
 use clap::{Args, Subcommand};
 use quorate_core::{NodeId, ShardId};
@@ -12,35 +12,35 @@ use crate::progress::Moving;
 use crate::views::shard::{MoveView, ShardsView};
 use crate::wait::{Ended, Patience};
 
-/// What can be done with shards.
+/// The subcommands of `shard`.
 #[derive(Debug, Subcommand)]
 pub enum ShardCommand {
-    /// List the shards, who leads them, and where their replicas are
+    /// List all shards with their leaders and replicas
     Ls,
-    /// Move a shard's replica from one node to another; the shard goes on meanwhile
+    /// Move a replica to another node; the shard stays available during the move
     Move(MoveArgs),
 }
 
-/// What `shard move` takes.
+/// Arguments of `shard move`.
 #[derive(Debug, Args)]
 pub struct MoveArgs {
-    /// The shard's number
+    /// Shard number
     #[arg(value_name = "SHARD", value_parser = shard)]
     shard: ShardId,
-    /// The node that holds the replica: n3, 3 or its host:port
+    /// Node that holds the replica, as n3, 3 or host:port
     #[arg(long, value_name = "NODE")]
     from: NodeName,
-    /// The node that is to hold it, and holds none of the shard yet
+    /// Destination node; must not already hold a replica of the shard
     #[arg(long, value_name = "NODE")]
     to: NodeName,
     #[command(flatten)]
     patience: Patience,
 }
 
-/// Does it.
+/// Runs a `shard` subcommand.
 ///
 /// # Errors
-/// It was not done.
+/// Fails if a node is unknown, or if the cluster is unreachable or rejects the request.
 pub async fn run(global: &Global, command: ShardCommand) -> Outcome {
     match command {
         ShardCommand::Ls => {
@@ -56,9 +56,7 @@ async fn move_replica(global: &Global, args: MoveArgs) -> Outcome {
     let status = connect::cluster(global).await?;
     let (from, to) = (args.from.find(&status)?.id, args.to.find(&status)?.id);
     if from == to {
-        return Err(Failure::usage(format!(
-            "--from and --to are both n{to}; name another node to move the replica to"
-        )));
+        return Err(Failure::usage(format!("--from and --to are both n{to}; choose a different destination node")));
     }
     connect::admin(global)?.shard_move(args.shard, NodeId(from), NodeId(to)).await?;
     let mut view = MoveView { shard: args.shard.0, from, to, ..MoveView::default() };

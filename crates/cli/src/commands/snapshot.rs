@@ -1,6 +1,6 @@
-//! `quorate snapshot`: a whole cluster in one file.
+//! `quorate snapshot`: saves a backup of the whole cluster to a file, and inspects such files.
 //!
-//! A file has its name only when it was written whole, read again and found undamaged.
+//! A backup is written to a temporary file, and gets its final name only after it has been read back and verified.
 
 use std::fs::{self, File};
 use std::future::poll_fn;
@@ -22,38 +22,38 @@ use crate::output::show;
 use crate::views::hex;
 use crate::views::snapshot::{GroupView, SnapshotView};
 
-/// What can be done with a snapshot of a cluster.
+/// The subcommands of `snapshot`.
 #[derive(Debug, Subcommand)]
 pub enum SnapshotCommand {
-    /// Save the whole cluster to a file while it runs; `quorated restore` makes a new cluster of it
+    /// Back up the running cluster to a file; `quorated restore` creates a new cluster from it
     Save(SaveArgs),
-    /// Check such a file from end to end, and show what is in it; asks no node
+    /// Verify a backup file and show its contents, without contacting a cluster
     Inspect(InspectArgs),
 }
 
-/// What `snapshot save` takes.
+/// Arguments of `snapshot save`.
 #[derive(Debug, Args)]
 pub struct SaveArgs {
-    /// The file to write
+    /// Backup file to write
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Write it even if there is such a file; that one stays until the new one is whole
+    /// Overwrite an existing file; it is replaced only once the new backup is complete
     #[arg(long)]
     force: bool,
 }
 
-/// What `snapshot inspect` takes.
+/// Arguments of `snapshot inspect`.
 #[derive(Debug, Args)]
 pub struct InspectArgs {
-    /// The file
+    /// Backup file to inspect
     #[arg(value_name = "FILE")]
     file: PathBuf,
 }
 
-/// Does it.
+/// Runs a `snapshot` subcommand.
 ///
 /// # Errors
-/// It was not done.
+/// Fails if the file cannot be written or read, the backup is corrupt, or the cluster cannot provide one.
 pub fn run(global: &Global, command: SnapshotCommand) -> Outcome {
     match command {
         SnapshotCommand::Save(args) => on_runtime(save(global, args)),
@@ -79,7 +79,7 @@ async fn save(global: &Global, args: SaveArgs) -> Outcome {
         Ok::<_, Failure>((new, view))
     };
     let (new, view) = tokio::select! {
-        // Signals are listened for before there is a file that one would leave behind.
+        // Poll this branch first, to install the signal handlers before there is a temporary file to clean up.
         biased;
         stopped = stopped() => return Err(stopped),
         written = written => written?,
@@ -92,15 +92,15 @@ async fn save(global: &Global, args: SaveArgs) -> Outcome {
     Ok(Code::Ok)
 }
 
-/// Does what takes long on a thread of its own, so that this one hears of signals. Where one ends the process, nobody waits for it.
+/// Runs slow `work` on a detached thread, so that this thread can still handle signals and exit without joining it.
 async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
     let (tell, told) = oneshot::channel();
-    let thread = std::thread::Builder::new().name("aside".into()).spawn(move || tell.send(work()).is_ok());
+    let thread = std::thread::Builder::new().name("verify-backup".into()).spawn(move || tell.send(work()).is_ok());
     thread.map_err(|error| Failure::failed(format!("cannot start a thread: {error}")))?;
-    told.await.map_err(|_| Failure::failed("the new file could not be checked to its end; report this"))
+    told.await.map_err(|_| Failure::failed("verification of the new backup ended unexpectedly; please report this bug"))
 }
 
-/// Returns when somebody wants this process to end, or hangs up: what is not whole has to go first.
+/// Waits for SIGINT, SIGTERM or SIGHUP. Handling them lets the caller delete the incomplete file before exiting.
 async fn stopped() -> Failure {
     let ends = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
     let heard = ends.into_iter().filter(|kind| !is_ignored(*kind)).filter_map(|kind| signal(kind).ok());
@@ -110,10 +110,10 @@ async fn stopped() -> Failure {
         false => Poll::Pending,
     })
     .await;
-    Failure::failed("it was stopped; nothing was saved")
+    Failure::failed("interrupted by a signal; nothing was saved")
 }
 
-/// Whether this process was started to ignore that signal, as `nohup` does it: then it does.
+/// Returns true if the process ignores the signal, as under `nohup`. No handler must be installed for such a signal.
 fn is_ignored(kind: SignalKind) -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -122,16 +122,18 @@ fn is_ignored(kind: SignalKind) -> bool {
 }
 
 fn taken(file: &Path) -> Failure {
-    Failure::failed(format!("{} exists; name another file, or give --force", file.display()))
+    Failure::failed(format!("{} already exists; choose another file, or use --force to overwrite it", file.display()))
 }
 
-/// Whether nothing is lost where that name is taken, but a file that may be: a device or a link is more than what can be read from it.
+/// Checks that `file` does not exist or, with `force`, is a regular file. Replacing a device, symlink or directory
+/// would destroy more than a file's contents.
 fn may_be_written(file: &Path, force: bool) -> Result<(), Failure> {
     match fs::symlink_metadata(file) {
         Ok(_) if !force => Err(taken(file)),
-        Ok(there) if !there.is_file() => {
-            Err(Failure::failed(format!("{} is no regular file, and is left as it is; name another", file.display())))
-        }
+        Ok(there) if !there.is_file() => Err(Failure::failed(format!(
+            "{} is not a regular file and will not be overwritten; choose another path",
+            file.display()
+        ))),
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(Failure::failed(format!("{}: {error}", file.display())))
         }
@@ -139,7 +141,7 @@ fn may_be_written(file: &Path, force: bool) -> Result<(), Failure> {
     }
 }
 
-/// Reads all of it; each shard's state has to have the digest that it says.
+/// Reads the whole backup, verifying each shard's state against its recorded digest.
 fn inspect(file: &Path) -> Result<SnapshotView, Failure> {
     let told = |problem: &dyn std::fmt::Display| Failure::failed(format!("{}: {problem}", file.display()));
     let opened = File::open(file).map_err(|error| told(&error))?;
@@ -183,7 +185,7 @@ mod tests {
 
     use super::*;
 
-    /// A cluster of two empty shards.
+    /// Returns a backup of a cluster with two empty shards.
     fn saved() -> Vec<u8> {
         let head = Head { cluster_name: "quorate".into(), ..Head::default() };
         let mut writer = Writer::begin(vec![], &head).unwrap();
@@ -197,25 +199,25 @@ mod tests {
     }
 
     #[test]
-    fn what_was_to_be_ignored_stays_so() {
-        // Rust itself has a process ignore that one.
+    fn ignored_signals_are_detected() {
+        // The Rust runtime ignores SIGPIPE at startup.
         assert!(is_ignored(SignalKind::pipe()));
         assert!(!is_ignored(SignalKind::terminate()));
     }
 
     #[tokio::test]
-    async fn while_a_file_is_checked_signals_are_heard() {
+    async fn background_work_does_not_block_the_runtime() {
         let (goes_on, waits) = mpsc::channel::<()>();
         tokio::select! {
             biased;
-            _ = aside(move || waits.recv_timeout(Duration::from_secs(60))) => panic!("nobody was heard meanwhile"),
+            _ = aside(move || waits.recv_timeout(Duration::from_secs(60))) => panic!("the work blocked the runtime"),
             () = ready(()) => drop(goes_on),
         }
         assert_eq!(aside(|| 7).await, Ok(7));
     }
 
     #[test]
-    fn what_is_no_file_is_left_alone() {
+    fn only_regular_files_are_overwritten() {
         let directory = tempfile::tempdir().unwrap();
         let at = |name: &str| directory.path().join(name);
         fs::write(at("old"), "old").unwrap();
@@ -224,12 +226,12 @@ mod tests {
         assert_eq!([may("new", false), may("new", true), may("old", true)], [Ok(()), Ok(()), Ok(())]);
         assert!(may("old", false).unwrap_err().contains("--force"));
         for other in [at("link"), directory.path().to_owned(), "/dev/null".into()] {
-            assert!(may_be_written(&other, true).unwrap_err().message.contains("no regular file"), "{other:?}");
+            assert!(may_be_written(&other, true).unwrap_err().message.contains("not a regular file"), "{other:?}");
         }
     }
 
     #[test]
-    fn a_file_is_shown_only_if_all_of_it_is_sound() {
+    fn inspect_rejects_corruption_anywhere_in_the_file() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("backup");
         let bytes = saved();

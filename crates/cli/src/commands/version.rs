@@ -1,4 +1,4 @@
-//! `quorate version`.
+//! `quorate version`: prints the version of the CLI.
 
 use serde::Serialize;
 
@@ -20,7 +20,7 @@ impl View for VersionView {
 /// Prints the version.
 ///
 /// # Errors
-/// The output cannot be written.
+/// Fails if standard output cannot be written.
 pub fn run(global: &Global) -> Outcome {
     show(global.output, &VersionView { version: env!("CARGO_PKG_VERSION") })?;
     Ok(Code::Ok)

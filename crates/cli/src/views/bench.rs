@@ -1,4 +1,4 @@
-//! What a benchmark measured.
+//! The report of `quorate bench --policy`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::bench::tally::Tally;
 use crate::human::{count, span};
 use crate::output::View;
 
-/// The report.
+/// The settings and measurements of a cluster benchmark.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[allow(missing_docs)]
 pub struct BenchView {
@@ -20,7 +20,7 @@ pub struct BenchView {
     pub keys: u64,
     pub distribution: String,
     pub cost: u64,
-    /// Checks a second that were asked for; absent: as many as the callers can.
+    /// The requested checks per second, or `None` if the rate was unlimited.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rate_per_second: Option<u64>,
     pub elapsed_us: u64,
@@ -29,21 +29,21 @@ pub struct BenchView {
     pub granted: u64,
     pub denied: u64,
     pub failed: u64,
-    /// By the kind of error.
+    /// Failed checks by error kind.
     pub failures: BTreeMap<&'static str, u64>,
     pub latency_us: LatencyView,
-    /// CPU time of this tool itself, which includes the client crate.
+    /// CPU time of this process, which includes the client library.
     pub client_cpu_us: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_cpu_ns_per_decision: Option<u64>,
-    /// CPU time of the processes named by `--cpu-of`.
+    /// CPU time of the processes given with `--cpu-of`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub other_cpu_us: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub other_cpu_ns_per_decision: Option<u64>,
 }
 
-/// Latency in microseconds, rounded up.
+/// Latency percentiles in microseconds, rounded up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[allow(missing_docs)]
 pub struct LatencyView {
@@ -55,7 +55,7 @@ pub struct LatencyView {
 }
 
 impl LatencyView {
-    /// What a histogram of nanoseconds holds.
+    /// Extracts the percentiles from a histogram of nanoseconds.
     pub fn of(nanos: &Histogram<u64>) -> LatencyView {
         let quantile = |q: f64| nanos.value_at_quantile(q).div_ceil(1000);
         LatencyView {
@@ -67,7 +67,7 @@ impl LatencyView {
         }
     }
 
-    /// On one line, for people.
+    /// Formats the percentiles on one line.
     pub fn line(&self) -> String {
         let [p50, p90, p99, p99_9, max] = [self.p50, self.p90, self.p99, self.p99_9, self.max].map(span);
         format!("p50 {p50}  p90 {p90}  p99 {p99}  p99.9 {p99_9}  max {max}")
@@ -75,7 +75,7 @@ impl LatencyView {
 }
 
 impl BenchView {
-    /// Fills in what was measured.
+    /// Returns the view with its measurements filled in.
     #[must_use]
     pub fn measured(
         mut self,
@@ -107,10 +107,10 @@ impl View for BenchView {
             self.failures.iter().map(|(kind, number)| format!("{kind} {}", count(*number))).collect();
         let failures = if failures.is_empty() { String::new() } else { format!(" ({})", failures.join(", ")) };
         let cpu = |name: &str, ns: Option<u64>| {
-            ns.map_or(String::new(), |ns| format!("CPU a decision  {name} {}.{:02}µs\n", ns / 1000, ns % 1000 / 10))
+            ns.map_or(String::new(), |ns| format!("CPU/decision    {name} {}.{:02}µs\n", ns / 1000, ns % 1000 / 10))
         };
         format!(
-            "decisions/s     {}  ({} in {})\nanswers         granted {}, denied {}, failed {}{failures}\n\
+            "decisions/s     {}  ({} in {})\nresults         granted {}, denied {}, failed {}{failures}\n\
              latency         {}\n{}{}",
             count(self.decisions_per_second),
             count(self.decisions),
@@ -119,8 +119,8 @@ impl View for BenchView {
             count(self.denied),
             count(self.failed),
             self.latency_us.line(),
-            cpu("this tool", self.client_cpu_ns_per_decision),
-            cpu("the others", self.other_cpu_ns_per_decision),
+            cpu("this process", self.client_cpu_ns_per_decision),
+            cpu("--cpu-of processes", self.other_cpu_ns_per_decision),
         )
     }
 }
@@ -131,7 +131,7 @@ mod tests {
     use crate::bench::tally::Result;
 
     #[test]
-    fn a_report() {
+    fn report_shows_throughput_latency_and_cpu() {
         let mut tally = Tally::default();
         for micros in 1..=1000 {
             tally.add(if micros % 4 == 0 { Result::Denied } else { Result::Granted }, Duration::from_micros(micros));
@@ -143,16 +143,16 @@ mod tests {
             view.table(),
             "\
 decisions/s     500  (1,000 in 2s)
-answers         granted 750, denied 250, failed 1 (deadline 1)
+results         granted 750, denied 250, failed 1 (deadline 1)
 latency         p50 501µs  p90 901µs  p99 991µs  p99.9 1ms  max 1.01ms
-CPU a decision  this tool 3.25µs
-CPU a decision  the others 6.50µs
+CPU/decision    this process 3.25µs
+CPU/decision    --cpu-of processes 6.50µs
 "
         );
     }
 
     #[test]
-    fn nothing_decided_divides_by_nothing() {
+    fn empty_run_does_not_divide_by_zero() {
         let view = BenchView::default().measured(&Tally::default(), Duration::ZERO, Duration::ZERO, None);
         assert_eq!(view.client_cpu_ns_per_decision, None);
         assert!(view.table().starts_with("decisions/s     0  (0 in 0s)"));

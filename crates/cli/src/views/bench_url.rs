@@ -1,4 +1,4 @@
-//! What a run against a protected service measured.
+//! The report of `quorate bench --url`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::human::{count, span};
 use crate::output::View;
 use crate::views::bench::LatencyView;
 
-/// The report.
+/// The settings and measurements of an HTTP benchmark.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[allow(missing_docs)]
 pub struct BenchUrlView {
@@ -19,25 +19,25 @@ pub struct BenchUrlView {
     pub elapsed_us: u64,
     pub requests: u64,
     pub requests_per_second: u64,
-    /// Answers by status.
+    /// Response counts by HTTP status.
     pub statuses: BTreeMap<u16, u64>,
     pub failed: u64,
-    /// By the kind of failure.
+    /// Requests that got no response, by kind of failure.
     pub failures: BTreeMap<&'static str, u64>,
     pub latency_us: LatencyView,
-    /// Refusals without a `Retry-After`.
+    /// Rejections (429 or 503) without a `Retry-After`.
     pub refused_without_retry_after: u64,
-    /// Refusals whose `Retry-After` is neither a number of seconds, 1 or more, nor a date to come.
+    /// Rejections whose `Retry-After` is neither a positive number of seconds nor a future date.
     pub retry_after_unreadable: u64,
-    /// Asked again after `Retry-After`.
+    /// Retries sent once `Retry-After` had passed. They should be granted.
     pub on_time: ProbesView,
-    /// Asked again before the last second of `Retry-After`.
+    /// Probes sent before the last second of `Retry-After`. They should be rejected.
     pub early: ProbesView,
-    /// Waits that were longer than what was left of the run.
+    /// `Retry-After` waits that outlasted the run.
     pub waits_cut_short: u64,
 }
 
-/// How often a wait was true.
+/// Results of the requests that test the accuracy of `Retry-After`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[allow(missing_docs)]
 pub struct ProbesView {
@@ -46,7 +46,7 @@ pub struct ProbesView {
 }
 
 impl BenchUrlView {
-    /// Fills in what was measured.
+    /// Returns the view with its measurements filled in.
     #[must_use]
     pub fn measured(mut self, tally: &Tally, elapsed: Duration) -> BenchUrlView {
         self.elapsed_us = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
@@ -79,16 +79,16 @@ impl View for BenchUrlView {
         let early = part(self.early.refused, self.early.granted + self.early.refused);
         let mut text = format!(
             "requests/s      {}  ({} in {})\nstatuses        {statuses}\nfailed          {failures}\n\
-             latency         {}\nRetry-After     after it, granted {on_time}; a second before, refused {early}\n",
+             latency         {}\nRetry-After     on-time retries granted: {on_time}; early retries rejected: {early}\n",
             count(self.requests_per_second),
             count(self.requests),
             span(self.elapsed_us / 1000 * 1000),
             self.latency_us.line(),
         );
         for (number, what) in [
-            (self.refused_without_retry_after, "refusals without it"),
-            (self.retry_after_unreadable, "refusals where it is neither 1 second or more, nor a date to come"),
-            (self.waits_cut_short, "waits longer than what was left of the run"),
+            (self.refused_without_retry_after, "rejections without Retry-After"),
+            (self.retry_after_unreadable, "rejections whose Retry-After is not a positive number or future date"),
+            (self.waits_cut_short, "waits cut short by the end of the run"),
         ] {
             if number > 0 {
                 text += &format!("                {} {what}\n", count(number));
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report() {
+    fn report_shows_statuses_and_retry_after_accuracy() {
         let mut tally = Tally { statuses: [(200, 1500), (429, 30)].into(), ..Tally::default() };
         (1..=1530).for_each(|micros| tally.latency.saturating_record(micros * 1000));
         tally.on_time = Probes { held: 28, broken: 1 };
@@ -117,9 +117,9 @@ requests/s      153  (1,530 in 10s)
 statuses        200 1,500, 429 30
 failed          none
 latency         p50 766µs  p90 1.38ms  p99 1.52ms  p99.9 1.53ms  max 1.54ms
-Retry-After     after it, granted 28 of 29; a second before, refused 12 of 12
-                2 refusals without it
-                1 waits longer than what was left of the run
+Retry-After     on-time retries granted: 28 of 29; early retries rejected: 12 of 12
+                2 rejections without Retry-After
+                1 waits cut short by the end of the run
 "
         );
         let empty = BenchUrlView::default().measured(&Tally::default(), Duration::ZERO);

@@ -1,4 +1,4 @@
-//! A check's answer.
+//! The output of `quorate check` and `quorate peek`.
 
 use serde::Serialize;
 
@@ -6,81 +6,81 @@ use crate::human::{count, span, time};
 use crate::output::{View, columns};
 use crate::views::or_dash;
 
-/// The answer to a check or a peek.
+/// The decision on a check or peek.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct CheckView {
-    /// Whether the request may go ahead.
+    /// True if the request may proceed.
     pub allowed: bool,
-    /// A single policy in shadow mode would have denied it.
+    /// True if the check's only policy is in shadow mode and would have denied the request if enforced.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub shadow_denied: bool,
-    /// The cluster did not decide this exactly; `docs/semantics.md` says when.
+    /// True if the decision is weaker than the policy promises. `docs/semantics.md` lists the cases.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub degraded: bool,
-    /// Whether nothing was charged because it was only asked.
+    /// True for a peek, which charges nothing.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub peek: bool,
-    /// On a denial: the wait after which it would be granted; absent where it never would be.
+    /// For a denial: the time until a retry would be allowed, or `None` if it never would be.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry_after_us: Option<u64>,
-    /// Of a leaky bucket: how long to hold the request back.
+    /// For a leaky bucket: the time by which the caller must delay the request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delay_us: Option<u64>,
-    /// Each limit's own verdict.
+    /// The result of each limit.
     pub limits: Vec<LimitView>,
-    /// The policy set that decided.
+    /// The version of the policy set that was used.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub policy_version: Option<u64>,
-    /// Where the decision stands in its shard's log.
+    /// The position of the decision in its shard's log.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub receipt: Option<ReceiptView>,
-    /// Where each shard's part of it stands, if there were several.
+    /// The log position on each shard if the check spanned several shards; otherwise empty.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub receipts: Vec<ReceiptView>,
 }
 
-/// One limit's verdict.
+/// The result of one limit of a check.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct LimitView {
-    /// The policy.
+    /// The policy's name.
     pub policy: String,
-    /// The key under it.
+    /// The key that the policy was applied to.
     pub key: String,
-    /// Whether this limit alone would grant it.
+    /// True if this limit alone would allow the request.
     pub allowed: bool,
-    /// Whether it was charged.
+    /// True if the cost was charged to this limit.
     pub charged: bool,
-    /// Whether the policy denies nothing.
+    /// True if the policy is in shadow mode, in which its denials are not enforced.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub shadow: bool,
-    /// What was asked.
+    /// The requested cost.
     pub cost: u64,
-    /// What an idle key could be granted at once.
+    /// The largest cost that an unused key could be granted at once.
     pub limit: u64,
-    /// What would be granted now.
+    /// The largest cost that would be granted now.
     pub remaining: u64,
-    /// The span after which the key is as good as new.
+    /// The time until the key's full limit is available again.
     pub reset_after_us: u64,
-    /// On a denial, the wait; absent where it never would be granted.
+    /// For a denial: the time until a retry would be allowed, or `None` if it never would be.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry_after_us: Option<u64>,
-    /// Of a leaky bucket: how long to hold the request back.
+    /// For a leaky bucket: the time by which the caller must delay the request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delay_us: Option<u64>,
 }
 
-/// Where a decision stands.
+/// The position of a decision in a shard's Raft log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ReceiptView {
-    /// The shard.
+    /// The shard that decided.
     pub shard: u32,
     /// The leader's term.
     pub term: u64,
-    /// The log entry.
+    /// The index of the log entry.
     pub index: u64,
-    /// The command in the entry.
+    /// The position of the command within the entry.
     pub place: u32,
-    /// Logical time, microseconds since the Unix epoch.
+    /// The entry's logical time, in microseconds since the Unix epoch.
     pub stamp_us: i64,
 }
 
@@ -95,10 +95,10 @@ impl CheckView {
         let wait = match (self.allowed, self.retry_after_us, self.delay_us) {
             (false, Some(us), _) => format!("; retry after {}", span(us)),
             (false, None, _) => "; a retry would not help".into(),
-            (true, _, Some(us)) if us > 0 => format!("; go ahead after {}", span(us)),
+            (true, _, Some(us)) if us > 0 => format!("; proceed after {}", span(us)),
             _ => String::new(),
         };
-        let shadow = if self.shadow_denied { " (in shadow mode; enforced, it would be denied)" } else { "" };
+        let shadow = if self.shadow_denied { " (shadow mode; would be denied if enforced)" } else { "" };
         let degraded = if self.degraded { " (degraded)" } else { "" };
         format!("{verdict}{wait}{shadow}{degraded}\n")
     }
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn an_allowed_check() {
+    fn allowed_check_renders_as_table_and_json() {
         let view = CheckView {
             allowed: true,
             limits: vec![limit("per-user", true)],
@@ -193,7 +193,7 @@ decided by shard 4, term 2, index 57, place 0, at 2026-11-30 00:53:20.250000 UTC
     }
 
     #[test]
-    fn a_denied_check_of_two_limits() {
+    fn denied_check_shows_each_limit() {
         let view = CheckView {
             retry_after_us: Some(600_000),
             limits: vec![limit("per-user", true), limit("login", false)],
@@ -211,7 +211,7 @@ login     alice  denied      3  1,000          0        600ms         1.8s      
     }
 
     #[test]
-    fn a_check_of_several_shards_names_all_of_them() {
+    fn multi_shard_check_shows_every_receipt() {
         let at = |shard| ReceiptView { shard, term: 2, index: 57, place: 0, stamp_us: 1_796_000_000_250_000 };
         let view =
             CheckView { allowed: true, receipt: Some(at(4)), receipts: vec![at(4), at(7)], ..CheckView::default() };
@@ -227,19 +227,19 @@ decided by shard 7, term 2, index 57, place 0, at 2026-11-30 00:53:20.250000 UTC
     }
 
     #[test]
-    fn a_check_that_no_limit_applies_to_says_so() {
+    fn check_without_limits_reports_the_disabled_policy() {
         let view = CheckView { allowed: true, ..CheckView::default() };
         assert_eq!(view.table(), "allowed\nno limit applies: the policy is disabled\n");
     }
 
     #[test]
-    fn headlines_say_what_to_do() {
+    fn headline_tells_the_caller_how_to_proceed() {
         let never = CheckView::default();
         assert_eq!(never.headline(), "denied; a retry would not help\n");
         let wait = CheckView { allowed: true, delay_us: Some(200_000), ..CheckView::default() };
-        assert_eq!(wait.headline(), "allowed; go ahead after 200ms\n");
+        assert_eq!(wait.headline(), "allowed; proceed after 200ms\n");
         let shadow = CheckView { allowed: true, shadow_denied: true, degraded: true, ..CheckView::default() };
-        assert_eq!(shadow.headline(), "allowed (in shadow mode; enforced, it would be denied) (degraded)\n");
+        assert_eq!(shadow.headline(), "allowed (shadow mode; would be denied if enforced) (degraded)\n");
         let peek = CheckView { peek: true, allowed: true, ..CheckView::default() };
         assert_eq!(peek.headline(), "would be allowed\n");
     }

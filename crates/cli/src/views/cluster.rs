@@ -1,4 +1,4 @@
-//! A cluster: what it was made of, and how its nodes and shards are.
+//! The output of `quorate cluster init` and `quorate cluster status`, with the node and shard tables.
 
 use std::collections::BTreeSet;
 
@@ -11,19 +11,19 @@ use crate::output::{View, columns};
 use crate::views::health::{self, Problem};
 use crate::views::{hex, or_dash};
 
-/// Percent of what a shard may hold from which on it is told of.
+/// Percentage of a shard's capacity at or above which the shard is reported as nearly full.
 pub(crate) const NEARLY_FULL: u32 = 90;
 
-/// A cluster that was made.
+/// A newly initialized cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct InitView {
-    /// Its id, in hex.
+    /// The cluster's ID in hex.
     pub cluster_id: String,
-    /// Its name.
+    /// The cluster's name.
     pub name: String,
-    /// Its nodes' ids, in the order in which they were named.
+    /// The node IDs, in the order of `--nodes`.
     pub nodes: Vec<u64>,
-    /// Its shards.
+    /// The number of shards.
     pub shards: u32,
 }
 
@@ -45,32 +45,33 @@ impl From<MadeCluster> for InitView {
     }
 }
 
-/// A cluster's state.
+/// The status of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct StatusView {
-    /// Whether every node was reached and has nothing to warn of, and every shard has one leader and all its replicas, which work.
+    /// True if every node is reachable and has no warnings, and every shard has a leader and a full set of working
+    /// replicas.
     pub healthy: bool,
-    /// Whether the node that was asked belongs to a cluster and has heard from it; if not, there is only that node.
+    /// True if the contacted node belongs to a cluster and has heard from it. If false, `nodes` lists only that node.
     pub in_cluster: bool,
-    /// Why not.
+    /// The reasons why the cluster is unhealthy.
     pub problems: Vec<String>,
-    /// Its id, in hex.
+    /// The cluster's ID in hex.
     pub cluster_id: String,
-    /// Its name.
+    /// The cluster's name.
     pub name: String,
-    /// The topology's number.
+    /// The version of the topology.
     pub epoch: u64,
-    /// The policy set's number.
+    /// The version of the policy set.
     pub policy_version: u64,
-    /// By id.
+    /// The nodes, sorted by ID.
     pub nodes: Vec<NodeView>,
-    /// The control group, as shard 0.
+    /// The control group, shown as shard 0.
     pub control: Option<ShardView>,
-    /// By id.
+    /// The shards, sorted by ID.
     pub shards: Vec<ShardView>,
 }
 
-/// A node's state.
+/// The status of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[allow(missing_docs)]
 pub struct NodeView {
@@ -87,15 +88,15 @@ pub struct NodeView {
     pub log_bytes: u64,
     #[serde(serialize_with = "word")]
     pub standing: Standing,
-    /// How many shards it holds a replica of.
+    /// The number of shards with a replica on this node.
     pub replicas: usize,
     pub commands_version: u32,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
-    /// What does not make the cluster unhealthy.
+    /// Recommendations from the node. Unlike warnings, they do not make the cluster unhealthy.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub advice: Vec<String>,
-    /// It was asked to stop, and hands over what it leads.
+    /// True if the node is shutting down and transferring its leaderships.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub stops: bool,
 }
@@ -104,32 +105,32 @@ fn word<S: Serializer>(standing: &Standing, to: S) -> Result<S::Ok, S::Error> {
     to.serialize_str(standing.as_str())
 }
 
-/// A shard's state, as its leader tells it; as the best-informed replica does where there is no leader.
+/// The status of a shard as reported by its leader or, if it has none, by its most up-to-date replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[allow(missing_docs)]
 pub struct ShardView {
     pub id: u32,
-    /// 0: none.
+    /// The leader's node ID, or 0 if there is no leader.
     pub leader: u64,
     pub term: u64,
     pub commit_index: u64,
     pub applied_index: u64,
     pub log_bytes: u64,
     pub keys: u64,
-    /// Of those that it may hold.
+    /// The number of keys, as a percentage of the shard's key capacity.
     pub keys_percent: u32,
-    /// Of the bytes that sliding logs and reservations may take.
+    /// The memory used by sliding logs and reservations, as a percentage of their budget.
     pub sliding_logs_percent: u32,
-    /// Keys of enforced policies that were ever thrown out for want of room.
+    /// The total number of keys of enforced policies that were evicted because the shard was full.
     pub evicted: u64,
     pub policy_version: u64,
     pub replicas: Vec<ReplicaView>,
-    /// The nodes that are to hold it; empty: those that do.
+    /// The nodes that will hold the shard once its current move completes. Empty if it is not moving.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub moving_to: Vec<u64>,
 }
 
-/// One replica's state.
+/// The status of a replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[allow(missing_docs)]
 pub struct ReplicaView {
@@ -149,7 +150,7 @@ pub struct ReplicaView {
     pub policy_version: u64,
     pub stamp_us: i64,
     pub digest: String,
-    /// Where it leads: voters that do not keep up with it.
+    /// On the leader: the voters that are lagging behind it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub lagging: Vec<u64>,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -251,7 +252,7 @@ impl From<ClusterStatus> for StatusView {
         for at in 0..view.nodes.len() {
             view.nodes[at].replicas = view.held(view.nodes[at].id).count();
         }
-        // Of a node without a cluster there is little to show but what to do.
+        // Outside a cluster the tables show almost nothing, so include the remedy with each problem.
         let told = |one: Problem| if view.in_cluster { one.problem } else { one.to_string() };
         view.problems = health::problems(&view).into_iter().map(told).collect();
         view.healthy = view.problems.is_empty();
@@ -260,29 +261,29 @@ impl From<ClusterStatus> for StatusView {
 }
 
 impl StatusView {
-    /// The control group, then the shards.
+    /// Returns all Raft groups: the control group, then the shards.
     pub(crate) fn groups(&self) -> impl Iterator<Item = &ShardView> {
         self.control.iter().chain(&self.shards)
     }
 
-    /// The shards that a node holds a replica of.
+    /// Returns the shards that have a replica on `node`.
     pub(crate) fn held(&self, node: u64) -> impl Iterator<Item = &ShardView> {
         self.shards.iter().filter(move |shard| shard.replicas.iter().any(|replica| replica.node == node))
     }
 
-    /// Whether a node is to leave.
+    /// Returns true if `node` is being removed.
     pub(crate) fn leaves(&self, node: u64) -> bool {
         self.nodes.iter().any(|one| one.id == node && one.standing == Standing::Leaving)
     }
 
-    /// The nodes that do not answer.
+    /// Returns the IDs of the unreachable nodes.
     pub(crate) fn unreachable(&self) -> BTreeSet<u64> {
         self.nodes.iter().filter(|node| !node.reachable).map(|node| node.id).collect()
     }
 }
 
 impl ShardView {
-    /// `the control group` or `shard 7`.
+    /// Returns the group's name for messages: `the control group` or `shard 7`.
     pub(crate) fn title(&self) -> String {
         if self.id == 0 { "the control group".into() } else { format!("shard {}", self.id) }
     }
@@ -304,12 +305,12 @@ impl ShardView {
         ]
     }
 
-    /// Of what it may hold, keys or bytes: whichever it has more of.
+    /// Returns the higher of key usage and sliding-log memory usage, in percent.
     fn percent_full(&self) -> u32 {
         self.keys_percent.max(self.sliding_logs_percent)
     }
 
-    /// `n1 n2 n3 → n1 n2 n4`: who holds it, and who is to.
+    /// Formats the current replicas and, during a move, the target nodes: `n1 n2 n3 → n1 n2 n4`.
     fn places(&self) -> String {
         let held: Vec<String> = self.replicas.iter().map(ReplicaView::short).collect();
         let to: Vec<String> = self.moving_to.iter().map(|node| format!("n{node}")).collect();
@@ -318,6 +319,7 @@ impl ShardView {
 }
 
 impl ReplicaView {
+    /// Formats the replica as `n3`, as `n3 (learner)`, or as `n3!` if it has a problem.
     fn short(&self) -> String {
         let mark = match (self.problem.is_empty(), self.voter) {
             (false, _) => "!",
@@ -329,12 +331,12 @@ impl ReplicaView {
 }
 
 impl NodeView {
-    /// `n3 (10.0.0.3:7600)`.
+    /// Returns the node's name for messages, such as `n3 (10.0.0.3:7600)`.
     pub(crate) fn name(&self) -> String {
         format!("n{} ({})", self.id, self.address)
     }
 
-    /// `up`, or `unreachable, leaving`.
+    /// Formats the node's health and membership state, such as `up` or `unreachable, leaving`.
     pub(crate) fn state(&self) -> String {
         let state = match (self.reachable, self.problem.is_empty() && self.warnings.is_empty()) {
             (true, true) => "up",
@@ -347,7 +349,7 @@ impl NodeView {
         }
     }
 
-    /// Its own clock less the cluster's.
+    /// Formats the node's clock minus the cluster's clock, with a sign.
     pub(crate) fn clock(&self) -> String {
         match self.clock_offset_us {
             0 => "0s".into(),
@@ -355,7 +357,7 @@ impl NodeView {
         }
     }
 
-    /// In whole seconds.
+    /// Formats the node's uptime, rounded down to whole seconds.
     pub(crate) fn up_for(&self) -> String {
         span(self.uptime_us / 1_000_000 * 1_000_000)
     }
@@ -377,7 +379,7 @@ impl NodeView {
     }
 }
 
-/// Nodes as a table.
+/// Renders the node table.
 pub(crate) fn nodes_table(nodes: &[NodeView]) -> String {
     columns(
         ["NODE", "ADDRESS", "ZONE", "STATE", "REPLICAS", "LEADS", "UP FOR", "CLOCK", "LOG", "VERSION"],
@@ -386,7 +388,7 @@ pub(crate) fn nodes_table(nodes: &[NodeView]) -> String {
     )
 }
 
-/// Groups as a table.
+/// Renders the shard table, which can include the control group.
 pub(crate) fn shards_table<'a>(groups: impl Iterator<Item = &'a ShardView>) -> String {
     columns(
         ["SHARD", "LEADER", "TERM", "COMMITTED", "APPLIED", "LOG", "KEYS", "REPLICAS"],
@@ -421,7 +423,7 @@ mod tests {
     use crate::views::made_up::{kill, stands, status, view};
 
     #[test]
-    fn a_healthy_cluster() {
+    fn healthy_cluster_renders_node_and_shard_tables() {
         assert_eq!(
             view(status(2, &[&[1, 2]])).table(),
             "\
@@ -439,7 +441,7 @@ control  n2         1          4        4  2 KiB      -  n1 n2
     }
 
     #[test]
-    fn a_shard_that_is_nearly_full_is_seen_to_be() {
+    fn nearly_full_shard_shows_its_usage() {
         let mut status = status(2, &[&[1, 2], &[1, 2]]);
         status.shards[0].replicas.iter_mut().for_each(|replica| replica.sliding_logs_percent = 93);
         status.shards[1].replicas.iter_mut().for_each(|replica| replica.keys_percent = 89);
@@ -449,11 +451,11 @@ control  n2         1          4        4  2 KiB      -  n1 n2
     }
 
     #[test]
-    fn a_cluster_on_the_move() {
+    fn membership_changes_and_moves_are_shown() {
         let mut status = status(4, &[&[1, 2, 3], &[1, 2, 4]]);
         stands(&mut status, 3, v1::node::Standing::Leaving);
         stands(&mut status, 4, v1::node::Standing::Joining);
-        status.nodes[2].warnings = vec!["its disk is 93 % full; give it room".into()];
+        status.nodes[2].warnings = vec!["its disk is 93 % full; free up space".into()];
         status.shards[0].moving_to = vec![1, 2, 4];
         status.shards[0].replicas.push(v1::ReplicaStatus { node: 4, term: 2, ..Default::default() });
         kill(&mut status, 3);
@@ -472,16 +474,16 @@ n4    127.0.0.1:7603  -     up, joining                  2      1    1m5s  -1.5m
     }
 
     #[test]
-    fn a_node_in_no_cluster_is_not_healthy_and_says_what_to_do() {
+    fn node_outside_a_cluster_is_unhealthy_and_shows_the_remedy() {
         let me = v1::NodeStatus { address: "10.0.0.1:7600".into(), reachable: true, ..Default::default() };
         let alone =
             |id| v1::ClusterStatusResponse { nodes: vec![v1::NodeStatus { id, ..me.clone() }], ..Default::default() };
         let fresh = view(alone(0));
         assert_eq!(
             fresh.problems,
-            [
-                "node 10.0.0.1:7600 is in no cluster yet; if it was in one, its data is gone: ask the other nodes, and make no new one of it. If there is none yet: quorate cluster init --nodes 10.0.0.1:7600,…"
-            ]
+            ["node 10.0.0.1:7600 is in no cluster yet; if it belonged to one, its data is gone: query the other \
+                 nodes, and do not initialize a new cluster with it. To create a new cluster: quorate cluster init \
+                 --nodes 10.0.0.1:7600,…"]
         );
         assert!(!fresh.healthy && fresh.table().starts_with("no cluster\n\nNODE"), "{}", fresh.table());
         let json = serde_json::to_string(&fresh).unwrap();
@@ -491,12 +493,12 @@ n4    127.0.0.1:7603  -     up, joining                  2      1    1m5s  -1.5m
         );
         assert_eq!(
             view(alone(3)).problems,
-            ["node n3 (10.0.0.1:7600) has yet to hear from its cluster; try again in a moment, or ask another"]
+            ["node n3 (10.0.0.1:7600) has not heard from its cluster yet; retry in a moment, or query another node"]
         );
     }
 
     #[test]
-    fn names_from_the_cluster_cannot_command_a_terminal() {
+    fn control_characters_in_names_are_escaped() {
         let mut status = status(2, &[&[1, 2]]);
         status.name = "q\u{1b}]0;x\u{7}\n".into();
         status.nodes[0].zone = "\u{1b}[2J\nroot".into();

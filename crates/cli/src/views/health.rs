@@ -519,26 +519,26 @@ mod tests {
     }
 
     #[test]
-    fn a_healthy_cluster_says_one_word() {
+    fn healthy_cluster_prints_one_word() {
         check(status(3, &[&[1, 2, 3]]), "healthy\n");
     }
 
     #[test]
-    fn a_shard_that_does_not_decide_is_found_by_asking_it() {
+    fn probe_finds_an_unresponsive_shard() {
         let status = view(status(3, &[&[1, 2, 3], &[2, 1, 3]]));
         let answered = |shard, us| ProbeView { shard, answered_in_us: Some(us), problem: None };
         let well = HealthView::from(&status).probed(&status, vec![answered(1, 3_100), answered(2, 950)]);
-        assert_eq!(well.table(), "healthy\n\nSHARD  ANSWER\n    1  in 3.1ms\n    2  in 950µs\n");
+        assert_eq!(well.table(), "healthy\n\nSHARD  RESPONSE\n    1  in 3.1ms\n    2  in 950µs\n");
         let silent = ProbeView { shard: 2, answered_in_us: None, problem: Some("deadline") };
         let ill = HealthView::from(&status).probed(&status, vec![answered(1, 3_100), silent]);
         assert!(!ill.healthy);
         assert_eq!(
             ill.table(),
             "\
-shard 2 does not answer a check in time
-  → look at the logs and the disks of the nodes that lead there, and at the network between the nodes
+shard 2 did not respond to a probe in time
+  → check the leaders' logs and disks, and the network between the nodes
 
-SHARD  ANSWER
+SHARD  RESPONSE
     1  in 3.1ms
     2  none: deadline
 "
@@ -546,7 +546,7 @@ SHARD  ANSWER
     }
 
     #[test]
-    fn a_dead_node_of_three() {
+    fn one_dead_node_of_three_leaves_no_margin() {
         let mut status = status(3, &[&[1, 2, 3], &[2, 1, 3]]);
         kill(&mut status, 3);
         status.control.as_mut().unwrap().leader = 1;
@@ -554,28 +554,31 @@ SHARD  ANSWER
             status,
             "\
 node n3 (127.0.0.1:7602) is unreachable: connection refused
-  → start it again, or mend its network; if it is lost for good, start another with --join, then: quorate node replace n3 --with NODE
-the control group and shards 1, 2: 2 of 3 replicas live, not n3
-  → bring back n3, or replace what cannot come back; if one more is lost, nothing can be decided there
+  → restart it or fix its network; if it is permanently lost, start a new node with --join, then run: quorate node replace n3 --with NODE
+the control group and shards 1, 2: 2 of 3 replicas are up (down: n3)
+  → bring back n3, or replace any node that cannot recover; one more failure would lose quorum
 ",
         );
     }
 
     #[test]
-    fn an_address_that_leads_to_another_node() {
+    fn wrong_node_at_an_address_is_diagnosed() {
         let mut status = status(3, &[&[1, 2, 3]]);
         kill(&mut status, 3);
         status.control.as_mut().unwrap().leader = 1;
         let elsewhere = "this is node 1 of cluster 07, and the caller is of cluster ab01";
         status.nodes.iter_mut().filter(|node| node.id == 3).for_each(|node| node.problem = elsewhere.into());
         let told = problems(&view(status)).swap_remove(0);
-        assert_eq!(told.problem, format!("another node answers at the address of n3 (127.0.0.1:7602): {elsewhere}"));
-        assert!(told.what_to_do.starts_with("find out which of the two belongs there"), "{told}");
+        assert_eq!(
+            told.problem,
+            format!("a different node responds at the address of n3 (127.0.0.1:7602): {elsewhere}")
+        );
+        assert!(told.what_to_do.starts_with("find out which node should have this address"), "{told}");
         assert!(told.what_to_do.ends_with("quorate node replace n3 --with NODE"), "{told}");
     }
 
     #[test]
-    fn two_dead_nodes_of_three() {
+    fn two_dead_nodes_of_three_lose_quorum() {
         let mut status = status(3, &[&[1, 2, 3]]);
         kill(&mut status, 2);
         kill(&mut status, 3);
@@ -588,66 +591,66 @@ the control group and shards 1, 2: 2 of 3 replicas live, not n3
                 "node n2 (127.0.0.1:7601) is unreachable: connection refused",
                 "node n3 (127.0.0.1:7602) is unreachable: connection refused",
                 "the control group and shard 1 have no leader",
-                "the control group and shard 1: 1 of 3 replicas live, not n2, n3; that is no majority, so nothing can be decided there",
+                "the control group and shard 1: 1 of 3 replicas are up (down: n2, n3); unavailable without a quorum",
             ]
         );
         let last = problems(&all).pop().unwrap().what_to_do;
-        assert!(last.starts_with("bring back n2, n3: nothing is lost"), "{last}");
+        assert!(last.starts_with("bring back n2, n3: no data is lost"), "{last}");
     }
 
     #[test]
-    fn replicas_that_do_not_work_and_replicas_that_differ() {
+    fn failed_and_diverged_replicas_are_reported() {
         let mut status = status(3, &[&[1, 2, 3], &[1, 2, 3]]);
-        status.shards[0].replicas[2].problem = "its log is rotten".into();
+        status.shards[0].replicas[2].problem = "its log is corrupt".into();
         status.shards[1].replicas[0].digest = vec![9; 2].into();
         status.shards[1].leader = 0;
         check(
             status,
             "\
 shard 2 has no leader
-  → wait: another is elected within seconds; if none is, make room on full disks, and look at the nodes' logs
-shard 1 on node n1: its log is rotten
-  → look at the log of n1, and start it again; if it stays so, make the replica anew: quorate shard move 1 --from n1 --to NODE
-shard 2: nodes n1 and n3 hold different states at index 9
-  → this must not happen: report it, and make the one that differs from the rest anew, on a node that has none yet (if all have one, start another with --join): quorate shard move 2 --from NODE --to NODE
-shard 1: 2 of 3 replicas live, not n1
-  → bring back n1, or replace what cannot come back; if one more is lost, nothing can be decided there
+  → wait a few seconds for an election; if no leader is elected, free up space on full disks and check the nodes' logs
+shard 1 on node n1: its log is corrupt
+  → check the log of n1 and restart it; if the problem persists, rebuild the replica: quorate shard move 1 --from n1 --to NODE
+shard 2: nodes n1 and n3 have diverged at index 9
+  → this is a bug, please report it; rebuild the replica that differs from the rest on a node that has no replica of this group (if there is none, start one with --join): quorate shard move 2 --from NODE --to NODE
+shard 1: 2 of 3 replicas are up (down: n1)
+  → bring back n1, or replace any node that cannot recover; one more failure would lose quorum
 ",
         );
     }
 
     #[test]
-    fn replicas_that_do_not_keep_up() {
+    fn lagging_replicas_are_reported() {
         let mut status = status(3, &[&[1, 2, 3], &[1, 2, 3], &[2, 1, 3]]);
-        // Only what its leader says of a shard counts.
+        // Node 1 reports node 3 as lagging in all three shards, but that counts only in the two that node 1 leads.
         for shard in &mut status.shards {
             shard.replicas.iter_mut().filter(|replica| replica.node == 1).for_each(|replica| replica.lagging = vec![3]);
         }
         check(
             status.clone(),
             "\
-shards 1, 2: n3 does not keep up with the leader
-  → wait a moment, and stop no other node meanwhile; if it stays so, look at its disk, and at the network between the nodes
+shards 1, 2: n3 is lagging behind the leader
+  → wait, and do not stop any other node meanwhile; if the lag persists, check the disk and the network between the nodes
 ",
         );
-        // That a dead one does not is no news.
+        // A dead node is reported as unreachable, and not also as lagging.
         kill(&mut status, 3);
         status.control.as_mut().unwrap().leader = 1;
-        assert!(!HealthView::from(&view(status)).table().contains("keep up"));
+        assert!(!HealthView::from(&view(status)).table().contains("lagging"));
     }
 
     #[test]
-    fn advice_makes_no_cluster_unhealthy() {
+    fn advice_does_not_make_the_cluster_unhealthy() {
         let mut status = status(3, &[&[1, 2, 3]]);
-        status.nodes[2].advice = vec!["its `zone` is another; set the old one again".into()];
+        status.nodes[2].advice = vec!["its `zone` has changed; restore the old value".into()];
         let health = HealthView::from(&view(status));
         assert!(health.healthy);
-        let told = "healthy\nnode n1 (127.0.0.1:7600): its `zone` is another\n  → set the old one again\n";
+        let told = "healthy\nnode n1 (127.0.0.1:7600): its `zone` has changed\n  → restore the old value\n";
         assert_eq!(health.table(), told);
     }
 
     #[test]
-    fn a_shard_without_room_is_told_of_before_it_refuses_callers() {
+    fn nearly_full_shard_is_reported_as_advice() {
         let mut status = status(3, &[&[1, 2, 3], &[1, 2, 3], &[1, 2, 3]]);
         let mut fill = |at: usize, keys, logs, evicted| {
             for replica in &mut status.shards[at].replicas {
@@ -662,55 +665,55 @@ shards 1, 2: n3 does not keep up with the leader
         assert_eq!(
             health.advice.iter().map(|advice| &*advice.problem).collect::<Vec<_>>(),
             [
-                "shards 2, 3: up to 100 % of the keys that a shard may hold; keys thrown out so far, which may have been granted their \
-                 limit anew: 1,200",
-                "shard 2: 90 % of the room for sliding logs and reservations",
+                "shards 2, 3: up to 100 % of the key capacity used; keys evicted so far, which may have had their \
+                 usage reset: 1,200",
+                "shard 2: 90 % of the memory for sliding logs and reservations used",
             ]
         );
         assert!(health.advice.iter().all(|advice| advice.what_to_do.contains("`memory.state_bytes`")));
     }
 
     #[test]
-    fn what_a_node_warns_of_comes_with_what_to_do() {
+    fn node_warning_is_split_into_problem_and_remedy() {
         let mut status = status(3, &[&[1, 2, 3]]);
-        status.nodes[2].warnings = vec!["its disk is 93 % full; give it room".into(), "its clock is off by 2s".into()];
+        status.nodes[2].warnings = vec!["its disk is 93 % full; free up space".into(), "its clock is off by 2s".into()];
         check(
             status,
             "\
 node n1 (127.0.0.1:7600): its disk is 93 % full
-  → give it room
+  → free up space
 node n1 (127.0.0.1:7600): its clock is off by 2s
-  → look at its machine, and at its log
+  → check the node's machine and log
 ",
         );
     }
 
     #[test]
-    fn a_shard_on_its_way_is_well() {
+    fn unstarted_replica_of_a_moving_shard_is_healthy() {
         let mut status = status(4, &[&[1, 2, 3]]);
         status.shards[0].moving_to = vec![1, 2, 4];
-        status.shards[0].replicas.push(missing(4, "it does not run on its node"));
+        status.shards[0].replicas.push(missing(4, "replica not running"));
         check(status, "healthy\n");
     }
 
     #[test]
-    fn a_shard_on_its_way_from_a_dead_node_to_another_still_decides() {
+    fn shard_moving_between_dead_nodes_keeps_its_quorum() {
         let mut status = status(4, &[&[1, 2, 3]]);
         status.shards[0].moving_to = vec![1, 2, 4];
         kill(&mut status, 3);
         kill(&mut status, 4);
-        let silent = missing(4, "its node does not answer");
+        let silent = missing(4, "node unreachable");
         status.shards[0].replicas.push(v1::ReplicaStatus { voter: false, ..silent });
         let control = status.control.as_mut().unwrap();
         control.leader = 1;
         control.replicas.pop();
         let shard = problems(&view(status)).pop().unwrap();
-        assert_eq!(shard.problem, "shard 1: 2 of 4 replicas live, not n3, n4");
-        assert!(shard.what_to_do.starts_with("bring back n3, n4, or replace what cannot come back"), "{shard}");
+        assert_eq!(shard.problem, "shard 1: 2 of 4 replicas are up (down: n3, n4)");
+        assert!(shard.what_to_do.starts_with("bring back n3, n4, or replace any node that cannot recover"), "{shard}");
     }
 
     #[test]
-    fn a_dead_node_that_leaves_is_a_problem_only_where_nobody_takes_its_replicas() {
+    fn dead_leaving_node_is_reported_only_if_its_removal_is_blocked() {
         let mut three = status(3, &[&[1, 2, 3], &[2, 1, 3]]);
         three.control.as_mut().unwrap().leader = 1;
         stands(&mut three, 3, Leaving);
@@ -719,9 +722,9 @@ node n1 (127.0.0.1:7600): its clock is off by 2s
         check(
             three,
             "\
-node n3 (127.0.0.1:7602) leaves, and still holds 2 replicas: every other node has one of each
+node n3 (127.0.0.1:7602) is leaving but still holds 2 replicas: every other node already has a replica of these shards
   → start another node with --join
-shards 1, 2: 2 of 3 replicas live, not n3
+shards 1, 2: 2 of 3 replicas are up (down: n3)
   → start another node with --join
 ",
         );
@@ -729,11 +732,11 @@ shards 1, 2: 2 of 3 replicas live, not n3
         stands(&mut four, 3, Leaving);
         kill(&mut four, 3);
         four.control.as_mut().unwrap().replicas.remove(2);
-        check(four, "shard 1: 2 of 3 replicas live, not n3\n  → wait: others take the replicas over\n");
+        check(four, "shard 1: 2 of 3 replicas are up (down: n3)\n  → wait for other nodes to take over the replicas\n");
     }
 
     #[test]
-    fn what_holds_up_a_removal() {
+    fn each_removal_blocker_has_its_own_remedy() {
         let held_up = |change: &dyn Fn(&mut v1::ClusterStatusResponse)| {
             let mut status = status(5, &[&[1, 2, 3], &[2, 3, 4]]);
             change(&mut status);
@@ -762,7 +765,7 @@ shards 1, 2: 2 of 3 replicas live, not n3
                 status.shards.pop();
                 kill(status, 5);
                 let taker = status.nodes.iter_mut().find(|node| node.id == 4).unwrap();
-                taker.warnings = vec!["its clock is 3.2 s off the cluster's; see to its time synchronisation".into()];
+                taker.warnings = vec!["its clock is 3.2 s off the cluster's; check time synchronization".into()];
             }),
             held_up(&|status| {
                 status.nodes.retain(|node| node.id != 4);
@@ -775,22 +778,22 @@ shards 1, 2: 2 of 3 replicas live, not n3
             }),
         ];
         let expected = [
-            "the control group has no leader, and nothing can be agreed without one; bring back a majority of its replicas",
-            "they have no leader, and cannot go without one; bring back the other nodes that hold them",
-            "shard 2 is on its way to n2, n4, n5, and n5 does not answer; start n5; if it is lost for good, remove it as well: quorate \
-             node remove n5",
-            "shard 2 is on its way to n2, n4, n5, and n5 does not answer; start n5, or another node with --join",
-            "n4 could take them, and does not answer; start it, or another node with --join",
-            "n4 could take them, and is given nothing while it says: its clock is 3.2 s off the cluster's; see to that, or start \
-             another node with --join",
-            "n5 could take them, and has yet to take its own place up; wait a moment; if it does not run, start it",
-            "every other node has one too; start another node with --join",
+            "the control group has no leader, so it cannot approve replica moves; bring back a majority of its replicas",
+            "its shards have no leader and cannot move without one; bring back the other nodes that hold them",
+            "shard 2 is moving to n2, n4, n5, but n5 is unreachable; start n5; if it is permanently lost, remove it \
+             too: quorate node remove n5",
+            "shard 2 is moving to n2, n4, n5, but n5 is unreachable; start n5, or start another node with --join",
+            "n4 could receive the replicas but is unreachable; start it, or start another node with --join",
+            "n4 cannot receive replicas while it has a warning (its clock is 3.2 s off the cluster's); resolve the \
+             warning, or start another node with --join",
+            "n5 could receive the replicas but has not finished joining; wait a moment; if it is not running, start it",
+            "every other node already has a replica of this shard; start another node with --join",
         ];
         assert_eq!(texts.map(Option::unwrap), expected);
     }
 
     #[test]
-    fn many_shards_have_a_short_title() {
+    fn consecutive_shards_are_listed_as_a_range() {
         let status = view(status(3, &[&[1, 2, 3][..]; 9]));
         let titled = |ids: &[u32]| titles(&status.groups().filter(|group| ids.contains(&group.id)).collect::<Vec<_>>());
         assert_eq!(titled(&[0, 1, 2, 3, 5, 6, 8]), "the control group and shards 1-3, 5, 6, 8");
@@ -798,7 +801,7 @@ shards 1, 2: 2 of 3 replicas live, not n3
     }
 
     #[test]
-    fn who_needs_a_node() {
+    fn groups_that_would_lose_quorum_without_a_node() {
         let mut last = status(3, &[&[1, 2, 3], &[2, 1, 3]]);
         let mut status = status(4, &[&[1, 2, 3], &[2, 3, 4], &[1, 3, 4]]);
         let titled = |status: &v1::ClusterStatusResponse, node| titles(&need(&view(status.clone()), node));
@@ -816,7 +819,7 @@ shards 1, 2: 2 of 3 replicas live, not n3
         kill(&mut status, 4);
         assert_eq!(titled(&status, 3), "the control group and shards 2, 3");
         assert_eq!(titled(&status, 4), "");
-        // Where there is no majority as it is, none is kept.
+        // Groups that have already lost their quorum are listed too.
         kill(&mut last, 2);
         kill(&mut last, 3);
         assert_eq!(titled(&last, 1), "the control group and shards 1, 2");

@@ -1,10 +1,11 @@
-//! Statuses of clusters that do not exist, for tests.
+//! Test fixtures: status responses of imaginary clusters.
 
 use quorate_client::admin::ClusterStatus;
 use quorate_proto::v1;
 
 use crate::views::cluster::StatusView;
 
+/// Returns a working voter on `node` that has applied the log up to index `applied`.
 pub(crate) fn replica(node: u64, applied: u64, digest: u8) -> v1::ReplicaStatus {
     v1::ReplicaStatus {
         node,
@@ -19,12 +20,12 @@ pub(crate) fn replica(node: u64, applied: u64, digest: u8) -> v1::ReplicaStatus 
     }
 }
 
-/// One that its node says nothing of.
+/// Returns a voter for which its node reported no state, only `problem`.
 pub(crate) fn missing(node: u64, problem: &str) -> v1::ReplicaStatus {
     v1::ReplicaStatus { node, voter: true, problem: problem.into(), ..Default::default() }
 }
 
-/// A healthy cluster of that many nodes, whose shards are on these; the first of each leads it.
+/// Returns a healthy cluster of `nodes` nodes. Each entry of `shards` lists one shard's nodes, leader first.
 pub(crate) fn status(nodes: u64, shards: &[&[u64]]) -> v1::ClusterStatusResponse {
     let node = |id: u64| v1::NodeStatus {
         id,
@@ -61,7 +62,7 @@ pub(crate) fn status(nodes: u64, shards: &[&[u64]]) -> v1::ClusterStatusResponse
     }
 }
 
-/// A node dies, with all that is on it.
+/// Makes node `id` and all its replicas unreachable.
 pub(crate) fn kill(status: &mut v1::ClusterStatusResponse, id: u64) {
     for node in status.nodes.iter_mut().filter(|node| node.id == id) {
         let v1::NodeStatus { address, standing, .. } = node.clone();
@@ -70,18 +71,19 @@ pub(crate) fn kill(status: &mut v1::ClusterStatusResponse, id: u64) {
     }
     for replica in status.shards.iter_mut().chain(&mut status.control).flat_map(|group| &mut group.replicas) {
         if replica.node == id {
-            *replica = missing(id, "its node does not answer");
+            *replica = missing(id, "node unreachable");
         }
     }
 }
 
-/// How that node stands.
+/// Sets the membership state of node `id`.
 pub(crate) fn stands(status: &mut v1::ClusterStatusResponse, id: u64, standing: v1::node::Standing) {
     for node in status.nodes.iter_mut().filter(|node| node.id == id) {
         node.set_standing(standing);
     }
 }
 
+/// Converts a status response as the CLI does, including the diagnosis.
 pub(crate) fn view(status: v1::ClusterStatusResponse) -> StatusView {
     StatusView::from(ClusterStatus::of(status))
 }

@@ -1,4 +1,4 @@
-//! What commands show: plain data, rendered by pure functions, so that golden tests need no cluster.
+//! The output of each command, as plain data rendered by pure functions, so that it can be tested without a cluster.
 
 pub mod bench;
 pub mod bench_url;
@@ -12,12 +12,12 @@ pub mod policy;
 pub mod shard;
 pub mod snapshot;
 
-/// `-` where there is nothing to show.
+/// Returns `text`, or `-` for an empty table cell.
 pub(crate) fn or_dash(text: Option<String>) -> String {
     text.unwrap_or_else(|| "-".into())
 }
 
-/// Bytes as lowercase hex.
+/// Formats bytes as lowercase hex.
 pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -1,4 +1,4 @@
-//! Nodes, one by one, and what becomes of them.
+//! The output of the `quorate node` commands.
 
 use quorate_client::admin::Standing;
 use quorate_core::visible;
@@ -10,10 +10,10 @@ use crate::views::cluster::{NodeView, ReplicaView, StatusView, nodes_table};
 use crate::views::health::holds_up;
 use crate::views::or_dash;
 
-/// All nodes.
+/// The output of `node ls`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct NodesView {
-    /// By id.
+    /// The nodes, sorted by ID.
     pub nodes: Vec<NodeView>,
 }
 
@@ -23,34 +23,34 @@ impl View for NodesView {
     }
 }
 
-/// One node, and all that is on it.
+/// The output of `node info`: a node and its replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct NodeInfoView {
-    /// The node.
+    /// The node's status.
     pub node: NodeView,
-    /// Of a node that leaves: what keeps its replicas from going to others.
+    /// For a leaving node: the reason why its replicas cannot move to other nodes, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub held_up: Option<String>,
-    /// By shard; the control group's, which is first, as shard 0.
+    /// The node's replicas, sorted by shard. The control group comes first, as shard 0.
     pub replicas: Vec<HeldView>,
 }
 
-/// A replica on the node.
+/// One replica in the output of `node info`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct HeldView {
-    /// Of that shard.
+    /// The shard's ID, or 0 for the control group.
     pub shard: u32,
-    /// Whether it leads it.
+    /// True if this replica is the leader.
     pub leads: bool,
-    /// Entries that are committed, and not applied here.
+    /// The number of committed entries that this replica has not applied yet.
     pub behind: u64,
-    /// The replica.
+    /// The replica's status.
     #[serde(flatten)]
     pub replica: ReplicaView,
 }
 
 impl NodeInfoView {
-    /// What the status says of that node.
+    /// Collects the details of `node` from `status`, including anything that blocks its removal.
     pub fn new(status: &StatusView, node: &NodeView) -> NodeInfoView {
         let held = status.groups().flat_map(|group| {
             let here = group.replicas.iter().filter(|replica| replica.node == node.id);
@@ -100,9 +100,12 @@ impl View for NodeInfoView {
             line("zone", node.zone.clone());
         }
         if node.reachable {
-            line("version", format!("{}, with control commands up to {}", node.version, node.commands_version));
+            line(
+                "version",
+                format!("{} (supports control commands up to version {})", node.version, node.commands_version),
+            );
             line("up for", node.up_for());
-            line("clock", format!("{} off the cluster's", node.clock()));
+            line("clock", format!("{} from the cluster clock", node.clock()));
             line("log", bytes(node.log_bytes));
         }
         let problem = (!node.problem.is_empty()).then_some(&node.problem);
@@ -118,46 +121,46 @@ impl View for NodeInfoView {
     }
 }
 
-/// What became of a node.
+/// The output of `node drain`, `node remove` and `node replace`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct FateView {
-    /// Its number.
+    /// The node's ID.
     pub node: u64,
-    /// Its address.
+    /// The node's address.
     pub address: String,
-    /// How it stands now.
+    /// The node's state when the command ended.
     pub state: Fate,
-    /// What it still waits for: where that took longer than was to be waited, or was not waited for and has yet to begin.
+    /// The remaining work if `--wait` expired, or the blocker of a removal that was started with `--no-wait`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waits_for: Option<String>,
 }
 
-/// How a node stands after a command.
+/// The state of a node after a drain, a removal or a canceled removal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Fate {
-    /// It hands over what it leads, and stops.
+    /// The node is transferring its leaderships and will then stop.
     Draining,
-    /// It has done that.
+    /// The node has been drained and has stopped.
     Stopped,
-    /// Its replicas go to others.
+    /// The node's replicas are moving to other nodes.
     Leaving,
-    /// It is out of the cluster.
+    /// The node has been removed from the cluster.
     Gone,
-    /// It stays after all.
+    /// The removal was canceled, and the node remains a member.
     Member,
 }
 
 impl View for FateView {
     fn table(&self) -> String {
         let what = match (self.state, &self.waits_for) {
-            (Fate::Draining, Some(what)) => format!("has yet to stop: {}", visible::line(what)),
-            (Fate::Leaving, Some(what)) => format!("has yet to leave: {}", visible::line(what)),
-            (Fate::Draining, None) => "hands over what it leads, and stops; start it again to have it back".into(),
-            (Fate::Stopped, _) => "has handed over what it led, and stopped; start it again to have it back".into(),
-            (Fate::Leaving, None) => "leaves; its replicas go to other nodes by themselves".into(),
-            (Fate::Gone, _) => "has left the cluster for good".into(),
-            (Fate::Member, _) => "stays".into(),
+            (Fate::Draining, Some(what)) => format!("has not stopped yet: {}", visible::line(what)),
+            (Fate::Leaving, Some(what)) => format!("has not left yet: {}", visible::line(what)),
+            (Fate::Draining, None) => "is transferring leadership and will stop; restart it to bring it back".into(),
+            (Fate::Stopped, _) => "was drained and has stopped; restart it to bring it back".into(),
+            (Fate::Leaving, None) => "is leaving; its replicas move to other nodes in the background".into(),
+            (Fate::Gone, _) => "has been removed from the cluster".into(),
+            (Fate::Member, _) => "stays in the cluster".into(),
         };
         format!("n{} ({}) {what}\n", self.node, self.address)
     }
@@ -171,10 +174,10 @@ mod tests {
     use crate::views::made_up::{stands, status, view};
 
     #[test]
-    fn a_node_with_all_that_is_on_it() {
+    fn node_info_shows_problems_and_replicas() {
         let mut status = status(3, &[&[1, 2, 3], &[3, 1, 2]]);
         stands(&mut status, 3, Leaving);
-        status.nodes[0].warnings = vec!["its disk is 93 % full; give it room".into()];
+        status.nodes[0].warnings = vec!["its disk is 93 % full; free up space".into()];
         status.nodes[0].commands_version = 2;
         status.nodes[0].zone = "b".into();
         status.shards[0].replicas[0].applied_index = 5;
@@ -186,12 +189,12 @@ mod tests {
 node     n3 (127.0.0.1:7602)
 state    problem, leaving
 zone     b
-version  0.1.0, with control commands up to 2
+version  0.1.0 (supports control commands up to version 2)
 up for   1m5s
-clock    -1.5ms off the cluster's
+clock    -1.5ms from the cluster clock
 log      64 MiB
-problem  its disk is 93 % full; give it room
-problem  every other node has one of each; start another node with --join
+problem  its disk is 93 % full; free up space
+problem  every other node already has a replica of these shards; start another node with --join
 
   SHARD  ROLE      TERM  APPLIED  BEHIND    LOG   KEYS  PROBLEM
 control  leader       2        4       0  2 KiB      -  -
@@ -212,13 +215,13 @@ control  leader       2        4       0  2 KiB      -  -
     }
 
     #[test]
-    fn what_became_of_it() {
+    fn removal_outcome_renders_as_text_and_json() {
         let view = FateView { node: 3, address: "c:7600".into(), state: Fate::Gone, waits_for: None };
-        assert_eq!(view.table(), "n3 (c:7600) has left the cluster for good\n");
+        assert_eq!(view.table(), "n3 (c:7600) has been removed from the cluster\n");
         assert_eq!(serde_json::to_string(&view).unwrap(), r#"{"node":3,"address":"c:7600","state":"gone"}"#);
         let leaving = FateView { state: Fate::Leaving, ..view };
-        assert_eq!(leaving.table(), "n3 (c:7600) leaves; its replicas go to other nodes by themselves\n");
+        assert_eq!(leaving.table(), "n3 (c:7600) is leaving; its replicas move to other nodes in the background\n");
         let late = FateView { waits_for: Some("n3 still holds 2 replicas".into()), ..leaving };
-        assert_eq!(late.table(), "n3 (c:7600) has yet to leave: n3 still holds 2 replicas\n");
+        assert_eq!(late.table(), "n3 (c:7600) has not left yet: n3 still holds 2 replicas\n");
     }
 }

@@ -1,4 +1,4 @@
-//! Policies, and what applying them changed.
+//! The output of the `quorate policy` commands.
 
 use std::collections::BTreeMap;
 
@@ -10,16 +10,16 @@ use crate::human::{count, time};
 use crate::output::{View, columns};
 use crate::views::or_dash;
 
-/// A policy set.
+/// A versioned set of policies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct PolicySetView {
-    /// The set's number.
+    /// The version of the policy set.
     pub version: u64,
-    /// By name.
+    /// The policies, sorted by name.
     pub policies: Vec<PolicyView>,
 }
 
-/// One policy. Only the fields of its algorithm are there.
+/// One policy. Parameters that its algorithm does not have are `None`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[allow(missing_docs)]
 pub struct PolicyView {
@@ -45,24 +45,24 @@ pub struct PolicyView {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub share_ppm: Option<u32>,
     pub on_full: &'static str,
-    /// Denials that were reported as wrong; only where the nodes were asked for them.
+    /// The number of denials reported as false positives. Set only by `policy get`, which queries the nodes for it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub false_positives: Option<u64>,
     pub description: String,
-    /// The algorithm's numbers in words.
+    /// The algorithm's parameters as text, for the table.
     #[serde(skip)]
     pub summary: String,
 }
 
 impl PolicySetView {
-    /// A view of these policies, by name.
+    /// Creates a view of `policies`, sorted by name.
     pub fn new<'a>(version: u64, policies: impl IntoIterator<Item = &'a Policy>) -> PolicySetView {
         let mut policies: Vec<PolicyView> = policies.into_iter().map(PolicyView::from).collect();
         policies.sort_by(|a, b| a.name.cmp(&b.name));
         PolicySetView { version, policies }
     }
 
-    /// With the denials of each that were reported as wrong.
+    /// Adds each policy's count of reported false positives. `reports` is keyed by policy name.
     pub fn reported(mut self, reports: &BTreeMap<String, u64>) -> PolicySetView {
         for policy in &mut self.policies {
             policy.false_positives = Some(reports.get(&policy.name).copied().unwrap_or(0));
@@ -106,12 +106,12 @@ impl From<&Policy> for PolicyView {
             Algorithm::TokenBucket { capacity, refill } => {
                 (view.capacity, view.rate_units, view.rate_period_us) =
                     (Some(capacity), Some(refill.units), Some(refill.period.0));
-                view.summary = format!("{} filled at {refill}", count(capacity));
+                view.summary = format!("{}, refill {refill}", count(capacity));
             }
             Algorithm::LeakyBucket { queue, rate } => {
                 (view.queue, view.rate_units, view.rate_period_us) =
                     (Some(queue), Some(rate.units), Some(rate.period.0));
-                view.summary = format!("{rate}, {} waiting", count(queue));
+                view.summary = format!("{rate}, queue {}", count(queue));
             }
         }
         view
@@ -137,36 +137,36 @@ impl View for PolicySetView {
     }
 }
 
-/// What applying or removing policies changed.
+/// The output of `policy apply` and `policy rm`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ChangesView {
-    /// The set in force afterwards; in a dry run, before.
+    /// The version of the policy set after the change. For a dry run, the current version.
     pub version: u64,
-    /// Nothing was changed, only asked.
+    /// True if this was a dry run, which changes nothing.
     pub dry_run: bool,
-    /// Each policy named, and those pruned.
+    /// One entry for each policy in the request and for each pruned policy.
     pub changes: Vec<ChangeView>,
-    /// What the operator ought to know.
+    /// Warnings for the operator, such as state that the change discards.
     pub warnings: Vec<String>,
 }
 
-/// What happens to one policy.
+/// The change to one policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ChangeView {
-    /// The policy.
+    /// The policy's name.
     pub name: String,
     /// `added`, `changed`, `removed` or `unchanged`.
     pub change: &'static str,
-    /// Of one that is changed: as it was before.
+    /// For a changed policy: its previous definition.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub before: Option<PolicyView>,
-    /// What is different then, in words.
+    /// For a changed policy: the differences as text, for the table.
     #[serde(skip)]
     pub differences: String,
 }
 
 impl ChangeView {
-    /// A view of it; of one that is changed, with what it was and what it is.
+    /// Creates the view. For a changed policy, `old_and_new` holds its previous and its new definition.
     pub fn new(name: String, change: &'static str, was_and_is: Option<(&Policy, &Policy)>) -> ChangeView {
         ChangeView {
             name,
@@ -177,7 +177,7 @@ impl ChangeView {
     }
 }
 
-/// `capacity 200 → 20, mode shadow → enforce`.
+/// Lists the settings that differ, as in `capacity 200 → 20, mode shadow → enforce`.
 fn differences(was: &Policy, is: &Policy) -> String {
     let both = settings(was).into_iter().zip(settings(is));
     let differ = both.filter(|((_, was), (_, is))| was != is);
@@ -185,7 +185,7 @@ fn differences(was: &Policy, is: &Policy) -> String {
     told.collect::<Vec<_>>().join(", ")
 }
 
-/// A policy's settings, called as in its file; none where its algorithm has no such.
+/// Returns a policy's settings under their names in the policy file. A setting that does not apply is `None`.
 fn settings(policy: &Policy) -> [(&'static str, Option<String>); 12] {
     let view = PolicyView::from(policy);
     let rate = view.rate_units.zip(view.rate_period_us);
@@ -225,34 +225,36 @@ impl View for ChangesView {
         let moved = self.changes.iter().any(|change| change.change != "unchanged");
         let last = match (self.dry_run, moved) {
             (true, true) => format!("nothing was changed: this was a dry run against policy set {}\n", self.version),
-            (true, false) | (false, false) => format!("nothing to change: policy set {} is as asked\n", self.version),
-            (false, true) => format!("policy set {} is in force on every shard\n", self.version),
+            (true, false) | (false, false) => {
+                format!("nothing to change: policy set {} is already up to date\n", self.version)
+            }
+            (false, true) => format!("policy set {} is active on every shard\n", self.version),
         };
         format!("{}{last}", lines.concat())
     }
 }
 
-/// The latest changes of the policies.
+/// The output of `policy log`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct LogView {
-    /// The newest first.
+    /// The recent changes, newest first.
     pub changes: Vec<RecordView>,
 }
 
-/// One of them, with the names of the policies that it concerned.
+/// One entry of the policy log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct RecordView {
-    /// The set that it made.
+    /// The version of the policy set that the change produced.
     pub version: u64,
-    /// When it was asked, by the cluster's clock.
+    /// The time of the request on the cluster's clock, in microseconds since the Unix epoch.
     pub at_us: i64,
-    /// What was added.
+    /// The names of the added policies.
     pub added: Vec<String>,
-    /// What was changed.
+    /// The names of the changed policies.
     pub changed: Vec<String>,
-    /// What was taken away.
+    /// The names of the removed policies.
     pub removed: Vec<String>,
-    /// How many more there were than are listed.
+    /// The number of affected policies that the lists omit.
     pub unlisted: u32,
 }
 
@@ -280,12 +282,12 @@ impl View for LogView {
     }
 }
 
-/// A policy file that was looked at.
+/// The output of `policy validate` for a valid file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ValidView {
-    /// The file.
+    /// The file's display name.
     pub file: String,
-    /// Its policies.
+    /// The policies in the file.
     pub policies: Vec<PolicyView>,
 }
 
@@ -321,14 +323,14 @@ mod tests {
     }
 
     #[test]
-    fn policies_by_name() {
+    fn policies_are_listed_by_name() {
         let view = PolicySetView::new(3, &policies());
         assert_eq!(
             view.table(),
             "\
-NAME      ALGORITHM     ALLOWS                 MODE     MAX COST  IF UNAVAILABLE  IF FULL  DESCRIPTION
-gate      leaky_bucket  5/s, 20 waiting        enforce         -  fail_closed     refuse   One each 200 ms
-per-user  token_bucket  2,000 filled at 100/m  enforce        50  local           refuse
+NAME      ALGORITHM     ALLOWS               MODE     MAX COST  IF UNAVAILABLE  IF FULL  DESCRIPTION
+gate      leaky_bucket  5/s, queue 20        enforce         -  fail_closed     refuse   One each 200 ms
+per-user  token_bucket  2,000, refill 100/m  enforce        50  local           refuse
 "
         );
         assert_eq!(
@@ -338,24 +340,24 @@ per-user  token_bucket  2,000 filled at 100/m  enforce        50  local         
     }
 
     #[test]
-    fn changes() {
+    fn changes_end_with_the_policy_set_version() {
         let change = |name: &str, change| ChangeView::new(name.into(), change, None);
         let mut view = ChangesView {
             version: 4,
             changes: vec![change("a", "added"), change("b", "unchanged")],
             ..ChangesView::default()
         };
-        assert_eq!(view.table(), "added      a\nunchanged  b\npolicy set 4 is in force on every shard\n");
+        assert_eq!(view.table(), "added      a\nunchanged  b\npolicy set 4 is active on every shard\n");
         view.dry_run = true;
         assert_eq!(
             view.table(),
             "added      a\nunchanged  b\nnothing was changed: this was a dry run against policy set 4\n"
         );
         view.changes.remove(0);
-        assert_eq!(view.table(), "unchanged  b\nnothing to change: policy set 4 is as asked\n");
+        assert_eq!(view.table(), "unchanged  b\nnothing to change: policy set 4 is already up to date\n");
     }
     #[test]
-    fn a_change_is_told_with_its_numbers() {
+    fn changed_policy_shows_old_and_new_values() {
         let [was, gate] = policies();
         let mut is = was.clone();
         is.algorithm = Algorithm::TokenBucket { capacity: 20, refill: Rate { units: 100, period: Span(1_000_000) } };
@@ -368,7 +370,7 @@ per-user  token_bucket  2,000 filled at 100/m  enforce        50  local         
         assert_eq!(
             view.table(),
             "changed  per-user: capacity 2,000 → 20, refill 100/m → 100/s, mode enforce → shadow, max_cost 50 → -, on_unavailable local → \
-             fail_open, share 0.1 → -\npolicy set 4 is in force on every shard\n"
+             fail_open, share 0.1 → -\npolicy set 4 is active on every shard\n"
         );
         let json = serde_json::to_string(&view.changes[0]).unwrap();
         assert!(
@@ -383,7 +385,7 @@ per-user  token_bucket  2,000 filled at 100/m  enforce        50  local         
     }
 
     #[test]
-    fn the_latest_changes() {
+    fn policy_log_renders_as_table_and_json() {
         let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
         let changed = RecordView {
             version: 12,

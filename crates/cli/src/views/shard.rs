@@ -1,16 +1,16 @@
-//! Shards, and what becomes of them.
+//! The output of the `quorate shard` commands and of `quorate cluster transfer-leader`.
 
 use serde::Serialize;
 
 use crate::output::View;
 use crate::views::cluster::{ShardView, shards_table};
 
-/// All groups.
+/// The output of `shard ls`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ShardsView {
-    /// The control group, as shard 0.
+    /// The control group, shown as shard 0.
     pub control: Option<ShardView>,
-    /// By id.
+    /// The shards, sorted by ID.
     pub shards: Vec<ShardView>,
 }
 
@@ -20,18 +20,18 @@ impl View for ShardsView {
     }
 }
 
-/// A replica that was moved.
+/// The output of `shard move`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct MoveView {
-    /// Of that shard.
+    /// The shard's ID.
     pub shard: u32,
-    /// The node that it was on.
+    /// The ID of the source node.
     pub from: u64,
-    /// The node that it goes to.
+    /// The ID of the destination node.
     pub to: u64,
-    /// Whether it is there.
+    /// True if the move has completed.
     pub done: bool,
-    /// What it still waits for, where that took longer than was to be waited.
+    /// The latest progress message, if `--wait` expired.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waits_for: Option<String>,
 }
@@ -39,17 +39,17 @@ pub struct MoveView {
 impl View for MoveView {
     fn table(&self) -> String {
         let MoveView { shard, from, to, done, .. } = self;
-        let how = if *done { "has gone" } else { "is on its way" };
+        let how = if *done { "has moved" } else { "is moving" };
         format!("shard {shard} {how} from n{from} to n{to}\n")
     }
 }
 
-/// A leadership that was handed on.
+/// The output of `cluster transfer-leader`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct LeaderView {
-    /// Of that shard; 0 is the control group.
+    /// The shard's ID, or 0 for the control group.
     pub shard: u32,
-    /// Who leads it now.
+    /// The node ID of the new leader.
     pub leader: u64,
 }
 

@@ -1,4 +1,4 @@
-//! What a saved cluster is.
+//! The output of `quorate snapshot save` and `quorate snapshot inspect`.
 
 use serde::Serialize;
 
@@ -6,27 +6,27 @@ use crate::human::{count, time};
 use crate::output::{View, columns};
 use crate::views::or_dash;
 
-/// A file with a whole cluster.
+/// A summary of a verified backup file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[allow(missing_docs)]
 pub struct SnapshotView {
     pub cluster_id: String,
     pub cluster_name: String,
-    /// The cluster's time when it was begun.
+    /// The cluster's time when the backup started, in microseconds since the Unix epoch.
     pub saved_at_us: i64,
-    /// Of the program that made it.
+    /// The version of the `quorated` that produced the backup.
     pub version: String,
     pub bytes: u64,
     pub groups: Vec<GroupView>,
 }
 
-/// One group in it; 0 is the control group.
+/// One Raft group in a backup. Group 0 is the control group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[allow(missing_docs)]
 pub struct GroupView {
     pub group: u32,
     pub term: u64,
-    /// Every charge up to this entry of its log is in it.
+    /// The log index up to which the backup includes every charge.
     pub index: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keys: Option<u64>,
@@ -42,7 +42,7 @@ impl View for SnapshotView {
     fn table(&self) -> String {
         let keys: u64 = self.groups.iter().filter_map(|group| group.keys).sum();
         let head = format!(
-            "cluster  {} ({})\nsaved    {} by quorated {}\nholds    {} keys, {} bytes; none of it is damaged\n\n",
+            "cluster  {} ({})\nsaved    {} by quorated {}\nholds    {} keys, {} bytes; no corruption found\n\n",
             self.cluster_name,
             self.cluster_id,
             time(self.saved_at_us),

@@ -1,9 +1,9 @@
-//! Load on a protected HTTP service, by callers that do as they are told: who is denied waits for as long as `Retry-After`
-//! says, and so finds out whether it was true.
+//! The load generator for `quorate bench --url`. Callers obey `Retry-After` and verify that it is accurate.
 //!
-//! A wait of N whole seconds is true if the same request is granted after N, and still denied shortly before N - 1: waits are
-//! rounded up, so that the exact one lies between. A wait until a date counts from the date of the answer, which is rounded down: it is denied
-//! still before N - 2. All of this holds only for who asks alone under his key.
+//! A `Retry-After` of N seconds is accurate if the same request is granted after N seconds and still rejected shortly
+//! before N - 1: the service rounds up, so the exact wait lies between the two. A `Retry-After` date is measured from
+//! the response's `Date`, which is rounded down, so the early probe is sent shortly before N - 2 instead. Both tests
+//! hold only if each caller has a rate-limit key to itself.
 
 pub mod tally;
 pub mod target;
@@ -18,64 +18,65 @@ use tokio::time::{Instant, timeout};
 use self::tally::Tally;
 use crate::bench::stop::Stop;
 
-/// How long before a wait's last second it is tried whether one is denied still.
+/// Margin by which the early probe precedes the earliest time at which a retry could be granted.
 const EARLY: Duration = Duration::from_millis(100);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A service that is asked.
+/// The HTTP service under test.
 pub trait Service: Send + 'static {
-    /// Sends one request; its answer, or the kind of failure.
+    /// Sends one request. Returns the response, or the kind of failure.
     fn send(&mut self) -> impl Future<Output = Result<Answer, &'static str>> + Send;
 }
 
-/// What a service answered.
+/// The parts of an HTTP response that the benchmark uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Answer {
-    /// The status code.
+    /// The HTTP status code.
     pub status: u16,
-    /// What `Retry-After` says, if it is there.
+    /// The parsed `Retry-After` header, if present.
     pub retry_after: Option<Wait>,
 }
 
 impl Answer {
+    /// Returns true for 429 Too Many Requests and 503 Service Unavailable.
     fn is_refusal(self) -> bool {
         matches!(self.status, 429 | 503)
     }
 }
 
-/// What a `Retry-After` says.
+/// A parsed `Retry-After` header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
-    /// So many seconds, 1 or more.
+    /// A number of seconds, at least 1.
     Seconds(u64),
-    /// A date, so long after that of the answer.
+    /// An HTTP date, as its distance from the response's `Date`.
     Date(Duration),
-    /// Something else, or no wait at all.
+    /// A malformed value, zero seconds, or a date that is not in the future.
     Unreadable,
 }
 
-/// A refusal that says how long to wait.
+/// A rejection with a usable `Retry-After`.
 struct Denial {
-    /// When the refused request was sent.
+    /// The time at which the rejected request was sent.
     sent: Instant,
-    /// How long to wait.
+    /// The wait that `Retry-After` demands.
     wait: Duration,
-    /// How much of that may come of rounding.
+    /// The most by which rounding can have lengthened `wait`.
     rounded: Duration,
 }
 
-/// How much is asked.
+/// The limits of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// When to end.
+    /// Maximum length of the run.
     pub duration: Duration,
-    /// Requests of all callers together, at the most.
+    /// Maximum number of requests across all callers.
     pub requests: Option<u64>,
-    /// How long a request may take.
+    /// Timeout of each request.
     pub timeout: Duration,
 }
 
-/// A run under way.
+/// The state that all callers of a run share.
 #[derive(Debug, Default)]
 pub struct Run {
     tally: Mutex<Tally>,
@@ -84,17 +85,18 @@ pub struct Run {
 }
 
 impl Run {
-    /// Lets every caller end after the request that it waits for, and at once where it was told to wait.
+    /// Stops the run. A caller finishes its request in flight; a caller waiting out a `Retry-After` ends at once.
     pub fn stop(&self) {
         self.stop.say();
     }
 
-    /// What came of it so far.
+    /// Calls `f` with the results so far, under their lock.
     pub fn tally<T>(&self, look: impl FnOnce(&mut Tally) -> T) -> T {
         look(&mut self.tally.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Whether one more request may be sent. After the last nobody has anything to wait for.
+    /// Claims one request and returns false if none is left. Claiming the last one stops the run, which wakes waiting
+    /// callers.
     fn take(&self, plan: &Plan) -> bool {
         if self.stop.is_said() {
             return false;
@@ -107,7 +109,7 @@ impl Run {
         before < most
     }
 
-    /// Waits until then; none where the run ends first, and with it a wait that was told.
+    /// Waits until `due`. If the run is stopped first, counts the wait as cut short and returns `None`.
     async fn wait(&self, due: Instant) -> Option<()> {
         let goes_on = self.stop.sleep_until(due).await;
         if !goes_on {
@@ -117,19 +119,20 @@ impl Run {
     }
 }
 
-/// Runs a caller for each service to the end; how long it took.
+/// Runs one caller per service to completion and returns the elapsed time.
 pub async fn run<S: Service>(run: &Arc<Run>, plan: Plan, services: impl IntoIterator<Item = S>) -> Duration {
     let began = Instant::now();
     let call = |service| tokio::spawn(call(Arc::clone(run), plan, service, began + plan.duration));
     let callers: Vec<_> = services.into_iter().map(call).collect();
     for caller in callers {
-        // A caller only ends early by a panic, which has been reported already.
+        // A join error means that the caller panicked, which the panic hook has already reported.
         let _ = caller.await;
     }
     began.elapsed()
 }
 
-/// Sends one request and counts it; when it was sent, and the answer.
+/// Sends and records one request. Returns the send time and the response (status 0 if the request failed), or `None` if
+/// the run is over.
 async fn send(run: &Run, plan: &Plan, service: &mut impl Service) -> Option<(Instant, Answer)> {
     if !run.take(plan) {
         return None;
@@ -155,21 +158,22 @@ async fn call(run: Arc<Run>, plan: Plan, mut service: impl Service, ends: Instan
             Some(Wait::Seconds(seconds)) => Some(Denial { sent, wait: Duration::from_secs(seconds), rounded: SECOND }),
             Some(Wait::Date(wait)) => Some(Denial { sent, wait, rounded: 2 * SECOND }),
             Some(Wait::Unreadable) => {
-                // It asks to wait, whatever it says.
+                // The value is unusable, but the service does want a pause: wait one second.
                 run.stop.sleep_until(ends.min(Instant::now() + SECOND)).await;
                 None
             }
             None => None,
         };
         if answer.status == 0 {
-            // Whatever is wrong, a moment's rest keeps it from being all that this tool does.
+            // Back off briefly after a failure, so that a dead service does not cause a busy loop.
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 }
 
-/// Waits as told, asking once too early where the wait is long enough to know what has to come of it; the answer after the
-/// wait. None where the run ends first.
+/// Waits out a `Retry-After`, retries, and returns the retry's send time and response, or `None` if the run ends first.
+///
+/// If the wait is long enough that an earlier request must still be rejected, also sends such an early probe.
 async fn waited(
     run: &Run,
     plan: &Plan,
@@ -178,23 +182,23 @@ async fn waited(
     ends: Instant,
 ) -> Option<(Instant, Answer)> {
     let told = Instant::now();
-    // Compared as spans: what a service says may be more than any clock can show.
+    // Compare durations, not instants: adding a huge `Retry-After` to an instant would overflow.
     if wait >= ends.saturating_duration_since(told) {
         run.tally(|tally| tally.cut_short += 1);
         return None;
     }
     let due = told + wait;
-    // Counted from when the denied request was sent: it was decided later than that.
+    // Measure from the send time of the rejected request, which is certainly before the service's decision.
     let early = sent + wait.saturating_sub(rounded + EARLY);
     if early > told {
         run.wait(early).await?;
         let answered = send(run, plan, service).await?;
         let answer = answered.1;
-        // Where there is no answer, it says nothing of the wait.
+        // A failed request says nothing about the accuracy of `Retry-After`.
         if answer.status != 0 {
             run.tally(|tally| tally.early.add(answer.is_refusal()));
             if !answer.is_refusal() {
-                // It was charged, so what comes of the wait says nothing any more.
+                // The probe was charged, so a retry at the original time would no longer prove anything.
                 return Some(answered);
             }
         }
@@ -212,7 +216,7 @@ async fn waited(
 mod tests {
     use super::*;
 
-    /// Grants `burst` requests, then one each `every`; says the wait that `told` makes of the true one.
+    /// A service that grants one request per `every`. `retry_after_for` turns the exact wait into the header's value.
     struct Limited {
         every: Duration,
         told: fn(Duration) -> Option<Wait>,
@@ -243,7 +247,7 @@ mod tests {
         Some(Wait::Seconds(2 * wait.as_secs() + 2))
     }
 
-    /// As in an answer that came just before its second was over.
+    /// A date as sent just before the `Date` header's second ends, which is the worst case for rounding.
     fn dated(wait: Duration) -> Option<Wait> {
         Some(Wait::Date(Duration::from_secs(wait.as_millis().div_ceil(1000) as u64 + 1)))
     }
@@ -262,42 +266,46 @@ mod tests {
     }
 
     #[test]
-    fn true_waits_are_found_true() {
+    fn accurate_retry_after_passes_both_probes() {
         let tally = ran(PLAN, 3, 4_500, up);
         assert!(tally.on_time.held >= 30 && tally.on_time.broken == 0, "{:?}", (tally.on_time, tally.early));
         assert!(tally.early.held >= 30 && tally.early.broken == 0, "{:?}", (tally.on_time, tally.early));
-        assert_eq!(tally.statuses[&200], tally.on_time.held + 3, "granted at once, and after each wait");
+        assert_eq!(
+            tally.statuses[&200],
+            tally.on_time.held + 3,
+            "each caller is granted its first request and one after each wait"
+        );
         assert_eq!(tally.cut_short, 3);
     }
 
     #[test]
-    fn a_wait_until_a_date_is_found_true() {
+    fn accurate_retry_after_date_passes_both_probes() {
         let tally = ran(PLAN, 1, 4_500, dated);
         assert!(tally.on_time.held >= 8 && tally.on_time.broken == 0, "{:?}", (tally.on_time, tally.early));
         assert!(tally.early.held >= 8 && tally.early.broken == 0, "{:?}", (tally.on_time, tally.early));
     }
 
     #[test]
-    fn who_cannot_read_how_long_to_wait_asks_once_a_second() {
+    fn unreadable_retry_after_causes_one_retry_per_second() {
         let tally = ran(PLAN, 1, 100_000, |_| Some(Wait::Unreadable));
         assert!((50..=60).contains(&tally.unreadable), "{}", tally.unreadable);
         assert_eq!((tally.statuses[&429], tally.on_time), (tally.unreadable, Default::default()));
     }
 
     #[test]
-    fn waits_that_are_too_short_are_found() {
+    fn too_short_retry_after_is_detected() {
         let tally = ran(PLAN, 1, 4_500, down);
         assert!(tally.on_time.broken > 0 && tally.early.broken == 0, "{:?}", (tally.on_time, tally.early));
     }
 
     #[test]
-    fn waits_that_are_too_long_are_found() {
+    fn too_long_retry_after_is_detected() {
         let tally = ran(PLAN, 1, 4_500, twice);
         assert!(tally.early.broken > 0 && tally.on_time.broken == 0, "{:?}", (tally.on_time, tally.early));
     }
 
     #[test]
-    fn a_wait_of_a_second_cannot_be_tried_early() {
+    fn one_second_retry_after_gets_no_early_probe() {
         let tally = ran(PLAN, 1, 900, up);
         assert!(
             tally.on_time.held > 50 && tally.early.held + tally.early.broken == 0,
@@ -307,14 +315,14 @@ mod tests {
     }
 
     #[test]
-    fn it_ends_by_count_as_well() {
+    fn run_ends_after_the_planned_number_of_requests() {
         let tally = ran(Plan { requests: Some(7), ..PLAN }, 2, 1, up);
         assert_eq!(tally.latency.len(), 7);
     }
 
-    /// Each caller is told to wait for nearly a minute after its first request.
+    /// Each caller's first request is rejected with a `Retry-After` of 50 seconds.
     #[tokio::test(start_paused = true)]
-    async fn nobody_sleeps_out_a_wait_once_the_run_is_over() {
+    async fn end_of_run_interrupts_retry_after_waits() {
         let limited = || Limited { every: Duration::ZERO, told: up, next: Instant::now() + Duration::from_secs(50) };
         let counted = Arc::new(Run::default());
         let took = run(&counted, Plan { requests: Some(2), ..PLAN }, [limited(), limited()]).await;
@@ -331,19 +339,19 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_beyond_all_clocks_is_cut_short() {
+    fn huge_retry_after_is_cut_short_without_overflow() {
         let tally = ran(PLAN, 2, 4_500, |_| Some(Wait::Seconds(u64::MAX)));
         assert_eq!((tally.cut_short, tally.on_time), (2, Default::default()));
     }
 
     #[test]
-    fn a_service_that_says_no_wait_is_asked_on() {
+    fn rejection_without_retry_after_is_retried_at_once() {
         let tally = ran(Plan { requests: Some(100), ..PLAN }, 1, 10_000, |_| None);
         assert_eq!((tally.statuses[&429], tally.without_wait), (99, 99));
     }
 
     #[test]
-    fn what_takes_too_long_is_a_failure() {
+    fn request_timeout_counts_as_failure() {
         struct Stuck;
         impl Service for Stuck {
             async fn send(&mut self) -> Result<Answer, &'static str> {

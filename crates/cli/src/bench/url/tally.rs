@@ -1,4 +1,4 @@
-//! What came of the requests.
+//! Result counts and latencies of an HTTP benchmark.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,33 +8,33 @@ use hdrhistogram::Histogram;
 use super::{Answer, Wait};
 use crate::bench::tally::latencies;
 
-/// Counts of one run.
+/// Result counts and latencies of one run.
 #[derive(Debug)]
 pub struct Tally {
-    /// Answers by status.
+    /// Response counts by HTTP status.
     pub statuses: BTreeMap<u16, u64>,
-    /// Requests without an answer, by the kind of failure.
+    /// Requests that got no response, by kind of failure.
     pub failures: BTreeMap<&'static str, u64>,
-    /// Nanoseconds of every request that was answered.
+    /// Latency of each request that got a response, in nanoseconds.
     pub latency: Histogram<u64>,
-    /// Refusals (429 and 503) without a `Retry-After`.
+    /// Rejections (429 or 503) without a `Retry-After`.
     pub without_wait: u64,
-    /// Refusals whose `Retry-After` is neither a number of seconds, 1 or more, nor a date to come.
+    /// Rejections whose `Retry-After` is neither a positive number of seconds nor a future date.
     pub unreadable: u64,
-    /// Asked again after the wait: held if granted.
+    /// Retries sent once `Retry-After` had passed. They should be granted.
     pub on_time: Probes,
-    /// Asked again before the wait's last second: held if refused still.
+    /// Probes sent before the last second of `Retry-After`. They should be rejected.
     pub early: Probes,
-    /// Waits that were longer than the run.
+    /// `Retry-After` waits that outlasted the run.
     pub cut_short: u64,
 }
 
-/// How often a wait held.
+/// Results of the requests that test the accuracy of `Retry-After`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Probes {
-    /// It was as it had to be.
+    /// Requests with the expected result.
     pub held: u64,
-    /// It was not.
+    /// Requests with the opposite result.
     pub broken: u64,
 }
 
@@ -76,12 +76,12 @@ impl Tally {
         }
     }
 
-    /// Requests with an answer.
+    /// Returns the number of requests that got a response.
     pub fn answered(&self) -> u64 {
         self.statuses.values().sum()
     }
 
-    /// Requests without one.
+    /// Returns the number of requests that got no response.
     pub fn failed(&self) -> u64 {
         self.failures.values().sum()
     }

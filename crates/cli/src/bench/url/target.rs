@@ -1,4 +1,4 @@
-//! The service behind a URL, over one connection of HTTP/1.1 for each caller.
+//! The HTTP client of `quorate bench --url`: one HTTP/1.1 connection per caller.
 
 use std::time::SystemTime;
 
@@ -13,41 +13,42 @@ use tokio::net::TcpStream;
 
 use super::{Answer, Service, Wait};
 
-/// What stands for a caller's number, in the URL and in headers.
+/// The placeholder for the caller's number in the URL and in headers.
 pub const CALLER: &str = "{caller}";
 
-/// A request as the command line describes it.
+/// The request as given on the command line, before `{caller}` is substituted.
 #[derive(Clone, Debug)]
 pub struct Template {
-    /// Where to; `{caller}` in it is replaced by each caller's number.
+    /// The URL. `{caller}` is replaced by the caller's number.
     pub url: String,
-    /// `Name: value`, likewise.
+    /// Headers in the form `Name: value`. `{caller}` is replaced by the caller's number.
     pub headers: Vec<String>,
-    /// The method.
+    /// The HTTP method.
     pub method: Method,
-    /// The body.
+    /// The request body.
     pub body: String,
 }
 
 impl Template {
-    /// Whether callers can be told apart by it.
+    /// Returns true if the URL or a header contains `{caller}`, so that each caller sends a different request.
     pub fn tells_callers_apart(&self) -> bool {
         std::iter::once(&self.url).chain(&self.headers).any(|text| text.contains(CALLER))
     }
 
-    /// The request of one caller.
+    /// Builds the request for caller number `caller`.
     ///
     /// # Errors
-    /// What is wrong with the URL or a header.
+    /// Returns a message if the URL or a header is invalid.
     pub fn of(&self, caller: usize) -> Result<Target, String> {
         let fill = |text: &str| text.replace(CALLER, &caller.to_string());
         let url = fill(&self.url);
-        let uri: Uri =
-            url.parse().map_err(|error| format!("--url {url}: {error}; write it as http://127.0.0.1:8080/path"))?;
+        let uri: Uri = url
+            .parse()
+            .map_err(|error| format!("--url {url}: {error}; expected a URL such as http://127.0.0.1:8080/path"))?;
         if uri.scheme_str() != Some("http") {
-            return Err(format!("--url {url}: only http:// is spoken, as in http://127.0.0.1:8080/"));
+            return Err(format!("--url {url}: only http:// is supported, as in http://127.0.0.1:8080/"));
         }
-        let authority = uri.authority().ok_or_else(|| format!("--url {url}: it names no host"))?;
+        let authority = uri.authority().ok_or_else(|| format!("--url {url}: the URL has no host"))?;
         let host = HeaderValue::from_str(authority.as_str()).map_err(|error| format!("--url {url}: {error}"))?;
         let mut headers = HeaderMap::new();
         headers.insert(HOST, host);
@@ -69,14 +70,14 @@ impl Template {
 }
 
 fn header(line: &str) -> Result<(HeaderName, HeaderValue), String> {
-    let wrong = |why: &str| format!("--header {line:?}: {why}; write 'Name: value'");
-    let (name, value) = line.split_once(':').ok_or_else(|| wrong("it has no colon"))?;
-    let name = HeaderName::from_bytes(name.trim().as_bytes()).map_err(|_| wrong("that cannot be a name"))?;
-    let value = HeaderValue::from_str(value.trim()).map_err(|_| wrong("that cannot be a value"))?;
+    let wrong = |why: &str| format!("--header {line:?}: {why}; expected 'Name: value'");
+    let (name, value) = line.split_once(':').ok_or_else(|| wrong("missing colon"))?;
+    let name = HeaderName::from_bytes(name.trim().as_bytes()).map_err(|_| wrong("invalid header name"))?;
+    let value = HeaderValue::from_str(value.trim()).map_err(|_| wrong("invalid header value"))?;
     Ok((name, value))
 }
 
-/// One caller's way to the service.
+/// One caller's request and its connection to the service.
 #[derive(Debug)]
 pub struct Target {
     address: String,
@@ -88,7 +89,8 @@ pub struct Target {
 }
 
 impl Target {
-    /// The connection that the last answer left open. Taken out, so that one that is given up half way is not used again.
+    /// Takes the open connection, if it is still usable. It is put back only after a complete response, so a canceled
+    /// request never leaves a half-used connection behind.
     async fn kept(&mut self) -> Option<SendRequest<Full<Bytes>>> {
         let mut kept = self.connection.take()?;
         kept.ready().await.ok()?;
@@ -99,7 +101,7 @@ impl Target {
         let stream = TcpStream::connect(&self.address).await.ok()?;
         stream.set_nodelay(true).ok()?;
         let (sender, connection) = handshake(TokioIo::new(stream)).await.ok()?;
-        // Its end is seen by the sender.
+        // Connection errors surface through `sender`.
         tokio::spawn(async move { drop(connection.await) });
         Some(sender)
     }
@@ -124,7 +126,8 @@ impl Service for Target {
     }
 }
 
-/// What `Retry-After` says, if it is there. A date counts from that of the answer: the service's clock may be another than this machine's.
+/// Parses the `Retry-After` header, if present. A date is measured from the response's `Date` header, because the
+/// service's clock may differ from the local one.
 fn retry_after(headers: &HeaderMap) -> Option<Wait> {
     let said = headers.get(RETRY_AFTER)?.to_str().unwrap_or_default();
     if let Ok(seconds) = said.parse::<u64>() {
@@ -138,7 +141,7 @@ fn retry_after(headers: &HeaderMap) -> Option<Wait> {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "an answer without a date is of the moment in which it came")]
+#[expect(clippy::disallowed_methods, reason = "a response without a Date header is dated by the local clock")]
 fn now() -> SystemTime {
     SystemTime::now()
 }
@@ -158,14 +161,14 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_asked_is_refused() {
+    fn invalid_url_or_header_is_rejected() {
         for (url, headers, why) in [
             ("https://127.0.0.1/", &[][..], "only http://"),
             ("127.0.0.1:8080", &[], "only http://"),
-            ("127.0.0.1:8080/path", &[], "write it as http://"),
+            ("127.0.0.1:8080/path", &[], "expected a URL such as http://"),
             ("http://", &[], "--url"),
             ("http://a b/", &[], "--url"),
-            ("http://127.0.0.1/", &["X-User"], "no colon"),
+            ("http://127.0.0.1/", &["X-User"], "missing colon"),
             ("http://127.0.0.1/", &["a b: c"], "name"),
             ("http://127.0.0.1/", &["a: \u{1}"], "value"),
         ] {
@@ -178,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_is_told_in_seconds_or_by_a_date() {
+    fn retry_after_parses_as_seconds_or_date() {
         let told = |retry_after| {
             let date = (DATE, HeaderValue::from_static("Sun, 06 Nov 1994 08:49:37 GMT"));
             super::retry_after(&HeaderMap::from_iter([date, (RETRY_AFTER, HeaderValue::from_static(retry_after))]))
@@ -194,14 +197,14 @@ mod tests {
 
         let last = HeaderValue::from_static("Fri, 31 Dec 9999 23:59:59 GMT");
         let Some(Wait::Date(wait)) = super::retry_after(&HeaderMap::from_iter([(RETRY_AFTER, last)])) else {
-            panic!("an answer needs no date of its own");
+            panic!("a Retry-After date must parse without a Date header");
         };
         assert!(wait > Duration::from_secs(1_000_000_000));
         assert_eq!(super::retry_after(&HeaderMap::new()), None);
     }
 
     #[tokio::test]
-    async fn a_request_is_sent_as_described_over_one_connection() {
+    async fn requests_follow_the_template_and_reuse_one_connection() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let template = template(&format!("http://{address}/a/{{caller}}?b"), &["X-User: bench-{caller}"]);
@@ -226,7 +229,7 @@ mod tests {
         let seen = served.await.unwrap();
         assert!(seen.starts_with("GET /a/7?b HTTP/1.1\r\n"), "{seen}");
         assert!(seen.contains("x-user: bench-7\r\n") && seen.contains(&format!("host: {address}\r\n")), "{seen}");
-        // Nobody listens any more: the broken connection is given up, and no new one comes about.
+        // The server is gone: the first request fails and drops the connection, and the next cannot connect.
         assert!(target.send().await.is_err());
         assert_eq!(target.send().await, Err("connect"));
     }
