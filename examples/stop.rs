@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 /// Tracks the shutdown of this process.
 #[derive(Clone, Debug)]
-pub struct Stop {
+pub struct Shutdown {
     stage: watch::Receiver<Stage>,
     /// Each [spawned](Self::spawn) task holds a receiver of this channel until it finishes.
     work: watch::Sender<()>,
@@ -22,17 +22,17 @@ pub struct Stop {
 #[derive(Clone, Copy, Debug, PartialEq, PartialOrd)]
 enum Stage {
     Serving,
-    Told,
+    Requested,
     Overdue,
 }
 
-impl Stop {
+impl Shutdown {
     /// Installs the signal handlers, so that the signals no longer kill the process. After a signal, work in flight
     /// gets a grace period of `GRACE_MS` milliseconds, or 10 s by default.
     ///
     /// # Errors
     /// Fails if `GRACE_MS` is not a number or a signal handler cannot be installed.
-    pub fn listen() -> io::Result<Stop> {
+    pub fn listen() -> io::Result<Shutdown> {
         let grace = std::env::var("GRACE_MS").map_or(Ok(10_000), |text| text.parse::<u64>());
         let grace = grace.map_err(|error| io::Error::other(format!("GRACE_MS must be milliseconds: {error}")))?;
         let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
@@ -42,16 +42,16 @@ impl Stop {
                 _ = terminate.recv() => {}
                 _ = interrupt.recv() => {}
             }
-            stage.send_replace(Stage::Told);
+            stage.send_replace(Stage::Requested);
             sleep(Duration::from_millis(grace)).await;
             stage.send_replace(Stage::Overdue);
         });
-        Ok(Stop { stage: seen, work: watch::Sender::new(()) })
+        Ok(Shutdown { stage: seen, work: watch::Sender::new(()) })
     }
 
     /// Completes when shutdown is requested.
-    pub fn told(&self) -> impl Future<Output = ()> + use<> {
-        self.reaches(Stage::Told)
+    pub fn requested(&self) -> impl Future<Output = ()> + use<> {
+        self.reaches(Stage::Requested)
     }
 
     /// Completes when the grace period has expired.
@@ -69,15 +69,15 @@ impl Stop {
     /// Spawns a task that outlives its caller, and that [`finish`](Self::finish) waits for. The task must end promptly
     /// once shutdown is [overdue](Self::overdue).
     pub fn spawn<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
-        let under_way = self.work.subscribe();
+        let in_flight = self.work.subscribe();
         tokio::spawn(async move {
             let result = work.await;
-            drop(under_way);
+            drop(in_flight);
             result
         })
     }
 
-    /// Runs a server that stops when shutdown is [requested](Self::told), and drops it if shutdown is
+    /// Runs a server that stops when shutdown is [requested](Self::requested), and drops it if shutdown is
     /// [overdue](Self::overdue). Then waits for the [spawned](Self::spawn) tasks.
     ///
     /// # Errors

@@ -18,7 +18,7 @@ use axum::{Json, Router};
 use quorate_client::Client;
 use quorate_client::identity::{ClientIp, Everyone, FromExtension, Identify as _};
 use quorate_client::layer::{Decided, Dialect, RateLimitLayer};
-use quorate_examples::Stop;
+use quorate_examples::Shutdown;
 use serde_json::json;
 use tokio::net::TcpListener;
 
@@ -92,11 +92,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let client = builder.connect().await?;
     let listen = std::env::var("LISTEN").unwrap_or_else(|_| "127.0.0.1:8080".into());
     let listener = TcpListener::bind(listen).await?;
-    let stop = Stop::listen()?;
+    let shutdown = Shutdown::listen()?;
     println!("listening on http://{}", listener.local_addr()?);
     // Makes each connection's peer address available to `ClientIp`.
     let service = app(&client)?.into_make_service_with_connect_info::<SocketAddr>();
-    stop.finish(axum::serve(listener, service).with_graceful_shutdown(stop.told())).await?;
+    shutdown.finish(axum::serve(listener, service).with_graceful_shutdown(shutdown.requested())).await?;
     client.close().await;
     Ok(())
 }

@@ -19,7 +19,7 @@ use axum::{Json, Router};
 use quorate_client::identity::Header;
 use quorate_client::layer::{RateLimitLayer, service_unavailable, too_many_requests};
 use quorate_client::{Client, Reservation};
-use quorate_examples::Stop;
+use quorate_examples::Shutdown;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -28,13 +28,13 @@ use tokio::time::timeout;
 /// The policy that counts tokens.
 const TOKENS: &str = "llm-tokens";
 /// The maximum number of tokens in one response.
-const MOST_TOKENS: u64 = 4_000;
+const MAX_RESPONSE_TOKENS: u64 = 4_000;
 /// The maximum length of a tenant name.
-const MOST_TENANT: usize = 256;
+const MAX_TENANT_BYTES: usize = 256;
 /// The lifetime of a reservation. If it is not settled by then, the whole reservation stays charged.
-const RESERVED: Duration = Duration::from_secs(120);
+const RESERVATION_TTL: Duration = Duration::from_secs(120);
 /// The time limit for the model. It is shorter than the reservation's lifetime, to leave time for settling.
-const ANSWER: Duration = Duration::from_secs(115);
+const MODEL_TIMEOUT: Duration = Duration::from_secs(115);
 
 #[derive(Deserialize)]
 struct Prompt {
@@ -43,23 +43,23 @@ struct Prompt {
     max_tokens: u64,
 }
 
-fn usual() -> u64 {
+fn default_max_tokens() -> u64 {
     500
 }
 
 async fn complete(
-    State((client, stop)): State<(Client, Stop)>,
+    State((client, shutdown)): State<(Client, Shutdown)>,
     headers: HeaderMap,
-    Json(asked): Json<Prompt>,
+    Json(request): Json<Prompt>,
 ) -> Response {
     let tenant = headers.get("x-tenant").and_then(|value| value.to_str().ok());
-    let Some(tenant) = tenant.filter(|tenant| (1..=MOST_TENANT).contains(&tenant.len())) else {
-        return (StatusCode::BAD_REQUEST, format!("send an X-Tenant header of 1 to {MOST_TENANT} bytes\n"))
+    let Some(tenant) = tenant.filter(|tenant| (1..=MAX_TENANT_BYTES).contains(&tenant.len())) else {
+        return (StatusCode::BAD_REQUEST, format!("send an X-Tenant header of 1 to {MAX_TENANT_BYTES} bytes\n"))
             .into_response();
     };
     // The prompt's tokens plus the most that the response can add.
-    let most = tokens(&asked.prompt) + asked.max_tokens.min(MOST_TOKENS);
-    let reservation = match client.reserve(TOKENS, tenant).cost(most).ttl(RESERVED).await {
+    let reserved = tokens(&request.prompt) + request.max_tokens.min(MAX_RESPONSE_TOKENS);
+    let reservation = match client.reserve(TOKENS, tenant).cost(reserved).ttl(RESERVATION_TTL).await {
         Ok(reservation) if reservation.allowed() => reservation,
         Ok(denied) => return too_many_requests(denied.decision()).map(Body::from),
         Err(error) => {
@@ -73,7 +73,7 @@ async fn complete(
     };
     // If the caller disconnects, this handler is dropped, but the model still uses tokens. A separate task makes sure
     // they are settled.
-    match stop.spawn(answer(asked, tenant.to_owned(), most, reservation, stop.overdue())).await {
+    match shutdown.spawn(answer(request, tenant.to_owned(), reserved, reservation, shutdown.overdue())).await {
         Ok(response) => response,
         Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }
@@ -81,29 +81,29 @@ async fn complete(
 
 /// Calls the model, and settles or refunds the reservation.
 async fn answer(
-    asked: Prompt,
+    request: Prompt,
     tenant: String,
-    most: u64,
+    reserved: u64,
     reservation: Reservation,
     overdue: impl Future<Output = ()>,
 ) -> Response {
     let remaining = reservation.decision().remaining;
     let answered = tokio::select! {
-        answered = timeout(ANSWER, model(&asked)) => answered.ok().flatten(),
+        answered = timeout(MODEL_TIMEOUT, model(&request)) => answered.ok().flatten(),
         // The gateway is shutting down and the grace period is over.
         () = overdue => None,
     };
     let Some((answer, used)) = answered else {
         // No response, so no cost. If the refund fails the tokens stay charged, which never exceeds the limit.
         if let Err(error) = reservation.refund().await {
-            eprintln!("{most} tokens of {tenant} stay reserved: {error}");
+            eprintln!("{reserved} tokens of {tenant} stay reserved: {error}");
         }
         return (StatusCode::BAD_GATEWAY, "the model did not answer\n").into_response();
     };
     if let Err(error) = reservation.settle(used).await {
-        eprintln!("{most} tokens of {tenant} stay reserved instead of {used}: {error}");
+        eprintln!("{reserved} tokens of {tenant} stay reserved instead of {used}: {error}");
     }
-    Json(report(&answer, most, used, remaining)).into_response()
+    Json(report(&answer, reserved, used, remaining)).into_response()
 }
 
 /// Builds the response body. `remaining` is the number of tokens that were left after the reservation.
@@ -119,13 +119,13 @@ fn tokens(text: &str) -> u64 {
 }
 
 /// A stand-in for the model. Returns the response and the tokens used, or `None` on failure.
-async fn model(asked: &Prompt) -> Option<(String, u64)> {
+async fn model(request: &Prompt) -> Option<(String, u64)> {
     tokio::time::sleep(Duration::from_millis(50)).await;
-    if asked.prompt.contains("fail") {
+    if request.prompt.contains("fail") {
         return None;
     }
-    let answer = format!("You said: {}", asked.prompt);
-    let used = tokens(&asked.prompt) + tokens(&answer).min(asked.max_tokens).min(MOST_TOKENS);
+    let answer = format!("You said: {}", request.prompt);
+    let used = tokens(&request.prompt) + tokens(&answer).min(request.max_tokens).min(MAX_RESPONSE_TOKENS);
     Some((answer, used))
 }
 
@@ -136,17 +136,17 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let deadline = std::env::var("DEADLINE_MS").map_or(Ok(250), |text| text.parse())?;
     let builder = Client::builder().endpoints([endpoints]).deadline(Duration::from_millis(deadline));
     let client = builder.connect().await?;
-    let stop = Stop::listen()?;
+    let shutdown = Shutdown::listen()?;
     // A request limit is cheap, and stops a flood before any prompt is read. This example assumes a proxy in front that
     // authenticates the tenant and overwrites the header.
     let by_tenant = RateLimitLayer::new(client.clone(), "llm-requests").key(Header::new("x-tenant")?);
-    let state = (client.clone(), stop.clone());
+    let state = (client.clone(), shutdown.clone());
     let app = Router::new().route("/v1/complete", post(complete)).layer(by_tenant).with_state(state);
     let listen = std::env::var("LISTEN").unwrap_or_else(|_| "127.0.0.1:8081".into());
     let listener = TcpListener::bind(listen).await?;
     println!("listening on http://{}", listener.local_addr()?);
     let service = app.into_make_service_with_connect_info::<SocketAddr>();
-    stop.finish(axum::serve(listener, service).with_graceful_shutdown(stop.told())).await?;
+    shutdown.finish(axum::serve(listener, service).with_graceful_shutdown(shutdown.requested())).await?;
     client.close().await;
     Ok(())
 }
@@ -164,16 +164,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn reservation_of_a_disconnected_caller_is_settled_before_shutdown() {
         let cluster = FakeCluster::from_toml(include_str!("policies.toml")).unwrap();
-        let (client, stop) = (cluster.connect().await.unwrap(), Stop::listen().unwrap());
+        let (client, shutdown) = (cluster.connect().await.unwrap(), Shutdown::listen().unwrap());
         let mut headers = HeaderMap::new();
         headers.insert("x-tenant", HeaderValue::from_static("acme"));
-        let asked = Prompt { prompt: "Tell me about quotas".into(), max_tokens: 4_000 };
-        let caller = tokio::spawn(complete(State((client, stop.clone())), headers, Json(asked)));
+        let request = Prompt { prompt: "Tell me about quotas".into(), max_tokens: 4_000 };
+        let caller = tokio::spawn(complete(State((client, shutdown.clone())), headers, Json(request)));
         // Wait for half of the model's latency, on tokio's paused clock.
         sleep(Duration::from_millis(25)).await;
         assert_eq!(cluster.remaining(TOKENS, "acme"), Some(10_000 - 4_005));
         caller.abort();
-        stop.finish(async { Ok::<_, Infallible>(()) }).await.unwrap();
+        shutdown.finish(async { Ok::<_, Infallible>(()) }).await.unwrap();
         assert_eq!(cluster.remaining(TOKENS, "acme"), Some(10_000 - 13));
     }
 

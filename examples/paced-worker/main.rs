@@ -11,23 +11,23 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use quorate_client::{Client, ErrorKind};
-use quorate_examples::Stop;
+use quorate_examples::Shutdown;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 /// The longest that a worker waits in the queue. If the wait would be longer, it prints a message and backs off first.
-const PATIENCE: Duration = Duration::from_secs(30);
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Waits until the next call may be made.
 async fn turn(client: &Client) -> Result<(), Box<dyn Error + Send + Sync>> {
     loop {
-        match client.acquire("fragile-api", "partner").deadline(PATIENCE).await {
+        match client.acquire("fragile-api", "partner").deadline(QUEUE_TIMEOUT).await {
             Ok(turn) if turn.allowed => return Ok(()),
             Ok(busy) => {
-                println!("no turn within {PATIENCE:?}; it would take {:?}", busy.retry_after);
+                println!("no turn within {QUEUE_TIMEOUT:?}; it would take {:?}", busy.retry_after);
                 // Back off until the remaining wait fits within the timeout.
-                let pause = busy.retry_after.map_or(PATIENCE, |needed| needed.saturating_sub(PATIENCE));
+                let pause = busy.retry_after.map_or(QUEUE_TIMEOUT, |needed| needed.saturating_sub(QUEUE_TIMEOUT));
                 sleep(pause.max(Duration::from_secs(1))).await;
             }
             // The failed call may have taken a slot. Wasting that slot is better than calling the API too fast.
@@ -49,7 +49,7 @@ async fn work(
     next: Arc<AtomicUsize>,
     jobs: usize,
     done: mpsc::UnboundedSender<Instant>,
-    stop: Stop,
+    shutdown: Shutdown,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     loop {
         // Claim the next job number.
@@ -59,8 +59,8 @@ async fn work(
         }
         // On shutdown, a worker finishes a call in progress but gives up a slot that it is still waiting for.
         tokio::select! {
-            come = turn(&client) => come?,
-            () = stop.told() => return Ok(()),
+            result = turn(&client) => result?,
+            () = shutdown.requested() => return Ok(()),
         }
         let called = Instant::now();
         println!("worker {name} calls for job {job}");
@@ -79,23 +79,23 @@ async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
     let endpoints = std::env::var("QUORATE_ENDPOINTS").unwrap_or_else(|_| "127.0.0.1:7600".into());
     let client = Client::builder().endpoints([endpoints]).connect().await?;
 
-    let stop = Stop::listen()?;
+    let shutdown = Shutdown::listen()?;
     let next = Arc::new(AtomicUsize::new(1));
     let (done, mut calls) = mpsc::unbounded_channel();
-    let mut crew = JoinSet::new();
+    let mut tasks = JoinSet::new();
     for name in 1..=workers {
-        crew.spawn(work(name, client.clone(), next.clone(), jobs, done.clone(), stop.clone()));
+        tasks.spawn(work(name, client.clone(), next.clone(), jobs, done.clone(), shutdown.clone()));
     }
     drop(done);
     let all_jobs = async {
-        while let Some(worker) = crew.join_next().await {
+        while let Some(worker) = tasks.join_next().await {
             worker??;
         }
         Ok::<_, Box<dyn Error + Send + Sync>>(())
     };
-    let ended = stop.finish(all_jobs).await;
+    let ended = shutdown.finish(all_jobs).await;
     // If a worker failed, cancel the ones that are still waiting. Closing the client then refunds their queue slots.
-    crew.shutdown().await;
+    tasks.shutdown().await;
 
     let mut times = Vec::new();
     while let Some(at) = calls.recv().await {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_client::Client;
 use quorate_client::identity::{ApiKey, ClientIp, Identify as _};
 use quorate_client::layer::RateLimitLayer;
-use quorate_examples::Stop;
+use quorate_examples::Shutdown;
 use tonic::transport::Server;
 use tonic::{Code, Request, Response, Status};
 use tonic_types::StatusExt as _;
@@ -56,10 +56,10 @@ async fn serve() -> Result<(), Box<dyn Error>> {
     // A real service would validate the key first. Here, anyone can make up a key and get a fresh limit.
     let by_key = ApiKey::header("x-api-key")?.or_else(ClientIp::peer());
     let limit = RateLimitLayer::new(client.clone(), "quotes-per-key").key(by_key);
-    let stop = Stop::listen()?;
+    let shutdown = Shutdown::listen()?;
     println!("serving on {}", address());
     let server = Server::builder().layer(limit).add_service(QuotesServer::new(Exchange));
-    stop.finish(server.serve_with_shutdown(address().parse()?, stop.told())).await?;
+    shutdown.finish(server.serve_with_shutdown(address().parse()?, shutdown.requested())).await?;
     client.close().await;
     Ok(())
 }

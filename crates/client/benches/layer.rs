@@ -14,7 +14,7 @@ use std::convert::Infallible;
 use std::hint::black_box;
 use std::time::Duration;
 
-use cost::Costs;
+use cost::Meter;
 use http::{Request, Response};
 use quorate_client::Client;
 use quorate_client::identity::{Header, Peer};
@@ -22,7 +22,7 @@ use quorate_client::layer::{Dialect, RateLimitLayer};
 use quorate_client::testing::FakeCluster;
 use tower::{Layer as _, Service, ServiceExt as _};
 
-const TIMES: u32 = 4_000;
+const ITERATIONS: u32 = 4_000;
 const KEY: &str = "customer-4711";
 
 fn request() -> Request<()> {
@@ -36,17 +36,17 @@ async fn handle(request: Request<()>) -> Result<Response<()>, Infallible> {
     Ok(Response::builder().header("content-type", "application/json").body(()).unwrap())
 }
 
-async fn through<S: Service<Request<()>, Error = Infallible> + Clone>(costs: &Costs, what: &str, service: &S) -> i64 {
+async fn through<S: Service<Request<()>, Error = Infallible> + Clone>(meter: &Meter, label: &str, service: &S) -> i64 {
     let once = || {
         let service = service.clone();
         async move { drop(black_box(service.oneshot(request()).await.unwrap())) }
     };
-    costs.each(what, TIMES, once).await
+    meter.measure(label, ITERATIONS, once).await
 }
 
-async fn checked(costs: &Costs, client: &Client, policy: &str) -> i64 {
+async fn checked(meter: &Meter, client: &Client, policy: &str) -> i64 {
     let once = || async { drop(black_box(client.check(policy, KEY).await.unwrap())) };
-    costs.each(&format!("check {policy}"), TIMES, once).await
+    meter.measure(&format!("check {policy}"), ITERATIONS, once).await
 }
 
 fn median(mut all: Vec<i64>) -> i64 {
@@ -56,7 +56,7 @@ fn median(mut all: Vec<i64>) -> i64 {
 
 fn main() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-    let costs = Costs::asked();
+    let meter = Meter::from_args();
     runtime.block_on(async {
         let cluster = FakeCluster::from_toml(
             "[[policy]]\nname = \"plenty\"\nalgorithm = \"token_bucket\"\ncapacity = 1000000000\nrefill = \"1000000/s\"\n\
@@ -79,13 +79,13 @@ fn main() {
         ] {
             let layered = layer(policy, dialects);
             let (mut checks, mut layers) = (Vec::new(), Vec::new());
-            for _ in 0..costs.rounds() {
-                let service = through(&costs, "service", &bare).await;
-                let check = checked(&costs, &client, policy).await;
+            for _ in 0..meter.rounds() {
+                let service = through(&meter, "service", &bare).await;
+                let check = checked(&meter, &client, policy).await;
                 checks.push(check);
-                layers.push(through(&costs, name, &layered).await - service - check);
+                layers.push(through(&meter, name, &layered).await - service - check);
             }
-            let (layer, check, unit) = (median(layers), median(checks), costs.unit());
+            let (layer, check, unit) = (median(layers), median(checks), meter.unit());
             println!("{name}: the layer adds {layer} {unit} to a check that takes {check}");
         }
     });

@@ -12,14 +12,14 @@ mod cost;
 use std::hint::black_box;
 use std::time::Duration;
 
-use cost::Costs;
+use cost::Meter;
 use quorate_client::testing::FakeCluster;
 use quorate_client::{Client, DecidedBy, limit};
 use tokio::time::Instant;
 
-const TIMES: u32 = 200_000;
+const ITERATIONS: u32 = 200_000;
 /// Deadline of the checks that do reach the cluster. It is long because callgrind and busy machines are slow.
-const PATIENCE: Duration = Duration::from_secs(60);
+const LONG_DEADLINE: Duration = Duration::from_secs(60);
 const KEY: &str = "customer-4711/endpoint-12";
 const POLICIES: &str = r#"
 [[policy]]
@@ -50,38 +50,38 @@ share = 0.5
 
 fn main() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-    let costs = Costs::asked();
+    let meter = Meter::from_args();
     runtime.block_on(async {
         let cluster = FakeCluster::builder().toml(POLICIES).shards(1).build().unwrap();
         let remembering = Client::builder().remember_denials(Duration::from_secs(3_600));
         let client = cluster.connect_with(remembering).await.unwrap();
         let pair = [limit("per-user", "{acme}"), limit("per-user", "{acme}/7")];
         for allowed in [true, false] {
-            assert_eq!(client.check("per-user", KEY).deadline(PATIENCE).await.unwrap().allowed, allowed);
-            assert_eq!(client.check_all(pair.clone()).deadline(PATIENCE).await.unwrap().allowed, allowed);
+            assert_eq!(client.check("per-user", KEY).deadline(LONG_DEADLINE).await.unwrap().allowed, allowed);
+            assert_eq!(client.check_all(pair.clone()).deadline(LONG_DEADLINE).await.unwrap().allowed, allowed);
         }
-        tell(&costs, "round trip, in memory", TIMES / 50, || async {
-            let _ = black_box(client.peek("per-user", KEY).deadline(PATIENCE).await.unwrap());
+        report(&meter, "round trip, in memory", ITERATIONS / 50, || async {
+            let _ = black_box(client.peek("per-user", KEY).deadline(LONG_DEADLINE).await.unwrap());
         })
         .await;
-        tell(&costs, "cached denial, one limit", TIMES, || async {
+        report(&meter, "cached denial, one limit", ITERATIONS, || async {
             assert!(black_box(client.check("per-user", KEY).await.unwrap()).remembered);
         })
         .await;
-        tell(&costs, "cached denial, two limits", TIMES, || async {
+        report(&meter, "cached denial, two limits", ITERATIONS, || async {
             assert!(black_box(client.check_all(pair.clone()).await.unwrap()).remembered);
         })
         .await;
 
         cluster.hang();
         breaker_opens(&client).await;
-        tell(&costs, "breaker open, fail_closed", TIMES, || async {
+        report(&meter, "breaker open, fail_closed", ITERATIONS, || async {
             assert!(black_box(client.check("closed", KEY).await).unwrap_err().kind().is_unavailable());
         })
         .await;
         for (policy, by) in [("open", DecidedBy::FailOpen), ("local", DecidedBy::Local)] {
-            let what = format!("breaker open, {by}");
-            tell(&costs, &what, TIMES, || async {
+            let label = format!("breaker open, {by}");
+            report(&meter, &label, ITERATIONS, || async {
                 assert_eq!(black_box(client.check(policy, KEY).await.unwrap()).decided_by, by);
             })
             .await;
@@ -100,11 +100,11 @@ async fn breaker_opens(client: &Client) {
     }
 }
 
-async fn tell<F: Future<Output = ()>>(costs: &Costs, what: &str, times: u32, mut once: impl FnMut() -> F) {
+async fn report<F: Future<Output = ()>>(meter: &Meter, label: &str, times: u32, mut once: impl FnMut() -> F) {
     let mut all = Vec::new();
-    for _ in 0..costs.rounds() {
-        all.push(costs.each(what, times, &mut once).await);
+    for _ in 0..meter.rounds() {
+        all.push(meter.measure(label, times, &mut once).await);
     }
     all.sort_unstable();
-    println!("{what}: {} {}, median {}", all[0], costs.unit(), all[all.len() / 2]);
+    println!("{label}: {} {}, median {}", all[0], meter.unit(), all[all.len() / 2]);
 }

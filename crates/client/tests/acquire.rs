@@ -56,13 +56,13 @@ fn ms_since(then: Instant) -> u128 {
 #[tokio::test(start_paused = true)]
 async fn concurrent_acquires_are_paced_one_second_apart() {
     let (_cluster, client) = start().await;
-    let began = Instant::now();
+    let started = Instant::now();
     let turns: Vec<_> = (0..5)
         .map(|_| {
             let client = client.clone();
             tokio::spawn(async move {
                 assert!(client.acquire("paced", "a").await.unwrap().allowed);
-                ms_since(began)
+                ms_since(started)
             })
         })
         .collect();
@@ -80,9 +80,9 @@ async fn concurrent_acquires_are_paced_one_second_apart() {
 async fn acquire_is_denied_immediately_if_the_wait_exceeds_the_deadline() {
     let (cluster, client) = start().await;
     assert!(client.check("paced", "a").cost(3).await.unwrap().allowed);
-    let began = Instant::now();
+    let started = Instant::now();
     let denied = client.acquire("paced", "a").deadline(secs(2)).await.unwrap();
-    assert!(!denied.allowed && ms_since(began) < 50);
+    assert!(!denied.allowed && ms_since(started) < 50);
     let needed = denied.retry_after.unwrap();
     assert!(needed > secs(2) && needed <= secs(3), "{needed:?}");
     assert_eq!(cluster.granted("paced", "a"), 3, "the denied acquire took no queue slot");
@@ -90,7 +90,7 @@ async fn acquire_is_denied_immediately_if_the_wait_exceeds_the_deadline() {
         client.acquire("paced", "a").deadline(needed).await.unwrap().allowed,
         "retry_after is a sufficient deadline"
     );
-    assert!((2_900..3_100).contains(&ms_since(began)), "{}", ms_since(began));
+    assert!((2_900..3_100).contains(&ms_since(started)), "{}", ms_since(started));
 
     let never = client.acquire("paced", "b").cost(6).await.unwrap();
     assert_eq!((never.allowed, never.retry_after), (false, None));
@@ -100,20 +100,20 @@ async fn acquire_is_denied_immediately_if_the_wait_exceeds_the_deadline() {
 async fn acquire_waits_for_space_in_a_full_queue() {
     let (_cluster, client) = start().await;
     assert!(client.check("paced", "a").cost(5).await.unwrap().allowed);
-    let began = Instant::now();
+    let started = Instant::now();
     assert!(client.acquire("paced", "a").cost(2).await.unwrap().allowed);
-    assert!((5_000..5_100).contains(&ms_since(began)), "{}", ms_since(began));
+    assert!((5_000..5_100).contains(&ms_since(started)), "{}", ms_since(started));
 }
 
 #[tokio::test(start_paused = true)]
 async fn acquire_retries_a_token_bucket_after_retry_after() {
     let (cluster, client) = start().await;
     assert!(client.check("bucket", "a").cost(2).await.unwrap().allowed);
-    let began = Instant::now();
+    let started = Instant::now();
     let denied = client.acquire("bucket", "a").cost(2).deadline(Duration::from_millis(1_500)).await.unwrap();
-    assert!(!denied.allowed && ms_since(began) < 50);
+    assert!(!denied.allowed && ms_since(started) < 50);
     assert!(client.acquire("bucket", "a").cost(2).deadline(denied.retry_after.unwrap()).await.unwrap().allowed);
-    assert!((2_000..2_100).contains(&ms_since(began)), "{}", ms_since(began));
+    assert!((2_000..2_100).contains(&ms_since(started)), "{}", ms_since(started));
     assert_eq!(cluster.asked("bucket", "a"), 4);
 }
 
@@ -180,13 +180,13 @@ async fn close_flushes_refunds_of_canceled_acquires() {
 async fn acquire_returns_errors_and_applies_the_fallback() {
     let (cluster, client) = start().await;
     cluster.set_unavailable(true);
-    let began = Instant::now();
+    let started = Instant::now();
     let error = client.acquire("paced", "a").await.unwrap_err();
     assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Unavailable, false));
-    assert!((10_000..10_100).contains(&ms_since(began)), "a fail-closed acquire waits for its whole deadline");
+    assert!((10_000..10_100).contains(&ms_since(started)), "a fail-closed acquire waits for its whole deadline");
     let granted = client.acquire("paced", "a").on_unavailable(Fallback::FailOpen).await.unwrap();
     assert_eq!(granted.decided_by, DecidedBy::FailOpen);
-    assert!(ms_since(began) < 12_000, "a fail-open acquire does not wait that long");
+    assert!(ms_since(started) < 12_000, "a fail-open acquire does not wait that long");
     assert_eq!(client.acquire("paced", "").await.unwrap_err().kind(), ErrorKind::Invalid);
 }
 
@@ -212,9 +212,9 @@ async fn acquire_waits_out_an_open_breaker_even_if_a_layer_has_a_longer_deadline
     for _ in 0..5 {
         client.check("paced", "a").await.unwrap_err();
     }
-    let began = Instant::now();
+    let started = Instant::now();
     client.check("paced", "a").await.unwrap_err();
-    assert_eq!(ms_since(began), 0, "the breaker is open");
+    assert_eq!(ms_since(started), 0, "the breaker is open");
     let back = async {
         sleep(secs(1) / 2).await;
         cluster.set_unavailable(false);
@@ -289,10 +289,10 @@ async fn acquire_waits_for_the_cluster_if_the_local_share_is_zero() {
     assert_eq!((turn.allowed, turn.decided_by), (true, DecidedBy::Cluster));
 
     cluster.set_unavailable(true);
-    let began = Instant::now();
+    let started = Instant::now();
     let denied = client.acquire("shared", "a").deadline(secs(3)).await.unwrap();
     assert_eq!((denied.allowed, denied.decided_by), (false, DecidedBy::Local));
-    assert!((3_000..3_100).contains(&ms_since(began)), "{}", ms_since(began));
+    assert!((3_000..3_100).contains(&ms_since(started)), "{}", ms_since(started));
     assert_eq!(denied.retry_after, Some(secs(5)), "the wait is finite, since the cluster may recover");
 }
 
@@ -303,7 +303,7 @@ async fn fail_open_acquire_is_immediate_if_the_breaker_is_open() {
     for _ in 0..5 {
         client.check("paced", "a").await.unwrap_err();
     }
-    let began = Instant::now();
+    let started = Instant::now();
     let turn = client.acquire("paced", "a").on_unavailable(Fallback::FailOpen).await.unwrap();
-    assert!(turn.decided_by == DecidedBy::FailOpen && ms_since(began) < 50, "{}", ms_since(began));
+    assert!(turn.decided_by == DecidedBy::FailOpen && ms_since(started) < 50, "{}", ms_since(started));
 }

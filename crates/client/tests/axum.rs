@@ -82,8 +82,8 @@ async fn shadow_layer_passes_requests_without_a_decision() {
     let left = |decided: Decided| async move { decided.remaining.to_string() };
     let address = serve(Router::new().route("/", get(left).layer(trial))).await;
     assert_eq!(fetch(address, "/", &[("x-user", "alice")]).await.2, "9");
-    let nobody = fetch(address, "/", &[]).await;
-    assert_eq!((nobody.0, nobody.2), (StatusCode::OK, u64::MAX.to_string()));
+    let no_key = fetch(address, "/", &[]).await;
+    assert_eq!((no_key.0, no_key.2), (StatusCode::OK, u64::MAX.to_string()));
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ mod fake;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use fake::{Fake, Fate, others_have_their_turn, works};
+use fake::{Fake, FrameOutcome, assert_yields, check_one};
 use futures::FutureExt as _;
 use http::{Request, Response};
 use quorate_client::identity::Everyone;
@@ -27,7 +27,7 @@ async fn start(shards: u32) -> (Fake, Client) {
     let fake = Fake::new(shards);
     let client = fake.builder().deadline(DEADLINE).connect_over(fake.wire(), 1).await.unwrap();
     for i in 0..8 * shards {
-        works(&client, &i.to_string()).await.unwrap();
+        check_one(&client, &i.to_string()).await.unwrap();
     }
     (fake, client)
 }
@@ -35,7 +35,7 @@ async fn start(shards: u32) -> (Fake, Client) {
 /// Sends checks for the given duration, each in its own task. Returns each check's latency and whether it got a
 /// decision.
 async fn traffic(client: &Client, span: Duration) -> Vec<(Duration, bool)> {
-    traffic_of(client, span, |client, key| async move { works(&client, &key).await.is_ok() }).await
+    traffic_of(client, span, |client, key| async move { check_one(&client, &key).await.is_ok() }).await
 }
 
 /// Like `traffic`, but sends whichever call `ask` makes for a key.
@@ -75,7 +75,7 @@ async fn requests(client: &Client, deadline: Duration, span: Duration) -> Vec<(D
 
 /// Asserts that no call exceeded the client's deadline, and that only the calls of about the first 160 ms waited at
 /// all.
-fn assert_waits_end(asked: &[(Duration, bool)]) {
+fn assert_fails_fast(asked: &[(Duration, bool)]) {
     assert!(asked.iter().all(|(took, _)| *took <= DEADLINE));
     let waited = asked.iter().filter(|(took, _)| *took > Duration::ZERO).count();
     let first = Duration::from_millis(160).as_millis() / PACE.as_millis();
@@ -84,7 +84,7 @@ fn assert_waits_end(asked: &[(Duration, bool)]) {
 }
 
 /// Returns the error of a check that fails immediately, or `None` if the check would wait.
-fn refused_at_once(client: &Client, key: &str) -> Option<quorate_client::Error> {
+fn immediate_error(client: &Client, key: &str) -> Option<quorate_client::Error> {
     client.check("ten", key).into_future().now_or_never().map(|result| result.unwrap_err())
 }
 
@@ -94,9 +94,9 @@ async fn checks_fail_fast_shortly_after_an_outage_begins() {
     fake.set_all_down(true);
     let dead = traffic(&client, Duration::from_secs(10)).await;
     assert!(dead.iter().all(|(_, answered)| !answered));
-    assert_waits_end(&dead);
+    assert_fails_fast(&dead);
 
-    let error = refused_at_once(&client, "a").unwrap();
+    let error = immediate_error(&client, "a").unwrap();
     assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Unavailable, false));
     assert!(error.to_string().contains("connection refused"), "the error names the cause: {error}");
 }
@@ -106,10 +106,10 @@ async fn calls_rejected_by_an_open_breaker_yield_to_other_tasks() {
     let (fake, client) = start(1).await;
     fake.set_all_down(true);
     traffic(&client, Duration::from_secs(1)).await;
-    assert!(refused_at_once(&client, "a").is_some());
+    assert!(immediate_error(&client, "a").is_some());
     let is_refused = |error: quorate_client::Error| assert!(error.kind().is_transient(), "{error}");
-    others_have_their_turn(async || is_refused(client.reserve("ten", "a").await.unwrap_err())).await;
-    others_have_their_turn(async || {
+    assert_yields(async || is_refused(client.reserve("ten", "a").await.unwrap_err())).await;
+    assert_yields(async || {
         client.check_many([limit("ten", "a")]).await.into_iter().for_each(|one| is_refused(one.unwrap_err()));
     })
     .await;
@@ -117,21 +117,21 @@ async fn calls_rejected_by_an_open_breaker_yield_to_other_tasks() {
 
 #[tokio::test(start_paused = true)]
 async fn fail_open_acquires_wait_no_longer_than_checks() {
-    let troubles: [fn(&Fake); 3] = [
+    let faults: [fn(&Fake); 3] = [
         |fake| fake.set_all_down(true),
         |fake| (1..=3).for_each(|node| fake.set_hung(node)),
         |fake| fake.set_slow(DEADLINE + Duration::from_millis(10)),
     ];
-    for trouble in troubles {
+    for fault in faults {
         let (fake, client) = start(1).await;
-        trouble(&fake);
+        fault(&fake);
         let turns = traffic_of(&client, Duration::from_secs(10), |client, key| async move {
             let turn = client.acquire("plenty", key).on_unavailable(Fallback::FailOpen).await.unwrap();
             turn.decided_by == DecidedBy::FailOpen
         })
         .await;
         assert!(turns.iter().all(|(_, granted)| *granted));
-        assert_waits_end(&turns);
+        assert_fails_fast(&turns);
     }
 }
 
@@ -145,7 +145,7 @@ async fn slow_calls_that_meet_their_own_deadline_do_not_open_the_breaker() {
         assert!(client.check_all(both).deadline(4 * DEADLINE).await.unwrap().allowed);
         assert!(client.acquire("plenty", key).await.unwrap().allowed);
     }
-    assert!(keys().all(|key| refused_at_once(&client, &key).is_none()));
+    assert!(keys().all(|key| immediate_error(&client, &key).is_none()));
 }
 
 #[tokio::test(start_paused = true)]
@@ -173,14 +173,14 @@ async fn recovery_causes_no_retry_storm() {
     for seed in 0..20 {
         let client = fake.builder().deadline(DEADLINE).connect_over(fake.wire(), seed).await.unwrap();
         for i in 0..40 {
-            works(&client, &i.to_string()).await.unwrap();
+            check_one(&client, &i.to_string()).await.unwrap();
         }
         clients.push(client);
     }
     fake.set_all_down(true);
     futures::future::join_all(clients.iter().map(|client| traffic(client, Duration::from_secs(20)))).await;
     let before = fake.frames().len();
-    assert!(clients.iter().all(|client| refused_at_once(client, "a").is_some()));
+    assert!(clients.iter().all(|client| immediate_error(client, "a").is_some()));
     fake.set_all_down(false);
     // No checks are made here, so every frame is background traffic of the clients.
     sleep(Duration::from_secs(2)).await;
@@ -196,7 +196,7 @@ async fn recovery_causes_no_retry_storm() {
     sleep(Duration::from_secs(60)).await;
     assert_eq!(fake.frames().len() - before, first, "the probes stop after recovery");
     for client in &clients {
-        assert!(works(client, "again").await.unwrap());
+        assert!(check_one(client, "again").await.unwrap());
     }
 }
 
@@ -214,7 +214,7 @@ async fn probes_of_a_hung_shard_are_infrequent() {
 #[tokio::test(start_paused = true)]
 async fn breaker_stays_open_until_a_slow_shard_responds_in_time() {
     let (fake, client) = start(1).await;
-    let late = Fate::AnsweredLate(Duration::from_millis(200));
+    let late = FrameOutcome::AnsweredLate(Duration::from_millis(200));
     fake.script(std::iter::repeat_n(late, 100_000));
     traffic(&client, Duration::from_millis(400)).await;
     // The script does not apply to probes, which have no session, so they succeed and close the breaker again. Delay
@@ -228,8 +228,8 @@ async fn breaker_stays_open_until_a_slow_shard_responds_in_time() {
     );
     fake.set_slow(Duration::ZERO);
     fake.script([]);
-    let mut well = traffic(&client, Duration::from_secs(2)).await;
-    assert!(well.split_off(well.len() - 100).iter().all(|(_, answered)| *answered));
+    let mut healthy = traffic(&client, Duration::from_secs(2)).await;
+    assert!(healthy.split_off(healthy.len() - 100).iter().all(|(_, answered)| *answered));
 }
 
 #[tokio::test(start_paused = true)]
@@ -253,9 +253,9 @@ async fn breaker_stays_mostly_open_for_a_flapping_shard() {
 
     flaps.abort();
     fake.release();
-    let mut well = traffic(&client, Duration::from_secs(2)).await;
+    let mut healthy = traffic(&client, Duration::from_secs(2)).await;
     assert!(
-        well.split_off(well.len() - 100).iter().all(|(_, answered)| *answered),
+        healthy.split_off(healthy.len() - 100).iter().all(|(_, answered)| *answered),
         "the breaker closes once the shard is stable"
     );
 }
@@ -265,49 +265,49 @@ async fn leaderless_shard_does_not_open_the_breakers_of_other_shards() {
     let (fake, client) = start(3).await;
     let key = |shard| (0..).map(|i| format!("k{i}")).find(|key| fake.shard_of(key) == shard).unwrap();
     fake.elect(1, 0);
-    let (headless, well) = (key(1), key(2));
+    let (leaderless, healthy) = (key(1), key(2));
     for _ in 0..40 {
-        let _ = works(&client, &headless).await;
-        assert!(works(&client, &well).await.unwrap());
+        let _ = check_one(&client, &leaderless).await;
+        assert!(check_one(&client, &healthy).await.unwrap());
     }
-    let error = refused_at_once(&client, &headless).unwrap();
+    let error = immediate_error(&client, &leaderless).unwrap();
     assert_eq!(error.kind(), ErrorKind::NoLeader, "{error}");
-    assert!(works(&client, &well).await.unwrap());
+    assert!(check_one(&client, &healthy).await.unwrap());
     fake.elect(1, 2);
     fake.publish();
     sleep(Duration::from_secs(1)).await;
-    assert!(works(&client, &headless).await.unwrap());
+    assert!(check_one(&client, &leaderless).await.unwrap());
 }
 
 #[tokio::test(start_paused = true)]
 async fn one_late_frame_does_not_open_the_breaker() {
     let (fake, client) = start(1).await;
-    fake.script([Fate::Delayed(Duration::from_millis(90))]);
+    fake.script([FrameOutcome::Delayed(Duration::from_millis(90))]);
     let results = client.check_many((0..1_000).map(|i| quorate_client::limit("ten", i.to_string()))).await;
     assert!(results.iter().all(|result| result.is_err()));
-    assert!(refused_at_once(&client, "a").is_none());
+    assert!(immediate_error(&client, "a").is_none());
     sleep(Duration::from_millis(100)).await;
-    assert!(works(&client, "a").await.unwrap());
+    assert!(check_one(&client, "a").await.unwrap());
 }
 
 #[tokio::test(start_paused = true)]
 async fn overload_rejections_are_not_retried_and_do_not_open_the_breaker() {
     let (fake, client) = start(1).await;
-    fake.script(std::iter::repeat_n(Fate::Refused(ErrorCode::Overloaded), 10_000));
+    fake.script(std::iter::repeat_n(FrameOutcome::Refused(ErrorCode::Overloaded), 10_000));
     let before = fake.frames().len();
     let refused = traffic(&client, Duration::from_secs(1)).await;
     assert!(refused.iter().all(|(took, answered)| took.is_zero() && !answered), "{refused:?}");
     let sent = fake.frames().len() - before;
     assert!(sent <= refused.len(), "rejected checks are not retried: {sent} frames for {} checks", refused.len());
     fake.script([]);
-    assert!(works(&client, "a").await.unwrap(), "overload rejections do not open the breaker");
+    assert!(check_one(&client, "a").await.unwrap(), "overload rejections do not open the breaker");
 }
 
 #[tokio::test(start_paused = true)]
 async fn calls_with_a_zero_deadline_do_not_open_the_breaker() {
     let (fake, client) = start(1).await;
     fake.set_slow(Duration::from_millis(20));
-    let hurried = tokio::spawn({
+    let short_deadline = tokio::spawn({
         let client = client.clone();
         async move {
             loop {
@@ -318,16 +318,16 @@ async fn calls_with_a_zero_deadline_do_not_open_the_breaker() {
     });
     for i in 0..30_u64 {
         sleep(Duration::from_millis(97 + 13 * (i % 7))).await;
-        assert!(works(&client, "calm").await.unwrap(), "{i}");
+        assert!(check_one(&client, "calm").await.unwrap(), "{i}");
     }
-    hurried.abort();
+    short_deadline.abort();
 }
 
 #[tokio::test(start_paused = true)]
 async fn calls_with_a_short_deadline_do_not_open_the_breaker_for_others() {
     let (fake, client) = start(1).await;
     fake.set_slow(DEADLINE / 2);
-    let hurried = tokio::spawn({
+    let short_deadline = tokio::spawn({
         let client = client.clone();
         async move {
             loop {
@@ -341,21 +341,21 @@ async fn calls_with_a_short_deadline_do_not_open_the_breaker_for_others() {
     });
     for i in 0..30_u64 {
         sleep(Duration::from_millis(97 + 13 * (i % 7))).await;
-        assert!(works(&client, "calm").await.unwrap(), "{i}");
+        assert!(check_one(&client, "calm").await.unwrap(), "{i}");
     }
-    hurried.abort();
+    short_deadline.abort();
 }
 
 #[tokio::test(start_paused = true)]
 async fn calls_with_a_short_deadline_open_the_breaker_during_an_outage() {
     let fake = Fake::new(1);
     let client = fake.builder().deadline(5 * DEADLINE).connect_over(fake.wire(), 1).await.unwrap();
-    works(&client, "a").await.unwrap();
+    check_one(&client, "a").await.unwrap();
     fake.set_all_down(true);
     for key in 0..6 {
         client.check("ten", key.to_string()).deadline(2 * DEADLINE).await.unwrap_err();
     }
-    assert!(refused_at_once(&client, "a").is_some());
+    assert!(immediate_error(&client, "a").is_some());
 }
 
 #[tokio::test(start_paused = true)]
@@ -380,10 +380,10 @@ async fn layer_with_a_long_deadline_is_served_by_a_slow_shard_while_other_calls_
     let (fake, client) = start(1).await;
     fake.set_slow(4 * DEADLINE);
     let span = Duration::from_secs(3);
-    let (patient, hurried) = tokio::join!(requests(&client, 20 * DEADLINE, span), traffic(&client, span));
-    assert!(hurried.iter().all(|(_, answered)| !answered));
-    let served = patient.iter().filter(|(_, served)| *served).count();
-    assert_eq!(served, patient.len());
+    let (long_deadline, short_deadline) = tokio::join!(requests(&client, 20 * DEADLINE, span), traffic(&client, span));
+    assert!(short_deadline.iter().all(|(_, answered)| !answered));
+    let served = long_deadline.iter().filter(|(_, served)| *served).count();
+    assert_eq!(served, long_deadline.len());
 }
 
 #[tokio::test(start_paused = true)]

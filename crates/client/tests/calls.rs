@@ -15,7 +15,7 @@ async fn a_check_is_decided_and_charged() {
     let fake = Fake::new(3);
     let client = fake.connect().await;
     let decision = client.check("ten", "alice").cost(3).await.unwrap();
-    fake.assert_true(&decision);
+    fake.assert_matches_log(&decision);
     assert!(decision.allowed && !decision.degraded && !decision.shadow_denied);
     assert_eq!((decision.limit, decision.remaining, decision.retry_after), (10, 7, None));
     assert_eq!((&*decision.limits[0].policy, decision.limits[0].key.as_str()), ("ten", "alice"));
@@ -24,7 +24,7 @@ async fn a_check_is_decided_and_charged() {
     assert_eq!(decision.policy_version.0, 1);
 
     let denied = client.check("ten", "alice").cost(8).await.unwrap();
-    fake.assert_true(&denied);
+    fake.assert_matches_log(&denied);
     assert!(!denied.allowed && denied.retry_after.is_some());
     assert_eq!(fake.used("ten", "alice"), 3);
     let never = client.check("ten", "alice").cost(11).await.unwrap();
@@ -49,7 +49,7 @@ async fn check_all_is_atomic_on_one_shard() {
     let client = fake.connect().await;
     let limits = [limit("plenty", "{acme}"), limit("ten", "{acme}/7").cost(2), limit("ten", "{acme}/7").cost(3)];
     let decision = client.check_all(limits).await.unwrap();
-    fake.assert_true(&decision);
+    fake.assert_matches_log(&decision);
     let seen: Vec<_> = decision.limits.iter().map(|one| (&*one.policy, one.key.as_str(), one.cost)).collect();
     assert_eq!(seen, [("plenty", "{acme}", 1), ("ten", "{acme}/7", 5)]);
     assert_eq!((decision.limit, decision.remaining), (10, 5), "the totals come from the tightest limit");
@@ -63,7 +63,7 @@ async fn check_all_is_atomic_on_one_shard() {
 async fn multi_shard_reservation_is_rejected_with_a_hint() {
     let fake = Fake::new(12);
     let client = fake.connect().await;
-    let (one, other) = fake.keys_apart();
+    let (one, other) = fake.keys_on_different_shards();
     let error = client.reserve_all([limit("ten", one), limit("ten", other)]).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Invalid);
     assert!(error.to_string().contains("hash tag"), "{error}");
@@ -85,8 +85,8 @@ async fn decisions_report_shadow_mode_disabled_policies_and_delays() {
     assert!(client.check("paced", "a").cost(3).await.unwrap().allowed);
     let later = client.check("paced", "a").await.unwrap();
     assert!(later.delay.is_some_and(|delay| delay > Duration::from_secs(2) && delay <= Duration::from_secs(3)));
-    let impatient = client.check("paced", "a").max_delay(Duration::from_secs(1)).await.unwrap();
-    assert!(!impatient.allowed && impatient.retry_after.is_some());
+    let short_max_delay = client.check("paced", "a").max_delay(Duration::from_secs(1)).await.unwrap();
+    assert!(!short_max_delay.allowed && short_max_delay.retry_after.is_some());
 }
 
 #[tokio::test(start_paused = true)]
@@ -156,9 +156,9 @@ async fn settle_survives_a_leader_outage() {
 
     let reservation = client.reserve("ten", "alice").cost(5).await.unwrap();
     fake.set_leaderless(true);
-    let begun = tokio::time::Instant::now();
+    let started = tokio::time::Instant::now();
     let error = reservation.refund().deadline(Duration::from_millis(100)).await.unwrap_err();
-    assert!(error.kind().is_transient() && begun.elapsed() < Duration::from_secs(1), "{error}");
+    assert!(error.kind().is_transient() && started.elapsed() < Duration::from_secs(1), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -177,7 +177,7 @@ async fn check_many_keeps_order_and_batches_frames() {
             (7, Err(error)) => assert_eq!(error.kind(), ErrorKind::UnknownPolicy),
             (8, Err(error)) => assert_eq!(error.kind(), ErrorKind::Invalid),
             (_, Ok(decision)) => {
-                fake.assert_true(decision);
+                fake.assert_matches_log(decision);
                 assert_eq!(decision.allowed, i % 20 <= 10);
                 assert_eq!(decision.limits[0].key, format!("k{i}"));
             }
@@ -196,7 +196,7 @@ async fn check_many_keeps_order_and_batches_frames() {
 async fn checks_from_many_tasks_are_batched() {
     let fake = Fake::new(1);
     let client = fake.connect().await;
-    fake::works(&client, "warm").await.unwrap();
+    fake::check_one(&client, "warm").await.unwrap();
     let before = fake.frames().len();
     let tasks: Vec<_> = (0..3_000)
         .map(|i| {
@@ -258,7 +258,7 @@ async fn close_ends_sessions_and_rejects_later_calls() {
     let fake = Fake::new(3);
     let client = fake.connect().await;
     for i in 0..20 {
-        fake::works(&client, &format!("k{i}")).await.unwrap();
+        fake::check_one(&client, &format!("k{i}")).await.unwrap();
     }
     assert_eq!(fake.sessions(), 3);
     let clone = client.clone();
@@ -269,7 +269,7 @@ async fn close_ends_sessions_and_rejects_later_calls() {
     clone.close().await;
 
     let client = fake.connect().await;
-    fake::works(&client, "k").await.unwrap();
+    fake::check_one(&client, "k").await.unwrap();
     assert_eq!(fake.sessions(), 1);
     drop(client);
     tokio::time::sleep(Duration::from_millis(1)).await;

@@ -6,7 +6,7 @@ mod fake;
 
 use std::time::Duration;
 
-use fake::{Fake, others_have_their_turn};
+use fake::{Fake, assert_yields};
 use quorate_client::testing::FakeCluster;
 use quorate_client::{Client, limit};
 
@@ -52,7 +52,7 @@ async fn start_with(builder: quorate_client::ClientBuilder) -> (FakeCluster, Cli
 }
 
 /// Exhausts the key's limit and gets one denial from the cluster, which the client caches.
-async fn used_up(client: &Client, policy: &str, key: &str) {
+async fn exhaust(client: &Client, policy: &str, key: &str) {
     assert!(client.check(policy, key).cost(10).await.unwrap().allowed);
     let denied = client.check(policy, key).await.unwrap();
     assert!(!denied.allowed && !denied.remembered);
@@ -84,7 +84,7 @@ async fn cached_denial_reports_the_remaining_wait() {
 #[tokio::test(start_paused = true)]
 async fn denials_are_cached_for_one_second_by_default() {
     let (cluster, client) = start().await;
-    used_up(&client, "hour", "alice").await;
+    exhaust(&client, "hour", "alice").await;
     let never = client.check("hour", "alice").cost(11).await.unwrap();
     assert_eq!((never.retry_after, never.remembered), (None, false));
     cluster.advance(ms(999));
@@ -96,14 +96,14 @@ async fn denials_are_cached_for_one_second_by_default() {
     assert!(!client.check("hour", "alice").cost(11).await.unwrap().remembered);
 
     let (cluster, client) = start_with(Client::builder().remember_denials(ms(5_000))).await;
-    used_up(&client, "hour", "alice").await;
+    exhaust(&client, "hour", "alice").await;
     cluster.advance(ms(4_999));
     assert!(client.check("hour", "alice").await.unwrap().remembered);
     cluster.advance(ms(1));
     assert!(!client.check("hour", "alice").await.unwrap().remembered);
 
     let (cluster, client) = start_with(Client::builder().remember_denials(Duration::ZERO)).await;
-    used_up(&client, "hour", "alice").await;
+    exhaust(&client, "hour", "alice").await;
     assert!(!client.check("hour", "alice").await.unwrap().remembered);
     assert_eq!(cluster.asked("hour", "alice"), 3);
 }
@@ -111,7 +111,7 @@ async fn denials_are_cached_for_one_second_by_default() {
 #[tokio::test(start_paused = true)]
 async fn cached_denial_applies_only_to_an_identical_check() {
     let (_cluster, client) = start().await;
-    used_up(&client, "hour", "alice").await;
+    exhaust(&client, "hour", "alice").await;
     assert!(client.check("hour", "alice").await.unwrap().remembered);
     assert!(client.check("hour", "alice").cost(0).await.unwrap().allowed);
     assert!(!client.check("hour", "alice").cost(2).await.unwrap().remembered);
@@ -120,17 +120,17 @@ async fn cached_denial_applies_only_to_an_identical_check() {
     let peeked = client.peek("hour", "alice").await.unwrap();
     assert!(!peeked.allowed && !peeked.remembered);
 
-    let patience = |wait| client.check("paced", "a").max_delay(wait);
+    let max_wait = |wait| client.check("paced", "a").max_delay(wait);
     assert!(client.check("paced", "a").cost(3).await.unwrap().allowed);
-    assert!(!patience(ms(1_000)).await.unwrap().allowed);
-    assert!(patience(ms(1_000)).await.unwrap().remembered);
-    assert!(patience(ms(3_000)).await.unwrap().allowed, "a longer max_delay gets a queue slot");
+    assert!(!max_wait(ms(1_000)).await.unwrap().allowed);
+    assert!(max_wait(ms(1_000)).await.unwrap().remembered);
+    assert!(max_wait(ms(3_000)).await.unwrap().allowed, "a longer max_delay gets a queue slot");
 }
 
 #[tokio::test(start_paused = true)]
 async fn policy_change_invalidates_cached_denials() {
     let (cluster, client) = start().await;
-    used_up(&client, "hour", "alice").await;
+    exhaust(&client, "hour", "alice").await;
     let raised = POLICIES.replacen("limit = 10", "limit = 11", 1);
     cluster.apply_toml(&raised).unwrap();
     let version = client.policies().version;
@@ -145,7 +145,7 @@ async fn cluster_change_invalidates_cached_denials() {
     let fake = Fake::new(1);
     let remembering = fake.builder().remember_denials(Duration::from_secs(3_600));
     let client = remembering.connect_over(fake.wire(), 1).await.unwrap();
-    used_up(&client, "ten", "alice").await;
+    exhaust(&client, "ten", "alice").await;
     assert!(client.check("ten", "alice").await.unwrap().remembered);
     let version = client.policies().version;
     fake.set_cluster(7);
@@ -198,8 +198,8 @@ async fn denial_decided_before_a_refund_is_not_cached_after_it() {
 #[tokio::test(start_paused = true)]
 async fn multi_limit_denials_are_cached_unless_a_limit_is_in_shadow_mode() {
     let (cluster, client) = start().await;
-    used_up(&client, "bucket", "{a}").await;
-    used_up(&client, "hour", "{a}").await;
+    exhaust(&client, "bucket", "{a}").await;
+    exhaust(&client, "hour", "{a}").await;
     let both = || client.check_all([limit("bucket", "{a}"), limit("hour", "{a}")]);
     assert!(!both().await.unwrap().remembered);
     let again = both().await.unwrap();
@@ -221,7 +221,7 @@ async fn multi_limit_denials_are_cached_unless_a_limit_is_in_shadow_mode() {
 #[tokio::test(start_paused = true)]
 async fn cached_denials_are_served_without_the_cluster() {
     let (cluster, client) = start().await;
-    used_up(&client, "hour", "alice").await;
+    exhaust(&client, "hour", "alice").await;
     cluster.set_unavailable(true);
     for _ in 0..10_000 {
         assert!(client.check("hour", "alice").await.unwrap().remembered);
@@ -254,18 +254,18 @@ async fn cached_denials_agree_with_the_cluster() {
                 _ => {
                     // A peek bypasses the cache, so it gives the cluster's real decision.
                     let truth = client.peek(policy, key).cost(cost).await.unwrap();
-                    let mut told = client.check(policy, key).cost(cost).await.unwrap();
+                    let mut reported = client.check(policy, key).cost(cost).await.unwrap();
                     let what = format!(
-                        "seed {seed}, step {step}: {policy} {key} {cost}: {told:?}, but the cluster says {truth:?}"
+                        "seed {seed}, step {step}: {policy} {key} {cost}: {reported:?}, but the cluster says {truth:?}"
                     );
-                    assert_eq!(told.allowed, truth.allowed, "{what}");
+                    assert_eq!(reported.allowed, truth.allowed, "{what}");
                     // Grants to cheaper checks may have lengthened the wait since the denial was cached, but never
                     // shortened it.
                     let forever = Duration::MAX;
-                    let (said, is) = (told.retry_after.unwrap_or(forever), truth.retry_after.unwrap_or(forever));
-                    assert!(if told.remembered { said <= is } else { said == is }, "{what}");
-                    remembered += u32::from(told.remembered);
-                    charges.extend(told.take_charge());
+                    let (said, is) = (reported.retry_after.unwrap_or(forever), truth.retry_after.unwrap_or(forever));
+                    assert!(if reported.remembered { said <= is } else { said == is }, "{what}");
+                    remembered += u32::from(reported.remembered);
+                    charges.extend(reported.take_charge());
                 }
             }
         }
@@ -276,9 +276,9 @@ async fn cached_denials_agree_with_the_cluster() {
 #[tokio::test]
 async fn cache_hits_yield_to_other_tasks() {
     let (_cluster, client) = start().await;
-    used_up(&client, "hour", "a").await;
-    others_have_their_turn(async || assert!(client.check("hour", "a").await.unwrap().remembered)).await;
-    others_have_their_turn(async || {
+    exhaust(&client, "hour", "a").await;
+    assert_yields(async || assert!(client.check("hour", "a").await.unwrap().remembered)).await;
+    assert_yields(async || {
         let many = client.check_many([limit("hour", "a"), limit("hour", "a")]).await;
         assert!(many.into_iter().all(|one| one.unwrap().remembered));
     })

@@ -7,7 +7,7 @@ mod fake;
 use std::future::IntoFuture as _;
 use std::time::Duration;
 
-use fake::{Fake, Fate, works};
+use fake::{Fake, FrameOutcome, check_one};
 use quorate_client::{Client, DecidedBy, Decision, Error, ErrorKind, Fallback, OnUnavailable, limit};
 use quorate_core::{Algorithm, Mode, Policy, Rate, ShardId, Span};
 use quorate_proto::v1::ErrorCode;
@@ -18,9 +18,9 @@ const TENTH: OnUnavailable = OnUnavailable::Local { share_ppm: Some(100_000) };
 const PART: OnUnavailable = OnUnavailable::Local { share_ppm: None };
 
 /// Returns the standard policies, plus policies for each `on_unavailable` setting.
-fn wishes() -> Vec<Policy> {
-    let window = |name: &str, limit, wish| Policy {
-        on_unavailable: wish,
+fn fallback_policies() -> Vec<Policy> {
+    let window = |name: &str, limit, fallback| Policy {
+        on_unavailable: fallback,
         ..Policy::new(name, Algorithm::FixedWindow { limit, window: YEAR })
     };
     let shadow = |policy| Policy { mode: Mode::Shadow, ..policy };
@@ -37,16 +37,16 @@ fn wishes() -> Vec<Policy> {
         shadow(window("tenth-shadow", 10, TENTH)),
         Policy { on_unavailable: TENTH, ..Policy::new("queue", Algorithm::LeakyBucket { queue: 29, rate }) },
         Policy { on_unavailable: TENTH, ..Policy::new("short-queue", Algorithm::LeakyBucket { queue: 5, rate }) },
-        Policy { max_cost: quorate_core::Cost::new(2), ..window("dear", 40, TENTH) },
+        Policy { max_cost: quorate_core::Cost::new(2), ..window("bounded", 40, TENTH) },
     ]);
     all
 }
 
 async fn start() -> (Fake, Client) {
     let fake = Fake::new(1);
-    fake.apply(wishes());
+    fake.apply(fallback_policies());
     let client = connect(&fake, |builder| builder).await;
-    works(&client, "warm").await.unwrap();
+    check_one(&client, "warm").await.unwrap();
     (fake, client)
 }
 
@@ -99,7 +99,7 @@ async fn each_policy_applies_its_fallback_during_an_outage() {
 #[tokio::test(start_paused = true)]
 async fn slow_cluster_triggers_the_fallback_and_may_have_charged() {
     let (fake, client) = start().await;
-    fake.script([Fate::AnsweredLate(Duration::from_millis(80))]);
+    fake.script([FrameOutcome::AnsweredLate(Duration::from_millis(80))]);
     let before = Instant::now();
     let open = ask(&client, "open", "a").await.unwrap();
     assert_eq!(before.elapsed(), Duration::from_millis(48), "2 ms are reserved for returning to the caller");
@@ -120,7 +120,7 @@ async fn fallback_never_replaces_a_denial_or_a_definite_error() {
         assert!(ask(&client, "open", "a").await.unwrap().allowed);
     }
     assert!(!ask(&client, "open", "a").await.unwrap().allowed, "fail_open does not override a denial");
-    fake.script([Fate::Refused(ErrorCode::TableFull)]);
+    fake.script([FrameOutcome::Refused(ErrorCode::TableFull)]);
     assert_eq!(ask(&client, "open", "b").await.unwrap_err().kind(), ErrorKind::TableFull);
     assert_eq!(ask(&client, "nonesuch", "b").await.unwrap_err().kind(), ErrorKind::UnknownPolicy);
     assert_eq!(ask(&client, "open", "").await.unwrap_err().kind(), ErrorKind::Invalid);
@@ -201,11 +201,11 @@ async fn default_share_is_the_limit_divided_by_the_live_clients() {
 #[tokio::test(start_paused = true)]
 async fn check_and_builder_override_the_policy_fallback() {
     let fake = Fake::new(1);
-    fake.apply(wishes());
+    fake.apply(fallback_policies());
     let fifth = OnUnavailable::Local { share_ppm: Some(200_000) };
     let client =
         connect(&fake, |b| b.on_unavailable("closed", fifth).on_unavailable("open", OnUnavailable::FailClosed)).await;
-    works(&client, "warm").await.unwrap();
+    check_one(&client, "warm").await.unwrap();
     fake.set_all_down(true);
     assert_eq!(ask(&client, "closed", "a").await.unwrap().limit, 2, "the builder overrides the policy");
     assert!(ask(&client, "open", "a").await.is_err());
@@ -268,7 +268,7 @@ async fn local_grants_are_refunded_and_settled_locally() {
 async fn local_fallback_enforces_max_cost_and_max_delay() {
     let (fake, client) = start().await;
     fake.set_all_down(true);
-    let error = client.check("dear", "a").cost(3).await.unwrap_err();
+    let error = client.check("bounded", "a").cost(3).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::CostAboveMax);
     let paced = client.check("queue", "a").cost(2).await.unwrap();
     assert_eq!((paced.allowed, paced.limit, paced.delay), (true, 3, Some(Duration::ZERO)));
@@ -299,9 +299,9 @@ async fn local_windows_align_with_the_cluster_clock() {
 #[tokio::test(start_paused = true)]
 async fn local_windows_align_even_if_the_first_response_was_late() {
     let fake = Fake::new(1);
-    fake.apply(wishes());
+    fake.apply(fallback_policies());
     let client = connect(&fake, |builder| builder).await;
-    fake.script([Fate::AnsweredLate(Duration::from_millis(80))]);
+    fake.script([FrameOutcome::AnsweredLate(Duration::from_millis(80))]);
     assert_eq!(ask(&client, "tenth", "a").await.unwrap().decided_by, DecidedBy::Local);
     sleep(Duration::from_secs(1)).await;
     let cluster = ask(&client, "tenth", "b").await.unwrap();
@@ -320,13 +320,13 @@ async fn check_with_a_long_deadline_waits_for_the_cluster_to_recover() {
     for i in 0..20 {
         assert!(ask(&client, "closed", &i.to_string()).await.is_err());
     }
-    let patient = client.check("closed", "worker").deadline(Duration::from_secs(30)).into_future();
+    let long_deadline = client.check("closed", "worker").deadline(Duration::from_secs(30)).into_future();
     let back = async {
         sleep(Duration::from_secs(5)).await;
         fake.set_all_down(false);
         Instant::now()
     };
-    let (decision, back) = tokio::join!(patient, back);
+    let (decision, back) = tokio::join!(long_deadline, back);
     assert_eq!(decision.unwrap().decided_by, DecidedBy::Cluster);
     assert!(back.elapsed() < Duration::from_secs(2), "{:?}", back.elapsed());
 }

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use fake::{Fake, Fate, Nodes, works};
+use fake::{Fake, FrameOutcome, Nodes, check_one};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use quorate_client::wire::{Incoming, ReportError, Wire, WireError};
@@ -24,43 +24,44 @@ use tokio::time::{Instant, sleep};
 async fn start() -> (Fake, Client) {
     let fake = Fake::new(1);
     let client = fake.connect().await;
-    works(&client, "warm").await.unwrap();
+    check_one(&client, "warm").await.unwrap();
     (fake, client)
 }
 
 /// After each of these faults, the check is still granted within its deadline and charged once.
 #[tokio::test(start_paused = true)]
 async fn recoverable_faults_charge_exactly_once() {
-    let fates = [
-        Fate::Served,
-        Fate::BrokenBefore,
-        Fate::BrokenAfter,
-        Fate::Refused(ErrorCode::PoliciesBehind),
-        Fate::Refused(ErrorCode::Unavailable),
-        Fate::Refused(ErrorCode::Deadline),
-        Fate::Refused(ErrorCode::SessionSpan),
-        Fate::Refused(ErrorCode::Unknown),
-        Fate::Denounced(ErrorCode::Unknown),
-        Fate::Delayed(Duration::from_millis(700)),
-        Fate::AnsweredLate(Duration::from_millis(700)),
-        Fate::Twice,
-        Fate::Halves(Duration::from_millis(50)),
-        Fate::HalfThenBroken,
+    let outcomes = [
+        FrameOutcome::Served,
+        FrameOutcome::BrokenBefore,
+        FrameOutcome::BrokenAfter,
+        FrameOutcome::Refused(ErrorCode::PoliciesBehind),
+        FrameOutcome::Refused(ErrorCode::Unavailable),
+        FrameOutcome::Refused(ErrorCode::Deadline),
+        FrameOutcome::Refused(ErrorCode::SessionSpan),
+        FrameOutcome::Refused(ErrorCode::Unknown),
+        FrameOutcome::Denounced(ErrorCode::Unknown),
+        FrameOutcome::Delayed(Duration::from_millis(700)),
+        FrameOutcome::AnsweredLate(Duration::from_millis(700)),
+        FrameOutcome::Twice,
+        FrameOutcome::Halves(Duration::from_millis(50)),
+        FrameOutcome::HalfThenBroken,
     ];
-    for fate in fates {
+    for outcome in outcomes {
         let (fake, client) = start().await;
-        fake.script([fate]);
-        let decision = client.check("ten", "alice").cost(3).await.unwrap_or_else(|error| panic!("{fate:?}: {error}"));
-        fake.assert_true(&decision);
-        assert!(decision.allowed, "{fate:?}");
+        fake.script([outcome]);
+        let decision =
+            client.check("ten", "alice").cost(3).await.unwrap_or_else(|error| panic!("{outcome:?}: {error}"));
+        fake.assert_matches_log(&decision);
+        assert!(decision.allowed, "{outcome:?}");
         tokio::time::sleep(Duration::from_secs(5)).await;
-        assert_eq!(fake.used("ten", "alice"), 3, "{fate:?}");
+        assert_eq!(fake.used("ten", "alice"), 3, "{outcome:?}");
 
-        fake.script([fate, fate, fate, fate]);
+        fake.script([outcome, outcome, outcome, outcome]);
         let results = client.check_many((0..100).map(|i| limit("ten", format!("k{i}")))).await;
         for (i, result) in results.into_iter().enumerate() {
-            fake.assert_true(&result.unwrap_or_else(|error| panic!("{fate:?} {i}: {error}")));
-            assert_eq!(fake.used("ten", &format!("k{i}")), 1, "{fate:?} {i}");
+            fake.assert_matches_log(&result.unwrap_or_else(|error| panic!("{outcome:?} {i}: {error}")));
+            assert_eq!(fake.used("ten", &format!("k{i}")), 1, "{outcome:?} {i}");
         }
     }
 }
@@ -70,14 +71,14 @@ async fn client_follows_a_leader_hint_immediately() {
     let (fake, client) = start().await;
     fake.elect(1, 3);
     let before = Instant::now();
-    assert!(works(&client, "a").await.unwrap());
+    assert!(check_one(&client, "a").await.unwrap());
     assert!(before.elapsed() < Duration::from_millis(5), "the old leader names the new one: {:?}", before.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
 async fn retry_after_failover_charges_once() {
     let (fake, client) = start().await;
-    fake.script([Fate::Swallowed]);
+    fake.script([FrameOutcome::Swallowed]);
     let check = tokio::spawn({
         let client = client.clone();
         async move { client.check("ten", "alice").cost(3).deadline(Duration::from_secs(5)).await }
@@ -90,7 +91,7 @@ async fn retry_after_failover_charges_once() {
     fake.publish();
     let decision = check.await.unwrap().unwrap();
     assert!(decision.allowed);
-    fake.assert_true(&decision);
+    fake.assert_matches_log(&decision);
     assert_eq!(fake.used("ten", "alice"), 3, "the new leader returns the original decision");
 }
 
@@ -98,14 +99,17 @@ async fn retry_after_failover_charges_once() {
 async fn unlogged_denial_is_ignored_after_the_frame_was_resent() {
     let (fake, client) = start().await;
     // The old leader's denial arrives after the new leader has granted the check, but before that grant arrives.
-    fake.script([Fate::DeniedLate(Duration::from_millis(300)), Fate::AnsweredLate(Duration::from_secs(1))]);
+    fake.script([
+        FrameOutcome::DeniedLate(Duration::from_millis(300)),
+        FrameOutcome::AnsweredLate(Duration::from_secs(1)),
+    ]);
     let check = tokio::spawn(async move { client.check("ten", "alice").deadline(Duration::from_secs(5)).await });
     tokio::time::sleep(Duration::from_millis(10)).await;
     fake.elect(1, 2);
     fake.publish();
     let decision = check.await.unwrap().unwrap();
     assert_eq!((decision.allowed, fake.used("ten", "alice")), (true, 1));
-    fake.assert_true(&decision);
+    fake.assert_matches_log(&decision);
 }
 
 #[tokio::test(start_paused = true)]
@@ -135,11 +139,11 @@ async fn new_policy_is_found_if_the_watched_node_is_stale() {
             fake.apply(policies);
             if asks_more {
                 // The response carries the newer policy version, which shows the client that it is behind.
-                works(&client, "a").await.unwrap();
+                check_one(&client, "a").await.unwrap();
             }
-            let (begun, most) = (Instant::now(), Duration::from_secs(if asks_more { 2 } else { 10 }));
+            let (started, most) = (Instant::now(), Duration::from_secs(if asks_more { 2 } else { 10 }));
             while client.check("new", "a").await.is_err() {
-                assert!(begun.elapsed() < most, "n{cut_off} {asks_more}");
+                assert!(started.elapsed() < most, "n{cut_off} {asks_more}");
                 sleep(Duration::from_millis(100)).await;
             }
         }
@@ -150,7 +154,7 @@ async fn new_policy_is_found_if_the_watched_node_is_stale() {
 async fn topology_refreshes_for_an_unknown_policy_back_off() {
     let (fake, asked) = (Fake::new(1), Arc::<AtomicU64>::default());
     let (known, other) = (Nodes::clone(&fake), Nodes::clone(&fake));
-    let wire = Mixed { known, other, others: Arc::default(), told: Arc::default(), asked: asked.clone() };
+    let wire = TwoClusters { known, other, others: Arc::default(), last_request: Arc::default(), asked: asked.clone() };
     let client = fake.builder().connect_over(Arc::new(wire), 1).await.unwrap();
     let asked_within = async |seconds| {
         let (before, until) = (asked.load(Ordering::Relaxed), Instant::now() + Duration::from_secs(seconds));
@@ -173,7 +177,7 @@ async fn new_leader_node_is_found_if_the_watched_node_is_stale() {
         let fake = Fake::new(1);
         fake.set_members(2);
         let client = fake.connect().await;
-        works(&client, "warm").await.unwrap();
+        check_one(&client, "warm").await.unwrap();
         fake.set_stale(cut_off);
         fake.elect(1, 3);
         fake.set_members(3);
@@ -186,7 +190,7 @@ async fn new_leader_node_is_found_if_the_watched_node_is_stale() {
 async fn stalled_connection_does_not_block_finding_the_leader() {
     let (fake, client) = start().await;
     // Node 1 knows no leader and node 2 accepts no connections. Node 3 becomes the leader, but that is not published.
-    fake.set_deaf(2);
+    fake.stall_connections(2);
     fake.elect(1, 0);
     let check = tokio::spawn(async move { client.check("ten", "alice").deadline(Duration::from_millis(250)).await });
     tokio::time::sleep(Duration::from_millis(1)).await;
@@ -208,9 +212,9 @@ async fn expired_session_is_replaced_if_the_frame_cannot_have_run() {
 
 #[tokio::test(start_paused = true)]
 async fn a_frame_that_may_have_run_in_an_expired_session_is_unknown() {
-    for fate in [Fate::BrokenAfter, Fate::BrokenBefore] {
+    for outcome in [FrameOutcome::BrokenAfter, FrameOutcome::BrokenBefore] {
         let (fake, client) = start().await;
-        fake.script([fate]);
+        fake.script([outcome]);
         let mut check = client.check("ten", "alice").into_future();
         assert!((&mut check).now_or_never().is_none());
         // Let the frame reach the node, then expire the session before the frame is resent.
@@ -221,15 +225,15 @@ async fn a_frame_that_may_have_run_in_an_expired_session_is_unknown() {
         fake.expire_sessions(1);
         let error = check.await.unwrap_err();
         assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Unknown, true), "{error}");
-        assert_eq!(fake.used("ten", "alice"), u64::from(fate == Fate::BrokenAfter));
-        assert!(works(&client, "alice").await.unwrap(), "the next check opens another session");
+        assert_eq!(fake.used("ten", "alice"), u64::from(outcome == FrameOutcome::BrokenAfter));
+        assert!(check_one(&client, "alice").await.unwrap(), "the next check opens another session");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn client_restored_from_an_old_memory_snapshot_opens_a_new_session() {
     let (fake, client) = start().await;
-    fake.outrun_sessions(1);
+    fake.advance_sessions(1);
     for _ in 0..2 {
         assert!(client.check("ten", "alice").cost(3).await.unwrap().allowed);
     }
@@ -245,14 +249,14 @@ fn kind(result: Result<quorate_client::Decision, Error>) -> (ErrorKind, bool, St
 async fn errors_report_the_cause_and_whether_it_may_have_charged() {
     let (fake, client) = start().await;
     let before = Instant::now();
-    fake.script([Fate::AnsweredLate(Duration::from_secs(3))]);
+    fake.script([FrameOutcome::AnsweredLate(Duration::from_secs(3))]);
     let (what, charged, text) = kind(client.check("ten", "slow").await);
     assert_eq!((what, charged), (ErrorKind::Deadline, true), "{text}");
     assert!(before.elapsed() > Duration::from_millis(990) && before.elapsed() <= Duration::from_secs(1));
     assert_eq!(fake.used("ten", "slow"), 1);
-    assert!(works(&client, "next").await.unwrap());
+    assert!(check_one(&client, "next").await.unwrap());
 
-    fake.script(std::iter::repeat_n(Fate::Refused(ErrorCode::Overloaded), 1_000));
+    fake.script(std::iter::repeat_n(FrameOutcome::Refused(ErrorCode::Overloaded), 1_000));
     let (before, sent) = (Instant::now(), fake.frames().len());
     let (what, charged, text) = kind(client.check("ten", "much").deadline(Duration::from_millis(300)).await);
     assert_eq!((what, charged), (ErrorKind::Overloaded, false), "{text}");
@@ -275,7 +279,7 @@ async fn errors_report_the_cause_and_whether_it_may_have_charged() {
     fake.set_all_down(false);
     fake.elect(1, 2);
     fake.publish();
-    assert!(works(&client, "back").await.unwrap(), "the client recovers by itself");
+    assert!(check_one(&client, "back").await.unwrap(), "the client recovers by itself");
 }
 
 #[tokio::test(start_paused = true)]
@@ -283,7 +287,7 @@ async fn retries_back_off() {
     for code in [ErrorCode::Overloaded, ErrorCode::Unavailable] {
         let (fake, client) = start().await;
         let before = fake.frames().len();
-        fake.script(std::iter::repeat_n(Fate::Refused(code), 100_000));
+        fake.script(std::iter::repeat_n(FrameOutcome::Refused(code), 100_000));
         let ask = |i| client.check("ten", format!("k{i}")).deadline(Duration::from_secs(10)).into_future();
         for result in futures::future::join_all((0..200).map(ask)).await {
             assert!(matches!(result.unwrap_err().kind(), ErrorKind::Overloaded | ErrorKind::Unavailable));
@@ -299,7 +303,7 @@ async fn retries_back_off() {
 #[tokio::test(start_paused = true)]
 async fn calls_with_a_long_deadline_retry_an_overloaded_shard() {
     let (fake, client) = start().await;
-    let refused = |times| fake.script(std::iter::repeat_n(Fate::Refused(ErrorCode::Overloaded), times));
+    let refused = |times| fake.script(std::iter::repeat_n(FrameOutcome::Refused(ErrorCode::Overloaded), times));
     refused(8);
     let decision = client.check("ten", "worker").cost(3).deadline(Duration::from_secs(10)).await.unwrap();
     assert_eq!((decision.allowed, fake.used("ten", "worker")), (true, 3));
@@ -312,7 +316,7 @@ async fn calls_with_a_long_deadline_retry_an_overloaded_shard() {
 
     // A frame that may have been executed is resent even after a rejection, because only its sequence number can reveal
     // the outcome.
-    fake.script([Fate::BrokenAfter, Fate::Refused(ErrorCode::Overloaded)]);
+    fake.script([FrameOutcome::BrokenAfter, FrameOutcome::Refused(ErrorCode::Overloaded)]);
     let decision = client.check("ten", "once").await.unwrap();
     assert_eq!((decision.allowed, fake.used("ten", "once")), (true, 1));
 }
@@ -323,12 +327,12 @@ async fn overload_retries_wait_before_resending() {
     for seed in 0..20 {
         let fake = Fake::new(1);
         let client = fake.builder().connect_over(fake.wire(), seed).await.unwrap();
-        works(&client, "warm").await.unwrap();
-        let (patience, before) = (Duration::from_secs(10), Instant::now());
-        fake.script([Fate::Refused(ErrorCode::Overloaded)]);
-        assert!(client.check("ten", "a").deadline(patience).await.unwrap().allowed);
-        fake.script([Fate::Refused(ErrorCode::Overloaded)]);
-        let many = client.check_many([limit("ten", "b")]).deadline(patience).await;
+        check_one(&client, "warm").await.unwrap();
+        let (max_wait, before) = (Duration::from_secs(10), Instant::now());
+        fake.script([FrameOutcome::Refused(ErrorCode::Overloaded)]);
+        assert!(client.check("ten", "a").deadline(max_wait).await.unwrap().allowed);
+        fake.script([FrameOutcome::Refused(ErrorCode::Overloaded)]);
+        let many = client.check_many([limit("ten", "b")]).deadline(max_wait).await;
         assert!(many.into_iter().all(|one| one.unwrap().allowed));
         paused += before.elapsed();
     }
@@ -339,7 +343,7 @@ async fn overload_retries_wait_before_resending() {
 #[tokio::test(start_paused = true)]
 async fn canceled_checks_are_not_sent() {
     let (fake, client) = start().await;
-    fake.script([Fate::Lost, Fate::Lost, Fate::Lost]);
+    fake.script([FrameOutcome::Lost, FrameOutcome::Lost, FrameOutcome::Lost]);
     // Three unanswered frames fill the shard's in-flight window.
     let mut stuck: Vec<_> = Vec::new();
     for i in 0..3 {
@@ -374,7 +378,7 @@ async fn canceled_checks_are_not_sent() {
 #[tokio::test(start_paused = true)]
 async fn shard_queue_is_bounded() {
     let (fake, client) = start().await;
-    fake.script([Fate::Lost, Fate::Lost, Fate::Lost]);
+    fake.script([FrameOutcome::Lost, FrameOutcome::Lost, FrameOutcome::Lost]);
     fake.set_hung(1);
     let calls = 16 * 1_024 + 3 * 1_024 + 10;
     let mut checks: Vec<_> = Vec::with_capacity(calls);
@@ -404,30 +408,30 @@ async fn shard_queue_is_bounded() {
 
 /// A transport over two clusters that share their addresses. The first `others` addresses lead to `other`, and the rest
 /// to `known`.
-struct Mixed {
+struct TwoClusters {
     known: Nodes,
     other: Nodes,
     others: Arc<AtomicU64>,
     /// The client's most recent topology request.
-    told: Arc<Mutex<v1::WatchTopologyRequest>>,
+    last_request: Arc<Mutex<v1::WatchTopologyRequest>>,
     /// The number of topology requests.
     asked: Arc<AtomicU64>,
 }
 
-impl Mixed {
+impl TwoClusters {
     fn at(&self, address: &str) -> &Nodes {
         let is_other = (1..=self.others.load(Ordering::Relaxed)).any(|node| fake::address(node) == address);
         if is_other { &self.other } else { &self.known }
     }
 }
 
-impl Wire for Mixed {
+impl Wire for TwoClusters {
     fn watch(
         &self,
         address: &str,
         request: v1::WatchTopologyRequest,
     ) -> BoxFuture<'static, Result<Incoming<v1::TopologyUpdate>, WireError>> {
-        *self.told.lock().unwrap() = request.clone();
+        *self.last_request.lock().unwrap() = request.clone();
         self.asked.fetch_add(1, Ordering::Relaxed);
         self.at(address).watch(address, request)
     }
@@ -466,16 +470,26 @@ async fn client_switches_cluster_only_if_all_nodes_belong_to_the_new_one() {
     // Make node 3 the leader, because node 1 is the first to be replaced by the other cluster.
     fake.elect(1, 3);
     fake.publish();
-    let told = Arc::<Mutex<v1::WatchTopologyRequest>>::default();
+    let last_request = Arc::<Mutex<v1::WatchTopologyRequest>>::default();
     let (known, another) = (Nodes::clone(&fake), Nodes::clone(&other));
-    let wire = Mixed { known, other: another, others: others.clone(), told: told.clone(), asked: Arc::default() };
+    let wire = TwoClusters {
+        known,
+        other: another,
+        others: others.clone(),
+        last_request: last_request.clone(),
+        asked: Arc::default(),
+    };
     let client = fake.builder().connect_over(Arc::new(wire), 1).await.unwrap();
-    works(&client, "a").await.unwrap();
+    check_one(&client, "a").await.unwrap();
     let known = client.topology();
-    assert_eq!(*told.lock().unwrap(), v1::WatchTopologyRequest::default(), "the first request names no cluster");
+    assert_eq!(
+        *last_request.lock().unwrap(),
+        v1::WatchTopologyRequest::default(),
+        "the first request names no cluster"
+    );
     assert_eq!(limit_in_outage(&fake, &client).await, (DecidedBy::Local, 100));
     // Open streams still lead to the old nodes, so break them to make the client reconnect.
-    let stir = async || {
+    let reconnect = async || {
         for node in 1..=3 {
             fake.set_down(node, true);
             fake.set_down(node, false);
@@ -483,21 +497,21 @@ async fn client_switches_cluster_only_if_all_nodes_belong_to_the_new_one() {
         }
     };
     others.store(1, Ordering::Relaxed);
-    stir().await;
+    reconnect().await;
     assert_eq!(client.topology().cluster_id, known.cluster_id);
     let knows = v1::WatchTopologyRequest {
         counted_by: known.cluster_id.clone().into(),
         policy_version: client.policies().version.0,
     };
-    assert_eq!(*told.lock().unwrap(), knows);
-    assert!(works(&client, "a").await.unwrap());
+    assert_eq!(*last_request.lock().unwrap(), knows);
+    assert!(check_one(&client, "a").await.unwrap());
     assert_eq!(other.used("plenty", "a"), 0);
 
     let charged = client.check("plenty", "a").await.unwrap();
     others.store(3, Ordering::Relaxed);
-    stir().await;
+    reconnect().await;
     assert_eq!(client.topology().cluster_id, vec![7; 16], "no node of the old cluster is left");
-    assert!(works(&client, "a").await.unwrap());
+    assert!(check_one(&client, "a").await.unwrap());
     assert_eq!(other.used("plenty", "a"), 1);
     assert_eq!(client.refund(charged).await.unwrap(), 0, "a charge on the old cluster is not refunded on the new one");
     assert_eq!(other.used("plenty", "a"), 1);
@@ -513,9 +527,15 @@ async fn client_switches_to_a_smaller_restored_cluster_once_the_old_one_is_gone(
     let (fake, other, others) = (Fake::new(1), Fake::new(1), Arc::new(AtomicU64::new(0)));
     other.set_cluster(7);
     let (known, restored, asked) = (Nodes::clone(&fake), Nodes::clone(&other), Arc::<AtomicU64>::default());
-    let wire = Mixed { known, other: restored, others: others.clone(), told: Arc::default(), asked: asked.clone() };
+    let wire = TwoClusters {
+        known,
+        other: restored,
+        others: others.clone(),
+        last_request: Arc::default(),
+        asked: asked.clone(),
+    };
     let client = fake.builder().connect_over(Arc::new(wire), 1).await.unwrap();
-    works(&client, "a").await.unwrap();
+    check_one(&client, "a").await.unwrap();
     let cluster = || client.topology().cluster_id.clone();
 
     // Node 1 belongs to the restored cluster, node 2 is down, and node 3 still belongs to the old cluster.
@@ -532,6 +552,6 @@ async fn client_switches_to_a_smaller_restored_cluster_once_the_old_one_is_gone(
     assert!(asked < 500, "{asked} topology requests");
     sleep(Duration::from_secs(20)).await;
     assert_eq!(cluster(), [7; 16]);
-    assert!(works(&client, "a").await.unwrap());
+    assert!(check_one(&client, "a").await.unwrap());
     assert_eq!(other.used("plenty", "a"), 1);
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use fake::Fake;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
-use quorate_client::admin::{Admin, Apply, Change, NewCluster, NodeRemoval, OneCluster};
+use quorate_client::admin::{Admin, Apply, Change, ClusterPin, NewCluster, NodeRemoval};
 use quorate_client::wire::{Wire, WireError};
 use quorate_client::{Client, ErrorKind, NodeId, PolicyVersion, ShardId, limit};
 use quorate_proto::v1::admin_server::AdminServer;
@@ -33,9 +33,9 @@ struct Node {
     /// Notified when a `policy_remove` call arrives.
     removing: Arc<Notify>,
     /// The number of `policy_get` calls received.
-    got: Arc<AtomicUsize>,
+    policy_gets: Arc<AtomicUsize>,
     /// The response to `cluster_status`. If unset, that call fails as unavailable.
-    sees: Arc<OnceLock<v1::ClusterStatusResponse>>,
+    status: Arc<OnceLock<v1::ClusterStatusResponse>>,
 }
 
 type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -105,7 +105,7 @@ impl v1::admin_server::Admin for Node {
         &self,
         _: Request<v1::ClusterStatusRequest>,
     ) -> Result<Response<v1::ClusterStatusResponse>, Status> {
-        let seen = self.sees.get().cloned().map(Response::new);
+        let seen = self.status.get().cloned().map(Response::new);
         seen.ok_or_else(|| Status::unavailable("no majority of the control group"))
     }
 
@@ -136,7 +136,7 @@ impl v1::admin_server::Admin for Node {
         request: Request<v1::PolicyGetRequest>,
     ) -> Result<Response<v1::PolicyGetResponse>, Status> {
         let name = request.into_inner().name;
-        match (name.as_str(), self.got.fetch_add(1, Ordering::Relaxed)) {
+        match (name.as_str(), self.policy_gets.fetch_add(1, Ordering::Relaxed)) {
             ("leaderless", 0) => Err(Status::unavailable("no majority of the control group")),
             ("leaderless", _) => std::future::pending().await,
             _ => Err(Status::not_found(format!("no policy {name:?}"))),
@@ -175,33 +175,33 @@ impl v1::admin_server::Admin for Node {
         &self,
         request: Request<v1::NodeRemoveRequest>,
     ) -> Result<Response<v1::NodeRemoveResponse>, Status> {
-        Err(heard(&request.into_inner()))
+        Err(echo_request(&request.into_inner()))
     }
 
     async fn node_drain(
         &self,
         request: Request<v1::NodeDrainRequest>,
     ) -> Result<Response<v1::NodeDrainResponse>, Status> {
-        Err(heard(&request.into_inner()))
+        Err(echo_request(&request.into_inner()))
     }
 
     async fn shard_move(
         &self,
         request: Request<v1::ShardMoveRequest>,
     ) -> Result<Response<v1::ShardMoveResponse>, Status> {
-        Err(heard(&request.into_inner()))
+        Err(echo_request(&request.into_inner()))
     }
 
     async fn leader_transfer(
         &self,
         request: Request<v1::LeaderTransferRequest>,
     ) -> Result<Response<v1::LeaderTransferResponse>, Status> {
-        Err(heard(&request.into_inner()))
+        Err(echo_request(&request.into_inner()))
     }
 }
 
 /// Returns an error whose message is the request, so that tests can check what was received.
-fn heard(request: &impl std::fmt::Debug) -> Status {
+fn echo_request(request: &impl std::fmt::Debug) -> Status {
     Status::failed_precondition(format!("{request:?}"))
 }
 
@@ -217,7 +217,8 @@ async fn serve_node(fake: &Fake, id: u64) -> (String, oneshot::Sender<()>, Node)
     let address = listener.local_addr().unwrap().to_string();
     fake.set_address(id, address.clone());
     let (stop, stopped) = oneshot::channel::<()>();
-    let node = Node { fake: fake.clone(), id, removing: Arc::default(), got: Arc::default(), sees: Arc::default() };
+    let node =
+        Node { fake: fake.clone(), id, removing: Arc::default(), policy_gets: Arc::default(), status: Arc::default() };
     let server = tonic::transport::Server::builder()
         .add_service(TopologyServer::new(node.clone()))
         .add_service(ChecksServer::new(node.clone()))
@@ -230,7 +231,7 @@ async fn serve_node(fake: &Fake, id: u64) -> (String, oneshot::Sender<()>, Node)
 }
 
 /// Starts a TCP proxy to `to`. Aborting the returned task breaks the proxy's connections.
-async fn pass_on(to: String) -> (String, JoinHandle<()>) {
+async fn tcp_proxy(to: String) -> (String, JoinHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let task = tokio::spawn(async move {
@@ -247,7 +248,7 @@ async fn pass_on(to: String) -> (String, JoinHandle<()>) {
 async fn connection_lost_during_a_call_names_the_node_and_the_cause() {
     let fake = Fake::new(1);
     let (behind, _stop, node) = serve_node(&fake, 1).await;
-    let (address, passing) = pass_on(behind).await;
+    let (address, passing) = tcp_proxy(behind).await;
     let admin = Admin::new([&address]).unwrap().deadline(Duration::from_secs(60));
     let call = tokio::spawn(async move { admin.policy_remove(&["ten"], None).await });
     node.removing.notified().await;
@@ -266,7 +267,7 @@ async fn deadline_during_a_retry_reports_the_earlier_failure() {
     // Long enough for the first response on a slow machine. The second response never comes.
     let admin = Admin::new([address]).unwrap().deadline(Duration::from_secs(4));
     let error = admin.policy_get("leaderless").await.unwrap_err();
-    assert_eq!((error.kind(), node.got.load(Ordering::Relaxed)), (ErrorKind::NoLeader, 2), "{error}");
+    assert_eq!((error.kind(), node.policy_gets.load(Ordering::Relaxed)), (ErrorKind::NoLeader, 2), "{error}");
     assert!(error.to_string().contains("no majority of the control group"), "{error}");
     assert!(error.to_string().contains("deadline of 4s"), "{error}");
 }
@@ -288,11 +289,11 @@ async fn checks_over_grpc_survive_the_loss_of_a_node() {
         nodes.push(serve(&fake, id).await);
     }
     let endpoints: Vec<_> = nodes.iter().map(|(address, _)| format!("http://{address}")).collect();
-    let patient = Duration::from_secs(20);
-    let client = Client::builder().endpoints(endpoints).deadline(patient).connect().await.unwrap();
+    let long_deadline = Duration::from_secs(20);
+    let client = Client::builder().endpoints(endpoints).deadline(long_deadline).connect().await.unwrap();
     let results = client.check_many((0..300).map(|i| limit("ten", format!("k{i}")).cost(4))).await;
     for result in results {
-        fake.assert_true(&result.unwrap());
+        fake.assert_matches_log(&result.unwrap());
     }
     let keys: Vec<_> = (0..20).map(|i| format!("k{i}")).collect();
 
@@ -305,7 +306,7 @@ async fn checks_over_grpc_survive_the_loss_of_a_node() {
     for key in &keys {
         let decision = client.check("ten", key.as_str()).cost(4).await.unwrap();
         assert!(decision.allowed);
-        fake.assert_true(&decision);
+        fake.assert_matches_log(&decision);
         assert_eq!(fake.used("ten", key), 8);
     }
     client.close().await;
@@ -345,8 +346,8 @@ async fn admin_calls_return_the_responses_and_errors_of_the_node() {
     let error = admin.policy_get("nonesuch").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NotFound);
     // The node never responds to this call. The deadline must be long enough to reach the node even on a slow machine.
-    let hasty = admin.clone().deadline(Duration::from_secs(2));
-    let error = hasty.policy_remove(&["ten"], None).await.unwrap_err();
+    let short_deadline = admin.clone().deadline(Duration::from_secs(2));
+    let error = short_deadline.policy_remove(&["ten"], None).await.unwrap_err();
     assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Deadline, true), "{error}");
     // On a busy machine the deadline may expire before any response, which gives a less specific error. Retry in that
     // case.
@@ -378,10 +379,10 @@ async fn status_prefers_the_majority_view_over_a_partitioned_node() {
     // A node that reaches the others but has missed an election gets no partition warning.
     for (hears, cut_off) in [(&[1][..], vec![NodeId(1)]), (&[1, 2, 3], vec![])] {
         let fake = Fake::new(1);
-        let ((first, _stop, lone), (second, _stop_too, other)) =
+        let ((first, _stop, isolated), (second, _stop_too, other)) =
             (serve_node(&fake, 1).await, serve_node(&fake, 2).await);
-        lone.sees.set(seen(hears, 0)).unwrap();
-        other.sees.set(seen(&[2, 3], 2)).unwrap();
+        isolated.status.set(seen(hears, 0)).unwrap();
+        other.status.set(seen(&[2, 3], 2)).unwrap();
         let status = Admin::new([first, second]).unwrap().status().await.unwrap();
         assert_eq!(status.control.and_then(|control| control.leader), Some(NodeId(2)));
         let warned = status.nodes.iter().filter(|node| !node.warnings.is_empty()).map(|node| node.id);
@@ -390,7 +391,7 @@ async fn status_prefers_the_majority_view_over_a_partitioned_node() {
 }
 
 /// Simulates a hung node: a listener that accepts connections and never responds.
-async fn mute() -> (String, TcpListener) {
+async fn hung_node() -> (String, TcpListener) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     (listener.local_addr().unwrap().to_string(), listener)
 }
@@ -398,9 +399,9 @@ async fn mute() -> (String, TcpListener) {
 #[tokio::test]
 async fn write_goes_to_a_node_that_responded_before() {
     let fake = Fake::new(1);
-    let ((mute, _listener), (address, _stop)) = (mute().await, serve(&fake, 1).await);
-    let one = OneCluster::default();
-    let admin = || Admin::new([&mute, &address]).unwrap().deadline(Duration::from_secs(60)).within(&one);
+    let ((hung_node, _listener), (address, _stop)) = (hung_node().await, serve(&fake, 1).await);
+    let one = ClusterPin::default();
+    let admin = || Admin::new([&hung_node, &address]).unwrap().deadline(Duration::from_secs(60)).within(&one);
     let seen = admin().policy_list().await.unwrap();
     let apply = Apply { policies: seen.policies, expected_version: Some(seen.version), ..Apply::default() };
     assert_eq!(admin().policy_apply(apply).await.unwrap().version, PolicyVersion(6));
@@ -409,12 +410,12 @@ async fn write_goes_to_a_node_that_responded_before() {
 #[tokio::test]
 async fn read_is_hedged_past_a_hung_node() {
     let fake = Fake::new(1);
-    let ((mute, _listener), (address, _stop, node)) = (mute().await, serve_node(&fake, 1).await);
-    node.sees.set(seen(&[1, 2, 3], 1)).unwrap();
+    let ((hung_node, _listener), (address, _stop, node)) = (hung_node().await, serve_node(&fake, 1).await);
+    node.status.set(seen(&[1, 2, 3], 1)).unwrap();
     // The deadline is shorter than the usual wait for a hung node. Retry, since a busy machine may miss it anyway.
-    let look = || Admin::new([&mute, &address]).unwrap().deadline(Duration::from_secs(2));
+    let admin = || Admin::new([&hung_node, &address]).unwrap().deadline(Duration::from_secs(2));
     let mut tries = 1;
-    while let Err(error) = look().status().await {
+    while let Err(error) = admin().status().await {
         assert!(tries < 20, "{error}");
         tries += 1;
     }
@@ -423,15 +424,16 @@ async fn read_is_hedged_past_a_hung_node() {
 #[tokio::test]
 async fn status_finds_the_leader_despite_a_hung_node() {
     let fake = Fake::new(1);
-    let ((first, _stop, lone), (second, _stop_too, other)) = (serve_node(&fake, 1).await, serve_node(&fake, 2).await);
-    let (mute, _listener) = mute().await;
-    lone.sees.set(seen(&[1], 0)).unwrap();
-    other.sees.set(seen(&[2, 3], 2)).unwrap();
+    let ((first, _stop, isolated), (second, _stop_too, other)) =
+        (serve_node(&fake, 1).await, serve_node(&fake, 2).await);
+    let (hung_node, _listener) = hung_node().await;
+    isolated.status.set(seen(&[1], 0)).unwrap();
+    other.status.set(seen(&[2, 3], 2)).unwrap();
     // Retry, since on a busy machine the deadline may expire before the last node responds.
-    let look = || Admin::new([&first, &mute, &second]).unwrap().deadline(Duration::from_secs(3));
+    let admin = || Admin::new([&first, &hung_node, &second]).unwrap().deadline(Duration::from_secs(3));
     let mut tries = 1;
     loop {
-        let leader = look().status().await.ok().and_then(|status| status.control?.leader);
+        let leader = admin().status().await.ok().and_then(|status| status.control?.leader);
         if leader == Some(NodeId(2)) {
             break;
         }
@@ -452,9 +454,9 @@ async fn node_and_shard_requests_reach_the_server_intact() {
         (admin.shard_move(ShardId(7), NodeId(1), NodeId(4)).await, "ShardMoveRequest { shard: 7, from: 1, to: 4 }"),
         (admin.transfer_leader(ShardId(0), NodeId(2)).await, "LeaderTransferRequest { shard: 0, to: 2 }"),
     ];
-    for (answer, heard) in asked {
+    for (answer, echo_request) in asked {
         let error = answer.unwrap_err();
-        assert_eq!((error.kind(), error.to_string().as_str()), (ErrorKind::Conflict, heard));
+        assert_eq!((error.kind(), error.to_string().as_str()), (ErrorKind::Conflict, echo_request));
     }
 }
 

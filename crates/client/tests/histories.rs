@@ -25,7 +25,7 @@ const CALLS: u64 = 40;
 
 /// The range of units that may have been charged to a key, given the call's result.
 #[derive(Debug)]
-struct Told {
+struct ChargeBounds {
     key: String,
     least: u64,
     most: u64,
@@ -41,7 +41,7 @@ struct Tally {
     refunded: u64,
 }
 
-type Book = Arc<Mutex<(Vec<Told>, Tally)>>;
+type Records = Arc<Mutex<(Vec<ChargeBounds>, Tally)>>;
 
 #[test]
 fn nothing_is_charged_twice_and_decisions_match_the_log() {
@@ -91,26 +91,26 @@ async fn history(seed: u64) -> (Tally, Vec<v1::Frame>) {
     let fake = Fake::new(SHARDS);
     let client = fake.builder().connect_over(fake.wire(), seed).await.unwrap();
     fake.chaos(Some(seed));
-    let book = Book::default();
-    let troubles = tokio::spawn(trouble(fake.clone(), seed));
+    let records = Records::default();
+    let faults = tokio::spawn(inject_faults(fake.clone(), seed));
     let callers: Vec<_> = (0..CALLERS)
         .map(|caller| {
             let rng = SmallRng::seed_from_u64(seed * 1_000 + caller);
-            tokio::spawn(call(fake.clone(), client.clone(), book.clone(), caller, rng))
+            tokio::spawn(call(fake.clone(), client.clone(), records.clone(), caller, rng))
         })
         .collect();
     for caller in callers {
         caller.await.unwrap();
     }
-    troubles.abort();
+    faults.abort();
     heal(&fake).await;
     for shard_key in ["a", "b", "c", "d", "e", "f", "g", "h"] {
         let served = client.check("plenty", shard_key).deadline(Duration::from_secs(10)).await;
         assert!(served.unwrap().allowed, "checks succeed once the faults have stopped");
     }
     client.close().await;
-    let (told, tally) = std::mem::take(&mut *book.lock().unwrap());
-    for one in told {
+    let (bounds, tally) = std::mem::take(&mut *records.lock().unwrap());
+    for one in bounds {
         let used = fake.used("ten", &one.key);
         assert!((one.least..=one.most).contains(&used), "{one:?}: {used} was charged");
     }
@@ -129,7 +129,7 @@ async fn heal(fake: &Fake) {
 }
 
 /// Injects faults forever: leader changes, node outages, broken streams, expired sessions and late topology updates.
-async fn trouble(fake: Fake, seed: u64) {
+async fn inject_faults(fake: Fake, seed: u64) {
     let mut rng = SmallRng::seed_from_u64(seed ^ 0xdead);
     loop {
         sleep(Duration::from_millis(rng.random_range(1..150))).await;
@@ -149,30 +149,30 @@ async fn trouble(fake: Fake, seed: u64) {
     }
 }
 
-async fn call(fake: Fake, client: Client, book: Book, caller: u64, mut rng: SmallRng) {
+async fn call(fake: Fake, client: Client, records: Records, caller: u64, mut rng: SmallRng) {
     for n in 0..CALLS {
         let key = format!("{caller}/{n}");
         let cost = rng.random_range(1..=12);
         sleep(Duration::from_micros(rng.random_range(0..30_000))).await;
         match rng.random_range(0..10) {
-            0 => many(&fake, &client, &book, &key, &mut rng).await,
+            0 => many(&fake, &client, &records, &key, &mut rng).await,
             1 => {
-                let patience = Duration::from_micros(rng.random_range(0..30_000));
+                let max_wait = Duration::from_micros(rng.random_range(0..30_000));
                 let check = client.check("ten", key.as_str()).cost(cost);
-                match timeout(patience, check.into_future()).await {
-                    Ok(result) => note(&fake, &book, &key, cost, &result),
-                    Err(_) => tell(&book, key, 0, cost, |tally| &mut tally.dropped),
+                match timeout(max_wait, check.into_future()).await {
+                    Ok(result) => record_result(&fake, &records, &key, cost, &result),
+                    Err(_) => record(&records, key, 0, cost, |tally| &mut tally.dropped),
                 }
             }
             2 => {
                 let deadline = Duration::from_millis(rng.random_range(1..200));
                 let result = client.check("ten", key.as_str()).cost(cost).deadline(deadline).await;
-                note(&fake, &book, &key, cost, &result);
+                record_result(&fake, &records, &key, cost, &result);
             }
-            3 => refunded(&fake, &client, &book, &key, cost).await,
+            3 => refunded(&fake, &client, &records, &key, cost).await,
             _ => {
                 let result = client.check("ten", key.as_str()).cost(cost).await;
-                note(&fake, &book, &key, cost, &result);
+                record_result(&fake, &records, &key, cost, &result);
             }
         }
     }
@@ -180,49 +180,55 @@ async fn call(fake: Fake, client: Client, book: Book, caller: u64, mut rng: Smal
 
 use std::future::IntoFuture as _;
 
-async fn many(fake: &Fake, client: &Client, book: &Book, key: &str, rng: &mut SmallRng) {
+async fn many(fake: &Fake, client: &Client, records: &Records, key: &str, rng: &mut SmallRng) {
     let asked: Vec<_> =
         (0..rng.random_range(1..50)).map(|i| (format!("{key}/{i}"), rng.random_range(1..=12))).collect();
     let questions = asked.iter().map(|(key, cost)| limit("ten", key.as_str()).cost(*cost));
     for ((key, cost), result) in asked.iter().zip(client.check_many(questions).await) {
-        note(fake, book, key, *cost, &result);
+        record_result(fake, records, key, *cost, &result);
     }
 }
 
-async fn refunded(fake: &Fake, client: &Client, book: &Book, key: &str, cost: u64) {
+async fn refunded(fake: &Fake, client: &Client, records: &Records, key: &str, cost: u64) {
     let decision = match client.check("ten", key).cost(cost).await {
         Ok(decision) if decision.allowed => decision,
-        other => return note(fake, book, key, cost, &other),
+        other => return record_result(fake, records, key, cost, &other),
     };
     match client.refund(decision).await {
         Ok(changed) => {
             assert_eq!(changed, 1);
-            tell(book, key.to_owned(), 0, 0, |tally| &mut tally.refunded);
+            record(records, key.to_owned(), 0, 0, |tally| &mut tally.refunded);
         }
-        Err(error) if error.may_have_charged() => tell(book, key.to_owned(), 0, cost, |tally| &mut tally.unsure),
-        Err(_) => tell(book, key.to_owned(), cost, cost, |tally| &mut tally.failed),
+        Err(error) if error.may_have_charged() => record(records, key.to_owned(), 0, cost, |tally| &mut tally.unsure),
+        Err(_) => record(records, key.to_owned(), cost, cost, |tally| &mut tally.failed),
     }
 }
 
-fn note(fake: &Fake, book: &Book, key: &str, cost: u64, result: &Result<Decision, Error>) {
+fn record_result(fake: &Fake, records: &Records, key: &str, cost: u64, result: &Result<Decision, Error>) {
     let key = key.to_owned();
     match result {
         Ok(decision) => {
-            fake.assert_true(decision);
+            fake.assert_matches_log(decision);
             assert_eq!(decision.allowed, cost <= 10);
             assert_eq!(decision.limits[0].key, key);
             let charged = if decision.allowed { cost } else { 0 };
-            tell(book, key, charged, charged, |tally| if charged > 0 { &mut tally.granted } else { &mut tally.denied });
+            record(
+                records,
+                key,
+                charged,
+                charged,
+                |tally| if charged > 0 { &mut tally.granted } else { &mut tally.denied },
+            );
         }
-        Err(error) if error.may_have_charged() => tell(book, key, 0, cost, |tally| &mut tally.unsure),
-        Err(_) => tell(book, key, 0, 0, |tally| &mut tally.failed),
+        Err(error) if error.may_have_charged() => record(records, key, 0, cost, |tally| &mut tally.unsure),
+        Err(_) => record(records, key, 0, 0, |tally| &mut tally.failed),
     }
 }
 
-fn tell(book: &Book, key: String, least: u64, most: u64, counter: impl FnOnce(&mut Tally) -> &mut u64) {
-    let mut book = book.lock().unwrap();
+fn record(records: &Records, key: String, least: u64, most: u64, counter: impl FnOnce(&mut Tally) -> &mut u64) {
+    let mut records = records.lock().unwrap();
     // A cost above the limit is never charged.
     let (least, most) = if most > 10 { (0, 0) } else { (least, most) };
-    book.0.push(Told { key, least, most });
-    *counter(&mut book.1) += 1;
+    records.0.push(ChargeBounds { key, least, most });
+    *counter(&mut records.1) += 1;
 }

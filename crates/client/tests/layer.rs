@@ -30,7 +30,7 @@ async fn handle(request: Request<Full<Bytes>>) -> Result<Response<Full<Bytes>>, 
 }
 
 /// The response body of `handle` for a placeholder decision.
-fn nothing_known() -> String {
+fn placeholder_body() -> String {
     u64::MAX.to_string()
 }
 
@@ -225,25 +225,25 @@ async fn several_limits_are_charged_atomically_and_all_reported() {
 #[tokio::test(start_paused = true)]
 async fn request_without_a_key_follows_the_missing_key_setting() {
     let (fake, layer) = by_user("per-user").await;
-    let nobody = || Request::get("/").body(Full::default()).unwrap();
-    for request in [nobody(), from(""), from("  ")] {
+    let no_key = || Request::get("/").body(Full::default()).unwrap();
+    for request in [no_key(), from(""), from("  ")] {
         let refused = ask(&layer, request).await;
         assert_eq!((refused.status, refused.header("retry-after")), (StatusCode::BAD_REQUEST, None));
         assert_eq!(refused.json()["policies"], serde_json::json!(["per-user"]));
     }
-    let skipped = ask(&layer.clone().missing_key(MissingKey::Skip), nobody()).await;
+    let skipped = ask(&layer.clone().missing_key(MissingKey::Skip), no_key()).await;
     assert_eq!((skipped.status, skipped.body.as_str(), skipped.headers.len()), (StatusCode::OK, "-", 0));
     let anonymous = layer.clone().missing_key(MissingKey::Anonymous);
     for _ in 0..3 {
-        assert_eq!(ask(&anonymous, nobody()).await.status, StatusCode::OK);
+        assert_eq!(ask(&anonymous, no_key()).await.status, StatusCode::OK);
     }
-    assert_eq!(ask(&anonymous, nobody()).await.status, StatusCode::TOO_MANY_REQUESTS);
+    assert_eq!(ask(&anonymous, no_key()).await.status, StatusCode::TOO_MANY_REQUESTS);
     assert_eq!(fake.used("per-user", "%anonymous"), 3);
     assert_eq!(ask(&anonymous, from("alice")).await.body, "2", "a request with a key has its own limit");
 
     // Only the limit without a key is skipped. The other is still checked.
     let both = layer.also("per-tenant", Everyone).missing_key(MissingKey::Skip);
-    assert_eq!(ask(&both, nobody()).await.body, "99");
+    assert_eq!(ask(&both, no_key()).await.body, "99");
 }
 
 #[tokio::test(start_paused = true)]
@@ -274,12 +274,12 @@ async fn ambiguous_key_is_rejected_under_every_missing_key_setting() {
 async fn unenforced_policy_needs_no_key() {
     for policy in ["shadowed", "off"] {
         let (fake, layer) = by_user(policy).await;
-        let nobody = || Request::get("/").body(Full::default()).unwrap();
-        let passed = ask(&layer, nobody()).await;
-        assert_eq!((passed.status, passed.body), (StatusCode::OK, nothing_known()), "{policy}");
+        let no_key = || Request::get("/").body(Full::default()).unwrap();
+        let passed = ask(&layer, no_key()).await;
+        assert_eq!((passed.status, passed.body), (StatusCode::OK, placeholder_body()), "{policy}");
         assert!(passed.headers.is_empty(), "{policy}: {:?}", passed.headers);
         assert_eq!(
-            ask(&layer.also("per-user", Everyone), nobody()).await.body,
+            ask(&layer.also("per-user", Everyone), no_key()).await.body,
             "2",
             "the enforced limit is still checked"
         );
@@ -327,17 +327,17 @@ async fn shadow_layer_passes_requests_without_a_decision() {
     fake.apply(bounded);
     let client = fake.connect().await;
     let by_all = |policy: &str| RateLimitLayer::new(client.clone(), policy).key(Everyone).shadow(true);
-    let nameless = by_all("per-tenant").key(Header::new("x-tenant").unwrap());
-    for trial in [by_all("no-such"), by_all("per-tenant").cost(3), nameless] {
+    let without_key = by_all("per-tenant").key(Header::new("x-tenant").unwrap());
+    for trial in [by_all("no-such"), by_all("per-tenant").cost(3), without_key] {
         // The service must see the shadow layer's placeholder, not the outer layer's decision.
         let both = layer.layer(trial.layer(tower::service_fn(handle)));
         let response = both.oneshot(from("alice")).await.unwrap();
         assert_eq!(response.status(), StatusCode::OK);
-        assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), nothing_known());
+        assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), placeholder_body());
     }
     fake.set_all_down(true);
     let away = ask(&by_all("per-tenant"), from("alice")).await;
-    assert_eq!((away.status, away.body, away.headers.len()), (StatusCode::OK, nothing_known(), 0));
+    assert_eq!((away.status, away.body, away.headers.len()), (StatusCode::OK, placeholder_body(), 0));
 }
 
 #[tokio::test(start_paused = true)]
@@ -355,12 +355,12 @@ async fn unenforced_limits_add_no_headers() {
 #[tokio::test(start_paused = true)]
 async fn layer_waits_for_the_leaky_bucket_delay() {
     let (_fake, layer) = by_user("paced").await;
-    let took = |began: Instant| began.elapsed().as_millis() / 1000;
-    let began = Instant::now();
+    let took = |started: Instant| started.elapsed().as_millis() / 1000;
+    let started = Instant::now();
     ask(&layer, from("alice")).await;
-    assert_eq!(took(began), 0);
-    let impatient = layer.clone().max_delay(Duration::from_secs(30));
-    let denied = ask(&impatient, from("alice")).await;
+    assert_eq!(took(started), 0);
+    let short_max_delay = layer.clone().max_delay(Duration::from_secs(30));
+    let denied = ask(&short_max_delay, from("alice")).await;
     assert_eq!((denied.status, denied.header("retry-after")), (StatusCode::TOO_MANY_REQUESTS, Some("30")));
     let waits = |request: Request<Full<Bytes>>| {
         let decided = request.extensions().get::<Decided>().unwrap();
@@ -368,12 +368,12 @@ async fn layer_waits_for_the_leaky_bucket_delay() {
     };
     let held = answer(layer.layer(tower::service_fn(waits)).oneshot(from("alice")).await.unwrap()).await;
     assert_eq!(
-        (held.status, took(began), held.body.as_str()),
+        (held.status, took(started), held.body.as_str()),
         (StatusCode::OK, 60, "None"),
         "the layer consumed the delay"
     );
-    let told = ask(&layer.clone().wait_turn(false), from("alice")).await;
-    assert_eq!((told.status, took(began)), (StatusCode::OK, 60), "the layer leaves the wait to the service");
+    let reported = ask(&layer.clone().wait_turn(false), from("alice")).await;
+    assert_eq!((reported.status, took(started)), (StatusCode::OK, 60), "the layer leaves the wait to the service");
 }
 
 #[tokio::test(start_paused = true)]
@@ -385,26 +385,26 @@ async fn request_canceled_during_its_delay_is_refunded() {
     let gone = tokio::time::timeout(Duration::from_secs(5), service.oneshot(from("alice"))).await;
     assert!(gone.is_err());
     let client = fake.connect().await;
-    let began = Instant::now();
+    let started = Instant::now();
     while client.peek("paced", "alice").await.unwrap().delay > Some(Duration::from_secs(60)) {
-        assert!(began.elapsed() < Duration::from_secs(20), "the queue slot was not refunded");
+        assert!(started.elapsed() < Duration::from_secs(20), "the queue slot was not refunded");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let next = ask(&layer, from("alice")).await;
     assert_eq!(next.status, StatusCode::OK);
-    assert!(began.elapsed() < Duration::from_secs(61), "the next request gets the refunded slot");
+    assert!(started.elapsed() < Duration::from_secs(61), "the next request gets the refunded slot");
 }
 
 #[tokio::test(start_paused = true)]
 async fn delayed_request_does_not_hold_a_concurrency_permit() {
     let (_fake, layer) = by_user("paced").await;
     let service = layer.layer(ConcurrencyLimit::new(tower::service_fn(handle), 1));
-    let began = Instant::now();
+    let started = Instant::now();
     let ask = |user| service.clone().oneshot(from(user));
     ask("alice").await.unwrap();
-    let (waited, passed) = tokio::join!(async { (ask("alice").await.unwrap(), began.elapsed()) }, async {
+    let (waited, passed) = tokio::join!(async { (ask("alice").await.unwrap(), started.elapsed()) }, async {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        (ask("bob").await.unwrap(), began.elapsed())
+        (ask("bob").await.unwrap(), started.elapsed())
     });
     assert_eq!((waited.0.status(), passed.0.status()), (StatusCode::OK, StatusCode::OK));
     assert_eq!((waited.1.as_secs(), passed.1.as_secs()), (60, 1));
@@ -412,15 +412,15 @@ async fn delayed_request_does_not_hold_a_concurrency_permit() {
 
 /// A service that enforces tower's readiness contract: one call per successful `poll_ready`, and clones start out not
 /// ready.
-struct Touchy {
+struct StrictService {
     ready: bool,
     turns: u64,
     calls: Arc<AtomicU64>,
 }
 
-impl Clone for Touchy {
+impl Clone for StrictService {
     fn clone(&self) -> Self {
-        Touchy { ready: false, turns: 2, calls: self.calls.clone() }
+        StrictService { ready: false, turns: 2, calls: self.calls.clone() }
     }
 }
 
@@ -428,7 +428,7 @@ impl Clone for Touchy {
 #[derive(Debug)]
 struct Odd(std::rc::Rc<str>);
 
-impl Service<Request<Full<Bytes>>> for Touchy {
+impl Service<Request<Full<Bytes>>> for StrictService {
     type Response = Response<Full<Bytes>>;
     type Error = &'static str;
     type Future = Ready<Result<Response<Full<Bytes>>, &'static str>>;
@@ -455,7 +455,7 @@ impl Service<Request<Full<Bytes>>> for Touchy {
 async fn readiness_and_errors_come_from_the_inner_service() {
     let (_fake, layer) = by_user("per-user").await;
     let calls = Arc::new(AtomicU64::new(0));
-    let mut service = layer.layer(Touchy { ready: false, turns: 2, calls: calls.clone() });
+    let mut service = layer.layer(StrictService { ready: false, turns: 2, calls: calls.clone() });
     for _ in 0..3 {
         let error: &'static str = service.ready().await.unwrap().call(from("alice")).await.unwrap_err();
         assert_eq!(error, "its own error");
@@ -575,16 +575,20 @@ async fn nested_layers_report_the_limit_that_denied() {
     for (cost, request, status, retry_after) in denials {
         let denied = ask(inner.clone().cost(cost), request).await;
         assert_eq!((denied.status, denied.header("retry-after")), (status, retry_after));
-        let told = (denied.header("x-ratelimit-limit"), denied.header("x-ratelimit-remaining"));
-        assert_eq!(told, (Some("100"), Some("40")), "the denying limit is reported, though the outer one is tighter");
+        let reported = (denied.header("x-ratelimit-limit"), denied.header("x-ratelimit-remaining"));
+        assert_eq!(
+            reported,
+            (Some("100"), Some("40")),
+            "the denying limit is reported, though the outer one is tighter"
+        );
     }
 
     let mut bounded = policies();
     bounded[1].max_cost = Cost::new(2);
     fake.apply(bounded);
     let inner = RateLimitLayer::new(fake.connect().await, "per-tenant").key(Everyone).cost(3);
-    let dear = [(from("dave"), StatusCode::TOO_MANY_REQUESTS), (grpc_from("dave", Method::POST), StatusCode::OK)];
-    for (request, status) in dear {
+    let too_costly = [(from("dave"), StatusCode::TOO_MANY_REQUESTS), (grpc_from("dave", Method::POST), StatusCode::OK)];
+    for (request, status) in too_costly {
         let refused = ask(inner.clone(), request).await;
         assert_eq!(
             (refused.status, refused.headers(X)),
@@ -656,17 +660,17 @@ async fn cost_above_max_names_the_policy() {
     let layer = layer.cost(3).also("shadowed", user());
     assert_eq!(ask(&layer, from("alice")).await.status, StatusCode::OK);
     let layer = layer.also("per-tenant", user());
-    let dear = ask(&layer, from("bob")).await;
-    assert_eq!((dear.status, dear.header("retry-after")), (StatusCode::TOO_MANY_REQUESTS, None));
-    assert_eq!(dear.json()["policies"], serde_json::json!(["per-tenant"]));
+    let too_costly = ask(&layer, from("bob")).await;
+    assert_eq!((too_costly.status, too_costly.header("retry-after")), (StatusCode::TOO_MANY_REQUESTS, None));
+    assert_eq!(too_costly.json()["policies"], serde_json::json!(["per-tenant"]));
     assert_eq!(fake.used("per-user", "bob"), 0);
     // The callback can distinguish this case from an outage.
-    let told = layer.on_no_decision(|none, mut response| {
+    let reported = layer.on_no_decision(|none, mut response| {
         assert_eq!((none.error.kind(), response.status()), (ErrorKind::CostAboveMax, StatusCode::TOO_MANY_REQUESTS));
         *response.status_mut() = StatusCode::PAYLOAD_TOO_LARGE;
         response
     });
-    assert_eq!(ask(&told, from("bob")).await.status, StatusCode::PAYLOAD_TOO_LARGE);
+    assert_eq!(ask(&reported, from("bob")).await.status, StatusCode::PAYLOAD_TOO_LARGE);
 }
 
 #[tokio::test(start_paused = true)]
@@ -696,9 +700,9 @@ async fn reset_header_accounts_for_the_time_in_the_service() {
         handle(request).await
     });
     let layer = layer.headers([Dialect::XRateLimit, Dialect::Draft8]);
-    let told = answer(layer.layer(slow).oneshot(from("alice")).await.unwrap()).await;
-    assert_eq!(told.header("x-ratelimit-reset"), Some("25"), "forty seconds were left, and fifteen have passed");
-    assert_eq!(told.header("ratelimit"), Some("\"per-user\";r=2;t=25"));
+    let reported = answer(layer.layer(slow).oneshot(from("alice")).await.unwrap()).await;
+    assert_eq!(reported.header("x-ratelimit-reset"), Some("25"), "forty seconds were left, and fifteen have passed");
+    assert_eq!(reported.header("ratelimit"), Some("\"per-user\";r=2;t=25"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -726,9 +730,9 @@ async fn max_cost_is_enforced_during_an_outage() {
     fake.apply(policies);
     let layer = RateLimitLayer::new(fake.connect().await, "per-user").key(Everyone).cost(3);
     fake.set_all_down(true);
-    let dear = ask(&layer, from("alice")).await;
-    assert_eq!((dear.status, dear.header("retry-after")), (StatusCode::TOO_MANY_REQUESTS, None));
-    assert_eq!(dear.json()["policies"], serde_json::json!(["per-user"]));
+    let too_costly = ask(&layer, from("alice")).await;
+    assert_eq!((too_costly.status, too_costly.header("retry-after")), (StatusCode::TOO_MANY_REQUESTS, None));
+    assert_eq!(too_costly.json()["policies"], serde_json::json!(["per-user"]));
 }
 
 #[tokio::test(start_paused = true)]

@@ -6,7 +6,7 @@ mod fake;
 
 use std::time::Duration;
 
-use fake::others_have_their_turn;
+use fake::assert_yields;
 use quorate_client::testing::FakeCluster;
 use quorate_client::{Client, ClientBuilder, DecidedBy, ErrorKind, Fallback, OnUnavailable, limit};
 use tokio::time::{Instant, advance};
@@ -15,46 +15,46 @@ const POLICIES: &str = "\
 [[policy]]\nname = \"one\"\nalgorithm = \"fixed_window\"\nlimit = 1\nwindow = \"1h\"\n
 [[policy]]\nname = \"two\"\nalgorithm = \"fixed_window\"\nlimit = 5\nwindow = \"1h\"\non_unavailable = \"fail_open\"\n";
 const DEADLINE: Duration = Duration::from_millis(50);
-const PATIENCE: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-fn away() -> FakeCluster {
+fn unavailable_cluster() -> FakeCluster {
     let cluster = FakeCluster::from_toml(POLICIES).unwrap();
     cluster.set_unavailable(true);
     cluster
 }
 
 fn builder() -> ClientBuilder {
-    Client::builder().deadline(DEADLINE).connect_timeout(PATIENCE)
+    Client::builder().deadline(DEADLINE).connect_timeout(CONNECT_TIMEOUT)
 }
 
 #[tokio::test(start_paused = true)]
 async fn calls_wait_until_their_deadline_then_fail_fast_after_the_connect_timeout() {
-    let cluster = away();
+    let cluster = unavailable_cluster();
     let client = cluster.connect_lazily_with(builder()).unwrap();
-    let begun = Instant::now();
+    let started = Instant::now();
     let error = client.check("one", "alice").await.unwrap_err();
     assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Unavailable, false));
     assert!(error.to_string().contains("connection refused"), "{error}");
-    assert!(begun.elapsed() > DEADLINE / 2 && begun.elapsed() <= DEADLINE, "{:?}", begun.elapsed());
-    advance(PATIENCE).await;
-    let begun = Instant::now();
+    assert!(started.elapsed() > DEADLINE / 2 && started.elapsed() <= DEADLINE, "{:?}", started.elapsed());
+    advance(CONNECT_TIMEOUT).await;
+    let started = Instant::now();
     for _ in 0..100 {
         assert_eq!(client.check("one", "alice").await.unwrap_err().kind(), ErrorKind::Unavailable);
         assert_eq!(client.reset("one", "alice").await.unwrap_err().kind(), ErrorKind::Unavailable);
     }
-    assert_eq!(begun.elapsed(), Duration::ZERO);
+    assert_eq!(started.elapsed(), Duration::ZERO);
     // Failing calls must yield, or they would starve the task that connects to the cluster.
-    others_have_their_turn(async || assert!(client.reset("one", "alice").await.is_err())).await;
-    others_have_their_turn(async || assert!(client.acquire("one", "alice").await.is_err())).await;
+    assert_yields(async || assert!(client.reset("one", "alice").await.is_err())).await;
+    assert_yields(async || assert!(client.acquire("one", "alice").await.is_err())).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_fail_open_overrides_apply_before_the_first_topology() {
-    let cluster = away();
+    let cluster = unavailable_cluster();
     let open = builder().on_unavailable("one", OnUnavailable::FailOpen);
     let client =
         cluster.connect_lazily_with(open.on_unavailable("mine", OnUnavailable::Local { share_ppm: None })).unwrap();
-    advance(PATIENCE).await;
+    advance(CONNECT_TIMEOUT).await;
     let granted = client.check("one", "alice").await.unwrap();
     assert!(granted.allowed && granted.degraded);
     assert_eq!((granted.decided_by, granted.cause().unwrap().kind()), (DecidedBy::FailOpen, ErrorKind::Unavailable));
@@ -68,7 +68,7 @@ async fn only_fail_open_overrides_apply_before_the_first_topology() {
 
 #[tokio::test(start_paused = true)]
 async fn call_waits_for_the_first_topology() {
-    let cluster = away();
+    let cluster = unavailable_cluster();
     let client = cluster.connect_lazily_with(builder()).unwrap();
     // Use keys on different shards, so that routing the check requires the topology.
     let key = (0..).map(|n| format!("bob{n}")).find(|key| !cluster.on_one_shard("alice", key)).unwrap();
@@ -79,21 +79,24 @@ async fn call_waits_for_the_first_topology() {
     };
     let (decided, ()) = tokio::join!(both, back);
     assert_eq!(decided.unwrap().decided_by, DecidedBy::Cluster);
-    assert!(!client.check("one", "alice").deadline(PATIENCE).await.unwrap().allowed, "the first one was charged");
+    assert!(
+        !client.check("one", "alice").deadline(CONNECT_TIMEOUT).await.unwrap().allowed,
+        "the first one was charged"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn client_keeps_connecting_after_the_connect_timeout() {
-    let cluster = away();
+    let cluster = unavailable_cluster();
     let client = cluster.connect_lazily_with(builder()).unwrap();
-    advance(PATIENCE * 10).await;
+    advance(CONNECT_TIMEOUT * 10).await;
     assert!(client.check("one", "alice").await.is_err());
     cluster.set_unavailable(false);
-    let begun = Instant::now();
+    let started = Instant::now();
     while client.check("one", "alice").await.is_err() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    assert!(begun.elapsed() <= Duration::from_secs(2), "{:?}", begun.elapsed());
+    assert!(started.elapsed() <= Duration::from_secs(2), "{:?}", started.elapsed());
     assert_eq!(cluster.asked("one", "alice"), 1);
 }
 

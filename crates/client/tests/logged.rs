@@ -37,12 +37,12 @@ impl std::io::Write for Log {
 
 impl Log {
     /// Captures this thread's log at `INFO` and above until the guard is dropped.
-    fn here() -> (Log, DefaultGuard) {
-        Log::down_to(Level::INFO)
+    fn capture() -> (Log, DefaultGuard) {
+        Log::capture_at(Level::INFO)
     }
 
     /// Captures this thread's log at `level` and above, including a line for each span that closes.
-    fn down_to(level: Level) -> (Log, DefaultGuard) {
+    fn capture_at(level: Level) -> (Log, DefaultGuard) {
         let log = Log::default();
         let writer = log.clone();
         let subscriber = tracing_subscriber::fmt().without_time().with_ansi(false).with_writer(move || writer.clone());
@@ -59,7 +59,7 @@ impl Log {
 
 #[tokio::test(start_paused = true)]
 async fn denials_are_logged_once_a_second_for_each_policy_and_without_keys() {
-    let (log, _guard) = Log::here();
+    let (log, _guard) = Log::capture();
     let client = FakeCluster::from_toml(POLICIES).unwrap().connect().await.unwrap();
     let lines = || log.take("denied");
     for _ in 0..=200 {
@@ -82,26 +82,26 @@ async fn denials_are_logged_once_a_second_for_each_policy_and_without_keys() {
 
 #[tokio::test(start_paused = true)]
 async fn degraded_decisions_are_logged_per_policy_with_their_fallback() {
-    let policy = |name, wish| {
+    let policy = |name, fallback| {
         let window = "algorithm = \"fixed_window\"\nlimit = 10\nwindow = \"1h\"";
-        format!("[[policy]]\nname = \"{name}\"\n{window}\non_unavailable = \"{wish}\"\n")
+        format!("[[policy]]\nname = \"{name}\"\n{window}\non_unavailable = \"{fallback}\"\n")
     };
-    let (log, _guard) = Log::here();
+    let (log, _guard) = Log::capture();
     let cluster = FakeCluster::from_toml(&(policy("here", "local") + &policy("nowhere", "fail_open"))).unwrap();
     let client = cluster.connect().await.unwrap();
     cluster.set_unavailable(true);
     let both = client.check_all([limit("nowhere", "{a}"), limit("here", "{a}")]).await.unwrap();
     assert!(both.allowed && both.degraded);
-    let told = log.take("degraded");
+    let logged = log.take("degraded");
     for (policy, by) in [("here", "local"), ("nowhere", "fail_open")] {
         let is_it = |line: &&String| line.contains(&format!("policy=\"{policy}\" by=\"{by}\" answers=1"));
-        assert_eq!(told.iter().filter(is_it).count(), 1, "{policy}: {told:?}");
+        assert_eq!(logged.iter().filter(is_it).count(), 1, "{policy}: {logged:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn layer_logs_the_cause_of_rejections_once_per_second() {
-    let (log, _guard) = Log::here();
+    let (log, _guard) = Log::capture();
     let cluster = FakeCluster::from_toml(POLICIES).unwrap();
     let client = cluster.connect_with(Client::builder()).await.unwrap();
     let ask = async |layer: &RateLimitLayer| {
@@ -115,12 +115,12 @@ async fn layer_logs_the_cause_of_rejections_once_per_second() {
     for _ in 0..5 {
         assert_eq!(ask(&by_address).await, StatusCode::BAD_REQUEST);
     }
-    let told = log.take("cannot derive a rate limit key");
-    let is_of_the_address = |told: &[String]| {
+    let logged = log.take("cannot derive a rate limit key");
+    let is_of_the_address = |logged: &[String]| {
         let parts = ["into_make_service_with_connect_info", "the feature axum"];
-        told.len() == 1 && parts.iter().all(|part| told[0].contains(part))
+        logged.len() == 1 && parts.iter().all(|part| logged[0].contains(part))
     };
-    assert!(is_of_the_address(&told), "{told:?}");
+    assert!(is_of_the_address(&logged), "{logged:?}");
 
     // Log it even if such requests pass, or the missing limit would go unnoticed.
     for missing in [MissingKey::Skip, MissingKey::Anonymous] {
@@ -135,37 +135,37 @@ async fn layer_logs_the_cause_of_rejections_once_per_second() {
     let user = FromExtension::new(|_: &User| Some("all".into()));
     let by_user = RateLimitLayer::new(client.clone(), "one").key(user.clone());
     assert_eq!(ask(&by_user).await, StatusCode::BAD_REQUEST);
-    let told = log.take("cannot derive a rate limit key");
-    assert!(told.len() == 1 && told[0].contains("::User: put the layer"), "{told:?}");
+    let logged = log.take("cannot derive a rate limit key");
+    assert!(logged.len() == 1 && logged[0].contains("::User: put the layer"), "{logged:?}");
 
     // With a fallback, a missing user is normal. The log reports the fallback's missing peer address instead.
     let by_either = RateLimitLayer::new(client.clone(), "one").key(user.or_else(ClientIp::peer()));
     assert_eq!(ask(&by_either).await, StatusCode::BAD_REQUEST);
-    let told = log.take("cannot derive a rate limit key");
-    assert!(is_of_the_address(&told), "{told:?}");
+    let logged = log.take("cannot derive a rate limit key");
+    assert!(is_of_the_address(&logged), "{logged:?}");
 
     cluster.set_unavailable(true);
     for _ in 0..5 {
         assert_eq!(ask(&by_all).await, StatusCode::SERVICE_UNAVAILABLE);
     }
-    let told = log.take("no rate limit decision");
-    assert!(told.len() == 1 && told[0].contains("policy=\"one\""), "{told:?}");
+    let logged = log.take("no rate limit decision");
+    assert!(logged.len() == 1 && logged[0].contains("policy=\"one\""), "{logged:?}");
     client.close().await;
     tokio::time::advance(Duration::from_secs(1)).await;
     assert_eq!(ask(&by_all).await, StatusCode::SERVICE_UNAVAILABLE);
-    let told = log.take("no rate limit decision");
-    assert!(told.len() == 1 && told[0].contains("closed") && told[0].contains("before=4"), "{told:?}");
+    let logged = log.take("no rate limit decision");
+    assert!(logged.len() == 1 && logged[0].contains("closed") && logged[0].contains("before=4"), "{logged:?}");
 
     // One request can cause both messages, and each is sampled separately.
     assert_eq!(ask(&by_address.missing_key(MissingKey::Anonymous)).await, StatusCode::SERVICE_UNAVAILABLE);
-    let told = log.take(" request");
-    let is_told = |words: &str| told.iter().any(|line| line.contains(words));
-    assert!(is_told("cannot derive a rate limit key") && is_told("no rate limit decision"), "{told:?}");
+    let logged = log.take(" request");
+    let is_logged = |words: &str| logged.iter().any(|line| line.contains(words));
+    assert!(is_logged("cannot derive a rate limit key") && is_logged("no rate limit decision"), "{logged:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_a_settle_after_the_ttl_is_logged_as_late() {
-    let (log, _guard) = Log::here();
+    let (log, _guard) = Log::capture();
     let cluster = FakeCluster::from_toml(POLICIES).unwrap();
     let client = cluster.connect().await.unwrap();
     let ttl = Duration::from_secs(60);
@@ -176,13 +176,13 @@ async fn only_a_settle_after_the_ttl_is_logged_as_late() {
     cluster.advance(ttl);
     assert!(!client.check("one", "b").await.unwrap().allowed, "this denial is also logged");
     assert_eq!(late.settle(0).await.unwrap(), 0);
-    let told = log.take("after its life");
-    assert!(told.len() == 1 && told[0].contains("times=1"), "{told:?}");
+    let logged = log.take("after its life");
+    assert!(logged.len() == 1 && logged[0].contains("times=1"), "{logged:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn acquires_canceled_during_an_outage_log_no_failed_refunds() {
-    let (log, _guard) = Log::here();
+    let (log, _guard) = Log::capture();
     let cluster = FakeCluster::from_toml(POLICIES).unwrap();
     let client = cluster.connect().await.unwrap();
     cluster.set_unavailable(true);
@@ -196,7 +196,7 @@ async fn acquires_canceled_during_an_outage_log_no_failed_refunds() {
 
 #[tokio::test(start_paused = true)]
 async fn each_call_has_a_span_without_keys() {
-    let (log, _guard) = Log::down_to(Level::TRACE);
+    let (log, _guard) = Log::capture_at(Level::TRACE);
     let client = FakeCluster::from_toml(POLICIES).unwrap().connect().await.unwrap();
     let checked = client.check("one", "secret-user").await.unwrap();
     assert_eq!(client.refund(checked).await.unwrap(), 1);
@@ -205,13 +205,13 @@ async fn each_call_has_a_span_without_keys() {
     client.reserve("one", "secret-user").await.unwrap().settle(0).await.unwrap();
     assert!(client.check_many([limit("one", "secret-user")]).await[0].as_ref().unwrap().allowed);
     let ended = log.take(": close");
-    let is_told = |span: &str| ended.iter().any(|line| line.contains(span));
-    assert!(is_told("quorate_check{policy=\"one\" limits=1 peek=false}"), "{ended:?}");
+    let is_logged = |span: &str| ended.iter().any(|line| line.contains(span));
+    assert!(is_logged("quorate_check{policy=\"one\" limits=1 peek=false}"), "{ended:?}");
     for call in ["acquire", "reserve", "reset"] {
-        assert!(is_told(&format!("quorate_call{{what=\"{call}\" policy=\"one\"}}")), "{call}: {ended:?}");
+        assert!(is_logged(&format!("quorate_call{{what=\"{call}\" policy=\"one\"}}")), "{call}: {ended:?}");
     }
     for call in ["check_many", "refund", "settle"] {
-        assert!(is_told(&format!("quorate_call{{what=\"{call}\"}}")), "{call}: {ended:?}");
+        assert!(is_logged(&format!("quorate_call{{what=\"{call}\"}}")), "{call}: {ended:?}");
     }
-    assert!(!is_told("secret-user"));
+    assert!(!is_logged("secret-user"));
 }

@@ -8,7 +8,7 @@ mod fake;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fake::{Fake, Fate, works};
+use fake::{Fake, FrameOutcome, check_one};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use quorate_client::{Fallback, limit};
 
@@ -39,12 +39,12 @@ fn metrics_count_every_event_of_a_scenario() {
     let snapshot = metrics::with_local_recorder(&recorder, || {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         let runtime = builder.enable_time().start_paused(true).build().unwrap();
-        runtime.block_on(story());
+        runtime.block_on(scenario());
         // The client is still alive, so the gauges show what an operator would see.
         snapshotter.snapshot()
     });
     let counted: Vec<_> = counted(snapshot).into_iter().collect();
-    let told: Vec<_> = counted.iter().map(|(name, count)| format!("{name}: {count}")).collect();
+    let reported: Vec<_> = counted.iter().map(|(name, count)| format!("{name}: {count}")).collect();
     let expected = "\
 asked_again_total: 2
 breaker_changes_total to=open: 1
@@ -68,17 +68,17 @@ degraded_total by=local policy=ten reason=unavailable: 1
 denials_remembered_total policy=ten: 1
 errors_total kind=unavailable policy=ten: 5
 frames_sent_again_total: 2";
-    assert_eq!(told.join("\n"), expected);
+    assert_eq!(reported.join("\n"), expected);
 }
 
 /// Triggers each kind of event that the client counts.
-async fn story() {
+async fn scenario() {
     let fake = Fake::new(1);
     let builder = fake.builder().deadline(Duration::from_millis(50)).max_in_flight(1);
     let client = builder.connect_over(fake.wire(), 1).await.unwrap();
-    works(&client, "warm").await.unwrap();
+    check_one(&client, "warm").await.unwrap();
     // The frame is resent twice: to another node, and from there back to the leader.
-    fake.script([Fate::BrokenBefore]);
+    fake.script([FrameOutcome::BrokenBefore]);
     assert!(client.check("ten", "a").deadline(Duration::from_secs(5)).await.unwrap().allowed);
     for remembered in [false, true] {
         let denied = client.check("ten", "a").cost(10).await.unwrap();

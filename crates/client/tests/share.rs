@@ -10,7 +10,7 @@ mod fake;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fake::{Fake, works};
+use fake::{Fake, check_one};
 use quorate_client::{Algorithm, Client, DecidedBy, OnUnavailable, Policy, Rate, Span};
 use quorate_law::{Limiter, Rule, Time};
 use rand::rngs::SmallRng;
@@ -56,7 +56,7 @@ impl Share {
     }
 }
 
-fn policies(random: &mut SmallRng, wish: OnUnavailable) -> Vec<Policy> {
+fn policies(random: &mut SmallRng, fallback: OnUnavailable) -> Vec<Policy> {
     let limit = |random: &mut SmallRng| [1, 4, 9, 30, 100][random.random_range(0..5)] + random.random_range(0..3);
     let window = Span([1_000_000, 7_000_000, 60_000_000][random.random_range(0..3)]);
     let rate = Rate { units: random.random_range(1..20), period: Span(random.random_range(100_000..2_000_000)) };
@@ -69,7 +69,7 @@ fn policies(random: &mut SmallRng, wish: OnUnavailable) -> Vec<Policy> {
     ];
     let mut all = fake::policies();
     for algorithm in algorithms {
-        all.push(Policy { on_unavailable: wish, ..Policy::new(algorithm.name(), algorithm) });
+        all.push(Policy { on_unavailable: fallback, ..Policy::new(algorithm.name(), algorithm) });
     }
     all
 }
@@ -165,7 +165,7 @@ async fn history(seed: u64, tally: &mut Tally) {
     fake.apply(policies);
     let builder = fake.builder().deadline(Duration::from_millis(50));
     let client: Client = builder.connect_over(fake.wire(), seed).await.unwrap();
-    works(&client, "warm").await.unwrap();
+    check_one(&client, "warm").await.unwrap();
     // The shard's leader stays down. Node 3 stays up to deliver topology updates.
     fake.set_down(1, true);
     fake.set_down(2, true);
@@ -235,15 +235,15 @@ async fn temporarily_smaller_bucket_keeps_its_usage() {
         let (capacity, period) = (random.random_range(20..200), random.random_range(10_000..500_000));
         let refill = Rate { units: 1, period: Span(period) };
         let fake = Fake::new(1);
-        let wish = OnUnavailable::Local { share_ppm: None };
+        let fallback = OnUnavailable::Local { share_ppm: None };
         let algorithm = Algorithm::TokenBucket { capacity, refill };
         let mut policies = fake::policies();
-        policies.push(Policy { on_unavailable: wish, ..Policy::new("refilled", algorithm) });
+        policies.push(Policy { on_unavailable: fallback, ..Policy::new("refilled", algorithm) });
         fake.apply(policies);
         fake.set_live_clients(2);
         let builder = fake.builder().deadline(Duration::from_millis(50));
         let client: Client = builder.connect_over(fake.wire(), seed).await.unwrap();
-        works(&client, "warm").await.unwrap();
+        check_one(&client, "warm").await.unwrap();
         fake.set_down(1, true);
         fake.set_down(2, true);
         let (mut granted, mut last) = (Vec::new(), None);

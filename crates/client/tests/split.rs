@@ -8,7 +8,7 @@ mod fake;
 use std::future::IntoFuture as _;
 use std::time::Duration;
 
-use fake::{Fake, Fate};
+use fake::{Fake, FrameOutcome};
 use quorate_client::{Client, DecidedBy, Decision, ErrorKind, Fallback, Question, limit};
 use quorate_core::{Mode, Policy};
 use quorate_proto::v1::ErrorCode;
@@ -20,9 +20,9 @@ const SHORT: Duration = Duration::from_millis(100);
 async fn start() -> (Fake, Client, String, String) {
     let fake = Fake::new(12);
     let client = fake.connect().await;
-    let (one, other) = fake.keys_apart();
+    let (one, other) = fake.keys_on_different_shards();
     for key in [&one, &other] {
-        fake::works(&client, key).await.unwrap();
+        fake::check_one(&client, key).await.unwrap();
     }
     (fake, client, one, other)
 }
@@ -47,8 +47,8 @@ async fn all_shards_grant_or_nothing_stays_charged() {
     let denied = ask(11).await.unwrap();
     assert!(!denied.allowed && denied.retry_after.is_none());
     assert_eq!(denied.receipt.shard.0, fake.shard_of(&other), "the receipt is from the shard that denied");
-    let told: Vec<_> = denied.limits.iter().map(|limit| (limit.allowed, limit.charged, limit.remaining)).collect();
-    assert_eq!(told, [(true, false, 10), (false, false, 10), (true, false, 999_999_999)]);
+    let reported: Vec<_> = denied.limits.iter().map(|limit| (limit.allowed, limit.charged, limit.remaining)).collect();
+    assert_eq!(reported, [(true, false, 10), (false, false, 10), (true, false, 999_999_999)]);
     assert_eq!(
         (fake.used("bucket", &one), fake.used("plenty", &one)),
         (0, 1),
@@ -138,8 +138,8 @@ async fn check_denied_by_another_shard_takes_no_queue_slot() {
     let both = client.check_all([limit("paced", &*one), limit("ten", &*other)]);
     let (denied, next) = tokio::join!(both, next(&client, &one));
     let denied = denied.unwrap();
-    let told: Vec<_> = denied.limits.iter().map(|limit| (limit.allowed, limit.charged, limit.remaining)).collect();
-    assert_eq!((denied.allowed, told), (false, vec![(true, false, 6), (false, false, 0)]));
+    let reported: Vec<_> = denied.limits.iter().map(|limit| (limit.allowed, limit.charged, limit.remaining)).collect();
+    assert_eq!((denied.allowed, reported), (false, vec![(true, false, 6), (false, false, 0)]));
     assert!(denied.limits.iter().all(|limit| limit.delay.is_none()));
     assert_eq!(next.delay, Some(Duration::ZERO), "the queue was empty");
     assert!(client.peek("paced", &one).await.unwrap().delay.unwrap() <= Duration::from_secs(1));
@@ -177,8 +177,8 @@ async fn queue_slot_with_a_successor_stays_charged_and_is_reported() {
     let (denied, others) = tokio::join!(both, others);
     let mut denied = denied.unwrap();
     assert!(others && !denied.allowed && denied.take_charge().is_none());
-    let told: Vec<_> = denied.limits.iter().map(|limit| (limit.allowed, limit.charged, limit.remaining)).collect();
-    assert_eq!(told, [(true, true, 5), (false, false, 5)]);
+    let reported: Vec<_> = denied.limits.iter().map(|limit| (limit.allowed, limit.charged, limit.remaining)).collect();
+    assert_eq!(reported, [(true, true, 5), (false, false, 5)]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -221,8 +221,8 @@ async fn other_shards_are_refunded_if_one_does_not_respond() {
 
     fake.elect(fake.shard_of(&other), u64::from(fake.shard_of(&other) - 1) % 3 + 1);
     fake.publish();
-    fake::works(&client, &other).await.unwrap();
-    fake.script([Fate::Swallowed, Fate::Served]);
+    fake::check_one(&client, &other).await.unwrap();
+    fake.script([FrameOutcome::Swallowed, FrameOutcome::Served]);
     let error = both().await.unwrap_err();
     assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Deadline, true));
     sleep(Duration::from_secs(2)).await;
@@ -242,32 +242,32 @@ async fn refund_reaches_every_available_shard() {
         assert_eq!((fake.used("ten", &one) + fake.used("ten", &other), fake.used("ten", away)), (3, 3));
         fake.elect(shard, leader);
         fake.publish();
-        fake::works(&client, away).await.unwrap();
+        fake::check_one(&client, away).await.unwrap();
         client.reset("ten", away).await.unwrap();
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn retried_parts_and_refunds_apply_once() {
-    let fates = [
-        Fate::BrokenAfter,
-        Fate::BrokenBefore,
-        Fate::Twice,
-        Fate::Denounced(ErrorCode::Unknown),
-        Fate::Refused(ErrorCode::Overloaded),
-        Fate::AnsweredLate(Duration::from_millis(300)),
+    let outcomes = [
+        FrameOutcome::BrokenAfter,
+        FrameOutcome::BrokenBefore,
+        FrameOutcome::Twice,
+        FrameOutcome::Denounced(ErrorCode::Unknown),
+        FrameOutcome::Refused(ErrorCode::Overloaded),
+        FrameOutcome::AnsweredLate(Duration::from_millis(300)),
     ];
-    for fate in fates {
+    for outcome in outcomes {
         let (fake, client, one, other) = start().await;
         assert!(client.check("ten", &one).cost(2).await.unwrap().allowed);
-        fake.script([fate; 4]);
+        fake.script([outcome; 4]);
         let ask = |cost| client.check_all([limit("ten", &*one).cost(3), limit("ten", &*other).cost(cost)]);
         let denied = ask(11).deadline(Duration::from_secs(20)).await.unwrap();
-        assert!(!denied.allowed, "{fate:?}");
-        assert_eq!((fake.used("ten", &one), fake.used("ten", &other)), (2, 0), "{fate:?}");
-        fake.script([fate; 4]);
-        assert!(ask(3).deadline(Duration::from_secs(20)).await.unwrap().allowed, "{fate:?}");
-        assert_eq!((fake.used("ten", &one), fake.used("ten", &other)), (5, 3), "{fate:?}");
+        assert!(!denied.allowed, "{outcome:?}");
+        assert_eq!((fake.used("ten", &one), fake.used("ten", &other)), (2, 0), "{outcome:?}");
+        fake.script([outcome; 4]);
+        assert!(ask(3).deadline(Duration::from_secs(20)).await.unwrap().allowed, "{outcome:?}");
+        assert_eq!((fake.used("ten", &one), fake.used("ten", &other)), (5, 3), "{outcome:?}");
     }
 }
 
@@ -280,7 +280,7 @@ async fn an_unknown_policy_charges_nothing() {
 }
 
 /// Like `start`, but the second key's shard has no leader.
-async fn one_is_away() -> (Fake, Client, String, String) {
+async fn start_with_leaderless_shard() -> (Fake, Client, String, String) {
     let (fake, client, one, other) = start().await;
     fake.elect(fake.shard_of(&other), 0);
     (fake, client, one, other)
@@ -288,7 +288,7 @@ async fn one_is_away() -> (Fake, Client, String, String) {
 
 #[tokio::test(start_paused = true)]
 async fn fallback_for_one_shard_does_not_override_a_denial_by_another() {
-    let (fake, client, one, other) = one_is_away().await;
+    let (fake, client, one, other) = start_with_leaderless_shard().await;
     assert!(client.check("ten", &one).cost(10).await.unwrap().allowed);
     for fallback in [Fallback::FailOpen, Fallback::Local, Fallback::FailClosed] {
         let both = client.check_all([limit("ten", &*one), limit("plenty", &*other)]).deadline(SHORT);
@@ -301,7 +301,7 @@ async fn fallback_for_one_shard_does_not_override_a_denial_by_another() {
 
 #[tokio::test(start_paused = true)]
 async fn only_the_unavailable_shard_uses_the_fallback() {
-    let (fake, client, one, other) = one_is_away().await;
+    let (fake, client, one, other) = start_with_leaderless_shard().await;
     let both = || client.check_all([limit("ten", &*one).cost(3), limit("bucket", &*other)]).deadline(SHORT);
     let open = both().on_unavailable(Fallback::FailOpen).await.unwrap();
     assert_eq!((open.allowed, open.decided_by, open.degraded, open.limits.len()), (true, DecidedBy::FailOpen, true, 1));
@@ -318,7 +318,7 @@ async fn only_the_unavailable_shard_uses_the_fallback() {
 
 #[tokio::test(start_paused = true)]
 async fn unavailable_shard_of_an_unenforced_limit_does_not_fail_the_check() {
-    let (fake, client, one, other) = one_is_away().await;
+    let (fake, client, one, other) = start_with_leaderless_shard().await;
     let mut policies = fake::policies();
     let queue = policies.iter().find(|policy| policy.name == "paced").unwrap().clone();
     policies.push(Policy { name: "shadow-queue".into(), mode: Mode::Shadow, ..queue });
@@ -335,7 +335,7 @@ async fn unavailable_shard_of_an_unenforced_limit_does_not_fail_the_check() {
 
 #[tokio::test(start_paused = true)]
 async fn unavailable_queue_does_not_prevent_charging_another() {
-    let (fake, client, one, other) = one_is_away().await;
+    let (fake, client, one, other) = start_with_leaderless_shard().await;
     let ask = async |keys: [&String; 2], deadline| {
         let both = client.check_all(keys.map(|key| limit("paced", key))).deadline(deadline);
         let decision = both.on_unavailable(Fallback::FailOpen).await.unwrap();
@@ -357,7 +357,7 @@ async fn unavailable_queue_does_not_prevent_charging_another() {
 
 #[tokio::test(start_paused = true)]
 async fn timed_out_peeks_open_the_breaker() {
-    let (_fake, client, one, other) = one_is_away().await;
+    let (_fake, client, one, other) = start_with_leaderless_shard().await;
     for _ in 0..6 {
         let both = client.check_all([limit("paced", &*one), limit("paced", &*other)]);
         assert!(both.on_unavailable(Fallback::FailOpen).await.unwrap().allowed);
@@ -372,7 +372,7 @@ async fn fallback_grant_reports_a_possible_charge_on_any_shard() {
     let (fake, client, one, other) = start().await;
     // One shard has no leader and charges nothing. The other charges, but its response is lost.
     fake.elect(fake.shard_of(&one), 0);
-    fake.script([Fate::Swallowed]);
+    fake.script([FrameOutcome::Swallowed]);
     let both = client.check_all([limit("ten", &*one), limit("ten", &*other)]).deadline(SHORT);
     let granted = both.on_unavailable(Fallback::FailOpen).await.unwrap();
     assert!(granted.allowed && granted.cause().unwrap().may_have_charged());
@@ -428,7 +428,7 @@ async fn overloaded_shard_does_not_discard_the_grant_of_another() {
 #[tokio::test(start_paused = true)]
 async fn wrong_shard_error_does_not_discard_the_grant_of_another() {
     let (fake, client, one, other) = start().await;
-    fake.script([Fate::Served, Fate::Refused(ErrorCode::WrongShard)]);
+    fake.script([FrameOutcome::Served, FrameOutcome::Refused(ErrorCode::WrongShard)]);
     let both = client.check_all([limit("ten", &*one), limit("ten", &*other)]).deadline(SHORT);
     let decision = both.on_unavailable(Fallback::FailOpen).await.unwrap();
     assert_eq!((decision.allowed, decision.decided_by, decision.limits.len()), (true, DecidedBy::FailOpen, 1));

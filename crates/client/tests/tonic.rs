@@ -74,8 +74,8 @@ async fn no_retry_info_if_waiting_cannot_help() {
     let mut client = serve(layer.cost(11)).await;
     let never = call(&mut client, Some("alice")).await.unwrap_err();
     assert_eq!((never.code(), never.get_details_retry_info().is_none()), (Code::ResourceExhausted, true));
-    let nobody = call(&mut client, None).await.unwrap_err();
-    assert_eq!(nobody.code(), Code::InvalidArgument);
+    let no_key = call(&mut client, None).await.unwrap_err();
+    assert_eq!(no_key.code(), Code::InvalidArgument);
 }
 
 #[tokio::test]

@@ -14,63 +14,66 @@ const INSTRUCTIONS: &str = "--instructions";
 /// Flag with which the program runs itself under callgrind: `--only NAME ITERATIONS`.
 const ONLY: &str = "--only";
 /// Iterations of the shorter callgrind run: enough to make the client's background work negligible.
-const COUNTED: u32 = 10_000;
+const CALLGRIND_ITERATIONS: u32 = 10_000;
 
 /// The measurement mode.
 #[derive(Debug)]
-pub(crate) enum Costs {
+pub(crate) enum Meter {
     Nanoseconds,
     Instructions,
     /// Runs the named benchmark this many times and exits without reporting anything.
     Only(String, u32),
 }
 
-impl Costs {
+impl Meter {
     /// Reads the mode from the command line.
-    pub(crate) fn asked() -> Costs {
+    pub(crate) fn from_args() -> Meter {
         let arguments: Vec<String> = std::env::args().collect();
         let after = |name: &str| Some(arguments.iter().skip_while(|one| *one != name).skip(1).collect::<Vec<_>>());
         match after(ONLY).as_deref() {
-            Some([what, times]) => {
-                Costs::Only((*what).clone(), times.parse().expect("--only takes a name and an iteration count"))
+            Some([name, times]) => {
+                Meter::Only((*name).clone(), times.parse().expect("--only takes a name and an iteration count"))
             }
-            _ if arguments.iter().any(|one| one == INSTRUCTIONS) => Costs::Instructions,
-            _ => Costs::Nanoseconds,
+            _ if arguments.iter().any(|one| one == INSTRUCTIONS) => Meter::Instructions,
+            _ => Meter::Nanoseconds,
         }
     }
 
     /// Returns how many times to repeat a measurement. Instruction counts do not vary, so one round is enough for them.
     pub(crate) fn rounds(&self) -> usize {
-        if matches!(self, Costs::Nanoseconds) { 9 } else { 1 }
+        if matches!(self, Meter::Nanoseconds) { 9 } else { 1 }
     }
 
     pub(crate) fn unit(&self) -> &'static str {
-        if matches!(self, Costs::Nanoseconds) { "ns" } else { "instructions" }
+        if matches!(self, Meter::Nanoseconds) { "ns" } else { "instructions" }
     }
 
     /// Returns the average cost of one call of `once`. CPU time is averaged over `times` calls.
-    pub(crate) async fn each<F: Future<Output = ()>>(
+    pub(crate) async fn measure<F: Future<Output = ()>>(
         &self,
-        what: &str,
+        name: &str,
         times: u32,
         mut once: impl FnMut() -> F,
     ) -> i64 {
         match self {
-            Costs::Nanoseconds => {
-                let began = cpu_time();
+            Meter::Nanoseconds => {
+                let started = cpu_time();
                 for _ in 0..times {
                     once().await;
                 }
-                ((cpu_time() - began).as_nanos() / u128::from(times)) as i64
+                ((cpu_time() - started).as_nanos() / u128::from(times)) as i64
             }
-            Costs::Instructions => (counted(what, 3 * COUNTED) - counted(what, COUNTED)) / i64::from(2 * COUNTED),
-            Costs::Only(only, times) if only == what => {
+            Meter::Instructions => {
+                (count_instructions(name, 3 * CALLGRIND_ITERATIONS) - count_instructions(name, CALLGRIND_ITERATIONS))
+                    / i64::from(2 * CALLGRIND_ITERATIONS)
+            }
+            Meter::Only(only, times) if only == name => {
                 for _ in 0..*times {
                     once().await;
                 }
                 exit(0)
             }
-            Costs::Only(..) => 0,
+            Meter::Only(..) => 0,
         }
     }
 }
@@ -82,13 +85,13 @@ fn cpu_time() -> Duration {
 }
 
 /// Returns the total instruction count of a child process that runs only the named benchmark, `times` times.
-fn counted(what: &str, times: u32) -> i64 {
+fn count_instructions(name: &str, times: u32) -> i64 {
     let program = std::env::current_exe().expect("the path of the benchmark executable is available");
     let mut valgrind = Command::new("valgrind");
     valgrind.args(["--tool=callgrind", "--callgrind-out-file=/dev/null"]).arg(program);
-    let output = valgrind.args([ONLY, what, &times.to_string()]).output().expect("valgrind is installed");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "the benchmark failed under callgrind: {said}");
-    let count = said.lines().find_map(|line| line.split_once("Collected : ")?.1.trim().parse().ok());
-    count.unwrap_or_else(|| panic!("callgrind printed no instruction count for {what}: {said}"))
+    let output = valgrind.args([ONLY, name, &times.to_string()]).output().expect("valgrind is installed");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "the benchmark failed under callgrind: {stderr}");
+    let count = stderr.lines().find_map(|line| line.split_once("Collected : ")?.1.trim().parse().ok());
+    count.unwrap_or_else(|| panic!("callgrind printed no instruction count for {name}: {stderr}"))
 }

@@ -4,7 +4,7 @@ use quorate_proto::v1;
 use tonic::Streaming;
 
 use super::Admin;
-use super::call::{Twice, refused};
+use super::call::{Idempotency, refused};
 use crate::error::{Error, ErrorKind};
 use crate::wire::broke;
 
@@ -21,7 +21,7 @@ use crate::wire::broke;
 /// ```
 #[derive(Debug)]
 pub struct Backup {
-    pieces: Streaming<v1::SnapshotSaveResponse>,
+    chunks: Streaming<v1::SnapshotSaveResponse>,
 }
 
 impl Backup {
@@ -31,7 +31,7 @@ impl Backup {
     /// # Errors
     /// Fails if the backup could not be completed. The chunks received so far are then unusable.
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, Error> {
-        match self.pieces.message().await {
+        match self.chunks.message().await {
             Ok(piece) => Ok(piece.map(|response| response.piece.to_vec())),
             Err(status) => Err(match broke(&status) {
                 None => refused(status, "the node sending the backup"),
@@ -55,7 +55,8 @@ impl Admin {
     /// [`ErrorKind::Unavailable`] if no node responds, or no node belongs to a cluster.
     pub async fn snapshot_save(&self) -> Result<Backup, Error> {
         let request = v1::SnapshotSaveRequest {};
-        let pieces = self.call(Twice::Reads, request, async |mut admin, request| admin.snapshot_save(request).await);
-        Ok(Backup { pieces: pieces.await? })
+        let chunks =
+            self.call(Idempotency::ReadOnly, request, async |mut admin, request| admin.snapshot_save(request).await);
+        Ok(Backup { chunks: chunks.await? })
     }
 }

@@ -29,87 +29,89 @@ impl Admin {
     /// Tries the endpoints in rounds until one succeeds, a failure is not retryable, or the deadline expires.
     pub(super) async fn call<Q: Clone, A>(
         &self,
-        twice: Twice,
+        idempotency: Idempotency,
         request: Q,
         call: impl AsyncFn(AdminClient<Channel>, tonic::Request<Q>) -> Result<Response<A>, Status>,
     ) -> Result<A, Error> {
-        self.find(twice, request, call).await.map(|(_, answer)| answer)
+        self.call_with_address(idempotency, request, call).await.map(|(_, answer)| answer)
     }
 
     /// Like [`call`](Self::call), but also returns the address of the node that responded.
-    pub(super) async fn find<Q: Clone, A>(
+    pub(super) async fn call_with_address<Q: Clone, A>(
         &self,
-        twice: Twice,
+        idempotency: Idempotency,
         request: Q,
         call: impl AsyncFn(AdminClient<Channel>, tonic::Request<Q>) -> Result<Response<A>, Status>,
     ) -> Result<(&str, A), Error> {
         let deadline = Instant::now() + self.deadline;
-        let mut chance = Chance::seeded(rand::rngs::SysRng.try_next_u64().unwrap_or_default());
-        let mut answers = Answers::new(twice, self.deadline);
+        let mut jitter = Chance::seeded(rand::rngs::SysRng.try_next_u64().unwrap_or_default());
+        let mut failures = Failures::new(idempotency, self.deadline);
         let (request, call) = (&request, &call);
         for round in 1_u32.. {
             // Another node may succeed where this one cannot: it may have left the cluster, or run an older release.
-            let mut unfit = None;
-            let (mut others, mut asked) = (self.in_turn(), FuturesUnordered::new());
+            let mut node_specific_error = None;
+            let (mut others, mut asked) = (self.endpoints_in_order(), FuturesUnordered::new());
             while let Some(address) = others.pop_front() {
-                asked.push(async move { (address, self.ask(address, deadline, request, call).await) });
-                let is_shared = twice == Twice::Reads && !others.is_empty();
-                let turn = if is_shared { turn(deadline, others.len()) } else { caps::DEADLINE_MAX };
-                while let Ok(Some((address, answer))) = timeout(turn, asked.next()).await {
+                asked.push(async move { (address, self.attempt(address, deadline, request, call).await) });
+                let is_hedged = idempotency == Idempotency::ReadOnly && !others.is_empty();
+                let hedge_delay = if is_hedged { hedge_delay(deadline, others.len()) } else { caps::DEADLINE_MAX };
+                while let Ok(Some((address, answer))) = timeout(hedge_delay, asked.next()).await {
                     match answer {
                         Ok(answer) => return Ok((address, answer)),
-                        Err(Refused::Unreachable(why)) => answers.note(address, ErrorKind::Unavailable, why),
-                        Err(Refused::Lost(status)) => answers.lost(address, status)?,
-                        Err(Refused::Late { sent }) => return Err(answers.late(address, sent)),
-                        Err(Refused::Status(status)) if status.code() == Code::Unavailable => {
-                            answers.note(address, ErrorKind::NoLeader, said(&status));
+                        Err(AttemptError::Unreachable(why)) => failures.record(address, ErrorKind::Unavailable, why),
+                        Err(AttemptError::ConnectionLost(status)) => {
+                            failures.record_lost_connection(address, status)?
                         }
-                        Err(Refused::Status(status))
+                        Err(AttemptError::Timeout { sent }) => return Err(failures.into_timeout_error(address, sent)),
+                        Err(AttemptError::Status(status)) if status.code() == Code::Unavailable => {
+                            failures.record(address, ErrorKind::NoLeader, said(&status));
+                        }
+                        Err(AttemptError::Status(status))
                             if matches!(status.code(), Code::FailedPrecondition | Code::Unimplemented) =>
                         {
-                            unfit.get_or_insert(answers.refused(address, status));
+                            node_specific_error.get_or_insert(failures.refused(address, status));
                         }
-                        Err(Refused::Status(status)) if status.code() == Code::Unknown => {
-                            answers.unsure(address, status)?
+                        Err(AttemptError::Status(status)) if status.code() == Code::Unknown => {
+                            failures.record_unknown(address, status)?
                         }
-                        Err(Refused::Status(status)) => return Err(answers.refused(address, status)),
+                        Err(AttemptError::Status(status)) => return Err(failures.refused(address, status)),
                     }
                 }
             }
-            if let Some(error) = unfit.filter(|_| !answers.somebody_answered()) {
+            if let Some(error) = node_specific_error.filter(|_| !failures.any_node_responded()) {
                 return Err(error);
             }
-            let again = Instant::now() + chance.wait(round + 3);
+            let retry_at = Instant::now() + jitter.wait(round + 3);
             // If no node is reachable, fail after a few rounds instead of at the deadline, so that the caller learns it
             // quickly.
-            if again >= deadline || (!answers.somebody_answered() && round >= caps::ADMIN_ROUNDS) {
+            if retry_at >= deadline || (!failures.any_node_responded() && round >= caps::ADMIN_ROUNDS) {
                 break;
             }
-            sleep_until(again).await;
+            sleep_until(retry_at).await;
         }
-        Err(answers.given_up())
+        Err(failures.into_error())
     }
 
     /// Returns the endpoints in the order in which to try them: those that did not respond earlier come last.
-    pub(super) fn in_turn(&self) -> VecDeque<&str> {
-        let silent = self.cluster.silent();
+    pub(super) fn endpoints_in_order(&self) -> VecDeque<&str> {
+        let unresponsive = self.cluster.unresponsive();
         let (last, first): (Vec<&str>, Vec<&str>) =
-            self.endpoints.iter().map(String::as_str).partition(|address| silent.contains(*address));
+            self.endpoints.iter().map(String::as_str).partition(|address| unresponsive.contains(*address));
         first.into_iter().chain(last).collect()
     }
 
     /// Makes a single attempt against one node.
-    pub(super) async fn ask<Q: Clone, A>(
+    pub(super) async fn attempt<Q: Clone, A>(
         &self,
         address: &str,
         deadline: Instant,
         request: &Q,
         call: &impl AsyncFn(AdminClient<Channel>, tonic::Request<Q>) -> Result<Response<A>, Status>,
-    ) -> Result<A, Refused> {
-        self.cluster.silent().insert(address.to_owned());
+    ) -> Result<A, AttemptError> {
+        self.cluster.unresponsive().insert(address.to_owned());
         let channel = match timeout_at(deadline, channel(address)).await {
-            Ok(connected) => connected.map_err(|why| Refused::Unreachable(why.to_string()))?,
-            Err(_) => return Err(Refused::Late { sent: false }),
+            Ok(connected) => connected.map_err(|why| AttemptError::Unreachable(why.to_string()))?,
+            Err(_) => return Err(AttemptError::Timeout { sent: false }),
         };
         let mut request = tonic::Request::new(request.clone());
         request.set_timeout(deadline.saturating_duration_since(Instant::now()));
@@ -121,15 +123,15 @@ impl Admin {
             .max_encoding_message_size(caps::ADMIN_BYTES);
         let answer = match timeout_at(deadline, call(client, request)).await {
             Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(status)) if timed_out(&status) => return Err(Refused::Late { sent: true }),
-            Ok(Err(status)) if broke(&status).is_some() => return Err(Refused::Lost(status)),
-            Ok(Err(status)) => Err(Refused::Status(status)),
-            Err(_) => return Err(Refused::Late { sent: true }),
+            Ok(Err(status)) if timed_out(&status) => return Err(AttemptError::Timeout { sent: true }),
+            Ok(Err(status)) if broke(&status).is_some() => return Err(AttemptError::ConnectionLost(status)),
+            Ok(Err(status)) => Err(AttemptError::Status(status)),
+            Err(_) => return Err(AttemptError::Timeout { sent: true }),
         };
-        self.cluster.silent().remove(address);
+        self.cluster.unresponsive().remove(address);
         let answer = answer?;
         if let Some(cluster) = answer.metadata().get(CLUSTER).and_then(|cluster| cluster.to_str().ok()) {
-            self.cluster.keep_to(cluster);
+            self.cluster.pin_to(cluster);
         }
         Ok(answer.into_inner())
     }
@@ -137,29 +139,29 @@ impl Admin {
 
 /// Returns how long a read-only call waits for one node before it also tries the next, given that `more` endpoints may
 /// still have to be tried before the deadline.
-pub(super) fn turn(deadline: Instant, more: usize) -> Duration {
+pub(super) fn hedge_delay(deadline: Instant, more: usize) -> Duration {
     caps::ADMIN_TURN.min(deadline.saturating_duration_since(Instant::now()) / (more as u32 + 1))
 }
 
 /// The effect of executing a call twice, which determines whether it may be hedged or retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Twice {
+pub(super) enum Idempotency {
     /// The call changes nothing.
-    Reads,
+    ReadOnly,
     /// Executing the call twice has the same effect as executing it once.
-    Safe,
+    Idempotent,
     /// A second execution fails or has a different effect.
-    Differs,
+    NonIdempotent,
 }
 
 /// The reason why a single attempt failed.
-pub(super) enum Refused {
+pub(super) enum AttemptError {
     /// The connection failed, so the request was not sent.
     Unreachable(String),
     /// The connection broke after the request was sent.
-    Lost(Status),
+    ConnectionLost(Status),
     /// The deadline expired.
-    Late { sent: bool },
+    Timeout { sent: bool },
     /// The node returned an error status.
     Status(Status),
 }
@@ -171,56 +173,56 @@ fn timed_out(status: &Status) -> bool {
 }
 
 /// The last failure of each node, collected for the call's final error.
-struct Answers {
-    twice: Twice,
+struct Failures {
+    idempotency: Idempotency,
     deadline: Duration,
     last: BTreeMap<String, (ErrorKind, String)>,
     /// An earlier attempt may have taken effect even though it failed.
-    may_be_done: bool,
+    maybe_applied: bool,
 }
 
-impl Answers {
-    fn new(twice: Twice, deadline: Duration) -> Answers {
-        Answers { twice, deadline, last: BTreeMap::new(), may_be_done: false }
+impl Failures {
+    fn new(idempotency: Idempotency, deadline: Duration) -> Failures {
+        Failures { idempotency, deadline, last: BTreeMap::new(), maybe_applied: false }
     }
 
-    fn note(&mut self, address: &str, kind: ErrorKind, why: String) {
+    fn record(&mut self, address: &str, kind: ErrorKind, why: String) {
         self.last.insert(address.to_owned(), (kind, why));
     }
 
     /// Returns whether some node was reached and reported a temporary failure, such as a missing leader.
-    fn somebody_answered(&self) -> bool {
+    fn any_node_responded(&self) -> bool {
         self.last.values().any(|(kind, _)| *kind == ErrorKind::NoLeader)
     }
 
     /// Records a connection that broke during the call. Returns an error if the call is not safe to retry.
-    fn lost(&mut self, address: &str, status: Status) -> Result<(), Error> {
-        let how = format!("connection lost during the call ({})", said(&status));
-        if self.twice == Twice::Differs {
-            let text = format!("{address}: {how}; it may have been done: check the result before you retry");
+    fn record_lost_connection(&mut self, address: &str, status: Status) -> Result<(), Error> {
+        let reason = format!("connection lost during the call ({})", said(&status));
+        if self.idempotency == Idempotency::NonIdempotent {
+            let text = format!("{address}: {reason}; it may have been done: check the result before you retry");
             return Err(Error::new(ErrorKind::Unavailable, text).charged(true).caused_by(status));
         }
-        self.may_be_done |= self.twice == Twice::Safe;
-        self.note(address, ErrorKind::Unavailable, how);
+        self.maybe_applied |= self.idempotency == Idempotency::Idempotent;
+        self.record(address, ErrorKind::Unavailable, reason);
         Ok(())
     }
 
     /// Records that the node does not know whether the call took effect. Returns an error unless the call is an
     /// idempotent write.
-    fn unsure(&mut self, address: &str, status: Status) -> Result<(), Error> {
-        if self.twice != Twice::Safe {
+    fn record_unknown(&mut self, address: &str, status: Status) -> Result<(), Error> {
+        if self.idempotency != Idempotency::Idempotent {
             return Err(self.refused(address, status));
         }
-        self.may_be_done = true;
-        self.note(address, ErrorKind::NoLeader, said(&status));
+        self.maybe_applied = true;
+        self.record(address, ErrorKind::NoLeader, said(&status));
         Ok(())
     }
 
     /// Builds the error for a node's rejection, taking into account that an earlier attempt may have taken effect.
     fn refused(&self, address: &str, status: Status) -> Error {
         let error = refused(status, address);
-        let may_be_done = self.may_be_done || error.may_have_charged();
-        error.charged(may_be_done)
+        let maybe_applied = self.maybe_applied || error.may_have_charged();
+        error.charged(maybe_applied)
     }
 
     fn text(&self) -> String {
@@ -229,40 +231,40 @@ impl Answers {
 
     /// Builds the error for a deadline that expired during an attempt at `address`. Earlier failures take precedence
     /// over the timeout.
-    fn late(mut self, address: &str, sent: bool) -> Error {
+    fn into_timeout_error(mut self, address: &str, sent: bool) -> Error {
         let deadline = self.deadline;
-        self.may_be_done |= sent && self.twice != Twice::Reads;
-        if !self.somebody_answered() && sent {
+        self.maybe_applied |= sent && self.idempotency != Idempotency::ReadOnly;
+        if !self.any_node_responded() && sent {
             let others = if self.last.is_empty() { String::new() } else { format!(" ({})", self.text()) };
-            let hint = if self.twice == Twice::Reads {
+            let hint = if self.idempotency == Idempotency::ReadOnly {
                 "retry with a longer deadline"
             } else {
                 "the change may still take effect: check the result, then retry with a longer deadline"
             };
             let text = format!("{address} did not finish within {deadline:?}{others}; {hint}");
-            return Error::new(ErrorKind::Deadline, text).charged(self.may_be_done);
+            return Error::new(ErrorKind::Deadline, text).charged(self.maybe_applied);
         }
         self.last.entry(address.to_owned()).or_insert_with(|| (ErrorKind::Unavailable, "no answer in time".to_owned()));
-        self.given_up()
+        self.into_error()
     }
 
     /// Builds the error for a call that no node could complete before the deadline.
-    fn given_up(self) -> Error {
+    fn into_error(self) -> Error {
         let (deadline, tried) = (self.deadline, self.text());
-        let done = if self.may_be_done { "; it may have been done" } else { "" };
-        let (kind, text) = if self.somebody_answered() {
-            let what = "try again, or check the cluster status";
+        let done = if self.maybe_applied { "; it may have been done" } else { "" };
+        let (kind, text) = if self.any_node_responded() {
+            let remedy = "try again, or check the cluster status";
             (
                 ErrorKind::NoLeader,
                 format!(
-                    "no node could complete the request within the deadline of {deadline:?} ({tried}){done}; {what}"
+                    "no node could complete the request within the deadline of {deadline:?} ({tried}){done}; {remedy}"
                 ),
             )
         } else {
-            let what = "check the endpoints, and that the nodes run";
-            (ErrorKind::Unavailable, format!("no node can be reached ({tried}){done}; {what}"))
+            let remedy = "check the endpoints, and that the nodes run";
+            (ErrorKind::Unavailable, format!("no node can be reached ({tried}){done}; {remedy}"))
         };
-        Error::new(kind, text).charged(self.may_be_done)
+        Error::new(kind, text).charged(self.maybe_applied)
     }
 }
 
@@ -288,8 +290,8 @@ pub(super) fn refused(status: Status, address: &str) -> Error {
         (_, "") => format!("{address}: {}", said(&status)),
         (_, message) => message.to_owned(),
     };
-    let may_have = matches!(kind, ErrorKind::Deadline | ErrorKind::Unfinished | ErrorKind::Unknown);
-    Error::new(kind, text).charged(may_have).caused_by(status)
+    let maybe_applied = matches!(kind, ErrorKind::Deadline | ErrorKind::Unfinished | ErrorKind::Unknown);
+    Error::new(kind, text).charged(maybe_applied).caused_by(status)
 }
 
 #[cfg(test)]
@@ -298,42 +300,42 @@ mod tests {
 
     const DEADLINE: Duration = Duration::from_secs(2);
 
-    fn answers(twice: Twice, known: &[(&str, ErrorKind, &str)]) -> Answers {
-        let mut answers = Answers::new(twice, DEADLINE);
+    fn failures(idempotency: Idempotency, known: &[(&str, ErrorKind, &str)]) -> Failures {
+        let mut failures = Failures::new(idempotency, DEADLINE);
         for (address, kind, why) in known {
-            answers.note(address, *kind, (*why).to_owned());
+            failures.record(address, *kind, (*why).to_owned());
         }
-        answers
+        failures
     }
 
     const NO_MAJORITY: (&str, ErrorKind, &str) = ("a:1", ErrorKind::NoLeader, "no majority");
-    const REFUSED: (&str, ErrorKind, &str) = ("a:1", ErrorKind::Unavailable, "connection refused");
+    const CONNECTION_REFUSED: (&str, ErrorKind, &str) = ("a:1", ErrorKind::Unavailable, "connection refused");
 
     #[test]
     fn earlier_failure_takes_precedence_over_the_timeout() {
         for sent in [true, false] {
-            let error = answers(Twice::Differs, &[NO_MAJORITY]).late("a:1", sent);
+            let error = failures(Idempotency::NonIdempotent, &[NO_MAJORITY]).into_timeout_error("a:1", sent);
             assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::NoLeader, sent));
             let text = error.to_string();
             assert!(text.contains("a:1: no majority") && text.contains("deadline of 2s"), "{text}");
         }
-        let error = answers(Twice::Reads, &[REFUSED]).late("b:1", false);
+        let error = failures(Idempotency::ReadOnly, &[CONNECTION_REFUSED]).into_timeout_error("b:1", false);
         assert_eq!(error.kind(), ErrorKind::Unavailable);
         assert!(error.to_string().contains("a:1: connection refused; b:1: no answer in time"), "{error}");
     }
 
     #[test]
     fn timeout_is_reported_if_no_node_responded() {
-        let error = answers(Twice::Differs, &[REFUSED]).late("b:1", true);
+        let error = failures(Idempotency::NonIdempotent, &[CONNECTION_REFUSED]).into_timeout_error("b:1", true);
         assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Deadline, true));
         assert!(error.to_string().starts_with("b:1 did not finish within 2s (a:1: connection refused)"), "{error}");
-        let error = answers(Twice::Reads, &[]).late("b:1", true);
+        let error = failures(Idempotency::ReadOnly, &[]).into_timeout_error("b:1", true);
         assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Deadline, false));
     }
 
     #[test]
     fn only_the_last_failure_of_a_node_is_reported() {
-        let error = answers(Twice::Safe, &[NO_MAJORITY, REFUSED]).given_up();
+        let error = failures(Idempotency::Idempotent, &[NO_MAJORITY, CONNECTION_REFUSED]).into_error();
         assert_eq!(error.kind(), ErrorKind::Unavailable);
         assert!(!error.to_string().contains("no majority"), "{error}");
     }
@@ -341,28 +343,28 @@ mod tests {
     #[test]
     fn lost_connection_is_fatal_only_for_non_idempotent_calls() {
         let broken = || Status::from_error(Box::new(std::io::Error::from(std::io::ErrorKind::BrokenPipe)));
-        for (twice, may_be_done) in [(Twice::Reads, false), (Twice::Safe, true)] {
-            let mut answers = answers(twice, &[]);
-            assert!(answers.lost("a:1", broken()).is_ok());
-            let error = answers.given_up();
-            assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Unavailable, may_be_done));
+        for (idempotency, maybe_applied) in [(Idempotency::ReadOnly, false), (Idempotency::Idempotent, true)] {
+            let mut failures = failures(idempotency, &[]);
+            assert!(failures.record_lost_connection("a:1", broken()).is_ok());
+            let error = failures.into_error();
+            assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Unavailable, maybe_applied));
             assert!(error.to_string().contains("a:1: connection lost during the call (broken pipe)"), "{error}");
         }
-        let error = answers(Twice::Differs, &[]).lost("a:1", broken()).unwrap_err();
+        let error = failures(Idempotency::NonIdempotent, &[]).record_lost_connection("a:1", broken()).unwrap_err();
         assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Unavailable, true));
         assert!(error.to_string().starts_with("a:1: connection lost during the call (broken pipe)"), "{error}");
     }
 
     #[test]
     fn unknown_outcome_carries_over_to_later_errors() {
-        let unsure = || Status::unknown("the leader was lost");
-        let error = answers(Twice::Differs, &[]).unsure("a:1", unsure()).unwrap_err();
+        let unknown = || Status::unknown("the leader was lost");
+        let error = failures(Idempotency::NonIdempotent, &[]).record_unknown("a:1", unknown()).unwrap_err();
         assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Unknown, true));
-        let mut answers = answers(Twice::Safe, &[]);
-        assert!(answers.unsure("a:1", unsure()).is_ok());
-        let refused = answers.refused("b:1", Status::not_found("no such node"));
+        let mut failures = failures(Idempotency::Idempotent, &[]);
+        assert!(failures.record_unknown("a:1", unknown()).is_ok());
+        let refused = failures.refused("b:1", Status::not_found("no such node"));
         assert_eq!((refused.kind(), refused.may_have_charged()), (ErrorKind::NotFound, true));
-        let error = answers.given_up();
+        let error = failures.into_error();
         assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::NoLeader, true));
     }
 

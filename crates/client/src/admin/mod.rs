@@ -20,16 +20,16 @@ mod call;
 mod nodes;
 mod status;
 
-use call::Twice;
+use call::Idempotency;
 
 pub use backup::Backup;
 pub use nodes::NodeRemoval;
-pub use status::{ClusterStatus, NodeStatus, ReplicaStatus, ShardStatus, Standing};
+pub use status::{ClusterStatus, MembershipState, NodeStatus, ReplicaStatus, ShardStatus};
 
 /// A client for creating and operating a cluster.
 ///
 /// Each call opens a new connection, because operator calls are rare and the nodes may have changed since the last one.
-/// All calls are [pinned to one cluster](OneCluster), even if the endpoints belong to several.
+/// All calls are [pinned to one cluster](ClusterPin), even if the endpoints belong to several.
 ///
 /// ```no_run
 /// # async fn f() -> Result<(), quorate_client::Error> {
@@ -44,7 +44,7 @@ pub use status::{ClusterStatus, NodeStatus, ReplicaStatus, ShardStatus, Standing
 pub struct Admin {
     endpoints: Vec<String>,
     deadline: Duration,
-    cluster: OneCluster,
+    cluster: ClusterPin,
 }
 
 /// Pins calls to the cluster of the first node that responds. From then on, nodes of any other cluster reject the
@@ -54,37 +54,37 @@ pub struct Admin {
 /// endpoints. The pin also records which endpoints did not respond, so that later calls try them last.
 ///
 /// ```
-/// use quorate_client::admin::{Admin, OneCluster};
+/// use quorate_client::admin::{Admin, ClusterPin};
 /// # fn f() -> Result<(), quorate_client::Error> {
-/// let pin = OneCluster::default();
+/// let pin = ClusterPin::default();
 /// let reader = Admin::new(["a:7600"])?.within(&pin);
 /// let writer = Admin::new(["b:7600"])?.within(&pin);
 /// # Ok(()) }
 /// # f().unwrap();
 /// ```
 #[derive(Clone, Debug, Default)]
-pub struct OneCluster(Arc<Known>);
+pub struct ClusterPin(Arc<PinState>);
 
 /// The state shared by all calls that use one pin.
 #[derive(Debug, Default)]
-struct Known {
+struct PinState {
     id: OnceLock<String>,
     /// Endpoints whose latest attempt has not received a response.
-    silent: Mutex<BTreeSet<String>>,
+    unresponsive: Mutex<BTreeSet<String>>,
 }
 
-impl OneCluster {
+impl ClusterPin {
     fn id(&self) -> Option<&str> {
         self.0.id.get().map(String::as_str)
     }
 
     /// Pins to the cluster `id`, unless a cluster is already pinned.
-    fn keep_to(&self, id: &str) {
+    fn pin_to(&self, id: &str) {
         self.0.id.get_or_init(|| id.to_owned());
     }
 
-    fn silent(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.0.silent.lock().unwrap_or_else(PoisonError::into_inner)
+    fn unresponsive(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.0.unresponsive.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -120,7 +120,7 @@ pub struct NewCluster {
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct MadeCluster {
+pub struct CreatedCluster {
     /// The cluster ID: 16 random bytes, generated at creation.
     pub cluster_id: Vec<u8>,
     /// The cluster name.
@@ -258,12 +258,12 @@ impl Admin {
     /// [`ErrorKind::Invalid`] if an endpoint is malformed.
     pub fn new<E: Into<String>>(endpoints: impl IntoIterator<Item = E>) -> Result<Admin, Error> {
         let endpoints: Vec<_> = endpoints.into_iter().take(caps::ENDPOINTS + 1).map(Into::into).collect();
-        let cluster = OneCluster::default();
+        let cluster = ClusterPin::default();
         Ok(Admin { endpoints: address::endpoints(&endpoints)?, deadline: caps::ADMIN, cluster })
     }
 
     /// Shares the given pin, so that this client talks to the same cluster as the pin's other users.
-    pub fn within(mut self, cluster: &OneCluster) -> Self {
+    pub fn within(mut self, cluster: &ClusterPin) -> Self {
         self.cluster = cluster.clone();
         self
     }
@@ -282,24 +282,26 @@ impl Admin {
     /// - [`ErrorKind::Conflict`] if a node belongs to a cluster with different members.
     /// - [`ErrorKind::Unavailable`] if a node is unreachable.
     /// - [`ErrorKind::Unfinished`] if the cluster was created but some shard has no leader yet.
-    pub async fn cluster_init(&self, new: NewCluster) -> Result<MadeCluster, Error> {
+    pub async fn cluster_init(&self, new: NewCluster) -> Result<CreatedCluster, Error> {
         let request = v1::ClusterInitRequest {
             nodes: address::nodes(&new.nodes)?,
             name: new.name.unwrap_or_default(),
             shards: new.shards.unwrap_or(0),
             replicas: new.replicas.unwrap_or(0),
         };
-        let made = self.call(Twice::Safe, request, async |mut admin, request| admin.cluster_init(request).await).await;
+        let created = self
+            .call(Idempotency::Idempotent, request, async |mut admin, request| admin.cluster_init(request).await)
+            .await;
         // "No leader" makes no sense for a cluster that does not exist yet: here it means that a required node was
         // unreachable.
-        let made = made.map_err(|error| match error.kind() {
+        let created = created.map_err(|error| match error.kind() {
             ErrorKind::NoLeader => {
                 Error::new(ErrorKind::Unavailable, error.to_string()).charged(error.may_have_charged())
             }
             _ => error,
         })?;
-        let v1::ClusterInitResponse { cluster_id, name, nodes, shards } = made;
-        Ok(MadeCluster { cluster_id: cluster_id.to_vec(), name, nodes, shards })
+        let v1::ClusterInitResponse { cluster_id, name, nodes, shards } = created;
+        Ok(CreatedCluster { cluster_id: cluster_id.to_vec(), name, nodes, shards })
     }
 
     /// Applies policies, and returns once every shard enforces the new set.
@@ -316,12 +318,14 @@ impl Admin {
             expected_version: apply.expected_version.map_or(0, |version| version.0),
             dry_run: apply.dry_run,
         };
-        let twice = match (apply.dry_run, apply.expected_version) {
-            (true, _) => Twice::Reads,
-            (false, None) => Twice::Safe,
-            (false, Some(_)) => Twice::Differs,
+        let idempotency = match (apply.dry_run, apply.expected_version) {
+            (true, _) => Idempotency::ReadOnly,
+            (false, None) => Idempotency::Idempotent,
+            (false, Some(_)) => Idempotency::NonIdempotent,
         };
-        Ok(applied(self.call(twice, request, async |mut admin, request| admin.policy_apply(request).await).await?))
+        Ok(applied(
+            self.call(idempotency, request, async |mut admin, request| admin.policy_apply(request).await).await?,
+        ))
     }
 
     /// Returns the current policy set.
@@ -342,8 +346,9 @@ impl Admin {
 
     async fn list(&self, false_positives: bool) -> Result<PolicyReports, Error> {
         let request = v1::PolicyListRequest { false_positives };
-        let list =
-            self.call(Twice::Reads, request, async |mut admin, request| admin.policy_list(request).await).await?;
+        let list = self
+            .call(Idempotency::ReadOnly, request, async |mut admin, request| admin.policy_list(request).await)
+            .await?;
         let policies = convert::policy_set_from_wire(&list.policies.unwrap_or_default()).map_err(|e| malformed(&e))?;
         let false_positives = list.false_positives.into_iter().collect();
         Ok(PolicyReports { policies, false_positives, unheard: list.unheard })
@@ -355,7 +360,9 @@ impl Admin {
     /// [`ErrorKind::NotFound`] if no policy has that name.
     pub async fn policy_get(&self, name: &str) -> Result<(Policy, PolicyVersion), Error> {
         let request = v1::PolicyGetRequest { name: name.to_owned() };
-        let got = self.call(Twice::Reads, request, async |mut admin, request| admin.policy_get(request).await).await?;
+        let got = self
+            .call(Idempotency::ReadOnly, request, async |mut admin, request| admin.policy_get(request).await)
+            .await?;
         let policy = convert::policy_from_wire(&got.policy.unwrap_or_default()).map_err(|e| malformed(&e))?;
         Ok((policy, PolicyVersion(got.version)))
     }
@@ -374,8 +381,10 @@ impl Admin {
             names: names.iter().map(|name| (*name).to_owned()).collect(),
             expected_version: expected_version.map_or(0, |version| version.0),
         };
-        let twice = Twice::Differs;
-        Ok(applied(self.call(twice, request, async |mut admin, request| admin.policy_remove(request).await).await?))
+        let idempotency = Idempotency::NonIdempotent;
+        Ok(applied(
+            self.call(idempotency, request, async |mut admin, request| admin.policy_remove(request).await).await?,
+        ))
     }
 
     /// Returns the most recent policy changes, newest first. The cluster keeps the last 100.
@@ -384,7 +393,9 @@ impl Admin {
     /// Same as [`status`](Self::status), and [`ErrorKind::Protocol`] if the nodes are too old to implement this call.
     pub async fn policy_log(&self) -> Result<Vec<PolicyRecord>, Error> {
         let request = v1::PolicyLogRequest {};
-        let log = self.call(Twice::Reads, request, async |mut admin, request| admin.policy_log(request).await).await?;
+        let log = self
+            .call(Idempotency::ReadOnly, request, async |mut admin, request| admin.policy_log(request).await)
+            .await?;
         let record = |record: v1::PolicyRecord| PolicyRecord {
             version: PolicyVersion(record.version),
             at: Stamp(record.at_us),
@@ -419,3 +430,14 @@ fn applied(answer: v1::PolicyApplyResponse) -> Applied {
         before: answer.before.iter().filter_map(|policy| convert::policy_from_wire(policy).ok()).collect(),
     }
 }
+
+// Names from release 0.1.0.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `ClusterPin`")]
+pub use self::ClusterPin as OneCluster;
+#[doc(hidden)]
+#[deprecated(note = "renamed to `CreatedCluster`")]
+pub use self::CreatedCluster as MadeCluster;
+#[doc(hidden)]
+#[deprecated(note = "renamed to `MembershipState`")]
+pub use self::MembershipState as Standing;

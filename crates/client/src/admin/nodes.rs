@@ -4,7 +4,7 @@ use quorate_core::{NodeId, ShardId};
 use quorate_proto::v1;
 
 use super::Admin;
-use super::call::Twice;
+use super::call::Idempotency;
 use crate::error::Error;
 
 /// A request to remove a node from the cluster, for [`Admin::node_remove`].
@@ -46,7 +46,8 @@ impl Admin {
             heir: removal.heir.map_or(0, |heir| heir.0),
             undo: removal.undo,
         };
-        self.call(Twice::Safe, request, async |mut admin, request| admin.node_remove(request).await).await?;
+        self.call(Idempotency::Idempotent, request, async |mut admin, request| admin.node_remove(request).await)
+            .await?;
         Ok(())
     }
 
@@ -65,7 +66,8 @@ impl Admin {
     pub async fn node_drain(&self, node: NodeId, force: bool) -> Result<(), Error> {
         let request = v1::NodeDrainRequest { node: node.0, force };
         // Not idempotent: a supervisor may have restarted the node before a retry arrives.
-        self.call(Twice::Differs, request, async |mut admin, request| admin.node_drain(request).await).await?;
+        self.call(Idempotency::NonIdempotent, request, async |mut admin, request| admin.node_drain(request).await)
+            .await?;
         Ok(())
     }
 
@@ -87,7 +89,8 @@ impl Admin {
     ///   is unreachable.
     pub async fn shard_move(&self, shard: ShardId, from: NodeId, to: NodeId) -> Result<(), Error> {
         let request = v1::ShardMoveRequest { shard: shard.0, from: from.0, to: to.0 };
-        self.call(Twice::Differs, request, async |mut admin, request| admin.shard_move(request).await).await?;
+        self.call(Idempotency::NonIdempotent, request, async |mut admin, request| admin.shard_move(request).await)
+            .await?;
         Ok(())
     }
 
@@ -107,7 +110,8 @@ impl Admin {
     /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if `to` does not become the leader.
     pub async fn transfer_leader(&self, shard: ShardId, to: NodeId) -> Result<(), Error> {
         let request = v1::LeaderTransferRequest { shard: shard.0, to: to.0 };
-        self.call(Twice::Safe, request, async |mut admin, request| admin.leader_transfer(request).await).await?;
+        self.call(Idempotency::Idempotent, request, async |mut admin, request| admin.leader_transfer(request).await)
+            .await?;
         Ok(())
     }
 }

@@ -11,11 +11,11 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use super::Admin;
-use super::call::{Twice, turn};
+use super::call::{Idempotency, hedge_delay};
 use crate::error::Error;
 
 /// The warning for a running node that is on the minority side of a network partition.
-const CUT_OFF: &str =
+const PARTITION_WARNING: &str =
     "the node is running but cannot reach a majority of the cluster; repair the network between the nodes";
 
 /// The cluster's status.
@@ -81,7 +81,7 @@ pub struct NodeStatus {
     /// The status of every replica on the node.
     pub replicas: Vec<ReplicaStatus>,
     /// Whether the node is a full member, joining or leaving.
-    pub standing: Standing,
+    pub standing: MembershipState,
     /// The newest version of the control commands that the node supports.
     pub commands_version: u32,
     /// Problems that need an operator's attention, such as a nearly full disk or clock skew.
@@ -96,12 +96,12 @@ pub struct NodeStatus {
 /// A node's membership state in its cluster.
 ///
 /// ```
-/// use quorate_client::admin::Standing;
-/// assert_eq!(Standing::Leaving.as_str(), "leaving");
+/// use quorate_client::admin::MembershipState;
+/// assert_eq!(MembershipState::Leaving.as_str(), "leaving");
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Standing {
+pub enum MembershipState {
     /// The node is a full member.
     #[default]
     Member,
@@ -111,13 +111,13 @@ pub enum Standing {
     Leaving,
 }
 
-impl Standing {
+impl MembershipState {
     /// Returns the variant's name in lowercase.
     pub fn as_str(self) -> &'static str {
         match self {
-            Standing::Member => "member",
-            Standing::Joining => "joining",
-            Standing::Leaving => "leaving",
+            MembershipState::Member => "member",
+            MembershipState::Joining => "joining",
+            MembershipState::Leaving => "leaving",
         }
     }
 }
@@ -219,20 +219,23 @@ impl Admin {
     /// [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable) if no node responds.
     pub async fn status(&self) -> Result<ClusterStatus, Error> {
         let deadline = Instant::now() + self.deadline;
-        let (answered, first) = self.find(Twice::Reads, v1::ClusterStatusRequest {}, look).await?;
-        let mut first = ClusterStatus::of(first);
-        if first.is_led() {
+        let (answered, first) =
+            self.call_with_address(Idempotency::ReadOnly, v1::ClusterStatusRequest {}, fetch_status).await?;
+        let mut first = ClusterStatus::from_proto(first);
+        if first.has_control_leader() {
             return Ok(first);
         }
-        let mut others = self.in_turn();
+        let mut others = self.endpoints_in_order();
         others.retain(|address| *address != answered);
         while let Some(address) = others.pop_front() {
             // Limit each attempt, so that a hanging node leaves time for the rest.
-            let until = Instant::now() + turn(deadline, others.len());
-            let Ok(other) = self.ask(address, until, &v1::ClusterStatusRequest {}, &look).await else { continue };
-            let other = ClusterStatus::of(other);
-            if other.is_led() {
-                return Ok(other.warned_of(&first.cut_off()));
+            let until = Instant::now() + hedge_delay(deadline, others.len());
+            let Ok(other) = self.attempt(address, until, &v1::ClusterStatusRequest {}, &fetch_status).await else {
+                continue;
+            };
+            let other = ClusterStatus::from_proto(other);
+            if other.has_control_leader() {
+                return Ok(other.with_partition_warnings(&first.partitioned_nodes()));
             }
             if first.cluster_id.is_empty() && !other.cluster_id.is_empty() {
                 first = other;
@@ -242,7 +245,7 @@ impl Admin {
     }
 }
 
-async fn look(
+async fn fetch_status(
     mut admin: AdminClient<Channel>,
     request: Request<v1::ClusterStatusRequest>,
 ) -> Result<Response<v1::ClusterStatusResponse>, Status> {
@@ -251,57 +254,57 @@ async fn look(
 
 impl ClusterStatus {
     /// Returns whether the reporting node reaches a majority of the control group that has a leader.
-    fn is_led(&self) -> bool {
+    fn has_control_leader(&self) -> bool {
         self.control.as_ref().is_some_and(|control| control.leader.is_some())
     }
 
     /// Returns the reachable nodes if they are a minority of the control group's voters. Returns an empty set if they
     /// are a majority, which merely has no leader at the moment.
-    fn cut_off(&self) -> BTreeSet<NodeId> {
+    fn partitioned_nodes(&self) -> BTreeSet<NodeId> {
         let Some(control) = &self.control else { return BTreeSet::new() };
-        let heard: BTreeSet<NodeId> = self.nodes.iter().filter(|node| node.reachable).map(|node| node.id).collect();
+        let reachable: BTreeSet<NodeId> = self.nodes.iter().filter(|node| node.reachable).map(|node| node.id).collect();
         let voters = || control.replicas.iter().filter(|replica| replica.voter);
-        let live = voters().filter(|replica| heard.contains(&replica.node)).count();
-        if live * 2 > voters().count() { BTreeSet::new() } else { heard }
+        let live = voters().filter(|replica| reachable.contains(&replica.node)).count();
+        if live * 2 > voters().count() { BTreeSet::new() } else { reachable }
     }
 
     /// Adds the partition warning to each of the given nodes.
-    fn warned_of(mut self, cut_off: &BTreeSet<NodeId>) -> Self {
-        for node in self.nodes.iter_mut().filter(|node| cut_off.contains(&node.id)) {
-            node.warnings.push(CUT_OFF.to_owned());
+    fn with_partition_warnings(mut self, partitioned_nodes: &BTreeSet<NodeId>) -> Self {
+        for node in self.nodes.iter_mut().filter(|node| partitioned_nodes.contains(&node.id)) {
+            node.warnings.push(PARTITION_WARNING.to_owned());
         }
         self
     }
 
     /// Converts a node's response. Not part of the public API: it exists for this repository's own tools.
     #[doc(hidden)]
-    pub fn of(status: v1::ClusterStatusResponse) -> Self {
+    pub fn from_proto(status: v1::ClusterStatusResponse) -> Self {
         ClusterStatus {
             cluster_id: status.cluster_id.to_vec(),
             name: status.name,
             epoch: Epoch(status.epoch),
             policy_version: PolicyVersion(status.policy_version),
-            nodes: status.nodes.into_iter().map(NodeStatus::of).collect(),
-            shards: status.shards.into_iter().map(ShardStatus::of).collect(),
-            control: status.control.map(ShardStatus::of),
+            nodes: status.nodes.into_iter().map(NodeStatus::from_proto).collect(),
+            shards: status.shards.into_iter().map(ShardStatus::from_proto).collect(),
+            control: status.control.map(ShardStatus::from_proto),
         }
     }
 }
 
-impl Standing {
-    fn of(standing: v1::node::Standing) -> Self {
+impl MembershipState {
+    fn from_proto(standing: v1::node::Standing) -> Self {
         match standing {
-            v1::node::Standing::Member => Standing::Member,
-            v1::node::Standing::Joining => Standing::Joining,
-            v1::node::Standing::Leaving => Standing::Leaving,
+            v1::node::Standing::Member => MembershipState::Member,
+            v1::node::Standing::Joining => MembershipState::Joining,
+            v1::node::Standing::Leaving => MembershipState::Leaving,
         }
     }
 }
 
 impl NodeStatus {
-    fn of(status: v1::NodeStatus) -> Self {
+    fn from_proto(status: v1::NodeStatus) -> Self {
         NodeStatus {
-            standing: Standing::of(status.standing()),
+            standing: MembershipState::from_proto(status.standing()),
             id: NodeId(status.id),
             address: status.address,
             zone: status.zone,
@@ -312,7 +315,7 @@ impl NodeStatus {
             leads: status.leads,
             clock_offset_us: status.clock_offset_us,
             log_bytes: status.log_bytes,
-            replicas: status.replicas.into_iter().map(ReplicaStatus::of).collect(),
+            replicas: status.replicas.into_iter().map(ReplicaStatus::from_proto).collect(),
             commands_version: status.commands_version,
             warnings: status.warnings,
             advice: status.advice,
@@ -322,21 +325,21 @@ impl NodeStatus {
 }
 
 impl ShardStatus {
-    fn of(status: v1::ShardStatus) -> Self {
+    fn from_proto(status: v1::ShardStatus) -> Self {
         ShardStatus {
             id: ShardId(status.id),
             first: status.first,
             last: status.last,
             leader: node(status.leader),
             term: Term(status.term),
-            replicas: status.replicas.into_iter().map(ReplicaStatus::of).collect(),
+            replicas: status.replicas.into_iter().map(ReplicaStatus::from_proto).collect(),
             moving_to: status.moving_to.into_iter().map(NodeId).collect(),
         }
     }
 }
 
 impl ReplicaStatus {
-    fn of(status: v1::ReplicaStatus) -> Self {
+    fn from_proto(status: v1::ReplicaStatus) -> Self {
         ReplicaStatus {
             shard: ShardId(status.shard),
             node: NodeId(status.node),
@@ -359,5 +362,14 @@ impl ReplicaStatus {
             sliding_logs_percent: status.sliding_logs_percent,
             evicted: status.evicted,
         }
+    }
+}
+
+// Names from release 0.1.0.
+impl ClusterStatus {
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `from_proto`")]
+    pub fn of(status: v1::ClusterStatusResponse) -> Self {
+        Self::from_proto(status)
     }
 }

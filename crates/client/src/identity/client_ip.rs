@@ -7,8 +7,8 @@ use http::header::{FORWARDED, HeaderName};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use super::forwarded::{self, Syntax, address, from_the_right};
-use super::headers::{header_name, only};
-use super::peer::{UNTOLD, peer};
+use super::headers::{header_name, single_value};
+use super::peer::{NO_PEER_ADVICE, peer};
 use super::{Identify, IdentityError, Parts};
 use crate::caps;
 
@@ -132,17 +132,17 @@ impl ClientIp {
             _ => {}
         }
         match &self.source {
-            Source::One(name) => only(&request.headers, name).and_then(|value| address(value.trim())).or(peer),
+            Source::One(name) => single_value(&request.headers, name).and_then(|value| address(value.trim())).or(peer),
             Source::List(name, syntax) => {
-                let mut believed = peer;
+                let mut client = peer;
                 for hop in from_the_right(&request.headers, name, *syntax) {
                     let Some(hop) = hop else { break };
-                    believed = Some(hop);
+                    client = Some(hop);
                     if !self.trusts(hop) {
                         break;
                     }
                 }
-                believed
+                client
             }
         }
     }
@@ -154,7 +154,7 @@ impl ClientIp {
 
 impl Identify for ClientIp {
     fn identify(&self, request: &Parts) -> Option<String> {
-        let address = translated(self.address(request)?);
+        let address = unwrap_nat64(self.address(request)?);
         let prefix = if address.is_ipv4() { self.v4_prefix } else { self.v6_prefix };
         let network = IpNet::new(address, prefix).ok()?.trunc();
         let is_whole = network.prefix_len() == network.max_prefix_len();
@@ -162,13 +162,13 @@ impl Identify for ClientIp {
     }
 
     fn lacks(&self, request: &Parts) -> Option<Cow<'static, str>> {
-        peer(&request.extensions).is_none().then_some(Cow::Borrowed(UNTOLD))
+        peer(&request.extensions).is_none().then_some(Cow::Borrowed(NO_PEER_ADVICE))
     }
 }
 
 /// Extracts the IPv4 address from an IPv6 address with the NAT64 prefix (RFC 6052). Otherwise all clients behind the
 /// translator would share one key.
-fn translated(address: IpAddr) -> IpAddr {
+fn unwrap_nat64(address: IpAddr) -> IpAddr {
     match address {
         IpAddr::V6(v6) if v6.segments()[..6] == [0x64, 0xff9b, 0, 0, 0, 0] => {
             let [.., a, b, c, d] = v6.octets();

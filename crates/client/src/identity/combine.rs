@@ -7,11 +7,11 @@ use super::{Identify, Parts};
 use crate::caps;
 
 /// Prefix of a fallback identity's keys, repeated once for each identity that was tried before it.
-const OTHER: &str = "%or:";
+const FALLBACK_PREFIX: &str = "%or:";
 
 /// Replaces `|` inside a shard tag. It cannot be confused with the content of a tuple's parts, whose own `|` and `%`
 /// are escaped.
-const AND: &str = "%and:";
+const TAG_SEPARATOR: &str = "%and:";
 
 /// An identity with a fallback that is used if the first one finds no key. Created by [`Identify::or_else`].
 ///
@@ -44,15 +44,15 @@ impl<A, B> OrElse<A, B> {
 
 impl<A: Identify, B: Identify> Identify for OrElse<A, B> {
     fn identify(&self, request: &Parts) -> Option<String> {
-        let first = present(&self.first, request);
+        let first = non_empty_key(&self.first, request);
         if first.is_some() || self.first.is_ambiguous(request) {
             return first;
         }
-        Some(OTHER.repeat(self.first.alternatives()) + &present(&self.second, request)?)
+        Some(FALLBACK_PREFIX.repeat(self.first.alternatives()) + &non_empty_key(&self.second, request)?)
     }
 
     fn is_ambiguous(&self, request: &Parts) -> bool {
-        let is_known = || present(&self.first, request).is_some();
+        let is_known = || non_empty_key(&self.first, request).is_some();
         self.first.is_ambiguous(request) || (self.second.is_ambiguous(request) && !is_known())
     }
 
@@ -84,7 +84,7 @@ impl<I> Tagged<I> {
 
 impl<I: Identify> Identify for Tagged<I> {
     fn identify(&self, request: &Parts) -> Option<String> {
-        let inner = present(&self.0, request)?;
+        let inner = non_empty_key(&self.0, request)?;
         Some(format!("{{{}}}", bounded(as_tag(&inner), caps::KEY_TAG_BYTES)))
     }
 
@@ -100,7 +100,7 @@ impl<I: Identify> Identify for Tagged<I> {
 /// Joins the keys with `|`. There is no key if either identity finds none.
 impl<A: Identify, B: Identify> Identify for (A, B) {
     fn identify(&self, request: &Parts) -> Option<String> {
-        Some(join([present(&self.0, request)?, present(&self.1, request)?]))
+        Some(join([non_empty_key(&self.0, request)?, non_empty_key(&self.1, request)?]))
     }
 
     fn is_ambiguous(&self, request: &Parts) -> bool {
@@ -115,7 +115,11 @@ impl<A: Identify, B: Identify> Identify for (A, B) {
 /// Joins the keys with `|`. There is no key if any of the identities finds none.
 impl<A: Identify, B: Identify, C: Identify> Identify for (A, B, C) {
     fn identify(&self, request: &Parts) -> Option<String> {
-        Some(join([present(&self.0, request)?, present(&self.1, request)?, present(&self.2, request)?]))
+        Some(join([
+            non_empty_key(&self.0, request)?,
+            non_empty_key(&self.1, request)?,
+            non_empty_key(&self.2, request)?,
+        ]))
     }
 
     fn is_ambiguous(&self, request: &Parts) -> bool {
@@ -127,14 +131,14 @@ impl<A: Identify, B: Identify, C: Identify> Identify for (A, B, C) {
     }
 }
 
-fn present(identity: &impl Identify, request: &Parts) -> Option<String> {
+fn non_empty_key(identity: &impl Identify, request: &Parts) -> Option<String> {
     identity.identify(request).filter(|key| !key.is_empty())
 }
 
 /// Escapes a key for use inside braces. Braces that an extractor has already escaped are not escaped again. The result
 /// needs no further escaping inside a tuple, so the tag selects the same shard there.
 fn as_tag(key: &str) -> String {
-    key.replace('{', "%7B").replace('}', "%7D").replace('|', AND)
+    key.replace('{', "%7B").replace('}', "%7D").replace('|', TAG_SEPARATOR)
 }
 
 /// Joins the parts so that different parts give different keys, and the result never exceeds the maximum key length.
@@ -170,7 +174,7 @@ mod tests {
         None
     }
 
-    fn parts_of_nobody() -> Parts {
+    fn parts_without_user() -> Parts {
         http::Request::get("/").body(()).unwrap().into_parts().0
     }
 
@@ -195,19 +199,19 @@ mod tests {
         let named = |name: &str| http::Request::get("/").header("x-user", name).body(()).unwrap().into_parts().0;
         let user = || Header::new("x-user").unwrap();
         let (address, shared) = (fixed("10.0.0.1"), fixed("all"));
-        let known = ["%or:10.0.0.1", "%or:%or:all", "%anonymous", &text::fit("x".repeat(2_000))];
+        let known = ["%or:10.0.0.1", "%or:%or:all", "%anonymous", &text::bound_key("x".repeat(2_000))];
         for name in known {
             assert_ne!(user().identify(&named(name)).as_deref(), Some(name));
         }
         // The prefix depends only on an identity's position in the chain, not on how `or_else` is nested.
-        let last = |identity: &dyn Identify| identity.identify(&parts_of_nobody());
+        let last = |identity: &dyn Identify| identity.identify(&parts_without_user());
         let none = || nothing.or_else(nothing);
         assert_eq!(last(&user().or_else(nothing).or_else(shared)).as_deref(), Some(known[1]));
         assert_eq!(last(&user().or_else(nothing.or_else(fixed("all")))).as_deref(), Some(known[1]));
         assert_eq!(last(&user().or_else(address.or_else(nothing))).as_deref(), Some(known[0]));
         assert_eq!(
             last(&none().or_else(none()).or_else(fixed("e"))).as_deref(),
-            Some(&*format!("{}e", OTHER.repeat(4)))
+            Some(&*format!("{}e", FALLBACK_PREFIX.repeat(4)))
         );
     }
 

@@ -32,16 +32,16 @@ pub(super) fn from_the_right<'a>(
 ) -> impl Iterator<Item = Option<IpAddr>> + use<'a> {
     let lines = headers.get_all(name).iter().rev().map(HeaderValue::as_bytes);
     let elements = lines.flat_map(move |line| FromRight { rest: Some(line), quotes: syntax == Syntax::Parameters });
-    let mut room = (caps::HOPS, caps::HOPS_BYTES);
+    let mut budget = (caps::HOPS, caps::HOPS_BYTES);
     elements
         .map_while(move |element| {
-            let (hops, bytes) = room;
+            let (hops, bytes) = budget;
             // Count the comma too, so that empty entries also use up the byte budget.
-            room = (hops.checked_sub(1)?, bytes.saturating_sub(element.len() + 1));
+            budget = (hops.checked_sub(1)?, bytes.saturating_sub(element.len() + 1));
             match element.trim_ascii() {
                 _ if bytes == 0 => Some(Hop::Unreadable),
                 [] => Some(Hop::Nothing),
-                element => Some(read(element, syntax).map_or(Hop::Unreadable, Hop::Address)),
+                element => Some(parse_entry(element, syntax).map_or(Hop::Unreadable, Hop::Address)),
             }
         })
         .filter_map(|hop| match hop {
@@ -102,7 +102,7 @@ fn is_escaped(text: &[u8], at: usize) -> bool {
     text[..at].iter().rev().take_while(|byte| **byte == b'\\').count() % 2 == 1
 }
 
-fn read(element: &[u8], syntax: Syntax) -> Option<IpAddr> {
+fn parse_entry(element: &[u8], syntax: Syntax) -> Option<IpAddr> {
     match syntax {
         Syntax::Plain => address(std::str::from_utf8(element).ok()?),
         Syntax::Parameters => address(&unescaped(std::str::from_utf8(parameter_for(element)?).ok()?)),
@@ -136,11 +136,11 @@ fn unescaped(text: &str) -> Cow<'_, str> {
         return Cow::Borrowed(text);
     }
     let mut escaped = false;
-    let is_meant = |c: &char| {
+    let is_kept = |c: &char| {
         escaped = *c == '\\' && !escaped;
         !escaped
     };
-    Cow::Owned(text.chars().filter(is_meant).collect())
+    Cow::Owned(text.chars().filter(is_kept).collect())
 }
 
 fn semicolon_outside_quotes(text: &[u8]) -> Option<usize> {

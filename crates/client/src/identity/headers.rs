@@ -7,7 +7,7 @@ use std::marker::PhantomData;
 use http::HeaderMap;
 use http::header::{AUTHORIZATION, HeaderName};
 
-use super::text::{digest, found, named};
+use super::text::{digest, key_from_header, key_from_text};
 use super::{Identify, IdentityError, Parts};
 
 /// Parses a header name.
@@ -18,7 +18,7 @@ pub(super) fn header_name(name: &str) -> Result<HeaderName, IdentityError> {
 
 /// Returns the value of a header that occurs exactly once and is UTF-8. A repeated header gives `None`, because it is
 /// unclear which value counts.
-pub(super) fn only<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
+pub(super) fn single_value<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
     let mut values = headers.get_all(name).iter();
     let value = values.next()?;
     match values.next() {
@@ -27,9 +27,9 @@ pub(super) fn only<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a 
     }
 }
 
-/// Returns whether the header is present but [`only`] rejects it.
+/// Returns whether the header is present but [`single_value`] rejects it.
 pub(super) fn is_ambiguous(headers: &HeaderMap, name: &HeaderName) -> bool {
-    headers.contains_key(name) && only(headers, name).is_none()
+    headers.contains_key(name) && single_value(headers, name).is_none()
 }
 
 /// The value of a header. The caller controls it, unless a proxy in front of the service overwrites it on every
@@ -61,7 +61,7 @@ impl Header {
 
 impl Identify for Header {
     fn identify(&self, request: &Parts) -> Option<String> {
-        found(only(&request.headers, &self.0)?)
+        key_from_header(single_value(&request.headers, &self.0)?)
     }
 
     fn is_ambiguous(&self, request: &Parts) -> bool {
@@ -123,12 +123,12 @@ impl ApiKey {
 
 impl Identify for ApiKey {
     fn identify(&self, request: &Parts) -> Option<String> {
-        let mut value = only(&request.headers, &self.header)?.trim();
+        let mut value = single_value(&request.headers, &self.header)?.trim();
         if self.bearer {
             let (scheme, token) = value.split_once([' ', '\t'])?;
             value = scheme.eq_ignore_ascii_case("bearer").then_some(token.trim())?;
         }
-        if self.raw { found(value) } else { (!value.is_empty()).then(|| digest(value.as_bytes())) }
+        if self.raw { key_from_header(value) } else { (!value.is_empty()).then(|| digest(value.as_bytes())) }
     }
 
     fn is_ambiguous(&self, request: &Parts) -> bool {
@@ -170,7 +170,7 @@ where
     F: Fn(&T) -> Option<String> + Send + Sync + 'static,
 {
     fn identify(&self, request: &Parts) -> Option<String> {
-        named(&(self.key)(request.extensions.get::<T>()?)?)
+        key_from_text(&(self.key)(request.extensions.get::<T>()?)?)
     }
 
     fn lacks(&self, request: &Parts) -> Option<Cow<'static, str>> {

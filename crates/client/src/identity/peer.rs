@@ -25,32 +25,32 @@ pub struct Peer(
 /// Returns the peer address from a [`Peer`] extension, or else from axum's or tonic's connection info.
 pub(super) fn peer(extensions: &Extensions) -> Option<IpAddr> {
     let own = extensions.get::<Peer>().map(|peer| peer.0);
-    let found = own.or_else(|| of_axum(extensions)).or_else(|| of_tonic(extensions))?;
+    let found = own.or_else(|| from_axum(extensions)).or_else(|| from_tonic(extensions))?;
     Some(found.ip().to_canonical())
 }
 
 /// The advice to log if the server provides no peer address in a supported form.
-pub(super) const UNTOLD: &str = "the peer address of its connection is not known: serve axum 0.8 with \
+pub(super) const NO_PEER_ADVICE: &str = "the peer address of its connection is not known: serve axum 0.8 with \
                                  into_make_service_with_connect_info::<SocketAddr>(), and build quorate-client with the \
                                  feature axum; with tonic 0.14, build it with the feature tonic; for any other server, \
                                  insert identity::Peer into the request's extensions";
 
 #[cfg(feature = "axum")]
-fn of_axum(extensions: &Extensions) -> Option<SocketAddr> {
+fn from_axum(extensions: &Extensions) -> Option<SocketAddr> {
     extensions.get::<axum::extract::ConnectInfo<SocketAddr>>().map(|info| info.0)
 }
 
 #[cfg(not(feature = "axum"))]
-fn of_axum(_: &Extensions) -> Option<SocketAddr> {
+fn from_axum(_: &Extensions) -> Option<SocketAddr> {
     None
 }
 
 #[cfg(feature = "tonic")]
-fn of_tonic(extensions: &Extensions) -> Option<SocketAddr> {
+fn from_tonic(extensions: &Extensions) -> Option<SocketAddr> {
     extensions.get::<tonic::transport::server::TcpConnectInfo>().and_then(|info| info.remote_addr())
 }
 
 #[cfg(not(feature = "tonic"))]
-fn of_tonic(_: &Extensions) -> Option<SocketAddr> {
+fn from_tonic(_: &Extensions) -> Option<SocketAddr> {
     None
 }

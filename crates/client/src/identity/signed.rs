@@ -13,8 +13,8 @@ use hmac::{Hmac, KeyInit as _, Mac as _};
 use http::header::HeaderName;
 use sha2::Sha256;
 
-use super::headers::{header_name, is_ambiguous, only};
-use super::text::named;
+use super::headers::{header_name, is_ambiguous, single_value};
+use super::text::key_from_text;
 use super::{Identify, IdentityError, Parts};
 use crate::{caps, wall};
 
@@ -79,8 +79,8 @@ impl SigningKeys {
     fn add(&mut self, id: String, secret: &[u8]) -> Result<(), IdentityError> {
         let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
         if id.is_empty() || id.len() > caps::SIGNING_KEY_ID_BYTES || !id.bytes().all(allowed) {
-            let most = caps::SIGNING_KEY_ID_BYTES;
-            let text = format!("{id:?} is not a valid signing key id; use 1 to {most} letters, digits, - and _");
+            let max_bytes = caps::SIGNING_KEY_ID_BYTES;
+            let text = format!("{id:?} is not a valid signing key id; use 1 to {max_bytes} letters, digits, - and _");
             return Err(IdentityError::new(text));
         }
         if self.keys.iter().any(|(other, _)| *other == id) {
@@ -216,7 +216,7 @@ impl SignedHeader {
 
 impl Identify for SignedHeader {
     fn identify(&self, request: &Parts) -> Option<String> {
-        named(&self.keys.verify(only(&request.headers, &self.header)?.trim())?)
+        key_from_text(&self.keys.verify(single_value(&request.headers, &self.header)?.trim())?)
     }
 
     fn is_ambiguous(&self, request: &Parts) -> bool {
@@ -282,17 +282,17 @@ mod tests {
 
     #[test]
     fn secret_rotates_without_rejecting_valid_values() {
-        let (old, both, turned, new) = (
+        let (old, both, rotated, new) = (
             keys("o", &[("1", 1)]),
             keys("o", &[("1", 1), ("2", 2)]),
             keys("o", &[("2", 2), ("1", 1)]),
             keys("o", &[("2", 2)]),
         );
         let by = |keys: &SigningKeys| keys.sign_at("u", MINUTE, NOW).unwrap();
-        let believes = |keys: &SigningKeys, text: &str| keys.verify_at(text, NOW).is_some();
-        assert!(believes(&both, &by(&old)) && believes(&both, &by(&turned)));
-        assert!(believes(&turned, &by(&old)) && believes(&new, &by(&turned)));
-        assert!(!believes(&new, &by(&old)) && !believes(&new, &by(&both)));
+        let accepts = |keys: &SigningKeys, text: &str| keys.verify_at(text, NOW).is_some();
+        assert!(accepts(&both, &by(&old)) && accepts(&both, &by(&rotated)));
+        assert!(accepts(&rotated, &by(&old)) && accepts(&new, &by(&rotated)));
+        assert!(!accepts(&new, &by(&old)) && !accepts(&new, &by(&both)));
     }
 
     #[test]

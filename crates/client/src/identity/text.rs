@@ -10,13 +10,13 @@ use sha2::{Digest as _, Sha256};
 use crate::caps;
 
 /// Returns `key`, or its hash if it exceeds the maximum key length.
-pub(crate) fn fit(key: String) -> String {
+pub(crate) fn bound_key(key: String) -> String {
     bounded(key, caps::KEY_BYTES)
 }
 
 /// Returns `text`, or its hash if it is longer than `most` bytes.
-pub(super) fn bounded(text: String, most: usize) -> String {
-    if text.len() <= most { text } else { format!("%sha256:{}", digest(text.as_bytes())) }
+pub(super) fn bounded(text: String, max_bytes: usize) -> String {
+    if text.len() <= max_bytes { text } else { format!("%sha256:{}", digest(text.as_bytes())) }
 }
 
 /// Returns the first 128 bits of the SHA-256 as 32 hex digits, which is enough to make collisions impractical.
@@ -45,12 +45,12 @@ pub(super) fn escape<'a>(text: &'a str, special: &[char]) -> Cow<'a, str> {
 
 /// Turns a header value into a key. Trims only surrounding spaces and tabs (RFC 9110, 5.5); other whitespace is part of
 /// the key.
-pub(super) fn found(text: &str) -> Option<String> {
-    named(text.trim_matches([' ', '\t']))
+pub(super) fn key_from_header(text: &str) -> Option<String> {
+    key_from_text(text.trim_matches([' ', '\t']))
 }
 
 /// Turns caller-supplied text into a key, escaping the braces that would select a shard. Returns `None` for empty text.
-pub(super) fn named(text: &str) -> Option<String> {
+pub(super) fn key_from_text(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| escape(text, &['{', '}']).into_owned())
 }
 
@@ -62,20 +62,20 @@ mod tests {
 
     #[test]
     fn overlong_key_is_hashed() {
-        assert_eq!(fit("x".repeat(1024)), "x".repeat(1024));
-        let digested = fit("x".repeat(1025));
+        assert_eq!(bound_key("x".repeat(1024)), "x".repeat(1024));
+        let digested = bound_key("x".repeat(1025));
         assert_eq!(digested.len(), "%sha256:".len() + 32);
-        assert_ne!(digested, fit("x".repeat(1026)));
+        assert_ne!(digested, bound_key("x".repeat(1026)));
         assert_eq!(digest(b"abc"), "ba7816bf8f01cfea414140de5dae2223");
     }
 
     #[test]
     fn caller_text_is_trimmed_and_escaped() {
-        assert_eq!(found(" {a}%b "), Some("%7Ba%7D%25b".into()));
-        assert_eq!(found(" \t"), None);
-        assert_ne!(found("alice\u{3000}"), found("alice"));
-        assert_eq!(found("Zoë"), Some("Zoë".into()));
-        assert_eq!(named(" alice"), Some(" alice".into()), "only header values are trimmed");
+        assert_eq!(key_from_header(" {a}%b "), Some("%7Ba%7D%25b".into()));
+        assert_eq!(key_from_header(" \t"), None);
+        assert_ne!(key_from_header("alice\u{3000}"), key_from_header("alice"));
+        assert_eq!(key_from_header("Zoë"), Some("Zoë".into()));
+        assert_eq!(key_from_text(" alice"), Some(" alice".into()), "only header values are trimmed");
     }
 
     proptest! {

@@ -11,7 +11,7 @@ use http::{Response, StatusCode};
 use problem_details::ProblemDetails;
 use serde::Serialize;
 
-use super::dialect::{Dialect, retry_seconds, tell, wait};
+use super::dialect::{Dialect, add_headers, retry_seconds, wait};
 use crate::caps;
 use crate::decision::Decision;
 use crate::error::Error;
@@ -55,7 +55,7 @@ pub struct NoDecision<'a> {
 }
 
 /// The content of a rejection, independent of its encoding as HTTP or gRPC.
-pub(super) struct Refusal<'a> {
+pub(super) struct Rejection<'a> {
     pub(super) status: StatusCode,
     pub(super) detail: String,
     /// The policies that denied the request or could not be checked.
@@ -90,12 +90,12 @@ struct Members<'a> {
 /// ```
 pub fn too_many_requests(decision: &Decision) -> Response<Bytes> {
     let mut response = problem(&denial(decision));
-    tell(&[Dialect::XRateLimit], decision, Duration::ZERO, |_| None, wall::now, &mut response);
+    add_headers(&[Dialect::XRateLimit], decision, Duration::ZERO, |_| None, wall::now, &mut response);
     response
 }
 
 const USED_UP: &str = "this limit is used up";
-const TOO_DEAR: &str = "this limit never grants as much as the request costs";
+const COST_TOO_HIGH: &str = "this limit never grants as much as the request costs";
 
 /// Builds the layer's response to a request without a decision: a 503 with `Retry-After` and a problem body that names
 /// the policy.
@@ -116,7 +116,7 @@ pub(super) fn unavailable(request: &Parts, policies: Vec<&str>) -> Response<Byte
     write(request, &no_decision(policies))
 }
 
-fn denial(decision: &Decision) -> Refusal<'_> {
+fn denial(decision: &Decision) -> Rejection<'_> {
     let deniers = decision.limits.iter().filter(|one| !one.allowed && !one.shadow);
     let policies: Vec<&str> = deniers.map(|one| &*one.policy).collect();
     let named = policies.join(" and ");
@@ -125,12 +125,12 @@ fn denial(decision: &Decision) -> Refusal<'_> {
         Some(wait) => format!("the limit {named} is used up; try again in {} s", retry_seconds(wait)),
         None => format!("this request costs more than the limit {named} can ever grant; waiting does not help"),
     };
-    let denial = Some(if retry_after.is_some() { USED_UP } else { TOO_DEAR });
-    Refusal { status: StatusCode::TOO_MANY_REQUESTS, detail, policies, denial, retry_after }
+    let denial = Some(if retry_after.is_some() { USED_UP } else { COST_TOO_HIGH });
+    Rejection { status: StatusCode::TOO_MANY_REQUESTS, detail, policies, denial, retry_after }
 }
 
-fn no_decision(policies: Vec<&str>) -> Refusal<'_> {
-    Refusal {
+fn no_decision(policies: Vec<&str>) -> Rejection<'_> {
+    Rejection {
         status: StatusCode::SERVICE_UNAVAILABLE,
         detail: "the rate limiter could not be asked in time; try again a little later".to_owned(),
         policies,
@@ -140,59 +140,60 @@ fn no_decision(policies: Vec<&str>) -> Refusal<'_> {
 }
 
 /// Builds the 429 for a request that costs more than the policy's `max_cost`, which no wait can fix.
-pub(super) fn too_dear(request: &Parts, policy: &str) -> Response<Bytes> {
-    let refusal = Refusal {
+pub(super) fn cost_above_max(request: &Parts, policy: &str) -> Response<Bytes> {
+    let rejection = Rejection {
         status: StatusCode::TOO_MANY_REQUESTS,
         detail: format!("this request costs more than the limit {policy} lets one request cost; waiting does not help"),
         policies: vec![policy],
-        denial: Some(TOO_DEAR),
+        denial: Some(COST_TOO_HIGH),
         retry_after: None,
     };
-    write(request, &refusal)
+    write(request, &rejection)
 }
 
 pub(super) fn missing_key(request: &Parts, policy: &str) -> Response<Bytes> {
-    let refusal = Refusal {
+    let rejection = Rejection {
         status: StatusCode::BAD_REQUEST,
         detail: "the request does not say whom it is for, in a form that this service takes".to_owned(),
         policies: vec![policy],
         denial: None,
         retry_after: None,
     };
-    write(request, &refusal)
+    write(request, &rejection)
 }
 
 /// Builds the 500 for a misconfigured layer. The details go to the service's log, not to the caller.
-pub(super) fn misused(request: &Parts) -> Response<Bytes> {
-    let refusal = Refusal {
+pub(super) fn misconfigured(request: &Parts) -> Response<Bytes> {
+    let rejection = Rejection {
         status: StatusCode::INTERNAL_SERVER_ERROR,
         detail: "the rate limit of this service is not set up correctly".to_owned(),
         policies: Vec::new(),
         denial: None,
         retry_after: None,
     };
-    write(request, &refusal)
+    write(request, &rejection)
 }
 
-fn write(request: &Parts, refusal: &Refusal<'_>) -> Response<Bytes> {
+fn write(request: &Parts, rejection: &Rejection<'_>) -> Response<Bytes> {
     #[cfg(feature = "tonic")]
     if super::grpc::is_grpc(request) {
-        return super::grpc::write(refusal);
+        return super::grpc::write(rejection);
     }
     #[cfg(not(feature = "tonic"))]
     let _ = request;
-    problem(refusal)
+    problem(rejection)
 }
 
-fn problem(refusal: &Refusal<'_>) -> Response<Bytes> {
-    let retry_after = refusal.retry_after.map(retry_seconds);
-    let members = Members { policies: &refusal.policies, retry_after_seconds: retry_after };
-    let problem =
-        ProblemDetails::from_status_code(refusal.status).with_detail(refusal.detail.as_str()).with_extensions(members);
+fn problem(rejection: &Rejection<'_>) -> Response<Bytes> {
+    let retry_after = rejection.retry_after.map(retry_seconds);
+    let members = Members { policies: &rejection.policies, retry_after_seconds: retry_after };
+    let problem = ProblemDetails::from_status_code(rejection.status)
+        .with_detail(rejection.detail.as_str())
+        .with_extensions(members);
     // Serializing strings and numbers cannot fail.
     let body = serde_json::to_vec(&problem).unwrap_or_default();
     let mut response = Response::new(Bytes::from(body));
-    *response.status_mut() = refusal.status;
+    *response.status_mut() = rejection.status;
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));

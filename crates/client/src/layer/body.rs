@@ -28,7 +28,7 @@ pin_project! {
     #[derive(Debug)]
     enum Inner<B> {
         Passed { #[pin] body: B },
-        Refused { text: Bytes },
+        Rejected { text: Bytes },
     }
 }
 
@@ -37,15 +37,15 @@ impl<B> ResponseBody<B> {
         ResponseBody { inner: Inner::Passed { body } }
     }
 
-    pub(super) fn refused(text: Bytes) -> Self {
-        ResponseBody { inner: Inner::Refused { text } }
+    pub(super) fn rejected(text: Bytes) -> Self {
+        ResponseBody { inner: Inner::Rejected { text } }
     }
 }
 
 /// Returns an empty body.
 impl<B> Default for ResponseBody<B> {
     fn default() -> Self {
-        ResponseBody::refused(Bytes::new())
+        ResponseBody::rejected(Bytes::new())
     }
 }
 
@@ -56,22 +56,22 @@ impl<B: Body<Data = Bytes>> Body for ResponseBody<B> {
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
         match self.project().inner.project() {
             Projected::Passed { body } => body.poll_frame(cx),
-            Projected::Refused { text } if text.is_empty() => Poll::Ready(None),
-            Projected::Refused { text } => Poll::Ready(Some(Ok(Frame::data(std::mem::take(text))))),
+            Projected::Rejected { text } if text.is_empty() => Poll::Ready(None),
+            Projected::Rejected { text } => Poll::Ready(Some(Ok(Frame::data(std::mem::take(text))))),
         }
     }
 
     fn is_end_stream(&self) -> bool {
         match &self.inner {
             Inner::Passed { body } => body.is_end_stream(),
-            Inner::Refused { text } => text.is_empty(),
+            Inner::Rejected { text } => text.is_empty(),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.inner {
             Inner::Passed { body } => body.size_hint(),
-            Inner::Refused { text } => SizeHint::with_exact(text.len() as u64),
+            Inner::Rejected { text } => SizeHint::with_exact(text.len() as u64),
         }
     }
 }

@@ -32,13 +32,13 @@ pub struct Decided(Arc<Inner>);
 
 struct Inner {
     decision: Decision,
-    made: Instant,
+    decided_at: Instant,
     taken: AtomicBool,
 }
 
 impl Decided {
     pub(super) fn new(decision: Decision) -> Self {
-        Decided(Arc::new(Inner { decision, made: Instant::now(), taken: AtomicBool::new(false) }))
+        Decided(Arc::new(Inner { decision, decided_at: Instant::now(), taken: AtomicBool::new(false) }))
     }
 
     /// Takes the charge, so that a request that turned out to cost nothing can be refunded with
@@ -60,7 +60,7 @@ impl Decided {
     /// Returns the time since the decision. The reset times in the response headers are reduced by it, since the
     /// handler may be slow.
     pub(super) fn age(&self) -> Duration {
-        self.0.made.elapsed()
+        self.0.decided_at.elapsed()
     }
 
     /// Returns the charge without marking it as taken. Only valid before the handler has seen the decision.

@@ -66,9 +66,9 @@ impl Names {
 
     /// Sets the three headers, unless the response is a denial from elsewhere or already reports a limit at least as
     /// tight.
-    fn put(&self, headers: &mut HeaderMap, limit: &LimitDecision, reset: u64, another_denies: bool) {
+    fn put(&self, headers: &mut HeaderMap, limit: &LimitDecision, reset: u64, denied_elsewhere: bool) {
         let told = headers.get(&self.remaining).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
-        if another_denies || told.is_some_and(|told| told <= limit.remaining) {
+        if denied_elsewhere || told.is_some_and(|told| told <= limit.remaining) {
             return;
         }
         headers.insert(&self.limit, number(limit.limit));
@@ -84,7 +84,7 @@ fn number(value: u64) -> HeaderValue {
 
 /// Adds the headers of each dialect for a decision that was made `age` ago. `window` returns a policy's window in
 /// seconds, and `now` returns the time since the Unix epoch.
-pub(super) fn tell<B>(
+pub(super) fn add_headers<B>(
     dialects: &[Dialect],
     decision: &Decision,
     age: Duration,
@@ -95,24 +95,24 @@ pub(super) fn tell<B>(
     // A limit of `u64::MAX` marks a grant that was made without consulting a limit, so there is nothing to report.
     let enforced = || decision.limits.iter().filter(|one| !one.shadow && one.limit != u64::MAX);
     // If several limits deny, report the one with the longest wait.
-    let lasts = |one: &LimitDecision| if one.allowed { Some(one.reset_after) } else { one.retry_after };
-    let longest = |one: &LimitDecision| Reverse((lasts(one).is_none(), lasts(one)));
+    let wait_of = |one: &LimitDecision| if one.allowed { Some(one.reset_after) } else { one.retry_after };
+    let longest = |one: &LimitDecision| Reverse((wait_of(one).is_none(), wait_of(one)));
     let Some(tightest) = enforced().min_by_key(|one| (one.allowed, one.remaining, longest(one))) else { return };
-    let another_denies = tightest.allowed && is_denial(response);
+    let denied_elsewhere = tightest.allowed && is_denial(response);
     let headers = response.headers_mut();
     let left = |limit: &LimitDecision| limit.reset_after.saturating_sub(age);
     // The drafts require the reset of a denial to match `Retry-After`, if that header is present.
-    let again = |allowed: bool, retry_after: Option<Duration>| {
+    let retry_reset = |allowed: bool, retry_after: Option<Duration>| {
         if allowed { None } else { wait(decision, retry_after).map(retry_seconds) }
     };
     let reset = seconds(left(tightest));
     for dialect in dialects {
         match dialect {
-            Dialect::XRateLimit => X.put(headers, tightest, reset, another_denies),
-            Dialect::XRateLimitEpoch => X.put(headers, tightest, seconds(now() + left(tightest)), another_denies),
+            Dialect::XRateLimit => X.put(headers, tightest, reset, denied_elsewhere),
+            Dialect::XRateLimitEpoch => X.put(headers, tightest, seconds(now() + left(tightest)), denied_elsewhere),
             Dialect::Draft6 => {
-                let reset = again(decision.allowed, decision.retry_after).unwrap_or(reset);
-                DRAFT.put(headers, tightest, reset, another_denies);
+                let reset = retry_reset(decision.allowed, decision.retry_after).unwrap_or(reset);
+                DRAFT.put(headers, tightest, reset, denied_elsewhere);
                 if dialects.contains(&Dialect::Draft8) {
                     // Draft 8 writes the same header in a different syntax.
                     continue;
@@ -130,7 +130,7 @@ pub(super) fn tell<B>(
                     let Ok(name) = StringRef::from_str(&limit.policy) else { continue };
                     let told = [("q", Some(limit.limit)), ("w", window(&limit.policy))];
                     parameters(policies.bare_item(name), told);
-                    let reset = again(limit.allowed, limit.retry_after).unwrap_or_else(|| seconds(left(limit)));
+                    let reset = retry_reset(limit.allowed, limit.retry_after).unwrap_or_else(|| seconds(left(limit)));
                     let told = [("r", Some(limit.remaining)), ("t", Some(reset))];
                     parameters(limits.bare_item(name), told);
                 }

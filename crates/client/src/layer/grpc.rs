@@ -6,7 +6,7 @@ use http::{Method, Response, StatusCode};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-use super::answer::Refusal;
+use super::answer::Rejection;
 use crate::identity::Parts;
 
 /// Returns whether the request is a gRPC call, judging by its method and content type.
@@ -24,23 +24,23 @@ pub(super) fn is_grpc(request: &Parts) -> bool {
     })
 }
 
-pub(super) fn write(refusal: &Refusal<'_>) -> Response<Bytes> {
-    let code = match refusal.status {
+pub(super) fn write(rejection: &Rejection<'_>) -> Response<Bytes> {
+    let code = match rejection.status {
         StatusCode::TOO_MANY_REQUESTS => Code::ResourceExhausted,
         StatusCode::SERVICE_UNAVAILABLE => Code::Unavailable,
         StatusCode::BAD_REQUEST => Code::InvalidArgument,
         _ => Code::Internal,
     };
     let mut details = ErrorDetails::new();
-    if let Some(wait) = refusal.retry_after {
+    if let Some(wait) = rejection.retry_after {
         details.set_retry_info(Some(wait));
     }
-    if let Some(denial) = refusal.denial {
-        for policy in &refusal.policies {
+    if let Some(denial) = rejection.denial {
+        for policy in &rejection.policies {
             // The status message already names every policy. Repeating it per violation could exceed the header size
             // limit.
             details.add_quota_failure_violation(format!("policy:{policy}"), denial);
         }
     }
-    Status::with_error_details(code, refusal.detail.as_str(), details).into_http()
+    Status::with_error_details(code, rejection.detail.as_str(), details).into_http()
 }

@@ -12,7 +12,7 @@ use super::MissingKey;
 use super::answer::{self, Denied, NoDecision};
 use super::cost::RequestCost;
 use super::decided::Decided;
-use super::dialect::{Dialect, tell};
+use super::dialect::{Dialect, add_headers};
 use super::windows;
 use crate::check::Check;
 use crate::client::{Client, answered_within};
@@ -20,7 +20,7 @@ use crate::decision::Decision;
 use crate::error::{Error, ErrorKind};
 use crate::fallback::{Fallback, granted};
 use crate::giveback::Held;
-use crate::identity::{Identify, Parts, fit};
+use crate::identity::{Identify, Parts, bound_key};
 use crate::question::{Limit, Question, limit};
 use crate::throttle::Throttle;
 use crate::wall;
@@ -29,7 +29,7 @@ use crate::wall;
 const ANONYMOUS: &str = "%anonymous";
 
 /// The cause recorded in the placeholder decision if a limit in shadow mode finds no key.
-const NAMELESS: &str = "the request has no rate limit key, so no limit was checked";
+const NO_KEY: &str = "the request has no rate limit key, so no limit was checked";
 
 type OnDenied = dyn Fn(&Denied<'_>, Response<Bytes>) -> Response<Bytes> + Send + Sync;
 type OnMissingKey = dyn Fn(&Parts, Response<Bytes>) -> Response<Bytes> + Send + Sync;
@@ -61,7 +61,7 @@ pub(super) struct Rules {
     pub(super) max_delay: Option<Duration>,
     deadline: Option<Duration>,
     /// Limits how often requests without a key are logged.
-    nameless: Arc<Throttle>,
+    missing_key_log: Arc<Throttle>,
     /// Limits how often requests without a decision are logged.
     undecided: Arc<Throttle>,
 }
@@ -70,7 +70,7 @@ pub(super) struct Rules {
 pub(super) enum Verdict {
     /// Forward the request. Holds the decision and the delay to wait first, or `None` if all limits were skipped.
     Pass(Option<(Decided, Duration)>),
-    Refuse(Response<Bytes>),
+    Reject(Response<Bytes>),
 }
 
 /// Forwards a request that has no decision. A placeholder is inserted so that the service finds neither a missing
@@ -97,7 +97,7 @@ impl Rules {
             wait_turn: true,
             max_delay: None,
             deadline: None,
-            nameless: Arc::default(),
+            missing_key_log: Arc::default(),
             undecided: Arc::default(),
         }
     }
@@ -114,19 +114,19 @@ impl Rules {
     }
 
     /// Checks all limits that apply to the request.
-    pub(super) async fn ask(&self, request: &Parts) -> Verdict {
+    pub(super) async fn check_request(&self, request: &Parts) -> Verdict {
         let mut question = Question { shadow: self.shadow, ..Question::default() };
-        let mut is_on_trial = false;
+        let mut is_shadowed = false;
         for rule in self.all() {
             match self.limit(rule, request) {
                 Some(limit) => question.limits.push(limit),
                 None if self.missing == MissingKey::Skip && !rule.key.is_ambiguous(request) => {}
-                None if self.shadow || self.denies_nobody(&rule.policy) => is_on_trial = true,
-                None => return self.refuse_nameless(request, rule),
+                None if self.shadow || self.is_unenforced(&rule.policy) => is_shadowed = true,
+                None => return self.reject_missing_key(request, rule),
             }
         }
         if question.limits.is_empty() {
-            return if is_on_trial { undecided(Error::invalid(NAMELESS)) } else { Verdict::Pass(None) };
+            return if is_shadowed { undecided(Error::invalid(NO_KEY)) } else { Verdict::Pass(None) };
         }
         let mut check = Check::new(&self.client, question);
         if let Some(delay) = self.max_delay {
@@ -148,17 +148,17 @@ impl Rules {
     fn limit<'a>(&self, rule: &'a Rule, request: &Parts) -> Option<Limit<'a>> {
         let key = rule.key.identify(request).filter(|key| !key.is_empty());
         if key.is_none() {
-            self.note_nameless(request, rule);
+            self.log_missing_key(request, rule);
         }
         let key = match key {
             None if self.missing == MissingKey::Anonymous && !rule.key.is_ambiguous(request) => ANONYMOUS.to_owned(),
             key => key?,
         };
-        Some(limit(&rule.policy, fit(key)).cost(self.cost(rule, request)))
+        Some(limit(&rule.policy, bound_key(key)).cost(self.cost(rule, request)))
     }
 
     /// Returns whether the policy is in shadow mode or disabled.
-    fn denies_nobody(&self, policy: &str) -> bool {
+    fn is_unenforced(&self, policy: &str) -> bool {
         self.client.inner.of_policy(policy, |policy| policy.mode).is_some_and(|mode| mode != Mode::Enforce)
     }
 
@@ -174,17 +174,17 @@ impl Rules {
 
     /// Logs how to fix the service if its configuration is the reason for the missing key. Such a mistake affects every
     /// request: all are rejected, or none is limited.
-    fn note_nameless(&self, request: &Parts, rule: &Rule) {
+    fn log_missing_key(&self, request: &Parts, rule: &Rule) {
         if let Some(lacks) = rule.key.lacks(request)
-            && let Some(before) = self.nameless.pass(Instant::now())
+            && let Some(before) = self.missing_key_log.pass(Instant::now())
         {
             tracing::warn!(policy = &*rule.policy, before, "cannot derive a rate limit key from the request: {lacks}");
         }
     }
 
-    fn refuse_nameless(&self, request: &Parts, rule: &Rule) -> Verdict {
+    fn reject_missing_key(&self, request: &Parts, rule: &Rule) -> Verdict {
         let response = answer::missing_key(request, &rule.policy);
-        Verdict::Refuse(match &self.on_missing_key {
+        Verdict::Reject(match &self.on_missing_key {
             Some(change) => change(request, response),
             None => response,
         })
@@ -201,22 +201,22 @@ impl Rules {
         }
         let decided = Decided::new(decision);
         let mut response = answer::denied(request, &decided);
-        self.tell(&decided, &mut response);
+        self.add_headers(&decided, &mut response);
         if let Some(change) = &self.on_denied {
             response = change(&Denied { request, decision: &decided }, response);
         }
         response.extensions_mut().insert(decided);
-        Verdict::Refuse(response)
+        Verdict::Reject(response)
     }
 
     fn failed(&self, request: &Parts, error: Error) -> Verdict {
         use ErrorKind::{Conflict, CostAboveMax, Forbidden, Invalid, NotFound, UnknownPolicy};
-        let is_misuse = matches!(error.kind(), Invalid | UnknownPolicy | NotFound | Conflict | Forbidden);
+        let is_misconfigured = matches!(error.kind(), Invalid | UnknownPolicy | NotFound | Conflict | Forbidden);
         if error.kind() != CostAboveMax
             && let Some(before) = self.undecided.pass(Instant::now())
         {
             let policy = &*self.first.policy;
-            if is_misuse {
+            if is_misconfigured {
                 tracing::error!(policy, %error, before, "the rate limit layer is misconfigured");
             } else {
                 tracing::warn!(policy, %error, before, "no rate limit decision for a request");
@@ -225,33 +225,33 @@ impl Rules {
         if self.shadow {
             return undecided(error);
         }
-        if is_misuse {
-            return Verdict::Refuse(answer::misused(request));
+        if is_misconfigured {
+            return Verdict::Reject(answer::misconfigured(request));
         }
         let mut response = match error.kind() {
             CostAboveMax => {
-                let is_it = |rule: &&Rule| self.is_above_max(&rule.policy, self.cost(rule, request));
-                answer::too_dear(request, &self.all().find(is_it).unwrap_or(&self.first).policy)
+                let is_exceeded = |rule: &&Rule| self.is_above_max(&rule.policy, self.cost(rule, request));
+                answer::cost_above_max(request, &self.all().find(is_exceeded).unwrap_or(&self.first).policy)
             }
             _ => answer::unavailable(request, self.all().map(|rule| &*rule.policy).collect()),
         };
         if let Some(change) = &self.on_no_decision {
             response = change(&NoDecision { request, error: &error }, response);
         }
-        Verdict::Refuse(response)
+        Verdict::Reject(response)
     }
 
     /// Adds the rate limit headers for a decision to the response.
-    pub(super) fn tell<B>(&self, decided: &Decided, response: &mut Response<B>) {
+    pub(super) fn add_headers<B>(&self, decided: &Decided, response: &mut Response<B>) {
         if self.shadow || self.dialects.is_empty() {
             return;
         }
         let window = |policy: &str| self.client.inner.of_policy(policy, windows::window);
-        tell(&self.dialects, decided, decided.age(), window, wall::now, response);
+        add_headers(&self.dialects, decided, decided.age(), window, wall::now, response);
     }
 
     /// Delays the request by `wait`. If the request is canceled meanwhile, its charge is refunded.
-    pub(super) async fn hold(&self, decided: &Decided, wait: Duration) {
+    pub(super) async fn delay_request(&self, decided: &Decided, wait: Duration) {
         let held = Held::new(&self.client.inner, decided.charge());
         tokio::time::sleep(wait).await;
         held.keep();

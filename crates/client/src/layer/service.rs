@@ -67,22 +67,22 @@ where
         let rules = self.rules.clone();
         ResponseFuture(Box::pin(async move {
             let (mut parts, body) = request.into_parts();
-            let passed = match rules.ask(&parts).await {
+            let passed = match rules.check_request(&parts).await {
                 Verdict::Pass(passed) => passed,
-                Verdict::Refuse(response) => return Ok(response.map(ResponseBody::refused)),
+                Verdict::Reject(response) => return Ok(response.map(ResponseBody::rejected)),
             };
             if let Some((decided, wait)) = &passed {
                 parts.extensions.insert(decided.clone());
                 if !wait.is_zero() {
                     // Drop the ready instance, so that other requests can use its capacity during the delay.
                     inner = inner.clone();
-                    rules.hold(decided, *wait).await;
+                    rules.delay_request(decided, *wait).await;
                     poll_fn(|cx| inner.poll_ready(cx)).await?;
                 }
             }
             let mut response = inner.call(Request::from_parts(parts, body)).await?;
             if let Some((decided, _)) = &passed {
-                rules.tell(decided, &mut response);
+                rules.add_headers(decided, &mut response);
             }
             Ok(response.map(ResponseBody::passed))
         }))

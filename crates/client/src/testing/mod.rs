@@ -72,17 +72,17 @@ use crate::pack::span;
 
 mod clock;
 mod example;
-mod fate;
-mod ledger;
+mod fake_shard;
 #[doc(hidden)]
 pub mod nodes;
+mod outcome;
 #[doc(hidden)]
-pub mod picture;
+pub mod topology_view;
 
 #[doc(hidden)]
 pub use example::example;
-use ledger::Forced;
-use nodes::{Fate, Nodes, Setup};
+use fake_shard::Forced;
+use nodes::{FrameOutcome, Nodes, Setup};
 
 /// An in-process cluster. See the [module documentation](self) for examples.
 ///
@@ -304,13 +304,13 @@ impl FakeCluster {
     /// Makes the cluster execute the next message but never answer it. The caller gets an error that [may have
     /// charged](Error::may_have_charged). Each call affects one more message.
     pub fn lose_next_answer(&self) {
-        self.nodes.script_another(Fate::Swallowed);
+        self.nodes.script_another(FrameOutcome::Swallowed);
     }
 
     /// Makes the cluster execute the next message and then break its connection. The client retries automatically and
     /// gets the original decision. Each call affects one more message.
     pub fn break_next_connection(&self) {
-        self.nodes.script_another(Fate::BrokenAfter);
+        self.nodes.script_another(FrameOutcome::BrokenAfter);
     }
 
     /// Denies every check of the policy regardless of its state, and charges nothing. A `retry_after` of `None` means
@@ -361,22 +361,22 @@ impl FakeCluster {
     /// Returns how many checks of this policy and key the cluster has decided. Denied peeks count too, because a peek
     /// can deny a multi-shard check. Checks that the client answered locally do not count.
     pub fn asked(&self, policy: &str, key: &str) -> u64 {
-        self.nodes.tally(policy, key).asked
+        self.nodes.counters(policy, key).asked
     }
 
     /// Returns how many of the checks counted by [`asked`](Self::asked) this policy denied.
     pub fn denied(&self, policy: &str, key: &str) -> u64 {
-        self.nodes.tally(policy, key).denied
+        self.nodes.counters(policy, key).denied
     }
 
     /// Returns the total units charged to the key under the policy. Refunds are not subtracted.
     pub fn granted(&self, policy: &str, key: &str) -> u64 {
-        self.nodes.tally(policy, key).granted
+        self.nodes.counters(policy, key).granted
     }
 
     /// Returns the number of refunds and settlements for this policy and key.
     pub fn corrected(&self, policy: &str, key: &str) -> u64 {
-        self.nodes.tally(policy, key).corrected
+        self.nodes.counters(policy, key).corrected
     }
 
     /// Returns how many of the policy's denials were [reported as false
@@ -387,7 +387,7 @@ impl FakeCluster {
 
     /// Returns the units currently available to the key, or `None` if the policy does not exist or is disabled.
     pub fn remaining(&self, policy: &str, key: &str) -> Option<u64> {
-        Some(self.nodes.look(policy, key)?.limits.first()?.remaining)
+        Some(self.nodes.peek(policy, key)?.limits.first()?.remaining)
     }
 
     /// Returns whether two keys belong to the same shard, in which case a check of both is one atomic command.
@@ -395,3 +395,8 @@ impl FakeCluster {
         self.nodes.shard_of(one) == self.nodes.shard_of(other)
     }
 }
+
+// Names from release 0.1.0.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `topology_view`")]
+pub use self::topology_view as picture;

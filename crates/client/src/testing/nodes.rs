@@ -26,33 +26,33 @@ use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 
 use super::clock::Clock;
-use super::ledger::{Forced, Ledger, Tally};
+use super::fake_shard::{FakeShard, Forced, KeyCounters};
 use crate::wire::{Incoming, ReportError, Wire, WireError};
 
-pub use super::fate::Fate;
+pub use super::outcome::FrameOutcome;
 
 const RING: RingSecret = RingSecret([3; 16]);
 const TABLE: TableSecret = TableSecret([4; 16]);
 /// The number of nodes in every fake cluster.
 const NODES: u64 = 3;
 /// The capacity of each stream's response channel.
-const ANSWERS: usize = 64;
+const RESPONSE_CAPACITY: usize = 64;
 
-struct World {
-    shards: BTreeMap<u32, Ledger>,
+struct ClusterState {
+    shards: BTreeMap<u32, FakeShard>,
     ring: Ring,
     policies: PolicySet,
     last_id: PolicyId,
     clock: Clock,
     down: HashSet<u64>,
     hung: HashSet<u64>,
-    deaf: HashSet<u64>,
+    stalled: HashSet<u64>,
     overloaded: HashSet<u32>,
-    script: VecDeque<Fate>,
+    script: VecDeque<FrameOutcome>,
     chaos: Option<SmallRng>,
     slow: Duration,
     /// The frames received since `Nodes::hold`, or `None` if frames are not being held.
-    held: Option<Vec<Held>>,
+    held: Option<Vec<HeldFrame>>,
     forced: BTreeMap<PolicyId, Forced>,
     /// Every frame received, if auditing is on.
     frames: Option<Vec<v1::Frame>>,
@@ -74,11 +74,11 @@ struct World {
 }
 
 /// A frame that is held until `Nodes::release`.
-struct Held {
+struct HeldFrame {
     frame: v1::Frame,
     id: Option<FrameId>,
     commands: Commands,
-    answers: Answers,
+    answers: Responder,
 }
 
 /// The configuration of [`Nodes`].
@@ -95,7 +95,7 @@ pub struct Setup {
 /// A handle to the fake nodes. Clones share the same nodes.
 #[derive(Clone)]
 pub struct Nodes {
-    world: Arc<Mutex<World>>,
+    state: Arc<Mutex<ClusterState>>,
     clock: Clock,
     topology: Arc<watch::Sender<v1::TopologyUpdate>>,
 }
@@ -109,18 +109,19 @@ impl Nodes {
     /// Creates three nodes, and assigns shard leaders round-robin.
     pub fn new(setup: Setup) -> Nodes {
         let ring = Ring::even(setup.shards.max(1));
-        let ledger =
-            |(arc, id): &(quorate_core::Arc, ShardId)| (id.0, Ledger::new(*id, *arc, home(id.0), setup.audited));
+        let fake_shard = |(arc, id): &(quorate_core::Arc, ShardId)| {
+            (id.0, FakeShard::new(*id, *arc, initial_leader(id.0), setup.audited))
+        };
         let clock = Clock::new(setup.follows_tokio);
-        let world = World {
-            shards: ring.arcs().iter().map(ledger).collect(),
+        let state = ClusterState {
+            shards: ring.arcs().iter().map(fake_shard).collect(),
             ring,
             policies: PolicySet::default(),
             last_id: PolicyId(0),
             clock: clock.clone(),
             down: HashSet::new(),
             hung: HashSet::new(),
-            deaf: HashSet::new(),
+            stalled: HashSet::new(),
             overloaded: HashSet::new(),
             script: VecDeque::new(),
             chaos: None,
@@ -138,12 +139,12 @@ impl Nodes {
             false_positives: HashMap::new(),
             addresses: BTreeMap::new(),
         };
-        Nodes { topology: Arc::new(watch::channel(world.update()).0), world: Arc::new(Mutex::new(world)), clock }
+        Nodes { topology: Arc::new(watch::channel(state.update()).0), state: Arc::new(Mutex::new(state)), clock }
     }
 
-    fn lock(&self) -> MutexGuard<'_, World> {
+    fn lock(&self) -> MutexGuard<'_, ClusterState> {
         // Nothing that can panic runs under the lock, so poisoning can be ignored.
-        self.world.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the endpoints of all nodes.
@@ -154,18 +155,18 @@ impl Nodes {
     /// Replaces the policy set on all shards and notifies the clients. IDs are assigned as in a real cluster: an
     /// existing name keeps its ID, and IDs are never reused.
     pub fn apply(&self, mut policies: Vec<Policy>) {
-        let mut world = self.lock();
+        let mut state = self.lock();
         for policy in &mut policies {
-            policy.id = match world.policy(&policy.name) {
+            policy.id = match state.policy(&policy.name) {
                 Some(known) => known.id,
                 None => {
-                    world.last_id = PolicyId(world.last_id.0 + 1);
-                    world.last_id
+                    state.last_id = PolicyId(state.last_id.0 + 1);
+                    state.last_id
                 }
             };
         }
-        world.install(policies);
-        drop(world);
+        state.install(policies);
+        drop(state);
         self.publish();
     }
 
@@ -183,17 +184,17 @@ impl Nodes {
     /// Sets a shard's leader, or removes it if `leader` is 0. Clients are not notified until
     /// [`publish`](Self::publish).
     pub fn elect(&self, shard: u32, leader: u64) {
-        if let Some(ledger) = self.lock().shards.get_mut(&shard) {
-            ledger.term += 1;
-            ledger.leader = leader;
+        if let Some(fake_shard) = self.lock().shards.get_mut(&shard) {
+            fake_shard.term += 1;
+            fake_shard.leader = leader;
         }
     }
 
     /// Removes or restores the leader of every shard, and notifies the clients.
     pub fn set_leaderless(&self, leaderless: bool) {
-        for (id, ledger) in &mut self.lock().shards {
-            ledger.term += 1;
-            ledger.leader = if leaderless { 0 } else { home(*id) };
+        for (id, fake_shard) in &mut self.lock().shards {
+            fake_shard.term += 1;
+            fake_shard.leader = if leaderless { 0 } else { initial_leader(*id) };
         }
         self.publish();
     }
@@ -209,13 +210,13 @@ impl Nodes {
     }
 
     /// Sets the outcomes of the next session frames, in order. Later frames are served normally.
-    pub fn script(&self, fates: impl IntoIterator<Item = Fate>) {
-        self.lock().script = fates.into_iter().collect();
+    pub fn script(&self, outcomes: impl IntoIterator<Item = FrameOutcome>) {
+        self.lock().script = outcomes.into_iter().collect();
     }
 
     /// Appends one outcome to the script.
-    pub fn script_another(&self, fate: Fate) {
-        self.lock().script.push_back(fate);
+    pub fn script_another(&self, outcome: FrameOutcome) {
+        self.lock().script.push_back(outcome);
     }
 
     /// Draws the outcome of every further frame at random from `seed`. `None` turns this off.
@@ -238,17 +239,17 @@ impl Nodes {
         let held = self.lock().held.take().unwrap_or_default();
         for one in held {
             // Ignore send failures: the stream may have closed meanwhile.
-            say(&one.answers, self.execute(&one.frame, one.id, one.commands));
+            send(&one.answers, self.execute(&one.frame, one.id, one.commands));
         }
     }
 
     /// Sets or clears the forced result for a policy. Returns `false` if the policy does not exist.
     pub(super) fn force(&self, policy: &str, how: Option<Forced>) -> bool {
-        let mut world = self.lock();
-        let Some(id) = world.policy(policy).map(|policy| policy.id) else { return false };
+        let mut state = self.lock();
+        let Some(id) = state.policy(policy).map(|policy| policy.id) else { return false };
         match how {
-            Some(how) => world.forced.insert(id, how),
-            None => world.forced.remove(&id),
+            Some(how) => state.forced.insert(id, how),
+            None => state.forced.remove(&id),
         };
         true
     }
@@ -262,13 +263,13 @@ impl Nodes {
 
     /// Takes the node down, or brings it back up.
     pub fn set_down(&self, node: u64, down: bool) {
-        let mut world = self.lock();
+        let mut state = self.lock();
         if down {
-            world.down.insert(node)
+            state.down.insert(node)
         } else {
-            world.down.remove(&node)
+            state.down.remove(&node)
         };
-        drop(world);
+        drop(state);
         if down {
             self.cut(node);
         }
@@ -285,8 +286,8 @@ impl Nodes {
     }
 
     /// Makes new connections to the node hang, as if it were still starting or partitioned.
-    pub fn set_deaf(&self, node: u64) {
-        self.lock().deaf.insert(node);
+    pub fn stall_connections(&self, node: u64) {
+        self.lock().stalled.insert(node);
     }
 
     /// Makes the shard reject every session frame as overloaded.
@@ -313,18 +314,18 @@ impl Nodes {
 
     /// Publishes a topology with a new epoch that lists this many nodes.
     pub fn set_members(&self, members: u64) {
-        let mut world = self.lock();
-        world.members = members;
-        world.epoch += 1;
-        drop(world);
+        let mut state = self.lock();
+        state.members = members;
+        state.epoch += 1;
+        drop(state);
         self.publish();
     }
 
     /// Makes the node keep reporting the current topology, as if it were partitioned from the others.
     pub fn set_stale(&self, node: u64) {
-        let mut world = self.lock();
-        let update = world.update();
-        world.stale.insert(node, update);
+        let mut state = self.lock();
+        let update = state.update();
+        state.stale.insert(node, update);
     }
 
     /// Changes the cluster ID, as if another cluster had taken over the addresses, and notifies the clients.
@@ -335,26 +336,26 @@ impl Nodes {
 
     /// Closes every session of a shard without notifying the clients.
     pub fn expire_sessions(&self, shard: u32) {
-        let mut world = self.lock();
-        let stamp = world.clock.stamp();
-        if let Some(ledger) = world.shards.get_mut(&shard) {
-            ledger.expire_sessions(stamp);
+        let mut state = self.lock();
+        let stamp = state.clock.stamp();
+        if let Some(fake_shard) = state.shards.get_mut(&shard) {
+            fake_shard.expire_sessions(stamp);
         }
     }
 
     /// Advances every session of a shard far beyond its client, as if the clients had been restored from an old memory
     /// snapshot.
-    pub fn outrun_sessions(&self, shard: u32) {
-        let mut world = self.lock();
-        let stamp = world.clock.stamp();
-        if let Some(ledger) = world.shards.get_mut(&shard) {
-            ledger.outrun_sessions(stamp);
+    pub fn advance_sessions(&self, shard: u32) {
+        let mut state = self.lock();
+        let stamp = state.clock.stamp();
+        if let Some(fake_shard) = state.shards.get_mut(&shard) {
+            fake_shard.advance_sessions(stamp);
         }
     }
 
     /// Returns the number of open sessions across all shards.
     pub fn sessions(&self) -> u64 {
-        self.lock().shards.values().map(|ledger| ledger.shard.usage().sessions).sum()
+        self.lock().shards.values().map(|fake_shard| fake_shard.shard.usage().sessions).sum()
     }
 
     /// Returns every frame received so far. Empty unless auditing is on.
@@ -364,15 +365,15 @@ impl Nodes {
 
     /// Returns the protocol violations found so far. Most are detected only if auditing is on.
     pub fn violations(&self) -> Vec<String> {
-        let world = self.lock();
-        let audits = world.shards.values().filter_map(|ledger| ledger.audit.as_ref());
-        world.violations.iter().chain(audits.flat_map(|audit| &audit.violations)).cloned().collect()
+        let state = self.lock();
+        let audits = state.shards.values().filter_map(|fake_shard| fake_shard.audit.as_ref());
+        state.violations.iter().chain(audits.flat_map(|audit| &audit.violations)).cloned().collect()
     }
 
     /// Returns the answer recorded at the receipt's log position. Requires auditing.
     pub fn decided(&self, receipt: &Receipt) -> Option<Answer> {
-        let world = self.lock();
-        let audit = world.shards.get(&receipt.shard.0)?.audit.as_ref()?;
+        let state = self.lock();
+        let audit = state.shards.get(&receipt.shard.0)?.audit.as_ref()?;
         audit.decided.get(&(receipt.index.0, receipt.place)).cloned()
     }
 
@@ -383,40 +384,41 @@ impl Nodes {
 
     /// Returns the decision that a check of cost 1 would get now, without charging. Returns `None` if the policy does
     /// not exist.
-    pub fn look(&self, policy: &str, key: &str) -> Option<Decision> {
-        let world = self.lock();
-        let (policy, key) = world.place(policy, key)?;
+    pub fn peek(&self, policy: &str, key: &str) -> Option<Decision> {
+        let state = self.lock();
+        let (policy, key) = state.fingerprint(policy, key)?;
         let limits = [Limit { policy, key, cost: Cost::ONE }].into_iter().collect();
         let check = Check { limits, peek: true, max_delay: None };
-        match world.ledger(&key)?.shard.evaluate(world.clock.stamp(), &check) {
+        match state.fake_shard(&key)?.shard.evaluate(state.clock.stamp(), &check) {
             Answer::Decision(decision) => Some(decision),
             _ => None,
         }
     }
 
-    pub(super) fn tally(&self, policy: &str, key: &str) -> Tally {
-        let world = self.lock();
-        let tally = || Some(world.place(policy, key)?.1).and_then(|key| Some(world.ledger(&key)?.tally(&key)));
-        tally().unwrap_or_default()
+    pub(super) fn counters(&self, policy: &str, key: &str) -> KeyCounters {
+        let state = self.lock();
+        let counters =
+            || Some(state.fingerprint(policy, key)?.1).and_then(|key| Some(state.fake_shard(&key)?.counters(&key)));
+        counters().unwrap_or_default()
     }
 }
 
 /// Returns the initial leader of a shard.
-fn home(shard: u32) -> u64 {
+fn initial_leader(shard: u32) -> u64 {
     u64::from(shard.saturating_sub(1)) % NODES + 1
 }
 
-impl World {
+impl ClusterState {
     fn policy(&self, name: &str) -> Option<&Policy> {
         self.policies.policies.iter().find(|one| one.name == name)
     }
 
-    fn place(&self, policy: &str, key: &str) -> Option<(PolicyId, Fingerprint)> {
+    fn fingerprint(&self, policy: &str, key: &str) -> Option<(PolicyId, Fingerprint)> {
         let id = self.policy(policy)?.id;
         Some((id, Fingerprint::new(&RING, &TABLE, id, key.as_bytes())))
     }
 
-    fn ledger(&self, key: &Fingerprint) -> Option<&Ledger> {
+    fn fake_shard(&self, key: &Fingerprint) -> Option<&FakeShard> {
         self.shards.get(&self.ring.shard_of(key.ring).0)
     }
 
@@ -425,8 +427,8 @@ impl World {
         self.policies = PolicySet { version: PolicyVersion(self.policies.version.0 + 1), policies };
         let install = Command::Install(self.policies.clone());
         let stamp = self.clock.stamp();
-        for ledger in self.shards.values_mut() {
-            ledger.apply(stamp, None, vec![(0, install.clone())]);
+        for fake_shard in self.shards.values_mut() {
+            fake_shard.apply(stamp, None, vec![(0, install.clone())]);
         }
     }
 
@@ -434,7 +436,8 @@ impl World {
         let address = |id| self.addresses.get(&id).cloned().unwrap_or_else(|| address(id));
         let node = |id| v1::Node { id, address: address(id), ..Default::default() };
         let shard = |(arc, id): &(quorate_core::Arc, ShardId)| {
-            let (leader, term) = self.shards.get(&id.0).map_or((0, 0), |ledger| (ledger.leader, ledger.term));
+            let (leader, term) =
+                self.shards.get(&id.0).map_or((0, 0), |fake_shard| (fake_shard.leader, fake_shard.term));
             let (first, last) = (arc.start, arc.end_inclusive);
             v1::Shard { id: id.0, first, last, replicas: (1..=NODES).collect(), leader, term, ..Default::default() }
         };
@@ -461,14 +464,14 @@ impl World {
     }
 
     /// Picks the outcome of the next frame. The script applies only to frames that belong to a session.
-    fn fate(&mut self, in_session: bool) -> Fate {
+    fn outcome(&mut self, in_session: bool) -> FrameOutcome {
         if let Some(rng) = &mut self.chaos {
-            return Fate::draw(rng);
+            return FrameOutcome::draw(rng);
         }
         match if in_session { self.script.pop_front() } else { None } {
-            Some(fate) => fate,
-            None if self.slow > Duration::ZERO => Fate::AnsweredLate(self.slow),
-            None => Fate::Served,
+            Some(outcome) => outcome,
+            None if self.slow > Duration::ZERO => FrameOutcome::AnsweredLate(self.slow),
+            None => FrameOutcome::Served,
         }
     }
 
@@ -478,11 +481,11 @@ impl World {
         let head = convert::unpack_head(frame).map_err(|problem| problem.to_string())?;
         let hash = |policy, key: &[u8]| Ok::<_, String>(Fingerprint::new(&RING, &TABLE, policy, key));
         let commands = convert::unpack_frame(frame, hash).map_err(|problem| format!("{problem:?}"))?;
-        let Some(ledger) = self.shards.get_mut(&frame.shard) else {
+        let Some(fake_shard) = self.shards.get_mut(&frame.shard) else {
             return Err(format!("there is no shard {}", frame.shard));
         };
         if let Some(id) = head.frame {
-            ledger.note_numbered(id, &commands);
+            fake_shard.audit_frame(id, &commands);
         }
         if frame.budget_us == 0 {
             self.violations.push("a frame has no time budget".to_owned());
@@ -495,14 +498,14 @@ impl World {
     }
 }
 
-type Answers = mpsc::Sender<Result<v1::FrameAnswer, WireError>>;
+type Responder = mpsc::Sender<Result<v1::FrameAnswer, WireError>>;
 type Commands = Vec<(u32, Command)>;
 
 impl Nodes {
     /// Completes immediately, or never if connections to the node are stalled.
-    async fn hear(&self, node: u64) {
-        let deaf = self.lock().deaf.contains(&node);
-        if deaf {
+    async fn accept_connection(&self, node: u64) {
+        let stalled = self.lock().stalled.contains(&node);
+        if stalled {
             std::future::pending().await
         }
     }
@@ -516,13 +519,13 @@ impl Wire for Nodes {
     ) -> BoxFuture<'static, Result<Incoming<v1::TopologyUpdate>, WireError>> {
         let (nodes, address) = (self.clone(), address.to_owned());
         async move {
-            let (node, cut) = nodes.reach(&address)?;
-            nodes.hear(node).await;
+            let (node, cut) = nodes.resolve(&address)?;
+            nodes.accept_connection(node).await;
             if nodes.lock().hung.contains(&node) {
                 return Ok(futures::stream::pending().boxed());
             }
-            let is_of_here = client.counted_by[..] == [nodes.lock().cluster_id; 16];
-            let mut known = is_of_here.then_some(client.policy_version);
+            let is_same_cluster = client.counted_by[..] == [nodes.lock().cluster_id; 16];
+            let mut known = is_same_cluster.then_some(client.policy_version);
             let updates = WatchStream::new(nodes.topology.subscribe()).map(move |update| {
                 let mut update = nodes.lock().stale.get(&node).cloned().unwrap_or(update);
                 // Omit the policies if the client already has this version.
@@ -542,12 +545,12 @@ impl Wire for Nodes {
     ) -> BoxFuture<'static, Result<Incoming<v1::FrameAnswer>, WireError>> {
         let (nodes, address, cluster) = (self.clone(), address.to_owned(), cluster.to_vec());
         async move {
-            let (node, cut) = nodes.reach(&address)?;
-            nodes.hear(node).await;
+            let (node, cut) = nodes.resolve(&address)?;
+            nodes.accept_connection(node).await;
             if cluster != [nodes.lock().cluster_id; 16] {
                 return Err(WireError::new("the stream is addressed to a different cluster"));
             }
-            let (answers, received) = mpsc::channel(ANSWERS);
+            let (answers, received) = mpsc::channel(RESPONSE_CAPACITY);
             tokio::spawn(async move {
                 let serve = async {
                     let mut tags = HashSet::new();
@@ -556,7 +559,7 @@ impl Wire for Nodes {
                             nodes.lock().violations.push(format!("tag {} is used twice on a stream", frame.tag));
                             break;
                         }
-                        if !nodes.meet(node, frame, &answers) {
+                        if !nodes.handle_frame(node, frame, &answers) {
                             break;
                         }
                     }
@@ -571,8 +574,8 @@ impl Wire for Nodes {
     }
 
     fn report(&self, address: &str, report: v1::FalsePositiveReport) -> BoxFuture<'static, Result<(), ReportError>> {
-        let told = self.reach(address).map(|_| self.lock().take_report(&report));
-        ready(told.map_err(ReportError::from).flatten()).boxed()
+        let result = self.resolve(address).map(|_| self.lock().take_report(&report));
+        ready(result.map_err(ReportError::from).flatten()).boxed()
     }
 
     fn at(&self, now: Instant) -> Instant {
@@ -586,11 +589,11 @@ impl Wire for Nodes {
 
 impl Nodes {
     /// Resolves an address to a running node. Also returns a future that completes when the node's streams are cut.
-    fn reach(&self, address: &str) -> Result<(u64, impl Future<Output = ()> + Send + 'static), WireError> {
+    fn resolve(&self, address: &str) -> Result<(u64, impl Future<Output = ()> + Send + 'static), WireError> {
         let number = address.strip_prefix("node-").and_then(|rest| rest.strip_suffix(":7600"));
         let node = number.and_then(|number| number.parse().ok()).unwrap_or(0);
-        let world = self.lock();
-        match world.cuts.get(&node).filter(|_| !world.down.contains(&node)) {
+        let state = self.lock();
+        match state.cuts.get(&node).filter(|_| !state.down.contains(&node)) {
             Some(cuts) => {
                 let mut cuts = cuts.subscribe();
                 Ok((node, async move { drop(cuts.changed().await) }))
@@ -600,93 +603,100 @@ impl Nodes {
     }
 
     /// Handles one frame that arrived at `node`. Returns whether the stream stays open.
-    fn meet(&self, node: u64, frame: v1::Frame, answers: &Answers) -> bool {
-        let mut world = self.lock();
-        if let Some(frames) = &mut world.frames {
+    fn handle_frame(&self, node: u64, frame: v1::Frame, answers: &Responder) -> bool {
+        let mut state = self.lock();
+        if let Some(frames) = &mut state.frames {
             frames.push(frame.clone());
         }
-        let (id, commands) = match world.unpack(&frame) {
+        let (id, commands) = match state.unpack(&frame) {
             Ok(unpacked) => unpacked,
             Err(problem) => {
-                world.violations.push(problem);
+                state.violations.push(problem);
                 return false;
             }
         };
-        if world.hung.contains(&node) {
+        if state.hung.contains(&node) {
             return true;
         }
-        let leader = world.shards.get(&frame.shard).map_or(0, |ledger| ledger.leader);
+        let leader = state.shards.get(&frame.shard).map_or(0, |fake_shard| fake_shard.leader);
         if leader != node {
-            let epoch = world.epoch;
+            let epoch = state.epoch;
             let error = v1::Error { code: ErrorCode::NotLeader.into(), leader, epoch, ..Default::default() };
-            return say(answers, vec![failed(&frame, error)]);
+            return send(answers, vec![failed(&frame, error)]);
         }
-        if let Some(held) = &mut world.held {
-            held.push(Held { frame, id, commands, answers: answers.clone() });
+        if let Some(held) = &mut state.held {
+            held.push(HeldFrame { frame, id, commands, answers: answers.clone() });
             return true;
         }
-        let fate = match id.is_some() && world.overloaded.contains(&frame.shard) {
-            true => Fate::Refused(ErrorCode::Overloaded),
-            false => world.fate(id.is_some()),
+        let outcome = match id.is_some() && state.overloaded.contains(&frame.shard) {
+            true => FrameOutcome::Refused(ErrorCode::Overloaded),
+            false => state.outcome(id.is_some()),
         };
-        drop(world);
-        self.serve(fate, frame, id, commands, answers)
+        drop(state);
+        self.serve(outcome, frame, id, commands, answers)
     }
 
     /// Executes and answers a frame as `fate` prescribes. Returns whether the stream stays open.
-    fn serve(&self, fate: Fate, frame: v1::Frame, id: Option<FrameId>, commands: Commands, answers: &Answers) -> bool {
+    fn serve(
+        &self,
+        outcome: FrameOutcome,
+        frame: v1::Frame,
+        id: Option<FrameId>,
+        commands: Commands,
+        answers: &Responder,
+    ) -> bool {
         let run = |commands: Commands| self.execute(&frame, id, commands);
         let refusal = |code: ErrorCode| {
             let error = v1::Error { code: code.into(), message: format!("scripted {code:?}"), ..Default::default() };
             vec![failed(&frame, error)]
         };
-        match fate {
-            Fate::Served => say(answers, run(commands)),
-            Fate::BrokenBefore => false,
-            Fate::BrokenAfter => {
+        match outcome {
+            FrameOutcome::Served => send(answers, run(commands)),
+            FrameOutcome::BrokenBefore => false,
+            FrameOutcome::BrokenAfter => {
                 run(commands);
                 false
             }
-            Fate::Refused(code) => say(answers, refusal(code)),
-            Fate::Denounced(code) => {
+            FrameOutcome::Refused(code) => send(answers, refusal(code)),
+            FrameOutcome::Denounced(code) => {
                 run(commands);
-                say(answers, refusal(code))
+                send(answers, refusal(code))
             }
-            Fate::Delayed(wait) => {
+            FrameOutcome::Delayed(wait) => {
                 let (nodes, answers) = (self.clone(), answers.clone());
                 tokio::spawn(async move {
                     sleep(wait).await;
-                    say(&answers, nodes.execute(&frame, id, commands));
+                    send(&answers, nodes.execute(&frame, id, commands));
                 });
                 true
             }
-            Fate::AnsweredLate(wait) => {
-                say_late(answers, run(commands), wait);
+            FrameOutcome::AnsweredLate(wait) => {
+                send_later(answers, run(commands), wait);
                 true
             }
-            Fate::DeniedLate(wait) => {
-                say_late(answers, self.deny_unlogged(&frame, &commands), wait);
+            FrameOutcome::DeniedLate(wait) => {
+                send_later(answers, self.deny_unlogged(&frame, &commands), wait);
                 true
             }
-            Fate::Swallowed => {
+            FrameOutcome::Swallowed => {
                 run(commands);
                 true
             }
-            Fate::Lost => true,
-            Fate::Twice => {
+            FrameOutcome::Lost => true,
+            FrameOutcome::Twice => {
                 let first = run(commands.clone());
-                say(answers, first) && say(answers, run(commands))
+                send(answers, first) && send(answers, run(commands))
             }
-            Fate::Halves(wait) => {
+            FrameOutcome::Halves(wait) => {
                 let (first, second) = halves(commands);
-                let goes_on = first.is_empty() || say(answers, run(first));
-                say_late(answers, run(second), wait);
-                goes_on
+                let stays_open = first.is_empty() || send(answers, run(first));
+                send_later(answers, run(second), wait);
+                stays_open
             }
-            Fate::HalfThenBroken => {
+            FrameOutcome::HalfThenBroken => {
                 let (first, _) = halves(commands);
                 if !first.is_empty() {
-                    say(answers, run(first));
+                    send(answers, run(first));
                 }
                 false
             }
@@ -694,17 +704,17 @@ impl Nodes {
     }
 
     fn execute(&self, frame: &v1::Frame, id: Option<FrameId>, commands: Commands) -> Vec<v1::FrameAnswer> {
-        let mut world = self.lock();
-        let World { shards, forced, clock, .. } = &mut *world;
-        let Some(ledger) = shards.get_mut(&frame.shard) else { return Vec::new() };
-        let answers = ledger.execute(clock.stamp(), id, commands, forced);
+        let mut state = self.lock();
+        let ClusterState { shards, forced, clock, .. } = &mut *state;
+        let Some(fake_shard) = shards.get_mut(&frame.shard) else { return Vec::new() };
+        let answers = fake_shard.execute(clock.stamp(), id, commands, forced);
         convert::pack_answers(frame.tag, ShardId(frame.shard), &answers).into_vec()
     }
 
     fn deny_unlogged(&self, frame: &v1::Frame, commands: &Commands) -> Vec<v1::FrameAnswer> {
-        let world = self.lock();
-        let Some(ledger) = world.shards.get(&frame.shard) else { return Vec::new() };
-        let answers = ledger.deny_unlogged(world.clock.stamp(), commands);
+        let state = self.lock();
+        let Some(fake_shard) = state.shards.get(&frame.shard) else { return Vec::new() };
+        let answers = fake_shard.deny_unlogged(state.clock.stamp(), commands);
         convert::pack_answers(frame.tag, ShardId(frame.shard), &answers).into_vec()
     }
 }
@@ -719,14 +729,39 @@ fn failed(frame: &v1::Frame, error: v1::Error) -> v1::FrameAnswer {
 }
 
 /// Sends responses on a stream. Returns `false` if the stream is closed or full.
-fn say(answers: &Answers, all: Vec<v1::FrameAnswer>) -> bool {
+fn send(answers: &Responder, all: Vec<v1::FrameAnswer>) -> bool {
     all.into_iter().all(|answer| answers.try_send(Ok(answer)).is_ok())
 }
 
-fn say_late(answers: &Answers, all: Vec<v1::FrameAnswer>, wait: Duration) {
+fn send_later(answers: &Responder, all: Vec<v1::FrameAnswer>, wait: Duration) {
     let answers = answers.clone();
     tokio::spawn(async move {
         sleep(wait).await;
-        say(&answers, all);
+        send(&answers, all);
     });
+}
+
+// Names from release 0.1.0.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `FrameOutcome`")]
+pub use self::FrameOutcome as Fate;
+
+impl Nodes {
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `peek`")]
+    pub fn look(&self, policy: &str, key: &str) -> Option<Decision> {
+        self.peek(policy, key)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `stall_connections`")]
+    pub fn set_deaf(&self, node: u64) {
+        self.stall_connections(node);
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `advance_sessions`")]
+    pub fn outrun_sessions(&self, shard: u32) {
+        self.advance_sessions(shard);
+    }
 }

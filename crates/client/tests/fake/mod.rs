@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_client::testing::nodes::Setup;
-pub use quorate_client::testing::nodes::{Fate, Nodes, address};
+pub use quorate_client::testing::nodes::{FrameOutcome, Nodes, address};
 use quorate_client::wire::Wire;
 use quorate_client::{Client, Error, limit};
 use quorate_core::{Algorithm, Answer, Policy, Rate, Span};
@@ -25,10 +25,10 @@ use quorate_proto::v1;
 #[derive(Clone)]
 pub struct Fake {
     nodes: Nodes,
-    end: Arc<End>,
+    end: Arc<ViolationCheck>,
 }
 
-struct End(Nodes);
+struct ViolationCheck(Nodes);
 
 impl Deref for Fake {
     type Target = Nodes;
@@ -38,7 +38,7 @@ impl Deref for Fake {
     }
 }
 
-impl Drop for End {
+impl Drop for ViolationCheck {
     fn drop(&mut self) {
         if !std::thread::panicking() {
             assert_eq!(self.0.violations(), Vec::<String>::new());
@@ -70,7 +70,7 @@ impl Fake {
     pub fn new(shards: u32) -> Fake {
         let nodes = Nodes::new(Setup { shards, follows_tokio: true, audited: true });
         nodes.apply(policies());
-        Fake { end: Arc::new(End(nodes.clone())), nodes }
+        Fake { end: Arc::new(ViolationCheck(nodes.clone())), nodes }
     }
 
     pub async fn connect(&self) -> Client {
@@ -94,12 +94,12 @@ impl Fake {
     /// Returns the units of the limit that the key has used, according to its shard.
     pub fn used(&self, policy: &str, key: &str) -> u64 {
         assert_eq!(self.violations(), Vec::<String>::new());
-        let decision = self.look(policy, key).unwrap();
+        let decision = self.peek(policy, key).unwrap();
         decision.limits[0].limit - decision.limits[0].remaining
     }
 
     /// Returns two keys that belong to different shards.
-    pub fn keys_apart(&self) -> (String, String) {
+    pub fn keys_on_different_shards(&self) -> (String, String) {
         let mut keys = (0..).map(|i| format!("apart{i}"));
         let one = keys.next().unwrap();
         let other = keys.find(|key| self.shard_of(key) != self.shard_of(&one)).unwrap();
@@ -107,7 +107,7 @@ impl Fake {
     }
 
     /// Asserts that a single-shard decision equals the state machine's decision at the log position in its receipt.
-    pub fn assert_true(&self, decision: &quorate_client::Decision) {
+    pub fn assert_matches_log(&self, decision: &quorate_client::Decision) {
         let Some(Answer::Decision(core)) = self.decided(&decision.receipt) else { panic!("{decision:?}") };
         assert_eq!((decision.allowed, decision.policy_version), (core.allowed, core.version));
         assert_eq!(decision.retry_after, core.retry_after.map(micros));
@@ -130,7 +130,7 @@ fn micros(span: Span) -> Duration {
 
 /// Asserts that `ask` yields to the scheduler: calling it in a loop on a single-threaded runtime must let another task
 /// run.
-pub async fn others_have_their_turn(mut ask: impl AsyncFnMut()) {
+pub async fn assert_yields(mut ask: impl AsyncFnMut()) {
     let turn = tokio::spawn(async {});
     for _ in 0..100_000 {
         if turn.is_finished() {
@@ -142,6 +142,6 @@ pub async fn others_have_their_turn(mut ask: impl AsyncFnMut()) {
 }
 
 /// Checks one unit under the `plenty` policy, and returns whether it was granted.
-pub async fn works(client: &Client, key: &str) -> Result<bool, Error> {
+pub async fn check_one(client: &Client, key: &str) -> Result<bool, Error> {
     client.check_all([limit("plenty", key)]).await.map(|decision| decision.allowed)
 }

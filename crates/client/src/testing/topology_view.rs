@@ -13,14 +13,14 @@ use crate::topology::Topology;
 
 /// The client's view of the cluster after a series of topology updates.
 #[derive(Default)]
-pub struct Picture(Option<Arc<Routes>>);
+pub struct TopologyView(Option<Arc<Routes>>);
 
-impl Picture {
+impl TopologyView {
     /// Applies a topology update.
     ///
     /// # Errors
     /// Returns the reason if the update is invalid. The view is then unchanged.
-    pub fn hear(&mut self, report: v1::TopologyUpdate) -> Result<(), String> {
+    pub fn accept_connection(&mut self, report: v1::TopologyUpdate) -> Result<(), String> {
         let queue = |shard| Arc::new(Queue::new(shard, mpsc::unbounded_channel().0));
         self.0 = Some(Routes::after(self.0.as_ref(), report, queue)?);
         Ok(())
@@ -40,5 +40,18 @@ impl Picture {
     pub fn queue_of(&self, key: &str) -> Option<ShardId> {
         let routes = self.0.as_ref()?;
         routes.queue(routes.shard_of(key.as_bytes())).map(|queue| queue.shard)
+    }
+}
+
+// Names from release 0.1.0.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `TopologyView`")]
+pub use self::TopologyView as Picture;
+
+impl TopologyView {
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `apply`")]
+    pub fn hear(&mut self, report: v1::TopologyUpdate) -> Result<(), String> {
+        self.apply(report)
     }
 }

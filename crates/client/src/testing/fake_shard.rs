@@ -10,7 +10,7 @@ use quorate_core::{
 
 /// The counters for one key under one policy. The `FakeCluster` methods with the same names describe them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Tally {
+pub(super) struct KeyCounters {
     pub(super) asked: u64,
     pub(super) denied: u64,
     pub(super) granted: u64,
@@ -37,33 +37,33 @@ pub(super) struct Audit {
     pub(super) violations: Vec<String>,
 }
 
-pub(super) struct Ledger {
+pub(super) struct FakeShard {
     pub(super) shard: Shard,
     index: u64,
     pub(super) term: u64,
     pub(super) leader: u64,
     sessions: Vec<SessionId>,
-    tallies: HashMap<Fingerprint, Tally>,
+    key_counters: HashMap<Fingerprint, KeyCounters>,
     pub(super) audit: Option<Audit>,
 }
 
 type Commands = Vec<(u32, Command)>;
 
-impl Ledger {
-    pub(super) fn new(id: ShardId, arc: quorate_core::Arc, leader: u64, audited: bool) -> Ledger {
-        Ledger {
+impl FakeShard {
+    pub(super) fn new(id: ShardId, arc: quorate_core::Arc, leader: u64, audited: bool) -> FakeShard {
+        FakeShard {
             shard: Shard::new(id, arc),
             index: 0,
             term: 1,
             leader,
             sessions: Vec::new(),
-            tallies: HashMap::new(),
+            key_counters: HashMap::new(),
             audit: audited.then(Audit::default),
         }
     }
 
-    pub(super) fn tally(&self, key: &Fingerprint) -> Tally {
-        self.tallies.get(key).copied().unwrap_or_default()
+    pub(super) fn counters(&self, key: &Fingerprint) -> KeyCounters {
+        self.key_counters.get(key).copied().unwrap_or_default()
     }
 
     /// Closes every session without notifying its client.
@@ -74,7 +74,7 @@ impl Ledger {
     }
 
     /// Advances every session to a sequence number far beyond what its client has sent.
-    pub(super) fn outrun_sessions(&mut self, stamp: Stamp) {
+    pub(super) fn advance_sessions(&mut self, stamp: Stamp) {
         let ahead = Sequence(1 << 20);
         for session in self.sessions.clone() {
             let frame = FrameId { session, sequence: ahead, lowest_unanswered: ahead };
@@ -83,7 +83,7 @@ impl Ledger {
     }
 
     /// Records a violation if a retried frame carries different commands than the first frame with the same ID.
-    pub(super) fn note_numbered(&mut self, id: FrameId, commands: &Commands) {
+    pub(super) fn audit_frame(&mut self, id: FrameId, commands: &Commands) {
         let Some(audit) = &mut self.audit else { return };
         for (place, command) in commands {
             let number = (id.session.0, id.sequence.0, *place);
@@ -108,9 +108,9 @@ impl Ledger {
             return self.apply(stamp, frame, commands);
         }
         let force = |command: &Command| limits(command).iter().find_map(|limit| forced.get(&limit.policy)).copied();
-        let (aside, free): (Commands, Commands) = commands.into_iter().partition(|(_, one)| force(one).is_some());
+        let (overridden, free): (Commands, Commands) = commands.into_iter().partition(|(_, one)| force(one).is_some());
         let mut answers = if free.is_empty() { Vec::new() } else { self.apply(stamp, frame, free) };
-        for (place, command) in aside {
+        for (place, command) in overridden {
             // Apply a no-op, so that the forced answer has a unique receipt.
             let Some(ticked) = self.apply(stamp, None, vec![(place, Command::Tick)]).pop() else { continue };
             let answer = match force(&command) {
@@ -134,7 +134,7 @@ impl Ledger {
             }
             (limit.charged, limit.delay, limit.mark) = (false, None, None);
         }
-        overall(decision);
+        recompute_verdict(decision);
         answer
     }
 
@@ -189,17 +189,17 @@ impl Ledger {
             (Command::Check(check) | Command::Reserve { check, .. }, Answer::Decision(decision))
                 if !(check.peek && decision.allowed) =>
             {
-                for told in &decision.limits {
-                    let Some(limit) = check.limits.get(usize::from(told.ordinal)) else { continue };
-                    let tally = self.tallies.entry(limit.key).or_default();
-                    tally.asked += 1;
-                    tally.denied += u64::from(!told.allowed);
-                    tally.granted += if told.charged { told.cost.get() } else { 0 };
+                for result in &decision.limits {
+                    let Some(limit) = check.limits.get(usize::from(result.ordinal)) else { continue };
+                    let counters = self.key_counters.entry(limit.key).or_default();
+                    counters.asked += 1;
+                    counters.denied += u64::from(!result.allowed);
+                    counters.granted += if result.charged { result.cost.get() } else { 0 };
                 }
             }
             (Command::Refund { charges, .. } | Command::Settle { charges, .. }, Answer::Undone(_)) => {
                 for charge in charges {
-                    self.tallies.entry(charge.key).or_default().corrected += 1;
+                    self.key_counters.entry(charge.key).or_default().corrected += 1;
                 }
             }
             _ => {}
@@ -215,7 +215,7 @@ fn limits(command: &Command) -> &[Limit] {
 }
 
 /// Recomputes the overall verdict of a decision from its individual limits.
-fn overall(decision: &mut Decision) {
+fn recompute_verdict(decision: &mut Decision) {
     let denied = || decision.limits.iter().filter(|limit| !limit.allowed && !limit.shadow);
     let mut waits = denied().map(|limit| limit.retry_after);
     let longest = waits.try_fold(Span(0), |longest, wait| Some(longest.max(wait?)));

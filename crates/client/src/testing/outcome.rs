@@ -8,7 +8,7 @@ use rand::rngs::SmallRng;
 
 /// The way in which a fake node handles one frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum FrameOutcome {
     /// The frame is executed and answered normally.
     Served,
     /// The stream breaks before the frame is executed.
@@ -37,30 +37,30 @@ pub enum Fate {
     HalfThenBroken,
 }
 
-impl Fate {
+impl FrameOutcome {
     /// Picks a random outcome. `Served` is the most likely one.
-    pub(super) fn draw(rng: &mut SmallRng) -> Fate {
+    pub(super) fn draw(rng: &mut SmallRng) -> FrameOutcome {
         let mut wait = |most: u64| Duration::from_micros(rng.random_range(0..most));
         let (short, long) = (wait(20_000), wait(2_000_000));
         match rng.random_range(0..40) {
-            0 => Fate::BrokenBefore,
-            1 => Fate::BrokenAfter,
-            2 => Fate::Refused(ErrorCode::Overloaded),
-            3 => Fate::Refused(ErrorCode::PoliciesBehind),
-            4 => Fate::Refused(ErrorCode::Unavailable),
-            5 => Fate::Refused(ErrorCode::Unknown),
-            6 => Fate::Denounced(ErrorCode::Unknown),
-            7 => Fate::Delayed(long),
-            8 => Fate::AnsweredLate(long),
-            9 => Fate::Swallowed,
-            10 => Fate::Lost,
-            11 => Fate::Twice,
-            12 => Fate::Halves(short),
-            13 => Fate::HalfThenBroken,
-            14 => Fate::Refused(ErrorCode::Deadline),
-            15..20 => Fate::Delayed(short),
-            20..25 => Fate::AnsweredLate(short),
-            _ => Fate::Served,
+            0 => FrameOutcome::BrokenBefore,
+            1 => FrameOutcome::BrokenAfter,
+            2 => FrameOutcome::Refused(ErrorCode::Overloaded),
+            3 => FrameOutcome::Refused(ErrorCode::PoliciesBehind),
+            4 => FrameOutcome::Refused(ErrorCode::Unavailable),
+            5 => FrameOutcome::Refused(ErrorCode::Unknown),
+            6 => FrameOutcome::Denounced(ErrorCode::Unknown),
+            7 => FrameOutcome::Delayed(long),
+            8 => FrameOutcome::AnsweredLate(long),
+            9 => FrameOutcome::Swallowed,
+            10 => FrameOutcome::Lost,
+            11 => FrameOutcome::Twice,
+            12 => FrameOutcome::Halves(short),
+            13 => FrameOutcome::HalfThenBroken,
+            14 => FrameOutcome::Refused(ErrorCode::Deadline),
+            15..20 => FrameOutcome::Delayed(short),
+            20..25 => FrameOutcome::AnsweredLate(short),
+            _ => FrameOutcome::Served,
         }
     }
 }
