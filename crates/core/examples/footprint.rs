@@ -1,12 +1,13 @@
-//! Memory and time of one shard's table: bytes a key by the growth of the process (RSS), nanoseconds a check through
-//! [`Shard::apply`], the time of a capture.
+//! Measures the memory and speed of one shard's key table: bytes per key (from the growth of the process's RSS),
+//! nanoseconds per check through [`Shard::apply`], and the time that capturing the state takes.
 //!
-//! `cargo run --release -p quorate-core --example footprint -- [keys] [checks a batch] [checks]` (default 10,000,000, 1 and 1,000,000). Linux only.
+//! Run with `cargo run --release -p quorate-core --example footprint -- [keys] [checks per batch] [checks]`. The
+//! defaults are 10,000,000, 1 and 1,000,000. Linux only.
 #![allow(
     clippy::print_stdout,
     clippy::unwrap_used,
     clippy::disallowed_methods,
-    reason = "a measurement: it prints, and reads the clock itself"
+    reason = "a benchmark prints its results and reads the real clock"
 )]
 
 use std::time::Instant;
@@ -62,7 +63,8 @@ impl Load {
     }
 }
 
-/// Nanoseconds a check of `count` checks in batches of `per`, drawn by `key`, the making of the batches taken off.
+/// Returns the mean nanoseconds per check over `count` checks, applied in batches of `per`. `key` builds each check;
+/// the time spent building batches is excluded.
 fn time(load: &mut Load, count: u64, per: u64, key: impl Fn(u64) -> Command) -> f64 {
     let mut spent = 0;
     let mut done = 0;
@@ -97,8 +99,8 @@ fn main() {
         load.apply((at..keys.min(at + 1000)).map(|i| ((i - at) as u32, check(i, 3))).collect());
     }
     let held = load.shard.keys();
-    println!("keys             {held}, entered in {:.0} ns each", start.elapsed().as_nanos() as f64 / keys as f64);
-    println!("bytes a key      {:.1}", (rss() - before) as f64 / held as f64);
+    println!("keys             {held}, inserted in {:.0} ns each", start.elapsed().as_nanos() as f64 / keys as f64);
+    println!("bytes per key    {:.1}", (rss() - before) as f64 / held as f64);
 
     let cold = time(&mut load, checks, per, |i| check(mix(i + 7) % keys, 3));
     println!("check, any key   {cold:.0} ns");
@@ -111,10 +113,10 @@ fn main() {
     let image = load.shard.capture();
     println!("capture          {:.1} us", start.elapsed().as_nanos() as f64 / 1e3);
     let copying = time(&mut load, checks / 3, per, |i| check(mix(i + 11) % keys, 3));
-    println!("check, copying   {copying:.0} ns");
+    println!("check, captured  {copying:.0} ns");
     let (start, mut bytes) = (Instant::now(), Count(0));
     image.write(&mut bytes).unwrap();
-    println!("written          {:.1} MB in {:.2} s", bytes.0 as f64 / 1e6, start.elapsed().as_secs_f64());
+    println!("snapshot written {:.1} MB in {:.2} s", bytes.0 as f64 / 1e6, start.elapsed().as_secs_f64());
     drop(image);
 
     let start = Instant::now();
@@ -131,13 +133,13 @@ fn main() {
         (rss() - before) as f64 / 1e6
     );
 
-    // What the allocator keeps for itself is used again: the same keys come back at no cost in memory.
+    // The allocator reuses the memory that it kept, so inserting the same keys again should not grow the process.
     let emptied = rss();
     for at in (0..keys).step_by(1000) {
         load.apply((at..keys.min(at + 1000)).map(|i| ((i - at) as u32, check(i, 3))).collect());
     }
     let more = (rss() as f64 - emptied as f64) / 1e6;
-    println!("entered again    {} keys, {more:.1} MB more than when empty", load.shard.keys());
+    println!("reinserted       {} keys, {more:.1} MB more than when empty", load.shard.keys());
 }
 
 struct Count(u64);

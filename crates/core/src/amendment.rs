@@ -1,15 +1,15 @@
-//! What is different between two policy sets.
+//! The difference between two policy sets.
 //!
-//! There can be thousands of policies, and each shard logs every change of them. So its leader brings in only what is
-//! different. What comes of that is a whole set again: it has to pass as one, and comes into force as if all of it had
-//! been in the log.
+//! A set can hold thousands of policies, and every shard logs every policy change, so the leader proposes only the
+//! difference. Applying it yields a complete set, which is validated and installed exactly as if the whole set had been
+//! in the log.
 
 use std::collections::BTreeSet;
 
 use crate::ids::{PolicyId, PolicyVersion};
 use crate::policy::{Policy, PolicySet};
 
-/// What turns a policy set into a newer one.
+/// The changes that turn one policy set into a newer one.
 ///
 /// ```
 /// use quorate_core::{Algorithm, Amendment, Policy, PolicyId, PolicySet, PolicyVersion, Span};
@@ -25,35 +25,35 @@ use crate::policy::{Policy, PolicySet};
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Amendment {
-    /// The version of the set that it is made for: it changes no other.
+    /// The version of the base set. The amendment is ignored if a different version is installed.
     pub after: PolicyVersion,
-    /// The version of the set that it makes.
+    /// The version of the resulting set.
     pub version: PolicyVersion,
-    /// The policies that are taken away.
+    /// The IDs of the removed policies.
     pub gone: Vec<PolicyId>,
-    /// The policies that are new, or other than they were.
+    /// The added and changed policies.
     pub policies: Vec<Policy>,
 }
 
 impl Amendment {
-    /// What turns `old` into `new`; none where that may take as many bytes as all of `new`.
+    /// Returns the amendment that turns `old` into `new`, or `None` if its encoding might not be smaller than that of
+    /// `new`.
     pub fn between(old: &PolicySet, new: &PolicySet) -> Option<Amendment> {
         let changed: Vec<&Policy> = new.policies.iter().filter(|policy| old.get(policy.id) != Some(*policy)).collect();
         let gone: Vec<PolicyId> =
             old.policies.iter().map(|policy| policy.id).filter(|id| new.get(*id).is_none()).collect();
-        // A policy takes more than twice the bytes of an id.
+        // An encoded policy is more than twice as long as an encoded ID.
         let is_smaller = gone.len() < 2 * (new.policies.len() - changed.len());
         is_smaller.then(|| {
-            let is_missed = |policy: &Policy| {
-                crate::planted!(AmendmentMissesMode)
-                    && old.get(policy.id).is_some_and(|was| was.algorithm == policy.algorithm)
-            };
-            let policies = changed.into_iter().filter(|policy| !is_missed(policy)).cloned().collect();
+            let mut policies: Vec<Policy> = changed.into_iter().cloned().collect();
+            if crate::planted!(AmendmentMissesMode) {
+                policies.retain(|policy| old.get(policy.id).is_none_or(|before| before.algorithm != policy.algorithm));
+            }
             Amendment { after: old.version, version: new.version, gone, policies }
         })
     }
 
-    /// The whole set that it makes of the one that it is made for.
+    /// Applies the amendment to its base `set` and returns the complete new set.
     pub(crate) fn amend(&self, set: &PolicySet) -> PolicySet {
         let changed = self.policies.iter().map(|policy| policy.id);
         let replaced: BTreeSet<PolicyId> = self.gone.iter().copied().chain(changed).collect();
@@ -86,8 +86,8 @@ mod tests {
     }
 
     #[test]
-    fn an_amendment_is_smaller_than_the_whole_set() {
-        // The shortest policies under the longest ids.
+    fn amendment_is_smaller_than_the_full_set() {
+        // Worst case for an amendment: the shortest policies with the longest IDs.
         for all in 1..20 {
             let first = u32::MAX - all;
             for stay in 0..=all {
@@ -97,14 +97,14 @@ mod tests {
                         assert_eq!(amendment.amend(&old), new);
                         assert!(encoded(Command::Amend(amendment)).len() < encoded(Command::Install(new)).len());
                     }
-                    None => assert!(all >= 3 * stay, "{stay} of {all} stay"),
+                    None => assert!(all >= 3 * stay, "no amendment although {stay} of {all} policies are unchanged"),
                 }
             }
         }
     }
 
     #[test]
-    fn what_no_set_may_have_comes_with_no_amendment() {
+    fn amendment_that_yields_an_invalid_set_is_refused() {
         let mut shard = Shard::new(ShardId(1), Arc::WHOLE);
         let mut apply = |command| shard.apply_one(Term(1), Index(1), Stamp(1), &command).answer;
         assert_eq!(apply(Command::Install(set(1, 1..3))), Answer::Done);
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_policies_are_gone_than_a_set_can_have() {
+    fn amendment_removing_more_than_the_policy_cap_fails_to_decode() {
         for (gone, fits) in [(caps::POLICIES, true), (caps::POLICIES + 1, false)] {
             let (after, version) = (PolicyVersion(1), PolicyVersion(2));
             let gone = (0..gone as u32).map(PolicyId).collect();

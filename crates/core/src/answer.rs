@@ -1,13 +1,13 @@
-//! What a shard answers.
+//! A shard's responses to commands.
 //!
-//! "No" is a value: a denial is a [`Decision`]. A [`Refusal`] means that nothing was decided.
+//! A denial is a normal result and is reported as a [`Decision`]. A [`Refusal`] means that nothing was decided.
 
 use smallvec::SmallVec;
 
 use crate::ids::{Index, PolicyId, PolicyVersion, Position, SessionId, ShardId, Term};
 use crate::units::{Cost, Span, Stamp};
 
-/// The verdict on one limit of a check, as `semantics` defines each field.
+/// The result for one limit of a check. `docs/semantics.md` defines each field.
 ///
 /// ```
 /// use quorate_core::{LimitAnswer, PolicyId, Span};
@@ -16,34 +16,36 @@ use crate::units::{Cost, Span, Stamp};
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LimitAnswer {
-    /// The policy that was asked.
+    /// The policy that was evaluated.
     pub policy: PolicyId,
-    /// Its ordinal among the limits that the check named (after equal ones were joined), for the caller to match it with its key.
+    /// The index of this limit among the check's limits, after duplicates were merged. The caller uses it to find the
+    /// key.
     pub ordinal: u16,
-    /// Whether this limit alone would grant the check.
+    /// Whether this limit, evaluated alone, would grant the check.
     pub allowed: bool,
-    /// Whether the check's cost was charged to it.
+    /// Whether the cost was charged to this limit.
     pub charged: bool,
-    /// Whether the policy is in shadow mode, so that its verdict denies nothing.
+    /// Whether the policy is in shadow mode, in which its verdict never denies the check.
     pub shadow: bool,
-    /// The most unit-cost requests that an idle key could be granted at once.
+    /// The maximum number of unit-cost requests that an idle key could be granted at once.
     pub limit: u64,
-    /// How many unit-cost requests would be granted now, after this decision.
+    /// The number of unit-cost requests that would be granted right after this decision.
     pub remaining: u64,
-    /// On a denial, the shortest wait after which the same would be granted; none where it never would.
+    /// For a denial, the shortest wait after which the same request would be granted. `None` if it never would be.
     pub retry_after: Option<Span>,
-    /// The span after which the key is as good as new if nobody asks again.
+    /// The time until the key has fully recovered, if no further requests arrive.
     pub reset_after: Span,
-    /// How long the caller has to hold a granted request back; leaky buckets only.
+    /// The time for which the caller must delay a granted request. Set for leaky buckets only.
     pub delay: Option<Span>,
-    /// What a refund of this charge has to bring along besides its receipt: a leaky bucket's `next` after the charge, in
-    /// 1/R microseconds. None for the others.
+    /// A token that a refund of this charge must present along with the receipt: the time at which a leaky bucket's
+    /// queue drains after the charge, in 1/R microseconds (R is the rate's units per period). `None` for other
+    /// algorithms.
     pub mark: Option<i128>,
-    /// The cost that was asked of this limit, equal ones joined.
+    /// The cost requested from this limit, summed over duplicates.
     pub cost: Cost,
 }
 
-/// A check's answer.
+/// The result of a check.
 ///
 /// ```
 /// use quorate_core::Decision;
@@ -51,25 +53,26 @@ pub struct LimitAnswer {
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Decision {
-    /// Whether the request may go ahead.
+    /// Whether the request may proceed.
     pub allowed: bool,
-    /// For a check of one limit in shadow mode: it would have been denied.
+    /// Whether a check of a single shadow-mode limit would have been denied if the policy were enforced.
     pub shadow_denied: bool,
-    /// On a denial: the longest wait of the enforced limits that denied; none if one of them never would grant it.
+    /// For a denial, the longest wait among the enforced limits that denied. `None` if one of them would never grant
+    /// the check.
     pub retry_after: Option<Span>,
-    /// The longest delay of a granted check's limits; none where no leaky bucket was charged.
+    /// For a grant, the longest delay among the limits. `None` if no leaky bucket was charged.
     pub delay: Option<Span>,
-    /// Each limit's own verdict, in the order first named, disabled ones left out.
+    /// The result for each limit, in order of first appearance in the check. Disabled limits are omitted.
     pub limits: SmallVec<[LimitAnswer; 1]>,
-    /// The policy set that decided.
+    /// The version of the policy set that made the decision.
     pub version: PolicyVersion,
-    /// A key was evicted from a full table to make room for this one, or a limit in shadow mode was left out that could not be
-    /// charged.
+    /// Whether a key was evicted from a full table for this check, or a shadow-mode limit was skipped because it could
+    /// not be charged.
     pub degraded: bool,
 }
 
 impl Decision {
-    /// On one enforced limit alone, by that policy set.
+    /// Builds the decision for a check of a single enforced limit, made under policy set `version`.
     pub(crate) fn of_one(limit: LimitAnswer, version: PolicyVersion) -> Decision {
         Decision {
             allowed: limit.allowed,
@@ -83,7 +86,7 @@ impl Decision {
     }
 }
 
-/// Why a shard decided nothing. Nothing was charged.
+/// The reason why a shard rejected a command without deciding it. Nothing was charged.
 ///
 /// ```
 /// use quorate_core::{PolicyId, Refusal};
@@ -91,39 +94,41 @@ impl Decision {
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// The policy set in force has no such policy.
-    #[error("policy {0} is not in force; list the policies, or apply it first")]
+    /// The installed policy set does not contain the policy.
+    #[error("policy {0} is not installed; list the policies, or apply this one first")]
     UnknownPolicy(PolicyId),
     /// The check costs more than the policy's `max_cost`.
-    #[error("the cost {cost} is above the policy's max_cost {max}; ask for less, or raise max_cost")]
+    #[error("the cost {cost} is above the policy's max_cost {max}; lower the cost, or raise max_cost")]
     CostAboveMax {
-        /// What the check asked.
+        /// The requested cost.
         cost: Cost,
-        /// What the policy allows at most.
+        /// The policy's `max_cost`.
         max: Cost,
     },
-    /// Costs of equal limits add up to more than a cost may be.
+    /// The check names the same limit more than once, and the summed cost exceeds [`Cost::MAX`].
     #[error("the costs of one limit add up to more than {}", Cost::MAX)]
     CostTooLarge,
-    /// The shard has no room for the charge, and no key that may be thrown out for it.
+    /// The shard has no capacity for the charge, and no key can be evicted to free some.
     #[error(
-        "the shard holds as many keys, or as much of sliding logs and reservations, as it may: give the nodes more memory \
-         (memory.state_bytes), or use sliding_counter, which keeps no log, or on_full = \"evict\", which may exceed limits"
+        "the shard has reached its memory budget for keys, or for sliding logs and reservations: give the nodes more memory \
+         (memory.state_bytes), use sliding_counter, which keeps no log, or set on_full = \"evict\", which may exceed limits"
     )]
     TableFull,
-    /// The session is not known here: expired, or never opened. If the frame was sent before, its outcome is unknown.
-    #[error("session {0} is not known to the shard: it has expired; open another")]
+    /// The session has expired or was never opened. If the frame was sent before, its outcome is unknown.
+    #[error("session {0} has expired or is unknown to the shard; open a new session")]
     UnknownSession(SessionId),
-    /// The frame lies further above the session's lowest unanswered frame than a session may span.
-    #[error("the frame is too far above the session's lowest unanswered one; wait for answers first")]
+    /// The frame's sequence number is too far ahead of the session's lowest unanswered frame.
+    #[error(
+        "the frame is too far ahead of the session's lowest unanswered frame; wait for responses before sending more"
+    )]
     SessionSpan,
-    /// The session already said that this frame was answered, or its answers can no longer be read: they are gone.
-    #[error("the frame was answered before; its answers are no longer kept")]
+    /// The frame's answers are unavailable: the client has acknowledged them, or the stored copy cannot be decoded.
+    #[error("the frame was already answered, and the shard no longer stores its answers")]
     Acknowledged,
-    /// The policy's algorithm cannot do this.
-    #[error("a leaky bucket cannot be reserved; use check, or acquire")]
+    /// The policy's algorithm (a leaky bucket) does not support reservations.
+    #[error("a leaky bucket cannot be reserved; use check or acquire instead")]
     NotReservable,
-    /// A command of a kind, or a value, that is not valid here.
+    /// The command, or a value in it, is invalid. The text gives the reason.
     #[error("invalid: {0}")]
     Invalid(&'static str),
 }
@@ -136,19 +141,19 @@ pub enum Refusal {
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// To a check, a peek, or a reservation.
+    /// The result of a check, a peek or a reservation.
     Decision(Decision),
-    /// To a refund or a settlement: how many of the named limits it changed.
+    /// The result of a refund or a settlement: the number of limits that it changed.
     Undone(u16),
-    /// To an opened session.
+    /// The ID of a newly opened session.
     SessionOpened(SessionId),
-    /// To anything else that was done.
+    /// Any other command succeeded.
     Done,
-    /// Nothing was decided, and why.
+    /// The command was rejected, and nothing was decided.
     Refused(Refusal),
 }
 
-/// Where and when a command was decided: its place in the shard's log.
+/// The log position and the time at which a command was decided.
 ///
 /// ```
 /// use quorate_core::{Index, Receipt};
@@ -159,33 +164,34 @@ pub enum Answer {
 pub struct Receipt {
     /// The shard that decided.
     pub shard: ShardId,
-    /// The entry's term.
+    /// The Raft term of the log entry.
     pub term: Term,
-    /// The entry's index.
+    /// The Raft index of the log entry.
     pub index: Index,
-    /// The command's ordinal in the entry, from 0; from [`Receipt::UNLOGGED`] on it is in no entry.
+    /// The zero-based index of the command within the entry. Values from [`Receipt::UNLOGGED`] up mark a denial that is
+    /// not in the log.
     pub place: u32,
-    /// The logical time it was decided at.
+    /// The logical time of the decision.
     pub stamp: Stamp,
 }
 
 impl Receipt {
-    /// Places from this one on are of denials that were answered from the state alone, as it was after the entry of that index:
-    /// they are in no log, and charged nothing.
+    /// The first `place` value that marks an unlogged denial. Such a denial was computed from the state after the entry
+    /// at `index`, is not in the log, and charged nothing.
     pub const UNLOGGED: u32 = 1 << 31;
 
-    /// Whether the log holds what was decided.
+    /// Returns whether the decision is recorded in the log.
     pub fn is_logged(&self) -> bool {
         self.place < Receipt::UNLOGGED
     }
 
-    /// The place in the log alone, which orders what one shard decided.
+    /// Returns the log position, which totally orders the decisions of one shard.
     pub fn position(&self) -> Position {
         Position { index: self.index, place: self.place }
     }
 }
 
-/// The answer to one place of a frame.
+/// The answer to one command of a frame, with its receipt.
 ///
 /// ```
 /// use quorate_core::{Answer, PlaceAnswer, Receipt};
@@ -194,21 +200,21 @@ impl Receipt {
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlaceAnswer {
-    /// The command's place in its frame.
+    /// The index of the command within its frame.
     pub place: u32,
-    /// Where it was decided; for a frame sent again, where it was decided first.
+    /// The receipt of the decision. For a retried frame, this is the receipt of the original decision.
     pub receipt: Receipt,
-    /// What was decided.
+    /// The shard's answer to the command.
     pub answer: Answer,
 }
 
-/// What applying a batch came to.
+/// The result of applying a batch.
 ///
 /// ```
 /// assert!(quorate_core::Applied::default().groups.is_empty());
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
-    /// The answers, group by group as in the batch; empty where none were wanted.
+    /// The answers for each command group, in batch order. Empty if the caller did not request answers.
     pub groups: Vec<Vec<PlaceAnswer>>,
 }

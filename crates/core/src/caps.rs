@@ -1,76 +1,81 @@
-//! Every maximum of the state machine, and of what a cluster is made of, in one place, with the relations between them asserted.
+//! Every maximum of the state machine and of a cluster's shape, with compile-time assertions of how they relate.
 
-/// A cost, limit, capacity, queue or a rate's R: 10^12.
+/// The maximum cost, limit, capacity, queue length, or number of units in a rate: 10^12.
 pub const UNITS: u64 = 1_000_000_000_000;
-/// How far the algorithms stay exact: beyond what any cluster lets in, so that a trace from elsewhere can be replayed.
+/// The largest unit count for which the algorithms stay exact. It exceeds what a cluster accepts so that traces from
+/// other systems can be replayed.
 pub const EXACT_UNITS: u64 = 4 * UNITS;
 /// The shortest window or period: 1 ms.
 pub const SPAN_MIN_US: i64 = 1_000;
 /// The longest window or period: 366 days.
 pub const SPAN_MAX_US: i64 = 366 * 24 * 3600 * 1_000_000;
-/// The longest span that a policy may make: 2^62 microseconds.
+/// The maximum timestamp, and the longest duration that a policy may produce: 2^62 microseconds.
 pub const LONGEST_US: i64 = 1 << 62;
-/// A sliding log's limit.
+/// The maximum limit of a sliding log.
 pub const SLIDING_LOG_LIMIT: u64 = 100_000;
-/// Units that a sliding log keeps, the newest: older ones can change no answer (see `limit/sliding_log.rs`). So it has at most as
-/// many entries, however deep in debt it is.
+/// The number of most recent units that a sliding log retains. Older units cannot affect any answer (see
+/// `limit/sliding_log.rs`). This also bounds the number of entries, however large the key's debt is.
 pub const SLIDING_LOG_KEPT: u64 = 2 * SLIDING_LOG_LIMIT;
-/// Bytes of a key.
+/// The maximum length of a key, in bytes.
 pub const KEY_BYTES: usize = 1024;
-/// Bytes of a policy's name.
+/// The maximum length of a policy name, in bytes.
 pub const POLICY_NAME_BYTES: usize = 128;
-/// Bytes of a policy's description.
+/// The maximum length of a policy description, in bytes.
 pub const DESCRIPTION_BYTES: usize = 1024;
-/// Fields that are looked at where a policy is written down; no policy has as many.
+/// The maximum number of fields parsed in one policy definition. A valid policy has far fewer.
 pub const POLICY_FIELDS: usize = 64;
-/// Mistakes of one file that are told; the rest is counted.
+/// The maximum number of errors reported for one file. Further errors are only counted.
 pub const MISTAKES_TOLD: usize = 50;
-/// Policies of a set.
+/// The maximum number of policies in a policy set.
 pub const POLICIES: usize = 4096;
-/// Limits that one check may name.
+/// The maximum number of limits in one check.
 pub const LIMITS_PER_CHECK: usize = 16;
-/// Commands of one frame.
+/// The maximum number of commands in one frame.
 pub const COMMANDS_PER_FRAME: usize = 1024;
-/// Commands of one batch: several frames.
+/// The maximum number of commands in one batch, which combines several frames.
 pub const COMMANDS_PER_BATCH: usize = 16 * COMMANDS_PER_FRAME;
-/// Commands of a batch that can be read: a few more than one may have, as earlier builds put the leader's own on top of a full one.
+/// The maximum number of commands that the batch decoder accepts. It exceeds [`COMMANDS_PER_BATCH`] because logs
+/// written by older builds can have the leader's own commands on top of a full batch.
 pub const COMMANDS_READ: usize = COMMANDS_PER_BATCH + COMMANDS_PER_FRAME;
-/// Bytes of an encoded batch.
+/// The maximum size of an encoded batch, in bytes.
 pub const BATCH_BYTES: usize = 8 << 20;
-/// A reservation's longest life: an hour.
+/// The maximum time to live of a reservation: one hour.
 pub const RESERVATION: crate::units::Span = crate::units::Span(3600 * 1_000_000);
-/// Reservations that one key can hold at once.
+/// The maximum number of open reservations on one key.
 pub const HOLDS_PER_KEY: usize = 1024;
-/// Frames that a session may span above its lowest unanswered one.
+/// The size of a session's window: how many sequence numbers it may use, starting at its lowest unanswered frame.
 pub const SESSION_SPAN: u64 = 1024;
-/// Sessions of a shard, unless set.
+/// The default maximum number of sessions per shard.
 pub const SESSIONS: u64 = 10_000;
-/// Bytes of remembered answers of a shard, unless set.
+/// The default memory budget per shard for the answers that sessions store, in bytes.
 pub const SESSION_BYTES: u64 = 256 << 20;
-/// A session that sent no frame for this long, in logical time, has expired: an hour.
+/// A session expires after sending no frame for this long, in logical time: one hour.
 pub const SESSION_IDLE: crate::units::Span = crate::units::Span(3600 * 1_000_000);
-/// Keys of a shard, unless set.
+/// The default maximum number of keys per shard.
 pub const KEYS: u64 = 20_000_000;
-/// Bytes of sliding logs and held units of a shard, unless set.
+/// The default memory budget per shard for sliding logs and reservations, in bytes.
 pub const LOG_BYTES: u64 = 256 << 20;
 
-/// Bytes of a cluster's name.
+/// The maximum length of a cluster name, in bytes.
 pub const CLUSTER_NAME_BYTES: usize = 64;
-/// Nodes of a cluster.
+/// The maximum number of nodes in a cluster.
 pub const NODES: usize = 64;
-/// Shards of a cluster at its birth.
+/// The maximum number of shards that a cluster can be bootstrapped with.
 pub const SHARDS: u32 = 1024;
-/// The numbers of replicas that a shard can be given.
+/// The allowed numbers of replicas per shard.
 pub const REPLICA_COUNTS: [usize; 3] = [1, 3, 5];
-/// The same in words, with the reason.
-pub const REPLICA_COUNTS_TOLD: &str = "1, 3 or 5: an even number outlives no more losses than one less";
+/// [`REPLICA_COUNTS`] and the reason for it, as text for error messages.
+pub const REPLICA_COUNTS_TOLD: &str =
+    "1, 3 or 5: an even number of replicas tolerates no more failures than the odd number below it";
 
-/// Messages within one message, and texts and blobs of its lists: each takes up to some hundred bytes of memory, however short it is.
+/// The maximum number of nested messages and repeated strings or blobs in one protobuf message. Each takes up to a few
+/// hundred bytes of memory once decoded, however short its encoding is.
 pub const MESSAGE_PARTS: usize = 1 << 16;
 
-// An operation has a body, a receipt, and its charges; a policy an algorithm, and that a rate.
+// Valid messages fit the cap: an operation nests a body, a receipt and its charges; a policy nests an algorithm and a
+// rate.
 const _: () = assert!(COMMANDS_PER_FRAME * (3 + LIMITS_PER_CHECK) <= MESSAGE_PARTS && 3 * POLICIES < MESSAGE_PARTS);
-// The bounds that the arithmetic of the buckets rests on (see `limit/pace.rs`).
+// The bucket arithmetic relies on these bounds to avoid overflow (see `limit/pace.rs`).
 const _: () = assert!(EXACT_UNITS < 1 << 42 && SPAN_MAX_US < 1 << 45 && UNITS <= EXACT_UNITS);
 const _: () = assert!(COMMANDS_PER_FRAME <= COMMANDS_PER_BATCH && COMMANDS_PER_BATCH <= COMMANDS_READ);
 const _: () = assert!(SPAN_MIN_US > 0 && SPAN_MAX_US < LONGEST_US);

@@ -1,10 +1,10 @@
-//! One check of one or several limits: all of them grant, or none is charged.
+//! Composite checks: either all limits of a check grant it, or none is charged.
 //!
-//! Two passes. The first asks every limit for its verdict, and changes nothing; the second charges, if the check is granted,
-//! and fills in what each limit says of itself afterwards. A policy in shadow mode has a verdict but no vote; a disabled one is
-//! not asked.
+//! A check takes two passes. The first collects every limit's verdict and changes nothing. The second charges the
+//! limits if the check is granted, and fills in each limit's resulting status. A shadow-mode policy gets a verdict but
+//! cannot deny the check. A disabled policy is not evaluated.
 //!
-//! Invariant: a state is touched only where the answer says `charged`.
+//! Invariant: a state is modified only if its answer has `charged` set.
 
 use smallvec::SmallVec;
 
@@ -14,34 +14,35 @@ use crate::limit::{State, Verdict};
 use crate::policy::{Mode, Policy};
 use crate::units::{Cost, Span, Stamp};
 
-/// A limit that a check asks, to be charged. Equal ones, of one policy and key, are joined by the caller.
+/// One limit of a check that may be charged. The caller has merged duplicates (same policy and key).
 #[derive(Debug)]
 pub(crate) struct Asked<'a> {
     pub(crate) policy: &'a Policy,
-    /// The key's state under it.
+    /// The key's state under `policy`.
     pub(crate) state: &'a mut State,
     pub(crate) cost: Cost,
-    /// Its ordinal in the check, to be found in the answer.
+    /// The index of the limit within the check, copied to the answer.
     pub(crate) ordinal: u16,
-    /// It is looked at only, whatever the others are charged.
+    /// If set, the limit is evaluated but never charged, even if the other limits are.
     pub(crate) left_out: bool,
 }
 
-/// A limit that a check asks, only to look.
+/// One limit of a read-only check.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Peeked<'a> {
     pub(crate) policy: &'a Policy,
-    /// The key's state under it.
+    /// The key's state under `policy`.
     pub(crate) state: &'a State,
     pub(crate) cost: Cost,
-    /// Its ordinal in the check, to be found in the answer.
+    /// The index of the limit within the check, copied to the answer.
     pub(crate) ordinal: u16,
 }
 
-/// Answers a check, and charges every limit that is not left out, if it is granted. With `reserve`, a receipt and an expiry, the
-/// charges can be settled until then; leaky buckets cannot be reserved, which is for the caller to refuse.
+/// Decides a check and, if it is granted, charges every limit that is not skipped.
 ///
-/// `t` is not before any earlier time of any of the states. `version` and `degraded` are left for the caller to fill.
+/// `reserve` holds a reservation's receipt and expiry; the charges can be settled until that expiry. The caller must
+/// reject reservations on leaky buckets, must pass a `t` no earlier than any time the states have seen, and must fill
+/// in the decision's `version` and `degraded`.
 pub(crate) fn decide(
     limits: &mut [Asked<'_>],
     t: Stamp,
@@ -67,7 +68,7 @@ pub(crate) fn decide(
     decision
 }
 
-/// Answers as [`decide`] would, and charges nothing: `remaining` and `reset_after` are those of the states as they are.
+/// Evaluates a check like [`decide`], but charges nothing: `remaining` and `reset_after` describe the unchanged states.
 pub(crate) fn peek(limits: &[Peeked<'_>], t: Stamp, max_delay: Option<Span>) -> Decision {
     let mut decision = Decision::default();
     for limit in limits {
@@ -81,7 +82,7 @@ pub(crate) fn peek(limits: &[Peeked<'_>], t: Stamp, max_delay: Option<Span>) -> 
     decision
 }
 
-/// Adds the limit's verdict, unless its policy is disabled.
+/// Appends the limit's verdict to `answers`, unless its policy is disabled.
 fn ask(
     answers: &mut SmallVec<[LimitAnswer; 1]>,
     policy: &Policy,
@@ -95,7 +96,8 @@ fn ask(
         return;
     }
     let Verdict { allowed, retry_after, delay } = match policy.max_cost {
-        // An enforced policy refuses such a check as a whole; one in shadow mode says that it would never grant it.
+        // Only shadow-mode policies get here, and they report "never granted". For an enforced policy the shard has
+        // already refused the whole check.
         Some(max) if cost > max => Verdict { allowed: false, retry_after: None, delay: None },
         _ => state.verdict(&policy.algorithm, t, cost, max_delay),
     };
@@ -112,7 +114,7 @@ fn ask(
     });
 }
 
-/// Draws the overall answer from the verdicts of the limits; `asked` of them were named, the disabled included.
+/// Derives the overall decision from the per-limit verdicts. `asked` is the number of limits, including disabled ones.
 fn conclude(decision: &mut Decision, asked: usize) {
     let denied = |answer: &&LimitAnswer| !answer.allowed && !answer.shadow;
     decision.allowed = !decision.limits.iter().any(|answer| denied(&answer));
@@ -121,7 +123,7 @@ fn conclude(decision: &mut Decision, asked: usize) {
         decision.shadow_denied = asked == 1 && decision.limits.iter().any(|answer| !answer.allowed);
         return;
     }
-    // The longest wait of those that denied, and none if one of them has none.
+    // Report the longest wait among the denying limits, or `None` if one of them would never grant the check.
     let waits = decision.limits.iter().filter(denied).map(|answer| answer.retry_after);
     decision.retry_after = waits.reduce(|longest, wait| Some(longest?.max(wait?))).flatten();
     for answer in &mut decision.limits {
@@ -129,7 +131,7 @@ fn conclude(decision: &mut Decision, asked: usize) {
     }
 }
 
-/// Fills in what the limit says of itself after the decision.
+/// Copies the limit's status after the decision (limit, remaining, reset time) into `answer`.
 fn stand(answer: &mut LimitAnswer, policy: &Policy, state: &State, t: Stamp) {
     let standing = state.standing(&policy.algorithm, t);
     answer.limit = standing.limit;

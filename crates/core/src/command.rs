@@ -1,6 +1,7 @@
-//! What a shard can be told: the commands that its log carries.
+//! The commands that a shard's log carries.
 //!
-//! One [`Batch`] is one log entry and has one stamp. Kinds have permanent numbers.
+//! One [`Batch`] is one log entry and has one stamp. The kind number of each command is part of the log format and
+//! never changes.
 
 use smallvec::SmallVec;
 
@@ -11,7 +12,7 @@ use crate::key::Fingerprint;
 use crate::policy::PolicySet;
 use crate::units::{Cost, Span, Stamp};
 
-/// One limit that a check names.
+/// One limit of a check: a policy, a key and a cost.
 ///
 /// ```
 /// use quorate_core::{Cost, Fingerprint, Limit, PolicyId};
@@ -20,15 +21,15 @@ use crate::units::{Cost, Span, Stamp};
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limit {
-    /// The policy.
+    /// The policy to evaluate.
     pub policy: PolicyId,
-    /// The key under that policy.
+    /// The fingerprint of the key under that policy.
     pub key: Fingerprint,
-    /// What is asked.
+    /// The number of units requested.
     pub cost: Cost,
 }
 
-/// A question of one or several limits.
+/// A request to evaluate, and usually charge, one or more limits.
 ///
 /// ```
 /// use quorate_core::Check;
@@ -36,15 +37,15 @@ pub struct Limit {
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Check {
-    /// All of them grant, or none is charged. At least one, at most [`caps::LIMITS_PER_CHECK`].
+    /// The limits: at least one, at most [`caps::LIMITS_PER_CHECK`]. Either all grant the check, or none is charged.
     pub limits: SmallVec<[Limit; 1]>,
-    /// Answer as the check would, and charge nothing.
+    /// If set, the check is evaluated but nothing is charged.
     pub peek: bool,
-    /// A leaky bucket's place is taken only if the wait for it is at most this.
+    /// The longest acceptable queueing delay. A leaky bucket denies the check if the request would wait longer.
     pub max_delay: Option<Span>,
 }
 
-/// A charge to undo or to correct: one limit of a granted check.
+/// One limit charged by a granted check, as named in a refund or a settlement.
 ///
 /// ```
 /// use quorate_core::{Charge, Cost, Fingerprint, PolicyId};
@@ -53,13 +54,13 @@ pub struct Check {
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Charge {
-    /// The policy charged.
+    /// The policy that was charged.
     pub policy: PolicyId,
-    /// The key charged.
+    /// The key that was charged.
     pub key: Fingerprint,
-    /// What was charged.
+    /// The number of units charged.
     pub cost: Cost,
-    /// [`LimitAnswer::mark`](crate::LimitAnswer::mark) as it was answered.
+    /// The [`LimitAnswer::mark`](crate::LimitAnswer::mark) returned with the charge.
     pub mark: Option<i128>,
 }
 
@@ -71,64 +72,67 @@ pub struct Charge {
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Lets time pass: sweeps and expires. Kind 0.
+    /// Advances logical time, so that keys are swept and sessions expire. Kind 0.
     Tick,
-    /// Asks, and charges if granted. Kind 1.
+    /// Evaluates a check and charges it if granted. Kind 1.
     Check(Check),
     /// Undoes a granted check. Kind 2.
     Refund {
-        /// The check's receipt: where it stands in the log.
+        /// The log position from the check's receipt.
         receipt: Position,
-        /// The receipt's stamp.
+        /// The stamp from the check's receipt.
         at: Stamp,
-        /// What it charged.
+        /// The charges to undo.
         charges: SmallVec<[Charge; 1]>,
     },
-    /// A check whose charge can be settled until it expires. Kind 3.
+    /// A check whose charges can be settled until the reservation expires. Kind 3.
     Reserve {
-        /// The check.
+        /// The check to evaluate and charge.
         check: Check,
-        /// How long it may stay unsettled; at most [`caps::RESERVATION`].
+        /// The time until the unsettled reservation expires; at most [`caps::RESERVATION`].
         ttl: Span,
     },
-    /// Says what a reservation really used. Kind 4.
+    /// Corrects a reservation to the cost that was actually used. Kind 4.
     Settle {
-        /// The reservation's receipt.
+        /// The log position from the reservation's receipt.
         receipt: Position,
-        /// The receipt's stamp.
+        /// The stamp from the reservation's receipt.
         at: Stamp,
-        /// The reservation's time to live, as it was asked.
+        /// The time to live that the reservation was made with.
         ttl: Span,
-        /// What it charged.
+        /// The reservation's charges.
         charges: SmallVec<[Charge; 1]>,
-        /// What was used of each of them, in the same order.
+        /// The actual cost of each charge, in the same order.
         actual: SmallVec<[Cost; 1]>,
     },
-    /// Makes a key as good as new. Kind 5.
+    /// Discards a key's state, restoring its full allowance. Kind 5.
     Reset {
-        /// The policy.
+        /// The policy whose state is discarded.
         policy: PolicyId,
-        /// The key under it.
+        /// The key to reset.
         key: Fingerprint,
     },
-    /// Puts a policy set in force; ignored where its version is not newer. Kind 6.
+    /// Installs a policy set. Ignored unless its version is newer than the installed one. Kind 6.
     Install(PolicySet),
-    /// Opens a session under the next number, whatever the term. Only logs that earlier builds wrote have it. Kind 7.
+    /// Opens a session with the next ID, regardless of the Raft term. Appears only in logs written by older builds.
+    /// Kind 7.
     OpenNextSession,
-    /// Ends a session: its client is going away in peace. Kind 8.
+    /// Closes a session when its client shuts down cleanly. Kind 8.
     CloseSession(SessionId),
-    /// Sets the shard's bounds. Kind 9.
+    /// Sets the shard's capacity bounds. Kind 9.
     Bounds(Bounds),
-    // 10 to 13 are kept for leases: take, renew, return, end.
-    /// Opens a session under a number that no other term gives. Kind 14.
+    // Kinds 10 to 13 are reserved for lease commands: take, renew, return and end.
+    /// Opens a session with an ID from a range that belongs to the current Raft term. Kind 14.
     OpenSession,
-    /// Changes the policies in force; ignored where they are not those that the amendment is made for. Kind 15.
+    /// Changes the installed policy set. Ignored unless the installed version is the amendment's base version. Kind 15.
     Amend(Amendment),
 }
 
-/// The most that a shard may hold; part of its state, so that all replicas refuse and expire alike.
+/// A shard's capacity limits. They are replicated state, so that all replicas refuse keys and expire sessions
+/// identically.
 ///
-/// A bound lowered below what is held throws no key away: new ones are refused or evict, and sessions beyond it expire.
+/// Lowering a bound below current usage drops no keys: new keys are refused or evict others. Sessions over the bound
+/// expire.
 ///
 /// ```
 /// use quorate_core::{Bounds, caps};
@@ -136,13 +140,14 @@ pub enum Command {
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
-    /// Keys in the table, remembered resets included.
+    /// The maximum number of keys in the table, including reset records.
     pub keys: u64,
-    /// Bytes of sliding logs and of buckets with held units; may be passed by what one check adds.
+    /// The memory budget for sliding logs and token buckets with reservations, in bytes. One check's charges may
+    /// overshoot it.
     pub log_bytes: u64,
-    /// Sessions.
+    /// The maximum number of sessions.
     pub sessions: u64,
-    /// Bytes of the answers that sessions remember.
+    /// The memory budget for the answers that sessions store, in bytes.
     pub session_bytes: u64,
 }
 
@@ -157,7 +162,7 @@ impl Default for Bounds {
     }
 }
 
-/// A frame's place in its session.
+/// Identifies a frame within its session.
 ///
 /// ```
 /// use quorate_core::{FrameId, Sequence, SessionId};
@@ -166,15 +171,16 @@ impl Default for Bounds {
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FrameId {
-    /// The session.
+    /// The session that the frame belongs to.
     pub session: SessionId,
-    /// The frame's number.
+    /// The frame's sequence number.
     pub sequence: Sequence,
-    /// The session still waits for answers from this frame on: all before it may be forgotten.
+    /// The lowest frame for which the client still awaits answers. The shard may discard the answers of all earlier
+    /// frames.
     pub lowest_unanswered: Sequence,
 }
 
-/// Commands that came together: those of one frame, or one that no session numbers.
+/// Commands that arrived together: the commands of one frame, or commands sent outside any session.
 ///
 /// ```
 /// use quorate_core::{Command, Group};
@@ -183,9 +189,9 @@ pub struct FrameId {
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
-    /// The frame; none where there is no session, so that a retry would charge again.
+    /// The frame's ID, or `None` outside a session, in which case a retry is charged again.
     pub frame: Option<FrameId>,
-    /// Each command with its place in the frame.
+    /// Each command with its index in the frame.
     pub commands: Vec<(u32, Command)>,
 }
 
@@ -198,14 +204,14 @@ pub struct Group {
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Batch {
-    /// The leader's time.
+    /// The time that the leader assigned to the entry. All replicas decide by it.
     pub stamp: Stamp,
-    /// What came.
+    /// The command groups, in the order in which they are applied.
     pub groups: Vec<Group>,
 }
 
 impl Batch {
-    /// How many commands it carries.
+    /// Returns the total number of commands in all groups.
     pub fn commands(&self) -> usize {
         self.groups.iter().map(|group| group.commands.len()).sum()
     }

@@ -1,9 +1,9 @@
-//! The digest of a shard's state: equal on all replicas at equal index, or one of them is wrong.
+//! The digest of a shard's state. All replicas must have the same digest at the same log index.
 //!
-//! It is the wrapping sum of a hash of each part of the state (each key, each remembered reset, each session, each remembered
-//! frame, and one of all the rest), so that a change costs two hashes, whatever the size of the state. It guards against
-//! faults, not against forgery: keys are hashed under secrets before they come here. The function is permanent, as replicas
-//! of different versions compare digests.
+//! The digest is the wrapping sum of one hash per component: each key, reset record, session and stored frame, plus one
+//! for everything else. An update therefore costs two hashes regardless of the size of the state. The digest detects
+//! bugs and corruption, not forgery: keys are hashed with secrets before they get here. The hash functions must never
+//! change, because replicas of different versions compare digests.
 
 use std::fmt;
 
@@ -23,7 +23,7 @@ impl fmt::Display for Digest {
     }
 }
 
-/// What is hashed: parts of different kinds never hash alike by having the same words.
+/// The kind of component being hashed. It seeds the hash, so that different kinds with equal contents hash differently.
 #[derive(Clone, Copy)]
 pub(crate) enum Part {
     Reset = 2,
@@ -39,7 +39,7 @@ const ODD: [u64; 4] = [0x9e37_79b9_7f4a_7c15, 0xd6e8_feb8_6659_fd93, 0xa076_1d64
 const OTHER_ODD: [u64; 4] =
     [0xc2b2_ae3d_27d4_eb4f, 0x9fb2_1c65_1e98_df25, 0x8eb4_4a87_6858_1511, 0xbe54_66cf_34e9_0c6d];
 
-/// The hash of one part: two lanes of folded multiplications.
+/// An incremental 128-bit hash of one component, computed as two lanes of folded multiplications.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Hash {
     a: u64,
@@ -57,7 +57,7 @@ impl Hash {
     }
 
     pub(crate) fn word(self, word: u64) -> Hash {
-        // Each lane is a bijection of itself but for the fold, and takes the word in another way.
+        // Apart from the fold, each lane's update is a bijection. The two lanes mix in the word differently.
         Hash { a: fold(self.a ^ word, ODD[0]).wrapping_add(ODD[1]), b: fold(self.b.wrapping_add(word), ODD[1]) ^ word }
     }
 
@@ -76,8 +76,9 @@ impl Hash {
     }
 }
 
-/// The hash of a key's slot, which every charge changes: cheaper than a [`Hash`] of as many words. Each word is multiplied with its
-/// partner under odd numbers of its own, in two lanes; so no word can change, or change places with another key's, unseen.
+/// Hashes a key table slot. Every charge changes a slot, so this is cheaper than a [`Hash`] of as many words. In each
+/// of two lanes, every key word is multiplied by its state word, each mixed with its own odd constant. Changing a word,
+/// or swapping it with another key's, therefore changes the sum.
 #[inline]
 pub(crate) fn pairs(whose: [u64; 3], what: [u64; 3]) -> u128 {
     let lane = |odd: [u64; 4]| {
@@ -87,7 +88,7 @@ pub(crate) fn pairs(whose: [u64; 3], what: [u64; 3]) -> u128 {
     u128::from(lane(ODD)) << 64 | u128::from(lane(OTHER_ODD))
 }
 
-/// A sum of hashes that follows the state as it changes.
+/// A wrapping sum of hashes, updated incrementally as components are added and removed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Sum(pub(crate) u128);
 
@@ -112,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn every_bit_of_every_word_reaches_both_halves() {
+    fn flipping_any_input_bit_changes_both_hash_halves() {
         let base = [3, 0, u64::MAX, 1 << 40];
         let before = hash(&base);
         for word in 0..base.len() {
@@ -127,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn every_bit_of_a_slot_reaches_both_halves() {
+    fn flipping_any_slot_bit_changes_both_hash_halves() {
         let base = [0x0123_4567_89ab_cdef, 0xfedc_ba98_7654_3210, 3, 9 << 53, 1 << 40, 0];
         let hash = |words: [u64; 6]| pairs([words[0], words[1], words[2]], [words[3], words[4], words[5]]);
         for word in 0..base.len() {
@@ -142,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn states_that_change_places_are_seen() {
+    fn swapping_states_between_keys_changes_the_sum() {
         let keys = [[11, 5, 1], [12, 6, 1]];
         let states = [[7, 100, 4], [7, 200, 9]];
         let sum = |a: [u64; 3], b: [u64; 3]| pairs(keys[0], a).wrapping_add(pairs(keys[1], b));
@@ -167,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_and_kinds_tell() {
+    fn length_and_component_kind_affect_the_hash() {
         let bytes = |bytes: &[u8]| Hash::of(Part::Frame).bytes(bytes).end();
         assert_ne!(bytes(&[0; 7]), bytes(&[0; 8]));
         assert_ne!(bytes(&[0; 8]), bytes(&[0; 16]));

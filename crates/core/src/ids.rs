@@ -1,7 +1,7 @@
-//! The names of things: nodes, shards, policies, sessions, places in a log.
+//! Identifiers for nodes, shards, policies, sessions and log positions.
 //!
-//! Each is a newtype, so that a term is never taken for an index. Numbers on the wire and on disk are permanent:
-//! a node id, a policy id and a session id are never used twice.
+//! Each is a newtype, so that a term cannot be mistaken for an index. IDs appear on the wire and on disk, so node IDs,
+//! policy IDs and session IDs are never reused.
 
 use std::fmt;
 
@@ -20,7 +20,7 @@ macro_rules! id {
 }
 
 id!(
-    /// A node of the cluster; from 1. Never used twice.
+    /// The ID of a cluster node. Starts at 1 and is never reused.
     ///
     /// ```
     /// assert_eq!(quorate_core::NodeId(3).to_string(), "n3");
@@ -28,7 +28,7 @@ id!(
     NodeId(u64), "n"
 );
 id!(
-    /// A Raft group of a node: 0 is the control group, every other number is the shard of that number.
+    /// The ID of a Raft group: 0 is the control group, and any other value is the shard with that ID.
     ///
     /// ```
     /// use quorate_core::{GroupId, ShardId};
@@ -38,7 +38,7 @@ id!(
     GroupId(u32), "g"
 );
 id!(
-    /// A shard: one arc of the ring, one Raft group; from 1.
+    /// The ID of a shard, which is one hash range of the ring and one Raft group. Starts at 1.
     ///
     /// ```
     /// assert_eq!(quorate_core::ShardId(7).to_string(), "s7");
@@ -46,7 +46,8 @@ id!(
     ShardId(u32), "s"
 );
 id!(
-    /// A policy, for as long as the cluster lives; from 1. A policy that is taken away and written again gets another.
+    /// The ID of a policy, unique for the life of the cluster. Starts at 1. A policy that is deleted and created again
+    /// gets a new ID.
     ///
     /// ```
     /// assert_eq!(quorate_core::PolicyId(1).to_string(), "p1");
@@ -54,7 +55,7 @@ id!(
     PolicyId(u32), "p"
 );
 id!(
-    /// The number of a policy set: all policies together. 0 is the empty set that a shard is born with.
+    /// The version of the whole policy set. Version 0 is the empty set that a new shard starts with.
     ///
     /// ```
     /// assert!(quorate_core::PolicyVersion(2) > quorate_core::PolicyVersion(1));
@@ -62,7 +63,7 @@ id!(
     PolicyVersion(u64), "v"
 );
 id!(
-    /// The number of a topology: who holds which arc.
+    /// The version of the topology, which assigns hash ranges to shards and shards to nodes.
     ///
     /// ```
     /// assert_eq!(quorate_core::Epoch(9).to_string(), "e9");
@@ -78,7 +79,7 @@ id!(
     Term(u64), "t"
 );
 id!(
-    /// The place of an entry in a group's log.
+    /// The index of an entry in a Raft group's log.
     ///
     /// ```
     /// assert_eq!(quorate_core::Index(12).to_string(), "i12");
@@ -86,7 +87,7 @@ id!(
     Index(u64), "i"
 );
 id!(
-    /// A session on one shard, numbered by that shard; from 1. Never used twice on that shard.
+    /// The ID of a session, assigned by its shard. Starts at 1 and is never reused on that shard.
     ///
     /// ```
     /// assert_eq!(quorate_core::SessionId(1).to_string(), "c1");
@@ -94,7 +95,7 @@ id!(
     SessionId(u64), "c"
 );
 id!(
-    /// The number of a frame within its session; from 1.
+    /// The sequence number of a frame within its session. Starts at 1.
     ///
     /// ```
     /// assert_eq!(quorate_core::Sequence(2).to_string(), "f2");
@@ -106,7 +107,7 @@ impl GroupId {
     /// The control group.
     pub const CONTROL: GroupId = GroupId(0);
 
-    /// The shard whose group this is; none for the control group.
+    /// Returns the group's shard, or `None` for the control group.
     pub fn shard(self) -> Option<ShardId> {
         (self != Self::CONTROL).then_some(ShardId(self.0))
     }
@@ -124,8 +125,7 @@ impl From<ShardId> for GroupId {
     }
 }
 
-/// Where a command stands in its shard's log: the entry, and the command's ordinal in that entry's batch.
-/// Ordered as the shard applied them.
+/// The position of a command in its shard's log. Positions sort in the order in which the shard applied the commands.
 ///
 /// ```
 /// use quorate_core::{Index, Position};
@@ -133,8 +133,8 @@ impl From<ShardId> for GroupId {
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position {
-    /// The entry of the log.
+    /// The index of the log entry.
     pub index: Index,
-    /// The command's ordinal in the entry, from 0.
+    /// The zero-based index of the command within the entry.
     pub place: u32,
 }

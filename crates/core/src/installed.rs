@@ -1,12 +1,14 @@
-//! The policies in force, and what they were before.
+//! The installed policies and their past generations.
 //!
-//! A changed policy concerns all of its keys at once, and there may be millions. So each key keeps the number of the policy's
-//! generation that its state was written under, and is brought up when it is next touched or swept; until then the policies
-//! that it missed are kept here, each with the time at which it was replaced. Nobody can tell the difference: a state that
-//! nobody touches is the same at any later time.
+//! A policy change affects all of its keys at once, and there may be millions. States are therefore migrated lazily:
+//! each key records the policy generation that its state was written under, and is migrated when it is next accessed or
+//! swept. Until then, the generations that it missed are kept here, each with the time at which it was replaced. This
+//! is indistinguishable from migrating eagerly, because an untouched state does not change.
 //!
-//! Invariants: a past generation is kept as long as a key of it, or of an older one, is; a generation changes only when the
-//! algorithm does (a change of mode or description changes no state).
+//! Invariants:
+//! - A past generation is kept while any key of that or an older generation exists.
+//! - The generation advances only if the algorithm or its parameters change. A new mode or description affects no
+//!   state.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -19,18 +21,19 @@ use crate::limit::{State, migrate};
 use crate::policy::{Algorithm, Policy, PolicySet};
 use crate::units::Stamp;
 
-/// Generations that a policy may have keys of, at most: a key keeps 8 bits of the number.
+/// The maximum number of generations of one policy that can have keys. A key stores only 8 bits of its generation.
 pub(crate) const GENERATIONS: usize = 250;
-/// Past generations of all policies together, but for those that one change adds: a snapshot has them in one block.
+/// The maximum number of past generations across all policies, not counting those that one install adds. The cap lets a
+/// snapshot store them in one block.
 pub(crate) const PAST: usize = 16 * caps::POLICIES;
 
-/// What a policy was, until it was replaced.
+/// A replaced generation of a policy, kept until its keys have been migrated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Past {
     pub(crate) policy: Policy,
-    /// When it was replaced.
+    /// The time at which this generation was replaced.
     pub(crate) until: Stamp,
-    /// How many keys still have a state of its generation.
+    /// The number of keys whose state still belongs to this generation.
     pub(crate) keys: u64,
 }
 
@@ -40,27 +43,27 @@ impl Past {
     }
 }
 
-/// A policy in force.
+/// The generation history and key counts of one installed policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Rule {
     pub(crate) id: PolicyId,
-    /// How often its algorithm changed.
+    /// The current generation: how many times the algorithm or its parameters have changed.
     pub(crate) generation: u64,
-    /// How many keys have a state of this generation.
+    /// The number of keys whose state belongs to the current generation.
     pub(crate) keys: u64,
-    /// What it was before, oldest first; the last was replaced by what is in force.
+    /// The past generations, oldest first. The last one was replaced by the current policy.
     pub(crate) past: VecDeque<Past>,
-    /// Charges made before this are gone: algorithm, window or rate changed since.
+    /// Charges before this log position are void (not refundable), because the algorithm, window or rate changed here.
     pub(crate) gone_before: Position,
 }
 
-/// All policies in force.
+/// The installed policy set, with the generation history of each policy.
 #[derive(Clone, Debug)]
 pub(crate) struct Installed {
     set: sync::Arc<PolicySet>,
-    /// As `set.policies`, one for one.
+    /// One entry for each of `set.policies`, in the same order.
     rules: Vec<Rule>,
-    /// The highest id that ever was in force.
+    /// The highest policy ID ever installed.
     highest: PolicyId,
 }
 
@@ -69,7 +72,7 @@ impl Installed {
         Installed { set: sync::Arc::new(PolicySet::default()), rules: Vec::new(), highest: PolicyId(0) }
     }
 
-    /// As it was written to a snapshot; none where the parts do not fit.
+    /// Rebuilds the installed policies from a snapshot. Returns `None` if the parts are inconsistent.
     pub(crate) fn restored(set: PolicySet, rules: Vec<Rule>, highest: PolicyId) -> Option<Self> {
         let fits = is_valid(&set)
             && set.policies.len() == rules.len()
@@ -87,9 +90,9 @@ impl Installed {
         &self.rules
     }
 
-    /// The ordinal of a policy in the set.
+    /// Returns the index of the policy in the set.
     pub(crate) fn find(&self, id: PolicyId) -> Option<usize> {
-        // Ids are given one after the other, so where none was taken away, a policy stands at its id.
+        // IDs are assigned consecutively from 1, so unless a policy was deleted, its index is its ID minus 1.
         let guess = (id.0 as usize).wrapping_sub(1);
         match self.rules.get(guess) {
             Some(rule) if rule.id == id => Some(guess),
@@ -101,12 +104,12 @@ impl Installed {
         &self.set.policies[at]
     }
 
-    /// What a key keeps of the generation in force.
+    /// Returns the low 8 bits of the policy's current generation, which is what a key stores.
     pub(crate) fn generation(&self, at: usize) -> u8 {
         self.rules[at].generation as u8
     }
 
-    /// What a policy was when it had that generation; none where it has no such one.
+    /// Returns the policy's algorithm as of `generation`, or `None` if that generation is not kept.
     pub(crate) fn algorithm(&self, at: usize, generation: u8) -> Option<&Algorithm> {
         let past = &self.rules[at].past;
         match self.generation(at).wrapping_sub(generation) {
@@ -115,12 +118,13 @@ impl Installed {
         }
     }
 
-    /// Whether a charge made there is gone, because the policy changed since.
+    /// Returns whether the charge with this receipt is void, because the policy's algorithm, window or rate changed
+    /// after it.
     pub(crate) fn is_gone(&self, at: usize, receipt: Position) -> bool {
         receipt < self.rules[at].gone_before
     }
 
-    /// A state to be looked at, as it is under the policy in force.
+    /// Returns a read-only view of `state` migrated to the current policy. Copies the state only if it needs migrating.
     pub(crate) fn bring_up<'a>(&self, at: usize, generation: u8, state: Cow<'a, State>) -> Cow<'a, State> {
         if generation == self.generation(at) {
             return state;
@@ -128,7 +132,7 @@ impl Installed {
         Cow::Owned(self.bring_up_owned(at, generation, state.into_owned()))
     }
 
-    /// A state of whatever generation, as it is under the policy in force.
+    /// Migrates `state` from `generation` to the current policy, through every generation in between.
     pub(crate) fn bring_up_owned(&self, at: usize, generation: u8, mut state: State) -> State {
         let rule = &self.rules[at];
         let behind = (rule.generation as u8).wrapping_sub(generation) as usize;
@@ -140,13 +144,14 @@ impl Installed {
         state
     }
 
-    /// Counts a key in under a generation of its policy; false where there is no such generation.
+    /// Counts one more key in `generation` of the policy. Returns `false` if that generation is not kept.
     pub(crate) fn enter(&mut self, at: usize, generation: u8) -> bool {
         let count = self.count(at, generation);
         count.map(|count| *count += 1).is_some()
     }
 
-    /// Counts a key out, and forgets the generations that no key is left of. Nothing, where its policy was taken away.
+    /// Counts one key fewer in `generation`, and drops the oldest past generations that have no keys left. Does nothing
+    /// if the policy was deleted.
     pub(crate) fn leave(&mut self, policy: PolicyId, generation: u8) {
         let Some(at) = self.find(policy) else { return };
         if let Some(count) = self.count(at, generation) {
@@ -158,7 +163,7 @@ impl Installed {
         }
     }
 
-    /// Counts so many keys of a policy's generation in force out.
+    /// Subtracts `keys` from the key count of the policy's current generation.
     pub(crate) fn leave_current(&mut self, at: usize, keys: u64) {
         let rule = &mut self.rules[at];
         rule.keys = rule.keys.saturating_sub(keys);
@@ -178,8 +183,9 @@ impl Installed {
         self.highest
     }
 
-    /// Whether all keys have to be swept before a set can be put in force: a policy's generations are used up, or there are too many in
-    /// all; or an id comes back that was taken away, which the control group never does.
+    /// Returns whether all keys must be swept before `set` can be installed. That is the case if one policy has run out
+    /// of generations, if there are too many past generations in total, or if `set` reuses a deleted ID (which the
+    /// control group never does).
     pub(crate) fn needs_sweep(&self, set: &PolicySet) -> bool {
         let comes_back = |policy: &Policy| policy.id <= self.highest && self.find(policy.id).is_none();
         self.rules.iter().any(|rule| rule.past.len() + 1 >= GENERATIONS)
@@ -187,12 +193,13 @@ impl Installed {
             || set.policies.iter().any(comes_back)
     }
 
-    /// How many past generations there are.
+    /// Returns the number of past generations across all policies.
     fn past(&self) -> usize {
         self.rules.iter().map(|rule| rule.past.len()).sum()
     }
 
-    /// Puts a set in force, at a place in the log and its time; whether any state is concerned.
+    /// Installs `set` at log position `position` and time `t`. Returns whether any existing key needs migrating or
+    /// dropping.
     pub(crate) fn install(&mut self, set: PolicySet, position: Position, t: Stamp) -> bool {
         let mut concerned = false;
         let mut rules = Vec::with_capacity(set.policies.len());
@@ -221,7 +228,7 @@ impl Installed {
         concerned
     }
 
-    /// Everything but the set itself, which is hashed by its encoding.
+    /// Mixes the generation histories into `hash`. The caller hashes the policy set itself from its encoding.
     pub(crate) fn hash(&self, hash: Hash) -> Hash {
         let mut hash = hash.word(self.highest.0.into());
         for rule in &self.rules {
@@ -245,7 +252,7 @@ fn replace(rule: &mut Rule, before: &Policy, after: &Policy, position: Position,
         let past = Policy { description: String::new(), ..before.clone() };
         rule.past.push_back(Past { policy: past, until: t, keys: rule.keys });
     }
-    // With no key of any generation, nothing has to be brought up, and the number alone goes on.
+    // If the policy has no keys, nothing needs migrating, so the generation advances without a past record.
     rule.generation += 1;
     rule.keys = 0;
     if !same_pace(&before.algorithm, &after.algorithm) && !crate::planted!(OldPaceRefunded) {
@@ -253,7 +260,7 @@ fn replace(rule: &mut Rule, before: &Policy, after: &Policy, position: Position,
     }
 }
 
-/// Whether the algorithm, its window or rate stay, so that earlier charges can still be undone.
+/// Returns whether the algorithm and its window or rate are unchanged, so that earlier charges remain refundable.
 fn same_pace(before: &Algorithm, after: &Algorithm) -> bool {
     match (*before, *after) {
         (Algorithm::FixedWindow { window: a, .. }, Algorithm::FixedWindow { window: b, .. })
@@ -265,7 +272,8 @@ fn same_pace(before: &Algorithm, after: &Algorithm) -> bool {
     }
 }
 
-/// Whether a set can be put in force: its ids ascend, every policy lies within the bounds of exact arithmetic.
+/// Returns whether `set` can be installed: it is within the policy cap, its IDs ascend, and every policy is within the
+/// bounds of exact arithmetic.
 pub(crate) fn is_valid(set: &PolicySet) -> bool {
     set.policies.len() <= caps::POLICIES
         && set.policies.is_sorted_by(|a, b| a.id < b.id)
@@ -283,7 +291,7 @@ mod tests {
     use crate::units::Span;
 
     #[test]
-    fn what_policies_were_is_never_more_than_a_snapshot_takes() {
+    fn past_generations_never_exceed_what_a_snapshot_can_hold() {
         let set = |version: u64| {
             let algorithm = Algorithm::FixedWindow { limit: version, window: Span(1_000) };
             let policy = |id| Policy { id: PolicyId(id), ..Policy::new("p", algorithm) };

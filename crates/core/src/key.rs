@@ -1,9 +1,9 @@
-//! From key text to fingerprint.
+//! Hashing of key text into fingerprints.
 //!
-//! State and log know a key by two keyed hashes of 64 bits, never by its text. The *ring* hash is over the key's route under
-//! a secret that clients know too, and says which shard holds the key. The *table* hash is over policy id and key under a
-//! secret that nodes alone know, so that nobody outside can craft keys that collide. Both functions are SipHash-1-3 and
-//! permanent: another function, or another order of the bytes, would put every key elsewhere.
+//! The state and the log identify a key by two keyed 64-bit hashes, never by its text. The *ring* hash covers the key's
+//! route, uses a secret that clients also know, and selects the shard. The *table* hash covers the policy ID and the
+//! key, and uses a secret known only to nodes, so that outsiders cannot craft colliding keys. Both are SipHash-1-3 and
+//! must never change: a different function or byte order would relocate every key.
 
 use std::fmt;
 use std::hash::Hasher;
@@ -12,7 +12,7 @@ use siphasher::sip::SipHasher13;
 
 use crate::ids::PolicyId;
 
-/// What the table and the log know of a (policy, key): two keyed hashes of 64 bits.
+/// The identity of a (policy, key) pair in the table and the log: two keyed 64-bit hashes.
 ///
 /// ```
 /// use quorate_core::{Fingerprint, PolicyId, RingSecret, TableSecret};
@@ -24,20 +24,21 @@ use crate::ids::PolicyId;
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Fingerprint {
-    /// The hash of (policy id, key) under the table secret. Orders and places the key in the table.
+    /// The hash of the policy ID and key under the table secret. Determines the key's order and location in the table.
     pub table: u64,
-    /// The hash of the key's route under the ring secret. Places the key on the ring.
+    /// The hash of the key's route under the ring secret. Determines the key's shard.
     pub ring: u64,
 }
 
 impl Fingerprint {
-    /// The fingerprint of a key under a policy.
+    /// Computes the fingerprint of `key` under `policy`.
     pub fn new(ring: &RingSecret, table: &TableSecret, policy: PolicyId, key: &[u8]) -> Self {
         Fingerprint { table: table.hash(policy, key), ring: ring.hash(key) }
     }
 }
 
-/// The part of a key that places it on the ring: what stands inside the first `{…}` if that is not empty, else the whole key.
+/// Returns the part of a key that selects its shard: the contents of the first `{…}` if not empty, otherwise the whole
+/// key.
 ///
 /// ```
 /// use quorate_core::key::route;
@@ -46,7 +47,7 @@ impl Fingerprint {
 /// assert_eq!(route(b"user:1"), b"user:1");
 /// ```
 pub fn route(key: &[u8]) -> &[u8] {
-    // Most keys have none, which `contains` finds out several times faster than a search for the place.
+    // Most keys have no brace, and `contains` establishes that several times faster than `position`.
     if !key.contains(&b'{') {
         return key;
     }
@@ -58,7 +59,8 @@ pub fn route(key: &[u8]) -> &[u8] {
     }
 }
 
-/// The secret under which routes are placed on the ring; drawn when the cluster is made, shared with its clients.
+/// The secret for hashing routes onto the ring. It is generated when the cluster is bootstrapped and shared with
+/// clients.
 ///
 /// ```
 /// use quorate_core::RingSecret;
@@ -69,13 +71,14 @@ pub fn route(key: &[u8]) -> &[u8] {
 pub struct RingSecret(pub [u8; 16]);
 
 impl RingSecret {
-    /// Where the key's route falls on the ring.
+    /// Returns the ring hash of the key's route.
     pub fn hash(&self, key: &[u8]) -> u64 {
         SipHasher13::new_with_key(&self.0).hash(route(key))
     }
 }
 
-/// The secret under which keys are placed in a shard's table; drawn when the cluster is made, known to its nodes alone.
+/// The secret for hashing keys into a shard's table. It is generated when the cluster is bootstrapped and known only to
+/// nodes.
 ///
 /// ```
 /// use quorate_core::{PolicyId, TableSecret};
@@ -86,7 +89,7 @@ impl RingSecret {
 pub struct TableSecret(pub [u8; 16]);
 
 impl TableSecret {
-    /// The table hash of a key under a policy.
+    /// Returns the table hash of `key` under `policy`.
     pub fn hash(&self, policy: PolicyId, key: &[u8]) -> u64 {
         let mut hasher = SipHasher13::new_with_key(&self.0);
         hasher.write(&policy.0.to_le_bytes());
@@ -128,14 +131,14 @@ mod tests {
     }
 
     #[test]
-    fn hashes_are_permanent() {
+    fn fingerprint_hashes_never_change() {
         let key = std::array::from_fn(|i| i as u8);
         let print = Fingerprint::new(&RingSecret(key), &TableSecret(key), PolicyId(1), b"alice");
         assert_eq!(format!("{:016x} {:016x}", print.table, print.ring), "880c2cff8ddec1a2 cbfb4a035000f64a");
     }
 
     #[test]
-    fn secrets_do_not_print() {
+    fn debug_output_hides_secrets() {
         assert_eq!(format!("{:?} {:?}", RingSecret([1; 16]), TableSecret([1; 16])), "RingSecret(…) TableSecret(…)");
     }
 }

@@ -1,7 +1,15 @@
 //! One shard of Quorate as a pure state machine.
 //!
-//! The core does no I/O, reads no clock, draws no random number, uses no float, is not async; no order of iteration shows;
-//! apply cannot fail.
+//! The core does no I/O and is not async. It reads no clock, uses no randomness, uses no floating point in decisions,
+//! and never exposes an unspecified iteration order. Applying a command cannot fail.
+//!
+//! Three terms recur in this crate:
+//! - A key has *fully recovered* if its state is indistinguishable from that of a key that was never charged. The shard
+//!   may then drop it.
+//! - A charge is *void* if its key was reset, or its policy's algorithm, window or rate changed, after the charge was
+//!   made. A void charge cannot be refunded.
+//! - A rate is R units per period of P microseconds. Buckets measure time in *1/R microseconds*, which keeps their
+//!   arithmetic in whole numbers.
 
 mod amendment;
 pub mod answer;
@@ -43,7 +51,7 @@ pub use shard::{Shard, Usage};
 pub use snapshot::{Image, SnapshotError};
 pub use units::{Cost, Rate, Span, Stamp, UnitsError};
 
-/// Whether that fault is at work on this thread, of those in `planted`.
+/// Evaluates to whether the named fault from the `planted` module is enabled on this thread.
 #[cfg(feature = "planted")]
 #[doc(hidden)]
 #[macro_export]
@@ -53,7 +61,7 @@ macro_rules! planted {
     };
 }
 
-/// No fault is in what ships.
+/// Evaluates to `false`: builds without the `planted` feature contain no planted faults.
 #[cfg(not(feature = "planted"))]
 #[doc(hidden)]
 #[macro_export]

@@ -1,4 +1,4 @@
-//! What every reader of a file that people write needs to tell its mistakes: where they stand, each once, and not without end.
+//! Error reporting for parsers of configuration files: line numbers, deduplication, and a cap on the number of errors.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -6,7 +6,7 @@ use std::hash::Hash;
 
 use crate::caps;
 
-/// Where the lines of a text begin, found once: asking for the line of each of many places costs little.
+/// An index of a text's line breaks, for cheaply converting many byte offsets to line numbers.
 ///
 /// ```
 /// use quorate_core::mistakes::Lines;
@@ -15,25 +15,24 @@ use crate::caps;
 /// ```
 #[derive(Clone, Debug)]
 pub struct Lines {
-    /// The place of each line's end.
+    /// The byte offset of each newline.
     ends: Vec<usize>,
 }
 
 impl Lines {
-    /// Those of this text.
+    /// Indexes the lines of `text`.
     pub fn of(text: &str) -> Lines {
         let bytes = text.bytes().enumerate();
         Lines { ends: bytes.filter(|(_, byte)| *byte == b'\n').map(|(at, _)| at).collect() }
     }
 
-    /// The line, from 1, of the byte at that place.
+    /// Returns the 1-based number of the line that contains byte offset `place`.
     pub fn at(&self, place: usize) -> usize {
         self.ends.partition_point(|end| *end < place) + 1
     }
 }
 
-/// Mistakes as they are found: the same one is told once, and those beyond
-/// [`caps::MISTAKES_TOLD`] are only counted.
+/// A collector of errors. It drops duplicates, and only counts the errors beyond [`caps::REPORTED_ERRORS`].
 ///
 /// ```
 /// use quorate_core::mistakes::Mistakes;
@@ -47,7 +46,7 @@ impl Lines {
 pub struct Mistakes<M> {
     told: Vec<M>,
     seen: HashSet<M>,
-    /// The first that was not told, and how many were not.
+    /// The first error beyond the cap, and the number of errors beyond the cap.
     more: Option<(M, usize)>,
 }
 
@@ -58,7 +57,7 @@ impl<M> Default for Mistakes<M> {
 }
 
 impl<M: Clone + Eq + Hash> Mistakes<M> {
-    /// Takes in one more.
+    /// Records an error, unless an equal one is already in the list.
     pub fn add(&mut self, mistake: M) {
         if self.seen.contains(&mistake) {
             return;
@@ -73,13 +72,13 @@ impl<M: Clone + Eq + Hash> Mistakes<M> {
         }
     }
 
-    /// Whether there are none.
+    /// Returns whether no error was recorded.
     pub fn is_empty(&self) -> bool {
         self.told.is_empty()
     }
 
-    /// Those that are told, in the order in which they were found. If there are more, `rest` makes the last one, of the first
-    /// that is not told and the number of all that are not.
+    /// Returns the errors in the order in which they were added. If the cap was exceeded, appends one summary that
+    /// `rest` builds from the first omitted error and the number of omitted errors.
     pub fn told(mut self, rest: impl FnOnce(M, usize) -> M) -> Vec<M> {
         if let Some((first, more)) = self.more.take() {
             self.told.push(rest(first, more));
@@ -88,7 +87,7 @@ impl<M: Clone + Eq + Hash> Mistakes<M> {
     }
 }
 
-/// Bytes that are not text.
+/// The location of the first byte of a file that is not valid UTF-8.
 ///
 /// ```
 /// let error = quorate_core::mistakes::text(b"one\ntwo \xff").unwrap_err();
@@ -96,11 +95,11 @@ impl<M: Clone + Eq + Hash> Mistakes<M> {
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotText {
-    /// The line, from 1.
+    /// The 1-based line number.
     pub line: usize,
-    /// The byte within the line, from 1.
+    /// The 1-based byte offset within the line.
     pub place: usize,
-    /// What it is.
+    /// The value of the invalid byte.
     pub byte: u8,
 }
 
@@ -113,10 +112,10 @@ impl fmt::Display for NotText {
 
 impl std::error::Error for NotText {}
 
-/// The bytes of a file as text.
+/// Interprets a file's bytes as UTF-8 text.
 ///
 /// # Errors
-/// Where the first byte stands that is not UTF-8.
+/// Returns the location of the first byte that is not valid UTF-8.
 pub fn text(bytes: &[u8]) -> Result<&str, NotText> {
     std::str::from_utf8(bytes).map_err(|error| {
         let (good, bad) = bytes.split_at(error.valid_up_to());
@@ -131,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_end_with_their_last_byte() {
+    fn newline_belongs_to_the_line_it_ends() {
         let text = "a\n\nbc\n";
         let lines = Lines::of(text);
         let counted = |place: usize| text.bytes().take(place).filter(|byte| *byte == b'\n').count() + 1;
@@ -141,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_is_told_once_and_the_rest_is_counted() {
+    fn duplicates_are_dropped_and_errors_beyond_the_cap_are_counted() {
         let mut mistakes = Mistakes::default();
         for number in (0..caps::MISTAKES_TOLD + 3).chain([0, 1]) {
             mistakes.add(number.to_string());
@@ -154,10 +153,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_text_is_told_by_its_line() {
+    fn invalid_utf8_is_reported_with_line_and_offset() {
         assert_eq!(text("clé\n".as_bytes()), Ok("clé\n"));
         assert_eq!(text(b"\xfe"), Err(NotText { line: 1, place: 1, byte: 0xfe }));
-        // A character that is cut off at the end.
+        // A multi-byte character truncated by the end of the input.
         assert_eq!(text(b"a\n\nb\xc3"), Err(NotText { line: 3, place: 2, byte: 0xc3 }));
     }
 }

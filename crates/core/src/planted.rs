@@ -1,5 +1,8 @@
-//! Faults that are planted on purpose, to see that the simulator finds them. Built only with the feature `planted`, and at
-//! work only on a thread that asked for one. Where a fault would be made, `planted!` says whether it is.
+//! Deliberate bugs that verify that the simulator can find them.
+//!
+//! This module is built only with the `planted` feature, and a fault is active only on a thread that enabled it. Each
+//! fault site tests for its fault with the `planted!` macro. A quoted name in a description is the guarantee in
+//! `docs/guarantees.md` that the fault violates.
 
 use std::cell::Cell;
 
@@ -9,7 +12,7 @@ thread_local! {
 
 macro_rules! faults {
     ($($(#[$doc:meta])* $fault:ident,)*) => {
-        /// A fault.
+        /// A deliberate bug that a test can enable.
         ///
         /// ```
         /// use quorate_core::planted::{Planted, is, plant};
@@ -23,192 +26,208 @@ macro_rules! faults {
         }
 
         impl Planted {
-            /// All of them.
+            /// Every planted fault.
             pub const ALL: &'static [Planted] = &[$(Planted::$fault),*];
         }
     };
 }
 
 faults! {
-    /// A replica adds what its own clock says to a batch's stamp.
+    /// A replica adds its local clock reading to a batch's stamp when it applies the batch.
     ApplyReadsClock,
-    /// An append is acknowledged before it is on disk.
+    /// A log append is acknowledged before it is fsynced.
     AnswerBeforeSync,
-    /// A vote is given before it is on disk; it gets there with the next entries.
+    /// A vote is granted before it is fsynced; it reaches the disk only with the next entries.
     VoteNotSynced,
-    /// A snapshot leaves out a key.
+    /// A snapshot omits one key.
     SnapshotDropsKey,
-    /// A frame that was decided is decided again when it is sent again.
+    /// A retried frame is decided, and charged, again.
     RetryChargesAgain,
-    /// A node that restarts goes on leading the terms that it led.
+    /// A restarted node resumes leadership of the terms that it led before.
     LeaderRestored,
-    /// A leader stamps by its own wall clock instead of the majority's.
+    /// A leader stamps batches with its own wall clock instead of the time that a majority agrees on.
     OwnClock,
-    /// The client says that nothing was charged where it cannot know.
+    /// The client reports that nothing was charged when the outcome is unknown.
     ErrorHidesCharge,
-    /// A policy set that Raft refused within a term is not proposed again.
+    /// A policy set that Raft rejected is not proposed again in the same term.
     PoliciesGivenUp,
-    /// A node that starts trusts its own wall clock where clocks disagree.
+    /// A starting node trusts its own wall clock although the cluster's clocks disagree.
     FreshClockTrusted,
-    /// A leader that was ever heard goes on as if it were the only one.
+    /// A leader lease never expires once the leader has been acknowledged.
     LeaseNeverEnds,
-    /// A node that starts grants votes at once.
+    /// A starting node grants votes immediately, without waiting for an earlier leader lease to expire.
     VotesAtOnce,
-    /// A frame that was sent before, and may have been executed, is denied without the log.
+    /// A retried frame that may already have been executed is denied without going through the log.
     DeniesWhatMayHaveRun,
-    /// The client keeps what a denied check of several shards was charged on some of them.
+    /// The client does not refund the shards that granted their part of a denied multi-shard check.
     DenialKeepsCharge,
-    /// The client answers from a remembered denial whose wait is over.
+    /// The client answers from a cached denial whose wait has elapsed.
     DenialOutlived,
-    /// A denial's wait is told a microsecond too short.
+    /// A denial reports a `retry_after` that is one microsecond too short.
     WaitTooShort,
-    /// A decision names the policy set before the one that made it.
+    /// A decision reports the policy version before the one that made it.
     OldVersionTold,
-    /// What a snapshot covers stays in the log.
+    /// Log entries that a snapshot covers are never purged.
     LogKept,
-    /// A log that rotted is cut where it did, as if the rest had never been acknowledged.
+    /// A corrupt log is truncated at the corruption, as if the rest had never been acknowledged.
     RotCutOff,
-    /// A new node gets the number of the newest one, if that has gone.
+    /// A new node reuses the ID of the newest node if that node was removed.
     NumberGivenAgain,
-    /// A shard counts as moved as soon as its leader was asked to move it.
+    /// A shard move counts as complete as soon as the shard's leader is asked to perform it.
     MovedTooSoon,
-    /// Commands are given that one node knows, and not all.
+    /// New command kinds are enabled when one node supports them instead of all nodes.
     RaisedTooSoon,
-    /// A settlement that is sent again says that nothing was used.
+    /// A retried settlement reports an actual cost of zero.
     RetrySettlesNothing,
-    /// No snapshot is taken of a log, however long it gets.
+    /// No snapshot is ever taken, however long the log grows.
     NeverCompacted,
-    /// A client goes on refusing by itself what is in a hurry, though the shard that it had given up answers again.
+    /// The client's circuit breaker stays open after the shard responds again, so calls with short deadlines keep
+    /// failing locally.
     GateStaysShut,
-    /// A leader that begins among clocks that disagree does not heed when its shard last decided.
+    /// A new leader ignores its shard's last stamp while the cluster's clocks disagree.
     LastStampForgotten,
-    /// A leader goes by the clock as it was when it took office, whatever is heard since.
+    /// A leader keeps the clock offset from its election and ignores later corrections.
     ClockNotCorrected,
-    /// A backup begins with the policies, and shards that are saved later may have newer ones.
+    /// A backup saves the policies first, so shards saved later may have newer policies.
     PoliciesSavedFirst,
-    /// A token bucket keeps the moment at which it will be full, whatever its policy's new capacity is. Breaks "Never over".
+    /// A token bucket keeps its time of being full across a policy change, ignoring the new capacity. Breaks "Never
+    /// over".
     BucketKeepsMoment,
-    /// What a frame that is sent again was answered bears the receipt of the retry, under which nothing was charged. Breaks "Never twice".
+    /// A retried frame's answers carry the retry's receipt, under which nothing was charged. Breaks "Never twice".
     RetryNewReceipt,
-    /// Where some clocks are silent, the median of those that are heard is taken for that of all. Breaks "Time only moves forward".
+    /// If some nodes report no clock reading, the median of the others is used as the median of all. Breaks "Time only
+    /// moves forward".
     SilentClocksPassedOver,
-    /// A backup takes each shard's newest snapshot, however old that is. Breaks "Never forgotten".
+    /// A backup uses each shard's latest existing snapshot, however stale it is. Breaks "Never forgotten".
     BackupOfOldState,
-    /// No node ever counts as up for long enough to be handed a leadership. Breaks "It comes back".
+    /// No node ever counts as up for long enough to receive a leadership transfer. Breaks "It comes back".
     NeverSettled,
-    /// Once somebody does not wait for his part of a frame any more, all that is left of it costs 1. Breaks "Never over".
+    /// After one caller abandons its part of a frame, the frame's remaining checks are sent with cost 1. Breaks "Never
+    /// over".
     CostsLeftOut,
-    /// The client goes on denying by itself what its own refund has made room for. Breaks "True waits".
+    /// The client keeps a cached denial after its own refund has freed the allowance. Breaks "True waits".
     OwnRefundMissed,
-    /// Of the waits of several shards that deny one check, the first is told, and not the longest. Breaks "True waits".
+    /// If several shards deny a check, the first shard's wait is reported instead of the longest. Breaks "True waits".
     FirstWaitTold,
-    /// A check of several shards that one of them denied is granted where another was decided without the cluster.
+    /// A multi-shard check that one shard denied is granted if another part was decided by the fallback.
     DenialOverruled,
-    /// What a client grants on its share is not charged to it.
+    /// Grants from the client's local fallback share are not charged to that share.
     ShareNotCharged,
-    /// A refund or a settlement that changed nothing is told as one that changed a limit.
+    /// A refund or settlement that changed nothing is reported as having changed a limit.
     RefundOvertold,
-    /// A new key is let into a full table.
+    /// A new key is inserted into a full table.
     TableOverfilled,
-    /// A full table throws out keys of policies that would refuse new ones.
+    /// A full table evicts keys of policies with `on_full = "refuse"`.
     AnyKeyEvicted,
-    /// A table counts as full when it is half full.
+    /// A table counts as full at half its capacity.
     FullTooSoon,
-    /// A frame is let into a full queue.
+    /// A frame is admitted to a full queue.
     QueueOverfilled,
-    /// A fixed window takes a charge of an earlier window back from the current one. Breaks "Never over".
+    /// A fixed window refunds a charge from an earlier window to the current window. Breaks "Never over".
     RefundCrossesWindow,
-    /// A sliding counter counts as new when its window ends, though its count has yet to fade. Breaks "Never over".
+    /// A sliding counter counts as fully recovered when its window ends, before its count has decayed. Breaks "Never
+    /// over".
     CounterSweptEarly,
-    /// A token bucket's refund gives back what time has given back already. Breaks "Never over".
+    /// A token bucket refunds units that it has already refilled. Breaks "Never over".
     RefundIgnoresRefill,
-    /// A leaky bucket takes a place back though others stand behind it. Breaks "Never over".
+    /// A leaky bucket refunds a charge that is not the last in its queue. Breaks "Never over".
     AnyPlaceTakenBack,
-    /// A sliding log tells the wait for one unit, whatever the check costs. Breaks "True waits".
+    /// A sliding log reports the wait for one unit, regardless of the check's cost. Breaks "True waits".
     LogWaitsForOne,
-    /// A token bucket's wait is told as if it filled beyond what reservations leave of it. Breaks "True waits".
+    /// A token bucket computes its wait as if reservations did not cap its refill. Breaks "True waits".
     WaitPassesOverHolds,
-    /// The sweep forgets a reset while a charge from before it can still be refunded. Breaks "Never over".
+    /// The sweep drops a reset record while a charge from before the reset could still be refunded. Breaks "Never
+    /// over".
     ResetSweptEarly,
-    /// A charge from before its policy's algorithm, window or rate changed can still be refunded. Breaks "Never over".
+    /// A charge remains refundable after its policy's algorithm, window or rate changed. Breaks "Never over".
     OldPaceRefunded,
-    /// A limit in shadow mode is charged though another limit denies the check. Breaks "All or nothing".
+    /// A shadow-mode limit is charged although another limit denies the check. Breaks "All or nothing".
     ShadowChargedAlone,
-    /// A session forgets the lowest unanswered frame as well when a later one comes. Breaks "Never twice".
+    /// A session also discards the answers of its lowest unanswered frame when a later frame arrives. Breaks "Never
+    /// twice".
     AwaitedFrameForgotten,
-    /// A policy whose algorithm and numbers stay is left out of an amendment, whatever its new mode is. Breaks "One policy at a time".
+    /// An amendment omits a policy whose mode changed if its algorithm and parameters did not. Breaks "One policy at a
+    /// time".
     AmendmentMissesMode,
-    /// The new keys of one check are all given the same last room in the table. Breaks "Bounded".
+    /// All new keys of one check are counted against the same last free slot of the table. Breaks "Bounded".
     LastRoomGivenTwice,
-    /// A snapshot leaves out the resets that its shard remembers. Breaks "It comes back".
+    /// A snapshot omits the shard's reset records. Breaks "It comes back".
     SnapshotOmitsResets,
-    /// A check is denied without the log while a refund, a settlement or a reset is on its way through it. Breaks "Never forgotten".
+    /// A check is denied without the log while a refund, settlement or reset is in flight. Breaks "Never forgotten".
     DeniesPastRefund,
-    /// A leader that offers its leadership to another goes on denying as if it were the only one. Breaks "Never forgotten".
+    /// A leader keeps denying checks under its leader lease after starting a leadership transfer. Breaks "Never
+    /// forgotten".
     LeaseOutlivesOffer,
-    /// The log goes on in a new segment whose name is not on disk yet. Breaks "Never forgotten".
+    /// The log appends to a new segment before the segment's directory entry is fsynced. Breaks "Never forgotten".
     SegmentNameNotSynced,
-    /// Where the log is synced at intervals, so are the entries of the control group. Breaks "Never forgotten".
+    /// With interval fsync, the control group's entries are also fsynced only at intervals. Breaks "Never forgotten".
     ControlSyncedLate,
-    /// A snapshot that came from another node counts before its content is on disk. Breaks "Never forgotten".
+    /// A snapshot fetched from another node is used before its contents are fsynced. Breaks "Never forgotten".
     FetchedSnapshotNotSynced,
-    /// A log may end before the place up to which it is noted as synced. Breaks "Corruption is found, never served".
+    /// A log that ends before its recorded synced position is accepted. Breaks "Corruption is found, never served".
     SyncedNoteIgnored,
-    /// Where the clocks that are heard disagree, the time that they had agreed on is not kept. Breaks "Time only moves forward".
+    /// If the reported clocks disagree, the previously agreed time is discarded. Breaks "Time only moves forward".
     AgreedTimeDropped,
-    /// A control state that is read back takes its newest node's number for the last one given. Breaks "Nodes come and go unnoticed".
+    /// A reloaded control state takes its highest member's ID as the last ID assigned. Breaks "Nodes come and go
+    /// unnoticed".
     LastNumberNotLoaded,
-    /// A move goes on waiting for a dead node that was removed meanwhile. Breaks "It comes back".
+    /// A shard move keeps waiting for a dead node that has since been removed. Breaks "It comes back".
     MoveNeverOverruled,
-    /// The client takes a frame whose fate its leader does not know for one that was not executed. Breaks "Never twice".
+    /// The client treats a frame whose outcome is unknown to the leader as not executed. Breaks "Never twice".
     UnknownTakenForRefused,
-    /// The error of a check of several shards speaks for one of them, whatever stays charged on the others. Breaks "Never twice".
+    /// The error of a multi-shard check describes one shard and hides charges left on the others. Breaks "Never twice".
     SplitErrorHidesPart,
     /// A leaky bucket is charged after another shard has denied the check. Breaks "All or nothing".
     PlaceTakenThoughDenied,
-    /// A remembered denial tells its whole wait, and not what is left of it. Breaks "True waits".
+    /// A cached denial reports its original wait instead of the remaining wait. Breaks "True waits".
     RememberedWaitStands,
-    /// A client's share of a token bucket is refilled at the rate of the whole. Breaks "Never over".
+    /// A client's local share of a token bucket refills at the rate of the whole bucket. Breaks "Never over".
     ShareRefillsInFull,
-    /// Without the cluster, a check goes by what its last limit wants, and not the strictest. Breaks "Never over".
+    /// With the cluster unavailable, a check follows its last limit's `on_unavailable` instead of the strictest. Breaks
+    /// "Never over".
     LastWishCounts,
-    /// A token bucket's reservation that expires unsettled counts as not used. Breaks "Never over".
+    /// A token bucket reservation that expires unsettled counts as unused. Breaks "Never over".
     ExpiredHoldForgiven,
-    /// A sliding counter whose window is changed keeps its current count, and not what still fades. Breaks "Never over".
+    /// A sliding counter whose window length changes keeps its current count but drops the previous window's. Breaks
+    /// "Never over".
     NewWindowDropsFading,
-    /// Entries that are taken back go from memory, and the log on disk does not say so. Breaks "It comes back".
+    /// A log truncation is applied in memory but not recorded on disk. Breaks "It comes back".
     TruncationNotWritten,
-    /// A shard that is brought up by another's snapshot writes the voters that it knew before into its own. Breaks "It comes back".
+    /// After a snapshot install, a replica writes its previous voter set into its own snapshots. Breaks "It comes
+    /// back".
     InstallKeepsOldVoters,
-    /// A denial without the log goes by the time of the last entry, and not by the clock. Breaks "True waits".
+    /// An unlogged denial is evaluated at the last entry's stamp instead of the current time. Breaks "True waits".
     DeniesAtLastStamp,
-    /// A node that no other could call for a while stands for no election when they can again. Breaks "It comes back".
+    /// A node that was unreachable for a while does not re-enable elections when it is reachable again. Breaks "It
+    /// comes back".
     ElectionsStayOff,
-    /// A policy whose numbers are changed gets a new id, so that its keys start afresh. Breaks "Never over".
+    /// A policy whose parameters change gets a new ID, so its keys lose their usage. Breaks "Never over".
     ChangedPolicyRenumbered,
-    /// A node that starts among clocks that disagree adds its monotonic clock to the last stamp. Breaks "Time only moves forward".
+    /// A node that starts while clocks disagree adds its monotonic clock to the last stamp. Breaks "Time only moves
+    /// forward".
     StampTakenForOffset,
-    /// A remembered denial answers checks of the same keys, whatever they cost. Breaks "True waits".
+    /// A cached denial answers checks of the same keys regardless of their cost. Breaks "True waits".
     RememberedForAnyCost,
-    /// The client takes a denial that is in no log, though it has sent the check again since. Breaks "Never twice".
+    /// The client accepts an unlogged denial although it has since retried the check. Breaks "Never twice".
     OvertakenDenialTaken,
-    /// A client forgets what it granted on its share when the policies or the number of clients change. Breaks "Never over".
+    /// A client forgets the usage of its local share when the policies or the number of clients change. Breaks "Never
+    /// over".
     ShareBegunAnew,
 }
 
 impl Planted {
-    /// The one of that name.
+    /// Returns the fault whose variant is called `name`.
     pub fn named(name: &str) -> Option<Planted> {
         Planted::ALL.iter().copied().find(|fault| format!("{fault:?}") == name)
     }
 }
 
-/// From now on that one is at work on this thread, or none.
+/// Enables the given fault on this thread, replacing any other. `None` disables faults.
 pub fn plant(planted: Option<Planted>) {
     PLANTED.set(planted);
 }
 
-/// Whether that one is at work on this thread.
+/// Returns whether `planted` is enabled on this thread.
 pub fn is(planted: Planted) -> bool {
     PLANTED.get() == Some(planted)
 }

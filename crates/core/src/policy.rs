@@ -1,7 +1,7 @@
-//! Policies: named rules, and the set of all of them.
+//! Policies (named rate limiting rules) and policy sets.
 //!
-//! A policy that [`Policy::validate`] lets in can be evaluated for ever without overflow; one that does not fit is refused
-//! when it is applied, never later.
+//! A policy that passes [`Policy::validate`] can be evaluated indefinitely without overflow. An out-of-range policy is
+//! rejected when it is applied, never later.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ use crate::caps;
 use crate::ids::{PolicyId, PolicyVersion};
 use crate::units::{Cost, Rate, Span};
 
-/// How a policy counts. What each means is in `docs/semantics.md`.
+/// A rate limiting algorithm with its parameters. `docs/semantics.md` defines each one.
 ///
 /// ```
 /// use quorate_core::{Algorithm, Rate, Span};
@@ -18,93 +18,94 @@ use crate::units::{Cost, Rate, Span};
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Algorithm {
-    /// At most `limit` in each window aligned to the epoch.
+    /// Grants at most `limit` units in each window. Windows are aligned to the Unix epoch.
     FixedWindow {
-        /// L, 0 to 10^12.
+        /// The units per window: 0 to 10^12.
         limit: u64,
-        /// W, 1 ms to 366 d.
+        /// The window length: 1 ms to 366 days.
         window: Span,
     },
-    /// At most `limit` in any window, exactly; L at most 100,000.
+    /// Grants at most `limit` units in any interval of length `window`, exactly.
     SlidingLog {
-        /// L.
+        /// The units per window: 0 to 100,000.
         limit: u64,
-        /// W.
+        /// The window length: 1 ms to 366 days.
         window: Span,
     },
-    /// At most about `limit` in any window, from two counters.
+    /// Grants approximately at most `limit` units in any interval of length `window`, estimated from two counters.
     SlidingCounter {
-        /// L.
+        /// The units per window: 0 to 10^12.
         limit: u64,
-        /// W.
+        /// The window length: 1 ms to 366 days.
         window: Span,
     },
-    /// A bucket of `capacity` tokens, filled at a rate.
+    /// Grants from a bucket of `capacity` tokens that refills at a steady rate.
     TokenBucket {
-        /// B.
+        /// The size of the bucket, which is the largest burst.
         capacity: u64,
-        /// R/P.
+        /// The rate at which tokens are added.
         refill: Rate,
     },
-    /// A queue of places, served at a rate.
+    /// Queues requests and serves them at a steady rate, by assigning each a delay.
     LeakyBucket {
-        /// Q.
+        /// The number of units that may wait, in addition to the one being served.
         queue: u64,
-        /// R/P.
+        /// The rate at which the queue drains.
         rate: Rate,
     },
 }
 
-/// Whether a policy denies.
+/// The enforcement mode of a policy.
 ///
 /// ```
 /// assert_eq!(quorate_core::Mode::default(), quorate_core::Mode::Enforce);
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mode {
-    /// It denies.
+    /// The policy denies checks that exceed the limit.
     #[default]
     Enforce,
-    /// It is evaluated and reported, and never denies.
+    /// The policy is evaluated and reported, but never denies a check.
     Shadow,
-    /// It is not evaluated.
+    /// The policy is not evaluated.
     Disabled,
 }
 
-/// What a client does when the cluster cannot be asked in time.
+/// The client's fallback if the cluster does not respond in time.
 ///
 /// ```
 /// assert_eq!(quorate_core::OnUnavailable::default(), quorate_core::OnUnavailable::FailClosed);
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnUnavailable {
-    /// Grants, marked degraded.
+    /// Grant the check and mark the decision as degraded.
     FailOpen,
-    /// Refuses: the check ends with an error, which is no denial.
+    /// Fail the check with an error, which is distinct from a denial.
     #[default]
     FailClosed,
-    /// Decides in process, on this process's share of the limit, marked degraded.
+    /// Decide in the client process, against its share of the limit, and mark the decision as degraded.
     Local {
-        /// The share in parts per million, 1 to 1,000,000; none: one part for each live client.
+        /// The share in parts per million, 1 to 1,000,000. `None` divides the limit equally among the live clients.
         share_ppm: Option<u32>,
     },
 }
 
-/// What happens to a new key when the shard's table is full, and no key of a policy that is not enforced is found to make room.
+/// The handling of a new key if the shard's table is full and no key of a shadow-mode or disabled policy can be
+/// evicted.
 ///
 /// ```
 /// assert_eq!(quorate_core::OnFull::default(), quorate_core::OnFull::Refuse);
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnFull {
-    /// The check gets the error `table_full`.
+    /// Fail the check with the error `table_full`.
     #[default]
     Refuse,
-    /// The key nearest to good-as-new among a few sampled ones makes room; marked degraded.
+    /// Sample a few keys, evict the one closest to full recovery, and mark the decision as degraded.
     Evict,
 }
 
-/// A named rule.
+/// A named rate limiting rule.
 ///
 /// ```
 /// use quorate_core::{Algorithm, Policy, Span};
@@ -113,25 +114,25 @@ pub enum OnFull {
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Policy {
-    /// The cluster's number for it; 0 until the control group has given one.
+    /// The ID assigned by the control group, or 0 before one is assigned.
     pub id: PolicyId,
-    /// Letters, digits and `- _ . /`; 1 to 128 bytes.
+    /// The name: 1 to 128 bytes of ASCII letters, digits and `- _ . /`.
     pub name: String,
-    /// How it counts.
+    /// The algorithm and its parameters.
     pub algorithm: Algorithm,
-    /// Whether it denies.
+    /// Whether the policy is enforced, only reported, or disabled.
     pub mode: Mode,
-    /// A check that costs more is an invalid call.
+    /// The highest cost of one check. A more expensive check is rejected as invalid.
     pub max_cost: Option<Cost>,
-    /// What a client does when it cannot ask.
+    /// The client's fallback if the cluster is unavailable.
     pub on_unavailable: OnUnavailable,
-    /// What happens to a new key in a full table.
+    /// The handling of a new key if the table is full.
     pub on_full: OnFull,
-    /// For people.
+    /// Free text for operators. It has no effect on decisions.
     pub description: String,
 }
 
-/// All policies together.
+/// One version of all policies of a cluster.
 ///
 /// ```
 /// use quorate_core::{PolicySet, PolicyVersion};
@@ -139,14 +140,14 @@ pub struct Policy {
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PolicySet {
-    /// The set's number.
+    /// The version of the set.
     pub version: PolicyVersion,
-    /// By id, ascending.
+    /// The policies, sorted by ID.
     pub policies: Vec<Policy>,
 }
 
 impl Policy {
-    /// An enforced policy with every other setting at its default.
+    /// Creates an enforced policy with all other settings at their defaults.
     pub fn new(name: impl Into<String>, algorithm: Algorithm) -> Self {
         Policy {
             id: PolicyId(0),
@@ -161,23 +162,23 @@ impl Policy {
     }
 }
 
-/// What is wrong with one field of a policy.
+/// A validation error in one field of a policy.
 ///
 /// ```
 /// use quorate_core::{Algorithm, Policy, Span};
 /// let policy = Policy::new("p", Algorithm::FixedWindow { limit: 5, window: Span(1) });
 /// let problems = policy.validate().unwrap_err();
-/// assert_eq!(problems.0[0].to_string(), "window is 0.001ms; allowed is 1ms to 366d");
+/// assert_eq!(problems.0[0].to_string(), "window is 0.001ms; it must be 1ms to 366d");
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FieldProblem {
-    /// The field's name, as in a policy file.
+    /// The name of the field, as written in a policy file.
     pub field: &'static str,
-    /// What is wrong with it, and what is allowed.
+    /// The problem and the allowed values.
     pub message: String,
 }
 
-/// Everything that is wrong with a policy; never empty.
+/// All validation errors of a policy. The list is never empty.
 ///
 /// ```
 /// use quorate_core::{Algorithm, Policy, Span};
@@ -205,7 +206,8 @@ impl fmt::Display for PolicyProblems {
 impl std::error::Error for PolicyProblems {}
 
 impl Policy {
-    /// Whether the policy lies within the bounds of the law, so that nothing can overflow later; all that does not, if not.
+    /// Checks that every field is within the bounds in `docs/semantics.md`, which rule out overflow. Returns all
+    /// violations.
     ///
     /// ```
     /// use quorate_core::{Algorithm, Policy, Rate, Span};
@@ -217,7 +219,7 @@ impl Policy {
         self.validate_up_to(caps::UNITS)
     }
 
-    /// What whoever puts this policy in force in place of `old` should be told; none if nothing is lost by it.
+    /// Returns a warning for the operator if replacing `old` with this policy discards recorded usage.
     ///
     /// ```
     /// use quorate_core::{Algorithm, Policy, Span};
@@ -232,21 +234,21 @@ impl Policy {
         let (name, from, to) = (&self.name, old.algorithm.name(), self.algorithm.name());
         if from != to {
             return Some(format!(
-                "policy {name:?} goes from {from} to {to}: every key of it starts as good as new, and earlier charges are gone"
+                "policy {name:?} changes from {from} to {to}: all of its keys are reset, and earlier charges are discarded"
             ));
         }
         match (old.algorithm, self.algorithm) {
             (Algorithm::SlidingLog { window: long, .. }, Algorithm::SlidingLog { window, .. }) if window < long => {
                 Some(format!(
-                    "policy {name:?} looks back {window} instead of {long}: what was charged before that is gone, also if it looks back further again"
+                    "policy {name:?} shortens its window from {long} to {window}: older charges are discarded, even if the window is lengthened again"
                 ))
             }
             _ => None,
         }
     }
 
-    /// As [`Policy::validate`], with limits, capacities, queues and rates up to `units` instead of 10^12, which may be up to
-    /// [`caps::EXACT_UNITS`]. For traces, which may ask more than a cluster lets in.
+    /// Like [`Policy::validate`], but allows limits, capacities, queues and rates up to `units` (at most
+    /// [`caps::EXACT_UNITS`]) instead of 10^12. Used for traces, which may exceed what a cluster accepts.
     pub fn validate_up_to(&self, units: u64) -> Result<(), PolicyProblems> {
         let mut problems = Problems { units: units.min(caps::EXACT_UNITS), found: Vec::new() };
         problems.name(&self.name);
@@ -271,22 +273,22 @@ impl Policy {
             }
         }
         if self.max_cost == Some(Cost::ZERO) {
-            problems.add("max_cost", format!("max_cost is 0; allowed is 1 to {}", caps::UNITS));
+            problems.add("max_cost", format!("max_cost is 0; it must be 1 to {}", caps::UNITS));
         }
         if let OnUnavailable::Local { share_ppm: Some(share) } = self.on_unavailable
             && !(1..=1_000_000).contains(&share)
         {
-            problems.add("share", format!("share is {share} parts per million; allowed is 1 to 1000000"));
+            problems.add("share", format!("share is {share} parts per million; it must be 1 to 1000000"));
         }
         if self.description.len() > caps::DESCRIPTION_BYTES {
             let (is, most) = (self.description.len(), caps::DESCRIPTION_BYTES);
-            problems.add("description", format!("description has {is} bytes; allowed are {most}"));
+            problems.add("description", format!("description has {is} bytes; the maximum is {most}"));
         }
         if problems.found.is_empty() { Ok(()) } else { Err(PolicyProblems(problems.found)) }
     }
 }
 
-/// The mistakes of one policy, as they are found.
+/// Collects the validation errors of one policy.
 struct Problems {
     units: u64,
     found: Vec<FieldProblem>,
@@ -302,32 +304,33 @@ impl Problems {
         if name.is_empty() || name.len() > caps::POLICY_NAME_BYTES || !name.bytes().all(allowed) {
             let shown: String = name.chars().take(caps::POLICY_NAME_BYTES).collect();
             let most = caps::POLICY_NAME_BYTES;
-            self.add("name", format!("name is {shown:?}; allowed are 1 to {most} letters, digits, and any of - _ . /"));
+            self.add("name", format!("name is {shown:?}; it must be 1 to {most} letters, digits, or any of - _ . /"));
         }
     }
 
     fn count(&mut self, field: &'static str, is: u64, most: u64) {
         if is > most {
-            self.add(field, format!("{field} is {is}; allowed is 0 to {most}"));
+            self.add(field, format!("{field} is {is}; it must be 0 to {most}"));
         }
     }
 
     fn span(&mut self, field: &'static str, is: Span) {
         if !(caps::SPAN_MIN_US..=caps::SPAN_MAX_US).contains(&is.0) {
-            self.add(field, format!("{field} is {is}; allowed is 1ms to 366d"));
+            self.add(field, format!("{field} is {is}; it must be 1ms to 366d"));
         }
     }
 
     fn rate(&mut self, field: &'static str, is: Rate) {
         if is.units == 0 || is.units > self.units {
-            self.add(field, format!("{field} is {} units a period; allowed is 1 to {}", is.units, self.units));
+            self.add(field, format!("{field} is {} units per period; it must be 1 to {}", is.units, self.units));
         }
         if !(caps::SPAN_MIN_US..=caps::SPAN_MAX_US).contains(&is.period.0) {
-            self.add(field, format!("{field} has a period of {}; allowed is 1ms to 366d", is.period));
+            self.add(field, format!("{field} has a period of {}; it must be 1ms to 366d", is.period));
         }
     }
 
-    /// The longest span of a bucket has to fit 2^62 microseconds.
+    /// Checks that filling or draining the whole bucket takes at most 2^62 microseconds. Skipped if a parameter is
+    /// already invalid.
     fn longest(&mut self, field: &'static str, units: u64, rate: Rate, to: &str) {
         if !self.found.iter().any(|problem| problem.field != "name") {
             let (work, speed) = (i128::from(units) * i128::from(rate.period.0), i128::from(rate.units));
@@ -341,7 +344,7 @@ impl Problems {
 }
 
 impl Algorithm {
-    /// The algorithm's name in a policy file.
+    /// Returns the algorithm's name as written in a policy file.
     pub fn name(&self) -> &'static str {
         match self {
             Algorithm::FixedWindow { .. } => "fixed_window",
@@ -354,7 +357,7 @@ impl Algorithm {
 }
 
 impl PolicySet {
-    /// The policy of that id, if it is in the set.
+    /// Returns the policy with this ID, if the set contains it.
     pub fn get(&self, id: PolicyId) -> Option<&Policy> {
         let at = self.policies.binary_search_by_key(&id, |policy| policy.id).ok()?;
         self.policies.get(at)

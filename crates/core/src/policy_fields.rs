@@ -1,13 +1,15 @@
-//! A policy from loose fields, as a policy file or a trace has them: every mistake at once, each with what is allowed.
+//! Builds a policy from untyped name-value fields, as found in a policy file or a trace, and reports all errors at
+//! once.
 //!
-//! This is the one place that knows the fields' names and who takes which; where they come from (TOML with its lines, JSON) is
-//! the caller's. Bounds are not checked here but by [`Policy::validate`], so that wire and files refuse alike.
+//! Only this module knows the field names and which algorithm takes which. The caller parses the source format (TOML or
+//! JSON) and tracks line numbers. Range checks are left to [`Policy::validate`], so that files and the wire protocol
+//! reject the same values.
 
 use crate::caps::{POLICY_FIELDS, SPAN_MIN_US, UNITS};
 use crate::policy::{Algorithm, FieldProblem, Mode, OnFull, OnUnavailable, Policy};
 use crate::units::{Cost, Rate, Span};
 
-/// A field's value, as far as policies have use for it.
+/// The value of a field, reduced to the types that policies use.
 ///
 /// ```
 /// use quorate_core::policy_fields::FieldValue;
@@ -15,17 +17,17 @@ use crate::units::{Cost, Rate, Span};
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum FieldValue<'a> {
-    /// A whole number.
+    /// An integer.
     Integer(i128),
-    /// A number with a fraction.
+    /// A floating-point number.
     Float(f64),
-    /// Text.
+    /// A string.
     Text(&'a str),
-    /// Anything else, by its kind: "a list".
+    /// A value of any other type, described for error messages, such as "a list".
     Other(&'static str),
 }
 
-/// A field as it was written.
+/// One name-value pair of a policy definition.
 ///
 /// ```
 /// use quorate_core::policy_fields::{Field, FieldValue};
@@ -33,13 +35,13 @@ pub enum FieldValue<'a> {
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Field<'a> {
-    /// Its name.
+    /// The field's name.
     pub name: &'a str,
-    /// Its value.
+    /// The field's value.
     pub value: FieldValue<'a>,
 }
 
-/// A mistake in the fields of one policy.
+/// An error in the fields of one policy.
 ///
 /// ```
 /// use quorate_core::policy_fields::{read, Field, FieldValue};
@@ -50,11 +52,11 @@ pub struct Field<'a> {
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mistake {
-    /// The field it is about, by its place among those given; none where it is about the policy as a whole.
+    /// The index of the offending field in the input, or `None` if the error concerns the whole policy.
     pub field: Option<usize>,
-    /// It says that something is absent, not that something is wrong.
+    /// Whether the error reports a missing field rather than an invalid one.
     pub missing: bool,
-    /// What is wrong and what is allowed.
+    /// The problem and the allowed values.
     pub message: String,
 }
 
@@ -62,7 +64,7 @@ const ALGORITHMS: [&str; 5] = ["fixed_window", "sliding_log", "sliding_counter",
 const COMMON: [&str; 8] =
     ["name", "algorithm", "mode", "max_cost", "on_unavailable", "share", "on_full", "description"];
 
-/// The two fields that an algorithm needs.
+/// Returns the names of the two fields that `algorithm` requires.
 fn needs(algorithm: &str) -> [&'static str; 2] {
     match algorithm {
         "token_bucket" => ["capacity", "refill"],
@@ -71,8 +73,8 @@ fn needs(algorithm: &str) -> [&'static str; 2] {
     }
 }
 
-/// The policy that the fields say, checked as [`Policy::validate_up_to`] does with that many `units`; or all mistakes.
-/// Its id is 0: the cluster gives one.
+/// Builds a policy from `fields` and validates it with [`Policy::validate_up_to`] and `units`. Returns all errors on
+/// failure. The policy's ID is 0, because the cluster assigns IDs.
 ///
 /// ```
 /// use quorate_core::policy_fields::{read, Field, FieldValue};
@@ -86,7 +88,7 @@ fn needs(algorithm: &str) -> [&'static str; 2] {
 /// ```
 pub fn read(fields: &[Field<'_>], units: u64) -> Result<Policy, Vec<Mistake>> {
     if fields.len() > POLICY_FIELDS {
-        let message = format!("the policy has {} fields; no policy has more than {POLICY_FIELDS}", fields.len());
+        let message = format!("the policy has {} fields; the maximum is {POLICY_FIELDS}", fields.len());
         return Err(vec![Mistake { field: None, missing: false, message }]);
     }
     let mut reader = Reader { fields, mistakes: Vec::new() };
@@ -105,20 +107,20 @@ struct Reader<'a> {
     mistakes: Vec<Mistake>,
 }
 
-/// The candidate that is written most alike, if any is alike enough to be meant.
+/// Returns the candidate with the smallest edit distance to `name`, if it is close enough to be a likely typo.
 pub(crate) fn nearest<'a>(name: &str, candidates: &[&'a str]) -> Option<&'a str> {
     let name: String = name.chars().take(64).collect();
     let alike = |candidate: &&'a str| (strsim::damerau_levenshtein(&name, candidate), *candidate);
     candidates.iter().map(alike).min().filter(|(steps, meant)| *steps <= meant.len() / 3 + 1).map(|(_, meant)| meant)
 }
 
-/// That there is no such thing, what was probably meant, and what is allowed.
+/// Formats the error for an unknown name, with a spelling suggestion and the list of valid names.
 fn unknown(what: &str, name: &str, known: &[&str]) -> String {
     let shown: String = name.chars().take(64).collect();
     let allowed = known.join(", ");
     match nearest(name, known) {
-        Some(meant) => format!("there is no {what} {shown:?}; did you mean {meant}? Allowed are {allowed}"),
-        None => format!("there is no {what} {shown:?}; allowed are {allowed}"),
+        Some(meant) => format!("unknown {what} {shown:?}; did you mean {meant}? Expected one of {allowed}"),
+        None => format!("unknown {what} {shown:?}; expected one of {allowed}"),
     }
 }
 
@@ -132,7 +134,7 @@ impl<'a> Reader<'a> {
         self.fields.iter().find(|field| field.name == name).map(|field| field.value)
     }
 
-    /// The algorithm, if it is given and known.
+    /// Returns the name of the algorithm, if the field is present and valid.
     fn algorithm(&self) -> Option<&'static str> {
         match self.value("algorithm") {
             Some(FieldValue::Text(text)) => ALGORITHMS.into_iter().find(|known| *known == text),
@@ -169,7 +171,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The policy, with something harmless in the place of what could not be read, so that the rest can be judged all the same.
+    /// Builds the policy. Unreadable fields get valid placeholders, so that the remaining fields can still be
+    /// validated.
     fn policy(&mut self) -> Policy {
         let name = self.text("name", true).unwrap_or("unnamed");
         let harmless = Algorithm::FixedWindow { limit: 0, window: Span(1_000_000) };
@@ -179,7 +182,7 @@ impl<'a> Reader<'a> {
         if let Some(units) = self.count("max_cost", false) {
             policy.max_cost = Cost::new(units);
             if policy.max_cost.is_none() {
-                self.add("max_cost", format!("max_cost is {units}; allowed is 1 to {}", Cost::MAX));
+                self.add("max_cost", format!("max_cost is {units}; it must be 1 to {}", Cost::MAX));
             }
         }
         policy.on_unavailable = self.read_on_unavailable();
@@ -209,7 +212,7 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// Judges what is given for some algorithm, whichever was meant.
+    /// Type-checks the parameter fields of all algorithms. Used if the algorithm itself is missing or unknown.
     fn read_numbers(&mut self) {
         for name in ["limit", "capacity", "queue"] {
             self.count(name, false);
@@ -235,17 +238,17 @@ impl<'a> Reader<'a> {
             return choice;
         }
         if choice != choices[2].1 {
-            let message = "share is of use only with on_unavailable = \"local\"; drop one or change the other";
+            let message = "share requires on_unavailable = \"local\"; set that, or remove share";
             self.add("share", message.into());
         }
-        let share_ppm = self.field("share", false, "a number above 0 and up to 1, such as 0.125", share_ppm);
+        let share_ppm = self.field("share", false, "a number above 0 and at most 1, such as 0.125", share_ppm);
         OnUnavailable::Local { share_ppm }
     }
 
     fn missing(&mut self, name: &str) {
         let message = match (name, self.algorithm()) {
             ("name", _) => "the policy has no name".to_owned(),
-            ("algorithm", _) => format!("the policy has no algorithm; allowed are {}", ALGORITHMS.join(", ")),
+            ("algorithm", _) => format!("the policy has no algorithm; expected one of {}", ALGORITHMS.join(", ")),
             (name, algorithm) => {
                 let algorithm = algorithm.unwrap_or("policy");
                 let [a, b] = needs(algorithm);
@@ -255,7 +258,8 @@ impl<'a> Reader<'a> {
         self.mistakes.push(Mistake { field: None, missing: true, message });
     }
 
-    /// The field's value as `read` takes it; a mistake if it is of another kind, or needed and absent.
+    /// Converts the field's value with `read`. Records an error if the conversion fails, or if the field is `needed`
+    /// and absent.
     fn field<T>(
         &mut self,
         name: &str,
@@ -277,27 +281,27 @@ impl<'a> Reader<'a> {
                 FieldValue::Text(text) => format!("{:?}", text.chars().take(64).collect::<String>()),
                 FieldValue::Other(kind) => kind.to_owned(),
             };
-            self.add(name, format!("{name} is {is}; write {wants}"));
+            self.add(name, format!("{name} is {is}; expected {wants}"));
         }
         read
     }
 
     fn text(&mut self, name: &str, needed: bool) -> Option<&'a str> {
-        self.field(name, needed, "text in quotes", |value| match value {
+        self.field(name, needed, "a quoted string", |value| match value {
             FieldValue::Text(text) => Some(text),
             _ => None,
         })
     }
 
     fn count(&mut self, name: &str, needed: bool) -> Option<u64> {
-        self.field(name, needed, "a whole number, not below 0", |value| match value {
+        self.field(name, needed, "a non-negative integer", |value| match value {
             FieldValue::Integer(number) => u64::try_from(number).ok(),
             _ => None,
         })
     }
 
     fn span(&mut self, name: &str) -> Span {
-        let wants = "a span in quotes, such as \"250ms\", \"10s\" or \"1h\"";
+        let wants = "a quoted duration, such as \"250ms\", \"10s\" or \"1h\"";
         let span = self.field(name, true, wants, |value| match value {
             FieldValue::Text(text) => Span::parse(text).ok(),
             _ => None,
@@ -306,12 +310,12 @@ impl<'a> Reader<'a> {
     }
 
     fn rate(&mut self, name: &str) -> Rate {
-        let wants = "a rate in quotes, such as \"100/s\", \"100/10s\" or \"6000/1h\"";
+        let wants = "a quoted rate, such as \"100/s\", \"100/10s\" or \"6000/1h\"";
         let rate = self.field(name, true, wants, |value| match value {
             FieldValue::Text(text) => Rate::parse(text).ok(),
             _ => None,
         });
-        // Fast enough for any capacity.
+        // The placeholder rate is fast enough to be valid with any capacity, so it causes no follow-up error.
         rate.unwrap_or(Rate { units: UNITS, period: Span(SPAN_MIN_US) })
     }
 
@@ -330,7 +334,8 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// A share such as `0.125` as parts per million; none unless it is above 0, at most 1 and a whole number of them.
+/// Converts a share such as `0.125` to parts per million. Returns `None` unless it is above 0, at most 1, and a whole
+/// number of parts per million.
 fn share_ppm(value: FieldValue<'_>) -> Option<u32> {
     let ppm = match value {
         FieldValue::Integer(number) => (number == 1).then_some(1e6)?,
@@ -338,11 +343,12 @@ fn share_ppm(value: FieldValue<'_>) -> Option<u32> {
         FieldValue::Text(_) | FieldValue::Other(_) => return None,
     };
     let whole = ppm.round();
-    // A product of doubles: less than a billionth off is the decimal that was meant.
+    // Tolerate floating-point error: a share within a billionth of a whole number of parts per million is rounded to
+    // it.
     ((1.0..=1e6).contains(&whole) && (ppm - whole).abs() < 1e-3).then_some(whole as u32)
 }
 
-/// A share in parts per million as a file has it.
+/// Formats a share in parts per million as the decimal fraction used in policy files.
 pub(crate) fn show_share(ppm: u32) -> String {
     let fraction = format!("{:06}", ppm % 1_000_000);
     let fraction = fraction.trim_end_matches('0');
@@ -354,7 +360,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_read_back() {
+    fn shares_round_trip_and_invalid_shares_are_rejected() {
         for ppm in [1, 10, 12_345, 100_000, 125_000, 999_999, 1_000_000] {
             assert_eq!(share_ppm(FieldValue::Float(show_share(ppm).parse().unwrap())), Some(ppm));
         }
@@ -368,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_alike_is_suggested() {
+    fn only_similar_names_are_suggested() {
         assert_eq!(nearest("limt", &["limit", "window"]), Some("limit"));
         assert_eq!(nearest("zzz", &["limit", "window"]), None);
     }

@@ -1,7 +1,7 @@
-//! Policy files: TOML to policies and back.
+//! Parsing and writing of TOML policy files.
 //!
-//! A file is a list of `[[policy]]`. Everything wrong with it is told at once, by file and line, with what is allowed and what
-//! was probably meant; nothing is ever skipped or guessed.
+//! A file is a list of `[[policy]]` tables. The parser reports all errors at once, each with its file and line, the
+//! allowed values, and a spelling suggestion if there is one. It never skips or guesses anything.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt::{self, Write as _};
@@ -15,7 +15,7 @@ use crate::policy::{Algorithm, Mode, OnFull, OnUnavailable, Policy};
 use crate::policy_fields::{self, Field, FieldValue};
 use crate::visible;
 
-/// One mistake in a policy file.
+/// One error in a policy file.
 ///
 /// ```
 /// let problems = quorate_core::policy_file::parse("[[policy]]\nname = \"p\"\n", "policies.toml").unwrap_err();
@@ -25,16 +25,16 @@ use crate::visible;
 #[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[error("{file}:{line}: {message}")]
 pub struct Problem {
-    /// The file, as it was named.
+    /// The file name passed to the parser.
     pub file: String,
-    /// The line, from 1.
+    /// The 1-based line number.
     pub line: usize,
-    /// What is wrong, and what is allowed.
+    /// The problem and the allowed values.
     pub message: String,
 }
 
-/// Reads a policy file; its mistakes in order of their lines, if there are any: each once, and at most
-/// [`caps::MISTAKES_TOLD`] of them, the last one then saying how many more there are. `file_name` is only quoted.
+/// Parses a policy file. On failure, returns the distinct errors sorted by line: at most [`caps::REPORTED_ERRORS`],
+/// followed by one that counts the rest. `file_name` is used only in the errors.
 ///
 /// ```
 /// let text = "[[policy]]\nname = \"per-user\"\nalgorithm = \"token_bucket\"\ncapacity = 200\nrefill = \"100/m\"\n";
@@ -47,7 +47,7 @@ pub fn parse(text: &str, file_name: &str) -> Result<Vec<Policy>, Vec<Problem>> {
     let mut torn = HashSet::new();
     for error in &syntax {
         let at = error.span().map_or(0, |span| span.start);
-        file.add(at, format!("not TOML: {}", error.message().lines().next().unwrap_or_default()));
+        file.add(at, format!("invalid TOML: {}", error.message().lines().next().unwrap_or_default()));
         torn.insert(file.lines.at(at));
     }
     file.torn = torn;
@@ -55,7 +55,7 @@ pub fn parse(text: &str, file_name: &str) -> Result<Vec<Policy>, Vec<Problem>> {
     if file.problems.is_empty() {
         return Ok(policies);
     }
-    let more = |first: Problem, more| Problem { message: format!("and {more} more mistakes"), ..first };
+    let more = |first: Problem, more| Problem { message: format!("and {more} more errors"), ..first };
     let mut problems = file.problems.told(more);
     let told = problems.len().min(caps::MISTAKES_TOLD);
     problems[..told].sort_by_key(|problem| problem.line);
@@ -65,7 +65,7 @@ pub fn parse(text: &str, file_name: &str) -> Result<Vec<Policy>, Vec<Problem>> {
 struct File<'a> {
     file_name: &'a str,
     lines: Lines,
-    /// The lines that are not TOML: nothing else is said of them, as what was read of them is a guess.
+    /// The lines with TOML syntax errors. No other error is reported for them, because their parsed content is a guess.
     torn: HashSet<usize>,
     problems: Mistakes<Problem>,
 }
@@ -85,7 +85,7 @@ impl File<'_> {
                 DeValue::Array(array) if key.get_ref() == "policy" => {
                     if array.len() > caps::POLICIES {
                         let (is, most) = (array.len(), caps::POLICIES);
-                        self.add(key.span().start, format!("the file has {is} policies; allowed are {most}"));
+                        self.add(key.span().start, format!("the file has {is} policies; the maximum is {most}"));
                         continue;
                     }
                     policies.extend(array.iter().filter_map(|policy| self.policy(policy)));
@@ -94,16 +94,16 @@ impl File<'_> {
                 _ if key.get_ref() == "policy" => {
                     self.add(
                         key.span().start,
-                        "write [[policy]], in double brackets: each policy is one of a list".into(),
+                        "write [[policy]] with double brackets, because policies form an array of tables".into(),
                     );
                 }
                 _ => {
                     let shown: String = key.get_ref().chars().take(64).collect();
                     let hint = match value.get_ref() {
                         DeValue::Array(_) | DeValue::Table(_) => "did you mean [[policy]]?",
-                        _ => "a policy's fields stand below its [[policy]]",
+                        _ => "put a policy's fields below its [[policy]] header",
                     };
-                    self.add(key.span().start, format!("there is no {shown:?} at the top of a policy file; {hint}"));
+                    self.add(key.span().start, format!("unknown top-level key {shown:?}; {hint}"));
                 }
             }
         }
@@ -112,7 +112,10 @@ impl File<'_> {
 
     fn policy(&mut self, value: &Spanned<DeValue<'_>>) -> Option<Policy> {
         let DeValue::Table(table) = value.get_ref() else {
-            self.add(value.span().start, "write [[policy]] with the policy's fields below it".into());
+            self.add(
+                value.span().start,
+                "each policy must be a table: write [[policy]] with the policy's fields below it".into(),
+            );
             return None;
         };
         let places: Vec<usize> = table.iter().map(|(key, _)| key.span().start).collect();
@@ -125,7 +128,7 @@ impl File<'_> {
             ("name", FieldValue::Text(name)) => Some(name.chars().take(caps::POLICY_NAME_BYTES).collect::<String>()),
             _ => None,
         });
-        // What is missing from a file that is not TOML may well be there, on the line that could not be read.
+        // If the file has syntax errors, do not report missing fields: they may be on a line that could not be parsed.
         let torn = !self.torn.is_empty();
         for mistake in mistakes.into_iter().filter(|mistake| !(torn && mistake.missing)) {
             let at = mistake.field.map_or(value.span().start, |i| places[i]);
@@ -141,9 +144,8 @@ impl File<'_> {
             let Some(value) = policy.get_ref().get("name") else { continue };
             let (Some(name), at) = (value.get_ref().as_str(), value.span().start) else { continue };
             match first.get(name) {
-                Some(line) => {
-                    self.add(at, format!("policy {name:?} is already on line {line}; a name stands for one policy"))
-                }
+                Some(line) => self
+                    .add(at, format!("policy {name:?} is already defined on line {line}; policy names must be unique")),
                 None => {
                     first.insert(name, self.lines.at(at));
                 }
@@ -156,14 +158,14 @@ fn field<'a>(name: &'a str, value: &'a DeValue<'_>) -> Field<'a> {
     let value = match value {
         DeValue::Integer(integer) => match i128::from_str_radix(integer.as_str(), integer.radix()) {
             Ok(number) => FieldValue::Integer(number),
-            Err(_) => FieldValue::Other("a number with far too many digits"),
+            Err(_) => FieldValue::Other("an integer with too many digits"),
         },
         DeValue::String(text) => FieldValue::Text(text),
         DeValue::Float(float) => match float.as_str().parse() {
             Ok(number) => FieldValue::Float(number),
-            Err(_) => FieldValue::Other("a number that cannot be read"),
+            Err(_) => FieldValue::Other("an unparsable number"),
         },
-        DeValue::Boolean(_) => FieldValue::Other("true or false"),
+        DeValue::Boolean(_) => FieldValue::Other("a boolean"),
         DeValue::Datetime(_) => FieldValue::Other("a date"),
         DeValue::Array(_) => FieldValue::Other("a list"),
         DeValue::Table(_) => FieldValue::Other("a table"),
@@ -171,8 +173,8 @@ fn field<'a>(name: &'a str, value: &'a DeValue<'_>) -> Field<'a> {
     Field { name, value }
 }
 
-/// Writes policies as a file that [`parse`] reads back to the same policies (without their ids). Settings at their default are
-/// left out.
+/// Formats policies as a file that [`parse`] reads back to the same policies, except for their IDs. Settings at their
+/// default are omitted.
 ///
 /// ```
 /// use quorate_core::{policy_file, Algorithm, Policy, Span};

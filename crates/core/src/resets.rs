@@ -1,8 +1,8 @@
-//! Resets that a refund could still tell.
+//! Records of recent key resets, which keep refunds of earlier charges from taking effect.
 //!
-//! A charge made before its key was reset is gone, and refunding it must do nothing, also when the key was charged again
-//! since. So a reset is remembered until the state that it threw away would have been as good as new: from then on, time has
-//! given back all that a refund could.
+//! A reset voids the key's earlier charges: refunding one must do nothing, even if the key has been charged again
+//! since. A reset is recorded until the discarded state would have fully recovered. After that, a refund of an earlier
+//! charge has no effect anyway.
 
 use crate::digest::{Hash, Part, Sum};
 use crate::ids::Position;
@@ -10,15 +10,15 @@ use crate::table::Key;
 use crate::table::pages::{Pages, Slot};
 use crate::units::Stamp;
 
-/// When a key was reset.
+/// The log position of a key's reset, and how long to keep the record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Reset {
     pub(crate) at: Position,
-    /// Until then, a refund of what was charged before could change something.
+    /// The time until which a refund of an earlier charge could still change the key's state.
     pub(crate) until: Stamp,
 }
 
-/// A reset, and the key it is of.
+/// A reset together with its key, as stored in the map.
 #[derive(Clone, Copy, Debug)]
 struct Remembered {
     key: Key,
@@ -35,7 +35,7 @@ impl Slot for Remembered {
     }
 }
 
-/// The remembered resets of a shard.
+/// The reset records of a shard.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Resets {
     all: Pages<Remembered>,
@@ -51,12 +51,13 @@ impl Resets {
         self.sum
     }
 
-    /// Whether a charge of that receipt was made before the key's last reset.
+    /// Returns whether the charge with this receipt is void because the key was reset after it.
     pub(crate) fn is_gone(&self, key: Key, receipt: Position) -> bool {
         self.len() > 0 && self.all.get(key).is_some_and(|of| receipt < of.reset.at)
     }
 
-    /// Remembers a reset; a later one of the same key takes its place, for as long as either could tell.
+    /// Records a reset. It replaces an earlier record for the key, and is kept until the later of their two expiry
+    /// times.
     pub(crate) fn put(&mut self, key: Key, reset: Reset) {
         let until = self.remove(key).map_or(reset.until, |before| before.until.max(reset.until));
         let of = Remembered { key, reset: Reset { until, ..reset } };
@@ -70,7 +71,7 @@ impl Resets {
         Some(of.reset)
     }
 
-    /// The resets from a key on, in order.
+    /// Iterates over the reset records in key order, starting at `key`.
     pub(crate) fn from(&self, key: Key) -> impl Iterator<Item = (Key, Reset)> {
         self.all.from(key).map(|of| (of.key, of.reset))
     }

@@ -1,10 +1,10 @@
-//! The ring: the space of 64-bit hashes, cut into arcs, each owned by one shard.
+//! The ring: the space of 64-bit hashes, divided into ranges (arcs) that are each owned by one shard.
 //!
-//! Invariant: the arcs of a [`Ring`] cover the whole space, and no hash falls into two.
+//! Invariant: the ranges of a [`Ring`] cover every hash exactly once.
 
 use crate::ids::ShardId;
 
-/// A part of the ring, both ends included.
+/// An inclusive range of ring hashes.
 ///
 /// ```
 /// use quorate_core::Arc;
@@ -14,23 +14,23 @@ use crate::ids::ShardId;
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Arc {
-    /// Its first hash.
+    /// The first hash of the range.
     pub start: u64,
-    /// Its last hash; not below `start`: an arc does not wrap.
+    /// The last hash of the range. It is not below `start`, because ranges do not wrap around.
     pub end_inclusive: u64,
 }
 
 impl Arc {
-    /// The whole ring.
+    /// The range that covers the whole ring.
     pub const WHOLE: Arc = Arc { start: 0, end_inclusive: u64::MAX };
 
-    /// Whether a hash falls into it.
+    /// Returns whether `hash` is in the range.
     pub fn contains(self, hash: u64) -> bool {
         (self.start..=self.end_inclusive).contains(&hash)
     }
 }
 
-/// Why a list of arcs is not a ring.
+/// The reason why a list of hash ranges does not form a ring.
 ///
 /// ```
 /// use quorate_core::{Arc, Ring, RingError, ShardId};
@@ -39,28 +39,28 @@ impl Arc {
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RingError {
-    /// Nobody owns what begins there.
-    #[error("no shard owns the ring from {from:#018x} on; the arcs of a topology must cover all of it")]
+    /// Part of the ring has no owner.
+    #[error("no shard owns the ring from {from:#018x} on; a topology's hash ranges must cover the whole ring")]
     Gap {
         /// The first hash without an owner.
         from: u64,
     },
     /// Two shards own the same hash.
-    #[error("{first} and {second} both own {at:#018x}; the arcs of a topology must not overlap")]
+    #[error("{first} and {second} both own {at:#018x}; a topology's hash ranges must not overlap")]
     Overlap {
-        /// The shard whose arc begins first.
+        /// The shard whose range starts first.
         first: ShardId,
-        /// The other.
+        /// The shard whose range starts inside that of `first`.
         second: ShardId,
         /// The first hash that both own.
         at: u64,
     },
-    /// An arc ends before it starts.
-    #[error("the arc of {0} ends before it starts; an arc does not wrap around the ring")]
+    /// The shard's range ends before it starts.
+    #[error("the hash range of {0} ends before it starts; a range must not wrap around the ring")]
     Backwards(ShardId),
 }
 
-/// Who owns which part of the hash space.
+/// The assignment of hash ranges to shards.
 ///
 /// ```
 /// use quorate_core::{Ring, ShardId};
@@ -70,15 +70,15 @@ pub enum RingError {
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ring {
-    /// By start, ascending.
+    /// The ranges and their owners, sorted by start.
     arcs: Vec<(Arc, ShardId)>,
 }
 
 impl Ring {
-    /// A ring of these arcs, in any order.
+    /// Builds a ring from hash ranges and their owners, given in any order.
     ///
     /// # Errors
-    /// Where they do not cover every hash exactly once.
+    /// Fails unless the ranges cover every hash exactly once.
     pub fn new(arcs: impl IntoIterator<Item = (Arc, ShardId)>) -> Result<Ring, RingError> {
         let mut arcs: Vec<_> = arcs.into_iter().collect();
         arcs.sort_by_key(|(arc, shard)| (arc.start, *shard));
@@ -102,7 +102,7 @@ impl Ring {
         }
     }
 
-    /// A ring cut into `shards` arcs of the same length, numbered from 1; at least one.
+    /// Builds a ring of `shards` equal ranges (at least one), with shard IDs starting at 1.
     pub fn even(shards: u32) -> Ring {
         let shards = u128::from(shards.max(1));
         let start = |i: u128| (i << 64) / shards;
@@ -110,13 +110,13 @@ impl Ring {
         Ring { arcs: (0..shards).map(|i| (arc(i), ShardId(i as u32 + 1))).collect() }
     }
 
-    /// The shard that owns a ring hash.
+    /// Returns the shard that owns the ring hash.
     pub fn shard_of(&self, hash: u64) -> ShardId {
         let after = self.arcs.partition_point(|(arc, _)| arc.start <= hash);
         self.arcs[after - 1].1
     }
 
-    /// Every arc with its owner, by start.
+    /// Returns every hash range with its owner, sorted by start.
     pub fn arcs(&self) -> &[(Arc, ShardId)] {
         &self.arcs
     }
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_even_ring_is_a_ring() {
+    fn even_ring_covers_every_hash_once() {
         for shards in [1, 2, 3, 12, 4096] {
             let ring = Ring::even(shards);
             assert_eq!(Ring::new(ring.arcs().iter().copied()), Ok(ring.clone()));
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_ring_is_refused() {
+    fn gaps_overlaps_and_backward_ranges_are_rejected() {
         let arc = |start, end_inclusive| Arc { start, end_inclusive };
         assert_eq!(Ring::new([]), Err(RingError::Gap { from: 0 }));
         assert_eq!(Ring::new([(arc(5, u64::MAX), ShardId(1))]), Err(RingError::Gap { from: 0 }));

@@ -1,18 +1,21 @@
-//! Sessions: what makes a frame's retry safe.
+//! Sessions, which make it safe to retry a frame.
 //!
-//! A client numbers its frames in a session, and the shard keeps the answers of those places that it has decided and the
-//! client has not acknowledged. A frame sent again, to whichever leader, gets its first answers for the places that were
-//! decided, and the others are decided now. What the client acknowledges (all frames below its lowest unanswered one) is
-//! forgotten.
+//! A client numbers its frames within a session, and the shard stores the answers to the commands that it has decided
+//! until the client acknowledges them. If a frame is retried, on any leader, the commands that were already decided get
+//! their original answers and the others are decided now. A frame acknowledges all frames below its
+//! `lowest_unanswered`, whose answers are then discarded.
 //!
-//! Where logs are synced at intervals, a loss of power can take the entry that opened a session, and its client still goes by the number.
-//! So that nobody else gets it, each term has numbers of its own: no term is ever forgotten.
+//! With interval fsync, a power failure can lose the entry that opened a session while its client keeps using the ID.
+//! Each Raft term therefore has its own range of session IDs. Terms are never lost, so no other client can get that ID.
 //!
-//! Bounded: a session spans at most [`caps::SESSION_SPAN`] frames; over the bound on sessions or on bytes the idlest session
-//! goes; one that sent nothing for [`caps::SESSION_IDLE`] of logical time goes. A session's life depends on the log alone.
+//! Sessions are bounded. A session's window covers at most [`caps::SESSION_SPAN`] frames. If the number or memory of
+//! sessions exceeds its bound, the least recently used session expires, as does any session that is idle for
+//! [`caps::SESSION_IDLE`] of logical time. A session's lifetime depends only on the log.
 //!
-//! Invariants: frames are kept ascending, none below the lowest unanswered one; `bytes` is what all sessions cost;
-//! `idle` holds every session once, under a place at or before its last use, with the stamp of that place.
+//! Invariants:
+//! - A session's frames are sorted by sequence number, and none is below its lowest unanswered frame.
+//! - `bytes` is the accounted size of all sessions.
+//! - `idle` holds each session once, under a log index at or before its last use, with that entry's stamp.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync;
@@ -30,37 +33,37 @@ use crate::table::Key;
 use crate::table::pages::{Pages, Slot};
 use crate::units::Stamp;
 
-/// What a session costs besides its frames, in bytes.
+/// The accounted size of a session, excluding its frames.
 const SESSION_COST: u64 = 192;
-/// What a remembered frame costs besides its answers.
+/// The accounted size of a stored frame, excluding its answers.
 const FRAME_COST: u64 = 64;
 
-/// A frame of which some places were decided.
+/// A frame for which at least one command has been decided.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Frame {
     pub(crate) sequence: Sequence,
-    /// The answers, encoded: a run for each log entry that decided some.
+    /// The encoded answers: one run for each log entry that decided some of the frame's commands.
     pub(crate) runs: SmallVec<[sync::Arc<[u8]>; 1]>,
 }
 
-/// One client's numbering.
+/// One client's session on a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Session {
     pub(crate) id: SessionId,
     pub(crate) lowest: Sequence,
-    /// The last entry that carried a frame of it, and that entry's stamp.
+    /// The index and stamp of the last log entry that carried a frame of this session.
     pub(crate) used: Index,
     pub(crate) used_at: Stamp,
     pub(crate) frames: VecDeque<Frame>,
-    /// Where it stands in the order of idleness: at or before its last use. No part of the state.
+    /// The index under which the session is listed in the LRU order; at or before its last use. Not replicated state.
     pub(crate) filed: Index,
 }
 
-/// A session where it is kept, by its number.
+/// A session and its ID, as stored in the map.
 #[derive(Clone, Debug)]
 struct Kept {
     id: SessionId,
-    /// None where nothing stands.
+    /// `None` in an unused slot.
     session: Option<sync::Arc<Session>>,
 }
 
@@ -74,7 +77,8 @@ impl Slot for Kept {
     }
 }
 
-/// Where a session is kept: ids ascend, and the map is for even hashes. No two have the same.
+/// Returns the map key of a session. IDs are consecutive and the map needs uniform hashes, so the ID is scrambled by a
+/// bijection.
 fn key(id: SessionId) -> Key {
     Key { print: Fingerprint { table: id.0.wrapping_mul(0x9e37_79b9_7f4a_7c15), ring: 0 }, policy: PolicyId(0) }
 }
@@ -85,32 +89,32 @@ pub(crate) struct Sessions {
     shard: ShardId,
     next: u64,
     all: Pages<Kept>,
-    /// The order of idleness. No part of the state, and not of a capture.
+    /// The sessions in LRU order, updated lazily. Not replicated state, and not copied by a capture.
     idle: BTreeMap<(Index, SessionId), Stamp>,
     bytes: u64,
     sum: Sum,
 }
 
-/// What a frame's places were answered, by place.
+/// The stored answers of a frame, sorted by command index.
 #[derive(Debug)]
 pub(crate) struct Recorded(Vec<PlaceAnswer>);
 
 impl Recorded {
-    /// The answer to a place, if it had one.
+    /// Returns the stored answer to the command at index `place`, if it was decided.
     pub(crate) fn get(&self, place: u32) -> Option<&PlaceAnswer> {
         let at = self.0.partition_point(|answer| answer.place < place);
         self.0.get(at).filter(|answer| answer.place == place)
     }
 }
 
-/// How a frame is to be taken.
+/// The way in which an incoming frame must be handled.
 #[derive(Debug)]
 pub(crate) enum Admitted {
-    /// No place of it was decided before.
+    /// None of the frame's commands has been decided before.
     Fresh,
-    /// Some places were, and answered so.
+    /// The frame is a retry, and these commands have already been decided.
     Again(Recorded),
-    /// None of it is to be decided.
+    /// The whole frame is refused.
     Refused(Refusal),
 }
 
@@ -124,7 +128,7 @@ impl Session {
         SESSION_COST + self.frames.iter().map(Frame::cost).sum::<u64>()
     }
 
-    /// Where the frame is, or would be.
+    /// Returns `Ok` with the index of the frame, or `Err` with the index at which to insert it.
     fn find(&self, sequence: Sequence) -> Result<usize, usize> {
         match self.frames.back() {
             Some(last) if last.sequence < sequence => Err(self.frames.len()),
@@ -152,12 +156,12 @@ impl Sessions {
         Self::restored(shard, 1)
     }
 
-    /// None yet, the next to be given that number.
+    /// Creates an empty set of sessions whose next session ID is `next`.
     pub(crate) fn restored(shard: ShardId, next: u64) -> Self {
         Sessions { shard, next, all: Pages::default(), idle: BTreeMap::new(), bytes: 0, sum: Sum::default() }
     }
 
-    /// Puts back a session that a snapshot holds; false where it cannot be one.
+    /// Adds a session read from a snapshot. Returns `false` if the session is inconsistent or a duplicate.
     pub(crate) fn restore(&mut self, session: Session) -> bool {
         let ascending = session.frames.iter().is_sorted_by(|a, b| a.sequence < b.sequence);
         let in_span = session.frames.iter().all(|frame| spans(session.lowest, frame.sequence));
@@ -191,7 +195,7 @@ impl Sessions {
         self.sum
     }
 
-    /// All of them, by id.
+    /// Returns all sessions, sorted by ID.
     pub(crate) fn sorted(&self) -> Vec<&Session> {
         let all = self.all.from(Key::default()).filter_map(|kept| kept.session.as_deref());
         let mut all: Vec<_> = all.collect();
@@ -199,7 +203,7 @@ impl Sessions {
         all
     }
 
-    /// The same sessions, to be looked at only.
+    /// Returns a read-only, copy-on-write copy of the sessions, without the LRU order.
     pub(crate) fn fork(&self) -> Self {
         Sessions { all: self.all.clone(), idle: BTreeMap::new(), ..*self }
     }
@@ -212,13 +216,13 @@ impl Sessions {
         self.all.put(Kept { id: session.id, session: Some(sync::Arc::new(session)) });
     }
 
-    /// Has the next number be one of that term's.
+    /// Advances the next session ID into the range that belongs to `term`.
     pub(crate) fn number_in(&mut self, term: Term) {
-        // No term gets beyond that; a snapshot has to take the number.
+        // Real terms never reach 2^30. The clamp keeps the ID within what the snapshot decoder accepts.
         self.next = self.next.max(term.0.saturating_sub(1).min(1 << 30) << 32);
     }
 
-    /// Opens a session; at the bound the idlest makes room.
+    /// Opens a session. If the shard is at its session bound, the least recently used session expires.
     pub(crate) fn open(&mut self, index: Index, t: Stamp, bounds: &Bounds) -> SessionId {
         while self.len() >= bounds.sessions.max(1) && self.expire_idlest(None) {}
         let id = SessionId(self.next);
@@ -233,7 +237,7 @@ impl Sessions {
         id
     }
 
-    /// Ends a session, if it is there.
+    /// Closes a session, if it exists.
     pub(crate) fn close(&mut self, id: SessionId) {
         let Some(session) = self.all.remove(key(id)).and_then(|kept| kept.session) else { return };
         self.idle.remove(&(session.filed, id));
@@ -244,7 +248,8 @@ impl Sessions {
         }
     }
 
-    /// Takes a frame in: marks its session used, forgets what it acknowledges, and says how its places are to be answered.
+    /// Admits a frame: marks its session as used, discards the answers that it acknowledges, and returns how to handle
+    /// its commands.
     pub(crate) fn admit(&mut self, frame: FrameId, index: Index, t: Stamp) -> Admitted {
         let Some(session) = get_mut(&mut self.all, frame.session) else {
             return Admitted::Refused(Refusal::UnknownSession(frame.session));
@@ -257,7 +262,7 @@ impl Sessions {
             self.bytes -= first.cost();
             first.runs.iter().for_each(|run| self.sum.remove(run_hash(session.id, first.sequence, run)));
         }
-        // What is forgotten costs nothing any more, so it must not keep its room.
+        // Discarded frames no longer count against the memory budget, so release their capacity too.
         if session.frames.capacity() > 4 * session.frames.len() + 16 {
             session.frames.shrink_to(2 * session.frames.len());
         }
@@ -277,7 +282,7 @@ impl Sessions {
         }
     }
 
-    /// Remembers a run of answers of a frame, if its session is still there.
+    /// Stores one run of a frame's answers, if the session still exists.
     pub(crate) fn record(&mut self, frame: FrameId, run: &[u8], bounds: &Bounds) {
         let Some(session) = get_mut(&mut self.all, frame.session) else { return };
         let at = match session.find(frame.sequence) {
@@ -294,8 +299,8 @@ impl Sessions {
         self.keep_bounds(bounds, Some(frame.session));
     }
 
-    /// Whether a frame is new to its session, which can do without it: no place of it was decided, it may yet be sent, and the
-    /// session stays for long although this frame is not logged.
+    /// Returns whether a frame may be answered without logging it: none of its commands was decided before, it is
+    /// within the session's window, and the session is less than halfway to its idle timeout.
     pub(crate) fn is_new(&self, frame: FrameId, t: Stamp) -> bool {
         self.get(frame.session).is_some_and(|session| {
             frame.sequence >= frame.lowest_unanswered
@@ -305,7 +310,7 @@ impl Sessions {
         })
     }
 
-    /// Expires what is idle too long by time t.
+    /// Expires the sessions that have reached the idle timeout by `t`.
     pub(crate) fn expire(&mut self, t: Stamp) {
         while let Some(used_at) = self.idlest(None).and_then(|id| self.get(id)).map(|session| session.used_at) {
             if used_at.saturating_add(caps::SESSION_IDLE) > t {
@@ -315,13 +320,13 @@ impl Sessions {
         }
     }
 
-    /// When the first session will have been idle too long; a lower bound.
+    /// Returns a lower bound on the time at which the first session reaches the idle timeout.
     pub(crate) fn expires_at(&self) -> Option<Stamp> {
         let (_, filed_at) = self.idle.first_key_value()?;
         Some(filed_at.saturating_add(caps::SESSION_IDLE))
     }
 
-    /// Expires the idlest sessions until the bounds are kept; `active` is the last to go.
+    /// Expires the least recently used sessions until the bounds are met. The `active` session expires last.
     pub(crate) fn keep_bounds(&mut self, bounds: &Bounds, active: Option<SessionId>) {
         let over = |sessions: &Self| sessions.len() > bounds.sessions || sessions.bytes > bounds.session_bytes;
         while over(self) && (self.expire_idlest(active) || self.expire_idlest(None)) {}
@@ -333,7 +338,7 @@ impl Sessions {
         true
     }
 
-    /// The session whose last use is longest ago; the lowest id among equals.
+    /// Returns the least recently used session other than `except`. Ties go to the lowest ID.
     fn idlest(&mut self, but: Option<SessionId>) -> Option<SessionId> {
         loop {
             let &(filed, id) = self.idle.keys().find(|(_, id)| but != Some(*id))?;
@@ -341,7 +346,7 @@ impl Sessions {
             if used == filed {
                 return Some(id);
             }
-            // It was used since: it is filed anew, and the next one looked at.
+            // The session was used after it was listed, so move it to its real position and try the next one.
             self.idle.remove(&(filed, id));
             self.idle.insert((used, id), used_at);
             get_mut(&mut self.all, id)?.filed = used;
@@ -357,8 +362,8 @@ fn spans(lowest: Sequence, sequence: Sequence) -> bool {
     sequence >= lowest && sequence.0 - lowest.0 < caps::SESSION_SPAN
 }
 
-/// The answers that a frame's places were given. Each is read once, however many places are asked again: after a change of leaders
-/// that is all of them, of every client at the same time.
+/// Decodes all stored answers of a frame, each exactly once. This must stay linear, because after a leader change every
+/// client retries all of its frames at the same time.
 fn recorded(shard: ShardId, frame: &Frame) -> Result<Recorded, Refusal> {
     let answers = frame.runs.iter().flat_map(|run| answers(shard, run));
     let mut answers: Vec<PlaceAnswer> = answers.collect::<Result<_, _>>()?;
@@ -366,8 +371,8 @@ fn recorded(shard: ShardId, frame: &Frame) -> Result<Recorded, Refusal> {
     Ok(Recorded(answers))
 }
 
-/// The answers of a run, in order, up to the first that cannot be read: what it was is as lost as that of an acknowledged frame, and
-/// must not be decided again.
+/// Iterates over the answers of a run. An answer that cannot be decoded yields [`Refusal::Acknowledged`]: it is lost
+/// like an acknowledged answer, and its command must not be decided again.
 fn answers(shard: ShardId, run: &[u8]) -> impl Iterator<Item = Result<PlaceAnswer, Refusal>> {
     let mut reader = RunReader::new(shard, run);
     let next = move || match &mut reader {
@@ -377,7 +382,7 @@ fn answers(shard: ShardId, run: &[u8]) -> impl Iterator<Item = Result<PlaceAnswe
     std::iter::from_fn(next).map(|answer| answer.map_err(|_| Refusal::Acknowledged))
 }
 
-/// The answer to a place in a run of answers, if it has one.
+/// Returns the answer to the command at index `place`, if the run contains one.
 pub(crate) fn find_in_run(shard: ShardId, run: &[u8], place: u32) -> Result<Option<PlaceAnswer>, Refusal> {
     answers(shard, run).find(|answer| !matches!(answer, Ok(answer) if answer.place != place)).transpose()
 }
@@ -387,14 +392,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_room_of_acknowledged_frames_is_given_back() {
+    fn acknowledging_frames_releases_their_memory() {
         let (mut sessions, bounds) = (Sessions::new(ShardId(1)), Bounds::default());
         let session = sessions.open(Index(1), Stamp(1), &bounds);
         let frame = |sequence, lowest| {
             let (sequence, lowest_unanswered) = (Sequence(sequence), Sequence(lowest));
             FrameId { session, sequence, lowest_unanswered }
         };
-        let room = |sessions: &Sessions| sessions.get(session).expect("it is open").frames.capacity();
+        let room = |sessions: &Sessions| sessions.get(session).expect("the session is open").frames.capacity();
         for sequence in 1..=1_000 {
             sessions.admit(frame(sequence, 1), Index(2), Stamp(1));
             sessions.record(frame(sequence, 1), &[0], &bounds);

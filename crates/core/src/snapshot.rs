@@ -1,19 +1,21 @@
-//! Snapshots: a shard's state as a stream of checked blocks.
+//! Snapshots: a shard's state as a stream of checksummed blocks.
 //!
 //! ```text
 //! snapshot = "QSNP"  version:u32  block*
 //! block    = length:u32  section:u32  number:u32  crc:u32  payload
 //! ```
 //!
-//! The crc is over length, section, number and payload; blocks are numbered from 0, so that none is lost, doubled or moved. A
-//! section is the payloads of all blocks that carry its number. Those that a reader does not know are skipped; the others come in
-//! the order of their numbers, because each is held against those before it, and head and policies are one block each. The last
-//! block holds the digest: a reader computes it again from what it read, and loads nothing unless the two are equal. So a
-//! snapshot that was cut, damaged or put together wrongly is an error, never a state. In version 1 of the format the digest was
-//! computed otherwise: those snapshots are read by their checksums alone.
+//! The CRC covers the length, section, number and payload. Blocks are numbered from 0, which detects lost, duplicated
+//! and reordered blocks. A section is the concatenated payloads of all blocks with its number. Readers skip unknown
+//! sections. Known sections must appear in ascending order, because each is validated against the earlier ones; the
+//! head and the policies take one block each.
 //!
-//! What is in a section goes in the order of keys and ids: equal states have equal snapshots. Neither writer nor reader holds
-//! more than a block and a list of the sessions in memory besides the state itself.
+//! The last block holds the digest. The reader recomputes it from the loaded state and fails if the two differ, so a
+//! truncated, corrupt or misassembled snapshot is always an error. Format version 1 used a different digest, so those
+//! snapshots are verified by their checksums alone.
+//!
+//! Sections are written in key and ID order, so equal states produce identical snapshots. Besides the state itself, the
+//! writer and the reader hold only one block and a list of the sessions in memory.
 
 use std::io::{self, Read, Write};
 use std::sync;
@@ -37,18 +39,18 @@ use crate::table::{Key, Table};
 use crate::units::Stamp;
 
 const MAGIC: [u8; 4] = *b"QSNP";
-/// The version that is written.
+/// The format version that this build writes.
 const VERSION: u32 = 2;
-/// The first whose digest is computed as it is now.
+/// The first format version that uses the current digest function.
 const DIGEST_SINCE: u32 = 2;
-/// A block is written when it holds this much; one key's log or one frame's answers may make it longer.
+/// The payload size at which a block is written. One key's log or one frame's answers can make a block larger.
 const BLOCK: usize = 64 << 10;
-/// The longest payload that a reader takes.
+/// The largest payload that the reader accepts.
 const BLOCK_MAX: u32 = 64 << 20;
 
-// One key's log fits: an entry is two numbers of at most 10 bytes.
+// One key's sliding log fits in a block: each entry is two varints of at most 10 bytes.
 const _: () = assert!(2 * BLOCK as u64 + 20 * caps::SLIDING_LOG_KEPT < BLOCK_MAX as u64);
-// So do all policies, with what they were before.
+// All policies and their past generations fit in one block.
 const _: () = assert!(
     (PAST + caps::POLICIES) * (caps::POLICY_NAME_BYTES + 128)
         + caps::POLICIES * (caps::POLICY_NAME_BYTES + caps::DESCRIPTION_BYTES + 128)
@@ -63,7 +65,7 @@ const SESSIONS: u32 = 5;
 const FRAMES: u32 = 6;
 const END: u32 = u32::MAX;
 
-/// Why a snapshot was not loaded.
+/// The reason why a snapshot could not be restored.
 ///
 /// ```
 /// use quorate_core::{Shard, SnapshotError};
@@ -72,43 +74,45 @@ const END: u32 = u32::MAX;
 /// ```
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// It could not be read.
-    #[error("the snapshot could not be read; look to the disk or the network, then try again")]
+    /// Reading from the source failed.
+    #[error("the snapshot could not be read; check the disk or the network, then retry")]
     Io(#[source] io::Error),
-    /// It does not begin as a snapshot does.
-    #[error("this is no snapshot of a shard; take another file")]
+    /// The input does not start with the snapshot magic bytes.
+    #[error("the data is not a shard snapshot; check that this is the right file")]
     NotASnapshot,
-    /// A version of the format that this build does not know.
-    #[error("version {0} of the snapshot format is not known to this build; upgrade this node")]
+    /// The format version is unknown to this build.
+    #[error("snapshot format version {0} is not supported by this build; upgrade this node")]
     Version(u32),
-    /// It ends too early.
-    #[error("the snapshot ends too early, after block {0}; fetch it again from another replica")]
+    /// The snapshot is truncated at the block with this number.
+    #[error("the snapshot is truncated at block {0}; fetch it again from another replica")]
     Cut(u32),
-    /// A block's checksum is wrong, or it is out of place.
-    #[error("block {0} of the snapshot is damaged; fetch it again from another replica")]
+    /// The block with this number has a wrong checksum, length or sequence number.
+    #[error("block {0} of the snapshot is corrupt; fetch it again from another replica")]
     Damaged(u32),
-    /// A block holds what it should not.
-    #[error("block {block} of the snapshot makes no sense: {source}")]
+    /// A block has a valid checksum, but its contents cannot be decoded.
+    #[error("block {block} of the snapshot is malformed: {source}")]
     Malformed {
-        /// The block's number.
+        /// The number of the block.
         block: u32,
-        /// What is wrong with it.
+        /// The decoding error.
         source: DecodeError,
     },
-    /// Its parts do not fit together.
-    #[error("the snapshot does not fit together ({0}); fetch it again from another replica")]
+    /// The sections of the snapshot contradict each other.
+    #[error("the snapshot is inconsistent ({0}); fetch it again from another replica")]
     Inconsistent(&'static str),
-    /// Its digest is not that of the state in it.
-    #[error("the snapshot's digest is {said}, its state's is {is}; fetch it again from another replica")]
+    /// The stored digest does not match the restored state.
+    #[error(
+        "the snapshot's stored digest is {said}, but its contents hash to {is}; fetch it again from another replica"
+    )]
     Digest {
-        /// What it says.
+        /// The digest stored in the snapshot.
         said: Digest,
-        /// What it comes to.
+        /// The digest computed from the restored state.
         is: Digest,
     },
 }
 
-/// A shard's state at one moment, to be written as a snapshot while the shard goes on.
+/// A point-in-time copy of a shard's state, which can be written as a snapshot while the shard keeps applying entries.
 ///
 /// ```
 /// use quorate_core::{Arc, Shard, ShardId};
@@ -124,8 +128,8 @@ pub struct Image {
 }
 
 impl Shard {
-    /// The state as it is now. Costs some microseconds and a few thousand counters, whatever the size of the state: what the
-    /// shard changes afterwards, it copies first.
+    /// Captures the current state. This takes microseconds and a few thousand reference count updates regardless of the
+    /// state's size, because memory is shared and copied on write.
     pub fn capture(&self) -> Image {
         if crate::planted!(SnapshotDropsKey) {
             let mut shard = self.fork();
@@ -142,10 +146,11 @@ impl Shard {
         Image { shard: self.fork(), digest: self.digest() }
     }
 
-    /// Reads a shard from a snapshot that [`Image::write`] wrote. Reads no byte beyond its end.
+    /// Restores a shard from a snapshot written by [`Image::write`]. Reads nothing past the end of the snapshot.
     ///
     /// # Errors
-    /// Where anything at all is wrong with it: nothing is loaded then. [`SnapshotError`] says what to do.
+    /// Fails, without loading anything, if the snapshot is invalid in any way. Each [`SnapshotError`] message gives the
+    /// remedy.
     pub fn restore(from: &mut dyn Read) -> Result<Shard, SnapshotError> {
         let mut blocks = BlockReader::new(from)?;
         let mut building = Building::default();
@@ -162,11 +167,11 @@ impl Shard {
 }
 
 impl Image {
-    /// Writes the snapshot, a block at a time. Every key is hashed anew meanwhile.
+    /// Writes the snapshot one block at a time, rehashing every key to verify the digest.
     ///
     /// # Errors
-    /// Where `to` does, or where the state in memory is not what its digest says: memory was damaged, and this replica has to
-    /// be rebuilt from the others. Or where [`Shard::restore`] would refuse what was written.
+    /// Fails if writing to `to` fails, or if [`Shard::restore`] would reject the output. Also fails if the state in
+    /// memory does not match its digest: memory is then corrupt, and this replica must be rebuilt from the others.
     pub fn write(&self, to: &mut dyn Write) -> io::Result<()> {
         to.write_all(&MAGIC)?;
         to.write_all(&VERSION.to_le_bytes())?;
@@ -184,7 +189,7 @@ impl Image {
         }
         blocks.flush(KEYS)?;
         if sum != shard.table.sum() {
-            let message = "the keys in memory are not what their digest says: rebuild this replica from the others";
+            let message = "the keys in memory do not match their digest: rebuild this replica from the others";
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
         for (key, reset) in shard.resets.from(Key::default()).filter(|_| !crate::planted!(SnapshotOmitsResets)) {
@@ -229,8 +234,10 @@ impl BlockWriter<'_> {
         }
         let length = u32::try_from(self.payload.len()).unwrap_or(u32::MAX);
         if length > BLOCK_MAX {
-            let message =
-                format!("block {} of the snapshot would be too long to be read again: report this", self.number);
+            let message = format!(
+                "block {} of the snapshot exceeds the size that can be restored: report this as a bug",
+                self.number
+            );
             return Err(io::Error::other(message));
         }
         let header = header(length, section, self.number);
@@ -288,7 +295,7 @@ impl<'a> BlockReader<'a> {
         Ok(bytes)
     }
 
-    /// Reads the next block into `payload`, checked; its section.
+    /// Reads and verifies the next block into `payload`. Returns its section number.
     fn next(&mut self) -> Result<u32, SnapshotError> {
         let read: [u8; 12] = self.array()?;
         let word = |at: usize| u32::from_le_bytes([read[at], read[at + 1], read[at + 2], read[at + 3]]);
@@ -298,7 +305,7 @@ impl<'a> BlockReader<'a> {
             return Err(SnapshotError::Damaged(self.number));
         }
         self.payload.clear();
-        // Grows as the bytes come, so that a length alone reserves nothing.
+        // Grow the buffer as bytes arrive, so that a forged length cannot force a large allocation.
         self.from.take(length.into()).read_to_end(&mut self.payload).map_err(SnapshotError::Io)?;
         if self.payload.len() < length as usize {
             return Err(SnapshotError::Cut(self.number));
@@ -311,23 +318,23 @@ impl<'a> BlockReader<'a> {
     }
 }
 
-/// A shard that is being read.
+/// A shard that is being restored from snapshot blocks.
 #[derive(Default)]
 struct Building {
     shard: Option<Shard>,
     sessions: Vec<Session>,
-    /// The lowest section that may still come.
+    /// The lowest section number that may still appear.
     due: u32,
-    /// What does not fit together, if anything does not.
+    /// A description of an inconsistency found so far, if any.
     misfit: Option<&'static str>,
 }
 
 impl Building {
-    /// Reads a block of a section; the digest that the snapshot says it has, at its end.
+    /// Loads one block of `section`. Returns the stored digest if this is the final block.
     fn read(&mut self, section: u32, from: &mut Reader<'_>) -> Result<Option<Digest>, DecodeError> {
         if (HEAD..=FRAMES).contains(&section) {
             if section < self.due {
-                self.misfit = Some("the order of its sections");
+                self.misfit = Some("sections out of order");
                 return Ok(None);
             }
             self.due = if matches!(section, HEAD | POLICIES) { section + 1 } else { section };
@@ -337,18 +344,18 @@ impl Building {
             return Ok(None);
         }
         let Some(shard) = &mut self.shard else {
-            self.misfit = Some("it does not begin with its head");
+            self.misfit = Some("the first section is not the head");
             return Ok(None);
         };
         match section {
             POLICIES => match get_policies(from)? {
                 Some(installed) => shard.installed = installed,
-                None => self.misfit = Some("its policies"),
+                None => self.misfit = Some("invalid policies"),
             },
             KEYS => {
                 while from.left() > 0 {
                     if !read_key(shard, from)? {
-                        self.misfit = Some("its keys");
+                        self.misfit = Some("invalid keys");
                     }
                 }
             }
@@ -369,7 +376,7 @@ impl Building {
                     let (id, frame) = get_frame(from)?;
                     match self.sessions.binary_search_by_key(&id, |session| session.id) {
                         Ok(at) => self.sessions[at].frames.push_back(frame),
-                        Err(_) => self.misfit = Some("its frames"),
+                        Err(_) => self.misfit = Some("a frame of an unknown session"),
                     }
                 }
             }
@@ -382,15 +389,15 @@ impl Building {
         Ok(None)
     }
 
-    /// The whole shard, whose digest has to be that one, if there is one to compare it with.
+    /// Returns the restored shard, after comparing its digest with `stored` if one is given.
     fn finish(self, said: Option<Digest>) -> Result<Shard, SnapshotError> {
-        let mut shard = self.shard.ok_or(SnapshotError::Inconsistent("it has no head"))?;
+        let mut shard = self.shard.ok_or(SnapshotError::Inconsistent("no head section"))?;
         if let Some(misfit) = self.misfit {
             return Err(SnapshotError::Inconsistent(misfit));
         }
         for session in self.sessions {
             if !shard.sessions.restore(session) {
-                return Err(SnapshotError::Inconsistent("its sessions"));
+                return Err(SnapshotError::Inconsistent("invalid sessions"));
             }
         }
         let is = shard.digest();
@@ -401,10 +408,11 @@ impl Building {
     }
 }
 
-/// Reads a key with its state; false where it cannot be one of this shard.
+/// Loads one key and its state. Returns `false` if the key is a duplicate or impossible in this shard.
 fn read_key(shard: &mut Shard, from: &mut Reader<'_>) -> Result<bool, DecodeError> {
     let (key, entry) = get_entry(from)?;
-    // The key of a policy that was taken away is swept before that id comes back. One of an id that is yet to come would not be.
+    // A key of a deleted policy is valid, because it is swept before that ID can be reused. A key with an ID that was
+    // never installed would not be swept in time, so it is invalid.
     if shard.table.has(key) || key.policy > shard.installed.highest() {
         return Ok(false);
     }
@@ -437,7 +445,7 @@ fn put_head(out: &mut Vec<u8>, shard: &Shard) {
 }
 
 fn get_head(from: &mut Reader<'_>) -> Result<Shard, DecodeError> {
-    let id = ShardId(from.uint32("a shard's number")?);
+    let id = ShardId(from.uint32("a shard ID")?);
     let mut shard = Shard::new(id, Arc { start: from.fixed()?, end_inclusive: from.fixed()? });
     shard.stamp = Stamp(from.int()?);
     if !(0..=caps::LONGEST_US).contains(&shard.stamp.0) {
@@ -452,7 +460,7 @@ fn get_head(from: &mut Reader<'_>) -> Result<Shard, DecodeError> {
     Ok(shard)
 }
 
-/// How often something happened: it may happen again.
+/// Reads a counter, rejecting values so large that further increments could overflow.
 fn get_count(from: &mut Reader<'_>) -> Result<u64, DecodeError> {
     let count = from.uint()?;
     if count <= u64::MAX / 2 { Ok(count) } else { Err(DecodeError::OutOfBounds("a count")) }
@@ -476,9 +484,9 @@ fn put_policies(out: &mut Vec<u8>, installed: &Installed) {
     }
 }
 
-/// Counts of keys are left at 0: they are counted again as the keys are read.
+/// Decodes the installed policies. Key counts start at 0 and are rebuilt as the keys are loaded.
 fn get_policies(from: &mut Reader<'_>) -> Result<Option<Installed>, DecodeError> {
-    let highest = PolicyId(from.uint32("a policy's id")?);
+    let highest = PolicyId(from.uint32("a policy ID")?);
     let set = get_policy_set(&mut from.part()?)?;
     let mut rules = Vec::with_capacity(set.policies.len());
     for policy in &set.policies {
@@ -539,7 +547,7 @@ mod tests {
     use crate::policy::{Algorithm, Policy, PolicySet};
     use crate::units::Span;
 
-    /// A shard with policy 2, and a key of that policy or another.
+    /// Returns a shard with policy 2 installed and one key that belongs to `policy`.
     fn with_key_of(policy: u32) -> Shard {
         let mut shard = Shard::new(ShardId(1), Arc::WHOLE);
         let algorithm = Algorithm::FixedWindow { limit: 5, window: Span(1_000) };
@@ -550,7 +558,7 @@ mod tests {
         shard
     }
 
-    /// What does not fit in a snapshot of these sections of a shard, whatever its digest says.
+    /// Loads the given sections of `shard` in order and returns the inconsistency found, ignoring the digest.
     fn misfit(shard: &Shard, sections: &[u32]) -> Option<&'static str> {
         let mut building = Building::default();
         for &section in sections {
@@ -567,7 +575,7 @@ mod tests {
     }
 
     #[test]
-    fn no_block_replaces_what_keys_were_held_against() {
+    fn sections_out_of_order_are_rejected() {
         let shard = with_key_of(2);
         assert_eq!(misfit(&shard, &[HEAD, 99, POLICIES, 0, KEYS, RESETS, RESETS, FRAMES]), None);
         for sections in [
@@ -577,18 +585,18 @@ mod tests {
             &[HEAD, POLICIES, POLICIES],
             &[HEAD, POLICIES, FRAMES, SESSIONS],
         ] {
-            assert_eq!(misfit(&shard, sections), Some("the order of its sections"), "{sections:?}");
+            assert_eq!(misfit(&shard, sections), Some("sections out of order"), "{sections:?}");
         }
     }
 
     #[test]
-    fn a_key_may_outlive_its_policy_but_not_come_before_it() {
+    fn key_of_a_deleted_policy_is_accepted_but_not_of_a_future_one() {
         assert_eq!(misfit(&with_key_of(1), &[HEAD, POLICIES, KEYS]), None);
-        assert_eq!(misfit(&with_key_of(3), &[HEAD, POLICIES, KEYS]), Some("its keys"));
+        assert_eq!(misfit(&with_key_of(3), &[HEAD, POLICIES, KEYS]), Some("invalid keys"));
     }
 
     #[test]
-    fn no_policy_is_above_the_highest() {
+    fn policy_id_above_the_recorded_highest_is_rejected() {
         let had = with_key_of(2).installed;
         let restored = |id| Installed::restored(PolicySet::clone(had.set()), had.rules().to_vec(), PolicyId(id));
         assert!(restored(2).is_some());
@@ -596,7 +604,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_not_be_read_again_is_not_written() {
+    fn oversized_block_is_not_written() {
         let mut written = Vec::new();
         let mut blocks = BlockWriter { to: &mut written, payload: vec![0; BLOCK_MAX as usize + 1], number: 0 };
         assert!(blocks.flush(KEYS).is_err());

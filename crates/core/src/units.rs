@@ -1,14 +1,14 @@
-//! Time, spans, costs and rates: whole numbers with their bounds.
+//! Timestamps, durations, costs and rates: bounded integer types.
 //!
-//! Text is read exactly or not at all: `1.5s` is 1,500,000 microseconds, and what would need a fraction of one is refused.
+//! Parsing is exact: `1.5s` is 1,500,000 microseconds, and a value that needs a fraction of a microsecond is rejected.
 
 use std::fmt;
 
-/// Text that is not a span or a rate.
+/// An error from parsing a duration or a rate.
 ///
 /// ```
 /// let error = quorate_core::Span::parse("10 sec").unwrap_err();
-/// assert_eq!(error.to_string(), "\"10 sec\" is not a span; write a number with us, ms, s, m, h or d, such as 250ms or 1h");
+/// assert_eq!(error.to_string(), "\"10 sec\" is not a duration; write a number followed by us, ms, s, m, h or d, such as 250ms or 1h");
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not a {what}; write {expected}")]
@@ -21,7 +21,7 @@ pub struct UnitsError {
 const SPAN_UNITS: [(&str, i64); 6] =
     [("us", 1), ("ms", 1_000), ("s", 1_000_000), ("m", 60_000_000), ("h", 3_600_000_000), ("d", 86_400_000_000)];
 
-/// A moment of logical time: microseconds since the Unix epoch, 0 to 2^62.
+/// A logical timestamp: microseconds since the Unix epoch, 0 to 2^62.
 ///
 /// ```
 /// use quorate_core::{Span, Stamp};
@@ -30,7 +30,7 @@ const SPAN_UNITS: [(&str, i64); 6] =
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Stamp(pub i64);
 
-/// A span of time: microseconds, 0 to 2^62.
+/// A duration in microseconds, 0 to 2^62.
 ///
 /// ```
 /// assert_eq!(quorate_core::Span(1_500_000).to_string(), "1.5s");
@@ -48,7 +48,7 @@ pub struct Span(pub i64);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Cost(u64);
 
-/// R units in each period P; R from 1 to 10^12, P from 1 ms to 366 days.
+/// A rate of R units per period P. R ranges from 1 to 10^12, and P from 1 ms to 366 days.
 ///
 /// ```
 /// use quorate_core::{Rate, Span};
@@ -56,21 +56,22 @@ pub struct Cost(u64);
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rate {
-    /// R.
+    /// The number of units per period (R).
     pub units: u64,
-    /// P.
+    /// The length of the period (P).
     pub period: Span,
 }
 
 impl Stamp {
-    /// The moment `span` later; at most 2^62.
+    /// Returns the timestamp `duration` later, capped at 2^62.
     pub fn saturating_add(self, span: Span) -> Stamp {
         Stamp(self.0.saturating_add(span.0).min(crate::caps::LONGEST_US))
     }
 }
 
 impl Span {
-    /// Reads `250ms`, `10s`, `1.5s`, `5m`, `1h`, `1d`: at most 2^62 microseconds, and a whole number of them.
+    /// Parses a duration such as `250ms`, `10s`, `1.5s`, `5m`, `1h` or `1d`. It must be a whole number of microseconds,
+    /// at most 2^62.
     ///
     /// ```
     /// use quorate_core::Span;
@@ -80,13 +81,13 @@ impl Span {
     pub fn parse(text: &str) -> Result<Span, UnitsError> {
         parse_us(text).map(Span).ok_or_else(|| UnitsError {
             text: text.chars().take(64).collect(),
-            what: "span",
-            expected: "a number with us, ms, s, m, h or d, such as 250ms or 1h",
+            what: "duration",
+            expected: "a number followed by us, ms, s, m, h or d, such as 250ms or 1h",
         })
     }
 }
 
-/// The text as microseconds; none if it is not a span, or too long a one.
+/// Parses a duration into microseconds. Returns `None` if it is malformed, inexact or too long.
 fn parse_us(text: &str) -> Option<i64> {
     let (number, unit) = text.split_at(text.find(|c: char| c.is_ascii_alphabetic())?);
     let &(_, scale) = SPAN_UNITS.iter().find(|(name, _)| *name == unit)?;
@@ -102,8 +103,8 @@ fn parse_us(text: &str) -> Option<i64> {
 }
 
 impl Rate {
-    /// Reads `100/s`, `100/10s`, `6000/1h`: units for each period, at least 1; at most 10^12 for a policy, which
-    /// [`Policy::validate`](crate::Policy::validate) sees to, as to the period's bounds.
+    /// Parses a rate such as `100/s`, `100/10s` or `6000/1h`, with at least 1 unit per period.
+    /// [`Policy::validate`](crate::Policy::validate) enforces the maximum of 10^12 units and the bounds of the period.
     ///
     /// ```
     /// use quorate_core::{Rate, Span};
@@ -124,7 +125,7 @@ impl Rate {
         read().ok_or_else(|| UnitsError {
             text: text.chars().take(64).collect(),
             what: "rate",
-            expected: "units, at least 1, for each period, such as 100/s, 100/10s or 6000/1h",
+            expected: "at least 1 unit per period, such as 100/s, 100/10s or 6000/1h",
         })
     }
 }
@@ -148,34 +149,34 @@ impl std::str::FromStr for Rate {
 impl Cost {
     /// The largest cost: 10^12.
     pub const MAX: Cost = Cost(crate::caps::UNITS);
-    /// One unit.
+    /// A cost of one unit.
     pub const ONE: Cost = Cost(1);
-    /// Nothing: the check only reports.
+    /// A cost of zero. A check with this cost only reports the limit's status.
     pub const ZERO: Cost = Cost(0);
 
-    /// A cost; none above 10^12.
+    /// Creates a cost. Returns `None` above 10^12.
     pub const fn new(units: u64) -> Option<Cost> {
         if units <= crate::caps::UNITS { Some(Cost(units)) } else { None }
     }
 
-    /// A cost as a trace may ask it, which is as far as the algorithms stay exact; none above
-    /// [`caps::EXACT_UNITS`](crate::caps::EXACT_UNITS). What calls a cluster uses [`Cost::new`].
+    /// Creates a cost for replaying a trace, which may be as large as the algorithms handle exactly. Returns `None`
+    /// above [`caps::EXACT_UNITS`](crate::caps::EXACT_UNITS). Requests to a cluster use [`Cost::new`].
     pub const fn exact(units: u64) -> Option<Cost> {
         if units <= crate::caps::EXACT_UNITS { Some(Cost(units)) } else { None }
     }
 
-    /// In units.
+    /// Returns the number of units.
     pub const fn get(self) -> u64 {
         self.0
     }
 
-    /// The two together; none above 10^12.
+    /// Adds two costs. Returns `None` if the sum exceeds 10^12.
     pub const fn checked_add(self, other: Cost) -> Option<Cost> {
-        // No sum of two costs passes 64 bits.
+        // The sum of two costs cannot overflow 64 bits.
         Cost::new(self.0 + other.0)
     }
 
-    /// What is left of it; nothing where the other is more.
+    /// Subtracts `other`, saturating at zero.
     pub const fn saturating_sub(self, other: Cost) -> Cost {
         Cost(self.0.saturating_sub(other.0))
     }
@@ -189,7 +190,7 @@ impl fmt::Display for Cost {
 
 impl fmt::Display for Span {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // No valid span is below zero, and one that is refused because of it has to be shown all the same.
+        // Valid durations are never negative, but the error that rejects a negative one must be able to display it.
         let (sign, us) = (if self.0 < 0 { "-" } else { "" }, self.0.unsigned_abs());
         for (unit, name) in [(86_400_000_000, "d"), (3_600_000_000, "h"), (60_000_000, "m"), (1_000_000, "s")] {
             if us >= unit && us.is_multiple_of(unit) {
@@ -223,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_are_read_exactly_or_refused() {
+    fn durations_parse_exactly_or_fail() {
         for (text, us) in [
             ("1us", 1),
             ("0s", 0),
@@ -268,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_read_exactly_or_refused() {
+    fn rates_parse_exactly_or_fail() {
         assert_eq!(Rate::parse("100/m"), Ok(Rate { units: 100, period: Span(60_000_000) }));
         assert_eq!(Rate::parse("3/7ms"), Ok(Rate { units: 3, period: Span(7_000) }));
         for text in [
@@ -291,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_below_zero_is_shown_as_it_is() {
+    fn negative_durations_display_with_a_sign() {
         let shown = |us| Span(us).to_string();
         assert_eq!(
             [-50, -1_500, -1_000, -5_000_000, -90_500_000].map(shown),
@@ -302,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_shown_reads_back() {
+    fn displayed_durations_and_rates_parse_back() {
         for us in [
             1,
             999,

@@ -1,15 +1,15 @@
-//! Text from elsewhere, made harmless to show to people.
+//! Escaping of untrusted text for display.
 //!
-//! Names, descriptions, keys and messages come from files and from other machines. Shown as they are, a control character in one
-//! of them would move a terminal's cursor, recolour it or retitle it, and a mark that turns the direction of writing would show
-//! a text that is not the one that is meant. Whatever writes for people passes what it writes through here; JSON has its own
-//! escapes.
+//! Names, descriptions, keys and messages come from files and from other machines. Printed raw, a control character in
+//! them could move a terminal's cursor or change its colors or title, and a bidirectional override could make the text
+//! read as something else. All human-readable output goes through this module. JSON output has its own escaping.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
-/// The text on one line, with every character that a terminal would obey, or that would hide or reorder others, written as
-/// `\n`, `\t`, `\r`, `\u001b` or `\U000e0041`: the escapes of TOML, so that within quotes it reads back.
+/// Escapes `text` for display on one line. Every control character, and every character that hides or reorders others,
+/// becomes an escape such as `\u001b` or `\U000e0041`; newline, tab and carriage return get their usual short escapes.
+/// These are TOML's escapes, so the result parses back inside quotes.
 ///
 /// ```
 /// use quorate_core::visible;
@@ -19,7 +19,7 @@ pub fn line(text: &str) -> Cow<'_, str> {
     escaped(text, is_hidden)
 }
 
-/// As [`line()`], of a text that may have several lines.
+/// Like [`line()`], but keeps newlines.
 ///
 /// ```
 /// use quorate_core::visible;
@@ -50,7 +50,8 @@ fn escaped(text: &str, hidden: impl Fn(char) -> bool) -> Cow<'_, str> {
     Cow::Owned(out)
 }
 
-/// Control characters, and those that show nothing and change how others are shown. The joiners of scripts and emoji stay.
+/// Returns whether `c` is a control character, or an invisible character that changes how others are displayed. The
+/// joiners used by scripts and emoji are allowed.
 fn is_hidden(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{61c}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}')
@@ -62,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_terminal_would_obey_is_written_out() {
+    fn control_and_bidi_characters_are_escaped() {
         for (text, shown) in [
             ("\u{1b}]0;title\u{7}", "\\u001b]0;title\\u0007"),
             ("\u{9b}31m", "\\u009b31m"),
@@ -78,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn what_people_write_stays() {
+    fn ordinary_text_is_unchanged() {
         for text in ["", "alice", "clé-🔑", "👩\u{200d}🚀", "日本語", "C:\\new", "\"quoted\""] {
             assert!(matches!(line(text), Cow::Borrowed(same) if same == text), "{text}");
         }

@@ -1,4 +1,4 @@
-//! Damaged and hostile bytes: found, never loaded; nothing panics.
+//! Corrupt and malicious input: a bad snapshot is detected and never loaded, and no input causes a panic.
 
 #![allow(clippy::unwrap_used)]
 
@@ -25,28 +25,28 @@ fn restore(bytes: &[u8]) -> Result<Shard, SnapshotError> {
 }
 
 #[test]
-fn every_flipped_bit_of_a_snapshot_is_found() {
+fn every_flipped_bit_of_a_snapshot_is_detected() {
     let mut bytes = snapshot(&shard(7, 40));
     assert!(restore(&bytes).is_ok());
     for at in 0..bytes.len() {
         for bit in 0..8 {
             bytes[at] ^= 1 << bit;
-            assert!(restore(&bytes).is_err(), "bit {bit} of byte {at}");
+            assert!(restore(&bytes).is_err(), "flipping bit {bit} of byte {at} was not detected");
             bytes[at] ^= 1 << bit;
         }
     }
 }
 
 #[test]
-fn every_truncation_of_a_snapshot_is_found() {
+fn every_truncation_of_a_snapshot_is_detected() {
     let bytes = snapshot(&shard(8, 40));
     for end in 0..bytes.len() {
-        assert!(restore(&bytes[..end]).is_err(), "cut at {end} of {}", bytes.len());
+        assert!(restore(&bytes[..end]).is_err(), "snapshot truncated to {end} of {} bytes was accepted", bytes.len());
     }
 }
 
 #[test]
-fn a_snapshot_is_read_to_its_end_and_not_beyond() {
+fn restore_does_not_read_past_the_end_of_the_snapshot() {
     let shard = shard(9, 10);
     let mut bytes = snapshot(&shard);
     bytes.extend_from_slice(b"more");
@@ -56,7 +56,7 @@ fn a_snapshot_is_read_to_its_end_and_not_beyond() {
 }
 
 #[test]
-fn blocks_that_change_places_are_found() {
+fn reordered_or_missing_blocks_are_detected() {
     let bytes = snapshot(&shard(10, 40));
     let mut blocks = vec![];
     let mut rest = &bytes[8..];
@@ -80,14 +80,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn hostile_batches_are_refused_or_are_batches(bytes: Vec<u8>) {
+    fn arbitrary_bytes_as_a_batch_never_panic(bytes: Vec<u8>) {
         if let Ok(batch) = Batch::decode(&bytes) {
             let _ = Shard::new(ShardId(1), Arc::WHOLE).apply(Term(1), Index(1), &batch, true);
         }
     }
 
     #[test]
-    fn damaged_batches_are_refused_or_are_batches(seed: u64, at: prop::sample::Index, byte: u8, cut: prop::sample::Index) {
+    fn corrupt_batches_never_panic_or_break_the_state(seed: u64, at: prop::sample::Index, byte: u8, cut: prop::sample::Index) {
         let mut history = History::new(seed, 5);
         let mut shard = Shard::new(ShardId(1), Arc::WHOLE);
         for _ in 0..3 {
@@ -105,7 +105,7 @@ proptest! {
     }
 
     #[test]
-    fn hostile_snapshots_are_refused(bytes: Vec<u8>) {
+    fn arbitrary_bytes_as_a_snapshot_are_rejected(bytes: Vec<u8>) {
         prop_assert!(restore(&[b"QSNP\x01\0\0\0".as_slice(), &bytes].concat()).is_err());
     }
 }

@@ -1,5 +1,5 @@
-//! What is as good as new is gone within a minute of logical time, if the leader of an idle shard ticks; when it has to begin, the
-//! shard says.
+//! Expiry on an idle shard: `expires_at` tells the leader when to start proposing ticks, and fully recovered keys are
+//! then dropped within a minute of logical time.
 
 use quorate_core::*;
 
@@ -17,7 +17,7 @@ fn apply_frame(shard: &mut Shard, index: &mut u64, stamp: i64, frame: Option<Fra
 }
 
 #[test]
-fn a_spike_is_gone_within_a_minute_of_ticks() {
+fn burst_of_keys_is_swept_within_a_minute_of_ticks() {
     let mut policy = Policy::new("p", Algorithm::FixedWindow { limit: 5, window: Span(1_000_000) });
     policy.id = PolicyId(1);
     let (mut shard, mut index) = (Shard::new(ShardId(1), Arc::WHOLE), 0);
@@ -43,12 +43,12 @@ fn a_spike_is_gone_within_a_minute_of_ticks() {
 }
 
 #[test]
-fn no_session_expires_before_the_time_that_is_told() {
+fn no_session_expires_before_expires_at() {
     const SECOND: i64 = 1_000_000;
     let (mut shard, mut index) = (Shard::new(ShardId(1), Arc::WHOLE), 0);
     apply(&mut shard, &mut index, SECOND, vec![Command::OpenSession]);
     apply(&mut shard, &mut index, 2 * SECOND, vec![Command::OpenSession]);
-    // The older one is used once more; now the other has to go first.
+    // Use the older session again, so that the newer one expires first.
     let used = 3_000 * SECOND;
     let frame = FrameId { session: SessionId(1), sequence: Sequence(1), lowest_unanswered: Sequence(1) };
     apply_frame(&mut shard, &mut index, used, Some(frame), vec![Command::Tick]);

@@ -1,6 +1,6 @@
-//! What went wrong in other rate limiters, each as a test of a whole shard: impossible here, and to stay so.
+//! Regression tests for bugs reported in other rate limiters, each run against a whole shard.
 //!
-//! Named after what was reported: the project and the number of its report stand at each.
+//! A comment in each test names the project and, if there is one, the number of its bug report.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -12,7 +12,7 @@ use quorate_core::{
 const SECOND: i64 = 1_000_000;
 const START: i64 = 1_790_000_000 * SECOND;
 
-/// A shard and its policies, asked by number and key.
+/// A test fixture: one shard whose policies are addressed by ID and whose keys by text.
 struct Cluster {
     shard: Shard,
     set: PolicySet,
@@ -80,8 +80,8 @@ impl Cluster {
 }
 
 #[test]
-fn a_refund_at_zero_lets_the_next_check_through() {
-    // Gubernator #156: remaining went back to 1, the status stayed OVER_LIMIT.
+fn refund_at_zero_remaining_lets_the_next_check_through() {
+    // Gubernator #156: after a refund, `remaining` returned to 1 but the status stayed OVER_LIMIT.
     let window = Span(60 * SECOND);
     for algorithm in [
         Algorithm::FixedWindow { limit: 1, window },
@@ -98,7 +98,8 @@ fn a_refund_at_zero_lets_the_next_check_through() {
         let refund =
             Command::Refund { receipt: receipt.position(), at: receipt.stamp, charges: [charge].into_iter().collect() };
         assert_eq!(cluster.apply(START + 2, refund).1, Answer::Undone(1), "{algorithm:?}");
-        // A token bucket had won two millionths back by itself; it is not given more than it lost.
+        // The token bucket had already refilled a tiny fraction of a unit; the refund must not push it above its
+        // capacity.
         let peek = cluster.check(START + 2, 0);
         assert_eq!((peek.remaining, peek.reset_after), (1, Span(0)), "{algorithm:?}");
         assert!(cluster.granted(START + 3, 1), "{algorithm:?}");
@@ -106,17 +107,18 @@ fn a_refund_at_zero_lets_the_next_check_through() {
 }
 
 #[test]
-fn a_leaky_bucket_polled_often_leaks_steadily_not_to_full_at_each_period() {
-    // Gubernator #118: 3 a second, polled every 100 ms.
+fn frequently_polled_leaky_bucket_drains_steadily() {
+    // Gubernator #118: a bucket of 3 per second, polled every 100 ms, must drain steadily rather than all at once each
+    // period.
     let mut cluster = Cluster::new(&[Algorithm::LeakyBucket { queue: 2, rate: per_second(3) }]);
     let granted = (0..100).filter(|tenth| cluster.granted(START + tenth * SECOND / 10, 1)).count();
-    // Three at once, then three a second for 9.9 seconds.
+    // Three are granted immediately, then three per second for 9.9 seconds.
     assert_eq!(granted, 3 + 29);
 }
 
 #[test]
-fn a_long_idle_time_gives_at_most_the_burst() {
-    // Gubernator #87, bucket4j #51: negative, or far too many.
+fn long_idle_time_refills_at_most_the_capacity() {
+    // Gubernator #87, bucket4j #51: after a long idle time, the token count was negative or far too high.
     let mut cluster = Cluster::new(&[Algorithm::TokenBucket { capacity: 5, refill: per_second(1_000_000) }]);
     assert!(cluster.granted(START, 5));
     let later = START + 100 * 366 * 86_400 * SECOND;
@@ -125,8 +127,8 @@ fn a_long_idle_time_gives_at_most_the_burst() {
 }
 
 #[test]
-fn a_lowered_limit_applies_at_once_and_remaining_is_not_negative() {
-    // Gubernator #37, Limitador #522.
+fn lowered_limit_applies_immediately_and_remaining_is_not_negative() {
+    // Covers Gubernator #37 and Limitador #522, which concern lowering a limit below the current usage.
     let window = Span(60 * SECOND);
     let refill = Rate { units: 1, period: window };
     for (high, low) in [
@@ -147,8 +149,8 @@ fn a_lowered_limit_applies_at_once_and_remaining_is_not_negative() {
 }
 
 #[test]
-fn a_raised_limit_helps_at_once_and_what_was_denied_was_never_counted() {
-    // envoyproxy/ratelimit #185.
+fn raised_limit_applies_immediately_and_denied_checks_are_not_counted() {
+    // Covers envoyproxy/ratelimit #185: denied requests must not count against a limit that is raised later.
     let window = Span(60 * SECOND);
     let mut cluster = Cluster::new(&[Algorithm::FixedWindow { limit: 10, window }]);
     assert!(cluster.granted(START, 10));
@@ -159,8 +161,8 @@ fn a_raised_limit_helps_at_once_and_what_was_denied_was_never_counted() {
 }
 
 #[test]
-fn a_check_denied_by_a_narrow_limit_takes_nothing_from_the_broader_one() {
-    // envoyproxy/ratelimit #1060.
+fn check_denied_by_a_narrow_limit_does_not_charge_the_broad_one() {
+    // Covers envoyproxy/ratelimit #1060: a denied request must not use up the other limits that it matches.
     let window = Span(60 * SECOND);
     let mut cluster =
         Cluster::new(&[Algorithm::FixedWindow { limit: 2, window }, Algorithm::FixedWindow { limit: 100, window }]);
@@ -172,8 +174,8 @@ fn a_check_denied_by_a_narrow_limit_takes_nothing_from_the_broader_one() {
 }
 
 #[test]
-fn the_stricter_of_two_limits_is_enforced() {
-    // Limitador #513.
+fn stricter_of_two_limits_is_enforced() {
+    // Covers Limitador #513: the stricter of two limits must hold, in either order.
     let window = Span(60 * SECOND);
     for limits in [[3, 7], [7, 3]] {
         let mut cluster = Cluster::new(&limits.map(|limit| Algorithm::FixedWindow { limit, window }));
@@ -183,8 +185,9 @@ fn the_stricter_of_two_limits_is_enforced() {
 }
 
 #[test]
-fn huge_costs_do_not_wrap_and_what_never_fits_is_never() {
-    // redis #14826: 1 a day, cost 2 × 10^8. redis #15113, throttlecrab: cost 10 of 5 "in 30 s".
+fn huge_costs_do_not_overflow_and_impossible_costs_have_no_retry_after() {
+    // redis #14826: a cost of 2 × 10^8 at a rate of 1 per day. redis #15113 and throttlecrab: a cost of 10 against a
+    // capacity of 5 was told to retry in 30 s.
     let day = Rate { units: 1, period: Span(86_400 * SECOND) };
     for cost in [200_000_000, 1 << 32, 1_000_000_000_000] {
         let mut cluster = Cluster::new(&[Algorithm::TokenBucket { capacity: 1, refill: day }]);
@@ -200,7 +203,7 @@ fn huge_costs_do_not_wrap_and_what_never_fits_is_never() {
 
 #[test]
 fn very_high_rates_are_enforced() {
-    // redis-cell #80; throttlecrab switches off.
+    // Covers redis-cell #80. throttlecrab stops limiting at such rates.
     for units in [2_000, 2_000_000_000] {
         let mut cluster = Cluster::new(&[Algorithm::TokenBucket { capacity: units, refill: per_second(units) }]);
         assert!(cluster.granted(START, units) && !cluster.granted(START, 1));
@@ -209,15 +212,15 @@ fn very_high_rates_are_enforced() {
 }
 
 #[test]
-fn a_burst_of_one_an_hour_grants_one_of_a_thousand() {
-    // throttlecrab grants all.
+fn one_per_hour_grants_one_of_a_thousand_requests() {
+    // throttlecrab grants all thousand requests in this scenario.
     let hour = Rate { units: 1, period: Span(3_600 * SECOND) };
     let mut cluster = Cluster::new(&[Algorithm::TokenBucket { capacity: 1, refill: hour }]);
     assert_eq!((0..1000).filter(|i| cluster.granted(START + i * 1000, 1)).count(), 1);
 }
 
 #[test]
-fn a_burst_above_32_bits_is_enforced() {
+fn capacity_above_32_bits_is_enforced() {
     let burst = (1 << 32) + 1;
     let mut cluster = Cluster::new(&[Algorithm::TokenBucket { capacity: burst, refill: per_second(1) }]);
     assert!(cluster.granted(START, burst) && !cluster.granted(START, 1));
@@ -225,8 +228,8 @@ fn a_burst_above_32_bits_is_enforced() {
 }
 
 #[test]
-fn a_clock_that_goes_back_an_hour_locks_nobody_out() {
-    // go-limiter #41; throttlecrab: a wait of 3,620 s on a window of 60.
+fn clock_stepping_back_an_hour_does_not_lock_keys_out() {
+    // Covers go-limiter #41. In this scenario throttlecrab reports a wait of 3,620 s for a 60 s window.
     let window = Span(60 * SECOND);
     for algorithm in [
         Algorithm::FixedWindow { limit: 1, window },
@@ -243,8 +246,9 @@ fn a_clock_that_goes_back_an_hour_locks_nobody_out() {
 }
 
 #[test]
-fn names_and_keys_are_not_joined_into_one() {
-    // Gubernator and Envoy join with `_`, so ("a_b", "c") was ("a", "b_c"). Here it is the policy's number and the whole key.
+fn policy_and_key_pairs_do_not_collide() {
+    // Gubernator and Envoy join name and key with `_`, so ("a_b", "c") collides with ("a", "b_c"). Quorate hashes the
+    // policy ID and the whole key.
     let window = Span(60 * SECOND);
     let mut cluster =
         Cluster::new(&[Algorithm::FixedWindow { limit: 1, window }, Algorithm::FixedWindow { limit: 1, window }]);
@@ -255,8 +259,8 @@ fn names_and_keys_are_not_joined_into_one() {
 }
 
 #[test]
-fn a_wait_under_a_second_is_not_zero() {
-    // throttlecrab reports whole seconds, rounded down.
+fn sub_second_wait_is_not_rounded_to_zero() {
+    // throttlecrab reports waits in whole seconds, rounded down.
     let mut cluster = Cluster::new(&[Algorithm::TokenBucket { capacity: 1, refill: per_second(3) }]);
     assert!(cluster.granted(START, 1));
     let answer = cluster.check(START, 1);
@@ -264,8 +268,8 @@ fn a_wait_under_a_second_is_not_zero() {
 }
 
 #[test]
-fn refill_goes_on_when_the_limit_is_lowered_below_what_is_used_up() {
-    // resilience4j #2489.
+fn refill_continues_after_capacity_is_lowered_below_usage() {
+    // Covers resilience4j #2489: lowering the limit of an exhausted bucket must not stop its refill.
     let mut cluster = Cluster::new(&[Algorithm::TokenBucket { capacity: 100, refill: per_second(10) }]);
     assert!(cluster.granted(START, 100));
     cluster.change(START, 1, Algorithm::TokenBucket { capacity: 5, refill: per_second(10) });
@@ -275,8 +279,8 @@ fn refill_goes_on_when_the_limit_is_lowered_below_what_is_used_up() {
 }
 
 #[test]
-fn every_state_has_an_end() {
-    // Upstash #95: keys without expiry.
+fn keys_of_every_algorithm_eventually_expire() {
+    // Upstash #95: some keys never expired.
     let (window, rate) = (Span(60 * SECOND), per_second(1));
     let mut cluster = Cluster::new(&[
         Algorithm::FixedWindow { limit: 10, window },

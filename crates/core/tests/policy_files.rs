@@ -1,6 +1,7 @@
-//! Policy files with mistakes, and what is said of them: `policy_files/*.toml` beside `*.txt`.
+//! Parsing of policy files. Each invalid `tests/policy_files/*.toml` has its expected errors in the `*.txt` beside it.
 //!
-//! `QUORATE_BLESS=1 cargo test -p quorate-core --test policy_files` writes the texts anew, to be read before they are committed.
+//! To regenerate the expected errors, run `QUORATE_BLESS=1 cargo test -p quorate-core --test it policy_files::` and
+//! review the diff before committing.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -11,7 +12,7 @@ use proptest::prelude::*;
 use quorate_core::{Algorithm, Cost, Mode, OnFull, OnUnavailable, Policy, Rate, Span, caps, policy_file};
 
 #[test]
-fn mistakes_are_told_all_at_once_with_file_line_and_what_is_allowed() {
+fn errors_match_the_golden_files() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/policy_files");
     let mut seen = 0;
     for entry in fs::read_dir(&folder).unwrap() {
@@ -27,7 +28,11 @@ fn mistakes_are_told_all_at_once_with_file_line_and_what_is_allowed() {
         if std::env::var_os("QUORATE_BLESS").is_some() {
             fs::write(&golden, &said).unwrap();
         }
-        assert_eq!(said, fs::read_to_string(&golden).unwrap(), "{name}; QUORATE_BLESS=1 writes the text anew");
+        assert_eq!(
+            said,
+            fs::read_to_string(&golden).unwrap(),
+            "errors for {name} differ; QUORATE_BLESS=1 regenerates the expected text"
+        );
     }
     assert_eq!(seen, 3);
 }
@@ -37,48 +42,45 @@ fn said(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn too_many_policies_are_one_mistake_and_none_of_them_is_read() {
+fn too_many_policies_give_one_error_and_are_not_parsed() {
     let many = |count: usize| "[[policy]]\nlimit = -1\n".repeat(count);
-    assert_eq!(said(&many(caps::POLICIES + 1)), ["p.toml:1: the file has 4097 policies; allowed are 4096"]);
+    assert_eq!(said(&many(caps::POLICIES + 1)), ["p.toml:1: the file has 4097 policies; the maximum is 4096"]);
     assert_eq!(said(&many(caps::POLICIES)).len(), caps::MISTAKES_TOLD + 1);
 }
 
 #[test]
-fn the_same_mistake_is_told_once_and_mistakes_end() {
+fn errors_are_deduplicated_and_capped() {
     let deep = said(&"[".repeat(200_000));
-    assert!((1..=2).contains(&deep.len()) && deep[0].starts_with("p.toml:1: not TOML: "), "{deep:?}");
+    assert!((1..=2).contains(&deep.len()) && deep[0].starts_with("p.toml:1: invalid TOML: "), "{deep:?}");
     let wrong: Vec<String> = said(&"[[policy]]\n".repeat(100));
     assert_eq!(wrong.len(), caps::MISTAKES_TOLD + 1);
     assert_eq!(wrong[2], "p.toml:2: the policy has no name");
-    assert_eq!(wrong.last().unwrap(), "p.toml:26: and 150 more mistakes");
+    assert_eq!(wrong.last().unwrap(), "p.toml:26: and 150 more errors");
 }
 
 #[test]
-fn numbers_are_judged_whatever_algorithm_was_meant() {
+fn parameters_are_checked_even_if_the_algorithm_is_unknown() {
     let text = "[[policy]]\nname = \"p\"\nalgorithm = \"gcra\"\nqueue = -1\nrate = \"fast\"\nwindow = 3\n";
     let allowed = "fixed_window, sliding_log, sliding_counter, token_bucket, leaky_bucket";
     assert_eq!(
         said(text),
         [
-            format!("p.toml:3: policy \"p\": there is no algorithm \"gcra\"; allowed are {allowed}"),
-            "p.toml:4: policy \"p\": queue is -1; write a whole number, not below 0".to_owned(),
-            "p.toml:5: policy \"p\": rate is \"fast\"; write a rate in quotes, such as \"100/s\", \"100/10s\" or \"6000/1h\"".to_owned(),
-            "p.toml:6: policy \"p\": window is 3; write a span in quotes, such as \"250ms\", \"10s\" or \"1h\"".to_owned(),
+            format!("p.toml:3: policy \"p\": unknown algorithm \"gcra\"; expected one of {allowed}"),
+            "p.toml:4: policy \"p\": queue is -1; expected a non-negative integer".to_owned(),
+            "p.toml:5: policy \"p\": rate is \"fast\"; expected a quoted rate, such as \"100/s\", \"100/10s\" or \"6000/1h\"".to_owned(),
+            "p.toml:6: policy \"p\": window is 3; expected a quoted duration, such as \"250ms\", \"10s\" or \"1h\"".to_owned(),
         ]
     );
 }
 
 #[test]
-fn a_policy_with_a_horde_of_fields_is_one_mistake() {
+fn policy_with_too_many_fields_gives_one_error() {
     let fields: String = (0..10_000).map(|i| format!("f{i} = 1\n")).collect();
-    assert_eq!(
-        said(&format!("[[policy]]\n{fields}")),
-        ["p.toml:1: the policy has 10000 fields; no policy has more than 64"]
-    );
+    assert_eq!(said(&format!("[[policy]]\n{fields}")), ["p.toml:1: the policy has 10000 fields; the maximum is 64"]);
 }
 
 #[test]
-fn what_a_terminal_would_obey_is_written_out_and_reads_back() {
+fn control_characters_are_escaped_and_round_trip() {
     let mut policy = Policy::new("p", Algorithm::FixedWindow { limit: 1, window: Span(1_000_000) });
     policy.description = "\u{1b}]0;t\u{7} \"a\\b\" \u{9b}\u{202e}\u{e0041}\r\n\t'''é".into();
     let text = policy_file::to_toml(std::slice::from_ref(&policy));
@@ -129,7 +131,7 @@ fn policies() -> impl Strategy<Value = Policy> {
 
 proptest! {
     #[test]
-    fn what_is_written_reads_back(policies in prop::collection::vec(policies(), 0..5)) {
+    fn policies_round_trip_through_toml(policies in prop::collection::vec(policies(), 0..5)) {
         let mut policies: Vec<Policy> = policies.into_iter().filter(|policy| policy.validate().is_ok()).collect();
         policies.sort_by(|a, b| a.name.cmp(&b.name));
         policies.dedup_by(|a, b| a.name == b.name);
@@ -138,7 +140,7 @@ proptest! {
     }
 
     #[test]
-    fn no_text_makes_the_reader_panic(text in "([\\[\\]=\"#.,\\-0-9a-z \n]|policy|name|limit|é){0,120}") {
+    fn arbitrary_text_never_panics_the_parser(text in "([\\[\\]=\"#.,\\-0-9a-z \n]|policy|name|limit|é){0,120}") {
         let _ = policy_file::parse(&text, "p.toml");
     }
 }

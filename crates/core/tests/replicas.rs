@@ -1,5 +1,5 @@
-//! Replicas agree: one that replayed, one that was restored from a snapshot half way, one that wants no answers, and one whose
-//! log went through its encoding, come to the same answers, digests and snapshots. So does one that is told each command by itself.
+//! Determinism: replicas produce the same answers, digests and snapshots whether they replay the log, restore a
+//! snapshot halfway, skip collecting answers, decode the log from bytes, or apply commands one at a time.
 
 #![allow(clippy::unwrap_used)]
 
@@ -17,14 +17,14 @@ fn run(seed: u64, batches: u64, keys: u64) {
     let mut images = vec![];
     for at in 0..batches {
         if at == half {
-            restored = Shard::restore(&mut snapshot(&leader).as_slice()).expect("a snapshot is read back");
+            restored = Shard::restore(&mut snapshot(&leader).as_slice()).expect("the leader's snapshot restores");
             assert_eq!(snapshot(&restored), snapshot(&leader));
             assert_eq!(restored.usage(), leader.usage());
         }
         let (term, index, batch) = history.batch();
         let mut bytes = vec![];
         batch.encode(&mut bytes);
-        let decoded = Batch::decode(&bytes).expect("a batch is read back");
+        let decoded = Batch::decode(&bytes).expect("an encoded batch decodes");
         assert_eq!(decoded, batch);
 
         let applied = leader.apply(term, index, &batch, true);
@@ -34,18 +34,18 @@ fn run(seed: u64, batches: u64, keys: u64) {
         }
         assert_eq!(leader.digest(), follower.digest(), "batch {at} of seed {seed}");
         if at % 37 == 0 {
-            // An image is what it was, whatever happens to the shard afterwards.
+            // A captured state must not change when the shard applies later entries.
             images.push((leader.capture(), snapshot(&leader)));
             if images.len() > 2 {
                 let (image, bytes) = images.remove(0);
                 let mut later = vec![];
                 image.write(&mut later).unwrap();
-                assert!(later == bytes, "an image changed before batch {at} of seed {seed}");
+                assert!(later == bytes, "a captured state changed before batch {at} of seed {seed}");
             }
         }
         history.learn(&batch, &applied);
     }
-    // The digest from scratch is the incremental one, or the snapshot would not be read.
+    // Restoring recomputes the digest from scratch and fails unless it equals the incrementally maintained one.
     assert_eq!(Shard::restore(&mut snapshot(&follower).as_slice()).unwrap().digest(), leader.digest());
     assert!(snapshot(&restored) == snapshot(&leader), "snapshots differ at the end of seed {seed}");
 }
@@ -59,7 +59,7 @@ proptest! {
     }
 
     #[test]
-    fn a_command_that_is_alone_needs_no_batch(seed: u64, keys in 1_u64..40) {
+    fn apply_one_matches_a_batch_of_one_command(seed: u64, keys in 1_u64..40) {
         let mut history = History::new(seed, keys);
         let (mut batched, mut alone) = (Shard::new(ShardId(1), Arc::WHOLE), Shard::new(ShardId(1), Arc::WHOLE));
         let mut index = Index(0);
@@ -84,9 +84,9 @@ proptest! {
     }
 }
 
-/// One replica is told all of each policy set, the other only what is different in it.
+/// One replica receives each policy set in full, and the other receives amendments.
 #[test]
-fn it_is_the_same_whether_policies_come_whole_or_amended() {
+fn amendments_and_full_policy_sets_give_the_same_state() {
     let (mut sets, mut amendments) = (0, 0);
     for seed in 0..40 {
         let mut history = History::new(seed, 1 + seed);
@@ -100,7 +100,7 @@ fn it_is_the_same_whether_policies_come_whole_or_amended() {
                 if let Command::Install(set) = &mut command {
                     let in_force = whole.policies();
                     for policy in &mut set.policies {
-                        // Most of them stay as they are.
+                        // Keep most policies unchanged, so that an amendment is worthwhile.
                         if let Some(old) = in_force.get(policy.id).filter(|_| !history.draw.one_in(4)) {
                             *policy = old.clone();
                         }
@@ -120,7 +120,7 @@ fn it_is_the_same_whether_policies_come_whole_or_amended() {
                 let batch = Batch { stamp: batch.stamp, groups: alone(command) };
                 let mut bytes = vec![];
                 Batch { stamp: batch.stamp, groups: alone(other) }.encode(&mut bytes);
-                let other = Batch::decode(&bytes).expect("a batch is read back");
+                let other = Batch::decode(&bytes).expect("an encoded batch decodes");
 
                 let applied = whole.apply(term, index, &batch, true);
                 assert_eq!(amended.apply(term, index, &other, true), applied);
@@ -130,15 +130,15 @@ fn it_is_the_same_whether_policies_come_whole_or_amended() {
         }
         assert!(snapshot(&amended) == snapshot(&whole), "snapshots differ at the end of seed {seed}");
     }
-    assert!(sets >= 40 && amendments > 400, "{sets} came whole, and {amendments} amended");
+    assert!(sets >= 40 && amendments > 400, "too few cases covered: {sets} full sets and {amendments} amendments");
 }
 
-/// Histories under which replicas once differed, by what was wrong.
+/// Fixed seeds whose logs reach rare cases in which replicas could diverge.
 #[test]
-fn replicas_agree_where_they_once_did_not() {
-    // A log or held bucket that came to fit its slot was not put back, unless a capture shared it.
+fn replicas_agree_on_regression_seeds() {
+    // A sliding log or held bucket shrinks to fit its slot. It must be put back whether or not a capture shares it.
     run(1_035_782_034_606_353_087, 150, 14);
-    // A policy's id came back in the middle of a sweep's round, and keys before the cursor were not brought up.
+    // A policy ID is reused in the middle of a sweep round. Keys before the cursor must be migrated too.
     for seed in [12_966_521_274_084_743_852, 9_156_397_075_255_932_934, 7_226_422_760_497_805_166] {
         run(seed, 400, 3000);
     }

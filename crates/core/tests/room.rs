@@ -1,4 +1,5 @@
-//! What bounds do: to those that are in a full table, and nothing to requests where the policy is on trial.
+//! Behavior at the capacity bounds: refusal and eviction for enforced policies, and no effect on requests from
+//! shadow-mode policies.
 
 #![allow(clippy::unwrap_used)]
 
@@ -9,7 +10,7 @@ fn apply(shard: &mut Shard, index: u64, stamp: i64, command: Command) -> Answer 
 }
 
 fn decision(answer: Answer) -> Decision {
-    let Answer::Decision(decision) = answer else { panic!("no decision: {answer:?}") };
+    let Answer::Decision(decision) = answer else { panic!("expected a decision, got {answer:?}") };
     decision
 }
 
@@ -17,7 +18,7 @@ fn shard(policy: Policy, bounds: Bounds) -> Shard {
     shard_of(vec![policy], bounds)
 }
 
-/// A shard with these policies, numbered from 1.
+/// Returns a shard with these bounds and policies. The policies get IDs from 1.
 fn shard_of(policies: Vec<Policy>, bounds: Bounds) -> Shard {
     let mut shard = Shard::new(ShardId(1), Arc::WHOLE);
     assert_eq!(apply(&mut shard, 1, 1, Command::Bounds(bounds)), Answer::Done);
@@ -34,7 +35,7 @@ fn check(key: u64, peek: bool) -> Command {
     Command::Check(Check { peek, ..check_all(&[(1, key, 1)]) })
 }
 
-/// Of each limit the policy, the key and the cost.
+/// Builds a check from (policy ID, key, cost) tuples.
 fn check_all(limits: &[(u32, u64, u64)]) -> Check {
     let limit = |&(policy, key, cost): &(u32, u64, u64)| Limit {
         policy: PolicyId(policy),
@@ -44,7 +45,7 @@ fn check_all(limits: &[(u32, u64, u64)]) -> Check {
     Check { limits: limits.iter().map(limit).collect(), ..Check::default() }
 }
 
-/// How much of a limit is left.
+/// Returns the remaining units of one key under one policy.
 fn remaining(shard: &Shard, policy: u32, key: u64) -> u64 {
     decision(shard.evaluate(shard.stamp(), &check_all(&[(policy, key, 0)]))).limits[0].remaining
 }
@@ -55,7 +56,7 @@ fn reserve(limits: &[(u32, u64, u64)]) -> Command {
     Command::Reserve { check: check_all(limits), ttl: HOUR }
 }
 
-/// Settles the reservation that is alone in its entry.
+/// Builds the settlement of a reservation that was the only command of the log entry at `index`.
 fn settle(index: u64, at: i64, limits: &[(u32, u64, u64)], actual: u64) -> Command {
     let charge = |limit: &Limit| Charge { policy: limit.policy, key: limit.key, cost: limit.cost, mark: None };
     Command::Settle {
@@ -82,7 +83,7 @@ fn tokens(on_full: OnFull) -> Policy {
     Policy { on_full, ..Policy::new("tokens", Algorithm::TokenBucket { capacity: 10, refill }) }
 }
 
-/// Restoring recomputes the digest: a state that was lost would be found.
+/// Asserts that the shard restores from its snapshot. Restoring recomputes the digest, which detects a lost state.
 fn is_sound(shard: &Shard) {
     let mut bytes = Vec::new();
     shard.capture().write(&mut bytes).unwrap();
@@ -90,14 +91,14 @@ fn is_sound(shard: &Shard) {
 }
 
 #[test]
-fn a_shadow_log_without_room_is_left_as_it_was() {
+fn shadow_log_over_budget_is_left_unchanged() {
     let mut shard = shard(log(Mode::Shadow, OnFull::Refuse), Bounds { log_bytes: 200, ..Bounds::default() });
     assert!(decision(apply(&mut shard, 3, 10, check(7, false))).limits[0].charged);
-    // The budget is spent: the next charges are left out, and what was charged stays.
+    // The log budget is exhausted, so further charges are skipped and the first charge remains.
     for index in 4..8 {
         let left_out = decision(apply(&mut shard, index, 20, check(7, false)));
         assert!(left_out.degraded && !left_out.limits[0].charged, "{left_out:?}");
-        // It tells how it stands, as a peek does.
+        // The skipped limit still reports its status, as a peek would.
         assert_eq!((left_out.limits[0].remaining, left_out.limits[0].reset_after), (4, Span(999_990)));
         assert_eq!(decision(apply(&mut shard, index, 20, check(7, true))).limits[0].remaining, 4);
         is_sound(&shard);
@@ -105,18 +106,18 @@ fn a_shadow_log_without_room_is_left_as_it_was() {
 }
 
 #[test]
-fn a_log_without_room_is_refused_uncharged() {
+fn enforced_log_over_budget_is_refused_without_a_charge() {
     let mut shard = shard(log(Mode::Enforce, OnFull::Refuse), Bounds { log_bytes: 200, ..Bounds::default() });
     assert!(decision(apply(&mut shard, 3, 10, check(7, false))).allowed);
     assert_eq!(apply(&mut shard, 4, 20, check(7, false)), Answer::Refused(Refusal::TableFull));
     assert_eq!(decision(apply(&mut shard, 5, 20, check(7, true))).limits[0].remaining, 4);
-    // What expires makes room.
+    // Once the old log has expired, its memory is available to a new key.
     assert!(decision(apply(&mut shard, 6, 2_000_000, check(8, false))).allowed);
     is_sound(&shard);
 }
 
 #[test]
-fn a_full_table_throws_out_one_for_each_that_comes_and_says_so() {
+fn full_table_evicts_one_key_per_new_key_and_marks_the_decision_degraded() {
     let bucket = Algorithm::FixedWindow { limit: 9, window: Span(1_000_000_000) };
     let policy = Policy { on_full: OnFull::Evict, ..Policy::new("window", bucket) };
     let mut shard = shard(policy, Bounds { keys: 10, ..Bounds::default() });
@@ -132,8 +133,8 @@ fn a_full_table_throws_out_one_for_each_that_comes_and_says_so() {
 }
 
 #[test]
-fn a_refused_check_throws_nobody_out() {
-    // The first limit could have the place of another key; for the second there is no room in the budget for logs.
+fn refused_check_evicts_nothing() {
+    // The first limit could evict a key, but the second does not fit in the log budget.
     let policies = vec![window(OnFull::Evict), log(Mode::Enforce, OnFull::Refuse)];
     let mut shard = shard_of(policies, Bounds { keys: 3, log_bytes: 200, ..Bounds::default() });
     for (index, limit) in (3..).zip([(2, 7, 1), (1, 8, 1), (1, 9, 1)]) {
@@ -144,7 +145,7 @@ fn a_refused_check_throws_nobody_out() {
     assert_eq!((shard.usage().keys, shard.usage().evicted), (3, 0));
     assert_eq!((remaining(&shard, 1, 8), remaining(&shard, 1, 9)), (8, 8));
 
-    // Two come, and only one may go.
+    // The check adds two keys, but only one existing key is evictable.
     let policies = vec![window(OnFull::Evict), window(OnFull::Refuse)];
     let mut shard = shard_of(policies, Bounds { keys: 2, ..Bounds::default() });
     for (index, limit) in (3..).zip([(1, 8, 1), (2, 8, 1)]) {
@@ -157,7 +158,7 @@ fn a_refused_check_throws_nobody_out() {
 }
 
 #[test]
-fn a_policy_on_trial_throws_nobody_out() {
+fn shadow_policy_evicts_nothing() {
     let trial = Policy { mode: Mode::Shadow, ..window(OnFull::Evict) };
     let mut shard = shard_of(vec![window(OnFull::Evict), trial], Bounds { keys: 1, ..Bounds::default() });
     assert!(decision(apply(&mut shard, 3, 10, Command::Check(check_all(&[(1, 8, 1)])))).allowed);
@@ -168,17 +169,17 @@ fn a_policy_on_trial_throws_nobody_out() {
 }
 
 #[test]
-fn what_is_not_enforced_makes_room_for_what_is() {
+fn unenforced_keys_are_evicted_for_enforced_ones() {
     let (keys, logs) = (Bounds { keys: 1, ..Bounds::default() }, Bounds { log_bytes: 200, ..Bounds::default() });
     let enforced_log = || log(Mode::Enforce, OnFull::Refuse);
     let cases = [
         (keys, window(OnFull::Refuse), window(OnFull::Refuse)),
         (logs, enforced_log(), enforced_log()),
-        // A reservation takes of the budget for logs too.
+        // A token bucket reservation also counts against the log budget.
         (logs, enforced_log(), tokens(OnFull::Refuse)),
     ];
     for (bounds, enforced, trial) in cases {
-        // Who disables a policy that has filled the table is helped as well.
+        // Eviction must also work if the policy that filled the table has been disabled since.
         for mode in [Mode::Shadow, Mode::Disabled] {
             let policies = |mode| vec![enforced.clone(), Policy { mode, ..trial.clone() }];
             let mut shard = shard_of(policies(Mode::Shadow), bounds);
@@ -186,7 +187,7 @@ fn what_is_not_enforced_makes_room_for_what_is() {
             assert_eq!(apply(&mut shard, 4, 10, install(2, policies(mode))), Answer::Done);
             let checked = decision(apply(&mut shard, 5, 10, Command::Check(check_all(&[(1, 8, 1)]))));
             assert!(checked.allowed && checked.degraded && checked.limits[0].charged, "{checked:?}");
-            // The other one is gone, and no limit that is enforced can be exceeded by that.
+            // The unenforced key was dropped. That cannot exceed an enforced limit, so `evicted` does not count it.
             assert_eq!((shard.keys(), shard.usage().evicted), (1, 0));
             is_sound(&shard);
         }
@@ -194,10 +195,10 @@ fn what_is_not_enforced_makes_room_for_what_is() {
 }
 
 #[test]
-fn a_log_on_trial_makes_room_among_however_many_other_keys() {
+fn shadow_log_is_found_for_eviction_among_many_other_keys() {
     let policies = vec![window(OnFull::Refuse), log(Mode::Shadow, OnFull::Refuse), log(Mode::Enforce, OnFull::Refuse)];
     let mut shard = shard_of(policies, Bounds { log_bytes: 200, ..Bounds::default() });
-    // Spread evenly over the hashes.
+    // Add 2,000 keys without logs, spread evenly over the hash space.
     for key in 0..2_000 {
         assert!(decision(apply(&mut shard, 3 + key, 10, Command::Check(check_all(&[(1, key << 53, 1)])))).allowed);
     }
@@ -209,13 +210,13 @@ fn a_log_on_trial_makes_room_among_however_many_other_keys() {
 }
 
 #[test]
-fn what_is_not_enforced_for_a_while_is_the_exception_and_may_begin_anew_in_a_full_table() {
+fn temporarily_unenforced_key_can_lose_its_usage_in_a_full_table() {
     let policies = |mode| vec![window(OnFull::Refuse), Policy { mode, ..window(OnFull::Refuse) }];
     for (mode, is_asked_for, left) in [(Mode::Disabled, false, 5), (Mode::Disabled, true, 9), (Mode::Shadow, true, 9)] {
         let mut shard = shard_of(policies(Mode::Enforce), Bounds { keys: 1, ..Bounds::default() });
         assert!(decision(apply(&mut shard, 3, 10, Command::Check(check_all(&[(2, 9, 4)])))).allowed);
         assert_eq!(apply(&mut shard, 4, 10, install(2, policies(mode))), Answer::Done);
-        // Its place goes only to who asks for it.
+        // The key is evicted only if another key needs its slot.
         if is_asked_for {
             assert!(decision(apply(&mut shard, 5, 10, Command::Check(check_all(&[(1, 8, 1)])))).allowed);
         }
@@ -226,7 +227,7 @@ fn what_is_not_enforced_for_a_while_is_the_exception_and_may_begin_anew_in_a_ful
 }
 
 #[test]
-fn keys_on_trial_go_before_those_whose_limits_could_be_exceeded() {
+fn shadow_keys_are_evicted_before_enforced_keys() {
     let trial = Policy { mode: Mode::Shadow, ..window(OnFull::Refuse) };
     let mut shard = shard_of(vec![window(OnFull::Evict), trial], Bounds { keys: 2, ..Bounds::default() });
     for (index, limit) in (3..).zip([(1, 8, 1), (2, 9, 1), (1, 10, 1)]) {
@@ -234,14 +235,14 @@ fn keys_on_trial_go_before_those_whose_limits_could_be_exceeded() {
     }
     assert_eq!((remaining(&shard, 1, 8), remaining(&shard, 2, 9), remaining(&shard, 1, 10)), (8, 9, 8));
     assert_eq!(shard.usage().evicted, 0);
-    // Now there are only such.
+    // Only enforced keys remain, so the next new key evicts one of them.
     assert!(decision(apply(&mut shard, 6, 10, Command::Check(check_all(&[(1, 11, 1)])))).degraded);
     assert_eq!((shard.keys(), shard.usage().evicted), (2, 1));
     is_sound(&shard);
 }
 
 #[test]
-fn who_is_refused_for_want_of_room_is_told_what_helps() {
+fn table_full_message_lists_the_remedies() {
     let text = Refusal::TableFull.to_string();
     for part in ["memory.state_bytes", "sliding_counter", "on_full = \"evict\""] {
         assert!(text.contains(part), "{text}");
@@ -249,10 +250,10 @@ fn who_is_refused_for_want_of_room_is_told_what_helps() {
 }
 
 #[test]
-fn what_a_settlement_gives_back_needs_no_room() {
+fn settlement_below_the_reserved_cost_needs_no_capacity() {
     let mut shard = shard(log(Mode::Enforce, OnFull::Refuse), Bounds { log_bytes: 200, ..Bounds::default() });
     assert!(decision(apply(&mut shard, 3, 10, reserve(&[(1, 7, 4)]))).allowed);
-    // More than was reserved has none, and changes nothing.
+    // An overrun does not fit in the log budget, so it is refused and changes nothing.
     assert_eq!(apply(&mut shard, 4, 20, settle(3, 10, &[(1, 7, 4)], 5)), Answer::Refused(Refusal::TableFull));
     assert_eq!(apply(&mut shard, 5, 20, settle(3, 10, &[(1, 7, 4)], 1)), Answer::Undone(1));
     assert_eq!(remaining(&shard, 1, 7), 4);
@@ -260,10 +261,10 @@ fn what_a_settlement_gives_back_needs_no_room() {
 }
 
 #[test]
-fn a_settlement_has_the_place_of_what_is_as_good_as_new() {
+fn overrun_reuses_the_slot_of_a_recovered_key() {
     let mut shard = shard(window(OnFull::Refuse), Bounds { keys: 1, ..Bounds::default() });
     assert!(decision(apply(&mut shard, 3, 10, reserve(&[(1, 7, 1)]))).allowed);
-    // The only place goes to another key, once what was reserved has gone with its window.
+    // After the reservation's window has ended, another key takes the only slot.
     assert!(decision(apply(&mut shard, 4, 1_000_010, check(8, false))).allowed);
     assert_eq!(apply(&mut shard, 5, 1_000_020, settle(3, 10, &[(1, 7, 1)], 3)), Answer::Refused(Refusal::TableFull));
     assert_eq!(apply(&mut shard, 6, 2_000_010, settle(3, 10, &[(1, 7, 1)], 3)), Answer::Undone(1));
@@ -272,12 +273,12 @@ fn a_settlement_has_the_place_of_what_is_as_good_as_new() {
 }
 
 #[test]
-fn a_debt_without_room_holds_up_no_other_limit() {
+fn overrun_without_capacity_does_not_block_other_limits() {
     for on_full in [OnFull::Refuse, OnFull::Evict] {
         let mut shard = shard_of(vec![tokens(on_full), window(on_full)], Bounds { keys: 2, ..Bounds::default() });
         let both = [(1, 7, 4), (2, 7, 4)];
         assert!(decision(apply(&mut shard, 3, 10, reserve(&both))).allowed);
-        // The window's place goes to another key, once what was reserved has gone with it.
+        // After the reservation's window has ended, another key takes the fixed window key's slot.
         assert!(decision(apply(&mut shard, 4, 1_000_010, Command::Check(check_all(&[(2, 8, 1)])))).allowed);
         assert_eq!(apply(&mut shard, 5, 1_000_020, settle(3, 10, &both, 6)), Answer::Undone(1));
         assert_eq!((remaining(&shard, 1, 7), remaining(&shard, 2, 7), remaining(&shard, 2, 8)), (4, 9, 8));
@@ -286,7 +287,7 @@ fn a_debt_without_room_holds_up_no_other_limit() {
 }
 
 #[test]
-fn a_policy_on_trial_holds_up_no_settlement() {
+fn shadow_policy_does_not_block_a_settlement() {
     let policies = vec![window(OnFull::Refuse), log(Mode::Shadow, OnFull::Refuse)];
     let mut shard = shard_of(policies, Bounds { log_bytes: 200, ..Bounds::default() });
     let both = [(1, 7, 1), (2, 7, 1)];
@@ -297,7 +298,7 @@ fn a_policy_on_trial_holds_up_no_settlement() {
 }
 
 #[test]
-fn a_disabled_policy_holds_up_no_settlement() {
+fn disabled_policy_does_not_block_a_settlement() {
     let policies = |mode| vec![window(OnFull::Refuse), log(mode, OnFull::Refuse)];
     let mut shard = shard_of(policies(Mode::Enforce), Bounds { log_bytes: 200, ..Bounds::default() });
     let both = [(1, 7, 1), (2, 7, 1)];
@@ -310,7 +311,7 @@ fn a_disabled_policy_holds_up_no_settlement() {
 }
 
 #[test]
-fn a_policy_on_trial_takes_the_last_place_from_nobody() {
+fn last_free_slot_goes_to_the_enforced_policy() {
     let trial = Policy { mode: Mode::Shadow, ..window(OnFull::Refuse) };
     let mut shard = shard_of(vec![trial, window(OnFull::Refuse)], Bounds { keys: 1, ..Bounds::default() });
     let both = decision(apply(&mut shard, 3, 10, Command::Check(check_all(&[(1, 7, 1), (2, 7, 1)]))));
@@ -319,10 +320,10 @@ fn a_policy_on_trial_takes_the_last_place_from_nobody() {
 }
 
 #[test]
-fn a_log_deep_in_debt_grows_no_further_and_is_read_back() {
+fn log_in_deep_debt_stops_growing_and_restores() {
     let mut shard = shard(log(Mode::Enforce, OnFull::Refuse), Bounds::default());
     assert!(decision(apply(&mut shard, 3, 10, reserve(&[(1, 7, 0)]))).allowed);
-    // One settlement may name a key as often as a check may name limits.
+    // A settlement may repeat one key up to the maximum number of limits per check.
     let settle = settle(3, 10, &[(1, 7, 0); caps::LIMITS_PER_CHECK], 1);
     let until_full = caps::SLIDING_LOG_KEPT / caps::LIMITS_PER_CHECK as u64;
     let mut settle_until = |from: u64, end: u64| {
@@ -335,14 +336,14 @@ fn a_log_deep_in_debt_grows_no_further_and_is_read_back() {
     let full = settle_until(0, until_full);
     assert_eq!(settle_until(until_full, until_full + 1_000), full);
     is_sound(&shard);
-    // All of it counts for a window, and no longer.
+    // The whole debt counts for exactly one window.
     let last = 10 + until_full as i64 + 999;
     let denied = decision(apply(&mut shard, 4 + until_full + 1_000, last, check(7, false)));
     assert_eq!((denied.allowed, denied.retry_after), (false, Some(Span(1_000_000))));
 }
 
 #[test]
-fn a_policy_on_trial_refuses_nobody_for_what_it_would_not_take() {
+fn shadow_policy_never_refuses_a_request() {
     let bucket = Algorithm::TokenBucket { capacity: 5_000, refill: Rate { units: 1, period: Span(1_000_000) } };
     let policy = Policy { mode: Mode::Shadow, max_cost: Cost::new(1), ..Policy::new("trial", bucket) };
     let mut shard = shard(policy, Bounds::default());
@@ -354,7 +355,7 @@ fn a_policy_on_trial_refuses_nobody_for_what_it_would_not_take() {
     let dear = decision(apply(&mut shard, 3, 10, Command::Check(of(2))));
     assert!(dear.allowed && dear.shadow_denied, "{dear:?}");
     assert_eq!((dear.limits[0].charged, dear.limits[0].retry_after), (false, None));
-    // A key holds so many reservations; what comes beyond them goes ahead, uncharged.
+    // Beyond the cap on reservations per key, a shadow-mode reservation is granted but not charged.
     let held = caps::HOLDS_PER_KEY as u64;
     for at in 0..held + 3 {
         let reserve = Command::Reserve { check: of(1), ttl: Span(1_000_000) };
@@ -365,7 +366,7 @@ fn a_policy_on_trial_refuses_nobody_for_what_it_would_not_take() {
     assert_eq!(decision(apply(&mut shard, 4 + 2 * held, 20, check(7, true))).limits[0].remaining, 5_000 - held);
     is_sound(&shard);
 
-    // A leaky bucket cannot be reserved: an enforced one refuses, and one on trial is left out.
+    // A leaky bucket cannot be reserved: an enforced one refuses the reservation, and a shadow-mode one is skipped.
     let rate = Rate { units: 1, period: Span(1_000_000) };
     let pace = |mode| Policy { mode, ..Policy::new("pace", Algorithm::LeakyBucket { queue: 5, rate }) };
     let policies = vec![tokens(OnFull::Refuse), pace(Mode::Shadow), pace(Mode::Enforce)];

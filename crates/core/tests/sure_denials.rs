@@ -1,4 +1,4 @@
-//! A denial from the state alone is what the log would have said, whatever charges are on their way.
+//! `Shard::deny_from_state` denies only checks that the log would also deny, whatever charges are in flight.
 
 #![allow(clippy::unwrap_used)]
 
@@ -21,7 +21,8 @@ fn limits(command: &Command) -> u64 {
     }
 }
 
-/// How many checks of a random history could have been denied before they were logged.
+/// Runs a random log. Returns the number of checks that `deny_from_state` denied ahead of the log, and the total number
+/// of denials.
 fn run(seed: u64, keys: u64) -> (u64, u64) {
     let mut history = History::new(seed, keys);
     let mut shard = Shard::new(ShardId(1), Arc::WHOLE);
@@ -45,7 +46,10 @@ fn run(seed: u64, keys: u64) -> (u64, u64) {
             if let Some(early) = early {
                 assert!(!early.allowed && early.limits.iter().all(|limit| !limit.charged));
                 let granted = matches!(answer, Answer::Decision(decision) if decision.allowed);
-                assert!(!granted, "seed {seed}: {early:?} was granted at {index}: {answer:?}");
+                assert!(
+                    !granted,
+                    "seed {seed}: the check was denied early as {early:?}, but granted by the log at {index}: {answer:?}"
+                );
                 sure += 1;
             }
         }
@@ -58,14 +62,14 @@ fn run(seed: u64, keys: u64) -> (u64, u64) {
 }
 
 #[test]
-fn what_the_state_is_sure_to_deny_the_log_denies() {
+fn log_never_grants_a_check_denied_from_state() {
     let (mut sure, mut denied) = (0, 0);
     for seed in 0..400 {
         let (one, all) = run(seed, 1 + seed % 40);
         (sure, denied) = (sure + one, denied + all);
     }
-    // Enough to mean something: many are sure, and those after a refund, or in a table that is full, are not.
-    assert!(sure * 10 > denied && sure < denied, "{sure} of {denied}");
+    // Guard against a vacuous test: many denials are made early, but not those behind a refund or in a full table.
+    assert!(sure * 10 > denied && sure < denied, "{sure} of {denied} denials were made early");
 }
 
 fn one_second() -> (Shard, Check) {
@@ -86,7 +90,7 @@ fn apply(shard: &mut Shard, index: u64, frame: Option<FrameId>, commands: Vec<(u
 }
 
 #[test]
-fn a_denial_is_sure_until_time_brings_back_what_was_charged() {
+fn denial_from_state_lasts_until_the_allowance_returns() {
     let (mut shard, check) = one_second();
     let at = |stamp, shard: &Shard| shard.sure_denial(Stamp(stamp), None, &check, 0);
     assert_eq!(at(5_000_000, &shard), None);
@@ -95,14 +99,14 @@ fn a_denial_is_sure_until_time_brings_back_what_was_charged() {
     assert_eq!((denial.allowed, denial.retry_after), (false, Some(Span(600_000))));
     assert!(at(5_999_999, &shard).is_some());
     assert_eq!(at(6_000_000, &shard), None);
-    // A time before the shard's is the shard's.
+    // A stamp earlier than the shard's time is treated as the shard's time.
     assert_eq!(at(0, &shard).unwrap().retry_after, Some(Span(1_000_000)));
     let peek = Check { peek: true, ..check.clone() };
     assert_eq!(shard.sure_denial(Stamp(5_400_000), None, &peek, 0), Some(denial));
 }
 
 #[test]
-fn a_frame_that_the_session_knows_or_that_may_not_be_sent_is_left_to_the_log() {
+fn retried_or_invalid_frames_are_not_denied_from_state() {
     let (mut shard, check) = one_second();
     let frame = |sequence, lowest| FrameId {
         session: SessionId(1),
@@ -112,16 +116,16 @@ fn a_frame_that_the_session_knows_or_that_may_not_be_sent_is_left_to_the_log() {
     apply(&mut shard, 2, Some(frame(1, 1)), vec![(0, Command::Check(check.clone()))]);
     let sure = |frame, stamp| shard.sure_denial(Stamp(stamp), Some(frame), &check, 0).is_some();
     assert!(sure(frame(2, 1), 5_000_000));
-    assert!(!sure(frame(1, 1), 5_000_000), "it may have been granted");
-    assert!(!sure(frame(2, 3), 5_000_000), "it says itself that it was answered");
-    assert!(!sure(frame(1 + caps::SESSION_SPAN, 1), 5_000_000), "too far ahead");
-    assert!(!sure(FrameId { session: SessionId(9), ..frame(2, 1) }, 5_000_000), "no such session");
+    assert!(!sure(frame(1, 1), 5_000_000), "a retried frame may already have been granted");
+    assert!(!sure(frame(2, 3), 5_000_000), "the frame is below its own lowest unanswered sequence number");
+    assert!(!sure(frame(1 + caps::SESSION_SPAN, 1), 5_000_000), "the frame is beyond the session's window");
+    assert!(!sure(FrameId { session: SessionId(9), ..frame(2, 1) }, 5_000_000), "the session does not exist");
 }
 
 #[test]
-fn a_session_that_has_not_been_logged_for_half_of_its_life_is_logged() {
+fn session_halfway_to_its_idle_timeout_must_use_the_log() {
     let (shard, mut check) = one_second();
-    // Never granted, whatever time it is.
+    // The cost exceeds the limit, so the check is denied at any time.
     check.limits[0].cost = Cost::new(2).unwrap();
     let frame = FrameId { session: SessionId(1), sequence: Sequence(1), lowest_unanswered: Sequence(1) };
     let half = 5_000_000 + caps::SESSION_IDLE.0 / 2;

@@ -1,4 +1,4 @@
-//! The two algorithms that work at a rate.
+//! Reference models of the token bucket and the leaky bucket.
 
 use num_bigint::BigInt;
 use num_rational::BigRational;
@@ -16,9 +16,9 @@ pub struct TokenBucket {
     units: u64,
     period: Time,
     now: Time,
-    /// `None` until first touched: full.
+    /// The current number of tokens, or `None` for a bucket that was never charged and is therefore full.
     level: Option<BigRational>,
-    /// Reservations that are neither settled nor expired: (expiry, id, units).
+    /// The open reservations, as (expiry, charge ID, units).
     held: Vec<(Time, u64, u64)>,
 }
 
@@ -31,7 +31,7 @@ impl TokenBucket {
         whole(self.units) / whole(self.period)
     }
 
-    /// What the bucket fills to.
+    /// Returns the level that the bucket refills to: its capacity minus the held units.
     fn top(&self) -> BigRational {
         whole(self.capacity) - whole(self.held.iter().map(|(_, _, units)| u128::from(*units)).sum::<u128>())
     }
@@ -54,7 +54,8 @@ impl TokenBucket {
             let level = self.level();
             self.level = Some(level);
             self.fill_until(expires);
-            // All of it was used: the level stays as it is, and the bucket may fill higher again.
+            // An expired reservation counts as fully used: the level is unchanged, but the bucket can refill higher
+            // again.
             self.held.remove(0);
         }
         self.fill_until(t);
@@ -81,7 +82,7 @@ impl TokenBucket {
         self.level = Some(level);
         if let Some(expires) = charge.expires.filter(|_| charge.cost > 0) {
             self.held.push((expires, charge.id, charge.cost));
-            // A reservation whose time is up at once has been used at once.
+            // Process a reservation that expires immediately.
             self.pass(self.now);
         }
     }
@@ -95,7 +96,7 @@ impl TokenBucket {
             return self.settle(charge, 0);
         }
         let back = whole(charge.cost) - whole(self.now - charge.at) * self.rate();
-        // One that was never touched has nothing to get back.
+        // A bucket that was never charged has nothing to refund.
         if back > BigRational::zero() && self.level.is_some() {
             self.level = Some((self.level() + back).min(self.top()));
         }
@@ -110,7 +111,7 @@ impl TokenBucket {
         self.level = Some((level + whole(charge.cost) - whole(actual)).max(lowest()));
     }
 
-    /// Charges without asking, down to the lowest level that there is.
+    /// Charges `units` unconditionally. The level never falls below -10^12.
     pub fn owe(&mut self, units: u64) {
         if units > 0 {
             self.level = Some((self.level() - whole(units)).max(lowest()));

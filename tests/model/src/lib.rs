@@ -1,8 +1,11 @@
-//! The law of `docs/semantics.md`, once more and as dumbly as possible: exact rationals, no cleverness, no speed, and of the
-//! implementation nothing but how a policy is written down. Where the two differ, one of them is wrong.
+//! The reference model of `docs/semantics.md`, and generators of random histories to test the implementation against
+//! it.
 //!
-//! A [`Limiter`] is one key under one rule. It is told the time with `pass` before anything is asked of it, and never an
-//! earlier one. Waits are not computed here: whoever claims one can be checked by letting a copy of the key sit idle until then.
+//! The model is as simple as possible: it uses exact rational numbers, has no optimizations, and shares only the policy
+//! definition with the implementation. If the two disagree, one of them has a bug.
+//!
+//! A [`Limiter`] models one key under one rule. Advance it to the current time with `pass` before each query; time must
+//! never go backward. The model computes no waits: to verify a reported wait, advance a copy of the key to that time.
 //!
 //! ```
 //! use quorate_law::{Limiter, Rule};
@@ -23,17 +26,17 @@ use num_traits::{Signed, Zero};
 use quorate_core::Algorithm;
 use windows::{FixedWindow, SlidingCounter, SlidingLog};
 
-/// Microseconds.
+/// A timestamp or duration in microseconds.
 pub type Time = i128;
 
-/// An algorithm with its numbers; rates are `units` a `period`.
+/// An algorithm with its parameters. Rates are `units` per `period`.
 ///
 /// ```
 /// use quorate_law::{Limiter, Rule};
 /// assert_eq!(Limiter::new(Rule::LeakyBucket { queue: 4, units: 1, period: 9 }).limit(), 5.into());
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "they are the words of the algorithms")]
+#[allow(missing_docs, reason = "the variants and fields mirror quorate_core::Algorithm")]
 pub enum Rule {
     FixedWindow { limit: u64, window: Time },
     SlidingLog { limit: u64, window: Time },
@@ -43,7 +46,7 @@ pub enum Rule {
 }
 
 impl From<&Algorithm> for Rule {
-    /// The one thing that is taken from the implementation: how a policy writes its algorithm down.
+    /// Converts a policy's algorithm. This definition is all that the model takes from the implementation.
     fn from(algorithm: &Algorithm) -> Rule {
         match *algorithm {
             Algorithm::FixedWindow { limit, window } => Rule::FixedWindow { limit, window: window.0.into() },
@@ -60,7 +63,8 @@ impl From<&Algorithm> for Rule {
 }
 
 impl Rule {
-    /// Whether what was charged under this rule is still there under the other.
+    /// Returns whether charges made under this rule stay refundable under `other`: the algorithm and its window or rate
+    /// are equal.
     pub fn is_same_course_as(&self, other: &Rule) -> bool {
         match (self, other) {
             (Rule::FixedWindow { window: a, .. }, Rule::FixedWindow { window: b, .. })
@@ -75,7 +79,7 @@ impl Rule {
     }
 }
 
-/// What was charged, as whoever wants it back remembers it.
+/// The record of a charge, which the caller keeps in order to refund or settle it.
 ///
 /// ```
 /// use quorate_law::{Limiter, Rule};
@@ -87,26 +91,30 @@ impl Rule {
 /// ```
 #[derive(Clone, Debug)]
 pub struct Charge {
-    /// Tells it from others of its key.
+    /// An ID that is unique among the charges of one key.
     pub id: u64,
-    /// When it was made.
+    /// The time of the charge.
     pub at: Time,
-    /// What it took.
+    /// The number of units charged.
     pub cost: u64,
-    /// For a reservation.
+    /// The expiry time, if the charge is a reservation.
     pub expires: Option<Time>,
-    /// Where a leaky bucket's charge left its `next`.
+    /// For a leaky bucket, the time at which its queue drains right after this charge.
     pub left_next: Option<BigRational>,
 }
 
-/// A key under a rule.
+/// The reference model of one key under one rule.
 ///
 /// ```
 /// use quorate_law::{Limiter, Rule};
 /// assert!(Limiter::new(Rule::TokenBucket { capacity: 3, units: 1, period: 9 }).is_new());
 /// ```
 #[derive(Clone, Debug, PartialEq)]
-#[allow(missing_docs, private_interfaces, reason = "a state of each rule")]
+#[allow(
+    missing_docs,
+    private_interfaces,
+    reason = "each variant wraps the private state of the algorithm of that name"
+)]
 pub enum Limiter {
     FixedWindow(FixedWindow),
     SlidingLog(SlidingLog),
@@ -137,7 +145,7 @@ pub(crate) fn floor_at_zero(x: &BigRational) -> BigInt {
 }
 
 impl Limiter {
-    /// A key that nothing was charged to.
+    /// Creates the model of a key that was never charged.
     pub fn new(rule: Rule) -> Limiter {
         match rule {
             Rule::FixedWindow { limit, window } => Limiter::FixedWindow(FixedWindow::new(limit, window)),
@@ -150,19 +158,19 @@ impl Limiter {
         }
     }
 
-    /// Lets time pass until `t`.
+    /// Advances the key's time to `t`.
     pub fn pass(&mut self, t: Time) {
         each!(self, it => it.pass(t));
     }
 
-    /// The key as it would be at `t` if nobody asked anything until then.
+    /// Returns a copy of the key advanced to `t` with no requests in between.
     pub fn idle_until(&self, t: Time) -> Limiter {
         let mut later = self.clone();
         later.pass(t);
         later
     }
 
-    /// Whether that much would be granted now, for a leaky bucket within that wait.
+    /// Returns whether `cost` would be granted now. A leaky bucket also requires the delay to be at most `max_delay`.
     pub fn grants(&self, cost: u64, max_delay: Option<Time>) -> bool {
         if cost == 0 {
             return true;
@@ -173,22 +181,22 @@ impl Limiter {
         }
     }
 
-    /// The most unit-cost requests that an idle key could be granted at once.
+    /// Returns the maximum number of unit-cost requests that an idle key could be granted at once.
     pub fn limit(&self) -> BigInt {
         each!(self, it => it.limit())
     }
 
-    /// How many unit-cost requests would be granted now.
+    /// Returns the number of unit-cost requests that would be granted now.
     pub fn remaining(&self) -> BigInt {
         each!(self, it => it.remaining())
     }
 
-    /// Whether it is as if nothing had ever been charged.
+    /// Returns whether the key has fully recovered, so that it behaves as if it had never been charged.
     pub fn is_new(&self) -> bool {
         each!(self, it => it.is_new())
     }
 
-    /// How long a request granted now is held back, rounded up; for leaky buckets.
+    /// Returns the queueing delay of a request granted now, rounded up. `None` unless this is a leaky bucket.
     pub fn delay(&self, cost: u64) -> Option<BigInt> {
         match self {
             Limiter::LeakyBucket(it) => Some(if cost == 0 { BigInt::zero() } else { it.wait().ceil().to_integer() }),
@@ -196,7 +204,7 @@ impl Limiter {
         }
     }
 
-    /// Charges without asking.
+    /// Charges `cost` unconditionally. With `expires`, the charge is a reservation.
     pub fn charge(&mut self, now: Time, id: u64, cost: u64, expires: Option<Time>) -> Charge {
         let mut charge = Charge { id, at: now, cost, expires, left_next: None };
         match self {
@@ -209,13 +217,13 @@ impl Limiter {
         charge
     }
 
-    /// Whether a charge is held: a reservation of a token bucket, neither settled nor expired. Such a one is never gone, unless its key
-    /// was reset or has another algorithm.
+    /// Returns whether `charge` is a token bucket reservation that is neither settled nor expired. Only a reset or a
+    /// change of algorithm voids such a charge.
     pub fn holds(&self, charge: &Charge) -> bool {
         matches!(self, Limiter::TokenBucket(it) if it.holds(charge))
     }
 
-    /// Gives a charge back, as far as time has not.
+    /// Refunds the part of a charge that the passage of time has not already restored.
     pub fn refund(&mut self, charge: &Charge) {
         match self {
             Limiter::FixedWindow(it) => it.refund(charge.at, charge.cost),
@@ -226,7 +234,8 @@ impl Limiter {
         }
     }
 
-    /// A charge that is gone has nothing to give back; what was used beyond it is charged all the same.
+    /// Settles a reservation with its `actual` cost. If the charge is void (`is_void`), nothing is refunded, but an
+    /// overrun is still charged.
     pub fn settle(&mut self, now: Time, charge: &Charge, actual: u64, gone: bool) {
         if charge.expires.is_none_or(|expires| now >= expires) {
             return;
@@ -238,7 +247,7 @@ impl Limiter {
         match self {
             Limiter::TokenBucket(it) if gone => it.owe(more),
             Limiter::TokenBucket(it) => it.settle(charge, actual),
-            // It cannot be reserved; but a policy may have become one.
+            // A leaky bucket cannot be reserved, but the policy may have changed to one since the reservation.
             Limiter::LeakyBucket(_) => {}
             Limiter::FixedWindow(it) => {
                 it.refund(charge.at, less);
@@ -255,7 +264,7 @@ impl Limiter {
         }
     }
 
-    /// A new version of its policy comes into force now.
+    /// Returns the key's model after its policy changes to `rule` at time `now`.
     pub fn change(self, now: Time, rule: Rule) -> Limiter {
         let mut new = Limiter::new(rule);
         new.pass(now);

@@ -1,4 +1,4 @@
-//! The three algorithms that count within windows.
+//! Reference models of the fixed window, the sliding log and the sliding counter.
 
 use num_bigint::BigInt;
 use num_rational::BigRational;
@@ -184,6 +184,6 @@ impl SlidingCounter {
         }
         let estimate = old.estimate().ceil().to_integer();
         assert!(estimate >= BigInt::zero());
-        self.curr = estimate.try_into().expect("an estimate is a count");
+        self.curr = estimate.try_into().expect("the estimate is non-negative and fits in 128 bits");
     }
 }

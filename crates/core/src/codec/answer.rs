@@ -1,15 +1,16 @@
-//! The encoding of answers that a session remembers.
+//! The encoding of the answers that a session stores for retries.
 //!
 //! ```text
 //! answers = term:uint  index:uint  stamp:int  answer*
 //! answer  = kind:byte  [(place - the one expected):int  (ordinal - the one expected):int]  body
 //! ```
 //!
-//! Both are as expected where the kind has the flag `NEXT`. Most answers are of kind `ALIKE`: a check of one limit that was granted
-//! and charged as the last such one was, so that only what is left is told; it takes some 10 bytes.
+//! The deltas of place (index in the frame) and ordinal (index in the log entry) are omitted if the kind has the `NEXT`
+//! flag. Most answers have kind `REPEAT`: a single-limit check that was granted and charged with the same policy and
+//! cost as the previous such grant. Only its `remaining` and `reset_after` are stored, in about 10 bytes.
 //!
-//! One run of answers is what one log entry gave one frame. These bytes are part of the state that replicas agree on, so the
-//! encoding of what exists is permanent; new kinds and new flags may be added.
+//! A *run* holds the answers that one log entry produced for one frame. These bytes are replicated state, so existing
+//! encodings must never change. New kinds and flags may be added.
 
 use smallvec::SmallVec;
 
@@ -26,12 +27,12 @@ const DELAY: u8 = 16;
 const MARK: u8 = 32;
 const CHARGED: u8 = 64;
 
-/// A flag of kinds.
+/// Flag on the kind byte: place and ordinal both follow those of the previous answer, so no deltas are stored.
 const NEXT: u8 = 128;
 const DECISION: u8 = 1;
 const ALIKE: u8 = 5;
 
-/// What granted checks of one limit have in common until another policy or cost is asked.
+/// The fields that consecutive single-limit grants share until the policy or the cost changes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Usual {
     version: PolicyVersion,
@@ -41,14 +42,14 @@ struct Usual {
 }
 
 impl Usual {
-    /// Of a limit that was granted, charged, and has nothing else to tell.
+    /// Returns the template of a plain grant: enforced, charged, and without a delay or refund mark.
     fn of(answer: &LimitAnswer, version: PolicyVersion) -> Option<Usual> {
         let LimitAnswer { policy, limit, cost, .. } = *answer;
         let usual = answer.allowed && answer.charged && !answer.shadow && answer.ordinal == 0;
         (usual && answer.delay.is_none() && answer.mark.is_none()).then_some(Usual { version, policy, limit, cost })
     }
 
-    /// Of a decision on such a limit alone.
+    /// Returns the template of a non-degraded decision that consists of one plain grant.
     fn of_decision(decision: &Decision) -> Option<Usual> {
         match decision.limits.as_slice() {
             [limit] if !decision.degraded => Usual::of(limit, decision.version),
@@ -57,7 +58,7 @@ impl Usual {
     }
 }
 
-/// Writes one run of answers, all from one log entry.
+/// Encodes one run: the answers that one log entry produced for one frame.
 pub(crate) struct Run {
     place: u32,
     ordinal: u32,
@@ -65,7 +66,7 @@ pub(crate) struct Run {
 }
 
 impl Run {
-    /// Begins a run with the entry's receipt.
+    /// Starts a run by writing the term, index and stamp of the entry's receipt.
     pub(crate) fn begin(out: &mut Vec<u8>, receipt: &Receipt) -> Run {
         put_uint(out, receipt.term.0);
         put_uint(out, receipt.index.0);
@@ -73,7 +74,7 @@ impl Run {
         Run { place: 0, ordinal: 0, last: None }
     }
 
-    /// Adds the answer to one place.
+    /// Appends the answer to the command at index `place` of the frame and index `ordinal` of the log entry.
     pub(crate) fn add(&mut self, out: &mut Vec<u8>, place: u32, ordinal: u32, answer: &Answer) {
         let usual = match answer {
             Answer::Decision(decision) => Usual::of_decision(decision),
@@ -91,7 +92,7 @@ impl Run {
         self.last = usual.or(self.last);
     }
 
-    /// Adds the answer of a check of one limit, decided by that policy set.
+    /// Appends the answer to a single-limit check that was decided under policy set `version`.
     #[inline]
     pub(crate) fn add_single(
         &mut self,
@@ -130,11 +131,11 @@ impl Run {
 
 #[cfg(test)]
 thread_local! {
-    /// How many answers were read on this thread.
+    /// The number of stored answers decoded on this thread. Tests use it to detect repeated decoding.
     pub(crate) static READ: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
-/// Reads a run of answers, one after the other.
+/// Decodes the answers of a run in order.
 pub(crate) struct RunReader<'a> {
     reader: Reader<'a>,
     receipt: Receipt,
@@ -178,7 +179,7 @@ impl<'a> RunReader<'a> {
 
     fn alike(&mut self) -> Result<Answer, DecodeError> {
         let Usual { version, policy, limit, cost } =
-            self.last.ok_or(DecodeError::OutOfBounds("an answer that is like none"))?;
+            self.last.ok_or(DecodeError::OutOfBounds("a repeated answer without a predecessor"))?;
         let answer = LimitAnswer {
             policy,
             allowed: true,
@@ -195,7 +196,7 @@ impl<'a> RunReader<'a> {
 
 fn step(expected: u32, by: i64) -> Result<u32, DecodeError> {
     let place = i64::from(expected).checked_add(by).and_then(|place| u32::try_from(place).ok());
-    place.ok_or(DecodeError::OutOfBounds("a place"))
+    place.ok_or(DecodeError::OutOfBounds("a command index"))
 }
 
 fn kind(answer: &Answer) -> u8 {
@@ -296,8 +297,8 @@ fn get_decision(from: &mut Reader<'_>) -> Result<Decision, DecodeError> {
 fn get_limit_answer(from: &mut Reader<'_>) -> Result<LimitAnswer, DecodeError> {
     let flags = from.byte()?;
     Ok(LimitAnswer {
-        policy: PolicyId(from.uint32("a policy's id")?),
-        ordinal: from.uint16("an ordinal")?,
+        policy: PolicyId(from.uint32("a policy ID")?),
+        ordinal: from.uint16("a limit index")?,
         allowed: flags & ALLOWED != 0,
         charged: flags & CHARGED != 0,
         shadow: flags & SHADOW != 0,
@@ -333,12 +334,12 @@ fn get_refusal(from: &mut Reader<'_>) -> Result<Refusal, DecodeError> {
     let kind = from.byte()?;
     let mut numbers = [0; 3];
     for at in 0..from.count(1)? {
-        *numbers.get_mut(at).ok_or(DecodeError::OutOfBounds("a refusal"))? = from.uint()?;
+        *numbers.get_mut(at).ok_or(DecodeError::OutOfBounds("the number of a refusal's fields"))? = from.uint()?;
     }
     let cost = |units| Cost::new(units).ok_or(DecodeError::OutOfBounds("a cost"));
     Ok(match kind {
         0 => Refusal::UnknownPolicy(PolicyId(
-            u32::try_from(numbers[0]).map_err(|_| DecodeError::OutOfBounds("a policy's id"))?,
+            u32::try_from(numbers[0]).map_err(|_| DecodeError::OutOfBounds("a policy ID"))?,
         )),
         1 => Refusal::CostAboveMax { cost: cost(numbers[0])?, max: cost(numbers[1])? },
         2 => Refusal::CostTooLarge,
@@ -352,16 +353,16 @@ fn get_refusal(from: &mut Reader<'_>) -> Result<Refusal, DecodeError> {
     })
 }
 
-/// Why a command was invalid, as a number: permanent, as it is part of what sessions remember.
+/// The reasons for [`Refusal::Invalid`]. Sessions store a reason as its index in `ALL`, so that order must never
+/// change.
 pub(crate) mod invalid {
-    pub(crate) const NO_LIMITS: &str = "a check names no limit; name at least one";
-    pub(crate) const TOO_MANY_LIMITS: &str = "a check names more than 16 limits; ask in several";
-    pub(crate) const TTL: &str = "a reservation lives more than 0 and at most an hour; change its ttl";
-    pub(crate) const HOLDS: &str = "a key holds at most 1024 reservations at once; settle some first";
-    pub(crate) const PEEK: &str = "a reservation cannot be a peek; use check";
-    pub(crate) const ACTUAL: &str =
-        "a settlement says for each charge what was used; give as many as there are charges";
-    pub(crate) const POLICIES: &str = "a policy set names its policies by ascending id, each within its bounds";
+    pub(crate) const NO_LIMITS: &str = "the check has no limits; add at least one";
+    pub(crate) const TOO_MANY_LIMITS: &str = "the check has more than 16 limits; split it into several checks";
+    pub(crate) const TTL: &str = "a reservation's ttl must be greater than 0 and at most one hour";
+    pub(crate) const HOLDS: &str = "the key already has the maximum of 1024 open reservations; settle some first";
+    pub(crate) const PEEK: &str = "a reservation cannot be a peek; use a check to peek";
+    pub(crate) const ACTUAL: &str = "a settlement must give exactly one actual cost for each charge";
+    pub(crate) const POLICIES: &str = "a policy set must list valid policies in ascending order of ID";
     const OTHER: &str = "the command is not valid";
 
     const ALL: [&str; 8] = [OTHER, NO_LIMITS, TOO_MANY_LIMITS, TTL, HOLDS, PEEK, ACTUAL, POLICIES];
@@ -392,7 +393,8 @@ mod tests {
         }
     }
 
-    /// Answers of every kind, in an order in which like ones follow and do not follow each other, at places with a gap.
+    /// Returns answers of every kind, ordered so that similar grants are sometimes adjacent and sometimes not. The
+    /// command indexes have a gap.
     fn answers() -> Vec<(u32, Answer)> {
         let decision = |limit: LimitAnswer, version| Answer::Decision(Decision::of_one(limit, PolicyVersion(version)));
         let denied = LimitAnswer { allowed: false, charged: false, retry_after: Some(Span(7)), ..granted(1, 0) };
@@ -424,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_remembered_is_what_was_answered() {
+    fn stored_answers_round_trip() {
         let receipt = Receipt { shard: ShardId(3), term: Term(2), index: Index(900), place: 4, stamp: Stamp(77) };
         let mut bytes = Vec::new();
         let mut run = Run::begin(&mut bytes, &receipt);
@@ -439,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_like_the_last_takes_ten_bytes() {
+    fn repeated_grant_takes_at_most_ten_bytes() {
         let mut bytes = Vec::new();
         let mut run = Run::begin(&mut bytes, &Receipt::default());
         for place in 0..3 {
@@ -450,11 +452,11 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_like_none_is_an_error() {
+    fn repeated_grant_without_a_predecessor_is_an_error() {
         let mut bytes = Vec::new();
         Run::begin(&mut bytes, &Receipt::default());
         bytes.extend([ALIKE | NEXT, 1, 1]);
         let mut reader = RunReader::new(ShardId(1), &bytes).unwrap();
-        assert_eq!(reader.next(), Err(DecodeError::OutOfBounds("an answer that is like none")));
+        assert_eq!(reader.next(), Err(DecodeError::OutOfBounds("a repeated answer without a predecessor")));
     }
 }

@@ -6,8 +6,9 @@
 //! command = (place - the one expected):int  kind:uint  part(body)
 //! ```
 //!
-//! A single check of a common cost takes some 23 bytes. The body of a command is a part of its own: what a newer writer adds
-//! at its end is skipped. A kind that is not known is an error that names it: it is never skipped, for state would fork.
+//! A typical single-limit check takes about 23 bytes. A command's body is length-prefixed, so the decoder skips fields
+//! that a newer writer appended. An unknown command kind is an error that names the kind: skipping the command would
+//! make replicas diverge.
 
 use smallvec::SmallVec;
 
@@ -26,13 +27,13 @@ const VERSION: u8 = 1;
 
 const PEEK: u8 = 1;
 const MAX_DELAY: u8 = 2;
-/// Exactly one limit, so that no count is written.
+/// Flag: the check has exactly one limit, so the limit count is omitted.
 const SINGLE: u8 = 4;
 
-/// Bytes of a check of one limit at the place expected, where policy id and cost are below 128: nearly all commands are such, and
-/// are written and read in one piece.
+/// The encoded size of a *compact* check: one limit, the next command index, and a policy ID and cost below 128. Nearly
+/// all commands are compact, so they are encoded and decoded as one fixed-size array.
 const USUAL: usize = 22;
-/// How they begin: place, kind, length of the body, flags.
+/// The first four bytes of a compact check: index delta, kind, body length and flags.
 const USUAL_HEAD: [u8; 4] = [0, 1, USUAL as u8 - 3, SINGLE];
 
 const LIMIT_LEAST: usize = 18;
@@ -58,11 +59,11 @@ impl Batch {
         }
     }
 
-    /// Reads a batch that [`Batch::encode`] wrote, here or on another version of Quorate.
+    /// Decodes a batch written by [`Batch::encode`] in this or another version of Quorate.
     ///
     /// # Errors
-    /// Where the bytes are cut or damaged, or hold what this build does not know. A shard cannot go on from there: see
-    /// [`DecodeError`] for what to do.
+    /// Fails if the bytes are truncated or corrupt, or use an encoding that this build does not know. A shard cannot
+    /// continue past such an entry; each [`DecodeError`] message gives the remedy.
     pub fn decode(bytes: &[u8]) -> Result<Batch, DecodeError> {
         let mut reader = Reader::new(bytes);
         match reader.byte()? {
@@ -119,7 +120,7 @@ fn get_group(reader: &mut Reader<'_>, room: &mut usize) -> Result<Group, DecodeE
             let lowest_unanswered = Sequence(sequence.0.wrapping_sub(reader.int()? as u64));
             Some(FrameId { session, sequence, lowest_unanswered })
         }
-        _ => return Err(DecodeError::OutOfBounds("a group's frame")),
+        _ => return Err(DecodeError::OutOfBounds("a command group's frame flag")),
     };
     let count = reader.count(COMMAND_LEAST)?;
     *room = room.checked_sub(count).ok_or(DecodeError::OutOfBounds("the number of commands"))?;
@@ -134,7 +135,7 @@ fn get_group(reader: &mut Reader<'_>, room: &mut usize) -> Result<Group, DecodeE
             continue;
         }
         let place = i64::from(expected).checked_add(reader.int()?).and_then(|place| u32::try_from(place).ok());
-        let place = place.ok_or(DecodeError::OutOfBounds("a place"))?;
+        let place = place.ok_or(DecodeError::OutOfBounds("a command index"))?;
         expected = place.wrapping_add(1);
         let kind = reader.uint()?;
         commands.push((place, get_command(kind, reader.part()?)?));
@@ -312,7 +313,7 @@ fn get_amendment(body: &mut Reader<'_>) -> Result<Amendment, DecodeError> {
     let (after, version) = (PolicyVersion(body.uint()?), PolicyVersion(body.uint()?));
     let count = body.count(1)?;
     if count > caps::POLICIES {
-        return Err(DecodeError::OutOfBounds("the number of policies that are gone"));
+        return Err(DecodeError::OutOfBounds("the number of removed policies"));
     }
     let gone = (0..count).map(|_| get_policy_id(body)).collect::<Result<_, _>>()?;
     Ok(Amendment { after, version, gone, policies: get_policies(body)? })
@@ -337,7 +338,7 @@ fn get_key(body: &mut Reader<'_>) -> Result<Fingerprint, DecodeError> {
 }
 
 fn get_policy_id(body: &mut Reader<'_>) -> Result<PolicyId, DecodeError> {
-    Ok(PolicyId(body.uint32("a policy's id")?))
+    Ok(PolicyId(body.uint32("a policy ID")?))
 }
 
 pub(super) fn get_cost(body: &mut Reader<'_>) -> Result<Cost, DecodeError> {
@@ -354,7 +355,7 @@ mod tests {
         Check { limits: [limit].into_iter().collect(), ..Check::default() }
     }
 
-    /// What stands for a command at the place expected, written field by field.
+    /// Encodes a command at the next index through the general, field-by-field path.
     fn written(command: &Command) -> Vec<u8> {
         let mut bytes = vec![0];
         put_command(&mut bytes, command);
@@ -362,17 +363,17 @@ mod tests {
     }
 
     #[test]
-    fn the_usual_is_written_and_read_as_everything_else() {
+    fn compact_encoding_matches_the_general_encoding() {
         for (policy, cost) in [(0, 0), (1, 1), (127, 127)] {
             let command = Command::Check(check(policy, cost));
-            let bytes = usual_to_bytes(&command).expect("it is usual");
+            let bytes = usual_to_bytes(&command).expect("the check qualifies for the compact encoding");
             assert_eq!(bytes.as_slice(), written(&command));
             assert_eq!(usual_from_bytes(&bytes), Some(check(policy, cost).limits[0]));
         }
     }
 
     #[test]
-    fn a_full_batch_with_some_more_on_top_is_read() {
+    fn decoder_accepts_a_full_batch_plus_one_frame() {
         let ticks = |count: usize| {
             let commands = (0..count as u32).map(|place| (place, Command::Tick)).collect();
             Group { frame: None, commands }
@@ -381,12 +382,12 @@ mod tests {
             let groups = vec![ticks(more), ticks(caps::COMMANDS_PER_BATCH)];
             let mut bytes = Vec::new();
             Batch { stamp: Stamp(1), groups }.encode(&mut bytes);
-            assert_eq!(Batch::decode(&bytes).is_ok(), fits, "{more} more");
+            assert_eq!(Batch::decode(&bytes).is_ok(), fits, "{more} commands on top of a full batch");
         }
     }
 
     #[test]
-    fn what_is_not_usual_is_not_taken_for_it() {
+    fn other_commands_are_not_treated_as_compact() {
         let two = Check { limits: [check(1, 1).limits[0], check(2, 1).limits[0]].into_iter().collect(), ..check(1, 1) };
         let others = [
             check(128, 1),
@@ -399,7 +400,7 @@ mod tests {
             assert_eq!(usual_to_bytes(&command), None, "{command:?}");
             let mut bytes = written(&command);
             bytes.resize(USUAL, 0);
-            let bytes = bytes.first_chunk().expect("it was made that long");
+            let bytes = bytes.first_chunk().expect("the buffer was resized to the compact length");
             assert_eq!(usual_from_bytes(bytes), None, "{command:?}");
         }
     }

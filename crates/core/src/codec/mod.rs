@@ -1,15 +1,16 @@
-//! Encodings of our own: log entries, remembered answers, snapshots.
+//! Quorate's binary encodings of log entries, stored answers and snapshot contents.
 //!
-//! Whole numbers are little-endian base-128 varints, signed ones zigzagged; hashes are 8 bytes as they are. Whatever can grow
-//! is length-prefixed, so that an older reader skips the fields a newer writer adds at its end. Numbers of kinds are permanent.
+//! Integers are little-endian base-128 varints, zigzag-encoded if signed. Hashes are 8 raw bytes. Every record that may
+//! gain fields is length-prefixed, so that an older reader skips what a newer writer appends. Kind numbers never
+//! change.
 //!
-//! Invariant: reading hostile bytes never panics and reserves no more than a small multiple of the bytes that are there.
+//! Invariant: decoding malicious input never panics, and allocates at most a small multiple of the input size.
 
 pub(crate) mod answer;
 pub(crate) mod batch;
 pub(crate) mod state;
 
-/// Why bytes are not what they should be.
+/// An error from decoding a log entry or other encoded state.
 ///
 /// ```
 /// use quorate_core::{Batch, DecodeError};
@@ -17,26 +18,24 @@ pub(crate) mod state;
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The bytes end too early.
-    #[error("the bytes end too early: they were cut or are not of this kind; read them from another replica")]
+    /// The input ends in the middle of a value.
+    #[error("unexpected end of data: it is truncated or in another format; fetch it from another replica")]
     Truncated,
-    /// More bytes follow than should.
-    #[error("bytes are left over: these are not of this kind; read them from another replica")]
+    /// The input continues after the last value.
+    #[error("unexpected trailing bytes: the data is in another format; fetch it from another replica")]
     LeftOver,
-    /// A version of the encoding that this build does not know.
-    #[error("version {0} of the encoding is not known to this build; upgrade this node")]
+    /// The encoding version is unknown to this build.
+    #[error("encoding version {0} is not supported by this build; upgrade this node")]
     Version(u64),
-    /// A kind of command that this build does not know.
-    #[error(
-        "commands of kind {0} are not known to this build; upgrade this node before the cluster's version is raised"
-    )]
+    /// The command kind is unknown to this build.
+    #[error("command kind {0} is not supported by this build; upgrade this node before raising the cluster version")]
     UnknownKind(u64),
-    /// A value out of its bounds.
-    #[error("{0} is out of bounds: the bytes are damaged or hostile; read them from another replica")]
+    /// The named value is outside its valid range.
+    #[error("{0} is out of bounds: the data is corrupt or malicious; fetch it from another replica")]
     OutOfBounds(&'static str),
 }
 
-/// Reads from bytes in memory.
+/// A cursor that decodes values from a byte slice.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reader<'a> {
     bytes: &'a [u8],
@@ -51,12 +50,12 @@ impl<'a> Reader<'a> {
         self.bytes.len()
     }
 
-    /// All that is left.
+    /// Returns the unread bytes.
     pub(crate) fn rest(&self) -> &'a [u8] {
         self.bytes
     }
 
-    /// Errs where bytes are left over.
+    /// Fails if unread bytes remain.
     pub(crate) fn end(&self) -> Result<(), DecodeError> {
         if self.bytes.is_empty() { Ok(()) } else { Err(DecodeError::LeftOver) }
     }
@@ -67,7 +66,7 @@ impl<'a> Reader<'a> {
         Ok(head)
     }
 
-    /// The next bytes, if there are so many; they are not taken.
+    /// Returns the next `N` bytes without consuming them, or `None` if fewer remain.
     #[inline]
     pub(crate) fn peek<const N: usize>(&self) -> Option<&'a [u8; N]> {
         self.bytes.first_chunk()
@@ -79,7 +78,7 @@ impl<'a> Reader<'a> {
         Ok(byte)
     }
 
-    /// 8 bytes as they are.
+    /// Reads a fixed-width, little-endian `u64`.
     pub(crate) fn fixed(&mut self) -> Result<u64, DecodeError> {
         let (head, tail) = self.bytes.split_first_chunk::<8>().ok_or(DecodeError::Truncated)?;
         self.bytes = tail;
@@ -96,7 +95,7 @@ impl<'a> Reader<'a> {
             let byte = self.byte()?;
             let part = u64::from(byte & 0x7f);
             if shift == 63 && byte > 1 {
-                return Err(DecodeError::OutOfBounds("a number"));
+                return Err(DecodeError::OutOfBounds("a 64-bit varint"));
             }
             value |= part << shift;
             if byte < 0x80 {
@@ -124,7 +123,7 @@ impl<'a> Reader<'a> {
         loop {
             let byte = self.byte()?;
             if shift == 126 && byte > 3 {
-                return Err(DecodeError::OutOfBounds("a wide number"));
+                return Err(DecodeError::OutOfBounds("a 128-bit varint"));
             }
             raw |= u128::from(byte & 0x7f) << shift;
             if byte < 0x80 {
@@ -134,13 +133,13 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// A count of items of at least `least` bytes each, no more than can be there.
+    /// Reads an item count. Fails if that many items of at least `least` bytes each cannot fit in the remaining input.
     pub(crate) fn count(&mut self, least: usize) -> Result<usize, DecodeError> {
         let count = usize::try_from(self.uint()?).map_err(|_| DecodeError::Truncated)?;
         if count > self.left() / least { Err(DecodeError::Truncated) } else { Ok(count) }
     }
 
-    /// A part of its own: a length, and that many bytes.
+    /// Reads a length-prefixed record and returns a reader over its bytes.
     pub(crate) fn part(&mut self) -> Result<Reader<'a>, DecodeError> {
         let len = usize::try_from(self.uint()?).map_err(|_| DecodeError::Truncated)?;
         Ok(Reader::new(self.take(len)?))
@@ -182,7 +181,8 @@ pub(crate) fn put_text(out: &mut Vec<u8>, text: &str) {
     out.extend_from_slice(text.as_bytes());
 }
 
-/// Writes what `body` writes as a part of its own, length first. Parts shorter than 128 bytes are written in place.
+/// Appends the output of `body` as a length-prefixed record. A record shorter than 128 bytes is written in place,
+/// without moving bytes.
 pub(crate) fn put_part(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
     let at = out.len();
     out.push(0);
@@ -205,7 +205,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn numbers_come_back(a: u64, b: i64, c: i128, d in any::<u64>().prop_map(|d| d >> (d % 64)), text: String) {
+        fn values_round_trip(a: u64, b: i64, c: i128, d in any::<u64>().prop_map(|d| d >> (d % 64)), text: String) {
             let mut out = vec![];
             put_uint(&mut out, a);
             put_uint(&mut out, d);
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn extremes_come_back() {
+    fn extreme_integers_round_trip() {
         for value in [i128::MIN, i128::MAX, -1, 0] {
             let mut out = vec![];
             put_wide_int(&mut out, value);
@@ -233,9 +233,9 @@ mod tests {
     }
 
     #[test]
-    fn endless_numbers_are_refused() {
-        assert_eq!(Reader::new(&[0xff; 40]).uint(), Err(DecodeError::OutOfBounds("a number")));
-        assert_eq!(Reader::new(&[0xff; 40]).wide_int(), Err(DecodeError::OutOfBounds("a wide number")));
+    fn overlong_varints_and_counts_are_rejected() {
+        assert_eq!(Reader::new(&[0xff; 40]).uint(), Err(DecodeError::OutOfBounds("a 64-bit varint")));
+        assert_eq!(Reader::new(&[0xff; 40]).wide_int(), Err(DecodeError::OutOfBounds("a 128-bit varint")));
         assert_eq!(Reader::new(&[0xff, 0x7f, 0]).count(1), Err(DecodeError::Truncated));
     }
 }

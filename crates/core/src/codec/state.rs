@@ -1,4 +1,4 @@
-//! The encodings of what a shard's state is made of: bounds, policies, keys with their states.
+//! The encodings of the parts of a shard's state: bounds, policies, and keys with their limiter states.
 
 use std::borrow::Cow;
 
@@ -31,7 +31,7 @@ pub(crate) fn get_policy_set(from: &mut Reader<'_>) -> Result<PolicySet, DecodeE
     Ok(PolicySet { version: PolicyVersion(from.uint()?), policies: get_policies(from)? })
 }
 
-/// Each policy is a part of its own, so that a newer writer's fields are skipped.
+/// Encodes each policy as a length-prefixed record, so that a reader can skip fields added by a newer writer.
 pub(super) fn put_policies(out: &mut Vec<u8>, policies: &[Policy]) {
     put_uint(out, policies.len() as u64);
     for policy in policies {
@@ -74,7 +74,7 @@ pub(crate) fn put_policy(out: &mut Vec<u8>, policy: &Policy) {
 }
 
 pub(crate) fn get_policy(from: &mut Reader<'_>) -> Result<Policy, DecodeError> {
-    let id = PolicyId(from.uint32("a policy's id")?);
+    let id = PolicyId(from.uint32("a policy ID")?);
     let name = from.text("a policy's name")?.to_owned();
     let algorithm = get_algorithm(from)?;
     let mode = match from.byte()? {
@@ -141,7 +141,7 @@ pub(crate) fn put_key(out: &mut Vec<u8>, key: Key) {
 
 pub(crate) fn get_key(from: &mut Reader<'_>) -> Result<Key, DecodeError> {
     let print = Fingerprint { table: from.fixed()?, ring: from.fixed()? };
-    Ok(Key { print, policy: PolicyId(from.uint32("a policy's id")?) })
+    Ok(Key { print, policy: PolicyId(from.uint32("a policy ID")?) })
 }
 
 pub(crate) fn put_position(out: &mut Vec<u8>, position: Position) {
@@ -150,7 +150,7 @@ pub(crate) fn put_position(out: &mut Vec<u8>, position: Position) {
 }
 
 pub(crate) fn get_position(from: &mut Reader<'_>) -> Result<Position, DecodeError> {
-    Ok(Position { index: Index(from.uint()?), place: from.uint32("a place")? })
+    Ok(Position { index: Index(from.uint()?), place: from.uint32("a command index")? })
 }
 
 pub(crate) fn put_entry(out: &mut Vec<u8>, key: Key, entry: &Entry<'_>) {
@@ -208,7 +208,8 @@ pub(crate) fn get_entry(from: &mut Reader<'_>) -> Result<(Key, Entry<'static>), 
     Ok((key, Entry { generation, state: Cow::Owned(state) }))
 }
 
-/// The time of the first entry, then for each the time since the one before it, and its units.
+/// Encodes a sliding log: the entry count, then each entry's time since the previous entry (since 0 for the first) and
+/// its units.
 fn put_log(out: &mut Vec<u8>, log: &SlidingLog) {
     put_uint(out, log.entries().count() as u64);
     let mut before = 0;
@@ -224,11 +225,11 @@ fn get_log(from: &mut Reader<'_>) -> Result<SlidingLog, DecodeError> {
     let mut log = SlidingLog::default();
     let mut before = 0;
     for _ in 0..count {
-        let since = i64::try_from(from.uint()?).map_err(|_| DecodeError::OutOfBounds("a log's time"))?;
+        let since = i64::try_from(from.uint()?).map_err(|_| DecodeError::OutOfBounds("a sliding log timestamp"))?;
         before = since
             .checked_add(before)
             .filter(|at| *at <= caps::LONGEST_US)
-            .ok_or(DecodeError::OutOfBounds("a log's time"))?;
+            .ok_or(DecodeError::OutOfBounds("a sliding log timestamp"))?;
         log.push(Stamp(before), from.uint()?);
     }
     Ok(log)
@@ -255,15 +256,15 @@ fn get_held(from: &mut Reader<'_>) -> Result<HeldBucket, DecodeError> {
     Ok(HeldBucket { full_at, holds })
 }
 
-/// A window's number: what the shortest window's can be by the end of time.
+/// Reads a window number. The upper bound is the number of the shortest window at the maximum timestamp.
 fn get_window(from: &mut Reader<'_>) -> Result<i64, DecodeError> {
     let window = from.int()?;
     let most = caps::LONGEST_US / caps::SPAN_MIN_US + 1;
-    if (0..=most).contains(&window) { Ok(window) } else { Err(DecodeError::OutOfBounds("a window")) }
+    if (0..=most).contains(&window) { Ok(window) } else { Err(DecodeError::OutOfBounds("a window number")) }
 }
 
-/// A bucket's moment, in 1/R microseconds.
+/// Reads the time at which a token bucket is full or a leaky bucket is drained, in 1/R microseconds.
 fn get_moment(from: &mut Reader<'_>) -> Result<i128, DecodeError> {
     let moment = from.wide_int()?;
-    if moment.unsigned_abs() < 1 << 120 { Ok(moment) } else { Err(DecodeError::OutOfBounds("a bucket's moment")) }
+    if moment.unsigned_abs() < 1 << 120 { Ok(moment) } else { Err(DecodeError::OutOfBounds("a bucket's timestamp")) }
 }

@@ -1,13 +1,13 @@
-//! Whole-number division that says which way it rounds.
+//! Integer division with an explicit rounding direction.
 //!
-//! Spans round up and counts round down, everywhere; so every division in the algorithms goes through here. The wide path is
-//! 128 bits because a moment times a rate needs 102; what fits 64 bits, as nearly all of it does, is divided in 64, which is
-//! several times faster.
+//! Durations always round up and counts always round down, so every division in the algorithms goes through this
+//! module. Operands are 128 bits wide because a timestamp times a rate needs 102 bits. Nearly all values fit in 64 bits
+//! and are divided in 64 bits, which is several times faster.
 
 use crate::caps::LONGEST_US;
 use crate::units::Span;
 
-/// a / b rounded up; a is not negative, b is positive.
+/// Returns `a / b` rounded up. Requires `a >= 0` and `b > 0`.
 pub(super) fn div_up(a: i128, b: i128) -> i128 {
     debug_assert!(a >= 0 && b > 0);
     match (u64::try_from(a), u64::try_from(b)) {
@@ -16,7 +16,7 @@ pub(super) fn div_up(a: i128, b: i128) -> i128 {
     }
 }
 
-/// a / b rounded down; a is not negative, b is positive.
+/// Returns `a / b` rounded down. Requires `a >= 0` and `b > 0`.
 pub(super) fn div_down(a: i128, b: i128) -> i128 {
     debug_assert!(a >= 0 && b > 0);
     match (u64::try_from(a), u64::try_from(b)) {
@@ -25,18 +25,19 @@ pub(super) fn div_down(a: i128, b: i128) -> i128 {
     }
 }
 
-/// a · m / d rounded down, where a · m alone could pass 128 bits; m and d are positive and below 2^46.
+/// Returns `a * m / d` rounded down, even if `a * m` would overflow 128 bits. `m` and `d` must be positive and below
+/// 2^46.
 pub(super) fn scale_down(a: i128, m: i128, d: i128) -> i128 {
     a.div_euclid(d) * m + (a.rem_euclid(d) * m).div_euclid(d)
 }
 
-/// a · m / d rounded up, under the same bounds.
+/// Returns `a * m / d` rounded up. `m` and `d` must be positive and below 2^46.
 pub(super) fn scale_up(a: i128, m: i128, d: i128) -> i128 {
     -scale_down(-a, m, d)
 }
 
-/// A count of microseconds as a span. Every span of a policy that was let in fits; only the waits of a debt can be longer, and
-/// show as 2^62 (146,000 years).
+/// Converts microseconds to a duration, clamped to 0..=2^62 (146,000 years). Every duration of a valid policy fits;
+/// only the wait of a key in debt can be longer.
 pub(super) fn span(us: i128) -> Span {
     Span(us.clamp(0, i128::from(LONGEST_US)) as i64)
 }
@@ -46,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rounding_is_as_named_on_both_paths() {
+    fn division_rounds_correctly_for_64_and_128_bit_operands() {
         assert_eq!((div_up(7, 2), div_up(8, 2), div_up(0, 9)), (4, 4, 0));
         assert_eq!((div_down(7, 2), div_down(8, 2)), (3, 4));
         let wide = i128::from(u64::MAX) * 10;
@@ -56,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn scaling_stays_exact_beyond_128_bits_of_product() {
+    fn scaling_is_exact_when_the_product_exceeds_128_bits() {
         let (a, m, d) = ((1_i128 << 80) + 1, (1 << 45) - 1, (1 << 45) - 3);
         let (q, r) = (a / d, a % d);
         assert_eq!(scale_down(a, m, d), q * m + r * m / d);
@@ -64,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn spans_saturate_at_their_bound() {
+    fn durations_are_clamped_to_the_valid_range() {
         assert_eq!(span(-5), Span(0));
         assert_eq!(span(i128::MAX), Span(1 << 62));
     }

@@ -1,19 +1,19 @@
-//! Fixed windows: a count that starts again at every multiple of the window.
+//! The fixed window algorithm: a counter that restarts at every multiple of the window length.
 //!
-//! Invariant: `used` belongs to the window of that number and to no other; in a later one it counts as 0. `used` passes the
-//! limit only by debt from settling, and stops at 2^64 - 1.
+//! Invariant: `used` applies only to the window whose number is stored with it, and counts as 0 in later windows.
+//! `used` exceeds the limit only through debt from a settlement, and saturates at 2^64 - 1.
 
 use super::{Standing, Verdict};
 use crate::units::{Cost, Span, Stamp};
 
-/// The rule: at most `limit` in each window.
+/// The parameters of a fixed window: at most `limit` units per `window` microseconds.
 #[derive(Clone, Copy)]
 pub(super) struct FixedWindow {
     pub(super) limit: u64,
     pub(super) window: i64,
 }
 
-/// What was used, and in which window.
+/// The state of a fixed window: a window number and the units used in that window.
 #[derive(Clone, Copy)]
 pub(super) struct Used {
     pub(super) window: i64,
@@ -25,7 +25,7 @@ impl FixedWindow {
         t.0.div_euclid(self.window)
     }
 
-    /// The state as it is at t: that of t's window.
+    /// Returns the state advanced to the window that contains `t`.
     fn at(self, state: Used, t: Stamp) -> Used {
         let window = self.window_of(t);
         if window > state.window { Used { window, used: 0 } } else { state }
@@ -57,7 +57,7 @@ impl FixedWindow {
         }
     }
 
-    /// Takes `units` of a charge made at `at` back, if that was in the window that is still current.
+    /// Refunds `units` of a charge made at `at`, if the charge's window is still the current one.
     pub(super) fn refund(self, state: Used, t: Stamp, at: Stamp, units: u64) -> Used {
         if (self.window_of(at) != self.window_of(t) && !crate::planted!(RefundCrossesWindow))
             || state.window != self.window_of(t)
@@ -67,12 +67,12 @@ impl FixedWindow {
         Used { used: state.used.saturating_sub(units), ..state }
     }
 
-    /// In microseconds; 0 if it is as good as new already.
+    /// Returns the time in microseconds at which the key has fully recovered, or 0 if nothing is used.
     pub(super) fn as_new_us(self, state: Used) -> i128 {
         if state.used == 0 { 0 } else { (i128::from(state.window) + 1) * i128::from(self.window) }
     }
 
-    /// What was used in the current window counts as charged at t, in the new rule's window.
+    /// Converts the state to the parameters `new`: the current window's usage counts as charged at `t`.
     pub(super) fn migrate(self, new: FixedWindow, state: Used, t: Stamp) -> Used {
         Used { window: new.window_of(t), used: self.at(state, t).used }
     }

@@ -1,13 +1,13 @@
-//! Leaky buckets: a bounded queue in which each request is given its place.
+//! The leaky bucket algorithm: a bounded queue that assigns each request a start time.
 //!
-//! Invariant: `next` is when the work queued so far is done, in 1/R microseconds. One unit is being served, Q wait, so at most
-//! Q + 1 are in the bucket.
+//! Invariant: `next` is the time at which all queued work is done, in 1/R microseconds. One unit is being served while
+//! Q (the queue length) wait, so the bucket holds at most Q + 1 units.
 
 use super::pace::Pace;
 use super::{Standing, Verdict};
 use crate::units::{Cost, Span, Stamp};
 
-/// The rule; the pace's capacity is Q + 1.
+/// The parameters of a leaky bucket. The capacity is the queue length plus 1.
 #[derive(Clone, Copy)]
 pub(super) struct LeakyBucket(pub(super) Pace);
 
@@ -23,7 +23,8 @@ impl LeakyBucket {
         if over <= 0 && late <= 0 {
             return Verdict { delay: Some(pace.span(wait)), ..Verdict::granted() };
         }
-        // Both shrink by R a microsecond while nobody asks, so both hold when the later one does.
+        // The overflow and the excess delay both shrink at the same rate while the key is idle, so wait for the larger
+        // one.
         Verdict::denied((cost.get() <= pace.capacity).then(|| pace.span(over.max(late))))
     }
 
@@ -36,7 +37,8 @@ impl LeakyBucket {
         }
     }
 
-    /// Takes the last place given back: `next` is still where that charge left it, and in the future.
+    /// Removes a charge from the queue, but only if it is the last one (`next` still equals its `mark`) and has not
+    /// drained yet.
     pub(super) fn refund(self, next: i128, t: Stamp, units: u64, mark: Option<i128>) -> i128 {
         let now = self.0.moment(t);
         if (mark != Some(next) && !crate::planted!(AnyPlaceTakenBack)) || next <= now {

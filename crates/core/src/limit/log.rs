@@ -1,16 +1,19 @@
-//! The memory of a sliding log: entries of (time, units), oldest first, small and quick to search.
+//! Compact, searchable storage for a sliding log: (time, units) entries, oldest first.
 //!
-//! The oldest entry stands in the open; each later one is coded as the time since the one before it, doubled, with 1 added if
-//! it is of 1 unit, and else followed by its units: two or three bytes for a steady stream. Every [`MARK_BYTES`] a mark is set
-//! beside the bytes, with the sum of all that came before, so that a log of 100,000 entries is searched in its marks and then
-//! read for a few hundred bytes only: a flood of large costs on a long log must not hold up the others of its shard.
+//! The oldest entry is stored unencoded. Each later entry is a varint of the time since the previous entry, shifted
+//! left by one bit. The low bit is set if the entry has 1 unit; otherwise a varint of the units follows. A steady
+//! stream takes two or three bytes per entry.
+//!
+//! Every [`CHECKPOINT_INTERVAL_BYTES`], a checkpoint records the sum of all earlier entries. Searching a log of 100,000
+//! entries is then a binary search of the checkpoints plus a scan of a few hundred bytes, so a flood of expensive
+//! checks on a long log cannot stall the shard's other keys.
 //!
 //! Invariants:
-//! - Times never go down; no entry is of 0 units. Entries of one time may stand separately.
-//! - `sum` is of all entries kept; `passed` of all that were dropped since the log was last empty. 128 bits, so that no debt
-//!   passes them.
-//! - What is kept, and what [`SlidingLog::coded_len`] and [`SlidingLog::digest`] say, follows from the entries alone: the marks
-//!   are an index, and differ between a log that grew and the same log restored.
+//! - Times never decrease, and no entry has 0 units. Several entries may have the same time.
+//! - `sum` covers the retained entries, and `dropped` the entries dropped since the log was last empty. Both are 128
+//!   bits wide, so that no debt can overflow them.
+//! - The contents, [`SlidingLog::coded_len`] and [`SlidingLog::digest`] depend on the entries alone. Checkpoints are
+//!   only an index, and differ between a log that grew and the same log restored from a snapshot.
 
 use std::collections::VecDeque;
 
@@ -18,36 +21,36 @@ use crate::codec::put_uint;
 use crate::digest::{Hash, Part, Sum};
 use crate::units::Stamp;
 
-/// The distance between marks.
+/// The distance between checkpoints in the encoded entries.
 const MARK_BYTES: usize = 512;
 
-/// What was granted, and when.
+/// The grants of one key under a sliding log policy, with their times.
 #[derive(Debug, Default)]
 pub(crate) struct SlidingLog {
-    /// The oldest entry; of 0 units if there is none.
+    /// The oldest entry. Its units are 0 if the log is empty.
     first: (Stamp, u64),
     newest: Stamp,
     sum: u128,
     passed: u128,
-    /// The sum of a hash of each entry.
+    /// The sum of the hashes of all entries.
     digest: Sum,
-    /// Where the second entry begins.
+    /// The offset of the second entry in `bytes`.
     head: usize,
     bytes: Vec<u8>,
     marks: VecDeque<Mark>,
 }
 
-/// A place in the bytes where an entry begins.
+/// An index record that lets decoding start at an entry in the middle of the log.
 #[derive(Clone, Copy, Debug)]
 struct Mark {
     offset: usize,
-    /// The time of the entry before it.
+    /// The time of the entry preceding `offset`.
     before: Stamp,
-    /// The sum of all entries before it, dropped ones included.
+    /// The total units of all entries before `offset`, including dropped ones.
     passed: u128,
 }
 
-/// The entries of a [`SlidingLog`], oldest first.
+/// An iterator over the entries of a [`SlidingLog`], oldest first.
 #[derive(Clone, Debug)]
 pub(crate) struct Entries<'a> {
     next: Option<(Stamp, u64)>,
@@ -65,7 +68,8 @@ impl Iterator for Entries<'_> {
     }
 }
 
-/// The entry at the head of `bytes`, the one before it being of time `before`; none at the end.
+/// Decodes and consumes the first entry of `bytes`, given the previous entry's time `before`. Returns `None` at the
+/// end.
 #[inline]
 fn take_entry(bytes: &mut &[u8], before: Stamp) -> Option<(Stamp, u64)> {
     let word = take_varint(bytes)?;
@@ -99,32 +103,32 @@ fn entry_hash(entry: (Stamp, u64)) -> u128 {
 }
 
 impl SlidingLog {
-    /// Every entry kept, oldest first, also those that count no longer.
+    /// Returns all retained entries, oldest first, including those that have left the window.
     pub(crate) fn entries(&self) -> Entries<'_> {
         Entries { next: (self.first.1 > 0).then_some(self.first), rest: &self.bytes[self.head..] }
     }
 
-    /// The time of the newest entry; of no meaning where there is none.
+    /// Returns the time of the newest entry. The value is meaningless if the log is empty.
     pub(crate) fn newest(&self) -> Stamp {
         self.newest
     }
 
-    /// Whether there is no entry at all.
+    /// Returns whether the log has no entries.
     pub(crate) fn is_empty(&self) -> bool {
         self.first.1 == 0
     }
 
-    /// Bytes that the entries take; the same for the same entries, however they came.
+    /// Returns the encoded size in bytes. It depends only on the entries, not on the operations that produced them.
     pub(crate) fn coded_len(&self) -> usize {
         self.bytes.len() - self.head
     }
 
-    /// A digest of the entries, kept up as they come and go.
+    /// Returns the digest of the entries, which is maintained incrementally.
     pub(crate) fn digest(&self) -> u128 {
         self.digest.0
     }
 
-    /// Adds an entry after all others.
+    /// Appends an entry, no earlier than the newest one. Does nothing if `units` is 0.
     pub(crate) fn push(&mut self, at: Stamp, units: u64) {
         if units == 0 {
             return;
@@ -145,7 +149,7 @@ impl SlidingLog {
         self.digest.add(entry_hash((at, units)));
     }
 
-    /// Drops what is not later than `gone`.
+    /// Drops all entries at or before `cutoff`.
     pub(super) fn prune(&mut self, gone: Stamp) {
         if self.is_empty() || self.first.0 > gone {
             return;
@@ -158,13 +162,13 @@ impl SlidingLog {
         self.give_back();
     }
 
-    /// Drops the oldest entries while those after them have `enough` units, which is not 0.
+    /// Drops the oldest entries as long as the remaining ones total at least `enough` units. `enough` must not be 0.
     pub(super) fn keep_newest(&mut self, enough: u64) {
         while self.sum - u128::from(self.first.1) >= u128::from(enough) && self.drop_first() {}
         self.give_back();
     }
 
-    /// Gives back the memory of what was dropped or taken, once it is much.
+    /// Releases the memory of dropped and refunded entries once it is a large part of the allocation.
     fn give_back(&mut self) {
         if self.head > self.bytes.len() / 2 {
             self.bytes.drain(..self.head);
@@ -177,7 +181,7 @@ impl SlidingLog {
             self.bytes.shrink_to(2 * self.bytes.len());
         }
         if self.marks.capacity() > 4 * (self.bytes.len() / MARK_BYTES) + 4 {
-            // Where much was taken between them, they lie close together.
+            // Refunds can leave checkpoints close together, so thin them out.
             let mut next = self.head + MARK_BYTES;
             self.marks.retain(|mark| {
                 let is_far = mark.offset >= next;
@@ -190,7 +194,7 @@ impl SlidingLog {
         }
     }
 
-    /// Drops the oldest entry; whether there is another.
+    /// Drops the oldest entry. Returns whether any entry remains.
     fn drop_first(&mut self) -> bool {
         let mut rest = &self.bytes[self.head..];
         let Some(next) = take_entry(&mut rest, self.first.0) else {
@@ -208,8 +212,8 @@ impl SlidingLog {
         true
     }
 
-    /// The entries from the last mark on that `is_before` what is sought, with the sum of those kept that come before, and the
-    /// time of the one just before.
+    /// Seeks to the last checkpoint for which `is_before` holds. Returns the entries from there on, the total units of
+    /// the retained entries before it, and the time of the preceding entry.
     fn seek(&self, is_before: impl Fn(&Mark) -> bool) -> (Entries<'_>, u128, Stamp) {
         match self.marks.partition_point(is_before).checked_sub(1).and_then(|place| self.marks.get(place)) {
             None => (self.entries(), 0, self.first.0),
@@ -221,7 +225,7 @@ impl SlidingLog {
         }
     }
 
-    /// The sum of the entries that are later than `gone`.
+    /// Returns the total units of the entries after `cutoff`.
     pub(super) fn sum_after(&self, gone: Stamp) -> u128 {
         if self.is_empty() || self.newest <= gone {
             return 0;
@@ -234,7 +238,8 @@ impl SlidingLog {
         self.sum - before - past
     }
 
-    /// The time of the first entry with at most `room` units after it. (The newest has none after it.)
+    /// Returns the time of the oldest entry that is followed by at most `budget` units. Once that entry expires, the
+    /// log's total is within `budget`.
     pub(super) fn leaves(&self, room: u64) -> Stamp {
         let enough = self.sum.saturating_sub(room.into());
         let (entries, mut sum, _) = self.seek(|mark| mark.passed - self.passed < enough);
@@ -247,7 +252,7 @@ impl SlidingLog {
         self.newest
     }
 
-    /// Takes up to `units` from the entries of that time; whether there were any.
+    /// Removes up to `units` from the entries with time `at`. Returns whether anything was removed.
     pub(super) fn take(&mut self, at: Stamp, mut units: u64) -> bool {
         let mut taken = false;
         while units > 0 && !self.is_empty() && (self.first.0..=self.newest).contains(&at) {
@@ -278,7 +283,7 @@ impl SlidingLog {
         part
     }
 
-    /// Takes from the first coded entry of that time; how much.
+    /// Removes up to `units` from the first encoded entry with time `at`. Returns the units removed.
     fn take_from_coded(&mut self, at: Stamp, units: u64) -> u64 {
         let (mut entries, _, mut before) = self.seek(|mark| mark.before < at);
         let (start, entry) = loop {
@@ -295,7 +300,8 @@ impl SlidingLog {
         self.edit(start, before, entry, entry.1 - units.min(entry.1))
     }
 
-    /// Leaves `left` of the coded entry that begins at `start`, after one of time `before`; how much that took.
+    /// Reduces the encoded entry at offset `start` to `left` units, deleting it if `left` is 0. `before` is the
+    /// previous entry's time. Returns the units removed.
     fn edit(&mut self, start: usize, before: Stamp, entry: (Stamp, u64), left: u64) -> u64 {
         let mut rest = &self.bytes[start..];
         take_entry(&mut rest, before);
@@ -305,7 +311,7 @@ impl SlidingLog {
             put_entry(&mut coded, entry.0.0 - before.0, left);
             self.digest.add(entry_hash((entry.0, left)));
         } else if let Some(next) = take_entry(&mut rest, entry.0) {
-            // The one after it is coded anew, as it now follows on the one before.
+            // Re-encode the next entry, because its time delta must now refer to the entry before the deleted one.
             end = self.bytes.len() - rest.len();
             put_entry(&mut coded, next.0.0 - before.0, next.1);
         } else {
@@ -353,7 +359,7 @@ mod tests {
         log
     }
 
-    /// Everything that is kept beside the entries is what the entries alone say.
+    /// Asserts that the log holds `entries`, and that its sum, digest, size and checkpoints are consistent with them.
     fn check(log: &SlidingLog, entries: &[(Stamp, u64)]) {
         assert_eq!(log.entries().collect::<Vec<_>>(), entries);
         let again = filled(entries.iter().copied());
@@ -385,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_is_what_was_put_in_it_and_not_taken_out() {
+    fn random_operations_match_a_plain_vector() {
         let mut seed = 7_u64;
         let mut random = |below: u64| {
             seed = seed.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
@@ -437,21 +443,21 @@ mod tests {
     }
 
     #[test]
-    fn a_steady_stream_costs_about_two_bytes_an_entry() {
+    fn steady_stream_takes_about_two_bytes_per_entry() {
         let log = filled((0..10_000).map(|i| (Stamp(i * 5_000), 1)));
         assert_eq!(log.bytes.len(), 2 * 9_999);
         assert!(log.marks.len() <= 2 * 9_999 / MARK_BYTES);
     }
 
     #[test]
-    fn memory_is_given_back() {
+    fn pruning_and_refunds_release_memory() {
         let bytes = |log: &SlidingLog| log.bytes.capacity() + log.marks.capacity() * size_of::<Mark>();
         let mut log = filled((0..10_000).map(|i| (Stamp(i * 5_000), 1)));
         log.prune(Stamp(9_990 * 5_000));
         assert!(bytes(&log) <= 256, "{}", bytes(&log));
         log.prune(Stamp(9_999 * 5_000));
         assert_eq!(bytes(&log), 0);
-        // Taken one by one, all but the oldest or all but the newest.
+        // Refund the entries one by one, leaving only the oldest or only the newest.
         for kept in [0, 9_999] {
             let mut log = filled((0..10_000).map(|i| (Stamp(i * 5_000), 1)));
             for taken in (0..10_000).rev().filter(|i| *i != kept) {

@@ -1,15 +1,19 @@
-//! The state of one key under one policy, and what each algorithm does with it.
+//! The rate limiting algorithms, and the state of one key under one policy.
 //!
-//! Everything is integers, exact to the microsecond: balances are held in units so fine that charges, waits and refunds are
-//! whole numbers, and only answers are rounded (spans up, counts down). Nothing here reads a clock or fails.
+//! All arithmetic uses integers and is exact to the microsecond. Balances are kept in units fine enough that charges,
+//! waits and refunds are whole numbers; only answers are rounded (durations up, counts down). Nothing here reads a
+//! clock or fails.
 //!
 //! Invariants:
-//! - Callers pass times that never go back for one state.
-//! - A state of another algorithm than the policy's is as good as new (so the law has it for a changed algorithm).
-//! - Questions change nothing; a state changes only by a charge, a refund, a settlement or a migration, and then says so.
+//! - For a given state, callers pass non-decreasing times.
+//! - A state of a different algorithm than its policy's counts as fully recovered, as `docs/semantics.md` specifies for
+//!   a change of algorithm.
+//! - Queries change nothing. Only a charge, a refund, a settlement or a migration changes a state, and reports that it
+//!   did.
 //!
-//! One file for each algorithm; `pace` is the arithmetic that both buckets share, `log` the memory of sliding logs, `exact` the
-//! only place that divides.
+//! Each algorithm has its own file, and `state` dispatches to them. `composite` decides a check of several limits, and
+//! `undo` refunds and settles. `pace` is the arithmetic shared by both buckets, `log` stores sliding logs, and `exact`
+//! does all rounding.
 
 mod exact;
 mod fixed_window;
@@ -37,48 +41,48 @@ use crate::ids::Position;
 use crate::policy::{Algorithm, Policy};
 use crate::units::{Cost, Rate, Span, Stamp};
 
-/// What is remembered of one key under one policy.
+/// The stored state of one key under one policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum State {
-    /// Of a fixed window.
+    /// The state of a fixed window.
     FixedWindow {
-        /// The window's number: its start is that many windows after the epoch.
+        /// The window number: the window starts that many window lengths after the Unix epoch.
         window: i64,
-        /// Units used in it; above the limit by debt only, and at most 2^64 - 1.
+        /// The units used in that window. Exceeds the limit only through debt, and saturates at 2^64 - 1.
         used: u64,
     },
-    /// Of a sliding counter.
+    /// The state of a sliding counter.
     SlidingCounter {
-        /// The current window's number.
+        /// The number of the current window.
         window: i64,
-        /// Units used in the window before it.
+        /// The units used in the previous window.
         prev: u64,
-        /// Units used in it.
+        /// The units used in the current window.
         curr: u64,
     },
-    /// Of a token bucket that holds no reservation.
+    /// The state of a token bucket without reservations.
     TokenBucket {
-        /// When it is full, in 1/R microseconds.
+        /// The time at which the bucket is full, in 1/R microseconds.
         full_at: i128,
     },
-    /// Of a leaky bucket.
+    /// The state of a leaky bucket.
     LeakyBucket {
-        /// When the work queued so far is done, in 1/R microseconds.
+        /// The time at which all queued work is done, in 1/R microseconds.
         next: i128,
     },
-    /// Of a sliding log.
+    /// The state of a sliding log.
     SlidingLog(Box<SlidingLog>),
-    /// Of a token bucket with live reservations.
+    /// The state of a token bucket with open reservations.
     HeldBucket(Box<HeldBucket>),
 }
 
-/// Whether one limit grants, by itself.
+/// The result of evaluating one limit in isolation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Verdict {
     pub(crate) allowed: bool,
-    /// On a denial that time can change.
+    /// The wait until a denied request would be granted. `None` for a grant, or if waiting cannot help.
     pub(crate) retry_after: Option<Span>,
-    /// On a leaky bucket's grant.
+    /// The queueing delay of a request that a leaky bucket granted.
     pub(crate) delay: Option<Span>,
 }
 
@@ -96,19 +100,19 @@ impl Verdict {
     }
 }
 
-/// What asking one limit alone came to.
+/// The result of evaluating and charging a single limit in one step.
 #[derive(Debug)]
 pub(crate) struct Taken {
     pub(crate) verdict: Verdict,
-    /// After the charge, if it granted.
+    /// The new state, including the charge if the limit granted it.
     pub(crate) state: State,
-    /// What a refund has to bring.
+    /// The token that a refund of a leaky bucket charge must present.
     pub(crate) mark: Option<i128>,
-    /// After the charge.
+    /// The limit's status after the charge.
     pub(crate) standing: Standing,
 }
 
-/// What a state says of itself at a time.
+/// A limit's status at one time: its size, its remaining units, and the time until it has fully recovered.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Standing {
     pub(crate) limit: u64,
@@ -125,10 +129,10 @@ fn leaky_bucket(queue: u64, rate: Rate) -> LeakyBucket {
 }
 
 impl State {
-    /// As good as new under any policy.
+    /// A state that counts as never charged under any policy.
     pub(crate) const NEW: State = State::TokenBucket { full_at: 0 };
 
-    /// As good as new.
+    /// Returns the state of a key that was never charged under `algorithm`.
     pub(crate) fn new(algorithm: &Algorithm) -> State {
         match algorithm {
             Algorithm::FixedWindow { .. } => State::FixedWindow { window: 0, used: 0 },
@@ -139,13 +143,13 @@ impl State {
         }
     }
 
-    /// Whether it is as good as new at t: nobody could tell if it were dropped.
+    /// Returns whether the key has fully recovered at `t`, so that dropping its state would change no answer.
     pub(crate) fn is_new(&self, algorithm: &Algorithm, t: Stamp) -> bool {
         self.as_new_at(algorithm) <= t
     }
 
-    /// The first microsecond from which it is as good as new if nobody asks again; 0 if it is already, whatever the time.
-    /// Where that is beyond 2^62, which no logical time passes, it is 2^62 + 1.
+    /// Returns the first microsecond at which the key has fully recovered if it stays idle, or 0 if it holds no charge.
+    /// A time beyond 2^62, which logical time never passes, is reported as 2^62 + 1.
     pub(crate) fn as_new_at(&self, algorithm: &Algorithm) -> Stamp {
         Stamp(self.as_new_us(algorithm).min(i128::from(LONGEST_US) + 1) as i64)
     }
@@ -175,7 +179,8 @@ impl State {
         }
     }
 
-    /// Whether it can have been written by t: no window counts before it begins.
+    /// Returns whether this state could have been written by time `t`: it must not refer to a future window or log
+    /// entry.
     pub(crate) fn is_possible(&self, algorithm: &Algorithm, t: Stamp) -> bool {
         match (algorithm, self) {
             (Algorithm::FixedWindow { window, .. }, State::FixedWindow { window: number, .. })
@@ -187,7 +192,7 @@ impl State {
         }
     }
 
-    /// How many reservations are live at t.
+    /// Returns the number of unexpired reservations at `t`.
     pub(crate) fn holds(&self, t: Stamp) -> usize {
         match self {
             State::HeldBucket(bucket) => bucket.holds.iter().filter(|hold| hold.expires > t).count(),
@@ -195,7 +200,7 @@ impl State {
         }
     }
 
-    /// Whether this limit alone would grant `cost` at t.
+    /// Evaluates whether this limit alone would grant `cost` at `t`.
     pub(crate) fn verdict(&self, algorithm: &Algorithm, t: Stamp, cost: Cost, max_delay: Option<Span>) -> Verdict {
         match *algorithm {
             Algorithm::FixedWindow { limit, window } => {
@@ -221,7 +226,7 @@ impl State {
         }
     }
 
-    /// What it says of itself at t.
+    /// Returns the limit's size, remaining units and recovery time at `t`.
     pub(crate) fn standing(&self, algorithm: &Algorithm, t: Stamp) -> Standing {
         match *algorithm {
             Algorithm::FixedWindow { limit, window } => {
@@ -245,8 +250,8 @@ impl State {
         }
     }
 
-    /// Takes `cost` at t without asking; a token bucket holds it until it is settled, if a hold is named. Answers the mark that
-    /// a refund has to bring.
+    /// Charges `cost` at `t` unconditionally. If `hold` gives a reservation's receipt and expiry, a token bucket holds
+    /// the units until they are settled. Returns the mark that a refund of a leaky bucket charge must present.
     pub(crate) fn charge(
         &mut self,
         algorithm: &Algorithm,
@@ -288,9 +293,9 @@ impl State {
         None
     }
 
-    /// Asks one limit alone, charges it if it grants, and says how it stands then: [`verdict`](State::verdict),
-    /// [`charge`](State::charge) and [`standing`](State::standing) in one go, for states that fit their slots. None where this one
-    /// does not.
+    /// Evaluates one limit and charges it if granted: [`verdict`](State::verdict), [`charge`](State::charge) and
+    /// [`status`](State::status) in one step. Returns `None` for a sliding log, and for a token bucket with
+    /// reservations, whose states do not fit in a table slot.
     #[inline]
     pub(crate) fn take_one(
         &self,
@@ -368,11 +373,11 @@ impl State {
         }
         match self {
             State::SlidingLog(log) => log,
-            _ => unreachable!("it was made one just above"),
+            _ => unreachable!("the state was just set to a sliding log"),
         }
     }
 
-    /// A token bucket as it is at t.
+    /// Returns the token bucket's view at `t`, with expired reservations counted as used.
     fn filling(&self, rule: TokenBucket, t: Stamp) -> Filling<'_> {
         match self {
             State::TokenBucket { full_at } => Filling::plain(*full_at),
@@ -381,13 +386,13 @@ impl State {
         }
     }
 
-    /// Sets a token bucket's moment, and keeps the last `live` of its holds.
+    /// Sets a token bucket's `full_at` and keeps only the last `live` of its holds.
     fn refill(&mut self, full_at: i128, live: usize) {
         match self {
             State::HeldBucket(bucket) if live > 0 => {
                 bucket.full_at = full_at;
                 bucket.holds.drain(..bucket.holds.len() - live);
-                // Only those that are left count against the budget for logs.
+                // The memory budget counts only the remaining holds, so release the spare capacity.
                 if bucket.holds.capacity() > 2 * live + 8 {
                     bucket.holds.shrink_to_fit();
                 }
@@ -409,10 +414,11 @@ impl From<Counts> for State {
     }
 }
 
-/// The state under a policy's new version, which comes into force at t.
+/// Converts `state` from policy `old` to policy `new`, which takes effect at `t`.
 ///
-/// First it is brought up to t under the old version; as good as new there, it becomes new. With another algorithm it becomes
-/// new anyway. Else each algorithm carries over what it can, so that a raised limit helps and a lowered one holds at once.
+/// The state is first advanced to `t` under `old`. If the key has fully recovered by then, or the algorithm changes,
+/// the result is an empty state. Otherwise each algorithm carries over the usage, so that a raised or lowered limit
+/// takes effect immediately.
 pub(crate) fn migrate(old: &Policy, new: &Policy, state: State, t: Stamp) -> State {
     if old.algorithm == new.algorithm {
         return state;

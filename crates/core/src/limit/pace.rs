@@ -1,15 +1,17 @@
-//! The arithmetic that token and leaky buckets share: work that is done at a steady rate.
+//! The arithmetic shared by token and leaky buckets: a backlog of work that drains at a steady rate.
 //!
-//! A bucket is held as one moment, `until`: when all that was charged will have been worked off (a token bucket is full then;
-//! a leaky bucket's queue is empty). It counts in 1/R microseconds, in which a unit takes exactly P and a microsecond
-//! exactly R, so every charge, wait and refund is a whole number and nothing is ever rounded but answers.
+//! A bucket is stored as one time, `until`, at which everything charged has drained: a token bucket is then full, and a
+//! leaky bucket's queue is empty. For a rate of R units per P microseconds, time is measured in *ticks* of 1/R
+//! microseconds. A unit takes exactly P ticks and a microsecond is exactly R ticks, so every charge, wait and refund is
+//! a whole number and only answers are rounded.
 //!
-//! Bounds: a stamp is below 2^62, R and any count of units below 2^42, P below 2^45; so `until` stays below 2^106.
+//! Bounds: a stamp is below 2^62, R and any unit count are below 2^42, and P is below 2^45, so `until` stays below
+//! 2^106.
 
 use super::exact::{div_up, scale_up, span};
 use crate::units::{Rate, Span, Stamp};
 
-/// A rate, and the most units that may wait to be worked off.
+/// A bucket's drain rate and its maximum backlog in units.
 #[derive(Clone, Copy)]
 pub(super) struct Pace {
     pub(super) capacity: u64,
@@ -25,52 +27,53 @@ impl Pace {
         i128::from(self.rate.period.0)
     }
 
-    /// A moment in 1/R microseconds.
+    /// Converts a stamp to ticks (1/R microseconds).
     pub(super) fn moment(self, t: Stamp) -> i128 {
         i128::from(t.0) * self.per_us()
     }
 
-    /// A span in 1/R microseconds.
+    /// Converts a duration to ticks (1/R microseconds).
     pub(super) fn ticks(self, span: Span) -> i128 {
         i128::from(span.0) * self.per_us()
     }
 
-    /// How long `units` take, in 1/R microseconds.
+    /// Returns the time that `units` take to drain, in ticks.
     pub(super) fn work(self, units: u64) -> i128 {
         i128::from(units) * self.per_unit()
     }
 
-    /// What is not yet worked off at t, in 1/R microseconds.
+    /// Returns the work that has not drained by `t`, in ticks.
     pub(super) fn backlog(self, until: i128, t: Stamp) -> i128 {
         (until - self.moment(t)).max(0)
     }
 
-    /// `until` after a charge of `units` at t.
+    /// Returns the new drain time after charging `units` at `t` to a bucket that drains at `until`.
     pub(super) fn charged(self, until: i128, t: Stamp, units: u64) -> i128 {
         until.max(self.moment(t)) + self.work(units)
     }
 
-    /// A count of 1/R microseconds as a span, rounded up.
+    /// Converts ticks to a duration, rounded up.
     pub(super) fn span(self, ticks: i128) -> Span {
         span(div_up(ticks.max(0), self.per_us()))
     }
 
-    /// The first whole microsecond at or after a moment in 1/R microseconds.
+    /// Converts a time in ticks to the first whole microsecond at or after it.
     pub(super) fn microsecond(self, moment: i128) -> i128 {
         div_up(moment.max(0), self.per_us())
     }
 
-    /// A count of 1/R microseconds as units, rounded up.
+    /// Converts ticks of work to units, rounded up.
     pub(super) fn units_up(self, ticks: i128) -> i128 {
         div_up(ticks.max(0), self.per_unit())
     }
 
-    /// How many whole units fit on top of a backlog, of `capacity` in all (which is below 0 where more is held than fits).
+    /// Returns how many whole units fit in `capacity` on top of `backlog`. `capacity` is negative if reservations hold
+    /// more than the bucket's size.
     pub(super) fn remaining(self, capacity: i128, backlog: i128) -> u64 {
         (capacity - self.units_up(backlog)).clamp(0, i128::from(u64::MAX)) as u64
     }
 
-    /// `until` under another rate: the same moment, rounded up to that rate's 1/R microseconds.
+    /// Converts the time `until` to the ticks of the rate `new`, rounding up.
     pub(super) fn same_moment(self, new: Pace, until: i128) -> i128 {
         scale_up(until, new.per_us(), self.per_us())
     }

@@ -1,21 +1,23 @@
-//! Sliding counters: two aligned windows, the earlier one fading linearly as the later one runs.
+//! The sliding counter algorithm: two aligned windows, where the previous window's weight falls linearly as the current
+//! one elapses.
 //!
-//! Invariant: `curr` belongs to the window of that number, `prev` to the one before it. With e microseconds of the window W
-//! gone, the estimate is prev (W - e) / W + curr; it is only ever compared after multiplying by W, so nothing is rounded
-//! before an answer is given. The counts pass the limit only by debt from settling, and stop at 2^64 - 1.
+//! Invariant: `curr` belongs to the window whose number is stored with it, and `prev` to the window before. After e
+//! microseconds of a window of length W, the estimated usage is prev (W - e) / W + curr. Comparisons with the estimate
+//! are exact; only answers are rounded. The counts exceed the limit only through debt from a settlement, and saturate
+//! at 2^64 - 1.
 
 use super::exact::{div_down, div_up, span};
 use super::{Standing, Verdict};
 use crate::units::{Cost, Span, Stamp};
 
-/// The rule: at most about `limit` in any window.
+/// The parameters of a sliding counter: approximately at most `limit` units in any `window` microseconds.
 #[derive(Clone, Copy)]
 pub(super) struct SlidingCounter {
     pub(super) limit: u64,
     pub(super) window: i64,
 }
 
-/// What was used, in this window and in the one before.
+/// The state of a sliding counter: the current window's number, and the units used in it and in the previous window.
 #[derive(Clone, Copy)]
 pub(super) struct Counts {
     pub(super) window: i64,
@@ -28,7 +30,7 @@ impl SlidingCounter {
         t.0.div_euclid(self.window)
     }
 
-    /// The state as it is at t: that of t's window.
+    /// Returns the state advanced to the window that contains `t`.
     fn at(self, state: Counts, t: Stamp) -> Counts {
         let window = self.window_of(t);
         match window - state.window {
@@ -38,12 +40,12 @@ impl SlidingCounter {
         }
     }
 
-    /// What is left of the window, W - e.
+    /// Returns the microseconds left in the current window.
     fn left(self, state: Counts, t: Stamp) -> i64 {
         ((state.window + 1) * self.window - t.0).clamp(0, self.window)
     }
 
-    /// The estimate rounded up to a whole unit.
+    /// Returns the estimated usage, rounded up to a whole unit.
     fn estimate_up(self, state: Counts, t: Stamp) -> u64 {
         let faded = div_up(i128::from(state.prev) * i128::from(self.left(state, t)), i128::from(self.window));
         state.curr.saturating_add(faded as u64)
@@ -54,24 +56,25 @@ impl SlidingCounter {
             return Verdict::granted();
         }
         let state = self.at(state, t);
-        // estimate + c <= L holds of the rational exactly if it holds of the estimate rounded up, as c and L are whole.
+        // The cost and the limit are integers, so rounding the estimate up does not change whether estimate + cost <=
+        // limit.
         if self.estimate_up(state, t).saturating_add(cost.get()) <= self.limit {
             return Verdict::granted();
         }
         Verdict::denied(self.limit.checked_sub(cost.get()).map(|room| self.retry_after(state, t, room)))
     }
 
-    /// The shortest wait until the estimate is at most `room`, given that it is above it now.
+    /// Returns the shortest wait until the estimate, currently above `budget`, is at most `budget`.
     ///
-    /// The estimate falls all the time while nobody asks, without a jump between windows: at the boundary, prev has faded to
-    /// nothing and curr begins to fade in its place. So it crosses `room` once: in this window if curr leaves room, in the
-    /// next otherwise, or, with no room at all, at the next one's end.
+    /// While the key is idle the estimate falls continuously: at a window boundary `prev` has decayed to 0 and `curr`
+    /// starts to decay in its place. It therefore crosses `budget` exactly once: in this window if `curr <= budget`,
+    /// otherwise in the next window (at its very end if `budget` is 0).
     fn retry_after(self, state: Counts, t: Stamp, room: u64) -> Span {
         let (fading, room, before) = match room.checked_sub(state.curr) {
             Some(room) => (state.prev, room, 0),
             None => (state.curr, room, self.window),
         };
-        // The fading count has to come down to fading · left / W <= room.
+        // Solve fading * left / window <= budget for `left`, the time left in the window.
         let left = div_down(i128::from(room) * i128::from(self.window), i128::from(fading.max(1)));
         let begin = i128::from(state.window) * i128::from(self.window) + i128::from(before);
         span(begin + i128::from(self.window) - left - i128::from(t.0))
@@ -91,7 +94,7 @@ impl SlidingCounter {
         }
     }
 
-    /// Takes `units` of a charge made at `at` back from the window that it fell in, if that still counts.
+    /// Refunds `units` of a charge made at `at`, if the charge's window is the current or the previous one.
     pub(super) fn refund(self, state: Counts, t: Stamp, at: Stamp, units: u64) -> Counts {
         let now = self.at(state, t);
         match now.window - self.window_of(at) {
@@ -101,7 +104,7 @@ impl SlidingCounter {
         }
     }
 
-    /// In microseconds; 0 if it is as good as new already.
+    /// Returns the time in microseconds at which the key has fully recovered, or 0 if both counts are 0.
     pub(super) fn as_new_us(self, state: Counts) -> i128 {
         let windows = match state {
             Counts { curr: 0, prev: 0, .. } => return 0,
@@ -111,7 +114,8 @@ impl SlidingCounter {
         (i128::from(state.window) + windows) * i128::from(self.window)
     }
 
-    /// With another window, the estimate rounded up becomes what was used in the new rule's window; else all stays.
+    /// Converts the state to the parameters `new`. If the window length changes, the estimate (rounded up) becomes the
+    /// usage of the new current window; otherwise the counts are kept.
     pub(super) fn migrate(self, new: SlidingCounter, state: Counts, t: Stamp) -> Counts {
         let state = self.at(state, t);
         if self.window == new.window {

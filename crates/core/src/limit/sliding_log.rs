@@ -1,11 +1,12 @@
-//! Sliding logs: every grant is remembered until it is a window old.
+//! The sliding log algorithm: every grant is recorded until it is one window old.
 //!
-//! Entries that no longer count are dropped from the [`SlidingLog`] when something is charged, and passed over until then, so
-//! that a question changes nothing.
+//! Expired entries are dropped from the [`SlidingLog`] on the next charge and skipped until then, so that queries
+//! change nothing.
 //!
-//! The sum passes the limit only by debt from settling, which nothing bounds. So only the newest entries are kept, as many as
-//! have [`caps::SLIDING_LOG_KEPT`] units together: twice the highest limit. At most half of that was granted and can be refunded,
-//! and the other half alone denies whatever costs anything, for longer than what is older would have counted. Nobody can tell.
+//! The total exceeds the limit only through debt from settlements, which is unbounded. The log therefore retains only
+//! the newest [`caps::SLIDING_LOG_KEPT`] units, twice the highest allowed limit. At most half of those were granted and
+//! can be refunded. The other half alone denies every non-zero cost for longer than any older entry would have counted,
+//! so dropping older entries changes no answer.
 
 use super::exact::span;
 use super::log::SlidingLog;
@@ -13,7 +14,7 @@ use super::{Standing, Verdict};
 use crate::caps;
 use crate::units::{Cost, Span, Stamp};
 
-/// The rule: at most `limit` in any window.
+/// The parameters of a sliding log: at most `limit` units in any `window` microseconds.
 #[derive(Clone, Copy)]
 pub(super) struct Rule {
     pub(super) limit: u64,
@@ -21,7 +22,7 @@ pub(super) struct Rule {
 }
 
 impl Rule {
-    /// An entry counts while it is later than this.
+    /// Returns the start of the window that ends at `t`. Only later entries count.
     fn gone(self, t: Stamp) -> Stamp {
         Stamp(t.0 - self.window)
     }
@@ -30,7 +31,7 @@ impl Rule {
         if cost == Cost::ZERO || log.sum_after(self.gone(t)) + u128::from(cost.get()) <= u128::from(self.limit) {
             return Verdict::granted();
         }
-        // Enough of the oldest have to go for what is left to leave room.
+        // Wait until enough of the oldest entries have expired for the cost to fit.
         let wait = |room| span(i128::from(log.leaves(room).0) + i128::from(self.window) - i128::from(t.0));
         let cost = if crate::planted!(LogWaitsForOne) && cost.get() <= self.limit { Cost::ONE } else { cost };
         Verdict::denied(self.limit.checked_sub(cost.get()).map(wait))
@@ -49,17 +50,18 @@ impl Rule {
         Standing { limit: self.limit, remaining, reset_after: until }
     }
 
-    /// Takes `units` of the entry of time `at` away, if it still counts; whether it did.
+    /// Refunds `units` from the entries with time `at`, if they are still in the window. Returns whether anything was
+    /// refunded.
     pub(super) fn refund(self, log: &mut SlidingLog, t: Stamp, at: Stamp, units: u64) -> bool {
         at > self.gone(t) && log.take(at, units)
     }
 
-    /// In microseconds; 0 if it is as good as new already.
+    /// Returns the time in microseconds at which the key has fully recovered, or 0 if the log is empty.
     pub(super) fn as_new_us(self, log: &SlidingLog) -> i128 {
         if log.is_empty() { 0 } else { i128::from(log.newest().0) + i128::from(self.window) }
     }
 
-    /// What still counts at t stays, and counts by the new window from then on.
+    /// Prepares the log for a policy change at `t` by dropping expired entries. The rest count under the new window.
     pub(super) fn migrate(self, log: &mut SlidingLog, t: Stamp) {
         log.prune(self.gone(t));
     }

@@ -1,4 +1,4 @@
-//! Reservations, by example: what is held, what a settlement gives back, what an expiry takes, and debt.
+//! Example-based tests of reservations: holding units, settlement, expiry and debt.
 
 use super::{State, migrate, refund, settle};
 use crate::check::{Asked, decide};
@@ -16,7 +16,7 @@ struct Key {
     receipts: u64,
 }
 
-/// A reservation's receipt, its time, its expiry, its cost.
+/// A reservation's receipt, stamp, expiry and cost.
 type Reserved = (Position, Stamp, Stamp, Cost);
 
 fn units(units: u64) -> Cost {
@@ -56,12 +56,12 @@ fn bucket() -> Key {
 }
 
 #[test]
-fn a_bucket_fills_only_to_what_is_not_held() {
+fn bucket_refills_only_to_capacity_minus_held_units() {
     let mut key = bucket();
     key.reserve(0, 6, HOUR);
     assert_eq!(key.check(0, 0).remaining, 4);
     assert_eq!(key.check(1_000 * SECOND, 0).remaining, 4);
-    // What does not fit beside it has to wait for the expiry, and then for the refill of what it used.
+    // A cost that does not fit beside the held units must wait for the reservation to expire, and then for the refill.
     let answer = key.check(1_000 * SECOND, 5);
     assert_eq!((answer.allowed, answer.retry_after), (false, Some(Span(HOUR - 1_000 * SECOND + SECOND))));
     assert_eq!(answer.reset_after, Span(HOUR - 1_000 * SECOND + 6 * SECOND));
@@ -70,34 +70,34 @@ fn a_bucket_fills_only_to_what_is_not_held() {
 }
 
 #[test]
-fn the_room_of_settled_reservations_is_given_back() {
+fn settling_reservations_releases_their_memory() {
     let refill = Rate { units: 1, period: Span(SECOND) };
     let mut key = Key::new(Algorithm::TokenBucket { capacity: 1_000, refill });
     let reserved: Vec<Reserved> = (0..100).map(|_| key.reserve(0, 1, HOUR)).collect();
     for settled in &reserved[1..] {
         assert!(key.settle(0, *settled, 1));
     }
-    let State::HeldBucket(bucket) = &key.state else { panic!("one is still held") };
+    let State::HeldBucket(bucket) = &key.state else { panic!("the bucket should still hold one reservation") };
     assert!(bucket.holds.len() == 1 && bucket.holds.capacity() <= 10, "{}", bucket.holds.capacity());
 }
 
 #[test]
-fn a_settlement_gives_back_what_was_held_and_counts_what_was_used_from_then_on() {
+fn settlement_releases_held_units_and_charges_the_actual_cost_at_settlement_time() {
     let mut key = bucket();
     let reserved = key.reserve(0, 6, HOUR);
     assert!(key.settle(100 * SECOND, reserved, 2));
     let answer = key.check(100 * SECOND, 0);
     assert_eq!((answer.remaining, answer.reset_after), (8, Span(2 * SECOND)));
-    assert!(matches!(key.state, State::TokenBucket { .. }), "with no hold left, it is a plain bucket");
-    assert!(!key.settle(101 * SECOND, reserved, 2), "once");
+    assert!(matches!(key.state, State::TokenBucket { .. }), "a bucket without reservations reverts to the plain state");
+    assert!(!key.settle(101 * SECOND, reserved, 2), "a second settlement changes nothing");
 }
 
 #[test]
-fn an_expired_reservation_was_used_in_full_at_its_expiry() {
+fn expired_reservation_is_charged_in_full_at_its_expiry() {
     let mut key = bucket();
     let reserved = key.reserve(0, 6, 60 * SECOND);
     assert_eq!(key.check(60 * SECOND - 1, 0).remaining, 4);
-    assert!(!key.settle(60 * SECOND, reserved, 0), "too late");
+    assert!(!key.settle(60 * SECOND, reserved, 0), "an expired reservation cannot be settled");
     assert_eq!(key.check(60 * SECOND, 0).remaining, 4);
     assert_eq!(key.check(63 * SECOND, 0).remaining, 7);
     assert!(key.state.is_new(&key.policy.algorithm, Stamp(66 * SECOND)));
@@ -105,7 +105,7 @@ fn an_expired_reservation_was_used_in_full_at_its_expiry() {
 }
 
 #[test]
-fn a_refunded_reservation_is_a_settlement_at_nothing() {
+fn refunding_a_reservation_settles_it_at_zero() {
     let mut key = bucket();
     let (receipt, at, _, cost) = key.reserve(0, 6, HOUR);
     assert!(refund(&key.policy, &mut key.state, Stamp(SECOND), receipt, at, cost, None));
@@ -113,12 +113,12 @@ fn a_refunded_reservation_is_a_settlement_at_nothing() {
 }
 
 #[test]
-fn debt_is_charged_without_asking_and_ends_at_its_floor() {
+fn debt_is_charged_unconditionally_down_to_the_minimum_level() {
     let mut key = bucket();
     let (first, second) = (key.reserve(0, 1, HOUR), key.reserve(0, 1, HOUR));
     assert!(key.settle(0, first, 1_000_000_000_000));
     let answer = key.check(0, 1);
-    // 10 - 10^12, and one unit held: the unit asked for is there when the level is 1.
+    // The level is 10 - 10^12 minus one held unit, and the requested unit is available once it has refilled to 1.
     assert_eq!((answer.allowed, answer.remaining), (false, 0));
     assert_eq!(answer.retry_after, Some(Span((1_000_000_000_000 - 9 + 1) * SECOND)));
     assert!(key.settle(0, second, 1_000_000_000_000));
@@ -126,7 +126,7 @@ fn debt_is_charged_without_asking_and_ends_at_its_floor() {
 }
 
 #[test]
-fn windows_give_back_the_difference_and_charge_the_rest() {
+fn window_settlement_refunds_unused_units_and_charges_the_overrun() {
     let window = Span(10 * SECOND);
     for algorithm in [
         Algorithm::FixedWindow { limit: 10, window },
@@ -144,32 +144,32 @@ fn windows_give_back_the_difference_and_charge_the_rest() {
 }
 
 #[test]
-fn a_reservation_of_nothing_can_say_afterwards_what_it_used() {
+fn zero_cost_reservation_can_be_settled_with_a_cost() {
     let mut key = bucket();
     let reserved = key.reserve(0, 0, HOUR);
-    assert_eq!(key.check(0, 0).reset_after, Span(0), "it holds nothing");
+    assert_eq!(key.check(0, 0).reset_after, Span(0), "a zero-cost reservation holds no units");
     assert!(key.settle(SECOND, reserved, 3));
     assert_eq!(key.check(SECOND, 0).remaining, 7);
 }
 
 #[test]
-fn holds_stay_under_a_changed_policy() {
+fn reservations_survive_a_policy_change() {
     let mut key = bucket();
     let reserved = key.reserve(0, 6, HOUR);
     let mut smaller = key.policy.clone();
     smaller.algorithm = Algorithm::TokenBucket { capacity: 5, refill: Rate { units: 1, period: Span(2 * SECOND) } };
     key.state = migrate(&key.policy, &smaller, key.state, Stamp(SECOND));
     key.policy = smaller;
-    // Six of five are held: the bucket fills to less than nothing until they are settled.
+    // Six units are held of a capacity of five, so the bucket's maximum level is negative until they are settled.
     let answer = key.check(SECOND, 1);
     assert_eq!((answer.allowed, answer.limit, answer.remaining), (false, 5, 0));
     assert!(key.settle(SECOND, reserved, 1));
     assert_eq!(key.check(SECOND, 0).remaining, 4);
 }
 
-/// A change of its refill makes all that was charged to a bucket be gone; what is held was not charged yet.
+/// Changing a bucket's refill rate voids its earlier charges, but held units have not been charged yet.
 #[test]
-fn what_is_held_is_given_back_though_its_refill_has_changed() {
+fn held_units_are_released_after_the_refill_rate_changes() {
     let (policy, key, receipt) = (PolicyId(1), Fingerprint::default(), Position { index: Index(2), place: 0 });
     let install = |version, a_second| {
         let refill = Rate { units: a_second, period: Span(SECOND) };
@@ -191,7 +191,7 @@ fn what_is_held_is_given_back_though_its_refill_has_changed() {
         assert!(matches!(reserved, Answer::Decision(decision) if decision.allowed));
         assert_eq!(apply(3, 20, &install(2, 2)), Answer::Done);
         assert_eq!(apply(4, SECOND, &correction), Answer::Undone(1));
-        assert_eq!(apply(5, SECOND, &correction), Answer::Undone(0), "once");
+        assert_eq!(apply(5, SECOND, &correction), Answer::Undone(0), "repeating the correction changes nothing");
         let looked = apply(6, SECOND, &Command::Check(check(units(0))));
         assert!(matches!(looked, Answer::Decision(decision) if decision.limits[0].remaining == remaining));
     }

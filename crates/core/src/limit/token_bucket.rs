@@ -1,12 +1,14 @@
-//! Token buckets: units that come back at a steady rate, up to a capacity.
+//! The token bucket algorithm: units refill at a steady rate, up to a capacity B.
 //!
-//! A bucket is the moment at which it is full, in 1/R microseconds, if nobody takes anything: the level is B less what is
-//! still to come. While reservations are live it is a [`HeldBucket`], which fills only to B less what they hold, so that what
-//! they used can be counted from the moment at which it is known.
+//! A bucket is stored as the time at which it will be full if left idle, in 1/R microseconds; its level is B minus the
+//! outstanding refill. A bucket with open reservations is a [`HeldBucket`]. It refills only to B minus the held units,
+//! so that their actual cost can be charged at the time when it becomes known.
 //!
-//! Invariants: holds are ordered by expiry, then by receipt, and there is at least one; a hold whose expiry has come counts as
-//! used in full, from its expiry on. In a held bucket, with h units held, level = (B - h) - backlog / P: a reservation moves
-//! its units from the level into h and leaves `full_at` alone, a settlement moves them back and charges what was used.
+//! Invariants:
+//! - A held bucket has at least one hold, and its holds are sorted by expiry, then by receipt.
+//! - An expired hold counts as fully used, charged at its expiry.
+//! - With h units held, level = (B - h) - backlog / P. A reservation moves its units from the level into h and leaves
+//!   `full_at` unchanged. A settlement moves them back and charges the actual cost.
 
 use super::exact::scale_down;
 use super::pace::Pace;
@@ -15,31 +17,31 @@ use crate::caps::UNITS;
 use crate::ids::Position;
 use crate::units::{Cost, Span, Stamp};
 
-/// The rule; the pace's capacity is B.
+/// The parameters of a token bucket: its capacity and refill rate.
 #[derive(Clone, Copy)]
 pub(super) struct TokenBucket(pub(super) Pace);
 
-/// Units of a bucket that a reservation holds.
+/// The units of a token bucket that one reservation holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Hold {
-    /// The reservation's receipt.
+    /// The log position from the reservation's receipt.
     pub(crate) id: Position,
-    /// What it holds.
+    /// The number of units held.
     pub(crate) cost: Cost,
-    /// From then on it counts as used in full.
+    /// The time at which the hold, if still unsettled, counts as fully used.
     pub(crate) expires: Stamp,
 }
 
-/// A token bucket with live reservations.
+/// The state of a token bucket with open reservations.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HeldBucket {
-    /// When it has filled to B less what is held, in 1/R microseconds.
+    /// The time at which the bucket has refilled to its capacity minus the held units, in 1/R microseconds.
     pub(crate) full_at: i128,
-    /// The live reservations, by expiry, then by receipt.
+    /// The open reservations, sorted by expiry, then by receipt.
     pub(crate) holds: Vec<Hold>,
 }
 
-/// A bucket as it is at some moment: with the holds that are live then.
+/// A read-only view of a token bucket at one time, with the holds that have not expired by then.
 #[derive(Clone, Copy)]
 pub(super) struct Filling<'a> {
     full_at: i128,
@@ -56,12 +58,12 @@ impl<'a> Filling<'a> {
         Filling { full_at, live: &[], held: 0 }
     }
 
-    /// The bucket before any of its holds expires.
+    /// Returns the view in which none of the bucket's holds has expired.
     pub(super) fn before_expiries(bucket: &'a HeldBucket) -> Self {
         Filling { full_at: bucket.full_at, live: &bucket.holds, held: held(&bucket.holds) }
     }
 
-    /// The live reservations.
+    /// Returns the unexpired holds.
     pub(super) fn live(self) -> &'a [Hold] {
         self.live
     }
@@ -72,7 +74,7 @@ impl<'a> Filling<'a> {
 }
 
 impl TokenBucket {
-    /// The bucket with every hold that has expired by t counted as used.
+    /// Returns the view at `t`, in which every expired hold has been charged in full.
     pub(super) fn at(self, bucket: &HeldBucket, t: Stamp) -> Filling<'_> {
         let (mut full_at, mut live) = (bucket.full_at, bucket.holds.as_slice());
         while let Some((hold, rest)) = live.split_first().filter(|(hold, _)| hold.expires <= t) {
@@ -84,19 +86,22 @@ impl TokenBucket {
         Filling { full_at, live, held: held(live) }
     }
 
-    /// What the bucket fills to, in units; below 0 only where the capacity was lowered under what is held.
+    /// Returns the level that the bucket refills to: its capacity minus the held units. Negative only if the capacity
+    /// was lowered below the held units.
     fn room(self, filling: Filling<'_>) -> i128 {
         i128::from(self.0.capacity) - i128::from(filling.held)
     }
 
-    /// How far `cost` is from being there at t, in 1/R microseconds of refill; at most 0 if it is there.
+    /// Returns the refill time still needed at `t` for `cost` to be available, in 1/R microseconds. At most 0 if it is
+    /// available.
     fn missing(self, filling: Filling<'_>, t: Stamp, cost: Cost) -> i128 {
         let pace = self.0;
         pace.backlog(filling.full_at, t) + pace.work(cost.get()) - self.room(filling) * i128::from(pace.rate.period.0)
     }
 
-    /// `full_at` after a charge that is granted, and how the bucket stands then, where nothing is held and all numbers fit 64 bits, as
-    /// nearly all do; else none, and nothing is said.
+    /// The fast path for a bucket without holds: charges `cost` and returns the new `full_at` and status. Returns
+    /// `None` if the cost is not available or an intermediate value exceeds 64 bits, which is rare; the caller then
+    /// takes the general path.
     #[inline]
     pub(super) fn grant(self, full_at: i128, t: Stamp, cost: Cost) -> Option<(i128, Standing)> {
         let Pace { capacity, rate } = self.0;
@@ -115,10 +120,10 @@ impl TokenBucket {
         Verdict::denied((cost.get() <= self.0.capacity).then(|| self.retry_after(filling, t, cost)))
     }
 
-    /// The shortest wait until `cost` is there, given that it is not now and fits the empty bucket.
+    /// Returns the shortest wait until `cost` is available. `cost` must be unavailable at `t` and at most the capacity.
     ///
-    /// Alone, the level only rises; but it stops at B less what is held until the next hold expires. So each stretch between
-    /// two expiries is tried in turn.
+    /// The level of an idle bucket only rises, but it is capped at the capacity minus the held units until the next
+    /// hold expires. Each interval between two expiries is therefore tried in turn.
     fn retry_after(self, mut filling: Filling<'_>, t: Stamp, cost: Cost) -> Span {
         let mut from = t;
         while let Some((next, rest)) = filling.live.split_first() {
@@ -145,13 +150,14 @@ impl TokenBucket {
         }
     }
 
-    /// When the bucket is full if every live hold expires, in 1/R microseconds.
+    /// Returns the time at which the bucket is full if every open hold expires unsettled, in 1/R microseconds.
     pub(super) fn full_at_last(self, filling: Filling<'_>) -> i128 {
         let used = |full_at, hold: &Hold| self.0.charged(full_at, hold.expires, hold.cost.get());
         filling.live.iter().fold(filling.full_at, used)
     }
 
-    /// `full_at` after a settlement at t: the units held are free again, and what was used is charged, at most to 10^12 below 0.
+    /// Returns `full_at` after charging a settlement's `actual` cost at `t`. `view` must no longer include the settled
+    /// hold. The level never falls below -10^12.
     pub(super) fn settled(self, filling: Filling<'_>, t: Stamp, actual: Cost) -> i128 {
         let lowest = (self.room(filling) + i128::from(UNITS)) * i128::from(self.0.rate.period.0);
         let now = self.0.moment(t);
@@ -159,7 +165,8 @@ impl TokenBucket {
         after.min(now + lowest).max(filling.full_at)
     }
 
-    /// `full_at` after a refund at t of `units` taken at `at`: less what has come back since.
+    /// Returns `full_at` after refunding, at `t`, `units` that were charged at `at`. Units refilled since `at` are not
+    /// refunded again.
     pub(super) fn refunded(self, full_at: i128, t: Stamp, at: Stamp, units: u64) -> i128 {
         let at = if crate::planted!(RefundIgnoresRefill) { t } else { at };
         let back = self.0.work(units) - self.0.ticks(Span((t.0 - at.0).max(0)));
@@ -167,7 +174,8 @@ impl TokenBucket {
         if back <= 0 || full_at <= now { full_at } else { now.max(full_at - back) }
     }
 
-    /// `full_at` under another rule: the level rounded down to that rule's 1/P units, cut to what that bucket fills to.
+    /// Returns `full_at` under the parameters `new`. The level is carried over, rounded down to a multiple of 1/P units
+    /// of the new rate and capped at the new maximum level.
     pub(super) fn migrate(self, new: TokenBucket, filling: Filling<'_>, t: Stamp) -> i128 {
         if crate::planted!(BucketKeepsMoment) {
             return self.0.same_moment(new.0, filling.full_at);
@@ -180,7 +188,7 @@ impl TokenBucket {
 }
 
 impl HeldBucket {
-    /// Puts a hold in its place.
+    /// Inserts a hold, keeping the holds sorted.
     pub(super) fn hold(&mut self, hold: Hold) {
         let place = self.holds.partition_point(|other| (other.expires, other.id) <= (hold.expires, hold.id));
         self.holds.insert(place, hold);

@@ -1,17 +1,18 @@
-//! Taking a charge back, and correcting it to what was really used.
+//! Refunds and settlements of a single limit.
 //!
-//! Neither ever gives back what time has given back already. Whether a charge is still there to be undone (no reset since, no
-//! change of algorithm, window or rate) is for the caller to know: it needs positions in the log, not times. What [`is_held`] is.
+//! Neither returns units that the passage of time has already restored. The caller decides whether a charge is void
+//! (its key was reset, or its algorithm, window or rate changed), because that takes log positions rather than times. A
+//! reservation for which [`is_held`] is true is never void.
 
 use super::{FixedWindow, SlidingCounter, State, leaky_bucket, sliding_log, token_bucket};
 use crate::ids::Position;
 use crate::policy::{Algorithm, Policy};
 use crate::units::{Cost, Stamp};
 
-/// Undoes a charge of `cost` made at `at` by the check of that receipt; whether that changed anything.
+/// Refunds the charge of `cost` made at `at` by the check with this `receipt`. Returns whether the state changed.
 ///
-/// `mark` is what the charge's answer brought ([`LimitAnswer::mark`](crate::LimitAnswer::mark)): a leaky bucket's place can be
-/// given back only while it is the last. A live reservation that is refunded counts as settled with nothing used.
+/// `mark` is the charge's [`LimitAnswer::mark`](crate::LimitAnswer::mark): a leaky bucket refunds only the last charge
+/// in its queue. Refunding an open reservation settles it with an actual cost of 0.
 pub(crate) fn refund(
     policy: &Policy,
     state: &mut State,
@@ -27,15 +28,15 @@ pub(crate) fn refund(
     }
 }
 
-/// Corrects a reservation of `cost`, made at `at` under that receipt and good until `expires`, to what was really used; whether
-/// that changed anything.
+/// Settles the reservation of `cost` made at `at` with this `receipt`, correcting it to `actual`. Returns whether the
+/// state changed.
 ///
-/// From its expiry on, all of it was used and nothing is corrected. What goes over is charged at t without asking; what falls
-/// short is given back: all of it by a token bucket, which has held it, and by the others what a refund would give. For a
-/// charge that is gone there is [`overrun`].
+/// From `expires` on, the reservation counts as fully used and nothing is corrected. An overrun is charged at `t`
+/// unconditionally. Unused units are returned: in full by a token bucket, which held them, and as by a refund for the
+/// other algorithms. For a void charge, call [`charge_overrun`] instead.
 #[allow(
     clippy::too_many_arguments,
-    reason = "a charge and its correction have that many parts; the caller has them loose"
+    reason = "the caller has these fields of the charge and the settlement as separate values"
 )]
 pub(crate) fn settle(
     policy: &Policy,
@@ -58,8 +59,8 @@ pub(crate) fn settle(
     }
 }
 
-/// What a settlement still does when the reservation's charge is gone, by a reset or a change of its policy: nothing is left
-/// to give back, but what was used beyond it is charged at t without asking. Whether it changed anything.
+/// Charges the part of `actual` that exceeds the reserved `cost`, at `t` and unconditionally. This is all that a
+/// settlement does if its charge was voided by a reset or a policy change. Returns whether the state changed.
 pub(crate) fn overrun(policy: &Policy, state: &mut State, t: Stamp, expires: Stamp, cost: Cost, actual: Cost) -> bool {
     let over = actual.saturating_sub(cost);
     match policy.algorithm {
@@ -113,7 +114,7 @@ fn take_back(policy: &Policy, state: &mut State, t: Stamp, at: Stamp, cost: Cost
     changed
 }
 
-/// Whether a reservation's units are still held at t: neither settled nor expired.
+/// Returns whether the reservation with this `receipt` still holds units at `t`: it is neither settled nor expired.
 pub(crate) fn is_held(state: &State, t: Stamp, receipt: Position) -> bool {
     match state {
         State::HeldBucket(bucket) => bucket.holds.iter().any(|hold| hold.id == receipt && hold.expires > t),
@@ -121,11 +122,11 @@ pub(crate) fn is_held(state: &State, t: Stamp, receipt: Position) -> bool {
     }
 }
 
-/// Ends a token bucket's live hold at t, with `actual` used of it.
+/// Removes an open hold from a token bucket at `t` and charges `actual` in its place.
 fn release(policy: &Policy, state: &mut State, t: Stamp, receipt: Position, actual: Cost) -> bool {
     let Algorithm::TokenBucket { capacity, refill } = policy.algorithm else { return false };
     let rule = token_bucket(capacity, refill);
-    // First what has expired is counted as used, then the hold goes, then what it used is charged.
+    // The order matters: charge the expired holds, remove this hold, then charge its actual cost.
     let filling = state.filling(rule, t);
     let (full_at, live) = (filling.full_at(), filling.live().len());
     state.refill(full_at, live);

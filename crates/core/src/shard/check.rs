@@ -1,4 +1,5 @@
-//! Asking and charging.
+//! The general path for checks, peeks and reservations: resolves the limits, loads their states, decides, and stores
+//! the result.
 
 use std::borrow::Cow;
 
@@ -17,10 +18,10 @@ use crate::policy::{Algorithm, Mode};
 use crate::table::{Had, Key};
 use crate::units::{Cost, Span, Stamp};
 
-/// A limit that a check names, equal ones joined.
+/// One limit of a check, with its policy looked up and duplicates merged.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Wanted {
-    /// Its policy's ordinal in the set.
+    /// The index of the limit's policy in the installed set.
     pub(super) at: usize,
     pub(super) key: Key,
     pub(super) cost: Cost,
@@ -28,10 +29,10 @@ pub(super) struct Wanted {
 
 pub(super) type AllWanted = SmallVec<[Wanted; 2]>;
 
-/// A limit's state, brought up to the policy in force.
+/// A limit's state, migrated to the current policy.
 struct Loaded {
     state: State,
-    /// What it came from; none where there was nothing.
+    /// Where the state came from, or `None` if the key was not in the table.
     had: Option<Had>,
 }
 
@@ -47,9 +48,10 @@ impl Shard {
         answer(self.try_reserve(check, ttl, position))
     }
 
-    /// Answers a check as a peek at `stamp` (or at the shard's time, if that is later) would be answered, without the log and
-    /// without a change. As time only brings allowance back, a denial holds for any check at that time that has nothing in
-    /// flight before it that gives allowance back.
+    /// Evaluates a check as a peek at `stamp` (or at the shard's time, if later), without logging or changing anything.
+    ///
+    /// Time only restores allowance, so a denial holds for any check at that time unless a command that returns
+    /// allowance is in flight ahead of it.
     pub fn evaluate(&self, stamp: Stamp, check: &Check) -> Answer {
         answer(self.join(check).map(|wanted| self.peek(&wanted, stamp.max(self.stamp), check.max_delay)))
     }
@@ -81,7 +83,7 @@ impl Shard {
         let is_left_out = |ordinal: usize| room.skips(ordinal) || unheld & 1 << ordinal != 0;
         let mut loaded: SmallVec<[Loaded; 1]> = SmallVec::new();
         for (ordinal, wanted) in wanted.iter().enumerate() {
-            // What is left out is looked at only.
+            // A skipped limit is evaluated on a copy of its state, which is never stored.
             loaded.push(match is_left_out(ordinal) {
                 true => Loaded { state: self.glance(wanted).into_owned(), had: None },
                 false => self.load(wanted),
@@ -116,7 +118,7 @@ impl Shard {
         Ok(decision)
     }
 
-    /// The limits that a check names, equal ones joined with their costs added.
+    /// Validates a check and resolves its limits, merging duplicates by adding their costs.
     fn join(&self, check: &Check) -> Result<AllWanted, Refusal> {
         if check.limits.is_empty() {
             return Err(Refusal::Invalid(invalid::NO_LIMITS));
@@ -147,8 +149,8 @@ impl Shard {
         Ok(wanted)
     }
 
-    /// Refuses a reservation that cannot be held. Limits in shadow mode refuse nobody: those that cannot hold it are left out (by
-    /// ordinal, as bits).
+    /// Refuses a reservation that one of its enforced limits cannot hold. Shadow-mode limits never refuse: those that
+    /// cannot hold it are returned as a bitmask of limit indexes to skip.
     fn hold(&self, wanted: &[Wanted]) -> Result<u32, Refusal> {
         let held = |key| self.table.get(key).map_or(0, |entry| entry.state.holds(self.stamp));
         let mut left_out = 0;
@@ -173,7 +175,7 @@ impl Shard {
         self.installed.policy(wanted.at).mode == Mode::Disabled
     }
 
-    /// Answers for the states as they are at t.
+    /// Evaluates the limits at `t` without charging them.
     pub(super) fn peek(&self, wanted: &[Wanted], t: Stamp, max_delay: Option<Span>) -> Decision {
         let states: SmallVec<[Cow<'_, State>; 1]> = wanted.iter().map(|wanted| self.glance(wanted)).collect();
         let peeked: SmallVec<[Peeked<'_>; 1]> = (0..)
@@ -188,7 +190,7 @@ impl Shard {
         Decision { version: self.policies().version, ..peek(&peeked, t, max_delay) }
     }
 
-    /// A limit's state under the policy in force, to be looked at.
+    /// Returns a read-only view of a limit's state, migrated to the current policy.
     fn glance(&self, wanted: &Wanted) -> Cow<'_, State> {
         let entry = if self.is_disabled(wanted) { None } else { self.table.get(wanted.key) };
         match entry {
@@ -197,7 +199,8 @@ impl Shard {
         }
     }
 
-    /// A limit's state under the policy in force, to be charged and stored, or put back.
+    /// Takes a limit's state from the table and migrates it to the current policy. The caller must store it or put it
+    /// back.
     fn load(&mut self, wanted: &Wanted) -> Loaded {
         let entry = if self.is_disabled(wanted) { None } else { self.table.take(wanted.key) };
         match entry {
@@ -208,7 +211,8 @@ impl Shard {
         }
     }
 
-    /// Stores a changed state; `had` is what it came from.
+    /// Stores a changed state, or drops the key if it has fully recovered. `origin` describes the entry that the state
+    /// was loaded from.
     pub(super) fn store(&mut self, wanted: &Wanted, state: State, had: Option<Had>) {
         let had = had.map(|had| had.generation);
         let as_new_at = state.as_new_at(&self.installed.policy(wanted.at).algorithm);
@@ -230,8 +234,8 @@ impl Shard {
         self.sweep.note(as_new_at);
     }
 
-    /// Puts a state back that was taken and not charged. One that was brought up, or that moved out, is stored as it is now: it
-    /// may have come to fit its slot meanwhile, and what it came from may be gone.
+    /// Returns a loaded state that was not charged to the table. A state that was migrated or moved out of the table
+    /// must be stored again, because the original may be gone and the state may fit in its slot by now.
     pub(super) fn put_back(&mut self, wanted: &Wanted, state: State, had: Option<Had>) {
         let Some(from) = had else { return };
         if from.moved_out || from.generation != self.installed.generation(wanted.at) {

@@ -1,18 +1,19 @@
-//! One shard's whole state, and what each command does to it.
+//! The complete state of one shard, and the application of commands to it.
 //!
-//! [`Shard::apply`] takes one log entry after the other, in the log's order, and cannot fail: whatever the entry says, every
-//! replica comes to the same state, and a command that is not valid here is answered with a [`Refusal`]. Time is the entry's
-//! stamp, never a clock's; it does not go back.
+//! [`Shard::apply`] takes log entries in order and cannot fail: every replica reaches the same state for any entry, and
+//! an invalid command is answered with a [`Refusal`]. Time comes from the entry's stamp, never from a clock, and never
+//! goes backward.
 //!
 //! ```text
-//! entry ─► stamp ─► sessions idle too long expire ─► groups, in order ─► sweep
-//!                                                     │
-//!                             frame seen before? ◄────┤ the answers it was given
-//!                             else each command  ◄────┘ check, undo, reset, install, … ─► answer, recorded by its session
+//! entry ─► advance time ─► expire idle sessions ─► apply each group in order ─► sweep
+//!                                                   │
+//!                     command already decided? ◄────┤ return its stored answer
+//!                     otherwise execute it     ◄────┘ check, refund, reset, install, … ─► session stores the answer
 //! ```
 //!
-//! One file for each thing that is done: `check` asks and charges, `single` does so for the usual check, `undo` refunds, settles
-//! and resets, `room` makes room in a full table, `sweep` drops what is as good as new.
+//! `check` evaluates and charges checks, and `fast_path` does so for the common single-limit case. `undo` handles
+//! refunds, settlements and resets, `eviction` frees capacity in a full table, and `sweep` drops fully recovered keys.
+//! `installed`, `resets` and `session` hold parts of the state, and `snapshot` saves and restores it.
 
 mod check;
 mod room;
@@ -39,7 +40,7 @@ use crate::table::Table;
 use crate::units::Stamp;
 pub(crate) use sweep::{Round, Sweep};
 
-/// One shard's whole state.
+/// The complete state of one shard.
 ///
 /// ```
 /// use quorate_core::*;
@@ -69,13 +70,13 @@ pub struct Shard {
     pub(crate) sessions: Sessions,
     pub(crate) sweep: Sweep,
     pub(crate) evicted: u64,
-    /// Where a frame's answers are encoded; no part of the state.
+    /// A scratch buffer for encoding a frame's answers. Not replicated state.
     run: Vec<u8>,
-    /// What bounds and policies hash to, once somebody asked: they seldom change, and can have megabytes.
+    /// The cached hash of the bounds and policies, which rarely change and can be megabytes in size.
     rules_hash: sync::OnceLock<Hash>,
 }
 
-/// What a shard holds.
+/// A shard's resource usage.
 ///
 /// ```
 /// use quorate_core::{Arc, Shard, ShardId, Usage};
@@ -83,22 +84,23 @@ pub struct Shard {
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Keys that are not as good as new, or not yet swept.
+    /// The number of keys in the table, including fully recovered keys that have not been swept yet.
     pub keys: u64,
-    /// Remembered resets; they count against the bound on keys.
+    /// The number of reset records. They count against the bound on keys.
     pub resets: u64,
-    /// Bytes of sliding logs and held buckets.
+    /// The bytes used by sliding logs and token buckets with reservations.
     pub log_bytes: u64,
-    /// Sessions.
+    /// The number of open sessions.
     pub sessions: u64,
-    /// Bytes of sessions and the answers that they remember.
+    /// The bytes used by sessions and their stored answers.
     pub session_bytes: u64,
-    /// Keys of enforced policies that were ever evicted from the full table: they may have been granted more than their limits.
+    /// The total number of keys of enforced policies evicted from the full table. Such keys may have exceeded their
+    /// limits.
     pub evicted: u64,
 }
 
 impl Shard {
-    /// A shard as it is born: no policy, no key, time 0.
+    /// Creates an empty shard: no policies, no keys, and time 0.
     pub fn new(shard: ShardId, arc: Arc) -> Shard {
         Shard {
             shard,
@@ -116,7 +118,7 @@ impl Shard {
         }
     }
 
-    /// The same state, to be looked at only: what this shard changes from then on, it copies first.
+    /// Returns a read-only copy of the state. Memory is shared, and this shard copies whatever it changes afterward.
     pub(crate) fn fork(&self) -> Shard {
         Shard {
             installed: self.installed.clone(),
@@ -129,8 +131,8 @@ impl Shard {
         }
     }
 
-    /// Applies the next entry of the shard's log. With `want_answers` the answers come back, group by group and in the order
-    /// of the commands; without, as on a follower, nothing is put together.
+    /// Applies the next entry of the shard's log. If `want_answers` is set, returns the answers for each group in
+    /// command order; otherwise, as on a follower, no answers are collected.
     pub fn apply(&mut self, term: Term, index: Index, batch: &Batch, want_answers: bool) -> Applied {
         let (before, mut receipt) = self.begin(term, index, batch.stamp);
         self.table.warm(batch);
@@ -147,8 +149,8 @@ impl Shard {
         Applied { groups }
     }
 
-    /// Applies an entry of one command that no session numbers, as [`apply`](Self::apply) does, without a batch that has to be put
-    /// together first.
+    /// Applies an entry that holds one command outside any session. Equivalent to [`apply`](Self::apply), without
+    /// building a batch.
     pub fn apply_one(&mut self, term: Term, index: Index, stamp: Stamp, command: &Command) -> PlaceAnswer {
         let (before, receipt) = self.begin(term, index, stamp);
         let answer = self.execute(command, &receipt);
@@ -156,7 +158,7 @@ impl Shard {
         PlaceAnswer { place: 0, receipt, answer }
     }
 
-    /// Takes the shard to an entry's time; answers the time before, and the receipt of the entry's first command.
+    /// Advances the shard to an entry's time. Returns the previous time and the receipt of the entry's first command.
     fn begin(&mut self, term: Term, index: Index, stamp: Stamp) -> (Stamp, Receipt) {
         let before = self.stamp;
         self.stamp = before.max(Stamp(stamp.0.clamp(0, caps::LONGEST_US)));
@@ -164,7 +166,7 @@ impl Shard {
         (before, Receipt { shard: self.shard, term, index, place: 0, stamp: self.stamp })
     }
 
-    /// Commands that no session numbers.
+    /// Applies a group of commands that belongs to no session.
     fn apply_loose(&mut self, group: &Group, receipt: &mut Receipt, answers: &mut Option<Vec<PlaceAnswer>>) {
         for (place, command) in &group.commands {
             let answer = self.execute(command, receipt);
@@ -175,7 +177,8 @@ impl Shard {
         }
     }
 
-    /// A session's frame: what was decided before is answered as it was, the rest is decided and recorded.
+    /// Applies a session's frame. Commands decided earlier get their stored answers; the others are decided and
+    /// recorded.
     fn apply_frame(
         &mut self,
         frame: FrameId,
@@ -188,7 +191,7 @@ impl Shard {
         bytes.clear();
         let mut run = Run::begin(&mut bytes, receipt);
         let empty = bytes.len();
-        // Places come ascending; one that does not may have been decided a moment ago in this very group.
+        // Command indexes normally ascend. A lower index may repeat a command that this same group has just decided.
         let mut fresh_from = 0;
         for (place, command) in &group.commands {
             let seen = *place < fresh_from;
@@ -266,8 +269,8 @@ impl Shard {
         }
     }
 
-    /// Puts a policy set in force, for all keys at once. States are brought up when they are next touched or swept, as they
-    /// would have been here: so the cost is that of the set, not of the keys.
+    /// Installs a policy set for all keys at once. States are migrated lazily, with the same result, when they are next
+    /// accessed or swept, so the cost depends on the size of the set and not on the number of keys.
     fn install(&mut self, set: Cow<'_, PolicySet>, receipt: &Receipt) -> Answer {
         if set.version <= self.policies().version {
             return Answer::Done;
@@ -285,37 +288,37 @@ impl Shard {
         Answer::Done
     }
 
-    /// Which shard it is.
+    /// Returns the shard's ID.
     pub fn id(&self) -> ShardId {
         self.shard
     }
 
-    /// The part of the ring that it owns.
+    /// Returns the range of ring hashes that the shard owns.
     pub fn arc(&self) -> Arc {
         self.arc
     }
 
-    /// Its logical time: the latest stamp applied.
+    /// Returns the shard's logical time: the latest stamp applied.
     pub fn stamp(&self) -> Stamp {
         self.stamp
     }
 
-    /// The policies in force.
+    /// Returns the installed policy set.
     pub fn policies(&self) -> &sync::Arc<PolicySet> {
         self.installed.set()
     }
 
-    /// The bounds in force.
+    /// Returns the shard's capacity bounds.
     pub fn bounds(&self) -> &Bounds {
         &self.bounds
     }
 
-    /// How many keys it holds.
+    /// Returns the number of keys in the table.
     pub fn keys(&self) -> u64 {
         self.table.len()
     }
 
-    /// What it holds.
+    /// Returns the shard's resource usage.
     pub fn usage(&self) -> Usage {
         Usage {
             keys: self.table.len(),
@@ -327,7 +330,7 @@ impl Shard {
         }
     }
 
-    /// The digest of its state, kept up as it changes.
+    /// Returns the digest of the shard's state, which is maintained incrementally.
     pub fn digest(&self) -> Digest {
         let mut sum = Sum::default();
         for part in [self.table.sum(), self.resets.sum(), self.sessions.sum()] {
@@ -337,7 +340,7 @@ impl Shard {
         Digest(sum.0)
     }
 
-    /// The hash of all that is neither key, reset nor session.
+    /// Returns the hash of all state other than keys, reset records and sessions.
     fn head_hash(&self) -> u128 {
         let rules = self.rules_hash.get_or_init(|| {
             let mut bytes = Vec::new();
@@ -351,13 +354,16 @@ impl Shard {
         self.sweep.hash(self.installed.hash(hash)).end()
     }
 
-    /// The denial of a check, or of a peek, that is sure without the log: nothing that is on its way to this state can turn it into a grant.
+    /// Returns a denial of a check or peek if the current state alone proves it, so that it need not go through the
+    /// log.
     ///
-    /// Time only brings allowance back, and charges only take it; so a denial at `stamp` by the state as it is holds, provided
-    /// that `stamp` is no earlier than that of anything proposed, and that nothing that gives allowance back (a refund, a
-    /// settlement, a reset, a policy set) is on its way, which is for the caller to know. A check that is part of a session's
-    /// frame is answered only if the session has never seen that frame. `coming` limits may yet be charged by what is on its way:
-    /// where they could throw a key out of a full table, nothing is sure.
+    /// Time only restores allowance and charges only consume it, so a denial at `stamp` stays valid under two
+    /// conditions that the caller must ensure: `stamp` is no earlier than any proposed stamp, and no command that
+    /// returns allowance (a refund, a settlement, a reset or a policy set) is in flight.
+    ///
+    /// A check in a session's `frame` is denied only if the session has never seen that frame. `coming` is the number
+    /// of limits that in-flight commands may still charge; if those could evict a key from a full table, this returns
+    /// `None`.
     pub fn sure_denial(&self, stamp: Stamp, frame: Option<FrameId>, check: &Check, coming: u64) -> Option<Decision> {
         let stamp = stamp.max(self.stamp);
         if self.may_throw_out(coming) || frame.is_some_and(|frame| !self.sessions.is_new(frame, stamp)) {
@@ -369,8 +375,11 @@ impl Shard {
         }
     }
 
-    /// The first logical time at which something may expire; none if nothing ever will. Never too late. From then on an idle
-    /// shard's leader should propose a [`Command::Tick`] now and then: every 100 ms gives everything back within a minute.
+    /// Returns a lower bound on the next logical time at which a key, reset record or session expires, or `None` if
+    /// nothing will.
+    ///
+    /// From then on, the leader of an idle shard should propose a [`Command::Tick`] periodically. A tick every 100 ms
+    /// frees all expired state within a minute.
     pub fn expires_at(&self) -> Option<Stamp> {
         let sessions = self.sessions.expires_at();
         sessions.into_iter().chain(self.sweep.due()).min()
@@ -385,7 +394,7 @@ mod tests {
     use crate::key::Fingerprint;
 
     #[test]
-    fn bounds_and_policies_are_hashed_once_and_anew_when_they_change() {
+    fn policy_and_bounds_hash_is_cached_until_they_change() {
         let mut shard = Shard::new(ShardId(1), Arc::WHOLE);
         let policies = PolicySet { version: PolicyVersion(1), policies: Vec::new() };
         let changes = [Command::Install(policies), Command::Bounds(Bounds { keys: 7, ..Bounds::default() })];
@@ -394,7 +403,7 @@ mod tests {
             shard.apply_one(Term(1), Index(1), Stamp(1), &command);
             assert_eq!(shard.rules_hash.get().is_some(), stays);
             assert!(stays || shard.digest() != before);
-            // It is not taken where the digest is not that of what is in it.
+            // Restoring recomputes the digest, so it fails if the cached hash is stale.
             let mut snapshot = Vec::new();
             shard.capture().write(&mut snapshot).unwrap();
             Shard::restore(&mut snapshot.as_slice()).unwrap();
@@ -402,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_answered_and_cannot_be_read_is_not_decided_again() {
+    fn command_with_an_undecodable_stored_answer_is_not_decided_again() {
         let mut shard = Shard::new(ShardId(1), Arc::WHOLE);
         shard.apply_one(Term(1), Index(1), Stamp(1), &Command::OpenSession);
         let mut of_a_newer_kind = Vec::new();
@@ -420,7 +429,7 @@ mod tests {
         }
     }
 
-    /// Opens a session in that term; its number.
+    /// Applies a session-opening `command` in `term` and returns the session ID.
     fn opened(shard: &mut Shard, term: u64, command: &Command) -> SessionId {
         match shard.apply_one(Term(term), Index(1), Stamp(1), command).answer {
             Answer::SessionOpened(session) => session,
@@ -429,9 +438,9 @@ mod tests {
     }
 
     #[test]
-    fn whose_session_was_forgotten_has_nobody_elses() {
+    fn lost_session_id_is_not_reused_in_a_later_term() {
         let new = || Shard::new(ShardId(1), Arc::WHOLE);
-        // The log loses its end with the power, and goes on in another term.
+        // Simulate a power failure that loses the end of the log, after which the shard continues in a new term.
         let forgotten = opened(&mut new(), 5, &Command::OpenSession);
         let mut shard = new();
         let others = [(); 2].map(|()| opened(&mut shard, 6, &Command::OpenSession));
@@ -444,9 +453,9 @@ mod tests {
     }
 
     #[test]
-    fn a_session_in_an_old_log_has_the_number_that_its_frames_name() {
+    fn legacy_open_session_entries_get_consecutive_ids_across_terms() {
         let mut shard = Shard::new(ShardId(1), Arc::WHOLE);
-        // Entries as they were once written: of one command, that opens a session.
+        // A log entry in the older encoding, with one `OpenNextSession` command.
         let entry = [1, 2, 1, 0, 1, 0, 7, 0];
         for (term, number) in [(5, 1), (6, 2)] {
             let batch = Batch::decode(&entry).unwrap();
@@ -456,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_that_is_sent_again_has_each_answer_read_once() {
+    fn retried_frame_decodes_each_stored_answer_once() {
         let mut shard = Shard::new(ShardId(1), Arc::WHOLE);
         let command = |place| (place, Command::Reset { policy: PolicyId(1), key: Fingerprint::default() });
         let commands: Vec<_> = (0..caps::COMMANDS_PER_FRAME as u32).map(command).collect();

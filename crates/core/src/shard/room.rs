@@ -1,16 +1,18 @@
-//! Room for new keys in a full table, and for logs in a spent budget.
+//! Eviction: frees capacity for new keys if the table is full, and for logs if their memory budget is exhausted.
 //!
-//! Keys of policies that are not enforced make room for those of enforced ones: no limit that holds is exceeded by that, and
-//! should theirs hold again later, they begin anew. Where none is found, the policy says what happens: `refuse` answers
-//! [`Refusal::TableFull`], `evict` throws out a key whose own policy says `evict` too (for it may then be granted more than its
-//! limit), and never one that holds units. It is the one nearest to good-as-new among a few sampled ones, and the answer is
-//! marked degraded. The sample begins at a hash of the log's position, and goes in the order of keys, of those alone whose going
-//! would help: all replicas throw out the same.
+//! Keys of unenforced (shadow-mode or disabled) policies are evicted first to admit keys of enforced ones. That exceeds
+//! no enforced limit; if such a policy is enforced later, its evicted keys start with their full allowance.
 //!
-//! A policy that is not enforced refuses nobody and throws nobody out: it has the room that the enforced ones leave, and where
-//! there is none its charge is left out.
+//! If no such key is found, the new key's `on_full` setting decides. `refuse` answers [`Refusal::TableFull`]. `evict`
+//! evicts a key whose own policy also says `evict` (since that key may then exceed its limit) and that has no open
+//! reservation. The victim is the key closest to full recovery in a small sample, and the answer is marked degraded.
+//! The sample starts at a hash of the log position and proceeds in key order over the keys whose eviction would help,
+//! so all replicas evict the same key.
 //!
-//! First room is found for all limits, then it is made: a check that is refused throws nobody out.
+//! An unenforced policy never refuses a check and never evicts. It uses the capacity that enforced policies leave, and
+//! its charge is skipped if there is none.
+//!
+//! Evictions are planned for all limits of a check before any is carried out, so a refused check evicts nothing.
 
 use super::Shard;
 use super::check::Wanted;
@@ -22,32 +24,32 @@ use crate::policy::{Algorithm, Mode, OnFull, Policy};
 use crate::table::{Entry, Key};
 use crate::units::{Cost, Span, Stamp};
 
-/// Keys that a sample looks at, at most.
+/// The maximum number of keys scanned for eviction candidates.
 const LOOKED_AT: usize = 64;
-/// Keys that it chooses from.
+/// The number of evictable keys from which the victim is chosen.
 const CHOSEN_FROM: usize = 8;
-/// Keys that are swept before a check is refused or a key thrown out.
+/// The number of keys swept before a check is refused or a key is evicted.
 const SWEPT_FIRST: u64 = 64;
 
-/// Bytes that a charge adds to a log, far more than it does.
+/// A generous upper bound on the bytes that one charge adds to a sliding log.
 const GROWTH: u64 = 1 << 10;
 
-/// Whether a check's charges have room.
+/// The outcome of securing capacity for a check's charges.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Room {
-    /// They have.
+    /// All charges fit without evictions.
     Enough,
-    /// They have since something was thrown out, or those limits left out (by ordinal, as bits).
+    /// The charges fit because keys were evicted or limits are skipped.
     Degraded {
-        /// Limits that are not charged.
+        /// A bitmask of the indexes of the limits that must not be charged.
         skipped: u32,
     },
-    /// The check is denied, so none is needed.
+    /// The check is denied, so it needs no capacity.
     NotNeeded(Decision),
 }
 
 impl Room {
-    /// Whether that limit is to be left uncharged.
+    /// Returns whether the limit at index `ordinal` must not be charged.
     pub(super) fn skips(&self, ordinal: usize) -> bool {
         matches!(self, Room::Degraded { skipped } if skipped & 1 << ordinal != 0)
     }
@@ -57,23 +59,23 @@ impl Room {
     }
 }
 
-/// The room that charges have, once it is made.
+/// The evictions and skipped limits needed for a set of charges to fit.
 #[derive(Default)]
 struct Found {
-    /// Keys that have to be thrown out for it.
+    /// The keys to evict.
     victims: Vec<Key>,
-    /// Limits that have none, by their places.
+    /// The indexes of the limits for which no capacity was found.
     skipped: Vec<usize>,
 }
 
-/// What there may be too much of.
+/// A bounded resource of the shard: the number of keys, or the memory for logs and reservations.
 #[derive(Clone, Copy)]
 enum Kind {
     Keys,
     Logs,
 }
 
-/// Whether a policy would rather have limits exceeded than a new key refused.
+/// Returns whether the policy is enforced and prefers evicting keys, which may exceed limits, to refusing new ones.
 fn evicts(policy: &Policy) -> bool {
     if crate::planted!(AnyKeyEvicted) {
         return policy.mode == Mode::Enforce;
@@ -82,7 +84,7 @@ fn evicts(policy: &Policy) -> bool {
 }
 
 impl Shard {
-    /// How many keys there may be, with the remembered resets.
+    /// Returns the maximum number of keys, including reset records.
     #[inline]
     pub(super) fn most_keys(&self) -> u64 {
         if crate::planted!(FullTooSoon) {
@@ -91,14 +93,14 @@ impl Shard {
         self.bounds.keys
     }
 
-    /// Whether a check's charges could pass a bound: quick, and true rather too often.
+    /// Returns whether a check's charges might exceed a bound. The test is cheap and may give false positives.
     pub(super) fn may_lack_room(&self, wanted: &[Wanted], reserve: bool) -> bool {
         self.table.len() + self.resets.len() + wanted.len() as u64 > self.most_keys()
             || (self.table.log_bytes() >= self.bounds.log_bytes
                 && wanted.iter().any(|wanted| self.grows_log(wanted, reserve)))
     }
 
-    /// Whether so many more charges could throw out a key whose limit is enforced: true rather too often.
+    /// Returns whether `pending` more charges might evict a key of an enforced policy. May give false positives.
     pub(super) fn may_throw_out(&self, coming: u64) -> bool {
         let keys = self.table.len() + self.resets.len() + coming > self.most_keys();
         let logs = self.table.log_bytes() + coming * GROWTH > self.bounds.log_bytes;
@@ -117,7 +119,7 @@ impl Shard {
         self.installed.find(policy).is_some_and(|at| self.installed.policy(at).mode == Mode::Enforce)
     }
 
-    /// Makes room for what a granted check would add. Limits that are left out (by ordinal, as bits) add nothing.
+    /// Frees capacity for the charges of a check, if it would be granted. Limits in the `skip_mask` bitmask need none.
     pub(super) fn make_room(
         &mut self,
         wanted: &[Wanted],
@@ -151,8 +153,8 @@ impl Shard {
         Ok(Room::Degraded { skipped: skipped.into_iter().fold(0, |bits, at| bits | 1 << at) })
     }
 
-    /// Finds room for what was used beyond a reservation, and answers the keys that have none. Nothing is thrown out for it: the
-    /// answer to a settlement could not tell.
+    /// Finds capacity for the overruns of a settlement and returns the keys that have none. Evicts nothing, because a
+    /// settlement's answer cannot be marked degraded.
     pub(super) fn find_room_for_debts(&mut self, debts: &[Wanted]) -> Vec<Key> {
         if !self.may_lack_room(debts, false) {
             return Vec::new();
@@ -162,8 +164,8 @@ impl Shard {
         found.skipped.into_iter().map(|at| debts[at].key).collect()
     }
 
-    /// Finds room for the charges at these places. The position says which keys are thrown out for those of enforced policies;
-    /// without one, none are.
+    /// Plans capacity for the limits at the indexes in `charged`. `position` seeds the choice of keys to evict for
+    /// enforced policies; with `None`, nothing is evicted.
     fn find_room(
         &self,
         wanted: &[Wanted],
@@ -172,7 +174,7 @@ impl Shard {
         position: Option<Position>,
     ) -> Found {
         let policy = |at: usize| self.installed.policy(wanted[at].at);
-        // Enforced ones come first, and of these the ones that refuse, so that what room there is goes to them.
+        // Give free capacity to enforced policies first, and among those to the ones that refuse rather than evict.
         charged.sort_by_key(|&at| (policy(at).mode != Mode::Enforce, policy(at).on_full == OnFull::Evict));
         let (mut found, mut coming) = (Found::default(), 0);
         for at in charged {
@@ -198,7 +200,7 @@ impl Shard {
         found
     }
 
-    /// Whether there is room for one more once the victims have gone and `coming` others have come.
+    /// Returns whether one more key or log entry fits after `victims` are evicted and `pending` other keys are added.
     fn has_room(&self, kind: Kind, coming: u64, victims: &[Key]) -> bool {
         match kind {
             Kind::Keys => {
@@ -212,7 +214,8 @@ impl Shard {
         }
     }
 
-    /// The key to throw out for the limit at that place, of a few, besides the victims that there are; none where none may go.
+    /// Samples a few keys, excluding `victims`, and returns the best one to evict for the limit at index `at`. Returns
+    /// `None` if no sampled key may be evicted.
     fn choose_victim(
         &self,
         kind: Kind,
@@ -244,8 +247,8 @@ impl Shard {
         }
     }
 
-    /// If a key may be thrown out for one that comes: whether its limit may be exceeded then, and when it will be as good as new.
-    /// The least goes first.
+    /// Ranks `key` as a victim for a new key of the policy `incoming`, or returns `None` if it may not be evicted. The
+    /// rank is whether its policy is enforced, then its time of full recovery; the lowest rank is evicted.
     fn may_go(&self, key: Key, entry: Entry<'_>, comes: &Policy) -> Option<(bool, Stamp)> {
         let Some(at) = self.installed.find(key.policy) else { return Some((false, Stamp(0))) };
         let policy = self.installed.policy(at);

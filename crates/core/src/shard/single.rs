@@ -1,8 +1,8 @@
-//! The usual check: one enforced limit, whose key's state fits its slot.
+//! The fast path for the common check: one enforced limit whose state fits in its table slot.
 //!
-//! Nearly all checks are of this kind, and each is decided once on every replica; so they take the straight way, without what only
-//! several limits, reservations, full tables and policy changes need. Whatever is not usual goes the way of
-//! [`check`](super::check), and comes to the same: the models and histories of the tests see no difference.
+//! Nearly all checks are of this kind, and every replica decides each of them. This path omits the work needed only for
+//! multiple limits, reservations, full tables and policy changes. All other checks take the general path in
+//! [`check`](super::check). Both paths give the same results, which the tests against the reference model verify.
 
 use super::Shard;
 use crate::answer::LimitAnswer;
@@ -14,7 +14,7 @@ use crate::table::Key;
 use crate::units::{Cost, Stamp};
 
 impl Shard {
-    /// Decides the check if it is a usual one; changes nothing if it is not.
+    /// Decides the check if it qualifies for the fast path. Otherwise returns `None` and changes nothing.
     #[inline]
     pub(super) fn check_single(&mut self, check: &Check) -> Option<LimitAnswer> {
         if crate::planted!(OldVersionTold) {
@@ -64,7 +64,7 @@ impl Shard {
         })
     }
 
-    /// Whether room would have to be made for a new key.
+    /// Returns whether the table has no capacity for a new key.
     #[inline]
     fn is_full(&self) -> bool {
         if crate::planted!(TableOverfilled) {

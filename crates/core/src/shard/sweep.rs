@@ -1,9 +1,10 @@
-//! Dropping what is as good as new.
+//! The sweep, which drops fully recovered keys and expired reset records.
 //!
-//! The sweep goes round the table in the order of keys, a few keys for each command applied and more as logical time passes
-//! (a round in [`ROUND`], as long as entries come), so that no entry waits for it. It rests while nothing can be due: a round
-//! finds out when the first key will be, and every change since may only bring that forward. Cursor and due time are part of
-//! the state: a replica restored from a snapshot sweeps as one that replayed.
+//! The sweep cycles through the table in key order. It visits a few keys per applied command and more as logical time
+//! passes (one round per [`ROUND_DURATION`], as long as entries arrive), so no single entry is delayed much. It pauses
+//! while nothing can be due: each round computes the earliest recovery time, and later changes can only move that time
+//! earlier. The cursor and the due time are replicated state, so a replica restored from a snapshot sweeps exactly like
+//! one that replayed the log.
 
 use smallvec::SmallVec;
 
@@ -13,34 +14,35 @@ use crate::digest::Hash;
 use crate::table::{Entry, Key};
 use crate::units::{Cost, Span, Stamp};
 
-/// How long a round takes at most, if entries keep coming.
+/// The maximum duration of one round over the table, provided that entries keep arriving.
 const ROUND: Span = Span(20_000_000);
-/// Keys looked at for each command.
+/// The number of keys visited per applied command.
 const PER_COMMAND: u64 = 2;
-/// So many are looked at together, to pay for finding the place once.
+/// The minimum number of keys visited at once, which amortizes the seek to the cursor.
 const AT_LEAST: u64 = 32;
-/// So many are looked at for one entry at most.
+/// The maximum number of keys visited for one log entry.
 const AT_MOST: u64 = 65_536;
 
-/// Where a round stands.
+/// The progress of one round of the sweep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Round {
-    /// The next key to look at.
+    /// The next key to visit.
     pub(crate) cursor: Key,
-    /// Nothing is due before.
+    /// A lower bound on the time at which any key can be dropped.
     pub(crate) due: Stamp,
-    /// Nothing that this round has passed is due before.
+    /// A lower bound on the time at which any key that this round has visited can be dropped.
     pub(crate) passed: Stamp,
 }
 
-/// The sweep of a shard.
+/// The state of a shard's sweep, with separate rounds for keys and reset records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Sweep {
     pub(crate) keys: Round,
     pub(crate) resets: Round,
-    /// Keys that may be looked at.
+    /// The number of key visits earned but not yet made.
     pub(crate) credit: u64,
-    /// The most keys and resets that there were in this round: its pace does not slacken as they go.
+    /// The peak number of keys and reset records during this round. It sets the pace, so that the sweep does not slow
+    /// down as keys are dropped.
     pub(crate) most: u64,
 }
 
@@ -58,7 +60,7 @@ impl Round {
         self.passed = self.passed.min(due);
     }
 
-    /// The round is over: what it passed is all there is.
+    /// Starts a new round. The finished round visited every key, so its minimum becomes the due time.
     fn wrap(&mut self) {
         *self = Round { cursor: Key::default(), due: self.passed, passed: NEVER };
     }
@@ -71,17 +73,17 @@ impl Round {
 }
 
 impl Sweep {
-    /// Says that a key will be as good as new then.
+    /// Records that a key will have fully recovered at `due`.
     pub(super) fn note(&mut self, due: Stamp) {
         self.keys.note(due);
     }
 
-    /// Says that a reset may be forgotten then.
+    /// Records that a reset record can be dropped at `due`.
     pub(super) fn note_reset(&mut self, due: Stamp) {
         self.resets.note(due);
     }
 
-    /// When the first key or reset may be due.
+    /// Returns the earliest time at which a key or reset record may be dropped.
     pub(super) fn due(&self) -> Option<Stamp> {
         let due = self.keys.due.min(self.resets.due);
         (due != NEVER).then_some(due)
@@ -93,7 +95,7 @@ impl Sweep {
 }
 
 impl Shard {
-    /// Sweeps as far as an entry of so many commands pays for, the shard's time having been `before`.
+    /// Does the sweep work earned by an entry with `commands` commands that advanced the shard's time from `before`.
     pub(super) fn sweep(&mut self, commands: u64, before: Stamp) {
         if self.stamp < self.sweep.keys.due.min(self.sweep.resets.due) {
             return;
@@ -108,13 +110,14 @@ impl Shard {
         }
     }
 
-    /// Sweeps so many keys and resets.
+    /// Sweeps up to `count` keys and up to `count` reset records.
     pub(super) fn sweep_some(&mut self, count: u64) {
         self.sweep_keys(count.min(self.table.len() + 1));
         self.sweep_resets(count.min(self.resets.len() + 1));
     }
 
-    /// Sweeps every key, so that each is of its policy's last generation: first what is left of the round, then a whole one.
+    /// Sweeps every key, migrating each to its policy's current generation: finishes the current round, then does a
+    /// full one.
     pub(super) fn sweep_all(&mut self) {
         self.sweep_keys(self.table.len() + 1);
         self.sweep_keys(self.table.len() + 1);
@@ -122,10 +125,11 @@ impl Shard {
 
     fn sweep_keys(&mut self, count: u64) {
         let (now, installed) = (self.stamp, &self.installed);
-        // Of older generations, or of policies that were taken away, or states that do not fit their slots.
+        // Keys for the slow path: those of past generations or deleted policies, and those whose state does not fit its
+        // slot.
         let mut others = Vec::new();
         let mut passed = NEVER;
-        // Nearly all keys are of few policies.
+        // The number of dropped keys per policy. Nearly all keys belong to a few policies.
         let mut gone: SmallVec<[(usize, u64); 4]> = SmallVec::new();
         let (seen, last) = self.table.sift(self.sweep.keys.cursor, count as usize, |key, generation, state| {
             let at = installed.find(key.policy).filter(|at| installed.generation(*at) == generation);
@@ -162,7 +166,8 @@ impl Shard {
         }
     }
 
-    /// When a key will be as good as new; none if it is of an older generation of its policy, or its policy was taken away.
+    /// Returns the time at which a key has fully recovered, or `None` if it belongs to a past generation or a deleted
+    /// policy.
     fn as_new_at(&self, key: Key, entry: &Entry<'_>) -> Option<Stamp> {
         let at = self.installed.find(key.policy)?;
         if entry.generation != self.installed.generation(at) {
@@ -171,7 +176,8 @@ impl Shard {
         Some(entry.state.as_new_at(&self.installed.policy(at).algorithm))
     }
 
-    /// Brings a key up to its policy's last generation, and drops it if it is as good as new.
+    /// Migrates a key to its policy's current generation. Drops the key if it has fully recovered or its policy was
+    /// deleted.
     fn renew(&mut self, key: Key) {
         let Some((had, state)) = self.table.take(key) else { return };
         let generation = had.generation;

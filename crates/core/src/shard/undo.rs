@@ -1,8 +1,8 @@
-//! Taking charges back: refunds, settlements, resets.
+//! Refunds, settlements and resets.
 //!
-//! A charge made before its key was reset, or before its policy's algorithm, window or rate changed, is gone: a refund of it
-//! does nothing, and a settlement only charges what was used beyond it. Units that are still held are not charged yet, and so are
-//! never gone.
+//! A charge is void if its key was reset, or its policy's algorithm, window or rate changed, after it was made.
+//! Refunding a void charge does nothing, and settling it charges only the overrun. Units that a reservation still holds
+//! have not been charged yet, so they are never void.
 
 use super::Shard;
 use super::check::{AllWanted, Wanted};
@@ -43,7 +43,7 @@ impl Shard {
         }
         let (t, at) = (self.stamp, self.past(at));
         let expires = at.saturating_add(Span(ttl.0.clamp(0, crate::caps::RESERVATION.0)));
-        // Only what goes over takes room: what is given back must not wait for any.
+        // Only overruns need capacity. Returning unused units must succeed even if the table is full.
         let debts = charges.iter().zip(actual).filter(|(charge, actual)| t < expires && **actual > charge.cost);
         let debts: AllWanted = debts.filter_map(|(charge, _)| self.charged(charge)).collect();
         let left_out = self.find_room_for_debts(&debts);
@@ -55,7 +55,7 @@ impl Shard {
             });
             undone += u16::from(changed);
         }
-        // A debt without room takes nothing from the other limits; where there was nothing else to do, it is told.
+        // An overrun without capacity does not block the other limits. It is reported only if no other limit changed.
         if undone == 0 && left_out.iter().any(|key| self.is_enforced(key.policy)) {
             return Answer::Refused(Refusal::TableFull);
         }
@@ -69,7 +69,8 @@ impl Shard {
         let key = Key { print, policy };
         let Some((Had { generation, .. }, state)) = self.table.take(key) else { return Answer::Done };
         self.table.remove(key);
-        // Brought up before it is counted out: the last key of a generation takes what is known of that generation with it.
+        // Migrate before updating the key count: removing a generation's last key drops the record that the migration
+        // needs.
         let state = self.installed.bring_up_owned(at, generation, state);
         self.installed.leave(policy, generation);
         let until = state.as_new_at(&self.installed.policy(at).algorithm);
@@ -80,17 +81,18 @@ impl Shard {
         Answer::Done
     }
 
-    /// A time that a client claims, which cannot lie ahead.
+    /// Clamps a client-supplied stamp so that it is not later than the shard's time.
     fn past(&self, at: Stamp) -> Stamp {
         Stamp(at.0.clamp(0, self.stamp.0))
     }
 
-    /// The limit that a charge went to; none where its policy was taken away.
+    /// Returns the limit that `charge` was made to, or `None` if its policy was deleted.
     fn charged(&self, charge: &Charge) -> Option<Wanted> {
         Some(Wanted { at: self.installed.find(charge.policy)?, key: Key::of(charge), cost: charge.cost })
     }
 
-    /// Corrects the state that a charge went to, the correction knowing whether the charge is gone; whether that changed anything.
+    /// Applies `correction` to the state that `charge` was made to, passing it whether the charge is void. Returns
+    /// whether the state changed.
     fn correct(
         &mut self,
         charge: &Charge,

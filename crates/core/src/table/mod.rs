@@ -1,10 +1,12 @@
-//! The key table of a shard: (fingerprint, policy) → the state of that key under that policy.
+//! A shard's key table, which maps (fingerprint, policy) to the state of that key under that policy.
 //!
-//! Everything goes in the order of keys, which is that of their table hashes; how they are laid out in memory never shows.
-//! `pages` is the ordered map, `slot` what stands in it. A key costs some 48 bytes; logs and held units come on top, counted.
+//! Iteration is always in key order, which is the order of table hashes; the memory layout is never observable. `pages`
+//! is the ordered map and `slot` the packed entry stored in it. A key takes about 48 bytes. Sliding logs and
+//! reservations take extra memory, which is accounted separately.
 //!
-//! Invariants: `sum` and `log_bytes` are those of all slots; a state that does not fit its slot is in `bulk`, and nothing else
-//! is.
+//! Invariants:
+//! - `sum` and `log_bytes` are the totals over all slots.
+//! - `overflow` holds exactly the states that do not fit in their slots.
 
 pub(crate) mod pages;
 mod slot;
@@ -20,7 +22,7 @@ use crate::ids::PolicyId;
 use crate::key::Fingerprint;
 use crate::limit::State;
 
-/// What a state belongs to. Ordered by fingerprint, so by table hash.
+/// A table key: a fingerprint and a policy. Keys sort by table hash first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Key {
     pub(crate) print: Fingerprint,
@@ -28,12 +30,12 @@ pub(crate) struct Key {
 }
 
 impl Key {
-    /// What a charge went to.
+    /// Returns the key that `charge` was made to.
     pub(crate) fn of(charge: &Charge) -> Key {
         Key { print: charge.key, policy: charge.policy }
     }
 
-    /// The least key above it; the greatest stays.
+    /// Returns the next key in sort order, or the same key if it is the greatest.
     pub(crate) fn next(self) -> Key {
         let Key { print: Fingerprint { table, ring }, policy } = self;
         let key = |table, ring, policy| Key { print: Fingerprint { table, ring }, policy: PolicyId(policy) };
@@ -48,28 +50,28 @@ impl Key {
     }
 }
 
-/// A state, and the generation of its policy that it was written under.
+/// A key's state and the policy generation that it was written under.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry<'a> {
     pub(crate) generation: u8,
     pub(crate) state: Cow<'a, State>,
 }
 
-/// What a taken state came from.
+/// Describes the table entry that a state was taken from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Had {
-    /// The generation of its policy that it was written under.
+    /// The policy generation that the state was written under.
     pub(crate) generation: u8,
-    /// It did not fit its slot, and may have left nothing behind: so says its kind, whether or not it is shared with a capture,
-    /// or replicas would differ.
+    /// Whether the state is of a kind stored outside its slot, so that taking it may have left a placeholder behind.
+    /// This depends only on the kind and not on whether a capture shares the state, or replicas would diverge.
     pub(crate) moved_out: bool,
 }
 
-/// A state that does not fit a slot.
+/// A state that is too large for a slot, with its key.
 #[derive(Clone, Debug)]
 struct Bulk {
     key: Key,
-    /// None where nothing stands.
+    /// `None` in an unused slot.
     state: Option<Arc<State>>,
 }
 
@@ -83,11 +85,12 @@ impl Slot for Bulk {
     }
 }
 
-/// All keys of a shard that are not as good as new. A clone costs next to nothing, and keeps what it is a clone of.
+/// The states of all keys of a shard that have not been swept. Cloning is cheap and copy-on-write: a clone does not see
+/// later changes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Table {
     slots: Pages<Packed>,
-    /// The states that do not fit their slots.
+    /// The states that do not fit in their slots: sliding logs and token buckets with reservations.
     bulk: Pages<Bulk>,
     log_bytes: u64,
     sum: Sum,
@@ -98,12 +101,12 @@ impl Table {
         self.slots.len()
     }
 
-    /// Bytes of sliding logs and held buckets.
+    /// Returns the accounted bytes of all sliding logs and token buckets with reservations.
     pub(crate) fn log_bytes(&self) -> u64 {
         self.log_bytes
     }
 
-    /// Those of one key.
+    /// Returns the accounted bytes of one key's sliding log or reservations.
     pub(crate) fn log_bytes_of(&self, key: Key) -> u64 {
         self.slots.get(key).map_or(0, Packed::log_bytes)
     }
@@ -120,7 +123,7 @@ impl Table {
         self.slots.get(key).map(|slot| self.entry(slot))
     }
 
-    /// Reads what the checks of a batch will look up, all at once, so that they do not each wait for memory. Changes nothing.
+    /// Prefetches the slots that a batch's checks will look up, so that their cache misses overlap. Changes nothing.
     pub(crate) fn warm(&self, batch: &Batch) {
         let checks = batch.groups.iter().flat_map(|group| &group.commands).filter_map(|(_, command)| match command {
             Command::Check(check) => Some(&check.limits),
@@ -134,7 +137,7 @@ impl Table {
             Some(state) => Cow::Owned(state),
             None => {
                 let bulk = self.bulk.get(slot.key()).and_then(|bulk| bulk.state.as_deref());
-                let state = bulk.expect("a state that does not fit its slot is kept beside");
+                let state = bulk.expect("a state too large for its slot is in the overflow map");
                 debug_assert!(is_bulk(state), "a state that was taken was not put back");
                 Cow::Borrowed(state)
             }
@@ -142,8 +145,8 @@ impl Table {
         Entry { generation: slot.generation(), state }
     }
 
-    /// A key's state and what it came from, to be changed. One that [moved out](Had::moved_out) has to be put back, whatever
-    /// became of it, or the key removed.
+    /// Takes a key's state for modification. If it was [moved out](Had::moved_out), the caller must put it back,
+    /// changed or not, or remove the key.
     pub(crate) fn take(&mut self, key: Key) -> Option<(Had, State)> {
         let slot = self.slots.look(key)?;
         let generation = slot.generation();
@@ -151,7 +154,7 @@ impl Table {
             return Some((Had { generation, moved_out: false }, state));
         }
         let bulk = self.bulk.get_mut(key).and_then(|bulk| bulk.state.as_mut());
-        let bulk = bulk.expect("a state that does not fit its slot is kept beside");
+        let bulk = bulk.expect("a state too large for its slot is in the overflow map");
         let state = match Arc::get_mut(bulk) {
             Some(state) => std::mem::replace(state, State::NEW),
             None => (**bulk).clone(),
@@ -159,13 +162,13 @@ impl Table {
         Some((Had { generation, moved_out: true }, state))
     }
 
-    /// What stands in a key's slot; the place is remembered for [`Table::put_fitting`].
+    /// Returns a key's slot, and caches its location for a following [`Table::put_fitting`].
     #[inline]
     pub(crate) fn look(&mut self, key: Key) -> Option<&Packed> {
         self.slots.look(key)
     }
 
-    /// Sets a state that fits its slot, where nothing stood, or what fitted too.
+    /// Stores a state that fits in its slot. The key's previous state, if any, must also have fit.
     #[inline]
     pub(crate) fn put_fitting(&mut self, key: Key, generation: u8, state: &State) {
         let slot = Packed::new(key, generation, state);
@@ -176,7 +179,7 @@ impl Table {
         }
     }
 
-    /// Sets a key's state.
+    /// Stores a key's state.
     pub(crate) fn put(&mut self, key: Key, generation: u8, state: State) {
         let slot = Packed::new(key, generation, &state);
         self.sum.add(slot.hash());
@@ -204,7 +207,7 @@ impl Table {
         }
     }
 
-    /// Drops a key; the generation that it had.
+    /// Removes a key and returns the policy generation of its state.
     pub(crate) fn remove(&mut self, key: Key) -> Option<u8> {
         let slot = self.slots.remove(key)?;
         self.sum.remove(slot.hash());
@@ -215,8 +218,9 @@ impl Table {
         Some(slot.generation())
     }
 
-    /// Looks at the keys from one on, in order, `most` of them at most, and drops those that go; such a state has to fit its slot.
-    /// How many it looked at, and the last one.
+    /// Visits up to `max` keys in order, starting at `from`, and removes those for which `should_remove` returns
+    /// `true`. Only states that fit in their slots may be removed this way. Returns the number of keys visited and the
+    /// last one.
     pub(crate) fn sift(
         &mut self,
         from: Key,
@@ -235,29 +239,29 @@ impl Table {
         })
     }
 
-    /// The keys from one on, in order.
+    /// Iterates over the entries in key order, starting at `key`.
     pub(crate) fn from(&self, key: Key) -> impl Iterator<Item = (Key, Entry<'_>)> {
         self.slots.from(key).map(|slot| (slot.key(), self.entry(slot)))
     }
 
-    /// Those of them that count against the budget for logs.
+    /// Iterates in key order, starting at `key`, over the entries that count against the memory budget for logs.
     pub(crate) fn logs_from(&self, key: Key) -> impl Iterator<Item = (Key, Entry<'_>)> {
         self.bulk.from(key).filter_map(|bulk| Some((bulk.key, self.get(bulk.key)?)))
     }
 
-    /// Hashes a key anew, as it is.
+    /// Recomputes an entry's contribution to the digest from its state.
     pub(crate) fn hash(key: Key, entry: &Entry<'_>) -> u128 {
         Packed::new(key, entry.generation, &entry.state).hash()
     }
 }
 
-/// Whether a state does not fit its slot.
+/// Returns whether a state is too large for a slot.
 fn is_bulk(state: &State) -> bool {
     matches!(state, State::SlidingLog(_) | State::HeldBucket(_))
 }
 
-/// What a state counts against the budget for logs: never 0 for one that does not fit its slot. Of what it holds, not of how
-/// its memory happens to be laid out, or replicas would differ.
+/// Returns the bytes that a state counts against the memory budget for logs; never 0 if it is too large for a slot. The
+/// value depends on the contents and not on allocation sizes, or replicas would diverge.
 fn log_bytes(state: &State) -> u64 {
     match state {
         State::SlidingLog(log) => 256 + 2 * log.coded_len() as u64,

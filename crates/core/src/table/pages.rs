@@ -1,73 +1,76 @@
-//! An ordered map of keys that can be captured in no time, grows without a stall and gives its memory back.
+//! An ordered map that clones cheaply, grows without pauses, and releases memory as it shrinks.
 //!
 //! ```text
 //! hash ─► number of its page: 6 7 8 9 10 11, of 6 pages ─► chunks: [64 pages][64 pages]… ─► slots by key
 //! ```
 //!
-//! Each page holds the keys of a stretch of hashes. Which page that is, and about which slot of it, is computed from the hash
-//! and the count of pages, not searched. With `n` pages their numbers are `n` to `2n - 1`; when the keys ask for one more, page
-//! `n` is cut into pages `2n` and `2n + 1`, and when they ask for one less, such two are joined again. So no change moves more
-//! than one page. (This is spiral storage: the page that is cut is always the longest, and page lengths are spread in the same
-//! way at any count, so that what one page frees fits another.) Hashes have to be even for that; others make some pages long,
-//! which costs time, never truth.
+//! Each page holds the keys of one range of hashes. The page, and the approximate slot within it, are computed from the
+//! hash and the page count rather than searched for. With `n` pages, the page numbers are `n` to `2n - 1`. To grow,
+//! page `n` is split into pages `2n` and `2n + 1`; to shrink, such a pair is merged again. No operation therefore moves
+//! more than one page.
 //!
-//! Chunks and pages are shared with whoever captured the map, by cloning it: what is shared is copied before it is changed.
+//! This scheme is known as spiral storage. The page that is split is always the largest, and page sizes have the same
+//! distribution at any page count, so memory freed by one page fits another. It assumes uniformly distributed hashes.
+//! Skewed hashes make some pages long, which is slower but still correct.
 //!
-//! Invariants: keys ascend in a page; there is a page at least; of the last chunk, what is beyond the last page is empty.
+//! Clones share chunks and pages, which are copied on write.
+//!
+//! Invariants: the keys in a page are sorted; there is at least one page; and the last chunk's entries beyond the last
+//! page are empty.
 
 use std::sync::Arc;
 
 use super::Key;
 
-/// Keys for each page, on the average.
+/// The target average number of keys per page.
 const KEYS: u64 = 32;
-/// Slots of a page that is so long that hashes cannot be even: it is searched by halves.
+/// The page length above which the hashes must be skewed, so that the page is binary searched.
 const LONG: usize = 8 * KEYS as usize;
-/// Slots that a page's room grows by.
+/// The number of slots by which a page's capacity grows.
 const STEP: usize = 4;
-/// So many unused slots are given back; with fewer, keys that come and go would make room again and again.
+/// The number of unused slots at which a page shrinks. A lower value would reallocate repeatedly as keys come and go.
 const SPARE: usize = 16;
-/// Pages of a chunk.
+/// The number of pages per chunk.
 const PAGES: usize = 64;
 
-/// What stands in a page.
+/// An entry of the map.
 pub(crate) trait Slot: Clone {
-    /// What it belongs to.
+    /// Returns the entry's key.
     fn key(&self) -> Key;
-    /// What fills the room that is not used.
+    /// Returns the placeholder that fills a page's unused capacity.
     fn unused() -> Self;
 }
 
-/// The map.
+/// An ordered, copy-on-write map of entries `S`.
 #[derive(Clone, Debug)]
 pub(crate) struct Pages<S> {
     chunks: Vec<Arc<Chunk<S>>>,
     count: Count,
     len: u64,
-    /// Where the key is that was looked at last, most likely: the place of a page that is there, and a slot.
+    /// A hint for the location of the key last looked up: the storage index of an existing page, and a slot in it.
     last: (u32, u32),
 }
 
 type Chunk<S> = [Page<S>; PAGES];
 
-/// How many pages there are, which says where each hash belongs.
+/// The number of pages, which determines the page of every hash.
 #[derive(Clone, Copy, Debug)]
 struct Count {
     pages: u32,
-    /// The logarithm of `pages`, rounded down.
+    /// The base-2 logarithm of `pages`, rounded down.
     bits: u32,
 }
 
 #[derive(Clone, Debug)]
 struct Page<S> {
-    /// The first `len` are used.
+    /// The page's slots, of which the first `len` are in use.
     slots: Arc<[S]>,
     len: u32,
 }
 
-/// Where a key is, or would be.
+/// The location of a key, or the location at which it would be inserted.
 struct Spot<'a, S> {
-    /// The page's number.
+    /// The page number.
     number: u32,
     page: &'a Page<S>,
     slot: usize,
@@ -90,23 +93,25 @@ fn empty_chunk<S: Slot>() -> Arc<Chunk<S>> {
     Arc::new(std::array::from_fn(|_| Page::default()))
 }
 
-/// Where a hash lies among all, as a fraction of 2^64: about `2^x - 1` for the fraction `x`, and never descending.
+/// Maps a hash to its position on the spiral, as a fraction of 2^64. For a hash at fraction `x` this is about `2^x -
+/// 1`, and it is monotonic.
 ///
-/// That makes stretches of equal length hold half as many keys at the end as at the beginning.
+/// As a result, a range at the end of the spiral holds half as many keys as an equally long range at its start.
 #[inline]
 fn along(hash: u64) -> u64 {
     let x = hash >> 34;
-    // 11/16 x + 5/16 x², near enough.
+    // 11/16 x + 5/16 x² approximates 2^x - 1 closely enough.
     x * ((11 << 30) + 5 * x)
 }
 
-/// The place of a page among all: the lower of two that were cut stays where the two were, the upper comes last.
+/// Returns the storage index of a page number. After a split, the lower half keeps the original index and the upper
+/// half is appended.
 #[inline]
 fn place(number: u32) -> u32 {
     (number >> number.trailing_zeros()) / 2
 }
 
-/// The page at a place.
+/// Returns the page at a storage index.
 #[inline]
 fn page_at<S>(chunks: &[Arc<Chunk<S>>], place: u32) -> &Page<S> {
     &chunks[place as usize / PAGES][place as usize % PAGES]
@@ -117,19 +122,21 @@ impl Count {
         Count { pages, bits: pages.ilog2() }
     }
 
-    /// The number of a hash's page, and how far along that page's stretch it lies, as a fraction of 2^64.
+    /// Returns the number of the page that holds `hash`, and the hash's offset in that page's range as a fraction of
+    /// 2^64.
     #[inline]
     fn page_of(self, hash: u64) -> (u32, u64) {
         let along = along(hash);
-        // As if all pages were cut that will be before there are twice as many; those that are not yet have half the number.
+        // Compute the number as if every page of this doubling were already split, then halve it if this page is not.
         let cut = (2 << self.bits) + (along >> (63 - self.bits)) as u32;
         let whole = u32::from(cut >= 2 * self.pages);
         (cut >> whole, along << (self.bits + 1 - whole))
     }
 
-    /// The number of the page that comes after another in the order of hashes.
+    /// Returns the number of the page that follows page `number` in hash order.
     fn after(self, number: u32) -> Option<u32> {
-        // Those that were cut come first, from a power of two on; then the others, up to it.
+        // In hash order, the split pages come first, starting at a power of two. The unsplit pages follow, ending just
+        // below it.
         let next = number + 1;
         if next.is_power_of_two() {
             None
@@ -142,7 +149,7 @@ impl Count {
 }
 
 impl<S: Slot> Page<S> {
-    /// A page of these slots, with a little room.
+    /// Creates a page with these slots and a little spare capacity.
     fn of(slots: &[S]) -> Self {
         let room = slots.len().next_multiple_of(STEP) - slots.len();
         let all = slots.iter().cloned().chain(std::iter::repeat_n(S::unused(), room));
@@ -178,15 +185,15 @@ impl<S: Slot> Page<S> {
         slot
     }
 
-    /// Gives unused room back where there is much.
+    /// Shrinks the page if it has many unused slots.
     fn give_back(&mut self) {
         if self.slots.len() >= self.len as usize + SPARE {
             *self = Page::of(self.used());
         }
     }
 
-    /// Removes the slot at `first`, and those that go of the ones after it to before `end`, each of which is looked at once, in
-    /// order. How many.
+    /// Removes the slot at `first`, and the slots after it and before `end` for which `should_remove` returns `true`.
+    /// Visits each slot once, in order. Returns the number removed.
     fn sift(&mut self, first: usize, end: usize, mut goes: impl FnMut(&S) -> bool) -> usize {
         let len = self.len as usize;
         let slots = &mut Arc::make_mut(&mut self.slots)[..len];
@@ -205,13 +212,14 @@ impl<S: Slot> Page<S> {
         gone
     }
 
-    /// The slot where a hash is if hashes are quite even; `rest` is how far along the page's stretch it lies.
+    /// Estimates a hash's slot, assuming uniform hashes. `rest` is the hash's offset in the page's range, as a fraction
+    /// of 2^64.
     #[inline]
     fn guess(&self, rest: u64) -> usize {
         (((rest >> 32) * u64::from(self.len)) >> 32) as usize
     }
 
-    /// Where a key is in the page, or would be, and whether it is there.
+    /// Returns the slot that holds `key` or at which it would be inserted, and whether the key is present.
     #[inline]
     fn find(&self, key: Key, rest: u64) -> (usize, bool) {
         let used = self.used();
@@ -221,7 +229,7 @@ impl<S: Slot> Page<S> {
         if used.len() > LONG {
             at = used.partition_point(|slot| slot.key() < key);
         } else if used.get(at).is_some_and(below) {
-            // The guess is a few slots off at most: walk up, or down, to the first slot that is not below.
+            // The estimate is off by a few slots at most, so scan up or down to the first slot whose hash is not lower.
             at += 1;
             while used.get(at).is_some_and(below) {
                 at += 1;
@@ -246,12 +254,13 @@ impl<S: Slot> Page<S> {
 }
 
 impl<S: Slot> Pages<S> {
-    /// How many keys there are.
+    /// Returns the number of keys.
     pub(crate) fn len(&self) -> u64 {
         self.len
     }
 
-    /// Where a key is. Of the chunks alone, so that the place can be remembered meanwhile.
+    /// Locates a key. Borrows only the chunks, so that the caller can update the location hint while it holds the
+    /// result.
     #[inline]
     fn find(chunks: &[Arc<Chunk<S>>], count: Count, key: Key) -> Spot<'_, S> {
         let (number, rest) = count.page_of(key.print.table);
@@ -260,19 +269,19 @@ impl<S: Slot> Pages<S> {
         Spot { number, page, slot, there }
     }
 
-    /// The page at a place, to be changed: its chunk is copied first if it is shared.
+    /// Returns the page at a storage index for modification, first copying its chunk if a clone shares it.
     #[inline]
     fn page_mut(&mut self, place: u32) -> &mut Page<S> {
         &mut Arc::make_mut(&mut self.chunks[place as usize / PAGES])[place as usize % PAGES]
     }
 
-    /// What stands at a key.
+    /// Returns the entry for `key`.
     pub(crate) fn get(&self, key: Key) -> Option<&S> {
         let spot = Self::find(&self.chunks, self.count, key);
         if spot.there { spot.page.slots.get(spot.slot) } else { None }
     }
 
-    /// What stands at a key, which is about to be put: its place is remembered.
+    /// Returns the entry for `key`, and caches its location to speed up a following `put`.
     #[inline]
     pub(crate) fn look(&mut self, key: Key) -> Option<&S> {
         let spot = Self::find(&self.chunks, self.count, key);
@@ -280,13 +289,13 @@ impl<S: Slot> Pages<S> {
         if spot.there { spot.page.slots.get(spot.slot) } else { None }
     }
 
-    /// What stands at a key, to be changed; its key is not.
+    /// Returns the entry for `key` for modification. The caller must not change the entry's key.
     pub(crate) fn get_mut(&mut self, key: Key) -> Option<&mut S> {
         let Spot { number, slot, there, .. } = Self::find(&self.chunks, self.count, key);
         there.then(|| &mut Arc::make_mut(&mut self.page_mut(place(number)).slots)[slot])
     }
 
-    /// Puts a slot at its key; what stood there.
+    /// Inserts an entry and returns the entry that it replaced.
     #[inline]
     pub(crate) fn put(&mut self, slot: S) -> Option<S> {
         let (place, at) = self.last;
@@ -311,7 +320,7 @@ impl<S: Slot> Pages<S> {
         None
     }
 
-    /// Removes what stands at a key.
+    /// Removes and returns the entry for `key`.
     pub(crate) fn remove(&mut self, key: Key) -> Option<S> {
         let Spot { number, slot, there, .. } = Self::find(&self.chunks, self.count, key);
         if !there {
@@ -322,7 +331,7 @@ impl<S: Slot> Pages<S> {
         Some(slot)
     }
 
-    /// Takes note that so many keys are gone.
+    /// Subtracts removed keys from the length, and merges pages if the map has become sparse.
     fn gone(&mut self, keys: usize) {
         self.len -= keys as u64;
         while self.len < KEYS * 3 / 4 * u64::from(self.count.pages - 1) {
@@ -330,8 +339,8 @@ impl<S: Slot> Pages<S> {
         }
     }
 
-    /// Looks at the slots from a key on, in order, `most` of them at most, and removes those that go. How many it looked at, and the
-    /// key of the last one.
+    /// Visits up to `max` entries in order, starting at `from`, and removes those for which `should_remove` returns
+    /// `true`. Returns the number visited and the last key visited.
     pub(crate) fn sift(&mut self, from: Key, most: usize, mut goes: impl FnMut(&S) -> bool) -> (usize, Key) {
         let Spot { mut number, slot: mut begin, .. } = Self::find(&self.chunks, self.count, from);
         let (mut seen, mut last, mut gone) = (0, from, 0);
@@ -340,7 +349,7 @@ impl<S: Slot> Pages<S> {
             let end = used.len().min(begin + most - seen);
             if begin < end {
                 last = used[end - 1].key();
-                // A page that nothing goes from is not touched, so that it is not copied where it is shared.
+                // Borrow the page mutably only if something is removed, to avoid copying a shared page.
                 if let Some(first) = used[begin..end].iter().position(&mut goes) {
                     gone += self.page_mut(place(number)).sift(begin + first, end, &mut goes);
                 }
@@ -356,8 +365,8 @@ impl<S: Slot> Pages<S> {
         (seen, last)
     }
 
-    /// Reads what looking for these keys will read, or nearly so, and changes nothing. One look waits for memory after the other;
-    /// here nothing waits, so that memory is read for many keys at once.
+    /// Prefetches the memory that lookups of `keys` will most likely read. Changes nothing. Real lookups wait for one
+    /// cache miss after another; these loads are independent, so their misses overlap.
     pub(crate) fn warm(&self, keys: impl Iterator<Item = Key>) {
         let read = keys.fold(0, |read, key| {
             let (number, rest) = self.count.page_of(key.print.table);
@@ -368,7 +377,7 @@ impl<S: Slot> Pages<S> {
         std::hint::black_box(read);
     }
 
-    /// Cuts the first page in two.
+    /// Splits the lowest-numbered page in two.
     fn add_page(&mut self) {
         let Count { pages: first, bits } = self.count;
         let cut = self.page_mut(place(first));
@@ -384,7 +393,7 @@ impl<S: Slot> Pages<S> {
         self.count = Count::new(first + 1);
     }
 
-    /// Joins the last two pages.
+    /// Merges the two highest-numbered pages.
     fn drop_page(&mut self) {
         let first = self.count.pages - 1;
         let upper = std::mem::take(self.page_mut(first));
@@ -396,18 +405,18 @@ impl<S: Slot> Pages<S> {
         self.chunks.shrink_to(2 * self.chunks.len());
     }
 
-    /// What stands at the keys from one on, in order.
+    /// Iterates over the entries in key order, starting at `key`.
     pub(crate) fn from(&self, key: Key) -> From<'_, S> {
         let Spot { number, page, slot, .. } = Self::find(&self.chunks, self.count, key);
         From { pages: self, number, slots: page.used()[slot..].iter() }
     }
 }
 
-/// Slots in the order of their keys.
+/// An iterator over a map's entries in key order.
 #[derive(Debug)]
 pub(crate) struct From<'a, S> {
     pages: &'a Pages<S>,
-    /// The number of the page that `slots` are of.
+    /// The number of the page that `slots` iterates over.
     number: u32,
     slots: std::slice::Iter<'a, S>,
 }
@@ -465,19 +474,22 @@ mod tests {
         let all = || pages.chunks.iter().flat_map(|chunk| chunk.iter());
         assert!(
             all().skip(pages.count.pages as usize).all(|page| page.slots.is_empty()),
-            "a page stays beyond the last"
+            "storage beyond the last page must be empty"
         );
         let keys = KEYS * u64::from(pages.count.pages);
         assert!(pages.len() <= keys && pages.len() >= (keys - KEYS) * 3 / 4, "{} pages", pages.count.pages);
         for number in pages.count.pages..2 * pages.count.pages {
             let page = page_at(&pages.chunks, place(number));
-            assert!(page.slots.len() < page.len as usize + SPARE, "room is given back");
+            assert!(page.slots.len() < page.len as usize + SPARE, "a page must release its spare capacity");
             assert!(page.used().iter().all(|slot| pages.count.page_of(slot.0.print.table).0 == number));
-            assert!(page.slots[page.len as usize..].iter().all(|slot| slot.1.is_none()), "unused slots hold nothing");
+            assert!(
+                page.slots[page.len as usize..].iter().all(|slot| slot.1.is_none()),
+                "unused slots must not keep values alive"
+            );
         }
     }
 
-    /// Hashes of some distribution: even, small, clustered, few.
+    /// Returns a hash from one of four distributions: uniform, small, clustered, or only three distinct values.
     fn hash(kind: u8, raw: u64) -> u64 {
         match kind % 4 {
             0 => raw,
@@ -491,7 +503,7 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: 40, failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn pages_are_an_ordered_map(
+        fn random_operations_match_a_btree_map(
             kind: u8,
             spread in 1_u64..2_000,
             steps in prop::collection::vec((any::<u64>(), 0_u8..10), 1..6_000),
@@ -499,11 +511,11 @@ mod tests {
             let (mut pages, mut model) = (Pages::<Counted>::default(), BTreeMap::new());
             let mut images = vec![];
             for (at, (raw, what)) in steps.into_iter().enumerate() {
-                // First more comes than goes, then the other way round, down to nothing.
+                // Inserts dominate in the first 3,000 steps, and removals afterward.
                 let grows = at < 3_000;
                 let mut key = key(hash(kind, raw), raw % spread);
                 if what >= 5 {
-                    // One that is there, most likely.
+                    // Pick an existing key if there is one at or above the random key.
                     key = model.range(key..).next().map_or(key, |(key, _)| *key);
                 }
                 match (what, grows) {
@@ -545,7 +557,7 @@ mod tests {
     }
 
     #[test]
-    fn many_keys_come_and_go() {
+    fn map_stays_compact_while_growing_and_shrinking() {
         let (mut pages, mut model) = (Pages::<Counted>::default(), BTreeMap::new());
         let hash = |i: u64| i.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         for i in 0..60_000 {

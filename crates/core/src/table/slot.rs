@@ -1,12 +1,14 @@
-//! A key and its state in 44 bytes.
+//! A table slot: a key and its state packed into 44 bytes.
 //!
 //! ```text
 //! table hash 8 │ ring hash 8 │ kind 3 bits, generation 8 bits, number 53 bits │ 8 │ 8 │ policy 4
 //! ```
 //!
-//! Fixed window: number = window, then used. Sliding counter: number = window, then prev, curr. Buckets: the moment, low half
-//! first. What does not fit (logs, held units) is kept beside the slots; number is then what it counts against the budget,
-//! and the rest the digest of what it holds: so a slot alone says all there is to compare.
+//! For a fixed window, `number` is the window number and the first word the units used. For a sliding counter, the two
+//! words are `prev` and `curr`. For a bucket they are its 128-bit time, low half first.
+//!
+//! Sliding logs and buckets with reservations are stored outside the slot. `number` is then their accounted size and
+//! the two words their digest, so the slot alone is enough to compute the shard's digest.
 
 use super::pages::Slot;
 use super::{Key, log_bytes};
@@ -15,7 +17,7 @@ use crate::ids::PolicyId;
 use crate::key::Fingerprint;
 use crate::limit::{HeldBucket, State};
 
-/// Bits of `head` below the generation.
+/// The width of the `number` field, which takes the low bits of `head`.
 const NUMBER_BITS: u32 = 53;
 const KIND_SHIFT: u32 = 61;
 
@@ -52,7 +54,7 @@ impl Slot for Packed {
 }
 
 impl Packed {
-    /// Packs a state; of what does not fit, its size and digest.
+    /// Packs a state. For a state too large for a slot, packs its accounted size and digest instead.
     pub(crate) fn new(key: Key, generation: u8, state: &State) -> Packed {
         let halves = |wide: i128| (wide as u64, (wide >> 64) as u64);
         let (kind, number, (low, high)) = match state {
@@ -63,7 +65,8 @@ impl Packed {
             State::SlidingLog(log) => (SLIDING_LOG, log_bytes(state), halves(log.digest() as i128)),
             State::HeldBucket(bucket) => (HELD_BUCKET, log_bytes(state), halves(held_digest(bucket) as i128)),
         };
-        // A window's number is below 2^53, as stamps are at most 2^62 and a window lasts at least 1000.
+        // A window number is below 2^53, because stamps are at most 2^62 and a window lasts at least 1,000
+        // microseconds.
         debug_assert!(number >> NUMBER_BITS == 0);
         let head = kind << KIND_SHIFT | u64::from(generation) << NUMBER_BITS | number;
         let Key { print: Fingerprint { table, ring }, policy } = key;
@@ -74,7 +77,7 @@ impl Packed {
         (self.head >> NUMBER_BITS) as u8
     }
 
-    /// The state, where it is all here.
+    /// Unpacks the state, or returns `None` if it is stored outside the slot.
     #[inline]
     pub(crate) fn state(&self) -> Option<State> {
         let (window, wide) = (self.number() as i64, (u128::from(self.high) << 64 | u128::from(self.low)) as i128);
@@ -87,7 +90,7 @@ impl Packed {
         })
     }
 
-    /// What it counts against the budget for logs.
+    /// Returns the bytes that the state counts against the memory budget for logs.
     pub(crate) fn log_bytes(&self) -> u64 {
         if self.head >> KIND_SHIFT >= SLIDING_LOG { self.number() } else { 0 }
     }
@@ -96,10 +99,10 @@ impl Packed {
         self.head & ((1 << NUMBER_BITS) - 1)
     }
 
-    /// Its part of the shard's digest.
+    /// Returns the slot's contribution to the shard's digest.
     #[inline]
     pub(crate) fn hash(&self) -> u128 {
-        // What says whose state it is, and the state, in pairs; each half of the state is tied to the key.
+        // Pair each state word with a word derived from the key, so that every part of the state is bound to its key.
         let whose = [self.table, self.ring, self.table.rotate_left(32) ^ u64::from(self.policy)];
         pairs(whose, [self.head, self.low, self.high])
     }

@@ -1,18 +1,21 @@
-//! Random histories: what a shard's log may hold, drawn from a seed. Few keys, short windows and low bounds, so that
-//! everything meets everything.
+//! Generates random shard logs from a seed, with every kind of command.
+//!
+//! The logs use few keys, short windows and low bounds, so that features interact as often as possible.
 
 use std::collections::HashSet;
 
 use quorate_core::*;
 
-/// A small generator of numbers, the same everywhere.
+/// A small pseudo-random number generator (SplitMix64) that gives the same sequence on every platform.
 pub(crate) struct Draw(u64);
 
 impl Draw {
+    /// Creates a generator from a seed.
     pub(crate) fn new(seed: u64) -> Self {
         Draw(seed ^ 0x5851_f42d_4c95_7f2d)
     }
 
+    /// Returns the next 64 random bits.
     pub(crate) fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -21,21 +24,24 @@ impl Draw {
         z ^ z >> 31
     }
 
+    /// Returns a random number below `bound`.
     pub(crate) fn below(&mut self, most: u64) -> u64 {
         self.next() % most
     }
 
+    /// Returns `true` with probability `1 / of`.
     pub(crate) fn one_in(&mut self, of: u64) -> bool {
         self.below(of) == 0
     }
 }
 
-/// The fingerprint of a key, by its number from 1.
+/// Returns the fingerprint that generated logs use for key number `key` (from 1) of `policy`.
 pub(crate) fn print(policy: PolicyId, key: u64) -> Fingerprint {
     Fingerprint { table: key.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(policy.0), ring: key }
 }
 
-/// Writes batch after batch, and remembers what a client would: receipts, sessions.
+/// Generates log entries one at a time. Like a client, it tracks receipts and sessions, so that later entries can refer
+/// to them.
 pub(crate) struct History {
     pub draw: Draw,
     pub keys: u64,
@@ -49,6 +55,7 @@ pub(crate) struct History {
 }
 
 impl History {
+    /// Creates a generator that uses `keys` distinct keys per policy.
     pub(crate) fn new(seed: u64, keys: u64) -> Self {
         History {
             draw: Draw::new(seed),
@@ -158,7 +165,7 @@ impl History {
         Group { frame, commands }
     }
 
-    /// The next entry of the log.
+    /// Generates the next log entry.
     pub(crate) fn batch(&mut self) -> (Term, Index, Batch) {
         self.index += 1 + self.draw.below(2);
         self.stamp += match self.draw.below(12) {
@@ -176,7 +183,7 @@ impl History {
                 Group { frame: None, commands: vec![(0, Command::Install(set)), (1, Command::OpenSession)] },
             );
         }
-        // A frame sent again, whole or in part.
+        // Sometimes retry an earlier frame, in whole or in part.
         if self.draw.one_in(3) && !self.sent.is_empty() {
             let at = self.draw.below(self.sent.len() as u64) as usize;
             let mut again = self.sent[at].clone();
@@ -190,7 +197,7 @@ impl History {
         (Term(1), Index(self.index), Batch { stamp: Stamp(self.stamp), groups })
     }
 
-    /// Learns from the answers what there is to refund, to settle, and to number frames with.
+    /// Records the receipts and session IDs in a batch's answers, for use in later refunds, settlements and frames.
     pub(crate) fn learn(&mut self, batch: &Batch, applied: &Applied) {
         for (group, answers) in batch.groups.iter().zip(&applied.groups) {
             for ((_, command), answer) in group.commands.iter().zip(answers) {
@@ -237,9 +244,9 @@ impl History {
     }
 }
 
-/// A shard's snapshot.
+/// Returns the encoded snapshot of `shard`.
 pub(crate) fn snapshot(shard: &Shard) -> Vec<u8> {
     let mut bytes = vec![];
-    shard.capture().write(&mut bytes).expect("a vector takes everything");
+    shard.capture().write(&mut bytes).expect("writing a snapshot to a Vec succeeds");
     bytes
 }

@@ -1,9 +1,9 @@
-//! Random histories through the implementation and the law, side by side.
+//! Differential testing: runs a random history through a real shard and the reference model side by side.
 //!
-//! One [`History`] is a few keys under a few policies and some hundreds of events from one seed. After each event everything
-//! that can be told is compared: the verdict, every number of every limit, whether the key is as good as new. Every claimed wait
-//! is checked in both by sitting idle: a microsecond earlier it must still be denied, and then granted. What is as good as new is
-//! dropped now and then, as a shard's sweep would.
+//! A [`History`] has a few keys under a few policies and runs some hundreds of events from one source of randomness.
+//! After each event, everything observable is compared: the verdict, every field of every limit, and whether the key
+//! has fully recovered. Each reported wait is verified on both sides: the request must be denied one microsecond before
+//! it ends, and granted when it ends. Ticks are applied at random, so that the shard sweeps recovered keys.
 
 use quorate_core::{Algorithm, Cost, Decision, LimitAnswer, Mode, Policy, PolicyId, Position, Span, Stamp, caps};
 use quorate_law::{Charge, Limiter, Rule, Time};
@@ -13,7 +13,7 @@ use super::subject::{Named, Undo, Whole};
 
 const KEYS: usize = 2;
 
-/// Counts over many histories.
+/// Event counts across histories. Tests use them to confirm that the histories cover enough cases.
 #[derive(Debug, Default)]
 pub struct Tally {
     pub events: u64,
@@ -31,14 +31,14 @@ pub struct Tally {
     pub debts: u64,
 }
 
-/// A charge that may still be undone.
+/// A charge that can still be refunded or settled.
 struct Open {
     policy: usize,
     key: usize,
     receipt: Position,
     cost: Cost,
     mark: Option<i128>,
-    /// The key's era when it was made: a reset or a change of course begins another.
+    /// The key's epoch when the charge was made. A reset, or a change of algorithm, window or rate, starts a new epoch.
     era: u64,
     law: Charge,
 }
@@ -55,13 +55,13 @@ pub struct History {
     policies: Vec<Policy>,
     keys: Vec<Vec<Key>>,
     now: i64,
-    /// What the clock says: the time, or something earlier.
+    /// The stamp for the next entry: equal to `now`, or earlier if the clock has stepped back.
     stamp: i64,
     events: u64,
     open: Vec<Open>,
-    /// Spans worth waiting, from the last answers.
+    /// Recently reported waits and recovery times, used to aim time steps at those boundaries.
     waits: Vec<i64>,
-    /// What happened, for whoever reads the failure.
+    /// A description of each event so far, printed if the comparison fails.
     pub story: Vec<String>,
 }
 
@@ -75,7 +75,7 @@ fn most_at_once(algorithm: &Algorithm) -> u64 {
     }
 }
 
-/// A span in which about a unit comes back, or a window passes.
+/// Returns the algorithm's natural time step in microseconds: the window length, or the time to restore one unit.
 fn pace(algorithm: &Algorithm) -> i64 {
     match *algorithm {
         Algorithm::FixedWindow { window, .. }
@@ -88,7 +88,8 @@ fn pace(algorithm: &Algorithm) -> i64 {
 }
 
 impl History {
-    /// One policy of each kind named.
+    /// Creates a history with one random policy for each of `kinds`. If `modes` is set, policies may also be in shadow
+    /// mode or disabled.
     pub fn new(mut random: Random, kinds: &[Kind], modes: bool) -> Self {
         let mut policies = Vec::new();
         for (i, kind) in kinds.iter().enumerate() {
@@ -114,7 +115,7 @@ impl History {
         History { subject, random, kinds, policies, keys, now, stamp: now, events: 0, open, waits, story }
     }
 
-    /// One event, and everything compared after it.
+    /// Runs one random event. Panics if the shard and the reference model disagree.
     pub fn step(&mut self, tally: &mut Tally) {
         self.events += 1;
         tally.events += 1;
@@ -123,7 +124,7 @@ impl History {
             0..=69 => self.check(tally, false),
             70..=79 => self.undo(tally),
             80..=89 => self.check(tally, true),
-            // Several in a row, as they came: debts add up.
+            // Settle several reservations in a row, so that debts accumulate.
             90..=94 => (0..=self.random.up_to(3)).for_each(|_| self.settle(tally)),
             95..=97 => self.change(tally),
             _ => self.reset(tally),
@@ -136,7 +137,7 @@ impl History {
         let pace = pace(&self.policies[policy].algorithm);
         let live = self.open.iter().any(|open| open.law.expires.is_some_and(|expires| expires > self.now.into()));
         let span = match self.random.up_to(15) {
-            // While something is reserved, rather little: most of them are to be settled, not to expire.
+            // Take small steps while a reservation is open, so that most are settled before they expire.
             1..=11 if live => self.random.spread(1 << 20) as i64,
             0..=4 => 0,
             5 => 1,
@@ -145,12 +146,12 @@ impl History {
             8 => pace - 1 + self.random.up_to(2) as i64,
             9 | 10 => self.random.up_to(pace as u64 / 4 + 1) as i64,
             11 => self.random.spread(pace as u64 * 3) as i64,
-            // Exactly when something was said to happen, or just beside it.
+            // Jump to a reported wait or recovery time, give or take a microsecond.
             12..=14 if !self.waits.is_empty() => {
                 let place = self.random.up_to(self.waits.len() as u64 - 1) as usize;
                 self.waits[place] - 1 + self.random.up_to(2) as i64
             }
-            // The clock steps back: the shard's time does not.
+            // Step the clock backward. The shard's time must not follow.
             _ => -(self.random.spread(1 << 42) as i64),
         };
         self.stamp = self.now.saturating_add(span).clamp(0, caps::LONGEST_US);
@@ -210,12 +211,12 @@ impl History {
         let (receipt, decision) = self.subject.check(&self.policies, stamp, t, &limits, is_peek, max_delay, ttl);
         let untouched = |answer: &LimitAnswer| LimitAnswer { charged: false, mark: None, ..answer.clone() };
         if is_peek {
-            assert_eq!(peeked, decision, "a peek is answered the same without the log");
+            assert_eq!(peeked, decision, "a logged peek must match Shard::evaluate");
         }
         for (a, b) in peeked.limits.iter().zip(&decision.limits) {
             let (a, b) = (untouched(a), untouched(b));
             let same = (a.allowed, a.limit, a.retry_after, a.delay) == (b.allowed, b.limit, b.retry_after, b.delay);
-            assert!(same, "a peek answers as the check will: {a:?} {b:?}");
+            assert!(same, "a peek must predict the check's verdict: {a:?} {b:?}");
         }
         self.compare(&limits, &decision, is_peek, max_delay, expires, receipt, tally);
         self.sit_out(&limits, &decision, max_delay, tally);
@@ -225,8 +226,9 @@ impl History {
         self.subject.look(&self.policies, t, limits, max_delay)
     }
 
-    /// The law's own decision, and every number beside it.
-    #[allow(clippy::too_many_arguments, reason = "it is the whole check once more")]
+    /// Decides the check in the reference model, charges it there, and compares every field with the shard's
+    /// `decision`.
+    #[allow(clippy::too_many_arguments, reason = "the comparison needs every parameter of the check")]
     fn compare(
         &mut self,
         limits: &[Named],
@@ -249,7 +251,7 @@ impl History {
             enforced &= granted || mode != Mode::Enforce;
             verdicts.push((granted, delay, mode));
         }
-        assert_eq!(decision.allowed, enforced, "the check as a whole");
+        assert_eq!(decision.allowed, enforced, "the overall verdict differs from the model");
         let alone = limits.len() == 1 && verdicts[0].2 == Mode::Shadow;
         assert_eq!(decision.shadow_denied, alone && !verdicts[0].0);
 
@@ -262,9 +264,9 @@ impl History {
             let answer = answers.next().expect("every limit that is not disabled has an answer");
             let (policy, key, cost) = (limit.0, limit.1, limit.2);
             assert_eq!(usize::from(answer.ordinal), i);
-            assert_eq!(answer.allowed, granted, "the limit by itself");
+            assert_eq!(answer.allowed, granted, "the limit's verdict differs from the model");
             let delay = delay.filter(|_| granted && enforced).map(|delay| i64::try_from(delay).unwrap());
-            assert_eq!(answer.delay.map(|span| span.0), delay, "delay");
+            assert_eq!(answer.delay.map(|span| span.0), delay, "the limit's delay differs from the model");
             longest_delay = longest_delay.max(delay);
             if mode == Mode::Enforce {
                 tally.asked += u64::from(cost > Cost::ZERO);
@@ -282,23 +284,33 @@ impl History {
             self.stands(policy, key, answer);
         }
         assert!(answers.next().is_none());
-        assert_eq!(decision.delay.map(|span| span.0), longest_delay, "the longest delay");
+        assert_eq!(
+            decision.delay.map(|span| span.0),
+            longest_delay,
+            "the decision's delay must be the longest delay of its limits"
+        );
         if self.open.len() > 64 {
             self.open.drain(..32);
         }
     }
 
-    /// What the limit says of itself.
+    /// Compares a limit's `limit`, `remaining` and `reset_after` with the reference model.
     fn stands(&mut self, policy: usize, key: usize, answer: &LimitAnswer) {
         let now = Time::from(self.now);
         let law = &self.keys[policy][key].law;
-        assert_eq!(law.limit(), answer.limit.into(), "limit");
-        assert_eq!(law.remaining(), answer.remaining.into(), "remaining");
+        assert_eq!(law.limit(), answer.limit.into(), "limit differs from the model");
+        assert_eq!(law.remaining(), answer.remaining.into(), "remaining differs from the model");
         let reset = Time::from(answer.reset_after.0);
         assert!(reset >= 0);
         let saturated = answer.reset_after.0 == caps::LONGEST_US;
-        assert!(saturated || law.idle_until(now + reset).is_new(), "as good as new {reset} later");
-        assert!(reset == 0 || !law.idle_until(now + reset - 1).is_new(), "not as good as new before {reset}");
+        assert!(
+            saturated || law.idle_until(now + reset).is_new(),
+            "the key must have fully recovered after {reset} us"
+        );
+        assert!(
+            reset == 0 || !law.idle_until(now + reset - 1).is_new(),
+            "the key must not have fully recovered before {reset} us"
+        );
         assert_eq!(answer.reset_after.0 == 0, law.is_new());
         if reset > 0 && !saturated {
             self.waits.insert(0, answer.reset_after.0);
@@ -306,7 +318,8 @@ impl History {
         self.waits.truncate(4);
     }
 
-    /// A denied caller who waits alone is granted at retry_after, in the law and in the implementation, and not before.
+    /// Verifies each `retry_after`: if nothing else happens, both the model and the shard grant the check exactly then
+    /// and not earlier.
     fn sit_out(&mut self, limits: &[Named], decision: &Decision, max_delay: Option<Span>, tally: &mut Tally) {
         let late = max_delay.map(|span| Time::from(span.0));
         let now = Time::from(self.now);
@@ -321,12 +334,19 @@ impl History {
             let grants = |t: Time| law.idle_until(t).grants(cost.get(), late);
             let never =
                 !Limiter::new(Rule::from(&self.policies[policy].algorithm)).idle_until(now).grants(cost.get(), late);
-            assert_eq!(answer.retry_after.is_none(), never, "no retry_after means never");
+            assert_eq!(
+                answer.retry_after.is_none(),
+                never,
+                "retry_after must be None exactly if the cost can never be granted"
+            );
             if let Some(wait) = answer.retry_after {
                 tally.waits += 1;
                 assert!(wait.0 > 0);
-                assert!(!grants(now + Time::from(wait.0) - 1), "denied a microsecond before {wait:?}");
-                assert!(wait.0 == caps::LONGEST_US || grants(now + Time::from(wait.0)), "granted after {wait:?}");
+                assert!(!grants(now + Time::from(wait.0) - 1), "the model must deny one microsecond before {wait:?}");
+                assert!(
+                    wait.0 == caps::LONGEST_US || grants(now + Time::from(wait.0)),
+                    "the model must grant after {wait:?}"
+                );
                 self.waits.insert(0, wait.0);
             } else {
                 tally.never += 1;
@@ -340,20 +360,23 @@ impl History {
             assert_eq!(decision.retry_after, None);
             return;
         }
-        assert_eq!(decision.retry_after, longest, "the longest of those that denied");
+        assert_eq!(decision.retry_after, longest, "retry_after must be the longest wait of the denying limits");
         let Some(then) = longest.and_then(|wait| self.now.checked_add(wait.0)).filter(|then| *then <= caps::LONGEST_US)
         else {
             return;
         };
-        assert!(!self.look(limits, Stamp(then - 1), max_delay).allowed, "denied until then");
-        assert!(self.look(limits, Stamp(then), max_delay).allowed, "granted exactly then");
+        assert!(
+            !self.look(limits, Stamp(then - 1), max_delay).allowed,
+            "the shard must deny until retry_after has elapsed"
+        );
+        assert!(self.look(limits, Stamp(then), max_delay).allowed, "the shard must grant once retry_after has elapsed");
     }
 
     fn take_open(&mut self) -> Option<Open> {
         if self.open.is_empty() {
             return None;
         }
-        // The last charge rather often: only a leaky bucket's last can be undone.
+        // Favor the latest charge, because a leaky bucket can refund only its last one.
         let last = self.open.len() - 1;
         let place = if self.random.one_in(2) { last } else { self.random.up_to(last as u64) as usize };
         Some(self.open.remove(place))
@@ -372,7 +395,7 @@ impl History {
         }
         let after = (key.law.remaining(), key.law.is_new());
         let changed = self.subject.refund(&self.policies, t, &undo);
-        assert!(changed || before == after, "a refund that changed something says so");
+        assert!(changed || before == after, "a refund that changed the model must be reported as a change");
         tally.refunds += 1;
         tally.refunds_that_changed += u64::from(changed);
         self.glance(open.policy, open.key);
@@ -388,7 +411,7 @@ impl History {
             3 => open.cost.get(),
             4 => open.cost.get() + 1,
             5 => open.cost.get().saturating_mul(3),
-            // Deep debt: twice over, and a bucket is at the lowest that it may be.
+            // Use the maximum cost. Two such settlements take a bucket to its minimum level.
             6 | 7 => caps::UNITS,
             _ => self.random.spread(caps::UNITS),
         };
@@ -447,7 +470,7 @@ impl History {
         self.subject.reset(&self.policies, t, i, place);
     }
 
-    /// Looks at a key with a cost of 0, and compares what it says of itself.
+    /// Peeks at a key with cost 0 and compares its status with the reference model.
     fn glance(&mut self, policy: usize, key: usize) {
         self.keys[policy][key].law.pass(self.now.into());
         if self.policies[policy].mode == Mode::Disabled {
@@ -472,7 +495,8 @@ impl History {
 }
 
 impl Open {
-    /// As its key is now.
+    /// Builds the refund or settlement target for this charge, marked void if the key `of` has started a new epoch
+    /// since.
     fn undo(&self, of: &Key) -> Undo {
         let (at, gone) = (Stamp(self.law.at as i64), self.era != of.era && !of.law.holds(&self.law));
         let Open { policy, key, receipt, cost, mark, .. } = *self;

@@ -1,7 +1,8 @@
-//! The algorithms against the law, over random histories: nothing may differ by one.
+//! Compares the algorithms with the reference model over random histories. All results must match exactly.
 //!
-//! The short form runs with every `cargo test`. The long one, at least 10^6 events for each algorithm:
-//! `QUORATE_LONG=1 cargo test -p quorate-core --test model`. A failure prints its seed and the command that repeats it.
+//! A short run is part of every `cargo test`. For a long run, with at least 10^6 events per algorithm, use
+//! `QUORATE_LONG=1 cargo test -p quorate-core --test it model::`. A failure prints its seed and the command to
+//! reproduce it.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 #![allow(missing_docs, unreachable_pub, reason = "nobody else uses it")]
@@ -17,7 +18,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use history::{History, Tally};
 use random::{KINDS, Kind, Random};
 
-/// Events of one history: enough to run into the limit, few enough to read when it fails.
+/// The length of one history: long enough to reach the limit, and short enough to read after a failure.
 const EVENTS_PER_HISTORY: u64 = 250;
 const SHORT: u64 = 20_000;
 const LONG: u64 = 1_000_000;
@@ -34,8 +35,8 @@ fn run(test: &str, kinds: impl Fn(&mut Random) -> Vec<Kind>, modes: bool) -> Tal
             let step = catch_unwind(AssertUnwindSafe(|| history.step(&mut tally)));
             if let Err(panic) = step {
                 let story = history.story.join("\n  ");
-                eprintln!("the history of seed {seed}:\n  {story}");
-                eprintln!("repeat it: QUORATE_SEED={seed} cargo test -p quorate-core --test model {test}");
+                eprintln!("history of seed {seed}:\n  {story}");
+                eprintln!("reproduce with: QUORATE_SEED={seed} cargo test -p quorate-core --test it model::{test}");
                 resume_unwind(panic);
             }
         }
@@ -46,7 +47,10 @@ fn run(test: &str, kinds: impl Fn(&mut Random) -> Vec<Kind>, modes: bool) -> Tal
     }
     println!("{test}: {tally:?}");
     let share = 100 * tally.denied / tally.asked;
-    assert!((5..=95).contains(&share), "{share} % were denied: the histories say little");
+    assert!(
+        (5..=95).contains(&share),
+        "{share} % of checks were denied: the histories are too one-sided to be a useful test"
+    );
     assert!(tally.waits > 100 && tally.never > 10 && tally.refunds_that_changed > 100, "{tally:?}");
     tally
 }
@@ -84,14 +88,14 @@ fn several_limits_in_any_mode() {
 }
 
 #[test]
-fn a_history_that_was_written_down_can_be_told_again() {
+fn recorded_choices_replay_the_same_history() {
     let tell = |random| {
         let mut history = History::new(random, &[Kind::TokenBucket, Kind::SlidingLog], true);
         (0..100).for_each(|_| history.step(&mut Tally::default()));
         history
     };
     let History { random: Random::Seed { told, .. }, story, .. } = tell(Random::new(3)) else {
-        panic!("it had a seed")
+        panic!("the history was created from a seed")
     };
     assert_eq!(tell(Random::Bytes { bytes: told, at: 0 }).story, story);
 }

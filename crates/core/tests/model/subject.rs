@@ -1,14 +1,14 @@
-//! What is tested: a whole shard, told everything by its log.
+//! The system under test in a differential history: a real shard, driven only through log entries.
 
 use quorate_core::{
     Amendment, Answer, Arc, Charge, Check, Command, Cost, Decision, Fingerprint, Index, Limit, Mode, Policy, PolicySet,
     PolicyVersion, Position, Shard, ShardId, Span, Stamp, Term,
 };
 
-/// A limit by its policy's place, its key's place, and what is asked.
+/// One limit of a check: the policy index, the key index and the cost.
 pub type Named = (usize, usize, Cost);
 
-/// A charge that is to be undone.
+/// A charge to refund or settle.
 #[derive(Clone, Copy, Debug)]
 pub struct Undo {
     pub policy: usize,
@@ -17,7 +17,8 @@ pub struct Undo {
     pub at: Stamp,
     pub cost: Cost,
     pub mark: Option<i128>,
-    /// The law says that the charge is gone: reset, or its policy changed course.
+    /// Whether the reference model considers the charge void, because of a reset or a change of algorithm, window or
+    /// rate.
     pub gone: bool,
 }
 
@@ -34,6 +35,7 @@ fn print(policy: usize, key: usize) -> Fingerprint {
 }
 
 impl Whole {
+    /// Creates a shard with `policies` installed. The history uses `keys` keys per policy.
     pub fn new(policies: &[Policy], keys: usize) -> Self {
         let mut whole = Whole { shard: Shard::new(ShardId(1), Arc::WHOLE), index: 0, version: 0, keys };
         whole.install(policies, Stamp(0));
@@ -46,6 +48,7 @@ impl Whole {
         (place.receipt.position(), place.answer)
     }
 
+    /// Installs `policies` at `t`, as an amendment if that is smaller than the full set.
     pub fn install(&mut self, policies: &[Policy], t: Stamp) {
         self.version += 1;
         let set = PolicySet { version: PolicyVersion(self.version), policies: policies.to_vec() };
@@ -54,7 +57,7 @@ impl Whole {
         assert_eq!(self.apply(t, &command).1, Answer::Done);
     }
 
-    /// Goes on from a snapshot.
+    /// Replaces the shard with one restored from its snapshot.
     fn restart(&mut self) {
         let mut bytes = Vec::new();
         self.shard.capture().write(&mut bytes).unwrap();
@@ -63,7 +66,7 @@ impl Whole {
         self.shard = restored;
     }
 
-    /// A limit may be named in two parts: they are one.
+    /// Builds a check. If `split` is set, each limit appears twice with half of its cost, which the shard must merge.
     fn named(&self, policies: &[Policy], limits: &[Named], apart: bool) -> Check {
         let mut check = Check::default();
         for (policy, key, cost) in limits {
@@ -77,7 +80,8 @@ impl Whole {
         check
     }
 
-    /// Asks at `t`; `stamp` is what the clock said, which may be earlier. With a time to live, it reserves.
+    /// Applies a check at logical time `t`, or a reservation if `ttl` is given. `stamp` is the clock reading, which may
+    /// be earlier than `t`.
     pub fn check(
         &mut self,
         policies: &[Policy],
@@ -88,7 +92,8 @@ impl Whole {
         max_delay: Option<Span>,
         ttl: Option<Span>,
     ) -> (Position, Decision) {
-        // A stamp that steps back is taken for the shard's time only where the shard has been told that time.
+        // Use the earlier stamp only if the shard has already reached `t`; otherwise the shard would decide at the
+        // wrong time.
         let stamp = if self.shard.stamp() < t { t } else { stamp };
         let check = Check { peek, max_delay, ..self.named(policies, limits, self.index.is_multiple_of(3)) };
         let command = match ttl {
@@ -99,32 +104,35 @@ impl Whole {
         (position, Decision { version: PolicyVersion(0), ..decision(answer) })
     }
 
-    /// Answers as at `t`, which is not before now, and changes nothing.
+    /// Evaluates a check at `t` without changing anything. `t` must not be before the shard's time.
     pub fn look(&self, policies: &[Policy], t: Stamp, limits: &[Named], max_delay: Option<Span>) -> Decision {
         let check = Check { peek: true, max_delay, ..self.named(policies, limits, false) };
         Decision { version: PolicyVersion(0), ..decision(self.shard.evaluate(t, &check)) }
     }
 
-    /// Undoes a charge; whether that changed anything.
+    /// Refunds a charge. Returns whether the shard reported a change.
     pub fn refund(&mut self, policies: &[Policy], t: Stamp, undo: &Undo) -> bool {
         let charges = [charge(policies, undo)].into_iter().collect();
         let (_, answer) = self.apply(t, &Command::Refund { receipt: undo.receipt, at: undo.at, charges });
-        assert!(!undo.gone || answer == Answer::Undone(0), "a charge that is gone stays gone");
+        assert!(!undo.gone || answer == Answer::Undone(0), "refunding a void charge must change nothing");
         answer == Answer::Undone(1)
     }
 
+    /// Settles a reservation with the `actual` cost.
     pub fn settle(&mut self, policies: &[Policy], t: Stamp, undo: &Undo, ttl: Span, actual: Cost) {
         let (charges, actual) = ([charge(policies, undo)].into_iter().collect(), [actual].into_iter().collect());
         let (_, answer) = self.apply(t, &Command::Settle { receipt: undo.receipt, at: undo.at, ttl, charges, actual });
         assert!(matches!(answer, Answer::Undone(_)), "{answer:?}");
     }
 
+    /// Resets one key.
     pub fn reset(&mut self, policies: &[Policy], t: Stamp, policy: usize, key: usize) {
         let (policy, key) = (policies[policy].id, print(policy, key));
         assert_eq!(self.apply(t, &Command::Reset { policy, key }).1, Answer::Done);
     }
 
-    /// The law says whether the key is as good as new; a `sweep` drops what is.
+    /// Asserts that the shard agrees with the reference model on whether the key has fully recovered. If `sweep` is
+    /// set, applies a tick. Periodically restores the shard from a snapshot.
     pub fn is_new(&mut self, policies: &[Policy], t: Stamp, policy: usize, key: usize, is_new: bool, sweep: bool) {
         assert!(self.shard.keys() <= (policies.len() * self.keys) as u64);
         if policies[policy].mode != Mode::Disabled {
@@ -132,7 +140,7 @@ impl Whole {
             assert_eq!(
                 looked.limits[0].reset_after == Span(0),
                 is_new,
-                "{policy} {key} at {t:?}, the shard at {:?}: {:?}",
+                "recovery of policy {policy}, key {key} at {t:?} differs from the model; shard time {:?}, {:?}",
                 self.shard.stamp(),
                 self.shard.usage()
             );
@@ -153,6 +161,6 @@ fn charge(policies: &[Policy], undo: &Undo) -> Charge {
 fn decision(answer: Answer) -> Decision {
     match answer {
         Answer::Decision(decision) => decision,
-        other => panic!("not decided: {other:?}"),
+        other => panic!("expected a decision, got {other:?}"),
     }
 }
