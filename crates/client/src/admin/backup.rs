@@ -6,7 +6,7 @@ use tonic::Streaming;
 use super::Admin;
 use super::call::{Idempotency, refused};
 use crate::error::{Error, ErrorKind};
-use crate::wire::broke;
+use crate::transport::grpc::connection_error;
 
 /// A backup of the whole cluster, streamed in chunks. Returned by [`Admin::snapshot_save`].
 ///
@@ -33,7 +33,7 @@ impl Backup {
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, Error> {
         match self.chunks.message().await {
             Ok(piece) => Ok(piece.map(|response| response.piece.to_vec())),
-            Err(status) => Err(match broke(&status) {
+            Err(status) => Err(match connection_error(&status) {
                 None => refused(status, "the node sending the backup"),
                 Some(why) => {
                     let text = format!(

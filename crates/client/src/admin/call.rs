@@ -20,10 +20,10 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use super::Admin;
-use crate::backoff::Chance;
+use crate::backoff::Jitter;
 use crate::caps;
 use crate::error::{Error, ErrorKind};
-use crate::wire::{broke, channel, said};
+use crate::transport::grpc::{channel, connection_error, status_message};
 
 impl Admin {
     /// Tries the endpoints in rounds until one succeeds, a failure is not retryable, or the deadline expires.
@@ -44,7 +44,7 @@ impl Admin {
         call: impl AsyncFn(AdminClient<Channel>, tonic::Request<Q>) -> Result<Response<A>, Status>,
     ) -> Result<(&str, A), Error> {
         let deadline = Instant::now() + self.deadline;
-        let mut jitter = Chance::seeded(rand::rngs::SysRng.try_next_u64().unwrap_or_default());
+        let mut jitter = Jitter::seeded(rand::rngs::SysRng.try_next_u64().unwrap_or_default());
         let mut failures = Failures::new(idempotency, self.deadline);
         let (request, call) = (&request, &call);
         for round in 1_u32.. {
@@ -64,7 +64,7 @@ impl Admin {
                         }
                         Err(AttemptError::Timeout { sent }) => return Err(failures.into_timeout_error(address, sent)),
                         Err(AttemptError::Status(status)) if status.code() == Code::Unavailable => {
-                            failures.record(address, ErrorKind::NoLeader, said(&status));
+                            failures.record(address, ErrorKind::NoLeader, status_message(&status));
                         }
                         Err(AttemptError::Status(status))
                             if matches!(status.code(), Code::FailedPrecondition | Code::Unimplemented) =>
@@ -81,7 +81,7 @@ impl Admin {
             if let Some(error) = node_specific_error.filter(|_| !failures.any_node_responded()) {
                 return Err(error);
             }
-            let retry_at = Instant::now() + jitter.wait(round + 3);
+            let retry_at = Instant::now() + jitter.backoff(round + 3);
             // If no node is reachable, fail after a few rounds instead of at the deadline, so that the caller learns it
             // quickly.
             if retry_at >= deadline || (!failures.any_node_responded() && round >= caps::ADMIN_ROUNDS) {
@@ -124,7 +124,7 @@ impl Admin {
         let answer = match timeout_at(deadline, call(client, request)).await {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(status)) if timed_out(&status) => return Err(AttemptError::Timeout { sent: true }),
-            Ok(Err(status)) if broke(&status).is_some() => return Err(AttemptError::ConnectionLost(status)),
+            Ok(Err(status)) if connection_error(&status).is_some() => return Err(AttemptError::ConnectionLost(status)),
             Ok(Err(status)) => Err(AttemptError::Status(status)),
             Err(_) => return Err(AttemptError::Timeout { sent: true }),
         };
@@ -140,7 +140,7 @@ impl Admin {
 /// Returns how long a read-only call waits for one node before it also tries the next, given that `more` endpoints may
 /// still have to be tried before the deadline.
 pub(super) fn hedge_delay(deadline: Instant, more: usize) -> Duration {
-    caps::ADMIN_TURN.min(deadline.saturating_duration_since(Instant::now()) / (more as u32 + 1))
+    caps::ADMIN_HEDGE_DELAY.min(deadline.saturating_duration_since(Instant::now()) / (more as u32 + 1))
 }
 
 /// The effect of executing a call twice, which determines whether it may be hedged or retried.
@@ -197,7 +197,7 @@ impl Failures {
 
     /// Records a connection that broke during the call. Returns an error if the call is not safe to retry.
     fn record_lost_connection(&mut self, address: &str, status: Status) -> Result<(), Error> {
-        let reason = format!("connection lost during the call ({})", said(&status));
+        let reason = format!("connection lost during the call ({})", status_message(&status));
         if self.idempotency == Idempotency::NonIdempotent {
             let text = format!("{address}: {reason}; it may have been done: check the result before you retry");
             return Err(Error::new(ErrorKind::Unavailable, text).charged(true).caused_by(status));
@@ -214,7 +214,7 @@ impl Failures {
             return Err(self.refused(address, status));
         }
         self.maybe_applied = true;
-        self.record(address, ErrorKind::NoLeader, said(&status));
+        self.record(address, ErrorKind::NoLeader, status_message(&status));
         Ok(())
     }
 
@@ -285,9 +285,9 @@ pub(super) fn refused(status: Status, address: &str) -> Error {
         (ErrorKind::Protocol, _) => format!(
             "{address} does not implement this call ({}): it runs an older release or is not a Quorate node; \
              upgrade it, or check the endpoints",
-            said(&status)
+            status_message(&status)
         ),
-        (_, "") => format!("{address}: {}", said(&status)),
+        (_, "") => format!("{address}: {}", status_message(&status)),
         (_, message) => message.to_owned(),
     };
     let maybe_applied = matches!(kind, ErrorKind::Deadline | ErrorKind::Unfinished | ErrorKind::Unknown);

@@ -3,27 +3,24 @@
 //! This is a thin wrapper around the `Admin` gRPC service. It finds a responsive node, retries through an election
 //! until the deadline, and returns the same error kinds as the rest of this crate.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use quorate_core::{Policy, PolicySet, PolicyVersion, Stamp};
-use quorate_proto::convert;
-use quorate_proto::v1;
-
-use crate::address;
-use crate::caps;
-use crate::error::{Error, ErrorKind};
+use crate::error::Error;
+use crate::{address, caps};
 
 mod backup;
 mod call;
+mod init;
 mod nodes;
+mod pin;
+mod policies;
 mod status;
 
-use call::Idempotency;
-
 pub use backup::Backup;
+pub use init::{CreatedCluster, NewCluster};
 pub use nodes::NodeRemoval;
+pub use pin::ClusterPin;
+pub use policies::{Applied, Apply, Change, PolicyRecord, PolicyReports};
 pub use status::{ClusterStatus, MembershipState, NodeStatus, ReplicaStatus, ShardStatus};
 
 /// A client for creating and operating a cluster.
@@ -47,219 +44,16 @@ pub struct Admin {
     cluster: ClusterPin,
 }
 
-/// Pins calls to the cluster of the first node that responds. From then on, nodes of any other cluster reject the
-/// calls. Clones share the pin.
-///
-/// Share a pin between [`Admin`]s so that a change goes to the same cluster that was inspected, even through other
-/// endpoints. The pin also records which endpoints did not respond, so that later calls try them last.
-///
-/// ```
-/// use quorate_client::admin::{Admin, ClusterPin};
-/// # fn f() -> Result<(), quorate_client::Error> {
-/// let pin = ClusterPin::default();
-/// let reader = Admin::new(["a:7600"])?.within(&pin);
-/// let writer = Admin::new(["b:7600"])?.within(&pin);
-/// # Ok(()) }
-/// # f().unwrap();
-/// ```
-#[derive(Clone, Debug, Default)]
-pub struct ClusterPin(Arc<PinState>);
-
-/// The state shared by all calls that use one pin.
-#[derive(Debug, Default)]
-struct PinState {
-    id: OnceLock<String>,
-    /// Endpoints whose latest attempt has not received a response.
-    unresponsive: Mutex<BTreeSet<String>>,
-}
-
-impl ClusterPin {
-    fn id(&self) -> Option<&str> {
-        self.0.id.get().map(String::as_str)
-    }
-
-    /// Pins to the cluster `id`, unless a cluster is already pinned.
-    fn pin_to(&self, id: &str) {
-        self.0.id.get_or_init(|| id.to_owned());
-    }
-
-    fn unresponsive(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.0.unresponsive.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// The parameters of a new cluster, for [`Admin::cluster_init`].
-///
-/// ```
-/// use quorate_client::admin::NewCluster;
-/// let new = NewCluster { nodes: vec!["10.0.0.1:7600".into()], ..NewCluster::default() };
-/// assert_eq!(new.shards, None);
-/// ```
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NewCluster {
-    /// The `host:port` of every node, as reachable from the other nodes.
-    pub nodes: Vec<String>,
-    /// The cluster name: letters, digits and `-`. Defaults to `quorate`.
-    pub name: Option<String>,
-    /// The number of shards. Defaults to 12.
-    pub shards: Option<u32>,
-    /// The number of replicas per shard: 1, 3 or 5, and at most the number of nodes. Defaults to 3; with fewer than 3
-    /// nodes, each shard then has a replica on every node until more nodes join.
-    pub replicas: Option<u32>,
-}
-
-/// The cluster that [`Admin::cluster_init`] created.
-///
-/// ```no_run
-/// # async fn f(admin: quorate_client::admin::Admin) -> Result<(), quorate_client::Error> {
-/// use quorate_client::admin::NewCluster;
-/// let nodes = vec!["10.0.0.1:7600".to_owned(), "10.0.0.2:7600".to_owned(), "10.0.0.3:7600".to_owned()];
-/// let created = admin.cluster_init(NewCluster { nodes, ..NewCluster::default() }).await?;
-/// println!("{} with {} shards", created.name, created.shards);
-/// # Ok(()) }
-/// ```
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct CreatedCluster {
-    /// The cluster ID: 16 random bytes, generated at creation.
-    pub cluster_id: Vec<u8>,
-    /// The cluster name.
-    pub name: String,
-    /// The IDs assigned to the nodes, in the order of [`NewCluster::nodes`].
-    pub nodes: Vec<u64>,
-    /// The number of shards.
-    pub shards: u32,
-}
-
-/// A request to change the policies, for [`Admin::policy_apply`].
-///
-/// ```
-/// use quorate_client::admin::Apply;
-/// let apply = Apply { dry_run: true, ..Apply::default() };
-/// assert!(!apply.prune);
-/// ```
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Apply {
-    /// The policies to add, or to replace those with the same names. Their IDs are ignored.
-    pub policies: Vec<Policy>,
-    /// Also removes every policy that is not listed in `policies`.
-    pub prune: bool,
-    /// If set, the change applies only if this is the current version of the policy set.
-    pub expected_version: Option<PolicyVersion>,
-    /// Reports what would change, without changing anything.
-    pub dry_run: bool,
-}
-
-/// The result of a policy change.
-///
-/// ```no_run
-/// # async fn f(admin: quorate_client::admin::Admin) -> Result<(), quorate_client::Error> {
-/// let applied = admin.policy_remove(&["per-user"], None).await?;
-/// println!("now at {}", applied.version);
-/// # Ok(()) }
-/// ```
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Applied {
-    /// The version of the policy set after the change.
-    pub version: PolicyVersion,
-    /// The name of each policy, and how the change affected it.
-    pub changes: Vec<(String, Change)>,
-    /// Warnings for the operator.
-    pub warnings: Vec<String>,
-    /// The previous definitions of the changed policies. Older nodes leave this empty.
-    pub before: Vec<Policy>,
-}
-
-/// One entry in the history of policy changes, returned by [`Admin::policy_log`].
-///
-/// ```no_run
-/// # async fn f(admin: quorate_client::admin::Admin) -> Result<(), quorate_client::Error> {
-/// for record in admin.policy_log().await? {
-///     println!("{}: {} added, {} changed", record.version, record.added.len(), record.changed.len());
-/// }
-/// # Ok(()) }
-/// ```
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct PolicyRecord {
-    /// The version of the policy set that the change produced.
-    pub version: PolicyVersion,
-    /// The time at which the change was requested.
-    pub at: Stamp,
-    /// The names of the added policies.
-    pub added: Vec<String>,
-    /// The names of the changed policies.
-    pub changed: Vec<String>,
-    /// The names of the removed policies.
-    pub removed: Vec<String>,
-    /// The number of affected policies that the three lists omit.
-    pub unlisted: u32,
-}
-
-/// The effect of a policy change on one policy.
-///
-/// ```
-/// use quorate_client::admin::Change;
-/// assert_eq!(Change::Added.as_str(), "added");
-/// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Change {
-    /// The policy already had this definition.
-    Unchanged,
-    /// The policy is new.
-    Added,
-    /// The policy has a new definition.
-    Changed,
-    /// The policy was removed, along with the state of its keys.
-    Removed,
-}
-
-impl Change {
-    /// Returns the variant's name in lowercase.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Change::Unchanged => "unchanged",
-            Change::Added => "added",
-            Change::Changed => "changed",
-            Change::Removed => "removed",
-        }
-    }
-}
-
-/// The policies and their false-positive counts, returned by [`Admin::policy_reports`].
-///
-/// ```no_run
-/// # async fn f(admin: quorate_client::admin::Admin) -> Result<(), quorate_client::Error> {
-/// for (policy, reports) in admin.policy_reports().await?.false_positives {
-///     println!("{policy}: {reports} denials were reported as wrong");
-/// }
-/// # Ok(()) }
-/// ```
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct PolicyReports {
-    /// The current policy set.
-    pub policies: PolicySet,
-    /// The number of denials [reported as false positives](crate::Client::report_false_positive), by policy name. It is
-    /// summed over the nodes that responded, each of which counts since it started. Policies without reports are
-    /// omitted.
-    pub false_positives: BTreeMap<String, u64>,
-    /// The addresses of the nodes that did not respond. Their reports are missing from the counts.
-    pub unheard: Vec<String>,
-}
-
 impl Admin {
     /// Creates an admin client from endpoints in [`host:port` form](address::endpoints). One responsive endpoint is
     /// enough.
     ///
     /// # Errors
-    /// [`ErrorKind::Invalid`] if an endpoint is malformed.
+    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if an endpoint is malformed.
     pub fn new<E: Into<String>>(endpoints: impl IntoIterator<Item = E>) -> Result<Admin, Error> {
         let endpoints: Vec<_> = endpoints.into_iter().take(caps::ENDPOINTS + 1).map(Into::into).collect();
         let cluster = ClusterPin::default();
-        Ok(Admin { endpoints: address::endpoints(&endpoints)?, deadline: caps::ADMIN, cluster })
+        Ok(Admin { endpoints: address::endpoints(&endpoints)?, deadline: caps::ADMIN_TIMEOUT, cluster })
     }
 
     /// Shares the given pin, so that this client talks to the same cluster as the pin's other users.
@@ -272,162 +66,6 @@ impl Admin {
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline.min(caps::DEADLINE_MAX);
         self
-    }
-
-    /// Creates a cluster from nodes that do not belong to one yet. Calling it again with the same nodes completes an
-    /// interrupted attempt.
-    ///
-    /// # Errors
-    /// - [`ErrorKind::Invalid`] if a node is listed twice.
-    /// - [`ErrorKind::Conflict`] if a node belongs to a cluster with different members.
-    /// - [`ErrorKind::Unavailable`] if a node is unreachable.
-    /// - [`ErrorKind::Unfinished`] if the cluster was created but some shard has no leader yet.
-    pub async fn cluster_init(&self, new: NewCluster) -> Result<CreatedCluster, Error> {
-        let request = v1::ClusterInitRequest {
-            nodes: address::nodes(&new.nodes)?,
-            name: new.name.unwrap_or_default(),
-            shards: new.shards.unwrap_or(0),
-            replicas: new.replicas.unwrap_or(0),
-        };
-        let created = self
-            .call(Idempotency::Idempotent, request, async |mut admin, request| admin.cluster_init(request).await)
-            .await;
-        // "No leader" makes no sense for a cluster that does not exist yet: here it means that a required node was
-        // unreachable.
-        let created = created.map_err(|error| match error.kind() {
-            ErrorKind::NoLeader => {
-                Error::new(ErrorKind::Unavailable, error.to_string()).charged(error.may_have_charged())
-            }
-            _ => error,
-        })?;
-        let v1::ClusterInitResponse { cluster_id, name, nodes, shards } = created;
-        Ok(CreatedCluster { cluster_id: cluster_id.to_vec(), name, nodes, shards })
-    }
-
-    /// Applies policies, and returns once every shard enforces the new set.
-    ///
-    /// # Errors
-    /// - [`ErrorKind::Invalid`] if a policy is invalid. Nothing was applied.
-    /// - [`ErrorKind::Conflict`] if the current version is not the expected one.
-    /// - [`ErrorKind::Unfinished`] if the set is stored but a shard without a leader does not enforce it yet.
-    /// - [`ErrorKind::Deadline`]: the change may have been applied. Applying it again is safe.
-    pub async fn policy_apply(&self, apply: Apply) -> Result<Applied, Error> {
-        let request = v1::PolicyApplyRequest {
-            policies: apply.policies.iter().map(convert::policy_to_wire).collect(),
-            prune: apply.prune,
-            expected_version: apply.expected_version.map_or(0, |version| version.0),
-            dry_run: apply.dry_run,
-        };
-        let idempotency = match (apply.dry_run, apply.expected_version) {
-            (true, _) => Idempotency::ReadOnly,
-            (false, None) => Idempotency::Idempotent,
-            (false, Some(_)) => Idempotency::NonIdempotent,
-        };
-        Ok(applied(
-            self.call(idempotency, request, async |mut admin, request| admin.policy_apply(request).await).await?,
-        ))
-    }
-
-    /// Returns the current policy set.
-    ///
-    /// # Errors
-    /// Same as [`status`](Self::status).
-    pub async fn policy_list(&self) -> Result<PolicySet, Error> {
-        Ok(self.list(false).await?.policies)
-    }
-
-    /// Returns the current policy set, with the number of reported false positives for each policy.
-    ///
-    /// # Errors
-    /// Same as [`status`](Self::status).
-    pub async fn policy_reports(&self) -> Result<PolicyReports, Error> {
-        self.list(true).await
-    }
-
-    async fn list(&self, false_positives: bool) -> Result<PolicyReports, Error> {
-        let request = v1::PolicyListRequest { false_positives };
-        let list = self
-            .call(Idempotency::ReadOnly, request, async |mut admin, request| admin.policy_list(request).await)
-            .await?;
-        let policies = convert::policy_set_from_wire(&list.policies.unwrap_or_default()).map_err(|e| malformed(&e))?;
-        let false_positives = list.false_positives.into_iter().collect();
-        Ok(PolicyReports { policies, false_positives, unheard: list.unheard })
-    }
-
-    /// Returns the named policy and the version of the current policy set.
-    ///
-    /// # Errors
-    /// [`ErrorKind::NotFound`] if no policy has that name.
-    pub async fn policy_get(&self, name: &str) -> Result<(Policy, PolicyVersion), Error> {
-        let request = v1::PolicyGetRequest { name: name.to_owned() };
-        let got = self
-            .call(Idempotency::ReadOnly, request, async |mut admin, request| admin.policy_get(request).await)
-            .await?;
-        let policy = convert::policy_from_wire(&got.policy.unwrap_or_default()).map_err(|e| malformed(&e))?;
-        Ok((policy, PolicyVersion(got.version)))
-    }
-
-    /// Removes the named policies and the state of their keys. Either all are removed or none.
-    ///
-    /// # Errors
-    /// - [`ErrorKind::NotFound`] if one of the policies does not exist.
-    /// - [`ErrorKind::Conflict`] if the current version is not the expected one.
-    pub async fn policy_remove(
-        &self,
-        names: &[&str],
-        expected_version: Option<PolicyVersion>,
-    ) -> Result<Applied, Error> {
-        let request = v1::PolicyRemoveRequest {
-            names: names.iter().map(|name| (*name).to_owned()).collect(),
-            expected_version: expected_version.map_or(0, |version| version.0),
-        };
-        let idempotency = Idempotency::NonIdempotent;
-        Ok(applied(
-            self.call(idempotency, request, async |mut admin, request| admin.policy_remove(request).await).await?,
-        ))
-    }
-
-    /// Returns the most recent policy changes, newest first. The cluster keeps the last 100.
-    ///
-    /// # Errors
-    /// Same as [`status`](Self::status), and [`ErrorKind::Protocol`] if the nodes are too old to implement this call.
-    pub async fn policy_log(&self) -> Result<Vec<PolicyRecord>, Error> {
-        let request = v1::PolicyLogRequest {};
-        let log = self
-            .call(Idempotency::ReadOnly, request, async |mut admin, request| admin.policy_log(request).await)
-            .await?;
-        let record = |record: v1::PolicyRecord| PolicyRecord {
-            version: PolicyVersion(record.version),
-            at: Stamp(record.at_us),
-            added: record.added,
-            changed: record.changed,
-            removed: record.removed,
-            unlisted: record.unlisted,
-        };
-        Ok(log.records.into_iter().rev().map(record).collect())
-    }
-}
-
-fn malformed(problem: &convert::Malformed) -> Error {
-    Error::new(ErrorKind::Protocol, format!("the node sent a malformed response ({problem}); check its version"))
-}
-
-fn applied(answer: v1::PolicyApplyResponse) -> Applied {
-    let change = |change: v1::PolicyChange| {
-        let kind = match change.kind() {
-            v1::policy_change::Kind::Unchanged => Change::Unchanged,
-            v1::policy_change::Kind::Added => Change::Added,
-            v1::policy_change::Kind::Changed => Change::Changed,
-            v1::policy_change::Kind::Removed => Change::Removed,
-        };
-        (change.name, kind)
-    };
-    Applied {
-        version: PolicyVersion(answer.version),
-        changes: answer.changes.into_iter().map(change).collect(),
-        warnings: answer.warnings,
-        // The change succeeded, so skip previous definitions that this client cannot decode instead of failing.
-        before: answer.before.iter().filter_map(|policy| convert::policy_from_wire(policy).ok()).collect(),
     }
 }
 

@@ -24,7 +24,7 @@ pub(super) enum Syntax {
 }
 
 /// Iterates over the entries of all headers called `name`, nearest proxy first. Yields `None` for an entry that is not
-/// an address, and for every entry past `caps::HOPS_BYTES`. Stops after `caps::HOPS` entries.
+/// an address, and for every entry past `caps::FORWARDED_BYTES`. Stops after `caps::FORWARDED_HOPS` entries.
 pub(super) fn from_the_right<'a>(
     headers: &'a HeaderMap,
     name: &HeaderName,
@@ -32,7 +32,7 @@ pub(super) fn from_the_right<'a>(
 ) -> impl Iterator<Item = Option<IpAddr>> + use<'a> {
     let lines = headers.get_all(name).iter().rev().map(HeaderValue::as_bytes);
     let elements = lines.flat_map(move |line| FromRight { rest: Some(line), quotes: syntax == Syntax::Parameters });
-    let mut budget = (caps::HOPS, caps::HOPS_BYTES);
+    let mut budget = (caps::FORWARDED_HOPS, caps::FORWARDED_BYTES);
     elements
         .map_while(move |element| {
             let (hops, bytes) = budget;

@@ -16,7 +16,8 @@ use sha2::Sha256;
 use super::headers::{header_name, is_ambiguous, single_value};
 use super::text::key_from_text;
 use super::{Identify, IdentityError, Parts};
-use crate::{caps, wall};
+use crate::caps;
+use crate::transport::wall;
 
 const VERSION: &str = "v1";
 
@@ -124,9 +125,9 @@ impl SigningKeys {
             let text = format!("a value to sign must have 1 to {} bytes, but has {}", caps::KEY_BYTES, value.len());
             return Err(IdentityError::new(text));
         }
-        if life.as_secs() == 0 || life > caps::SIGNED_LIFE {
+        if life.as_secs() == 0 || life > caps::SIGNED_TTL_MAX {
             let text =
-                format!("the lifetime of a signed identity must be 1 s to {:?}, but is {life:?}", caps::SIGNED_LIFE);
+                format!("the lifetime of a signed identity must be 1 s to {:?}, but is {life:?}", caps::SIGNED_TTL_MAX);
             return Err(IdentityError::new(text));
         }
         let Some((id, _)) = self.keys.first() else { return Err(IdentityError::new("there is no signing key")) };
@@ -155,7 +156,7 @@ impl SigningKeys {
         // Verify the MAC before trusting anything that it covers.
         self.mac(id, covered)?.verify_slice(&URL_SAFE_NO_PAD.decode(mac).ok()?).ok()?;
         let left = end.parse::<u64>().ok()?.checked_sub(now.as_secs())?;
-        if left == 0 || left > (caps::SIGNED_LIFE + caps::SIGNED_SKEW).as_secs() {
+        if left == 0 || left > (caps::SIGNED_TTL_MAX + caps::SIGNED_CLOCK_SKEW).as_secs() {
             return None;
         }
         String::from_utf8(URL_SAFE_NO_PAD.decode(value).ok()?).ok()
@@ -244,7 +245,7 @@ mod tests {
         let seen = |after: u64| keys.verify_at(&signed, NOW + Duration::from_secs(after));
         assert_eq!([seen(0), seen(59)].map(|seen| seen.as_deref() == Some("user-7")), [true, true]);
         assert_eq!([seen(60), seen(61), seen(1 << 40)], [None, None, None]);
-        let longest = keys.sign_at("user-7", caps::SIGNED_LIFE, NOW + caps::SIGNED_SKEW).unwrap();
+        let longest = keys.sign_at("user-7", caps::SIGNED_TTL_MAX, NOW + caps::SIGNED_CLOCK_SKEW).unwrap();
         assert!(keys.verify_at(&longest, NOW).is_some(), "the signer's clock may be a minute ahead");
         let far = Duration::from_secs(25 * 3600);
         assert_eq!(keys.verify_at(&signed, NOW.saturating_sub(far)), None, "the expiry is beyond the maximum lifetime");
@@ -307,9 +308,11 @@ mod tests {
         assert!(SigningKeys::new("a", many).unwrap_err().to_string().contains("16"));
         let keys = keys("o", &[("a", 1)]);
         assert!(keys.sign("", MINUTE).is_err() && keys.sign("u", Duration::ZERO).is_err());
-        assert!(keys.sign("u", caps::SIGNED_LIFE + MINUTE).is_err() && keys.sign(&"u".repeat(1025), MINUTE).is_err());
+        assert!(
+            keys.sign("u", caps::SIGNED_TTL_MAX + MINUTE).is_err() && keys.sign(&"u".repeat(1025), MINUTE).is_err()
+        );
         assert!(!format!("{keys:?}").contains("[1"), "secrets are not shown");
-        let longest = keys.sign(&"u".repeat(1024), caps::SIGNED_LIFE).unwrap();
+        let longest = keys.sign(&"u".repeat(1024), caps::SIGNED_TTL_MAX).unwrap();
         assert!(keys.verify(&longest).is_some(), "the longest signed value is within the size limit");
     }
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::charge::Charge;
-use crate::decision::Decision;
+use crate::types::charge::Charge;
+use crate::types::decision::Decision;
 
 /// The rate limit decision for a request. The layer inserts it into the request's extensions, or into the response's
 /// extensions if the request is denied. It dereferences to [`Decision`], and clones share one decision.
@@ -65,7 +65,7 @@ impl Decided {
 
     /// Returns the charge without marking it as taken. Only valid before the handler has seen the decision.
     pub(super) fn charge(&self) -> Option<Charge> {
-        Charge::of(&self.0.decision)
+        Charge::from_decision(&self.0.decision)
     }
 }
 

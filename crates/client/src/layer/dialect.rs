@@ -12,7 +12,7 @@ use sfv::{Integer, KeyRef, ListSerializer, StringRef};
 
 use super::decided::Decided;
 use crate::caps;
-use crate::decision::{DecidedBy, Decision, LimitDecision};
+use crate::types::decision::{DecidedBy, Decision, LimitDecision};
 
 /// A format of rate limit response headers.
 ///
@@ -177,7 +177,7 @@ fn seconds(span: Duration) -> u64 {
 /// wait, because the cluster may grant the request once it is reachable again.
 pub(super) fn wait(decision: &Decision, retry_after: Option<Duration>) -> Option<Duration> {
     let is_local = decision.decided_by == DecidedBy::Local;
-    retry_after.or(is_local.then_some(caps::RETRY_UNAVAILABLE))
+    retry_after.or(is_local.then_some(caps::UNAVAILABLE_RETRY_AFTER))
 }
 
 /// Returns the value for `Retry-After`. It is at least 1, because 0 would invite a retry storm.

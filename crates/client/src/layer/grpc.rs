@@ -6,7 +6,7 @@ use http::{Method, Response, StatusCode};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-use super::answer::Rejection;
+use super::rejection::Rejection;
 use crate::identity::Parts;
 
 /// Returns whether the request is a gRPC call, judging by its method and content type.

@@ -44,13 +44,15 @@
 //! # drop(server) }
 //! ```
 
-mod answer;
 mod body;
 mod cost;
 mod decided;
 mod dialect;
 #[cfg(feature = "tonic")]
 mod grpc;
+mod missing_key;
+mod rejection;
+mod responses;
 mod rules;
 mod service;
 mod windows;
@@ -63,39 +65,18 @@ use bytes::Bytes;
 use http::Response;
 use tower_layer::Layer;
 
-pub use answer::{Denied, NoDecision, service_unavailable, too_many_requests};
 pub use body::ResponseBody;
 pub use cost::RequestCost;
 pub use decided::Decided;
 pub use dialect::Dialect;
+pub use missing_key::MissingKey;
+pub use responses::{Denied, NoDecision, service_unavailable, too_many_requests};
 use rules::{Rule, Rules};
 pub use service::{RateLimit, ResponseFuture};
 
 use crate::client::Client;
-use crate::fallback::Fallback;
 use crate::identity::{ClientIp, Identify, Parts};
-
-/// The handling of a request for which the identity finds no key. If the policy is in shadow mode or disabled, the
-/// request always passes.
-///
-/// A request with an [ambiguous](Identify::is_ambiguous) identity is rejected under every setting.
-///
-/// ```
-/// use quorate_client::layer::MissingKey;
-/// assert_eq!(MissingKey::default(), MissingKey::Reject);
-/// ```
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum MissingKey {
-    /// Skips the limit, so a caller can avoid it by omitting the key. Use this only if another limit covers such
-    /// callers.
-    Skip,
-    /// Rejects the request with 400 Bad Request; see [`RateLimitLayer::on_missing_key`].
-    #[default]
-    Reject,
-    /// Charges all such requests to the shared key `%anonymous`, which no caller can forge.
-    Anonymous,
-}
+use crate::local::fallback::Fallback;
 
 /// A tower `Layer` that checks a rate limit before each request reaches the service.
 ///
@@ -134,7 +115,7 @@ impl RateLimitLayer {
     /// service starts. Until it exists, the layer rejects requests, and the client logs a warning.
     pub fn new(client: Client, policy: impl Into<Arc<str>>) -> Self {
         let rule = Rule { policy: policy.into(), key: Arc::new(ClientIp::peer()), cost: None };
-        client.inner.expect_policy(&rule.policy);
+        client.dispatcher.warn_if_policy_unknown(&rule.policy);
         RateLimitLayer { rules: Arc::new(Rules::new(client, rule)) }
     }
 

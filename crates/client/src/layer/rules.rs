@@ -8,22 +8,23 @@ use http::Response;
 use quorate_core::{Mode, Policy, PolicyVersion};
 use tokio::time::Instant;
 
-use super::MissingKey;
-use super::answer::{self, Denied, NoDecision};
 use super::cost::RequestCost;
 use super::decided::Decided;
 use super::dialect::{Dialect, add_headers};
+use super::missing_key::MissingKey;
+use super::responses::{self, Denied, NoDecision};
 use super::windows;
-use crate::check::Check;
-use crate::client::{Client, answered_within};
-use crate::decision::Decision;
+use crate::calls::check::Check;
+use crate::client::Client;
+use crate::dispatch::auto_refund::RefundGuard;
+use crate::dispatch::response_timeout;
 use crate::error::{Error, ErrorKind};
-use crate::fallback::{Fallback, granted};
-use crate::giveback::Held;
 use crate::identity::{Identify, Parts, bound_key};
-use crate::question::{Limit, Question, limit};
-use crate::throttle::Throttle;
-use crate::wall;
+use crate::local::fallback::{Fallback, fail_open_decision};
+use crate::telemetry::log_sampler::LogSampler;
+use crate::transport::wall;
+use crate::types::check_spec::{CheckSpec, Limit, limit};
+use crate::types::decision::Decision;
 
 /// The key shared by all requests without one, under `MissingKey::Anonymous`.
 const ANONYMOUS: &str = "%anonymous";
@@ -61,9 +62,9 @@ pub(super) struct Rules {
     pub(super) max_delay: Option<Duration>,
     deadline: Option<Duration>,
     /// Limits how often requests without a key are logged.
-    missing_key_log: Arc<Throttle>,
+    missing_key_log: Arc<LogSampler>,
     /// Limits how often requests without a decision are logged.
-    undecided: Arc<Throttle>,
+    undecided: Arc<LogSampler>,
 }
 
 /// The outcome of checking a request.
@@ -76,7 +77,7 @@ pub(super) enum Verdict {
 /// Forwards a request that has no decision. A placeholder is inserted so that the service finds neither a missing
 /// extension nor another layer's decision.
 fn undecided(why: Error) -> Verdict {
-    let decision = Decision { degraded: true, cause: Some(why), ..granted(PolicyVersion::default()) };
+    let decision = Decision { degraded: true, cause: Some(why), ..fail_open_decision(PolicyVersion::default()) };
     Verdict::Pass(Some((Decided::new(decision), Duration::ZERO)))
 }
 
@@ -105,7 +106,7 @@ impl Rules {
     /// Sets how long requests wait for a decision. Also raises the circuit breakers' slow-call threshold; otherwise
     /// they would treat these requests as background work that prefers to wait.
     pub(super) fn set_deadline(&mut self, deadline: Duration) {
-        self.client.inner.shared.patience.raise(answered_within(deadline));
+        self.client.dispatcher.engine.slow_call_threshold.raise(response_timeout(deadline));
         self.deadline = Some(deadline);
     }
 
@@ -115,20 +116,20 @@ impl Rules {
 
     /// Checks all limits that apply to the request.
     pub(super) async fn check_request(&self, request: &Parts) -> Verdict {
-        let mut question = Question { shadow: self.shadow, ..Question::default() };
+        let mut spec = CheckSpec { shadow: self.shadow, ..CheckSpec::default() };
         let mut is_shadowed = false;
         for rule in self.all() {
             match self.limit(rule, request) {
-                Some(limit) => question.limits.push(limit),
+                Some(limit) => spec.limits.push(limit),
                 None if self.missing == MissingKey::Skip && !rule.key.is_ambiguous(request) => {}
                 None if self.shadow || self.is_unenforced(&rule.policy) => is_shadowed = true,
                 None => return self.reject_missing_key(request, rule),
             }
         }
-        if question.limits.is_empty() {
+        if spec.limits.is_empty() {
             return if is_shadowed { undecided(Error::invalid(NO_KEY)) } else { Verdict::Pass(None) };
         }
-        let mut check = Check::new(&self.client, question);
+        let mut check = Check::new(&self.client.dispatcher, spec);
         if let Some(delay) = self.max_delay {
             check = check.max_delay(delay);
         }
@@ -159,13 +160,13 @@ impl Rules {
 
     /// Returns whether the policy is in shadow mode or disabled.
     fn is_unenforced(&self, policy: &str) -> bool {
-        self.client.inner.of_policy(policy, |policy| policy.mode).is_some_and(|mode| mode != Mode::Enforce)
+        self.client.dispatcher.with_policy(policy, |policy| policy.mode).is_some_and(|mode| mode != Mode::Enforce)
     }
 
     /// Returns whether the policy is enforced and `cost` exceeds its `max_cost`.
     fn is_above_max(&self, policy: &str, cost: u64) -> bool {
         let enforced = |policy: &Policy| policy.max_cost.filter(|_| policy.mode == Mode::Enforce);
-        self.client.inner.of_policy(policy, enforced).flatten().is_some_and(|max| cost > max.get())
+        self.client.dispatcher.with_policy(policy, enforced).flatten().is_some_and(|max| cost > max.get())
     }
 
     fn cost(&self, rule: &Rule, request: &Parts) -> u64 {
@@ -176,14 +177,14 @@ impl Rules {
     /// request: all are rejected, or none is limited.
     fn log_missing_key(&self, request: &Parts, rule: &Rule) {
         if let Some(lacks) = rule.key.lacks(request)
-            && let Some(before) = self.missing_key_log.pass(Instant::now())
+            && let Some(before) = self.missing_key_log.sample(Instant::now())
         {
             tracing::warn!(policy = &*rule.policy, before, "cannot derive a rate limit key from the request: {lacks}");
         }
     }
 
     fn reject_missing_key(&self, request: &Parts, rule: &Rule) -> Verdict {
-        let response = answer::missing_key(request, &rule.policy);
+        let response = responses::missing_key(request, &rule.policy);
         Verdict::Reject(match &self.on_missing_key {
             Some(change) => change(request, response),
             None => response,
@@ -200,7 +201,7 @@ impl Rules {
             return Verdict::Pass(Some((Decided::new(decision), wait.unwrap_or_default())));
         }
         let decided = Decided::new(decision);
-        let mut response = answer::denied(request, &decided);
+        let mut response = responses::denied(request, &decided);
         self.add_headers(&decided, &mut response);
         if let Some(change) = &self.on_denied {
             response = change(&Denied { request, decision: &decided }, response);
@@ -213,7 +214,7 @@ impl Rules {
         use ErrorKind::{Conflict, CostAboveMax, Forbidden, Invalid, NotFound, UnknownPolicy};
         let is_misconfigured = matches!(error.kind(), Invalid | UnknownPolicy | NotFound | Conflict | Forbidden);
         if error.kind() != CostAboveMax
-            && let Some(before) = self.undecided.pass(Instant::now())
+            && let Some(before) = self.undecided.sample(Instant::now())
         {
             let policy = &*self.first.policy;
             if is_misconfigured {
@@ -226,14 +227,14 @@ impl Rules {
             return undecided(error);
         }
         if is_misconfigured {
-            return Verdict::Reject(answer::misconfigured(request));
+            return Verdict::Reject(responses::misconfigured(request));
         }
         let mut response = match error.kind() {
             CostAboveMax => {
                 let is_exceeded = |rule: &&Rule| self.is_above_max(&rule.policy, self.cost(rule, request));
-                answer::cost_above_max(request, &self.all().find(is_exceeded).unwrap_or(&self.first).policy)
+                responses::cost_above_max(request, &self.all().find(is_exceeded).unwrap_or(&self.first).policy)
             }
-            _ => answer::unavailable(request, self.all().map(|rule| &*rule.policy).collect()),
+            _ => responses::unavailable(request, self.all().map(|rule| &*rule.policy).collect()),
         };
         if let Some(change) = &self.on_no_decision {
             response = change(&NoDecision { request, error: &error }, response);
@@ -246,14 +247,14 @@ impl Rules {
         if self.shadow || self.dialects.is_empty() {
             return;
         }
-        let window = |policy: &str| self.client.inner.of_policy(policy, windows::window);
+        let window = |policy: &str| self.client.dispatcher.with_policy(policy, windows::window);
         add_headers(&self.dialects, decided, decided.age(), window, wall::now, response);
     }
 
     /// Delays the request by `wait`. If the request is canceled meanwhile, its charge is refunded.
     pub(super) async fn delay_request(&self, decided: &Decided, wait: Duration) {
-        let held = Held::new(&self.client.inner, decided.charge());
+        let guard = RefundGuard::new(&self.client.dispatcher, decided.charge());
         tokio::time::sleep(wait).await;
-        held.keep();
+        guard.keep();
     }
 }

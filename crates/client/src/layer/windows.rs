@@ -21,21 +21,21 @@ pub(super) fn window(policy: &Policy) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::Span;
+    use quorate_core::Micros;
 
     use super::*;
 
     #[test]
     fn window_is_the_time_to_restore_the_full_limit() {
-        let second = Span(1_000_000);
+        let second = Micros(1_000_000);
         let seconds = |algorithm| window(&Policy::new("p", algorithm));
-        assert_eq!(seconds(Algorithm::FixedWindow { limit: 9, window: Span(60 * 1_000_000) }), 60);
-        assert_eq!(seconds(Algorithm::SlidingLog { limit: 9, window: Span(1_000) }), 1, "never 0");
-        assert_eq!(seconds(Algorithm::SlidingCounter { limit: 9, window: Span(1_000_001) }), 2, "rounded up");
+        assert_eq!(seconds(Algorithm::FixedWindow { limit: 9, window: Micros(60 * 1_000_000) }), 60);
+        assert_eq!(seconds(Algorithm::SlidingLog { limit: 9, window: Micros(1_000) }), 1, "never 0");
+        assert_eq!(seconds(Algorithm::SlidingCounter { limit: 9, window: Micros(1_000_001) }), 2, "rounded up");
         let rate = |units| Rate { units, period: second };
         assert_eq!(seconds(Algorithm::TokenBucket { capacity: 200, refill: rate(3) }), 67);
         assert_eq!(seconds(Algorithm::LeakyBucket { queue: 20, rate: rate(5) }), 5);
-        let year = Rate { units: 1, period: Span(366 * 86_400 * 1_000_000) };
+        let year = Rate { units: 1, period: Micros(366 * 86_400 * 1_000_000) };
         assert!(seconds(Algorithm::TokenBucket { capacity: 1_000_000_000_000, refill: year }) > 1 << 60);
     }
 }

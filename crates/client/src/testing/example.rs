@@ -4,7 +4,7 @@ use std::fmt::Debug;
 
 use tokio::runtime::Builder;
 
-use super::FakeCluster;
+use super::cluster::FakeCluster;
 use crate::client::Client;
 
 const POLICIES: &str = r#"

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, HashMap};
 
 use quorate_core::{
-    Answer, Batch, Command, Decision, Fingerprint, FrameId, Group, Index, Limit, PlaceAnswer, PolicyId, Receipt,
-    Refusal, Sequence, SessionId, Shard, ShardId, Span, Stamp, Term,
+    Answer, Batch, Command, CommandGroup, CommandResult, Decision, Fingerprint, FrameId, Index, Limit, Micros,
+    PolicyId, Receipt, Refusal, Sequence, SessionId, Shard, ShardId, Stamp, Term,
 };
 
 /// The counters for one key under one policy. The `FakeCluster` methods with the same names describe them.
@@ -21,7 +21,7 @@ pub(super) struct KeyCounters {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Forced {
     /// Deny, with this `retry_after`.
-    Denial(Option<Span>),
+    Denial(Option<Micros>),
     /// Fail as if the key table were full.
     TableFull,
 }
@@ -47,12 +47,13 @@ pub(super) struct FakeShard {
     pub(super) audit: Option<Audit>,
 }
 
-type Commands = Vec<(u32, Command)>;
+/// The commands of a frame, each with its position in the frame.
+pub(super) type Commands = Vec<(u32, Command)>;
 
 impl FakeShard {
-    pub(super) fn new(id: ShardId, arc: quorate_core::Arc, leader: u64, audited: bool) -> FakeShard {
+    pub(super) fn new(id: ShardId, range: quorate_core::HashRange, leader: u64, audited: bool) -> FakeShard {
         FakeShard {
-            shard: Shard::new(id, arc),
+            shard: Shard::new(id, range),
             index: 0,
             term: 1,
             leader,
@@ -103,7 +104,7 @@ impl FakeShard {
         frame: Option<FrameId>,
         commands: Commands,
         forced: &BTreeMap<PolicyId, Forced>,
-    ) -> Vec<PlaceAnswer> {
+    ) -> Vec<CommandResult> {
         if forced.is_empty() {
             return self.apply(stamp, frame, commands);
         }
@@ -118,7 +119,7 @@ impl FakeShard {
                 Some(Forced::Denial(_)) => self.deny(stamp, &command, forced),
             };
             self.count(&ticked.receipt, &command, &answer);
-            answers.push(PlaceAnswer { answer, ..ticked });
+            answers.push(CommandResult { answer, ..ticked });
         }
         answers
     }
@@ -139,20 +140,20 @@ impl FakeShard {
     }
 
     /// Denies the checks without writing a log entry.
-    pub(super) fn deny_unlogged(&self, stamp: Stamp, commands: &Commands) -> Vec<PlaceAnswer> {
+    pub(super) fn deny_unlogged(&self, stamp: Stamp, commands: &Commands) -> Vec<CommandResult> {
         let (shard, term, index) = (self.shard.id(), Term(self.term), Index(self.index));
         let deny = |(place, command): &(u32, Command)| {
-            let denial = Forced::Denial(Some(Span(1_000)));
+            let denial = Forced::Denial(Some(Micros(1_000)));
             let forced = limits(command).iter().map(|limit| (limit.policy, denial)).collect();
             let receipt = Receipt { shard, term, index, place: Receipt::UNLOGGED, stamp };
-            PlaceAnswer { place: *place, receipt, answer: self.deny(stamp, command, &forced) }
+            CommandResult { place: *place, receipt, answer: self.deny(stamp, command, &forced) }
         };
         commands.iter().map(deny).collect()
     }
 
-    pub(super) fn apply(&mut self, stamp: Stamp, frame: Option<FrameId>, commands: Commands) -> Vec<PlaceAnswer> {
+    pub(super) fn apply(&mut self, stamp: Stamp, frame: Option<FrameId>, commands: Commands) -> Vec<CommandResult> {
         self.index += 1;
-        let batch = Batch { stamp, groups: vec![Group { frame, commands }] };
+        let batch = Batch { stamp, groups: vec![CommandGroup { frame, commands }] };
         let mut applied = self.shard.apply(Term(self.term), Index(self.index), &batch, true);
         let answers = applied.groups.pop().unwrap_or_default();
         for (answer, (_, command)) in answers.iter().zip(batch.groups.iter().flat_map(|group| &group.commands)) {
@@ -168,7 +169,7 @@ impl FakeShard {
         answers
     }
 
-    fn audit_answers(&mut self, answers: &[PlaceAnswer]) {
+    fn audit_answers(&mut self, answers: &[CommandResult]) {
         let Some(audit) = &mut self.audit else { return };
         for answer in answers {
             let place = (answer.receipt.index.0, answer.receipt.place);
@@ -218,7 +219,7 @@ fn limits(command: &Command) -> &[Limit] {
 fn recompute_verdict(decision: &mut Decision) {
     let denied = || decision.limits.iter().filter(|limit| !limit.allowed && !limit.shadow);
     let mut waits = denied().map(|limit| limit.retry_after);
-    let longest = waits.try_fold(Span(0), |longest, wait| Some(longest.max(wait?)));
+    let longest = waits.try_fold(Micros(0), |longest, wait| Some(longest.max(wait?)));
     let allowed = denied().next().is_none();
     decision.allowed = allowed;
     decision.retry_after = longest.filter(|_| !allowed);

@@ -8,8 +8,8 @@ use quorate_proto::v1;
 use tokio::sync::mpsc;
 
 use crate::queue::Queue;
-use crate::routes::Routes;
-use crate::topology::Topology;
+use crate::queue::routes::Routes;
+use crate::types::topology::Topology;
 
 /// The client's view of the cluster after a series of topology updates.
 #[derive(Default)]
@@ -22,7 +22,7 @@ impl TopologyView {
     /// Returns the reason if the update is invalid. The view is then unchanged.
     pub fn accept_connection(&mut self, report: v1::TopologyUpdate) -> Result<(), String> {
         let queue = |shard| Arc::new(Queue::new(shard, mpsc::unbounded_channel().0));
-        self.0 = Some(Routes::after(self.0.as_ref(), report, queue)?);
+        self.0 = Some(Routes::updated(self.0.as_ref(), report, queue)?);
         Ok(())
     }
 

@@ -1,16 +1,13 @@
 //! Tests the client's in-flight limit, which applies regardless of the cluster's state and the policies' fallbacks.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
-mod fake;
-
 use std::future::IntoFuture as _;
 use std::time::Duration;
 
-use fake::{Fake, FrameOutcome, assert_yields, check_one};
 use futures::FutureExt as _;
-use quorate_client::{Ceiling, Client, ErrorKind, Fallback, limit};
+use quorate_client::{Client, ErrorKind, Fallback, InFlightLimit, limit};
 use tokio::time::Instant;
+
+use crate::fake::{Fake, FrameOutcome, assert_yields, check_one};
 
 async fn start(calls: usize, queue: usize) -> (Fake, Client) {
     let fake = Fake::new(1);
@@ -89,9 +86,9 @@ async fn acquire_waits_for_a_permit_for_its_whole_deadline() {
 
 #[tokio::test(start_paused = true)]
 async fn rejected_calls_yield_to_other_tasks() {
-    let ceiling = Ceiling::new(1, 0).unwrap();
-    let _place = ceiling.enter(Duration::ZERO).await.unwrap();
-    assert_yields(async || assert!(ceiling.enter(Duration::ZERO).await.is_err())).await;
+    let in_flight = InFlightLimit::new(1, 0).unwrap();
+    let _permit = in_flight.enter(Duration::ZERO).await.unwrap();
+    assert_yields(async || assert!(in_flight.enter(Duration::ZERO).await.is_err())).await;
 }
 
 #[tokio::test(start_paused = true)]

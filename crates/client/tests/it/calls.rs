@@ -1,14 +1,12 @@
 //! Tests each client call on a healthy cluster: the results must match the state machine's decisions.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
-mod fake;
-
+use std::future::IntoFuture as _;
 use std::time::Duration;
 
-use fake::{Fake, policies};
-use quorate_client::{Client, ErrorKind, Policy, Question, limit};
+use quorate_client::{CheckSpec, Client, ErrorKind, Policy, limit};
 use tokio::time::sleep;
+
+use crate::fake::{self, Fake, policies};
 
 #[tokio::test(start_paused = true)]
 async fn a_check_is_decided_and_charged() {
@@ -165,12 +163,11 @@ async fn settle_survives_a_leader_outage() {
 async fn check_many_keeps_order_and_batches_frames() {
     let fake = Fake::new(3);
     let client = fake.connect().await;
-    let mut questions: Vec<_> =
-        (0..2_000).map(|i| Question::from(limit("ten", format!("k{i}")).cost(i % 20))).collect();
-    questions[7] = limit("nonesuch", "k").into();
-    questions[8] = limit("ten", "").into();
-    questions[9] = Question::from(limit("ten", "k9").cost(4)).peek();
-    let results = client.check_many(questions).await;
+    let mut specs: Vec<_> = (0..2_000).map(|i| CheckSpec::from(limit("ten", format!("k{i}")).cost(i % 20))).collect();
+    specs[7] = limit("nonesuch", "k").into();
+    specs[8] = limit("ten", "").into();
+    specs[9] = CheckSpec::from(limit("ten", "k9").cost(4)).peek();
+    let results = client.check_many(specs).await;
     assert_eq!(results.len(), 2_000);
     for (i, result) in results.iter().enumerate() {
         match (i, result) {
@@ -187,7 +184,7 @@ async fn check_many_keeps_order_and_batches_frames() {
     assert_eq!(fake.used("ten", "k9"), 0);
     assert!(fake.frames().len() <= 12, "2,000 checks took {} frames", fake.frames().len());
 
-    assert!(client.check_many(Vec::<Question<'_>>::new()).await.is_empty());
+    assert!(client.check_many(Vec::<CheckSpec<'_>>::new()).await.is_empty());
     let too_many = client.check_many((0..20_000).map(|i| limit("ten", i.to_string()))).await;
     assert_eq!(too_many[0].as_ref().unwrap_err().kind(), ErrorKind::Invalid);
 }
@@ -240,8 +237,6 @@ async fn new_policy_is_awaited_and_an_unknown_name_waits_only_once() {
         before.elapsed()
     );
 }
-
-use std::future::IntoFuture;
 
 #[tokio::test(start_paused = true)]
 async fn client_exposes_topology_and_policies() {

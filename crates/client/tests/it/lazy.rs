@@ -1,15 +1,12 @@
 //! Tests a client that starts while its cluster is unreachable.
 
-#![allow(clippy::unwrap_used)]
-
-mod fake;
-
 use std::time::Duration;
 
-use fake::assert_yields;
 use quorate_client::testing::FakeCluster;
 use quorate_client::{Client, ClientBuilder, DecidedBy, ErrorKind, Fallback, OnUnavailable, limit};
 use tokio::time::{Instant, advance};
+
+use crate::fake::assert_yields;
 
 const POLICIES: &str = "\
 [[policy]]\nname = \"one\"\nalgorithm = \"fixed_window\"\nlimit = 1\nwindow = \"1h\"\n

@@ -1,19 +1,16 @@
 //! Tests the `on_unavailable` fallbacks while the cluster is down or slow, and after it recovers.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
-mod fake;
-
 use std::future::IntoFuture as _;
 use std::time::Duration;
 
-use fake::{Fake, FrameOutcome, check_one};
 use quorate_client::{Client, DecidedBy, Decision, Error, ErrorKind, Fallback, OnUnavailable, limit};
-use quorate_core::{Algorithm, Mode, Policy, Rate, ShardId, Span};
+use quorate_core::{Algorithm, Micros, Mode, Policy, Rate, ShardId};
 use quorate_proto::v1::ErrorCode;
 use tokio::time::{Instant, sleep};
 
-const YEAR: Span = Span(366 * 24 * 3_600 * 1_000_000);
+use crate::fake::{self, Fake, FrameOutcome, check_one};
+
+const YEAR: Micros = Micros(366 * 24 * 3_600 * 1_000_000);
 const TENTH: OnUnavailable = OnUnavailable::Local { share_ppm: Some(100_000) };
 const PART: OnUnavailable = OnUnavailable::Local { share_ppm: None };
 
@@ -24,7 +21,7 @@ fn fallback_policies() -> Vec<Policy> {
         ..Policy::new(name, Algorithm::FixedWindow { limit, window: YEAR })
     };
     let shadow = |policy| Policy { mode: Mode::Shadow, ..policy };
-    let rate = Rate { units: 1, period: Span(100_000) };
+    let rate = Rate { units: 1, period: Micros(100_000) };
     let mut all = fake::policies();
     all.extend([
         window("open", 10, OnUnavailable::FailOpen),
@@ -224,8 +221,8 @@ async fn check_and_builder_override_the_policy_fallback() {
 async fn check_many_applies_the_fallback_of_each_policy() {
     let (fake, client) = start().await;
     fake.set_all_down(true);
-    let questions = (0..30).map(|i| limit(["open", "closed", "tenth"][i % 3], "same"));
-    for (i, result) in client.check_many(questions).await.into_iter().enumerate() {
+    let specs = (0..30).map(|i| limit(["open", "closed", "tenth"][i % 3], "same"));
+    for (i, result) in client.check_many(specs).await.into_iter().enumerate() {
         match (i % 3, result) {
             (0, Ok(decision)) => assert_eq!(decision.decided_by, DecidedBy::FailOpen),
             (1, Err(error)) => assert!(error.kind().is_unavailable()),

@@ -3,19 +3,18 @@
 //!
 //! `SEED=7 cargo test -p quorate-client --test it share::` repeats one seed; `SEEDS=1000` runs more.
 
-#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test")]
-
-mod fake;
+#![allow(clippy::print_stdout, reason = "prints the seed that reproduces a failure")]
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fake::{Fake, check_one};
-use quorate_client::{Algorithm, Client, DecidedBy, OnUnavailable, Policy, Rate, Span};
+use quorate_client::{Algorithm, Client, DecidedBy, Micros, OnUnavailable, Policy, Rate};
 use quorate_law::{Limiter, Rule, Time};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::sleep;
+
+use crate::fake::{self, Fake, check_one};
 
 const CHECKS: usize = 200;
 
@@ -58,8 +57,8 @@ impl Share {
 
 fn policies(random: &mut SmallRng, fallback: OnUnavailable) -> Vec<Policy> {
     let limit = |random: &mut SmallRng| [1, 4, 9, 30, 100][random.random_range(0..5)] + random.random_range(0..3);
-    let window = Span([1_000_000, 7_000_000, 60_000_000][random.random_range(0..3)]);
-    let rate = Rate { units: random.random_range(1..20), period: Span(random.random_range(100_000..2_000_000)) };
+    let window = Micros([1_000_000, 7_000_000, 60_000_000][random.random_range(0..3)]);
+    let rate = Rate { units: random.random_range(1..20), period: Micros(random.random_range(100_000..2_000_000)) };
     let algorithms = [
         Algorithm::FixedWindow { limit: limit(random), window },
         Algorithm::SlidingLog { limit: limit(random), window },
@@ -233,7 +232,7 @@ async fn temporarily_smaller_bucket_keeps_its_usage() {
     for seed in 0..20 {
         let mut random = SmallRng::seed_from_u64(seed);
         let (capacity, period) = (random.random_range(20..200), random.random_range(10_000..500_000));
-        let refill = Rate { units: 1, period: Span(period) };
+        let refill = Rate { units: 1, period: Micros(period) };
         let fake = Fake::new(1);
         let fallback = OnUnavailable::Local { share_ppm: None };
         let algorithm = Algorithm::TokenBucket { capacity, refill };

@@ -1,14 +1,11 @@
 //! Tests the denial cache: an entry is served only while the denial still holds, and refunds invalidate it.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
-mod fake;
-
 use std::time::Duration;
 
-use fake::{Fake, assert_yields};
 use quorate_client::testing::FakeCluster;
 use quorate_client::{Client, limit};
+
+use crate::fake::{Fake, assert_yields};
 
 const POLICIES: &str = r#"
     [[policy]]

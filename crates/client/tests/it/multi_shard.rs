@@ -1,18 +1,15 @@
 //! Tests checks that span several shards. Unless all shards grant, the charges are refunded, even if the caller cancels
 //! or a response is lost.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
-mod fake;
-
 use std::future::IntoFuture as _;
 use std::time::Duration;
 
-use fake::{Fake, FrameOutcome};
-use quorate_client::{Client, DecidedBy, Decision, ErrorKind, Fallback, Question, limit};
+use quorate_client::{CheckSpec, Client, DecidedBy, Decision, ErrorKind, Fallback, limit};
 use quorate_core::{Mode, Policy};
 use quorate_proto::v1::ErrorCode;
 use tokio::time::{Instant, sleep, timeout};
+
+use crate::fake::{self, Fake, FrameOutcome};
 
 const SHORT: Duration = Duration::from_millis(100);
 
@@ -92,13 +89,13 @@ async fn retry_after_is_the_longest_wait_of_all_limits() {
 async fn check_many_and_peeks_can_span_shards() {
     let (fake, client, one, other) = start().await;
     let both = |cost| [limit("ten", &*one).cost(cost), limit("ten", &*other).cost(cost)];
-    let questions = [
-        Question::from(both(6)),
-        Question::from(limit("ten", "alone")),
-        Question::from(both(6)).peek(),
-        Question::from(both(11)),
+    let specs = [
+        CheckSpec::from(both(6)),
+        CheckSpec::from(limit("ten", "alone")),
+        CheckSpec::from(both(6)).peek(),
+        CheckSpec::from(both(11)),
     ];
-    let results: Vec<_> = client.check_many(questions).await.into_iter().map(|result| result.unwrap()).collect();
+    let results: Vec<_> = client.check_many(specs).await.into_iter().map(|result| result.unwrap()).collect();
     assert_eq!(results[0].limits.len(), 2);
     assert!(results[0].allowed && results[1].allowed && !results[3].allowed);
     assert!(results[2].limits.iter().all(|limit| !limit.charged));

@@ -1,13 +1,8 @@
 //! Tests the circuit breaker: during an outage checks soon fail without waiting, and recovery causes no retry storm.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
-mod fake;
-
 use std::convert::Infallible;
 use std::time::Duration;
 
-use fake::{Fake, FrameOutcome, assert_yields, check_one};
 use futures::FutureExt as _;
 use http::{Request, Response};
 use quorate_client::identity::Everyone;
@@ -18,6 +13,8 @@ use quorate_proto::v1::ErrorCode;
 use std::future::IntoFuture as _;
 use tokio::time::{Instant, sleep};
 use tower::{Layer as _, ServiceExt as _};
+
+use crate::fake::{Fake, FrameOutcome, assert_yields, check_one};
 
 const DEADLINE: Duration = Duration::from_millis(50);
 /// The interval between generated requests. It is much shorter than the deadline, so some request is always in flight.

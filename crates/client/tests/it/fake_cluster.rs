@@ -1,7 +1,5 @@
 //! Tests the public `FakeCluster`: its clock, its counters, and each fault that it can inject.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
 use std::time::Duration;
 
 use quorate_client::testing::FakeCluster;

@@ -1,15 +1,10 @@
 //! Tests `RateLimitLayer` in a real axum server, over HTTP on loopback.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
-mod fake;
-
 use std::net::SocketAddr;
 
 use axum::Router;
 use axum::routing::get;
 use bytes::Bytes;
-use fake::Fake;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 use hyper_util::client::legacy::Client as Http;
@@ -18,6 +13,8 @@ use quorate_client::identity::{ClientIp, Header, Identify as _};
 use quorate_client::layer::{Decided, RateLimitLayer};
 use quorate_client::limit;
 use tokio::net::TcpListener;
+
+use crate::fake::Fake;
 
 async fn serve(app: Router) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -1,7 +1,5 @@
 //! Tests the identity extractors with valid and malicious headers, using tables of cases and property tests.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
 use std::net::{IpAddr, Ipv6Addr};
 
 use http::HeaderValue;

@@ -1,8 +1,6 @@
 //! Tests `Client::acquire`: it waits for a grant within the deadline, denies early if it cannot, and refunds when
 //! canceled.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
 use std::future::IntoFuture as _;
 use std::time::Duration;
 

@@ -1,9 +1,5 @@
 //! Tests `RateLimitLayer` against an in-memory cluster, as seen by callers and by the inner service.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
-mod fake;
-
 use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::sync::Arc;
@@ -12,16 +8,17 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use fake::Fake;
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 use quorate_client::ErrorKind;
 use quorate_client::identity::{ApiKey, ClientIp, Everyone, Header, Identify as _, Parts, Peer};
 use quorate_client::layer::{Decided, Dialect, MissingKey, RateLimitLayer, ResponseBody, too_many_requests};
-use quorate_core::{Algorithm, Cost, Mode, OnUnavailable, Policy, Rate, Span};
+use quorate_core::{Algorithm, Cost, Micros, Mode, OnUnavailable, Policy, Rate};
 use tokio::time::Instant;
 use tower::limit::ConcurrencyLimit;
 use tower::{Layer as _, Service, ServiceExt as _};
+
+use crate::fake::Fake;
 
 /// The inner service. It responds with the decision's remaining units, or `-` if the request has no decision.
 async fn handle(request: Request<Full<Bytes>>) -> Result<Response<Full<Bytes>>, Infallible> {
@@ -35,7 +32,7 @@ fn placeholder_body() -> String {
 }
 
 fn policies() -> Vec<Policy> {
-    let minute = Span(60_000_000);
+    let minute = Micros(60_000_000);
     let mut all = vec![
         Policy::new("per-user", Algorithm::FixedWindow { limit: 3, window: minute }),
         Policy::new("per-tenant", Algorithm::FixedWindow { limit: 100, window: minute }),
@@ -194,7 +191,7 @@ async fn window_header_follows_policy_changes() {
     let layer = layer.headers([Dialect::Draft8]);
     assert_eq!(ask(&layer, from("alice")).await.header("ratelimit-policy"), Some("\"per-user\";q=3;w=60"));
     let mut changed = policies();
-    changed[0].algorithm = Algorithm::FixedWindow { limit: 9, window: Span(3_600_000_000) };
+    changed[0].algorithm = Algorithm::FixedWindow { limit: 9, window: Micros(3_600_000_000) };
     fake.apply(changed);
     let client = fake.connect().await;
     let layer = RateLimitLayer::new(client, "per-user").key(Everyone).headers([Dialect::Draft8]);
@@ -634,7 +631,7 @@ async fn draft_reset_of_a_denial_equals_retry_after() {
 #[tokio::test(start_paused = true)]
 async fn equally_exhausted_limits_report_the_longest_reset() {
     let (fake, _) = by_user("per-user").await;
-    let hour = Algorithm::FixedWindow { limit: 3, window: Span(3_600_000_000) };
+    let hour = Algorithm::FixedWindow { limit: 3, window: Micros(3_600_000_000) };
     fake.apply(policies().into_iter().chain([Policy::new("per-hour", hour)]).collect());
     let layer = RateLimitLayer::new(fake.connect().await, "per-user").key(Everyone).also("per-hour", Everyone).cost(3);
     let layer = layer.headers([Dialect::XRateLimit, Dialect::Draft6]);

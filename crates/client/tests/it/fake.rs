@@ -1,33 +1,26 @@
 //! The fake cluster as this crate's own tests use it: with protocol auditing, a standard set of policies, and tokio's
 //! clock.
 
-#![allow(
-    dead_code,
-    unused_imports,
-    unreachable_pub,
-    clippy::unwrap_used,
-    reason = "test support; each test file uses a part of it"
-)]
-
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_client::testing::nodes::Setup;
-pub use quorate_client::testing::nodes::{FrameOutcome, Nodes, address};
+pub(crate) use quorate_client::testing::nodes::{FrameOutcome, Nodes, address};
 use quorate_client::wire::Wire;
 use quorate_client::{Client, Error, limit};
-use quorate_core::{Algorithm, Answer, Policy, Rate, Span};
+use quorate_core::{Algorithm, Answer, Micros, Policy, Rate};
 use quorate_proto::v1;
 
 /// The fake nodes. A protocol violation fails the test at the next call of `frames` or `used`, or when the last clone
 /// is dropped.
 #[derive(Clone)]
-pub struct Fake {
+pub(crate) struct Fake {
     nodes: Nodes,
-    end: Arc<ViolationCheck>,
+    _violation_check: Arc<ViolationCheck>,
 }
 
+/// Asserts on drop that the client never violated the protocol.
 struct ViolationCheck(Nodes);
 
 impl Deref for Fake {
@@ -47,16 +40,16 @@ impl Drop for ViolationCheck {
 }
 
 /// Returns the standard policies: one for each algorithm and mode that the tests use.
-pub fn policies() -> Vec<Policy> {
-    let year = Span(366 * 24 * 3_600 * 1_000_000);
+pub(crate) fn policies() -> Vec<Policy> {
+    let year = Micros(366 * 24 * 3_600 * 1_000_000);
     let mut all = vec![
         Policy::new("ten", Algorithm::FixedWindow { limit: 10, window: year }),
         Policy::new("plenty", Algorithm::FixedWindow { limit: 1_000_000_000, window: year }),
         Policy::new(
             "bucket",
-            Algorithm::TokenBucket { capacity: 10, refill: Rate { units: 1, period: Span(1_000_000) } },
+            Algorithm::TokenBucket { capacity: 10, refill: Rate { units: 1, period: Micros(1_000_000) } },
         ),
-        Policy::new("paced", Algorithm::LeakyBucket { queue: 5, rate: Rate { units: 1, period: Span(1_000_000) } }),
+        Policy::new("paced", Algorithm::LeakyBucket { queue: 5, rate: Rate { units: 1, period: Micros(1_000_000) } }),
         Policy::new("shadowed", Algorithm::FixedWindow { limit: 1, window: year }),
         Policy::new("off", Algorithm::FixedWindow { limit: 1, window: year }),
     ];
@@ -67,39 +60,39 @@ pub fn policies() -> Vec<Policy> {
 
 impl Fake {
     /// Creates three nodes with this many shards, whose leaders are assigned round-robin.
-    pub fn new(shards: u32) -> Fake {
+    pub(crate) fn new(shards: u32) -> Fake {
         let nodes = Nodes::new(Setup { shards, follows_tokio: true, audited: true });
         nodes.apply(policies());
-        Fake { end: Arc::new(ViolationCheck(nodes.clone())), nodes }
+        Fake { _violation_check: Arc::new(ViolationCheck(nodes.clone())), nodes }
     }
 
-    pub async fn connect(&self) -> Client {
+    pub(crate) async fn connect(&self) -> Client {
         self.builder().connect_over(self.wire(), 1).await.unwrap()
     }
 
-    pub fn builder(&self) -> quorate_client::ClientBuilder {
+    pub(crate) fn builder(&self) -> quorate_client::ClientBuilder {
         Client::builder().endpoints(Nodes::endpoints()).deadline(Duration::from_secs(1))
     }
 
-    pub fn wire(&self) -> Arc<dyn Wire> {
+    pub(crate) fn wire(&self) -> Arc<dyn Wire> {
         Arc::new(self.nodes.clone())
     }
 
     /// Returns every frame received so far.
-    pub fn frames(&self) -> Vec<v1::Frame> {
+    pub(crate) fn frames(&self) -> Vec<v1::Frame> {
         assert_eq!(self.violations(), Vec::<String>::new());
         self.nodes.frames()
     }
 
     /// Returns the units of the limit that the key has used, according to its shard.
-    pub fn used(&self, policy: &str, key: &str) -> u64 {
+    pub(crate) fn used(&self, policy: &str, key: &str) -> u64 {
         assert_eq!(self.violations(), Vec::<String>::new());
         let decision = self.peek(policy, key).unwrap();
         decision.limits[0].limit - decision.limits[0].remaining
     }
 
     /// Returns two keys that belong to different shards.
-    pub fn keys_on_different_shards(&self) -> (String, String) {
+    pub(crate) fn keys_on_different_shards(&self) -> (String, String) {
         let mut keys = (0..).map(|i| format!("apart{i}"));
         let one = keys.next().unwrap();
         let other = keys.find(|key| self.shard_of(key) != self.shard_of(&one)).unwrap();
@@ -107,7 +100,7 @@ impl Fake {
     }
 
     /// Asserts that a single-shard decision equals the state machine's decision at the log position in its receipt.
-    pub fn assert_matches_log(&self, decision: &quorate_client::Decision) {
+    pub(crate) fn assert_matches_log(&self, decision: &quorate_client::Decision) {
         let Some(Answer::Decision(core)) = self.decided(&decision.receipt) else { panic!("{decision:?}") };
         assert_eq!((decision.allowed, decision.policy_version), (core.allowed, core.version));
         assert_eq!(decision.retry_after, core.retry_after.map(micros));
@@ -124,13 +117,13 @@ impl Fake {
     }
 }
 
-fn micros(span: Span) -> Duration {
+fn micros(span: Micros) -> Duration {
     Duration::from_micros(span.0 as u64)
 }
 
 /// Asserts that `ask` yields to the scheduler: calling it in a loop on a single-threaded runtime must let another task
 /// run.
-pub async fn assert_yields(mut ask: impl AsyncFnMut()) {
+pub(crate) async fn assert_yields(mut ask: impl AsyncFnMut()) {
     let turn = tokio::spawn(async {});
     for _ in 0..100_000 {
         if turn.is_finished() {
@@ -142,6 +135,6 @@ pub async fn assert_yields(mut ask: impl AsyncFnMut()) {
 }
 
 /// Checks one unit under the `plenty` policy, and returns whether it was granted.
-pub async fn check_one(client: &Client, key: &str) -> Result<bool, Error> {
+pub(crate) async fn check_one(client: &Client, key: &str) -> Result<bool, Error> {
     client.check_all([limit("plenty", key)]).await.map(|decision| decision.allowed)
 }

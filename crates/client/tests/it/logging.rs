@@ -1,9 +1,7 @@
 //! Tests the client's log output: denials are sampled and never include keys, and other rejections state their cause.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
 use std::future::IntoFuture as _;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -14,13 +12,22 @@ use quorate_client::testing::FakeCluster;
 use quorate_client::{Client, limit};
 use tokio::time::{sleep, timeout};
 use tower::{Layer as _, ServiceExt as _};
-use tracing::Level;
+use tracing::level_filters::LevelFilter;
 use tracing::subscriber::DefaultGuard;
+use tracing::{Dispatch, Level};
 use tracing_subscriber::fmt::format::FmtSpan;
 
 const POLICIES: &str = "\
 [[policy]]\nname = \"one\"\nalgorithm = \"fixed_window\"\nlimit = 1\nwindow = \"1h\"\n
 [[policy]]\nname = \"seen\"\nalgorithm = \"fixed_window\"\nlimit = 0\nwindow = \"1h\"\nmode = \"shadow\"\n";
+
+/// A subscriber that is never installed. It keeps these tests independent of the others in this binary.
+///
+/// `tracing` caches for the whole process whether each callsite is enabled. While only one dispatcher exists, it asks
+/// the thread that reaches the callsite first, so a test without a subscriber could disable the callsite for a test
+/// that captures it. With this second dispatcher alive, `tracing` asks all dispatchers instead.
+static IDLE_DISPATCHER: LazyLock<Dispatch> =
+    LazyLock::new(|| Dispatch::new(tracing_subscriber::fmt().with_max_level(LevelFilter::OFF).finish()));
 
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<u8>>>);
@@ -43,6 +50,7 @@ impl Log {
 
     /// Captures this thread's log at `level` and above, including a line for each span that closes.
     fn capture_at(level: Level) -> (Log, DefaultGuard) {
+        LazyLock::force(&IDLE_DISPATCHER);
         let log = Log::default();
         let writer = log.clone();
         let subscriber = tracing_subscriber::fmt().without_time().with_ansi(false).with_writer(move || writer.clone());
@@ -171,12 +179,12 @@ async fn only_a_settle_after_the_ttl_is_logged_as_late() {
     let ttl = Duration::from_secs(60);
     let reserve = async |key: &'static str| client.reserve("one", key).ttl(ttl).await.unwrap();
     assert_eq!(reserve("a").await.settle(1).await.unwrap(), 0, "there is nothing to correct");
-    assert!(log.take("after its life").is_empty());
+    assert!(log.take("after its TTL expired").is_empty());
     let late = reserve("b").await;
     cluster.advance(ttl);
     assert!(!client.check("one", "b").await.unwrap().allowed, "this denial is also logged");
     assert_eq!(late.settle(0).await.unwrap(), 0);
-    let logged = log.take("after its life");
+    let logged = log.take("after its TTL expired");
     assert!(logged.len() == 1 && logged[0].contains("times=1"), "{logged:?}");
 }
 
@@ -191,7 +199,7 @@ async fn acquires_canceled_during_an_outage_log_no_failed_refunds() {
         assert!(join_all(turns).await.iter().all(Result::is_err));
         sleep(Duration::from_secs(2)).await;
     }
-    assert!(log.take("charges stay").is_empty());
+    assert!(log.take("too many background refunds").is_empty());
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,24 +1,21 @@
 //! Injects one fault at a time. An executed check must be charged exactly once, and an unknown outcome must be reported
 //! as such.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
-mod fake;
-
 use std::future::IntoFuture;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use fake::{Fake, FrameOutcome, Nodes, check_one};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use quorate_client::wire::{Incoming, ReportError, Wire, WireError};
 use quorate_client::{Client, DecidedBy, Error, ErrorKind, Fallback, limit};
-use quorate_core::{Algorithm, Policy, Span};
+use quorate_core::{Algorithm, Micros, Policy};
 use quorate_proto::v1::{self, ErrorCode};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
+
+use crate::fake::{self, Fake, FrameOutcome, Nodes, check_one};
 
 /// Returns a cluster with one shard, and a client that has a session on it.
 async fn start() -> (Fake, Client) {
@@ -135,7 +132,7 @@ async fn new_policy_is_found_if_the_watched_node_is_stale() {
             let client = fake.connect().await;
             fake.set_stale(cut_off);
             let mut policies = fake::policies();
-            policies.push(Policy::new("new", Algorithm::FixedWindow { limit: 1, window: Span(3_600_000_000) }));
+            policies.push(Policy::new("new", Algorithm::FixedWindow { limit: 1, window: Micros(3_600_000_000) }));
             fake.apply(policies);
             if asks_more {
                 // The response carries the newer policy version, which shows the client that it is behind.
@@ -456,7 +453,7 @@ async fn client_switches_cluster_only_if_all_nodes_belong_to_the_new_one() {
     other.set_cluster(7);
     // Both clusters have the policy `differs` at the same policy version, but with different limits.
     for (cluster, limit) in [(&fake, 100), (&other, 4)] {
-        let window = Algorithm::FixedWindow { limit, window: Span(3_600_000_000) };
+        let window = Algorithm::FixedWindow { limit, window: Micros(3_600_000_000) };
         let mut policies = fake::policies();
         policies.push(Policy::new("differs", window));
         cluster.apply(policies);

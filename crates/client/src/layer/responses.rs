@@ -12,11 +12,12 @@ use problem_details::ProblemDetails;
 use serde::Serialize;
 
 use super::dialect::{Dialect, add_headers, retry_seconds, wait};
+use super::rejection::Rejection;
 use crate::caps;
-use crate::decision::Decision;
 use crate::error::Error;
 use crate::identity::Parts;
-use crate::wall;
+use crate::transport::wall;
+use crate::types::decision::Decision;
 
 /// A denied request, as passed to [`RateLimitLayer::on_denied`](super::RateLimitLayer::on_denied).
 ///
@@ -52,19 +53,6 @@ pub struct NoDecision<'a> {
     pub request: &'a Parts,
     /// The reason why there is no decision.
     pub error: &'a Error,
-}
-
-/// The content of a rejection, independent of its encoding as HTTP or gRPC.
-pub(super) struct Rejection<'a> {
-    pub(super) status: StatusCode,
-    pub(super) detail: String,
-    /// The policies that denied the request or could not be checked.
-    pub(super) policies: Vec<&'a str>,
-    /// For a denial: the description of each policy's quota violation in the gRPC status.
-    #[cfg_attr(not(feature = "tonic"), expect(dead_code, reason = "only gRPC responses use it"))]
-    pub(super) denial: Option<&'static str>,
-    /// The wait before a retry, not rounded to seconds.
-    pub(super) retry_after: Option<Duration>,
 }
 
 /// The extension members of the problem details object.
@@ -135,7 +123,7 @@ fn no_decision(policies: Vec<&str>) -> Rejection<'_> {
         detail: "the rate limiter could not be asked in time; try again a little later".to_owned(),
         policies,
         denial: None,
-        retry_after: Some(caps::RETRY_UNAVAILABLE),
+        retry_after: Some(caps::UNAVAILABLE_RETRY_AFTER),
     }
 }
 

@@ -1,15 +1,10 @@
 //! Tests the real gRPC transport and the admin client, against fake nodes served on loopback.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
-mod fake;
-
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use fake::Fake;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
 use quorate_client::admin::{Admin, Apply, Change, ClusterPin, NewCluster, NodeRemoval};
@@ -24,6 +19,8 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, Streaming};
+
+use crate::fake::{self, Fake};
 
 /// A fake node that is served over gRPC.
 #[derive(Clone)]

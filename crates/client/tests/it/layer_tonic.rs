@@ -1,12 +1,7 @@
 //! Tests `RateLimitLayer` in a real tonic server, called by a real tonic client.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
-mod fake;
-
 use std::time::Duration;
 
-use fake::Fake;
 use futures::stream::{Empty, empty};
 use quorate_client::identity::{ClientIp, Header, Identify as _, Parts};
 use quorate_client::layer::RateLimitLayer;
@@ -21,6 +16,8 @@ use tonic::{Code, Request, Response, Status};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 use tonic_types::StatusExt as _;
+
+use crate::fake::Fake;
 
 /// Returns a loopback listener for a server, and a client channel to it.
 async fn listen() -> (TcpListenerStream, Channel) {

@@ -1,16 +1,12 @@
 //! Tests the names, labels and values of the client's metrics, which dashboards depend on.
 
-#![cfg(feature = "metrics")]
-#![allow(clippy::unwrap_used, reason = "a test")]
-
-mod fake;
-
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fake::{Fake, FrameOutcome, check_one};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use quorate_client::{Fallback, limit};
+
+use crate::fake::{Fake, FrameOutcome, check_one};
 
 /// Returns every nonzero metric by name and labels. The value of a histogram is its number of samples.
 fn counted(snapshot: metrics_util::debugging::Snapshot) -> BTreeMap<String, i64> {

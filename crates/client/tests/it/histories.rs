@@ -5,19 +5,19 @@
 //!
 //! `SEED=7 cargo test -p quorate-client --test it histories::` repeats one seed; `SEEDS=1000` runs more.
 
-#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test")]
+#![allow(clippy::print_stdout, reason = "prints the seed that reproduces a failure")]
 
-mod fake;
-
+use std::future::IntoFuture as _;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use fake::Fake;
 use quorate_client::{Client, Decision, Error, limit};
 use quorate_proto::v1;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::{sleep, timeout};
+
+use crate::fake::{self, Fake};
 
 const SHARDS: u32 = 3;
 const CALLERS: u64 = 12;
@@ -178,13 +178,11 @@ async fn call(fake: Fake, client: Client, records: Records, caller: u64, mut rng
     }
 }
 
-use std::future::IntoFuture as _;
-
 async fn many(fake: &Fake, client: &Client, records: &Records, key: &str, rng: &mut SmallRng) {
     let asked: Vec<_> =
         (0..rng.random_range(1..50)).map(|i| (format!("{key}/{i}"), rng.random_range(1..=12))).collect();
-    let questions = asked.iter().map(|(key, cost)| limit("ten", key.as_str()).cost(*cost));
-    for ((key, cost), result) in asked.iter().zip(client.check_many(questions).await) {
+    let specs = asked.iter().map(|(key, cost)| limit("ten", key.as_str()).cost(*cost));
+    for ((key, cost), result) in asked.iter().zip(client.check_many(specs).await) {
         record_result(fake, records, key, *cost, &result);
     }
 }

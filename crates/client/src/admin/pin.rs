@@ -1,0 +1,45 @@
+//! Keeps a series of admin calls on one cluster.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+/// Pins calls to the cluster of the first node that responds. From then on, nodes of any other cluster reject the
+/// calls. Clones share the pin.
+///
+/// Share a pin between [`Admin`](super::Admin)s so that a change goes to the same cluster that was inspected, even through other
+/// endpoints. The pin also records which endpoints did not respond, so that later calls try them last.
+///
+/// ```
+/// use quorate_client::admin::{Admin, ClusterPin};
+/// # fn f() -> Result<(), quorate_client::Error> {
+/// let pin = ClusterPin::default();
+/// let reader = Admin::new(["a:7600"])?.within(&pin);
+/// let writer = Admin::new(["b:7600"])?.within(&pin);
+/// # Ok(()) }
+/// # f().unwrap();
+/// ```
+#[derive(Clone, Debug, Default)]
+pub struct ClusterPin(Arc<PinState>);
+
+/// The state shared by all calls that use one pin.
+#[derive(Debug, Default)]
+struct PinState {
+    id: OnceLock<String>,
+    /// Endpoints whose latest attempt has not received a response.
+    unresponsive: Mutex<BTreeSet<String>>,
+}
+
+impl ClusterPin {
+    pub(super) fn id(&self) -> Option<&str> {
+        self.0.id.get().map(String::as_str)
+    }
+
+    /// Pins to the cluster `id`, unless a cluster is already pinned.
+    pub(super) fn pin_to(&self, id: &str) {
+        self.0.id.get_or_init(|| id.to_owned());
+    }
+
+    pub(super) fn unresponsive(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.0.unresponsive.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

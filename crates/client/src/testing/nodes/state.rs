@@ -1,0 +1,202 @@
+//! The state that all fake nodes share: shards, policies, topology and the active faults.
+
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::time::Duration;
+
+use quorate_core::{
+    Command, Fingerprint, FrameId, HashRange, Policy, PolicyId, PolicySet, PolicyVersion, Ring, RingSecret, ShardId,
+    TableSecret,
+};
+use quorate_proto::{convert, v1};
+use rand::rngs::SmallRng;
+use tokio::sync::{mpsc, watch};
+
+use crate::testing::clock::Clock;
+use crate::testing::fake_shard::{Commands, FakeShard, Forced};
+use crate::testing::outcome::FrameOutcome;
+use crate::transport::wire::{ReportError, WireError};
+
+pub(super) const RING: RingSecret = RingSecret([3; 16]);
+pub(super) const TABLE: TableSecret = TableSecret([4; 16]);
+/// The number of nodes in every fake cluster.
+pub(super) const NODES: u64 = 3;
+
+/// The sending half of a frame stream's responses.
+pub(super) type Responder = mpsc::Sender<Result<v1::FrameAnswer, WireError>>;
+
+pub(super) struct ClusterState {
+    pub(super) shards: BTreeMap<u32, FakeShard>,
+    pub(super) ring: Ring,
+    pub(super) policies: PolicySet,
+    pub(super) last_id: PolicyId,
+    pub(super) clock: Clock,
+    pub(super) down: HashSet<u64>,
+    pub(super) hung: HashSet<u64>,
+    pub(super) stalled: HashSet<u64>,
+    pub(super) overloaded: HashSet<u32>,
+    pub(super) script: VecDeque<FrameOutcome>,
+    pub(super) chaos: Option<SmallRng>,
+    pub(super) slow: Duration,
+    /// The frames received since `Nodes::hold`, or `None` if frames are not being held.
+    pub(super) held: Option<Vec<HeldFrame>>,
+    pub(super) forced: BTreeMap<PolicyId, Forced>,
+    /// Every frame received, if auditing is on.
+    pub(super) frames: Option<Vec<v1::Frame>>,
+    pub(super) violations: Vec<String>,
+    /// One counter per node. Incrementing it breaks every stream to that node.
+    pub(super) cuts: BTreeMap<u64, watch::Sender<u64>>,
+    pub(super) cluster_id: u8,
+    pub(super) epoch: u64,
+    /// The number of nodes listed in the topology.
+    pub(super) members: u64,
+    /// The frozen topology that each stale node keeps reporting.
+    pub(super) stale: BTreeMap<u64, v1::TopologyUpdate>,
+    /// The client count that the nodes report.
+    pub(super) live_clients: u64,
+    /// The number of reported false positives, by policy name.
+    pub(super) false_positives: HashMap<String, u64>,
+    /// Real listening addresses that replace the fake ones in the topology.
+    pub(super) addresses: BTreeMap<u64, String>,
+}
+
+/// A frame that is held until `Nodes::release`.
+pub(super) struct HeldFrame {
+    pub(super) frame: v1::Frame,
+    pub(super) id: Option<FrameId>,
+    pub(super) commands: Commands,
+    pub(super) answers: Responder,
+}
+
+/// Returns the fake address of a node.
+pub fn address(node: u64) -> String {
+    format!("node-{node}:7600")
+}
+
+/// Returns the initial leader of a shard.
+pub(super) fn initial_leader(shard: u32) -> u64 {
+    u64::from(shard.saturating_sub(1)) % NODES + 1
+}
+
+impl ClusterState {
+    pub(super) fn new(shards: u32, audited: bool, clock: Clock) -> Self {
+        let ring = Ring::even(shards.max(1));
+        let fake_shard =
+            |(range, id): &(HashRange, ShardId)| (id.0, FakeShard::new(*id, *range, initial_leader(id.0), audited));
+        ClusterState {
+            shards: ring.arcs().iter().map(fake_shard).collect(),
+            ring,
+            policies: PolicySet::default(),
+            last_id: PolicyId(0),
+            clock,
+            down: HashSet::new(),
+            hung: HashSet::new(),
+            stalled: HashSet::new(),
+            overloaded: HashSet::new(),
+            script: VecDeque::new(),
+            chaos: None,
+            slow: Duration::ZERO,
+            held: None,
+            forced: BTreeMap::new(),
+            frames: audited.then(Vec::new),
+            violations: Vec::new(),
+            cuts: (1..=NODES).map(|node| (node, watch::channel(0).0)).collect(),
+            cluster_id: 9,
+            epoch: 1,
+            members: NODES,
+            stale: BTreeMap::new(),
+            live_clients: 1,
+            false_positives: HashMap::new(),
+            addresses: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn policy(&self, name: &str) -> Option<&Policy> {
+        self.policies.policies.iter().find(|one| one.name == name)
+    }
+
+    pub(super) fn fingerprint(&self, policy: &str, key: &str) -> Option<(PolicyId, Fingerprint)> {
+        let id = self.policy(policy)?.id;
+        Some((id, Fingerprint::new(&RING, &TABLE, id, key.as_bytes())))
+    }
+
+    pub(super) fn fake_shard(&self, key: &Fingerprint) -> Option<&FakeShard> {
+        self.shards.get(&self.ring.shard_of(key.ring).0)
+    }
+
+    /// Installs `policies` on every shard as the next version of the policy set.
+    pub(super) fn install(&mut self, mut policies: Vec<Policy>) {
+        policies.sort_by_key(|policy| policy.id);
+        self.policies = PolicySet { version: PolicyVersion(self.policies.version.0 + 1), policies };
+        let install = Command::Install(self.policies.clone());
+        let stamp = self.clock.stamp();
+        for fake_shard in self.shards.values_mut() {
+            fake_shard.apply(stamp, None, vec![(0, install.clone())]);
+        }
+    }
+
+    /// Builds the topology update that the nodes currently report.
+    pub(super) fn update(&self) -> v1::TopologyUpdate {
+        let address = |id| self.addresses.get(&id).cloned().unwrap_or_else(|| address(id));
+        let node = |id| v1::Node { id, address: address(id), ..Default::default() };
+        let shard = |(range, id): &(HashRange, ShardId)| {
+            let (leader, term) =
+                self.shards.get(&id.0).map_or((0, 0), |fake_shard| (fake_shard.leader, fake_shard.term));
+            let (first, last) = (range.start, range.end_inclusive);
+            v1::Shard { id: id.0, first, last, replicas: (1..=NODES).collect(), leader, term, ..Default::default() }
+        };
+        v1::TopologyUpdate {
+            cluster_id: vec![self.cluster_id; 16].into(),
+            cluster_name: "fake".into(),
+            epoch: self.epoch,
+            nodes: (1..=self.members).map(node).collect(),
+            shards: self.ring.arcs().iter().map(shard).collect(),
+            ring_secret: RING.0.to_vec().into(),
+            policies: Some(convert::policy_set_to_wire(&self.policies)),
+            live_clients: self.live_clients,
+        }
+    }
+
+    pub(super) fn take_report(&mut self, report: &v1::FalsePositiveReport) -> Result<(), ReportError> {
+        if let Some(unknown) = report.policies.iter().find(|name| self.policy(name).is_none()) {
+            return Err(ReportError::Refused(WireError::new(format!("no policy is named {unknown:?}"))));
+        }
+        for name in &report.policies {
+            *self.false_positives.entry(name.clone()).or_default() += 1;
+        }
+        Ok(())
+    }
+
+    /// Picks the outcome of the next frame. The script applies only to frames that belong to a session.
+    pub(super) fn outcome(&mut self, in_session: bool) -> FrameOutcome {
+        if let Some(rng) = &mut self.chaos {
+            return FrameOutcome::draw(rng);
+        }
+        match if in_session { self.script.pop_front() } else { None } {
+            Some(outcome) => outcome,
+            None if self.slow > Duration::ZERO => FrameOutcome::AnsweredLate(self.slow),
+            None => FrameOutcome::Served,
+        }
+    }
+
+    /// Decodes a frame and records any protocol violations in it. Fails if the frame is malformed or its shard does not
+    /// exist.
+    pub(super) fn unpack(&mut self, frame: &v1::Frame) -> Result<(Option<FrameId>, Commands), String> {
+        let head = convert::unpack_head(frame).map_err(|problem| problem.to_string())?;
+        let hash = |policy, key: &[u8]| Ok::<_, String>(Fingerprint::new(&RING, &TABLE, policy, key));
+        let commands = convert::unpack_frame(frame, hash).map_err(|problem| format!("{problem:?}"))?;
+        let Some(fake_shard) = self.shards.get_mut(&frame.shard) else {
+            return Err(format!("there is no shard {}", frame.shard));
+        };
+        if let Some(id) = head.frame {
+            fake_shard.audit_frame(id, &commands);
+        }
+        if frame.budget_us == 0 {
+            self.violations.push("a frame has no time budget".to_owned());
+        }
+        if frame.policy_version > self.policies.version.0 {
+            self.violations
+                .push(format!("a frame names policy version {}, which does not exist yet", frame.policy_version));
+        }
+        Ok((head.frame, commands))
+    }
+}

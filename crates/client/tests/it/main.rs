@@ -1,0 +1,25 @@
+//! The integration tests of the client, in one binary. `fake` is their shared fixture.
+
+#![allow(clippy::unwrap_used, reason = "test code")]
+
+mod acquire;
+mod breaker;
+mod calls;
+mod denial_cache;
+mod fake;
+mod fake_cluster;
+mod fallback;
+mod faults;
+mod grpc;
+mod histories;
+mod identity;
+mod in_flight;
+mod layer;
+mod layer_axum;
+mod layer_tonic;
+mod lazy;
+mod logging;
+#[cfg(feature = "metrics")]
+mod metrics;
+mod multi_shard;
+mod share;
