@@ -15,12 +15,12 @@ use rand::seq::SliceRandom;
 
 use crate::faults::Action;
 use crate::load;
-use crate::net::Machine;
+use crate::net::MachineId;
 use crate::peers::address;
-use crate::world::{PATIENCE, SHARDS, World};
+use crate::world::{PHASE_TIMEOUT_US, SHARDS, World};
 
 /// Retries the cluster initialization on `node` until it succeeds, then sets `made`.
-async fn ask_to_found(node: Arc<Node>, made: Arc<AtomicBool>, request: v1::ClusterInitRequest) {
+async fn retry_init(node: Arc<Node>, made: Arc<AtomicBool>, request: v1::ClusterInitRequest) {
     while Cluster::found(&*node, request.clone()).await.is_err() {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
@@ -28,7 +28,7 @@ async fn ask_to_found(node: Arc<Node>, made: Arc<AtomicBool>, request: v1::Clust
 }
 
 /// Retries the policy request on `node` until it succeeds, then sets `applied`.
-async fn ask_to_apply(node: Arc<Node>, applied: Arc<AtomicBool>, request: v1::PolicyApplyRequest) {
+async fn retry_apply(node: Arc<Node>, applied: Arc<AtomicBool>, request: v1::PolicyApplyRequest) {
     let admin = Admin::new(node);
     while admin.policy_apply(tonic::Request::new(request.clone())).await.is_err() {
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -39,16 +39,16 @@ async fn ask_to_apply(node: Arc<Node>, applied: Arc<AtomicBool>, request: v1::Po
 impl World {
     /// Sends the same initialization request to a random subset of the nodes at once, and kills up to three machines
     /// meanwhile. Returns whether all nodes joined the same cluster in time.
-    pub(super) fn make_cluster(&mut self) -> bool {
+    pub(super) fn bootstrap(&mut self) -> bool {
         let nodes = self.plan.nodes;
-        let mut askers: Vec<Machine> = (0..nodes).collect();
-        askers.shuffle(&mut self.random);
-        askers.truncate(self.random.random_range(1..=nodes));
+        let mut targets: Vec<MachineId> = (0..nodes).collect();
+        targets.shuffle(&mut self.random);
+        targets.truncate(self.random.random_range(1..=nodes));
         for _ in 0..self.random.random_range(0..4) {
             let (at, victim) = (self.random.random_range(0..1_500_000), self.random.random_range(0..nodes));
             let (down, power) = (self.random.random_range(50_000..1_500_000), self.random.random::<bool>());
             let power = power && self.plan.sync == settings::Sync::Always;
-            self.later(at, Action::Kill(vec![victim], down, power));
+            self.schedule(at, Action::Kill(vec![victim], down, power));
         }
         let request = v1::ClusterInitRequest {
             nodes: (0..nodes).map(address).collect(),
@@ -56,43 +56,43 @@ impl World {
             replicas: self.plan.replicas,
             ..v1::ClusterInitRequest::default()
         };
-        if !self.insist(&askers, |node, made| ask_to_found(node, made, request.clone()).boxed()) {
+        if !self.request_until_done(&targets, |node, made| retry_init(node, made, request.clone()).boxed()) {
             return false;
         }
-        let all_belong = |world: &World| {
+        let all_joined = |world: &World| {
             let clusters = (0..nodes).map(|here| world.shared.nodes.get(here).map(|node| node.identify()));
             let clusters: Option<Vec<_>> = clusters.collect();
             clusters.is_some_and(|nodes| nodes.iter().all(|node| node.began && node.cluster_id == nodes[0].cluster_id))
         };
-        self.until(PATIENCE, all_belong)
+        self.run_until(PHASE_TIMEOUT_US, all_joined)
     }
 
     /// Applies the current policy set to every shard through the node on machine `via`. Returns whether that finished
     /// in time.
-    pub(super) fn apply_policies(&mut self, asker: Machine) -> bool {
-        let request = load::apply_policies(self.policy_changes);
-        self.insist(&[asker], |node, applied| ask_to_apply(node, applied, request.clone()).boxed())
+    pub(super) fn apply_policies(&mut self, via: MachineId) -> bool {
+        let request = policies::apply_request(self.policy_changes);
+        self.request_until_done(&[via], |node, applied| retry_apply(node, applied, request.clone()).boxed())
     }
 
     /// Spawns `request` on each of the machines `targets`, and again after each restart, until one of the tasks sets
     /// its flag. Returns whether that happened in time.
-    fn insist(
+    fn request_until_done(
         &mut self,
-        askers: &[Machine],
-        ask: impl Fn(Arc<Node>, Arc<AtomicBool>) -> BoxFuture<'static, ()>,
+        targets: &[MachineId],
+        request: impl Fn(Arc<Node>, Arc<AtomicBool>) -> BoxFuture<'static, ()>,
     ) -> bool {
         let done: Arc<AtomicBool> = Arc::default();
-        let mut asked = vec![0; self.machines.len()];
-        let end = self.now + PATIENCE;
+        let mut requested_in_boot = vec![0; self.machines.len()];
+        let end = self.now + PHASE_TIMEOUT_US;
         while !done.load(Ordering::Relaxed) {
             if self.now >= end {
                 return false;
             }
-            for &here in askers {
+            for &here in targets {
                 let boot = self.machines[here].boots();
-                if let Some(node) = self.shared.nodes.get(here).filter(|_| asked[here] != boot) {
-                    asked[here] = boot;
-                    self.machines[here].spawn(ask(node, Arc::clone(&done)));
+                if let Some(node) = self.shared.nodes.get(here).filter(|_| requested_in_boot[here] != boot) {
+                    requested_in_boot[here] = boot;
+                    self.machines[here].spawn(request(node, Arc::clone(&done)));
                 }
             }
             self.tick();

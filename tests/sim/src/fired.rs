@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 pub enum Fault {
     MessageLost,
     MessageDelayed,
-    MessageTwice,
+    MessageDuplicated,
     StreamBroken,
-    CallStraggled,
+    CallArrivedLate,
     CutOneWay,
     CutTwoWay,
     LinkFlapped,
@@ -28,21 +28,21 @@ pub enum Fault {
     ClockStepped,
     ClockDrifted,
     ClockStopped,
-    ClientGone,
+    ClientClosed,
     SlowDisk,
     SnapshotTaken,
     LogPurged,
     SnapshotInstalled,
     LargeSnapshotInstalled,
-    AnswerLost,
+    ResponseLost,
     CheckRetried,
     CorrectionRetried,
     PolicyChanged,
     PolicyAmended,
     ClientDied,
-    CallerGone,
-    DeniedElsewhere,
-    DenialRemembered,
+    CallCanceled,
+    DeniedByOtherShard,
+    DenialCached,
     DenialUnlogged,
     NodeAdded,
     NodeRemoved,
@@ -54,22 +54,22 @@ pub enum Fault {
     ReplicaMoved,
     LeaderMoved,
     DiskFull,
-    DiskFailed,
+    SyncFailed,
     ReadFailed,
-    FileRotted,
+    FileCorrupted,
     FileStale,
-    RotFound,
-    StoreFellBack,
+    CorruptionDetected,
+    ControlStoreRolledBack,
     BackupTaken,
-    FrameStraggled,
+    FrameArrivedLate,
     FailedOpen,
-    ShareUsed,
+    LocalShareUsed,
     TableFull,
     KeyEvicted,
     QueueFull,
-    OfferUnanswered,
-    PowerLossRehearsed,
-    NodeStayedAway,
+    TransferUnanswered,
+    DurabilityChecked,
+    NodeKeptDown,
 }
 
 impl fmt::Display for Fault {
@@ -81,9 +81,9 @@ impl fmt::Display for Fault {
 
 /// The number of occurrences of each [`Fault`]. Clones share the same counters.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Fired(Arc<Mutex<BTreeMap<Fault, u64>>>);
+pub struct Coverage(Arc<Mutex<BTreeMap<Fault, u64>>>);
 
-impl Fired {
+impl Coverage {
     /// Records one occurrence of `fault`.
     pub fn count(&self, fault: Fault) {
         self.add(fault, 1);
@@ -105,7 +105,7 @@ impl Fired {
     }
 
     /// Adds the counts of `other` to these counters.
-    pub fn merge(&self, other: &Fired) {
+    pub fn merge(&self, other: &Coverage) {
         other.all().into_iter().for_each(|(fault, times)| self.add(fault, times));
     }
 }
@@ -117,8 +117,8 @@ mod tests {
     #[test]
     fn faults_are_named_and_counted() {
         assert_eq!(Fault::LargeSnapshotInstalled.to_string(), "large snapshot installed");
-        let fired = Fired::default();
-        fired.count(Fault::Killed);
-        assert_eq!(fired.all().iter().map(|(_, times)| times).sum::<u64>(), 1);
+        let coverage = Coverage::default();
+        coverage.count(Fault::Killed);
+        assert_eq!(coverage.all().iter().map(|(_, times)| times).sum::<u64>(), 1);
     }
 }

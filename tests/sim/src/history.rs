@@ -11,13 +11,13 @@ use crate::trace::Trace;
 pub const LOCAL: ShardId = ShardId(u32::MAX);
 
 /// Returns whether a real shard issued `receipt`. A receipt that a client made up has shard 0 or [`LOCAL`].
-pub fn is_of_shard(receipt: &Receipt) -> bool {
+pub fn is_from_shard(receipt: &Receipt) -> bool {
     !matches!(receipt.shard, ShardId(0) | LOCAL)
 }
 
 /// One limit of a request.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Asked {
+pub struct LimitRequest {
     /// The policy name.
     pub policy: &'static str,
     /// The key that the policy is applied to.
@@ -30,26 +30,28 @@ pub struct Asked {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Call {
     /// A check, which charges its limits if it is granted.
-    Check(Vec<Asked>),
+    Check(Vec<LimitRequest>),
     /// A peek, which charges nothing.
-    Peek(Asked),
+    Peek(LimitRequest),
     /// A reservation: a check whose charge can be settled later.
-    Reserve(Vec<Asked>),
+    Reserve(Vec<LimitRequest>),
     /// A settlement: the reserved limits, the actual cost of each limit that was charged, and the charge's receipt.
-    Settle(Vec<Asked>, Vec<u64>, Vec<Receipt>),
+    Settle(Vec<LimitRequest>, Vec<u64>, Vec<Receipt>),
     /// A refund: the limits of the original check, and the receipts of its charges.
-    Refund(Vec<Asked>, Vec<Receipt>),
+    Refund(Vec<LimitRequest>, Vec<Receipt>),
     /// An acquire, which waits until the limit grants the request.
-    Acquire(Asked),
+    Acquire(LimitRequest),
     /// A reset of one key to its initial state.
-    Reset(Asked),
+    Reset(LimitRequest),
 }
 
 /// The result for one limit of a decision.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Told {
-    /// The policy name and the key.
-    pub of: (Arc<str>, String),
+pub struct LimitResult {
+    /// The policy name.
+    pub policy: Arc<str>,
+    /// The key that the policy was applied to.
+    pub key: String,
     /// Whether this limit, taken alone, grants the request.
     pub allowed: bool,
     /// Whether this limit was charged.
@@ -86,7 +88,7 @@ pub struct Verdict {
     /// Whether a shard failed to respond. That shard's results are missing from `limits`, but it may have charged.
     pub is_partial: bool,
     /// The result for each limit.
-    pub limits: Vec<Told>,
+    pub limits: Vec<LimitResult>,
 }
 
 /// The outcome of a call.
@@ -99,9 +101,9 @@ pub enum Outcome {
     /// The cluster made the decision.
     Decided(Verdict),
     /// The cluster did not respond in time, so the client's fallback made all or part of the decision.
-    Alone(DecidedBy, Verdict),
+    Fallback(DecidedBy, Verdict),
     /// A refund or settlement succeeded and changed this many limits.
-    Undone(usize),
+    Corrected(usize),
     /// The call succeeded and has no result to check.
     Done,
     /// The call returned an error instead of a decision.
@@ -121,9 +123,9 @@ pub struct Op {
     /// The index of the calling client.
     pub client: usize,
     /// The simulated time at which the call started, in microseconds.
-    pub asked: i64,
+    pub started_at: i64,
     /// The simulated time at which the call ended, in microseconds.
-    pub answered: Option<i64>,
+    pub ended_at: Option<i64>,
     /// The request.
     pub call: Call,
     /// A key under the [`TAGS`](super::policies::TAGS) policy that no other call charges. It identifies the call in the
@@ -161,7 +163,7 @@ impl History {
     pub fn begin(&self, client: usize, call: Call, tag: Option<String>, now: i64) -> usize {
         let mut ops = self.ops();
         self.trace.line(format_args!("client {client} starts call {}: {call:?} {tag:?}", ops.len()));
-        ops.push(Op { client, asked: now, answered: None, call, tag, outcome: Outcome::Pending });
+        ops.push(Op { client, started_at: now, ended_at: None, call, tag, outcome: Outcome::Pending });
         ops.len() - 1
     }
 
@@ -175,12 +177,12 @@ impl History {
     pub fn end(&self, op: usize, outcome: Outcome, now: i64) {
         self.trace.line(format_args!("call {op} returns: {outcome:?}"));
         let mut ops = self.ops();
-        (ops[op].outcome, ops[op].answered) = (outcome, Some(now));
+        (ops[op].outcome, ops[op].ended_at) = (outcome, Some(now));
     }
 }
 
-fn us(span: std::time::Duration) -> i64 {
-    i64::try_from(span.as_micros()).unwrap_or(i64::MAX)
+fn us(duration: std::time::Duration) -> i64 {
+    i64::try_from(duration.as_micros()).unwrap_or(i64::MAX)
 }
 
 impl Outcome {
@@ -189,14 +191,14 @@ impl Outcome {
         let verdict = Verdict::of(decision);
         match decision.decided_by {
             DecidedBy::Cluster => Outcome::Decided(verdict),
-            by => Outcome::Alone(by, verdict),
+            by => Outcome::Fallback(by, verdict),
         }
     }
 
     /// Returns the decision, if there is one, whether the cluster or the fallback made it.
     pub fn verdict(&self) -> Option<&Verdict> {
         match self {
-            Outcome::Decided(verdict) | Outcome::Alone(_, verdict) => Some(verdict),
+            Outcome::Decided(verdict) | Outcome::Fallback(_, verdict) => Some(verdict),
             _ => None,
         }
     }
@@ -205,8 +207,9 @@ impl Outcome {
 impl Verdict {
     /// Copies the fields of `decision` that the checkers need.
     pub fn of(decision: &Decision) -> Verdict {
-        let limits = decision.limits.iter().map(|limit| Told {
-            of: (Arc::clone(&limit.policy), limit.key.clone()),
+        let limits = decision.limits.iter().map(|limit| LimitResult {
+            policy: Arc::clone(&limit.policy),
+            key: limit.key.clone(),
             allowed: limit.allowed,
             charged: limit.charged,
             shadow: limit.shadow,
@@ -232,15 +235,15 @@ impl Verdict {
 impl Verdict {
     /// Groups the limits by the receipt of the shard that decided them, in request order. Most decisions have one part.
     /// Limits that the client's fallback decided are left out.
-    pub fn parts(&self) -> Vec<(Receipt, Vec<&Told>)> {
-        let mut parts: Vec<(Receipt, Vec<&Told>)> = Vec::new();
-        for limit in self.limits.iter().filter(|limit| is_of_shard(&limit.receipt)) {
+    pub fn parts(&self) -> Vec<(Receipt, Vec<&LimitResult>)> {
+        let mut parts: Vec<(Receipt, Vec<&LimitResult>)> = Vec::new();
+        for limit in self.limits.iter().filter(|limit| is_from_shard(&limit.receipt)) {
             match parts.iter_mut().find(|(receipt, _)| *receipt == limit.receipt) {
                 Some((_, limits)) => limits.push(limit),
                 None => parts.push((limit.receipt, vec![limit])),
             }
         }
-        if parts.is_empty() && is_of_shard(&self.receipt) {
+        if parts.is_empty() && is_from_shard(&self.receipt) {
             parts.push((self.receipt, Vec::new()));
         }
         parts
@@ -249,9 +252,12 @@ impl Verdict {
 
 impl Call {
     /// Returns the limits that the call names.
-    pub fn asked(&self) -> &[Asked] {
+    pub fn limits(&self) -> &[LimitRequest] {
         match self {
-            Call::Check(asked) | Call::Refund(asked, _) | Call::Reserve(asked) | Call::Settle(asked, ..) => asked,
+            Call::Check(requested)
+            | Call::Refund(requested, _)
+            | Call::Reserve(requested)
+            | Call::Settle(requested, ..) => requested,
             Call::Peek(one) | Call::Reset(one) | Call::Acquire(one) => std::slice::from_ref(one),
         }
     }
@@ -266,8 +272,9 @@ impl Call {
 
     /// Returns whether the call is a refund, settlement or reset that goes only to shards, not to the client's local
     /// share.
-    pub fn gives_back(&self) -> bool {
-        matches!(self, Call::Refund(..) | Call::Settle(..) | Call::Reset(_)) && self.corrects().iter().all(is_of_shard)
+    pub fn is_shard_correction(&self) -> bool {
+        matches!(self, Call::Refund(..) | Call::Settle(..) | Call::Reset(_))
+            && self.corrects().iter().all(is_from_shard)
     }
 }
 
@@ -284,7 +291,7 @@ mod tests {
     #[test]
     fn fallback_decisions_do_not_count_as_cluster_decisions() {
         let (history, verdict) = (History::new(Trace::default()), Verdict::of(&Decision::default()));
-        let alone = [DecidedBy::FailOpen, DecidedBy::Local].map(|by| Outcome::Alone(by, verdict.clone()));
+        let alone = [DecidedBy::FailOpen, DecidedBy::Local].map(|by| Outcome::Fallback(by, verdict.clone()));
         for outcome in alone.into_iter().chain([Outcome::Decided(verdict)]) {
             let op = history.begin(1, Call::Check(Vec::new()), None, 0);
             history.end(op, outcome, 1);

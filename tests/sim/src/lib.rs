@@ -14,24 +14,24 @@
 mod birth;
 pub mod check;
 pub mod clock;
+pub mod coverage;
 mod crowd;
 pub mod faults;
-pub mod fired;
 pub mod history;
 pub mod load;
 pub mod machine;
 pub mod many;
 pub mod net;
+pub mod observer;
 mod operator;
 pub mod peers;
 pub mod planted;
 pub mod rot;
 pub mod shrink;
 mod strikes;
-pub mod tap;
 pub mod trace;
 pub mod wire;
 pub mod world;
 
 pub use crowd::CLIENT_COUNT;
-pub use world::{Options, Outcome, run};
+pub use world::{Options, RunResult, run};

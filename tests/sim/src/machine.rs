@@ -4,11 +4,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::FutureExt;
-use quorate_node::control::parts::Parts as Stored;
+use quorate_node::control::parts::Parts as StoreContents;
 use quorate_node::control::{COMMANDS_VERSION, ControlStore, MemoryControlStore};
 use quorate_node::disk::MemoryDisk;
 use quorate_node::disk::memory::Faults;
-use quorate_node::node::{Node, Parts, Record};
+use quorate_node::node::{Environment, MemberFile, Node};
 use quorate_node::random::SeededRandom;
 use quorate_node::settings::{self, Settings};
 use rand::rngs::SmallRng;
@@ -16,13 +16,13 @@ use rand::seq::IndexedRandom;
 use tokio::runtime::{Builder, RngSeed, Runtime, UnhandledPanic};
 use tokio::time::Instant;
 
-use crate::clock::{Error, MachineClock, Pace};
+use crate::clock::{ClockError, ClockRate, MachineClock};
+use crate::coverage::{Coverage, Fault};
 use crate::faults::Plan;
-use crate::fired::{Fault, Fired};
-use crate::net::{Deed, Machine, Net};
+use crate::net::{Delivery, MachineId, Net};
+use crate::observer::Observer;
 use crate::peers::{Nodes, Peers, address};
-use crate::rot::{self, Aging, Damage, Older};
-use crate::tap::Tap;
+use crate::rot::{self, AgedLogEnd, Damage, OldSegments};
 use crate::trace::Trace;
 
 /// Returns a single-threaded runtime with virtual time and a seeded random number generator.
@@ -44,16 +44,16 @@ pub struct Shared {
     /// The running nodes, by machine.
     pub nodes: Nodes,
     /// The observer that records the nodes' logs and states.
-    pub tap: Tap,
+    pub observer: Observer,
     /// The trace of the run.
     pub trace: Trace,
     /// The fault counters.
-    pub fired: Fired,
+    pub coverage: Coverage,
 }
 
 /// The reason that a node exited without being killed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum Exit {
     /// The node failed to start or failed while running, with this message.
     Failed(String),
     /// An operator drained the node: it transferred its leaderships and closed its log.
@@ -62,7 +62,7 @@ pub enum End {
 
 /// The role of a machine in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Duty {
+pub enum Role {
     /// The machine is unused and its disk is empty.
     Spare,
     /// The machine should run a node, and is restarted if it is down.
@@ -75,45 +75,45 @@ pub enum Duty {
 struct Running {
     runtime: Runtime,
     /// The runtime's own time at boot.
-    began: Instant,
+    booted_at: Instant,
     /// The simulated time since boot.
-    lasts: Duration,
+    uptime: Duration,
 }
 
 /// The minimum and maximum latency of a healthy disk.
 pub const LATENCY: (Duration, Duration) = (Duration::from_micros(200), Duration::from_millis(3));
 /// The time that a failed node gets to transfer its leaderships, the same as in `quorated`.
-const HAND_OVER: Duration = Duration::from_secs(2);
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A machine that can run a node.
 pub struct NodeMachine {
-    here: Machine,
+    here: MachineId,
     /// The machine's role in the cluster.
-    pub duty: Duty,
+    pub role: Role,
     /// The node's `join` setting: the member addresses to contact if it is not in a cluster yet.
     pub join: String,
     /// The installed release, modeled as the newest control command version that the node supports.
-    pub program: u32,
+    pub release: u32,
     shared: Shared,
     disk: MemoryDisk,
     store: MemoryControlStore,
     /// The contents of the control store at each boot since the last wipe, for rollback faults.
-    stored: Vec<Stored>,
+    past_stores: Vec<StoreContents>,
     /// Each log segment as it was at the first boot that found it to be the newest, for stale-file faults.
-    older: Older,
+    old_segments: OldSegments,
     /// Tracks which part of the log is old enough that the node must notice its loss.
-    aging: Aging,
+    aged_log_end: AgedLogEnd,
     /// The error of the machine's wall clock.
-    pub clock: Error,
+    pub clock: ClockError,
     /// The rate of the machine's monotonic clock and timers.
-    pace: Pace,
+    rate: ClockRate,
     seed: u64,
     boots: u64,
     wipes: u64,
     running: Option<Running>,
-    end: Arc<Mutex<Option<End>>>,
+    exit: Arc<Mutex<Option<Exit>>>,
     /// Whether the machine is paused.
-    asleep: bool,
+    paused: bool,
     /// The disk's current minimum and maximum latency.
     latency: (Duration, Duration),
     /// The disk's capacity in bytes, or `None` if it is unlimited.
@@ -126,26 +126,26 @@ pub struct NodeMachine {
 
 impl NodeMachine {
     /// Creates machine `here` as a spare that has never been started.
-    pub fn new(here: Machine, seed: u64, shared: Shared) -> NodeMachine {
+    pub fn new(here: MachineId, seed: u64, shared: Shared) -> NodeMachine {
         NodeMachine {
             here,
-            duty: Duty::Spare,
+            role: Role::Spare,
             join: String::new(),
-            program: COMMANDS_VERSION,
+            release: COMMANDS_VERSION,
             shared,
             disk: MemoryDisk::new(seed ^ 0xd15c),
             store: MemoryControlStore::default(),
-            stored: Vec::new(),
-            older: Older::new(),
-            aging: Aging::default(),
-            clock: Error::default(),
-            pace: Pace([980, 1_000, 1_020][(seed % 3) as usize]),
+            past_stores: Vec::new(),
+            old_segments: OldSegments::new(),
+            aged_log_end: AgedLogEnd::default(),
+            clock: ClockError::default(),
+            rate: ClockRate([980, 1_000, 1_020][(seed % 3) as usize]),
             seed,
             boots: 0,
             wipes: 0,
             running: None,
-            end: Arc::default(),
-            asleep: false,
+            exit: Arc::default(),
+            paused: false,
             latency: LATENCY,
             capacity: None,
             unreadable: None,
@@ -169,19 +169,19 @@ impl NodeMachine {
     }
 
     /// Returns whether the machine is paused.
-    pub fn is_asleep(&self) -> bool {
-        self.asleep
+    pub fn is_paused(&self) -> bool {
+        self.paused
     }
 
     /// Boots the machine and starts a node on the current contents of its disk.
     pub fn start(&mut self, plan: &Plan) {
         let settings = self.settings(plan);
-        self.aging = Aging::default();
-        self.remember();
+        self.aged_log_end = AgedLogEnd::default();
+        self.save_for_rollback();
         self.boots += 1;
         let seed = self.seed.wrapping_add(self.boots.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let runtime = runtime(seed);
-        self.shared.trace.runs_on(&runtime, self.here);
+        self.shared.trace.register_runtime(&runtime, self.here);
         let disk = self.disk.mount().expect("the previous process must have released the disk");
         self.disk.set_faults(self.faults());
         self.shared.net.start(self.here, Some(self.disk.clone()));
@@ -191,21 +191,21 @@ impl NodeMachine {
             here,
             net: shared.net.clone(),
             nodes: shared.nodes.clone(),
-            tap: shared.tap.clone(),
-            fired: shared.fired.clone(),
+            observer: shared.observer.clone(),
+            coverage: shared.coverage.clone(),
         };
-        let (store, error, end) = (self.store.clone(), self.clock.clone(), Arc::<Mutex<Option<End>>>::default());
-        self.end = Arc::clone(&end);
-        let (started_at, wipes, program) = (shared.trace.now(), self.wipes, self.program);
-        let (origin, pace) = ((seed >> 20) as i64, self.pace);
+        let (store, error, exit) = (self.store.clone(), self.clock.clone(), Arc::<Mutex<Option<Exit>>>::default());
+        self.exit = Arc::clone(&exit);
+        let (started_at, wipes, release) = (shared.trace.now(), self.wipes, self.release);
+        let (origin, rate) = ((seed >> 20) as i64, self.rate);
         // Create the clock here, not in the node's task: the machine may be paused before that task first runs.
         let clock = {
             let _inside = runtime.enter();
-            Arc::new(MachineClock::new(started_at, origin, pace, error))
+            Arc::new(MachineClock::new(started_at, origin, rate, error))
         };
         let node = async move {
             let newcomers = Arc::new(peers.clone());
-            let parts = Parts {
+            let environment = Environment {
                 clock,
                 random: Arc::new(SeededRandom::new(seed ^ 0x5ec2e7)),
                 disk,
@@ -217,32 +217,32 @@ impl NodeMachine {
                 newcomers,
                 // Unlimited, so that the machine's memory does not lower the shards' bounds.
                 memory: u64::MAX,
-                commands_version: program,
+                commands_version: release,
             };
-            let ended = match Node::start(settings, parts).await {
-                Err(why) => End::Failed(format!("startup failed: {why}")),
+            let exit_reason = match Node::start(settings, environment).await {
+                Err(why) => Exit::Failed(format!("startup failed: {why}")),
                 Ok(node) => {
                     shared.nodes.set(here, Some(Arc::clone(&node)));
-                    tokio::spawn(shared.tap.watch(here, wipes, Arc::clone(&node)));
+                    tokio::spawn(shared.observer.watch(here, wipes, Arc::clone(&node)));
                     serve(&node).await
                 }
             };
-            *end.lock().unwrap_or_else(PoisonError::into_inner) = Some(ended);
+            *exit.lock().unwrap_or_else(PoisonError::into_inner) = Some(exit_reason);
         };
-        let began = {
+        let booted_at = {
             let _inside = runtime.enter();
             tokio::spawn(node);
             Instant::now()
         };
-        self.running = Some(Running { runtime, began, lasts: Duration::ZERO });
+        self.running = Some(Running { runtime, booted_at, uptime: Duration::ZERO });
     }
 
     /// Saves copies of the control store and the newest log segment, so that a later fault can restore them.
-    fn remember(&mut self) {
-        self.stored.push(held(&self.store));
-        if let Some(path) = rot::newest_segment(&self.disk).filter(|path| !self.older.contains_key(path)) {
+    fn save_for_rollback(&mut self) {
+        self.past_stores.push(contents(&self.store));
+        if let Some(path) = damage::newest_segment(&self.disk).filter(|path| !self.old_segments.contains_key(path)) {
             let bytes = self.disk.bytes(&path);
-            self.older.insert(path, bytes);
+            self.old_segments.insert(path, bytes);
         }
     }
 
@@ -272,7 +272,7 @@ impl NodeMachine {
     }
 
     /// Makes the power fail after `changes` more modifications of the disk.
-    pub fn doom(&self, changes: u64) {
+    pub fn fail_power_after(&self, changes: u64) {
         self.disk.alter_faults(|faults| faults.power_after = Some(changes));
     }
 
@@ -282,14 +282,14 @@ impl NodeMachine {
     }
 
     /// Limits the disk's free space to `free_bytes`, or removes the limit if it is `None`.
-    pub fn set_room(&mut self, room: Option<u64>) {
+    pub fn set_free_space(&mut self, free_bytes: Option<u64>) {
         // Count the previous limit as a fault only if a write hit it, or the log noticed it: the log checks for free
         // space before it writes.
         let log = self.shared.nodes.get(self.here).and_then(|node| node.log());
-        if self.disk.take_was_full() || log.is_some_and(|log| log.is_short()) {
-            self.shared.fired.count(Fault::DiskFull);
+        if self.disk.take_was_full() || log.is_some_and(|log| log.is_out_of_space()) {
+            self.shared.coverage.count(Fault::DiskFull);
         }
-        self.capacity = room.map(|room| self.disk.used() + room);
+        self.capacity = free_bytes.map(|free_bytes| self.disk.used() + free_bytes);
         self.disk.alter_faults(|faults| faults.capacity = self.capacity);
     }
 
@@ -302,95 +302,97 @@ impl NodeMachine {
 
     /// Ends all disk faults, including the scheduled ones.
     pub fn heal_disk(&mut self) {
-        self.set_room(None);
+        self.set_free_space(None);
         (self.latency, self.unreadable) = (LATENCY, None);
         self.disk.set_faults(self.faults());
     }
 
     /// Sets the maximum latency of a disk operation.
-    pub fn set_latency(&mut self, most: Duration) {
-        self.latency.1 = most;
+    pub fn set_latency(&mut self, max: Duration) {
+        self.latency.1 = max;
         self.disk.alter_faults(|faults| faults.latency = Some(self.latency));
     }
 
     /// Returns whether the node's member file shows that it has ever initialized itself as a cluster member.
-    pub fn has_begun(&self) -> bool {
+    pub fn was_initialized(&self) -> bool {
         let copy = self.disk.fork(0);
-        let record = runtime(0).block_on(async { Record::load(&copy.mount()?).await });
-        !matches!(record, Ok(None | Some(Record { began: false, .. })))
+        let member_file = runtime(0).block_on(async { MemberFile::load(&copy.mount()?).await });
+        !matches!(member_file, Ok(None | Some(MemberFile { began: false, .. })))
     }
 
     /// Returns whether the disk has lost power.
-    pub fn has_no_power(&self) -> bool {
+    pub fn has_lost_power(&self) -> bool {
         self.disk.is_dead()
     }
 
     /// Kills the node's process. If `power_loss` is set, writes that were not synced are lost or torn.
-    pub fn stop(&mut self, power: bool) {
+    pub fn stop(&mut self, power_loss: bool) {
         let Some(running) = self.running.take() else { return };
         self.shared.net.stop(self.here);
-        if power {
+        if power_loss {
             self.disk.crash()
         } else {
             self.disk.kill()
         }
         self.shared.nodes.set(self.here, None);
         drop(running);
-        self.asleep = false;
+        self.paused = false;
         self.shared.trace.line(format_args!(
             "machine {} {}",
             self.here,
-            if power { "loses power" } else { "is killed" }
+            if power_loss { "loses power" } else { "is killed" }
         ));
     }
 
     /// Pauses the machine: it runs no tasks and receives no messages until it is resumed.
-    pub fn sleep(&mut self) {
-        self.asleep = true;
-        self.shared.net.set_asleep(self.here, true);
+    pub fn pause(&mut self) {
+        self.paused = true;
+        self.shared.net.set_paused(self.here, true);
         self.shared.trace.line(format_args!("machine {} is paused", self.here));
     }
 
     /// Resumes a paused machine and advances its clock by the time that it missed.
-    pub fn wake(&mut self) {
-        if !std::mem::take(&mut self.asleep) {
+    pub fn resume(&mut self) {
+        if !std::mem::take(&mut self.paused) {
             return;
         }
-        self.shared.net.set_asleep(self.here, false);
+        self.shared.net.set_paused(self.here, false);
         self.shared.trace.line(format_args!("machine {} resumes", self.here));
         if let Some(running) = &self.running {
-            let due = running.due(self.pace);
+            let local_now = running.local_now(self.rate);
             running.runtime.block_on(async move {
-                tokio::time::advance(due.saturating_duration_since(Instant::now())).await;
+                tokio::time::advance(local_now.saturating_duration_since(Instant::now())).await;
             });
         }
     }
 
     /// Runs `delivery` in the machine's runtime context, or drops it if the machine is down.
-    pub fn take_in(&self, deed: Deed) {
+    pub fn deliver(&self, delivery: Delivery) {
         if let Some(running) = &self.running {
             let _inside = running.runtime.enter();
-            deed();
+            delivery();
         }
     }
 
     /// Runs the machine for `duration` of simulated time.
-    pub fn pass(&mut self, span: Duration) {
+    pub fn run_for(&mut self, duration: Duration) {
         let Some(running) = &mut self.running else { return };
-        running.lasts += span;
-        self.aging.pass(&self.disk, running.lasts, self.asleep || self.capacity.is_some());
-        if !self.asleep {
-            let due = running.due(self.pace);
-            running.runtime.block_on(async move { tokio::time::sleep_until(due).await });
+        running.uptime += duration;
+        self.aged_log_end.sample(&self.disk, running.uptime, self.paused || self.capacity.is_some());
+        if !self.paused {
+            let local_now = running.local_now(self.rate);
+            running.runtime.block_on(async move { tokio::time::sleep_until(local_now).await });
         }
     }
 
     /// Corrupts files on the disk and returns whether it did. `sync` is the log's sync mode. The machine must be down.
-    pub fn rot(&mut self, sync: settings::Sync, random: &mut SmallRng) -> bool {
-        let damage =
-            self.aging.damage(&self.disk, random).or_else(|| rot::damage(&self.disk, &self.older, sync, random));
+    pub fn corrupt(&mut self, sync: settings::Sync, random: &mut SmallRng) -> bool {
+        let damage = self
+            .aged_log_end
+            .damage(&self.disk, random)
+            .or_else(|| damage::inject(&self.disk, &self.old_segments, sync, random));
         if let Some(damage) = &damage {
-            self.shared.fired.add(Fault::FileStale, u64::from(damage.is_stale()));
+            self.shared.coverage.add(Fault::FileStale, u64::from(damage.is_stale()));
             self.shared.trace.line(format_args!("corrupted the disk of machine {}: {damage:?}", self.here));
             self.damage = Some(damage.clone());
         }
@@ -399,11 +401,11 @@ impl NodeMachine {
 
     /// Rolls the control store back to its contents at an earlier boot, effective from the next boot. Returns false if
     /// no earlier contents differ from the current ones.
-    pub fn fall_back(&mut self, random: &mut SmallRng) -> bool {
-        let now = held(&self.store);
-        let others: Vec<&Stored> = self.stored.iter().filter(|stored| **stored != now).collect();
-        let Some(older) = others.choose(random).copied().cloned() else { return false };
-        self.store = older.into();
+    pub fn roll_back_store(&mut self, random: &mut SmallRng) -> bool {
+        let now = contents(&self.store);
+        let others: Vec<&StoreContents> = self.past_stores.iter().filter(|past| **past != now).collect();
+        let Some(earlier) = others.choose(random).copied().cloned() else { return false };
+        self.store = earlier.into();
         self.shared.trace.line(format_args!("the control store of machine {} is rolled back", self.here));
         true
     }
@@ -417,8 +419,8 @@ impl NodeMachine {
     }
 
     /// Returns the reason that the node exited, if it has exited without being killed.
-    pub fn ended(&self) -> Option<End> {
-        self.end.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub fn exit_reason(&self) -> Option<Exit> {
+        self.exit.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Replaces the disk and the control store with empty ones. The machine must be down.
@@ -426,8 +428,8 @@ impl NodeMachine {
         self.wipes += 1;
         self.disk = MemoryDisk::new(self.seed ^ 0xd15c ^ (self.wipes << 32));
         self.store = MemoryControlStore::default();
-        self.stored.clear();
-        self.older.clear();
+        self.past_stores.clear();
+        self.old_segments.clear();
         self.damage = None;
         self.shared.trace.line(format_args!("the disk of machine {} is wiped", self.here));
     }
@@ -436,30 +438,30 @@ impl NodeMachine {
 impl Running {
     /// Returns the time that the machine's own clock should show. The clock may already be there, because tokio rounds
     /// timers up to a millisecond.
-    fn due(&self, pace: Pace) -> Instant {
-        self.began + pace.own(self.lasts)
+    fn local_now(&self, rate: ClockRate) -> Instant {
+        self.booted_at + rate.to_local(self.uptime)
     }
 }
 
 /// Returns the contents of `store`.
-fn held(store: &MemoryControlStore) -> Stored {
+fn contents(store: &MemoryControlStore) -> StoreContents {
     // The in-memory store is always ready on the first poll.
     store.load().now_or_never().and_then(Result::ok).unwrap_or_default()
 }
 
 /// Waits until the node fails or is drained, then shuts it down as `quorated` does.
-async fn serve(node: &Node) -> End {
+async fn serve(node: &Node) -> Exit {
     tokio::select! {
         biased;
         why = node.failed() => {
             // Transfer leaderships if possible, so that the shards need not wait for an election.
-            let _ = tokio::time::timeout(HAND_OVER, node.hand_over()).await;
-            End::Failed(format!("failed while running: {why}"))
+            let _ = tokio::time::timeout(LEADER_TRANSFER_TIMEOUT, node.transfer_leaderships()).await;
+            Exit::Failed(format!("failed while running: {why}"))
         }
         () = node.drained() => {
-            node.hand_over().await;
+            node.transfer_leaderships().await;
             node.shutdown().await;
-            End::Drained
+            Exit::Drained
         }
     }
 }

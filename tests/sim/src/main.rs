@@ -13,12 +13,12 @@ use clap::{CommandFactory as _, Parser};
 #[cfg(feature = "planted")]
 use quorate_core::planted::Planted;
 use quorate_sim::faults::Theme;
-use quorate_sim::many::{ANOTHER_STORY, Many, Summary, many};
+use quorate_sim::many::{BatchConfig, NONDETERMINISM, Summary, run_batch};
 #[cfg(feature = "planted")]
-use quorate_sim::planted::{self, Row};
+use quorate_sim::planted::{self, PlantedFault};
 use quorate_sim::shrink::shrink;
-use quorate_sim::trace::Log;
-use quorate_sim::{CLIENT_COUNT, Options, Outcome};
+use quorate_sim::trace::LogWriter;
+use quorate_sim::{CLIENT_COUNT, Options, RunResult};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
@@ -29,13 +29,13 @@ use tracing_subscriber::filter::{EnvFilter, LevelFilter};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The default for `--seeds`.
-const SEEDS: u64 = 10_000;
+const DEFAULT_SEEDS: u64 = 10_000;
 /// The number of seeds in which every kind of fault must occur at least once.
-const ENOUGH: u64 = 200;
+const COVERAGE_SEEDS: u64 = 200;
 /// The number of seeds between progress lines.
-const GLANCE: u64 = 100;
+const PROGRESS_INTERVAL_SEEDS: u64 = 100;
 /// The exit code after Ctrl-C, by the shell convention of 128 + SIGINT.
-const INTERRUPTED: u8 = 130;
+const EXIT_INTERRUPTED: u8 = 130;
 
 /// Deterministic simulator: runs a whole Quorate cluster and its clients in one thread, on virtual time, from a seed
 #[derive(Debug, Parser)]
@@ -98,13 +98,13 @@ struct Args {
     hashed: bool,
     /// Add the nodes' logs to the trace: a level or filter directives. Levels below `info` need a build without the
     /// `quiet` feature
-    #[arg(long, value_name = "LEVEL", requires = "seed", value_parser = directives)]
+    #[arg(long, value_name = "LEVEL", requires = "seed", value_parser = parse_log_filter)]
     log: Option<String>,
 }
 
 /// Validates `--log`. A bare word must be a level: `EnvFilter` would take a misspelled level for a target and log
 /// nothing.
-fn directives(text: &str) -> Result<String, String> {
+fn parse_log_filter(text: &str) -> Result<String, String> {
     for word in text.split(',').filter(|directive| !directive.contains('=')) {
         word.parse::<LevelFilter>()
             .map_err(|_| "expected a level such as `info`, or directives such as `openraft=info`")?;
@@ -117,21 +117,21 @@ impl Args {
     fn options(&self) -> Options {
         Options {
             seed: self.seed.unwrap_or(self.from),
-            told: false,
+            keep_trace: false,
             hashed: self.hashed,
             theme: self.theme,
             nodes: self.nodes.map(usize::from),
             clients: self.clients.map(usize::from),
-            lasts: self.lasts.map(|millis| Duration::from_millis(millis.into())),
+            fault_duration: self.lasts.map(|millis| Duration::from_millis(millis.into())),
             strikes: self.strikes.clone(),
             #[cfg(feature = "planted")]
             planted: self.planted.as_deref().filter(|_| self.seed.is_some()).and_then(Planted::named),
         }
     }
 
-    fn many(&self, count: u64) -> Many {
+    fn batch(&self, count: u64) -> BatchConfig {
         let threads = self.threads.or_else(|| std::thread::available_parallelism().ok());
-        Many { count, threads: threads.map_or(1, NonZeroUsize::get), again: self.again }
+        BatchConfig { count, threads: threads.map_or(1, NonZeroUsize::get), repeat_every: self.again }
     }
 }
 
@@ -141,20 +141,25 @@ fn main() -> ExitCode {
     if let Some(name) = args.planted.as_deref().filter(|name| Planted::named(name).is_none())
         && (name != "all" || args.seed.is_some())
     {
-        misused(&format!("unknown planted fault {name:?}: pass `--planted` a name from {}", planted::PAGE));
+        usage_error(&format!("unknown planted fault {name:?}: pass `--planted` a name from {}", planted::PAGE));
     }
-    if args.from.checked_add(args.seeds.unwrap_or(SEEDS)).is_none() {
-        misused("`--from` plus the number of seeds overflows a 64-bit integer: use a lower `--from`");
+    if args.from.checked_add(args.seeds.unwrap_or(DEFAULT_SEEDS)).is_none() {
+        usage_error("`--from` plus the number of seeds overflows a 64-bit integer: use a lower `--from`");
     }
     if let Some(level) = &args.log {
-        tracing_subscriber::fmt().with_env_filter(level).without_time().with_ansi(false).with_writer(|| Log).init();
+        tracing_subscriber::fmt()
+            .with_env_filter(level)
+            .without_time()
+            .with_ansi(false)
+            .with_writer(|| LogWriter)
+            .init();
     }
-    if let Some(asker) = args.outcome {
-        return outcome(&args.options(), asker);
+    if let Some(parent) = args.outcome {
+        return run_for_parent(&args.options(), parent);
     }
     match args.seed {
-        Some(_) => one(&args.options()),
-        None => all(&args),
+        Some(_) => run_one(&args.options()),
+        None => run_all(&args),
     }
 }
 
@@ -164,62 +169,62 @@ fn main() -> ExitCode {
 ///
 /// Returns the seed if it also fails without the planted fault.
 #[cfg(feature = "planted")]
-fn search(row: &Row, first: &Options, seeds: Many) -> Result<Option<(u64, Vec<String>)>, u64> {
-    let unsound = std::sync::OnceLock::new();
+fn search(entry: &PlantedFault, first: &Options, seeds: BatchConfig) -> Result<Option<(u64, Vec<String>)>, u64> {
+    let fails_without_fault = std::sync::OnceLock::new();
     let run = |options: &Options| {
-        let mut outcome = apart(options);
-        outcome.wrongs.retain(|wrong| row.is_found_by(wrong));
-        if !outcome.wrongs.is_empty() {
+        let mut result = run_in_child(options);
+        result.violations.retain(|violation| entry.is_found_by(violation));
+        if !result.violations.is_empty() {
             // Control run: a seed that also fails without the fault does not prove that the fault was detected.
             let without = Options { planted: None, ..options.clone() };
-            let control = apart(&without);
-            if !control.wrongs.is_empty() {
-                tell(&without, &control);
-                unsound.get_or_init(|| options.seed);
+            let control = run_in_child(&without);
+            if !control.violations.is_empty() {
+                print_result(&without, &control);
+                fails_without_fault.get_or_init(|| options.seed);
             }
         }
-        outcome
+        result
     };
     // Skip the determinism check: a differing trace would not be caused by the planted fault.
-    let seeds = Many { again: u64::MAX, ..seeds };
-    let summary = many(first, seeds, run, |_| {}, |so_far| so_far.failed.is_empty() && !is_interrupted());
-    unsound.into_inner().map_or_else(|| Ok(summary.failed.into_iter().min()), Err)
+    let seeds = BatchConfig { repeat_every: u64::MAX, ..seeds };
+    let summary = run_batch(first, seeds, run, |_| {}, |so_far| so_far.failed.is_empty() && !is_interrupted());
+    fails_without_fault.into_inner().map_or_else(|| Ok(summary.failed.into_iter().min()), Err)
 }
 
 /// Runs the planted fault `name`, or each one in turn if `name` is "all". Returns the numbers caught and tried.
 #[cfg(feature = "planted")]
-fn planted(args: &Args, name: &str) -> (usize, usize) {
+fn run_planted(args: &Args, name: &str) -> (usize, usize) {
     let chosen = Planted::named(name).map_or_else(|| Planted::ALL.to_vec(), |fault| vec![fault]);
-    let mut rows = planted::table().unwrap_or_else(|problem| misused(&problem));
-    if let Some(unknown) = rows.keys().find(|name| Planted::named(name).is_none()) {
-        misused(&format!("{} lists the unknown planted fault {unknown}: remove its entry", planted::PAGE));
+    let mut entries = planted::table().unwrap_or_else(|problem| usage_error(&problem));
+    if let Some(unknown) = entries.keys().find(|name| Planted::named(name).is_none()) {
+        usage_error(&format!("{} lists the unknown planted fault {unknown}: remove its entry", planted::PAGE));
     }
     let mut caught = 0;
     for &fault in &chosen {
-        let Some(row) = rows.remove(&format!("{fault:?}")) else {
+        let Some(entry) = entries.remove(&format!("{fault:?}")) else {
             println!("FAILED {fault:?}: add an entry for this fault to {}", planted::PAGE);
             continue;
         };
-        let first = Options { planted: Some(fault), theme: args.theme.or(row.theme), ..args.options() };
+        let first = Options { planted: Some(fault), theme: args.theme.or(entry.theme), ..args.options() };
         // Try the recorded seed first. It is enough unless a code change has altered that seed's run.
-        let known = || search(&row, &Options { seed: row.seed, ..first.clone() }, args.many(1));
+        let known = || search(&entry, &Options { seed: entry.seed, ..first.clone() }, args.batch(1));
         let mut found = if args.search { Ok(None) } else { known() };
         if found == Ok(None) {
-            found = search(&row, &first, args.many(args.budget));
+            found = search(&entry, &first, args.batch(args.budget));
         }
         match found {
-            Ok(Some((seed, wrongs))) => {
-                println!("{fault:?}: caught by seed {seed}: {:.200}", wrongs.join("; "));
+            Ok(Some((seed, violations))) => {
+                println!("{fault:?}: caught by seed {seed}: {:.200}", violations.join("; "));
                 caught += 1;
                 if chosen.len() == 1 {
                     let options = Options { seed, ..first };
-                    tell_failure(&options, &apart(&options), args.shrink > 0);
+                    print_failure(&options, &run_in_child(&options), args.shrink > 0);
                 }
             }
             Err(seed) => println!("FAILED {fault:?}: seed {seed} also fails without the planted fault"),
             Ok(None) if is_interrupted() => break,
             Ok(None) => {
-                println!("FAILED {fault:?}: not detected in {} seeds by the checkers {:?}", args.budget, row.checkers)
+                println!("FAILED {fault:?}: not detected in {} seeds by the checkers {:?}", args.budget, entry.checkers)
             }
         }
     }
@@ -227,33 +232,37 @@ fn planted(args: &Args, name: &str) -> (usize, usize) {
 }
 
 /// Exits with a usage error, as clap does for an invalid argument.
-fn misused(problem: &str) -> ! {
+fn usage_error(problem: &str) -> ! {
     Args::command().error(clap::error::ErrorKind::InvalidValue, problem).exit()
 }
 
 /// The CPU time limit of one run, in seconds, to which each second of `--lasts` adds one. Most runs take about one
 /// second; the limit ends a run that is stuck in a loop.
-const LONGEST: i64 = 60;
+const CPU_LIMIT_SECONDS: i64 = 60;
 
 /// Runs one seed in this process and prints the result for the parent. Exits early if the parent exits.
 #[allow(clippy::disallowed_methods, reason = "the watchdog needs a real thread and real time")]
-fn outcome(options: &Options, asker: u32) -> ExitCode {
-    let (seed, longest) = (options.seed, LONGEST + options.lasts.map_or(0, |lasts| lasts.as_secs() as i64));
+fn run_for_parent(options: &Options, parent: u32) -> ExitCode {
+    let (seed, cpu_limit) =
+        (options.seed, CPU_LIMIT_SECONDS + options.fault_duration.map_or(0, |lasts| lasts.as_secs() as i64));
     std::thread::spawn(move || {
-        while clock_gettime(ClockId::ProcessCPUTime).tv_sec < longest {
-            if parent_id() != asker {
-                std::process::exit(i32::from(INTERRUPTED));
+        while clock_gettime(ClockId::ProcessCPUTime).tv_sec < cpu_limit {
+            if parent_id() != parent {
+                std::process::exit(i32::from(EXIT_INTERRUPTED));
             }
             std::thread::sleep(Duration::from_secs(1));
         }
-        hand_in(&Outcome::failed(seed, format!("timeout: the run did not finish within {longest} s of CPU time")));
+        print_json(&RunResult::failed(
+            seed,
+            format!("timeout: the run did not finish within {cpu_limit} s of CPU time"),
+        ));
         std::process::exit(0);
     });
-    hand_in(&quorate_sim::run(options))
+    print_json(&quorate_sim::run(options))
 }
 
-fn hand_in(outcome: &Outcome) -> ExitCode {
-    match serde_json::to_string(outcome) {
+fn print_json(result: &RunResult) -> ExitCode {
+    match serde_json::to_string(result) {
         Ok(line) => {
             std::println!("{line}");
             ExitCode::SUCCESS
@@ -265,12 +274,12 @@ fn hand_in(outcome: &Outcome) -> ExitCode {
 /// Runs one seed in a child process, so that other runs cannot affect it: tokio assigns task IDs per process, and the
 /// IDs determine the order in which a killed node's tasks are dropped. The child has its own process group, so Ctrl-C
 /// does not reach it.
-fn apart(options: &Options) -> Outcome {
-    let failed = |problem: String| Outcome::failed(options.seed, problem);
+fn run_in_child(options: &Options) -> RunResult {
+    let failed = |problem: String| RunResult::failed(options.seed, problem);
     // `/proc/self/exe` is the running binary, even if a rebuild has replaced the file since.
     let mut command = std::process::Command::new("/proc/self/exe");
-    let asker = std::process::id().to_string();
-    command.args(["--outcome", &asker]).args(options.hashed.then_some("--hashed")).args(options.arguments());
+    let parent = std::process::id().to_string();
+    command.args(["--outcome", &parent]).args(options.hashed.then_some("--hashed")).args(options.arguments());
     match command.stderr(std::process::Stdio::inherit()).process_group(0).output() {
         Err(error) => failed(format!("cannot start the child process: {error}")),
         Ok(output) => serde_json::from_slice(&output.stdout).unwrap_or_else(|_| {
@@ -280,11 +289,11 @@ fn apart(options: &Options) -> Outcome {
 }
 
 /// Runs one seed in this process and prints its trace.
-fn one(options: &Options) -> ExitCode {
-    let outcome = quorate_sim::run(&Options { told: true, ..options.clone() });
-    outcome.story.iter().for_each(|line| println!("{line}"));
-    tell(options, &outcome);
-    if outcome.wrongs.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+fn run_one(options: &Options) -> ExitCode {
+    let result = quorate_sim::run(&Options { keep_trace: true, ..options.clone() });
+    result.trace.iter().for_each(|line| println!("{line}"));
+    print_result(options, &result);
+    if result.violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Whether the user has pressed Ctrl-C.
@@ -296,13 +305,13 @@ fn is_interrupted() -> bool {
 
 /// Installs the Ctrl-C handler, which is active while the returned runtime is alive. The first Ctrl-C sets a flag; the
 /// second exits at once.
-fn heed_interrupts() -> std::io::Result<Runtime> {
+fn handle_interrupts() -> std::io::Result<Runtime> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let mut interrupts = runtime.block_on(async { signal(SignalKind::interrupt()) })?;
     runtime.spawn(async move {
         while interrupts.recv().await.is_some() {
             if IS_INTERRUPTED.swap(true, Ordering::Relaxed) {
-                std::process::exit(i32::from(INTERRUPTED));
+                std::process::exit(i32::from(EXIT_INTERRUPTED));
             }
             eprintln!("finishing the running seeds; press Ctrl-C again to stop at once");
         }
@@ -311,21 +320,21 @@ fn heed_interrupts() -> std::io::Result<Runtime> {
 }
 
 /// Runs the planted faults, then the batch of seeds. The arguments may request only one of the two.
-fn all(args: &Args) -> ExitCode {
-    let (began, _heeded) = (Instant::now(), heed_interrupts());
+fn run_all(args: &Args) -> ExitCode {
+    let (started, _handler) = (Instant::now(), handle_interrupts());
     #[cfg(feature = "planted")]
-    let planted = args.planted.as_deref().map(|name| planted(args, name));
+    let planted = args.planted.as_deref().map(|name| run_planted(args, name));
     #[cfg(not(feature = "planted"))]
     let planted: Option<(usize, usize)> = None;
     let has_seeds = planted.is_none() || args.seeds.is_some() || args.minutes.is_some();
-    let mut is_well = !has_seeds || is_interrupted() || seeds(args, began);
-    if let Some((caught, of)) = planted {
-        println!("{caught} of {of} planted faults caught");
-        is_well &= caught == of;
+    let mut passed = !has_seeds || is_interrupted() || run_seeds(args, started);
+    if let Some((caught, tried)) = planted {
+        println!("{caught} of {tried} planted faults caught");
+        passed &= caught == tried;
     }
     if is_interrupted() {
-        ExitCode::from(INTERRUPTED)
-    } else if is_well {
+        ExitCode::from(EXIT_INTERRUPTED)
+    } else if passed {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
@@ -333,75 +342,75 @@ fn all(args: &Args) -> ExitCode {
 }
 
 /// Runs the batch of seeds and prints its summary. Returns whether it passed.
-fn seeds(args: &Args, began: Instant) -> bool {
+fn run_seeds(args: &Args, started: Instant) -> bool {
     let first = args.options();
-    let count = args.seeds.unwrap_or(SEEDS);
+    let count = args.seeds.unwrap_or(DEFAULT_SEEDS);
     eprintln!(
         "running up to {count} seeds, starting at {}; press Ctrl-C to stop early and print the summary",
         first.seed
     );
     let left = AtomicUsize::new(args.shrink);
-    let told_wrong = |outcome: &Outcome| {
-        if outcome.wrongs.is_empty() {
+    let on_result = |result: &RunResult| {
+        if result.violations.is_empty() {
             return;
         }
         let shrinks = left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok();
-        tell_failure(&Options { seed: outcome.seed, ..first.clone() }, outcome, shrinks);
+        print_failure(&Options { seed: result.seed, ..first.clone() }, result, shrinks);
     };
-    let goes_on = |so_far: &Summary| {
-        let took = began.elapsed().as_secs();
-        if so_far.seeds.is_multiple_of(GLANCE) {
+    let should_continue = |so_far: &Summary| {
+        let took = started.elapsed().as_secs();
+        if so_far.seeds.is_multiple_of(PROGRESS_INTERVAL_SEEDS) {
             eprintln!("{} seeds, {} failed, {took} s", so_far.seeds, so_far.failed.len());
         }
         let has_time = args.minutes.is_none_or(|minutes| took / 60 < minutes);
-        !is_interrupted() && (has_time || so_far.seeds < ENOUGH)
+        !is_interrupted() && (has_time || so_far.seeds < COVERAGE_SEEDS)
     };
-    let summary = many(&first, args.many(count), apart, told_wrong, goes_on);
-    told(&summary, first.draws_all() && summary.seeds >= ENOUGH && !is_interrupted())
+    let summary = run_batch(&first, args.batch(count), run_in_child, on_result, should_continue);
+    print_summary(&summary, first.is_fully_random() && summary.seeds >= COVERAGE_SEEDS && !is_interrupted())
 }
 
 /// Prints the result of a failed seed. If `shrinks` is set, also shrinks the run and prints the smallest failure.
-fn tell_failure(options: &Options, outcome: &Outcome, shrinks: bool) {
-    tell(options, outcome);
+fn print_failure(options: &Options, result: &RunResult, shrinks: bool) {
+    print_result(options, result);
     if shrinks && !is_interrupted() {
         let run = |options: &Options| match is_interrupted() {
-            true => Outcome::failed(options.seed, "interrupted".to_owned()),
-            false => apart(options),
+            true => RunResult::failed(options.seed, "interrupted".to_owned()),
+            false => run_in_child(options),
         };
-        let (least, outcome) = shrink(options, outcome.clone(), run);
+        let (smallest, result) = shrink(options, result.clone(), run);
         println!("  after shrinking:");
-        tell(&least, &outcome);
+        print_result(&smallest, &result);
     }
 }
 
 /// Prints the result of one run and, if it failed, the command that reproduces it.
-fn tell(options: &Options, outcome: &Outcome) {
-    let Outcome { seed, decisions, lasted, hash, .. } = outcome;
-    let story = hash.map(|hash| format!(", trace {hash:016x}")).unwrap_or_default();
-    println!("seed {seed}: {decisions} decisions in {lasted:?}{story}");
-    for wrong in &outcome.wrongs {
-        println!("  FAILED {wrong}");
+fn print_result(options: &Options, result: &RunResult) {
+    let RunResult { seed, decisions, simulated, hash, .. } = result;
+    let trace = hash.map(|hash| format!(", trace {hash:016x}")).unwrap_or_default();
+    println!("seed {seed}: {decisions} decisions in {simulated:?}{trace}");
+    for violation in &result.violations {
+        println!("  FAILED {violation}");
     }
-    if !outcome.wrongs.is_empty() {
-        let twice = if outcome.wrongs == [ANOTHER_STORY] { "--seeds 1 --again 1 --from " } else { "" };
+    if !result.violations.is_empty() {
+        let twice = if result.violations == [NONDETERMINISM] { "--seeds 1 --again 1 --from " } else { "" };
         println!("  to reproduce: cargo sim {twice}{}", options.arguments().join(" "));
     }
 }
 
 /// Prints the summary of a batch and returns whether it passed. If `requires_coverage` is set, the batch also fails if
 /// a kind of fault never occurred or the seeds made too few decisions.
-fn told(summary: &Summary, requires_coverage: bool) -> bool {
-    let Summary { seeds, decisions, lasted, cpu, failed, .. } = summary;
-    let hours = lasted.as_secs_f64() / 3_600.0;
+fn print_summary(summary: &Summary, requires_coverage: bool) -> bool {
+    let Summary { seeds, decisions, simulated, cpu, failed, .. } = summary;
+    let hours = simulated.as_secs_f64() / 3_600.0;
     println!("{seeds} seeds, {decisions} decisions checked, {hours:.2} simulated hours; {} failed", failed.len());
     println!("{} seeds were run twice to check determinism", summary.repeated);
-    println!("{:.1} simulated seconds per CPU second", lasted.div_duration_f64(*cpu));
-    for (fault, times) in summary.fired.all() {
+    println!("{:.1} simulated seconds per CPU second", simulated.div_duration_f64(*cpu));
+    for (fault, times) in summary.coverage.all() {
         println!("{times:>9} × {fault}");
     }
     if !requires_coverage {
         println!(
-            "fault coverage was not checked: that needs {ENOUGH} seeds, no interruption, and no option that narrows the runs"
+            "fault coverage was not checked: that needs {COVERAGE_SEEDS} seeds, no interruption, and no option that narrows the runs"
         );
     }
     let shortfalls = if requires_coverage { summary.shortfalls() } else { Vec::new() };

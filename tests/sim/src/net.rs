@@ -12,47 +12,54 @@ use quorate_node::disk::MemoryDisk;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::fired::{Fault, Fired};
+use crate::coverage::{Coverage, Fault};
 
 /// The index of a machine.
-pub type Machine = usize;
+pub type MachineId = usize;
 
 /// A message: a closure that runs on the destination machine when it arrives.
-pub type Deed = Box<dyn FnOnce() + Send>;
+pub type Delivery = Box<dyn FnOnce() + Send>;
 
 /// The time after which both sides close a connection that is blocked by a cut, in microseconds.
-const GIVE_UP: i64 = 2_000_000;
+const CUT_TIMEOUT_US: i64 = 2_000_000;
 /// The maximum extra delay of a message that still arrives after its connection broke, in microseconds.
-const STRAGGLES: i64 = 3_000_000;
+const MAX_LATE_ARRIVAL_US: i64 = 3_000_000;
 /// The time for which a lost message is kept, in microseconds. Dropping it at once would close its response channel,
 /// but the sender must detect the loss only by a timeout.
-const LIMBO: i64 = 20_000_000;
+const LOST_RETENTION_US: i64 = 20_000_000;
 
 /// The latency and fault rates of the network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Weather {
+pub struct NetworkProfile {
     /// The minimum latency, in microseconds.
-    pub least: i64,
+    pub min_latency: i64,
     /// The maximum latency without an extra delay, in microseconds.
-    pub most: i64,
+    pub max_latency: i64,
     /// The number of messages per million that are lost.
-    pub loss: u32,
+    pub loss_ppm: u32,
     /// The number of messages per million that are duplicated.
-    pub twice: u32,
+    pub duplicate_ppm: u32,
     /// The number of messages per million that get an extra delay.
-    pub delays: u32,
+    pub delay_ppm: u32,
     /// The maximum extra delay, in microseconds.
-    pub late: i64,
+    pub max_extra_delay: i64,
 }
 
-impl Weather {
+impl NetworkProfile {
     /// A network with no loss, duplication or extra delay.
-    pub const FAIR: Weather = Weather { least: 100, most: 12_000, loss: 0, twice: 0, delays: 0, late: 0 };
+    pub const HEALTHY: NetworkProfile = NetworkProfile {
+        min_latency: 100,
+        max_latency: 12_000,
+        loss_ppm: 0,
+        duplicate_ppm: 0,
+        delay_ppm: 0,
+        max_extra_delay: 0,
+    };
 }
 
 /// The ID of one direction of a connection. IDs start at 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct LaneId(u64);
+pub struct ChannelId(u64);
 
 /// A handle to the simulated network. Clones share the same network.
 #[derive(Clone)]
@@ -61,58 +68,58 @@ pub struct Net(Arc<Mutex<State>>);
 struct State {
     now: i64,
     random: SmallRng,
-    weather: Weather,
-    machines: Vec<End>,
-    lanes: BTreeMap<LaneId, Lane>,
+    profile: NetworkProfile,
+    machines: Vec<Endpoint>,
+    channels: BTreeMap<ChannelId, Channel>,
     /// The current node-to-node channel for each `(from, to)` pair.
-    peers: BTreeMap<(Machine, Machine), LaneId>,
+    peers: BTreeMap<(MachineId, MachineId), ChannelId>,
     next: u64,
-    cuts: BTreeMap<(Machine, Machine), u32>,
+    cuts: BTreeMap<(MachineId, MachineId), u32>,
     /// Deliveries outside any channel's order (duplicates, late messages and break callbacks), by arrival time.
-    stray: BTreeMap<(i64, u64), (Machine, u64, Deed)>,
+    unordered: BTreeMap<(i64, u64), (MachineId, u64, Delivery)>,
     /// Lost messages, each with the time at which it is dropped.
-    limbo: VecDeque<(i64, Deed)>,
-    fired: Fired,
+    lost: VecDeque<(i64, Delivery)>,
+    coverage: Coverage,
 }
 
 #[derive(Default)]
-struct End {
+struct Endpoint {
     boot: u64,
     up: bool,
-    asleep: bool,
+    paused: bool,
     firewalled: bool,
     disk: Option<MemoryDisk>,
 }
 
-struct Lane {
-    from: (Machine, u64),
-    to: (Machine, u64),
-    queue: VecDeque<(i64, Deed)>,
+struct Channel {
+    from: (MachineId, u64),
+    to: (MachineId, u64),
+    queue: VecDeque<(i64, Delivery)>,
     last: i64,
-    stuck: Option<i64>,
+    blocked_since: Option<i64>,
     /// Whether the channel carries responses to a client.
-    answers: bool,
+    carries_responses: bool,
     /// The opposite direction of the connection, which breaks together with this one.
-    twin: Option<LaneId>,
+    reverse: Option<ChannelId>,
     /// The callback that runs on the receiving machine when the channel breaks.
-    broken: Option<Deed>,
+    broken: Option<Delivery>,
 }
 
 impl Net {
     /// Creates a network of `machines` machines, all of them down.
-    pub fn new(seed: u64, machines: usize, fired: Fired) -> Net {
+    pub fn new(seed: u64, machines: usize, coverage: Coverage) -> Net {
         Net(Arc::new(Mutex::new(State {
             now: 0,
             random: SmallRng::seed_from_u64(seed),
-            weather: Weather::FAIR,
-            machines: (0..machines).map(|_| End::default()).collect(),
-            lanes: BTreeMap::new(),
+            profile: NetworkProfile::HEALTHY,
+            machines: (0..machines).map(|_| Endpoint::default()).collect(),
+            channels: BTreeMap::new(),
             peers: BTreeMap::new(),
             next: 1,
             cuts: BTreeMap::new(),
-            stray: BTreeMap::new(),
-            limbo: VecDeque::new(),
-            fired,
+            unordered: BTreeMap::new(),
+            lost: VecDeque::new(),
+            coverage,
         })))
     }
 
@@ -126,44 +133,44 @@ impl Net {
     }
 
     /// Sets the latency and fault rates for all future messages.
-    pub fn set_weather(&self, weather: Weather) {
-        self.lock().weather = weather;
+    pub fn set_profile(&self, profile: NetworkProfile) {
+        self.lock().profile = profile;
     }
 
     /// Marks `machine` as up and returns its boot count. Once `disk` has lost power, the machine's messages are
     /// dropped.
-    pub fn start(&self, machine: Machine, disk: Option<MemoryDisk>) -> u64 {
+    pub fn start(&self, machine: MachineId, disk: Option<MemoryDisk>) -> u64 {
         let mut state = self.lock();
         let end = &mut state.machines[machine];
-        (end.boot, end.up, end.asleep, end.disk) = (end.boot + 1, true, false, disk);
+        (end.boot, end.up, end.paused, end.disk) = (end.boot + 1, true, false, disk);
         end.boot
     }
 
     /// Marks `machine` as down. Messages that it already sent may still arrive; messages to it are dropped.
-    pub fn stop(&self, machine: Machine) {
+    pub fn stop(&self, machine: MachineId) {
         let dropped = {
             let mut state = self.lock();
             state.machines[machine].up = false;
             let boot = state.machines[machine].boot;
-            let ends: Vec<LaneId> =
-                state.lanes.iter().filter(|(_, lane)| lane.to == (machine, boot)).map(|(id, _)| *id).collect();
-            ends.into_iter().flat_map(|id| state.break_lane(id)).collect::<Vec<_>>()
+            let ends: Vec<ChannelId> =
+                state.channels.iter().filter(|(_, channel)| channel.to == (machine, boot)).map(|(id, _)| *id).collect();
+            ends.into_iter().flat_map(|id| state.break_channel(id)).collect::<Vec<_>>()
         };
         drop(dropped);
     }
 
     /// Pauses or resumes delivery to `machine`.
-    pub fn set_asleep(&self, machine: Machine, asleep: bool) {
-        self.lock().machines[machine].asleep = asleep;
+    pub fn set_paused(&self, machine: MachineId, paused: bool) {
+        self.lock().machines[machine].paused = paused;
     }
 
     /// Blocks messages from `from` to `to`. Cuts are counted, so each needs its own call to `heal`.
-    pub fn cut(&self, from: Machine, to: Machine) {
+    pub fn cut(&self, from: MachineId, to: MachineId) {
         *self.lock().cuts.entry((from, to)).or_default() += 1;
     }
 
     /// Undoes one cut of the link from `from` to `to`.
-    pub fn heal(&self, from: Machine, to: Machine) {
+    pub fn heal(&self, from: MachineId, to: MachineId) {
         let mut state = self.lock();
         let Some(cuts) = state.cuts.get_mut(&(from, to)) else { return };
         *cuts -= 1;
@@ -173,12 +180,12 @@ impl Net {
     }
 
     /// Sets whether other nodes' calls to `machine` are rejected. Responses to its own calls still arrive.
-    pub fn set_firewalled(&self, machine: Machine, firewalled: bool) {
+    pub fn set_firewalled(&self, machine: MachineId, firewalled: bool) {
         self.lock().machines[machine].firewalled = firewalled;
     }
 
     /// Returns whether other nodes' calls to `machine` are rejected.
-    pub fn is_firewalled(&self, machine: Machine) -> bool {
+    pub fn is_firewalled(&self, machine: MachineId) -> bool {
         self.lock().machines[machine].firewalled
     }
 
@@ -190,121 +197,127 @@ impl Net {
     }
 
     /// Opens a connection and returns its request and response channels, or `None` if either machine is down.
-    pub fn connect(&self, from: Machine, to: Machine) -> Option<(LaneId, LaneId)> {
+    pub fn connect(&self, from: MachineId, to: MachineId) -> Option<(ChannelId, ChannelId)> {
         let mut state = self.lock();
         if !state.machines[to].up || !state.machines[from].up {
             return None;
         }
-        let (there, back) = (state.lane(from, to), state.lane(to, from));
-        state.lanes.get_mut(&there)?.twin = Some(back);
-        let lane = state.lanes.get_mut(&back)?;
-        (lane.twin, lane.answers) = (Some(there), true);
-        Some((there, back))
+        let (requests, responses) = (state.channel(from, to), state.channel(to, from));
+        state.channels.get_mut(&requests)?.reverse = Some(responses);
+        let channel = state.channels.get_mut(&responses)?;
+        (channel.reverse, channel.carries_responses) = (Some(requests), true);
+        Some((requests, responses))
     }
 
     /// Returns whether the channel has not broken yet. A channel that is blocked by a cut stays open until it times
     /// out.
-    pub fn is_open(&self, lane: LaneId) -> bool {
-        self.lock().lanes.contains_key(&lane)
+    pub fn is_open(&self, channel: ChannelId) -> bool {
+        self.lock().channels.contains_key(&channel)
     }
 
     /// Sets the callback that runs on the receiving machine when the channel breaks.
-    pub fn on_break(&self, lane: LaneId, deed: Deed) {
-        let left = match self.lock().lanes.get_mut(&lane) {
-            Some(lane) => lane.broken.replace(deed),
-            None => Some(deed),
+    pub fn on_break(&self, channel: ChannelId, delivery: Delivery) {
+        let left = match self.lock().channels.get_mut(&channel) {
+            Some(channel) => channel.broken.replace(delivery),
+            None => Some(delivery),
         };
         drop(left);
     }
 
     /// Sends a message on a client connection. A loss breaks the connection, because a stream cannot skip a message.
-    pub fn stream(&self, lane: LaneId, deed: Deed) {
-        let dropped = self.lock().stream(lane, deed);
+    pub fn stream(&self, channel: ChannelId, delivery: Delivery) {
+        let dropped = self.lock().stream(channel, delivery);
         drop(dropped);
     }
 
     /// Closes the connection that `channel` belongs to.
-    pub fn hang_up(&self, lane: LaneId) {
-        let dropped = self.lock().break_lane(lane);
+    pub fn hang_up(&self, channel: ChannelId) {
+        let dropped = self.lock().break_channel(channel);
         drop(dropped);
     }
 
     /// Sends a message to another node. Returns false if the destination is down, like a refused connection. `copy`
     /// builds the extra delivery for a message that is duplicated or arrives late.
-    pub fn send(&self, from: Machine, to: Machine, deed: Deed, copy: impl FnOnce() -> Option<Deed>) -> bool {
-        let (sent, dropped) = self.lock().send(from, to, deed, copy);
+    pub fn send(
+        &self,
+        from: MachineId,
+        to: MachineId,
+        delivery: Delivery,
+        copy: impl FnOnce() -> Option<Delivery>,
+    ) -> bool {
+        let (sent, dropped) = self.lock().send(from, to, delivery, copy);
         drop(dropped);
         sent
     }
 
     /// Advances the network to `now` and returns the messages that have arrived, in order.
-    pub fn pass(&self, now: i64) -> Vec<(Machine, Deed)> {
-        let (arrived, dropped) = self.lock().pass(now);
+    pub fn advance(&self, now: i64) -> Vec<(MachineId, Delivery)> {
+        let (arrived, dropped) = self.lock().advance(now);
         drop(dropped);
         arrived
     }
 }
 
 impl State {
-    fn lane(&mut self, from: Machine, to: Machine) -> LaneId {
-        let id = LaneId(self.next);
+    fn channel(&mut self, from: MachineId, to: MachineId) -> ChannelId {
+        let id = ChannelId(self.next);
         self.next += 1;
         let ends = ((from, self.machines[from].boot), (to, self.machines[to].boot));
-        let lane = Lane {
+        let channel = Channel {
             from: ends.0,
             to: ends.1,
             queue: VecDeque::new(),
             last: 0,
-            stuck: None,
-            answers: false,
-            twin: None,
+            blocked_since: None,
+            carries_responses: false,
+            reverse: None,
             broken: None,
         };
-        self.lanes.insert(id, lane);
+        self.channels.insert(id, channel);
         id
     }
 
-    fn chance(&mut self, of_a_million: u32) -> bool {
-        of_a_million > 0 && self.random.random_range(0..1_000_000) < of_a_million
+    fn chance(&mut self, per_million: u32) -> bool {
+        per_million > 0 && self.random.random_range(0..1_000_000) < per_million
     }
 
     /// Draws the arrival time of a message that is sent now.
-    fn due(&mut self) -> i64 {
-        let Weather { least, most, delays, late, .. } = self.weather;
-        let mut due = self.now + self.random.random_range(least..=most);
-        if late > 0 && self.chance(delays) {
-            self.fired.count(Fault::MessageDelayed);
-            due += self.random.random_range(0..=late);
+    fn arrival(&mut self) -> i64 {
+        let NetworkProfile { min_latency, max_latency, delay_ppm, max_extra_delay, .. } = self.profile;
+        let mut arrival = self.now + self.random.random_range(min_latency..=max_latency);
+        if max_extra_delay > 0 && self.chance(delay_ppm) {
+            self.coverage.count(Fault::MessageDelayed);
+            arrival += self.random.random_range(0..=max_extra_delay);
         }
-        due
+        arrival
     }
 
     /// Returns whether the machine is still in the given boot and has power.
-    fn can_send(&self, (machine, boot): (Machine, u64)) -> bool {
+    fn can_send(&self, (machine, boot): (MachineId, u64)) -> bool {
         let end = &self.machines[machine];
         end.up && end.boot == boot && !end.disk.as_ref().is_some_and(MemoryDisk::is_dead)
     }
 
-    fn put(&mut self, id: LaneId, deed: Deed) {
-        let due = self.due();
-        if let Some(lane) = self.lanes.get_mut(&id) {
-            lane.last = lane.last.max(due);
-            let at = lane.last;
-            lane.queue.push_back((at, deed));
+    fn enqueue(&mut self, id: ChannelId, delivery: Delivery) {
+        let arrival = self.arrival();
+        if let Some(channel) = self.channels.get_mut(&id) {
+            channel.last = channel.last.max(arrival);
+            let at = channel.last;
+            channel.queue.push_back((at, delivery));
         }
     }
 
     #[must_use]
-    fn stream(&mut self, id: LaneId, deed: Deed) -> Vec<Deed> {
-        let Some(lane) = self.lanes.get(&id) else { return vec![deed] };
-        if !self.can_send(lane.from) {
-            return vec![deed];
+    fn stream(&mut self, id: ChannelId, delivery: Delivery) -> Vec<Delivery> {
+        let Some(channel) = self.channels.get(&id) else { return vec![delivery] };
+        if !self.can_send(channel.from) {
+            return vec![delivery];
         }
-        let breaks = self.chance(self.weather.loss);
-        self.put(id, deed);
+        let breaks = self.chance(self.profile.loss_ppm);
+        self.enqueue(id, delivery);
         if breaks {
-            self.fired.count(Fault::StreamBroken);
-            return self.break_lane(id);
+            self.coverage.count(Fault::StreamBroken);
+            return self.break_channel(id);
         }
         Vec::new()
     }
@@ -312,144 +325,144 @@ impl State {
     #[must_use]
     fn send(
         &mut self,
-        from: Machine,
-        to: Machine,
-        deed: Deed,
-        copy: impl FnOnce() -> Option<Deed>,
-    ) -> (bool, Vec<Deed>) {
+        from: MachineId,
+        to: MachineId,
+        delivery: Delivery,
+        copy: impl FnOnce() -> Option<Delivery>,
+    ) -> (bool, Vec<Delivery>) {
         let sender = (from, self.machines[from].boot);
         if !self.can_send(sender) {
-            return (true, vec![deed]);
+            return (true, vec![delivery]);
         }
         if !self.machines[to].up {
-            return (false, vec![deed]);
+            return (false, vec![delivery]);
         }
-        if self.chance(self.weather.loss) {
+        if self.chance(self.profile.loss_ppm) {
             if self.random.random()
                 && let Some(late) = copy()
             {
-                let mut dropped = self.straggle(from, to, late);
-                dropped.push(deed);
+                let mut dropped = self.deliver_late(from, to, late);
+                dropped.push(delivery);
                 return (true, dropped);
             }
-            self.fired.count(Fault::MessageLost);
-            self.limbo.push_back((self.now + LIMBO, deed));
+            self.coverage.count(Fault::MessageLost);
+            self.lost.push_back((self.now + LOST_RETENTION_US, delivery));
             return (true, Vec::new());
         }
-        if self.chance(self.weather.twice)
+        if self.chance(self.profile.duplicate_ppm)
             && let Some(copy) = copy()
         {
-            self.fired.count(Fault::MessageTwice);
+            self.coverage.count(Fault::MessageDuplicated);
             let late = self.random.random_range(0..200_000);
-            let (due, boot) = (self.due() + late, self.machines[to].boot);
+            let (arrival, boot) = (self.arrival() + late, self.machines[to].boot);
             self.next += 1;
-            self.stray.insert((due, self.next), (to, boot, copy));
+            self.unordered.insert((arrival, self.next), (to, boot, copy));
         }
         let current = self.peers.get(&(from, to)).copied();
-        let fits = |lane: &Lane| lane.from == sender && lane.to == (to, self.machines[to].boot);
-        let id = match current.filter(|id| self.lanes.get(id).is_some_and(fits)) {
+        let is_current = |channel: &Channel| channel.from == sender && channel.to == (to, self.machines[to].boot);
+        let id = match current.filter(|id| self.channels.get(id).is_some_and(is_current)) {
             Some(id) => id,
             None => {
-                let id = self.lane(from, to);
+                let id = self.channel(from, to);
                 self.peers.insert((from, to), id);
                 id
             }
         };
-        self.put(id, deed);
+        self.enqueue(id, delivery);
         (true, Vec::new())
     }
 
     /// Breaks the channel between two nodes but still delivers `last`, late. Callers that wait on the channel fail at
     /// once, and `last` may arrive after messages that are sent later on a new channel.
     #[must_use]
-    fn straggle(&mut self, from: Machine, to: Machine, last: Deed) -> Vec<Deed> {
-        self.fired.count(Fault::CallStraggled);
-        let due = self.due() + self.random.random_range(0..STRAGGLES);
+    fn deliver_late(&mut self, from: MachineId, to: MachineId, last: Delivery) -> Vec<Delivery> {
+        self.coverage.count(Fault::CallArrivedLate);
+        let arrival = self.arrival() + self.random.random_range(0..MAX_LATE_ARRIVAL_US);
         self.next += 1;
-        self.stray.insert((due, self.next), (to, self.machines[to].boot, last));
-        self.peers.remove(&(from, to)).map(|lane| self.break_lane(lane)).unwrap_or_default()
+        self.unordered.insert((arrival, self.next), (to, self.machines[to].boot, last));
+        self.peers.remove(&(from, to)).map(|channel| self.break_channel(channel)).unwrap_or_default()
     }
 
     /// Removes a channel and its opposite direction, and schedules their break callbacks. Returns the undelivered
     /// messages, which the caller must drop after releasing the lock.
     #[must_use]
-    fn break_lane(&mut self, id: LaneId) -> Vec<Deed> {
+    fn break_channel(&mut self, id: ChannelId) -> Vec<Delivery> {
         let mut dropped = Vec::new();
-        let Some(lane) = self.lanes.remove(&id) else { return dropped };
-        if lane.answers {
-            self.fired.add(Fault::AnswerLost, lane.queue.len() as u64);
+        let Some(channel) = self.channels.remove(&id) else { return dropped };
+        if channel.carries_responses {
+            self.coverage.add(Fault::ResponseLost, channel.queue.len() as u64);
         }
-        let mut due = self.due();
+        let mut arrival = self.arrival();
         let mut last = Vec::new();
-        let end = &self.machines[lane.to.0];
-        let heard = lane.twin.is_some() && !lane.answers && end.up && end.boot == lane.to.1;
-        if heard && !lane.queue.is_empty() && self.random.random_range(0..2) == 0 {
-            self.fired.count(Fault::FrameStraggled);
-            due += self.random.random_range(0..STRAGGLES);
-            last.extend(lane.queue.into_iter().map(|(_, deed)| deed));
+        let end = &self.machines[channel.to.0];
+        let can_receive = channel.reverse.is_some() && !channel.carries_responses && end.up && end.boot == channel.to.1;
+        if can_receive && !channel.queue.is_empty() && self.random.random_range(0..2) == 0 {
+            self.coverage.count(Fault::FrameArrivedLate);
+            arrival += self.random.random_range(0..MAX_LATE_ARRIVAL_US);
+            last.extend(channel.queue.into_iter().map(|(_, delivery)| delivery));
         } else {
-            dropped.extend(lane.queue.into_iter().map(|(_, deed)| deed));
+            dropped.extend(channel.queue.into_iter().map(|(_, delivery)| delivery));
         }
-        for deed in last.into_iter().chain(lane.broken) {
+        for delivery in last.into_iter().chain(channel.broken) {
             self.next += 1;
-            self.stray.insert((due, self.next), (lane.to.0, lane.to.1, deed));
+            self.unordered.insert((arrival, self.next), (channel.to.0, channel.to.1, delivery));
         }
-        if let Some(twin) = lane.twin {
-            dropped.extend(self.break_lane(twin));
+        if let Some(reverse) = channel.reverse {
+            dropped.extend(self.break_channel(reverse));
         }
         dropped
     }
 
-    fn pass(&mut self, now: i64) -> (Vec<(Machine, Deed)>, Vec<Deed>) {
+    fn advance(&mut self, now: i64) -> (Vec<(MachineId, Delivery)>, Vec<Delivery>) {
         self.now = now;
         let (mut arrived, mut dropped) = (Vec::new(), Vec::new());
-        while self.limbo.front().is_some_and(|(until, _)| *until <= now) {
-            dropped.extend(self.limbo.pop_front().map(|(_, deed)| deed));
+        while self.lost.front().is_some_and(|(until, _)| *until <= now) {
+            dropped.extend(self.lost.pop_front().map(|(_, delivery)| delivery));
         }
-        let mut ready: Vec<(i64, u64, Machine, Deed)> = Vec::new();
+        let mut ready: Vec<(i64, u64, MachineId, Delivery)> = Vec::new();
         let mut broken = BTreeSet::new();
         let (machines, cuts) = (&self.machines, &self.cuts);
-        for (id, lane) in &mut self.lanes {
-            let ((from, _), (to, boot)) = (lane.from, lane.to);
+        for (id, channel) in &mut self.channels {
+            let ((from, _), (to, boot)) = (channel.from, channel.to);
             let end = &machines[to];
             if !end.up || end.boot != boot {
                 broken.insert(*id);
                 continue;
             }
-            if lane.queue.front().is_none_or(|(due, _)| *due > now) {
+            if channel.queue.front().is_none_or(|(arrival, _)| *arrival > now) {
                 continue;
             }
             if cuts.contains_key(&(from, to)) {
-                let since = *lane.stuck.get_or_insert(now);
-                if now - since > GIVE_UP {
+                let since = *channel.blocked_since.get_or_insert(now);
+                if now - since > CUT_TIMEOUT_US {
                     broken.insert(*id);
                 }
                 continue;
             }
-            if end.asleep {
+            if end.paused {
                 continue;
             }
-            lane.stuck = None;
-            while let Some((due, deed)) = lane.queue.pop_front_if(|(due, _)| *due <= now) {
-                ready.push((due, id.0, to, deed));
+            channel.blocked_since = None;
+            while let Some((arrival, delivery)) = channel.queue.pop_front_if(|(arrival, _)| *arrival <= now) {
+                ready.push((arrival, id.0, to, delivery));
             }
         }
         for id in broken {
-            dropped.extend(self.break_lane(id));
+            dropped.extend(self.break_channel(id));
         }
         let mut later = Vec::new();
-        while let Some(entry) = self.stray.first_entry().filter(|entry| entry.key().0 <= now) {
-            let ((due, number), (to, boot, deed)) = entry.remove_entry();
+        while let Some(entry) = self.unordered.first_entry().filter(|entry| entry.key().0 <= now) {
+            let ((arrival, number), (to, boot, delivery)) = entry.remove_entry();
             let end = &self.machines[to];
-            match (end.up && end.boot == boot, end.asleep) {
-                (false, _) => dropped.push(deed),
-                (true, true) => later.push(((now + 10_000, number), (to, boot, deed))),
-                (true, false) => ready.push((due, number, to, deed)),
+            match (end.up && end.boot == boot, end.paused) {
+                (false, _) => dropped.push(delivery),
+                (true, true) => later.push(((now + 10_000, number), (to, boot, delivery))),
+                (true, false) => ready.push((arrival, number, to, delivery)),
             }
         }
-        self.stray.extend(later);
-        ready.sort_by_key(|(due, lane, _, _)| (*due, *lane));
-        arrived.extend(ready.into_iter().map(|(_, _, to, deed)| (to, deed)));
+        self.unordered.extend(later);
+        ready.sort_by_key(|(arrival, channel, _, _)| (*arrival, *channel));
+        arrived.extend(ready.into_iter().map(|(_, _, to, delivery)| (to, delivery)));
         (arrived, dropped)
     }
 }
@@ -460,23 +473,23 @@ mod tests {
 
     #[test]
     fn late_message_arrives_after_later_ones_and_without_response() {
-        let fired = Fired::default();
-        let net = Net::new(1, 2, fired.clone());
+        let coverage = Coverage::default();
+        let net = Net::new(1, 2, coverage.clone());
         (0..2).for_each(|machine| _ = net.start(machine, None));
-        let came: Arc<Mutex<Vec<&str>>> = Arc::default();
-        let says = |what: &'static str| -> Deed {
-            let came = Arc::clone(&came);
-            Box::new(move || came.lock().unwrap().push(what))
+        let arrived: Arc<Mutex<Vec<&str>>> = Arc::default();
+        let message = |text: &'static str| -> Delivery {
+            let arrived = Arc::clone(&arrived);
+            Box::new(move || arrived.lock().unwrap().push(text))
         };
-        net.set_weather(Weather { loss: 1_000_000, ..Weather::FAIR });
-        while fired.times(Fault::CallStraggled) == 0 {
-            net.send(0, 1, says("original"), || Some(says("late copy")));
+        net.set_profile(NetworkProfile { loss_ppm: 1_000_000, ..NetworkProfile::HEALTHY });
+        while coverage.times(Fault::CallArrivedLate) == 0 {
+            net.send(0, 1, message("original"), || Some(message("late copy")));
         }
-        net.set_weather(Weather::FAIR);
-        net.send(0, 1, says("next"), || None);
-        for now in (0..STRAGGLES + 100_000).step_by(8_000) {
-            net.pass(now).into_iter().for_each(|(_, deed)| deed());
+        net.set_profile(NetworkProfile::HEALTHY);
+        net.send(0, 1, message("next"), || None);
+        for now in (0..MAX_LATE_ARRIVAL_US + 100_000).step_by(8_000) {
+            net.advance(now).into_iter().for_each(|(_, delivery)| delivery());
         }
-        assert_eq!(*came.lock().unwrap(), ["next", "late copy"]);
+        assert_eq!(*arrived.lock().unwrap(), ["next", "late copy"]);
     }
 }

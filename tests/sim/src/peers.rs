@@ -13,21 +13,21 @@ use quorate_node::node::Node;
 use quorate_node::raft::messages::Message;
 use quorate_node::raft::types::Vote;
 use quorate_node::services::NO_CLUSTER;
-use quorate_node::transport::{Call, CallError, Directory, Handler, JoinError, Newcomers, SnapshotOut, Transport};
+use quorate_node::transport::{Call, CallError, Directory, Handler, JoinError, JoinTransport, SnapshotOut, Transport};
 use quorate_proto::v1;
 use quorate_proto::v1::peer_request::Kind;
 use tokio::sync::oneshot;
 
-use crate::fired::{Fault, Fired};
-use crate::net::{Deed, Machine, Net};
-use crate::tap::Tap;
+use crate::coverage::{Coverage, Fault};
+use crate::net::{Delivery, MachineId, Net};
+use crate::observer::Observer;
 
 /// The number of keys from which a snapshot counts as large.
-const LARGE: u64 = 3_000;
+const LARGE_SNAPSHOT_KEYS: u64 = 3_000;
 /// The timeout for sending or fetching a snapshot.
-const SNAPSHOT: Duration = Duration::from_secs(20);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout for a bootstrap or join call, in which one side is not a cluster member yet.
-const NEWCOMER: Duration = Duration::from_secs(5);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The registry of running nodes, by machine. Clones share the same registry.
 #[derive(Clone, Default)]
@@ -35,7 +35,7 @@ pub struct Nodes(Arc<Mutex<Vec<Option<Arc<Node>>>>>);
 
 impl Nodes {
     /// Registers `node` as running on `machine`, or clears the entry if it is `None`.
-    pub fn set(&self, machine: Machine, node: Option<Arc<Node>>) {
+    pub fn set(&self, machine: MachineId, node: Option<Arc<Node>>) {
         let mut nodes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if nodes.len() <= machine {
             nodes.resize(machine + 1, None);
@@ -46,16 +46,16 @@ impl Nodes {
     }
 
     /// Returns the node that runs on `machine`.
-    pub fn get(&self, machine: Machine) -> Option<Arc<Node>> {
+    pub fn get(&self, machine: MachineId) -> Option<Arc<Node>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).get(machine).cloned().flatten()
     }
 
     /// Returns the handler on `machine` for a call to the node `expected`. Like the real peer service, rejects the call
     /// if a different node has taken over the address.
-    fn handler(&self, machine: Machine, meant: Identity) -> Result<Arc<dyn Handler>, &'static str> {
+    fn handler(&self, machine: MachineId, expected: Identity) -> Result<Arc<dyn Handler>, &'static str> {
         let node = self.get(machine).ok_or(NO_CLUSTER)?;
         match (node.identity(), node.handler()) {
-            (Some(me), Some(handler)) if me == meant => Ok(handler),
+            (Some(me), Some(handler)) if me == expected => Ok(handler),
             (Some(_), _) => Err("the address now belongs to a different node"),
             _ => Err(NO_CLUSTER),
         }
@@ -63,12 +63,12 @@ impl Nodes {
 }
 
 /// Returns the address of the node on `machine`.
-pub fn address(machine: Machine) -> String {
+pub fn address(machine: MachineId) -> String {
     format!("n{}:7600", machine + 1)
 }
 
 /// Returns the machine that has `address`.
-pub fn machine_of(address: &str) -> Option<Machine> {
+pub fn machine_of(address: &str) -> Option<MachineId> {
     address.strip_prefix('n')?.strip_suffix(":7600")?.parse::<usize>().ok()?.checked_sub(1)
 }
 
@@ -76,15 +76,15 @@ pub fn machine_of(address: &str) -> Option<Machine> {
 #[derive(Clone)]
 pub struct Peers {
     /// The local machine.
-    pub here: Machine,
+    pub here: MachineId,
     /// The simulated network.
     pub net: Net,
     /// The running nodes, by machine.
     pub nodes: Nodes,
     /// The observer, which sees every outgoing append.
-    pub tap: Tap,
+    pub observer: Observer,
     /// The fault counters.
-    pub fired: Fired,
+    pub coverage: Coverage,
 }
 
 /// The transport of a cluster member, which looks up the other members' addresses in a [`Directory`].
@@ -108,9 +108,9 @@ impl std::fmt::Debug for Peers {
 }
 
 type Work<T> = BoxFuture<'static, Result<T, String>>;
-type Answer<T> = oneshot::Receiver<Result<T, String>>;
+type PendingResponse<T> = oneshot::Receiver<Result<T, String>>;
 
-fn nothing<T: Send + 'static>(problem: &str) -> Work<T> {
+fn fail<T: Send + 'static>(problem: &str) -> Work<T> {
     ready(Err(problem.to_owned())).boxed()
 }
 
@@ -122,29 +122,29 @@ impl Peers {
 
     /// Sends `work` to run on machine `there`, in order with earlier calls, and returns the receiver for its result.
     /// Returns `None` if the machine is down or firewalled.
-    fn begin<T: Send + 'static>(
+    fn send_call<T: Send + 'static>(
         &self,
-        there: Machine,
+        there: MachineId,
         work: impl FnOnce(&Nodes) -> Work<T> + Send + 'static,
-        copy: impl FnOnce() -> Option<Deed>,
-    ) -> Option<Answer<T>> {
+        copy: impl FnOnce() -> Option<Delivery>,
+    ) -> Option<PendingResponse<T>> {
         if there != self.here && self.net.is_firewalled(there) {
-            self.fired.count(Fault::CallsRefused);
+            self.coverage.count(Fault::CallsRefused);
             return None;
         }
         let (answer, answered) = oneshot::channel();
-        let deed = self.deed(there, work, Some(answer));
-        self.net.send(self.here, there, deed, copy).then_some(answered)
+        let delivery = self.delivery(there, work, Some(answer));
+        self.net.send(self.here, there, delivery, copy).then_some(answered)
     }
 
     /// Returns the delivery that starts `work` on arrival and, if `answer` is set, sends the result back when it is
     /// ready.
-    fn deed<T: Send + 'static>(
+    fn delivery<T: Send + 'static>(
         &self,
-        there: Machine,
+        there: MachineId,
         work: impl FnOnce(&Nodes) -> Work<T> + Send + 'static,
         answer: Option<oneshot::Sender<Result<T, String>>>,
-    ) -> Deed {
+    ) -> Delivery {
         let peers = self.clone();
         Box::new(move || {
             let work = work(&peers.nodes);
@@ -156,7 +156,7 @@ impl Peers {
         })
     }
 
-    async fn newcomer<T: Send + 'static>(
+    async fn join_call<T: Send + 'static>(
         &self,
         address: &str,
         work: impl FnOnce(Arc<Node>) -> Work<T> + Send + 'static,
@@ -164,27 +164,31 @@ impl Peers {
         let there = machine_of(address).ok_or_else(|| format!("{address}: unknown address"))?;
         let work = move |nodes: &Nodes| match nodes.get(there) {
             Some(node) => work(node),
-            None => nothing("the node is still starting"),
+            None => fail("the node is still starting"),
         };
-        let begun = self.begin(there, work, || None).ok_or_else(|| format!("{address}: connection refused"))?;
-        let answer = tokio::time::timeout(NEWCOMER, begun).await;
+        let pending = self.send_call(there, work, || None).ok_or_else(|| format!("{address}: connection refused"))?;
+        let answer = tokio::time::timeout(JOIN_TIMEOUT, pending).await;
         answer.ok().and_then(Result::ok).ok_or_else(|| format!("{address}: no response"))?
     }
 }
 
 impl Links {
-    fn machine(&self, node: NodeId) -> Result<Machine, CallError> {
+    fn machine(&self, node: NodeId) -> Result<MachineId, CallError> {
         let there = self.directory.address(node).and_then(|address| machine_of(&address));
         there.ok_or_else(|| CallError::Unreachable { node, problem: "unknown address".to_owned() })
     }
 }
 
 /// Waits up to `timeout` for the response of `node`.
-async fn answer<T>(node: NodeId, begun: Option<Answer<T>>, patience: Duration) -> Result<T, CallError> {
-    let Some(begun) = begun else {
+async fn await_response<T>(
+    node: NodeId,
+    pending: Option<PendingResponse<T>>,
+    timeout: Duration,
+) -> Result<T, CallError> {
+    let Some(pending) = pending else {
         return Err(CallError::Unreachable { node, problem: "connection refused".to_owned() });
     };
-    match tokio::time::timeout(patience, begun).await {
+    match tokio::time::timeout(timeout, pending).await {
         Ok(Ok(Ok(answer))) => Ok(answer),
         Ok(Ok(Err(problem))) => Err(CallError::Remote { node, problem }),
         Ok(Err(_)) => Err(CallError::Lost { node, problem: "the stream broke".to_owned() }),
@@ -192,7 +196,7 @@ async fn answer<T>(node: NodeId, begun: Option<Answer<T>>, patience: Duration) -
     }
 }
 
-fn handle(nodes: &Nodes, there: Machine, from: Identity, to: NodeId, call: Call) -> Work<Bytes> {
+fn handle(nodes: &Nodes, there: MachineId, from: Identity, to: NodeId, call: Call) -> Work<Bytes> {
     match (nodes.handler(there, Identity { node: to, ..from }), nodes.get(there)) {
         (Ok(handler), _) => handler.handle(call),
         (Err(NO_CLUSTER), Some(node)) => async move {
@@ -200,24 +204,24 @@ fn handle(nodes: &Nodes, there: Machine, from: Identity, to: NodeId, call: Call)
             Err(NO_CLUSTER.to_owned())
         }
         .boxed(),
-        (Err(problem), _) => nothing(problem),
+        (Err(problem), _) => fail(problem),
     }
 }
 
 #[async_trait]
 impl Transport for Links {
-    fn call(&self, to: NodeId, call: Call, patience: Duration) -> BoxFuture<'static, Result<Bytes, CallError>> {
+    fn call(&self, to: NodeId, call: Call, timeout: Duration) -> BoxFuture<'static, Result<Bytes, CallError>> {
         let there = match self.machine(to) {
             Ok(there) => there,
             Err(error) => return ready(Err(error)).boxed(),
         };
         if call.kind == Kind::Append {
-            self.peers.tap.append(self.peers.here, call.group, &call.body);
+            self.peers.observer.record_append(self.peers.here, call.group, &call.body);
         }
         let (from, copied) = (self.me, call.clone());
-        let copy = || Some(self.peers.deed(there, move |nodes| handle(nodes, there, from, to, copied), None));
-        let begun = self.peers.begin(there, move |nodes| handle(nodes, there, from, to, call), copy);
-        answer(to, begun, patience).boxed()
+        let copy = || Some(self.peers.delivery(there, move |nodes| handle(nodes, there, from, to, copied), None));
+        let pending = self.peers.send_call(there, move |nodes| handle(nodes, there, from, to, call), copy);
+        await_response(to, pending, timeout).boxed()
     }
 
     async fn send_snapshot(&self, to: NodeId, snapshot: SnapshotOut) -> Result<Bytes, CallError> {
@@ -225,26 +229,26 @@ impl Transport for Links {
         let SnapshotOut { group, vote, meta, length, blocks } = snapshot;
         let lost = |error: std::io::Error| CallError::Lost { node: to, problem: error.to_string() };
         let blocks: Vec<Bytes> = blocks.try_collect().await.map_err(lost)?;
-        let keys = self.peers.tap.seen().keys.get(&(group, self.peers.here)).copied().unwrap_or(0);
-        let fired = self.peers.fired.clone();
-        let meant = Identity { node: to, ..self.me };
+        let keys = self.peers.observer.observations().keys.get(&(group, self.peers.here)).copied().unwrap_or(0);
+        let coverage = self.peers.coverage.clone();
+        let expected = Identity { node: to, ..self.me };
         let work = move |nodes: &Nodes| -> Work<Bytes> {
-            let handler = match nodes.handler(there, meant) {
+            let handler = match nodes.handler(there, expected) {
                 Ok(handler) => handler,
-                Err(problem) => return nothing(problem),
+                Err(problem) => return fail(problem),
             };
             let blocks = stream::iter(blocks.into_iter().map(Ok)).boxed();
             let installed = handler.install(SnapshotOut { group, vote, meta, length, blocks });
             let count = move |installed: Result<Bytes, String>| {
                 if installed.is_ok() && group != GroupId::CONTROL {
-                    fired.count(Fault::SnapshotInstalled);
-                    fired.add(Fault::LargeSnapshotInstalled, u64::from(keys >= LARGE));
+                    coverage.count(Fault::SnapshotInstalled);
+                    coverage.add(Fault::LargeSnapshotInstalled, u64::from(keys >= LARGE_SNAPSHOT_KEYS));
                 }
                 installed
             };
             installed.map(count).boxed()
         };
-        answer(to, self.peers.begin(there, work, || None), SNAPSHOT).await
+        await_response(to, self.peers.send_call(there, work, || None), SNAPSHOT_TIMEOUT).await
     }
 
     async fn fetch_snapshot(
@@ -253,11 +257,11 @@ impl Transport for Links {
         group: GroupId,
         at_least: Index,
     ) -> Result<Option<SnapshotOut>, CallError> {
-        let (there, meant) = (self.machine(from)?, Identity { node: from, ..self.me });
+        let (there, expected) = (self.machine(from)?, Identity { node: from, ..self.me });
         let work = move |nodes: &Nodes| -> Work<Option<(Bytes, u64, Vec<Bytes>)>> {
-            let handler = match nodes.handler(there, meant) {
+            let handler = match nodes.handler(there, expected) {
                 Ok(handler) => handler,
-                Err(problem) => return nothing(problem),
+                Err(problem) => return fail(problem),
             };
             let found = handler.snapshot(group, at_least);
             async move {
@@ -267,7 +271,7 @@ impl Transport for Links {
             }
             .boxed()
         };
-        let found = answer(from, self.peers.begin(there, work, || None), SNAPSHOT).await?;
+        let found = await_response(from, self.peers.send_call(there, work, || None), SNAPSHOT_TIMEOUT).await?;
         Ok(found.map(|(meta, length, blocks)| {
             let blocks = stream::iter(blocks.into_iter().map(Ok)).boxed();
             SnapshotOut { group, vote: Bytes::new(), meta, length, blocks }
@@ -276,26 +280,26 @@ impl Transport for Links {
 }
 
 #[async_trait]
-impl Newcomers for Peers {
+impl JoinTransport for Peers {
     async fn identify(&self, address: &str) -> Result<v1::IdentifyResponse, String> {
-        self.newcomer(address, |node| ready(Ok(node.identify())).boxed()).await
+        self.join_call(address, |node| ready(Ok(node.identify())).boxed()).await
     }
 
     async fn assign(&self, address: &str, request: v1::AssignRequest) -> Result<(), String> {
         let assign =
             |node: Arc<Node>| async move { node.assign(request).await.map_err(|error| error.to_string()) }.boxed();
-        self.newcomer(address, assign).await
+        self.join_call(address, assign).await
     }
 
     async fn join(&self, address: &str, request: v1::JoinRequest) -> Result<v1::JoinResponse, JoinError> {
         let admit = |node: Arc<Node>| async move { Ok(node.admit(request).await) }.boxed();
-        let admitted = self.newcomer(address, admit).await.map_err(JoinError::NotNow)?;
-        admitted.map_err(|status| JoinError::told_by(address, &status))
+        let admitted = self.join_call(address, admit).await.map_err(JoinError::NotNow)?;
+        admitted.map_err(|status| JoinError::from_status(address, &status))
     }
 }
 
 /// Decodes the sender's term and node ID from the body of an append request.
-pub fn author(append: &Bytes) -> Option<(u64, NodeId)> {
+pub fn append_sender(append: &Bytes) -> Option<(u64, NodeId)> {
     // The vote follows the one-byte version.
     let mut body = append.slice(1..);
     let vote = Vote::read(&mut body).ok()?;

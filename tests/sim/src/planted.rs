@@ -5,7 +5,7 @@ use std::path::Path;
 
 use clap::ValueEnum as _;
 
-use crate::check::NAMES;
+use crate::check::CHECKER_NAMES;
 use crate::faults::Theme;
 
 /// Where the table stands, from the top of the workspace.
@@ -52,8 +52,8 @@ fn row(line: &str) -> Result<(String, Row), String> {
         return Err("a row has six cells".to_owned());
     };
     let known = (!theme.is_empty()).then(|| Theme::from_str(theme, false)).transpose();
-    if let Some(unknown) = checkers.split(", ").find(|checker| !NAMES.contains(checker)) {
-        return Err(format!("there is no checker {unknown:?}, only {NAMES:?}"));
+    if let Some(unknown) = checkers.split(", ").find(|checker| !CHECKER_NAMES.contains(checker)) {
+        return Err(format!("there is no checker {unknown:?}, only {CHECKER_NAMES:?}"));
     }
     let row = Row {
         is_blind: blind == "yes",
@@ -74,7 +74,7 @@ mod tests {
     fn each_checker_is_the_only_one_for_some_fault() {
         let table = table().unwrap();
         let alone = table.values().filter(|row| row.checkers.len() == 1).map(|row| row.checkers[0].as_str());
-        assert_eq!(alone.collect::<BTreeSet<_>>(), NAMES.into());
+        assert_eq!(alone.collect::<BTreeSet<_>>(), CHECKER_NAMES.into());
     }
 
     #[test]

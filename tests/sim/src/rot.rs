@@ -32,19 +32,19 @@ pub struct Damage {
 }
 
 /// The contents of log segments at an earlier boot, by path.
-pub type Older = BTreeMap<String, Vec<u8>>;
+pub type OldSegments = BTreeMap<String, Vec<u8>>;
 
 /// A way to corrupt a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// Flips the bit with this index.
-    Bit(usize),
+    FlipBit(usize),
     /// Truncates the file to this length.
-    CutAt(usize),
+    Truncate(usize),
     /// Zeroes the 512-byte sector at this offset.
-    Blank(usize),
+    ZeroSector(usize),
     /// Zeroes everything from this offset on.
-    BlankFrom(usize),
+    ZeroFrom(usize),
     /// Replaces the file with its earlier contents.
     Stale(Content),
 }
@@ -62,7 +62,7 @@ impl fmt::Debug for Content {
 impl Damage {
     /// Returns whether any file was replaced with its earlier contents.
     pub fn is_stale(&self) -> bool {
-        self.files.iter().any(|(_, what)| matches!(what, Change::Stale(_)))
+        self.files.iter().any(|(_, change)| matches!(change, Change::Stale(_)))
     }
 }
 
@@ -72,73 +72,73 @@ impl Change {
         let written = bytes.iter().rposition(|byte| *byte != 0)?;
         let at = random.random_range(0..=written);
         Some(match random.random_range(0..4) {
-            0 => Change::CutAt(at),
-            1 => Change::Blank(at / 512 * 512),
-            _ => Change::Bit(at * 8 + random.random_range(0..8)),
+            0 => Change::Truncate(at),
+            1 => Change::ZeroSector(at / 512 * 512),
+            _ => Change::FlipBit(at * 8 + random.random_range(0..8)),
         })
     }
 
-    fn make(&self, bytes: &mut Vec<u8>) {
+    fn apply(&self, bytes: &mut Vec<u8>) {
         match self {
-            Change::Bit(bit) => bytes[bit / 8] ^= 1 << (bit % 8),
-            Change::CutAt(length) => bytes.truncate(*length),
-            Change::Blank(from) => {
-                let upto = bytes.len().min(self.upto());
-                bytes[*from..upto].fill(0);
+            Change::FlipBit(bit) => bytes[bit / 8] ^= 1 << (bit % 8),
+            Change::Truncate(length) => bytes.truncate(*length),
+            Change::ZeroSector(from) => {
+                let end_offset = bytes.len().min(self.end_offset());
+                bytes[*from..end_offset].fill(0);
             }
-            Change::BlankFrom(from) => bytes[*from..].fill(0),
+            Change::ZeroFrom(from) => bytes[*from..].fill(0),
             Change::Stale(older) => bytes.clone_from(&older.0),
         }
     }
 
     /// Returns the offset from which the file is unchanged.
-    fn upto(&self) -> usize {
+    fn end_offset(&self) -> usize {
         match self {
-            Change::Bit(bit) => bit / 8 + 1,
-            Change::CutAt(_) | Change::BlankFrom(_) | Change::Stale(_) => usize::MAX,
-            Change::Blank(from) => from + 512,
+            Change::FlipBit(bit) => bit / 8 + 1,
+            Change::Truncate(_) | Change::ZeroFrom(_) | Change::Stale(_) => usize::MAX,
+            Change::ZeroSector(from) => from + 512,
         }
     }
 
     /// Returns whether a node may fail to detect this change, because it could look like an interrupted write or is
     /// outside the log segments. `newest` is the offset at which the file's unconfirmed tail starts.
-    fn may_pass(&self, path: &str, newest: usize) -> bool {
-        !path.ends_with(".wal") || self.upto() > newest
+    fn may_go_undetected(&self, path: &str, newest: usize) -> bool {
+        !path.ends_with(".wal") || self.end_offset() > newest
     }
 }
 
 /// A node must detect the loss of any log data after which it kept running for this long.
-const LAST_SECONDS: Duration = Duration::from_secs(8);
+const DETECTION_AGE: Duration = Duration::from_secs(8);
 
 /// Tracks where a node's log ended at least [`DETECTION_AGE`] ago. The position comes from the disk, not from the log
 /// reader: a reader that missed a loss would otherwise excuse its own bug.
 #[derive(Debug, Default)]
-pub struct Aging {
+pub struct AgedLogEnd {
     /// The uptime at the latest sample, and the segment and offset at which the log ended then.
-    young: Option<(Duration, (String, usize))>,
-    old: Option<(String, usize)>,
+    latest: Option<(Duration, (String, usize))>,
+    aged: Option<(String, usize)>,
 }
 
-impl Aging {
+impl AgedLogEnd {
     /// Samples the end of the log at uptime `now`. Time in which the node cannot write does not count.
-    pub fn pass(&mut self, disk: &MemoryDisk, now: Duration, is_hindered: bool) {
-        if is_hindered {
-            self.young = None;
-        } else if self.young.as_ref().is_none_or(|(since, _)| now >= *since + LAST_SECONDS) {
-            let end = newest_segment(disk).map(|path| (now, (path.clone(), disk.newest(&path))));
-            self.old = std::mem::replace(&mut self.young, end).map(|(_, end)| end);
+    pub fn sample(&mut self, disk: &MemoryDisk, now: Duration, cannot_write: bool) {
+        if cannot_write {
+            self.latest = None;
+        } else if self.latest.as_ref().is_none_or(|(since, _)| now >= *since + DETECTION_AGE) {
+            let end = newest_segment(disk).map(|path| (now, (path.clone(), disk.last_write_offset(&path))));
+            self.aged = std::mem::replace(&mut self.latest, end).map(|(_, end)| end);
         }
     }
 
     /// With probability one half, zeroes the newest segment from a random offset in its aged part, if it has one.
     pub fn damage(&self, disk: &MemoryDisk, random: &mut SmallRng) -> Option<Damage> {
-        let (path, upto) = self.old.clone()?;
-        if upto == 0 || newest_segment(disk)? != path || random.random() {
+        let (path, end_offset) = self.aged.clone()?;
+        if end_offset == 0 || newest_segment(disk)? != path || random.random() {
             return None;
         }
-        let what = Change::BlankFrom(random.random_range(0..upto));
-        disk.rot(&path, |bytes| what.make(bytes));
-        Some(Damage { files: vec![(path, what)], is_fatal: true })
+        let change = Change::ZeroFrom(random.random_range(0..end_offset));
+        disk.corrupt(&path, |bytes| change.apply(bytes));
+        Some(Damage { files: vec![(path, change)], is_fatal: true })
     }
 }
 
@@ -149,16 +149,16 @@ pub fn newest_segment(disk: &MemoryDisk) -> Option<String> {
 
 /// Returns the offset at which a segment's unconfirmed tail starts. Only the newest segment has one: a successor
 /// records where its predecessor ends, and is created only after the predecessor is fully synced.
-fn unvouched(disk: &MemoryDisk, path: &str) -> usize {
+fn unconfirmed_from(disk: &MemoryDisk, path: &str) -> usize {
     let is_newest = newest_segment(disk).is_some_and(|newest| newest == path);
-    if is_newest { disk.newest(path) } else { usize::MAX }
+    if is_newest { disk.last_write_offset(path) } else { usize::MAX }
 }
 
 /// The marks of each group in a log, or the error from reading the log.
-pub type Said = Result<Vec<(GroupId, Marks)>, String>;
+pub type LogMarks = Result<Vec<(GroupId, Marks)>, String>;
 
 /// Reads the log from a copy of `disk`.
-pub fn log(disk: &MemoryDisk) -> Said {
+pub fn read_log(disk: &MemoryDisk) -> LogMarks {
     let copy = disk.fork(0);
     runtime(0).block_on(async {
         let dump = LogDump::open(copy.mount().map_err(|error: io::Error| error.to_string())?).await;
@@ -167,7 +167,7 @@ pub fn log(disk: &MemoryDisk) -> Said {
 }
 
 /// Draws the files to corrupt: one file, or all snapshots of one group, so that only other nodes still have one.
-fn draw(paths: Vec<String>, random: &mut SmallRng) -> Option<Vec<String>> {
+fn draw_files(paths: Vec<String>, random: &mut SmallRng) -> Option<Vec<String>> {
     let one = paths.choose(random)?.clone();
     let group = one.strip_suffix(".snap").and_then(|name| name.split_once('-')).map(|(group, _)| format!("{group}-"));
     let all = random.random::<bool>();
@@ -179,14 +179,14 @@ fn draw(paths: Vec<String>, random: &mut SmallRng) -> Option<Vec<String>> {
 
 /// Returns whether the node must refuse to run, given how its log reads before and after the damage. Returns `None` if
 /// the damage loses data in a way that no node could be expected to detect.
-fn is_fatal(before: &Said, after: &Said, may_pass: bool) -> Option<bool> {
+fn is_fatal(before: &LogMarks, after: &LogMarks, may_go_undetected: bool) -> Option<bool> {
     let is_missed = after.is_ok() && after != before;
-    if is_missed && may_pass { None } else { Some(is_missed || after.is_err()) }
+    if is_missed && may_go_undetected { None } else { Some(is_missed || after.is_err()) }
 }
 
 /// Corrupts one or more files of an unmounted disk. Changes nothing and returns `None` if the drawn damage would be
 /// undetectable.
-pub fn damage(disk: &MemoryDisk, older: &Older, sync: settings::Sync, random: &mut SmallRng) -> Option<Damage> {
+pub fn inject(disk: &MemoryDisk, older: &OldSegments, sync: settings::Sync, random: &mut SmallRng) -> Option<Damage> {
     if random.random_range(0..4) > 0 {
         let stale = older.iter().find_map(|(path, bytes)| {
             let (now, written) = (disk.bytes(path), bytes.iter().rposition(|byte| *byte != 0)?);
@@ -194,34 +194,36 @@ pub fn damage(disk: &MemoryDisk, older: &Older, sync: settings::Sync, random: &m
             // before, and then no node can tell the two versions apart.
             let has_grown = now != *bytes && now.starts_with(&bytes[..=written]);
             let stale = || vec![(path.clone(), Change::Stale(Content(bytes.clone())))];
-            has_grown.then(|| spoil(disk, sync, stale()))?
+            has_grown.then(|| apply_if_detectable(disk, sync, stale()))?
         });
         if stale.is_some() {
             return stale;
         }
     }
     let mut files = Vec::new();
-    for path in draw(disk.paths(), random)? {
-        let what = Change::draw(&disk.bytes(&path), random)?;
-        files.push((path, what));
+    for path in draw_files(disk.paths(), random)? {
+        let change = Change::draw(&disk.bytes(&path), random)?;
+        files.push((path, change));
     }
-    spoil(disk, sync, files)
+    apply_if_detectable(disk, sync, files)
 }
 
 /// Applies the changes in `files`, unless the damage would be undetectable.
-fn spoil(disk: &MemoryDisk, sync: settings::Sync, files: Vec<(String, Change)>) -> Option<Damage> {
-    let rot = |disk: &MemoryDisk| files.iter().for_each(|(path, what)| disk.rot(path, |bytes| what.make(bytes)));
+fn apply_if_detectable(disk: &MemoryDisk, sync: settings::Sync, files: Vec<(String, Change)>) -> Option<Damage> {
+    let corrupt =
+        |disk: &MemoryDisk| files.iter().for_each(|(path, change)| disk.corrupt(path, |bytes| change.apply(bytes)));
     let copy = disk.fork(0);
-    rot(&copy);
-    let before = log(disk);
+    corrupt(&copy);
+    let before = read_log(disk);
     if before.is_err() {
         return None;
     }
     // With interval syncing, more than the last batch may be unsynced, so any loss could be an interrupted write.
-    let may_pass =
-        sync == settings::Sync::Interval || files.iter().all(|(path, what)| what.may_pass(path, unvouched(disk, path)));
-    let is_fatal = is_fatal(&before, &log(&copy), may_pass)? || files.iter().any(|(path, _)| path == "member");
-    rot(disk);
+    let may_go_undetected = sync == settings::Sync::Interval
+        || files.iter().all(|(path, change)| change.may_go_undetected(path, unconfirmed_from(disk, path)));
+    let is_fatal =
+        is_fatal(&before, &read_log(&copy), may_go_undetected)? || files.iter().any(|(path, _)| path == "member");
+    corrupt(disk);
     Some(Damage { files, is_fatal })
 }
 
@@ -240,7 +242,7 @@ mod tests {
     fn sometimes_corrupts_all_snapshots_of_a_group() {
         let paths = ["member", "snapshots/g1-7.snap", "snapshots/g1-9.snap", "snapshots/g12-9.snap"].map(str::to_owned);
         let mut random = SmallRng::seed_from_u64(1);
-        let drawn: BTreeSet<_> = (0..100).filter_map(|_| draw(paths.to_vec(), &mut random)).collect();
+        let drawn: BTreeSet<_> = (0..100).filter_map(|_| draw_files(paths.to_vec(), &mut random)).collect();
         let each = paths.iter().map(|path| vec![path.clone()]);
         let expected: BTreeSet<_> = each.chain([paths[1..3].to_vec()]).collect();
         assert_eq!(drawn, expected);
@@ -248,17 +250,30 @@ mod tests {
 
     #[test]
     fn undetected_damage_is_fatal_unless_it_hits_last_write() {
-        let said = |groups| -> Said { Ok((0..groups).map(|group| (GroupId(group), Marks::default())).collect()) };
-        let (before, found) = (said(2), Err("the log is corrupt".to_owned()));
-        assert_eq!([true, false].map(|may_pass| is_fatal(&before, &said(1), may_pass)), [None, Some(true)]);
-        assert_eq!([true, false].map(|may_pass| is_fatal(&before, &found, may_pass)), [Some(true); 2]);
-        assert_eq!([true, false].map(|may_pass| is_fatal(&before, &before, may_pass)), [Some(false); 2]);
+        let marks = |groups| -> LogMarks { Ok((0..groups).map(|group| (GroupId(group), Marks::default())).collect()) };
+        let (before, found) = (marks(2), Err("the log is corrupt".to_owned()));
+        assert_eq!(
+            [true, false].map(|may_go_undetected| is_fatal(&before, &marks(1), may_go_undetected)),
+            [None, Some(true)]
+        );
+        assert_eq!(
+            [true, false].map(|may_go_undetected| is_fatal(&before, &found, may_go_undetected)),
+            [Some(true); 2]
+        );
+        assert_eq!(
+            [true, false].map(|may_go_undetected| is_fatal(&before, &before, may_go_undetected)),
+            [Some(false); 2]
+        );
 
         let (segment, newest) = ("log/00000001.wal", 1_000);
-        let may_pass = |what: Change| what.may_pass(segment, newest);
-        assert_eq!([1_000 * 8 - 1, 1_000 * 8].map(|bit| may_pass(Change::Bit(bit))), [false, true]);
-        assert!(may_pass(Change::CutAt(0)) && may_pass(Change::Blank(512)) && !may_pass(Change::Blank(0)));
-        assert!(Change::Bit(0).may_pass("member", newest));
+        let may_go_undetected = |change: Change| change.may_go_undetected(segment, newest);
+        assert_eq!([1_000 * 8 - 1, 1_000 * 8].map(|bit| may_go_undetected(Change::FlipBit(bit))), [false, true]);
+        assert!(
+            may_go_undetected(Change::Truncate(0))
+                && may_go_undetected(Change::ZeroSector(512))
+                && !may_go_undetected(Change::ZeroSector(0))
+        );
+        assert!(Change::FlipBit(0).may_go_undetected("member", newest));
     }
 
     #[test]
@@ -272,9 +287,10 @@ mod tests {
             });
             written.await.unwrap();
         });
-        let may_pass = |path: &String| Change::CutAt(0).may_pass(path, unvouched(&disk, path));
-        assert_eq!(paths.each_ref().map(|path| unvouched(&disk, path)), [usize::MAX, 7]);
-        assert_eq!(paths.each_ref().map(may_pass), [false, true]);
+        let may_go_undetected =
+            |path: &String| Change::Truncate(0).may_go_undetected(path, unconfirmed_from(&disk, path));
+        assert_eq!(paths.each_ref().map(|path| unconfirmed_from(&disk, path)), [usize::MAX, 7]);
+        assert_eq!(paths.each_ref().map(may_go_undetected), [false, true]);
     }
 
     #[test]
@@ -296,7 +312,7 @@ mod tests {
         let path = SegmentId(1).path();
         let older = Content(disk.bytes(&path));
         vote_in(2);
-        let damage = spoil(&disk, settings::Sync::Always, vec![(path, Change::Stale(older))]).unwrap();
+        let damage = apply_if_detectable(&disk, settings::Sync::Always, vec![(path, Change::Stale(older))]).unwrap();
         assert!(damage.is_fatal && damage.is_stale());
     }
 }

@@ -5,47 +5,47 @@ use std::time::Duration;
 
 use clap::ValueEnum as _;
 
-use crate::world::{Options, Outcome};
+use crate::world::{Options, RunResult};
 
 /// The maximum number of runs spent on shrinking one seed.
-const TRIES: usize = 60;
+const MAX_RUNS: usize = 60;
 
 /// Returns the name of the checker that failed first.
-fn promise(outcome: &Outcome) -> Option<&str> {
-    outcome.wrongs.first().map(|wrong| wrong.split(':').next().unwrap_or(wrong))
+fn failed_checker(result: &RunResult) -> Option<&str> {
+    result.violations.first().map(|violation| violation.split(':').next().unwrap_or(violation))
 }
 
-struct Shrinking<'r, R> {
+struct Shrinker<'r, R> {
     run: &'r R,
-    promise: String,
-    best: (Options, Outcome),
-    tries: usize,
+    failed_checker: String,
+    best: (Options, RunResult),
+    runs: usize,
 }
 
-impl<R: Fn(&Options) -> Outcome> Shrinking<'_, R> {
+impl<R: Fn(&Options) -> RunResult> Shrinker<'_, R> {
     /// Runs the best options so far with `change` applied. Keeps the change and returns true if the same checker fails.
     fn attempt(&mut self, change: impl FnOnce(&mut Options)) -> bool {
-        if self.tries == TRIES {
+        if self.runs == MAX_RUNS {
             return false;
         }
-        self.tries += 1;
+        self.runs += 1;
         let mut options = self.best.0.clone();
         change(&mut options);
-        let outcome = (self.run)(&options);
-        let is_same = promise(&outcome) == Some(&self.promise);
+        let result = (self.run)(&options);
+        let is_same = failed_checker(&result) == Some(&self.failed_checker);
         if is_same {
-            self.best = (options, outcome);
+            self.best = (options, result);
         }
         is_same
     }
 
     /// Tries to remove each half of the strikes, then ever smaller chunks, down to single strikes.
     fn strikes(&mut self) {
-        let mut part = self.best.1.struck.len().div_ceil(2);
+        let mut part = self.best.1.injected.len().div_ceil(2);
         while part > 0 {
             let mut from = 0;
-            while from < self.best.1.struck.len() {
-                let mut left = self.best.1.struck.clone();
+            while from < self.best.1.injected.len() {
+                let mut left = self.best.1.injected.clone();
                 left.drain(from..left.len().min(from + part));
                 if !self.attempt(|options| options.strikes = Some(left)) {
                     from += part;
@@ -57,45 +57,46 @@ impl<R: Fn(&Options) -> Outcome> Shrinking<'_, R> {
 }
 
 /// Returns the options and the result of the smallest failing run found.
-pub fn shrink(options: &Options, outcome: Outcome, run: impl Fn(&Options) -> Outcome) -> (Options, Outcome) {
-    let Some(promise) = promise(&outcome).map(str::to_owned) else { return (options.clone(), outcome) };
-    let mut shrinking = Shrinking { run: &run, promise, best: (options.clone(), outcome), tries: 0 };
-    let all = shrinking.best.1.struck.clone();
-    if !shrinking.attempt(|options| options.strikes = Some(all)) {
-        return shrinking.best;
+pub fn shrink(options: &Options, result: RunResult, run: impl Fn(&Options) -> RunResult) -> (Options, RunResult) {
+    let Some(failed_checker) = failed_checker(&result).map(str::to_owned) else { return (options.clone(), result) };
+    let mut shrinker = Shrinker { run: &run, failed_checker, best: (options.clone(), result), runs: 0 };
+    let all = shrinker.best.1.injected.clone();
+    if !shrinker.attempt(|options| options.strikes = Some(all)) {
+        return shrinker.best;
     }
-    let lasted = shrinking.best.1.lasted;
-    let _shorter = [4, 2].into_iter().any(|part| shrinking.attempt(|options| options.lasts = Some(lasted / part)));
-    shrinking.strikes();
-    let _fewer = (1..4).any(|clients| shrinking.attempt(|options| options.clients = Some(clients)));
-    let _smaller = (1..4).any(|nodes| shrinking.attempt(|options| options.nodes = Some(nodes)));
-    shrinking.best
+    let simulated = shrinker.best.1.simulated;
+    let _shorter =
+        [4, 2].into_iter().any(|part| shrinker.attempt(|options| options.fault_duration = Some(simulated / part)));
+    shrinker.strikes();
+    let _fewer = (1..4).any(|clients| shrinker.attempt(|options| options.clients = Some(clients)));
+    let _smaller = (1..4).any(|nodes| shrinker.attempt(|options| options.nodes = Some(nodes)));
+    shrinker.best
 }
 
 impl Options {
     /// Returns whether only the seed is set, so that every parameter is random.
-    pub fn draws_all(&self) -> bool {
+    pub fn is_fully_random(&self) -> bool {
         self.arguments().len() == 1
     }
 
     /// Returns the command-line arguments that reproduce this run.
     pub fn arguments(&self) -> Vec<String> {
         let mut arguments = vec![self.seed.to_string()];
-        let mut say = |name: &str, value: Option<String>| {
+        let mut push = |name: &str, value: Option<String>| {
             arguments.extend(value.into_iter().flat_map(|value| [format!("--{name}"), value]));
         };
-        say("theme", self.theme.and_then(|theme| Some(theme.to_possible_value()?.get_name().to_owned())));
-        say("nodes", self.nodes.map(|nodes| nodes.to_string()));
-        say("clients", self.clients.map(|clients| clients.to_string()));
-        say("lasts", self.lasts.map(|lasts: Duration| lasts.as_millis().to_string()));
+        push("theme", self.theme.and_then(|theme| Some(theme.to_possible_value()?.get_name().to_owned())));
+        push("nodes", self.nodes.map(|nodes| nodes.to_string()));
+        push("clients", self.clients.map(|clients| clients.to_string()));
+        push("lasts", self.fault_duration.map(|lasts: Duration| lasts.as_millis().to_string()));
         let list = |strikes: &Vec<u32>| strikes.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
         // No strike has the number 0, so `--strikes 0` injects none.
-        say(
+        push(
             "strikes",
             self.strikes.as_ref().map(|strikes| if strikes.is_empty() { "0".to_owned() } else { list(strikes) }),
         );
         #[cfg(feature = "planted")]
-        say("planted", self.planted.map(|fault| format!("{fault:?}")));
+        push("planted", self.planted.map(|fault| format!("{fault:?}")));
         arguments
     }
 }
@@ -103,23 +104,28 @@ impl Options {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fired::Fired;
+    use crate::coverage::Coverage;
 
     /// A fake run that fails if strikes 3 and 7 are injected and there are at least two clients.
-    fn run(options: &Options) -> Outcome {
-        let struck: Vec<u32> =
+    fn run(options: &Options) -> RunResult {
+        let injected: Vec<u32> =
             (1..10).filter(|strike| options.strikes.as_ref().is_none_or(|strikes| strikes.contains(strike))).collect();
         let fails =
-            [3, 7].iter().all(|strike| struck.contains(strike)) && options.clients.is_none_or(|clients| clients > 1);
-        let wrongs = if fails { vec!["never over: example".to_owned()] } else { Vec::new() };
-        Outcome { wrongs, struck, fired: Fired::default(), ..Outcome::failed(options.seed, String::new()) }
+            [3, 7].iter().all(|strike| injected.contains(strike)) && options.clients.is_none_or(|clients| clients > 1);
+        let violations = if fails { vec!["never over: example".to_owned()] } else { Vec::new() };
+        RunResult {
+            violations,
+            injected,
+            coverage: Coverage::default(),
+            ..RunResult::failed(options.seed, String::new())
+        }
     }
 
     #[test]
     fn shrinking_removes_irrelevant_strikes_clients_and_nodes() {
         let options = Options { seed: 5, ..Options::default() };
-        let (least, outcome) = shrink(&options, run(&options), run);
-        assert_eq!((least.strikes, least.clients, least.nodes), (Some(vec![3, 7]), Some(2), Some(1)));
-        assert_eq!(outcome.wrongs, ["never over: example"]);
+        let (smallest, result) = shrink(&options, run(&options), run);
+        assert_eq!((smallest.strikes, smallest.clients, smallest.nodes), (Some(vec![3, 7]), Some(2), Some(1)));
+        assert_eq!(result.violations, ["never over: example"]);
     }
 }

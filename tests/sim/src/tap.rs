@@ -19,21 +19,21 @@ use quorate_node::log::{Entry, EntryKind};
 use quorate_node::node::Node;
 use quorate_node::services::Cluster;
 
-use crate::check::bounded::{Grown, Shortened};
-use crate::check::{Found, digests, log_matching, members, one_leader};
-use crate::fired::{Fault, Fired};
-use crate::net::Machine;
-use crate::peers::author;
+use crate::check::bounded::{GrowthCheck, PurgeCheck};
+use crate::check::{CheckResult, digests, log_matching, members, one_leader};
+use crate::coverage::{Coverage, Fault};
+use crate::net::MachineId;
+use crate::peers::append_sender;
 use crate::trace::Trace;
 
 /// The interval at which a watcher polls its node.
-const PERIOD: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The maximum number of bytes of entries to read per poll and group.
-const READ: usize = 4 << 20;
+const READ_BYTES: usize = 4 << 20;
 
 /// A log entry that some replica has applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Applied {
+pub struct AppliedEntry {
     /// The entry's Raft term.
     pub term: u64,
     /// The entry's `EntryKind`: blank, proposal or membership.
@@ -41,58 +41,58 @@ pub struct Applied {
     /// The entry's encoded contents.
     pub payload: Bytes,
     /// The simulated time at which the entry was first observed as applied.
-    pub seen: i64,
+    pub observed_at: i64,
 }
 
-impl Applied {
+impl AppliedEntry {
     /// Returns whether both are the same entry, ignoring when they were observed.
-    pub fn same(&self, other: &Applied) -> bool {
+    pub fn same(&self, other: &AppliedEntry) -> bool {
         (self.term, self.kind, &self.payload) == (other.term, other.kind, &other.payload)
     }
 }
 
 /// The digest of one replica's state at some log index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sighting {
+pub struct DigestSample {
     /// The replica's machine, or `None` if the state came from a backup.
-    pub machine: Option<Machine>,
+    pub machine: Option<MachineId>,
     /// The digest of the state.
     pub digest: u128,
 }
 
 /// Everything that the observer has recorded about the nodes.
 #[derive(Default)]
-pub struct Seen {
+pub struct Observations {
     /// The applied entries of each group, by index.
-    pub logs: BTreeMap<GroupId, BTreeMap<u64, Applied>>,
+    pub logs: BTreeMap<GroupId, BTreeMap<u64, AppliedEntry>>,
     /// The observed state digests, by shard group and applied index.
-    pub digests: BTreeMap<(GroupId, u64), Vec<Sighting>>,
+    pub digests: BTreeMap<(GroupId, u64), Vec<DigestSample>>,
     /// The node that sent appends, by group and term.
     pub leaders: BTreeMap<(GroupId, u64), NodeId>,
     /// The machines whose nodes became leaders since the nemesis last took this list.
-    pub elected: Vec<Machine>,
+    pub elected: Vec<MachineId>,
     /// The voters of each group, from its last applied membership entry. A joint configuration has two sets.
     pub voters: BTreeMap<GroupId, Vec<BTreeSet<NodeId>>>,
     /// The last observed applied index of each replica.
-    pub applied: BTreeMap<(GroupId, Machine), u64>,
+    pub applied: BTreeMap<(GroupId, MachineId), u64>,
     /// The term and leader ID that each replica last reported.
-    pub led: BTreeMap<(GroupId, Machine), (u64, u64)>,
+    pub reported_leaders: BTreeMap<(GroupId, MachineId), (u64, u64)>,
     /// The last observed policy version of each replica.
-    pub policies: BTreeMap<(GroupId, Machine), u64>,
+    pub policies: BTreeMap<(GroupId, MachineId), u64>,
     /// The last observed number of keys of each replica.
-    pub keys: BTreeMap<(GroupId, Machine), u64>,
+    pub keys: BTreeMap<(GroupId, MachineId), u64>,
     /// The disk of each node, identified by its machine and the number of times that machine had been wiped.
-    pub homes: BTreeMap<NodeId, (Machine, u64)>,
+    pub disks: BTreeMap<NodeId, (MachineId, u64)>,
     /// Each control state, by epoch, policy version and command version, with the machine where it was first observed.
-    pub agreed: BTreeMap<(Epoch, PolicyVersion, u32), (Machine, Arc<ControlState>)>,
+    pub agreed: BTreeMap<(Epoch, PolicyVersion, u32), (MachineId, Arc<ControlState>)>,
     /// For each backup, the time at which it was requested and the last index that it covers in each group.
     pub backups: Vec<(i64, BTreeMap<GroupId, u64>)>,
 }
 
 /// Displays the length and hash of a payload. The hash is computed only if the trace line is actually formatted.
-struct Sum<'a>(&'a [u8]);
+struct PayloadSummary<'a>(&'a [u8]);
 
-impl fmt::Display for Sum<'_> {
+impl fmt::Display for PayloadSummary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut hasher = DefaultHasher::new();
         hasher.write(self.0);
@@ -102,50 +102,50 @@ impl fmt::Display for Sum<'_> {
 
 /// Records observations and runs the online checkers on them. Clones share the same observations.
 #[derive(Clone)]
-pub struct Tap {
-    seen: Arc<Mutex<Seen>>,
+pub struct Observer {
+    seen: Arc<Mutex<Observations>>,
     trace: Trace,
-    fired: Fired,
+    coverage: Coverage,
 }
 
-impl Tap {
+impl Observer {
     /// Creates an observer with no observations.
-    pub fn new(trace: Trace, fired: Fired) -> Tap {
-        Tap { seen: Arc::default(), trace, fired }
+    pub fn new(trace: Trace, coverage: Coverage) -> Observer {
+        Observer { seen: Arc::default(), trace, coverage }
     }
 
     /// Locks and returns the observations.
-    pub fn seen(&self) -> MutexGuard<'_, Seen> {
+    pub fn observations(&self) -> MutexGuard<'_, Observations> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records that `machine` sent an append request, and checks that its term has only one leader.
-    pub fn append(&self, machine: Machine, group: GroupId, body: &Bytes) {
-        let Some((term, node)) = author(body) else { return };
-        let found = one_leader::append(&mut self.seen(), group, term, node);
+    pub fn record_append(&self, machine: MachineId, group: GroupId, body: &Bytes) {
+        let Some((term, node)) = append_sender(body) else { return };
+        let found = one_leader::append(&mut self.observations(), group, term, node);
         match found {
             Ok(true) => {
                 self.trace.line(format_args!("{node} leads {group} in term {term}"));
-                self.seen().elected.push(machine);
+                self.observations().elected.push(machine);
             }
             Ok(false) => {}
-            Err(what) => self.trace.wrong("one leader a term", what),
+            Err(what) => self.trace.violation("one leader a term", what),
         }
     }
 
     /// Records and validates a backup that was requested at time `requested_at`.
-    pub fn backup(&self, began: i64, bytes: &[u8]) {
-        if let Err(problem) = self.read_backup(began, bytes) {
-            self.trace.wrong("never forgotten", format!("a backup is invalid: {problem}"));
+    pub fn record_backup(&self, requested_at: i64, bytes: &[u8]) {
+        if let Err(problem) = self.read_backup(requested_at, bytes) {
+            self.trace.violation("never forgotten", format!("a backup is invalid: {problem}"));
         }
     }
 
-    fn read_backup(&self, began: i64, bytes: &[u8]) -> Result<(), String> {
+    fn read_backup(&self, requested_at: i64, bytes: &[u8]) -> Result<(), String> {
         let mut reader = Reader::open(bytes).map_err(|error| error.to_string())?;
-        let mut reach = BTreeMap::new();
+        let mut last_indexes = BTreeMap::new();
         let (mut agreed, mut in_force) = (PolicyVersion(0), PolicyVersion(0));
         while let Some(group) = reader.next_group().map_err(|error| error.to_string())? {
-            reach.insert(group.id, group.index.0);
+            last_indexes.insert(group.id, group.index.0);
             if group.id == GroupId::CONTROL {
                 let mut state = Vec::new();
                 reader.group_data().read_to_end(&mut state).map_err(|error| error.to_string())?;
@@ -153,96 +153,96 @@ impl Tap {
             } else {
                 let shard = reader.shard().map_err(|error| error.to_string())?;
                 in_force = in_force.max(shard.policies().version);
-                let sighting = Sighting { machine: None, digest: shard.digest().0 };
-                self.seen().digests.entry((group.id, group.index.0)).or_default().push(sighting);
+                let sample = DigestSample { machine: None, digest: shard.digest().0 };
+                self.observations().digests.entry((group.id, group.index.0)).or_default().push(sample);
             }
         }
         // A cluster restored from such a backup could never install its policies on that shard.
         if agreed < in_force {
             return Err(format!("the control group has policies {agreed}, but a shard has the newer {in_force}"));
         }
-        self.trace.line(format_args!("a backup was taken, up to the indexes {reach:?}"));
-        self.seen().backups.push((began, reach));
+        self.trace.line(format_args!("a backup was taken, up to the indexes {last_indexes:?}"));
+        self.observations().backups.push((requested_at, last_indexes));
         Ok(())
     }
 
     /// Polls `node` until its machine stops.
-    pub async fn watch(self, machine: Machine, wipes: u64, node: Arc<Node>) {
+    pub async fn watch(self, machine: MachineId, wipes: u64, node: Arc<Node>) {
         let mut cursors: BTreeMap<GroupId, u64> = BTreeMap::new();
         let mut covered: BTreeMap<GroupId, (u64, u64)> = BTreeMap::new();
-        let mut bounds: BTreeMap<GroupId, (Shortened, Grown)> = BTreeMap::new();
+        let mut bounds: BTreeMap<GroupId, (PurgeCheck, GrowthCheck)> = BTreeMap::new();
         let mut known: Option<Arc<ControlState>> = None;
         loop {
-            tokio::time::sleep(PERIOD).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let Some(log) = node.log() else { continue };
-            let found = members::runs(&mut self.seen(), log.identity().node, machine, wipes);
-            self.told("nodes come and go", found);
+            let found = members::runs(&mut self.observations(), log.identity().node, machine, wipes);
+            self.report("nodes come and go", found);
             // An unchanged control state has already been checked.
             if let Some(state) = Cluster::state(&*node)
                 && known.as_ref().is_none_or(|known| !Arc::ptr_eq(known, &state))
             {
                 known = Some(Arc::clone(&state));
-                let found = digests::agreed(&mut self.seen(), machine, state);
-                self.told("digests", found);
+                let found = digests::agreed(&mut self.observations(), machine, state);
+                self.report("digests", found);
             }
             for replica in Cluster::status(&*node).replicas {
                 let group = GroupId(replica.shard);
                 let applied = replica.applied_index;
-                self.state(machine, group, &replica);
+                self.record_state(machine, group, &replica);
                 let log = log.group(group);
                 let marks = log.marks();
                 let (snapshot, purged) = (replica.snapshot_index, marks.purged.map_or(0, |p| p.index.0));
-                self.compaction(machine, &mut covered, group, (snapshot, purged));
-                let (shortened, grown) = bounds.entry(group).or_default();
-                let found = shortened.look(snapshot, purged).and(grown.look(&replica, marks.len()));
-                let whose = |what: String| format!("the log of {group} on machine {machine}: {what}");
-                self.told("bounded", found.map_err(whose));
+                self.record_compaction(machine, &mut covered, group, (snapshot, purged));
+                let (purges, growth) = bounds.entry(group).or_default();
+                let found = purges.poll(snapshot, purged).and(growth.poll(&replica, marks.len()));
+                let locate = |what: String| format!("the log of {group} on machine {machine}: {what}");
+                self.report("bounded", found.map_err(locate));
                 let from = cursors.get(&group).copied().unwrap_or(0);
                 // Skip a log that ends before the applied index. A snapshot was installed over it, so it is about to be
                 // discarded and may conflict with the snapshot.
-                let is_over = log.marks().last.is_none_or(|last| last.index.0 < applied);
-                if applied < from || is_over {
+                let is_superseded = log.marks().last.is_none_or(|last| last.index.0 < applied);
+                if applied < from || is_superseded {
                     continue;
                 }
-                if let Ok(entries) = log.read(from..applied + 1, READ).await {
+                if let Ok(entries) = log.read(from..applied + 1, READ_BYTES).await {
                     for entry in entries {
                         cursors.insert(group, entry.id.index.0 + 1);
-                        self.entry(machine, group, entry);
+                        self.record_entry(machine, group, entry);
                     }
                 }
             }
         }
     }
 
-    fn told(&self, checker: &str, found: Found) {
+    fn report(&self, checker: &str, found: CheckResult) {
         if let Err(what) = found {
-            self.trace.wrong(checker, what);
+            self.trace.violation(checker, what);
         }
     }
 
-    fn compaction(
+    fn record_compaction(
         &self,
-        machine: Machine,
+        machine: MachineId,
         covered: &mut BTreeMap<GroupId, (u64, u64)>,
         group: GroupId,
         (snapshot, purged): (u64, u64),
     ) {
         let before = covered.insert(group, (snapshot, purged)).unwrap_or((snapshot, purged));
         if snapshot > before.0 {
-            self.fired.count(Fault::SnapshotTaken);
+            self.coverage.count(Fault::SnapshotTaken);
             self.trace.line(format_args!("{group}: machine {machine} has a snapshot up to {snapshot}"));
         }
         if purged > before.1 {
-            self.fired.count(Fault::LogPurged);
+            self.coverage.count(Fault::LogPurged);
             self.trace.line(format_args!("{group}: machine {machine} has purged its log up to {purged}"));
         }
     }
 
-    fn state(&self, machine: Machine, group: GroupId, replica: &quorate_proto::v1::ReplicaStatus) {
-        let mut seen = self.seen();
+    fn record_state(&self, machine: MachineId, group: GroupId, replica: &quorate_proto::v1::ReplicaStatus) {
+        let mut seen = self.observations();
         seen.keys.insert((group, machine), replica.keys);
         seen.policies.insert((group, machine), replica.policy_version);
-        seen.led.insert((group, machine), (replica.term, replica.leader));
+        seen.reported_leaders.insert((group, machine), (replica.term, replica.leader));
         let before = seen.applied.insert((group, machine), replica.applied_index);
         if group == GroupId::CONTROL || before == Some(replica.applied_index) || replica.applied_index == 0 {
             return;
@@ -250,30 +250,34 @@ impl Tap {
         let digest = replica.digest[..].try_into().map_or(0, u128::from_be_bytes);
         let index = replica.applied_index;
         self.trace.line(format_args!("{group}: machine {machine} has applied up to {index}: {digest:032x}"));
-        seen.digests.entry((group, index)).or_default().push(Sighting { machine: Some(machine), digest });
+        seen.digests.entry((group, index)).or_default().push(DigestSample { machine: Some(machine), digest });
     }
 
-    fn entry(&self, machine: Machine, group: GroupId, entry: Entry) {
+    fn record_entry(&self, machine: MachineId, group: GroupId, entry: Entry) {
         let (index, term, payload) = (entry.id.index.0, entry.id.term.0, entry.payload.clone());
-        let tells = entry.kind == EntryKind::Membership || (group == GroupId::CONTROL && !payload.is_empty());
-        let told = tells.then(|| entry.clone());
-        let applied = Applied { term, kind: entry.kind as u8, payload: entry.payload, seen: self.trace.now() };
-        let found = log_matching::applied(&mut self.seen(), machine, group, index, applied);
+        let is_traced = entry.kind == EntryKind::Membership || (group == GroupId::CONTROL && !payload.is_empty());
+        let traced = is_traced.then(|| entry.clone());
+        let applied =
+            AppliedEntry { term, kind: entry.kind as u8, payload: entry.payload, observed_at: self.trace.now() };
+        let found = log_matching::applied(&mut self.observations(), machine, group, index, applied);
         match found {
             Ok(true) => {
-                self.trace.line(format_args!("{group}: entry {index} of term {term} is applied: {}", Sum(&payload)));
-                match told.map(|entry| decode(group, entry)) {
+                self.trace.line(format_args!(
+                    "{group}: entry {index} of term {term} is applied: {}",
+                    PayloadSummary(&payload)
+                ));
+                match traced.map(|entry| decode(group, entry)) {
                     Some(Ok(Dumped::Membership(members))) => {
                         let voters = members.get_joint_config().clone();
                         self.trace.line(format_args!("{group}: the voters are now {voters:?}"));
-                        self.seen().voters.insert(group, voters);
+                        self.observations().voters.insert(group, voters);
                     }
                     Some(Ok(agreed)) => self.trace.line(format_args!("{group}: control command: {agreed:.200?}")),
                     _ => {}
                 }
             }
             Ok(false) => {}
-            Err(what) => self.trace.wrong("log matching", what),
+            Err(what) => self.trace.violation("log matching", what),
         }
     }
 }
@@ -289,9 +293,9 @@ mod tests {
 
     /// Returns the violations for a backup whose only shard has policy version `in_force` and whose control group has
     /// version `agreed`.
-    fn saved(in_force: u64, agreed: u64) -> Vec<String> {
+    fn backup_violations(in_force: u64, agreed: u64) -> Vec<String> {
         let set = |version| PolicySet { version: PolicyVersion(version), policies: Vec::new() };
-        let mut shard = Shard::new(ShardId(1), quorate_core::Arc::WHOLE);
+        let mut shard = Shard::new(ShardId(1), quorate_core::HashRange::WHOLE);
         let _installed = shard.apply_one(Term(1), Index(1), Stamp(1), &Command::Install(set(in_force)));
         let mut state = ControlState::default();
         state.policies = Arc::new(set(agreed));
@@ -302,32 +306,32 @@ mod tests {
         shard.capture().write(&mut writer.group_data()).unwrap();
         writer.group(&group(GroupId::CONTROL)).unwrap();
         writer.data(&state.encode()).unwrap();
-        let tap = Tap::new(Trace::default(), Fired::default());
-        tap.backup(0, &writer.end().unwrap());
-        tap.trace.wrongs()
+        let observer = Observer::new(Trace::default(), Coverage::default());
+        observer.record_backup(0, &writer.end().unwrap());
+        observer.trace.violations()
     }
 
     /// Returns the hash of a trace in which a shard applies one entry and reaches the state `digest`.
-    fn story(payload: &'static str, digest: u8) -> Option<u64> {
-        let tap = Tap::new(Trace::new(false, true), Fired::default());
+    fn trace_hash(payload: &'static str, digest: u8) -> Option<u64> {
+        let observer = Observer::new(Trace::new(false, true), Coverage::default());
         let id = EntryId { term: Term(1), index: Index(1) };
-        tap.entry(0, GroupId(1), Entry { id, kind: EntryKind::Proposal, payload: payload.into() });
+        observer.record_entry(0, GroupId(1), Entry { id, kind: EntryKind::Proposal, payload: payload.into() });
         let digest = vec![digest; 16].into();
-        tap.state(0, GroupId(1), &ReplicaStatus { applied_index: 1, digest, ..ReplicaStatus::default() });
-        tap.trace.hash()
+        observer.record_state(0, GroupId(1), &ReplicaStatus { applied_index: 1, digest, ..ReplicaStatus::default() });
+        observer.trace.hash()
     }
 
     #[test]
     fn trace_hash_depends_on_entries_and_digests() {
-        assert!(story("one", 1).is_some());
-        assert_eq!(story("one", 1), story("one", 1));
-        assert_ne!(story("one", 1), story("two", 1));
-        assert_ne!(story("one", 1), story("one", 2));
+        assert!(trace_hash("one", 1).is_some());
+        assert_eq!(trace_hash("one", 1), trace_hash("one", 1));
+        assert_ne!(trace_hash("one", 1), trace_hash("two", 1));
+        assert_ne!(trace_hash("one", 1), trace_hash("one", 2));
     }
 
     #[test]
     fn backup_with_policies_older_than_a_shards_is_a_violation() {
-        assert_eq!(saved(2, 2), [""; 0]);
-        assert!(saved(2, 1)[0].contains("the control group has policies v1, but a shard has the newer v2"));
+        assert_eq!(backup_violations(2, 2), [""; 0]);
+        assert!(backup_violations(2, 1)[0].contains("the control group has policies v1, but a shard has the newer v2"));
     }
 }

@@ -10,32 +10,32 @@ use std::{fmt, io};
 
 use tokio::runtime::{self, Handle, Runtime};
 
-use crate::net::Machine;
+use crate::net::MachineId;
 
 thread_local! {
     /// The trace that [`LogWriter`] writes to on this thread.
-    static LOGGED: RefCell<Trace> = RefCell::default();
+    static LOG_TARGET: RefCell<Trace> = RefCell::default();
 }
 
 /// The trace of one run. Clones write to the same trace.
 #[derive(Clone, Debug, Default)]
-pub struct Trace(Arc<Mutex<Lines>>);
+pub struct Trace(Arc<Mutex<TraceState>>);
 
 #[derive(Debug, Default)]
-struct Lines {
+struct TraceState {
     now: i64,
-    kept: bool,
+    keep_lines: bool,
     hashed: bool,
     lines: Vec<String>,
     hasher: DefaultHasher,
     count: u64,
-    wrong: Vec<String>,
-    machines: Vec<(runtime::Id, Machine)>,
+    violations: Vec<String>,
+    machines: Vec<(runtime::Id, MachineId)>,
 }
 
-impl Lines {
-    fn dated(&self, what: fmt::Arguments<'_>) -> String {
-        format!("{:>10.3} {what}", self.now as f64 / 1e6)
+impl TraceState {
+    fn timestamped(&self, message: fmt::Arguments<'_>) -> String {
+        format!("{:>10.3} {message}", self.now as f64 / 1e6)
     }
 }
 
@@ -44,23 +44,23 @@ impl Lines {
 ///
 /// ```
 /// use std::io::Write as _;
-/// use quorate_sim::common::trace::{Log, Trace};
+/// use quorate_sim::common::trace::{LogWriter, Trace};
 /// let trace = Trace::new(true, false);
-/// trace.take_log();
-/// Log.write_all(b"INFO connected\n").unwrap();
+/// trace.capture_logs();
+/// LogWriter.write_all(b"INFO connected\n").unwrap();
 /// assert_eq!(trace.lines(), ["     0.000 logged: INFO connected"]);
 /// ```
 #[derive(Debug)]
-pub struct Log;
+pub struct LogWriter;
 
-impl io::Write for Log {
+impl io::Write for LogWriter {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let (runtime, text) = (Handle::try_current().ok().map(|handle| handle.id()), String::from_utf8_lossy(event));
-        LOGGED.with_borrow(|trace| {
+        LOG_TARGET.with_borrow(|trace| {
             let mut lines = trace.lock();
             let line = match lines.machines.iter().rfind(|(id, _)| Some(*id) == runtime) {
-                Some((_, machine)) => lines.dated(format_args!("machine {machine} logged: {}", text.trim())),
-                None => lines.dated(format_args!("logged: {}", text.trim())),
+                Some((_, machine)) => lines.timestamped(format_args!("machine {machine} logged: {}", text.trim())),
+                None => lines.timestamped(format_args!("logged: {}", text.trim())),
             };
             lines.lines.push(line);
         });
@@ -75,17 +75,17 @@ impl io::Write for Log {
 impl Trace {
     /// Creates a trace that keeps and hashes its lines if `keep_lines` is set, or only hashes them if `hashed` is set.
     /// Violations are always recorded.
-    pub fn new(kept: bool, hashed: bool) -> Trace {
-        Trace(Arc::new(Mutex::new(Lines { kept, hashed: kept || hashed, ..Lines::default() })))
+    pub fn new(keep_lines: bool, hashed: bool) -> Trace {
+        Trace(Arc::new(Mutex::new(TraceState { keep_lines, hashed: keep_lines || hashed, ..TraceState::default() })))
     }
 
     /// Directs this thread's writes to [`LogWriter`] into this trace.
-    pub fn take_log(&self) {
-        LOGGED.set(self.clone());
+    pub fn capture_logs(&self) {
+        LOG_TARGET.set(self.clone());
     }
 
     /// Attributes the log events of `runtime` to `machine`.
-    pub fn runs_on(&self, runtime: &Runtime, machine: Machine) {
+    pub fn register_runtime(&self, runtime: &Runtime, machine: MachineId) {
         self.lock().machines.push((runtime.handle().id(), machine));
     }
 
@@ -100,36 +100,36 @@ impl Trace {
     }
 
     /// Records an event.
-    pub fn line(&self, what: fmt::Arguments<'_>) {
+    pub fn line(&self, message: fmt::Arguments<'_>) {
         let mut lines = self.lock();
         if !lines.hashed {
             return;
         }
-        let line = lines.dated(what);
+        let line = lines.timestamped(message);
         lines.hasher.write(line.as_bytes());
         lines.count += 1;
-        if lines.kept {
+        if lines.keep_lines {
             lines.lines.push(line);
         }
     }
 
     /// Records that the checker named `checker` found an invariant violation.
-    pub fn wrong(&self, checker: &str, what: impl fmt::Display) {
-        debug_assert!(NAMES.contains(&checker), "unknown checker name {checker:?}");
-        self.line(format_args!("FAILED {checker}: {what}"));
+    pub fn violation(&self, checker: &str, message: impl fmt::Display) {
+        debug_assert!(CHECKER_NAMES.contains(&checker), "unknown checker name {checker:?}");
+        self.line(format_args!("FAILED {checker}: {message}"));
         let mut lines = self.lock();
         let at = lines.now as f64 / 1e6;
-        lines.wrong.push(format!("{checker}: {what} (at {at:.3} s)"));
+        lines.violations.push(format!("{checker}: {message} (at {at:.3} s)"));
     }
 
     /// Returns all violations so far, each prefixed with its checker's name.
-    pub fn wrongs(&self) -> Vec<String> {
-        self.lock().wrong.clone()
+    pub fn violations(&self) -> Vec<String> {
+        self.lock().violations.clone()
     }
 
     /// Returns whether any violation has been recorded.
-    pub fn is_wrong(&self) -> bool {
-        !self.lock().wrong.is_empty()
+    pub fn has_violation(&self) -> bool {
+        !self.lock().violations.is_empty()
     }
 
     /// Returns the hash of all lines so far, or `None` if hashing is off.
@@ -145,7 +145,7 @@ impl Trace {
         self.lock().lines.clone()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Lines> {
+    fn lock(&self) -> MutexGuard<'_, TraceState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -15,17 +15,17 @@ use quorate_proto::v1;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::{UnboundedReceiverStream, WatchStream};
 
-use crate::net::{LaneId, Machine, Net};
+use crate::net::{ChannelId, MachineId, Net};
 use crate::peers::{Nodes, machine_of};
 
 /// The timeout for opening a stream.
-const OPEN: Duration = Duration::from_secs(2);
+const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A client's transport to the nodes.
 #[derive(Clone)]
 pub struct SimWire {
     /// The client's machine.
-    pub here: Machine,
+    pub here: MachineId,
     /// The simulated network.
     pub net: Net,
     /// The running nodes, by machine.
@@ -35,24 +35,24 @@ pub struct SimWire {
 }
 
 /// The handle through which deliveries reach the receiving end of a stream. Closing it ends the stream.
-struct Ear<T>(Arc<Mutex<Option<mpsc::UnboundedSender<T>>>>);
+struct Inbox<T>(Arc<Mutex<Option<mpsc::UnboundedSender<T>>>>);
 
-impl<T> Clone for Ear<T> {
+impl<T> Clone for Inbox<T> {
     fn clone(&self) -> Self {
-        Ear(Arc::clone(&self.0))
+        Inbox(Arc::clone(&self.0))
     }
 }
 
-impl<T> Ear<T> {
-    fn new() -> (Ear<T>, mpsc::UnboundedReceiver<T>) {
+impl<T> Inbox<T> {
+    fn new() -> (Inbox<T>, mpsc::UnboundedReceiver<T>) {
         let (sender, receiver) = mpsc::unbounded_channel();
-        (Ear(Arc::new(Mutex::new(Some(sender)))), receiver)
+        (Inbox(Arc::new(Mutex::new(Some(sender)))), receiver)
     }
 
-    fn tell(&self, what: T) {
+    fn push(&self, message: T) {
         if let Some(sender) = &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
             // If the receiver has been dropped, the message is discarded.
-            let _ = sender.send(what);
+            let _ = sender.send(message);
         }
     }
 
@@ -63,13 +63,13 @@ impl<T> Ear<T> {
 }
 
 /// The responses on a connection. Dropping the stream closes the connection.
-struct Coming<T> {
-    back: LaneId,
+struct ResponseStream<T> {
+    response_channel: ChannelId,
     net: Net,
     stream: UnboundedReceiverStream<Result<T, WireError>>,
 }
 
-impl<T> Stream for Coming<T> {
+impl<T> Stream for ResponseStream<T> {
     type Item = Result<T, WireError>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -77,24 +77,24 @@ impl<T> Stream for Coming<T> {
     }
 }
 
-impl<T> Drop for Coming<T> {
+impl<T> Drop for ResponseStream<T> {
     fn drop(&mut self) {
-        self.net.hang_up(self.back);
+        self.net.hang_up(self.response_channel);
     }
 }
 
 /// The client's end of a connection to a node.
 struct Connection<T> {
-    to: Machine,
-    there: LaneId,
-    back: LaneId,
-    ear: Ear<Result<T, WireError>>,
-    coming: Coming<T>,
+    to: MachineId,
+    request_channel: ChannelId,
+    response_channel: ChannelId,
+    inbox: Inbox<Result<T, WireError>>,
+    responses: ResponseStream<T>,
 }
 
 impl SimWire {
     /// Returns a copy of this transport for a new client, with its own `dead` flag.
-    pub fn anew(&self) -> SimWire {
+    pub fn for_new_client(&self) -> SimWire {
         SimWire { dead: Arc::default(), ..self.clone() }
     }
 
@@ -107,20 +107,22 @@ impl SimWire {
             return Err(WireError::new("the client has died"));
         }
         let to = machine_of(address).ok_or_else(|| WireError::new("unknown address"))?;
-        let (there, back) = self.net.connect(self.here, to).ok_or_else(|| WireError::new("connection refused"))?;
-        let (ear, incoming) = Ear::new();
-        let broken = ear.clone();
-        let deed = move || {
-            broken.tell(Err(WireError::new("the stream broke")));
+        let (request_channel, response_channel) =
+            self.net.connect(self.here, to).ok_or_else(|| WireError::new("connection refused"))?;
+        let (inbox, incoming) = Inbox::new();
+        let broken = inbox.clone();
+        let delivery = move || {
+            broken.push(Err(WireError::new("the stream broke")));
             broken.close();
         };
-        self.net.on_break(back, Box::new(deed));
-        let coming = Coming { back, net: self.net.clone(), stream: UnboundedReceiverStream::new(incoming) };
-        Ok(Connection { to, there, back, ear, coming })
+        self.net.on_break(response_channel, Box::new(delivery));
+        let responses =
+            ResponseStream { response_channel, net: self.net.clone(), stream: UnboundedReceiverStream::new(incoming) };
+        Ok(Connection { to, request_channel, response_channel, inbox, responses })
     }
 
     /// Calls `answers` on the node to open the response stream, and waits for the node's confirmation.
-    async fn begin<T: Send + 'static, S>(
+    async fn open_stream<T: Send + 'static, S>(
         &self,
         connection: &Connection<T>,
         answers: impl FnOnce(Arc<Node>) -> Result<S, &'static str> + Send + 'static,
@@ -128,19 +130,19 @@ impl SimWire {
     where
         S: Stream<Item = T> + Send + Unpin + 'static,
     {
-        let (told, begun) = oneshot::channel();
+        let (confirm, confirmed) = oneshot::channel();
         let (net, nodes) = (self.net.clone(), self.nodes.clone());
-        let (to, back, ear) = (connection.to, connection.back, connection.ear.clone());
-        let begin = move || {
+        let (to, response_channel, inbox) = (connection.to, connection.response_channel, connection.inbox.clone());
+        let open = move || {
             let answers = nodes.get(to).ok_or("the node is still starting").and_then(answers);
-            let begins = answers.as_ref().map(|_| ()).map_err(|problem| *problem);
-            net.stream(back, Box::new(move || _ = told.send(begins)));
+            let opened = answers.as_ref().map(|_| ()).map_err(|problem| *problem);
+            net.stream(response_channel, Box::new(move || _ = confirm.send(opened)));
             if let Ok(answers) = answers {
-                tokio::spawn(forward(net, back, ear, answers));
+                tokio::spawn(forward(net, response_channel, inbox, answers));
             }
         };
-        self.net.stream(connection.there, Box::new(begin));
-        match tokio::time::timeout(OPEN, begun).await {
+        self.net.stream(connection.request_channel, Box::new(open));
+        match tokio::time::timeout(STREAM_OPEN_TIMEOUT, confirmed).await {
             Ok(Ok(Ok(()))) => Ok(()),
             Ok(Ok(Err(problem))) => Err(WireError::new(problem)),
             Ok(Err(_)) | Err(_) => Err(WireError::new("the node did not open the stream")),
@@ -151,18 +153,18 @@ impl SimWire {
 /// Forwards the node's responses to the client until the connection closes.
 async fn forward<T: Send + 'static>(
     net: Net,
-    back: LaneId,
-    ear: Ear<Result<T, WireError>>,
+    response_channel: ChannelId,
+    inbox: Inbox<Result<T, WireError>>,
     mut answers: impl Stream<Item = T> + Unpin,
 ) {
     while let Some(answer) = answers.next().await {
-        if !net.is_open(back) {
+        if !net.is_open(response_channel) {
             return;
         }
-        let ear = ear.clone();
-        net.stream(back, Box::new(move || ear.tell(Ok(answer))));
+        let inbox = inbox.clone();
+        net.stream(response_channel, Box::new(move || inbox.push(Ok(answer))));
     }
-    net.stream(back, Box::new(move || ear.close()));
+    net.stream(response_channel, Box::new(move || inbox.close()));
 }
 
 impl Wire for SimWire {
@@ -175,14 +177,16 @@ impl Wire for SimWire {
         async move {
             let connection = wire.connect(&address)?;
             let answers = move |node: Arc<Node>| {
-                let newest = node.topology();
-                let known = newest.borrow().as_ref().map(|news| news.known_to(&client));
+                let topology = node.topology();
+                let known = topology.borrow().as_ref().map(|snapshot| snapshot.client_policy_version(&client));
                 let Some(mut known) = known else { return Err(NO_CLUSTER) };
-                let updates = WatchStream::new(newest);
-                Ok(updates.filter_map(move |news| std::future::ready(news.map(|news| news.message(&mut known)))))
+                let updates = WatchStream::new(topology);
+                Ok(updates.filter_map(move |snapshot| {
+                    std::future::ready(snapshot.map(|snapshot| snapshot.message(&mut known)))
+                }))
             };
-            wire.begin(&connection, answers).await?;
-            Ok(connection.coming.boxed())
+            wire.open_stream(&connection, answers).await?;
+            Ok(connection.responses.boxed())
         }
         .boxed()
     }
@@ -203,28 +207,28 @@ impl Wire for SimWire {
         let (wire, address) = (self.clone(), address.to_owned());
         async move {
             let connection = wire.connect(&address)?;
-            let (node_ear, arriving) = Ear::new();
-            let broken = node_ear.clone();
-            wire.net.on_break(connection.there, Box::new(move || broken.close()));
+            let (node_inbox, arriving) = Inbox::new();
+            let broken = node_inbox.clone();
+            wire.net.on_break(connection.request_channel, Box::new(move || broken.close()));
             let answers = |node: Arc<Node>| {
                 if node.topology().borrow().is_none() {
                     return Err(NO_CLUSTER);
                 }
                 Ok(Frames::new(Arc::clone(node.ingress()), UnboundedReceiverStream::new(arriving)))
             };
-            wire.begin(&connection, answers).await?;
-            let (net, there) = (wire.net.clone(), connection.there);
+            wire.open_stream(&connection, answers).await?;
+            let (net, request_channel) = (wire.net.clone(), connection.request_channel);
             tokio::spawn(async move {
                 while let Some(frame) = frames.recv().await {
-                    if wire.is_dead() || !net.is_open(there) {
+                    if wire.is_dead() || !net.is_open(request_channel) {
                         return;
                     }
-                    let ear = node_ear.clone();
-                    net.stream(there, Box::new(move || ear.tell(frame)));
+                    let inbox = node_inbox.clone();
+                    net.stream(request_channel, Box::new(move || inbox.push(frame)));
                 }
-                net.stream(there, Box::new(move || node_ear.close()));
+                net.stream(request_channel, Box::new(move || node_inbox.close()));
             });
-            Ok(connection.coming.boxed())
+            Ok(connection.responses.boxed())
         }
         .boxed()
     }

@@ -10,20 +10,20 @@ use rustix::process::{Pid, Signal, kill_process};
 /// Runs `seed` in its own process, as a batch does. Returns the summary line and the whole output.
 fn seed(seed: u64) -> (String, String) {
     let mut sim = Command::new(env!("CARGO_BIN_EXE_sim"));
-    let told = sim.arg(seed.to_string()).args(["--lasts", "5000"]).output().unwrap();
-    let story = String::from_utf8(told.stdout).unwrap();
+    let output = sim.arg(seed.to_string()).args(["--lasts", "5000"]).output().unwrap();
+    let trace = String::from_utf8(output.stdout).unwrap();
     assert!(
-        told.status.success(),
+        output.status.success(),
         "seed {seed} failed; for its trace, run: just sim {seed} --lasts 5000\n{}",
-        last(&story)
+        last(&trace)
     );
-    let decisions = last(&story).split_whitespace().nth(2).and_then(|number| number.parse::<u64>().ok()).unwrap();
-    assert!(decisions > 50, "seed {seed} made too few decisions: {}", last(&story));
-    (last(&story).to_owned(), story)
+    let decisions = last(&trace).split_whitespace().nth(2).and_then(|number| number.parse::<u64>().ok()).unwrap();
+    assert!(decisions > 50, "seed {seed} made too few decisions: {}", last(&trace));
+    (last(&trace).to_owned(), trace)
 }
 
-fn last(story: &str) -> &str {
-    story.lines().last().unwrap_or_default()
+fn last(trace: &str) -> &str {
+    trace.lines().last().unwrap_or_default()
 }
 
 #[test]
@@ -35,12 +35,12 @@ fn same_seed_produces_same_trace() {
 
 #[test]
 fn node_logs_appear_in_trace_without_changing_its_hash() {
-    let story = |more: &[&str]| {
+    let trace = |more: &[&str]| {
         let mut sim = Command::new(env!("CARGO_BIN_EXE_sim"));
         sim.args(["1", "--theme", "any", "--nodes", "2", "--strikes", "0", "--lasts", "1000"]).args(more);
         String::from_utf8(sim.output().unwrap().stdout).unwrap()
     };
-    let (plain, logged) = (story(&[]), story(&["--log", "info"]));
+    let (plain, logged) = (trace(&[]), trace(&["--log", "info"]));
     assert!(logged.contains(" machine 0 logged: INFO ") && logged.contains(" machine 1 logged: INFO "));
     assert_eq!(last(&logged), last(&plain));
 }
@@ -101,8 +101,8 @@ fn exits_successfully_if_output_is_closed() {
 fn invalid_arguments_are_rejected() {
     let last = u64::MAX.to_string();
     let counts = [&["--threads", "0"][..], &["--from", &last], &["1", "--seeds", "2"], &["1", "--clients", "0"]];
-    for wrong in counts.into_iter().chain([&["1", "--log", "inof"][..], &["1", "--log", "openraft=inof"]]) {
-        let ended = Command::new(env!("CARGO_BIN_EXE_sim")).args(wrong).output().unwrap();
-        assert_eq!(ended.status.code(), Some(2), "{wrong:?}");
+    for invalid in counts.into_iter().chain([&["1", "--log", "inof"][..], &["1", "--log", "openraft=inof"]]) {
+        let ended = Command::new(env!("CARGO_BIN_EXE_sim")).args(invalid).output().unwrap();
+        assert_eq!(ended.status.code(), Some(2), "{invalid:?}");
     }
 }

@@ -9,41 +9,45 @@ use std::collections::BTreeMap;
 use quorate_core::ShardId;
 
 use super::replay::Replay;
-use super::{Found, Secrets};
-use crate::history::{Call, Op, Verdict, is_of_shard};
-use crate::load::{LEAKY, OPEN, SHADOW, SHARED};
+use super::{CheckResult, KeySpace};
+use crate::history::{Call, Op, Verdict, is_from_shard};
+use crate::load::{FAIL_OPEN, LEAKY, LOCAL_SHARE, SHADOW};
 
 /// Checks that the log has a refund for each charge of a denied check that is reported as not charged.
-pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>, secrets: &Secrets) -> Found {
+pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>, key_space: &KeySpace) -> CheckResult {
     let corrections: BTreeMap<_, _> = replays.iter().map(|(shard, replay)| (*shard, replay.corrections())).collect();
     for (number, op) in ops.iter().enumerate() {
-        let (Call::Check(asked), Some(verdict)) = (&op.call, op.outcome.verdict()) else { continue };
+        let (Call::Check(requested), Some(verdict)) = (&op.call, op.outcome.verdict()) else { continue };
         if verdict.allowed || verdict.remembered {
             continue;
         }
         // Charges to a client's local share are not in any log.
-        for told in verdict.limits.iter().filter(|told| is_of_shard(&told.receipt)) {
-            let Some(asked) = asked.iter().find(|asked| *asked.policy == *told.of.0 && asked.key == told.of.1) else {
-                return Err(format!("call {number} returned a result for a limit that it did not request: {told:?}"));
+        for result in verdict.limits.iter().filter(|result| is_from_shard(&result.receipt)) {
+            let Some(requested) =
+                requested.iter().find(|requested| *requested.policy == *result.policy && requested.key == result.key)
+            else {
+                return Err(format!("call {number} returned a result for a limit that it did not request: {result:?}"));
             };
             let denied_here =
-                verdict.limits.iter().any(|limit| limit.receipt == told.receipt && !limit.allowed && !limit.shadow);
-            let was_charged = told.allowed && !denied_here && asked.cost > 0;
-            let place = told.receipt.position();
-            if !was_charged || replays.get(&told.receipt.shard).is_some_and(|replay| replay.is_look(place)) {
+                verdict.limits.iter().any(|limit| limit.receipt == result.receipt && !limit.allowed && !limit.shadow);
+            let was_charged = result.allowed && !denied_here && requested.cost > 0;
+            let position = result.receipt.position();
+            if !was_charged || replays.get(&result.receipt.shard).is_some_and(|replay| replay.is_peek(position)) {
                 continue;
             }
-            if asked.policy == LEAKY && is_denied_before_places(&op.call, verdict) {
-                return Err(format!("call {number} was denied, but still took a queue slot of {asked:?}: {verdict:?}"));
+            if requested.policy == LEAKY && is_denied_before_leaky_bucket(&op.call, verdict) {
+                return Err(format!(
+                    "call {number} was denied, but still took a queue slot of {requested:?}: {verdict:?}"
+                ));
             }
-            if told.charged {
+            if result.charged {
                 continue;
             }
-            let Some((policy, key)) = secrets.print(asked.policy, &asked.key) else { continue };
-            let refunds = corrections.get(&told.receipt.shard).and_then(|all| all.get(&(place, policy, key)));
+            let Some((policy, key)) = key_space.fingerprint(requested.policy, &requested.key) else { continue };
+            let refunds = corrections.get(&result.receipt.shard).and_then(|all| all.get(&(position, policy, key)));
             if refunds.is_none() {
                 return Err(format!(
-                    "call {number} was denied, but its charge of {asked:?} was never refunded: {verdict:?}"
+                    "call {number} was denied, but its charge of {requested:?} was never refunded: {verdict:?}"
                 ));
             }
         }
@@ -54,7 +58,10 @@ pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>, secrets: &Secrets)
 /// Returns whether the check was denied by a limit that the client must wait for before it charges the leaky bucket.
 /// The client does not wait that long for limits that have a fallback. Checks with several leaky buckets are exempt,
 /// because one of the buckets has to be charged first.
-fn is_denied_before_places(call: &Call, verdict: &Verdict) -> bool {
-    call.asked().iter().filter(|one| one.policy == LEAKY).count() == 1
-        && verdict.limits.iter().any(|told| !told.allowed && ![OPEN, SHARED, SHADOW].contains(&&*told.of.0))
+fn is_denied_before_leaky_bucket(call: &Call, verdict: &Verdict) -> bool {
+    call.limits().iter().filter(|one| one.policy == LEAKY).count() == 1
+        && verdict
+            .limits
+            .iter()
+            .any(|result| !result.allowed && ![FAIL_OPEN, LOCAL_SHARE, SHADOW].contains(&&*result.policy))
 }

@@ -13,87 +13,88 @@ use quorate_client::DecidedBy;
 use quorate_core::{Position, Receipt, Term};
 use quorate_law::{Limiter, Rule, Time};
 
-use super::Found;
-use crate::history::{Asked, Call, LOCAL, Op, Outcome, Told, Verdict};
-use crate::load::{self, OPEN, SHADOW, SHARED};
+use super::CheckResult;
+use crate::history::{Call, LOCAL, LimitRequest, LimitResult, Op, Outcome, Verdict};
+use crate::load::{self, FAIL_OPEN, LOCAL_SHARE, SHADOW};
 
 /// Checks every call that the cluster did not decide, or decided only in part.
-pub fn check(ops: &[Op]) -> Found {
+pub fn check(ops: &[Op]) -> CheckResult {
     for (number, op) in ops.iter().enumerate() {
         let found = match &op.outcome {
-            Outcome::Alone(by, verdict) => is_wanted(&op.call, *by, verdict),
-            Outcome::Failed { kind, .. } if kind.is_unavailable() && is_let_through(&op.call) => {
+            Outcome::Fallback(by, verdict) => check_fallback(&op.call, *by, verdict),
+            Outcome::Failed { kind, .. } if kind.is_unavailable() && has_fallback(&op.call) => {
                 Err("the call failed although all its policies have a fallback")
             }
             _ => Ok(()),
         };
         found.map_err(|what| format!("call {number}, {:?}: {what}; outcome: {:?}", op.call, op.outcome))?;
     }
-    shares(ops)
+    check_shares(ops)
 }
 
 /// Returns whether every policy of the call has a fallback, so that the client can decide without the cluster.
-fn is_let_through(call: &Call) -> bool {
-    let asks = matches!(call, Call::Check(_) | Call::Peek(_) | Call::Reserve(_) | Call::Acquire(_));
-    asks && call.asked().iter().all(|one| [OPEN, SHARED].contains(&one.policy))
+fn has_fallback(call: &Call) -> bool {
+    let is_check = matches!(call, Call::Check(_) | Call::Peek(_) | Call::Reserve(_) | Call::Acquire(_));
+    is_check && call.limits().iter().all(|one| [FAIL_OPEN, LOCAL_SHARE].contains(&one.policy))
 }
 
 /// Checks that a fallback decision is one that the call's policies allow.
-fn is_wanted(call: &Call, by: DecidedBy, verdict: &Verdict) -> Result<(), &'static str> {
-    let is_told = |one: &Asked| verdict.limits.iter().any(|told| *told.of.0 == *one.policy && told.of.1 == one.key);
+fn check_fallback(call: &Call, by: DecidedBy, verdict: &Verdict) -> Result<(), &'static str> {
+    let has_result =
+        |one: &LimitRequest| verdict.limits.iter().any(|result| *result.policy == *one.policy && result.key == one.key);
     // The fallback never denies for the shadow policy, so that policy needs no result.
-    if !call.asked().iter().all(|one| [OPEN, SHADOW].contains(&one.policy) || is_told(one)) {
+    if !call.limits().iter().all(|one| [FAIL_OPEN, SHADOW].contains(&one.policy) || has_result(one)) {
         return Err("the client decided without a result for a policy that fails closed");
     }
-    let mut own = verdict.limits.iter().filter(|told| told.receipt.shard == LOCAL).peekable();
-    let who = if own.peek().is_some() { DecidedBy::Local } else { DecidedBy::FailOpen };
-    if by != who {
+    let mut local = verdict.limits.iter().filter(|result| result.receipt.shard == LOCAL).peekable();
+    let expected = if local.peek().is_some() { DecidedBy::Local } else { DecidedBy::FailOpen };
+    if by != expected {
         return Err("`decided_by` does not match the results");
     }
-    if own.any(|told| *told.of.0 != *SHARED) {
+    if local.any(|result| *result.policy != *LOCAL_SHARE) {
         return Err("the client used a local share of a policy that has no share");
     }
-    if verdict.allowed && verdict.limits.iter().any(|told| !told.allowed && !told.shadow) {
+    if verdict.allowed && verdict.limits.iter().any(|result| !result.allowed && !result.shadow) {
         return Err("the check was granted although a limit denies it");
     }
     Ok(())
 }
 
 /// Identifies a local decision: the term identifies the client's local table, and the position orders its decisions.
-fn place(receipt: &Receipt) -> (Term, Position) {
+fn local_position(receipt: &Receipt) -> (Term, Position) {
     (receipt.term, receipt.position())
 }
 
 /// Checks each client's grants from its local share against the reference model.
-fn shares(ops: &[Op]) -> Found {
-    let given_back: HashSet<_> = ops.iter().flat_map(|op| op.call.corrects()).map(place).collect();
-    let mut all: Vec<(usize, &Op, &Verdict, &Told)> = Vec::new();
+fn check_shares(ops: &[Op]) -> CheckResult {
+    let refunded: HashSet<_> = ops.iter().flat_map(|op| op.call.corrects()).map(local_position).collect();
+    let mut all: Vec<(usize, &Op, &Verdict, &LimitResult)> = Vec::new();
     for (number, op) in ops.iter().enumerate() {
         let Some(verdict) = op.outcome.verdict() else { continue };
-        let own = verdict.limits.iter().filter(|told| told.receipt.shard == LOCAL);
-        all.extend(own.map(|told| (number, op, verdict, told)));
+        let local = verdict.limits.iter().filter(|result| result.receipt.shard == LOCAL);
+        all.extend(local.map(|result| (number, op, verdict, result)));
     }
-    all.sort_by_key(|(.., told)| place(&told.receipt));
+    all.sort_by_key(|(.., result)| local_position(&result.receipt));
     let mut tables: BTreeMap<Term, (u64, BTreeMap<&str, Limiter>)> = BTreeMap::new();
-    for (number, op, verdict, told) in all {
-        let wrong = |what: &str| Err(format!("call {number}, {:?}: {what}: {verdict:?}", op.call));
-        let Some(share) = load::share(told.limit) else {
-            return wrong("the reported limit matches no share of the policy");
+    for (number, op, verdict, result) in all {
+        let violation = |what: &str| Err(format!("call {number}, {:?}: {what}: {verdict:?}", op.call));
+        let Some(share) = policies::share(result.limit) else {
+            return violation("the reported limit matches no share of the policy");
         };
-        let asked = op.call.asked().iter().find(|one| one.policy == SHARED && one.key == told.of.1);
-        let (now, cost) = (Time::from(told.receipt.stamp.0), asked.map_or(0, |one| one.cost));
-        let (limit, keys) = tables.entry(told.receipt.term).or_default();
-        if std::mem::replace(limit, told.limit) != told.limit {
+        let requested = op.call.limits().iter().find(|one| one.policy == LOCAL_SHARE && one.key == result.key);
+        let (now, cost) = (Time::from(result.receipt.stamp.0), requested.map_or(0, |one| one.cost));
+        let (limit, keys) = tables.entry(result.receipt.term).or_default();
+        if std::mem::replace(limit, result.limit) != result.limit {
             keys.clear();
         }
-        let law = keys.entry(&told.of.1).or_insert_with(|| Limiter::new(Rule::from(&share)));
-        law.pass(now);
-        if told.allowed && !law.grants(cost, None) {
-            return wrong("the client granted more than its share");
+        let model = keys.entry(&result.key).or_insert_with(|| Limiter::new(Rule::from(&share)));
+        model.pass(now);
+        if result.allowed && !model.grants(cost, None) {
+            return violation("the client granted more than its share");
         }
-        let is_charged = told.allowed && verdict.allowed && !matches!(op.call, Call::Peek(_));
-        if is_charged && !given_back.contains(&place(&told.receipt)) {
-            law.charge(now, number as u64, cost, None);
+        let is_charged = result.allowed && verdict.allowed && !matches!(op.call, Call::Peek(_));
+        if is_charged && !refunded.contains(&local_position(&result.receipt)) {
+            model.charge(now, number as u64, cost, None);
         }
     }
     Ok(())
@@ -107,14 +108,15 @@ mod tests {
 
     const SECOND: i64 = 1_000_000;
 
-    fn asked(policies: &[&'static str]) -> Vec<Asked> {
-        policies.iter().map(|policy| Asked { policy, key: "alice".to_owned(), cost: 3 }).collect()
+    fn requests(policies: &[&'static str]) -> Vec<LimitRequest> {
+        policies.iter().map(|policy| LimitRequest { policy, key: "alice".to_owned(), cost: 3 }).collect()
     }
 
     /// Returns a limit result with `receipt`, which may be a shard's or a local one.
-    fn told(policy: &str, allowed: bool, receipt: Receipt) -> Told {
-        Told {
-            of: (policy.into(), "alice".to_owned()),
+    fn limit_result(policy: &str, allowed: bool, receipt: Receipt) -> LimitResult {
+        LimitResult {
+            policy: policy.into(),
+            key: "alice".to_owned(),
             allowed,
             charged: allowed,
             shadow: false,
@@ -127,67 +129,79 @@ mod tests {
         }
     }
 
-    fn op(call: Call, by: DecidedBy, allowed: bool, limits: Vec<Told>) -> Op {
+    fn op(call: Call, by: DecidedBy, allowed: bool, limits: Vec<LimitResult>) -> Op {
         let verdict = Verdict {
             allowed,
             retry_after: None,
-            receipt: limits.first().map(|told| told.receipt).unwrap_or_default(),
+            receipt: limits.first().map(|result| result.receipt).unwrap_or_default(),
             remembered: false,
             policies: PolicyVersion(1),
             is_partial: true,
             limits,
         };
-        Op { client: 0, asked: 0, answered: Some(1), call, tag: None, outcome: Outcome::Alone(by, verdict) }
+        Op { client: 0, started_at: 0, ended_at: Some(1), call, tag: None, outcome: Outcome::Fallback(by, verdict) }
     }
 
     /// Returns the receipt of the client's local decision number `index`, made at time `at`.
-    fn own(index: u64, at: i64) -> Receipt {
-        Receipt { shard: LOCAL, term: Term(7), index: Index(index), place: 0, stamp: Stamp(at) }
+    fn local_receipt(index: u64, at: i64) -> Receipt {
+        Receipt { shard: LOCAL, term: Term(7), index: Index(index), local_position: 0, stamp: Stamp(at) }
     }
 
     #[test]
     fn fallback_decisions_must_follow_policies() {
-        let alone =
-            |policies: &[&'static str], by, limits| check(&[op(Call::Check(asked(policies)), by, true, limits)]);
+        let run =
+            |policies: &[&'static str], by, limits| check(&[op(Call::Check(requests(policies)), by, true, limits)]);
         let shard = Receipt { shard: quorate_core::ShardId(1), ..Receipt::default() };
-        assert_eq!(alone(&[OPEN, SHADOW], DecidedBy::FailOpen, vec![]), Ok(()));
-        assert_eq!(alone(&[OPEN, SHARED], DecidedBy::Local, vec![told(SHARED, true, own(1, 0))]), Ok(()));
-        assert_eq!(alone(&[OPEN, "log"], DecidedBy::FailOpen, vec![told("log", true, shard)]), Ok(()));
+        assert_eq!(run(&[FAIL_OPEN, SHADOW], DecidedBy::FailOpen, vec![]), Ok(()));
+        assert_eq!(
+            run(
+                &[FAIL_OPEN, LOCAL_SHARE],
+                DecidedBy::Local,
+                vec![limit_result(LOCAL_SHARE, true, local_receipt(1, 0))]
+            ),
+            Ok(())
+        );
+        assert_eq!(run(&[FAIL_OPEN, "log"], DecidedBy::FailOpen, vec![limit_result("log", true, shard)]), Ok(()));
 
-        let found = |policies: &[&'static str], by, limits, what: &str| {
-            let found = alone(policies, by, limits).unwrap_err();
+        let assert_violation = |policies: &[&'static str], by, limits, what: &str| {
+            let found = run(policies, by, limits).unwrap_err();
             assert!(found.contains(what), "{found}");
         };
-        found(&["log"], DecidedBy::FailOpen, vec![], "fails closed");
-        found(&[OPEN], DecidedBy::Local, vec![], "`decided_by` does not match");
-        found(&["log"], DecidedBy::Local, vec![told("log", true, own(1, 0))], "no share");
-        found(&[OPEN, "log"], DecidedBy::FailOpen, vec![told("log", false, shard)], "although a limit denies it");
+        assert_violation(&["log"], DecidedBy::FailOpen, vec![], "fails closed");
+        assert_violation(&[FAIL_OPEN], DecidedBy::Local, vec![], "`decided_by` does not match");
+        assert_violation(&["log"], DecidedBy::Local, vec![limit_result("log", true, local_receipt(1, 0))], "no share");
+        assert_violation(
+            &[FAIL_OPEN, "log"],
+            DecidedBy::FailOpen,
+            vec![limit_result("log", false, shard)],
+            "although a limit denies it",
+        );
     }
 
     #[test]
     fn call_with_only_fallback_policies_must_not_fail() {
         let refused = |policies: &[&'static str]| {
-            let mut op = op(Call::Check(asked(policies)), DecidedBy::FailOpen, true, Vec::new());
+            let mut op = op(Call::Check(requests(policies)), DecidedBy::FailOpen, true, Vec::new());
             let kind = quorate_client::ErrorKind::Deadline;
             op.outcome = Outcome::Failed { kind, may_have_charged: true, text: String::new() };
             check(&[op])
         };
-        assert_eq!(refused(&[OPEN, "log"]), Ok(()));
-        assert!(refused(&[OPEN, SHARED]).unwrap_err().contains("all its policies have a fallback"));
+        assert_eq!(refused(&[FAIL_OPEN, "log"]), Ok(()));
+        assert!(refused(&[FAIL_OPEN, LOCAL_SHARE]).unwrap_err().contains("all its policies have a fallback"));
     }
 
     #[test]
     fn client_grants_no_more_than_its_share() {
         // The share holds 4 units and refills 2 per second. Each check costs 3.
         let granted = |index, at| {
-            let limits = vec![told(SHARED, true, own(index, at))];
-            op(Call::Check(asked(&[SHARED])), DecidedBy::Local, true, limits)
+            let limits = vec![limit_result(LOCAL_SHARE, true, local_receipt(index, at))];
+            op(Call::Check(requests(&[LOCAL_SHARE])), DecidedBy::Local, true, limits)
         };
         // The history lists the calls in a different order than the client decided them.
         assert_eq!(check(&[granted(2, SECOND), granted(1, 0)]), Ok(()));
         assert!(check(&[granted(2, SECOND - 1), granted(1, 0)]).unwrap_err().contains("granted more than its share"));
-        let given_back = Call::Refund(asked(&[SHARED]), vec![own(1, 0)]);
-        let refund = Op { call: given_back, outcome: Outcome::Undone(1), ..granted(3, 0) };
+        let refunded = Call::Refund(requests(&[LOCAL_SHARE]), vec![local_receipt(1, 0)]);
+        let refund = Op { call: refunded, outcome: Outcome::Corrected(1), ..granted(3, 0) };
         assert_eq!(check(&[granted(1, 0), granted(2, 1), refund]), Ok(()));
     }
 }

@@ -15,36 +15,36 @@ use quorate_core::{Algorithm, Batch, Command, Limit, Shard, ShardId};
 use quorate_proto::v1::ReplicaStatus;
 
 use super::whole::Whole;
-use super::{Found, Logs};
+use super::{CheckResult, Logs};
 use crate::history::{Op, Outcome};
 
 /// The number of polls, about ten seconds, within which an overdue purge or snapshot must happen.
-const LOOKS: u64 = 200;
+const DEADLINE_POLLS: u64 = 200;
 /// The minimum number of polls between two snapshots that count separately. The node may not have checked its log
 /// between snapshots that are closer together.
-const APART: u64 = 60;
+const SNAPSHOT_GAP_POLLS: u64 = 60;
 
 /// Checks that one replica purges its log after snapshots. Covers one boot of its node.
 #[derive(Debug, Default)]
-pub struct Shortened {
-    looks: u64,
+pub struct PurgeCheck {
+    polls: u64,
     /// The last index of each snapshot, and the poll in which the snapshot was first observed.
     snapshots: Vec<(u64, u64)>,
     /// Whether the violation has been reported. It is reported only once.
-    told: bool,
+    reported: bool,
 }
 
-impl Shortened {
+impl PurgeCheck {
     /// Records one poll: the last index of the newest snapshot, and the last purged index.
-    pub fn look(&mut self, snapshot: u64, purged: u64) -> Found {
-        self.looks += 1;
+    pub fn poll(&mut self, snapshot: u64, purged: u64) -> CheckResult {
+        self.polls += 1;
         let (newest, since) = self.snapshots.last().copied().unwrap_or_default();
-        if newest < snapshot && (since == 0 || since + APART < self.looks) {
-            self.snapshots.push((snapshot, self.looks));
+        if newest < snapshot && (since == 0 || since + SNAPSHOT_GAP_POLLS < self.polls) {
+            self.snapshots.push((snapshot, self.polls));
         }
-        let followed = self.snapshots.windows(3).filter(|three| three[2].1 + LOOKS < self.looks);
+        let followed = self.snapshots.windows(3).filter(|three| three[2].1 + DEADLINE_POLLS < self.polls);
         match followed.map(|three| three[0].0).next_back() {
-            Some(index) if purged < index && !std::mem::replace(&mut self.told, true) => Err(format!(
+            Some(index) if purged < index && !std::mem::replace(&mut self.reported, true) => Err(format!(
                 "entries are purged only up to {purged}, although the snapshot at {index} was followed by two more long ago"
             )),
             _ => Ok(()),
@@ -54,42 +54,42 @@ impl Shortened {
 
 /// The number of bytes by which a log may outgrow the shard's state. Simulated nodes take a snapshot after about 100
 /// KiB.
-const ROOM: u64 = 192 << 10;
+const LOG_SLACK_BYTES: u64 = 192 << 10;
 /// The bytes counted per entry on top of its size, for its in-memory index. This also bounds logs of small entries.
-const ENTRY: u64 = 1 << 10;
+const ENTRY_OVERHEAD_BYTES: u64 = 1 << 10;
 /// Upper bounds on the snapshot bytes per key and per session.
-const KEY: u64 = 64;
-const SESSION: u64 = 1 << 10;
+const KEY_BYTES: u64 = 64;
+const SESSION_BYTES: u64 = 1 << 10;
 /// An upper bound on the unapplied entries of a replica that is keeping up.
-const UNDER_WAY: u64 = 32;
+const MAX_UNAPPLIED: u64 = 32;
 
 /// Checks that one replica takes a snapshot when its log has grown large. Covers one boot of its node.
 #[derive(Debug, Default)]
-pub struct Grown {
+pub struct GrowthCheck {
     /// The last index of the newest snapshot, and the smallest log size observed since that snapshot.
     since: Option<(u64, u64)>,
     /// The number of polls for which the log has been too large.
     long: u64,
 }
 
-impl Grown {
+impl GrowthCheck {
     /// Records one poll: the replica's status and the number of entries in its log. No injected full or slow disk lasts
     /// as long as this check waits for a snapshot.
-    pub fn look(&mut self, replica: &ReplicaStatus, entries: u64) -> Found {
-        let (snapshot, size) = (replica.snapshot_index, replica.log_bytes + ENTRY * entries);
+    pub fn poll(&mut self, replica: &ReplicaStatus, entries: u64) -> CheckResult {
+        let (snapshot, size) = (replica.snapshot_index, replica.log_bytes + ENTRY_OVERHEAD_BYTES * entries);
         let least = self.since.filter(|(before, _)| *before == snapshot).map_or(size, |(_, least)| least.min(size));
         self.since = Some((snapshot, least));
-        let is_long = size - least > ROOM + KEY * replica.keys + SESSION * replica.sessions;
+        let is_too_large = size - least > LOG_SLACK_BYTES + KEY_BYTES * replica.keys + SESSION_BYTES * replica.sessions;
         // A snapshot can cover only committed entries, so the deadline does not run while many entries are unapplied.
-        if is_long && replica.last_index > replica.applied_index + UNDER_WAY {
+        if is_too_large && replica.last_index > replica.applied_index + MAX_UNAPPLIED {
             return Ok(());
         }
-        self.long = if is_long { self.long + 1 } else { 0 };
-        if self.long != LOOKS {
+        self.long = if is_too_large { self.long + 1 } else { 0 };
+        if self.long != DEADLINE_POLLS {
             return Ok(());
         }
         Err(format!(
-            "grew by {} bytes (counting {ENTRY} extra per entry) since the snapshot at {snapshot}, but no new snapshot of its {} keys was taken",
+            "grew by {} bytes (counting {ENTRY_OVERHEAD_BYTES} extra per entry) since the snapshot at {snapshot}, but no new snapshot of its {} keys was taken",
             size - least,
             replica.keys
         ))
@@ -97,13 +97,13 @@ impl Grown {
 }
 
 /// A generous bound on the bytes by which one check may push the sliding logs over their memory budget.
-const LAST_LOGGED: u64 = 1 << 10;
+const SLIDING_LOG_SLACK_BYTES: u64 = 1 << 10;
 
 /// Checks that the shard's usage is within its bounds.
-pub fn holds(shard: &Shard) -> Found {
+pub fn within_bounds(shard: &Shard) -> CheckResult {
     let (usage, bounds) = (shard.usage(), shard.bounds());
     let is_within = usage.keys + usage.resets <= bounds.keys
-        && usage.log_bytes <= bounds.log_bytes + LAST_LOGGED
+        && usage.log_bytes <= bounds.log_bytes + SLIDING_LOG_SLACK_BYTES
         && usage.sessions <= bounds.sessions
         && usage.session_bytes <= bounds.session_bytes;
     if is_within { Ok(()) } else { Err(format!("the shard's usage {usage:?} exceeds its bounds {bounds:?}")) }
@@ -131,7 +131,7 @@ pub fn fits(shard: &Shard, batch: &Batch) -> bool {
 }
 
 /// Checks that every shard stayed within its bounds, and that callers got `TableFull` only if some table was full.
-pub fn check(ops: &[Op], wholes: &BTreeMap<ShardId, Whole>) -> Found {
+pub fn check(ops: &[Op], wholes: &BTreeMap<ShardId, Whole>) -> CheckResult {
     wholes.values().try_for_each(|whole| whole.within.clone())?;
     let is_refused = |op: &&Op| matches!(op.outcome, Outcome::Failed { kind: ErrorKind::TableFull, .. });
     match ops.iter().find(is_refused).filter(|_| wholes.values().all(|whole| whole.refused() == 0)) {
@@ -141,11 +141,13 @@ pub fn check(ops: &[Op], wholes: &BTreeMap<ShardId, Whole>) -> Found {
 }
 
 /// Checks that no log entry has more commands than the queue's capacity.
-pub fn queues(logs: &Logs, most: usize) -> Found {
+pub fn queues(logs: &Logs, capacity: usize) -> CheckResult {
     for (shard, log) in logs {
         let mut sizes = log.iter().filter_map(|(index, entry)| Some((index, entry.batch.as_ref()?.commands())));
-        if let Some((index, waited)) = sizes.find(|(_, waited)| *waited > most) {
-            return Err(format!("entry {index} of {shard} has {waited} commands, but the queue's capacity is {most}"));
+        if let Some((index, waited)) = sizes.find(|(_, waited)| *waited > capacity) {
+            return Err(format!(
+                "entry {index} of {shard} has {waited} commands, but the queue's capacity is {capacity}"
+            ));
         }
     }
     Ok(())
@@ -154,54 +156,56 @@ pub fn queues(logs: &Logs, most: usize) -> Found {
 #[cfg(test)]
 mod tests {
     use quorate_core::{
-        Bounds, Check, Cost, Fingerprint, Group, Index, Policy, PolicyId, PolicySet, PolicyVersion, Span, Stamp, Term,
+        Bounds, Check, CommandGroup, Cost, Fingerprint, Index, Micros, Policy, PolicyId, PolicySet, PolicyVersion,
+        Stamp, Term,
     };
 
     use super::*;
 
     #[test]
     fn log_growth_without_snapshot_is_a_violation() {
-        let mut log = Grown::default();
-        let mut look = |snapshot_index, log_bytes, keys| {
-            log.look(&ReplicaStatus { snapshot_index, log_bytes, keys, ..ReplicaStatus::default() }, 0)
+        let mut log = GrowthCheck::default();
+        let mut poll = |snapshot_index, log_bytes, keys| {
+            log.poll(&ReplicaStatus { snapshot_index, log_bytes, keys, ..ReplicaStatus::default() }, 0)
         };
-        assert_eq!(look(0, 0, 0), Ok(()));
-        assert!((0..1_000).all(|_| look(0, 1_000_000, 20_000).is_ok()), "a log may be as large as the state");
-        assert!((1..LOOKS).all(|_| look(0, 1_000_000, 100).is_ok()));
-        assert_eq!(look(7, 1_000_000, 100), Ok(()), "a new snapshot restarts the deadline");
-        assert!((1..LOOKS).all(|_| look(7, 2_000_000, 100).is_ok()));
-        assert!(look(7, 2_000_000, 100).is_err());
-        assert_eq!(look(7, 2_000_000, 100), Ok(()), "the violation is reported only once");
+        assert_eq!(poll(0, 0, 0), Ok(()));
+        assert!((0..1_000).all(|_| poll(0, 1_000_000, 20_000).is_ok()), "a log may be as large as the state");
+        assert!((1..DEADLINE_POLLS).all(|_| poll(0, 1_000_000, 100).is_ok()));
+        assert_eq!(poll(7, 1_000_000, 100), Ok(()), "a new snapshot restarts the deadline");
+        assert!((1..DEADLINE_POLLS).all(|_| poll(7, 2_000_000, 100).is_ok()));
+        assert!(poll(7, 2_000_000, 100).is_err());
+        assert_eq!(poll(7, 2_000_000, 100), Ok(()), "the violation is reported only once");
     }
 
     #[test]
     fn many_small_entries_count_as_log_growth() {
-        let (mut log, replica) = (Grown::default(), ReplicaStatus { log_bytes: 40_000, ..ReplicaStatus::default() });
-        assert_eq!(log.look(&replica, 0), Ok(()));
-        assert!((1..LOOKS).all(|_| log.look(&replica, 1_000).is_ok()));
-        assert!(log.look(&replica, 1_000).is_err());
+        let (mut log, replica) =
+            (GrowthCheck::default(), ReplicaStatus { log_bytes: 40_000, ..ReplicaStatus::default() });
+        assert_eq!(log.poll(&replica, 0), Ok(()));
+        assert!((1..DEADLINE_POLLS).all(|_| log.poll(&replica, 1_000).is_ok()));
+        assert!(log.poll(&replica, 1_000).is_err());
     }
 
     #[test]
     fn snapshot_deadline_starts_once_log_is_applied() {
-        let mut log = Grown::default();
-        let mut look = |last_index, applied_index| {
-            log.look(&ReplicaStatus { last_index, applied_index, ..ReplicaStatus::default() }, last_index)
+        let mut log = GrowthCheck::default();
+        let mut poll = |last_index, applied_index| {
+            log.poll(&ReplicaStatus { last_index, applied_index, ..ReplicaStatus::default() }, last_index)
         };
-        assert_eq!(look(0, 0), Ok(()));
-        assert!((0..2 * LOOKS).all(|_| look(1_000, 0).is_ok()));
-        assert!((1..LOOKS).all(|_| look(1_000, 1_000).is_ok()));
-        assert!(look(1_000, 1_000).is_err());
+        assert_eq!(poll(0, 0), Ok(()));
+        assert!((0..2 * DEADLINE_POLLS).all(|_| poll(1_000, 0).is_ok()));
+        assert!((1..DEADLINE_POLLS).all(|_| poll(1_000, 1_000).is_ok()));
+        assert!(poll(1_000, 1_000).is_err());
     }
 
     #[test]
     fn overdue_purge_is_a_violation() {
-        let mut log = Shortened::default();
-        let long = |log: &mut Shortened, snapshot| (0..1_000).all(|_| log.look(snapshot, 0).is_ok());
+        let mut log = PurgeCheck::default();
+        let long = |log: &mut PurgeCheck, snapshot| (0..1_000).all(|_| log.poll(snapshot, 0).is_ok());
         assert!(long(&mut log, 10) && long(&mut log, 20), "no purge is required after only two snapshots");
-        assert!((0..=LOOKS).all(|_| log.look(30, 0).is_ok()));
-        assert!(log.look(30, 10).is_ok());
-        assert!(log.look(30, 9).is_err());
+        assert!((0..=DEADLINE_POLLS).all(|_| log.poll(30, 0).is_ok()));
+        assert!(log.poll(30, 10).is_ok());
+        assert!(log.poll(30, 9).is_err());
     }
 
     fn check(policy: u32, table: u64) -> Command {
@@ -211,8 +215,8 @@ mod tests {
 
     /// Returns a shard that holds two keys and is then limited to `keys` keys. Its policy 2 is a sliding log.
     fn filled(keys: u64) -> Shard {
-        let mut shard = Shard::new(ShardId(1), quorate_core::Arc::WHOLE);
-        let (limit, window) = (5, Span(1_000_000));
+        let mut shard = Shard::new(ShardId(1), quorate_core::HashRange::WHOLE);
+        let (limit, window) = (5, Micros(1_000_000));
         let algorithms = [Algorithm::FixedWindow { limit, window }, Algorithm::SlidingLog { limit, window }];
         let policy = |(id, algorithm)| Policy { id: PolicyId(id), ..Policy::new(format!("p{id}"), algorithm) };
         let policies = (1..).zip(algorithms).map(policy).collect();
@@ -226,15 +230,15 @@ mod tests {
 
     #[test]
     fn shard_over_its_bounds_is_a_violation() {
-        assert_eq!(holds(&filled(2)), Ok(()));
-        assert!(holds(&filled(1)).unwrap_err().contains("keys: 2"));
+        assert_eq!(within_bounds(&filled(2)), Ok(()));
+        assert!(within_bounds(&filled(1)).unwrap_err().contains("keys: 2"));
     }
 
     #[test]
     fn batch_fits_only_if_capacity_is_certain() {
         let fits = |keys, commands: &[Command]| {
             let commands = (0..).zip(commands.iter().cloned()).collect();
-            fits(&filled(keys), &Batch { stamp: Stamp(1), groups: vec![Group { frame: None, commands }] })
+            fits(&filled(keys), &Batch { stamp: Stamp(1), groups: vec![CommandGroup { frame: None, commands }] })
         };
         assert!(fits(3, &[check(1, 3)]));
         assert!(!fits(2, &[check(1, 3)]) && !fits(3, &[check(1, 3), check(1, 4)]));

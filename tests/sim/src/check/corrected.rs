@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, HashMap};
 
 use quorate_core::{Command, Position, Receipt, ShardId};
 
-use super::Found;
+use super::CheckResult;
 use super::replay::Replay;
-use crate::history::{Call, Op, Outcome, is_of_shard};
+use crate::history::{Call, Op, Outcome, is_from_shard};
 
 /// Returns the actual costs of each corrected charge, by the charge's position. The list is empty for a refund.
 fn corrections(replay: &Replay) -> BTreeMap<Position, Vec<u64>> {
@@ -24,27 +24,27 @@ fn corrections(replay: &Replay) -> BTreeMap<Position, Vec<u64>> {
 }
 
 /// Checks each refund and settlement in the history against the logs.
-pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>) -> Found {
+pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>) -> CheckResult {
     let corrected: BTreeMap<ShardId, _> = replays.iter().map(|(shard, replay)| (*shard, corrections(replay))).collect();
     for (number, op) in ops.iter().enumerate() {
-        let said: &[u64] = match &op.call {
+        let expected: &[u64] = match &op.call {
             Call::Refund(..) => &[],
             Call::Settle(_, actual, _) => actual,
             _ => continue,
         };
-        let charged: Vec<&Receipt> = op.call.corrects().iter().filter(|charge| is_of_shard(charge)).collect();
+        let charged: Vec<&Receipt> = op.call.corrects().iter().filter(|charge| is_from_shard(charge)).collect();
         let correction = |charge: &&Receipt| corrected.get(&charge.shard)?.get(&charge.position());
         let found: Vec<_> = charged.iter().filter_map(correction).collect();
-        if let Some(other) = found.iter().find(|actual| ***actual != *said) {
+        if let Some(other) = found.iter().find(|actual| ***actual != *expected) {
             return Err(format!("call {number}, {op:?}, is logged with the different actual costs {other:?}"));
         }
-        let fits = match &op.outcome {
-            Outcome::Undone(_) => found.len() == charged.len(),
+        let is_consistent = match &op.outcome {
+            Outcome::Corrected(_) => found.len() == charged.len(),
             // A correction for several shards may have reached some that had nothing left to refund.
             Outcome::Failed { may_have_charged: false, .. } => found.is_empty() || found.len() < charged.len(),
             _ => true,
         };
-        if !fits {
+        if !is_consistent {
             return Err(format!(
                 "call {number}, {op:?}, is in {} shard logs, which contradicts its outcome",
                 found.len()
@@ -56,11 +56,12 @@ pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>) -> Found {
 
 /// Checks the number of changed limits that each correction reported. `changed_limits` has the reference model's number
 /// for each charge.
-pub fn counts(ops: &[Op], undone: &HashMap<(ShardId, Position), usize>) -> Found {
+pub fn counts(ops: &[Op], changed_limits: &HashMap<(ShardId, Position), usize>) -> CheckResult {
     for (number, op) in ops.iter().enumerate() {
-        let (charged, Outcome::Undone(told)) = (op.call.corrects(), &op.outcome) else { continue };
-        let changed = charged.iter().filter_map(|charge| undone.get(&(charge.shard, charge.position()))).sum::<usize>();
-        if changed != *told && charged.iter().all(is_of_shard) {
+        let (charged, Outcome::Corrected(reported)) = (op.call.corrects(), &op.outcome) else { continue };
+        let changed =
+            charged.iter().filter_map(|charge| changed_limits.get(&(charge.shard, charge.position()))).sum::<usize>();
+        if changed != *reported && charged.iter().all(is_from_shard) {
             return Err(format!("call {number}, {op:?}, changed {changed} limits according to the reference model"));
         }
     }
@@ -69,27 +70,27 @@ pub fn counts(ops: &[Op], undone: &HashMap<(ShardId, Position), usize>) -> Found
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::{Cost, Span, Stamp};
+    use quorate_core::{Cost, Micros, Stamp};
 
     use super::*;
 
     /// Checks a history in which the caller settles a cost of 3 and the log records the cost `actual`.
-    fn settled(actual: u64) -> Found {
+    fn settled(actual: u64) -> CheckResult {
         let (shard, charge) = (ShardId(1), Receipt { shard: ShardId(1), ..Receipt::default() });
-        let (receipt, at, ttl) = (charge.position(), Stamp(0), Span(1));
+        let (receipt, at, ttl) = (charge.position(), Stamp(0), Micros(1));
         let actual = [Cost::new(actual).unwrap()].into_iter().collect();
         let settle = Command::Settle { receipt, at, ttl, charges: Default::default(), actual };
         let executed = [(Position { place: 1, ..receipt }, (0, settle))].into();
         let call = Call::Settle(Vec::new(), vec![3], vec![charge]);
-        let op = Op { client: 0, asked: 0, answered: Some(1), call, tag: None, outcome: Outcome::Undone(1) };
+        let op = Op { client: 0, started_at: 0, ended_at: Some(1), call, tag: None, outcome: Outcome::Corrected(1) };
         check(&[op], &[(shard, Replay { executed, ..Replay::default() })].into())
     }
 
     #[test]
     fn wrong_count_of_changed_limits_is_a_violation() {
         let charge = Receipt { shard: ShardId(1), ..Receipt::default() };
-        let (call, outcome) = (Call::Refund(Vec::new(), vec![charge]), Outcome::Undone(1));
-        let ops = [Op { client: 0, asked: 0, answered: Some(1), call, tag: None, outcome }];
+        let (call, outcome) = (Call::Refund(Vec::new(), vec![charge]), Outcome::Corrected(1));
+        let ops = [Op { client: 0, started_at: 0, ended_at: Some(1), call, tag: None, outcome }];
         let changed = |limits| counts(&ops, &[((charge.shard, charge.position()), limits)].into());
         assert_eq!(changed(1), Ok(()));
         assert!(changed(0).unwrap_err().contains("changed 0 limits"));

@@ -5,12 +5,12 @@ use quorate_core::GroupId;
 use quorate_node::node::Node;
 use quorate_node::services::Cluster;
 
-use super::Found;
-use crate::net::Machine;
+use super::CheckResult;
+use crate::net::MachineId;
 use crate::rot::Damage;
 
 /// Checks that a node is allowed to run on a disk with `damage`.
-pub fn may_run(machine: Machine, damage: &Damage) -> Found {
+pub fn may_run(machine: MachineId, damage: &Damage) -> CheckResult {
     if damage.is_fatal {
         return Err(format!("the node on machine {machine} is running despite fatal {damage:?}"));
     }
@@ -18,7 +18,7 @@ pub fn may_run(machine: Machine, damage: &Damage) -> Found {
 }
 
 /// Returns whether the node has recovered from the damage: it runs every replica that is assigned to it.
-pub fn is_made_good(node: &Node) -> bool {
+pub fn has_recovered(node: &Node) -> bool {
     let (Some(me), Some(state)) = (Cluster::me(node), Cluster::state(node)) else { return false };
     let running: Vec<GroupId> = Cluster::status(node).replicas.iter().map(|replica| GroupId(replica.shard)).collect();
     state.shards_of(me).all(|shard| running.contains(&shard.id.into()))

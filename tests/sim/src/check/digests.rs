@@ -7,14 +7,14 @@ use std::sync::Arc;
 use quorate_core::ShardId;
 use quorate_node::control::ControlState;
 
-use super::Found;
+use super::CheckResult;
 use super::whole::Whole;
-use crate::net::Machine;
-use crate::tap::Seen;
+use crate::net::MachineId;
+use crate::observer::Observations;
 
 /// Checks that a node's control state equals every other observed state with the same epoch, policy version and command
 /// version. Every change to the state increases one of those three numbers.
-pub fn agreed(seen: &mut Seen, machine: Machine, state: Arc<ControlState>) -> Found {
+pub fn agreed(seen: &mut Observations, machine: MachineId, state: Arc<ControlState>) -> CheckResult {
     let reached = (state.epoch, state.policies.version, state.cluster_version);
     let (first, known) = seen.agreed.entry(reached).or_insert_with(|| (machine, Arc::clone(&state)));
     if *known == state {
@@ -24,14 +24,14 @@ pub fn agreed(seen: &mut Seen, machine: Machine, state: Arc<ControlState>) -> Fo
 }
 
 /// Checks every observed digest against the digest from applying the whole log.
-pub fn check(seen: &Seen, wholes: &BTreeMap<ShardId, Whole>) -> Found {
-    for ((group, index), sightings) in &seen.digests {
+pub fn check(seen: &Observations, wholes: &BTreeMap<ShardId, Whole>) -> CheckResult {
+    for ((group, index), samples) in &seen.digests {
         let whole = group.shard().and_then(|shard| wholes.get(&shard));
         let Some(digest) = whole.and_then(|whole| whole.digests.get(index)) else { continue };
-        if let Some(other) = sightings.iter().find(|sighting| sighting.digest != digest.0) {
-            let who = other.machine.map_or("a backup".to_owned(), |machine| format!("machine {machine}"));
+        if let Some(other) = samples.iter().find(|sample| sample.digest != digest.0) {
+            let source = other.machine.map_or("a backup".to_owned(), |machine| format!("machine {machine}"));
             return Err(format!(
-                "the digest of {group} at index {index} in {who} differs from that of the replayed log"
+                "the digest of {group} at index {index} in {source} differs from that of the replayed log"
             ));
         }
     }
@@ -44,7 +44,7 @@ mod tests {
 
     #[test]
     fn different_control_states_at_same_version_are_a_violation() {
-        let (mut seen, state) = (Seen::default(), ControlState::default());
+        let (mut seen, state) = (Observations::default(), ControlState::default());
         let mut other = state.clone();
         other.name = "other".to_owned();
         assert_eq!(agreed(&mut seen, 0, Arc::new(state.clone())), Ok(()));

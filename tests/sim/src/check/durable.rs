@@ -10,25 +10,25 @@ use quorate_node::disk::MemoryDisk;
 use quorate_node::log::Marks;
 use quorate_node::settings;
 
-use super::Found;
-use crate::net::Machine;
+use super::CheckResult;
+use crate::net::MachineId;
+use crate::observer::Observations;
 use crate::rot;
-use crate::tap::Seen;
 
 /// Simulates a power loss on copies of `disks`, with `seed` choosing which unsynced writes survive. No disk may be
 /// corrupt or lost.
-pub fn check(seen: &Seen, disks: &[(Machine, &MemoryDisk)], sync: settings::Sync, seed: u64) -> Found {
-    let mut kept = Vec::new();
+pub fn check(seen: &Observations, disks: &[(MachineId, &MemoryDisk)], sync: settings::Sync, seed: u64) -> CheckResult {
+    let mut surviving = Vec::new();
     for (machine, disk) in disks {
-        let left = left(disk, seed ^ *machine as u64);
-        kept.extend(left.map_err(|what| format!("if machine {machine} lost power now, {what}"))?);
+        let surviving_marks = surviving_marks(disk, seed ^ *machine as u64);
+        surviving.extend(surviving_marks.map_err(|what| format!("if machine {machine} lost power now, {what}"))?);
     }
     let is_promised = |group: &&GroupId| sync == settings::Sync::Always || **group == GroupId::CONTROL;
-    seen.logs.keys().filter(is_promised).try_for_each(|group| has_majority(seen, *group, &kept))
+    seen.logs.keys().filter(is_promised).try_for_each(|group| has_majority(seen, *group, &surviving))
 }
 
 /// Returns the marks of each group in the log that would survive a power loss of `disk`.
-fn left(disk: &MemoryDisk, seed: u64) -> Result<Vec<(GroupId, Marks)>, String> {
+fn surviving_marks(disk: &MemoryDisk, seed: u64) -> Result<Vec<(GroupId, Marks)>, String> {
     let copy = disk.fork(seed);
     copy.crash();
     let named = disk.paths();
@@ -37,12 +37,12 @@ fn left(disk: &MemoryDisk, seed: u64) -> Result<Vec<(GroupId, Marks)>, String> {
     if let Some(path) = copy.paths().into_iter().find(is_torn) {
         return Err(format!("{path} would exist with incomplete contents"));
     }
-    rot::log(&copy).map_err(|problem| format!("it could not read its log: {problem}"))
+    damage::read_log(&copy).map_err(|problem| format!("it could not read its log: {problem}"))
 }
 
-fn has_majority(seen: &Seen, group: GroupId, kept: &[(GroupId, Marks)]) -> Found {
+fn has_majority(seen: &Observations, group: GroupId, surviving: &[(GroupId, Marks)]) -> CheckResult {
     let Some((index, entry)) = seen.logs.get(&group).and_then(|log| log.last_key_value()) else { return Ok(()) };
-    let ends = kept.iter().filter(|(of, _)| *of == group).filter_map(|(_, marks)| marks.last);
+    let ends = surviving.iter().filter(|(of, _)| *of == group).filter_map(|(_, marks)| marks.last);
     let holders = ends.filter(|last| last.index.0 >= *index && last.term.0 >= entry.term).count();
     // During a joint configuration the group may already have switched to either voter set, so take the smaller
     // majority.
@@ -61,12 +61,12 @@ mod tests {
     use quorate_node::log::EntryId;
 
     use super::*;
-    use crate::tap::Applied;
+    use crate::observer::AppliedEntry;
 
     #[test]
     fn applied_entry_must_survive_in_two_of_three_logs() {
-        let (group, mut seen) = (GroupId(1), Seen::default());
-        seen.logs.insert(group, [(7, Applied { term: 2, kind: 0, payload: "".into(), seen: 0 })].into());
+        let (group, mut seen) = (GroupId(1), Observations::default());
+        seen.logs.insert(group, [(7, AppliedEntry { term: 2, kind: 0, payload: "".into(), observed_at: 0 })].into());
         seen.voters.insert(group, vec![(1..=3).map(NodeId).collect()]);
         let ends = |group, term, index| (group, Marks { last: Some(EntryId::new(term, index)), ..Marks::default() });
         let with = |other| has_majority(&seen, group, &[ends(group, 2, 7), other]).is_ok();

@@ -4,19 +4,19 @@ use std::collections::BTreeMap;
 
 use quorate_client::ErrorKind;
 use quorate_core::{GroupId, NodeId};
-use quorate_node::control::{ControlState, Standing};
+use quorate_node::control::{ControlState, MembershipState};
 
-use super::Found;
+use super::CheckResult;
 use crate::history::{Op, Outcome};
-use crate::load::LAST;
+use crate::load::FINAL_KEY_PREFIX;
+use crate::observer::Observations;
 use crate::peers::machine_of;
-use crate::tap::Seen;
 
 /// Describes how the cluster differs from its converged state, or returns `None` if it has converged. Converged means
 /// that every node is a full member, no shard is moving, all replicas have applied the same log and the newest
 /// policies, and leaderships are balanced.
-pub fn unsettled(seen: &Seen, state: &ControlState) -> Option<String> {
-    if let Some(node) = state.nodes.values().find(|node| node.standing != Standing::Member) {
+pub fn unconverged(seen: &Observations, state: &ControlState) -> Option<String> {
+    if let Some(node) = state.nodes.values().find(|node| node.standing != MembershipState::Member) {
         return Some(format!("{} is still {:?}", node.id, node.standing));
     }
     let wanted = (state.replicas as usize).min(state.nodes.len());
@@ -33,7 +33,7 @@ pub fn unsettled(seen: &Seen, state: &ControlState) -> Option<String> {
         for here in machines {
             applied.push(seen.applied.get(&(group, here)).copied());
             policies.push(seen.policies.get(&(group, here)).copied().unwrap_or_default());
-            newest = newest.max(seen.led.get(&(group, here)).copied().unwrap_or_default());
+            newest = newest.max(seen.reported_leaders.get(&(group, here)).copied().unwrap_or_default());
         }
         if last.is_none() || applied.iter().any(|applied| *applied != last) {
             return Some(format!(
@@ -56,8 +56,9 @@ pub fn unsettled(seen: &Seen, state: &ControlState) -> Option<String> {
 
 /// Checks that the cluster decided all final calls, from new clients and from those that ran during the faults.
 /// `TableFull` also counts as a response; [`bounded`](super::bounded) checks that the table really was full.
-pub fn served(ops: &[Op]) -> Found {
-    let is_last = |op: &&Op| op.call.asked().first().is_some_and(|asked| asked.key.starts_with(LAST));
+pub fn served(ops: &[Op]) -> CheckResult {
+    let is_last =
+        |op: &&Op| op.call.limits().first().is_some_and(|requested| requested.key.starts_with(FINAL_KEY_PREFIX));
     let is_answered =
         |outcome: &Outcome| matches!(outcome, Outcome::Decided(_) | Outcome::Failed { kind: ErrorKind::TableFull, .. });
     match ops.iter().filter(is_last).find(|op| !is_answered(&op.outcome)) {
@@ -69,18 +70,18 @@ pub fn served(ops: &[Op]) -> Found {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::{Asked, Call};
+    use crate::history::{Call, LimitRequest};
     use crate::load::TAGS;
 
     #[test]
     fn unanswered_final_call_is_a_violation() {
-        let asked = |client, key: &str, outcome| {
-            let call = Call::Peek(Asked { policy: TAGS, key: key.to_owned(), cost: 1 });
-            Op { client, asked: 0, answered: Some(1), call, tag: None, outcome }
+        let op = |client, key: &str, outcome| {
+            let call = Call::Peek(LimitRequest { policy: TAGS, key: key.to_owned(), cost: 1 });
+            Op { client, started_at: 0, ended_at: Some(1), call, tag: None, outcome }
         };
         let decided = || Outcome::of(&quorate_client::Decision::default());
-        let before = asked(0, "early", Outcome::Abandoned);
-        assert_eq!(served(&[before, asked(0, "last 1 of 0", decided()), asked(6, "last 1", decided())]), Ok(()));
-        assert!(served(&[asked(0, "last 1 of 0", Outcome::Abandoned), asked(6, "last 1", decided())]).is_err());
+        let before = op(0, "early", Outcome::Abandoned);
+        assert_eq!(served(&[before, op(0, "last 1 of 0", decided()), op(6, "last 1", decided())]), Ok(()));
+        assert!(served(&[op(0, "last 1 of 0", Outcome::Abandoned), op(6, "last 1", decided())]).is_err());
     }
 }

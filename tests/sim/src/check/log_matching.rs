@@ -6,15 +6,21 @@ use quorate_node::disk::MemoryDisk;
 use quorate_node::identity::ClusterId;
 use quorate_node::log::EntryKind;
 use quorate_node::raft::SnapshotMeta;
-use quorate_node::snapshot_files::SnapshotFiles;
+use quorate_node::raft::snapshots::SnapshotFiles;
 
-use super::Found;
+use super::CheckResult;
 use crate::machine::runtime;
-use crate::net::Machine;
-use crate::tap::{Applied, Seen};
+use crate::net::MachineId;
+use crate::observer::{AppliedEntry, Observations};
 
 /// Checks an entry that `machine` applied. Returns whether this is the first observation of that index.
-pub fn applied(seen: &mut Seen, machine: Machine, group: GroupId, index: u64, entry: Applied) -> Result<bool, String> {
+pub fn applied(
+    seen: &mut Observations,
+    machine: MachineId,
+    group: GroupId,
+    index: u64,
+    entry: AppliedEntry,
+) -> Result<bool, String> {
     let log = seen.logs.entry(group).or_default();
     let Some(first) = log.get(&index) else {
         log.insert(index, entry);
@@ -31,7 +37,7 @@ pub fn applied(seen: &mut Seen, machine: Machine, group: GroupId, index: u64, en
 
 /// Checks the voters in each group's newest snapshot on `disk`. Unreadable snapshots are left to
 /// [`corruption`](super::corruption).
-pub fn snapshots(seen: &Seen, disk: &MemoryDisk, cluster: ClusterId) -> Found {
+pub fn snapshots(seen: &Observations, disk: &MemoryDisk, cluster: ClusterId) -> CheckResult {
     let copy = disk.fork(0);
     runtime(0).block_on(async {
         let disk = copy.mount().map_err(|error| error.to_string())?;
@@ -44,7 +50,7 @@ pub fn snapshots(seen: &Seen, disk: &MemoryDisk, cluster: ClusterId) -> Found {
     })
 }
 
-fn names_voters(seen: &Seen, group: GroupId, meta: &SnapshotMeta) -> Found {
+fn names_voters(seen: &Observations, group: GroupId, meta: &SnapshotMeta) -> CheckResult {
     let Some((log, upto)) = seen.logs.get(&group).zip(meta.last_log_id) else { return Ok(()) };
     let changes = log.range(..=upto.index()).rfind(|(_, entry)| entry.kind == EntryKind::Membership as u8);
     let (last, named) = (changes.map(|(index, _)| *index), meta.last_membership.log_id().map(|id| id.index()));
@@ -64,8 +70,8 @@ mod tests {
 
     #[test]
     fn different_entry_at_same_index_is_a_violation() {
-        let mut seen = Seen::default();
-        let entry = |term, byte: u8| Applied { term, kind: 1, payload: vec![byte].into(), seen: 0 };
+        let mut seen = Observations::default();
+        let entry = |term, byte: u8| AppliedEntry { term, kind: 1, payload: vec![byte].into(), observed_at: 0 };
         assert_eq!(applied(&mut seen, 0, GroupId(1), 7, entry(2, 1)), Ok(true));
         assert_eq!(applied(&mut seen, 1, GroupId(1), 7, entry(2, 1)), Ok(false));
         assert!(applied(&mut seen, 2, GroupId(1), 7, entry(2, 2)).is_err());

@@ -3,14 +3,14 @@
 
 use quorate_core::NodeId;
 
-use super::Found;
-use crate::net::Machine;
-use crate::tap::Seen;
+use super::CheckResult;
+use crate::net::MachineId;
+use crate::observer::Observations;
 
 /// Checks that `node` has only ever run on one disk, which is identified by `machine` and its number of `wipes`.
-pub fn runs(seen: &mut Seen, node: NodeId, machine: Machine, wipes: u64) -> Found {
+pub fn runs(seen: &mut Observations, node: NodeId, machine: MachineId, wipes: u64) -> CheckResult {
     let home = (machine, wipes);
-    match *seen.homes.entry(node).or_insert(home) {
+    match *seen.disks.entry(node).or_insert(home) {
         known if known == home => Ok(()),
         known => Err(format!(
             "the ID {node} was reused: it runs on the disk (machine, wipes) = {home:?}, but earlier ran on {known:?}"
@@ -24,7 +24,7 @@ mod tests {
 
     #[test]
     fn node_id_on_second_disk_is_a_violation() {
-        let mut seen = Seen::default();
+        let mut seen = Observations::default();
         assert_eq!(runs(&mut seen, NodeId(3), 2, 0), Ok(()));
         assert_eq!(runs(&mut seen, NodeId(3), 2, 0), Ok(()));
         assert!(runs(&mut seen, NodeId(3), 2, 1).is_err());

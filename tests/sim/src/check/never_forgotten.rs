@@ -8,17 +8,17 @@ use quorate_core::{Command, GroupId, Receipt, ShardId};
 
 use super::never_twice::spans_shards;
 use super::replay::Replay;
-use super::{Found, Logs};
+use super::{CheckResult, Logs};
 use crate::history::{Call, Op};
-use crate::tap::Seen;
+use crate::observer::Observations;
 
 /// Checks that each backup contains every decision that was returned before the backup was requested.
-pub fn saved(ops: &[Op], seen: &Seen) -> Found {
-    for (began, reach) in &seen.backups {
-        for (number, op) in ops.iter().enumerate().filter(|(_, op)| op.answered.is_some_and(|at| at < *began)) {
+pub fn check_backups(ops: &[Op], seen: &Observations) -> CheckResult {
+    for (requested_at, last_indexes) in &seen.backups {
+        for (number, op) in ops.iter().enumerate().filter(|(_, op)| op.ended_at.is_some_and(|at| at < *requested_at)) {
             let Some(verdict) = op.outcome.verdict() else { continue };
             for (receipt, _) in verdict.parts().into_iter().filter(|(receipt, _)| receipt.is_logged()) {
-                let upto = reach.get(&GroupId::from(receipt.shard)).copied().unwrap_or(0);
+                let upto = last_indexes.get(&GroupId::from(receipt.shard)).copied().unwrap_or(0);
                 if upto < receipt.index.0 {
                     return Err(format!(
                         "call {number} returned {receipt:?} before a backup was requested, but the backup ends at index {upto}"
@@ -31,27 +31,27 @@ pub fn saved(ops: &[Op], seen: &Seen) -> Found {
 }
 
 /// Checks that every decision in the history is in the log.
-pub fn check(ops: &[Op], logs: &Logs, replays: &BTreeMap<ShardId, Replay>) -> Found {
+pub fn check(ops: &[Op], logs: &Logs, replays: &BTreeMap<ShardId, Replay>) -> CheckResult {
     for (number, op) in ops.iter().enumerate() {
         let Some(verdict) = op.outcome.verdict() else { continue };
         for (receipt, _) in verdict.parts() {
             // In a denied multi-shard check, the client may only have peeked at a leaky bucket.
-            let may_be_look = !verdict.allowed && spans_shards(&op.call);
-            stands(number, op, receipt, may_be_look, logs, replays)?;
+            let may_be_peek = !verdict.allowed && spans_shards(&op.call);
+            check_logged(number, op, receipt, may_be_peek, logs, replays)?;
         }
     }
     Ok(())
 }
 
 /// Checks that the log has a command of the right kind at `receipt`, which is one shard's part of a decision.
-fn stands(
+fn check_logged(
     number: usize,
     op: &Op,
     receipt: Receipt,
-    may_be_look: bool,
+    may_be_peek: bool,
     logs: &Logs,
     replays: &BTreeMap<ShardId, Replay>,
-) -> Found {
+) -> CheckResult {
     let entry = logs.get(&receipt.shard).and_then(|log| log.get(&receipt.index.0));
     let Some(entry) = entry else {
         return Err(format!("call {number} returned {receipt:?}, but the log has no such entry"));
@@ -63,13 +63,13 @@ fn stands(
         return Ok(());
     }
     let executed = replays.get(&receipt.shard).and_then(|replay| replay.executed.get(&receipt.position()));
-    let is_it = match (&op.call, executed) {
-        (Call::Check(_) | Call::Acquire(_), Some((_, Command::Check(check)))) => !check.peek || may_be_look,
+    let is_same_kind = match (&op.call, executed) {
+        (Call::Check(_) | Call::Acquire(_), Some((_, Command::Check(check)))) => !check.peek || may_be_peek,
         (Call::Peek(_), Some((_, Command::Check(check)))) => check.peek,
         (Call::Reserve(_), Some((_, Command::Reserve { .. }))) => true,
         _ => false,
     };
-    if is_it {
+    if is_same_kind {
         return Ok(());
     }
     Err(format!("call {number}, {:?}, returned {receipt:?}, but the command at that position is {executed:?}", op.call))

@@ -14,43 +14,43 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use quorate_core::{
-    Answer, Charge, Check, Command, Cost, Decision, Fingerprint, Index, Limit, Mode, OnFull, Policy, PolicyId,
-    PolicySet, Position, Receipt, Refusal, ShardId, Span,
+    Answer, Charge, Check, Command, Cost, Decision, Fingerprint, Index, Limit, Micros, Mode, OnFull, Policy, PolicyId,
+    PolicySet, Position, Receipt, Refusal, ShardId,
 };
-use quorate_law::{self as law, Limiter, Rule, Time};
+use quorate_law::{Limiter, Rule, Time};
 
 use super::replay::Replay;
 use super::whole::Whole;
-use super::{Found, Secrets, true_waits};
-use crate::history::{Asked, Call, Op, Told, Verdict};
+use super::{CheckResult, KeySpace, true_waits};
+use crate::history::{Call, LimitRequest, LimitResult, Op, Verdict};
 
 /// The results of executing all logs in the reference model.
 #[derive(Debug, Default)]
-pub struct Lawful {
+pub struct ModelResults {
     /// The positions of the commands that charged at least one limit.
     pub charged: HashSet<(ShardId, Position)>,
     /// The number of limits that a refund or settlement changed, by the position of the original charge.
-    pub undone: HashMap<(ShardId, Position), usize>,
+    pub changed_limits: HashMap<(ShardId, Position), usize>,
     /// The first incorrect wait time. It is stored instead of returned, so that it does not hide other violations.
-    pub untrue: Option<String>,
+    pub wrong_wait: Option<String>,
 }
 
 /// A call's index, the call, and one shard's part of its decision.
-type Answered<'a> = (usize, &'a Op, Part<'a>);
+type CallPart<'a> = (usize, &'a Op, Part<'a>);
 
 /// The result of comparing a decision with the model. The outer error is a wrong decision; the inner one is a wrong
 /// wait time.
-type Held = Result<Found, String>;
+type Comparison = Result<CheckResult, String>;
 
 /// Executes all logs in the reference model and compares the callers' decisions with it.
 pub fn check(
     ops: &[Op],
     replays: &BTreeMap<ShardId, Replay>,
     wholes: &BTreeMap<ShardId, Whole>,
-    secrets: &Secrets,
-) -> Result<Lawful, String> {
-    let mut lawful = Lawful::default();
-    let mut answers: BTreeMap<(ShardId, Position), Answered<'_>> = BTreeMap::new();
+    key_space: &KeySpace,
+) -> Result<ModelResults, String> {
+    let mut results = ModelResults::default();
+    let mut answers: BTreeMap<(ShardId, Position), CallPart<'_>> = BTreeMap::new();
     for (number, op) in ops.iter().enumerate() {
         // A cached denial is not a new decision; the `remembered` checker covers it.
         let Some(verdict) = op.outcome.verdict().filter(|verdict| !verdict.remembered) else { continue };
@@ -60,61 +60,68 @@ pub fn check(
                 return Err(format!("calls {other} and {number} have the same receipt: {place:?}"));
             }
         }
-        if let Err(what) = true_waits::as_a_whole(verdict)
-            && lawful.untrue.is_none()
+        if let Err(what) = true_waits::check_overall(verdict)
+            && results.wrong_wait.is_none()
         {
-            lawful.untrue = Some(format!("call {number}, {:?}: {what}: {verdict:?}", op.call));
+            results.wrong_wait = Some(format!("call {number}, {:?}: {what}: {verdict:?}", op.call));
         }
     }
     for (shard, replay) in replays {
         let evicts = wholes.get(shard).is_some_and(|whole| whole.evicted > 0);
         let mut model = Model { evicts, ..Model::default() };
-        let own = wholes.get(shard).map(|whole| &whole.answers);
+        let shard_answers = wholes.get(shard).map(|whole| &whole.answers);
         let of_shard = |from: Position, to: Position| answers.range((*shard, from)..(*shard, to));
         let mut from = Position::default();
         for (position, (now, command)) in &replay.executed {
             for (place, unlogged) in of_shard(from, *position) {
-                lawful.take_in(*place, Some(unlogged), model.look(unlogged, secrets))?;
+                results.record(*place, Some(unlogged), model.compare_unlogged(unlogged, key_space))?;
             }
             from = Position { place: position.place + 1, ..*position };
             let (place, now) = ((*shard, *position), Time::from(*now));
             let answer = answers.get(&place);
-            let held = match own.and_then(|own| own.get(position)) {
+            let comparison = match shard_answers.and_then(|answers| answers.get(position)) {
                 Some(Answer::Refused(Refusal::TableFull)) if answer.is_none() => continue,
                 Some(Answer::Refused(Refusal::TableFull)) => {
                     Err("the caller got a decision, but the shard rejected the command because its table was full"
                         .to_owned())
                 }
-                own => {
-                    if let Some(Answer::Decision(decision)) = own {
-                        model.begin_anew(now, command, decision);
+                shard_answer => {
+                    if let Some(Answer::Decision(decision)) = shard_answer {
+                        model.reset_evicted(now, command, decision);
                     }
-                    model.execute(place, now, command, answer, secrets)
+                    model.execute(place, now, command, answer, key_space)
                 }
             };
-            lawful.take_in(place, answer, held)?;
+            results.record(place, answer, comparison)?;
         }
         for (place, unlogged) in of_shard(from, Position { index: Index(u64::MAX), place: 0 }) {
-            lawful.take_in(*place, Some(unlogged), model.look(unlogged, secrets))?;
+            results.record(*place, Some(unlogged), model.compare_unlogged(unlogged, key_space))?;
         }
-        lawful.charged.extend(model.charged.into_iter().map(|position| (*shard, position)));
-        lawful.undone.extend(model.undone.into_iter().map(|(position, changed)| ((*shard, position), changed)));
+        results.charged.extend(model.charged.into_iter().map(|position| (*shard, position)));
+        results
+            .changed_limits
+            .extend(model.changed_limits.into_iter().map(|(position, changed)| ((*shard, position), changed)));
     }
-    Ok(lawful)
+    Ok(results)
 }
 
-impl Lawful {
+impl ModelResults {
     /// Adds the log position and the call to any violation in `comparison`. Returns a wrong decision as an error, and
     /// stores the first wrong wait time.
-    fn take_in(&mut self, place: (ShardId, Position), answer: Option<&Answered<'_>>, held: Held) -> Found {
-        let told = |what: String| {
+    fn record(
+        &mut self,
+        place: (ShardId, Position),
+        answer: Option<&CallPart<'_>>,
+        comparison: Comparison,
+    ) -> CheckResult {
+        let describe = |what: String| {
             let call = answer.map(|(number, op, part)| format!("; call {number}, {:?}: {part:?}", op.call));
             format!("{} {:?}: {what}{}", place.0, place.1, call.unwrap_or_default())
         };
-        if let Err(what) = held.map_err(told)?
-            && self.untrue.is_none()
+        if let Err(what) = comparison.map_err(describe)?
+            && self.wrong_wait.is_none()
         {
-            self.untrue = Some(told(what));
+            self.wrong_wait = Some(describe(what));
         }
         Ok(())
     }
@@ -125,33 +132,33 @@ impl Lawful {
 struct Part<'a> {
     receipt: Receipt,
     allowed: bool,
-    limits: Vec<&'a Told>,
+    limits: Vec<&'a LimitResult>,
     /// Whether this shard granted its part but another shard denied the check, so that this part was or is being
     /// refunded.
-    taken_back: bool,
+    rolled_back: bool,
 }
 
 impl Part<'_> {
     fn all(verdict: &Verdict) -> impl Iterator<Item = Part<'_>> {
         verdict.parts().into_iter().map(|(receipt, limits)| {
             let allowed = limits.iter().all(|limit| limit.allowed || limit.shadow);
-            let taken_back = allowed && !verdict.allowed;
-            Part { receipt, allowed, limits, taken_back }
+            let rolled_back = allowed && !verdict.allowed;
+            Part { receipt, allowed, limits, rolled_back }
         })
     }
 }
 
 /// The model's state of one key under one policy. `generation` counts the key's resets.
-struct Key {
-    law: Limiter,
-    era: u64,
+struct KeyState {
+    reference: Limiter,
+    generation: u64,
 }
 
 /// A charge that can still be refunded or settled, with the generations of its policy and key at the time of the
 /// charge.
-struct Open {
-    law: law::Charge,
-    era: (u64, u64),
+struct OpenCharge {
+    reference: quorate_law::Charge,
+    generation: (u64, u64),
 }
 
 /// The reference model of one shard.
@@ -159,20 +166,20 @@ struct Open {
 struct Model {
     set: Arc<PolicySet>,
     /// The number of times that each policy's algorithm, window or rate has changed.
-    courses: HashMap<PolicyId, u64>,
-    keys: HashMap<(PolicyId, Fingerprint), Key>,
-    open: HashMap<(Position, PolicyId, Fingerprint), Open>,
+    policy_generations: HashMap<PolicyId, u64>,
+    keys: HashMap<(PolicyId, Fingerprint), KeyState>,
+    open: HashMap<(Position, PolicyId, Fingerprint), OpenCharge>,
     /// The positions of the commands that charged at least one limit.
     charged: HashSet<Position>,
     /// The number of limits that a refund or settlement changed, by the position of the original charge.
-    undone: HashMap<Position, usize>,
+    changed_limits: HashMap<Position, usize>,
     events: u64,
     /// Whether the real shard evicted any key during the run.
     evicts: bool,
 }
 
 /// The model's verdict on one limit of a check.
-struct Ruling<'p> {
+struct Expected<'p> {
     policy: &'p Policy,
     key: Fingerprint,
     cost: Cost,
@@ -186,11 +193,11 @@ impl Model {
         (shard, at): (ShardId, Position),
         now: Time,
         command: &Command,
-        answer: Option<&Answered<'_>>,
-        secrets: &Secrets,
-    ) -> Held {
+        answer: Option<&CallPart<'_>>,
+        key_space: &KeySpace,
+    ) -> Comparison {
         if let Some((_, op, _)) = answer {
-            self.is_what_was_asked(command, &op.call, shard, secrets)?;
+            self.check_request(command, &op.call, shard, key_space)?;
         }
         let part = answer.map(|(_, _, part)| part);
         match command {
@@ -198,23 +205,25 @@ impl Model {
             Command::Reserve { check, ttl } => return self.check(at, now, check, Some(*ttl), part),
             Command::Refund { receipt, charges, .. } => {
                 for charge in charges {
-                    self.correct(*receipt, charge, now, |law, open, gone| {
-                        if !gone {
-                            law.refund(open);
+                    self.correct(*receipt, charge, now, |reference, open, is_void| {
+                        if !is_void {
+                            reference.refund(open);
                         }
                     });
                 }
             }
             Command::Settle { receipt, charges, actual, .. } => {
                 for (charge, actual) in charges.iter().zip(actual) {
-                    self.correct(*receipt, charge, now, |law, open, gone| law.settle(now, open, actual.get(), gone));
+                    self.correct(*receipt, charge, now, |reference, open, is_void| {
+                        reference.settle(now, open, actual.get(), is_void)
+                    });
                 }
             }
             Command::Reset { policy, key } => {
                 if let Some(new) = self.new_key(*policy, now)
                     && let Some(key) = self.key(*policy, *key, now)
                 {
-                    *key = Key { law: new, era: key.era + 1 };
+                    *key = KeyState { reference: new, generation: key.generation + 1 };
                 }
             }
             Command::Install(set) => self.install(set, now),
@@ -228,7 +237,7 @@ impl Model {
     /// Resets the keys that the real shard evicted since their last use. An eviction shows in `decision` as the result
     /// that a new key would give. A key with any charge never gives that result, because even a fraction of a unit
     /// lowers `remaining` by one.
-    fn begin_anew(&mut self, now: Time, command: &Command, decision: &Decision) {
+    fn reset_evicted(&mut self, now: Time, command: &Command, decision: &Decision) {
         let (Command::Check(check) | Command::Reserve { check, .. }) = command else { return };
         for answer in &decision.limits {
             let Some(limit) = check.limits.get(usize::from(answer.ordinal)) else { continue };
@@ -236,14 +245,14 @@ impl Model {
                 continue;
             }
             let Some(new) = self.new_key(limit.policy, now) else { continue };
-            let mut asked = new.clone();
+            let mut charged = new.clone();
             if answer.charged {
-                asked.charge(now, 0, limit.cost.get(), None);
+                charged.charge(now, 0, limit.cost.get(), None);
             }
-            if asked.remaining() == answer.remaining.into()
+            if charged.remaining() == answer.remaining.into()
                 && let Some(key) = self.key(limit.policy, limit.key, now)
             {
-                key.law = new;
+                key.reference = new;
             }
         }
     }
@@ -254,27 +263,27 @@ impl Model {
     }
 
     /// Returns the limits of `call` that belong to `shard`, resolved with the current policy set.
-    fn asked(&self, call: &Call, shard: ShardId, secrets: &Secrets) -> Vec<Limit> {
-        let limit = |one: &Asked| {
-            let (policy, key) = secrets.print_under(&self.set, one.policy, &one.key)?;
+    fn requested_limits(&self, call: &Call, shard: ShardId, key_space: &KeySpace) -> Vec<Limit> {
+        let limit = |one: &LimitRequest| {
+            let (policy, key) = key_space.fingerprint_in(&self.set, one.policy, &one.key)?;
             Some(Limit { policy, key, cost: Cost::new(one.cost).unwrap_or(Cost::ZERO) })
         };
-        let limits = call.asked().iter().filter_map(limit);
-        limits.filter(|limit| secrets.shard_of(limit.key) == Some(shard)).collect()
+        let limits = call.limits().iter().filter_map(limit);
+        limits.filter(|limit| key_space.shard_of(limit.key) == Some(shard)).collect()
     }
 
     /// Checks that `command` has exactly the limits that `call` requested from `shard`.
-    fn is_what_was_asked(&self, command: &Command, call: &Call, shard: ShardId, secrets: &Secrets) -> Found {
+    fn check_request(&self, command: &Command, call: &Call, shard: ShardId, key_space: &KeySpace) -> CheckResult {
         let (Command::Check(check) | Command::Reserve { check, .. }) = command else { return Ok(()) };
-        let asked = self.asked(call, shard, secrets);
-        if check.limits[..] == asked[..] {
+        let requested = self.requested_limits(call, shard, key_space);
+        if check.limits[..] == requested[..] {
             return Ok(());
         }
-        Err(format!("the caller requested {asked:?}, but the log has {:?}", check.limits))
+        Err(format!("the caller requested {requested:?}, but the log has {:?}", check.limits))
     }
 
     /// Compares an unlogged denial with a peek at the model's current state, at the denial's timestamp.
-    fn look(&self, (_, op, part): &Answered<'_>, secrets: &Secrets) -> Held {
+    fn compare_unlogged(&self, (_, op, part): &CallPart<'_>, key_space: &KeySpace) -> Comparison {
         if part.receipt.is_logged() {
             // A logged receipt with no command at its position is reported by `never_forgotten`.
             return Ok(Ok(()));
@@ -286,14 +295,18 @@ impl Model {
         if matches!(op.call, Call::Acquire(_)) {
             return Ok(Ok(()));
         }
-        let limits = self.asked(&op.call, part.receipt.shard, secrets).into();
+        let limits = self.requested_limits(&op.call, part.receipt.shard, key_space).into();
         let check = Check { limits, peek: true, max_delay: None };
         let mut model = Model { set: Arc::clone(&self.set), ..Model::default() };
-        let is_told_new =
-            |policy: &Policy| part.limits.iter().any(|told| *told.of.0 == *policy.name && told.remaining == told.limit);
-        for limit in check.limits.iter().filter(|limit| !self.evictable(limit.policy).is_some_and(is_told_new)) {
+        let is_reported_as_new = |policy: &Policy| {
+            part.limits.iter().any(|result| *result.policy == *policy.name && result.remaining == result.limit)
+        };
+        for limit in check.limits.iter().filter(|limit| !self.evictable(limit.policy).is_some_and(is_reported_as_new)) {
             if let Some(key) = self.keys.get(&(limit.policy, limit.key)) {
-                model.keys.insert((limit.policy, limit.key), Key { law: key.law.clone(), era: key.era });
+                model.keys.insert(
+                    (limit.policy, limit.key),
+                    KeyState { reference: key.reference.clone(), generation: key.generation },
+                );
             }
         }
         model.check(part.receipt.position(), Time::from(part.receipt.stamp.0), &check, None, Some(part))
@@ -310,10 +323,11 @@ impl Model {
         Some(new)
     }
 
-    fn key(&mut self, policy: PolicyId, key: Fingerprint, now: Time) -> Option<&mut Key> {
+    fn key(&mut self, policy: PolicyId, key: Fingerprint, now: Time) -> Option<&mut KeyState> {
         let rule = Rule::from(&self.set.get(policy)?.algorithm);
-        let key = self.keys.entry((policy, key)).or_insert_with(|| Key { law: Limiter::new(rule), era: 0 });
-        key.law.pass(now);
+        let key =
+            self.keys.entry((policy, key)).or_insert_with(|| KeyState { reference: Limiter::new(rule), generation: 0 });
+        key.reference.pass(now);
         Some(key)
     }
 
@@ -324,28 +338,28 @@ impl Model {
         receipt: Position,
         charge: &Charge,
         now: Time,
-        correction: impl FnOnce(&mut Limiter, &law::Charge, bool),
+        correction: impl FnOnce(&mut Limiter, &quorate_law::Charge, bool),
     ) {
-        let Some((open, gone)) = self.take(receipt, charge, now) else { return };
+        let Some((open, is_void)) = self.take(receipt, charge, now) else { return };
         let Some(key) = self.key(charge.policy, charge.key, now) else { return };
-        let before = key.law.clone();
-        correction(&mut key.law, &open.law, gone);
-        let changed = key.law != before;
-        *self.undone.entry(receipt).or_default() += usize::from(changed);
+        let before = key.reference.clone();
+        correction(&mut key.reference, &open.reference, is_void);
+        let changed = key.reference != before;
+        *self.changed_limits.entry(receipt).or_default() += usize::from(changed);
     }
 
     /// Removes and returns the open charge, and whether it is void. A charge is void if the key no longer holds it as a
     /// reservation, and the key was reset or the policy's algorithm, window or rate changed since.
-    fn take(&mut self, receipt: Position, charge: &Charge, now: Time) -> Option<(Open, bool)> {
+    fn take(&mut self, receipt: Position, charge: &Charge, now: Time) -> Option<(OpenCharge, bool)> {
         let open = self.open.remove(&(receipt, charge.policy, charge.key))?;
-        let is_held = self.key(charge.policy, charge.key, now).is_some_and(|key| key.law.holds(&open.law));
-        let gone = !is_held && open.era != self.era(charge.policy, charge.key);
-        Some((open, gone))
+        let is_held = self.key(charge.policy, charge.key, now).is_some_and(|key| key.reference.holds(&open.reference));
+        let is_void = !is_held && open.generation != self.generation(charge.policy, charge.key);
+        Some((open, is_void))
     }
 
-    fn era(&self, policy: PolicyId, key: Fingerprint) -> (u64, u64) {
-        let course = self.courses.get(&policy).copied().unwrap_or(0);
-        (course, self.keys.get(&(policy, key)).map_or(0, |key| key.era))
+    fn generation(&self, policy: PolicyId, key: Fingerprint) -> (u64, u64) {
+        let policy_generation = self.policy_generations.get(&policy).copied().unwrap_or(0);
+        (policy_generation, self.keys.get(&(policy, key)).map_or(0, |key| key.generation))
     }
 
     fn install(&mut self, set: &PolicySet, now: Time) {
@@ -357,112 +371,125 @@ impl Model {
             let Some(before) = old.get(policy.id).filter(|before| before.algorithm != policy.algorithm) else {
                 continue;
             };
-            if !Rule::from(&before.algorithm).is_same_course_as(&Rule::from(&policy.algorithm)) {
-                *self.courses.entry(policy.id).or_default() += 1;
+            if !Rule::from(&before.algorithm).preserves_charges_under(&Rule::from(&policy.algorithm)) {
+                *self.policy_generations.entry(policy.id).or_default() += 1;
             }
             for ((_, _), key) in self.keys.iter_mut().filter(|((id, _), _)| *id == policy.id) {
-                key.law.pass(now);
-                key.law = key.law.clone().change(now, Rule::from(&policy.algorithm));
+                key.reference.pass(now);
+                key.reference = key.reference.clone().change(now, Rule::from(&policy.algorithm));
             }
         }
         self.keys.retain(|(id, _), _| set.get(*id).is_some());
     }
 
-    fn check(&mut self, at: Position, now: Time, check: &Check, ttl: Option<Span>, part: Option<&Part<'_>>) -> Held {
-        let late = check.max_delay.map(|span| Time::from(span.0));
+    fn check(
+        &mut self,
+        at: Position,
+        now: Time,
+        check: &Check,
+        ttl: Option<Micros>,
+        part: Option<&Part<'_>>,
+    ) -> Comparison {
+        let max_delay = check.max_delay.map(|duration| Time::from(duration.0));
         let known = check.limits.iter().all(|limit| self.policy(limit.policy).is_some());
         if !known {
-            let strange = || Err("the decision used a policy that is not installed on the shard".to_owned());
-            return if part.is_some() { strange() } else { Ok(Ok(())) };
+            let violation = || Err("the decision used a policy that is not installed on the shard".to_owned());
+            return if part.is_some() { violation() } else { Ok(Ok(())) };
         }
         let set = Arc::clone(&self.set);
-        let mut rulings = Vec::new();
+        let mut expectations = Vec::new();
         for limit in &check.limits {
             let (Some(policy), Some(key)) = (set.get(limit.policy), self.key(limit.policy, limit.key, now)) else {
                 continue;
             };
-            let granted = key.law.grants(limit.cost.get(), late);
-            let delay = key.law.delay(limit.cost.get()).and_then(|delay| i64::try_from(delay).ok());
-            rulings.push(Ruling { policy, key: limit.key, cost: limit.cost, granted, delay });
+            let granted = key.reference.grants(limit.cost.get(), max_delay);
+            let delay = key.reference.delay(limit.cost.get()).and_then(|delay| i64::try_from(delay).ok());
+            expectations.push(Expected { policy, key: limit.key, cost: limit.cost, granted, delay });
         }
-        let allowed = rulings.iter().all(|ruling| ruling.granted || ruling.policy.mode != Mode::Enforce);
-        let told =
-            |problem: &str, law: &dyn std::fmt::Debug| Err(format!("{problem}: the reference model expects {law:?}"));
+        let allowed = expectations.iter().all(|expected| expected.granted || expected.policy.mode != Mode::Enforce);
+        let mismatch = |problem: &str, reference: &dyn std::fmt::Debug| {
+            Err(format!("{problem}: the reference model expects {reference:?}"))
+        };
         if let Some(part) = part
             && part.allowed != allowed
         {
-            return told("wrong overall verdict", &allowed);
+            return mismatch("wrong overall verdict", &allowed);
         }
         let (mut answers, mut waits) = (part.map(|part| part.limits.iter()), Ok(()));
-        for ruling in &rulings {
-            if ruling.policy.mode == Mode::Disabled {
+        for expected in &expectations {
+            if expected.policy.mode == Mode::Disabled {
                 continue;
             }
-            let place = (ruling.policy.id, ruling.key);
-            let charges = allowed && ruling.granted && !check.peek && (ruling.cost > Cost::ZERO || ttl.is_some());
+            let place = (expected.policy.id, expected.key);
+            let charges = allowed && expected.granted && !check.peek && (expected.cost > Cost::ZERO || ttl.is_some());
             if charges {
                 self.events += 1;
                 self.charged.insert(at);
                 let expires = ttl.map(|ttl| now + Time::from(ttl.0));
-                let era = self.era(place.0, place.1);
+                let generation = self.generation(place.0, place.1);
                 if let Some(key) = self.keys.get_mut(&place) {
-                    let law = key.law.charge(now, self.events, ruling.cost.get(), expires);
-                    self.open.insert((at, place.0, place.1), Open { law, era });
+                    let reference = key.reference.charge(now, self.events, expected.cost.get(), expires);
+                    self.open.insert((at, place.0, place.1), OpenCharge { reference, generation });
                 }
             }
             let (Some(answers), Some(part)) = (&mut answers, part) else { continue };
             let (Some(answer), Some(key)) = (answers.next(), self.keys.get(&place)) else {
-                return told("the decision lacks the result for a limit", &ruling.policy.name);
+                return mismatch("the decision lacks the result for a limit", &expected.policy.name);
             };
-            let situation = Situation { allowed, charged: charges, taken_back: part.taken_back, now, late };
-            waits = waits.and(stands(ruling, &key.law, answer, &situation)?);
+            let context = CheckContext { allowed, charged: charges, rolled_back: part.rolled_back, now, max_delay };
+            waits = waits.and(compare_limit(expected, &key.reference, answer, &context)?);
         }
         Ok(waits)
     }
 }
 
 /// The facts about a whole check that determine the expected result of each of its limits.
-struct Situation {
+struct CheckContext {
     allowed: bool,
     charged: bool,
-    taken_back: bool,
+    rolled_back: bool,
     now: Time,
-    late: Option<Time>,
+    max_delay: Option<Time>,
 }
 
 /// Compares one limit's result with the reference model.
-fn stands(ruling: &Ruling<'_>, law: &Limiter, answer: &Told, situation: &Situation) -> Held {
-    let Situation { allowed, charged, taken_back, now, late } = *situation;
-    let differs = |what: &str, law: &dyn std::fmt::Debug| {
+fn compare_limit(
+    expected: &Expected<'_>,
+    reference: &Limiter,
+    answer: &LimitResult,
+    context: &CheckContext,
+) -> Comparison {
+    let CheckContext { allowed, charged, rolled_back, now, max_delay } = *context;
+    let differs = |what: &str, reference: &dyn std::fmt::Debug| {
         Err(format!(
-            "wrong {what} of {}: the reference model expects {law:?}, but the result was {answer:?}",
-            ruling.policy.name
+            "wrong {what} of {}: the reference model expects {reference:?}, but the result was {answer:?}",
+            expected.policy.name
         ))
     };
-    if answer.allowed != ruling.granted {
-        return differs("verdict", &ruling.granted);
+    if answer.allowed != expected.granted {
+        return differs("verdict", &expected.granted);
     }
     // A part that is rolled back is reported as not charged once its refund has completed.
-    if answer.charged != charged && (answer.charged || !taken_back) {
+    if answer.charged != charged && (answer.charged || !rolled_back) {
         return differs("charged flag", &charged);
     }
-    if law.limit() != answer.limit.into() {
-        return differs("limit", &law.limit());
+    if reference.limit() != answer.limit.into() {
+        return differs("limit", &reference.limit());
     }
-    let back = if taken_back && charged && !answer.charged { ruling.cost.get() } else { 0 };
-    let remaining = (law.remaining() + Time::from(back)).min(law.limit());
+    let refunded = if rolled_back && charged && !answer.charged { expected.cost.get() } else { 0 };
+    let remaining = (reference.remaining() + Time::from(refunded)).min(reference.limit());
     if remaining != answer.remaining.into() {
         return differs("remaining", &remaining);
     }
-    let allowed = allowed && !taken_back;
-    let delay = ruling.delay.filter(|_| ruling.granted && allowed);
+    let allowed = allowed && !rolled_back;
+    let delay = expected.delay.filter(|_| expected.granted && allowed);
     if answer.delay != delay {
         return differs("delay", &delay);
     }
-    let asked = true_waits::Asked { now, cost: ruling.cost.get(), late, granted: ruling.granted };
-    let rule = Rule::from(&ruling.policy.algorithm);
-    let waits = true_waits::of_limit(law, rule, answer, &asked);
-    Ok(waits.map_err(|what| format!("policy {}: {what}", ruling.policy.name)))
+    let query = true_waits::WaitQuery { now, cost: expected.cost.get(), max_delay, granted: expected.granted };
+    let rule = Rule::from(&expected.policy.algorithm);
+    let waits = true_waits::check_limit(reference, rule, answer, &query);
+    Ok(waits.map_err(|what| format!("policy {}: {what}", expected.policy.name)))
 }
 
 #[cfg(test)]
@@ -473,52 +500,58 @@ mod tests {
     use crate::history::Outcome;
 
     const SHARD: ShardId = ShardId(1);
-    const WINDOW: Span = Span(60_000_000);
+    const WINDOW: Micros = Micros(60_000_000);
 
     fn place(place: u32) -> Position {
         Position { index: Index(1), place }
     }
 
     /// Returns a key space with one policy, which grants 5 units per window.
-    fn secrets(on_full: OnFull) -> Secrets {
+    fn key_space(on_full: OnFull) -> KeySpace {
         let window = Policy::new("window", Algorithm::FixedWindow { limit: 5, window: WINDOW });
         let policies = vec![Policy { id: PolicyId(1), on_full, ..window }];
-        Secrets {
+        KeySpace {
             ring: RingSecret([1; 16]),
             table: TableSecret([2; 16]),
-            shards: vec![(SHARD, quorate_core::Arc::WHOLE)],
+            shards: vec![(SHARD, quorate_core::HashRange::WHOLE)],
             policies: PolicySet { version: PolicyVersion(1), policies }.into(),
         }
     }
 
     /// Returns a limit of cost 1 for the key "alice".
-    fn unit(secrets: &Secrets) -> Limit {
-        let (policy, key) = secrets.print("window", "alice").unwrap();
+    fn unit(key_space: &KeySpace) -> Limit {
+        let (policy, key) = key_space.fingerprint("window", "alice").unwrap();
         Limit { policy, key, cost: Cost::ONE }
     }
 
     /// Returns a log that installs the policy, checks one unit, and then executes `command` at time `at`.
-    fn replay(secrets: &Secrets, at: i64, command: Command) -> BTreeMap<ShardId, Replay> {
-        let install = Command::Install(PolicySet::clone(&secrets.policies));
-        let check = Command::Check(Check { limits: [unit(secrets)].into_iter().collect(), ..Check::default() });
+    fn replay(key_space: &KeySpace, at: i64, command: Command) -> BTreeMap<ShardId, Replay> {
+        let install = Command::Install(PolicySet::clone(&key_space.policies));
+        let check = Command::Check(Check { limits: [unit(key_space)].into_iter().collect(), ..Check::default() });
         let executed = (0..).map(place).zip([(0, install), (0, check), (at, command)]).collect();
         [(SHARD, Replay { executed, ..Replay::default() })].into()
     }
 
     /// Runs the checker on a log of two one-unit checks. The history says that the second caller requested `cost` and
     /// received `remaining` and `reset_after`.
-    fn told_until(reset_after: i64, on_full: OnFull, cost: u64, remaining: u64) -> Result<Lawful, String> {
-        let secrets = secrets(on_full);
-        let limits = [unit(&secrets)].into_iter().collect();
-        let replays = replay(&secrets, 0, Command::Check(Check { limits, ..Check::default() }));
+    fn check_result_with_reset(
+        reset_after: i64,
+        on_full: OnFull,
+        cost: u64,
+        remaining: u64,
+    ) -> Result<ModelResults, String> {
+        let key_space = key_space(on_full);
+        let limits = [unit(&key_space)].into_iter().collect();
+        let replays = replay(&key_space, 0, Command::Check(Check { limits, ..Check::default() }));
         let answer = LimitAnswer { policy: PolicyId(1), allowed: true, charged: true, remaining, ..Default::default() };
         let decision = Decision { allowed: true, limits: [answer].into_iter().collect(), ..Decision::default() };
         let answers = [(place(2), Answer::Decision(decision))].into();
         let whole = Whole { digests: BTreeMap::new(), within: Ok(()), answers, evicted: 1 };
 
         let receipt = Receipt { shard: SHARD, index: Index(1), place: 2, ..Receipt::default() };
-        let told = Told {
-            of: ("window".into(), "alice".to_owned()),
+        let result = LimitResult {
+            policy: "window".into(),
+            key: "alice".to_owned(),
             allowed: true,
             charged: true,
             shadow: false,
@@ -536,47 +569,52 @@ mod tests {
             remembered: false,
             policies: PolicyVersion(1),
             is_partial: false,
-            limits: vec![told],
+            limits: vec![result],
         };
-        let call = Call::Check(vec![Asked { policy: "window", key: "alice".to_owned(), cost }]);
-        let op = Op { client: 0, asked: 0, answered: Some(1), call, tag: None, outcome: Outcome::Decided(verdict) };
-        check(&[op], &replays, &[(SHARD, whole)].into(), &secrets)
+        let call = Call::Check(vec![LimitRequest { policy: "window", key: "alice".to_owned(), cost }]);
+        let op =
+            Op { client: 0, started_at: 0, ended_at: Some(1), call, tag: None, outcome: Outcome::Decided(verdict) };
+        check(&[op], &replays, &[(SHARD, whole)].into(), &key_space)
     }
 
-    fn told(on_full: OnFull, cost: u64, remaining: u64) -> Result<Lawful, String> {
-        told_until(WINDOW.0, on_full, cost, remaining)
+    fn check_result(on_full: OnFull, cost: u64, remaining: u64) -> Result<ModelResults, String> {
+        check_result_with_reset(WINDOW.0, on_full, cost, remaining)
     }
 
     #[test]
     fn wrong_wait_does_not_stop_other_comparisons() {
-        let lawful = told_until(WINDOW.0 - 1, OnFull::Refuse, 1, 3).unwrap();
-        assert!(lawful.untrue.unwrap().contains("policy window: reset_after is too short"));
-        assert_eq!(lawful.charged.len(), 2);
+        let results = check_result_with_reset(WINDOW.0 - 1, OnFull::Refuse, 1, 3).unwrap();
+        assert!(results.wrong_wait.unwrap().contains("policy window: reset_after is too short"));
+        assert_eq!(results.charged.len(), 2);
     }
 
     #[test]
     fn logged_command_must_match_request() {
-        assert_eq!(told(OnFull::Refuse, 1, 3).unwrap().charged.len(), 2);
-        assert!(told(OnFull::Refuse, 2, 3).unwrap_err().contains("the caller requested"));
+        assert_eq!(check_result(OnFull::Refuse, 1, 3).unwrap().charged.len(), 2);
+        assert!(check_result(OnFull::Refuse, 2, 3).unwrap_err().contains("the caller requested"));
     }
 
     #[test]
     fn key_may_restart_only_if_its_policy_evicts() {
-        assert!(told(OnFull::Refuse, 1, 4).unwrap_err().contains("remaining of window"));
-        assert!(told(OnFull::Evict, 1, 3).is_ok() && told(OnFull::Evict, 1, 4).is_ok());
-        assert!(told(OnFull::Evict, 1, 5).unwrap_err().contains("remaining of window"));
+        assert!(check_result(OnFull::Refuse, 1, 4).unwrap_err().contains("remaining of window"));
+        assert!(check_result(OnFull::Evict, 1, 3).is_ok() && check_result(OnFull::Evict, 1, 4).is_ok());
+        assert!(check_result(OnFull::Evict, 1, 5).unwrap_err().contains("remaining of window"));
     }
 
     #[test]
     fn refund_counts_only_limits_that_it_changes() {
-        let secrets = secrets(OnFull::Refuse);
-        let Limit { policy, key, cost } = unit(&secrets);
+        let key_space = key_space(OnFull::Refuse);
+        let Limit { policy, key, cost } = unit(&key_space);
         let charges = [Charge { policy, key, cost, mark: None }].into_iter().collect();
         let refund = Command::Refund { receipt: place(1), at: Stamp(0), charges };
-        let undone = |at| {
-            let replays = replay(&secrets, at, refund.clone());
-            check(&[], &replays, &BTreeMap::new(), &secrets).unwrap().undone[&(SHARD, place(1))]
+        let changed = |at| {
+            let replays = replay(&key_space, at, refund.clone());
+            check(&[], &replays, &BTreeMap::new(), &key_space).unwrap().changed_limits[&(SHARD, place(1))]
         };
-        assert_eq!([WINDOW.0 - 1, WINDOW.0].map(undone), [1, 0], "a refund after the window has ended changes nothing");
+        assert_eq!(
+            [WINDOW.0 - 1, WINDOW.0].map(changed),
+            [1, 0],
+            "a refund after the window has ended changes nothing"
+        );
     }
 }

@@ -6,16 +6,16 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use quorate_core::{Command, Fingerprint, Position, ShardId};
 
 use super::replay::Replay;
-use super::{Found, Secrets};
+use super::{CheckResult, KeySpace};
 use crate::history::{Call, Op, Outcome};
 use crate::load::TAGS;
 
 /// Returns whether the call is a check whose keys may belong to several shards. Keys with the same `{...}` routing
 /// prefix always share a shard.
 pub(super) fn spans_shards(call: &Call) -> bool {
-    let Call::Check(asked) = call else { return false };
+    let Call::Check(requested) = call else { return false };
     let part = |key: &str| key.split_once('}').map(|(part, _)| part.to_owned());
-    asked.iter().any(|one| part(&one.key) != part(&asked[0].key))
+    requested.iter().any(|one| part(&one.key) != part(&requested[0].key))
 }
 
 /// Checks that no charge is corrected twice, and that the executions of each tagged call match its outcome.
@@ -23,11 +23,11 @@ pub fn check(
     ops: &[Op],
     replays: &BTreeMap<ShardId, Replay>,
     charged: &HashSet<(ShardId, Position)>,
-    secrets: &Secrets,
-) -> Found {
+    key_space: &KeySpace,
+) -> CheckResult {
     let mut executed: HashMap<Fingerprint, Vec<(ShardId, Position)>> = HashMap::new();
     let mut corrected = HashMap::new();
-    let tags = secrets.print(TAGS, "").map(|(id, _)| id);
+    let tags = key_space.fingerprint(TAGS, "").map(|(id, _)| id);
     for (shard, replay) in replays {
         for (charge, times) in replay.corrections() {
             if times > 1 {
@@ -43,37 +43,40 @@ pub fn check(
         }
     }
     for (number, op) in ops.iter().enumerate() {
-        let Some((_, print)) = op.tag.as_ref().and_then(|tag| secrets.print(TAGS, tag)) else { continue };
-        let places = executed.get(&print).map(Vec::as_slice).unwrap_or_default();
-        let stands = |place: &&(ShardId, Position)| {
-            charged.contains(place) && !corrected.contains_key(&(place.0, place.1, print))
+        let Some((_, fingerprint)) = op.tag.as_ref().and_then(|tag| key_space.fingerprint(TAGS, tag)) else { continue };
+        let positions = executed.get(&fingerprint).map(Vec::as_slice).unwrap_or_default();
+        let is_still_charged = |place: &&(ShardId, Position)| {
+            charged.contains(place) && !corrected.contains_key(&(place.0, place.1, fingerprint))
         };
         // If one part of a multi-shard check fails, the client refunds the other parts and sends the whole check again.
-        let anew = spans_shards(&op.call);
-        if (places.len() > 1 && !anew) || places.iter().filter(stands).count() > 1 {
-            return Err(format!("call {number} was executed {} times: {places:?}", places.len()));
+        let may_be_resent = spans_shards(&op.call);
+        if (positions.len() > 1 && !may_be_resent) || positions.iter().filter(is_still_charged).count() > 1 {
+            return Err(format!("call {number} was executed {} times: {positions:?}", positions.len()));
         }
         match &op.outcome {
             Outcome::Failed { may_have_charged: false, text, .. } => {
-                let Some(_) = places.iter().find(stands) else { continue };
+                let Some(_) = positions.iter().find(is_still_charged) else { continue };
                 return Err(format!(
-                    "call {number} failed ({text}) and reported that nothing was charged, but was executed at {places:?}"
+                    "call {number} failed ({text}) and reported that nothing was charged, but was executed at {positions:?}"
                 ));
             }
             Outcome::Decided(verdict) if !verdict.is_partial => {
                 // The tag is the last limit of the check, and its policy is always enforced, so it always has a result.
-                let Some(told) = verdict.limits.last() else {
+                let Some(result) = verdict.limits.last() else {
                     return Err(format!("call {number} returned no result for its tag"));
                 };
-                let said = (told.receipt.shard, told.receipt.position());
-                let is_look = replays.get(&said.0).is_some_and(|replay| replay.is_look(said.1));
-                let expected: &[_] = if told.receipt.is_logged() && !is_look { &[said] } else { &[] };
-                let last = || places.iter().filter(stands).all(|place| *place == said);
-                let fits =
-                    if anew { last() && expected.iter().all(|said| places.contains(said)) } else { places == expected };
-                if !fits {
+                let reported = (result.receipt.shard, result.receipt.position());
+                let is_peek = replays.get(&reported.0).is_some_and(|replay| replay.is_peek(reported.1));
+                let expected: &[_] = if result.receipt.is_logged() && !is_peek { &[reported] } else { &[] };
+                let last = || positions.iter().filter(is_still_charged).all(|place| *place == reported);
+                let is_consistent = if may_be_resent {
+                    last() && expected.iter().all(|reported| positions.contains(reported))
+                } else {
+                    positions == expected
+                };
+                if !is_consistent {
                     return Err(format!(
-                        "call {number} returned a receipt for {said:?}, but was executed at {places:?}"
+                        "call {number} returned a receipt for {reported:?}, but was executed at {positions:?}"
                     ));
                 }
             }

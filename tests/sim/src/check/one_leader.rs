@@ -2,10 +2,10 @@
 
 use quorate_core::{GroupId, NodeId};
 
-use crate::tap::Seen;
+use crate::observer::Observations;
 
 /// Checks an append that `node` sent in `term`. Returns whether it is the first append of that term.
-pub fn append(seen: &mut Seen, group: GroupId, term: u64, node: NodeId) -> Result<bool, String> {
+pub fn append(seen: &mut Observations, group: GroupId, term: u64, node: NodeId) -> Result<bool, String> {
     match seen.leaders.insert((group, term), node) {
         None => Ok(true),
         Some(before) if before == node => Ok(false),
@@ -19,7 +19,7 @@ mod tests {
 
     #[test]
     fn second_leader_in_a_term_is_a_violation() {
-        let mut seen = Seen::default();
+        let mut seen = Observations::default();
         assert_eq!(append(&mut seen, GroupId(1), 4, NodeId(1)), Ok(true));
         assert_eq!(append(&mut seen, GroupId(1), 4, NodeId(1)), Ok(false));
         assert_eq!(append(&mut seen, GroupId(2), 4, NodeId(2)), Ok(true));

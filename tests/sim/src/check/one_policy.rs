@@ -10,17 +10,17 @@ use std::collections::BTreeMap;
 
 use quorate_core::{Command, PolicySet, PolicyVersion, Position, ShardId};
 
-use super::Found;
+use super::CheckResult;
 use super::replay::Replay;
-use crate::history::{Op, is_of_shard};
+use crate::history::{Op, is_from_shard};
 use crate::load;
-use crate::tap::Seen;
+use crate::observer::Observations;
 
 /// Checks the installed policy sets, and the policy version that each decision reports.
-pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>, seen: &Seen) -> Found {
+pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>, seen: &Observations) -> CheckResult {
     let agreed: BTreeMap<_, _> =
         seen.agreed.values().map(|(_, state)| (state.policies.version, &*state.policies)).collect();
-    as_asked(&agreed)?;
+    check_sets(&agreed)?;
     let mut in_force: BTreeMap<(ShardId, Position), PolicyVersion> = BTreeMap::new();
     for (shard, replay) in replays {
         let mut version = PolicyVersion::default();
@@ -39,7 +39,7 @@ pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>, seen: &Seen) -> Fo
         }
     }
     for (number, op) in ops.iter().enumerate() {
-        let Some(verdict) = op.outcome.verdict().filter(|verdict| is_of_shard(&verdict.receipt)) else { continue };
+        let Some(verdict) = op.outcome.verdict().filter(|verdict| is_from_shard(&verdict.receipt)) else { continue };
         let place = (verdict.receipt.shard, verdict.receipt.position());
         let before = in_force.range((place.0, Position::default())..=place).next_back().map(|(_, version)| *version);
         if before != Some(verdict.policies) {
@@ -54,10 +54,10 @@ pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>, seen: &Seen) -> Fo
 
 /// Checks that each set is one that the operator applies, that a policy keeps its ID while it exists, and that no ID is
 /// reused for another policy.
-fn as_asked(agreed: &BTreeMap<PolicyVersion, &PolicySet>) -> Found {
+fn check_sets(agreed: &BTreeMap<PolicyVersion, &PolicySet>) -> CheckResult {
     let mut names = BTreeMap::new();
     for (version, set) in agreed.range(PolicyVersion(1)..) {
-        if !load::is_applied(set) {
+        if !policies::is_applied(set) {
             return Err(format!("the operator never applied {set:?}"));
         }
         let before = agreed.get(&PolicyVersion(version.0 - 1)).map_or(&[][..], |before| &before.policies);
@@ -86,14 +86,14 @@ mod tests {
     #[test]
     fn policy_sets_must_match_requests_and_keep_ids() {
         let set = |changes: usize| {
-            let policies = load::policies(changes).into_iter().zip(1..);
+            let policies = policies::policies(changes).into_iter().zip(1..);
             let policies = policies.map(|(policy, id)| Policy { id: PolicyId(id), ..policy }).collect();
             PolicySet { version: PolicyVersion(changes as u64), policies }
         };
-        let after = |changes, spoil: fn(&mut [Policy])| {
+        let after = |changes, alter: fn(&mut [Policy])| {
             let (first, mut next) = (set(1), set(changes));
-            spoil(&mut next.policies);
-            as_asked(&[(first.version, &first), (next.version, &next)].into())
+            alter(&mut next.policies);
+            check_sets(&[(first.version, &first), (next.version, &next)].into())
         };
         assert_eq!([after(2, |_| {}), after(1_000, |_| {})], [Ok(()), Ok(())]);
         assert!(

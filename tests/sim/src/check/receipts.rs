@@ -6,27 +6,27 @@ use std::collections::BTreeMap;
 
 use quorate_core::{Command, Fingerprint, Position, ShardId};
 
-use super::{Found, Logs, Secrets};
+use super::{CheckResult, KeySpace, Logs};
 use crate::history::Op;
 
 /// Checks that each decision's position is after those of all decisions on its shard that returned before the call
 /// started.
-pub fn check(ops: &[Op]) -> Found {
+pub fn check(ops: &[Op]) -> CheckResult {
     enum Event {
-        Answered(Position, usize),
-        Asked(Position, usize),
+        Returned(Position, usize),
+        Started(Position, usize),
     }
     let mut events: BTreeMap<ShardId, Vec<(i64, u8, Event)>> = BTreeMap::new();
     for (number, op) in ops.iter().enumerate() {
-        let (Some(verdict), Some(answered)) = (op.outcome.verdict(), op.answered) else { continue };
+        let (Some(verdict), Some(answered)) = (op.outcome.verdict(), op.ended_at) else { continue };
         if verdict.remembered {
             continue; // A cached denial was decided before the call; `remembered` checks it.
         }
         for (receipt, _) in verdict.parts() {
             let (position, events) = (receipt.position(), events.entry(receipt.shard).or_default());
             // At equal times, sort starts before returns: the true order is unknown, so the calls count as concurrent.
-            events.push((op.asked, 0, Event::Asked(position, number)));
-            events.push((answered, 1, Event::Answered(position, number)));
+            events.push((op.started_at, 0, Event::Started(position, number)));
+            events.push((answered, 1, Event::Returned(position, number)));
         }
     }
     for (shard, mut events) in events {
@@ -34,8 +34,8 @@ pub fn check(ops: &[Op]) -> Found {
         let mut last = None;
         for (_, _, event) in events {
             match event {
-                Event::Answered(position, number) => last = last.max(Some((position, number))),
-                Event::Asked(position, number) => {
+                Event::Returned(position, number) => last = last.max(Some((position, number))),
+                Event::Started(position, number) => {
                     if let Some((before, other)) = last
                         && position <= before
                     {
@@ -52,7 +52,7 @@ pub fn check(ops: &[Op]) -> Found {
 }
 
 /// Checks that no refund, settlement or reset of a denied key was in flight when the leader denied without the log.
-pub fn unlogged(ops: &[Op], logs: &Logs, secrets: &Secrets) -> Found {
+pub fn unlogged(ops: &[Op], logs: &Logs, key_space: &KeySpace) -> CheckResult {
     for (number, op) in ops.iter().enumerate() {
         let Some(verdict) = op.outcome.verdict().filter(|verdict| !verdict.remembered) else { continue };
         for (receipt, limits) in verdict.parts().into_iter().filter(|(receipt, _)| !receipt.is_logged()) {
@@ -61,18 +61,22 @@ pub fn unlogged(ops: &[Op], logs: &Logs, secrets: &Secrets) -> Found {
             let overtaken =
                 later.filter_map(|(_, entry)| entry.batch.as_ref()).take_while(|batch| batch.stamp < receipt.stamp);
             let is_denied = |key: Fingerprint| {
-                let mut denied = limits.iter().filter(|told| !told.allowed);
-                denied.any(|told| secrets.print(&told.of.0, &told.of.1).is_some_and(|(_, print)| print == key))
+                let mut denied = limits.iter().filter(|result| !result.allowed);
+                denied.any(|result| {
+                    key_space
+                        .fingerprint(&result.policy, &result.key)
+                        .is_some_and(|(_, fingerprint)| fingerprint == key)
+                })
             };
             let mut commands = overtaken.flat_map(|batch| &batch.groups).flat_map(|group| &group.commands);
-            let gives_back = |command: &Command| match command {
+            let is_shard_correction = |command: &Command| match command {
                 Command::Refund { charges, .. } | Command::Settle { charges, .. } => {
                     charges.iter().any(|charge| is_denied(charge.key))
                 }
                 Command::Reset { key, .. } => is_denied(*key),
                 _ => false,
             };
-            if let Some((_, command)) = commands.find(|(_, command)| gives_back(command)) {
+            if let Some((_, command)) = commands.find(|(_, command)| is_shard_correction(command)) {
                 return Err(format!(
                     "call {number} was denied without the log at {receipt:?} while {command:?} was in flight"
                 ));

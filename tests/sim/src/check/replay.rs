@@ -18,12 +18,12 @@ pub struct Replay {
     /// The number of commands that appeared again after they had been executed.
     pub retried: u64,
     /// The number of refunds and settlements among the `retried` commands.
-    pub corrected_again: u64,
+    pub corrections_retried: u64,
 }
 
 impl Replay {
     /// Returns whether the command at `at` is a peek, which charges nothing.
-    pub fn is_look(&self, at: Position) -> bool {
+    pub fn is_peek(&self, at: Position) -> bool {
         matches!(self.executed.get(&at), Some((_, Command::Check(check))) if check.peek)
     }
 
@@ -51,10 +51,10 @@ struct Session {
 
 /// Deduplicates the log of every shard.
 pub fn all(logs: &Logs) -> BTreeMap<ShardId, Replay> {
-    logs.iter().map(|(shard, log)| (*shard, read(log))).collect()
+    logs.iter().map(|(shard, log)| (*shard, deduplicate(log))).collect()
 }
 
-fn read(log: &BTreeMap<u64, Entry>) -> Replay {
+fn deduplicate(log: &BTreeMap<u64, Entry>) -> Replay {
     let mut replay = Replay::default();
     let (mut sessions, mut next) = (HashMap::<u64, Session>::new(), 1);
     let (mut now, mut in_force) = (0, PolicySet::default());
@@ -88,7 +88,7 @@ fn read(log: &BTreeMap<u64, Entry>) -> Replay {
                 {
                     replay.retried += 1;
                     let corrects = matches!(command, Command::Refund { .. } | Command::Settle { .. });
-                    replay.corrected_again += u64::from(corrects);
+                    replay.corrections_retried += u64::from(corrects);
                     continue;
                 }
                 match command {
@@ -126,14 +126,14 @@ fn amended(set: PolicySet, amendment: &Amendment) -> PolicySet {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::{Algorithm, Batch, Group, PolicyVersion, Span, Stamp};
+    use quorate_core::{Algorithm, Batch, CommandGroup, Micros, PolicyVersion, Stamp};
 
     use super::*;
 
     #[test]
     fn amendment_is_replaced_with_resulting_policy_set() {
         let policy = |id, limit| {
-            let algorithm = Algorithm::FixedWindow { limit, window: Span(1_000_000) };
+            let algorithm = Algorithm::FixedWindow { limit, window: Micros(1_000_000) };
             Policy { id: PolicyId(id), ..Policy::new("window", algorithm) }
         };
         let set = |version, policies| PolicySet { version: PolicyVersion(version), policies };
@@ -148,8 +148,8 @@ mod tests {
         let amend = Command::Amend(amendment);
         // The second amendment has no effect, because its base version is no longer in force.
         let commands = (0..).zip([Command::Install(old.clone()), amend.clone(), amend.clone()]).collect();
-        let batch = Batch { stamp: Stamp(1), groups: vec![Group { frame: None, commands }] };
-        let replay = read(&[(1, Entry { term: 1, batch: Some(batch), seen: 0 })].into());
+        let batch = Batch { stamp: Stamp(1), groups: vec![CommandGroup { frame: None, commands }] };
+        let replay = deduplicate(&[(1, Entry { term: 1, batch: Some(batch), observed_at: 0 })].into());
         let executed: Vec<Command> = replay.executed.into_values().map(|(_, command)| command).collect();
         assert_eq!(executed, [Command::Install(old), Command::Install(new), amend]);
         assert_eq!(replay.amended, 1);

@@ -9,58 +9,60 @@ use std::collections::BTreeMap;
 use quorate_core::{ShardId, Term};
 use quorate_node::caps;
 
-use super::{Found, Logs};
+use super::{CheckResult, Logs};
 use crate::clock::EPOCH;
-use crate::fired::{Fault, Fired};
+use crate::coverage::{Coverage, Fault};
 use crate::history::Op;
 
 /// The allowed difference between a decision's timestamp and the true time, in microseconds. Nodes sample each other's
 /// clocks over the network, with delays of up to a quarter of a second.
-const SLACK: i64 = 700_000;
+const SLACK_US: i64 = 700_000;
 /// The largest difference at which two clocks count as agreeing, in microseconds. A starting node may follow the wrong
 /// one of two such clocks.
-const ALIKE: i64 = caps::CLOCK_DOUBT.0;
+const AGREEMENT_US: i64 = caps::CLOCK_MAX_UNCERTAINTY.0;
 /// The allowed lag in a term that logged no batch, whose start was therefore not observed, in microseconds.
-const LATE: i64 = 30_000_000;
+const UNOBSERVED_LAG_US: i64 = 30_000_000;
 
 /// Checks the timestamp of every log entry and every decision.
-pub fn check(ops: &[Op], logs: &Logs, fired: &Fired) -> Found {
-    let has_struck = |fault| fired.times(fault) > 0;
+pub fn check(ops: &[Op], logs: &Logs, coverage: &Coverage) -> CheckResult {
+    let has_occurred = |fault| coverage.times(fault) > 0;
     // A drifting or stopped clock is at first so close to the true time that nodes accept it.
-    let has_drifted = has_struck(Fault::ClockDrifted) || has_struck(Fault::ClockStopped);
-    let slack = if has_drifted { SLACK + ALIKE } else { SLACK };
-    let clocks_were_right = !has_drifted && !has_struck(Fault::ClockStepped);
+    let has_drifted = has_occurred(Fault::ClockDrifted) || has_occurred(Fault::ClockStopped);
+    let slack = if has_drifted { SLACK_US + AGREEMENT_US } else { SLACK_US };
+    let clocks_were_right = !has_drifted && !has_occurred(Fault::ClockStepped);
     // For each term, the time from the shard's previous timestamp to the term's first batch. That includes any lag that
     // the previous timestamp already had.
-    let mut still: BTreeMap<(ShardId, Term), i64> = BTreeMap::new();
+    let mut idle_before_term: BTreeMap<(ShardId, Term), i64> = BTreeMap::new();
     for (shard, log) in logs {
         let mut last: Option<i64> = None;
         for (index, entry) in log {
             let Some(batch) = &entry.batch else { continue };
-            let (stamp, seen) = (batch.stamp.0, EPOCH + entry.seen);
+            let (stamp, observed_at) = (batch.stamp.0, EPOCH + entry.observed_at);
             if let Some(last) = last.filter(|last| stamp < *last) {
                 return Err(format!("the time of {shard} goes backward at index {index}: from {last} to {stamp}"));
             }
-            if stamp - seen > slack {
-                return Err(format!("the time of {shard} is {} us ahead at index {index}", stamp - seen));
+            if stamp - observed_at > slack {
+                return Err(format!("the time of {shard} is {} us ahead at index {index}", stamp - observed_at));
             }
-            still.entry((*shard, Term(entry.term))).or_insert_with(|| last.map_or(0, |last| (seen - last).max(0)));
+            idle_before_term
+                .entry((*shard, Term(entry.term)))
+                .or_insert_with(|| last.map_or(0, |last| (observed_at - last).max(0)));
             last = Some(stamp);
         }
     }
     for (number, op) in ops.iter().enumerate() {
-        let (Some(verdict), Some(answered)) = (op.outcome.verdict(), op.answered) else { continue };
+        let (Some(verdict), Some(answered)) = (op.outcome.verdict(), op.ended_at) else { continue };
         if verdict.remembered {
             continue; // A cached denial was decided before the call; `remembered` checks it.
         }
         for (receipt, _) in verdict.parts() {
             let at = receipt.stamp.0 - EPOCH;
-            let stood_still = still.get(&(receipt.shard, receipt.term)).copied().unwrap_or(LATE);
-            let late = if clocks_were_right { slack } else { slack + stood_still };
-            if at < op.asked - late || at > answered + slack {
+            let idle = idle_before_term.get(&(receipt.shard, receipt.term)).copied().unwrap_or(UNOBSERVED_LAG_US);
+            let late = if clocks_were_right { slack } else { slack + idle };
+            if at < op.started_at - late || at > answered + slack {
                 return Err(format!(
                     "call {number} started at {} and returned at {answered}, but its timestamp is {at}; the allowed lag is {late} us",
-                    op.asked
+                    op.started_at
                 ));
             }
         }
@@ -82,40 +84,41 @@ mod tests {
     /// Runs the checker on a shard that decides at 10 s, is idle until a new leader continues from that timestamp at 14
     /// s, and decides a call at 24 s with a timestamp that lags by `late`. `clock_fault` is the fault that the run
     /// injected.
-    fn decided(late: i64, befell: Option<Fault>) -> Found {
-        let fired = Fired::default();
-        befell.into_iter().for_each(|fault| fired.count(fault));
-        let (shard, asked) = (ShardId(1), 24 * SECOND);
+    fn decided(late: i64, clock_fault: Option<Fault>) -> CheckResult {
+        let coverage = Coverage::default();
+        clock_fault.into_iter().for_each(|fault| coverage.count(fault));
+        let (shard, started_at) = (ShardId(1), 24 * SECOND);
         let stamp = |at: i64| Stamp(EPOCH + at);
-        let entry = |term, stamp, seen| Entry { term, batch: Some(Batch { stamp, groups: Vec::new() }), seen };
+        let entry =
+            |term, stamp, observed_at| Entry { term, batch: Some(Batch { stamp, groups: Vec::new() }), observed_at };
         let entries = [
             entry(1, stamp(10 * SECOND), 10 * SECOND),
             entry(2, stamp(10 * SECOND), 14 * SECOND),
-            entry(2, stamp(asked - late), asked),
+            entry(2, stamp(started_at - late), started_at),
         ];
         let mut decision = Decision::default();
-        decision.receipt = Receipt { shard, term: Term(2), stamp: stamp(asked - late), ..Receipt::default() };
+        decision.receipt = Receipt { shard, term: Term(2), stamp: stamp(started_at - late), ..Receipt::default() };
         let (call, outcome) = (Call::Check(Vec::new()), Outcome::of(&decision));
-        let op = Op { client: 0, asked, answered: Some(asked + 1), call, tag: None, outcome };
+        let op = Op { client: 0, started_at: started_at, ended_at: Some(started_at + 1), call, tag: None, outcome };
         let log: BTreeMap<u64, Entry> = (1..).zip(entries).collect();
-        check(&[op], &[(shard, log)].into(), &fired)
+        check(&[op], &[(shard, log)].into(), &coverage)
     }
 
     #[test]
     fn time_may_lag_by_at_most_the_idle_period() {
         let stepped = Some(Fault::ClockStepped);
-        assert_eq!([decided(SLACK, None), decided(4 * SECOND + SLACK, stepped)], [Ok(()), Ok(())]);
-        assert!(decided(SLACK + 1, None).unwrap_err().contains("the allowed lag is 700000 us"));
-        assert!(decided(4 * SECOND + SLACK + 1, stepped).unwrap_err().contains("the allowed lag is 4700000 us"));
+        assert_eq!([decided(SLACK_US, None), decided(4 * SECOND + SLACK_US, stepped)], [Ok(()), Ok(())]);
+        assert!(decided(SLACK_US + 1, None).unwrap_err().contains("the allowed lag is 700000 us"));
+        assert!(decided(4 * SECOND + SLACK_US + 1, stepped).unwrap_err().contains("the allowed lag is 4700000 us"));
         assert!(decided(14 * SECOND + 1, stepped).unwrap_err().contains("goes backward"));
-        assert!(decided(-SLACK - 1, stepped).unwrap_err().contains("700001 us ahead"));
+        assert!(decided(-SLACK_US - 1, stepped).unwrap_err().contains("700001 us ahead"));
     }
 
     #[test]
     fn drifting_clock_is_tolerated_while_its_error_is_small() {
         for drifted in [Fault::ClockDrifted, Fault::ClockStopped].map(Some) {
-            assert_eq!(decided(-SLACK - ALIKE, drifted), Ok(()));
-            assert!(decided(-SLACK - ALIKE - 1, drifted).is_err());
+            assert_eq!(decided(-SLACK_US - AGREEMENT_US, drifted), Ok(()));
+            assert!(decided(-SLACK_US - AGREEMENT_US - 1, drifted).is_err());
         }
     }
 }

@@ -5,33 +5,33 @@
 
 use quorate_law::{Limiter, Rule, Time};
 
-use super::Found;
-use crate::history::{Told, Verdict};
+use super::CheckResult;
+use crate::history::{LimitResult, Verdict};
 
 /// The request to one limit, and the reference model's verdict on it.
-pub struct Asked {
+pub struct WaitQuery {
     /// The time of the decision.
     pub now: Time,
     /// The requested cost.
     pub cost: u64,
     /// The longest delay that the caller accepts.
-    pub late: Option<Time>,
+    pub max_delay: Option<Time>,
     /// Whether the reference model grants the request.
     pub granted: bool,
 }
 
 /// Checks one limit's `reset_after` and `retry_after` by advancing the reference model by those times.
-pub fn of_limit(law: &Limiter, rule: Rule, answer: &Told, asked: &Asked) -> Found {
-    let Asked { now, cost, late, granted } = *asked;
+pub fn check_limit(model: &Limiter, rule: Rule, answer: &LimitResult, query: &WaitQuery) -> CheckResult {
+    let WaitQuery { now, cost, max_delay, granted } = *query;
     let reset = Time::from(answer.reset_after);
-    let is_new = |wait: Time| law.idle_until(now + wait).is_new();
+    let is_new = |wait: Time| model.idle_until(now + wait).is_new();
     if !is_new(reset) {
         return Err(format!("reset_after is too short: after {reset} µs the key is not back in its initial state"));
     }
     if reset > 0 && is_new(reset - 1) {
         return Err(format!("reset_after is too long: the key is back in its initial state before {reset} µs"));
     }
-    let grants = |wait: Time| law.idle_until(now + wait).grants(cost, late);
+    let grants = |wait: Time| model.idle_until(now + wait).grants(cost, max_delay);
     match answer.retry_after.map(Time::from) {
         Some(_) if granted => Err("a granted limit has a retry_after".to_owned()),
         None if granted => Ok(()),
@@ -43,7 +43,7 @@ pub fn of_limit(law: &Limiter, rule: Rule, answer: &Told, asked: &Asked) -> Foun
         None => {
             let mut idle = Limiter::new(rule);
             idle.pass(now);
-            if idle.grants(cost, late) {
+            if idle.grants(cost, max_delay) {
                 Err("retry_after is missing, but the request would be granted after a wait".to_owned())
             } else {
                 Ok(())
@@ -54,7 +54,7 @@ pub fn of_limit(law: &Limiter, rule: Rule, answer: &Told, asked: &Asked) -> Foun
 
 /// Checks that the overall verdict matches the limits' results, and that a denial's wait is the longest among the
 /// enforced limits that denied, across all shards.
-pub fn as_a_whole(verdict: &Verdict) -> Found {
+pub fn check_overall(verdict: &Verdict) -> CheckResult {
     let denied = verdict.limits.iter().filter(|limit| !limit.allowed && !limit.shadow);
     let longest = denied.map(|limit| limit.retry_after).try_fold(0, |longest: i64, wait| Some(longest.max(wait?)));
     let enforced = verdict.limits.iter().any(|limit| !limit.allowed && !limit.shadow);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use quorate_core::{Answer, Digest, Index, Position, Refusal, Shard, ShardId, Term, caps};
 
-use super::{Entry, Found, Logs, Secrets, bounded};
+use super::{CheckResult, Entry, KeySpace, Logs, bounded};
 
 /// The result of applying a shard's whole log.
 pub struct Whole {
@@ -13,7 +13,7 @@ pub struct Whole {
     pub digests: BTreeMap<u64, Digest>,
     /// The first violation of the `bounded` invariant: the shard exceeded its bounds, or rejected or evicted a key
     /// although it had capacity.
-    pub within: Found,
+    pub within: CheckResult,
     /// The shard's answers, recorded only while its key limit is low enough for the table to fill up.
     pub answers: BTreeMap<Position, Answer>,
     /// The number of keys that the shard evicted.
@@ -34,8 +34,8 @@ impl Whole {
 }
 
 /// Applies the log of every shard.
-pub fn all(logs: &Logs, secrets: &Secrets) -> BTreeMap<ShardId, Whole> {
-    let shards = secrets.shards.iter().filter_map(|(shard, arc)| Some((*shard, *arc, logs.get(shard)?)));
+pub fn all(logs: &Logs, key_space: &KeySpace) -> BTreeMap<ShardId, Whole> {
+    let shards = key_space.shards.iter().filter_map(|(shard, arc)| Some((*shard, *arc, logs.get(shard)?)));
     shards.map(|(shard, arc, log)| (shard, apply(Shard::new(shard, arc), log))).collect()
 }
 
@@ -54,7 +54,7 @@ fn apply(mut shard: Shard, log: &BTreeMap<u64, Entry>) -> Whole {
                         Err("a key was rejected or evicted although the table had capacity for the whole batch"
                             .to_owned())
                     }
-                    false => bounded::holds(&shard),
+                    false => bounded::within_bounds(&shard),
                 };
                 whole.within = found.map_err(|what| format!("{} at index {index}: {what}", shard.id()));
             }
