@@ -1,4 +1,4 @@
-//! Waiting one's turn: a check that holds its caller back until the request may go ahead.
+//! [`Acquire`]: a check that waits until the request may proceed, instead of returning a denial.
 
 use std::future::IntoFuture;
 use std::time::Duration;
@@ -16,18 +16,28 @@ use crate::giveback::Held;
 use crate::observe::{self, Begun};
 use crate::question::Question;
 
-/// A turn that is waited for when it is awaited; made by [`Client::acquire`].
+/// A call that waits until the limit allows the request. Created by [`Client::acquire`](crate::Client::acquire); it
+/// does nothing until it is awaited.
 ///
-/// Under a **leaky bucket** it takes a place in the queue and waits until that has come. Under every **other algorithm** it waits
-/// until enough has come back and asks again, which is fair to nobody: who asks at the right moment gets it.
+/// With a **leaky bucket**, it takes a slot in the bucket's queue and sleeps until that slot is due. With **any other
+/// algorithm**, it sleeps until enough of the limit has recovered and then checks again. That is not fair: the units go
+/// to the caller that checks first, not to the one that has waited longest.
 ///
-/// It ends with a [`Decision`]: allowed, and the request may go ahead at once; or denied, because the turn cannot come within
-/// the [deadline](Self::deadline). That is said at once, not after the wait, and
-/// [`retry_after`](Decision::retry_after) is then the deadline that it would have taken, were nobody else to ask; none where
-/// the cost can never be granted. A cluster that is away is waited for until the deadline.
+/// It resolves to a [`Decision`]:
 ///
-/// Dropping the future gives the place back, in the background: nobody waits behind one who has gone. A leaky bucket takes back
-/// only the last place of its queue; one that others stand behind stays taken.
+/// - If the decision is allowed, the request may proceed immediately.
+/// - If it is denied, the limit cannot allow the request within the [deadline](Self::deadline). The denial is returned
+///   as soon as that is known, without waiting for the deadline. [`retry_after`](Decision::retry_after) is then the
+///   deadline that would have been long enough without other callers, or `None` if the cost can never be granted.
+///
+/// If the cluster is unavailable, the call waits for it until the deadline.
+///
+/// # Cancellation
+///
+/// Dropping the future refunds its charge in the background, so that later callers do not wait behind a canceled one. A
+/// leaky bucket can only release the last slot of its queue: a slot with others behind it stays taken.
+///
+/// # Examples
 ///
 /// ```
 /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -42,7 +52,7 @@ use crate::question::Question;
 /// # quorate_client::testing::example(f);
 /// ```
 #[derive(Debug)]
-#[must_use = "a turn is not waited for until it is awaited"]
+#[must_use = "an `Acquire` does nothing until it is awaited"]
 pub struct Acquire<'a> {
     client: &'a Client,
     question: Question<'a>,
@@ -55,24 +65,25 @@ impl<'a> Acquire<'a> {
         Acquire { client, question, deadline: caps::ACQUIRE, fallback: None }
     }
 
-    /// What is asked, in units: 0 to 10^12.
+    /// Sets the cost in units, from 0 to 10^12. The default is 1.
     pub fn cost(mut self, units: u64) -> Self {
         self.question.limits.iter_mut().for_each(|limit| limit.cost = units);
         self
     }
 
-    /// How long to wait for the turn at most, from when it is awaited: 10 s if not set, at most an hour. The turn may come later than
-    /// this by the time that its answer took.
+    /// Sets the longest time to wait, counted from when the call is awaited. The default is 10 s and the maximum is one
+    /// hour. The call can overrun this by the latency of the cluster's response.
     ///
-    /// Where the cluster does not answer within the client's own [deadline](crate::ClientBuilder::deadline), the policy's
-    /// `on_unavailable` may grant the turn; what the cluster grants later is given back then. Where it does not, as with `fail_closed`,
-    /// the cluster's answer is awaited until this one.
+    /// If the cluster does not respond within the client's own [deadline](crate::ClientBuilder::deadline), the policy's
+    /// `on_unavailable` setting may allow the request; anything that the cluster charges afterwards is refunded. If the
+    /// setting does not allow it, as with `fail_closed`, the call waits for the cluster until the deadline set here.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline;
         self
     }
 
-    /// As [`Check::on_unavailable`](crate::Check::on_unavailable), each time that the cluster is asked.
+    /// Overrides the fallback for every attempt of this call. See
+    /// [`Check::on_unavailable`](crate::Check::on_unavailable).
     pub fn on_unavailable(mut self, fallback: Fallback) -> Self {
         self.fallback = Some(fallback);
         self
@@ -91,7 +102,8 @@ impl<'a> Acquire<'a> {
                 return Ok(decision);
             }
             if decision.decided_by == DecidedBy::Local {
-                // The cluster may be back by then, and grant what this process has no share of.
+                // A local denial is never permanent: the cluster may come back and grant a cost that exceeds this
+                // client's share.
                 decision.retry_after = decision.retry_after.or(Some(caps::LOCAL_WAIT));
             }
             let needed = self.needed(&decision);
@@ -105,14 +117,16 @@ impl<'a> Acquire<'a> {
         }
     }
 
-    /// Asks for the turn, once: a second command might be a second charge. Whoever drops this gives it back.
+    /// Makes one attempt. It submits a single command, because a second one could charge twice. Dropping the future
+    /// refunds the charge.
     async fn ask(&self, until: Instant) -> Result<Decision, Error> {
         let (inner, begun) = (&self.client.inner, observe::begin());
         let place = inner.enter(until.max(Instant::now() + caps::ACQUIRE_ANSWER)).await?;
         let now = Instant::now();
         let deadline = until.max(now + caps::ACQUIRE_ANSWER);
         let mut question = self.question(until);
-        // From then on the policy may grant the turn: that is what the shard has missed.
+        // If the fallback may allow the request after the client's deadline, the circuit breaker counts a timeout at
+        // that point already.
         let missed_at = if inner.may_grant(&question, self.manner()) { now + inner.deadline } else { deadline };
         let refusal = inner.refusal(&mut question);
         let decided = tokio::select! {
@@ -124,8 +138,8 @@ impl<'a> Acquire<'a> {
         inner.conclude(&mut question, self.manner(), begun, decided)
     }
 
-    /// Returns once the policy grants the turn by itself. It is not asked to before the client's deadline, unless there is a `refusal`:
-    /// the shard's breaker is open.
+    /// Resolves once the fallback allows the request. The fallback is first consulted after the client's deadline, or
+    /// immediately if the shard's circuit breaker is open, in which case `breaker_error` is set.
     async fn without_cluster(
         &self,
         until: Instant,
@@ -150,7 +164,8 @@ impl<'a> Acquire<'a> {
         }
     }
 
-    /// What is asked now. The key stays for the next time.
+    /// Returns the check for the next attempt, with `max_delay` set to the time left. It is a clone because a decision
+    /// takes ownership of the key.
     fn question(&self, until: Instant) -> Question<'a> {
         let max_delay = Some(until.saturating_duration_since(Instant::now()));
         Question { patient: true, max_delay, ..self.question.clone() }
@@ -160,8 +175,8 @@ impl<'a> Acquire<'a> {
         Manner { fallback: self.fallback, reserve: None }
     }
 
-    /// How long the turn would take to come, were nobody else to ask. Of a leaky bucket, until its queue as it stands is
-    /// done; of any other, until it grants.
+    /// Returns how long a denied caller would have to wait without other callers: until the current queue has drained
+    /// for a leaky bucket, and `retry_after` for any other algorithm.
     fn needed(&self, decision: &Decision) -> Option<Duration> {
         let wait = decision.retry_after?;
         let limit = decision.limits.first()?;
@@ -180,7 +195,6 @@ impl<'a> IntoFuture for Acquire<'a> {
 }
 
 fn unanswered() -> Error {
-    let text =
-        "the cluster did not answer within the client's deadline; if it charges the turn yet, that is given back";
+    let text = "the cluster did not respond within the client's deadline; if it still charges this acquire, the charge is refunded";
     Error::new(ErrorKind::Deadline, text).charged(true)
 }

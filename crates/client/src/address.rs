@@ -1,42 +1,44 @@
-//! Where a node is: `host:port`, read in one place for whoever takes one from a person.
+//! Parses and compares node addresses (`host:port`), so that the client and the command-line tools accept the same
+//! syntax.
 
 use crate::caps;
 use crate::error::Error;
 
-/// Reads an endpoint, such as `127.0.0.1:7600`, `[::1]:7600` or `http://node-1.example:7600/`: its `host:port`.
+/// Parses an endpoint such as `127.0.0.1:7600`, `[::1]:7600` or `http://node-1.example:7600/`, and returns its
+/// `host:port`.
 ///
 /// # Errors
-/// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) where it cannot be one, saying why.
+/// Returns [`ErrorKind::Invalid`](crate::ErrorKind::Invalid), with the reason, if `endpoint` is not a valid address.
 ///
 /// ```
 /// use quorate_client::address;
 /// assert_eq!(address::read("http://node-1.example:7600/").unwrap(), "node-1.example:7600");
-/// assert!(address::read("node-1.example").unwrap_err().to_string().contains("it has no port"));
+/// assert!(address::read("node-1.example").unwrap_err().to_string().contains("the port is missing"));
 /// ```
 pub fn read(endpoint: &str) -> Result<String, Error> {
     let wrong = |why: &str| {
         let shown: String = endpoint.chars().take(caps::ADDRESS_SHOWN).collect();
-        Error::invalid(format!("{shown:?} is no endpoint: {why}; write host:port, as 127.0.0.1:7600"))
+        Error::invalid(format!("{shown:?} is not a valid endpoint: {why}; write host:port, such as 127.0.0.1:7600"))
     };
     if endpoint.starts_with("https://") {
         return Err(wrong("TLS is not supported"));
     }
     let address = endpoint.strip_prefix("http://").unwrap_or(endpoint).trim_end_matches('/');
-    let (host, port) = address.rsplit_once(':').ok_or_else(|| wrong("it has no port"))?;
+    let (host, port) = address.rsplit_once(':').ok_or_else(|| wrong("the port is missing"))?;
     let digits = port.bytes().all(|byte| byte.is_ascii_digit());
     if !digits || !port.parse::<u16>().is_ok_and(|port| port > 0) {
-        return Err(wrong("its port is not a number from 1 to 65535"));
+        return Err(wrong("the port is not a number from 1 to 65535"));
     }
     let is_v6 = host.starts_with('[') && host.ends_with(']');
     let allowed = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c) || (is_v6 && "[]:%".contains(c));
     if host.is_empty() || host.len() > caps::HOST_BYTES || !host.chars().all(allowed) {
-        return Err(wrong("its host is not a name or an address"));
+        return Err(wrong("the host is not a host name or an IP address"));
     }
     Ok(address.to_owned())
 }
 
-/// Whether two addresses are the same but for how they are written: `Node-1:7600` and `node-1:07600`, or two forms of one IP
-/// address. Names are not looked up.
+/// Returns whether two addresses differ only in spelling, like `Node-1:7600` and `node-1:07600`, or two forms of one IP
+/// address. Host names are not resolved.
 ///
 /// ```
 /// use quorate_client::address;
@@ -55,14 +57,15 @@ fn canonical(address: &str) -> String {
     format!("{}:{}", host.to_ascii_lowercase(), port.trim_start_matches('0'))
 }
 
-/// Reads nodes to ask, as people write them: `host:port,host:port`, where a port alone means the host before it. Each is given
-/// once, however often it was named.
+/// Parses lists of endpoints of the form `host:port,host:port`, and removes duplicates. A port on its own uses the
+/// previous host.
 ///
-/// [`ClientBuilder::endpoints`](crate::ClientBuilder::endpoints), [`Admin::new`](crate::admin::Admin::new) and the tool `quorate`
-/// (`--endpoints`, `QUORATE_ENDPOINTS`) read theirs so.
+/// [`ClientBuilder::endpoints`](crate::ClientBuilder::endpoints), [`Admin::new`](crate::admin::Admin::new) and the
+/// `quorate` tool (`--endpoints`, `QUORATE_ENDPOINTS`) all use this syntax.
 ///
 /// # Errors
-/// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) where one cannot be one, where there is none, or where there are more than 64.
+/// Returns [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if an endpoint is malformed, or if there are none or more
+/// than 64.
 ///
 /// ```
 /// use quorate_client::address;
@@ -76,21 +79,21 @@ pub fn endpoints<S: AsRef<str>>(named: impl IntoIterator<Item = S>) -> Result<Ve
         }
     }
     match all.len() {
-        0 => Err(Error::invalid("no endpoint is given; name at least one node as host:port")),
+        0 => Err(Error::invalid("no endpoints were given; specify at least one node as host:port")),
         n if n > caps::ENDPOINTS => Err(Error::invalid(format!(
-            "more than {} endpoints; a few are enough, the rest is learned",
+            "more than {} endpoints; list only a few, because the client discovers the other nodes",
             caps::ENDPOINTS
         ))),
         _ => Ok(all),
     }
 }
 
-/// Reads the nodes that a cluster is to be made of, written as [`endpoints`] are: one named twice is a mistake, and leaving it out
-/// would make another cluster than the one that was meant.
+/// Parses the member addresses of a new cluster, in the syntax of [`endpoints`]. A duplicate is an error here, because
+/// dropping it would silently create a smaller cluster than intended.
 ///
 /// # Errors
-/// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) where one cannot be one, or is named twice, where there is none, or where there are
-/// more than 64.
+/// Returns [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if an address is malformed or repeated, or if there are
+/// none or more than 64.
 ///
 /// ```
 /// use quorate_client::address;
@@ -104,15 +107,16 @@ pub fn nodes<S: AsRef<str>>(named: impl IntoIterator<Item = S>) -> Result<Vec<St
         return Err(Error::invalid(format!("node {node} is named twice; name each node once")));
     }
     match all.len() {
-        0 => Err(Error::invalid("no node is named; name each node as host:port")),
+        0 => Err(Error::invalid("no nodes were given; specify each node as host:port")),
         n if n > caps::FIRST_NODES => {
-            Err(Error::invalid(format!("{n} nodes; a cluster is made of at most {}", caps::FIRST_NODES)))
+            Err(Error::invalid(format!("{n} nodes were given; a new cluster can have at most {}", caps::FIRST_NODES)))
         }
         _ => Ok(all),
     }
 }
 
-/// Each address of `host:port,host:port`, as it was named; a port alone means the host before it.
+/// Parses every address in lists of the form `host:port,host:port`, keeping order and duplicates. A port on its own
+/// uses the previous host.
 fn read_all<S: AsRef<str>>(named: impl IntoIterator<Item = S>) -> Result<Vec<String>, Error> {
     let mut all: Vec<String> = Vec::new();
     for text in named {
@@ -135,7 +139,7 @@ mod tests {
     use crate::error::ErrorKind;
 
     #[test]
-    fn endpoints_are_addresses() {
+    fn accepts_valid_endpoints_and_rejects_malformed_ones() {
         for good in ["127.0.0.1:7600", "http://node-1.example:7600/", "[::1]:7600", "localhost:1", "[fe80::1%eth0]:1"] {
             assert!(read(good).is_ok(), "{good}");
         }
@@ -164,10 +168,10 @@ mod tests {
     }
 
     #[test]
-    fn a_port_alone_means_the_host_before_it() {
+    fn bare_port_uses_the_previous_host() {
         let local = ["127.0.0.1:7600", "127.0.0.1:7601", "127.0.0.1:7602"];
         assert_eq!(endpoints(["127.0.0.1:7600,7601, 7602"]).unwrap(), local);
-        // As somebody has it who splits it first.
+        // The result is the same if the caller has already split the list at the commas.
         assert_eq!(endpoints("127.0.0.1:7600,7601, 7602".split(',')).unwrap(), local);
         assert_eq!(nodes(["[::1]:7600,7601", "7602"]).unwrap(), ["[::1]:7600", "[::1]:7601", "[::1]:7602"]);
         for bad in ["", "7600", "a", "a:1,", "a:1,,b:2", "a:1,70000", "a:1,0"] {
@@ -176,14 +180,14 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_named_twice_is_asked_once() {
+    fn endpoints_are_deduplicated_and_bounded() {
         assert_eq!(endpoints(["a:1", "http://a:1", "A:01", "a:2,1"]).unwrap(), ["a:1", "a:2"]);
         assert!(endpoints([""; 0]).is_err());
         assert!(endpoints((0..65).map(|i| format!("a{i}:1"))).is_err());
     }
 
     #[test]
-    fn a_node_named_twice_is_a_mistake() {
+    fn duplicate_cluster_node_is_rejected() {
         assert_eq!(nodes(["a:1", "http://b:1"]).unwrap(), ["a:1", "b:1"]);
         for twice in ["a:1,a:1", "a:1,1", "a:1,http://A:1/", "[::1]:7,[0::1]:7", "a:1,b:1,a:01"] {
             let error = nodes([twice]).unwrap_err();

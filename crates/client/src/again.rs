@@ -1,8 +1,10 @@
-//! When what was certainly not executed is asked again: once its way has changed, or after a pause where its shard took no more.
+//! Retries of commands that were certainly not executed: after the routes change, or after a backoff if the shard was
+//! overloaded.
 //!
-//! A shard that is overloaded says so at once, and so does the client: to ask again is what keeps it overloaded. Only those who
-//! have more time than the client's deadline and its layers give, and what no request waits for, try again, each after a backoff with
-//! full jitter.
+//! An overloaded shard rejects commands immediately, and the client normally passes that error straight to the caller,
+//! because retries would prolong the overload. Only two kinds of call retry, with exponential backoff and full jitter:
+//! checks that have more time left than the slow-call threshold, and calls that no request is blocked on, such as
+//! refunds.
 
 use std::sync::PoisonError;
 use std::time::Duration;
@@ -14,34 +16,35 @@ use crate::error::Error;
 use crate::observe;
 use crate::queue::Failure;
 
-/// The attempts of one call.
+/// The retry state of one call.
 pub(crate) struct Again<'a> {
     inner: &'a Inner,
     deadline: Instant,
-    /// With that much time left or less, a refusal is told at once.
+    /// An overload rejection is not retried if no more than this much time is left.
     hurry: Duration,
     refusals: u32,
-    /// By which routes the last attempt was sent.
+    /// The routes version at the start of the last attempt.
     seen: u64,
 }
 
 impl<'a> Again<'a> {
-    /// Of a check.
+    /// Returns the state for a check, which retries an overload rejection only while it has more time left than the
+    /// slow-call threshold.
     pub(crate) fn check(inner: &'a Inner, deadline: Instant) -> Again<'a> {
         Again { inner, deadline, hurry: inner.shared.patience.get(), refusals: 0, seen: 0 }
     }
 
-    /// Of what no request waits for.
+    /// Returns the state for a call that no request is blocked on. It retries overload rejections until its deadline.
     pub(crate) fn operation(inner: &'a Inner, deadline: Instant) -> Again<'a> {
         Again { hurry: Duration::ZERO, ..Again::check(inner, deadline) }
     }
 
-    /// An attempt begins.
+    /// Records the current routes version. Call this before each attempt.
     pub(crate) fn attempt(&mut self) {
         self.seen = self.inner.changes();
     }
 
-    /// Returns when the next attempt may begin, or with the error that the call ends with.
+    /// Waits until the next attempt may start, or returns the call's final error.
     pub(crate) async fn after(&mut self, failure: Failure) -> Result<(), Error> {
         if let Some(pause) = self.next(failure).await? {
             sleep(pause).await;
@@ -49,8 +52,8 @@ impl<'a> Again<'a> {
         Ok(())
     }
 
-    /// Returns once it is known that there is another attempt, with the pause that has to come before it, if any; or with the error
-    /// that the call ends with.
+    /// Waits until it is certain that there will be another attempt, and returns the backoff, if any, that the caller
+    /// must sleep first. Returns the call's final error if there will be none.
     pub(crate) async fn next(&mut self, failure: Failure) -> Result<Option<Duration>, Error> {
         let pause = match failure {
             Failure::Final(error) => return Err(error),
@@ -74,7 +77,8 @@ impl<'a> Again<'a> {
 }
 
 impl Inner {
-    /// What a check ends with after that failure; the failure itself where it is worth another attempt.
+    /// Returns `Ok` with the final error if a check should give up after `failure`, and gives `failure` back if the
+    /// check should retry.
     pub(crate) fn given_up(&self, deadline: Instant, failure: Failure) -> Result<Error, Failure> {
         match failure {
             Failure::Final(error) => Ok(error),
@@ -83,7 +87,8 @@ impl Inner {
         }
     }
 
-    /// Whether a check with this deadline is asked again where its shard takes no more.
+    /// Returns whether `deadline` is further away than the slow-call threshold. Such a check retries overload
+    /// rejections and is queued even while the circuit breaker is open.
     pub(crate) fn is_patient(&self, deadline: Instant) -> bool {
         deadline > Instant::now() + self.shared.patience.get()
     }

@@ -1,5 +1,4 @@
-//! How long to wait before trying again: capped, exponential, with full jitter, so that clients that failed together do not
-//! come back together.
+//! Capped exponential backoff with full jitter, so that clients that fail together do not retry together.
 
 use std::time::Duration;
 
@@ -8,7 +7,8 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use crate::caps;
 
-/// The client's only source of chance, seeded from outside: waits, and where to begin.
+/// The client's random number generator, used for backoffs and to pick the first endpoint. The seed is injected so that
+/// simulations are reproducible.
 #[derive(Debug)]
 pub(crate) struct Chance(SmallRng);
 
@@ -17,19 +17,20 @@ impl Chance {
         Chance(SmallRng::seed_from_u64(seed))
     }
 
-    /// From 0 up to what the failures in a row (at least one) allow.
+    /// Returns a random backoff between zero and a bound that doubles with each consecutive failure. `failures` starts
+    /// at 1.
     pub(crate) fn wait(&mut self, failures: u32) -> Duration {
         let doublings = failures.saturating_sub(1).min(16);
         let most = (caps::BACKOFF_FIRST * (1 << doublings)).min(caps::BACKOFF_MAX);
         Duration::from_micros(self.0.random_range(0..=most.as_micros() as u64))
     }
 
-    /// A whole number below `n`, which is not 0.
+    /// Returns a random integer below `n`, which must not be 0.
     pub(crate) fn below(&mut self, n: usize) -> usize {
         self.0.random_range(0..n)
     }
 
-    /// A seed for another.
+    /// Returns a random seed for another generator.
     pub(crate) fn seed(&mut self) -> u64 {
         self.0.random()
     }
@@ -40,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_grow_to_their_cap_and_begin_at_nothing() {
+    fn backoff_bound_doubles_up_to_the_cap() {
         let mut chance = Chance::seeded(1);
         for failures in 1..100 {
             let most = (0..1000).map(|_| chance.wait(failures)).max().unwrap();

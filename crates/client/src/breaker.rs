@@ -1,31 +1,33 @@
-//! Keeps a shard that does not answer from costing every check its deadline.
+//! A circuit breaker per shard, so that an unresponsive shard does not cost every check its full deadline.
 //!
-//! One for each shard, since it is shards that fail: without a leader while all nodes are up, or on while a node is down. A
-//! breaker by node would wait for nodes that cannot help, and would shut out shards that have moved to another.
+//! The breaker is per shard, not per node, because shards fail independently of nodes: a shard can be leaderless while
+//! all nodes are up, and keep working while one is down. A per-node breaker would keep waiting on nodes that cannot
+//! help, and would block shards that have moved to another node.
 //!
 //! ```text
-//!            5 checks in a row not answered in time, over at least 100 ms
-//!   closed ───────────────────────────────────────────────────────────────► open ◄──┐ not answered, or late:
-//!     ▲                                                                      │      │ the next one after a backoff
-//!     └──────────────── anything answered within the client's deadline ──── probe ──┘ with full jitter
+//!            5 consecutive checks time out, over at least 100 ms
+//!   closed ───────────────────────────────────────────────────────────────► open ◄──┐ no response, or a late one:
+//!     ▲                                                                      │      │ probe again after a backoff
+//!     └──────────────── any response within the slow-call threshold ─────── probe ──┘ with full jitter
 //! ```
 //!
-//! Where a shard works for a moment now and then, each of them would cost the next checks their deadlines. So a breaker that opens again
-//! soon after it has closed does not go by a single answer: it closes once they come in time for 100 ms on end, then 200, up to 800.
+//! If a shard works only intermittently, closing on each success would make the following checks time out again. So a
+//! breaker that reopens soon after closing starts a *trial*: it closes only after responses have been timely for 100 ms
+//! without interruption. The trial doubles on each reopening, up to 800 ms.
 //!
-//! A turn that its policy may grant without the cluster counts once the client's deadline has passed, however long its caller would wait.
+//! An `acquire` whose fallback may allow it counts as timed out once the client's deadline has passed, however long its
+//! caller would wait.
 //!
-//! Whoever gives less time than the client's deadline opens no breaker for the others: an answer counts though its callers have gone, and
-//! the breaker stays closed until one could have come in time.
+//! Callers with a shorter deadline than the client's cannot open the breaker for everyone else: a response counts even
+//! if its callers have given up, and the breaker stays closed until a timely response could have arrived.
 //!
-//! Where a layer in front of a service gives its requests more time than the client's deadline, that counts as the deadline here: see
-//! [`Patience`].
+//! If a tower layer gives its requests more time than the client's deadline, the breaker uses the layer's deadline: see
+//! [`SlowCallThreshold`].
 //!
-//! Probes are the engine's own: none of the callers waits for one, and one shard has one under way at most. What waits in line
-//! already stays there, so that a caller who said that it has more time than the client's deadline is served as soon as the
-//! shard is back.
+//! The engine sends the probes, at most one per shard at a time, and no caller waits for one. Commands that are already
+//! queued stay queued, so a caller with a longer deadline than the client's is served as soon as the shard recovers.
 //!
-//! The engine keeps the [`Breaker`]; callers look at the [`Gate`], which costs them one load.
+//! The engine owns the [`Breaker`]. Callers read the [`BreakerGate`], which costs one atomic load.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -39,8 +41,10 @@ use crate::error::Error;
 use crate::observe;
 use crate::throttle::nanos;
 
-/// How long those who go by a client's breakers wait for an answer; clones are the same one. It is the client's deadline, or the longest
-/// that one of its layers gives: no request there is a worker that had rather wait, and what is answered in its time is not late.
+/// The latency above which the circuit breakers count a response as late. Clones share the value.
+///
+/// It is the client's deadline, or the longest deadline of any tower layer that uses the client. A layer's requests
+/// should fail fast like ordinary checks, and a response within the layer's deadline is not late.
 #[derive(Clone, Debug)]
 pub(crate) struct Patience(Arc<AtomicU64>);
 
@@ -53,23 +57,25 @@ impl Patience {
         Duration::from_nanos(self.0.load(Ordering::Relaxed))
     }
 
-    /// It is at least that from now on.
+    /// Raises the threshold to at least the given duration. It is never lowered.
     #[cfg(feature = "tower")]
     pub(crate) fn raise(&self, patience: Duration) {
         self.0.fetch_max(nanos(patience), Ordering::Relaxed);
     }
 }
 
-/// Counts what is not answered. Closed when it is new. An answer within the `patience` is in time: see [`Patience`].
+/// The state of one shard's circuit breaker, initially closed. In its methods, `threshold` is the
+/// [`SlowCallThreshold`].
 #[derive(Debug, Default)]
 pub(crate) struct Breaker {
     open: bool,
-    /// Checks in a row that were not answered in time, and when the first of them was given up.
+    /// The number of consecutive checks that timed out, and the time of the first of those timeouts.
     missed: u32,
     since: Option<Instant>,
-    /// When it closed last.
+    /// The last time the breaker closed.
     closed: Option<Instant>,
-    /// For how long answers have to come in time before it closes; and since when they do, while it is open.
+    /// How long responses must stay timely before the breaker closes, and, while it is open, the start of the current
+    /// run of timely responses.
     trial: Duration,
     well_since: Option<Instant>,
 }
@@ -79,7 +85,7 @@ impl Breaker {
         self.open
     }
 
-    /// So many more checks were given up; whether it opens now.
+    /// Records that `checks` more checks timed out. Returns true if that opens the breaker.
     pub(crate) fn missed(&mut self, checks: u32, patience: Duration, now: Instant) -> bool {
         let is_long = now >= *self.since.get_or_insert(now) + caps::BREAKER_WINDOW.max(patience);
         self.missed = self.missed.saturating_add(checks);
@@ -93,7 +99,7 @@ impl Breaker {
         opens
     }
 
-    /// Something was answered now, so long after it was sent; whether it closes.
+    /// Records a response that arrived `latency` after its frame was sent. Returns true if that closes the breaker.
     pub(crate) fn answered(&mut self, took: Duration, patience: Duration, now: Instant) -> bool {
         if took > patience {
             self.failed();
@@ -107,23 +113,23 @@ impl Breaker {
         true
     }
 
-    /// Something was not answered, or too late.
+    /// Records a missing or late response, which restarts the trial.
     pub(crate) fn failed(&mut self) {
         self.well_since = None;
     }
 
-    /// Whether it is open, and answers come in time.
+    /// Returns whether the breaker is open but responses are currently timely.
     pub(crate) fn is_on_trial(&self) -> bool {
         self.well_since.is_some()
     }
 }
 
-/// What callers see of a shard's breaker: shut while it is open.
+/// The callers' view of a shard's circuit breaker: it rejects checks while the breaker is open.
 #[derive(Debug)]
 pub(crate) struct Gate {
     shard: ShardId,
     shut: AtomicBool,
-    /// Read by every check while it is shut.
+    /// The error that checks are rejected with while the breaker is open.
     why: RwLock<Option<Error>>,
 }
 
@@ -132,7 +138,7 @@ impl Gate {
         Gate { shard, shut: AtomicBool::new(false), why: RwLock::new(None) }
     }
 
-    /// Why nothing is to be put in line; none where it is.
+    /// Returns the error to reject a check with if the breaker is open, and `None` if it is closed.
     pub(crate) fn refusal(&self) -> Option<Error> {
         if !self.shut.load(Ordering::Acquire) {
             return None;
@@ -141,7 +147,7 @@ impl Gate {
     }
 
     pub(crate) fn shut(&self, why: Error) {
-        tracing::warn!(shard = %self.shard, %why, "the breaker of this shard opens");
+        tracing::warn!(shard = %self.shard, %why, "circuit breaker opened: checks for this shard fail fast until it responds again");
         *self.why.write().unwrap_or_else(PoisonError::into_inner) = Some(why);
         if !self.shut.swap(true, Ordering::Release) {
             observe::breaker(true);
@@ -150,7 +156,7 @@ impl Gate {
 
     pub(crate) fn open(&self) {
         if self.shut.swap(false, Ordering::Release) {
-            tracing::info!(shard = %self.shard, "the breaker of this shard closes");
+            tracing::info!(shard = %self.shard, "circuit breaker closed: the shard is responding again");
             observe::breaker(false);
         }
     }
@@ -158,7 +164,7 @@ impl Gate {
 
 impl Drop for Gate {
     fn drop(&mut self) {
-        // What is gone is not counted as open.
+        // Remove this breaker from the gauge of open breakers.
         if *self.shut.get_mut() {
             observe::breaker(false);
         }
@@ -173,26 +179,29 @@ mod tests {
     const PATIENCE: Duration = Duration::from_millis(50);
 
     #[tokio::test(start_paused = true)]
-    async fn it_opens_after_enough_failures_over_long_enough() {
+    async fn opens_after_enough_timeouts_spread_over_the_window() {
         let start = Instant::now();
         for (patience, window) in [(PATIENCE, caps::BREAKER_WINDOW), (20 * PATIENCE, 20 * PATIENCE)] {
             let mut breaker = Breaker::default();
-            assert!(!breaker.missed(1_000, patience, start), "one hiccup");
+            assert!(!breaker.missed(1_000, patience, start), "a single burst of timeouts does not open the breaker");
             assert!(!breaker.missed(1, patience, start + window - Duration::from_micros(1)));
             assert!(breaker.missed(1, patience, start + window));
-            assert!(!breaker.missed(1, patience, start + window), "it opens once");
+            assert!(!breaker.missed(1, patience, start + window), "an open breaker does not report opening again");
         }
 
         let mut breaker = Breaker::default();
         for miss in 1..caps::BREAKER_FAILURES {
-            assert!(!breaker.missed(1, PATIENCE, start + caps::BREAKER_WINDOW * miss), "{miss} in a row");
+            assert!(
+                !breaker.missed(1, PATIENCE, start + caps::BREAKER_WINDOW * miss),
+                "{miss} consecutive timeouts are too few"
+            );
         }
-        assert!(!breaker.answered(PATIENCE, PATIENCE, start), "it was not open");
-        assert!(!breaker.missed(1, PATIENCE, start + caps::BREAKER_WINDOW * 9), "what was answered ends the row");
+        assert!(!breaker.answered(PATIENCE, PATIENCE, start), "a closed breaker does not report closing");
+        assert!(!breaker.missed(1, PATIENCE, start + caps::BREAKER_WINDOW * 9), "a response resets the count");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_an_answer_in_time_closes_it() {
+    async fn only_a_timely_response_closes_the_breaker() {
         let (mut breaker, start) = (Breaker::default(), Instant::now());
         breaker.missed(caps::BREAKER_FAILURES, PATIENCE, start);
         let now = start + caps::BREAKER_WINDOW;
@@ -200,11 +209,11 @@ mod tests {
         assert!(!breaker.answered(PATIENCE + Duration::from_micros(1), PATIENCE, now) && breaker.is_open());
         assert!(breaker.answered(PATIENCE, PATIENCE, now) && !breaker.is_open());
         let later = now + caps::BREAKER_WINDOW;
-        assert!(!breaker.missed(caps::BREAKER_FAILURES, PATIENCE, later), "it counts from none again");
+        assert!(!breaker.missed(caps::BREAKER_FAILURES, PATIENCE, later), "closing resets the timeout window");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_that_opens_again_soon_is_on_trial_for_longer_and_longer() {
+    async fn trial_doubles_each_time_the_breaker_reopens_soon() {
         let (mut breaker, mut now) = (Breaker::default(), Instant::now());
         let mut closes_after = |pause: Duration, late: Option<u32>| {
             now += pause;
@@ -225,18 +234,18 @@ mod tests {
         let soon = Duration::from_secs(1);
         let trials = [soon; 6].map(|pause| closes_after(pause, None));
         assert_eq!(trials, [0, 100, 200, 400, 800, 800]);
-        assert_eq!(closes_after(caps::BREAKER_MEMORY, None), 0, "that was long ago");
-        // The fourth answer, after 75 ms, is late: it begins again with the fifth.
+        assert_eq!(closes_after(caps::BREAKER_MEMORY, None), 0, "there is no trial after a long healthy period");
+        // The fourth response, at 75 ms, is late, so the 100 ms trial restarts with the fifth.
         assert_eq!(closes_after(soon, Some(4)), 200);
     }
 
     #[test]
-    fn a_gate_tells_why_it_is_shut() {
+    fn gate_returns_the_error_only_while_the_breaker_is_open() {
         let gate = Gate::new(ShardId(3));
         assert!(gate.refusal().is_none());
-        gate.shut(Error::new(ErrorKind::NoLeader, "nobody leads"));
+        gate.shut(Error::new(ErrorKind::NoLeader, "no leader"));
         let error = gate.refusal().unwrap();
-        assert_eq!((error.kind(), error.to_string().as_str()), (ErrorKind::NoLeader, "nobody leads"));
+        assert_eq!((error.kind(), error.to_string().as_str()), (ErrorKind::NoLeader, "no leader"));
         gate.open();
         assert!(gate.refusal().is_none());
     }

@@ -1,4 +1,4 @@
-//! How a client is made.
+//! [`ClientBuilder`]: validates the client's settings and assembles its parts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,11 @@ use crate::fallback::{Fallbacks, Overrides};
 use crate::observe;
 use crate::wire::{Grpc, Wire};
 
-/// Collects a client's settings; made by [`Client::builder`].
+/// Configures and connects a [`Client`]. Created by [`Client::builder`].
+///
+/// Only [`endpoints`](Self::endpoints) is required.
+///
+/// # Examples
 ///
 /// ```no_run
 /// # async fn f() -> Result<(), quorate_client::Error> {
@@ -60,35 +64,44 @@ impl Default for ClientBuilder {
 }
 
 impl ClientBuilder {
-    /// Adds nodes to ask for the topology first, as `host:port`. One that answers is enough; name several, so that it does
-    /// not matter which is down. The others are learned from it. At most 64.
+    /// Adds the addresses (`host:port`) from which the client first fetches the topology, at most 64.
     ///
-    /// Each text may name several, [written](crate::address::endpoints) as for the tool `quorate`: `a:7600,7601` are two nodes on one host.
+    /// One reachable endpoint is enough, because the client discovers the other nodes from it. List several so that the
+    /// client can start while one of them is down.
+    ///
+    /// Each string may be a comma-separated [list](crate::address::endpoints), as for the `quorate` tool: `a:7600,7601`
+    /// names two nodes on one host.
     pub fn endpoints<E: Into<String>>(mut self, endpoints: impl IntoIterator<Item = E>) -> Self {
         self.endpoints.extend(endpoints.into_iter().take(caps::ENDPOINTS + 1).map(Into::into));
         self
     }
 
-    /// How long a check waits for its answer, unless it says otherwise: 50 ms if not set, at most an hour. It covers everything:
-    /// waiting in line, connecting, finding a new leader, retries, and the way back to the caller, for which up to 2 ms are left. What is not
-    /// answered by then ends as the policy's `on_unavailable` says.
+    /// Sets the default time that a check waits for its decision. The default is 50 ms and the maximum is one hour.
     ///
-    /// It is the most that a request is held up while the cluster is away, so choose what your service can spare, and several
-    /// times what a check takes when all is well (`quorate bench` shows its percentiles); less would give up checks that the
-    /// cluster is about to answer. A shard that loses its leader has another within about two seconds: a longer
-    /// deadline rides that out, a shorter one falls back on the policy meanwhile.
+    /// The deadline covers everything: queueing, connecting, finding a new leader, retries, and waking the caller, for
+    /// which up to 2 ms are set aside. If it passes without a response, the policy's `on_unavailable` setting decides
+    /// the outcome.
     ///
-    /// Refunds, settlements and resets wait for three seconds where this is less, since no request waits for them.
+    /// This is the longest that a request is delayed during an outage. Choose a value that your service can afford and
+    /// that is several times the normal latency of a check (`quorate bench` shows the percentiles); a lower one
+    /// abandons checks that the cluster is about to answer. A shard replaces a lost leader within about two seconds: a
+    /// longer deadline rides out the election, and a shorter one uses the fallback meanwhile.
+    ///
+    /// Refunds, settlements and resets wait for at least three seconds by default, because no request is blocked on
+    /// them.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline;
         self
     }
 
-    /// What is done with checks of that policy where the cluster cannot be asked in time, whatever the policy itself says. One
-    /// check can say otherwise: see [`Check::on_unavailable`](crate::Check::on_unavailable). For at most 4,096 policies.
+    /// Overrides the `on_unavailable` setting of `policy` for this client: the outcome of a check that the cluster does
+    /// not answer in time. At most 4,096 policies can be overridden.
+    /// [`Check::on_unavailable`](crate::Check::on_unavailable) takes precedence for a single check.
     ///
-    /// A share is granted by each client, not by each process, and begins anew with a new client: make one when the service starts, and
-    /// clone it.
+    /// A local share belongs to a client, not to a process, and every new client starts with a full share. Create one
+    /// client at startup and clone it.
+    ///
+    /// # Examples
     ///
     /// ```
     /// use quorate_client::{Client, OnUnavailable};
@@ -105,59 +118,75 @@ impl ClientBuilder {
         self
     }
 
-    /// How many calls that ask (checks, peeks, reservations; a `check_many` is one) may be under way at once, whatever the
-    /// cluster says: 1 to 1,048,576; no bound if not set. One more waits if [`queue`](Self::queue) has room for it, else it is
-    /// refused at once as [`ErrorKind::Ceiling`], which no failure policy turns into a grant.
+    /// Limits the number of concurrent checks, peeks and reservations, regardless of the cluster's decisions. The range
+    /// is 1 to 1,048,576; by default there is no limit. A `check_many` counts as one call.
+    ///
+    /// A call over the limit waits if the [`queue`](Self::queue) has space. Otherwise it fails immediately with
+    /// [`ErrorKind::Ceiling`], which no fallback turns into an allowed request.
     pub fn max_in_flight(mut self, calls: usize) -> Self {
         self.max_in_flight = Some(calls);
         self
     }
 
-    /// How many calls may wait, within their deadlines, for a place under [`max_in_flight`](Self::max_in_flight): none if not
-    /// set, at most 1,048,576. Without `max_in_flight` it means nothing.
+    /// Sets how many calls may wait, within their deadlines, for a slot under [`max_in_flight`](Self::max_in_flight).
+    /// The default is 0 and the maximum is 1,048,576. It has no effect without `max_in_flight`.
     pub fn queue(mut self, calls: usize) -> Self {
         self.queue = calls;
         self
     }
 
-    /// How long [`connect`](Self::connect) looks for a node that answers, and how long the calls of a client that was [connected
-    /// lazily](Self::connect_lazily) may be kept waiting for one: 5 s if not set.
+    /// Sets how long [`connect`](Self::connect) tries to reach a node. The default is 5 s.
+    ///
+    /// After [`connect_lazily`](Self::connect_lazily), this is the period during which calls wait for the first
+    /// connection instead of failing immediately.
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.connect_timeout = timeout;
         self
     }
 
-    /// How long a denial is remembered at most, 1 s if not set, at most an hour; zero asks the cluster every time.
+    /// Sets the longest time that a denial is cached. The default is 1 s, the maximum is one hour, and zero disables
+    /// the cache.
     ///
-    /// A check that was denied is answered from memory until its [`retry_after`](crate::Decision::retry_after), but no longer
-    /// than this: see [`Decision::remembered`](crate::Decision::remembered). This client's own refunds, settlements and resets
-    /// of a key make it forget. Those of others it does not see: for so long, what they give back may go unseen.
+    /// A repeat of a denied check is answered from the cache until its [`retry_after`](crate::Decision::retry_after)
+    /// has passed or this time is up, whichever comes first: see [`Decision::remembered`](crate::Decision::remembered).
+    /// This client's own refunds, settlements and resets of a key invalidate the cached denial. Those of other clients
+    /// do not, so the units that they return can go unnoticed for up to this long.
     pub fn remember_denials(mut self, most: Duration) -> Self {
         self.remember_denials = most;
         self
     }
 
-    /// Connects: returns once the topology is known. Connections to the nodes that lead are opened when they are needed.
-    /// Has to be called within a tokio runtime, on which the client's tasks then run.
+    /// Connects to the cluster, and returns the client once it has received the topology. Connections to shard leaders
+    /// are opened on demand.
+    ///
+    /// Must be called within a tokio runtime, which then runs the client's background tasks.
     ///
     /// # Errors
-    /// [`ErrorKind::Invalid`] where an endpoint cannot be one, or a setting is out of bounds; [`ErrorKind::Unavailable`] where no
-    /// node gave a topology in time, saying what each of them answered.
+    ///
+    /// - [`ErrorKind::Invalid`] if an endpoint is malformed or a setting is out of range.
+    /// - [`ErrorKind::Unavailable`] if no node sent a topology within the [`connect_timeout`](Self::connect_timeout).
+    ///   The message lists the error of each node.
     pub async fn connect(self) -> Result<Client, Error> {
         let grpc = Arc::new(self.grpc);
         self.connect_over(grpc, seed()).await
     }
 
-    /// Makes a client that connects in the background, so that a service starts whether or not its cluster can be reached. Has to
-    /// be called within a tokio runtime.
+    /// Returns a client immediately and connects in the background, so that a service can start while the cluster is
+    /// unreachable.
     ///
-    /// Until a node has told of the cluster, calls wait for it within their deadlines; once
-    /// [`connect_timeout`](Self::connect_timeout) has passed they are no longer kept waiting. The policies are not known by then,
-    /// nor what they want done: a check is granted where the check itself or [`on_unavailable`](Self::on_unavailable) says
-    /// `fail_open` for all its policies, and is an error of kind [`ErrorKind::Unavailable`] otherwise.
+    /// Must be called within a tokio runtime.
+    ///
+    /// Until the first topology arrives, calls wait for it within their deadlines. Once the
+    /// [`connect_timeout`](Self::connect_timeout) has passed, they stop waiting. The client does not know the policies'
+    /// own `on_unavailable` settings yet, so a check is allowed only if the check itself or
+    /// [`on_unavailable`](Self::on_unavailable) specifies `fail_open` for all of its policies. Otherwise it fails with
+    /// [`ErrorKind::Unavailable`].
     ///
     /// # Errors
-    /// [`ErrorKind::Invalid`] where an endpoint cannot be one, or a setting is out of bounds.
+    ///
+    /// Returns [`ErrorKind::Invalid`] if an endpoint is malformed or a setting is out of range.
+    ///
+    /// # Examples
     ///
     /// ```no_run
     /// # async fn f() -> Result<(), quorate_client::Error> {
@@ -173,14 +202,15 @@ impl ClientBuilder {
         self.begin(grpc, seed())
     }
 
-    /// Tells nodes that one of them asks, for callers of its own: they find a place for it where clients have taken all.
+    /// Marks this client as running inside a node, on behalf of that node's callers. Other nodes then admit it even if
+    /// ordinary clients have used up their connection limits.
     #[doc(hidden)]
     pub fn of_node(mut self) -> Self {
         self.grpc.of_node = true;
         self
     }
 
-    /// As [`connect`](Self::connect), over another wire and with chance drawn from that seed: for the simulator.
+    /// Like [`connect`](Self::connect), with a custom transport and random seed. Used by the simulator.
     #[doc(hidden)]
     pub async fn connect_over(self, wire: Arc<dyn Wire>, seed: u64) -> Result<Client, Error> {
         let (endpoints, within) = (self.endpoints.clone(), self.connect_timeout);
@@ -196,7 +226,7 @@ impl ClientBuilder {
         }
     }
 
-    /// As [`connect_lazily`](Self::connect_lazily), over another wire.
+    /// Like [`connect_lazily`](Self::connect_lazily), with a custom transport and random seed.
     pub(crate) fn begin(self, wire: Arc<dyn Wire>, seed: u64) -> Result<Client, Error> {
         let endpoints = address::endpoints(&self.endpoints)?;
         let deadline = answered_within(self.deadline);
@@ -212,25 +242,28 @@ impl ClientBuilder {
     }
 }
 
-/// Drawn from it are waits, and where keys lie in this process's own table: without the system's randomness waits are not
-/// spread, and somebody who knows that could choose keys that collide.
+/// Returns a seed for backoff jitter and for hashing keys in the client's own tables. It is 0 if the operating system's
+/// random source fails; clients then back off in step, and an attacker who knows that could choose colliding keys.
 fn seed() -> u64 {
     rand::rngs::SysRng.try_next_u64().unwrap_or_default()
 }
 
 fn unreachable(endpoints: &[String], within: Duration, tried: &str) -> Error {
-    let tried = if tried.is_empty() { "none has answered yet" } else { tried };
+    let tried = if tried.is_empty() { "no endpoint has responded yet" } else { tried };
     let text = format!(
-        "no topology from {} within {within:?} ({tried}); check the endpoints, and that the cluster runs and is initialised",
+        "no topology from {} within {within:?} ({tried}); check the endpoints, and that the cluster is running and initialized",
         endpoints.join(", ")
     );
     Error::new(ErrorKind::Unavailable, text)
 }
 
-/// Refuses what no policy could say.
+/// Rejects too many overrides, and shares that would be invalid in a policy.
 fn wishes(overrides: &Overrides) -> Result<(), Error> {
     if overrides.len() > caps::OVERRIDES {
-        let text = format!("on_unavailable is set for more than {} policies; set it in the policies", caps::OVERRIDES);
+        let text = format!(
+            "on_unavailable is set for more than {} policies; set it in the policies themselves",
+            caps::OVERRIDES
+        );
         return Err(Error::invalid(text));
     }
     for (policy, wish) in overrides {
@@ -238,7 +271,7 @@ fn wishes(overrides: &Overrides) -> Result<(), Error> {
             && !(1..=1_000_000).contains(share)
         {
             return Err(Error::invalid(format!(
-                "the share of policy {policy} is {share} parts per million; allowed is 1 to 1000000"
+                "the local share of policy {policy} is {share} parts per million; it must be from 1 to 1000000"
             )));
         }
     }

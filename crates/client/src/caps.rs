@@ -1,7 +1,7 @@
-//! Every maximum and every span of time of the client, in one place, with the relations between them asserted.
+//! All size limits and timeouts of the client, with compile-time assertions of the relations between them.
 //!
-//! What the cluster bounds (keys, costs, limits of a check, commands of a frame) is in [`quorate_core::caps`]; the client
-//! refuses it before it is sent.
+//! Limits that the cluster imposes (key size, cost, limits per check, commands per frame) are in
+//! [`quorate_core::caps`]. The client enforces them before sending.
 
 use std::time::Duration;
 
@@ -9,174 +9,186 @@ pub(crate) use quorate_core::caps::{
     COMMANDS_PER_FRAME, KEY_BYTES, LIMITS_PER_CHECK, NODES as FIRST_NODES, POLICY_NAME_BYTES, SESSION_SPAN,
 };
 
-/// Frames of one shard that are under way at once. What comes meanwhile is packed into the next: more frames cost more
-/// messages, fewer leave the leader idle for a round trip.
+/// Maximum frames in flight per shard. Commands that arrive meanwhile are batched into the next frame. More frames cost
+/// more messages; fewer leave the leader idle for a round trip.
 pub(crate) const FRAMES_IN_FLIGHT: usize = 3;
-/// Commands that wait for one shard; one more is refused as overloaded.
+/// Maximum commands queued per shard. Further commands are rejected as overloaded.
 pub(crate) const QUEUED_COMMANDS: usize = 16 * COMMANDS_PER_FRAME;
-/// Bytes of keys that wait for one shard; one more is refused as overloaded.
+/// Maximum bytes of keys queued per shard. Further commands are rejected as overloaded.
 pub(crate) const QUEUED_BYTES: usize = 8 << 20;
-/// Bytes of keys in one frame: a message stays well below gRPC's usual 4 MiB.
+/// Maximum bytes of keys in one frame, which keeps a message well below gRPC's usual 4 MiB limit.
 pub(crate) const FRAME_BYTES: usize = 1 << 20;
-/// Commands, and bytes of keys, that a frame has room for before any is in it, at most: as many as the last one had.
+/// Maximum commands and bytes of keys that a new frame preallocates. Up to this, it is sized after the previous frame.
 pub(crate) const FRAME_ROOM: (usize, usize) = (256, 8 << 10);
-/// Frames handed to one node's stream that the connection has not taken yet.
+/// Capacity of the channel that feeds frames to one node's stream.
 pub(crate) const STREAM_FRAMES: usize = 64;
-/// Events that wait for the engine; the streams wait with it.
+/// Capacity of the engine's event channel. Stream tasks wait while it is full.
 pub(crate) const EVENTS: usize = 1024;
-/// Events that the engine takes at once, before it packs the next frames.
+/// Maximum extra events that the engine handles before it sends the next frames.
 pub(crate) const EVENTS_AT_ONCE: usize = 256;
-/// Checks of one `check_many`.
+/// Maximum checks in one `check_many`.
 pub(crate) const CHECKS_AT_ONCE: usize = QUEUED_COMMANDS;
-/// Bytes of the host in a node's address.
+/// Maximum bytes of the host in a node's address.
 pub(crate) const HOST_BYTES: usize = 253;
-/// Characters that are shown of what is no address.
+/// Maximum characters of a malformed address that an error message quotes.
 pub(crate) const ADDRESS_SHOWN: usize = 64;
-/// Endpoints that a client can be given.
+/// Maximum endpoints that a client can be configured with.
 pub(crate) const ENDPOINTS: usize = 64;
-/// Shards of a topology.
+/// Maximum shards in a topology.
 pub(crate) const SHARDS: usize = 4096;
-/// Nodes of a topology.
+/// Maximum nodes in a topology.
 pub(crate) const NODES: usize = 1024;
-/// Names remembered as not in the policy set in force, so that a wrong one costs its long wait once.
+/// Maximum unknown policy names that are remembered, so that a misspelled name pays [`UNKNOWN_POLICY_TIMEOUT`] only
+/// once.
 pub(crate) const UNKNOWN_NAMES: usize = 256;
 
-/// Denials remembered at once: slots by hash, of which the newer denial takes the older one's.
+/// Slots in the denial cache. A check's hash selects the slot, and a new denial evicts the previous one.
 pub(crate) const DENIALS: usize = 8 * 1024;
-/// Bytes of keys of one check whose denial is remembered; with longer ones, the cluster is asked each time.
+/// Maximum total bytes of keys in a cached denial. Checks with longer keys always go to the cluster.
 pub(crate) const DENIAL_BYTES: usize = 512;
-/// Charges that nobody will use, given back in the background at once; one more stays charged.
+/// Maximum concurrent background refunds of unused charges. Further charges are not refunded.
 pub(crate) const GIVE_BACKS: usize = 1024;
 
-/// How long after a shard's last refusal this client refuses by itself what it would not have room for.
+/// Time after a shard's last overload rejection at which the congestion window becomes unlimited again.
 pub(crate) const REFUSAL_MEMORY: Duration = Duration::from_secs(1);
-/// How long a denial is remembered at most, unless set.
+/// Default for the longest time that a denial is cached.
 pub(crate) const DENIAL: Duration = Duration::from_secs(1);
-/// The longest that can be set.
+/// Upper bound on the configured lifetime of a cached denial.
 pub(crate) const DENIAL_MAX: Duration = Duration::from_secs(3600);
-/// How long a turn is waited for, unless set.
+/// Default deadline of an `acquire`.
 pub(crate) const ACQUIRE: Duration = Duration::from_secs(10);
-/// What an `acquire` leaves the cluster for an answer, at least: its time may be over the moment that its turn comes.
+/// Minimum time that an `acquire` gives the cluster to respond, since its last attempt may start right at its deadline.
 pub(crate) const ACQUIRE_ANSWER: Duration = Duration::from_millis(50);
-/// Before it asks again, however soon it may: timers are no finer.
+/// Minimum sleep between attempts of an `acquire`: the resolution of tokio's timer.
 pub(crate) const ACQUIRE_PAUSE: Duration = Duration::from_millis(1);
-/// How long it is tried to give back what nobody uses; and how long after its deadline it can still be heard of.
+/// Deadline of a background refund. Also how long after its own deadline the client waits for the response to a
+/// canceled check, to learn what to refund.
 pub(crate) const GIVE_BACK: Duration = Duration::from_secs(10);
-/// How long a check waits for its decision, unless set.
+/// Default deadline of a check.
 pub(crate) const DEADLINE: Duration = Duration::from_millis(50);
-/// What is left of a deadline for the way back, an eighth of it at the most: timers fire up to a millisecond late, and whoever is woken waits
-/// for a core.
+/// The part of a deadline that is set aside for waking the caller, capped at an eighth of the deadline. Timers fire up
+/// to a millisecond late, and the woken task has to wait for a core.
 pub(crate) const WAY_BACK: Duration = Duration::from_millis(2);
-/// How long a refund, a settlement or a reset waits at least, unless set: no request waits for it, and a shard that loses its leader has
-/// another within two seconds.
+/// Default deadline of a refund, settlement or reset, unless the client's deadline is longer. No request is blocked on
+/// them, and a shard replaces a lost leader within two seconds.
 pub(crate) const OPERATION: Duration = Duration::from_secs(3);
-/// How long the client of a fake cluster waits for a check, unless set: a test is not to depend on how fast its machine is.
+/// Default check deadline for a client of the fake cluster. It is long so that tests do not depend on the machine's
+/// speed.
 #[cfg(feature = "testing")]
 pub(crate) const TEST_DEADLINE: Duration = Duration::from_secs(1);
-/// The longest deadline that can be set.
+/// Upper bound on any configured deadline.
 pub(crate) const DEADLINE_MAX: Duration = Duration::from_secs(3600);
-/// How long `connect` looks for a topology, unless set.
+/// Default time that `connect` waits for the first topology.
 pub(crate) const CONNECT: Duration = Duration::from_secs(5);
-/// How long one attempt at a connection may take.
+/// Timeout of one connection attempt.
 pub(crate) const DIAL: Duration = Duration::from_secs(1);
-/// How long a shard waits for one, before it is looked for at another node.
+/// How long a shard waits for a pending connection before it tries another replica.
 pub(crate) const DIAL_PATIENCE: Duration = Duration::from_millis(50);
-/// A reservation's life, unless set.
+/// Default lifetime of a reservation.
 pub(crate) const RESERVATION: Duration = Duration::from_secs(60);
-/// How long the opening or closing of a session may take, before it is done again.
+/// Timeout of a frame that opens a session, closes one, or probes a shard. The frame is then sent again.
 pub(crate) const ERRAND: Duration = Duration::from_secs(1);
-/// How long an admin call may take, unless set: applying policies waits for every shard.
+/// Default deadline of an admin call. It is long because applying policies waits for every shard.
 pub(crate) const ADMIN: Duration = Duration::from_secs(10);
-/// How long a node has for what changes nothing before another is asked as well, unless the deadline leaves less: longer than one that is cut
-/// off takes to see that it is.
+/// How long a read-only admin call waits for one node before it also asks another, unless the deadline is too close. It
+/// is longer than a partitioned node takes to notice the partition.
 pub(crate) const ADMIN_TURN: Duration = Duration::from_millis(1500);
-/// Rounds over all endpoints after which an admin call gives up where nobody listens.
+/// Rounds over all endpoints after which an admin call gives up if no node has responded.
 pub(crate) const ADMIN_ROUNDS: u32 = 3;
-/// Bytes of an admin message.
+/// Maximum bytes of an admin message.
 pub(crate) const ADMIN_BYTES: usize = 64 << 20;
-/// How long `close` waits for what is being given back, and then for what is under way.
+/// How long `close` waits for background refunds, and then again for frames in flight.
 pub(crate) const CLOSE: Duration = Duration::from_secs(1);
-/// The first backoff; each further one may be twice as long.
+/// Upper bound on the first backoff. The bound doubles with each further failure.
 pub(crate) const BACKOFF_FIRST: Duration = Duration::from_millis(5);
-/// The longest backoff.
+/// Upper bound on any backoff.
 pub(crate) const BACKOFF_MAX: Duration = Duration::from_millis(250);
-/// A frame without an answer for that long makes the client ask another node for the topology and the policies; so do answers that tell of
-/// newer ones.
+/// The client switches to another node for the topology and the policies if a frame gets no response for this long, or
+/// if a response shows that newer ones exist and they do not arrive within this time.
 pub(crate) const PATIENCE: Duration = Duration::from_millis(300);
-/// So does a policy that is asked for and not known for that long; for up to 16 times as long where that has not helped.
+/// The client switches to another node for the policies if a requested policy stays unknown for this long. The timeout
+/// doubles, up to 16 times this value, while switching does not help.
 pub(crate) const POLICY_PATIENCE: Duration = Duration::from_secs(5);
-/// For how long nobody has answered for the known cluster, before a single node is believed that another goes on from its backup.
+/// How long the known cluster must be silent before the client trusts a single node that reports a cluster restored
+/// from its backup.
 pub(crate) const CLUSTER_LOST: Duration = Duration::from_secs(30);
-/// A stream that owes an answer and says nothing for that long is broken off.
+/// A stream with an outstanding frame is closed if it receives nothing for this long.
 pub(crate) const SILENCE: Duration = Duration::from_millis(1500);
-/// How long a check of a policy that is not known waits for a newer policy set: it may have been applied a moment ago.
+/// How long a check with an unknown policy waits for a newer policy set, in case the policy was applied a moment ago.
 pub(crate) const POLICY_GRACE: Duration = Duration::from_millis(250);
-/// The same where that set was waited out before for that name: long enough for the news of what was just applied.
+/// Replaces [`UNKNOWN_POLICY_TIMEOUT`] if that wait has already expired once for the same name and policy set. It is
+/// just long enough for a newly applied policy to reach the client.
 pub(crate) const POLICY_GRACE_AGAIN: Duration = Duration::from_millis(20);
 
-/// Attempts of one shard that are remembered once their callers have gone, to learn how the shard is.
+/// Maximum attempts per shard that are tracked after their callers gave up, so that their responses still reach the
+/// circuit breaker.
 pub(crate) const GONE_ATTEMPTS: usize = 16;
-/// Checks in a row that a shard did not answer in time, after which its breaker opens.
+/// Consecutive timed-out checks after which a shard's circuit breaker opens.
 pub(crate) const BREAKER_FAILURES: u32 = 5;
-/// How far apart the first and the last of them are at least, and no less than an answer may take: one hiccup fails many checks at once.
+/// Minimum time between the first and last of the timeouts that open a breaker, because one brief stall fails many
+/// checks at once. The slow-call threshold applies instead if it is longer.
 pub(crate) const BREAKER_WINDOW: Duration = Duration::from_millis(100);
-/// A breaker that opens again so soon after it has closed goes by more than one answer from then on.
+/// A breaker that reopens within this time after closing needs a trial period, not just one response, to close again.
 pub(crate) const BREAKER_MEMORY: Duration = Duration::from_secs(10);
-/// For how long answers have to come in time before such a breaker closes: the first time, and at the most; it doubles in between.
+/// Initial and maximum trial period: how long responses must stay timely before a flapping breaker closes. The period
+/// doubles on each reopening.
 pub(crate) const BREAKER_TRIAL: Duration = Duration::from_millis(100);
 pub(crate) const BREAKER_TRIAL_MAX: Duration = Duration::from_millis(800);
-/// Between two probes meanwhile.
+/// Interval between probes during a breaker's trial period.
 pub(crate) const BREAKER_PROBE: Duration = Duration::from_millis(25);
-/// Keys that are decided in this process, of all policies together.
+/// Maximum keys in the local fallback's table, over all policies.
 pub(crate) const LOCAL_KEYS: u64 = 100_000;
-/// Bytes of sliding logs and reservations that are decided in this process.
+/// Maximum bytes of sliding logs and reservations in the local fallback's table.
 pub(crate) const LOCAL_LOG_BYTES: u64 = 8 << 20;
-/// How often what concerns many requests is logged at the most: degraded answers of one policy, faults of a layer.
+/// Minimum interval between log messages that many requests can trigger, such as degraded decisions of one policy or
+/// errors in a layer.
 pub(crate) const LOG_EVERY: Duration = Duration::from_secs(1);
-/// How long telling a node of a wrong denial may take, and bytes of its note.
+/// Timeout of a false-positive report, and the maximum bytes of its note.
 pub(crate) const REPORT: Duration = Duration::from_secs(5);
 pub(crate) const REPORT_NOTE: usize = 1_024;
-/// What this process denies on its share may be granted by then: the cluster is seldom away for longer.
+/// Upper bound on the `retry_after` of a local fallback denial. Outages rarely last longer, and the cluster may then
+/// allow the request.
 pub(crate) const LOCAL_WAIT: Duration = Duration::from_secs(5);
-/// Policies whose failure policy is set in code.
+/// Maximum policies whose `on_unavailable` setting the builder can override.
 pub(crate) const OVERRIDES: usize = quorate_core::caps::POLICIES;
-/// Places of a ceiling, and callers that wait for one.
+/// Upper bound on the slots of an in-flight limit, and on its waiting callers.
 pub(crate) const CEILING: usize = 1 << 20;
 
-/// Bytes of one part of a key that is joined of several; a longer one is replaced by its digest.
+/// Maximum bytes of one part of a composite key. A longer part is replaced by its digest.
 #[cfg(feature = "tower")]
 pub(crate) const KEY_PART_BYTES: usize = 320;
-/// Bytes of a key's hash tag, without its braces; a longer one is replaced by its digest.
+/// Maximum bytes of a key's hash tag, without the braces. A longer tag is replaced by its digest.
 #[cfg(feature = "tower")]
 pub(crate) const KEY_TAG_BYTES: usize = 256;
-/// Networks of one `ClientIp` that are trusted.
+/// Maximum trusted networks of one `ClientIp`.
 #[cfg(feature = "tower")]
 pub(crate) const TRUSTED_NETWORKS: usize = 256;
-/// Addresses of a forwarding header that are looked at, from the right.
+/// Maximum addresses examined in a forwarding header, from the right.
 #[cfg(feature = "tower")]
 pub(crate) const HOPS: usize = 32;
-/// Bytes of forwarding headers that are looked at, from the right; the element that they end in is looked at as a whole.
+/// Maximum bytes of forwarding headers examined, from the right. The element that crosses this limit is examined in
+/// full.
 #[cfg(feature = "tower")]
 pub(crate) const HOPS_BYTES: usize = 64 << 10;
-/// Keys that signed identities are verified with.
+/// Maximum keys for verifying signed identities.
 #[cfg(feature = "tower")]
 pub(crate) const SIGNING_KEYS: usize = 16;
-/// Bytes of a signing key's id.
+/// Maximum bytes of a signing key's ID.
 #[cfg(feature = "tower")]
 pub(crate) const SIGNING_KEY_ID_BYTES: usize = 32;
-/// The fewest bytes of a signing key's secret.
+/// Minimum bytes of a signing key's secret.
 #[cfg(feature = "tower")]
 pub(crate) const SIGNING_SECRET_BYTES: usize = 32;
-/// How far ahead a signed identity's end may lie.
+/// Maximum time until a signed identity expires.
 #[cfg(feature = "tower")]
 pub(crate) const SIGNED_LIFE: Duration = Duration::from_secs(24 * 3600);
-/// How far the clock of who signs may be ahead of that of who verifies.
+/// How far the signer's clock may be ahead of the verifier's.
 #[cfg(feature = "tower")]
 pub(crate) const SIGNED_SKEW: Duration = Duration::from_secs(60);
-/// Bytes of a signed identity's header.
+/// Maximum bytes of a signed identity's header value.
 #[cfg(feature = "tower")]
 pub(crate) const SIGNED_BYTES: usize = 2 << 10;
-/// How long a caller is told to wait where the cluster could not be asked.
+/// The `Retry-After` that a layer sends if the cluster is unavailable.
 #[cfg(feature = "tower")]
 pub(crate) const RETRY_UNAVAILABLE: Duration = Duration::from_secs(1);
 #[cfg(feature = "tower")]

@@ -1,4 +1,4 @@
-//! A charge as a token: it can be given back once, because giving it back consumes it.
+//! [`Charge`]: a token for what a check charged. Refunding consumes the token, so nothing is refunded twice.
 
 use quorate_core::{Answer, Cost, PlaceAnswer, PolicyId, Receipt, Stamp};
 use quorate_proto::convert::ChargeRef;
@@ -7,9 +7,9 @@ use crate::decision::Decision;
 use crate::pack::span;
 use crate::routes::ClusterMark;
 
-/// What a granted check charged, to be given back by [`Client::refund`](crate::Client::refund).
+/// The units that an allowed check charged. Pass it to [`Client::refund`](crate::Client::refund) to return them.
 ///
-/// It is neither `Clone` nor `Copy`, so the types let it be refunded once:
+/// A charge is neither `Clone` nor `Copy`, so the compiler rejects a second refund:
 ///
 /// ```compile_fail
 /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -21,14 +21,14 @@ use crate::routes::ClusterMark;
 #[derive(Debug)]
 #[must_use = "a charge that is not refunded stays charged"]
 pub struct Charge {
-    /// One for each shard that charged; none where nothing was charged.
+    /// One entry per shard that charged. Empty if nothing was charged.
     pub(crate) parts: Vec<Part>,
 }
 
-/// What one shard charged, all in one command.
+/// The limits that one shard charged in one command.
 #[derive(Debug)]
 pub(crate) struct Part {
-    /// Whose receipt it is: another cluster may have given the same one.
+    /// The cluster that issued the receipt. Another cluster may have issued an identical one.
     pub(crate) cluster: ClusterMark,
     pub(crate) receipt: Receipt,
     pub(crate) items: Vec<Item>,
@@ -39,14 +39,14 @@ pub(crate) struct Item {
     pub(crate) policy: PolicyId,
     pub(crate) key: Box<[u8]>,
     pub(crate) cost: Cost,
-    /// Of a leaky bucket's place.
+    /// Identifies the slot taken in a leaky bucket's queue. `None` for other algorithms.
     pub(crate) mark: Option<i128>,
-    /// When time has given it back, if nothing was charged after it.
+    /// The time at which the limit has fully recovered from this charge, if nothing else is charged meanwhile.
     pub(crate) over: Stamp,
 }
 
 impl Charge {
-    /// Where and when it was charged, shard by shard.
+    /// Returns the receipt of each shard that charged.
     pub fn receipts(&self) -> impl Iterator<Item = &Receipt> {
         self.parts.iter().map(|part| &part.receipt)
     }
@@ -68,7 +68,8 @@ impl Charge {
     }
 }
 
-/// The decision's charge; one that gives back nothing where nothing was charged, or where it was taken out before.
+/// Takes the decision's charge. The result is empty, and refunding it does nothing, if nothing was charged or the
+/// charge was already taken.
 impl From<Decision> for Charge {
     fn from(decision: Decision) -> Self {
         Charge::of(&decision).unwrap_or(Charge { parts: Vec::new() })
@@ -76,13 +77,14 @@ impl From<Decision> for Charge {
 }
 
 impl Part {
-    /// What is told where there is nothing to undo.
+    /// Returns the result of a refund that changed nothing.
     pub(crate) fn not_undone(&self) -> PlaceAnswer {
         PlaceAnswer { place: 0, receipt: self.receipt, answer: Answer::Undone(0) }
     }
 
-    /// Whether nothing of it stays charged after that answer to its refund. What is not undone, time has given back; but a leaky bucket keeps
-    /// a place that somebody stands behind, until it is over.
+    /// Returns whether none of this charge remains after `refund`. A limit that the refund did not change has normally
+    /// recovered with time. The exception is a leaky bucket, which keeps a slot with others behind it until the slot
+    /// expires.
     pub(crate) fn is_undone(&self, refund: &PlaceAnswer) -> bool {
         let Answer::Undone(undone) = refund.answer else { return false };
         let may_stay = |item: &Item| item.mark.is_some() && refund.receipt.stamp < item.over;
@@ -96,12 +98,12 @@ impl Part {
             .collect()
     }
 
-    /// A key of it, which tells the shard that holds all of them.
+    /// Returns one of the charged keys, for routing. All of them belong to the same shard.
     pub(crate) fn key(&self) -> &[u8] {
         self.items.first().map_or(&[], |item| &item.key)
     }
 
-    /// Bytes of keys.
+    /// Returns the total length of the keys in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.items.iter().map(|item| item.key.len()).sum()
     }
@@ -112,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_place_is_given_back_by_its_refund_or_by_time() {
+    fn leaky_bucket_slot_is_released_by_refund_or_expiry() {
         let (policy, cost) = (PolicyId(1), Cost::ONE);
         let item = |mark, over| Item { policy, key: Box::default(), cost, mark, over: Stamp(over) };
         let items = vec![item(Some(7), 1_000), item(None, 9_000)];
@@ -122,8 +124,8 @@ mod tests {
             part.is_undone(&PlaceAnswer { place: 0, receipt, answer })
         };
         assert!(is_undone(1, Answer::Undone(2)));
-        assert!(!is_undone(999, Answer::Undone(1)), "somebody may stand behind it");
-        assert!(is_undone(1_000, Answer::Undone(0)), "it has passed");
+        assert!(!is_undone(999, Answer::Undone(1)), "the unexpired slot may be the limit that was not refunded");
+        assert!(is_undone(1_000, Answer::Undone(0)), "the slot has expired");
         assert!(!is_undone(1_000, Answer::Done));
     }
 }

@@ -1,4 +1,5 @@
-//! Checks on their way: one, which is its own future, and many that are asked together.
+//! [`Check`]: the future of a single check. It is a hand-written state machine so that the common case needs no boxed
+//! future.
 
 use std::future::{Future, IntoFuture};
 use std::pin::Pin;
@@ -24,9 +25,15 @@ use crate::observe::{self, Begun};
 use crate::question::Question;
 use crate::queue::{Awaited, Failure, Outcome};
 
-/// A check that is asked when it is awaited; made by [`Client::check`], [`Client::check_all`] and [`Client::peek`].
+/// A rate-limit check, which resolves to a [`Decision`]. Created by [`Client::check`](crate::Client::check),
+/// [`Client::check_all`](crate::Client::check_all) and [`Client::peek`](crate::Client::peek); nothing is sent until it
+/// is awaited.
 ///
-/// Dropping it before it has resolved gives the answer up: what was sent may still be charged.
+/// # Cancellation
+///
+/// Dropping the future discards the response. A check that was already sent may still be charged.
+///
+/// # Examples
 ///
 /// ```
 /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -43,17 +50,17 @@ use crate::queue::{Awaited, Failure, Outcome};
 /// # Ok(()) }
 /// # quorate_client::testing::example(f);
 /// ```
-#[must_use = "a check asks nothing until it is awaited"]
+#[must_use = "a check does nothing until it is awaited"]
 pub struct Check<'a> {
     client: &'a Client,
     question: Question<'a>,
     manner: Manner,
     state: State<'a>,
-    /// Under the client's ceiling, if it has one.
+    /// The slot held under the client's in-flight limit, if the client has one.
     place: Option<Place>,
-    /// Since it was first polled.
+    /// Set on the first poll, for the latency metric.
     begun: Option<Begun>,
-    /// There where somebody listens.
+    /// The tracing span, if a subscriber has enabled it.
     span: Option<Box<tracing::Span>>,
 }
 
@@ -64,30 +71,35 @@ impl<'a> Check<'a> {
         Check { client, question, manner: Manner::default(), state, place: None, begun: None, span: None }
     }
 
-    /// What the check costs, in units: 0 to 10^12; of every limit that it names. 0 is always granted, and only reports.
+    /// Sets the cost of every limit in this check, in units from 0 to 10^12. The default is 1. A cost of 0 is always
+    /// allowed and only reports the limit's state.
     #[inline]
     pub fn cost(mut self, units: u64) -> Self {
         self.question.limits.iter_mut().for_each(|limit| limit.cost = units);
         self
     }
 
-    /// Takes a leaky bucket's place only if the wait for it is at most this.
+    /// For a leaky bucket, denies the check if its [`delay`](Decision::delay) would be longer than `wait`.
     #[inline]
     pub fn max_delay(mut self, wait: Duration) -> Self {
         self.question.max_delay = Some(wait);
         self
     }
 
-    /// How long to wait for the answer, from when it is awaited; the client's deadline if not set. A check that is given more
-    /// time than that, and than any layer of the client gives, also waits where its shard's breaker is open, and asks again where its shard
-    /// is overloaded: right for a worker, while for a request the client's own deadline is the one to change.
+    /// Sets how long to wait for the decision, counted from when the check is awaited. The default is the client's
+    /// [deadline](crate::ClientBuilder::deadline).
+    ///
+    /// If this is longer than the deadline of the client and of all its layers, the check does not fail fast: it waits
+    /// while the shard's circuit breaker is open, and retries while the shard is overloaded. That suits background
+    /// workers. To give requests more time, raise the client's deadline instead.
     #[inline]
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.state = State::Made(Some(deadline));
         self
     }
 
-    /// What is done where the cluster cannot be asked in time, whatever the policies say.
+    /// Sets the outcome if the cluster does not respond in time. It overrides the `on_unavailable` settings of the
+    /// policies and of the builder.
     #[inline]
     pub fn on_unavailable(mut self, fallback: Fallback) -> Self {
         self.manner.fallback = Some(fallback);
@@ -96,16 +108,18 @@ impl<'a> Check<'a> {
 }
 
 enum State<'a> {
-    /// With the deadline that was set.
+    /// Not polled yet. Holds the deadline, if the caller set one.
     Made(Option<Duration>),
-    /// It waits for a place under the client's ceiling.
+    /// Waiting for a slot under the client's in-flight limit.
     Entering(Asked, BoxFuture<'a, Result<Place, Error>>),
+    /// Queued as a single command, and waiting for the response.
     Waiting(Asked, Awaited),
-    /// Its first attempt was not executed, or it is not one command; rare, so it may cost more.
+    /// The first attempt was not executed, or the check spans several shards. This is rare, so a boxed future is
+    /// acceptable.
     Detour(BoxFuture<'a, (Result<Decision, Error>, Question<'a>)>),
 }
 
-/// A check that is sent.
+/// The settings of a check that missed the denial cache and goes to the cluster.
 #[derive(Clone)]
 struct Asked {
     deadline: Instant,
@@ -114,8 +128,8 @@ struct Asked {
 }
 
 impl Asked {
-    /// Asks where one answer is not enough: of several shards, or again because its way has changed or it was refused, as `failed`
-    /// says.
+    /// Runs the slow path, for a check that spans several shards or whose first attempt ended in `failed`. Caches a
+    /// denial.
     async fn decide(
         self,
         client: &Client,
@@ -126,7 +140,7 @@ impl Asked {
         decided.inspect(|decision| client.inner.remember(self.before.as_ref(), question, decision))
     }
 
-    /// The same, with the question back, which may have to be answered otherwise.
+    /// Like [`decide`](Self::decide), but owns the spec and returns it, because the fallback may still need it.
     async fn detour<'a>(
         self,
         client: &Client,
@@ -136,6 +150,7 @@ impl Asked {
         (self.decide(client, &mut question, failed).await, question)
     }
 
+    /// Converts the shard's response to a decision, and caches it if it is a denial.
     fn hear(&self, client: &Client, question: &mut Question<'_>, answer: &PlaceAnswer) -> Result<Decision, Error> {
         let decided = decision(answer, question);
         decided.inspect(|decision| client.inner.remember(self.before.as_ref(), question, decision))
@@ -144,7 +159,7 @@ impl Asked {
 
 impl std::fmt::Debug for Check<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Check").field("question", &self.question).finish_non_exhaustive()
+        f.debug_struct("Check").field("spec", &self.question).finish_non_exhaustive()
     }
 }
 
@@ -155,8 +170,8 @@ impl Future for Check<'_> {
         let this = self.get_mut();
         let mut turn = None;
         if let State::Made(_) = this.state {
-            // Who asks again and again, and is answered from memory, lets others have their turn too. What it waits for later sees to
-            // that by itself.
+            // Consume cooperative budget, so that a loop of checks served from the denial cache still yields to other
+            // tasks. Later polls wait on tokio primitives, which do that themselves.
             turn = Some(std::task::ready!(poll_proceed(cx)));
             this.begun = Some(observe::begin());
             this.span = observe::span(&this.question);
@@ -188,7 +203,8 @@ impl<'a> Check<'a> {
         State::Detour(asked.detour(self.client, std::mem::take(&mut self.question), failed).boxed())
     }
 
-    /// Puts it in line, or says what becomes of it instead.
+    /// Queues the check and returns the next state, or returns the final error if the check is rejected and should not
+    /// be retried.
     fn send(&mut self, asked: Asked) -> Result<State<'a>, Error> {
         let inner = &self.client.inner;
         if inner.is_split(&self.question) {
@@ -203,7 +219,7 @@ impl<'a> Check<'a> {
         }
     }
 
-    /// What the cluster answers, or why it does not.
+    /// Polls for the decision of the denial cache or the cluster. The fallback is not applied here.
     fn poll_answer(&mut self, cx: &mut Context<'_>) -> Poll<Result<Decision, Error>> {
         let this = self;
         loop {
@@ -252,7 +268,10 @@ impl<'a> Check<'a> {
     }
 }
 
-/// Many checks that are asked together when they are awaited; made by [`Client::check_many`].
+/// A batch of independent checks, which resolves to one result per check. Created by
+/// [`Client::check_many`](crate::Client::check_many); nothing is sent until it is awaited.
+///
+/// # Examples
 ///
 /// ```
 /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -264,7 +283,7 @@ impl<'a> Check<'a> {
 /// # quorate_client::testing::example(f);
 /// ```
 #[derive(Debug)]
-#[must_use = "checks ask nothing until they are awaited"]
+#[must_use = "checks do nothing until they are awaited"]
 pub struct CheckMany<'a> {
     client: &'a Client,
     questions: Vec<Question<'a>>,
@@ -277,13 +296,15 @@ impl<'a> CheckMany<'a> {
         CheckMany { client, questions, deadline: None, manner: Manner::default() }
     }
 
-    /// How long to wait for the answers, from when they are awaited; the client's deadline if not set.
+    /// Sets how long to wait for the decisions, counted from when the batch is awaited. The default is the client's
+    /// [deadline](crate::ClientBuilder::deadline).
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self
     }
 
-    /// As [`Check::on_unavailable`], for each of them.
+    /// Overrides the fallback for every check in the batch. See
+    /// [`Check::on_unavailable`](crate::Check::on_unavailable).
     pub fn on_unavailable(mut self, fallback: Fallback) -> Self {
         self.manner.fallback = Some(fallback);
         self
@@ -292,17 +313,20 @@ impl<'a> CheckMany<'a> {
     async fn ask(mut self) -> Vec<Result<Decision, Error>> {
         let begun = observe::begin();
         if self.questions.len() > caps::CHECKS_AT_ONCE {
-            let text = format!("more than {} checks at once; ask them in parts", caps::CHECKS_AT_ONCE);
+            let text = format!(
+                "check_many takes at most {} checks; nothing was charged: split the batch",
+                caps::CHECKS_AT_ONCE
+            );
             return self.questions.iter().map(|_| Err(Error::invalid(text.clone()))).collect();
         }
         let client = self.client;
         let deadline = client.inner.deadline_from(Instant::now(), self.deadline);
-        // All of them together are one call.
+        // The whole batch takes one slot of the in-flight limit.
         let _place = match client.inner.enter(deadline).await {
             Ok(place) => place,
             Err(error) => return self.questions.iter().map(|_| Err(error.again())).collect(),
         };
-        // By then, what is remembered may be over.
+        // Read the clock again: cached denials may have expired during the wait for a slot.
         let now = Instant::now();
         let mut results = Vec::with_capacity(self.questions.len());
         let (mut alone, split) = (Vec::new(), FuturesUnordered::new());
@@ -314,7 +338,7 @@ impl<'a> CheckMany<'a> {
                     None
                 }
                 Way::Split(asked) => {
-                    // The question stays here: it may have to be answered otherwise.
+                    // Keep the original spec, because the fallback may need it.
                     let mut question = question.clone();
                     split.push(async move { (at, asked.decide(client, &mut question, None).await) });
                     None
@@ -326,7 +350,7 @@ impl<'a> CheckMany<'a> {
         for (at, result) in split {
             results[at] = Some(result);
         }
-        // Those that are worth another attempt make it together.
+        // Retry the retryable failures concurrently.
         let again = FuturesUnordered::new();
         for ((at, asked), outcome) in alone.into_iter().zip(outcomes) {
             let question = &mut self.questions[at];
@@ -352,7 +376,8 @@ impl<'a> CheckMany<'a> {
         ended.collect()
     }
 
-    /// Puts the questions in line that are one command each; all of them are, when it returns.
+    /// Queues the single-shard checks and returns a future for their outcomes. All of them are queued before this
+    /// function returns.
     fn send(&mut self, alone: &[(usize, Asked)], deadline: Instant) -> impl Future<Output = Vec<Outcome>> + use<> {
         let gathering = (!alone.is_empty()).then(|| {
             let (gathering, seats) = Gathering::of(alone.len());
@@ -372,13 +397,13 @@ impl<'a> CheckMany<'a> {
     }
 }
 
-/// How one question of many is answered.
+/// The way in which one check of a batch gets its result.
 enum Way {
-    /// It is: it was wrong, or its denial was remembered.
+    /// The result is already known: the check is invalid, or its denial was cached.
     Done(Result<Decision, Error>),
-    /// By one command of the frame that all go in.
+    /// The check is one command for one shard.
     Alone(Asked),
-    /// By several shards.
+    /// The check spans several shards.
     Split(Asked),
 }
 

@@ -1,4 +1,4 @@
-//! The handle that a service holds: from a call to the queue of the shard that decides it, and back.
+//! [`Client`]: the public handle. Its methods build the futures in `calls`, which do their work through the dispatcher.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -37,12 +37,14 @@ use crate::topology::Topology;
 use crate::way::way;
 use crate::wire::Wire;
 
-/// Asks limits of a Quorate cluster.
+/// A client of a Quorate cluster.
 ///
-/// Cheap to clone: all clones share their connections, their sessions and what they know of the cluster. Calls from many
-/// tasks are packed into few messages by themselves.
+/// Create one with [`Client::builder`] when your service starts, and clone it wherever it is needed. Cloning is cheap:
+/// clones share their connections, sessions and topology. Concurrent calls are automatically batched into few messages.
 ///
-/// When the last clone is dropped, or one is [closed](Self::close), its background tasks end.
+/// The background tasks stop when the last clone is dropped or any clone is [closed](Self::close).
+///
+/// # Examples
 ///
 /// ```no_run
 /// # async fn f() -> Result<(), quorate_client::Error> {
@@ -61,7 +63,7 @@ pub struct Client {
 pub(crate) struct Inner {
     pub(crate) shared: Shared,
     pub(crate) wire: Arc<dyn Wire>,
-    /// How long the cluster has for a check, unless that says otherwise.
+    /// The time that the cluster has to respond to a check that sets no deadline of its own.
     pub(crate) deadline: Duration,
     denials: Option<Denials>,
     fallbacks: Fallbacks,
@@ -69,14 +71,15 @@ pub(crate) struct Inner {
     pub(crate) give_backs: GiveBacks,
     denied: PolicyThrottles,
     pub(crate) settled_in_vain: PolicyThrottles,
-    /// Names that a policy set was found not to have, after waiting for a newer one.
+    /// Policy names that were still unknown after a wait for a newer policy set.
     unknown: Mutex<Unknown>,
-    /// Until then a call waits for the first topology; afterwards it is refused at once until there is one.
+    /// Until this time, calls wait for the first topology. Afterwards they fail immediately for as long as there is
+    /// none.
     patient_until: Instant,
 }
 
-/// Why a call is refused before the first topology has come.
-const UNHEARD: &str = "no node has told of the cluster since this client began; nothing was charged";
+/// The error message for a call made before the first topology has arrived.
+const UNHEARD: &str = "no topology received from any endpoint yet; nothing was charged; check the endpoints";
 
 #[derive(Default)]
 struct Unknown {
@@ -92,25 +95,32 @@ impl std::fmt::Debug for Client {
 }
 
 impl Client {
-    /// Begins to make a client.
+    /// Returns a builder for configuring and connecting a client.
     pub fn builder() -> ClientBuilder {
         ClientBuilder::default()
     }
 
-    /// Asks one limit, at a cost of 1 unless set: `client.check("per-user", user).await`.
+    /// Checks `key` against the limit of `policy`, and charges the limit if the request is allowed.
     ///
-    /// The key names whom the limit is applied to: 1 to 1024 bytes. A part of it in `{braces}` decides which shard holds it.
+    /// The key identifies who or what is limited, such as a user ID, and must be 1 to 1024 bytes long. If it contains a
+    /// *hash tag* in `{braces}`, only the tag determines the key's shard. The [cost](Check::cost) is 1 unless set.
+    ///
+    /// A denial is not an error: look at [`Decision::allowed`].
     pub fn check<'a>(&'a self, policy: &'a str, key: impl Into<String>) -> Check<'a> {
         Check::new(self, limit(policy, key).into())
     }
 
-    /// Asks several limits at once, 1 to 16: all of them grant and are charged, or none is.
+    /// Checks 1 to 16 limits together. Either all of them allow the request and are charged, or none is charged.
     ///
-    /// Limits whose keys fall to one shard are one atomic command. Hash tags see to that: write the part that the keys share in
-    /// braces, as in `{acme}` and `{acme}/7`. Keys of several shards are charged on all of them at the same time, leaky buckets after the
-    /// others, and where one denies, what the others took is given back before the denial is told; if the deadline passes or the future is
-    /// dropped first, in the background. Meanwhile others may be denied for it, and a process that dies in between leaves it charged;
-    /// nothing is ever granted over a limit.
+    /// If all keys belong to one shard, the check is a single atomic command. To guarantee that, give the keys a common
+    /// hash tag in braces, as in `{acme}` and `{acme}/7`.
+    ///
+    /// If the keys belong to several shards, the shards are charged concurrently, with leaky buckets last. If one shard
+    /// denies, the other charges are refunded before the denial is returned, or in the background if the deadline
+    /// passes or the future is dropped first. Until then those charges can cause other checks to be denied, and they
+    /// remain if this process dies. No limit is ever exceeded.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -123,9 +133,13 @@ impl Client {
         Check::new(self, limits.into_iter().collect())
     }
 
-    /// Asks many independent questions, and costs less than asking them one by one. Each is decided for itself; the results
-    /// are in the order of the questions. At most 16,384, or all are refused; those that find the line for their shard full are refused
-    /// as [overloaded](ErrorKind::Overloaded).
+    /// Runs many independent checks, at a lower cost than awaiting them one by one. Each is decided separately, and the
+    /// results are in the order of `checks`.
+    ///
+    /// If there are more than 16,384 checks, all of them fail. A check whose shard's queue is full fails as
+    /// [overloaded](crate::ErrorKind::Overloaded).
+    ///
+    /// # Examples
     ///
     /// ```
     /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -140,12 +154,15 @@ impl Client {
         CheckMany::new(self, questions.into_iter().map(Into::into).collect())
     }
 
-    /// Answers as the check would, and charges nothing.
+    /// Returns the decision that [`check`](Self::check) would return, without charging anything.
     pub fn peek<'a>(&'a self, policy: &'a str, key: impl Into<String>) -> Check<'a> {
         Check::new(self, Question::from(limit(policy, key)).peek())
     }
 
-    /// Waits until its turn has come, within a [deadline](Acquire::deadline): for work that had rather be late than refused.
+    /// Waits until the limit allows the request, up to a [deadline](Acquire::deadline). Use it for work that should be
+    /// delayed rather than rejected.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -159,15 +176,20 @@ impl Client {
         Acquire::new(self, limit(policy, key).into())
     }
 
-    /// Says that a denial was wrong: whoever runs the cluster sees how many were reported of each policy, with `quorate policy
-    /// get`. It changes no limit and gives nothing back; for that, [`reset`](Self::reset) the key.
+    /// Reports a denial as a false positive. Operators see the number of reports per policy in `quorate policy get`. A
+    /// report changes no limit and refunds nothing; to unblock the key, [`reset`](Self::reset) it.
     ///
-    /// The node that is told counts it until it ends, and logs at most one `note` a second (at most 1,024 bytes; what is in it is
-    /// read by people). Reports are for what people complain of, not for each request: each is a call of its own.
+    /// The node that receives the report keeps the count until it exits, and logs at most one `note` per second. The
+    /// note is free text for operators, up to 1,024 bytes. Each report is a separate RPC, so send one per complaint,
+    /// not one per request.
     ///
     /// # Errors
-    /// [`ErrorKind::Invalid`] where the decision denied nothing or the note is too long; [`ErrorKind::Unavailable`] where no node
-    /// could be told; [`ErrorKind::Deadline`] where it took longer than 5 s: whether it was counted is not known then.
+    ///
+    /// - [`Invalid`](crate::ErrorKind::Invalid) if no limit of `decision` denied, or if the note is too long.
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable) if no node could be reached.
+    /// - [`Deadline`](crate::ErrorKind::Deadline) after 5 s. The report may or may not have been counted.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -182,7 +204,9 @@ impl Client {
         report::send(&self.inner, decision, note).await
     }
 
-    /// Makes a key as good as new.
+    /// Resets `key` under `policy`, as if it had never been charged.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -194,9 +218,13 @@ impl Client {
         Reset::new(self, limit(policy, key))
     }
 
-    /// Gives a charge back: a [`Decision`](crate::Decision), or a [`Charge`] taken out of one. Answers how many of its limits
-    /// were changed: what time has given back already is not given back twice, and what another cluster has charged is not given back
-    /// here.
+    /// Refunds the charge of a [`Decision`], or a [`Charge`] taken from one, and resolves to the number of limits that
+    /// changed.
+    ///
+    /// Units that the limit has already recovered with time are not returned again. A charge made by another cluster is
+    /// not refunded.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -210,19 +238,21 @@ impl Client {
         Refund::new(self, charge.into())
     }
 
-    /// As [`check`](Self::check), with a charge that can be corrected afterwards, once: see [`Reservation`](crate::Reservation).
-    /// Not for leaky buckets.
+    /// Like [`check`](Self::check), but the charge can be corrected once, when the actual cost is known: see
+    /// [`Reservation`](crate::Reservation). Leaky buckets do not support reservations.
     pub fn reserve<'a>(&'a self, policy: &'a str, key: impl Into<String>) -> Reserve<'a> {
         Reserve::new(self, limit(policy, key).into())
     }
 
-    /// As [`check_all`](Self::check_all), with a charge that can be corrected afterwards, once. Its keys have to fall to one
-    /// shard: give them a hash tag, as in `{acme}` and `{acme}/7`.
+    /// Like [`check_all`](Self::check_all), but the charge can be corrected once, when the actual cost is known. All
+    /// keys must belong to one shard: give them a common hash tag, as in `{acme}` and `{acme}/7`.
     pub fn reserve_all<'a>(&'a self, limits: impl IntoIterator<Item = Limit<'a>>) -> Reserve<'a> {
         Reserve::new(self, limits.into_iter().collect())
     }
 
-    /// The policies in force, as far as this client knows.
+    /// Returns the latest policy set that this client has received.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -236,12 +266,14 @@ impl Client {
         self.inner.shared.routes.load().as_ref().map(|routes| routes.policies.set.clone()).unwrap_or_default()
     }
 
-    /// The cluster as this client knows it now.
+    /// Returns the latest topology that this client has received. It is empty until the client has connected.
     pub fn topology(&self) -> Arc<Topology> {
         self.inner.shared.routes.load().as_ref().map(|routes| routes.topology.clone()).unwrap_or_default()
     }
 
-    /// The shard that a key falls to; none before this client has heard of the cluster.
+    /// Returns the shard that owns `key`, or `None` if this client has not received a topology yet.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -254,21 +286,23 @@ impl Client {
         self.inner.shared.routes.load().as_ref().map(|routes| routes.shard_of(key.as_bytes()))
     }
 
-    /// Closes this client and all its clones: what dropped calls had charged is given back, then what waits is refused and what is under
-    /// way is awaited, each for up to a second; then the sessions are ended. Returns when that is done. A client that is dropped does the
-    /// same in the background.
+    /// Closes this client and all its clones, and returns when the shutdown is complete.
+    ///
+    /// The client first waits up to a second for the background refunds of canceled calls. It then fails the queued
+    /// calls, waits up to a second for those in flight, and closes its sessions. Dropping the last clone does the same
+    /// in the background.
     pub async fn close(self) {
         drop(timeout_at(Instant::now() + caps::CLOSE, self.inner.give_backs.done()).await);
         let (closed, wait) = oneshot::channel();
         if self.inner.shared.close.send(closed).await.is_ok() {
-            // Closed by a clone already: the sender is dropped then.
+            // The sender is dropped without a reply if a clone has already closed the client.
             drop(wait.await);
         }
     }
 }
 
 impl Inner {
-    /// Within a runtime.
+    /// Creates the dispatcher. Must be called within a tokio runtime.
     pub(crate) fn new(
         shared: Shared,
         wire: Arc<dyn Wire>,
@@ -293,7 +327,8 @@ impl Inner {
         }
     }
 
-    /// The denial that is remembered for a validated check, or what to remember the next one by.
+    /// Returns the cached denial for a validated check. On a miss, returns the token for
+    /// [`cache_denial`](Self::cache_denial), or `None` if the cache does not apply.
     #[inline]
     pub(crate) fn recall(&self, question: &mut Question<'_>, now: Instant) -> Result<Decision, Option<Before>> {
         let Some(denials) = &self.denials else { return Err(None) };
@@ -305,7 +340,7 @@ impl Inner {
         Ok(denial)
     }
 
-    /// Remembers a denial, if it can be.
+    /// Caches `decision` if it is a cacheable denial.
     pub(crate) fn remember(&self, before: Option<&Before>, question: &Question<'_>, decision: &Decision) {
         if let (Some(denials), Some(before)) = (&self.denials, before)
             && !decision.allowed
@@ -314,8 +349,8 @@ impl Inner {
         }
     }
 
-    /// Asks a validated check, however many shards it concerns, until there is a decision or none can be had. `failed` is why an
-    /// attempt before was not executed, if there was one.
+    /// Runs a validated check on one or several shards, and retries until there is a decision or a final error. If the
+    /// caller has already made an attempt, `failed` is the reason why it was not executed.
     pub(crate) async fn decide(
         self: &Arc<Self>,
         question: &mut Question<'_>,
@@ -335,7 +370,8 @@ impl Inner {
         decision(&answer, question)
     }
 
-    /// Why nothing can be asked before the first topology has come.
+    /// Returns the failure for a call made before the first topology has arrived. It is retryable until the connect
+    /// timeout has passed.
     pub(crate) fn unheard(&self) -> Failure {
         if self.shared.close.is_closed() {
             return Failure::Final(Error::closed());
@@ -346,7 +382,7 @@ impl Inner {
         Failure::Moved(Error::new(ErrorKind::Unavailable, UNHEARD.to_owned()))
     }
 
-    /// Waits for the first topology, if there is none yet.
+    /// Waits for the first topology, if none has arrived yet.
     async fn hear(&self, deadline: Instant) -> Result<(), Error> {
         if self.shared.routes.load().is_some() {
             return Ok(());
@@ -357,12 +393,13 @@ impl Inner {
         }
     }
 
-    /// Puts a validated check in line, to be answered by `deadline`; or says at once why not.
+    /// Queues a validated check that must be answered by `deadline`, or fails immediately.
     pub(crate) fn submit(&self, question: &mut Question<'_>, deadline: Instant) -> Result<Awaited, Failure> {
         self.submit_slot(question, deadline, None, Slot::one)
     }
 
-    /// The same, or a reservation of that life, with the slot that is made for it.
+    /// Like [`submit`](Self::submit), with a reply slot made by `slot`. If `ttl` is set, queues a reservation instead
+    /// of a check.
     pub(crate) fn submit_slot(
         &self,
         question: &mut Question<'_>,
@@ -381,7 +418,8 @@ impl Inner {
         })
     }
 
-    /// The same for one of many, which goes by the routes that all of them go by, and is answered at its seat.
+    /// Like [`submit`](Self::submit), for one check of a batch. The whole batch uses the same `routes`, and the outcome
+    /// goes to `result_slot`.
     pub(crate) fn submit_seat(
         &self,
         routes: Option<&Arc<Routes>>,
@@ -402,7 +440,7 @@ impl Inner {
         }
     }
 
-    /// Refuses a check where the shard's breaker is open, and the caller is not patient.
+    /// Rejects a check if the shard's circuit breaker is open, unless the check is an `acquire` or has a long deadline.
     fn admit(&self, question: &Question<'_>, queue: &Queue, deadline: Instant) -> Result<(), Failure> {
         match queue.gate.refusal() {
             Some(error) if !question.patient && !self.is_patient(deadline) => Err(Failure::Final(error)),
@@ -410,12 +448,12 @@ impl Inner {
         }
     }
 
-    /// Why the breaker of the question's shard lets nobody through who is in a hurry; none where it does.
+    /// Returns the error of the circuit breaker of the check's shard, or `None` if the breaker is closed.
     pub(crate) fn refusal(&self, question: &mut Question<'_>) -> Option<Error> {
         self.put(question, |_, _, queue| Ok(queue.gate.refusal())).ok().flatten()
     }
 
-    /// Takes a place under the ceiling, if there is one.
+    /// Takes a slot under the client's in-flight limit, if it has one.
     pub(crate) async fn enter(&self, deadline: Instant) -> Result<Option<Place>, Error> {
         let Some(ceiling) = &self.ceiling else { return Ok(None) };
         match ceiling.try_enter() {
@@ -424,7 +462,7 @@ impl Inner {
         }
     }
 
-    /// Ends a check: where the cluster did not answer it in time, as its policies want it.
+    /// Finishes a check: applies the fallback if the cluster was unavailable, then logs and counts the result.
     #[inline]
     pub(crate) fn conclude(
         &self,
@@ -446,6 +484,8 @@ impl Inner {
         result
     }
 
+    /// Returns the decision of the `on_unavailable` fallback for a check that failed with `error`, or the error if no
+    /// fallback applies.
     pub(crate) fn fall_back(
         &self,
         question: &mut Question<'_>,
@@ -458,7 +498,8 @@ impl Inner {
         }
     }
 
-    /// Looks up the way of what names policies and keys, and goes it.
+    /// Resolves the policies, finds the shard's queue, and calls `go` with the spec, the policy set's version and that
+    /// queue.
     fn put<'q, T>(
         &self,
         question: &mut Question<'q>,
@@ -478,7 +519,7 @@ impl Inner {
         go(question, routes.policies.set.version.0, queue)
     }
 
-    /// Makes the keys that a question names as good as new.
+    /// Resets the keys of `spec`, and invalidates their cached denials.
     pub(crate) async fn reset(&self, question: &mut Question<'_>, deadline: Instant) -> Result<PlaceAnswer, Error> {
         let keys: SmallVec<[Vec<u8>; 1]> = question.limits.iter().map(|limit| limit.key.clone().into_bytes()).collect();
         let _forgetting = self.forgetting(keys.iter().map(Vec::as_slice));
@@ -492,8 +533,8 @@ impl Inner {
         .await
     }
 
-    /// Undoes or corrects what one shard charged. Where the client's cluster is not the one that did, nothing is undone: what that one was
-    /// charged has gone with it.
+    /// Refunds or settles the charge of one shard. If another cluster made the charge, nothing is sent, because that
+    /// cluster's state is gone.
     pub(crate) async fn operate_at(
         &self,
         part: &Part,
@@ -520,19 +561,19 @@ impl Inner {
         .await
     }
 
-    /// Denials of these keys are forgotten when it is dropped.
+    /// Returns a guard that invalidates the cached denials of `keys` when it is dropped.
     fn forgetting<'a>(&'a self, keys: impl Iterator<Item = &'a [u8]>) -> Forgetting<'a> {
         Forgetting { denials: self.denials.as_ref(), keys: keys.collect() }
     }
 
-    /// Whether the question's policies may grant it where the cluster does not answer.
+    /// Returns whether the fallback could allow the check if the cluster does not respond.
     pub(crate) fn may_grant(&self, question: &Question<'_>, manner: Manner) -> bool {
         let routes = self.shared.routes.load();
         routes.as_ref().is_some_and(|routes| self.fallbacks.may_grant(&routes.policies, question, manner))
     }
 
-    /// Asks a validated check of one shard, or a reservation of that life, which the shard has missed at `missed_at`; what is granted to a
-    /// caller that drops this is given back.
+    /// Runs a validated single-shard check, or a reservation if `ttl` is set. The circuit breaker counts it as timed
+    /// out at `overdue_at`. If the future is dropped, the charge is refunded.
     pub(crate) async fn ask_giving_back(
         self: &Arc<Self>,
         question: &mut Question<'_>,
@@ -545,11 +586,13 @@ impl Inner {
         decision(&answer, question)
     }
 
+    /// Returns a counter that increases each time the routes are replaced.
     pub(crate) fn changes(&self) -> u64 {
         *self.shared.changes.borrow()
     }
 
-    /// Waits until the routes are newer, as long as that may help against this error.
+    /// Waits for routes newer than version `seen`, and returns `error` if none arrive by `deadline`. For an unknown
+    /// policy the wait is much shorter, because the name may simply be wrong.
     pub(crate) async fn changed_since(&self, seen: u64, deadline: Instant, error: Error) -> Result<(), Error> {
         let mut until = deadline;
         if error.kind() == ErrorKind::UnknownPolicy {
@@ -577,28 +620,31 @@ impl Inner {
         unknown.version == self.version() && unknown.names.contains(&error.to_string())
     }
 
-    /// Looks at the policy of that name in the newest set known, if it is there.
+    /// Calls `f` with the policy called `name` in the latest policy set, if there is one.
     #[cfg(feature = "tower")]
     pub(crate) fn of_policy<T>(&self, name: &str, what: impl FnOnce(&quorate_core::Policy) -> T) -> Option<T> {
         self.shared.routes.load().as_ref().and_then(|routes| routes.policies.named(name)).map(what)
     }
 
-    /// Says so where a policy is not in force that will be asked.
+    /// Logs a warning if the client has a policy set and `policy` is not in it.
     #[cfg(feature = "tower")]
     pub(crate) fn expect_policy(&self, policy: &str) {
         if self.shared.routes.load().as_ref().is_some_and(|routes| routes.policies.find(policy).is_none()) {
-            tracing::warn!(policy, "no policy of that name is in force: requests are refused until it is applied");
+            tracing::warn!(
+                policy,
+                "a rate-limit layer uses an unknown policy; its requests are rejected until the policy is applied"
+            );
         }
     }
 
-    /// Says which names are no policy's: what was wished for them would never be heard.
+    /// Warns about `on_unavailable` overrides that name an unknown policy; they have no effect.
     pub(crate) fn check_overrides(&self) {
         let routes = self.shared.routes.load();
         let Some(routes) = routes.as_ref() else { return };
         for policy in self.fallbacks.overridden().filter(|name| routes.policies.find(name).is_none()) {
             tracing::warn!(
                 policy,
-                "on_unavailable is set for a policy that is not in force: apply it, or mend its name"
+                "on_unavailable is overridden for an unknown policy; apply the policy, or correct its name"
             );
         }
     }
@@ -620,23 +666,26 @@ impl Inner {
         self.shared.routes.load().as_ref().map_or(0, |routes| routes.policies.set.version.0)
     }
 
-    /// From now on, for what no request waits for.
+    /// Returns the deadline for a refund, settlement or reset that starts now. `set` is the caller's own deadline, if
+    /// any.
     pub(crate) fn operation_deadline(&self, set: Option<Duration>) -> Instant {
         Instant::now() + set.map_or(self.deadline.max(caps::OPERATION), answered_within)
     }
 
+    /// Returns the deadline for a check that starts at `now`. `set` is the caller's own deadline, if any.
     pub(crate) fn deadline_from(&self, now: Instant, set: Option<Duration>) -> Instant {
         now + set.map_or(self.deadline, answered_within)
     }
 }
 
-/// How long the cluster has, so that its caller goes on by that deadline.
+/// Returns the part of `deadline` that the cluster has to respond in. The rest is a margin for waking the caller in
+/// time.
 pub(crate) fn answered_within(deadline: Duration) -> Duration {
     let deadline = deadline.min(caps::DEADLINE_MAX);
     deadline - caps::WAY_BACK.min(deadline / 8)
 }
 
-/// Submits until there is an answer, or none can be had.
+/// Calls `submit` repeatedly, as `retry` allows, until there is a response or a final error.
 async fn until_final<F: Future<Output = Outcome>>(
     mut again: Again<'_>,
     mut submit: impl FnMut() -> Result<F, Failure>,
@@ -654,7 +703,7 @@ async fn until_final<F: Future<Output = Outcome>>(
     }
 }
 
-/// The decision in an answer to a check or a reservation.
+/// Converts the response to a check or a reservation into a [`Decision`].
 pub(crate) fn decision(answer: &PlaceAnswer, question: &mut Question<'_>) -> Result<crate::Decision, Error> {
     match &answer.answer {
         Answer::Decision(core) => Ok(crate::Decision::new(answer.receipt, core, question)),
@@ -662,8 +711,10 @@ pub(crate) fn decision(answer: &PlaceAnswer, question: &mut Question<'_>) -> Res
     }
 }
 
-/// An answer of another kind than the command's.
+/// Returns the error for a response whose type does not match its command.
 pub(crate) fn unexpected(answer: &Answer) -> Error {
-    let text = format!("the node answered with something else than was asked for ({answer:?}); check its version");
+    let text = format!(
+        "the node sent the wrong type of response ({answer:?}); the call may have been executed; check the node's version"
+    );
     Error::new(ErrorKind::Protocol, text).charged(true)
 }

@@ -1,4 +1,4 @@
-//! What the cluster decided, as the caller sees it.
+//! [`Decision`]: the result of a check, as the caller sees it.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -11,14 +11,16 @@ use crate::error::Error;
 use crate::question::Question;
 use crate::routes::{ClusterMark, Known};
 
-/// Who decided a check.
+/// The source of a [`Decision`]: the cluster, or a fallback.
+///
+/// # Examples
 ///
 /// ```
 /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
 /// use quorate_client::DecidedBy;
 /// let decision = client.check("per-user", "alice").await?;
 /// if decision.decided_by != DecidedBy::Cluster {
-///     println!("{}, because {}", decision.decided_by, decision.cause().expect("it is degraded"));
+///     println!("{}, because {}", decision.decided_by, decision.cause().expect("a fallback decision has a cause"));
 /// }
 /// # Ok(()) }
 /// # quorate_client::testing::example(f);
@@ -26,19 +28,20 @@ use crate::routes::{ClusterMark, Known};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum DecidedBy {
-    /// The shards that hold the keys: replicated and exact.
+    /// The shards that own the keys decided. The decision is replicated and exact.
     #[default]
     Cluster,
-    /// This process, on its share of the limits, because the policy says `local` and the cluster could not be asked in time.
-    /// The receipt's shard is [`u32::MAX`].
+    /// This client decided on its local share of the limits, because the cluster did not respond in time and the
+    /// fallback is `local`. The receipt's shard is [`u32::MAX`].
     Local,
-    /// Nobody: it was granted because the policy says `fail_open` and the cluster could not be asked in time, or because a layer that
-    /// refuses nobody had no decision. Nothing is known of the limit, so the decision shows none, and its receipt is all zero.
+    /// The request was allowed without checking any limit: the cluster did not respond in time and the fallback is
+    /// `fail_open`, or a layer that only observes got no decision. The decision lists no limits, and its receipt is all
+    /// zeros.
     FailOpen,
 }
 
 impl DecidedBy {
-    /// As one lower-case word with underscores, for logs and metrics. Permanent.
+    /// Returns a stable `snake_case` name for logs and metrics.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Cluster => "cluster",
@@ -54,9 +57,9 @@ impl std::fmt::Display for DecidedBy {
     }
 }
 
-/// The answer to a check. "No" is an answer too: see [`allowed`](Self::allowed).
+/// The result of a check. A denial is a decision too, not an error: look at [`allowed`](Self::allowed).
 ///
-/// Where nobody looks at it nobody is limited, and the compiler says so:
+/// Ignoring a decision would limit nothing, so the compiler warns about it:
 ///
 /// ```compile_fail
 /// # #![deny(unused_must_use)]
@@ -65,65 +68,79 @@ impl std::fmt::Display for DecidedBy {
 /// # Ok(()) }
 /// ```
 ///
-/// A decision is not `Clone`, because its charge can be given back once: see [`take_charge`](Self::take_charge).
+/// A decision is not `Clone`, because its charge must not be refunded twice: see [`take_charge`](Self::take_charge).
+///
+/// # Examples
 ///
 /// ```
 /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
 /// let decision = client.check("per-user", "alice").await?;
 /// if !decision.allowed {
 ///     match decision.retry_after {
-///         Some(wait) => println!("again in {wait:?}"),
-///         None => println!("never: this costs more than the limit can ever grant"),
+///         Some(wait) => println!("retry in {wait:?}"),
+///         None => println!("do not retry: this costs more than the limit can ever grant"),
 ///     }
 /// }
 /// # Ok(()) }
 /// # quorate_client::testing::example(f);
 /// ```
 #[derive(Debug, Default)]
-#[must_use = "a denial is an answer too: look at `allowed`"]
+#[must_use = "the check may have been denied: look at `allowed`"]
 #[non_exhaustive]
 pub struct Decision {
-    /// Whether the request may go ahead.
+    /// Whether the request may proceed.
     pub allowed: bool,
-    /// The most unit-cost requests that an idle key could be granted at once. Of several limits, that of the one with the
-    /// least [`remaining`](Self::remaining), enforced ones first. [`u64::MAX`] where no limit applies, because its policy is
-    /// disabled, or it was granted without asking.
+    /// The size of the limit: how many requests of cost 1 an unused key could be granted at once.
+    ///
+    /// With several limits, this describes the one with the least [`remaining`](Self::remaining), preferring enforced
+    /// limits to shadow ones. It is [`u64::MAX`] if no limit applies, because the policy is disabled or the check
+    /// failed open.
     pub limit: u64,
-    /// How many unit-cost requests would be granted right now, after this decision. [`u64::MAX`] where no limit applies.
+    /// How many more requests of cost 1 would be allowed right after this decision. It is [`u64::MAX`] if no limit
+    /// applies.
     pub remaining: u64,
-    /// On a denial, the shortest wait after which the same check would be granted if nobody else asked; none where it never
-    /// would. Of several limits, the longest of those that denied. Where this process decided on its share, at most 5 s, as the
-    /// cluster may be back by then, and none where it has no share.
+    /// For a denial, the shortest wait after which the same check would be allowed if nothing else is charged, or
+    /// `None` if it never would be. With several limits, the longest wait of those that denied.
+    ///
+    /// For a [local](DecidedBy::Local) decision it is at most 5 s, because the cluster may be back by then, and `None`
+    /// if this client's share is zero.
     pub retry_after: Option<Duration>,
-    /// The span after which the key is as good as new if nobody asks again; of the limit that `remaining` is of.
+    /// The time until the key has fully recovered if nothing else is charged. It describes the same limit as
+    /// [`remaining`](Self::remaining).
     pub reset_after: Duration,
-    /// How long the caller has to hold a granted request back; leaky buckets only, and none in shadow mode, whose delay is told in
-    /// [`limits`](Self::limits) alone. None where that is over: after [`acquire`](crate::Client::acquire), and in a service whose layer waits.
+    /// For a leaky bucket, how long the caller must delay the allowed request.
+    ///
+    /// It is `None` if the delay has already been served, by [`acquire`](crate::Client::acquire) or by a layer that
+    /// waits. The delay of a policy in shadow mode appears only in [`limits`](Self::limits).
     pub delay: Option<Duration>,
-    /// A check of one limit in shadow mode was allowed, and would have been denied.
+    /// Whether a single-limit check was allowed only because its policy is in shadow mode.
     pub shadow_denied: bool,
-    /// The answer is weaker than the policy promises: another key was evicted from a full table to make room, or the cluster
-    /// could not be asked in time; [`decided_by`](Self::decided_by) tells which.
+    /// Whether the decision is weaker than the policy promises, because a full table evicted another key or because the
+    /// cluster did not respond in time. [`decided_by`](Self::decided_by) tells the two apart.
     pub degraded: bool,
-    /// Who decided; of a check over several shards, who stood in for those that did not answer.
+    /// The source of the decision. For a check on several shards, the fallback that replaced any shard that did not
+    /// respond.
     pub decided_by: DecidedBy,
-    /// A denial that this client remembered, so that the cluster was not asked again. Its waits are lessened by the time that
-    /// has passed; the rest, its receipt too, is what the denial said when it came, and does not know what others were granted
-    /// since. See
-    /// [`ClientBuilder::remember_denials`](crate::ClientBuilder::remember_denials).
+    /// Whether this denial came from the client's denial cache instead of the cluster. Its wait times are reduced by
+    /// the time that has passed. All other fields, including the receipt, are those of the original denial and do not
+    /// reflect later charges. See [`ClientBuilder::remember_denials`](crate::ClientBuilder::remember_denials).
     pub remembered: bool,
-    /// The policy set that decided.
+    /// The version of the policy set that the decision is based on.
     pub policy_version: PolicyVersion,
-    /// Where and when it was decided: shard, term, index, place, stamp. Of a check over several shards, that of the one with
-    /// the longest wait, or, where it was granted, of the first limit named; see [`receipts`](Self::receipts).
+    /// The decision's position in the shard's log, and its timestamp. For a check on several shards, this is the
+    /// receipt of the denial with the longest wait, or of the first limit if the check was allowed; see
+    /// [`receipts`](Self::receipts).
     pub receipt: Receipt,
-    /// Each limit's own verdict, in the order they were named; equal ones are joined, disabled ones left out.
+    /// The result for each limit, in the order of the check. Duplicate limits are merged, and disabled ones are
+    /// omitted.
     pub limits: Vec<LimitDecision>,
     pub(crate) taken: bool,
     pub(crate) cause: Option<Error>,
 }
 
-/// The verdict on one limit of a check, as it would have been alone.
+/// The result for one limit of a check, as if that limit had been checked alone.
+///
+/// # Examples
 ///
 /// ```
 /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -140,27 +157,27 @@ pub struct Decision {
 pub struct LimitDecision {
     /// The policy's name.
     pub policy: Arc<str>,
-    /// The key as it was asked.
+    /// The key, as given in the check.
     pub key: String,
-    /// Whether this limit alone would grant the check.
+    /// Whether this limit alone would allow the check.
     pub allowed: bool,
-    /// Whether the check's cost was charged to it.
+    /// Whether the cost was charged to this limit.
     pub charged: bool,
-    /// Whether the policy is in shadow mode, so that its verdict denies nothing.
+    /// Whether the policy is in shadow mode, in which case this limit never denies the check.
     pub shadow: bool,
-    /// What was asked of it, in units.
+    /// The requested cost, in units.
     pub cost: u64,
-    /// As [`Decision::limit`].
+    /// The size of this limit. See [`Decision::limit`].
     pub limit: u64,
-    /// As [`Decision::remaining`].
+    /// The units left under this limit. See [`Decision::remaining`].
     pub remaining: u64,
-    /// As [`Decision::retry_after`].
+    /// The wait until this limit would allow the check. See [`Decision::retry_after`].
     pub retry_after: Option<Duration>,
-    /// As [`Decision::reset_after`].
+    /// The time until this limit has fully recovered. See [`Decision::reset_after`].
     pub reset_after: Duration,
-    /// As [`Decision::delay`].
+    /// The delay that this leaky bucket imposes. See [`Decision::delay`].
     pub delay: Option<Duration>,
-    /// Where and when this limit was decided: limits of one shard are decided together.
+    /// The log position and timestamp of this limit's decision. Limits on the same shard share one receipt.
     pub receipt: Receipt,
     pub(crate) cluster: ClusterMark,
     pub(crate) id: PolicyId,
@@ -168,15 +185,20 @@ pub struct LimitDecision {
 }
 
 impl Decision {
-    /// Why the cluster did not decide, or not all of it; none where it did. Where that error [may have
-    /// charged](Error::may_have_charged), the cluster may have charged the check too. On a denial that is not
-    /// [`degraded`](Self::degraded), another shard had no answer, which changes nothing.
+    /// Returns the error that kept the cluster from deciding all or part of the check, or `None` if it decided all of
+    /// it.
+    ///
+    /// If the error [may have charged](Error::may_have_charged), the cluster may have charged the check as well. A
+    /// denial that is not [`degraded`](Self::degraded) can have a cause too: one shard denied, and another, whose
+    /// response would not have mattered, did not respond.
     pub fn cause(&self) -> Option<&Error> {
         self.cause.as_ref()
     }
 
-    /// Takes the charge out, to keep it for a later [`refund`](crate::Client::refund). It can be taken once; a decision that
-    /// charged nothing has none.
+    /// Takes the charge out of the decision, to keep it for a later [`refund`](crate::Client::refund). Returns `None`
+    /// if nothing was charged or the charge was already taken.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -195,7 +217,10 @@ impl Decision {
         charge
     }
 
-    /// Where it was decided: one receipt for each shard that was asked, in the order named; one alone in most cases.
+    /// Returns one receipt for each shard that took part in the decision, in the order of the limits. Most checks have
+    /// exactly one.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -214,18 +239,19 @@ impl Decision {
         receipts.filter(move |(at, one)| first(*at, one)).map(|(_, one)| one).chain(none)
     }
 
-    /// The same, without its charge.
+    /// Returns a copy without the refundable charge and without the cause.
     pub(crate) fn copy(&self) -> Self {
         Decision { limits: self.limits.clone(), taken: true, cause: None, ..*self }
     }
 
-    /// Says of no limit that it takes longer.
+    /// Caps `retry_after` at `longest`, for the decision and for each of its limits.
     pub(crate) fn wait_at_most(&mut self, longest: Duration) {
         let waits = self.limits.iter_mut().map(|limit| &mut limit.retry_after);
         waits.chain([&mut self.retry_after]).flatten().for_each(|wait| *wait = longest.min(*wait));
     }
 
-    /// Takes over the figures of its tightest limit; of those alike, of the one that takes longest.
+    /// Copies `limit`, `remaining` and `reset_after` from the limit with the least remaining. Enforced limits come
+    /// before shadow ones, and the longest `reset_after` breaks ties.
     pub(crate) fn tighten(&mut self) {
         let tightest = self.limits.iter().min_by_key(|one| (one.shadow, one.remaining, Reverse(one.reset_after)));
         self.limit = tightest.map_or(u64::MAX, |one| one.limit);
@@ -233,9 +259,10 @@ impl Decision {
         self.reset_after = tightest.map_or(Duration::ZERO, |one| one.reset_after);
     }
 
-    /// Dresses the core's decision in the caller's words. Takes from the question what it says of the limits that were decided.
+    /// Converts the core's decision to the public type. Moves the keys and resolved policies of the decided limits out
+    /// of `spec`.
     pub(crate) fn new(receipt: Receipt, core: &quorate_core::Decision, asked: &mut Question<'_>) -> Self {
-        // Collected, a single one would take the room of four.
+        // Allocate the exact size: `collect` would reserve four elements for a single limit.
         let mut limits: Vec<LimitDecision> = Vec::with_capacity(core.limits.len());
         limits.extend(core.limits.iter().filter_map(|one| LimitDecision::new(receipt, one, asked)));
         let enforced = limits.iter().filter(|limit| !limit.shadow);
@@ -256,7 +283,7 @@ impl Decision {
 }
 
 impl LimitDecision {
-    /// None where the answer speaks of a limit that was not asked; the caller drops it.
+    /// Returns `None` if the response refers to a limit that is not in `spec`; the caller skips it.
     fn new(receipt: Receipt, core: &quorate_core::LimitAnswer, asked: &mut Question<'_>) -> Option<Self> {
         let limit = asked.limits.get_mut(usize::from(core.ordinal))?;
         let Known { cluster, id, name: policy } = limit.resolved.take()?;
@@ -279,7 +306,7 @@ impl LimitDecision {
         })
     }
 
-    /// Who decided this one: the cluster, or this process.
+    /// Returns whether the cluster or the local fallback decided this limit.
     #[cfg(feature = "metrics")]
     pub(crate) fn decided_by(&self) -> DecidedBy {
         if self.receipt.shard == crate::fallback::LOCAL { DecidedBy::Local } else { DecidedBy::Cluster }

@@ -1,21 +1,22 @@
-//! Denials remembered: a check that was denied a moment ago is answered without asking again.
+//! The denial cache: a repeat of a recently denied check is answered without a round trip.
 //!
-//! Time only brings allowance back, and what others are granted only takes it. So a denial stays true until its
-//! `retry_after`, unless somebody gives back: this client's own refunds, settlements and resets make it forget; those of
-//! others, and a newer policy set that it has not heard of yet, it may miss for as long as it remembers at most.
+//! A limit recovers only with time, and other callers' charges only deplete it. So a denial stays valid until its
+//! `retry_after`, unless units are returned. This client's own refunds, settlements and resets invalidate the entry.
+//! Those of other clients, and a newer policy set that this client has not received, can go unnoticed for up to the
+//! cache's TTL.
 //!
 //! ```text
-//!              asked          received                         denied until
+//!              sent           received                         denied until
 //!   ────────────┼───────────────┼──────────────────────────────────┼─────►
-//!               └── decided in here; forgotten asked + wait ──┘    │
-//!                               └── waits are told up to received + wait
+//!               └── decided in here; expires at sent + wait ──┘    │
+//!                               └── reported waits end at received + wait
 //! ```
 //!
-//! Both ends are on the safe side: what is remembered is never denied longer than the cluster would, and whoever waits what
-//! he is told has waited long enough.
+//! Both ends are conservative: the cache never denies for longer than the cluster would, and a caller that waits for
+//! the reported time has waited long enough.
 //!
-//! Invariants: one slot for each hash, so memory is bounded and nothing is ever searched or swept; what a slot holds is
-//! compared as a whole before it is believed; nobody waits for a lock.
+//! Invariants: the cache is direct-mapped, so memory is bounded and nothing is searched or swept; a hit compares the
+//! whole check, not just its hash; no caller waits for a lock.
 
 use std::hash::{BuildHasher as _, Hasher as _};
 use std::sync::Arc;
@@ -36,21 +37,23 @@ use crate::wire::Wire;
 pub(crate) struct Denials {
     most: Duration,
     slots: Box<[Slot]>,
-    /// By a key's hash: how often this client has given back, reset or settled such a key.
+    /// Invalidation counters, indexed by a key's hash. Each refund, reset or settlement by this client increments the
+    /// key's counter.
     given_back: Box<[AtomicU64]>,
     secret: FixedState,
     wire: Arc<dyn Wire>,
 }
 
-/// Where a denial is remembered.
+/// One slot of the cache.
 #[derive(Default)]
 struct Slot {
-    /// Of the check that was denied; a hint alone, which spares most others a look at the denial.
+    /// The hash of the denied check. It is only a filter that lets most other checks skip loading `denial`.
     hash: AtomicU64,
     denial: ArcSwapOption<Denial>,
 }
 
-/// A denial as it came. Its limits' keys are what is compared; its waits count from `received`.
+/// A denial as it was received. Lookups compare against the keys in its limits, and its wait times count from
+/// `received`.
 struct Denial {
     decision: Decision,
     max_delay: Option<Duration>,
@@ -59,10 +62,10 @@ struct Denial {
     until: Instant,
 }
 
-/// How often each limit's key was given something back.
+/// The invalidation counter of each limit's key.
 type Counts = SmallVec<[u64; 1]>;
 
-/// What was so before a check was sent.
+/// The state captured at a cache miss, before the check is sent. It is needed to cache the response.
 #[derive(Clone, Debug)]
 pub(crate) struct Before {
     hash: u64,
@@ -71,7 +74,8 @@ pub(crate) struct Before {
 }
 
 impl Denials {
-    /// None where nothing is to be remembered. The seed keeps those who choose keys from choosing slots.
+    /// Returns `None` if `ttl` is zero, which disables the cache. The seed keeps an attacker who chooses keys from
+    /// choosing slots.
     pub(crate) fn new(most: Duration, seed: u64, wire: Arc<dyn Wire>) -> Option<Denials> {
         let most = most.min(caps::DENIAL_MAX);
         (most > Duration::ZERO).then(|| Denials {
@@ -83,7 +87,7 @@ impl Denials {
         })
     }
 
-    /// The denial that is remembered for this check, or what to remember the next one by.
+    /// Returns the cached denial for `spec`, or on a miss the token to pass to [`insert`](Self::insert).
     #[inline]
     pub(crate) fn recall(
         &self,
@@ -104,8 +108,8 @@ impl Denials {
         }
     }
 
-    /// Remembers what was decided, if it is a denial that can be: every limit enforced, nothing degraded, the wait known or
-    /// known to be for ever.
+    /// Caches `decision` if it is a denial that the cluster decided in full, with every limit enforced and keys that
+    /// are not too long.
     pub(crate) fn remember(&self, before: &Before, question: &Question<'_>, decision: &Decision) {
         let bytes: usize = decision.limits.iter().map(|limit| limit.key.len()).sum();
         let can_be = !decision.allowed
@@ -116,7 +120,8 @@ impl Denials {
             && decision.limits.len() == question.limits.len()
             && decision.limits.iter().all(|limit| !limit.shadow)
             && bytes <= caps::DENIAL_BYTES;
-        // Until the first limit's verdict changes, so that each stays true.
+        // The entry expires as soon as any denying limit could allow the check, so that every limit's result stays
+        // true.
         let waits = decision.limits.iter().filter(|limit| !limit.allowed).filter_map(|limit| limit.retry_after);
         let wait = waits.min().filter(|_| !quorate_core::planted!(DenialOutlived));
         let wait = wait.map_or(self.most, |wait| wait.min(self.most));
@@ -125,7 +130,7 @@ impl Denials {
             return;
         }
         let mut decision = decision.copy();
-        // Of several shards, what those charged that granted is being given back.
+        // In a denied multi-shard check, the charges of the shards that allowed it are being refunded.
         decision.limits.iter_mut().for_each(|limit| limit.charged = false);
         let denial =
             Denial { decision, max_delay: question.max_delay, given_back: before.given_back.clone(), received, until };
@@ -134,7 +139,8 @@ impl Denials {
         slot.hash.store(before.hash, Ordering::Release);
     }
 
-    /// This key was given something back, or may have been: what is remembered of it, or still to come from before, is void.
+    /// Invalidates the denials of `key`, both cached ones and those of checks still in flight, because units may have
+    /// been returned to it.
     pub(crate) fn forget(&self, key: &[u8]) {
         self.count(self.hash(key)).fetch_add(1, Ordering::AcqRel);
     }
@@ -143,7 +149,8 @@ impl Denials {
     fn before(&self, question: &Question<'_>, asked: Instant) -> Before {
         let (mut all, mut given_back) = (0, Counts::new());
         for limit in &question.limits {
-            // One pass over a key gives its own hash and, gone on with, that of the limit.
+            // Hash the key once: the intermediate hash selects its invalidation counter, and the final one covers the
+            // whole limit.
             let mut hasher = self.hasher();
             hasher.write(limit.key.as_bytes());
             given_back.push(self.count(hasher.finish()).load(Ordering::Acquire));
@@ -178,11 +185,11 @@ impl Denials {
 }
 
 impl Denial {
-    /// Whether it is the answer to that question now.
+    /// Returns whether this denial is for the same check as `spec` and is still valid.
     #[inline]
     fn holds(&self, question: &Question<'_>, in_force: &InForce, before: &Before) -> bool {
         let limits = || self.decision.limits.iter().zip(&question.limits);
-        // What is given back to a limit that granted changes nothing: those that denied still do.
+        // Ignore invalidations of limits that allowed the check: the limits that denied it still do.
         let mut counts = self.decision.limits.iter().zip(self.given_back.iter().zip(&before.given_back));
         before.asked < self.until
             && counts.all(|(limit, (then, now))| limit.allowed || then == now)
@@ -197,7 +204,7 @@ impl Denial {
             })
     }
 
-    /// The same again, its waits lessened by the time that has passed.
+    /// Returns a copy of the denial, with its wait times reduced by the time since it was received.
     #[inline]
     fn answer(&self, question: &mut Question<'_>, now: Instant) -> Decision {
         let now = if quorate_core::planted!(RememberedWaitStands) { self.received } else { now };
@@ -222,7 +229,7 @@ impl Denial {
     }
 }
 
-/// Keys that are given something back: forgotten once that is done, given up, or dropped.
+/// Invalidates the cached denials of `keys` when a refund, settlement or reset completes, fails or is canceled.
 pub(crate) struct Forgetting<'a> {
     pub(crate) denials: Option<&'a Denials>,
     pub(crate) keys: SmallVec<[&'a [u8]; 1]>,

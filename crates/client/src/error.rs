@@ -1,12 +1,14 @@
-//! What can go wrong, in few kinds, each with what to do about it.
+//! The client's error type, with a few kinds that each tell the caller what to do.
 //!
-//! A denial is no error: it is a [`Decision`](crate::Decision). An error means that the client has no decision, and it
-//! tells whether something may have been charged all the same.
+//! A denial is not an error: it is a [`Decision`](crate::Decision). An error means that the client has no decision, and
+//! it says whether something may have been charged anyway.
 
 use std::borrow::Cow;
 use std::fmt;
 
-/// What an [`Error`] asks of its receiver.
+/// The category of an [`Error`], which determines how to handle it.
+///
+/// # Examples
 ///
 /// ```
 /// use quorate_client::ErrorKind;
@@ -16,51 +18,58 @@ use std::fmt;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The call itself is wrong: fix it; the same call will fail again.
+    /// An argument is invalid. Fix the call; retrying it unchanged fails again.
     Invalid,
-    /// The check costs more than its policy lets one cost (`max_cost`): it is never granted, so refuse what it is for.
+    /// The cost exceeds the policy's `max_cost`. The check can never be allowed, so reject the request.
     CostAboveMax,
-    /// The policy is not in force: apply it, or fix the name.
+    /// The cluster has no policy with this name. Apply the policy, or correct the name.
     UnknownPolicy,
     /// The admin call names something that does not exist.
     NotFound,
-    /// The admin call does not fit what is there: look, and try again.
+    /// The admin call conflicts with the cluster's current state. Read the state and try again.
     Conflict,
-    /// The caller may not do this.
+    /// The caller is not permitted to make this call.
     Forbidden,
-    /// The shard has no room for another key: call the operator.
+    /// The shard's key table is full. An operator has to add capacity.
     TableFull,
-    /// More is asked than can be answered in time: told at once, and not asked again for whoever has no more time than the client's
-    /// deadline. Shed load, try again later, with growing pauses.
+    /// The cluster or this client has more calls than it can answer in time. The error is returned immediately, and
+    /// only calls with a longer deadline than the client's are retried automatically. Shed load, and retry with
+    /// backoff.
     Overloaded,
-    /// This process's own [`Ceiling`](crate::Ceiling) is reached, whatever the cluster would say: shed load. No failure policy
-    /// turns this into a grant.
+    /// This process's [`InFlightLimit`](crate::InFlightLimit) is reached, so the cluster was not contacted. Shed load.
+    /// No fallback turns this error into an allowed request.
     Ceiling,
-    /// No node could be reached, or none that serves: check the endpoints and the network.
+    /// No node was reachable and serving. Check the endpoints and the network.
     Unavailable,
-    /// The shard has no leader just now: try again in a second; if it lasts, a majority of its nodes is down.
+    /// The shard currently has no leader. Retry in a second. If the error persists, a majority of the shard's replicas
+    /// is down.
     NoLeader,
-    /// The deadline passed first.
+    /// The deadline passed before a response arrived.
     Deadline,
-    /// The admin call is agreed on, and not done everywhere yet: the cluster goes on with it, and the same call waits for it.
+    /// The admin call was committed but has not taken effect everywhere yet. The cluster keeps working on it; repeat
+    /// the call to wait for it.
     Unfinished,
-    /// Whether it was done can no longer be known.
+    /// The call may or may not have been executed, and the client can no longer find out.
     Unknown,
     /// The client was closed.
     Closed,
-    /// The other side does not keep to the protocol: a version that does not fit, or a fault to report.
+    /// The node violated the protocol. Either the versions are incompatible, or this is a bug worth reporting.
     Protocol,
 }
 
 impl ErrorKind {
-    /// Whether the same call may well succeed a little later.
+    /// Returns whether the same call may succeed if it is retried later.
     pub fn is_transient(self) -> bool {
         self.is_unavailable() || matches!(self, Self::Ceiling | Self::Unfinished)
     }
 
-    /// Whether the cluster could not be asked in time: what a policy's
-    /// [`on_unavailable`](quorate_core::Policy::on_unavailable) is about. An error of such a kind means that it says `fail_closed`:
-    /// refuse the request as one that cannot be served now, not as one of a caller who asked too much.
+    /// Returns whether the cluster failed to decide in time, the case that a policy's
+    /// [`on_unavailable`](quorate_core::Policy::on_unavailable) setting covers.
+    ///
+    /// A check returns such an error if its fallback is `fail_closed`. Reject the request as temporarily unavailable
+    /// (HTTP 503), not as rate limited (HTTP 429).
+    ///
+    /// # Examples
     ///
     /// ```
     /// use quorate_client::ErrorKind;
@@ -71,7 +80,7 @@ impl ErrorKind {
         matches!(self, Self::Overloaded | Self::Unavailable | Self::NoLeader | Self::Deadline | Self::Unknown)
     }
 
-    /// The kind as one lower-case word with underscores, for logs and metrics. Permanent.
+    /// Returns a stable `snake_case` name for logs and metrics.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Invalid => "invalid",
@@ -100,9 +109,12 @@ impl fmt::Display for ErrorKind {
     }
 }
 
-/// Why there is no decision.
+/// The error of a call that produced no result. A denied check is not an error but a [`Decision`](crate::Decision).
 ///
-/// Its text says what was wrong, whether something may have been charged, and what to do.
+/// The message says what failed, whether something may have been charged, and what to do. Programs should use
+/// [`kind`](Self::kind) and [`may_have_charged`](Self::may_have_charged) instead of matching the text.
+///
+/// # Examples
 ///
 /// ```
 /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -135,19 +147,23 @@ impl Error {
 
     #[cfg(feature = "testing")]
     pub(crate) fn unknown_policy(name: &str) -> Self {
-        Self::new(ErrorKind::UnknownPolicy, format!("there is no policy {name:?}; apply it first"))
+        Self::new(ErrorKind::UnknownPolicy, format!("unknown policy {name:?}; apply it first"))
     }
 
     pub(crate) fn closed() -> Self {
-        Self::new(ErrorKind::Closed, "the client was closed; connect another")
+        Self::new(ErrorKind::Closed, "the client was closed; create a new client")
     }
 
-    /// The engine went away with the question: it was closed, or its runtime was shut down.
+    /// Returns the error for a call that was pending when the client was closed or its runtime shut down.
     pub(crate) fn abandoned() -> Self {
-        Self::new(ErrorKind::Closed, "the client was closed before the answer came; the check may have been charged")
-            .charged(true)
+        Self::new(
+            ErrorKind::Closed,
+            "the client was closed before the response arrived; the check may have been charged",
+        )
+        .charged(true)
     }
 
+    /// Sets whether the failed call may have been executed.
     pub(crate) fn charged(mut self, may_have_charged: bool) -> Self {
         self.0.may_have_charged = may_have_charged && !quorate_core::planted!(ErrorHidesCharge);
         self
@@ -158,18 +174,18 @@ impl Error {
         self
     }
 
-    /// The same for another call; without what lies beneath.
+    /// Returns a copy of this error for another call, without the source.
     pub(crate) fn again(&self) -> Self {
         Error::new(self.0.kind, self.0.message.clone()).charged(self.0.may_have_charged)
     }
 
-    /// What the error asks of its receiver.
+    /// Returns the category of this error.
     pub fn kind(&self) -> ErrorKind {
         self.0.kind
     }
 
-    /// Whether the call may have been executed although it failed: a check may have been charged, a refund or a reset
-    /// done. Where this is false, nothing was changed.
+    /// Returns whether the call may have been executed despite the error: a check may have been charged, or a refund or
+    /// reset applied. If this is false, nothing changed.
     pub fn may_have_charged(&self) -> bool {
         self.0.may_have_charged
     }
@@ -203,12 +219,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_is_one_word_wide() {
+    fn error_is_pointer_sized() {
         assert_eq!(size_of::<Error>(), size_of::<usize>());
     }
 
     #[test]
-    fn kinds_have_names_of_their_own() {
+    fn kind_displays_its_name_and_error_its_message() {
         let error = Error::new(ErrorKind::NoLeader, "text").charged(true);
         assert_eq!((error.kind().to_string().as_str(), error.to_string().as_str()), ("no_leader", "text"));
         assert!(error.may_have_charged());

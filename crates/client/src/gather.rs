@@ -1,4 +1,4 @@
-//! Where the outcomes of one `check_many` meet.
+//! Collects the outcomes of one `check_many`, so that its caller is woken only once.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use crate::error::Error;
 use crate::queue::{Failure, Outcome};
 
-/// A place for each outcome; whoever takes the last one wakes the caller.
+/// The shared storage for the outcomes. Filling the last slot wakes the caller.
 #[derive(Debug)]
 struct Gather {
     inner: Mutex<Inner>,
@@ -22,7 +22,8 @@ struct Inner {
     full: Option<oneshot::Sender<()>>,
 }
 
-/// One outcome's place. Dropped without one, it takes an error, so that the caller never waits for nothing.
+/// The destination of one outcome. If it is dropped unfilled, it stores an error, so that the caller never waits
+/// forever.
 #[derive(Debug)]
 pub(crate) struct Seat {
     gather: Arc<Gather>,
@@ -30,7 +31,7 @@ pub(crate) struct Seat {
     taken: bool,
 }
 
-/// The caller's end: dropped, nobody waits any more.
+/// The caller's end. Dropping it tells the slots that no outcome is awaited any more.
 pub(crate) struct Gathering {
     gather: Arc<Gather>,
     full: oneshot::Receiver<()>,
@@ -38,13 +39,13 @@ pub(crate) struct Gathering {
 
 impl Gather {
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // Nothing that can panic runs under the lock.
+        // Poisoning can be ignored: no code under this lock can panic.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Gathering {
-    /// As many seats; at least one.
+    /// Returns a receiver and its `count` result slots. `count` must be at least 1.
     pub(crate) fn of(seats: usize) -> (Gathering, impl Iterator<Item = Seat>) {
         let (full, wait) = oneshot::channel();
         let outcomes = std::iter::repeat_with(|| None).take(seats).collect();
@@ -54,9 +55,9 @@ impl Gathering {
         (gathering, (0..seats).map(move |at| Seat { gather: gather.clone(), at, taken: false }))
     }
 
-    /// Every outcome, in the order of the seats.
+    /// Waits for all outcomes and returns them in slot order.
     pub(crate) async fn outcomes(mut self) -> Vec<Outcome> {
-        // The sender is in what `self` holds: it cannot be dropped without having sent.
+        // This cannot fail: `self` keeps the sender alive until it has sent.
         drop((&mut self.full).await);
         let outcomes = std::mem::take(&mut self.gather.lock().outcomes);
         outcomes.into_iter().map(|one| one.unwrap_or_else(|| Err(Failure::Final(Error::abandoned())))).collect()
@@ -87,7 +88,7 @@ impl Seat {
         if inner.missing == 0
             && let Some(full) = inner.full.take()
         {
-            // The caller may have gone.
+            // The caller may have stopped waiting.
             let _ = full.send(());
         }
     }

@@ -1,13 +1,16 @@
-//! Charges that nobody will use: given back in the background, whatever becomes of the caller.
+//! Automatic refunds of charges that the caller will not use, for example because it dropped the future.
 //!
-//! A check whose caller may go away before its answer comes is [`Pending`]; what was charged and may yet have to be given back
-//! is [`Held`]. Dropping either gives back what was or will be charged, in the background; what is certainly not executed yet never
-//! will be, and what may have been is heard of until [`caps::GIVE_BACK`] after its deadline. There are at most [`caps::GIVE_BACKS`] such
-//! charges: beyond that who is still there gives back by himself, within his deadline. Where nobody is, and where the runtime or the client
-//! ends first, the charge stays, which errs on the limit's side.
+//! A [`PendingCheck`] is a check that is awaiting its response, and a [`RefundGuard`] holds a charge that may still
+//! need a refund. Dropping either refunds the charge in the background. A dropped check that was certainly not executed
+//! is never sent. For one that may have been, the client awaits the response until [`caps::BACKGROUND_REFUND_TIMEOUT`]
+//! after its deadline.
 //!
-//! What is given up in one moment is given back together, the newest charge first: a leaky bucket takes back only the last place of its
-//! queue.
+//! At most [`caps::BACKGROUND_REFUNDS`] refunds run in the background. Beyond that, a caller that is still waiting
+//! performs the refund itself, within its deadline. If there is no such caller, or the runtime or the client stops
+//! first, the charge remains. That errs on the side of allowing less.
+//!
+//! Charges that are abandoned at the same moment are refunded together, newest first, because a leaky bucket can only
+//! release the last slot of its queue.
 
 use std::cmp::Reverse;
 use std::pin::Pin;
@@ -33,16 +36,16 @@ use crate::queue::{Awaited, Failure, Outcome, Slot};
 use crate::routes::ClusterMark;
 use crate::throttle::Throttle;
 
-/// Where and how many.
+/// Spawns and counts the background refunds.
 pub(crate) struct GiveBacks {
     runtime: Handle,
     under_way: Arc<watch::Sender<usize>>,
-    /// What was given up a moment ago, and nobody has begun to give back yet.
+    /// Charges that were just abandoned and whose refund task has not started yet.
     given_up: Mutex<Vec<(Room, Vec<Part>)>>,
     log: Throttle,
 }
 
-/// The room of one among those under way.
+/// Counts as one background refund in flight until it is dropped.
 struct Room(Arc<watch::Sender<usize>>);
 
 impl Drop for Room {
@@ -52,7 +55,7 @@ impl Drop for Room {
 }
 
 impl GiveBacks {
-    /// On this runtime.
+    /// Creates the state for refunds on the current tokio runtime.
     pub(crate) fn new() -> GiveBacks {
         GiveBacks {
             runtime: Handle::current(),
@@ -62,13 +65,13 @@ impl GiveBacks {
         }
     }
 
-    /// Returns once nothing is being given back.
+    /// Waits until no background refund is in flight.
     pub(crate) async fn done(&self) {
         let mut under_way = self.under_way.subscribe();
         drop(under_way.wait_for(|under_way| *under_way == 0).await);
     }
 
-    /// For one more; none where too many are under way already.
+    /// Returns a permit for one more background refund, or `None` if the maximum is reached.
     fn room(&self) -> Option<Room> {
         let enters = self.under_way.send_if_modified(|under_way| {
             let has_room = *under_way < caps::GIVE_BACKS;
@@ -78,14 +81,18 @@ impl GiveBacks {
         enters.then(|| Room(Arc::clone(&self.under_way)))
     }
 
-    /// The same for what has to stay charged without it.
+    /// Like [`try_permit`](Self::try_permit), but logs a warning on failure, because the charge will not be refunded.
     fn room_or_say(&self) -> Option<Room> {
         let room = self.room();
         if room.is_none()
             && let Some(before) = self.log.pass(Instant::now())
         {
             let (stay, most) = (before + 1, caps::GIVE_BACKS);
-            tracing::warn!(stay, most, "charges stay, as too many are being given back at once");
+            tracing::warn!(
+                stay,
+                most,
+                "too many background refunds are in flight; the charges of canceled calls are not refunded"
+            );
         }
         room
     }
@@ -95,18 +102,20 @@ impl GiveBacks {
     }
 }
 
-/// A check that was put in line. Dropped before its outcome is taken, it is not sent any more, or what it is granted is given back.
+/// A queued check that cleans up after cancellation. If it is dropped before it resolves, the check is not sent, or its
+/// charge is refunded.
 pub(crate) struct Pending {
     inner: Arc<Inner>,
     cluster: ClusterMark,
-    /// What it named, by ordinal.
+    /// The policy, key and cost of each limit, by ordinal. Empty for a peek, which charges nothing.
     named: Vec<(PolicyId, Box<[u8]>, Cost)>,
     gone: Arc<AtomicBool>,
     outcome: Option<Awaited>,
 }
 
 impl Pending {
-    /// Puts a validated check in line, or a reservation of that life, to be answered by `deadline`, and missed by its shard at `missed_at`; or says at once why not.
+    /// Queues a validated check, or a reservation if `ttl` is set, or fails immediately. It must be answered by
+    /// `deadline`, and the circuit breaker counts it as timed out at `overdue_at`.
     pub(crate) fn submit(
         inner: &Arc<Inner>,
         question: &mut Question<'_>,
@@ -155,7 +164,7 @@ impl Drop for Pending {
     }
 }
 
-/// What an answer says was charged.
+/// Returns the charge that `answer` reports, if any.
 fn charged(
     cluster: ClusterMark,
     answer: quorate_core::PlaceAnswer,
@@ -171,7 +180,7 @@ fn charged(
     (!items.is_empty()).then_some(Part { cluster, receipt, items })
 }
 
-/// A charge that is given back unless it is kept.
+/// Refunds its charges when it is dropped, unless [`keep`](Self::keep) was called.
 pub(crate) struct Held {
     inner: Arc<Inner>,
     parts: Vec<Part>,
@@ -186,12 +195,13 @@ impl Held {
         self.parts.extend(charge.into_iter().flat_map(|charge| charge.parts));
     }
 
-    /// It is the caller's now.
+    /// Disarms the guard: the charges now belong to the caller.
     pub(crate) fn keep(mut self) {
         self.parts.clear();
     }
 
-    /// Gives it back; what stays charged, as far as is known by then. It goes on in the background, unless too many do.
+    /// Refunds the charges and waits for that until `by`. Returns the receipts of those not known to be refunded by
+    /// then. The refund continues in the background if it got a permit.
     pub(crate) async fn give_back(mut self, by: Instant) -> Vec<Receipt> {
         let parts = std::mem::take(&mut self.parts);
         if parts.is_empty() {
@@ -225,7 +235,7 @@ impl Drop for Held {
 }
 
 impl Inner {
-    /// Gives it back in the background, together with whatever else is given up in this moment.
+    /// Refunds `parts` in the background, together with any other charges that are abandoned at the same moment.
     fn give_up(self: &Arc<Self>, room: Room, parts: Vec<Part>) {
         let mut given_up = self.give_backs.given_up();
         given_up.push((room, parts));
@@ -235,7 +245,7 @@ impl Inner {
         drop(given_up);
         let inner = Arc::clone(self);
         self.give_backs.runtime.spawn(async move {
-            // Whoever goes at the same time has gone by then.
+            // Let other calls that are being dropped right now add their charges first.
             yield_now().await;
             let given_up = std::mem::take(&mut *inner.give_backs.given_up());
             let (rooms, parts): (Vec<_>, Vec<_>) = given_up.into_iter().unzip();
@@ -246,16 +256,17 @@ impl Inner {
         });
     }
 
-    /// Gives all of it back, each shard's in that order; what stays charged, as far as is known.
+    /// Refunds all `parts`, keeping their order within each shard. Returns the receipts of those not known to be
+    /// refunded.
     async fn give_back_all(&self, parts: Vec<Part>) -> Vec<Receipt> {
         let deadline = Instant::now() + caps::GIVE_BACK;
-        // All are put in line before the first is awaited.
+        // `join_all` queues every refund before it waits for the first.
         let refunds = parts.iter().map(|part| self.operate_at(part, deadline, Operation::Refund(part)));
         let results = join_all(refunds).await;
         let stays = parts.iter().zip(results).filter(|(part, result)| match result {
             Ok(answer) => !part.is_undone(answer),
             Err(error) => {
-                tracing::debug!(%error, "a charge that nobody uses could not be given back; it stays charged");
+                tracing::debug!(%error, "failed to refund an unused charge; it stays charged");
                 true
             }
         });

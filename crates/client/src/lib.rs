@@ -1,4 +1,7 @@
-//! The client of Quorate, a replicated rate limiter.
+//! The Rust client for Quorate, a replicated rate limiter.
+//!
+//! A Quorate cluster holds named *policies*, such as "100 requests per minute". Before serving a request, your service
+//! *checks* a *key*, such as a user ID, against a policy, and gets a [`Decision`].
 //!
 //! ```no_run
 //! use quorate_client::Client;
@@ -9,31 +12,66 @@
 //! if decision.allowed {
 //!     println!("go ahead; {} left", decision.remaining);
 //! } else {
-//!     println!("too many requests; again in {:?}", decision.retry_after);
+//!     println!("too many requests; retry in {:?}", decision.retry_after);
 //! }
 //! # Ok(()) }
 //! ```
 //!
-//! # What it does by itself
+//! Create one [`Client`] at startup and clone it wherever it is needed. It requires a tokio runtime.
 //!
-//! It learns who leads which shard and follows changes; packs the checks of many tasks into few messages; numbers them in
-//! sessions, so that a check that has to be sent again is charged once; and retries inside the caller's deadline with full
-//! jitter. Where it cannot know whether a check was charged, it says so: see [`Error::may_have_charged`].
+//! # Calls
 //!
-//! It answers a check that was denied a moment ago from memory, for as long as the denial is true and at most a second unless
-//! [set](ClientBuilder::remember_denials); and it charges limits of several shards at the same time, and gives back what one
-//! of them denies: see [`Client::check_all`].
+//! | To | Use |
+//! |---|---|
+//! | check and charge one limit | [`Client::check`] |
+//! | check several limits, all or nothing | [`Client::check_all`] |
+//! | run many independent checks | [`Client::check_many`] |
+//! | read a limit without charging it | [`Client::peek`] |
+//! | wait until a limit allows the request | [`Client::acquire`] |
+//! | charge an estimate and correct it later | [`Client::reserve`] |
+//! | undo a charge | [`Client::refund`] |
+//! | clear a key's usage | [`Client::reset`] |
+//! | manage policies, nodes and shards | [`admin`] |
 //!
-//! # Tests
+//! # What the client does for you
 //!
-//! With the feature `testing`, `testing::FakeCluster` is a cluster without nodes: the same decisions in process, a clock that is
-//! turned by hand, and faults to inject.
+//! - **Routing.** It sends each check to the leader of the key's shard, and follows leader changes.
+//! - **Batching.** It packs the checks of concurrent tasks into few messages.
+//! - **Safe retries.** It retries within the caller's deadline, with jittered backoff. Messages are numbered in
+//!   sessions, so a resent check is charged only once. If the client cannot tell whether a check was charged, the error
+//!   says so: see [`Error::may_have_charged`].
+//! - **Denial caching.** It answers a repeat of a denied check from memory while the denial is still valid, for at most
+//!   a second [by default](ClientBuilder::remember_denials).
+//! - **Checks across shards.** It charges the shards concurrently, and refunds the others if one denies: see
+//!   [`Client::check_all`].
 //!
-//! # In front of a service
+//! # Decisions and errors
 //!
-//! With the feature `tower`, `layer::RateLimitLayer` asks a limit before any tower service gets a request: in axum, tonic or
-//! hyper. It takes whom the request is for from an `identity` that callers cannot choose, and answers what is denied with honest
-//! headers.
+//! A denial is a [`Decision`] whose [`allowed`](Decision::allowed) field is false. An [`Error`] means that there is no
+//! decision, and its [`ErrorKind`] says how to handle it.
+//!
+//! # If the cluster is unavailable
+//!
+//! A check waits for 50 ms [by default](ClientBuilder::deadline). If the cluster has not responded by then, the
+//! policy's [`on_unavailable`](Policy::on_unavailable) setting decides the outcome. You can override it [per
+//! client](ClientBuilder::on_unavailable) or [per check](Check::on_unavailable).
+//!
+//! | `on_unavailable` | Outcome |
+//! |---|---|
+//! | `fail_closed` | The check returns an error whose kind [is unavailable](ErrorKind::is_unavailable). |
+//! | `fail_open` | The request is allowed. |
+//! | `local` | This client decides on its own share of the limit. |
+//!
+//! The last two return a decision that is marked [`degraded`](Decision::degraded) and says [who
+//! decided](Decision::decided_by) and [why](Decision::cause). Each shard has a circuit breaker: after repeated
+//! timeouts, checks go straight to the fallback until a probe succeeds, so an outage adds almost no latency to a
+//! request.
+//!
+//! # Middleware
+//!
+//! With the `tower` feature, `layer::RateLimitLayer` checks a limit before a request reaches an axum, tonic or hyper
+//! service. It takes the key from an `identity` extractor that callers cannot forge, and responds to denied requests
+//! with accurate rate-limit headers.
 //!
 //! ```no_run
 //! # #[cfg(feature = "tower")]
@@ -50,43 +88,41 @@
 //! # let _ = limit; Ok(()) }
 //! ```
 //!
-//! The address of a connection is found with the feature `axum`, where the server is served `with_connect_info`, as here, or with the
-//! feature `tonic`; without them, an `identity::Peer` tells it. Where it is not known, a limit by address refuses every request as one that
-//! names nobody, and says so in the log.
+//! The layer gets the peer's address from axum with the `axum` feature, if the server uses `with_connect_info` as shown
+//! above, and from tonic with the `tonic` feature. For other servers, provide an `identity::Peer`. If the address is
+//! unknown, a per-address limit rejects every request as unidentified and logs the reason.
 //!
-//! How to choose algorithms, keys, and what happens on a bad day is in the
-//! [guide](https://github.com/quorate/quorate/blob/main/docs/client/guide.md); there is more on [remembered
-//! denials](https://github.com/quorate/quorate/blob/main/docs/client/denials.md), [several limits in one
-//! check](https://github.com/quorate/quorate/blob/main/docs/client/several-limits.md), [waiting for a
-//! turn](https://github.com/quorate/quorate/blob/main/docs/client/waiting.md) and [a cluster that cannot be
-//! asked](https://github.com/quorate/quorate/blob/main/docs/client/failure.md).
+//! # Testing your service
 //!
-//! # Features
+//! With the `testing` feature, `testing::FakeCluster` runs the real decision logic in your test process, with a manual
+//! clock and fault injection.
 //!
-//! | feature | brings |
+//! # Cargo features
+//!
+//! No feature is enabled by default.
+//!
+//! | Feature | Enables |
 //! |---|---|
-//! | `tower` | `layer` and `identity`, for any tower service of HTTP requests |
-//! | `axum` | `tower`, the address of axum's connections (axum 0.8), and the decision as an extractor |
-//! | `tonic` | `tower`, the address of tonic's connections (tonic 0.14), and denials as gRPC statuses with details |
-//! | `testing` | `testing`: a cluster without nodes, for a service's own tests |
-//! | `metrics` | what the client counts, through the facade of the `metrics` crate |
-//! | `adaptive` | a ceiling that finds its own height |
+//! | `tower` | the `layer` and `identity` modules, for any tower service of HTTP requests |
+//! | `axum` | `tower`, peer addresses from axum 0.8, and the decision as an extractor |
+//! | `tonic` | `tower`, peer addresses from tonic 0.14, and denials as gRPC statuses with details |
+//! | `testing` | the `testing` module: an in-process cluster for your own tests |
+//! | `metrics` | client metrics, recorded through the `metrics` crate |
+//! | `adaptive` | `InFlightLimit::adaptive`, a concurrency limit that adapts to latency |
 //!
-//! None is on by itself.
+//! # Further reading
 //!
-//! # Answers and errors
+//! - [The guide]: choosing algorithms, keys and failure behavior
+//! - [The denial cache]
+//! - [Several limits in one check]
+//! - [Waiting for a limit]
+//! - [Outages and fallbacks]
 //!
-//! A denial is a [`Decision`]. An [`Error`] means that there is no decision; its [`ErrorKind`] says what to do about it.
-//!
-//! # When the cluster cannot be asked
-//!
-//! A check waits for 50 ms unless set ([`ClientBuilder::deadline`]). What is not answered by then ends as the policy's
-//! [`on_unavailable`](Policy::on_unavailable) says, or as [the builder](ClientBuilder::on_unavailable) or [the
-//! check](Check::on_unavailable) say before it: with an error of a kind that [is
-//! unavailable](ErrorKind::is_unavailable) (`fail_closed`), with a grant (`fail_open`), or with a decision of this process on its
-//! share of the limit (`local`). The latter two are [degraded](Decision::degraded), and say [who
-//! decided](Decision::decided_by) and [why](Decision::cause). A shard that answers nothing is not asked any more until a probe
-//! finds it well, so that a dead cluster costs a request next to nothing.
+//! [The guide]: https://github.com/quorate/quorate/blob/main/docs/client/guide.md
+//! [The denial cache]: https://github.com/quorate/quorate/blob/main/docs/client/denials.md
+//! [Several limits in one check]: https://github.com/quorate/quorate/blob/main/docs/client/several-limits.md
+//! [Waiting for a limit]: https://github.com/quorate/quorate/blob/main/docs/client/waiting.md
+//! [Outages and fallbacks]: https://github.com/quorate/quorate/blob/main/docs/client/failure.md
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -151,7 +187,7 @@ pub use quorate_core::{
 pub use reservation::{Reservation, Reserve, Settle};
 pub use topology::{NodeInfo, ShardInfo, Topology};
 
-/// What the pages show compiles.
+/// Compiles the examples in the README and the client's Markdown pages as doctests.
 #[cfg(doctest)]
 mod pages {
     #[doc = include_str!("../README.md")]

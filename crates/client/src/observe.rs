@@ -1,8 +1,8 @@
-//! What operators see: one function for each thing that is worth counting, and the only place that knows the names of the metrics.
+//! The client's metrics, tracing spans and shared log messages. Metric names appear only in this module.
 //!
-//! Metrics go through the `metrics` facade if the feature of that name is on, to whatever recorder the service has installed;
-//! without the feature these functions are empty. Labels are bounded: names of policies in force, and words of this crate; never a
-//! key.
+//! With the `metrics` feature, metrics go through the `metrics` facade to the recorder that the service has installed.
+//! Without it, the recording functions are empty. Label values are bounded: names of existing policies and fixed
+//! strings, never keys.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::throttle::PolicyThrottles;
 
 pub(crate) use counted::{asked_again, breaker, degraded, denial_remembered, describe, refused_by_ceiling, sent_again};
 
-/// When a check began; nothing where nobody measures.
+/// The start time of a check, for the latency metric. Zero-sized without the `metrics` feature.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Begun(#[cfg(feature = "metrics")] Instant);
 
@@ -31,7 +31,7 @@ pub(crate) fn begin() -> Begun {
     )
 }
 
-/// The span of a check, of level trace; most often nobody listens, and there is none.
+/// Returns the trace-level span for a check, or `None` in the usual case that no subscriber has enabled it.
 #[inline]
 pub(crate) fn span(question: &Question<'_>) -> Option<Box<tracing::Span>> {
     let span = tracing::trace_span!(
@@ -43,7 +43,8 @@ pub(crate) fn span(question: &Question<'_>) -> Option<Box<tracing::Span>> {
     (!span.is_disabled()).then(|| Box::new(span))
 }
 
-/// Any other call, in a span of its own. As with a check, who asks again and again, and is answered at once, lets others have their turn.
+/// Boxes any call other than a single check, in a span of its own. The call consumes cooperative budget, so that a loop
+/// of calls that complete immediately still yields to other tasks.
 pub(crate) fn call<'a, T>(
     what: &'static str,
     policy: Option<&str>,
@@ -52,7 +53,7 @@ pub(crate) fn call<'a, T>(
     cooperative(run.instrument(tracing::trace_span!("quorate_call", what, policy))).boxed()
 }
 
-/// A check has ended.
+/// Traces and counts the result of a check.
 pub(crate) fn ended(begun: Begun, question: &Question<'_>, result: &Result<Decision, Error>) {
     match result {
         Ok(decision) => {
@@ -63,8 +64,8 @@ pub(crate) fn ended(begun: Begun, question: &Question<'_>, result: &Result<Decis
     counted::ended(begun, question, result);
 }
 
-/// Says what was denied, or would have been but for shadow mode, at most once a second for each policy, and how many there
-/// were. Whose it was is not said: keys are for the service to log.
+/// Logs the limits that denied, including shadow denials, at most once a second per policy, with the number of denials
+/// since the last message. Keys are never logged; that is left to the service.
 pub(crate) fn denied(log: &PolicyThrottles, decision: &Decision) {
     if (decision.allowed && !decision.limits.iter().any(|limit| limit.shadow)) || !tracing::enabled!(Level::INFO) {
         return;
@@ -79,7 +80,7 @@ pub(crate) fn denied(log: &PolicyThrottles, decision: &Decision) {
     }
 }
 
-/// A reservation was to be settled that is none any more: all of it counts as used.
+/// Logs that a reservation was settled after it expired, so its full cost stays charged.
 pub(crate) fn settled_in_vain(log: &PolicyThrottles, limit: &LimitDecision, ttl: Duration) {
     if let Some(times) = log.pass(limit.id, Instant::now()) {
         let (policy, reserved) = (&*limit.policy, limit.cost);
@@ -88,7 +89,7 @@ pub(crate) fn settled_in_vain(log: &PolicyThrottles, limit: &LimitDecision, ttl:
             reserved,
             ?ttl,
             times,
-            "a reservation was settled after its life, and counts as used up; make its ttl longer"
+            "a reservation was settled after its TTL expired, so its full cost stays charged; use a longer ttl"
         );
     }
 }
@@ -99,22 +100,32 @@ mod counted {
 
     const DECISIONS: &str = "quorate_client_decisions_total";
 
-    /// A client is made: says what is counted, to a recorder that wants to know.
+    /// Registers the descriptions of the metrics with the recorder. Called whenever a client is created.
     pub(crate) fn describe() {
         use metrics::{Unit, describe_counter, describe_gauge, describe_histogram};
-        describe_counter!(DECISIONS, "Limits that were decided: allowed, denied, or denied but for shadow mode");
-        describe_counter!("quorate_client_errors_total", "Limits of checks that ended without a decision");
-        describe_histogram!("quorate_client_check_seconds", Unit::Seconds, "How long checks took, by who decided");
-        describe_counter!("quorate_client_degraded_total", "Limits that were granted or decided without the cluster");
+        describe_counter!(DECISIONS, "Limit decisions by policy, outcome (allowed, denied, shadow_denied) and source");
+        describe_counter!(
+            "quorate_client_errors_total",
+            "Limits whose check failed with an error, by policy and error kind"
+        );
+        describe_histogram!(
+            "quorate_client_check_seconds",
+            Unit::Seconds,
+            "Check latency, by the source of the decision"
+        );
+        describe_counter!(
+            "quorate_client_degraded_total",
+            "Limits decided by the fallback because the cluster was unavailable"
+        );
         describe_counter!(
             "quorate_client_asked_again_total",
-            "Attempts after the first, where a way had changed or a shard took no more"
+            "Retries after a routing change or an overload rejection"
         );
-        describe_counter!("quorate_client_frames_sent_again_total", "Frames sent once more because no answer came");
-        describe_gauge!("quorate_client_breakers_open", "Shards that are not asked now");
-        describe_counter!("quorate_client_breaker_changes_total", "Breakers that opened or closed");
-        describe_counter!("quorate_client_ceiling_refusals_total", "Calls refused by a ceiling of this process");
-        describe_counter!("quorate_client_denials_remembered_total", "Limits that denied from memory");
+        describe_counter!("quorate_client_frames_sent_again_total", "Frames resent after a lost or rejected attempt");
+        describe_gauge!("quorate_client_breakers_open", "Shards whose circuit breaker is open");
+        describe_counter!("quorate_client_breaker_changes_total", "Circuit breaker transitions, by new state");
+        describe_counter!("quorate_client_ceiling_refusals_total", "Calls rejected by a local in-flight limit");
+        describe_counter!("quorate_client_denials_remembered_total", "Limit denials served from the denial cache");
     }
 
     pub(super) fn ended(begun: Begun, question: &Question<'_>, result: &Result<Decision, Error>) {
@@ -150,14 +161,14 @@ mod counted {
     }
 
     fn failed(question: &Question<'_>, kind: ErrorKind) {
-        // A name that is not in force is nobody's label.
+        // Label only resolved policies, so that unknown names cannot inflate the label set.
         for known in question.limits.iter().filter_map(|limit| limit.resolved.as_ref()) {
             metrics::counter!("quorate_client_errors_total", "policy" => known.name.clone(), "kind" => kind.as_str())
                 .increment(1);
         }
     }
 
-    /// Nobody decided that limit but this process.
+    /// Counts a limit that the fallback decided.
     pub(crate) fn degraded(policy: &Arc<str>, by: DecidedBy, reason: ErrorKind) {
         metrics::counter!(
             "quorate_client_degraded_total",
@@ -166,31 +177,31 @@ mod counted {
         .increment(1);
     }
 
-    /// A denial was answered from memory.
+    /// Counts a denial served from the cache.
     pub(crate) fn denial_remembered(denial: &Decision) {
         for limit in denial.limits.iter().filter(|limit| !limit.allowed) {
             metrics::counter!("quorate_client_denials_remembered_total", "policy" => limit.policy.clone()).increment(1);
         }
     }
 
-    /// A call makes another attempt.
+    /// Counts a retry of a call.
     pub(crate) fn asked_again() {
         metrics::counter!("quorate_client_asked_again_total").increment(1);
     }
 
-    /// A frame goes out that went out before.
+    /// Counts a resent frame.
     pub(crate) fn sent_again() {
         metrics::counter!("quorate_client_frames_sent_again_total").increment(1);
     }
 
-    /// A shard's breaker has opened, or closed.
+    /// Records that a shard's circuit breaker opened or closed.
     pub(crate) fn breaker(open: bool) {
         let (to, by) = if open { ("open", 1.0) } else { ("closed", -1.0) };
         metrics::gauge!("quorate_client_breakers_open").increment(by);
         metrics::counter!("quorate_client_breaker_changes_total", "to" => to).increment(1);
     }
 
-    /// A call was refused by a ceiling of this process.
+    /// Counts a call rejected by an in-flight limit.
     pub(crate) fn refused_by_ceiling() {
         metrics::counter!("quorate_client_ceiling_refusals_total").increment(1);
     }

@@ -1,4 +1,4 @@
-//! Resets and refunds.
+//! [`Reset`] and [`Refund`]: the calls that return units to a limit.
 
 use std::future::IntoFuture;
 use std::time::Duration;
@@ -13,7 +13,10 @@ use crate::observe;
 use crate::pack::Operation;
 use crate::question::{Limit, Question};
 
-/// A reset that is done when it is awaited; made by [`Client::reset`].
+/// A call that clears a key's usage. Created by [`Client::reset`](crate::Client::reset); nothing is sent until it is
+/// awaited.
+///
+/// # Examples
 ///
 /// ```
 /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -34,7 +37,8 @@ impl<'a> Reset<'a> {
         Reset { client, limit, deadline: None }
     }
 
-    /// How long to wait for it, from when it is awaited; three seconds if not set, or the client's deadline if that is longer.
+    /// Sets how long to wait for the reset, counted from when it is awaited. The default is three seconds, or the
+    /// client's deadline if that is longer.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self
@@ -60,10 +64,13 @@ impl<'a> IntoFuture for Reset<'a> {
     }
 }
 
-/// A refund that is done when it is awaited; made by [`Client::refund`].
+/// A call that returns a charge, and resolves to the number of limits that changed. Created by
+/// [`Client::refund`](crate::Client::refund); nothing is sent until it is awaited.
 ///
-/// A charge of several shards is given back on all of them at the same time. Where it fails, or is dropped half way, all or a part of
-/// the charge may stay charged: that errs on the limit's side.
+/// A charge on several shards is refunded on all of them concurrently. If the refund fails or is canceled, some or all
+/// of the charge may remain, which errs on the side of allowing less.
+///
+/// # Examples
 ///
 /// ```
 /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -87,7 +94,8 @@ impl<'a> Refund<'a> {
         Refund { client, charge, deadline: None }
     }
 
-    /// How long to wait for it, from when it is awaited; three seconds if not set, or the client's deadline if that is longer.
+    /// Sets how long to wait for the refund, counted from when it is awaited. The default is three seconds, or the
+    /// client's deadline if that is longer.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self
@@ -97,7 +105,7 @@ impl<'a> Refund<'a> {
         let inner = &self.client.inner;
         let deadline = inner.operation_deadline(self.deadline);
         let refund = async |part| undone(inner.operate_at(part, deadline, Operation::Refund(part)).await?.answer);
-        // All shards at once: one that cannot be asked keeps nobody from the others.
+        // Refund on all shards concurrently, so that an unavailable shard does not block the others.
         let (mut changed, mut failed) = (0, None::<Error>);
         for result in join_all(self.charge.parts.iter().map(refund)).await {
             match (result, &failed) {
@@ -115,7 +123,7 @@ impl<'a> Refund<'a> {
 }
 
 impl<'a> IntoFuture for Refund<'a> {
-    /// How many of the charge's limits were changed.
+    /// The number of limits that the refund changed.
     type Output = Result<usize, Error>;
     type IntoFuture = BoxFuture<'a, Self::Output>;
 
@@ -124,6 +132,7 @@ impl<'a> IntoFuture for Refund<'a> {
     }
 }
 
+/// Returns the number of limits that a refund or settlement changed, according to its response.
 pub(crate) fn undone(answer: Answer) -> Result<usize, Error> {
     match answer {
         Answer::Undone(0) if quorate_core::planted!(RefundOvertold) => Ok(1),

@@ -1,8 +1,8 @@
-//! Commands on their way: the columns of one frame, and the way back of each command in it.
+//! A frame's commands in wire format, together with the reply slot of each command.
 //!
-//! A pack is filled while it waits in a [`Queue`](crate::queue::Queue), is then sealed, and is sent as often as it takes
-//! until every place has its answer or nobody waits any more. Places never change; what nobody waits for is left out when
-//! the frame is sent again.
+//! A [`FrameBuilder`] is filled while it waits in a [`Queue`](crate::queue::Queue). It is then sealed, and sent until
+//! every command has a response or no caller waits any more. A command's position in the frame never changes; commands
+//! that no caller waits for are omitted from resends.
 
 use quorate_core::{Cost, Span, caps as core_caps};
 use quorate_proto::convert::{FrameHead, FramePacker, LimitRef, checks};
@@ -16,7 +16,7 @@ use crate::error::Error;
 use crate::question::{Limit, Question};
 use crate::queue::{Failure, Outcome, Slot};
 
-/// Everything that is not a check.
+/// A command other than a check.
 #[derive(Debug)]
 pub(crate) enum Operation<'a, 'q> {
     Refund(&'a Part),
@@ -26,7 +26,7 @@ pub(crate) enum Operation<'a, 'q> {
 }
 
 impl Operation<'_, '_> {
-    /// Bytes of keys in it.
+    /// Returns the total length of the command's keys in bytes.
     pub(crate) fn bytes(&self) -> usize {
         match self {
             Operation::Refund(part) | Operation::Settle { part, .. } => part.bytes(),
@@ -38,34 +38,35 @@ impl Operation<'_, '_> {
 #[derive(Debug, Default)]
 pub(crate) struct Pack {
     packer: FramePacker,
-    /// By place; none where the answer was given, or nobody waits.
+    /// The reply slots by position. An entry is `None` once its command is answered or abandoned.
     slots: Vec<Option<Slot>>,
     awaited: usize,
     bytes: usize,
-    /// The newest policy set that a policy id in it was taken from.
+    /// The newest policy version that any policy ID in the frame was resolved in.
     policy_version: u64,
 }
 
-/// A pack that takes nothing more.
+/// A frame that accepts no more commands and is ready to send.
 #[derive(Debug)]
 pub(crate) struct Sealed {
-    /// Every command of it, under no head.
+    /// All commands, with the header fields for routing and sessions still unset.
     frame: v1::Frame,
     slots: Vec<Option<Slot>>,
     awaited: usize,
 }
 
-/// What comes of commands that are not answered in time.
+/// Callbacks for commands that time out.
 #[derive(Clone, Copy)]
 pub(crate) struct Late<'a> {
-    /// Hears of each that the shard has missed.
+    /// Called once for each command that counts as a timeout for the circuit breaker.
     pub(crate) missed: &'a dyn Fn(),
-    /// Makes the error for one whose deadline has passed.
+    /// Creates the error for a command whose deadline has passed.
     pub(crate) error: &'a dyn Fn() -> Error,
 }
 
 impl Pack {
-    /// One with room for so many commands and bytes of keys, and some more.
+    /// Preallocates for `commands` commands and `bytes` bytes of keys plus a quarter, up to
+    /// [`caps::FRAME_PREALLOCATION`].
     pub(crate) fn with_room(commands: usize, bytes: usize) -> Pack {
         let commands = (commands + commands / 4).min(caps::FRAME_ROOM.0);
         let packer = FramePacker::with_room(commands, (bytes + bytes / 4).min(caps::FRAME_ROOM.1));
@@ -116,7 +117,8 @@ impl Pack {
         self.slots.len() as u32 - 1
     }
 
-    /// Answers what is too late and forgets what nobody waits for; gives when the next is due, none if nothing is left.
+    /// Fails commands whose deadline has passed and drops abandoned ones. Returns the next timeout, or `None` if no
+    /// command is left.
     pub(crate) fn expire(&mut self, now: Instant, late: Late<'_>) -> Option<Instant> {
         expire(&mut self.slots, &mut self.awaited, false, now, late)
     }
@@ -129,8 +131,9 @@ impl Pack {
 }
 
 impl Sealed {
-    /// The commands that somebody waits for, as a frame under no head; none if nobody waits for any. What was dropped
-    /// meanwhile is forgotten, unless it may have been executed and has to be given back.
+    /// Returns a wire frame of the commands that are still awaited, or `None` if there are none. The caller fills in
+    /// the header. Canceled commands are dropped, unless they may have been executed and their response is needed for a
+    /// refund.
     pub(crate) fn frame(&mut self, may_have_run: bool) -> Option<v1::Frame> {
         if may_have_run && quorate_core::planted!(RetrySettlesNothing) {
             settle_nothing(&mut self.frame);
@@ -147,7 +150,7 @@ impl Sealed {
         self.awaited > 0
     }
 
-    /// How many commands somebody waits for, as far as was looked.
+    /// Returns the number of awaited commands. It includes canceled ones that have not been swept yet.
     pub(crate) fn awaited(&self) -> usize {
         self.awaited
     }
@@ -160,12 +163,12 @@ impl Sealed {
         (0..self.slots.len() as u32).filter(|place| self.awaits(*place))
     }
 
-    /// The time of the most patient caller.
+    /// Returns the latest deadline of the awaited commands.
     pub(crate) fn latest(&self) -> Option<Instant> {
         self.slots.iter().flatten().map(Slot::deadline).max()
     }
 
-    /// When the first of them is due.
+    /// Returns the earliest timeout of the awaited commands.
     pub(crate) fn earliest(&self) -> Option<Instant> {
         self.slots.iter().flatten().map(Slot::due).min()
     }
@@ -177,7 +180,7 @@ impl Sealed {
         }
     }
 
-    /// Answers everything that is still awaited.
+    /// Fails every command that is still awaited.
     pub(crate) fn fail(&mut self, failure: impl Fn() -> Failure) {
         for slot in self.slots.iter_mut().filter_map(Option::take) {
             slot.answer(Err(failure()));
@@ -199,6 +202,8 @@ impl Sealed {
     }
 }
 
+/// Fails the `slots` whose deadline has passed and drops abandoned ones. Returns the next timeout, or `None` if no slot
+/// is left.
 fn expire(
     slots: &mut [Option<Slot>],
     awaited: &mut usize,
@@ -228,7 +233,7 @@ fn expire(
     earliest
 }
 
-/// A planted fault.
+/// Implements a planted fault: sets the actual cost of every settlement in `frame` to zero.
 fn settle_nothing(frame: &mut v1::Frame) {
     for operation in &mut frame.operations {
         if let Some(v1::operation::Operation::Settle(settle)) = &mut operation.operation {
@@ -243,12 +248,14 @@ fn limit_refs<'a>(question: &'a Question<'_>) -> SmallVec<[LimitRef<'a>; 1]> {
     question.limits.iter().map(limit).collect()
 }
 
-/// Rounded down to whole microseconds, cut to the longest span.
+/// Converts `duration` to whole microseconds, rounding down and saturating at the longest duration that the core
+/// supports.
 pub(crate) fn span(duration: std::time::Duration) -> Span {
     Span(i64::try_from(duration.as_micros()).unwrap_or(i64::MAX).min(core_caps::LONGEST_US))
 }
 
-/// The frame's commands at the places kept, with their places written out.
+/// Returns a copy of `frame` with only the commands whose position passes `keep`. The positions are listed explicitly,
+/// so they stay the same.
 fn select(frame: &v1::Frame, keep: impl Fn(u32) -> bool) -> v1::Frame {
     let mut out = v1::Frame { policy_version: frame.policy_version, ..Default::default() };
     let mut keys = Vec::new();
@@ -279,7 +286,7 @@ fn select(frame: &v1::Frame, keep: impl Fn(u32) -> bool) -> v1::Frame {
     out
 }
 
-/// An empty column stays empty: its default everywhere.
+/// Appends `from[range]` to `to`. An empty column, which means the default for every command, stays empty.
 fn copy<T: Copy>(to: &mut Vec<T>, from: &[T], range: std::ops::Range<usize>) {
     to.extend_from_slice(from.get(range).unwrap_or_default());
 }

@@ -1,7 +1,7 @@
-//! What a caller asks: one or several limits, checked here before they travel.
+//! [`CheckSpec`] and [`Limit`]: the description of a check, validated before it is sent.
 //!
-//! Invariant: a question that passed [`Question::validate`] is within every bound that the cluster would refuse it for,
-//! and names no (policy, key) twice.
+//! Invariant: a spec that passed [`CheckSpec::validate`] is within all the size bounds that the cluster enforces, and
+//! contains no (policy, key) pair twice.
 
 use std::time::Duration;
 
@@ -12,7 +12,9 @@ use crate::caps;
 use crate::error::Error;
 use crate::routes::{Known, Policies};
 
-/// One limit of a check: a policy, the key it is applied to, and a cost. Made by [`limit`].
+/// One limit of a check: a policy, a key and a cost. Created by [`limit`].
+///
+/// # Examples
 ///
 /// ```
 /// use quorate_client::{Limit, limit};
@@ -26,11 +28,14 @@ pub struct Limit<'a> {
     pub(crate) policy: &'a str,
     pub(crate) key: String,
     pub(crate) cost: u64,
-    /// The policy as the cluster knows it, once looked up; a decision takes it along.
+    /// The policy's ID in the cluster, once it has been looked up. Building a decision moves it out.
     pub(crate) resolved: Option<Known>,
 }
 
-/// Names one limit for [`check_all`](crate::Client::check_all) and [`check_many`](crate::Client::check_many), with a cost of 1.
+/// Creates a [`Limit`] with a cost of 1, for [`check_all`](crate::Client::check_all) and
+/// [`check_many`](crate::Client::check_many).
+///
+/// # Examples
 ///
 /// ```
 /// use quorate_client::limit;
@@ -42,7 +47,8 @@ pub fn limit(policy: &str, key: impl Into<String>) -> Limit<'_> {
 }
 
 impl Limit<'_> {
-    /// What the check costs under this limit, in units: 0 to 10^12. 0 is always granted, and only reports.
+    /// Sets the cost for this limit, in units from 0 to 10^12. A cost of 0 is always allowed and only reports the
+    /// limit's state.
     #[inline]
     pub fn cost(mut self, units: u64) -> Self {
         self.cost = units;
@@ -50,7 +56,10 @@ impl Limit<'_> {
     }
 }
 
-/// One check among several of a [`check_many`](crate::Client::check_many): a limit, or several that are granted together.
+/// The description of one check in a [`check_many`](crate::Client::check_many): a single limit, or several that must
+/// all allow the request.
+///
+/// # Examples
 ///
 /// ```
 /// use quorate_client::{Question, limit};
@@ -63,9 +72,10 @@ pub struct Question<'a> {
     pub(crate) limits: SmallVec<[Limit<'a>; 1]>,
     pub(crate) peek: bool,
     pub(crate) max_delay: Option<Duration>,
-    /// Whoever asks will not heed a denial.
+    /// Whether the caller will ignore a denial, as a layer in shadow mode does. It affects only logs and metrics.
     pub(crate) shadow: bool,
-    /// Whoever asks had rather wait than be refused, however little time there is.
+    /// Whether the check waits out an open circuit breaker or an overloaded shard however short its deadline is, as
+    /// `acquire` does.
     pub(crate) patient: bool,
 }
 
@@ -90,30 +100,32 @@ impl<'a> From<Vec<Limit<'a>>> for Question<'a> {
 
 impl<'a> FromIterator<Limit<'a>> for Question<'a> {
     fn from_iter<I: IntoIterator<Item = Limit<'a>>>(limits: I) -> Self {
-        // One more than may be named is enough to be refused.
+        // One limit over the maximum is enough for `validate` to reject the check.
         Question { limits: limits.into_iter().take(caps::LIMITS_PER_CHECK + 1).collect(), ..Default::default() }
     }
 }
 
 impl Question<'_> {
-    /// Answers as the check would, and charges nothing.
+    /// Makes the check return its decision without charging anything.
     #[inline]
     pub fn peek(mut self) -> Self {
         self.peek = true;
         self
     }
 
-    /// Takes a leaky bucket's place only if the wait for it is at most this.
+    /// For a leaky bucket, denies the check if its [`delay`](crate::Decision::delay) would be longer than `wait`.
     pub fn max_delay(mut self, wait: Duration) -> Self {
         self.max_delay = Some(wait);
         self
     }
 
-    /// Refuses what no cluster would take, without asking one: an empty key, or a cost beyond what one check can ask. Limits that are
-    /// equal are joined. Whoever asks the question does this by itself; call it to refuse what somebody has typed before you connect.
+    /// Validates the check without contacting the cluster, and merges duplicate limits. It rejects what no cluster
+    /// would accept, such as an empty key or a cost above 10^12.
+    ///
+    /// The client does this for every check. Call it yourself to reject bad user input before connecting.
     ///
     /// # Errors
-    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid), saying what is wrong.
+    /// Returns [`ErrorKind::Invalid`](crate::ErrorKind::Invalid), with the reason, if the check is invalid.
     ///
     /// ```
     /// use quorate_client::{Question, limit};
@@ -123,10 +135,10 @@ impl Question<'_> {
     #[inline]
     pub fn validate(&mut self) -> Result<(), Error> {
         if self.limits.is_empty() {
-            return Err(Error::invalid("a check has to name at least one limit"));
+            return Err(Error::invalid("a check must have at least one limit"));
         }
         if self.limits.len() > caps::LIMITS_PER_CHECK {
-            let text = format!("a check can name at most {} limits; split it", caps::LIMITS_PER_CHECK);
+            let text = format!("a check can have at most {} limits; split it", caps::LIMITS_PER_CHECK);
             return Err(Error::invalid(text));
         }
         for limit in &self.limits {
@@ -135,7 +147,7 @@ impl Question<'_> {
         if self.limits.len() > 1 { self.join() } else { Ok(()) }
     }
 
-    /// The same (policy, key) named twice counts as one limit with the costs added.
+    /// Merges limits with the same policy and key into one, adding up their costs.
     fn join(&mut self) -> Result<(), Error> {
         let mut joined: SmallVec<[Limit<'_>; 1]> = SmallVec::with_capacity(self.limits.len());
         for limit in self.limits.drain(..) {
@@ -148,12 +160,13 @@ impl Question<'_> {
         self.limits.iter().try_for_each(Limit::validate_cost)
     }
 
-    /// Bytes of keys.
+    /// Returns the total length of the keys in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.limits.iter().map(|limit| limit.key.len()).sum()
     }
 
-    /// Looks up what is not looked up yet, or has another id by now. The name that the set does not have is the error.
+    /// Looks up each policy that is unresolved or whose ID has changed. Fails with the first name that is not in
+    /// `policies`.
     pub(crate) fn resolve(&mut self, policies: &Policies) -> Result<(), String> {
         for limit in
             self.limits.iter_mut().filter(|limit| !limit.resolved.as_ref().is_some_and(|one| policies.has(one)))
@@ -168,15 +181,18 @@ impl Limit<'_> {
     #[inline]
     fn validate(&self) -> Result<(), Error> {
         if self.policy.is_empty() || self.policy.len() > caps::POLICY_NAME_BYTES {
-            let text = format!("a policy's name has 1 to {} bytes", caps::POLICY_NAME_BYTES);
+            let text = format!("a policy name must be 1 to {} bytes long", caps::POLICY_NAME_BYTES);
             return Err(Error::invalid(text));
         }
         if self.key.is_empty() {
-            return Err(Error::invalid(format!("the key for policy {} is empty; name whom it is for", self.policy)));
+            return Err(Error::invalid(format!(
+                "the key for policy {} is empty; pass a key such as a user ID",
+                self.policy
+            )));
         }
         if self.key.len() > caps::KEY_BYTES {
             return Err(Error::invalid(format!(
-                "the key for policy {} has {} bytes; at most {} are allowed: hash it first",
+                "the key for policy {} has {} bytes; at most {} are allowed: hash the key first",
                 self.policy,
                 self.key.len(),
                 caps::KEY_BYTES
@@ -190,7 +206,7 @@ impl Limit<'_> {
         match Cost::new(self.cost) {
             Some(_) => Ok(()),
             None => Err(Error::invalid(format!(
-                "the cost {} for policy {} is above {}, the most that one check can ask",
+                "the cost {} for policy {} is above {}, the maximum for one check",
                 self.cost,
                 self.policy,
                 Cost::MAX
@@ -198,17 +214,17 @@ impl Limit<'_> {
         }
     }
 
-    /// The cost; validated before.
+    /// Returns the cost. The limit must have been validated.
     pub(crate) fn units(&self) -> Cost {
         Cost::new(self.cost).unwrap_or(Cost::MAX)
     }
 
-    /// The cluster's id for the policy.
+    /// Returns the policy's ID in the cluster.
     ///
     /// # Panics
-    /// Never after [`Question::resolve`] said yes.
+    /// Panics unless [`CheckSpec::resolve`] has succeeded.
     pub(crate) fn policy_id(&self) -> PolicyId {
-        self.resolved.as_ref().expect("the policy was looked up before").id
+        self.resolved.as_ref().expect("the policy must be resolved before its ID is used").id
     }
 }
 
@@ -221,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_cluster_would_refuse_is_refused_here() {
+    fn validate_rejects_what_the_cluster_would_reject() {
         assert!(refused(Vec::new()).contains("at least one"));
         assert!(refused((0..17).map(|i| limit("p", i.to_string())).collect::<Question<'_>>()).contains("at most 16"));
         assert!(refused(limit("p", "")).contains("empty"));
@@ -232,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_limits_are_joined_and_their_sum_is_bounded() {
+    fn duplicate_limits_are_merged_and_their_total_cost_is_bounded() {
         let mut question = Question::from([limit("p", "a").cost(2), limit("q", "a"), limit("p", "a").cost(3)]);
         question.validate().unwrap();
         assert_eq!(question.limits.iter().map(|l| (l.policy, l.cost)).collect::<Vec<_>>(), [("p", 5), ("q", 1)]);

@@ -1,7 +1,8 @@
-//! What waits for one shard, packed as it comes: callers push, the engine takes whole frames.
+//! The per-shard command queue. Callers append commands directly to frames, and the engine takes whole frames.
 //!
-//! This is the one state that callers and engine both change. A caller holds the lock for a push of a few bytes; the engine for
-//! taking a pack. Whoever pushes into an empty queue rings the engine's bell; later pushes need not.
+//! The queue is the only state that both callers and the engine modify. A caller holds the lock while it appends a few
+//! bytes, and the engine while it takes a frame. A push wakes the engine only if the queue was empty or the command has
+//! the earliest timeout.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -22,11 +23,11 @@ use crate::pack::{Late, Operation, Pack};
 use crate::question::Question;
 use crate::window::Window;
 
-/// What comes back for one command: the core's answer and its receipt, or why there is none. An answer is more than two hundred bytes
-/// long and goes through several hands, so it lies in a box; and whoever waits for one keeps no room for it.
+/// The outcome of one command: the core's result with its receipt, or a failure. The result is boxed because it is over
+/// 200 bytes long, is moved several times, and would otherwise enlarge every future that waits for it.
 pub(crate) type Outcome = Result<Box<quorate_core::PlaceAnswer>, Failure>;
 
-/// What a caller waits for.
+/// The future on which a caller waits for a command's outcome.
 #[derive(Debug)]
 pub(crate) struct Awaited(oneshot::Receiver<Outcome>);
 
@@ -34,20 +35,20 @@ impl Future for Awaited {
     type Output = Outcome;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Outcome> {
-        // It ends without an outcome only if the client is gone.
+        // The sender is dropped without an outcome only if the client has shut down.
         self.0.poll_unpin(cx).map(|came| came.unwrap_or_else(|_| Err(Failure::Final(Error::abandoned()))))
     }
 }
 
-/// Why a command has no answer.
+/// The reason why a command has no result, classified by whether it can be retried.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// For the caller to see.
+    /// The error is not retryable and goes to the caller.
     Final(Error),
-    /// Nothing was executed: the shard does not hold the key any more, or the policy was written anew. Look the route up
-    /// again in anything newer than what it was sent by, or give up with this error.
+    /// Nothing was executed, because the routes were stale: the shard no longer owns the key, or the policy's ID is
+    /// unknown. Retry once newer routes arrive, or give up with this error.
     Moved(Error),
-    /// Nothing was executed: the shard takes no more just now. To ask again at once would keep it so.
+    /// Nothing was executed, because the shard is overloaded. Retry only after a backoff.
     Refused(Error),
 }
 
@@ -64,7 +65,7 @@ impl Failure {
         }
     }
 
-    /// The same for another command.
+    /// Returns a copy of this failure for another command.
     pub(crate) fn again(&self) -> Failure {
         match self {
             Failure::Final(error) => Failure::Final(error.again()),
@@ -74,37 +75,39 @@ impl Failure {
     }
 }
 
-/// One command's way back to its caller.
+/// The destination for one command's outcome, with the command's deadline.
 #[derive(Debug)]
 pub(crate) struct Slot {
     reply: Reply,
     deadline: Instant,
-    /// From then on the shard has missed it; none once that was counted.
+    /// The time at which the circuit breaker counts the command as timed out. `None` once it has been counted.
     missed_at: Option<Instant>,
 }
 
 #[derive(Debug)]
 enum Reply {
     One(oneshot::Sender<Outcome>),
-    /// With whether its caller has gone, so that the answer only tells what to give back.
+    /// The flag is set if the caller has canceled, in which case the outcome is needed only to refund the charge.
     Returnable(oneshot::Sender<Outcome>, Arc<AtomicBool>),
     Many(Seat),
 }
 
 impl Slot {
+    /// Returns a slot for a single command, and the receiver of its outcome.
     pub(crate) fn one(deadline: Instant) -> (Slot, Awaited) {
         let (reply, outcome) = oneshot::channel();
         (Slot::new(Reply::One(reply), deadline), Awaited(outcome))
     }
 
-    /// The same where what is charged is given back once the caller has `gone`. The shard has missed it at `missed_at`: he may be served
-    /// otherwise from then on.
+    /// Like [`single`](Self::single), for a command that is refunded if the caller sets `canceled`. The circuit breaker
+    /// counts it as timed out at `overdue_at`, when the caller may turn to the fallback.
     pub(crate) fn returnable(deadline: Instant, missed_at: Instant, gone: Arc<AtomicBool>) -> (Slot, Awaited) {
         let (reply, outcome) = oneshot::channel();
         let slot = Slot::new(Reply::Returnable(reply, gone), deadline);
         (Slot { missed_at: Some(missed_at.min(deadline)), ..slot }, Awaited(outcome))
     }
 
+    /// Returns a slot for one check of a `check_many`.
     pub(crate) fn many(seat: Seat, deadline: Instant) -> Slot {
         Slot::new(Reply::Many(seat), deadline)
     }
@@ -113,7 +116,8 @@ impl Slot {
         Slot { reply, deadline, missed_at: Some(deadline) }
     }
 
-    /// Until when an answer is of use: for a while longer where it only tells what to give back.
+    /// Returns the time until which the outcome is useful. It is extended after a cancellation, to learn what to
+    /// refund.
     pub(crate) fn deadline(&self) -> Instant {
         match &self.reply {
             Reply::Returnable(_, gone) if gone.load(Ordering::Relaxed) => self.deadline + caps::GIVE_BACK,
@@ -121,17 +125,17 @@ impl Slot {
         }
     }
 
-    /// When something becomes of it if no answer comes.
+    /// Returns the slot's next timeout: the time at which it becomes overdue, and after that its deadline.
     pub(crate) fn due(&self) -> Instant {
         self.missed_at.unwrap_or_else(|| self.deadline())
     }
 
-    /// Whether the shard has missed it; said once.
+    /// Returns whether the command has become overdue. Returns true at most once.
     pub(crate) fn take_missed(&mut self, now: Instant) -> bool {
         self.missed_at.take_if(|missed_at| *missed_at <= now).is_some()
     }
 
-    /// Whether anybody still waits; also for what there is to give back, where it may have been executed.
+    /// Returns whether the outcome is still needed: by the caller, or for a refund if the command `may_have_run`.
     pub(crate) fn is_awaited(&self, may_have_run: bool) -> bool {
         match &self.reply {
             Reply::One(reply) => !reply.is_closed(),
@@ -142,29 +146,29 @@ impl Slot {
 
     pub(crate) fn answer(self, outcome: Outcome) {
         match self.reply {
-            // Nobody waits any more: the answer is of no use to anyone.
+            // Sending fails if the caller has stopped waiting, and then the outcome is not needed.
             Reply::One(reply) | Reply::Returnable(reply, _) => drop(reply.send(outcome)),
             Reply::Many(seat) => seat.take(outcome),
         }
     }
 }
 
-/// The queue of one shard.
+/// The commands that are waiting to be sent to one shard.
 #[derive(Debug)]
 pub(crate) struct Queue {
     pub(crate) shard: ShardId,
-    /// Whether checks are put in line at all.
+    /// The state of the shard's circuit breaker, which callers consult before they queue a check.
     pub(crate) gate: Gate,
     bell: mpsc::UnboundedSender<ShardId>,
     inner: Mutex<Inner>,
 }
 
-/// Why a queue takes nothing more.
+/// The reason why a queue accepts no more commands.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Closed {
-    /// The client is closed.
+    /// The client was closed.
     Client,
-    /// The shard is not part of the topology any more.
+    /// The shard was removed from the topology.
     Shard,
 }
 
@@ -173,7 +177,8 @@ impl Closed {
         match self {
             Closed::Client => Failure::Final(Error::closed()),
             Closed::Shard => {
-                let text = "the shard is not part of the topology any more, and nobody else holds the key; nothing was charged";
+                let text =
+                    "the shard was removed from the topology, and no other shard owns the key yet; nothing was charged";
                 Failure::Moved(Error::new(ErrorKind::Unavailable, text))
             }
         }
@@ -183,45 +188,47 @@ impl Closed {
 #[derive(Debug, Default)]
 struct Inner {
     packs: VecDeque<Pack>,
-    /// Commands and bytes of the last pack that was taken: the next one is most often as large.
+    /// The command count and key bytes of the last frame taken, used to preallocate the next one.
     last: (usize, usize),
     commands: usize,
     bytes: usize,
-    /// The bell was rung and the engine has not looked yet.
+    /// Whether the engine has been notified and has not handled the notification yet.
     rung: bool,
-    /// Not later than when the first of what waits is due.
+    /// A lower bound on the first timeout of the queued commands.
     earliest: Option<Instant>,
     closed: Option<Closed>,
-    /// Commands that are under way.
+    /// The number of commands that the engine has taken and that await a response.
     under_way: usize,
     window: Window,
 }
 
 impl Inner {
+    /// Returns the number of commands that are queued or in flight.
     fn held(&self) -> usize {
         self.commands + self.under_way
     }
 }
 
 impl Queue {
-    /// The bell is unbounded, and holds each queue at most once.
+    /// Creates an empty queue. `wake_engine` can be unbounded because each queue has at most one notification in it.
     pub(crate) fn new(shard: ShardId, bell: mpsc::UnboundedSender<ShardId>) -> Queue {
         Queue { shard, gate: Gate::new(shard), bell, inner: Mutex::default() }
     }
 
-    /// Puts a check in line. Its policies are looked up, in the set of that version.
+    /// Queues a check whose policies were resolved in policy set `version`.
     pub(crate) fn check(&self, question: &Question<'_>, version: u64, slot: Slot) {
         self.push(question.bytes(), true, slot, |pack, slot| pack.check(question, version, slot))
     }
 
-    /// Puts anything else in line.
+    /// Queues a command other than a check.
     pub(crate) fn operation(&self, operation: &Operation<'_, '_>, version: u64, slot: Slot) {
-        // What gives back is let through: it makes room.
+        // Refunds, settlements and resets bypass the congestion window, because they free capacity.
         let windowed = matches!(operation, Operation::Reserve { .. });
         self.push(operation.bytes(), windowed, slot, |pack, slot| pack.operation(operation, version, slot))
     }
 
-    /// Into the pack that is being filled, or a new one; where there is no room, the slot is answered so at once.
+    /// Appends a command to the last frame, or to a new one if that is full. Fails `slot` immediately if the queue is
+    /// closed or full, or if the command is `windowed` and the congestion window is full.
     fn push(&self, bytes: usize, windowed: bool, slot: Slot, into: impl FnOnce(&mut Pack, Slot)) {
         let due = slot.due();
         let mut inner = self.lock();
@@ -237,8 +244,10 @@ impl Queue {
         let held = inner.held();
         if windowed && !inner.window.takes(held) {
             drop(inner);
-            let text =
-                format!("shard {} has lately refused as much as this; nothing was charged: shed load", self.shard);
+            let text = format!(
+                "shard {} was recently overloaded at this level of concurrency, so the client rejected the call; nothing was charged: shed load",
+                self.shard
+            );
             return slot.answer(Err(Failure::Refused(Error::new(ErrorKind::Overloaded, text))));
         }
         let empty = inner.commands == 0;
@@ -259,36 +268,36 @@ impl Queue {
         }
         if (empty || sooner) && !inner.rung {
             inner.rung = true;
-            // The engine is gone only when the client is closed; the slot's owner then hears of it when it is dropped.
+            // Sending fails only if the client is closed. The caller then gets an error when its slot is dropped.
             let _ = self.bell.send(self.shard);
         }
     }
 
-    /// So many commands are under way now.
+    /// Records the number of commands that are currently in flight.
     pub(crate) fn set_under_way(&self, commands: usize) {
         self.lock().under_way = commands;
     }
 
-    /// The shard has refused what was sent then.
+    /// Shrinks the congestion window because the shard rejected, as overloaded, a frame that was sent at `sent`.
     pub(crate) fn refused(&self, sent: Instant, now: Instant) {
         let mut inner = self.lock();
         let held = inner.held();
         inner.window.refused(held, sent, now);
     }
 
-    /// The shard has answered so many commands.
+    /// Grows the congestion window because the shard answered `commands` commands.
     pub(crate) fn answered(&self, commands: usize) {
         self.lock().window.answered(commands);
     }
 
-    /// The engine has heard the bell: when the first of what waits is due.
+    /// Acknowledges the queue's notification, and returns a lower bound on the first timeout of the queued commands.
     pub(crate) fn heard(&self) -> Option<Instant> {
         let mut inner = self.lock();
         inner.rung = false;
         inner.earliest
     }
 
-    /// The oldest pack.
+    /// Removes and returns the oldest frame.
     pub(crate) fn take(&self) -> Option<Pack> {
         let mut inner = self.lock();
         let pack = inner.packs.pop_front()?;
@@ -301,7 +310,7 @@ impl Queue {
         Some(pack)
     }
 
-    /// Answers everything whose time is over, and forgets what nobody waits for; gives when the next of it is due.
+    /// Fails commands whose deadline has passed and drops abandoned ones. Returns the next timeout.
     pub(crate) fn expire(&self, now: Instant, late: Late<'_>) -> Option<Instant> {
         let mut inner = self.lock();
         let mut earliest = None;
@@ -316,7 +325,7 @@ impl Queue {
         earliest
     }
 
-    /// Takes nothing more; gives what waited.
+    /// Rejects all future commands, and returns the frames that were still queued.
     pub(crate) fn close(&self, why: Closed) -> Vec<Pack> {
         let mut inner = self.lock();
         inner.closed = Some(why);
@@ -327,14 +336,14 @@ impl Queue {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // Nothing that can panic runs under the lock between two states that belong together.
+        // Poisoning can be ignored: nothing under this lock can panic while the state is inconsistent.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 fn overloaded(shard: ShardId, waiting: usize) -> Error {
     let text = format!(
-        "{waiting} commands already wait for shard {shard} in this client; nothing was charged: shed load, or add capacity"
+        "this client's queue for shard {shard} is full ({waiting} commands); nothing was charged: shed load, or add capacity"
     );
     Error::new(ErrorKind::Overloaded, text)
 }

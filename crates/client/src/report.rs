@@ -1,4 +1,4 @@
-//! Denials that callers say were wrong, told to a node that can be reached.
+//! Sends false-positive reports, which mark a denial as mistaken, to any reachable node.
 
 use std::collections::BTreeSet;
 
@@ -13,27 +13,32 @@ use crate::error::{Error, ErrorKind};
 use crate::topology::Topology;
 use crate::wire::ReportError;
 
-/// Tells the leader that decided, or whoever else can be reached. A node that may have counted it is the last that is told.
+/// Sends the report to the leader of the deciding shard, or else to the first reachable node. It stops at a node that
+/// may have counted the report, so that none is counted twice.
 pub(crate) async fn send(inner: &Inner, decision: &Decision, note: &str) -> Result<(), Error> {
     let report = report(decision, note)?;
     let topology = inner.shared.routes.load().as_ref().map(|routes| routes.topology.clone()).unwrap_or_default();
     let told = async {
-        let mut problem = "the client knows of no node".to_owned();
+        let mut problem = "no topology received yet".to_owned();
         for address in addresses(&topology, decision) {
             match inner.wire.report(address, report.clone()).await {
                 Ok(()) => return Ok(()),
                 Err(ReportError::NotReached(why)) => problem = format!("{address}: {why}"),
                 Err(ReportError::Refused(why)) => return Err(Error::invalid(why.to_string())),
                 Err(ReportError::Unknown(why)) => {
-                    let text = format!("{address}: {why}; whether the report was counted is not known");
+                    let text = format!("{address}: {why}; the report may or may not have been counted");
                     return Err(Error::new(ErrorKind::Unavailable, text));
                 }
             }
         }
-        Err(Error::new(ErrorKind::Unavailable, format!("no node could be told; the last: {problem}")))
+        Err(Error::new(
+            ErrorKind::Unavailable,
+            format!("the report could not be delivered to any node; last error: {problem}"),
+        ))
     };
     let late = |_| {
-        let text = format!("no node took the report within {:?}; whether it was counted is not known", caps::REPORT);
+        let text =
+            format!("no node confirmed the report within {:?}; it may or may not have been counted", caps::REPORT);
         Err(Error::new(ErrorKind::Deadline, text))
     };
     timeout(caps::REPORT, told).await.unwrap_or_else(late)
@@ -42,7 +47,7 @@ pub(crate) async fn send(inner: &Inner, decision: &Decision, note: &str) -> Resu
 fn report(decision: &Decision, note: &str) -> Result<v1::FalsePositiveReport, Error> {
     if note.len() > caps::REPORT_NOTE {
         let (long, most) = (note.len(), caps::REPORT_NOTE);
-        return Err(Error::invalid(format!("the note has {long} bytes; a report's note has at most {most}")));
+        return Err(Error::invalid(format!("the note has {long} bytes; the maximum for a report is {most}")));
     }
     let denied: BTreeSet<_> =
         decision.limits.iter().filter(|limit| !limit.allowed).map(|limit| &limit.policy).collect();
@@ -53,7 +58,7 @@ fn report(decision: &Decision, note: &str) -> Result<v1::FalsePositiveReport, Er
     Ok(v1::FalsePositiveReport { policies, note: note.to_owned(), receipt: Some(receipt_to_wire(&decision.receipt)) })
 }
 
-/// Every node's, that of the shard's leader first.
+/// Returns the addresses of all nodes, starting with the leader of the deciding shard.
 fn addresses<'t>(topology: &'t Topology, decision: &Decision) -> impl Iterator<Item = &'t str> {
     let leader = topology.shard(decision.receipt.shard).and_then(|shard| shard.leader);
     let (first, rest): (Vec<_>, Vec<_>) = topology.nodes.iter().partition(|node| Some(node.id) == leader);
@@ -76,7 +81,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_denial_is_reported_by_its_policy_and_a_grant_is_not() {
+    async fn denial_is_counted_for_its_policy_and_invalid_reports_are_rejected() {
         let cluster = FakeCluster::from_toml(POLICY).unwrap();
         let client = cluster.connect().await.unwrap();
         let granted = client.check("one", "bob").await.unwrap();
@@ -86,19 +91,19 @@ mod tests {
         let long = client.report_false_positive(&decision, &"x".repeat(1_025)).await.unwrap_err();
         assert_eq!(long.kind(), ErrorKind::Invalid);
         assert_eq!(cluster.false_positives("one"), 0);
-        client.report_false_positive(&decision, "he is no robot").await.unwrap();
+        client.report_false_positive(&decision, "not a bot").await.unwrap();
         client.report_false_positive(&decision, "").await.unwrap();
         assert_eq!(cluster.false_positives("one"), 2);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn where_no_node_is_reached_it_says_so() {
+    async fn report_fails_as_unavailable_if_no_node_is_reachable() {
         let cluster = FakeCluster::from_toml(POLICY).unwrap();
         let client = cluster.connect().await.unwrap();
         let decision = denied(&client).await;
         cluster.set_unavailable(true);
         let error = client.report_false_positive(&decision, "").await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unavailable);
-        assert!(error.to_string().contains("no node could be told"), "{error}");
+        assert!(error.to_string().contains("could not be delivered to any node"), "{error}");
     }
 }

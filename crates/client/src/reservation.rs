@@ -1,4 +1,4 @@
-//! Reservations: charge first what may be used, correct it once it is known.
+//! Reservations: charge an estimate first, and correct it once the actual cost is known.
 
 use std::future::IntoFuture;
 use std::time::Duration;
@@ -18,23 +18,29 @@ use crate::operations::undone;
 use crate::pack::{Operation, span};
 use crate::question::Question;
 
-/// A reservation that is asked for when it is awaited; made by [`Client::reserve`] and [`Client::reserve_all`].
+/// A call that charges an estimated cost, and resolves to a [`Reservation`]. Created by
+/// [`Client::reserve`](crate::Client::reserve) and [`Client::reserve_all`](crate::Client::reserve_all); nothing is sent
+/// until it is awaited.
 ///
-/// If it is dropped before its answer has come, what was reserved is given back.
+/// # Cancellation
+///
+/// If the future is dropped before it resolves, the reserved units are refunded.
+///
+/// # Examples
 ///
 /// ```
 /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
 /// use std::time::Duration;
 /// let reservation = client.reserve("llm-tokens", "acme").cost(4_000).ttl(Duration::from_secs(120)).await?;
 /// if reservation.allowed() {
-///     let used = 1_234; // what the model said
+///     let used = 1_234; // the token count that the model reported
 ///     reservation.settle(used).await?;
 /// }
 /// # Ok(()) }
 /// # quorate_client::testing::example(f);
 /// ```
 #[derive(Debug)]
-#[must_use = "a reservation asks nothing until it is awaited"]
+#[must_use = "a reservation does nothing until it is awaited"]
 pub struct Reserve<'a> {
     client: &'a Client,
     question: Question<'a>,
@@ -48,26 +54,30 @@ impl<'a> Reserve<'a> {
         Reserve { client, question, ttl: caps::RESERVATION, deadline: None, fallback: None }
     }
 
-    /// What is reserved, in units: 0 to 10^12; of every limit that it names.
+    /// Sets the units to reserve under every limit, from 0 to 10^12. The default is 1.
     pub fn cost(mut self, units: u64) -> Self {
         self.question.limits.iter_mut().for_each(|limit| limit.cost = units);
         self
     }
 
-    /// How long it can be settled, 1 µs to an hour; a minute if not set. After that, all of it counts as used.
+    /// Sets how long the reservation can be settled, from 1 µs to one hour. The default is one minute. After that, the
+    /// full reserved cost stays charged.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = ttl;
         self
     }
 
-    /// How long to wait for the answer, from when it is awaited; the client's deadline if not set.
+    /// Sets how long to wait for the decision, counted from when the call is awaited. The default is the client's
+    /// [deadline](crate::ClientBuilder::deadline).
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self
     }
 
-    /// As [`Check::on_unavailable`](crate::Check::on_unavailable). A reservation that was granted without asking anybody holds
-    /// nothing, and settling it does nothing; one that this process granted on its share is settled here.
+    /// Overrides the fallback for this call. See [`Check::on_unavailable`](crate::Check::on_unavailable).
+    ///
+    /// A reservation that failed open holds nothing, and settling it has no effect. One that was granted from the local
+    /// share is settled locally.
     pub fn on_unavailable(mut self, fallback: Fallback) -> Self {
         self.fallback = Some(fallback);
         self
@@ -81,7 +91,7 @@ impl<'a> Reserve<'a> {
         let ttl = span(self.ttl);
         if ttl.0 < 1 || ttl > core_caps::RESERVATION {
             let text =
-                format!("a reservation lives 1 µs to {}; it was asked for {:?}", core_caps::RESERVATION, self.ttl);
+                format!("a reservation's ttl must be from 1 µs to {}, but is {:?}", core_caps::RESERVATION, self.ttl);
             return Err(Error::invalid(text));
         }
         let (inner, question) = (&self.client.inner, &mut self.question);
@@ -105,18 +115,21 @@ impl<'a> IntoFuture for Reserve<'a> {
     }
 }
 
-/// What was reserved, or a denial: look at [`allowed`](Self::allowed) before using anything.
+/// The result of [`Client::reserve`](crate::Client::reserve): reserved units, or a denial. Look at
+/// [`allowed`](Self::allowed) before doing the work.
 ///
-/// It is corrected once, by [`settle`](Self::settle), or given back whole by [`refund`](Self::refund); both consume it.
-/// Dropped without either, it stays charged: in a server, which drops the handler of a request whose caller has gone, settle in a task
-/// that goes on.
+/// Finish it with [`settle`](Self::settle) to correct the charge, or with [`refund`](Self::refund) to return all of it.
+/// Both consume the reservation. If it is dropped without either, the full cost stays charged. Servers drop a request's
+/// handler when the peer disconnects, so do the work and the settlement in a spawned task.
+///
+/// # Examples
 ///
 /// ```
 /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
 /// let reservation = client.reserve("llm-tokens", "acme").cost(4_000).await?;
 /// match reservation.decision().retry_after {
 ///     _ if reservation.allowed() => drop(reservation.settle(3_000).await?),
-///     wait => println!("denied; again in {wait:?}"),
+///     wait => println!("denied; retry in {wait:?}"),
 /// }
 /// # Ok(()) }
 /// # quorate_client::testing::example(f);
@@ -131,41 +144,51 @@ pub struct Reservation {
 }
 
 impl Reservation {
-    /// Whether it was granted.
+    /// Returns whether the reservation was granted.
     pub fn allowed(&self) -> bool {
         self.decision.allowed
     }
 
-    /// The decision as a whole. Its charge is the reservation's: it cannot be taken out of it.
+    /// Returns the full decision. Its charge belongs to the reservation and cannot be taken out.
     pub fn decision(&self) -> &Decision {
         &self.decision
     }
 
-    /// Says what was really used, in units, of every limit that was reserved: less is given back, more is charged without
-    /// asking, as far as a full shard has room for it. Answers how many limits were changed; after its life nothing is, which is logged at
-    /// `warn`: give [`ttl`](Reserve::ttl) the longest that the work may take.
+    /// Corrects the charge of every reserved limit to `actual` units, and resolves to the number of limits that
+    /// changed.
     ///
-    /// Once awaited, it is an error of kind [`Invalid`](crate::ErrorKind::Invalid) where the reservation was denied, or `actual` is above
-    /// 10^12. Where it fails otherwise, the whole reservation may stay charged.
+    /// If `actual` is less than the reserved cost, the difference is refunded. If it is more, the difference is charged
+    /// without checking the limit, as far as the shard has memory to record it.
+    ///
+    /// After the reservation's [`ttl`](Reserve::ttl), settling changes nothing and logs a warning. Set the TTL to the
+    /// longest time that the work can take.
+    ///
+    /// # Errors
+    ///
+    /// The future fails with [`Invalid`](crate::ErrorKind::Invalid) if the reservation was denied or `actual` is above
+    /// 10^12. After any other error, the full reserved cost may stay charged.
     pub fn settle(self, actual: u64) -> Settle {
         let actual = vec![actual; self.decision.limits.len()];
         Settle { reservation: self, actual: Some(actual), deadline: None }
     }
 
-    /// As [`settle`](Self::settle), with what was used of each limit, in the order of the decision's
-    /// [`limits`](Decision::limits). It is invalid as well where there are not as many amounts as limits.
+    /// Like [`settle`](Self::settle), with a separate amount for each limit, in the order of the decision's
+    /// [`limits`](Decision::limits). It also fails as invalid if the number of amounts differs from the number of
+    /// limits.
     pub fn settle_each(self, actual: &[u64]) -> Settle {
         Settle { reservation: self, actual: Some(actual.to_vec()), deadline: None }
     }
 
-    /// Gives all of it back: nothing was used. A denied reservation has nothing to give back.
+    /// Returns the full reserved cost, because nothing was used. It does nothing for a denied reservation.
     pub fn refund(self) -> Settle {
         Settle { reservation: self, actual: None, deadline: None }
     }
 }
 
-/// The end of a reservation, which is told to the cluster when it is awaited; made by [`Reservation::settle`],
-/// [`Reservation::settle_each`] and [`Reservation::refund`].
+/// A call that finishes a reservation. Created by [`Reservation::settle`], [`Reservation::settle_each`] and
+/// [`Reservation::refund`]; nothing is sent until it is awaited.
+///
+/// # Examples
 ///
 /// ```
 /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -180,14 +203,17 @@ impl Reservation {
 #[must_use = "a reservation stays charged until its settlement is awaited"]
 pub struct Settle {
     reservation: Reservation,
-    /// Of each limit; none where nothing was used of any.
+    /// The actual cost of each limit, or `None` for a full refund.
     actual: Option<Vec<u64>>,
     deadline: Option<Duration>,
 }
 
 impl Settle {
-    /// How long to wait for it, from when it is awaited; three seconds if not set, or the client's deadline if that is longer. There is no
-    /// second try: work that runs in the background can wait for as long as an outage may last, at most an hour.
+    /// Sets how long to wait for the settlement, counted from when it is awaited. The default is three seconds, or the
+    /// client's deadline if that is longer.
+    ///
+    /// A failed settlement cannot be repeated, so background work should allow as much time as an outage may last, up
+    /// to one hour.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self
@@ -210,13 +236,16 @@ impl Settle {
             return Ok(0);
         }
         if actual.len() != limits.len() {
-            let text = format!("{} amounts for {} limits; name one for each", actual.len(), limits.len());
+            let text = format!(
+                "settle_each got {} amounts for {} limits; pass one amount per limit",
+                actual.len(),
+                limits.len()
+            );
             return Err(Error::invalid(text));
         }
         let used = |units: u64| {
-            Cost::new(units).ok_or_else(|| {
-                Error::invalid(format!("{units} units used is above {}, the most that can be", Cost::MAX))
-            })
+            Cost::new(units)
+                .ok_or_else(|| Error::invalid(format!("the actual cost {units} is above the maximum of {}", Cost::MAX)))
         };
         let charged = limits.iter().zip(actual).filter(|(limit, _)| limit.charged);
         let actual = charged.map(|(_, units)| used(units)).collect::<Result<Vec<_>, _>>()?;
@@ -238,7 +267,7 @@ impl Settle {
 }
 
 impl IntoFuture for Settle {
-    /// How many of the reservation's limits were changed.
+    /// The number of limits that the settlement changed.
     type Output = Result<usize, Error>;
     type IntoFuture = BoxFuture<'static, Self::Output>;
 

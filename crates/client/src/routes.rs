@@ -1,7 +1,7 @@
-//! From a policy's name to its id, and from a key to the queue of the shard that holds it.
+//! The routing table: maps a policy name to its ID, and a key to the queue of the shard that owns it.
 //!
-//! Invariants: a [`Routes`] is never changed, only replaced by a newer one; what a node reports never takes it back to an
-//! older epoch, policy set or leader's term; every shard of it has a queue.
+//! Invariants: a [`Routes`] is immutable and only ever replaced by a newer one; an update never moves it back to an
+//! older epoch, policy set or leader term; every shard in it has a queue.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::caps;
 use crate::queue::Queue;
 use crate::topology::{NodeInfo, ShardInfo, Topology};
 
-/// Tells clusters apart: the first half of a cluster's id, which is drawn at random.
+/// A compact identifier of a cluster: the first half of its random ID.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ClusterMark(u64);
 
@@ -25,7 +25,7 @@ impl ClusterMark {
     }
 }
 
-/// A policy as its cluster knows it.
+/// A policy name, resolved to its ID in a specific cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Known {
     pub(crate) cluster: ClusterMark,
@@ -33,7 +33,7 @@ pub(crate) struct Known {
     pub(crate) name: Arc<str>,
 }
 
-/// The policies in force, by name.
+/// A cluster's policy set, indexed by name.
 #[derive(Debug, Default)]
 pub(crate) struct Policies {
     pub(crate) cluster: ClusterMark,
@@ -47,7 +47,7 @@ impl Policies {
         Policies { cluster, set, by_name }
     }
 
-    /// Whether that name still has that id.
+    /// Returns whether `resolved` is still valid: the cluster is the same, and its ID still belongs to its name.
     pub(crate) fn has(&self, known: &Known) -> bool {
         known.cluster == self.cluster && self.set.get(known.id).is_some_and(|policy| *policy.name == *known.name)
     }
@@ -62,12 +62,14 @@ impl Policies {
     }
 }
 
-/// Which policies are in force, for those who need not look at them: a number that no other set has, of whatever cluster.
+/// The cluster and version of the current policy set, combined into one atomic so that the denial cache can compare
+/// them without loading the routes.
 #[derive(Debug, Default)]
 pub(crate) struct InForce(AtomicU64);
 
 impl InForce {
-    /// To be set before the [`Routes`] are replaced, so that nobody who sees the new policies is told what the old ones denied.
+    /// Records `policies` as current. Call this before publishing new routes, so that a caller that sees the new
+    /// policies never gets a denial cached under the old ones.
     pub(crate) fn set(&self, policies: &Policies) {
         self.0.store(InForce::number(policies.cluster, policies.set.version), Ordering::Relaxed);
     }
@@ -76,7 +78,8 @@ impl InForce {
         self.0.load(Ordering::Relaxed) == InForce::number(cluster, version)
     }
 
-    /// Marks are drawn at random, and lie further apart than versions ever count.
+    /// Combines a cluster and a version. The sum is unique in practice, because cluster tags are random and much
+    /// further apart than versions ever count.
     fn number(cluster: ClusterMark, version: PolicyVersion) -> u64 {
         cluster.0.wrapping_add(version.0)
     }
@@ -87,17 +90,17 @@ pub(crate) struct Routes {
     pub(crate) policies: Arc<Policies>,
     ring: Ring,
     secret: RingSecret,
-    /// By shard, ascending.
+    /// Sorted by shard ID.
     queues: Vec<(ShardId, Arc<Queue>)>,
 }
 
 impl Routes {
-    /// The shard that a key's route falls to.
+    /// Returns the shard that owns `key`.
     pub(crate) fn shard_of(&self, key: &[u8]) -> ShardId {
         self.ring.shard_of(self.secret.hash(key))
     }
 
-    /// Whether keys are placed by that secret.
+    /// Returns whether `secret` is the ring secret with which this cluster hashes keys to shards.
     pub(crate) fn has_secret(&self, secret: &[u8]) -> bool {
         self.secret.0 == *secret
     }
@@ -107,22 +110,22 @@ impl Routes {
         Some(&self.queues.get(at)?.1)
     }
 
-    /// What is known after a node's report: `before` if the report says nothing new. `queue` makes the queue of a shard
-    /// that is met for the first time. Without policies in the report, they stay as they are. A report that cannot be used is refused
-    /// with what is wrong with it.
+    /// Returns the routes that result from merging a node's `update` into `before`. `queue` creates the queue of each
+    /// new shard. If the update has no policies, the current ones are kept. Fails with a description of the problem if
+    /// the update is unusable.
     pub(crate) fn after(
         before: Option<&Arc<Routes>>,
         mut update: v1::TopologyUpdate,
         mut queue: impl FnMut(ShardId) -> Arc<Queue>,
     ) -> Result<Arc<Routes>, String> {
         let secret: [u8; 16] =
-            update.ring_secret.as_ref().try_into().map_err(|_| "its ring secret is not 16 bytes long")?;
+            update.ring_secret.as_ref().try_into().map_err(|_| "the topology's ring secret is not 16 bytes long")?;
         let policies = update.policies.take();
         let mut topology = picture(update)?;
         if let Some(before) = before {
             if before.topology.cluster_id != topology.cluster_id {
                 return Err(format!(
-                    "it belongs to another cluster ({}) than the one this client is connected to ({}); fix the endpoints if that one still runs",
+                    "the node belongs to another cluster ({}) than the one this client is connected to ({}); if the latter is still running, correct the endpoints",
                     topology.cluster_name, before.topology.cluster_name
                 ));
             }
@@ -133,14 +136,14 @@ impl Routes {
         let policies = match (newer, known) {
             (Some(newer), _) => {
                 let set = convert::policy_set_from_wire(&newer);
-                let set = set.map_err(|e| format!("a policy of it cannot be used: {e}"))?;
+                let set = set.map_err(|e| format!("the topology contains an invalid policy: {e}"))?;
                 Arc::new(Policies::new(ClusterMark::of(&topology.cluster_id), set))
             }
             (None, Some(known)) => known.clone(),
-            (None, None) => return Err("it does not say which policies are in force".to_owned()),
+            (None, None) => return Err("the first topology has no policy set".to_owned()),
         };
         let arcs = topology.shards.iter().map(|s| (quorate_core::Arc { start: s.first, end_inclusive: s.last }, s.id));
-        let ring = Ring::new(arcs).map_err(|e| format!("its ring is not whole: {e}"))?;
+        let ring = Ring::new(arcs).map_err(|e| format!("the topology's shards do not cover the ring exactly: {e}"))?;
         let mut queues: Vec<_> = topology
             .shards
             .iter()
@@ -151,14 +154,18 @@ impl Routes {
     }
 }
 
-/// The report in the public words.
+/// Validates the size of `update` and converts it to the public type.
 fn picture(update: v1::TopologyUpdate) -> Result<Topology, String> {
     if update.shards.is_empty() || update.shards.len() > caps::SHARDS || update.nodes.len() > caps::NODES {
-        return Err(format!("it names {} shards and {} nodes", update.shards.len(), update.nodes.len()));
+        return Err(format!(
+            "the topology's size is out of range: {} shards and {} nodes",
+            update.shards.len(),
+            update.nodes.len()
+        ));
     }
     let ids: BTreeSet<u32> = update.shards.iter().map(|shard| shard.id).collect();
     if ids.len() < update.shards.len() {
-        return Err("it names a shard twice".to_owned());
+        return Err("the topology lists a shard twice".to_owned());
     }
     let node = |n: v1::Node| NodeInfo { id: NodeId(n.id), address: n.address, zone: n.zone };
     let shard = |s: v1::Shard| ShardInfo {
@@ -181,9 +188,9 @@ fn picture(update: v1::TopologyUpdate) -> Result<Topology, String> {
     })
 }
 
-/// The newer of two pictures, shard by shard where they are of the same epoch: a leader is as new as its term.
+/// Returns the topology with the newer epoch, taking each shard's leader from whichever side has the higher term.
 fn merge(before: &Topology, report: Topology) -> Topology {
-    // A node that has just started has yet to hear how many there are.
+    // A node that has just started reports 0 live clients until it learns the count.
     let live_clients = if report.live_clients > 0 { report.live_clients } else { before.live_clients };
     let (mut base, other) = if report.epoch >= before.epoch { (report, before) } else { (before.clone(), &report) };
     for shard in &mut base.shards {
@@ -221,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn policies_in_force_are_not_taken_for_others() {
+    fn current_policy_version_distinguishes_clusters_and_versions() {
         let (one, other) = (ClusterMark::of(&[1; 16]), ClusterMark::of(&[2; 16]));
         let set = PolicySet { version: PolicyVersion(7), ..PolicySet::default() };
         let in_force = InForce::default();
@@ -241,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_without_policies_leaves_them_as_they_are() {
+    fn update_without_policies_keeps_the_current_ones() {
         let window = Algorithm::FixedWindow { limit: 1, window: Span(1_000_000) };
         let policy = Policy { id: PolicyId(1), ..Policy::new("ten", window) };
         let set = |version, policies| Some(PolicySet { version: PolicyVersion(version), policies });
@@ -249,29 +256,45 @@ mod tests {
         let second = reported(Some(&first), None).unwrap();
         assert!(second.policies.find("ten").is_some());
         let third = reported(Some(&second), set(4, vec![])).unwrap();
-        assert!(third.policies.find("ten").is_none(), "an empty set is one");
-        assert!(reported(None, set(0, vec![])).is_ok(), "also that of a new cluster");
+        assert!(third.policies.find("ten").is_none(), "an empty policy set replaces the current one");
+        assert!(reported(None, set(0, vec![])).is_ok(), "a new cluster's empty policy set is accepted");
         let refused = reported(None, None).err().unwrap();
-        assert_eq!(refused, "it does not say which policies are in force", "it may have some");
+        assert_eq!(refused, "the first topology has no policy set", "a missing set must not be taken as empty");
     }
 
     #[test]
-    fn a_shard_that_is_named_twice_has_no_two_queues() {
+    fn duplicate_shard_is_rejected() {
         let shard = |first, last| v1::Shard { id: 1, first, last, ..Default::default() };
         let shards = vec![shard(0, 9), shard(10, u64::MAX)];
         assert!(picture(v1::TopologyUpdate { shards, ..Default::default() }).is_err());
     }
 
     #[test]
-    fn nothing_known_goes_back() {
-        assert_eq!(merged(topology(1, 2, Some(1)), topology(1, 1, Some(2))), (1, 2, Some(1)), "an older term");
+    fn merge_never_goes_back_to_an_older_epoch_or_term() {
+        assert_eq!(
+            merged(topology(1, 2, Some(1)), topology(1, 1, Some(2))),
+            (1, 2, Some(1)),
+            "an older term is ignored"
+        );
         assert_eq!(
             merged(topology(1, 2, Some(1)), topology(2, 1, Some(2))),
             (2, 2, Some(1)),
-            "even with a newer epoch"
+            "an older term is ignored even in a newer epoch"
         );
-        assert_eq!(merged(topology(2, 2, Some(1)), topology(1, 3, Some(2))), (2, 3, Some(2)), "or the other way round");
-        assert_eq!(merged(topology(1, 2, Some(1)), topology(1, 3, None)), (1, 3, None), "an election is news");
-        assert_eq!(merged(topology(1, 2, Some(1)), topology(1, 2, None)), (1, 2, Some(1)), "not knowing is none");
+        assert_eq!(
+            merged(topology(2, 2, Some(1)), topology(1, 3, Some(2))),
+            (2, 3, Some(2)),
+            "a newer term counts even in an older epoch"
+        );
+        assert_eq!(
+            merged(topology(1, 2, Some(1)), topology(1, 3, None)),
+            (1, 3, None),
+            "a newer term without a leader clears the leader"
+        );
+        assert_eq!(
+            merged(topology(1, 2, Some(1)), topology(1, 2, None)),
+            (1, 2, Some(1)),
+            "the same term without a leader keeps the leader"
+        );
     }
 }

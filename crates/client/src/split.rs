@@ -1,26 +1,27 @@
-//! One check whose keys fall to several shards: charged on all of them at once, given back where one denies.
+//! A check whose keys belong to several shards: all shards are charged concurrently, and refunded if one denies.
 //!
 //! ```text
-//!            ┌─► shard 1: {a, b} together ─► granted ─┐                        all granted ─► granted
-//!  question ─┤                                        ├─► every verdict there ─┤
-//!            └─► shard 2: {c} ─────────────► denied ──┘                        else ─► refund what was charged
+//!         ┌─► shard 1: {a, b} together ─► allowed ─┐                    ┌─ all allowed ─► allowed
+//!  check ─┤                                        ├─► collect results ─┤
+//!         └─► shard 2: {c} ─────────────► denied ──┘                    └─ otherwise ───► refund the charges
 //! ```
 //!
-//! Within a shard it is one command, all or nothing. Across shards it is not atomic: between the charge and its refund others
-//! may be denied for it, and a caller that dies meanwhile leaves it charged. Nothing is ever granted over a limit.
+//! Each shard's part is one atomic command, but the whole check is not atomic. Between a charge and its refund other
+//! checks may be denied because of it, and it remains if the caller's process dies. No limit is ever exceeded.
 //!
-//! A leaky bucket takes back only the last place of its queue, and soon somebody stands behind it. So a shard that would give a place is
-//! only looked at with the others, and charged once nobody else can deny. Of two such shards, one that was charged may have to leave its
-//! place taken where the other denies after all.
+//! A leaky bucket can only release the last slot of its queue, and a slot does not stay last for long. So a shard with
+//! a leaky bucket is first only peeked at, and is charged once no other shard can deny. With two such shards, the first
+//! may have to keep its slot if the second then denies.
 //!
-//! That takes time of its own. So where there is such a shard, none that is silent holds up the others for more than half of the deadline; it
-//! is heard at the end. But where policies say `fail_closed`, nothing is granted without their shard, and it is waited for at once.
+//! That second round needs time. So if a check has a leaky bucket, an unresponsive shard may delay the others for only
+//! half of the deadline, and its response is collected at the end. A shard whose policies fail closed is awaited in
+//! full, because nothing can be allowed without it.
 //!
-//! Where a shard does not answer in time, its part alone is decided as its policies want it (`on_unavailable`): what others have answered
-//! stays, and a denial of theirs ends the matter. Where one has moved or takes no more, and there is time for another attempt, all are
-//! asked again.
+//! If a shard does not respond in time, only its part goes to the fallback (`on_unavailable`). The other shards'
+//! results stand, and a denial by any of them is final. If a shard has moved or is overloaded and there is time to
+//! retry, the whole check is retried.
 //!
-//! Invariant: at every await, what is or may be charged is held by something that gives it back when it is dropped.
+//! Invariant: at every await point, every actual or possible charge is owned by a guard that refunds it when dropped.
 
 use std::sync::Arc;
 
@@ -37,7 +38,7 @@ use crate::giveback::{Held, Pending};
 use crate::question::{Limit, Question};
 use crate::queue::Failure;
 
-/// Asks a validated question of every shard that it concerns, in the attempts of `again`.
+/// Runs a validated check on every shard that it involves, retrying as `retry` allows.
 pub(crate) async fn ask(
     inner: &Arc<Inner>,
     question: &mut Question<'_>,
@@ -55,7 +56,7 @@ pub(crate) async fn ask(
             }
         };
         let answers = Answers::of(inner, groups, deadline, manner).await;
-        // Nothing is given back before it is known that all will be asked again.
+        // Refund only once it is certain that the whole check will be retried.
         if let Some(failure) = answers.worth_another_attempt()
             && let Ok(pause) = again.next(failure.again()).await
         {
@@ -71,17 +72,17 @@ pub(crate) async fn ask(
     }
 }
 
-/// What one shard is asked.
+/// The part of a check that goes to one shard.
 struct Part<'a> {
     question: Question<'a>,
-    /// The same as a look, which comes first where the shard would give a place.
+    /// A peek version of `spec`, which is sent first if the part would take a slot in a leaky bucket.
     look: Option<Question<'a>>,
-    /// Or why it was refused at once.
+    /// The queued command, or the reason why it was rejected immediately.
     pending: Result<Pending, Failure>,
 }
 
 impl<'a> Part<'a> {
-    /// Puts it in line.
+    /// Queues the part, or its peek if it would take a slot in a leaky bucket.
     fn send(inner: &Arc<Inner>, mut question: Question<'a>, deadline: Instant) -> Part<'a> {
         let gives_place = |limit: &Limit<'_>| limit.cost > 0 && inner.gives_places(limit.policy_id());
         let is_looked_at = !question.peek && question.limits.iter().any(gives_place);
@@ -90,7 +91,7 @@ impl<'a> Part<'a> {
         Part { question, look, pending }
     }
 
-    /// What came of that.
+    /// Waits for the result of the queued command.
     async fn outcome(&mut self) -> Result<Decision, Failure> {
         let answer = match &mut self.pending {
             Ok(pending) => pending.await?,
@@ -100,22 +101,24 @@ impl<'a> Part<'a> {
         decision(&answer, asked).map_err(Failure::Final)
     }
 
-    /// Charges what was only looked at. A look without an answer stays in line meanwhile, so that the shard has missed it if none comes.
+    /// Charges a part that was only peeked at. An unanswered peek stays queued meanwhile, so that the circuit breaker
+    /// still counts its timeout.
     async fn take_place(&mut self, inner: &Arc<Inner>, deadline: Instant) -> Result<Decision, Failure> {
         inner.ask_giving_back(&mut self.question, deadline, deadline, None).await.map_err(Failure::Final)
     }
 }
 
-/// What came of one attempt.
+/// The results of all shards for one attempt.
 struct Answers<'a> {
     decisions: Vec<Decision>,
-    /// What they charged.
+    /// The charges of `decisions`, which are refunded unless the whole check is allowed.
     held: Held,
-    /// The parts that no shard has decided, and why.
+    /// The parts that their shard did not decide, with the reason.
     failed: Vec<(Question<'a>, Failure)>,
-    /// The parts that are ended last: those that would be given a place, as was seen, and then the silent.
+    /// The parts to finish last: first those whose peek was allowed, with its decision, then those that have no
+    /// response yet.
     open: Vec<(Part<'a>, Option<Decision>)>,
-    /// A shard may have charged its part, and did not say so in time.
+    /// Whether a shard may have charged its part without responding in time.
     may_have_charged: bool,
 }
 
@@ -126,7 +129,7 @@ impl<'a> Answers<'a> {
         deadline: Instant,
         manner: Manner,
     ) -> Answers<'a> {
-        // All are sent before the first is awaited.
+        // Queue all parts before awaiting the first.
         let parts: Vec<Part<'_>> = groups.into_iter().map(|(_, group)| Part::send(inner, group, deadline)).collect();
         let (decisions, held) = (Vec::with_capacity(parts.len()), Held::new(inner, None));
         let mut answers = Answers { decisions, held, failed: Vec::new(), open: Vec::new(), may_have_charged: false };
@@ -168,8 +171,8 @@ impl<'a> Answers<'a> {
         self.decisions.iter().any(|decision| !decision.allowed)
     }
 
-    /// The failure for which all may be asked again. None where there is none, where the question is denied whatever the others
-    /// say, and where a part may have been charged already.
+    /// Returns a failure that justifies retrying the whole check. Returns `None` if there is none, if a shard has
+    /// already denied the check, or if a part may have been charged.
     fn worth_another_attempt(&self) -> Option<Failure> {
         if self.is_denied() || self.may_have_charged {
             return None;
@@ -180,7 +183,7 @@ impl<'a> Answers<'a> {
         })
     }
 
-    /// The decision on the whole question.
+    /// Finishes all parts and returns the decision for the whole check. Refunds the charges unless it is allowed.
     async fn decide(
         mut self,
         inner: &Arc<Inner>,
@@ -203,7 +206,7 @@ impl<'a> Answers<'a> {
         Ok(whole)
     }
 
-    /// Ends every part. Once one has denied, no place is taken any more.
+    /// Finishes every deferred or failed part. Once a part is denied, no more leaky-bucket slots are taken.
     async fn end(&mut self, inner: &Arc<Inner>, deadline: Instant, manner: Manner) -> Result<(), Error> {
         self.do_without(inner, manner)?;
         for (mut part, seen) in std::mem::take(&mut self.open) {
@@ -220,7 +223,7 @@ impl<'a> Answers<'a> {
         Ok(())
     }
 
-    /// Decides what has failed as its policies want it. What was denied is denied, whatever the others would have said.
+    /// Applies the fallback to the failed parts, unless another part is denied, which makes them irrelevant.
     fn do_without(&mut self, inner: &Inner, manner: Manner) -> Result<(), Error> {
         if self.is_denied() && !quorate_core::planted!(DenialOverruled) {
             return Ok(());
@@ -233,7 +236,7 @@ impl<'a> Answers<'a> {
     }
 }
 
-/// Gives it back; what stays charged, as far as is known by then.
+/// Refunds the charges in `guard`. Returns the receipts of those not known to be refunded by `deadline`.
 async fn given_back(held: Held, deadline: Instant) -> Vec<Receipt> {
     if quorate_core::planted!(DenialKeepsCharge) {
         held.keep();
@@ -242,21 +245,22 @@ async fn given_back(held: Held, deadline: Instant) -> Vec<Receipt> {
     held.give_back(deadline).await
 }
 
-/// The check as a whole, every limit in the order named.
+/// Merges the decisions of the parts into one, with the limits in the order of `spec`.
 fn merge(question: &Question<'_>, mut parts: Vec<Decision>) -> Decision {
     let overrules = |part: &Decision| part.allowed && part.cause.is_some();
     let is_overruled = quorate_core::planted!(DenialOverruled) && parts.iter().any(overrules);
     let allowed = is_overruled || parts.iter().all(|part| part.allowed);
-    // Whoever was granted without the cluster decided nothing where another denied.
+    // If the check is denied, a part that the fallback allowed had no effect, so it does not make the decision
+    // degraded.
     let decided = |part: &&Decision| allowed || !part.allowed || part.cause.is_none();
     let degraded = parts.iter().filter(decided).any(|part| part.degraded);
-    // Who decided where the cluster did not; of several, who knew more.
+    // Report the fallback that replaced the cluster, preferring `Local` to `FailOpen`.
     let without = parts.iter().filter(decided).filter(|part| part.cause.is_some());
     let without = without.max_by_key(|part| part.decided_by == DecidedBy::Local);
     let decided_by = without.map(|part| part.decided_by).unwrap_or_default();
     let cause = parts.iter_mut().filter_map(|part| part.cause.take()).max_by_key(Error::may_have_charged);
     let denials = || parts.iter().filter(|part| !part.allowed);
-    // One that never grants outlasts any wait.
+    // A denial without `retry_after` is permanent, so it counts as the longest wait.
     let wait = |part: &&Decision| (part.retry_after.is_none(), part.retry_after);
     let is = |one: &LimitDecision, asked: &Limit<'_>| *one.policy == *asked.policy && one.key == asked.key;
     let decides = |asked: &Limit<'_>| parts.iter().find(|part| part.limits.iter().any(|one| is(one, asked)));
@@ -284,7 +288,8 @@ fn merge(question: &Question<'_>, mut parts: Vec<Decision>) -> Decision {
 }
 
 impl Decision {
-    /// A denial whose granted limits were charged, and given back but for what `stays` charged, as far as is known.
+    /// Updates a denial after the refund of its allowed parts. `unrefunded` lists the receipts that are not known to be
+    /// refunded.
     fn gave_back(&mut self, stays: &[Receipt]) {
         for limit in &mut self.limits {
             limit.delay = None;
@@ -293,14 +298,14 @@ impl Decision {
                 limit.remaining = limit.remaining.saturating_add(limit.cost).min(limit.limit);
             }
         }
-        // Whatever is still charged is given back by whom it was taken.
+        // The client refunds any remaining charge itself, so the caller must not.
         self.taken = true;
         self.tighten();
     }
 }
 
 impl Inner {
-    /// The question cut by shard, in the order first named.
+    /// Splits `spec` into one spec per shard, ordered by each shard's first limit.
     fn by_shard<'a>(&self, question: &mut Question<'a>) -> Result<Vec<(ShardId, Question<'a>)>, Failure> {
         let mut groups: Vec<(ShardId, Question<'a>)> = Vec::new();
         for (shard, limit) in self.shards_of(question)?.into_iter().zip(&question.limits) {

@@ -1,4 +1,4 @@
-//! Something at most so often.
+//! Rate limiting for log messages that many requests can trigger.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{OnceLock, PoisonError, RwLock};
@@ -10,23 +10,24 @@ use tokio::time::Instant;
 
 use crate::caps;
 
-/// Lets one through each [`caps::LOG_EVERY`], and counts the others.
+/// Admits one event per [`caps::LOG_INTERVAL`], and counts the suppressed ones.
 #[derive(Debug, Default)]
 pub(crate) struct Throttle {
-    /// When the first one came.
+    /// The time of the first event.
     first: OnceLock<Instant>,
-    /// Nanoseconds from then until another is let through.
+    /// The time at which the next event is admitted, in nanoseconds since `first`.
     next: AtomicU64,
     held_back: AtomicU64,
 }
 
 impl Throttle {
-    /// How many were held back since the last that was let through; none where this one is held back as well.
+    /// Records an event. If it should be logged, returns the number suppressed since the last logged one; otherwise
+    /// returns `None`.
     pub(crate) fn pass(&self, now: Instant) -> Option<u64> {
         let since = nanos(now.saturating_duration_since(*self.first.get_or_init(|| now)));
         let next = self.next.load(Ordering::Relaxed);
         let later = since.saturating_add(nanos(caps::LOG_EVERY));
-        // Of those who come at the same time, one gets to set it.
+        // Of several concurrent events, only the one that wins the exchange is admitted.
         let passes =
             since >= next && self.next.compare_exchange(next, later, Ordering::Relaxed, Ordering::Relaxed).is_ok();
         if !passes {
@@ -41,13 +42,13 @@ pub(crate) fn nanos(span: Duration) -> u64 {
     u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Something of each policy at most so often. Nobody waits for another, unless a policy is met for the first time.
+/// One [`LogSampler`] per policy. Callers block each other only when a policy is seen for the first time.
 #[derive(Debug, Default)]
 pub(crate) struct PolicyThrottles(RwLock<HashMap<PolicyId, Throttle>>);
 
 impl PolicyThrottles {
-    /// Counts one more of that policy: how many there were since the last that was let through, this one included; none where
-    /// it is held back.
+    /// Records an event for `policy`. If it should be logged, returns the number of events since the last logged one,
+    /// including this one; otherwise returns `None`.
     pub(crate) fn pass(&self, policy: PolicyId, now: Instant) -> Option<u64> {
         let all = self.0.read().unwrap_or_else(PoisonError::into_inner);
         let known = all.get(&policy).map(|throttle| throttle.pass(now));
@@ -55,11 +56,11 @@ impl PolicyThrottles {
         known.unwrap_or_else(|| self.meet(policy, now)).map(|held_back| held_back + 1)
     }
 
-    /// The same for a policy that is not known yet.
+    /// Creates the sampler of a policy that is seen for the first time, and records the event in it.
     fn meet(&self, policy: PolicyId, now: Instant) -> Option<u64> {
         let mut all = self.0.write().unwrap_or_else(PoisonError::into_inner);
         if all.len() >= quorate_core::caps::POLICIES && !all.contains_key(&policy) {
-            // Most of them are of policies that were taken away.
+            // At this size, most entries belong to deleted policies.
             all.clear();
         }
         all.entry(policy).or_default().pass(now)
@@ -71,7 +72,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn one_a_second_passes() {
+    async fn admits_one_event_per_second() {
         let (throttle, start) = (Throttle::default(), Instant::now());
         let at = |ms| throttle.pass(start + Duration::from_millis(ms));
         assert_eq!(
@@ -81,10 +82,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_policy_passes_once_a_second() {
+    async fn admits_one_event_per_second_and_policy() {
         let (throttles, start) = (PolicyThrottles::default(), Instant::now());
         assert_eq!(throttles.pass(PolicyId(1), start), Some(1));
-        assert_eq!(throttles.pass(PolicyId(2), start), Some(1), "each for itself");
+        assert_eq!(throttles.pass(PolicyId(2), start), Some(1), "policies are sampled independently");
         for ms in [0, 500, 999] {
             assert_eq!(throttles.pass(PolicyId(1), start + Duration::from_millis(ms)), None);
         }
@@ -96,7 +97,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn all_who_come_at_the_same_time_are_counted() {
+    async fn concurrent_events_are_all_counted() {
         let (throttles, start) = (PolicyThrottles::default(), Instant::now());
         let told = || (0..1_000).filter_map(|_| throttles.pass(PolicyId(1), start)).sum::<u64>();
         let told: u64 = std::thread::scope(|scope| {

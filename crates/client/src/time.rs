@@ -1,22 +1,23 @@
-//! The cluster's logical time, as far as answers tell: so that windows that are decided in this process begin and end with
-//! the cluster's.
+//! Duration conversions, and an estimate of the cluster's clock that aligns the local fallback's windows with the
+//! cluster's.
 //!
-//! Every decision carries its stamp, and a stamp is no later than the moment at which its answer came. So the largest
-//! difference between the two that was ever seen is the nearest to the truth. Before the first answer it is this machine's wall clock,
-//! as it was when the client was born: what is decided here may begin before that answer, and its time is never corrected.
+//! Every decision carries a timestamp, which is never later than the arrival of its response. So the largest observed
+//! difference between timestamp and arrival time is the best estimate of the clock offset. Until the first response,
+//! the estimate is this machine's wall clock at the client's creation. The local fallback may start before that
+//! response, and its clock is never corrected.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use quorate_core::Stamp;
 use tokio::time::Instant;
 
-/// What is to be added to the time since the client was born.
+/// An estimate of the cluster's clock, as an offset from the time since the client was created.
 #[derive(Debug)]
 pub(crate) struct ClusterTime {
     born: Instant,
-    /// What the wall clock said then.
+    /// The wall-clock time at the client's creation.
     wall: Stamp,
-    /// 0 where no answer has told.
+    /// The estimated cluster time at the client's creation, in microseconds. 0 until the first response.
     offset: AtomicI64,
 }
 
@@ -25,17 +26,17 @@ impl ClusterTime {
         ClusterTime { born: Instant::now(), wall, offset: AtomicI64::new(0) }
     }
 
-    /// An answer that has just come was decided then.
+    /// Updates the estimate with the timestamp of a response that arrived at `now`.
     pub(crate) fn saw(&self, stamp: Stamp, now: Instant) {
         self.offset.fetch_max(stamp.0.saturating_sub(self.age(now)), Ordering::Relaxed);
     }
 
-    /// Microseconds since the client was born.
+    /// Returns the microseconds since the client was created.
     pub(crate) fn age(&self, now: Instant) -> i64 {
         i64::try_from(now.saturating_duration_since(self.born).as_micros()).unwrap_or(i64::MAX)
     }
 
-    /// The logical time at which the client was born.
+    /// Returns the estimated cluster time at which the client was created.
     pub(crate) fn birth(&self) -> Stamp {
         match self.offset.load(Ordering::Relaxed) {
             0 => self.wall,

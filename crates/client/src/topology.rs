@@ -1,8 +1,11 @@
-//! Who holds which arc, and who leads: the public picture of it.
+//! [`Topology`]: the public view of the cluster's nodes, shards and leaders.
 
 use quorate_core::{Epoch, NodeId, ShardId, Term};
 
-/// The cluster as the client knows it now.
+/// The cluster's nodes and shards, as last reported to the client. Returned by
+/// [`Client::topology`](crate::Client::topology).
+///
+/// # Examples
 ///
 /// ```
 /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -14,22 +17,24 @@ use quorate_core::{Epoch, NodeId, ShardId, Term};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Topology {
-    /// The cluster's id: 16 bytes, drawn when it was made.
+    /// The cluster's ID: 16 random bytes, chosen when it was created.
     pub cluster_id: Vec<u8>,
-    /// The cluster's name, for people.
+    /// The cluster's human-readable name.
     pub cluster_name: String,
-    /// The number of this topology; leaders change without a new one.
+    /// The version of this topology. A leader change does not increase it.
     pub epoch: Epoch,
-    /// Every node.
+    /// All nodes of the cluster.
     pub nodes: Vec<NodeInfo>,
-    /// Every shard, by its arc, ascending; together they cover the ring.
+    /// All shards, sorted by hash range. Together they cover the ring.
     pub shards: Vec<ShardInfo>,
-    /// How many clients are about, this one included once it has asked something, as far as the nodes know: at least that
-    /// many, for one that crashed counts for an hour more, and large numbers are rounded up. 0 where none is known of.
+    /// The nodes' estimate of the number of live clients, including this one once it has made a call, or 0 if unknown.
+    /// It errs on the high side: a crashed client counts for another hour, and large numbers are rounded up.
     pub live_clients: u64,
 }
 
-/// A node of the cluster.
+/// A node in a [`Topology`].
+///
+/// # Examples
 ///
 /// ```
 /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -42,15 +47,17 @@ pub struct Topology {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeInfo {
-    /// Its number.
+    /// The node's ID.
     pub id: NodeId,
-    /// host:port.
+    /// The node's address, as `host:port`.
     pub address: String,
-    /// Its zone; empty if none was set.
+    /// The node's zone, or an empty string if none is set.
     pub zone: String,
 }
 
-/// A shard of the cluster.
+/// A shard in a [`Topology`].
+///
+/// # Examples
 ///
 /// ```
 /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -63,27 +70,27 @@ pub struct NodeInfo {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ShardInfo {
-    /// Its number.
+    /// The shard's ID.
     pub id: ShardId,
-    /// The first place on the ring that it owns.
+    /// The first key hash that the shard owns.
     pub first: u64,
-    /// The last one; included.
+    /// The last key hash that the shard owns, inclusive.
     pub last: u64,
-    /// The nodes that hold a replica.
+    /// The nodes that hold a replica of the shard.
     pub replicas: Vec<NodeId>,
-    /// The node that leads it, as far as the client knows.
+    /// The shard's leader, if the client knows one.
     pub leader: Option<NodeId>,
-    /// The term of that leader.
+    /// The Raft term that `leader` refers to.
     pub term: Term,
 }
 
 impl Topology {
-    /// The shard of that number.
+    /// Returns the shard with the given ID, if there is one.
     pub fn shard(&self, id: ShardId) -> Option<&ShardInfo> {
         self.shards.iter().find(|shard| shard.id == id)
     }
 
-    /// The node of that number.
+    /// Returns the node with the given ID, if there is one.
     pub fn node(&self, id: NodeId) -> Option<&NodeInfo> {
         self.nodes.iter().find(|node| node.id == id)
     }

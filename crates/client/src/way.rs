@@ -1,4 +1,4 @@
-//! The way of a question: the policies that it names, looked up, and the shards that its keys fall to.
+//! Routes a check: resolves its policies and finds the shards that own its keys.
 
 use quorate_core::{Algorithm, Mode, PolicyId, ShardId};
 
@@ -8,10 +8,10 @@ use crate::question::{Limit, Question};
 use crate::queue::{Failure, Queue};
 use crate::routes::Routes;
 
-const MOVED_APART: &str = "the keys have moved to different shards meanwhile; nothing was charged: ask again";
+const MOVED_APART: &str = "a topology change moved the keys to different shards; nothing was charged: retry the call";
 
 impl Inner {
-    /// Whether the keys fall to several shards, so that it takes several commands.
+    /// Returns whether the keys belong to several shards, so that the check needs several commands.
     pub(crate) fn is_split(&self, question: &Question<'_>) -> bool {
         if question.limits.len() < 2 {
             return false;
@@ -20,18 +20,18 @@ impl Inner {
         routes.as_ref().is_some_and(|routes| apart(routes, question).is_some())
     }
 
-    /// Refuses a question that takes several commands.
+    /// Fails if the keys belong to several shards.
     pub(crate) fn on_one_shard(&self, question: &Question<'_>) -> Result<(), Error> {
         let routes = self.shared.routes.load();
         let Some((first, other)) = routes.as_ref().and_then(|routes| apart(routes, question)) else { return Ok(()) };
         Err(Error::invalid(format!(
-            "the keys {:?} ({}) and {:?} ({}) fall to different shards, and one command cannot charge both; give them a hash \
-             tag: write the part that they share in braces, as in {{acme}} and {{acme}}/7",
+            "the keys {:?} ({}) and {:?} ({}) belong to different shards, and one command cannot charge both; give them a hash \
+             tag: put their common part in braces, as in {{acme}} and {{acme}}/7",
             first.key, first.policy, other.key, other.policy
         )))
     }
 
-    /// The shard of each limit, all policies looked up.
+    /// Resolves the policies and returns the shard of each limit.
     pub(crate) fn shards_of(&self, question: &mut Question<'_>) -> Result<Vec<ShardId>, Failure> {
         let routes = self.shared.routes.load();
         let Some(routes) = routes.as_ref() else { return Err(self.unheard()) };
@@ -39,7 +39,7 @@ impl Inner {
         Ok(question.limits.iter().map(|limit| routes.shard_of(limit.key.as_bytes())).collect())
     }
 
-    /// Whether the policy gives whom it grants a place in a queue: a leaky bucket that is not disabled.
+    /// Returns whether `policy` is a leaky bucket and not disabled, so that an allowed check takes a slot in its queue.
     pub(crate) fn gives_places(&self, policy: PolicyId) -> bool {
         let routes = self.shared.routes.load();
         let policy = routes.as_ref().and_then(|routes| routes.policies.set.get(policy));
@@ -48,7 +48,7 @@ impl Inner {
     }
 }
 
-/// The first limit, and one on another shard than it, if there is any.
+/// If the keys belong to several shards, returns the first limit and a limit on another shard.
 fn apart<'q, 'a>(routes: &Routes, question: &'q Question<'a>) -> Option<(&'q Limit<'a>, &'q Limit<'a>)> {
     let [first, others @ ..] = &question.limits[..] else { return None };
     if others.is_empty() {
@@ -58,16 +58,18 @@ fn apart<'q, 'a>(routes: &Routes, question: &'q Question<'a>) -> Option<(&'q Lim
     Some((first, others.iter().find(|limit| routes.shard_of(limit.key.as_bytes()) != shard)?))
 }
 
-/// The queue of the shard that decides the question; its policies are looked up then.
+/// Resolves the policies of a single-shard check and returns the queue of its shard.
 pub(crate) fn way<'r>(routes: &'r Routes, question: &mut Question<'_>) -> Result<&'r Queue, Failure> {
     resolve(routes, question)?;
     let shard = match question.limits.first() {
         Some(first) if apart(routes, question).is_none() => routes.shard_of(first.key.as_bytes()),
         Some(_) => return Err(Failure::Moved(Error::new(ErrorKind::Unavailable, MOVED_APART))),
-        None => return Err(Failure::Final(Error::invalid("a check has to name at least one limit"))),
+        None => return Err(Failure::Final(Error::invalid("a check must have at least one limit"))),
     };
     let queue = routes.queue(shard).map(|queue| &**queue);
-    queue.ok_or_else(|| Failure::Final(Error::new(ErrorKind::Protocol, "the topology names an arc without its shard")))
+    queue.ok_or_else(|| {
+        Failure::Final(Error::new(ErrorKind::Protocol, "the topology assigns the key to a shard that it does not list"))
+    })
 }
 
 fn resolve(routes: &Routes, question: &mut Question<'_>) -> Result<(), Failure> {
@@ -79,13 +81,14 @@ fn unknown_policy(routes: &Routes, name: &str) -> Error {
     let near = names().min_by_key(|other| distance(name, other)).filter(|other| distance(name, other) <= 2);
     let hint = match near {
         Some(near) => format!("did you mean {near:?}?"),
-        None => "list the policies in force, or apply it first".to_owned(),
+        None => "list the existing policies, or apply this one first".to_owned(),
     };
-    let text = format!("policy {name:?} is not in force in policy set {}; {hint}", routes.policies.set.version);
+    let text = format!("policy {name:?} does not exist in policy set {}; {hint}", routes.policies.set.version);
     Error::new(ErrorKind::UnknownPolicy, text)
 }
 
-/// Where two names first differ counted from either end: enough to find a slip, without a dictionary.
+/// Approximates the edit distance: the length of the longer name without the common prefix and suffix. That is enough
+/// to detect a typo.
 fn distance(a: &str, b: &str) -> usize {
     let prefix = a.bytes().zip(b.bytes()).take_while(|(x, y)| x == y).count();
     let (a, b) = (&a.as_bytes()[prefix..], &b.as_bytes()[prefix..]);
@@ -98,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slip_is_near() {
+    fn typo_is_closer_than_an_unrelated_name() {
         assert!(distance("per-user", "per-usr") <= 2 && distance("per-user", "per-user") == 0);
         assert!(distance("per-user", "tenant") > 2);
     }

@@ -1,26 +1,28 @@
-//! How many commands of this client wait for a shard and are under way to it at once: no more than it lately had room for.
+//! The congestion window: bounds this client's queued and in-flight commands for a shard that was recently overloaded.
 //!
-//! A shard refuses what it would not answer in time. Each refusal costs it a message, and this client too; so where some of them
-//! came, the client refuses most of the others by itself, in less than a microsecond:
+//! A shard rejects commands that it could not answer in time, and each rejection costs both sides a message. So after
+//! some rejections, the client rejects most of the excess itself, in under a microsecond:
 //!
 //! ```text
-//!   a frame refused  ─► half of what was there      a frame answered ─► an eighth more of what was answered
-//!   nothing refused for a second ─► boundless
+//!   frame rejected ─► window = half of the outstanding commands
+//!   frame answered ─► window grows by an eighth of the answered commands
+//!   no rejection for a second ─► window is unlimited
 //! ```
 //!
-//! Halving and growing make clients of one shard come to about the same share of its room, whoever began.
+//! Halving and growing make the clients of a shard converge on roughly equal shares of its capacity, whichever started
+//! first.
 
 use tokio::time::Instant;
 
 use crate::caps;
 
-/// Boundless when it is new.
+/// The congestion window of one shard, initially unlimited.
 #[derive(Debug)]
 pub(crate) struct Window {
     commands: usize,
-    /// When the shard last refused something.
+    /// The time of the shard's last overload rejection.
     refused: Option<Instant>,
-    /// What was sent before belongs to the same refusal.
+    /// The time at which the window was last halved. Rejections of frames sent before then do not halve it again.
     cut: Option<Instant>,
 }
 
@@ -31,7 +33,7 @@ impl Default for Window {
 }
 
 impl Window {
-    /// Whether one more goes beside those that wait or are under way.
+    /// Returns whether the window has space for another command, with `outstanding` already queued or in flight.
     pub(crate) fn takes(&mut self, held: usize) -> bool {
         held < self.commands || self.is_over(Instant::now())
     }
@@ -44,7 +46,7 @@ impl Window {
         over
     }
 
-    /// What was sent then was refused, when so many were held.
+    /// Records an overload rejection of a frame sent at `sent`, while `outstanding` commands were queued or in flight.
     pub(crate) fn refused(&mut self, held: usize, sent: Instant, now: Instant) {
         self.refused = Some(now);
         if self.cut.is_none_or(|cut| cut <= sent) {
@@ -53,7 +55,7 @@ impl Window {
         }
     }
 
-    /// So many were answered.
+    /// Grows the window after the shard answered `commands` commands.
     pub(crate) fn answered(&mut self, commands: usize) {
         self.commands = self.commands.saturating_add(commands.div_ceil(8));
     }
@@ -66,7 +68,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn it_finds_what_there_is_room_for() {
+    async fn window_converges_on_the_shard_capacity() {
         let (mut window, mut refusals, mut sent) = (Window::default(), 0, 0);
         for _ in 0..1_000 {
             let now = Instant::now();
@@ -85,17 +87,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_round_of_refusals_is_one() {
+    async fn rejections_from_one_round_trip_halve_the_window_once() {
         let (mut window, sent) = (Window::default(), Instant::now());
         tokio::time::advance(Duration::from_millis(5)).await;
         (0..3).for_each(|_| window.refused(800, sent, Instant::now()));
         assert!(window.takes(399) && !window.takes(400));
         (0..20).for_each(|_| window.refused(1, Instant::now(), Instant::now()));
-        assert!(window.takes(0) && !window.takes(1), "one may always try");
+        assert!(window.takes(0) && !window.takes(1), "the window never shrinks below one command");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn it_is_forgotten_after_a_second() {
+    async fn window_is_unlimited_again_a_second_after_the_last_rejection() {
         let mut window = Window::default();
         window.refused(2, Instant::now(), Instant::now());
         tokio::time::advance(caps::REFUSAL_MEMORY - Duration::from_micros(1)).await;

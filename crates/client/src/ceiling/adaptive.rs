@@ -1,9 +1,10 @@
-//! A ceiling that finds its own height: lower while work takes longer than it used to, higher while it does not.
+//! An adaptive in-flight limit: it shrinks while work takes longer than usual, and grows otherwise.
 //!
-//! What is learned from is how long places are held, by Gradient2: the latest against the long-term mean. This file only makes
-//! the places as many as it says. A place too many is taken away when it is given back, so nobody is interrupted.
+//! The Gradient2 algorithm computes the limit by comparing how long the latest slot was held with the long-term mean.
+//! This module only resizes the semaphore to match. Surplus slots are removed when they are released, so no work is
+//! interrupted.
 //!
-//! Invariant: `total` is the number of places that are out or free.
+//! Invariant: `total` is the number of slots, held or free.
 
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,7 +17,7 @@ use tower_resilience_adaptive::{ConcurrencyAlgorithm as _, Gradient2};
 use crate::error::Error;
 
 pub(super) struct Adaptive {
-    /// Changed by one at a time.
+    /// Computes the limit. Its lock also serializes changes to the semaphore's size.
     learner: Mutex<Gradient2>,
     places: Arc<Semaphore>,
     total: Arc<AtomicUsize>,
@@ -29,7 +30,7 @@ impl fmt::Debug for Adaptive {
 }
 
 impl Adaptive {
-    /// It begins with the `least`, which `places` and `total` hold already.
+    /// Starts at a limit of `min`. The caller has already initialized `slots` and `total` to that value.
     pub(super) fn new(
         least: usize,
         most: usize,
@@ -37,11 +38,11 @@ impl Adaptive {
         total: Arc<AtomicUsize>,
     ) -> Result<Adaptive, Error> {
         let learner = Gradient2::builder().initial_limit(least).min_limit(least).max_limit(most).build();
-        let learner = learner.map_err(|error| Error::invalid(format!("no adaptive ceiling: {error}")))?;
+        let learner = learner.map_err(|error| Error::invalid(format!("invalid adaptive in-flight limit: {error}")))?;
         Ok(Adaptive { learner: Mutex::new(learner), places, total })
     }
 
-    /// A place is given back that was held so long.
+    /// Releases a slot that was held for `held_for`, and resizes the semaphore to the updated limit.
     pub(super) fn held(&self, permit: OwnedSemaphorePermit, span: Duration) {
         let learner = self.learner.lock().unwrap_or_else(PoisonError::into_inner);
         let total = self.total.load(Ordering::Relaxed);
@@ -67,7 +68,7 @@ mod tests {
     use crate::ceiling::Ceiling;
     use crate::error::ErrorKind;
 
-    /// As many at once as may be, again and again, each for so long.
+    /// In each of `rounds` rounds, takes every free slot and holds them all for `held_for`.
     async fn work(ceiling: &Ceiling, span: Duration, rounds: usize) {
         for _ in 0..rounds {
             let mut places = Vec::new();
@@ -81,7 +82,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn it_rises_while_work_is_quick_and_falls_while_it_is_slow() {
+    async fn limit_grows_while_work_is_fast_and_shrinks_while_it_is_slow() {
         let ceiling = Ceiling::adaptive(4, 64, 0).unwrap();
         assert_eq!(ceiling.limit(), 4);
         work(&ceiling, Duration::from_millis(10), 60).await;
@@ -96,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_that_cannot_be_are_refused() {
+    fn invalid_bounds_are_rejected() {
         for (least, most) in [(0, 4), (5, 4), (1, 1 << 21)] {
             assert_eq!(Ceiling::adaptive(least, most, 0).unwrap_err().kind(), ErrorKind::Invalid);
         }

@@ -1,10 +1,10 @@
-//! A ceiling of this process's own, enforced whatever the cluster says: so many at once, so many that wait, and everybody else is
-//! refused at once.
+//! A local concurrency limit with a bounded wait queue. Callers beyond both bounds are rejected immediately.
 //!
-//! It protects the process, not the limit: the cluster may be away, slow, or generous. So no failure policy has a say in it.
+//! It protects this process whether the cluster is down, slow or permissive, so the `on_unavailable` fallback never
+//! overrides it.
 //!
-//! Invariants: never more than [`Ceiling::limit`] places are given out; never more than `queue` wait; who waits is let in in the order
-//! of coming.
+//! Invariants: at most [`InFlightLimit::limit`] slots are held; at most `queue` callers wait; waiting callers are
+//! admitted in FIFO order.
 
 #[cfg(feature = "adaptive")]
 mod adaptive;
@@ -23,10 +23,13 @@ use crate::caps;
 use crate::error::{Error, ErrorKind};
 use crate::observe;
 
-/// A bound on what is under way at once. Clones share it.
+/// A limit on concurrent work in this process. Clones share the same slots.
 ///
-/// A client has one for its own calls ([`ClientBuilder::max_in_flight`](crate::ClientBuilder::max_in_flight)); make another
-/// to bound the requests that a service works on, and hold the [`Place`] while it does.
+/// A client can have one for its own calls: see [`ClientBuilder::max_in_flight`](crate::ClientBuilder::max_in_flight).
+/// To bound the requests that your service handles at once, create another and hold an [`InFlightGuard`] for the
+/// duration of each request.
+///
+/// # Examples
 ///
 /// ```
 /// # async fn f() -> Result<(), quorate_client::Error> {
@@ -44,7 +47,7 @@ use crate::observe;
 #[derive(Clone, Debug)]
 pub struct Ceiling {
     places: Arc<Semaphore>,
-    /// Places that are out or free.
+    /// The number of slots, held or free.
     total: Arc<AtomicUsize>,
     waiting: Arc<AtomicUsize>,
     queue: usize,
@@ -52,7 +55,9 @@ pub struct Ceiling {
     adaptive: Option<Arc<adaptive::Adaptive>>,
 }
 
-/// A place under a [`Ceiling`], free again when it is dropped.
+/// Holds one slot of an [`InFlightLimit`], and releases it when dropped.
+///
+/// # Examples
 ///
 /// ```
 /// use quorate_client::Ceiling;
@@ -63,9 +68,9 @@ pub struct Ceiling {
 /// # f().unwrap();
 /// ```
 #[derive(Debug)]
-#[must_use = "a place that is dropped is free again"]
+#[must_use = "dropping the guard releases its slot immediately"]
 pub struct Place {
-    /// There until it is dropped.
+    /// Always `Some`, except during `drop`.
     permit: Option<OwnedSemaphorePermit>,
     #[cfg(feature = "adaptive")]
     learns: Option<(Arc<adaptive::Adaptive>, Instant)>,
@@ -81,7 +86,7 @@ impl Drop for Place {
     }
 }
 
-/// One that waits, counted until it is dropped.
+/// Counts one waiting caller until it is dropped.
 struct Waiting(Arc<AtomicUsize>);
 
 impl Drop for Waiting {
@@ -91,14 +96,15 @@ impl Drop for Waiting {
 }
 
 impl Ceiling {
-    /// At most `max_in_flight` at once, 1 to 1,048,576, and at most `queue` that wait, up to as many.
+    /// Creates a limit of `max_in_flight` slots (1 to 1,048,576), for which up to `queue` callers (0 to 1,048,576) may
+    /// wait.
     ///
     /// # Errors
-    /// [`ErrorKind::Invalid`] where a number is out of these bounds.
+    /// Returns [`ErrorKind::Invalid`] if an argument is out of range.
     pub fn new(max_in_flight: usize, queue: usize) -> Result<Ceiling, Error> {
         if max_in_flight == 0 || max_in_flight > caps::CEILING || queue > caps::CEILING {
             return Err(Error::invalid(format!(
-                "a ceiling of {max_in_flight} in flight and {queue} waiting is none; allowed are 1 to {most} and 0 to {most}",
+                "invalid in-flight limit of {max_in_flight} in flight and {queue} waiting; the ranges are 1 to {most} and 0 to {most}",
                 most = caps::CEILING
             )));
         }
@@ -112,12 +118,15 @@ impl Ceiling {
         })
     }
 
-    /// A ceiling that finds its own height between `least`, with which it begins, and `most`: it learns from how long places are
-    /// held, and is lowered while they are held longer than they used to be. For the requests of a service rather than for
-    /// checks, whose time says nothing of what the service can bear. With the feature `adaptive`.
+    /// Creates a limit that adapts between `min`, its initial value, and `max`. It shrinks while slots are held longer
+    /// than usual, and grows otherwise. Requires the `adaptive` feature.
+    ///
+    /// Use it for your service's requests rather than for checks: the latency of a check says nothing about the
+    /// service's capacity.
     ///
     /// # Errors
-    /// [`ErrorKind::Invalid`] where a number is out of the bounds of [`new`](Self::new), or `least` is above `most`.
+    /// Returns [`ErrorKind::Invalid`] if an argument is outside the ranges of [`new`](Self::new), or if `min` is
+    /// greater than `max`.
     ///
     /// ```
     /// use quorate_client::Ceiling;
@@ -134,12 +143,13 @@ impl Ceiling {
         Ok(ceiling)
     }
 
-    /// Takes a place, or waits for one, for so long at most, if the queue has room.
+    /// Takes a slot. If none is free and the queue has space, waits up to `within` for one.
     ///
     /// # Errors
-    /// [`ErrorKind::Ceiling`] where it has none, or no place was free in time.
+    /// Returns [`ErrorKind::Ceiling`] if the queue is full, or if no slot became free in time.
     pub async fn enter(&self, within: Duration) -> Result<Place, Error> {
-        // Who is refused and tries again lets those who are to leave have their turn.
+        // Yield regularly, so that a caller that retries in a loop cannot starve the tasks that would release their
+        // slots.
         consume_budget().await;
         match self.try_enter() {
             Some(place) => Ok(place),
@@ -147,12 +157,12 @@ impl Ceiling {
         }
     }
 
-    /// How many may be under way at once now; it changes only where the ceiling is adaptive.
+    /// Returns the current number of slots. It changes only if the limit is adaptive.
     pub fn limit(&self) -> usize {
         self.total.load(Ordering::Relaxed)
     }
 
-    /// How many are under way now.
+    /// Returns the number of slots that are currently held.
     pub fn in_flight(&self) -> usize {
         self.limit().saturating_sub(self.places.available_permits())
     }
@@ -169,12 +179,12 @@ impl Ceiling {
         }
     }
 
-    /// Waits in the queue for a place; an error at once where the queue is full.
+    /// Joins the queue and returns a future that waits for a slot. Fails immediately if the queue is full.
     pub(crate) fn wait(&self, deadline: Instant) -> Result<BoxFuture<'static, Result<Place, Error>>, Error> {
         let waiting = Waiting(Arc::clone(&self.waiting));
         if self.waiting.fetch_add(1, Ordering::Relaxed) >= self.queue {
             observe::refused_by_ceiling();
-            return Err(self.refused("as many as may wait do so"));
+            return Err(self.refused("the wait queue is full"));
         }
         let ceiling = self.clone();
         let wait = async move {
@@ -183,7 +193,7 @@ impl Ceiling {
                 Ok(Ok(permit)) => Ok(ceiling.place(permit)),
                 _ => {
                     observe::refused_by_ceiling();
-                    Err(ceiling.refused("no place was free before the deadline"))
+                    Err(ceiling.refused("no slot became free before the deadline"))
                 }
             }
         };
@@ -192,7 +202,7 @@ impl Ceiling {
 
     fn refused(&self, why: &str) -> Error {
         let text = format!(
-            "this process's own ceiling of {} in flight and {} waiting is reached: {why}; nothing was asked of the cluster: shed load, or raise max_in_flight",
+            "the local in-flight limit of {} in flight and {} waiting is reached: {why}; nothing was sent to the cluster: shed load, or raise max_in_flight",
             self.limit(),
             self.queue
         );
@@ -207,7 +217,7 @@ mod tests {
     const SOON: Duration = Duration::from_millis(10);
 
     #[tokio::test(start_paused = true)]
-    async fn no_more_than_so_many_enter_and_no_more_than_so_many_wait() {
+    async fn bounds_both_held_slots_and_waiting_callers() {
         let ceiling = Ceiling::new(2, 1).unwrap();
         let (first, _second) = (ceiling.enter(SOON).await.unwrap(), ceiling.enter(SOON).await.unwrap());
         let mut third = Box::pin(ceiling.enter(SOON));
@@ -226,11 +236,11 @@ mod tests {
         assert!((&mut gone).now_or_never().is_none());
         drop(gone);
         drop(third);
-        assert!(ceiling.enter(SOON).now_or_never().unwrap().is_ok(), "who gave up waits no more");
+        assert!(ceiling.enter(SOON).now_or_never().unwrap().is_ok(), "a canceled waiter does not take the freed slot");
     }
 
     #[test]
-    fn a_ceiling_of_nothing_is_refused() {
+    fn out_of_range_limits_are_rejected() {
         for (calls, queue) in [(0, 1), (caps::CEILING + 1, 0), (1, caps::CEILING + 1)] {
             assert_eq!(Ceiling::new(calls, queue).unwrap_err().kind(), ErrorKind::Invalid);
         }

@@ -1,7 +1,7 @@
-//! Frames that belong to no session: one opens a session, one ends it, one probes whether the shard answers.
+//! Frames that the client sends for itself, outside any session: to open a session, close one, or probe a shard.
 //!
-//! None carries anybody's command, so one whose answer does not come is simply done again: a session too many expires. A probe
-//! ends a session that never was: it changes nothing, and takes the way through the log that a check takes.
+//! They carry no caller's command, so one that gets no response can safely be sent again; a surplus session just
+//! expires. A probe closes a nonexistent session: it changes nothing, but goes through the shard's log like a check.
 
 use quorate_core::{NodeId, SessionId};
 use quorate_proto::convert::{FrameHead, FramePacker};
@@ -12,15 +12,15 @@ use super::lane::{Lane, Turn};
 use super::links::{Generation, Reach};
 use crate::caps;
 
-/// An errand under way.
+/// An internal frame that is awaiting its response.
 pub(crate) struct Errand {
     pub(super) sent: Sent,
     pub(super) kind: Kind,
-    /// Then it is given up, and done again.
+    /// The time at which the frame is abandoned, so that a new one can be sent.
     pub(super) until: Instant,
 }
 
-/// What an errand is for.
+/// The purpose of an internal frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Open,
@@ -28,21 +28,22 @@ pub(super) enum Kind {
     Probe,
 }
 
-/// No session has this number.
+/// A session ID that no shard ever assigns.
 const NO_SESSION: SessionId = SessionId(0);
 
 impl Lane {
-    /// False where the stream takes nothing.
+    /// Sends a request to open a session. Returns false if the stream does not accept the frame.
     pub(super) fn open_session(&mut self, node: NodeId, generation: Generation, turn: &mut Turn<'_>) -> bool {
         self.run_errand(node, generation, Kind::Open, turn, |packer| packer.open_session(0))
     }
 
-    /// False where the stream takes nothing.
+    /// Sends a circuit-breaker probe. Returns false if the stream does not accept the frame.
     pub(super) fn probe(&mut self, node: NodeId, generation: Generation, turn: &mut Turn<'_>) -> bool {
         self.run_errand(node, generation, Kind::Probe, turn, |packer| packer.close_session(0, NO_SESSION))
     }
 
-    /// Ends the session once nothing is under way; true when nothing is left to do.
+    /// Advances the shutdown: closes the session once no frames are in flight. Returns true when there is nothing left
+    /// to wait for.
     pub(crate) fn leave(&mut self, turn: &mut Turn<'_>) -> bool {
         let Some(session) = self.session.filter(|_| self.flights.is_empty()) else { return self.flights.is_empty() };
         if self.errand.take_if(|errand| errand.kind == Kind::Probe).is_none() && self.errand.is_some() {
@@ -55,7 +56,7 @@ impl Lane {
             }
             _ => false,
         };
-        // What cannot be closed now expires by itself.
+        // If the session cannot be closed now, it expires on its own.
         !sent
     }
 

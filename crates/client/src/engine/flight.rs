@@ -1,4 +1,4 @@
-//! One frame under way: its number in the session, where it was sent, and whether it may have been executed.
+//! The state of one frame in flight: its sequence number, its attempts, and whether it may have been executed.
 
 use std::collections::BTreeSet;
 
@@ -14,28 +14,29 @@ use crate::pack::Sealed;
 #[derive(Debug)]
 pub(crate) struct Flight {
     pub(crate) sealed: Sealed,
-    /// Its place in a session; none before it has one. Once it may have been executed, it is never given another.
+    /// The frame's session and sequence number, once assigned. They never change after the frame may have been
+    /// executed.
     pub(crate) number: Option<(SessionId, Sequence)>,
-    /// The attempt that is awaited; none while it has to be sent.
+    /// The attempt that is awaiting a response, or `None` if the frame needs to be sent.
     pub(crate) sent: Option<Sent>,
-    /// The tag of every attempt: each may be answered still.
+    /// The tags of all attempts, because any of them may still get a response.
     tags: SmallVec<[u64; 2]>,
-    /// An attempt before the awaited one may have been executed, and was not answered in full.
+    /// Whether an earlier attempt may have been executed without being answered in full.
     pub(crate) may_have_run: bool,
-    /// Places that the awaited attempt refused because it knows no such session.
+    /// The positions of the commands that the current attempt had rejected because the session is unknown.
     turned_down: BTreeSet<u32>,
-    /// Not later than when the first command in it is due.
+    /// A lower bound on the time at which the first command in the frame times out.
     pub(crate) earliest: Option<Instant>,
 }
 
-/// An attempt.
+/// One transmission of a frame.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sent {
     pub(crate) node: NodeId,
     pub(crate) generation: Generation,
     pub(crate) tag: u64,
     pub(crate) at: Instant,
-    /// When to ask elsewhere who leads, if no answer has come.
+    /// The next time at which, still without a response, the client should ask another node for the topology.
     pub(crate) nudge: Instant,
 }
 
@@ -48,7 +49,7 @@ impl Sent {
         (self.node, self.generation) == (node, generation)
     }
 
-    /// Whether it is time to ask elsewhere; says so once in a while.
+    /// Returns whether the attempt has stalled. Returns true at most once per [`caps::STALL_TIMEOUT`].
     pub(crate) fn is_due(&mut self, now: Instant) -> bool {
         let due = self.nudge <= now;
         if due {
@@ -59,7 +60,7 @@ impl Sent {
 }
 
 impl Flight {
-    /// Whether no attempt was made yet.
+    /// Returns whether the frame has never been sent.
     pub(crate) fn is_unsent(&self) -> bool {
         self.tags.is_empty()
     }
@@ -81,12 +82,12 @@ impl Flight {
         self.tags.contains(&tag)
     }
 
-    /// Whether no attempt was made after that one.
+    /// Returns whether `tag` belongs to the most recent attempt.
     pub(crate) fn is_last(&self, tag: u64) -> bool {
         self.tags.last() == Some(&tag)
     }
 
-    /// Whether that attempt is the awaited one.
+    /// Returns whether `tag` belongs to the attempt that is awaiting a response.
     pub(crate) fn awaits(&self, tag: u64) -> bool {
         self.sent.is_some_and(|sent| sent.tag == tag)
     }
@@ -100,13 +101,14 @@ impl Flight {
         self.sent = Some(sent);
     }
 
-    /// The awaited attempt was refused as a whole: it has executed nothing.
+    /// Records that the node rejected the whole current attempt without executing any of it.
     pub(crate) fn refused(&mut self) {
         self.sent = None;
     }
 
-    /// The awaited attempt was refused for these places, since its session is not known. Where that holds for all that is
-    /// awaited, the whole attempt was refused. To be called once for a message: it looks at every place of the frame.
+    /// Records that the commands at `positions` were rejected because the session is unknown. If that now covers every
+    /// awaited command, the whole attempt counts as rejected. Call this once per response, not per command: it scans
+    /// the whole frame.
     pub(crate) fn turned_down(&mut self, places: Vec<u32>) {
         self.turned_down.extend(places);
         if self.sealed.awaited_places().all(|awaited| self.turned_down.contains(&awaited)) {
@@ -114,17 +116,18 @@ impl Flight {
         }
     }
 
-    /// Nobody will say any more what became of the awaited attempt.
+    /// Records that the outcome of the current attempt will never be known, so the frame may have been executed.
     pub(crate) fn lost(&mut self) {
         self.may_have_run |= self.sent.take().is_some();
     }
 
-    /// Whether anything of what is still awaited may have been executed.
+    /// Returns whether any command that is still awaited may have been executed.
     pub(crate) fn may_have_charged(&self) -> bool {
         self.may_have_run || self.sent.is_some()
     }
 
-    /// It belongs to a session that is gone and was certainly not executed: it can have another number.
+    /// Clears the frame's sequence number if it belongs to `lost_session` and the frame was certainly not executed, so
+    /// that a new session can send it.
     pub(crate) fn renumber(&mut self, gone: SessionId) {
         if self.sent.is_none() && !self.may_have_run && self.number.is_some_and(|(session, _)| session == gone) {
             self.number = None;
@@ -145,7 +148,7 @@ mod tests {
     use crate::routes::ClusterMark;
 
     #[tokio::test(start_paused = true)]
-    async fn a_full_frame_is_turned_down_message_by_message() {
+    async fn frame_is_renumbered_only_after_every_command_is_rejected() {
         let now = Instant::now();
         let part = Part { cluster: ClusterMark::default(), receipt: Receipt::default(), items: Vec::new() };
         let mut pack = Pack::default();
@@ -160,7 +163,7 @@ mod tests {
         let (first, second): (Vec<u32>, Vec<u32>) = flight.sealed.awaited_places().partition(|place| place % 2 == 0);
         flight.turned_down(first);
         flight.renumber(session);
-        assert!(flight.awaits(1) && flight.number.is_some(), "the others may be executed yet");
+        assert!(flight.awaits(1) && flight.number.is_some(), "the remaining commands may still be executed");
         flight.turned_down(second);
         flight.renumber(session);
         assert!(!flight.awaits(1) && flight.number.is_none() && !flight.may_have_charged());

@@ -1,7 +1,7 @@
-//! Attempts whose callers have all gone before they were answered: they had less time than others give.
+//! Attempts whose callers all gave up before the response arrived, typically because they had short deadlines.
 //!
-//! What is answered then is of no use to them, but it shows how the shard is. Without that, callers in a hurry would open the breaker for
-//! everybody.
+//! The response is useless to those callers, but still shows that the shard is healthy. Ignoring it would let callers
+//! with short deadlines open the circuit breaker for everyone.
 
 use std::time::Duration;
 
@@ -12,14 +12,15 @@ use super::flight::Sent;
 use super::links::Generation;
 use crate::caps;
 
-/// Some of those that can still be answered in time: within the `patience` that the breaker goes by.
+/// A bounded set of abandoned attempts that can still get a response within `threshold`, the breaker's slow-call
+/// threshold.
 #[derive(Debug, Default)]
 pub(super) struct Gone {
     attempts: Vec<Sent>,
 }
 
 impl Gone {
-    /// One more. Where there are too many, the older ones stay: they are the next to be answered.
+    /// Adds an attempt. If the set is full it is dropped, because the older attempts will be answered first.
     pub(super) fn add(&mut self, sent: Sent, patience: Duration, now: Instant) {
         self.attempts.retain(|one| now <= one.at + patience);
         if self.attempts.len() < caps::GONE_ATTEMPTS {
@@ -27,13 +28,13 @@ impl Gone {
         }
     }
 
-    /// The one with that tag, which is answered now; none where it is not known, or too late.
+    /// Removes and returns the attempt with `tag`. Returns `None` if it is not tracked or its response is late.
     pub(super) fn answered(&mut self, tag: u64, patience: Duration, now: Instant) -> Option<Sent> {
         let at = self.attempts.iter().position(|one| one.tag == tag)?;
         Some(self.attempts.swap_remove(at)).filter(|one| now <= one.at + patience)
     }
 
-    /// That stream is over: nothing on it is answered any more.
+    /// Removes the attempts on a broken stream, which will never get a response.
     pub(super) fn broken(&mut self, node: NodeId, generation: Generation) {
         self.attempts.retain(|one| !one.is_on(node, generation));
     }

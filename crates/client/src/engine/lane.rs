@@ -1,21 +1,24 @@
-//! The way to one shard: its session, the frames under way, and what to do when they do not come back.
+//! The sender for one shard: it owns the session and the frames in flight, and resends frames that get no response.
 //!
 //! ```text
-//!  queue ──take──► flight: no number ──session──► numbered ──send──► sent ──answers──► gone
+//!  queue ──take──► frame: no number ───session──► numbered ──send──► sent ──responses──► done
 //!                     ▲                              ▲                │
-//!                     │ session unknown,             └── refused, or the stream broke
+//!                     │ session unknown,             └── rejected, or the stream broke
 //!                     └ certainly not executed           (then it may have run)
 //! ```
 //!
 //! Invariants:
-//! - A frame keeps its number once it may have been executed: sent again, it gets its first answers. It gets another one
-//!   only where every attempt was refused. So nothing is charged twice.
-//! - A command whose fate cannot be learned is answered as one that may have been charged, never asked anew.
-//! - `lowest_unanswered` is not above any frame of the session whose answers are still awaited.
-//! - At most [`caps::FRAMES_IN_FLIGHT`] frames are under way, within [`caps::SESSION_SPAN`].
-//! - What nobody waits for is not sent (again).
+//! - A frame keeps its sequence number once it may have been executed, so a resend gets the original responses. It is
+//!   renumbered only if every attempt was rejected. Therefore nothing is charged twice.
+//! - A command whose outcome cannot be determined fails as "may have been charged". It is never submitted as a new
+//!   command.
+//! - `lowest_unanswered` never exceeds the number of a frame of the session that is still awaiting responses.
+//! - At most [`caps::FRAMES_IN_FLIGHT`] frames are in flight, with sequence numbers within [`caps::SESSION_SPAN`] of
+//!   each other.
+//! - A command that no caller waits for is not sent or resent.
 //!
-//! No I/O and no clock: the engine calls, and `Turn` is all that a lane can reach.
+//! The sender does no I/O and reads no clock. The engine drives it, and passes everything it needs in a
+//! [`SendContext`].
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -38,16 +41,16 @@ use crate::queue::{Closed, Failure, Queue};
 use crate::time::ClusterTime;
 use crate::topology::ShardInfo;
 
-/// What a lane can reach during one turn of the engine.
+/// The engine's state that a sender can use during one pass of the event loop.
 pub(crate) struct Turn<'a> {
     pub(crate) now: Instant,
     pub(crate) epoch: Epoch,
-    /// An answer within this is in time.
+    /// The circuit breaker counts a slower response than this as late.
     pub(crate) patience: Duration,
     pub(crate) links: &'a mut Links,
     pub(crate) chance: &'a mut Chance,
     pub(crate) time: &'a ClusterTime,
-    /// The last tag given; unique in this client.
+    /// The last tag assigned to an attempt. Tags are unique within this client.
     pub(crate) tag: &'a mut u64,
 }
 
@@ -62,30 +65,30 @@ pub(crate) struct Lane {
     pub(super) shard: ShardId,
     pub(super) queue: Arc<Queue>,
     replicas: Vec<NodeId>,
-    /// As the topology says.
+    /// The leader according to the topology.
     leader: Option<NodeId>,
     term: Term,
-    /// Whom to ask next.
+    /// The node to send to next.
     pub(super) target: Option<NodeId>,
     pub(super) session: Option<SessionId>,
-    /// A session was asked for, or the end of one.
+    /// The outstanding session open, session close or probe, if any.
     pub(super) errand: Option<Errand>,
     next_sequence: u64,
     pub(super) flights: Vec<Flight>,
     pub(super) gone: Gone,
-    /// Commands in them that somebody waited for after the last turn.
+    /// The number of awaited commands in `frames`, as last reported to the queue.
     under_way: usize,
-    /// Nothing is sent before that moment.
+    /// The end of the current backoff. Nothing is sent before then.
     pub(super) pause: Option<Instant>,
-    /// From then on the connection to the target is too long in coming: another replica is asked.
+    /// The time at which the sender stops waiting for the connection to `target` and tries another replica.
     dialled: Option<Instant>,
-    /// In a row.
+    /// The number of consecutive failures, which determines the backoff.
     pub(super) failures: u32,
-    /// A node named another as the leader, since the last pause.
+    /// Whether the sender has followed a leader redirect since the last backoff.
     pub(super) redirected: bool,
     pub(super) trouble: Option<Trouble>,
     breaker: Breaker,
-    /// The queue may hold something, and something may become late at that time.
+    /// Whether the queue may be non-empty, and a lower bound on the first timeout in it.
     queued: bool,
     queue_deadline: Option<Instant>,
 }
@@ -116,13 +119,13 @@ impl Lane {
         }
     }
 
-    /// The bell rang: something waits.
+    /// Handles the queue's notification that it has new commands.
     pub(crate) fn ring(&mut self) {
         self.queued = true;
         self.queue_deadline = self.queue.heard();
     }
 
-    /// Takes in what the topology says of the shard. Frames at a node that does not lead any more go to the one that does.
+    /// Applies the shard's entry in a new topology. Frames sent to a former leader are resent to the new one.
     pub(crate) fn follow(&mut self, info: &ShardInfo) {
         self.replicas.clone_from(&info.replicas);
         if (info.term, info.leader) == (self.term, self.leader) {
@@ -143,7 +146,7 @@ impl Lane {
         }
     }
 
-    /// The stream is over: nobody says any more what became of the frames on it.
+    /// Handles a broken stream. The frames sent on it will get no response and may have been executed.
     pub(crate) fn broken(&mut self, node: NodeId, generation: Generation, why: &str, turn: &mut Turn<'_>) {
         self.gone.broken(node, generation);
         for flight in &mut self.flights {
@@ -160,13 +163,14 @@ impl Lane {
     }
 
     pub(super) fn unreachable(&mut self, node: NodeId, why: &str, turn: &mut Turn<'_>) {
-        let text = format!("node {node} at {} cannot be reached: {why}", turn.links.address(node));
+        let text = format!("node {node} at {} is unreachable: {why}", turn.links.address(node));
         self.trouble = Some(Trouble::new(ErrorKind::Unavailable, text));
         self.turn_away(node, turn.links);
         self.back_off(turn);
     }
 
-    /// Sends whatever can be sent now.
+    /// Expires overdue commands, sends as many frames as possible, and reports the number of commands in flight to the
+    /// queue.
     pub(crate) fn pump(&mut self, turn: &mut Turn<'_>) {
         self.send_what_can_be_sent(turn);
         let under_way = self.flights.iter().map(|flight| flight.sealed.awaited()).sum();
@@ -187,7 +191,7 @@ impl Lane {
         };
         let mut reach = turn.links.reach(node, turn.now);
         if matches!(reach, Reach::Connecting) && self.dialled.take_if(|until| *until <= turn.now).is_some() {
-            let text = format!("node {node} at {} takes no connection yet", turn.links.address(node));
+            let text = format!("node {node} at {} has not accepted the connection yet", turn.links.address(node));
             self.trouble = Some(Trouble::new(ErrorKind::Unavailable, text));
             self.turn_away(node, turn.links);
             node = self.target().unwrap_or(node);
@@ -207,7 +211,7 @@ impl Lane {
         if self.session.is_none() && self.errand.is_none() && !self.open_session(node, generation, turn) {
             return self.congested(node, turn);
         }
-        // Where a session is being opened, that is the probe.
+        // An outstanding request to open a session doubles as the probe.
         if self.breaker.is_open() && self.errand.is_none() && !self.probe(node, generation, turn) {
             return self.congested(node, turn);
         }
@@ -221,7 +225,8 @@ impl Lane {
         }
     }
 
-    /// Makes the oldest pack a flight, if there is room for one and a session for it.
+    /// Moves the oldest queued frame to `frames`. Returns false if there is none, there is no session, or a limit on
+    /// frames in flight is reached.
     fn take_next(&mut self) -> bool {
         let Some(session) = self.session.filter(|_| self.queued && self.flights.len() < caps::FRAMES_IN_FLIGHT) else {
             return false;
@@ -282,16 +287,17 @@ impl Lane {
         self.next_sequence = 1;
     }
 
-    /// Answers what is too late, and forgets what nobody waits for.
+    /// Fails commands whose deadline has passed, drops those that no caller waits for, and reports timeouts to the
+    /// circuit breaker.
     fn expire(&mut self, turn: &mut Turn<'_>) {
         let (now, patience, missed) = (turn.now, turn.patience, Cell::new(0));
         let miss = || missed.set(missed.get() + 1);
-        // Who had no time to be sent was let down by the shard only where that holds up the others as well.
+        // A command that times out in the queue counts against the shard only if the shard is what blocks the queue.
         let is_held_up =
             self.trouble.is_some() || self.errand.is_some() || self.flights.len() >= caps::FRAMES_IN_FLIGHT;
         let miss_in_line = || missed.set(missed.get() + u32::from(is_held_up));
         let late = |charged| late(self.shard, self.trouble.as_ref(), charged);
-        // Callers may have gone while nothing was sent: what they asked for makes room.
+        // Also sweep the queue after a backoff, to free the space of callers that gave up meanwhile.
         let paused = self.pause.take_if(|until| *until <= now).is_some();
         if paused || self.queue_deadline.is_some_and(|deadline| deadline <= now) {
             self.queue_deadline = self.queue.expire(now, Late { missed: &miss_in_line, error: &|| late(false) });
@@ -318,7 +324,7 @@ impl Lane {
         }
     }
 
-    /// That attempt was answered. In time, it shows that the shard can be asked again; too late, it does not.
+    /// Reports the response to `attempt` to the circuit breaker. Only a timely response counts toward closing it.
     pub(super) fn proved(&mut self, attempt: Sent, turn: &mut Turn<'_>) {
         let took = turn.now.saturating_duration_since(attempt.at);
         if self.breaker.answered(took, turn.patience, turn.now) {
@@ -333,14 +339,15 @@ impl Lane {
         }
     }
 
-    /// Whether a node has not answered for a while. Every attempt is looked at, as each says so only once in a while.
+    /// Returns whether any attempt has stalled. It does not short-circuit, because each stalled attempt must restart
+    /// its timer.
     pub(crate) fn is_overdue(&mut self, now: Instant) -> bool {
         let flights = self.flights.iter_mut().filter_map(|flight| flight.sent.as_mut());
         let sent = flights.chain(self.errand.as_mut().map(|errand| &mut errand.sent));
         sent.filter_map(|sent| sent.is_due(now).then_some(())).count() > 0
     }
 
-    /// When the lane wants a turn even if nothing happens.
+    /// Returns the next time at which the sender has work to do even if no event arrives.
     pub(crate) fn next_turn(&self) -> Option<Instant> {
         let flights = self.flights.iter().flat_map(|f| [f.earliest, f.sent.map(|sent| sent.nudge)]);
         let errand = self.errand.iter().flat_map(|errand| [Some(errand.until), Some(errand.sent.nudge)]);
@@ -362,12 +369,12 @@ impl Lane {
             })
     }
 
-    /// Whom to ask: who is known to lead, else one replica after another.
+    /// Returns the node to send to: the current target, else the known leader, else the first replica.
     pub(super) fn target(&self) -> Option<NodeId> {
         self.target.or(self.leader).or_else(|| self.replicas.first().copied())
     }
 
-    /// Asks another replica next: one that is connected, if there is any.
+    /// Moves the target to the next replica after `from`, preferring one that is already connected.
     pub(super) fn turn_away(&mut self, from: NodeId, links: &Links) {
         let at = self.replicas.iter().position(|node| *node == from).map_or(0, |at| at + 1);
         let (before, after) = self.replicas.split_at(at);
@@ -385,31 +392,32 @@ impl Lane {
     }
 
     fn congested(&mut self, node: NodeId, turn: &mut Turn<'_>) {
-        let text = format!("the connection to node {node} at {} takes no more", turn.links.address(node));
+        let text = format!("the send buffer of the connection to node {node} at {} is full", turn.links.address(node));
         self.trouble = Some(Trouble::new(ErrorKind::Overloaded, text));
         self.back_off(turn);
     }
 
-    /// Takes nothing more. What waits was not sent; what is under way is still awaited.
+    /// Closes the queue and fails the commands in it, which were never sent. Frames in flight keep waiting for their
+    /// responses.
     pub(crate) fn close(&mut self, why: Closed) {
         for pack in self.queue.close(why) {
             pack.seal().fail(|| why.failure());
         }
-        // Nothing is worth a probe any more.
+        // Reset the breaker so that no more probes are sent.
         self.breaker = Breaker::default();
         self.queue.gate.open();
         self.queued = false;
         self.queue_deadline = None;
     }
 
-    /// Gives up what is still under way.
+    /// Fails all commands that are still in flight.
     pub(crate) fn abandon(&mut self, why: Closed) {
         for flight in &mut self.flights {
             let charged = flight.may_have_charged();
             flight.sealed.fail(|| match why {
                 Closed::Client if charged => Failure::Final(Error::abandoned()),
                 Closed::Shard if charged => {
-                    Failure::Final(unknown(self.shard, "the shard is not part of the topology any more"))
+                    Failure::Final(unknown(self.shard, "the shard was removed from the topology"))
                 }
                 _ => why.failure(),
             });
@@ -418,16 +426,16 @@ impl Lane {
     }
 }
 
-/// What became of handing a flight over.
+/// The result of trying to send one frame.
 enum Handed {
-    /// Or there is nothing to do, or it is not possible yet.
+    /// The frame stays in flight: it was sent, had already been sent, or is waiting for a session.
     Over,
-    /// Nobody waits for it any more.
+    /// No caller waits for the frame any more, so it can be removed.
     Dropped,
     Congested,
 }
 
-/// The time that is left, in microseconds; at least one: 0 would be no bound.
+/// Returns the time left in microseconds. The minimum is 1, because 0 means "no deadline" on the wire.
 fn budget(until: Instant, now: Instant) -> u64 {
     u64::try_from(until.saturating_duration_since(now).as_micros()).unwrap_or(u64::MAX).max(1)
 }

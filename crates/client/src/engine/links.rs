@@ -1,8 +1,11 @@
-//! One stream of frames to each node that leads something, opened when it is needed.
+//! The frame streams to the nodes: at most one per node, opened on demand.
 //!
-//! Invariants: a frame is handed over only to a stream that is up, so one that was never handed over was never seen; what
-//! waits for a connection is bounded (a full stream takes nothing); a stream that owes an answer and says nothing for
-//! [`caps::SILENCE`] is broken off, so that a node that hangs does not hold what it was sent for ever.
+//! Invariants:
+//! - A frame is only passed to an open stream, so a frame that [`Connections::send`] did not accept was never seen by a
+//!   node.
+//! - Each stream's send buffer is bounded, and a full one accepts nothing.
+//! - A stream with an outstanding frame is closed after [`caps::SILENT_STREAM_TIMEOUT`] without a response, so that a
+//!   hung node cannot hold frames forever.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,14 +23,14 @@ use crate::caps;
 use crate::topology::Topology;
 use crate::wire::{Incoming, Wire, WireError};
 
-/// Which of the streams to a node, one after another.
+/// Distinguishes successive streams to the same node, so that events from an old stream are ignored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Generation(u64);
 
 pub(crate) struct Links {
     wire: Arc<dyn Wire>,
     events: mpsc::Sender<Event>,
-    /// The id of the cluster that they are of.
+    /// The ID of the cluster that the nodes belong to.
     cluster: Arc<[u8]>,
     links: BTreeMap<NodeId, Link>,
     next: u64,
@@ -40,7 +43,7 @@ struct Link {
 }
 
 enum State {
-    /// Not before that moment again, because of that.
+    /// Not connected. Holds the earliest time to reconnect, and the last error.
     Idle(Instant, WireError),
     Connecting(Stream),
     Up(Stream, Owing),
@@ -52,15 +55,15 @@ struct Stream {
     task: AbortHandle,
 }
 
-/// Since when a stream that owes an answer has said nothing.
+/// The time since which a stream has been waiting for a response without receiving any.
 type Owing = Option<Instant>;
 
-/// How a node can be reached now.
+/// The current state of the connection to a node.
 pub(crate) enum Reach {
     Up(Generation),
-    /// An event will tell.
+    /// A connection attempt is in progress. An [`Event`] will report its result.
     Connecting,
-    /// Not for now, because of that.
+    /// The node is unreachable for now, because of this error.
     Down(WireError),
 }
 
@@ -75,7 +78,8 @@ impl Links {
         Links { wire, events, cluster: Arc::default(), links: BTreeMap::new(), next: 1 }
     }
 
-    /// Takes in the nodes' addresses. Gives the streams that were ended because their node has moved or gone, or is another cluster's.
+    /// Applies a new topology. Returns the streams that were closed because their node changed its address, was
+    /// removed, or belongs to the previous cluster.
     pub(crate) fn follow(&mut self, topology: &Topology, now: Instant) -> Vec<(NodeId, Generation)> {
         let mut ended = Vec::new();
         let is_known = *self.cluster == *topology.cluster_id;
@@ -101,18 +105,19 @@ impl Links {
     }
 
     pub(crate) fn address(&self, node: NodeId) -> &str {
-        self.links.get(&node).map_or("an address that is not known", |link| &link.address)
+        self.links.get(&node).map_or("an unknown address", |link| &link.address)
     }
 
-    /// Whether a stream to that node is up.
+    /// Returns whether a stream to `node` is open.
     pub(crate) fn is_up(&self, node: NodeId) -> bool {
         self.links.get(&node).is_some_and(|link| matches!(link.state, State::Up(..)))
     }
 
-    /// Whether frames can go to that node; connects if that may help.
+    /// Returns the state of the connection to `node`. Starts connecting if there is no stream and the backoff has
+    /// passed.
     pub(crate) fn reach(&mut self, node: NodeId, now: Instant) -> Reach {
         let Some(link) = self.links.get_mut(&node) else {
-            return Reach::Down(WireError::new("the topology has no such node"));
+            return Reach::Down(WireError::new("the node is not in the topology"));
         };
         match &link.state {
             State::Up(stream, _) => return Reach::Up(stream.generation),
@@ -139,7 +144,8 @@ impl Links {
         };
     }
 
-    /// The stream is gone; the next comes after a backoff. False where that stream was not the current one.
+    /// Records that a stream broke, and starts the backoff before reconnecting. Returns false if it was not the node's
+    /// current stream.
     pub(crate) fn broken(
         &mut self,
         node: NodeId,
@@ -158,7 +164,8 @@ impl Links {
         true
     }
 
-    /// Hands a frame over; false where the stream is full or no longer that one.
+    /// Passes a frame to a stream. Returns false if the stream's buffer is full or `generation` is no longer the open
+    /// stream.
     pub(crate) fn send(&mut self, node: NodeId, generation: Generation, frame: v1::Frame, now: Instant) -> bool {
         let Some(Link { state: State::Up(stream, owing), .. }) = self.links.get_mut(&node) else { return false };
         if stream.generation != generation || stream.frames.try_send(frame).is_err() {
@@ -168,7 +175,7 @@ impl Links {
         true
     }
 
-    /// A node said something.
+    /// Records a response on a stream, which resets its silence timer and its backoff.
     pub(crate) fn heard(&mut self, node: NodeId, generation: Generation) {
         let Some(link) = self.links.get_mut(&node) else { return };
         if let State::Up(stream, owing) = &mut link.state
@@ -179,7 +186,7 @@ impl Links {
         }
     }
 
-    /// The streams that have owed an answer for too long.
+    /// Returns the streams that have waited too long for a response.
     pub(crate) fn silent(&self, now: Instant) -> Vec<(NodeId, Generation)> {
         let silent = |(id, link): (&NodeId, &Link)| match &link.state {
             State::Up(stream, Some(since)) if *since + caps::SILENCE <= now => Some((*id, stream.generation)),
@@ -188,7 +195,7 @@ impl Links {
         self.links.iter().filter_map(silent).collect()
     }
 
-    /// When the next stream will have been silent for too long.
+    /// Returns the earliest time at which a stream's silence timer expires.
     pub(crate) fn next_silence(&self) -> Option<Instant> {
         let until = |link: &Link| match &link.state {
             State::Up(_, Some(since)) => Some(*since + caps::SILENCE),
@@ -198,7 +205,8 @@ impl Links {
     }
 }
 
-/// A stream's life: connect, pass on every answer, say that it is over. Ends when the engine drops its end.
+/// The task of one stream: connects, forwards every response to the engine, and reports when the stream breaks. It is
+/// aborted when the engine drops the [`Stream`].
 async fn run(
     wire: Arc<dyn Wire>,
     (node, address, cluster): (NodeId, String, Arc<[u8]>),
@@ -208,7 +216,7 @@ async fn run(
 ) {
     let opened = match timeout(caps::DIAL, wire.frames(&address, &cluster, frames)).await {
         Ok(opened) => opened,
-        Err(_) => Err(WireError::new(format!("no answer within {:?}", caps::DIAL))),
+        Err(_) => Err(WireError::new(format!("no response within {:?}", caps::DIAL))),
     };
     let why = match opened {
         Ok(answers) => {
@@ -219,7 +227,7 @@ async fn run(
         }
         Err(why) => why,
     };
-    // The engine is gone: nobody is left to tell.
+    // Sending fails only if the engine has stopped.
     drop(events.send(Event::Broken(node, generation, why)).await);
 }
 
@@ -237,7 +245,7 @@ async fn pass_on(
                 }
             }
             Some(Err(why)) => return why,
-            None => return WireError::new("the node ended the stream"),
+            None => return WireError::new("the node closed the stream"),
         }
     }
 }

@@ -1,8 +1,8 @@
-//! The one task that owns what the client knows: lanes, streams, topology.
+//! The engine: the background task that owns the shard senders, the connections and the topology.
 //!
-//! It turns whenever something happens: a caller rang, a node answered, a stream opened or broke, the topology changed, a
-//! time came. A turn takes in everything that has happened, then sends whatever can be sent. It never waits for anything
-//! but the next event, so no shard, node or caller holds up another.
+//! Its event loop wakes when a caller queues a command, a node responds, a stream opens or breaks, the topology
+//! changes, or a timer fires. Each *pass* handles the pending events and then sends everything that can be sent. The
+//! loop only ever waits for the next event, so no shard, node or caller can block another.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -41,36 +41,37 @@ use watch_task::{MoveOn, Report, Watch};
 
 pub(crate) use watch_task::Tried;
 
-/// What streams report, and callers.
+/// A message to the engine from a stream task or a caller.
 pub(crate) enum Event {
     Opened(NodeId, Generation),
     Answer(NodeId, Generation, Box<v1::FrameAnswer>),
     Broken(NodeId, Generation, WireError),
-    /// A policy was waited for in vain.
+    /// A caller waited for an unknown policy, and it did not arrive.
     PolicyMissed,
 }
 
-/// What the engine shares with callers.
+/// The callers' handle to the engine, with the state that they share.
 pub(crate) struct Shared {
-    /// Replaced by every report that says something new.
+    /// The current routes, replaced on each topology update. Empty until the first one.
     pub(crate) routes: Arc<ArcSwapOption<Routes>>,
-    /// Counts the replacements.
+    /// Counts the replacements of `routes`.
     pub(crate) changes: watch::Receiver<u64>,
     pub(crate) in_force: Arc<InForce>,
     pub(crate) tried: Arc<Tried>,
     pub(crate) time: Arc<ClusterTime>,
-    /// Spreads out what callers try again.
+    /// Jitter for the callers' retries.
     pub(crate) chance: Mutex<Chance>,
     pub(crate) patience: Patience,
     events: mpsc::Sender<Event>,
-    /// Closes the engine; so does dropping it.
+    /// Sending on this channel, or dropping it, shuts the engine down.
     pub(crate) close: mpsc::Sender<oneshot::Sender<()>>,
 }
 
 impl Shared {
-    /// Somebody asks for a policy that is not known, and waited in vain for it: another node may know of it.
+    /// Reports that a caller waited for an unknown policy that did not arrive. The engine may then switch to a node
+    /// that has it.
     pub(crate) fn miss_policy(&self) {
-        // Full, or closed: whoever asks again says so again.
+        // If the channel is full or closed, the next such check reports it again.
         drop(self.events.try_send(Event::PolicyMissed));
     }
 }
@@ -83,11 +84,11 @@ pub(crate) struct Engine {
     endpoints: Vec<String>,
     strangers: Strangers,
     lanes: BTreeMap<ShardId, Lane>,
-    /// Those that something has happened to since the last turn.
+    /// The shards that had an event since the last pass.
     touched: Vec<ShardId>,
-    /// Something has happened that may concern any of them.
+    /// Whether an event since the last pass may affect every shard.
     all_touched: bool,
-    /// Not later than when a lane or a stream wants a turn even if nothing happens.
+    /// A lower bound on the next timer of any sender or stream.
     next: Option<Instant>,
     links: Links,
     events: mpsc::Receiver<Event>,
@@ -109,8 +110,8 @@ struct Closing {
     closed: Option<oneshot::Sender<()>>,
 }
 
-/// Starts an engine and its topology watch. Both end soon after [`Shared`] is dropped. `patience` is how long the client waits
-/// for a check, unless it says otherwise.
+/// Spawns the engine and its topology watch. Both stop soon after the [`EngineHandle`] is dropped. `default_deadline`
+/// is the client's deadline for checks, and the initial slow-call threshold.
 pub(crate) fn start(wire: Arc<dyn Wire>, endpoints: Vec<String>, seed: u64, patience: Duration) -> Shared {
     let mut chance = Chance::seeded(seed);
     let (event, events) = mpsc::channel(caps::EVENTS);
@@ -164,7 +165,8 @@ pub(crate) fn start(wire: Arc<dyn Wire>, endpoints: Vec<String>, seed: u64, pati
     Shared { routes, changes, in_force, tried, time, chance: again, patience, events: event, close }
 }
 
-/// Its end, also where the runtime that it runs on ends first: whoever asks now is told that the client is closed.
+/// Fails all remaining and future calls as "client closed". This is in `Drop` so that it also runs if the runtime shuts
+/// down first.
 impl Drop for Engine {
     fn drop(&mut self) {
         for lane in self.lanes.values_mut() {
@@ -172,7 +174,7 @@ impl Drop for Engine {
             lane.abandon(Closed::Client);
         }
         if let Some(closed) = self.closing.take().and_then(|closing| closing.closed) {
-            // Whoever closed may have gone.
+            // The caller of `close` may have stopped waiting.
             let _ = closed.send(());
         }
     }
@@ -201,7 +203,7 @@ impl Engine {
         }
     }
 
-    /// What else has happened, up to a bound, so that it is answered by one turn.
+    /// Handles a bounded number of further pending events without waiting, so that one pass serves them all.
     fn take_in(&mut self) {
         for _ in 0..caps::EVENTS_AT_ONCE {
             match self.events.try_recv() {
@@ -248,7 +250,7 @@ impl Engine {
         if !self.links.broken(node, generation, why.clone(), now, &mut self.chance) {
             return;
         }
-        tracing::debug!(%node, address = self.links.address(node), %why, "the stream of frames to this node is gone");
+        tracing::debug!(%node, address = self.links.address(node), %why, "the frame stream to this node broke");
         self.all_touched = true;
         self.with_lanes(|lane, turn| lane.broken(node, generation, &why.0, turn));
     }
@@ -268,19 +270,20 @@ impl Engine {
         };
         let taken = if is_replaced { self.begin_anew(&address, update) } else { self.take(known, update) };
         if let Err(problem) = taken {
-            // It is asked again and again.
+            // The watch keeps returning to this node, so log each problem only once.
             if self.tried.note(&address, &problem) {
-                tracing::warn!(address, problem, "the topology of this node cannot be used");
+                tracing::warn!(address, problem, "ignoring an unusable topology from this node");
             }
-            // Full: it is about to move on.
+            // If the channel is full, a switch is already pending.
             drop(self.move_on.try_send(MoveOn::Unusable));
         }
     }
 
+    /// Switches to the cluster that `update` describes, and closes the senders of the previous one.
     fn begin_anew(&mut self, address: &str, update: v1::TopologyUpdate) -> Result<(), String> {
         tracing::warn!(
             address,
-            "another cluster is where the known one was, as after a backup was restored: this client begins anew"
+            "another cluster has replaced the known one, for example after a restore from backup; switching to the new cluster"
         );
         let mut lanes = std::mem::take(&mut self.lanes);
         if let Err(problem) = self.take(None, update) {
@@ -288,7 +291,7 @@ impl Engine {
             return Err(problem);
         }
         self.strangers.clear();
-        // What waits in them is asked again, on the new ways.
+        // Callers retry the unsent commands of the old senders with the new routes.
         for lane in lanes.values_mut() {
             lane.close(Closed::Shard);
             lane.abandon(Closed::Shard);
@@ -296,6 +299,7 @@ impl Engine {
         Ok(())
     }
 
+    /// Merges `update` into the routes `before`, creates senders for new shards, and publishes the result.
     fn take(&mut self, before: Option<Arc<Routes>>, update: v1::TopologyUpdate) -> Result<(), String> {
         let (bell, lanes) = (&self.bell, &mut self.lanes);
         let after = Routes::after(before.as_ref(), update, |shard| {
@@ -307,6 +311,7 @@ impl Engine {
         Ok(())
     }
 
+    /// Applies `routes` to the connections and senders, and makes them visible to callers.
     fn follow(&mut self, routes: Arc<Routes>) {
         let ended = self.links.follow(&routes.topology, Instant::now());
         for info in &routes.topology.shards {
@@ -314,7 +319,7 @@ impl Engine {
                 lane.follow(info);
             }
         }
-        // A shard that is gone: what was asked of it is asked again of whoever holds the key now.
+        // Close the senders of removed shards. Callers retry their unsent commands on the shards that own the keys now.
         self.lanes.retain(|shard, lane| {
             let stays = routes.topology.shard(*shard).is_some();
             if !stays {
@@ -328,12 +333,15 @@ impl Engine {
         self.routes.store(Some(routes));
         self.changed.send_modify(|changes| *changes += 1);
         for (node, generation) in ended {
-            self.with_lanes(|lane, turn| lane.broken(node, generation, "it has moved", turn));
+            self.with_lanes(|lane, turn| {
+                lane.broken(node, generation, "its address changed or it was removed from the topology", turn)
+            });
         }
     }
 
-    /// Sends what can be sent, and asks around where nothing comes back. A lane that nothing has happened to has nothing to do before
-    /// it said so: an answer costs no more where there are many shards.
+    /// Sends everything that can be sent, and asks for a fresh topology if responses have stalled. Unless a timer is
+    /// due, it visits only the senders that had an event, so the cost of a response does not grow with the number of
+    /// shards.
     fn turn(&mut self) {
         let now = Instant::now();
         let mut touched = std::mem::take(&mut self.touched);
@@ -363,14 +371,14 @@ impl Engine {
 
     fn turn_all(&mut self, now: Instant) {
         for (node, generation) in self.links.silent(now) {
-            self.broken(node, generation, WireError::new(format!("it said nothing for {:?}", caps::SILENCE)));
+            self.broken(node, generation, WireError::new(format!("no response for {:?}", caps::SILENCE)));
         }
         let mut overdue = self.restless.is_out_of_date(now);
         for lane in self.lanes.values_mut() {
             overdue |= lane.is_overdue(now);
         }
         if overdue && self.restless.may_move_on(now) {
-            // Full: it is about to move on.
+            // If the channel is full, a switch is already pending.
             drop(self.move_on.try_send(MoveOn::Stalled));
         }
         self.with_lanes(|lane, turn| lane.pump(turn));
@@ -390,7 +398,7 @@ impl Engine {
         }
     }
 
-    /// Whether the engine was closed, and nothing is left to wait for.
+    /// Advances the shutdown, if one was requested. Returns true once it has finished or timed out.
     fn is_over(&mut self) -> bool {
         let Some(until) = self.closing.as_ref().map(|closing| closing.until) else { return false };
         let mut done = true;
@@ -404,7 +412,7 @@ impl Engine {
         lanes.values_mut().for_each(|lane| f(lane, &mut turn));
     }
 
-    /// All lanes, and what they can reach.
+    /// Splits the borrow of `self` into the senders and the context that they need.
     fn lanes(&mut self, now: Instant) -> (&mut BTreeMap<ShardId, Lane>, Turn<'_>) {
         let epoch = self.routes.load().as_ref().map_or(Epoch(0), |routes| routes.topology.epoch);
         let (links, chance, time, tag) = (&mut self.links, &mut self.chance, &*self.time, &mut self.tag);

@@ -1,4 +1,5 @@
-//! What a lane makes of an answer: each code of the protocol has its one line here.
+//! Handles a node's responses for a shard sender. [`ShardSender::classify_error`] maps every protocol error code to an
+//! action.
 
 use quorate_core::{Answer, NodeId, PlaceAnswer, SessionId};
 use quorate_proto::convert::{Outcome, unpack_answer};
@@ -10,15 +11,15 @@ use super::trouble::{Trouble, unknown};
 use crate::error::{Error, ErrorKind};
 use crate::queue::Failure;
 
-/// What to do with the commands that an error is about.
+/// The action to take for the commands that an error applies to.
 enum Verdict {
-    /// The same frame again.
+    /// Resend the frame. This attempt was not executed.
     Again,
-    /// The same frame again, which may have been executed.
+    /// Resend the frame. This attempt may have been executed.
     AgainAfterRun,
-    /// The session that the frame is numbered in does not exist, or is not this client's any more.
+    /// The frame's session does not exist, or no longer belongs to this client.
     NoSession,
-    /// The commands have their answer.
+    /// Fail the commands.
     Answer(Failure),
 }
 
@@ -28,7 +29,7 @@ impl Lane {
             return self.errand_done(node, answer, turn);
         }
         let Some(at) = self.flights.iter().position(|flight| flight.is_tagged(answer.tag)) else {
-            // Everybody who waited for it has gone.
+            // All callers of this frame have given up, but the response still counts for the circuit breaker.
             if let Some(attempt) = self.gone.answered(answer.tag, turn.patience, turn.now)
                 && answer.error.is_none()
             {
@@ -65,16 +66,17 @@ impl Lane {
         };
         let refused = refused.unwrap_or_else(|| v1::Error {
             code: ErrorCode::Unavailable.into(),
-            message: "it answered a session's opening, or a probe, with something else".to_owned(),
+            message: "wrong type of response to a session request or a probe".to_owned(),
             ..Default::default()
         });
-        // Whatever it is: nobody's command was in it, and it can be asked again.
+        // The frame carried no caller's command, so it is safe to send again after any error.
         let kind = match self.judge(node, &refused, false, turn) {
             Verdict::Again | Verdict::AgainAfterRun => return,
             Verdict::Answer(Failure::Refused(error)) => error.kind(),
             Verdict::Answer(_) | Verdict::NoSession => ErrorKind::Unavailable,
         };
-        self.trouble = Some(Trouble::new(kind, format!("node {node} opens no session: {}", refused.message)));
+        self.trouble =
+            Some(Trouble::new(kind, format!("node {node} rejected a session request or a probe: {}", refused.message)));
         self.back_off(turn);
     }
 
@@ -101,7 +103,7 @@ impl Lane {
             Verdict::NoSession => {
                 flight.refused();
                 if may_have_run {
-                    let error = || Failure::Final(unknown(self.shard, "its session is gone"));
+                    let error = || Failure::Final(unknown(self.shard, "the session was lost"));
                     flight.sealed.fail(error);
                 }
                 self.session_gone(number.map(|(session, _)| session));
@@ -114,7 +116,9 @@ impl Lane {
         let outcomes = match unpack_answer(answer) {
             Ok(outcomes) => outcomes,
             Err(malformed) => {
-                let text = format!("node {node} sent an answer that means nothing ({malformed}); check its version");
+                let text = format!(
+                    "node {node} sent a malformed response ({malformed}); the call may have been executed; check the node's version"
+                );
                 let error = || Failure::Final(Error::new(ErrorKind::Protocol, text.clone()).charged(true));
                 if let Some(flight) = self.flights.get_mut(at) {
                     flight.sealed.fail(error);
@@ -128,13 +132,13 @@ impl Lane {
             match one.outcome {
                 Outcome::Answer(decided) => {
                     if worked == 0 {
-                        // All of a message bear one stamp.
+                        // All results in one response have the same timestamp, so the first is enough.
                         turn.time.saw(one.receipt.stamp, turn.now);
                     }
                     worked += 1;
                     let Some(flight) = self.flights.get_mut(at) else { return };
-                    // A denial that is in no log binds nobody: where the check was sent again meanwhile, another may grant and
-                    // charge it. What that one says counts.
+                    // A denial that was not written to the log is not binding. If the frame has been resent since, the
+                    // newer attempt may allow and charge the check, so wait for that response instead.
                     if !one.receipt.is_logged()
                         && !flight.is_last(answer.tag)
                         && !quorate_core::planted!(OvertakenDenialTaken)
@@ -162,7 +166,8 @@ impl Lane {
         }
     }
 
-    /// Whether the place was turned down: its session is gone, and it was certainly not executed.
+    /// Handles an error for the command at `position`. Returns true if the session is lost and the command was
+    /// certainly not executed.
     fn place_refused(
         &mut self,
         at: usize,
@@ -181,12 +186,12 @@ impl Lane {
         let Some(flight) = self.flights.get_mut(at) else { return false };
         match verdict {
             Verdict::Answer(failure) => flight.sealed.answer(place, Err(failure)),
-            // The rest of the frame may be executed yet, so this counts as lost.
+            // The rest of the frame may still be executed, so treat the attempt as lost.
             Verdict::Again | Verdict::AgainAfterRun if current => flight.lost(),
             Verdict::Again | Verdict::AgainAfterRun => {}
-            Verdict::NoSession if !current => {} // The attempt that is awaited will tell.
+            Verdict::NoSession if !current => {} // Wait for the response to the current attempt.
             Verdict::NoSession if may_have_run => {
-                let error = unknown(self.shard, "its session is gone");
+                let error = unknown(self.shard, "the session was lost");
                 flight.sealed.answer(place, Err(Failure::Final(error)));
                 self.session_gone(number.map(|(session, _)| session));
             }
@@ -202,7 +207,8 @@ impl Lane {
         self.session_gone(gone);
     }
 
-    /// The session cannot be used any more: the next frame opens another, and what was not executed goes with it.
+    /// Forgets a lost session. The next send opens a new one, which takes over the frames that were certainly not
+    /// executed.
     fn session_gone(&mut self, gone: Option<SessionId>) {
         let Some(gone) = gone else { return };
         if self.session == Some(gone) {
@@ -213,7 +219,7 @@ impl Lane {
         }
     }
 
-    /// Something was answered: whatever was wrong is over.
+    /// Clears the backoff and the last failure after a successful response.
     pub(super) fn worked(&mut self) {
         self.failures = 0;
         self.redirected = false;
@@ -221,7 +227,7 @@ impl Lane {
         self.trouble = None;
     }
 
-    /// Draws the consequences for the lane, and says what to do with the commands.
+    /// Updates the sender's target and backoff for `error`, and returns the action to take for the affected commands.
     fn judge(&mut self, node: NodeId, error: &v1::Error, may_have_run: bool, turn: &mut Turn<'_>) -> Verdict {
         let shard = self.shard;
         let final_ = |kind| Verdict::Answer(Failure::Final(Error::new(kind, error.message.clone())));
@@ -231,36 +237,47 @@ impl Lane {
                 self.not_leader(node, NodeId(error.leader), turn);
                 Verdict::Again
             }
-            ErrorCode::WrongShard if may_have_run => unknown("the key has moved to another shard meanwhile"),
+            ErrorCode::WrongShard if may_have_run => unknown("the key moved to another shard before the retry"),
             ErrorCode::WrongShard => Verdict::Answer(Failure::Moved(Error::new(
                 ErrorKind::Unavailable,
-                format!("the key has moved to another shard, and no newer topology has come: {}", error.message),
+                format!("the key has moved to another shard, and no newer topology has arrived: {}", error.message),
             ))),
             ErrorCode::PoliciesBehind => {
-                self.again(turn, ErrorKind::Unavailable, "its policies are behind", node, error)
+                self.again(turn, ErrorKind::Unavailable, "has an outdated policy set", node, error)
             }
             ErrorCode::Overloaded if may_have_run => {
-                self.again(turn, ErrorKind::Overloaded, "it is overloaded", node, error)
+                self.again(turn, ErrorKind::Overloaded, "is overloaded", node, error)
             }
             ErrorCode::Overloaded => {
-                let text = format!("node {node} at {} refuses it: {}", turn.links.address(node), error.message);
+                let text = format!(
+                    "node {node} at {} rejected the call as overloaded: {}",
+                    turn.links.address(node),
+                    error.message
+                );
                 Verdict::Answer(Failure::Refused(Error::new(ErrorKind::Overloaded, text)))
             }
-            ErrorCode::Deadline => self.again(turn, ErrorKind::Deadline, "it had no time to propose it", node, error),
-            ErrorCode::SessionSpan => {
-                self.again(turn, ErrorKind::Overloaded, "the session spans too much", node, error)
+            ErrorCode::Deadline => {
+                self.again(turn, ErrorKind::Deadline, "could not propose the frame before its deadline", node, error)
             }
+            ErrorCode::SessionSpan => self.again(
+                turn,
+                ErrorKind::Overloaded,
+                "has too many unacknowledged frames in this session",
+                node,
+                error,
+            ),
             ErrorCode::Unavailable => {
                 if self.target() == Some(node) {
                     self.turn_away(node, turn.links);
                 }
-                self.again(turn, ErrorKind::Unavailable, "it does not serve", node, error)
+                self.again(turn, ErrorKind::Unavailable, "is not serving the shard", node, error)
             }
             ErrorCode::Unknown => {
-                self.again(turn, ErrorKind::Unknown, "it does not know yet", node, error);
+                self.again(turn, ErrorKind::Unknown, "does not know yet whether the frame was executed", node, error);
                 Verdict::AgainAfterRun
             }
-            // This client acknowledges nothing that it awaits: a copy of it did, as where a machine is resumed from an older image.
+            // This client never acknowledges a frame that it still awaits. So `Acknowledged` means that a copy of it
+            // uses the same session, for example after a virtual machine was resumed from an older image.
             ErrorCode::UnknownSession | ErrorCode::Acknowledged => Verdict::NoSession,
             ErrorCode::UnknownPolicy => {
                 Verdict::Answer(Failure::Moved(Error::new(ErrorKind::UnknownPolicy, error.message.clone())))
@@ -270,7 +287,7 @@ impl Lane {
             ErrorCode::TableFull => final_(ErrorKind::TableFull),
             ErrorCode::Unspecified => {
                 let text = format!(
-                    "node {node} answered with an error that this client does not know (code {}): {}; update the client",
+                    "node {node} returned an unknown error code ({}): {}; the call may have been executed; update the client",
                     error.code, error.message
                 );
                 Verdict::Answer(Failure::Final(Error::new(ErrorKind::Protocol, text).charged(true)))
@@ -278,20 +295,23 @@ impl Lane {
         }
     }
 
+    /// Records the failure and starts a backoff, after which the frame is resent. `what` completes the sentence "node N
+    /// ...".
     fn again(&mut self, turn: &mut Turn<'_>, kind: ErrorKind, what: &str, node: NodeId, error: &v1::Error) -> Verdict {
-        let text = format!("node {node} at {} says that {what} ({})", turn.links.address(node), error.message);
+        let text = format!("node {node} at {} {what} ({})", turn.links.address(node), error.message);
         self.trouble = Some(Trouble::new(kind, text));
         self.back_off(turn);
         Verdict::Again
     }
 
-    /// Goes to whom it names: at once after any pause, then only after another, for two nodes may each hold the other for the leader.
+    /// Follows a leader redirect. The first redirect since the last backoff is followed immediately. Further ones back
+    /// off first, because two nodes may each name the other as the leader.
     fn not_leader(&mut self, node: NodeId, leader: NodeId, turn: &mut Turn<'_>) {
         if self.target() != Some(node) {
-            return; // Somebody else was found meanwhile.
+            return; // The sender has already switched to another node.
         }
         if leader == NodeId(0) || leader == node {
-            let text = format!("shard {} has no leader that node {node} knows of", self.shard);
+            let text = format!("shard {} has no leader, according to node {node}", self.shard);
             self.trouble = Some(Trouble::new(ErrorKind::NoLeader, text));
             self.turn_away(node, turn.links);
             return self.back_off(turn);

@@ -1,8 +1,11 @@
-//! When the topology watch is asked to go elsewhere: where a node does not answer, since another may know of a newer leader; and where the
-//! one that it follows is cut off from the others, or has no room to write down what they agree on. Such a node goes on telling what it
-//! knows, so that nothing but the answers of others shows that there is more.
+//! Decides when the topology watch should switch to another node.
 //!
-//! Ever more rarely while it does not help, so that a cluster that is merely slow is not asked for its topology all the time.
+//! There are two reasons to switch. A shard's leader may have stopped responding, and another node may know its
+//! successor. Or the watched node may be partitioned or out of disk space: it then keeps serving its stale topology,
+//! and only the responses of other nodes reveal that a newer one exists.
+//!
+//! Switches back off exponentially while they do not help, so that a cluster that is merely slow is not flooded with
+//! topology requests.
 
 use std::time::Duration;
 
@@ -17,16 +20,16 @@ use crate::routes::Routes;
 pub(super) struct Restless {
     last: Option<Instant>,
     moves: u32,
-    /// The numbers of the topology and of the policies that are known.
+    /// The topology epoch and policy version that the client has.
     known: (Epoch, PolicyVersion),
-    /// From then on they count as out of date, if none that are newer have come.
+    /// The time at which `known` counts as stale, unless something newer arrives first.
     doubted: Option<Instant>,
-    /// How often they were doubted for a policy that is not among them: it may be nobody's, and then no node knows of it.
+    /// How often an unknown policy has started the timer. The name may simply be wrong, in which case no node has it.
     misses: u32,
 }
 
 impl Restless {
-    /// The watch has told of these.
+    /// Records the routes from the latest topology update.
     pub(super) fn follow(&mut self, routes: &Routes) {
         let known = (routes.topology.epoch, routes.policies.set.version);
         if std::mem::replace(&mut self.known, known) != known {
@@ -34,7 +37,7 @@ impl Restless {
         }
     }
 
-    /// A node has answered, and may know of more than the watch has told.
+    /// Starts the timer if `answer` shows that the responding node has a newer topology or policy set.
     pub(super) fn hear(&mut self, answer: &v1::FrameAnswer) {
         let (epoch, policies) = self.known;
         let told = answer.error.as_ref().map_or(0, |error| error.epoch);
@@ -43,7 +46,7 @@ impl Restless {
         }
     }
 
-    /// Somebody asks for a policy that is not known, and waited in vain for it.
+    /// Starts the timer because a caller waited for an unknown policy that did not arrive.
     pub(super) fn miss_policy(&mut self) {
         if self.doubted.is_none() {
             self.doubt(caps::POLICY_PATIENCE * (1 << self.misses.min(4)));
@@ -56,16 +59,17 @@ impl Restless {
         self.doubted = Some(self.doubted.map_or(due, |before| before.min(due)));
     }
 
-    /// When what is known will count as out of date.
+    /// Returns the time at which the known topology will count as stale, if the timer is running.
     pub(super) fn due(&self) -> Option<Instant> {
         self.doubted
     }
 
-    /// Whether what is known counts as out of date; said once.
+    /// Returns whether the timer has expired, and clears it if so.
     pub(super) fn is_out_of_date(&mut self, now: Instant) -> bool {
         self.doubted.take_if(|due| *due <= now).is_some()
     }
 
+    /// Returns whether the backoff since the last switch has passed, and records a switch if so.
     pub(super) fn may_move_on(&mut self, now: Instant) -> bool {
         let Some(last) = self.last else {
             self.last = Some(now);

@@ -1,12 +1,13 @@
-//! Whether another cluster has taken the place of the known one.
+//! Decides whether another cluster has replaced the one that the client knows.
 //!
-//! A client meets another cluster where an endpoint is wrong, or where somebody else has been given an address; and where its own is lost,
-//! and goes on from a backup. Nobody tells it which of these is so. It never goes over while a node of its own cluster answers: each
-//! address that it knows is asked first. Then it does
+//! A client can meet another cluster because an endpoint is wrong, because an address was reassigned, or because its
+//! own cluster was lost and restored from a backup. It has to infer which. It never switches while a node of its own
+//! cluster responds, so it first tries every address it knows. It then switches if either holds:
 //!
-//! - where most of the addresses tell of that one cluster;
-//! - where a single one does, if that cluster goes on from a backup of the known one, decides something, and nobody has answered for the
-//!   known one for [`caps::CLUSTER_LOST`]. Such a cluster places keys by the same secret, which is drawn anew for every other.
+//! - A majority of the addresses report the same new cluster.
+//! - At least one address reports a cluster that was restored from a backup of the known one and has a shard leader,
+//!   and the known cluster has been silent for [`caps::CLUSTER_LOST_TIMEOUT`]. A restored cluster is recognized by its
+//!   ring secret, which is random for every other cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,22 +20,22 @@ use crate::routes::Routes;
 
 #[derive(Debug, Default)]
 pub(super) struct Strangers {
-    /// When the first of them was met since the known cluster has last answered.
+    /// The time at which another cluster was first seen since the known cluster last responded.
     since: Option<Instant>,
-    /// The addresses that have told of another cluster since then, and of which.
+    /// The ID of the other cluster that each address has reported since then.
     told: BTreeMap<String, Vec<u8>>,
 }
 
 impl Strangers {
-    /// The known cluster has answered.
+    /// Resets the detector because the known cluster has responded.
     pub(super) fn clear(&mut self) {
         if self.since.take().is_some() {
             self.told.clear();
         }
     }
 
-    /// The node at that address tells of another cluster than the known one: whether that has taken its place. `tried` has the addresses
-    /// that told nothing of use.
+    /// Records that `address` reports another cluster, and returns whether the client should switch to it.
+    /// `endpoint_errors` holds the addresses that gave no usable topology.
     pub(super) fn replace(
         &mut self,
         known: &Routes,
@@ -71,7 +72,7 @@ mod tests {
     use super::*;
     use crate::queue::Queue;
 
-    /// What a node tells of a cluster of three, whose one shard that one leads.
+    /// Returns the topology update of a three-node cluster with one shard, which `leader` leads (0 for none).
     fn cluster(id: u8, secret: u8, leader: u64) -> v1::TopologyUpdate {
         let node = |id| v1::Node { id, address: format!("n{id}:1"), ..Default::default() };
         v1::TopologyUpdate {
@@ -90,13 +91,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_single_node_is_believed_only_where_the_known_cluster_is_gone_and_goes_on_there() {
+    async fn single_node_is_trusted_only_for_a_restored_cluster_after_the_timeout() {
         let (known, tried, mut strangers) = (known(), Tried::default(), Strangers::default());
         let mut goes_over = |told: &v1::TopologyUpdate| strangers.replace(&known, &[], &tried, "n1:1", told);
         let (restored, without_leader, unrelated) = (cluster(2, 1, 1), cluster(2, 1, 0), cluster(3, 3, 1));
         assert!(!goes_over(&restored));
         advance(caps::CLUSTER_LOST).await;
-        assert!(!goes_over(&restored), "the others were not asked yet");
+        assert!(!goes_over(&restored), "the other nodes have not been tried yet");
         for silent in ["n2:1", "n3:1"] {
             tried.note(silent, "connection refused");
         }
@@ -104,15 +105,18 @@ mod tests {
         assert!(goes_over(&restored));
 
         strangers.clear();
-        assert!(!strangers.replace(&known, &[], &tried, "n1:1", &restored), "the known one has answered meanwhile");
+        assert!(
+            !strangers.replace(&known, &[], &tried, "n1:1", &restored),
+            "a response from the known cluster resets the detector"
+        );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn most_are_believed_once_all_were_asked() {
+    async fn majority_is_trusted_once_every_address_was_tried() {
         let (known, tried, mut strangers) = (known(), Tried::default(), Strangers::default());
         let unrelated = cluster(3, 3, 1);
         let mut goes_over = |address| strangers.replace(&known, &[], &tried, address, &unrelated);
-        assert!(!goes_over("n1:1") && !goes_over("n2:1"), "the third may be of the known one");
+        assert!(!goes_over("n1:1") && !goes_over("n2:1"), "the third node may still belong to the known cluster");
         tried.note("n3:1", "connection refused");
         assert!(goes_over("n1:1"));
     }

@@ -1,4 +1,4 @@
-//! What last went wrong with a shard, kept to explain a deadline that passes.
+//! A shard's most recent failure, and the errors for callers that include it to explain a timeout.
 
 use quorate_core::ShardId;
 
@@ -16,12 +16,13 @@ impl Trouble {
     }
 }
 
-/// The deadline of a command passed. `may_have_charged`: it was sent, and what became of it is not known.
+/// Returns the error for a command whose deadline passed. `may_have_charged` means that it was sent and its outcome is
+/// unknown.
 pub(crate) fn late(shard: ShardId, trouble: Option<&Trouble>, may_have_charged: bool) -> Error {
     let why = trouble.map_or_else(String::new, |trouble| format!(" ({})", trouble.text));
     if may_have_charged {
         let text = format!(
-            "the deadline passed before shard {shard} answered{why}; the check was sent, so it may have been charged: allow more time, or treat it as charged"
+            "the deadline passed before shard {shard} responded{why}; the check was sent, so it may have been charged: allow more time, or treat it as charged"
         );
         return Error::new(ErrorKind::Deadline, text).charged(true);
     }
@@ -39,22 +40,22 @@ pub(crate) fn late(shard: ShardId, trouble: Option<&Trouble>, may_have_charged: 
     }
 }
 
-/// The shard's breaker has opened: checks are not put in line any more.
+/// Returns the error that checks are rejected with while the shard's circuit breaker is open.
 pub(crate) fn tripped(shard: ShardId, trouble: Option<&Trouble>) -> Error {
     let (kind, why) = match trouble {
         Some(trouble) => (trouble.kind, trouble.text.as_str()),
-        None => (ErrorKind::Unavailable, "it says nothing"),
+        None => (ErrorKind::Unavailable, "no response"),
     };
     let text = format!(
-        "shard {shard} has answered no check in time for a while ({why}), so it is not asked until a probe is answered; nothing was charged"
+        "the circuit breaker of shard {shard} is open after repeated timeouts ({why}); checks fail fast until a probe succeeds; nothing was charged"
     );
     Error::new(kind, text)
 }
 
-/// What became of a frame that was sent can no longer be learned.
+/// Returns the error for a command that was sent and whose outcome can no longer be determined.
 pub(crate) fn unknown(shard: ShardId, why: &str) -> Error {
     let text = format!(
-        "whether shard {shard} charged the check can no longer be known: {why}; treat it as charged, or ask again and risk a second charge"
+        "cannot determine whether shard {shard} charged the check: {why}; treat it as charged, or retry and risk a second charge"
     );
     Error::new(ErrorKind::Unknown, text).charged(true)
 }

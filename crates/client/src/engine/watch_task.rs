@@ -1,8 +1,8 @@
-//! Keeps one topology stream open, to whichever node answers.
+//! The task that keeps one topology stream open to any responsive node.
 //!
-//! It goes from endpoint to endpoint: those the client was given, and every node that the topology names. It moves on when
-//! a stream ends or says nothing at first, and when the engine asks it to, because another node may know more: of a newer leader, where one
-//! does not answer, or of newer policies.
+//! It rotates through the configured endpoints and all nodes in the topology. It switches to the next one if the stream
+//! ends, if no first update arrives in time, or if the engine suspects that another node knows a newer leader or newer
+//! policies.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,18 +19,18 @@ use crate::caps;
 use crate::routes::Routes;
 use crate::wire::{Incoming, Wire, WireError};
 
-/// What a node reported.
+/// A topology update and the address of the node that sent it.
 pub(crate) struct Report {
     pub(crate) address: String,
     pub(crate) update: v1::TopologyUpdate,
 }
 
-/// What each endpoint answered last, where it was no topology.
+/// The last error of each address that failed to deliver a usable topology.
 #[derive(Debug, Default)]
 pub(crate) struct Tried(Mutex<BTreeMap<String, String>>);
 
 impl Tried {
-    /// Whether that is news.
+    /// Records `problem` for `address`. Returns whether it differs from the previous error of that address.
     pub(crate) fn note(&self, address: &str, problem: &str) -> bool {
         let before = self.lock().insert(address.to_owned(), problem.to_owned());
         before.is_none_or(|before| before != problem)
@@ -54,11 +54,11 @@ impl Tried {
     }
 }
 
-/// Asks the watch to go elsewhere.
+/// The engine's reason for asking the watch to switch to another node.
 pub(crate) enum MoveOn {
-    /// A node does not answer, or what the watch tells is out of date.
+    /// A shard has stopped responding, or the watched node's topology is stale.
     Stalled,
-    /// What this address reported cannot be used.
+    /// The watched node sent an unusable topology.
     Unusable,
 }
 
@@ -72,19 +72,19 @@ pub(crate) struct Watch {
     pub(crate) chance: Chance,
 }
 
-/// Why a stream was left.
+/// The reason why the watch stopped reading a stream.
 enum Left {
-    /// The engine is gone.
+    /// The engine has stopped.
     Over,
-    /// To look elsewhere at once.
+    /// The engine asked for an immediate switch.
     Asked,
     Failed,
-    /// What it told cannot be used.
+    /// The node sent an unusable topology.
     Useless,
 }
 
 impl Watch {
-    /// Ends when the engine does.
+    /// Runs the watch until the engine stops.
     pub(crate) async fn run(mut self) {
         let mut at = self.chance.below(self.endpoints.len().max(1));
         let mut failures: u32 = 0;
@@ -96,7 +96,7 @@ impl Watch {
                 Left::Over => return,
                 Left::Asked => continue,
                 Left::Failed => {}
-                // It is worth no more than silence: whoever tells it is asked ever more rarely, too.
+                // An unusable topology counts as a failure, so undo the reset of the backoff that its arrival caused.
                 Left::Useless => failures = before,
             }
             failures = failures.saturating_add(1);
@@ -109,7 +109,8 @@ impl Watch {
         }
     }
 
-    /// Every endpoint is tried once before the waits begin to grow.
+    /// Returns the backoff before the next node. It grows with each full round over the endpoints, not with each
+    /// failure.
     fn pause(&mut self, failures: u32) -> Duration {
         let rounds = failures / self.endpoints.len().max(1) as u32;
         self.chance.wait(rounds + 1)
@@ -136,7 +137,7 @@ impl Watch {
             Ok(updates) => updates,
             Err(why) => return self.failed(address, &why),
         };
-        // Asked for before this stream was there, which is elsewhere.
+        // Discard switch requests that were meant for the previous stream.
         while self.move_on.try_recv().is_ok() {}
         let mut first = true;
         loop {
@@ -158,7 +159,7 @@ impl Watch {
                         }
                     }
                     Some(Some(Err(why))) => return self.failed(address, &why),
-                    Some(None) => return self.failed(address, &WireError::new("it ended the topology stream")),
+                    Some(None) => return self.failed(address, &WireError::new("the node closed the topology stream")),
                     None => return self.failed(address, &WireError::new(format!("no topology within {:?}", caps::DIAL))),
                 },
             }
@@ -173,7 +174,7 @@ impl Watch {
         });
         match timeout(caps::DIAL, self.wire.watch(address, request.unwrap_or_default())).await {
             Ok(opened) => opened,
-            Err(_) => Err(WireError::new(format!("no answer within {:?}", caps::DIAL))),
+            Err(_) => Err(WireError::new(format!("no response within {:?}", caps::DIAL))),
         }
     }
 

@@ -1,15 +1,17 @@
-//! Decides in this process, with the core that the cluster's shards run: a shard of its own, on this process's share of every
+//! The `local` fallback: an in-process shard that runs the same core as the cluster, on this client's share of each
 //! limit.
 //!
-//! It is made when it is first needed, and kept, so that what it granted in one outage still counts in the next. A policy set,
-//! or a share, that has changed is put into it as a new policy set would be into a shard: keys keep what they used.
+//! The shard is created on first use and then kept, so that charges from one outage still count in the next. A change
+//! of the policies or of the share is installed like a new policy set in a real shard: keys keep their usage.
 //!
 //! Invariants:
-//! - Where the share of a token bucket shrinks, what was used beyond the smaller one is forgotten: so it grows again only once a
-//!   bucket that was empty then is full.
-//! - Its time goes on from the cluster's and never leaps: a leap forward would make its keys as good as new.
-//! - Memory is bounded by [`caps::LOCAL_KEYS`] and [`caps::LOCAL_LOG_BYTES`]; a full table does what the policy's `on_full` says.
-//! - Its receipts name a shard that no cluster has, and this table by their term: so a refund finds its way back here, and nowhere else.
+//! - When a token bucket's share shrinks, usage beyond the smaller capacity is forgotten. So the share may grow again
+//!   only after a bucket that was empty at that time would have refilled.
+//! - The shard's clock starts from the cluster's time and never jumps, because a forward jump would reset its keys.
+//! - Memory is bounded by [`caps::LOCAL_KEYS`] and [`caps::LOCAL_LOG_BYTES`]. If the table is full, the policy's
+//!   `on_full` applies.
+//! - Receipts carry a shard ID that no cluster uses, and this table's ID as their term. A refund therefore reaches this
+//!   table and no other.
 
 use std::cmp::Ordering;
 use std::collections::{HashMap, HashSet};
@@ -32,13 +34,13 @@ use crate::question::{self, Question};
 use crate::time::ClusterTime;
 use crate::topology::Topology;
 
-/// The shard that receipts from here name.
+/// The shard ID in the receipts of local fallback decisions. No cluster uses it.
 pub(crate) const LOCAL: ShardId = ShardId(u32::MAX);
 
-/// The shard of this process.
+/// The in-process rate limiter behind the `local` fallback.
 #[derive(Debug)]
 pub(super) struct Local {
-    /// Which table it is, among those of all clients.
+    /// A random ID that distinguishes this table from those of other clients. It is the term in receipts.
     id: Term,
     secrets: (RingSecret, TableSecret),
     table: Mutex<Option<Box<Table>>>,
@@ -49,27 +51,27 @@ struct Table {
     id: Term,
     shard: Shard,
     index: u64,
-    /// The time that is 0 in the client's age.
+    /// The cluster time at which the client was created, as estimated when this table was created.
     birth: Stamp,
-    /// The cluster and the policy set that its own was made of, and the number of clients then.
+    /// The cluster ID, policy version and live client count from which the installed policies were derived.
     made_of: Option<(Vec<u8>, PolicyVersion, u64)>,
-    /// The token buckets' shares.
+    /// The share that is currently installed for each token bucket.
     buckets: HashMap<PolicyId, BucketShare>,
-    /// From when on one of them may grow, if any is held back.
+    /// The earliest time at which a token bucket's share may grow, if any growth is being held back.
     growth: Option<Stamp>,
     sets: u64,
-    /// Enforced policies of which the share is nothing.
+    /// The enforced policies whose share rounds down to zero.
     nothing: HashSet<PolicyId>,
 }
 
-/// The share of a token bucket that is in force.
+/// The installed share of one token bucket.
 #[derive(Clone, Copy, Debug)]
 struct BucketShare {
-    /// One part for each of so many clients, where they are counted.
+    /// The number of clients that the limit is divided by, unless the policy sets a fixed share.
     clients: u64,
-    /// How long an empty bucket takes to be full.
+    /// The time that an empty bucket takes to refill.
     fill: Span,
-    /// Until then it may only shrink.
+    /// The share may shrink but not grow before this time.
     held_until: Stamp,
 }
 
@@ -85,7 +87,8 @@ impl Local {
         Local { id, secrets: (RingSecret(secret()), TableSecret(secret())), table: Mutex::new(None) }
     }
 
-    /// The answer for those `ordinals` of the question, numbered as there; or why there is none.
+    /// Decides the limits of `spec` at the indexes `ordinals`, as a reservation if `reserve` holds a TTL. The ordinals
+    /// in the result are indexes into `spec`.
     pub(super) fn decide(
         &self,
         (set, topology): (&PolicySet, &Topology),
@@ -127,7 +130,8 @@ impl Local {
         }
     }
 
-    /// None where the charge is the cluster's. One of another client's table is nobody's here: nothing is undone.
+    /// Applies a refund or settlement of a local charge. Returns `None` if the cluster made the charge. A charge from
+    /// another client's table is left unchanged.
     pub(super) fn undo(&self, operation: &Operation<'_, '_>, time: &ClusterTime, now: Instant) -> Option<PlaceAnswer> {
         let (Operation::Refund(part) | Operation::Settle { part, .. }) = operation else { return None };
         if part.receipt.shard != LOCAL {
@@ -154,7 +158,7 @@ impl Local {
         let Some(table) = table.as_mut() else { return Some(part.not_undone()) };
         let stamp = table.stamp(time, now);
         let answer = table.apply(stamp, &command);
-        // A policy that was taken away took the charge with it.
+        // If the policy was deleted, so was the charge.
         let gone = matches!(answer.answer, Answer::Refused(Refusal::UnknownPolicy(_)));
         Some(if gone { PlaceAnswer { answer: Answer::Undone(0), ..answer } } else { answer })
     }
@@ -191,7 +195,7 @@ impl Table {
         Stamp(self.birth.0.saturating_add(time.age(now)))
     }
 
-    /// Puts this process's share of the policies in force, if they or it have changed.
+    /// Installs this client's share of the policies, if the policies or the share have changed.
     fn follow(&mut self, set: &PolicySet, topology: &Topology, share_of: impl Fn(&Policy, u64) -> Share, stamp: Stamp) {
         let live_clients = topology.live_clients;
         let is_same = self.made_of.as_ref().is_some_and(|(cluster, version, clients)| {
@@ -240,7 +244,8 @@ impl Table {
 }
 
 impl BucketShare {
-    /// For how many clients it is to be at `now`, where so many live; and until when it may only shrink from then on.
+    /// Returns the number of clients to divide the limit by at `now`, and the time before which the share must not
+    /// grow.
     fn follow(self, live_clients: u64, now: Stamp) -> (u64, Stamp) {
         match live_clients.cmp(&self.clients) {
             Ordering::Greater => (live_clients, self.held_until.max(now.saturating_add(self.fill))),
@@ -250,7 +255,8 @@ impl BucketShare {
     }
 }
 
-/// Denies the limits of which there is no share, those ordinals of the answer; it was asked as a peek.
+/// Turns `decision` into a denial by the limits at the ordinals `denied`, whose share is zero. The check ran as a peek,
+/// so nothing was charged.
 fn deny(decision: &mut Decision, denied: &[usize]) {
     if denied.is_empty() {
         return;
@@ -268,7 +274,7 @@ fn refused(refusal: &Refusal) -> Error {
     match refusal {
         Refusal::TableFull => {
             let text = format!(
-                "the cluster cannot be asked, and this process decides {} keys already; nothing was charged: try again later",
+                "the cluster is unavailable, and the local fallback's table is full ({} keys); nothing was charged: try again later",
                 caps::LOCAL_KEYS
             );
             Error::new(ErrorKind::TableFull, text)

@@ -1,16 +1,16 @@
-//! When the cluster cannot be asked in time: what the policies of the check want done then.
+//! The fallback: decides a check according to `on_unavailable` if the cluster does not respond in time.
 //!
 //! ```text
-//!  an error of a kind that is_unavailable ──► strictest wish of its enforced limits
-//!                                              fail_closed ──► the error
-//!                                              local ────────► this process decides, on its share     ┐ degraded:
-//!                                              fail_open ────► granted, nothing known, nothing charged ┘ counted, logged
+//!  an error whose kind is_unavailable ──► strictest setting of the check's enforced limits
+//!                                          fail_closed ──► the error
+//!                                          local ────────► this client decides on its share          ┐ degraded:
+//!                                          fail_open ────► allowed; nothing checked, nothing charged ┘ counted, logged
 //! ```
 //!
-//! A wish is what the check says, else what the builder says for that policy, else what the policy says. Policies in shadow
-//! mode and disabled ones have none: they are never a reason to refuse.
+//! A limit's setting comes from the check, else from the builder's override for the policy, else from the policy. The
+//! settings of shadow and disabled policies never cause a rejection.
 //!
-//! Invariant: an answer that the cluster gave, whatever it is, is never replaced by one from here.
+//! Invariant: the fallback never replaces a response from the cluster.
 
 mod local;
 mod share;
@@ -36,13 +36,17 @@ use crate::time::ClusterTime;
 pub(crate) use local::LOCAL;
 use local::Local;
 
-/// What one check wants done when the cluster cannot be asked in time, whatever its policies say; from the most lenient to
-/// the strictest.
+/// The outcome of a check if the cluster does not respond in time. Setting it on a call overrides the policies'
+/// `on_unavailable`.
+///
+/// The variants are ordered from the most lenient to the strictest.
+///
+/// # Examples
 ///
 /// ```
 /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
 /// use quorate_client::Fallback;
-/// // A health check is never refused for want of a cluster.
+/// // A health check should pass even if the cluster is down.
 /// let decision = client.check("per-user", "probe").on_unavailable(Fallback::FailOpen).await?;
 /// # drop(decision); Ok(()) }
 /// # quorate_client::testing::example(f);
@@ -50,12 +54,12 @@ use local::Local;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Fallback {
-    /// Grant it, and charge nothing.
+    /// Allow the request, and charge nothing.
     FailOpen,
-    /// Let this process decide, on this client's share of the limit: the share that the policy or the builder names, or one part for
-    /// each live client.
+    /// Decide in this process, on this client's share of the limit. The share is the one set in the policy or the
+    /// builder, or else an equal part for each live client.
     Local,
-    /// Give no decision but the error.
+    /// Return the error instead of a decision.
     FailClosed,
 }
 
@@ -69,19 +73,19 @@ impl From<OnUnavailable> for Fallback {
     }
 }
 
-/// What matters of a call when the cluster does not answer it.
+/// The options of a call that matter only if the cluster does not respond.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Manner {
-    /// What the call itself wants.
+    /// The call's own override of `on_unavailable`.
     pub(crate) fallback: Option<Fallback>,
-    /// It is a reservation of that life.
+    /// The TTL, if the call is a reservation.
     pub(crate) reserve: Option<Span>,
 }
 
-/// What policies want, by name, where it was set in code.
+/// The builder's `on_unavailable` overrides, by policy name.
 pub(crate) type Overrides = HashMap<String, OnUnavailable>;
 
-/// Answers where the cluster does not.
+/// Decides the checks that the cluster does not answer.
 #[derive(Debug)]
 pub(crate) struct Fallbacks {
     overrides: Overrides,
@@ -94,19 +98,20 @@ impl Fallbacks {
         Fallbacks { overrides, local: Local::new(&mut chance), log: PolicyThrottles::default() }
     }
 
-    /// The policies of which it was said in code.
+    /// Returns the names of the policies that the builder has overridden.
     pub(crate) fn overridden(&self) -> impl Iterator<Item = &str> {
         self.overrides.keys().map(String::as_str)
     }
 
-    /// Whether these policies may grant the question where the cluster does not answer.
+    /// Returns whether the fallback could allow `spec`, that is, whether none of its enforced policies fails closed.
     pub(crate) fn may_grant(&self, policies: &Policies, question: &Question<'_>, manner: Manner) -> bool {
         let enforced = question.limits.iter().filter_map(|limit| policies.named(limit.policy));
         let mut enforced = enforced.filter(|policy| policy.mode == Mode::Enforce);
         enforced.all(|policy| self.fallback(policy, manner) != Fallback::FailClosed)
     }
 
-    /// What becomes of a check that the cluster did not answer: `error` says why.
+    /// Applies the fallback to a check that failed with `error`. Returns the error if it is not an availability error,
+    /// or if the check fails closed.
     pub(crate) fn decide(
         &self,
         routes: &Routes,
@@ -115,7 +120,7 @@ impl Fallbacks {
         manner: Manner,
         error: Error,
     ) -> Result<Decision, Error> {
-        // The policies may have changed since it was asked.
+        // Resolve the policies again: they may have changed since the check was sent.
         if !error.kind().is_unavailable() || question.resolve(&routes.policies).is_err() {
             return Err(error);
         }
@@ -152,7 +157,7 @@ impl Fallbacks {
             }
         };
         let here = decided.limits.iter().map(|limit| (limit.id, &limit.policy, decided.decided_by));
-        // Beside those that are decided here, others may just be granted: their policies are still in the question.
+        // Limits that failed open are not in the decision. They are the ones whose resolved policy is still in `spec`.
         let granted = question.limits.iter().filter_map(|limit| limit.resolved.as_ref());
         let granted = granted.map(|known| (known.id, &known.name, DecidedBy::FailOpen));
         for (id, name, by) in here.chain(granted) {
@@ -162,16 +167,16 @@ impl Fallbacks {
         Ok(Decision { degraded: true, cause: Some(error), ..decided })
     }
 
-    /// Says that answers are degraded, at most once a second for each policy, and how many there were.
+    /// Logs a degraded decision, at most once a second per policy, with the number of them since the last message.
     fn note(&self, policy: PolicyId, name: &str, by: DecidedBy, error: &Error, now: Instant) {
         if let Some(answers) = self.log.pass(policy, now) {
             let reason = error.kind().as_str();
-            tracing::warn!(policy = name, by = by.as_str(), answers, reason, %error, "degraded: the cluster could not be asked in time");
+            tracing::warn!(policy = name, by = by.as_str(), answers, reason, %error, "degraded: the cluster did not respond in time, so the fallback decided");
         }
     }
 
-    /// The same where nothing was ever heard of the cluster, so that the policies are not known: only what was said in code
-    /// counts, and a share of a limit that nobody knows is nothing.
+    /// Like [`decide`](Self::decide), before the first topology has arrived. The policies are unknown, so only
+    /// overrides count, and only `fail_open` can allow the check: an unknown limit has no local share.
     pub(crate) fn decide_unheard(
         &self,
         question: &Question<'_>,
@@ -185,7 +190,7 @@ impl Fallbacks {
         }
         let (decided, now) = (granted(PolicyVersion::default()), Instant::now());
         for limit in &question.limits {
-            // A name that may be no policy's is nobody's label.
+            // Keep metric labels bounded: an arbitrary name from a caller must not become one.
             let name =
                 if self.overrides.contains_key(limit.policy) { limit.policy.into() } else { Arc::from("unknown") };
             observe::degraded(&name, decided.decided_by, error.kind());
@@ -194,22 +199,23 @@ impl Fallbacks {
         Ok(Decision { degraded: true, cause: Some(error), ..decided })
     }
 
-    /// The answer to what undoes or corrects a charge that was made here; none where it is the cluster's.
+    /// Applies a refund or settlement of a local charge. Returns `None` if the cluster made the charge.
     pub(crate) fn undo(&self, operation: &Operation<'_, '_>, time: &ClusterTime) -> Option<PlaceAnswer> {
         self.local.undo(operation, time, Instant::now())
     }
 
-    /// What is wanted under the policy by a call of that manner.
+    /// Returns the effective fallback of `policy` for a call with `options`.
     fn fallback(&self, policy: &Policy, manner: Manner) -> Fallback {
         manner.fallback.unwrap_or_else(|| self.wish(policy).into())
     }
 
+    /// Returns the builder's override for `policy`, or else the policy's own setting.
     fn wish(&self, policy: &Policy) -> OnUnavailable {
         self.overrides.get(&policy.name).copied().unwrap_or(policy.on_unavailable)
     }
 }
 
-/// Granted without asking anybody.
+/// Returns a decision that allows a request without checking any limit.
 pub(crate) fn granted(version: PolicyVersion) -> Decision {
     let core = quorate_core::Decision { allowed: true, version, ..Default::default() };
     let mut decision = Decision::new(Receipt::default(), &core, &mut Question::default());

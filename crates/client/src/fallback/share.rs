@@ -1,12 +1,12 @@
-//! This process's share of a policy: the same policy with smaller numbers, each rounded down.
+//! Scales a policy down to this client's share of its limit.
 //!
-//! A share is never exceeded, over any span and by any burst, since limits, capacities and places are rounded down to whole
-//! units, and rates by stretching their period. So where the share of a limit is less than one unit, nothing is granted: to let
-//! each process have one now and then could, all together, grant more than the whole limit.
+//! The share is never exceeded, in any interval or burst: limits, capacities and queue slots are rounded down to whole
+//! units, and rates are slowed by stretching their period. A share of less than one unit therefore allows nothing. If
+//! each client allowed an occasional unit instead, together they could exceed the whole limit.
 
 use quorate_core::{Algorithm, OnUnavailable, Policy, Rate, Span, caps};
 
-/// A fraction of at most 1.
+/// A fraction from 0 to 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Share {
     part: u64,
@@ -14,13 +14,14 @@ pub(super) struct Share {
 }
 
 impl Share {
-    /// As the policy wants it: its own share, or one part for each live client; nothing where there are 0, for then they are not known.
+    /// Returns the fixed share in `setting` if it has one, and otherwise an equal part for each live client. The share
+    /// is zero if `live_clients` is 0, which means unknown.
     pub(super) fn of(wish: OnUnavailable, live_clients: u64) -> Share {
         match wish {
             OnUnavailable::Local { share_ppm: Some(ppm) } => {
                 Share { part: u64::from(ppm).min(1_000_000), whole: 1_000_000 }
             }
-            // Where nobody has counted them yet, there may be any number.
+            // If the clients have not been counted yet, there could be any number of them.
             _ => Share { part: live_clients.min(1), whole: live_clients.max(1) },
         }
     }
@@ -29,7 +30,8 @@ impl Share {
         (u128::from(units) * u128::from(self.part) / u128::from(self.whole)) as u64
     }
 
-    /// None where it is too slow to be a rate.
+    /// Scales `rate` by stretching its period, or by reducing its units if the period would be too long. Returns `None`
+    /// if that rounds to zero.
     fn rate(self, rate: Rate) -> Option<Rate> {
         let period = (rate.period.0 as u128 * u128::from(self.whole)).div_ceil(u128::from(self.part.max(1)));
         match i64::try_from(period) {
@@ -39,32 +41,32 @@ impl Share {
     }
 }
 
-/// The share of a policy.
+/// A policy scaled down to a share.
 #[derive(Clone, Debug)]
 pub(super) struct Shared {
     pub(super) policy: Policy,
-    /// Nothing that costs anything is granted, whatever the policy above says.
+    /// Whether the share rounds to zero. Every check with a non-zero cost is then denied, regardless of `policy`.
     pub(super) nothing: bool,
 }
 
-/// The policy on that share of its limit.
+/// Scales `policy` down to `share`.
 pub(super) fn shared(policy: &Policy, share: Share) -> Shared {
     let on = |algorithm| Policy { algorithm, description: String::new(), ..policy.clone() };
     let is_valid = |small: &Policy| small.validate_up_to(caps::EXACT_UNITS).is_ok();
     let fits = scaled(policy.algorithm, share).map(on).filter(is_valid);
     let nothing = fits.is_none();
-    // Where nothing is granted, the numbers stay such that what was charged before is still known.
+    // For a zero share, keep a policy with the same algorithm and period, so that the table retains earlier charges.
     Shared { policy: fits.unwrap_or_else(|| on(nothing_of(policy.algorithm))), nothing }
 }
 
-/// How long a token bucket takes to be full when it is empty; none for another algorithm.
+/// Returns the time that an empty token bucket takes to refill, or `None` for other algorithms.
 pub(super) fn fill(algorithm: &Algorithm) -> Option<Span> {
     let Algorithm::TokenBucket { capacity, refill } = algorithm else { return None };
     let us = (u128::from(*capacity) * refill.period.0 as u128).div_ceil(u128::from(refill.units.max(1)));
     Some(Span(i64::try_from(us).unwrap_or(i64::MAX)))
 }
 
-/// None where the share is less than the algorithm can be set to.
+/// Scales the parameters of `algorithm`. Returns `None` if the share is too small to represent.
 fn scaled(algorithm: Algorithm, share: Share) -> Option<Algorithm> {
     Some(match algorithm {
         Algorithm::FixedWindow { limit, window } => Algorithm::FixedWindow { limit: share.units(limit), window },
@@ -81,7 +83,7 @@ fn scaled(algorithm: Algorithm, share: Share) -> Option<Algorithm> {
     })
 }
 
-/// The same algorithm and pace, and the least that it can be set to.
+/// Returns `algorithm` with the same window or rate, and a limit, capacity or queue of zero.
 fn nothing_of(algorithm: Algorithm) -> Algorithm {
     match algorithm {
         Algorithm::FixedWindow { window, .. } => Algorithm::FixedWindow { limit: 0, window },
@@ -106,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_are_rounded_down_and_rates_slowed_down() {
+    fn limits_round_down_and_rates_slow_down() {
         let window = |limit| Algorithm::FixedWindow { limit, window: SECOND };
         assert_eq!(of(window(19), 100_000), (window(1), false));
         assert_eq!(of(window(9), 100_000), (window(0), false));
@@ -114,14 +116,18 @@ mod tests {
         let bucket =
             |capacity, period| Algorithm::TokenBucket { capacity, refill: Rate { units: 7, period: Span(period) } };
         assert_eq!(of(bucket(25, 1_000_000), 100_000), (bucket(2, 10_000_000), false));
-        assert_eq!(of(bucket(25, 1_000_000), 300_000), (bucket(7, 3_333_334), false), "rounded towards slow");
+        assert_eq!(of(bucket(25, 1_000_000), 300_000), (bucket(7, 3_333_334), false), "the period is rounded up");
         let queue = |queue, period| Algorithm::LeakyBucket { queue, rate: Rate { units: 1, period: Span(period) } };
-        assert_eq!(of(queue(20, 1_000), 100_000), (queue(1, 10_000), false), "two of twenty-one places");
-        assert_eq!(of(queue(8, 1_000), 100_000), (queue(0, 1_000), true), "less than one place");
+        assert_eq!(
+            of(queue(20, 1_000), 100_000),
+            (queue(1, 10_000), false),
+            "a tenth of 21 slots is 2: one served and one queued"
+        );
+        assert_eq!(of(queue(8, 1_000), 100_000), (queue(0, 1_000), true), "a tenth of 9 slots is less than one");
     }
 
     #[test]
-    fn a_rate_too_slow_for_its_share_is_slowed_in_units_or_is_none() {
+    fn rate_with_the_longest_period_scales_its_units_instead() {
         let year = 366 * 24 * 3600 * 1_000_000;
         let bucket = |capacity, units| Algorithm::TokenBucket { capacity, refill: Rate { units, period: Span(year) } };
         assert_eq!(of(bucket(100, 25), 100_000), (bucket(10, 2), false));
@@ -129,11 +135,15 @@ mod tests {
     }
 
     #[test]
-    fn without_a_share_each_live_client_has_one_part() {
+    fn default_share_is_an_equal_part_per_live_client() {
         let local = OnUnavailable::Local { share_ppm: None };
         assert_eq!(Share::of(local, 4).units(11), 2);
-        assert_eq!(Share::of(local, 0).units(11), 0, "nobody has counted them");
-        assert_eq!(Share::of(OnUnavailable::FailOpen, 3).units(11), 3, "where the check alone asks for it");
+        assert_eq!(Share::of(local, 0).units(11), 0, "an unknown client count gives no share");
+        assert_eq!(
+            Share::of(OnUnavailable::FailOpen, 3).units(11),
+            3,
+            "a check can request `local` for a fail_open policy"
+        );
         assert_eq!(Share::of(local, u64::MAX).units(u64::MAX - 1), 0);
     }
 }

@@ -1,4 +1,4 @@
-//! The wire over tonic: one connection for each node's frames, one for the topology.
+//! The gRPC implementation of [`Wire`], with one connection per node for frames and one for the topology.
 
 use std::time::Duration;
 
@@ -17,15 +17,15 @@ use tonic::{Request, Status};
 use super::{Incoming, ReportError, Wire, WireError};
 use crate::{caps, wall};
 
-/// A dead peer is noticed by a ping after that long, unanswered for as long again.
+/// The interval and the timeout of HTTP/2 keepalive pings, which detect a dead peer.
 const KEEPALIVE: Duration = Duration::from_secs(2);
-/// Room for a topology of 4,096 shards and as many policies.
+/// Maximum size of a received message: enough for a topology with 4,096 shards and 4,096 policies.
 const MESSAGE_BYTES: usize = 16 << 20;
 
-/// Reaches nodes over gRPC.
+/// The transport that connects to nodes over gRPC.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Grpc {
-    /// Whether a node asks, for callers of its own.
+    /// Whether this client runs inside a node, on behalf of that node's callers.
     pub(crate) of_node: bool,
 }
 
@@ -39,7 +39,7 @@ impl Grpc {
     }
 }
 
-/// A connection to a node.
+/// Opens a connection to the node at `address`.
 pub(crate) async fn channel(address: &str) -> Result<Channel, WireError> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|e| WireError::new(text(&e)))?
@@ -114,21 +114,24 @@ fn refused(status: &Status) -> WireError {
     WireError::new(said(status))
 }
 
-/// What a status says: the node's own words or, where the connection broke, how.
+/// Returns the text to show for `status`: the connection error if the connection broke, and otherwise the node's
+/// message.
 pub(crate) fn said(status: &Status) -> String {
     match (broke(status), status.message()) {
         (Some(how), _) => how,
-        (None, "") => format!("it answered {:?} and no more", status.code()),
+        (None, "") => format!("the node returned status {:?} without a message", status.code()),
         (None, message) => message.to_owned(),
     }
 }
 
-/// How the connection broke, where it did: a status that lies on an error was made on this side, not sent by the node.
+/// Returns the connection error behind `status`, if there is one. A status with a source was created by this side, not
+/// sent by the node.
 pub(crate) fn broke(status: &Status) -> Option<String> {
     std::error::Error::source(status).map(text)
 }
 
-/// An error and what lies beneath it, each cause once: tonic's own text is only "transport error".
+/// Formats `error` and its chain of sources without repetition. Tonic's own message is only "transport error", so it is
+/// skipped.
 pub(crate) fn text(error: &(dyn std::error::Error + 'static)) -> String {
     let mut parts: Vec<String> = Vec::new();
     let mut next = Some(error);
@@ -151,7 +154,7 @@ mod tests {
     struct Layer(&'static str, #[source] Option<Box<Layer>>);
 
     #[test]
-    fn an_error_is_told_down_to_its_cause() {
+    fn error_chain_lists_each_cause_once() {
         let reset = || Some(Box::new(Layer("Connection reset by peer (os error 104)", None)));
         let read = Layer("connection error: Connection reset by peer (os error 104)", reset());
         assert_eq!(
@@ -164,10 +167,10 @@ mod tests {
     }
 
     #[test]
-    fn a_status_says_who_made_it() {
+    fn node_status_is_distinguished_from_connection_error() {
         let sent = Status::unavailable("no majority");
         assert_eq!((broke(&sent), said(&sent).as_str()), (None, "no majority"));
-        assert_eq!(said(&Status::internal("")), "it answered Internal and no more");
+        assert_eq!(said(&Status::internal("")), "the node returned status Internal without a message");
         let own = Status::from_error(Box::new(Layer("broken pipe", None)));
         assert_eq!((broke(&own).as_deref(), said(&own).as_str()), (Some("broken pipe"), "broken pipe"));
     }

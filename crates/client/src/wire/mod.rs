@@ -1,6 +1,7 @@
-//! How the client reaches nodes: behind a trait, so that the simulator runs the client's own code on a network in memory.
+//! The transport trait through which the client reaches nodes, so that the simulator can run the real client on an
+//! in-memory network.
 //!
-//! The tonic implementation is the only one that ships.
+//! Production always uses the gRPC implementation.
 
 use std::sync::Arc;
 
@@ -15,49 +16,51 @@ mod grpc;
 
 pub(crate) use grpc::{Grpc, broke, channel, said};
 
-/// Why a node could not be reached, or stopped talking.
+/// A failure to connect to a node, or the reason why a stream broke.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct WireError(pub Arc<str>);
 
 impl WireError {
-    /// With that text.
+    /// Creates an error with the given message.
     pub fn new(text: impl AsRef<str>) -> Self {
         WireError(text.as_ref().into())
     }
 }
 
-/// Why a report was not counted, or may not have been.
+/// The reason why a false-positive report was not counted, or may not have been.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ReportError {
-    /// The node was not reached: another may be told.
+    /// The report did not reach the node, so it is safe to send to another.
     #[error("{0}")]
     NotReached(#[from] WireError),
-    /// The node refused it, in its own words.
+    /// The node rejected the report with this message.
     #[error("{0}")]
     Refused(WireError),
-    /// Nobody knows whether it was counted.
+    /// The report may or may not have been counted.
     #[error("{0}")]
     Unknown(WireError),
 }
 
-/// A stream of what a node says; it ends with an error, or without one if the node ended it.
+/// A stream of messages from a node. It ends with an error if it breaks, and without one if the node closes it.
 pub type Incoming<T> = BoxStream<'static, Result<T, WireError>>;
 
-/// Reaches nodes by address (`host:port`).
+/// A transport that reaches nodes by address (`host:port`).
 ///
-/// An opened stream loses nothing and reorders nothing until it breaks; frames that were handed over when it breaks may
-/// have arrived or not.
+/// An open stream neither loses nor reorders messages. If it breaks, frames that were already passed to it may or may
+/// not have arrived.
 pub trait Wire: Send + Sync + 'static {
-    /// The topology, now and at each change; the policies only where they are newer than those that the client has, as its `request` says.
+    /// Opens a stream that yields the current topology and every change. An update includes the policies only if they
+    /// are newer than the version in `request`.
     fn watch(
         &self,
         address: &str,
         request: v1::WatchTopologyRequest,
     ) -> BoxFuture<'static, Result<Incoming<v1::TopologyUpdate>, WireError>>;
 
-    /// A stream of frames to that node of the `cluster` with that id, and its answers. Ends when `frames` does. A node of another
-    /// cluster refuses it: it would take their policies, keys and receipts for its own.
+    /// Opens a stream that sends `frames` to the node and yields its responses, until `frames` ends. The node rejects
+    /// the stream unless its cluster has the ID `cluster`, because it would misinterpret another cluster's policy IDs,
+    /// keys and receipts.
     fn frames(
         &self,
         address: &str,
@@ -65,16 +68,17 @@ pub trait Wire: Send + Sync + 'static {
         frames: mpsc::Receiver<v1::Frame>,
     ) -> BoxFuture<'static, Result<Incoming<v1::FrameAnswer>, WireError>>;
 
-    /// Tells that node of a denial that was wrong.
+    /// Sends a false-positive report to the node.
     fn report(&self, address: &str, report: v1::FalsePositiveReport) -> BoxFuture<'static, Result<(), ReportError>>;
 
-    /// The moment that it is there when it is `now` here: what is remembered of answers ages by it. The same, but where a
-    /// cluster's clock is turned by hand.
+    /// Maps the local time `now` to the clock by which cached denials age. This is the identity, except for a fake
+    /// cluster with a manual clock.
     fn at(&self, now: Instant) -> Instant {
         now
     }
 
-    /// What the wall clock says here: the cluster's time is taken to be that until an answer tells it. 0 where there is no such clock.
+    /// Returns the local wall-clock time, which stands in for the cluster's time until the first response. Returns 0 if
+    /// there is no wall clock.
     fn wall(&self) -> Stamp {
         Stamp(0)
     }
