@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 /// Pins calls to the cluster of the first node that responds. From then on, nodes of any other cluster reject the
 /// calls. Clones share the pin.
 ///
-/// Share a pin between [`Admin`](super::Admin)s so that a change goes to the same cluster that was inspected, even through other
-/// endpoints. The pin also records which endpoints did not respond, so that later calls try them last.
+/// Share a pin between [`Admin`](super::Admin)s so that a change goes to the same cluster that was inspected, even
+/// through other endpoints. The pin also records which endpoints did not respond, so that later calls try them last.
 ///
 /// ```
 /// use quorate_client::admin::{Admin, ClusterPin};

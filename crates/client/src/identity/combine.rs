@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_service_chooses_the_shard() {
+    fn caller_cannot_choose_the_shard() {
         let user = || Header::new("x-user").unwrap();
         let key = |identity: &dyn Identify| identity.identify(&parts()).unwrap();
         assert_eq!(key(&user()), "%7B7%7D|%25");

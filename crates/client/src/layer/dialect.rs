@@ -43,7 +43,7 @@ pub enum Dialect {
     Draft8,
 }
 
-const X: Names = Names::new("x-ratelimit-limit", "x-ratelimit-remaining", "x-ratelimit-reset");
+const X_RATELIMIT: Names = Names::new("x-ratelimit-limit", "x-ratelimit-remaining", "x-ratelimit-reset");
 const DRAFT: Names = Names::new("ratelimit-limit", "ratelimit-remaining", "ratelimit-reset");
 const POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
 const LIMIT: HeaderName = HeaderName::from_static("ratelimit");
@@ -67,8 +67,8 @@ impl Names {
     /// Sets the three headers, unless the response is a denial from elsewhere or already reports a limit at least as
     /// tight.
     fn put(&self, headers: &mut HeaderMap, limit: &LimitDecision, reset: u64, denied_elsewhere: bool) {
-        let told = headers.get(&self.remaining).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
-        if denied_elsewhere || told.is_some_and(|told| told <= limit.remaining) {
+        let existing = headers.get(&self.remaining).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
+        if denied_elsewhere || existing.is_some_and(|remaining| remaining <= limit.remaining) {
             return;
         }
         headers.insert(&self.limit, number(limit.limit));
@@ -108,8 +108,10 @@ pub(super) fn add_headers<B>(
     let reset = seconds(left(tightest));
     for dialect in dialects {
         match dialect {
-            Dialect::XRateLimit => X.put(headers, tightest, reset, denied_elsewhere),
-            Dialect::XRateLimitEpoch => X.put(headers, tightest, seconds(now() + left(tightest)), denied_elsewhere),
+            Dialect::XRateLimit => X_RATELIMIT.put(headers, tightest, reset, denied_elsewhere),
+            Dialect::XRateLimitEpoch => {
+                X_RATELIMIT.put(headers, tightest, seconds(now() + left(tightest)), denied_elsewhere)
+            }
             Dialect::Draft6 => {
                 let reset = retry_reset(decision.allowed, decision.retry_after).unwrap_or(reset);
                 DRAFT.put(headers, tightest, reset, denied_elsewhere);
@@ -128,11 +130,11 @@ pub(super) fn add_headers<B>(
                 let (mut policies, mut limits) = (ListSerializer::new(), ListSerializer::new());
                 for limit in enforced() {
                     let Ok(name) = StringRef::from_str(&limit.policy) else { continue };
-                    let told = [("q", Some(limit.limit)), ("w", window(&limit.policy))];
-                    parameters(policies.bare_item(name), told);
+                    let quota = [("q", Some(limit.limit)), ("w", window(&limit.policy))];
+                    parameters(policies.bare_item(name), quota);
                     let reset = retry_reset(limit.allowed, limit.retry_after).unwrap_or_else(|| seconds(left(limit)));
-                    let told = [("r", Some(limit.remaining)), ("t", Some(reset))];
-                    parameters(limits.bare_item(name), told);
+                    let state = [("r", Some(limit.remaining)), ("t", Some(reset))];
+                    parameters(limits.bare_item(name), state);
                 }
                 append(headers, &POLICY, policies);
                 append(headers, &LIMIT, limits);

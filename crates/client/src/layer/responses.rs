@@ -82,7 +82,9 @@ pub fn too_many_requests(decision: &Decision) -> Response<Bytes> {
     response
 }
 
+/// Describes a gRPC quota violation that ends after a wait.
 const USED_UP: &str = "this limit is used up";
+/// Describes a gRPC quota violation that no wait can end.
 const COST_TOO_HIGH: &str = "this limit never grants as much as the request costs";
 
 /// Builds the layer's response to a request without a decision: a 503 with `Retry-After` and a problem body that names
@@ -162,6 +164,7 @@ pub(super) fn misconfigured(request: &Parts) -> Response<Bytes> {
     write(request, &rejection)
 }
 
+/// Encodes the rejection as a gRPC status if the request is a gRPC call, and as problem details otherwise.
 fn write(request: &Parts, rejection: &Rejection<'_>) -> Response<Bytes> {
     #[cfg(feature = "tonic")]
     if super::grpc::is_grpc(request) {

@@ -64,7 +64,7 @@ pub(super) struct Rules {
     /// Limits how often requests without a key are logged.
     missing_key_log: Arc<LogSampler>,
     /// Limits how often requests without a decision are logged.
-    undecided: Arc<LogSampler>,
+    no_decision_log: Arc<LogSampler>,
 }
 
 /// The outcome of checking a request.
@@ -76,7 +76,7 @@ pub(super) enum Verdict {
 
 /// Forwards a request that has no decision. A placeholder is inserted so that the service finds neither a missing
 /// extension nor another layer's decision.
-fn undecided(why: Error) -> Verdict {
+fn pass_undecided(why: Error) -> Verdict {
     let decision = Decision { degraded: true, cause: Some(why), ..fail_open_decision(PolicyVersion::default()) };
     Verdict::Pass(Some((Decided::new(decision), Duration::ZERO)))
 }
@@ -99,7 +99,7 @@ impl Rules {
             max_delay: None,
             deadline: None,
             missing_key_log: Arc::default(),
-            undecided: Arc::default(),
+            no_decision_log: Arc::default(),
         }
     }
 
@@ -127,7 +127,7 @@ impl Rules {
             }
         }
         if spec.limits.is_empty() {
-            return if is_shadowed { undecided(Error::invalid(NO_KEY)) } else { Verdict::Pass(None) };
+            return if is_shadowed { pass_undecided(Error::invalid(NO_KEY)) } else { Verdict::Pass(None) };
         }
         let mut check = Check::new(&self.client.dispatcher, spec);
         if let Some(delay) = self.max_delay {
@@ -140,8 +140,8 @@ impl Rules {
             check = check.on_unavailable(fallback);
         }
         match check.await {
-            Ok(decision) => self.decided(request, decision),
-            Err(error) => self.failed(request, error),
+            Ok(decision) => self.handle_decision(request, decision),
+            Err(error) => self.handle_error(request, error),
         }
     }
 
@@ -186,12 +186,12 @@ impl Rules {
     fn reject_missing_key(&self, request: &Parts, rule: &Rule) -> Verdict {
         let response = responses::missing_key(request, &rule.policy);
         Verdict::Reject(match &self.on_missing_key {
-            Some(change) => change(request, response),
+            Some(customize) => customize(request, response),
             None => response,
         })
     }
 
-    fn decided(&self, request: &Parts, mut decision: Decision) -> Verdict {
+    fn handle_decision(&self, request: &Parts, mut decision: Decision) -> Verdict {
         if decision.allowed || self.shadow {
             if !decision.allowed {
                 tracing::debug!(policy = &*self.first.policy, "a request would have been denied");
@@ -203,18 +203,18 @@ impl Rules {
         let decided = Decided::new(decision);
         let mut response = responses::denied(request, &decided);
         self.add_headers(&decided, &mut response);
-        if let Some(change) = &self.on_denied {
-            response = change(&Denied { request, decision: &decided }, response);
+        if let Some(customize) = &self.on_denied {
+            response = customize(&Denied { request, decision: &decided }, response);
         }
         response.extensions_mut().insert(decided);
         Verdict::Reject(response)
     }
 
-    fn failed(&self, request: &Parts, error: Error) -> Verdict {
+    fn handle_error(&self, request: &Parts, error: Error) -> Verdict {
         use ErrorKind::{Conflict, CostAboveMax, Forbidden, Invalid, NotFound, UnknownPolicy};
         let is_misconfigured = matches!(error.kind(), Invalid | UnknownPolicy | NotFound | Conflict | Forbidden);
         if error.kind() != CostAboveMax
-            && let Some(before) = self.undecided.sample(Instant::now())
+            && let Some(before) = self.no_decision_log.sample(Instant::now())
         {
             let policy = &*self.first.policy;
             if is_misconfigured {
@@ -224,7 +224,7 @@ impl Rules {
             }
         }
         if self.shadow {
-            return undecided(error);
+            return pass_undecided(error);
         }
         if is_misconfigured {
             return Verdict::Reject(responses::misconfigured(request));
@@ -236,8 +236,8 @@ impl Rules {
             }
             _ => responses::unavailable(request, self.all().map(|rule| &*rule.policy).collect()),
         };
-        if let Some(change) = &self.on_no_decision {
-            response = change(&NoDecision { request, error: &error }, response);
+        if let Some(customize) = &self.on_no_decision {
+            response = customize(&NoDecision { request, error: &error }, response);
         }
         Verdict::Reject(response)
     }

@@ -30,7 +30,11 @@ mod tests {
         let second = Micros(1_000_000);
         let seconds = |algorithm| window(&Policy::new("p", algorithm));
         assert_eq!(seconds(Algorithm::FixedWindow { limit: 9, window: Micros(60 * 1_000_000) }), 60);
-        assert_eq!(seconds(Algorithm::SlidingLog { limit: 9, window: Micros(1_000) }), 1, "never 0");
+        assert_eq!(
+            seconds(Algorithm::SlidingLog { limit: 9, window: Micros(1_000) }),
+            1,
+            "the window is at least one second"
+        );
         assert_eq!(seconds(Algorithm::SlidingCounter { limit: 9, window: Micros(1_000_001) }), 2, "rounded up");
         let rate = |units| Rate { units, period: second };
         assert_eq!(seconds(Algorithm::TokenBucket { capacity: 200, refill: rate(3) }), 67);

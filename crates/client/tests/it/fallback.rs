@@ -11,8 +11,8 @@ use tokio::time::{Instant, sleep};
 use crate::fake::{self, Fake, FrameOutcome, check_one};
 
 const YEAR: Micros = Micros(366 * 24 * 3_600 * 1_000_000);
-const TENTH: OnUnavailable = OnUnavailable::Local { share_ppm: Some(100_000) };
-const PART: OnUnavailable = OnUnavailable::Local { share_ppm: None };
+const TENTH_SHARE: OnUnavailable = OnUnavailable::Local { share_ppm: Some(100_000) };
+const EQUAL_SHARE: OnUnavailable = OnUnavailable::Local { share_ppm: None };
 
 /// Returns the standard policies, plus policies for each `on_unavailable` setting.
 fn fallback_policies() -> Vec<Policy> {
@@ -26,15 +26,15 @@ fn fallback_policies() -> Vec<Policy> {
     all.extend([
         window("open", 10, OnUnavailable::FailOpen),
         window("closed", 10, OnUnavailable::FailClosed),
-        window("tenth", 40, TENTH),
-        window("part", 40, PART),
-        window("low", 9, TENTH),
+        window("tenth", 40, TENTH_SHARE),
+        window("part", 40, EQUAL_SHARE),
+        window("low", 9, TENTH_SHARE),
         shadow(window("closed-shadow", 10, OnUnavailable::FailClosed)),
         Policy { mode: Mode::Disabled, ..window("closed-off", 10, OnUnavailable::FailClosed) },
-        shadow(window("tenth-shadow", 10, TENTH)),
-        Policy { on_unavailable: TENTH, ..Policy::new("queue", Algorithm::LeakyBucket { queue: 29, rate }) },
-        Policy { on_unavailable: TENTH, ..Policy::new("short-queue", Algorithm::LeakyBucket { queue: 5, rate }) },
-        Policy { max_cost: quorate_core::Cost::new(2), ..window("bounded", 40, TENTH) },
+        shadow(window("tenth-shadow", 10, TENTH_SHARE)),
+        Policy { on_unavailable: TENTH_SHARE, ..Policy::new("queue", Algorithm::LeakyBucket { queue: 29, rate }) },
+        Policy { on_unavailable: TENTH_SHARE, ..Policy::new("short-queue", Algorithm::LeakyBucket { queue: 5, rate }) },
+        Policy { max_cost: quorate_core::Cost::new(2), ..window("bounded", 40, TENTH_SHARE) },
     ]);
     all
 }

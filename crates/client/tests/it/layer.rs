@@ -90,7 +90,7 @@ impl Answer {
     }
 }
 
-const X: [&str; 3] = ["x-ratelimit-limit", "x-ratelimit-remaining", "x-ratelimit-reset"];
+const X_RATELIMIT: [&str; 3] = ["x-ratelimit-limit", "x-ratelimit-remaining", "x-ratelimit-reset"];
 
 async fn ask(layer: &RateLimitLayer, request: Request<Full<Bytes>>) -> Answer {
     answer(layer.layer(tower::service_fn(handle)).oneshot(request).await.unwrap()).await
@@ -113,7 +113,7 @@ async fn granted_request_reaches_the_service_with_its_decision() {
     for left in ["2", "1", "0"] {
         let granted = ask(&layer, from("alice")).await;
         assert_eq!((granted.status, granted.body.as_str()), (StatusCode::OK, left));
-        assert_eq!(granted.headers(X), [Some("3"), Some(left), Some("40")]);
+        assert_eq!(granted.headers(X_RATELIMIT), [Some("3"), Some(left), Some("40")]);
         assert_eq!(granted.header("retry-after"), None);
     }
     assert_eq!(fake.used("per-user", "alice"), 3);
@@ -127,7 +127,7 @@ async fn denied_request_gets_429_with_retry_after() {
     }
     let denied = ask(&layer, from("alice")).await;
     assert_eq!(denied.status, StatusCode::TOO_MANY_REQUESTS);
-    assert_eq!(denied.headers(X), [Some("3"), Some("0"), Some("40")]);
+    assert_eq!(denied.headers(X_RATELIMIT), [Some("3"), Some("0"), Some("40")]);
     assert_eq!(denied.header("retry-after"), Some("40"), "39.99… rounded up");
     assert_eq!(denied.header("cache-control"), Some("no-store"));
     let expected = serde_json::json!({
@@ -158,7 +158,7 @@ async fn retry_after_is_at_least_one_second_or_absent_if_waiting_cannot_help() {
     tokio::time::advance(Duration::from_secs(first - 1)).await;
     tokio::time::advance(Duration::from_millis(900)).await;
     let last = ask(&layer, from("alice")).await;
-    assert_eq!((last.status, waits(&last)), (StatusCode::TOO_MANY_REQUESTS, 1), "never 0");
+    assert_eq!((last.status, waits(&last)), (StatusCode::TOO_MANY_REQUESTS, 1), "Retry-After is never 0");
     tokio::time::advance(Duration::from_secs(1)).await;
     assert_eq!(ask(&layer, from("alice")).await.status, StatusCode::OK);
 }
@@ -210,7 +210,11 @@ async fn several_limits_are_charged_atomically_and_all_reported() {
         request
     };
     let granted = ask(&layer, request()).await;
-    assert_eq!(granted.headers(X), [Some("3"), Some("2"), Some("40")], "the headers describe the tightest limit");
+    assert_eq!(
+        granted.headers(X_RATELIMIT),
+        [Some("3"), Some("2"), Some("40")],
+        "the headers describe the tightest limit"
+    );
     assert_eq!(granted.header("ratelimit"), Some("\"per-user\";r=2;t=40, \"per-tenant\";r=90;t=40"));
     assert_eq!((fake.used("per-tenant", "{acme}"), fake.used("per-user", "{acme}|alice")), (10, 1));
     let denied = ask(&layer.clone().cost(3), request()).await;
@@ -588,7 +592,7 @@ async fn nested_layers_report_the_limit_that_denied() {
     for (request, status) in too_costly {
         let refused = ask(inner.clone(), request).await;
         assert_eq!(
-            (refused.status, refused.headers(X)),
+            (refused.status, refused.headers(X_RATELIMIT)),
             (status, [None; 3]),
             "a max_cost rejection has no limit headers"
         );
@@ -608,14 +612,14 @@ async fn layer_keeps_the_headers_of_a_denial_by_the_service() {
     }));
     let denied = answer(service.oneshot(from("alice")).await.unwrap()).await;
     assert_eq!((denied.status, denied.header("retry-after")), (StatusCode::TOO_MANY_REQUESTS, None));
-    assert_eq!(denied.headers(X), [Some("100"), Some("100"), Some("0")]);
+    assert_eq!(denied.headers(X_RATELIMIT), [Some("100"), Some("100"), Some("0")]);
 
     let service = layer.layer(tower::service_fn(async |_: Request<Full<Bytes>>| {
         let denied = Response::builder().status(StatusCode::TOO_MANY_REQUESTS).body(Full::<Bytes>::default());
         Ok::<_, Infallible>(denied.unwrap())
     }));
     let denied = answer(service.oneshot(from("alice")).await.unwrap()).await;
-    assert_eq!(denied.headers(X), [None; 3], "a limit that granted adds no headers to the service's 429");
+    assert_eq!(denied.headers(X_RATELIMIT), [None; 3], "a limit that granted adds no headers to the service's 429");
 }
 
 #[tokio::test(start_paused = true)]

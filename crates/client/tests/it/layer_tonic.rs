@@ -27,9 +27,9 @@ async fn listen() -> (TcpListenerStream, Channel) {
 }
 
 async fn serve(layer: RateLimitLayer) -> HealthClient<Channel> {
-    let (callers, channel) = listen().await;
+    let (incoming, channel) = listen().await;
     let (_, health) = tonic_health::server::health_reporter();
-    tokio::spawn(Server::builder().layer(layer).add_service(health).serve_with_incoming(callers));
+    tokio::spawn(Server::builder().layer(layer).add_service(health).serve_with_incoming(incoming));
     HealthClient::new(channel)
 }
 
@@ -93,10 +93,10 @@ async fn outage_is_unavailable_and_misconfiguration_is_internal() {
 }
 
 /// A second gRPC service, to run beside the health service.
-struct Silent;
+struct EmptyTopology;
 
 #[tonic::async_trait]
-impl Topology for Silent {
+impl Topology for EmptyTopology {
     type WatchStream = Empty<Result<v1::TopologyUpdate, Status>>;
 
     async fn watch(&self, _: Request<v1::WatchTopologyRequest>) -> Result<Response<Self::WatchStream>, Status> {
@@ -113,9 +113,9 @@ async fn each_service_of_a_server_can_have_a_policy_of_its_own() {
     let (_, health) = tonic_health::server::health_reporter();
     let services = Server::builder()
         .add_service(limit("ten").named_layer(health))
-        .add_service(limit("plenty").named_layer(TopologyServer::new(Silent)));
-    let (callers, channel) = listen().await;
-    tokio::spawn(services.serve_with_incoming(callers));
+        .add_service(limit("plenty").named_layer(TopologyServer::new(EmptyTopology)));
+    let (incoming, channel) = listen().await;
+    tokio::spawn(services.serve_with_incoming(incoming));
     call(&mut HealthClient::new(channel.clone()), None).await.unwrap();
     let mut topology = TopologyClient::new(channel);
     for _ in 0..2 {
