@@ -32,9 +32,9 @@ impl Cli {
     /// Returns clap's error if the arguments are invalid, or if they request help or the version.
     pub fn read() -> Result<Cli, clap::Error> {
         let mut matches = Cli::command().try_get_matches()?;
-        let names_endpoints = matches.value_source("endpoints") == Some(ValueSource::CommandLine);
+        let endpoints_from_flag = matches.value_source("endpoints") == Some(ValueSource::CommandLine);
         let mut cli = Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut Cli::command()))?;
-        cli.global.names_endpoints = names_endpoints;
+        cli.global.endpoints_from_flag = endpoints_from_flag;
         Ok(cli)
     }
 }
@@ -46,7 +46,7 @@ pub struct Global {
     #[arg(
         long,
         global = true,
-        help_heading = COMMON,
+        help_heading = COMMON_HEADING,
         value_name = "NODES",
         env = "QUORATE_ENDPOINTS",
         hide_env_values = true,
@@ -55,12 +55,12 @@ pub struct Global {
     pub endpoints: Option<Endpoints>,
     /// True if `endpoints` came from the command line rather than from the environment.
     #[arg(skip)]
-    pub(crate) names_endpoints: bool,
+    pub(crate) endpoints_from_flag: bool,
     /// How long to wait for a response, such as 500ms or 10s
-    #[arg(long, global = true, help_heading = COMMON, value_name = "DURATION", env = "QUORATE_TIMEOUT", default_value = "10s", value_parser = duration, hide_env_values = true)]
+    #[arg(long, global = true, help_heading = COMMON_HEADING, value_name = "DURATION", env = "QUORATE_TIMEOUT", default_value = "10s", value_parser = duration, hide_env_values = true)]
     pub timeout: Duration,
     /// Format of the data on standard output; messages and errors go to standard error
-    #[arg(short, long, global = true, help_heading = COMMON, value_enum, value_name = "FORMAT", default_value_t)]
+    #[arg(short, long, global = true, help_heading = COMMON_HEADING, value_enum, value_name = "FORMAT", default_value_t)]
     pub output: Format,
     /// Pins all admin calls of one command to the first cluster that responds.
     #[arg(skip)]
@@ -68,7 +68,7 @@ pub struct Global {
 }
 
 /// Help heading for the options that every command accepts.
-const COMMON: &str = "Common options";
+const COMMON_HEADING: &str = "Common options";
 
 /// The addresses on which `quorated dev` runs its nodes.
 const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7600,7601,7602";

@@ -3,9 +3,9 @@
 /// Maximum size of a policy file. Even a verbose file with the largest possible policy set is far smaller.
 pub(crate) const POLICY_FILE_BYTES: u64 = 16 << 20;
 /// Maximum number of policies or warnings listed in one message. The rest are only counted.
-pub(crate) const NAMED: usize = 10;
+pub(crate) const LISTED_ITEMS: usize = 10;
 /// Maximum number of other nodes added as endpoints while a node is drained or removed.
-pub(crate) const OTHERS: usize = 16;
+pub(crate) const EXTRA_ENDPOINTS: usize = 16;
 /// Maximum number of keys tried to find one on every shard: about 30 per shard at the maximum shard count.
 pub(crate) const PROBE_KEYS: u32 = 1 << 17;
 /// Maximum length of a trace line. The largest valid check is far shorter.

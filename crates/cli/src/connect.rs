@@ -13,10 +13,10 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::args::Global;
-use crate::bench::load::Ask;
+use crate::bench::load::Checker;
 use crate::bench::tally;
 use crate::caps;
-use crate::commands::check::Also;
+use crate::commands::check::LimitArg;
 use crate::endpoints::Endpoints;
 use crate::exit::{Code, Failure};
 use crate::views::check::{CheckView, LimitView, ReceiptView};
@@ -46,20 +46,20 @@ impl From<Error> for Failure {
 }
 
 /// Timeout of the TCP connection attempt that tests whether a node is listening.
-const KNOCK: Duration = Duration::from_secs(2);
+const LISTEN_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Reports a check that no cluster would accept as a usage error, before any node is contacted.
-fn usage(mut question: Question<'_>) -> Result<Question<'_>, Failure> {
-    question.validate().map_err(Failure::usage)?;
-    Ok(question)
+fn validated(mut spec: Question<'_>) -> Result<Question<'_>, Failure> {
+    spec.validate().map_err(Failure::usage)?;
+    Ok(spec)
 }
 
 /// Fails at once if the connection to every node fails. The client would wait for the nodes to come up, which suits a
 /// service but not an operator. A connection attempt that times out is left for the client to handle.
-async fn somebody_listens(nodes: &[String]) -> Result<(), Failure> {
+async fn ensure_reachable(nodes: &[String]) -> Result<(), Failure> {
     let mut refused = Vec::new();
     for node in nodes {
-        match tokio::time::timeout(KNOCK, TcpStream::connect(node)).await {
+        match tokio::time::timeout(LISTEN_CHECK_TIMEOUT, TcpStream::connect(node)).await {
             Ok(Ok(_)) => return Ok(()),
             Ok(Err(error)) => refused.push(format!("{node}: {error}")),
             Err(_) => return Ok(()),
@@ -72,7 +72,7 @@ async fn somebody_listens(nodes: &[String]) -> Result<(), Failure> {
 
 /// Connects a client for checks, with its denial cache disabled.
 async fn client(global: &Global) -> Result<Client, Failure> {
-    somebody_listens(&global.nodes()).await?;
+    ensure_reachable(&global.nodes()).await?;
     // Every call sets its own deadline. A deadline longer than the client's default also makes the call wait through an
     // open circuit breaker. The denial cache is off so that a benchmark measures the cluster.
     let builder = Client::builder().endpoints(global.nodes()).connect_timeout(global.timeout);
@@ -91,28 +91,28 @@ fn admin_at(global: &Global, nodes: Vec<String>) -> Result<Admin, Failure> {
 /// Sends one check, which may have several limits, and returns the decision.
 pub(crate) async fn check(
     global: &Global,
-    limits: &[Also],
+    limits: &[LimitArg],
     max_delay: Option<Span>,
     peek: bool,
 ) -> Result<CheckView, Failure> {
-    let mut question = usage(limits.iter().map(|one| limit(&one.policy, one.key.as_str()).cost(one.cost)).collect())?;
+    let mut spec = validated(limits.iter().map(|one| limit(&one.policy, one.key.as_str()).cost(one.cost)).collect())?;
     let client = client(global).await?;
     if peek {
-        question = question.peek();
+        spec = spec.peek();
     }
     if let Some(span) = max_delay {
-        question = question.max_delay(Duration::from_micros(span.0.unsigned_abs()));
+        spec = spec.max_delay(Duration::from_micros(span.0.unsigned_abs()));
     }
     // Fail closed: the operator wants the cluster's decision, never a local fallback.
-    let asked = client.check_many([question]).deadline(global.timeout).on_unavailable(Fallback::FailClosed);
+    let asked = client.check_many([spec]).deadline(global.timeout).on_unavailable(Fallback::FailClosed);
     let decided = asked.await.pop();
     client.close().await;
     let decision = decided.ok_or_else(|| Failure::failed("the client returned no result for the check"))??;
-    Ok(view(decision, peek))
+    Ok(check_view(decision, peek))
 }
 
 /// Time that each shard has to respond to a health probe.
-const PROBE: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sends a zero-cost peek through the Raft log of every shard of the cluster that `status` describes.
 pub(crate) async fn probe(global: &Global, status: &StatusView) -> Result<Vec<ProbeView>, Failure> {
@@ -137,11 +137,11 @@ pub(crate) async fn probe(global: &Global, status: &StatusView) -> Result<Vec<Pr
     for (shard, key) in keys {
         let (client, policy) = (client.clone(), policy.name.clone());
         asked.spawn(async move {
-            let begun = Instant::now();
+            let start = Instant::now();
             // Every policy grants a zero-cost check, and a grant always goes through the log.
-            let peek = client.peek(&policy, key).cost(0).deadline(PROBE).on_unavailable(Fallback::FailClosed);
+            let peek = client.peek(&policy, key).cost(0).deadline(PROBE_TIMEOUT).on_unavailable(Fallback::FailClosed);
             let problem = peek.await.err().map(|error| error.kind().as_str());
-            let answered_in_us = problem.is_none().then(|| micros(begun.elapsed()));
+            let answered_in_us = problem.is_none().then(|| micros(start.elapsed()));
             ProbeView { shard: shard.0, answered_in_us, problem }
         });
     }
@@ -153,7 +153,7 @@ pub(crate) async fn probe(global: &Global, status: &StatusView) -> Result<Vec<Pr
 
 /// Clears the usage of `key` under `policy`.
 pub(crate) async fn reset(global: &Global, policy: &str, key: &str) -> Result<(), Failure> {
-    usage(limit(policy, key).into())?;
+    validated(limit(policy, key).into())?;
     let client = client(global).await?;
     let done = client.reset(policy, key).deadline(global.timeout).await;
     client.close().await;
@@ -164,7 +164,7 @@ fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-fn view(decision: Decision, peek: bool) -> CheckView {
+fn check_view(decision: Decision, peek: bool) -> CheckView {
     let receipt = receipt_view(&decision.receipt);
     let receipts: Vec<_> = decision.receipts().map(receipt_view).collect();
     CheckView {
@@ -210,7 +210,7 @@ fn limit_view(limit: LimitDecision) -> LimitView {
 /// Initializes a cluster. The request goes to the new cluster's own nodes unless `--endpoints` is on the command line.
 /// `QUORATE_ENDPOINTS` is ignored because it may point to a different cluster.
 pub(crate) async fn cluster_init(global: &Global, new: NewCluster) -> Result<MadeCluster, Failure> {
-    let ask = if global.names_endpoints { global.nodes() } else { new.nodes.clone() };
+    let ask = if global.endpoints_from_flag { global.nodes() } else { new.nodes.clone() };
     Ok(admin_at(global, ask)?.cluster_init(new).await?)
 }
 
@@ -221,20 +221,20 @@ pub(crate) async fn cluster(global: &Global) -> Result<StatusView, Failure> {
 }
 
 /// Returns `global` with its endpoints rotated by one, so that a retry after a stale read starts at another node.
-pub(crate) fn another_first(global: &Global) -> Global {
+pub(crate) fn rotate_endpoints(global: &Global) -> Global {
     let nodes = global.nodes();
-    let turned = nodes.iter().skip(1).chain(nodes.first()).cloned().collect();
-    Global { endpoints: Some(Endpoints(turned)), ..global.clone() }
+    let rotated = nodes.iter().skip(1).chain(nodes.first()).cloned().collect();
+    Global { endpoints: Some(Endpoints(rotated)), ..global.clone() }
 }
 
 /// Returns `global` with endpoints that outlive `node`: the other configured endpoints, then other reachable nodes, and
 /// `node` itself last if it was configured.
-pub(crate) fn apart_from(global: &Global, status: &StatusView, node: &NodeView) -> Global {
+pub(crate) fn prefer_other_nodes(global: &Global, status: &StatusView, node: &NodeView) -> Global {
     let (own, mut nodes): (Vec<_>, Vec<_>) =
         global.nodes().into_iter().partition(|named| address::is_same(named, &node.address));
     let others = status.nodes.iter().filter(|other| other.id != node.id && other.reachable);
     let others = others.map(|other| other.address.clone()).filter(|other| !address::is_same(other, &node.address));
-    nodes.extend(others.take(caps::OTHERS));
+    nodes.extend(others.take(caps::EXTRA_ENDPOINTS));
     nodes.extend(own);
     Global { endpoints: Some(Endpoints(nodes)), ..global.clone() }
 }
@@ -263,10 +263,10 @@ pub(crate) async fn policy_remove(
 
 /// Describes the change to each policy. `policies` holds the new definitions that were sent.
 fn changes(applied: Applied, policies: &[Policy], dry_run: bool) -> ChangesView {
-    let (were, are) = (by_name(&applied.before), by_name(policies));
+    let (old_by_name, new_by_name) = (by_name(&applied.before), by_name(policies));
     let change = |(name, change): (String, Change)| {
-        let was_and_is = were.get(&*name).copied().zip(are.get(&*name).copied());
-        ChangeView::new(name, change.as_str(), was_and_is)
+        let old_and_new = old_by_name.get(&*name).copied().zip(new_by_name.get(&*name).copied());
+        ChangeView::new(name, change.as_str(), old_and_new)
     };
     ChangesView {
         version: applied.version.0,
@@ -282,7 +282,7 @@ fn by_name(policies: &[Policy]) -> BTreeMap<&str, &Policy> {
 
 /// Sends a benchmark's checks of one policy to a cluster.
 #[derive(Clone)]
-pub(crate) struct Asker {
+pub(crate) struct ClusterChecker {
     client: Client,
     policy: Arc<str>,
     cost: u64,
@@ -290,14 +290,19 @@ pub(crate) struct Asker {
     last: Arc<Mutex<Option<Failure>>>,
 }
 
-impl Asker {
+impl ClusterChecker {
     /// Connects, and peeks at `key` to verify the policy and cost before any load is generated.
-    pub(crate) async fn connect(global: &Global, policy: &str, key: &str, cost: u64) -> Result<Asker, Failure> {
-        usage(limit(policy, key).cost(cost).into())?;
+    pub(crate) async fn connect(
+        global: &Global,
+        policy: &str,
+        key: &str,
+        cost: u64,
+    ) -> Result<ClusterChecker, Failure> {
+        validated(limit(policy, key).cost(cost).into())?;
         let client = client(global).await?;
         let timeout = global.timeout;
         let _ = client.peek(policy, key).cost(cost).deadline(timeout).on_unavailable(Fallback::FailClosed).await?;
-        Ok(Asker { client, policy: policy.into(), cost, timeout, last: Arc::default() })
+        Ok(ClusterChecker { client, policy: policy.into(), cost, timeout, last: Arc::default() })
     }
 
     /// Returns the error of the most recent failed check, if any.
@@ -318,7 +323,7 @@ impl Asker {
     }
 }
 
-impl Ask for Asker {
+impl Checker for ClusterChecker {
     async fn ask(&self, keys: Vec<String>) -> Vec<tally::Result> {
         let mut keys = keys.into_iter();
         match (keys.next(), keys.len()) {

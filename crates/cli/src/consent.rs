@@ -20,7 +20,7 @@ impl Consent {
     ///
     /// # Errors
     /// Returns a usage error otherwise.
-    pub(crate) fn can_be_asked(self) -> Result<(), Failure> {
+    pub(crate) fn ensure_possible(self) -> Result<(), Failure> {
         if self.yes || io::stdin().is_terminal() {
             return Ok(());
         }
@@ -33,17 +33,17 @@ impl Consent {
     ///
     /// # Errors
     /// Fails if the operator types anything else.
-    pub(crate) fn ask(self, cluster: &str, what: &str) -> Result<(), Failure> {
-        note(&format!("quorate: cluster {cluster}: {what}"));
+    pub(crate) fn ask(self, cluster: &str, action: &str) -> Result<(), Failure> {
+        note(&format!("quorate: cluster {cluster}: {action}"));
         if self.yes {
             return Ok(());
         }
         note("quorate: type the cluster's name to confirm:");
-        typed(cluster, &mut io::stdin().lock())
+        read_confirmation(cluster, &mut io::stdin().lock())
     }
 }
 
-fn typed(cluster: &str, input: &mut impl BufRead) -> Result<(), Failure> {
+fn read_confirmation(cluster: &str, input: &mut impl BufRead) -> Result<(), Failure> {
     let mut line = String::new();
     input.read_line(&mut line).map_err(|error| Failure::failed(format!("standard input: {error}")))?;
     if line.trim() == cluster && !cluster.is_empty() {
@@ -58,9 +58,9 @@ mod tests {
 
     #[test]
     fn only_the_exact_cluster_name_confirms() {
-        assert_eq!(typed("quorate", &mut &b"quorate\n"[..]), Ok(()));
+        assert_eq!(read_confirmation("quorate", &mut &b"quorate\n"[..]), Ok(()));
         for other in ["", "\n", "yes\n", "Quorate\n", "quorate-2\n"] {
-            let failure = typed("quorate", &mut other.as_bytes()).unwrap_err();
+            let failure = read_confirmation("quorate", &mut other.as_bytes()).unwrap_err();
             assert!(failure.message.contains("nothing was done"), "{other:?}");
         }
     }

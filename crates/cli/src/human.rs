@@ -4,9 +4,9 @@
 /// that a caller who waits for the displayed time never retries too early.
 ///
 /// ```
-/// assert_eq!(quorate_cli::human::span(1_500_000), "1.5s");
+/// assert_eq!(quorate_cli::human::duration(1_500_000), "1.5s");
 /// ```
-pub fn span(us: u64) -> String {
+pub fn duration(us: u64) -> String {
     match us {
         0 => "0s".into(),
         1..1_000 => format!("{us}µs"),
@@ -102,6 +102,11 @@ pub fn bytes(bytes: u64) -> String {
     }
 }
 
+// Names from release 0.1.0.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `duration`")]
+pub use self::duration as span;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -123,15 +128,15 @@ mod tests {
             125_000_000,
             125_000_001,
         ]
-        .map(span)
+        .map(duration)
         .to_vec();
         assert_eq!(
             shown,
             ["0s", "1µs", "999µs", "1ms", "1.5ms", "1.51ms", "1000ms", "1s", "12.346s", "60s", "1m", "2m5s", "2m6s"]
         );
-        assert_eq!(span(3_600_000_000 * 3 + 12 * 60_000_000), "3h12m");
-        assert_eq!(span(86_400_000_000 * 2), "2d");
-        assert_eq!(span(u64::MAX >> 1), "106751991d5h");
+        assert_eq!(duration(3_600_000_000 * 3 + 12 * 60_000_000), "3h12m");
+        assert_eq!(duration(86_400_000_000 * 2), "2d");
+        assert_eq!(duration(u64::MAX >> 1), "106751991d5h");
     }
 
     #[test]

@@ -9,6 +9,7 @@ pub mod backtest;
 pub mod bench;
 mod caps;
 pub mod commands;
+mod compat;
 mod connect;
 mod consent;
 pub mod endpoints;
@@ -30,7 +31,7 @@ use crate::exit::Code;
 pub fn main() -> ExitCode {
     let cli = match Cli::read() {
         Ok(cli) => cli,
-        Err(error) => return usage(&error),
+        Err(error) => return print_clap_error(&error),
     };
     let code = match commands::run(cli) {
         Ok(code) => code,
@@ -45,7 +46,7 @@ pub fn main() -> ExitCode {
 }
 
 /// Prints clap's help or usage error and returns its exit code. Write errors, such as a closed pipe, are ignored.
-fn usage(error: &clap::Error) -> ExitCode {
+fn print_clap_error(error: &clap::Error) -> ExitCode {
     if error.use_stderr() {
         // Print without colors: the error quotes user input, whose escape sequences must be escaped, not mistaken for
         // clap's styling.

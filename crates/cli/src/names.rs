@@ -49,11 +49,11 @@ impl NodeName {
     /// # Errors
     /// Fails if no node matches or several do. A leaving node and its replacement can share an address.
     pub(crate) fn find<'a>(&self, status: &'a StatusView) -> Result<&'a NodeView, Failure> {
-        let is_it = |node: &&NodeView| match self {
+        let matches = |node: &&NodeView| match self {
             NodeName::Number(number) => node.id == *number,
             NodeName::Address(address) => address::is_same(&node.address, address),
         };
-        let found: Vec<&NodeView> = status.nodes.iter().filter(is_it).collect();
+        let found: Vec<&NodeView> = status.nodes.iter().filter(matches).collect();
         match (found.as_slice(), self) {
             ([node], _) => Ok(node),
             ([], NodeName::Number(number)) => Err(Failure::new(
@@ -65,8 +65,12 @@ impl NodeName {
                 format!("there is no node at {address}; list nodes with `quorate node ls`"),
             )),
             (several, _) => {
-                let said: Vec<String> = several.iter().map(|node| format!("n{} ({})", node.id, node.state())).collect();
-                Err(Failure::usage(format!("the address is shared by {}; use the node ID instead", said.join(" and "))))
+                let names: Vec<String> =
+                    several.iter().map(|node| format!("n{} ({})", node.id, node.state())).collect();
+                Err(Failure::usage(format!(
+                    "the address is shared by {}; use the node ID instead",
+                    names.join(" and ")
+                )))
             }
         }
     }

@@ -13,11 +13,11 @@ use crate::progress::Progress;
 use crate::views::cluster::StatusView;
 
 /// Interval between two requests for the cluster's status.
-const PAUSE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Options that control waiting for a background operation.
 #[derive(Clone, Copy, Debug, Args)]
-pub(crate) struct Patience {
+pub(crate) struct WaitOptions {
     /// Return as soon as the cluster accepts the operation, which continues in the background
     #[arg(long, conflicts_with = "wait")]
     no_wait: bool,
@@ -28,28 +28,28 @@ pub(crate) struct Patience {
 
 /// The result of waiting for a background operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Ended {
+pub(crate) enum WaitOutcome {
     /// The operation completed.
     Done,
     /// The command did not wait for the operation.
     NotWaited,
     /// `--wait` expired. Holds the latest progress message.
-    Late(String),
+    TimedOut(String),
 }
 
-impl Ended {
+impl WaitOutcome {
     /// Returns the command's exit code.
     pub(crate) fn code(&self) -> Code {
-        if matches!(self, Ended::Late(_)) { Code::Unfinished } else { Code::Ok }
+        if matches!(self, WaitOutcome::TimedOut(_)) { Code::Unfinished } else { Code::Ok }
     }
 
     /// Returns the latest progress message if the wait timed out.
     pub(crate) fn waits_for(self) -> Option<String> {
-        if let Ended::Late(what) = self { Some(what) } else { None }
+        if let WaitOutcome::TimedOut(what) = self { Some(what) } else { None }
     }
 }
 
-impl Patience {
+impl WaitOptions {
     /// Unless `--no-wait` was given, polls the cluster until the operation completes or `--wait` expires. Prints each
     /// new progress message to standard error.
     ///
@@ -59,54 +59,54 @@ impl Patience {
         self,
         global: &Global,
         progress: impl FnMut(&StatusView) -> Progress,
-    ) -> Result<Ended, Failure> {
+    ) -> Result<WaitOutcome, Failure> {
         if self.no_wait {
-            return Ok(Ended::NotWaited);
+            return Ok(WaitOutcome::NotWaited);
         }
-        let tell = |line: &str| note(&format!("quorate: {line}"));
-        let ended = until_done(self.wait, async || connect::cluster(global).await, progress, tell).await?;
-        if matches!(ended, Ended::Late(_)) {
+        let report = |line: &str| note(&format!("quorate: {line}"));
+        let outcome = until_done(self.wait, async || connect::cluster(global).await, progress, report).await?;
+        if matches!(outcome, WaitOutcome::TimedOut(_)) {
             note("quorate: --wait expired; the operation continues in the background");
         }
-        Ok(ended)
+        Ok(outcome)
     }
 }
 
 /// Polls until the operation completes or `max_wait` expires, and calls `report` whenever the progress message changes.
 /// A failed poll counts as a progress message. A status with an older topology epoch than one already seen is ignored.
 async fn until_done(
-    patience: Duration,
-    mut look: impl AsyncFnMut() -> Result<StatusView, Failure>,
+    max_wait: Duration,
+    mut poll: impl AsyncFnMut() -> Result<StatusView, Failure>,
     mut progress: impl FnMut(&StatusView) -> Progress,
-    mut tell: impl FnMut(&str),
-) -> Result<Ended, Failure> {
+    mut report: impl FnMut(&str),
+) -> Result<WaitOutcome, Failure> {
     let mut waits_for = "no node has reported progress yet".to_owned();
-    let done = timeout(patience, async {
+    let done = timeout(max_wait, async {
         let mut newest = 0;
         loop {
-            let seen = match look().await {
+            let seen = match poll().await {
                 Ok(status) if status.epoch < newest => None,
                 Ok(status) => {
                     newest = status.epoch;
                     Some(progress(&status))
                 }
-                Err(failure) => Some(Progress::Waits(failure.message)),
+                Err(failure) => Some(Progress::Pending(failure.message)),
             };
             match seen {
                 Some(Progress::Done) => return Ok(()),
-                Some(Progress::Over(why)) => return Err(Failure::new(Code::Conflict, why)),
-                Some(Progress::Waits(what)) if what != waits_for => {
-                    tell(&what);
+                Some(Progress::Canceled(why)) => return Err(Failure::new(Code::Conflict, why)),
+                Some(Progress::Pending(what)) if what != waits_for => {
+                    report(&what);
                     waits_for = what;
                 }
                 _ => {}
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
     });
     match done.await {
-        Ok(ended) => ended.map(|()| Ended::Done),
-        Err(_) => Ok(Ended::Late(waits_for)),
+        Ok(outcome) => outcome.map(|()| WaitOutcome::Done),
+        Err(_) => Ok(WaitOutcome::TimedOut(waits_for)),
     }
 }
 
@@ -116,36 +116,39 @@ mod tests {
 
     /// Runs [`until_done`] on scripted polls, each an (epoch, progress message) or an error. The last poll repeats.
     /// Returns the reported messages and the result.
-    async fn told(looks: &[Result<(u64, &str), &str>]) -> (Vec<String>, Result<Ended, Failure>) {
-        let (mut at, mut told) = (0, Vec::new());
-        let look = async || {
+    async fn reported(polls: &[Result<(u64, &str), &str>]) -> (Vec<String>, Result<WaitOutcome, Failure>) {
+        let (mut at, mut reported) = (0, Vec::new());
+        let poll = async || {
             at += 1;
-            let seen = looks[looks.len().min(at) - 1].map_err(|why| Failure::new(Code::Unreachable, why))?;
+            let seen = polls[polls.len().min(at) - 1].map_err(|why| Failure::new(Code::Unreachable, why))?;
             Ok(StatusView { epoch: seen.0, name: seen.1.into(), ..StatusView::default() })
         };
         let progress = |status: &StatusView| match status.name.as_str() {
             "done" => Progress::Done,
-            "over" => Progress::Over("over".into()),
-            what => Progress::Waits(what.into()),
+            "over" => Progress::Canceled("over".into()),
+            what => Progress::Pending(what.into()),
         };
-        let ended = until_done(Duration::from_secs(60), look, progress, |line| told.push(line.to_owned())).await;
-        (told, ended)
+        let outcome = until_done(Duration::from_secs(60), poll, progress, |line| reported.push(line.to_owned())).await;
+        (reported, outcome)
     }
 
     #[tokio::test(start_paused = true)]
     async fn progress_changes_are_reported_until_done() {
-        let looks =
+        let polls =
             [Ok((1, "two")), Ok((1, "two")), Err("unreachable"), Ok((2, "one")), Ok((1, "two")), Ok((2, "done"))];
-        assert_eq!(told(&looks).await, (vec!["two".into(), "unreachable".into(), "one".into()], Ok(Ended::Done)));
+        assert_eq!(
+            reported(&polls).await,
+            (vec!["two".into(), "unreachable".into(), "one".into()], Ok(WaitOutcome::Done))
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn timeout_returns_the_last_progress_and_cancellation_fails() {
-        assert_eq!(told(&[Ok((1, "two"))]).await, (vec!["two".into()], Ok(Ended::Late("two".into()))));
-        let (_, ended) = told(&[Ok((1, "two")), Ok((2, "over"))]).await;
-        assert_eq!(ended, Err(Failure::new(Code::Conflict, "over")));
+        assert_eq!(reported(&[Ok((1, "two"))]).await, (vec!["two".into()], Ok(WaitOutcome::TimedOut("two".into()))));
+        let (_, outcome) = reported(&[Ok((1, "two")), Ok((2, "over"))]).await;
+        assert_eq!(outcome, Err(Failure::new(Code::Conflict, "over")));
         let unanswered = async || std::future::pending::<Result<StatusView, Failure>>().await;
-        let ended = until_done(PAUSE, unanswered, |_| Progress::Done, |_| ()).await;
-        assert_eq!(ended, Ok(Ended::Late("no node has reported progress yet".into())));
+        let outcome = until_done(POLL_INTERVAL, unanswered, |_| Progress::Done, |_| ()).await;
+        assert_eq!(outcome, Ok(WaitOutcome::TimedOut("no node has reported progress yet".into())));
     }
 }

@@ -38,7 +38,7 @@ fn backtest(policies: &str, trace: &[u8], output: Format) -> (String, Option<Str
 fn invalid_line_is_reported_with_file_and_line_after_earlier_results() {
     let good = r#"{"at_us": 0, "policy": "user", "key": "k"}"#;
     let twice = r#"{"at_us": 0, "limits": [{"policy": "tenant", "key": "k", "cost": 1000000000000}, {"policy": "tenant", "key": "k"}]}"#;
-    for (bad, says) in [
+    for (bad, expected) in [
         ("{", "t.jsonl:2: invalid JSON: EOF while parsing an object (column 1)"),
         (
             r#"{"at_us": 0, "policy": "usr", "key": "k"}"#,
@@ -60,7 +60,7 @@ fn invalid_line_is_reported_with_file_and_line_after_earlier_results() {
     ] {
         let (out, error) = backtest(POLICIES, format!("{good}\n{bad}\n{good}\n").as_bytes(), Format::Jsonl);
         let error = error.unwrap();
-        assert!(error.starts_with(says), "{bad}: {error}");
+        assert!(error.starts_with(expected), "{bad}: {error}");
         assert_eq!(out.lines().count(), 1, "{bad}");
     }
     let (_, error) = backtest(POLICIES, b"{\"at_us\": 0, \"policy\": \"\xff\"}\n", Format::Jsonl);
@@ -86,10 +86,10 @@ fn charge_is_refunded_only_once() {
     let trace = [check("k"), check("k"), refund(0), refund(0), refund(1), check("k"), check("k"), refund(0)];
     let (out, error) = backtest(POLICIES, trace.join("\n").as_bytes(), Format::Jsonl);
     assert_eq!(error, None);
-    let told: Vec<serde_json::Value> = out.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    let refunds: Vec<_> = [2, 3, 4, 7].map(|line: usize| told[line]["refunded"].as_bool().unwrap()).to_vec();
+    let results: Vec<serde_json::Value> = out.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let refunds: Vec<_> = [2, 3, 4, 7].map(|line: usize| results[line]["refunded"].as_bool().unwrap()).to_vec();
     assert_eq!(refunds, [true, false, true, false], "{out}");
-    let allowed: Vec<_> = [0, 1, 5, 6].map(|line: usize| told[line]["allowed"].as_bool().unwrap()).to_vec();
+    let allowed: Vec<_> = [0, 1, 5, 6].map(|line: usize| results[line]["allowed"].as_bool().unwrap()).to_vec();
     assert_eq!(allowed, [true, false, true, false], "{out}");
 }
 

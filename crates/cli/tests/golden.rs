@@ -86,7 +86,7 @@ fn usage_errors_match() {
 }
 
 /// Runs `quorate` with `QUORATE_ENDPOINTS` set to a closed port. Returns the exit code and standard error.
-fn told(args: &[&str]) -> (Option<i32>, String) {
+fn run_for_stderr(args: &[&str]) -> (Option<i32>, String) {
     let output = Command::new(env!("CARGO_BIN_EXE_quorate"))
         .args(args)
         .env_clear()
@@ -100,16 +100,16 @@ fn told(args: &[&str]) -> (Option<i32>, String) {
 #[test]
 fn locally_detectable_errors_exit_with_the_usage_code() {
     let many = (0..65).map(|node| format!("a{node}:1")).collect::<Vec<_>>().join(",");
-    let (long, dear) = ("k".repeat(1025), "1000000000001");
+    let (long, too_costly) = ("k".repeat(1025), "1000000000001");
     let cases: &[&[&str]] = &[
         &["check", "p", ""],
         &["check", "", "k"],
         &["check", "p", &long],
-        &["check", "p", "k", "--cost", dear],
+        &["check", "p", "k", "--cost", too_costly],
         &["check", "p", "k", "--also", "p=k:1000000000000"],
         &["peek", "p", ""],
         &["reset", "p", ""],
-        &["bench", "--policy", "p", "--cost", dear],
+        &["bench", "--policy", "p", "--cost", too_costly],
         &["bench", "--policy", "p", "--key-prefix", &long],
         &["bench", "--policy", "p", "--cpu-of", "4294967295"],
         &["cluster", "init", "--nodes", "a:1", "--name", "a b"],
@@ -118,7 +118,7 @@ fn locally_detectable_errors_exit_with_the_usage_code() {
         &["cluster", "status", "--endpoints", &many],
     ];
     for args in cases {
-        let (code, text) = told(args);
+        let (code, text) = run_for_stderr(args);
         assert_eq!(code, Some(2), "{args:?}: {text}");
     }
 }
@@ -127,11 +127,11 @@ fn locally_detectable_errors_exit_with_the_usage_code() {
 #[test]
 fn cluster_init_ignores_endpoints_from_the_environment() {
     let init = ["cluster", "init", "--nodes", "127.0.0.1:1"];
-    let (_, text) = told(&init);
+    let (_, text) = run_for_stderr(&init);
     assert!(text.contains("(127.0.0.1:1: "), "{text}");
     let others = ["--endpoints", "127.0.0.1:3"];
     for args in [[&others[..], &init[..]].concat(), [&init[..], &others[..]].concat()] {
-        let (_, text) = told(&args);
+        let (_, text) = run_for_stderr(&args);
         assert!(text.contains("(127.0.0.1:3: "), "{text}");
     }
 }
@@ -139,7 +139,7 @@ fn cluster_init_ignores_endpoints_from_the_environment() {
 #[test]
 fn snapshot_save_names_the_missing_directory() {
     let text = "quorate: nowhere/backup: there is no directory nowhere; make it first, or name another\n".to_owned();
-    assert_eq!(told(&["snapshot", "save", "nowhere/backup"]), (Some(1), text));
+    assert_eq!(run_for_stderr(&["snapshot", "save", "nowhere/backup"]), (Some(1), text));
 }
 
 #[test]

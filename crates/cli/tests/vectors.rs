@@ -18,17 +18,19 @@ fn folders() -> Vec<PathBuf> {
 }
 
 /// Fields that must be absent from a result if the expected result omits them. Other extra fields are ignored.
-const TELLING: [&str; 4] = ["retry_after_us", "delay_us", "shadow_denied", "limits"];
+const STRICT_FIELDS: [&str; 4] = ["retry_after_us", "delay_us", "shadow_denied", "limits"];
 
 /// Describes the first difference between `got` and `want`, or returns `None` if they match.
-fn differs(got: &Value, want: &Value) -> Option<String> {
+fn first_difference(got: &Value, want: &Value) -> Option<String> {
     match (got, want) {
         (Value::Object(got), Value::Object(want)) => {
-            if let Some(extra) = TELLING.iter().find(|field| got.contains_key(**field) && !want.contains_key(**field)) {
+            if let Some(extra) =
+                STRICT_FIELDS.iter().find(|field| got.contains_key(**field) && !want.contains_key(**field))
+            {
                 return Some(format!("unexpected field {extra}"));
             }
             want.iter().find_map(|(name, want)| match got.get(name) {
-                Some(got) => differs(got, want).map(|why| format!("{name}: {why}")),
+                Some(got) => first_difference(got, want).map(|why| format!("{name}: {why}")),
                 None => Some(format!("missing field {name}")),
             })
         }
@@ -36,7 +38,7 @@ fn differs(got: &Value, want: &Value) -> Option<String> {
             .iter()
             .zip(want)
             .enumerate()
-            .find_map(|(i, (got, want))| differs(got, want).map(|why| format!("[{i}] {why}"))),
+            .find_map(|(i, (got, want))| first_difference(got, want).map(|why| format!("[{i}] {why}"))),
         _ => (got != want).then(|| format!("got {got}, expected {want}")),
     }
 }
@@ -54,7 +56,7 @@ fn every_trace_produces_the_expected_results() {
         let events = fs::read_to_string(folder.join("trace.jsonl")).unwrap();
         let expect = fs::read_to_string(folder.join("expect.jsonl")).unwrap();
         for (i, ((got, want), event)) in got.iter().zip(expect.lines()).zip(events.lines()).enumerate() {
-            let why = differs(got, &serde_json::from_str(want).unwrap());
+            let why = first_difference(got, &serde_json::from_str(want).unwrap());
             assert!(why.is_none(), "{name} line {i}: {}\n  event {event}\n  got   {got}\n  want  {want}", why.unwrap());
             lines += 1;
         }

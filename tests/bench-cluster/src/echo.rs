@@ -9,7 +9,7 @@ use tonic::{Request, Response, Status};
 use crate::measure::Caller;
 use crate::servers::{Servers, free_ports};
 
-use wire::Said;
+use wire::EchoMessage;
 use wire::echo_client::EchoClient;
 use wire::echo_server::{Echo, EchoServer};
 
@@ -18,12 +18,12 @@ mod wire {
     tonic::include_proto!("echo");
 }
 
-struct Wall;
+struct EchoService;
 
 #[tonic::async_trait]
-impl Echo for Wall {
-    async fn say(&self, said: Request<Said>) -> Result<Response<Said>, Status> {
-        Ok(Response::new(said.into_inner()))
+impl Echo for EchoService {
+    async fn say(&self, request: Request<EchoMessage>) -> Result<Response<EchoMessage>, Status> {
+        Ok(Response::new(request.into_inner()))
     }
 }
 
@@ -33,7 +33,7 @@ pub(crate) fn serve(port: u16) -> Result<(), String> {
     runtime.map_err(|error| error.to_string())?.block_on(async {
         let listener = tokio::net::TcpListener::bind(("127.0.0.1", port)).await.map_err(|error| error.to_string())?;
         let incoming = TcpListenerStream::new(listener);
-        let server = Server::builder().tcp_nodelay(true).add_service(EchoServer::new(Wall));
+        let server = Server::builder().tcp_nodelay(true).add_service(EchoServer::new(EchoService));
         server.serve_with_incoming(incoming).await.map_err(|error| error.to_string())
     })
 }
@@ -48,22 +48,22 @@ pub(crate) async fn start(servers: &mut Servers) -> Result<u16, String> {
 }
 
 /// A caller that makes one echo call per key.
-pub(crate) struct Calls(EchoClient<Channel>);
+pub(crate) struct EchoCaller(EchoClient<Channel>);
 
-impl Calls {
+impl EchoCaller {
     /// Creates `callers` callers that share one connection.
-    pub(crate) async fn connect(port: u16, callers: usize) -> Result<Vec<Calls>, String> {
+    pub(crate) async fn connect(port: u16, callers: usize) -> Result<Vec<EchoCaller>, String> {
         let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{port}")).map_err(|error| error.to_string())?;
         let channel = endpoint.tcp_nodelay(true).connect().await.map_err(|error| error.to_string())?;
-        Ok((0..callers).map(|_| Calls(EchoClient::new(channel.clone()))).collect())
+        Ok((0..callers).map(|_| EchoCaller(EchoClient::new(channel.clone()))).collect())
     }
 }
 
-impl Caller for Calls {
-    async fn ask(&mut self, texts: &[String]) -> Result<usize, String> {
-        for text in texts {
-            self.0.say(Said { text: text.clone() }).await.map_err(|status| status.to_string())?;
+impl Caller for EchoCaller {
+    async fn ask(&mut self, keys: &[String]) -> Result<usize, String> {
+        for text in keys {
+            self.0.say(EchoMessage { text: text.clone() }).await.map_err(|status| status.to_string())?;
         }
-        Ok(texts.len())
+        Ok(keys.len())
     }
 }

@@ -11,7 +11,7 @@ use crate::quorate::Nodes;
 use crate::servers::Servers;
 
 /// Pause between starting the cluster and measuring it.
-const REST: Duration = Duration::from_secs(10);
+const WARM_UP: Duration = Duration::from_secs(10);
 
 /// Arguments of `bench-cluster idle`.
 #[derive(Debug, clap::Args)]
@@ -31,39 +31,39 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
     let quorated = crate::quorated(args.quorated.as_deref())?;
     crate::on_one_thread(async {
         let mut servers = Servers::under(&std::env::temp_dir())?;
-        let nodes = Nodes { shards: Some(args.shards), ..Nodes::usual(&quorated) };
+        let nodes = Nodes { shards: Some(args.shards), ..Nodes::with_defaults(&quorated) };
         nodes.start(&mut servers).await?;
-        sleep(REST).await;
+        sleep(WARM_UP).await;
         let pids = servers.pids();
-        let look = || -> Result<Vec<(Duration, u64)>, String> {
+        let sample = || -> Result<Vec<(Duration, u64)>, String> {
             pids.iter()
-                .map(|pid| Ok((cpu::of(*pid).ok_or("a node exited during the measurement")?, wakes(*pid)?)))
+                .map(|pid| Ok((cpu::of(*pid).ok_or("a node exited during the measurement")?, wakeups(*pid)?)))
                 .collect()
         };
-        let (before, began) = (look()?, Instant::now());
+        let (before, began) = (sample()?, Instant::now());
         sleep(Duration::from_secs(args.seconds)).await;
-        let (after, took) = (look()?, began.elapsed().as_secs_f64());
+        let (after, took) = (sample()?, began.elapsed().as_secs_f64());
         println!("{} shards on {} nodes, {took:.0} s, {}", args.shards, pids.len(), machine::describe());
-        let (mut all, mut all_wakes) = (0.0, 0.0);
+        let (mut all, mut all_wakeups) = (0.0, 0.0);
         for (number, (before, after)) in before.iter().zip(&after).enumerate() {
             let core = 100.0 * (after.0 - before.0).as_secs_f64() / took;
-            let wakes = (after.1 - before.1) as f64 / took;
-            println!("node {}: {core:.2} % of a core, {wakes:.0} wake-ups/s", number + 1);
-            (all, all_wakes) = (all + core, all_wakes + wakes);
+            let wakeups = (after.1 - before.1) as f64 / took;
+            println!("node {}: {core:.2} % of a core, {wakeups:.0} wake-ups/s", number + 1);
+            (all, all_wakeups) = (all + core, all_wakeups + wakeups);
         }
-        println!("total: {all:.2} % of a core, {all_wakes:.0} wake-ups/s");
+        println!("total: {all:.2} % of a core, {all_wakeups:.0} wake-ups/s");
         Ok(())
     })
 }
 
 /// Returns the number of voluntary context switches of all threads of a process. Each is one sleep and wake-up.
-fn wakes(pid: u32) -> Result<u64, String> {
-    let told = |error: std::io::Error| format!("process {pid}: {error}");
-    let mut wakes = 0;
-    for task in std::fs::read_dir(format!("/proc/{pid}/task")).map_err(told)? {
-        let text = std::fs::read_to_string(task.map_err(told)?.path().join("status")).unwrap_or_default();
+fn wakeups(pid: u32) -> Result<u64, String> {
+    let describe = |error: std::io::Error| format!("process {pid}: {error}");
+    let mut wakeups = 0;
+    for task in std::fs::read_dir(format!("/proc/{pid}/task")).map_err(describe)? {
+        let text = std::fs::read_to_string(task.map_err(describe)?.path().join("status")).unwrap_or_default();
         let line = text.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
-        wakes += line.and_then(|line| line.trim().parse::<u64>().ok()).unwrap_or(0);
+        wakeups += line.and_then(|line| line.trim().parse::<u64>().ok()).unwrap_or(0);
     }
-    Ok(wakes)
+    Ok(wakeups)
 }

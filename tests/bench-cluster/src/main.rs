@@ -16,6 +16,7 @@ mod cases;
 mod echo;
 mod failover;
 mod idle;
+mod keys;
 mod machine;
 mod measure;
 mod overload;
@@ -27,7 +28,6 @@ mod resp;
 mod servers;
 mod slow;
 mod snapshot;
-mod texts;
 mod throttlecrab;
 
 use std::future::Future;
@@ -37,8 +37,8 @@ use std::time::Duration;
 
 use clap::{Parser, Subcommand};
 
-use crate::cases::{Directories, Stand};
-use crate::measure::Times;
+use crate::cases::{Contender, Directories};
+use crate::measure::Timing;
 use crate::report::Report;
 
 /// Every contender's client uses the same allocator, which is also the one that nodes use.
@@ -50,11 +50,11 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 #[command(about = "Benchmarks whole Quorate clusters, run as local processes")]
 struct Args {
     #[command(subcommand)]
-    what: What,
+    benchmark: Benchmark,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum Benchmark {
     /// Compare Quorate with Redis, throttlecrab-server and bare gRPC
     Peers(Peers),
     /// Measure the CPU usage of an idle cluster
@@ -87,7 +87,7 @@ struct Peers {
     keys: u64,
     /// Run only these contenders [default: all]
     #[arg(long, value_enum, value_delimiter = ',')]
-    only: Vec<Stand>,
+    only: Vec<Contender>,
     /// Run only the cases whose name in the report contains this text
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     case: String,
@@ -109,14 +109,14 @@ struct Peers {
 }
 
 fn main() -> ExitCode {
-    let done = match Args::parse().what {
-        What::Peers(peers) => run(peers),
-        What::Idle(args) => idle::run(&args),
-        What::Failover(args) => failover::run(&args),
-        What::Snapshot(args) => snapshot::run(&args),
-        What::Overload(args) => overload::run(&args),
-        What::Echo { port } => echo::serve(port),
-        What::Node(args) => slow::serve(&args),
+    let done = match Args::parse().benchmark {
+        Benchmark::Peers(peers) => run(peers),
+        Benchmark::Idle(args) => idle::run(&args),
+        Benchmark::Failover(args) => failover::run(&args),
+        Benchmark::Snapshot(args) => snapshot::run(&args),
+        Benchmark::Overload(args) => overload::run(&args),
+        Benchmark::Echo { port } => echo::serve(port),
+        Benchmark::Node(args) => slow::serve(&args),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,
@@ -133,21 +133,22 @@ fn run(args: Peers) -> Result<(), String> {
         tmpfs: args.tmpfs.clone(),
         quorated: quorated(args.quorated.as_deref())?,
     };
-    let times = Times { warm: Duration::from_secs(args.seconds) / 5, measured: Duration::from_secs(args.seconds) };
-    let stands = if args.only.is_empty() { Stand::ALL.to_vec() } else { args.only.clone() };
-    let texts = texts::Texts::drawn(args.keys);
+    let times = Timing { warm: Duration::from_secs(args.seconds) / 5, measured: Duration::from_secs(args.seconds) };
+    let contenders = if args.only.is_empty() { Contender::ALL.to_vec() } else { args.only.clone() };
+    let keys = keys::KeySequence::drawn(args.keys);
     let mut report = Report::new(args.rounds, args.keys, args.seconds);
-    for stand in &stands {
-        if let Some(missing) = stand.missing(&directories) {
-            eprintln!("{}: skipped: {missing}", stand.name());
-            report.leave_out(stand.name(), missing);
+    for contender in &contenders {
+        if let Some(missing) = contender.missing(&directories) {
+            eprintln!("{}: skipped: {missing}", contender.name());
+            report.leave_out(contender.name(), missing);
         }
     }
-    let here: Vec<Stand> = stands.into_iter().filter(|stand| !report.is_left_out(stand.name())).collect();
+    let available: Vec<Contender> =
+        contenders.into_iter().filter(|contender| !report.is_left_out(contender.name())).collect();
     let ended = (1..=args.rounds).try_for_each(|round| {
-        for stand in &here {
-            eprintln!("round {round} of {}: {}", args.rounds, stand.name());
-            for (case, measured) in stand.run(&directories, &texts, times, &args.case)? {
+        for contender in &available {
+            eprintln!("round {round} of {}: {}", args.rounds, contender.name());
+            for (case, measured) in contender.run(&directories, &keys, times, &args.case)? {
                 report.add(case, measured);
             }
         }

@@ -13,20 +13,20 @@ use serde::Serialize;
 use tokio::task::LocalSet;
 use tokio::time::Instant;
 
-use crate::texts::Texts;
+use crate::keys::KeySequence;
 
 /// Upper bound of the latency histogram, which keeps three significant digits. Longer latencies are clamped.
-const LONGEST_NS: u64 = 60_000_000_000;
+const MAX_LATENCY_NS: u64 = 60_000_000_000;
 
 /// A client of one contender, with one call in flight at a time.
 pub(crate) trait Caller: 'static {
     /// Sends one check per key and returns the number granted.
-    fn ask(&mut self, texts: &[String]) -> impl Future<Output = Result<usize, String>>;
+    fn ask(&mut self, keys: &[String]) -> impl Future<Output = Result<usize, String>>;
 }
 
 /// The lengths of a case's warm-up and measurement.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Times {
+pub(crate) struct Timing {
     pub(crate) warm: Duration,
     pub(crate) measured: Duration,
 }
@@ -71,11 +71,11 @@ struct Run {
 pub(crate) async fn measure<C: Caller>(
     callers: Vec<C>,
     batch: usize,
-    texts: &Texts,
-    times: Times,
+    keys: &KeySequence,
+    times: Timing,
     servers: &[u32],
 ) -> Result<Measured, String> {
-    let latency = Histogram::new_with_bounds(1, LONGEST_NS, 3).map_err(|error| error.to_string())?;
+    let latency = Histogram::new_with_bounds(1, MAX_LATENCY_NS, 3).map_err(|error| error.to_string())?;
     let run = Rc::new(Run {
         phase: Cell::new(Phase::Warm),
         decisions: Cell::new(0),
@@ -87,7 +87,7 @@ pub(crate) async fn measure<C: Caller>(
     let local = LocalSet::new();
     let timed = local.run_until(async {
         let calling = callers.into_iter().enumerate().map(|(number, caller)| {
-            tokio::task::spawn_local(call(Rc::clone(&run), caller, number, batch, texts.clone()))
+            tokio::task::spawn_local(call(Rc::clone(&run), caller, number, batch, keys.clone()))
         });
         let calling: Vec<_> = calling.collect();
         tokio::time::sleep(times.warm).await;
@@ -123,14 +123,14 @@ pub(crate) async fn measure<C: Caller>(
     })
 }
 
-async fn call(run: Rc<Run>, mut caller: impl Caller, number: usize, batch: usize, texts: Texts) {
+async fn call(run: Rc<Run>, mut caller: impl Caller, number: usize, batch: usize, keys: KeySequence) {
     let mut calls = 0;
     while run.phase.get() != Phase::Over {
-        let texts = texts.of(number, calls, batch);
+        let keys = keys.of(number, calls, batch);
         let began = Instant::now();
-        match caller.ask(texts).await {
+        match caller.ask(keys).await {
             Ok(granted) if run.phase.get() == Phase::Measured => {
-                let took = u64::try_from(began.elapsed().as_nanos()).unwrap_or(LONGEST_NS).clamp(1, LONGEST_NS);
+                let took = u64::try_from(began.elapsed().as_nanos()).unwrap_or(MAX_LATENCY_NS).clamp(1, MAX_LATENCY_NS);
                 run.decisions.set(run.decisions.get() + batch as u64);
                 run.granted.set(run.granted.get() + granted as u64);
                 run.latency.borrow_mut().saturating_record_n(took, batch as u64);

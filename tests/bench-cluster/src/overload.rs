@@ -18,14 +18,14 @@ use quorate_core::{Algorithm, Policy, Rate, Span};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::machine;
-use crate::quorate::{Nodes, connect, settle, told};
+use crate::quorate::{Nodes, client_error, connect, wait_until_ready};
 use crate::servers::{Servers, resident};
 
 /// Number of clients. Each has its own sessions.
 const CLIENTS: usize = 8;
 const POLICY: &str = "plenty";
 /// Interval between bursts of checks during the overload.
-const BEAT: Duration = Duration::from_millis(2);
+const SEND_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Arguments of `bench-cluster overload`.
 #[derive(Debug, clap::Args)]
@@ -57,44 +57,44 @@ pub(crate) struct Args {
 }
 
 /// The results of the checks, shared by all tasks.
-struct Told {
+struct Stats {
     granted: Cell<u64>,
-    refused: RefCell<BTreeMap<&'static str, u64>>,
+    rejected: RefCell<BTreeMap<&'static str, u64>>,
     /// Latencies of decided checks (`decision_latency`) and failed checks (`rejection_latency`), in microseconds.
-    answers: RefCell<Histogram<u64>>,
-    refusals: RefCell<Histogram<u64>>,
-    waiting: Cell<u64>,
-    over: Cell<bool>,
+    decision_latency: RefCell<Histogram<u64>>,
+    rejection_latency: RefCell<Histogram<u64>>,
+    in_flight: Cell<u64>,
+    stopped: Cell<bool>,
 }
 
-impl Told {
-    fn new() -> Result<Rc<Told>, String> {
+impl Stats {
+    fn new() -> Result<Rc<Stats>, String> {
         let times =
             || Histogram::new_with_bounds(1, 60_000_000, 3).map(RefCell::new).map_err(|error| error.to_string());
-        Ok(Rc::new(Told {
+        Ok(Rc::new(Stats {
             granted: Cell::default(),
-            refused: RefCell::default(),
-            answers: times()?,
-            refusals: times()?,
-            waiting: Cell::default(),
-            over: Cell::default(),
+            rejected: RefCell::default(),
+            decision_latency: times()?,
+            rejection_latency: times()?,
+            in_flight: Cell::default(),
+            stopped: Cell::default(),
         }))
     }
 
     async fn ask(&self, client: &Client, key: u64) {
         let began = Instant::now();
-        self.waiting.set(self.waiting.get() + 1);
+        self.in_flight.set(self.in_flight.get() + 1);
         let decided = client.check(POLICY, format!("user:{:08}", key % 100_000)).await;
-        self.waiting.set(self.waiting.get() - 1);
+        self.in_flight.set(self.in_flight.get() - 1);
         let took = began.elapsed().as_micros() as u64;
         match decided {
             Ok(_) => {
                 self.granted.set(self.granted.get() + 1);
-                self.answers.borrow_mut().saturating_record(took);
+                self.decision_latency.borrow_mut().saturating_record(took);
             }
             Err(error) => {
-                *self.refused.borrow_mut().entry(error.kind().as_str()).or_default() += 1;
-                self.refusals.borrow_mut().saturating_record(took);
+                *self.rejected.borrow_mut().entry(error.kind().as_str()).or_default() += 1;
+                self.rejection_latency.borrow_mut().saturating_record(took);
             }
         }
     }
@@ -107,17 +107,17 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
         let program = crate::this_program()?;
         let arguments = ["node", "--sync-ms", &args.sync_ms.to_string(), "--sync-kib", &args.sync_kib.to_string()];
         let arguments = arguments.map(ToOwned::to_owned);
-        let nodes = Nodes { arguments: &arguments, ..Nodes::usual(&program) };
+        let nodes = Nodes { arguments: &arguments, ..Nodes::with_defaults(&program) };
         let (admin, addresses) = nodes.start(&mut servers).await?;
         let refill = Rate { units: 100, period: Span(60_000_000) };
         let policies = vec![Policy::new(POLICY, Algorithm::TokenBucket { capacity: 1_000_000_000, refill })];
-        admin.policy_apply(Apply { policies, ..Apply::default() }).await.map_err(told)?;
+        admin.policy_apply(Apply { policies, ..Apply::default() }).await.map_err(client_error)?;
         let mut clients = Vec::new();
         for _ in 0..CLIENTS {
             let deadline = Duration::from_millis(args.deadline_ms);
             clients.push(connect(Client::builder().deadline(deadline), &addresses).await?);
         }
-        settle(&clients[0], POLICY).await?;
+        wait_until_ready(&clients[0], POLICY).await?;
         let (nodes, ms, kib) = (nodes.count, args.sync_ms, args.sync_kib);
         println!("{nodes} nodes, each fsync delayed by {ms} ms plus 1 s per {kib} KiB, {}", machine::describe());
         let peak = peak(args, &clients).await?;
@@ -131,24 +131,24 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
 
 /// Measures the peak: decisions per second with callers that wait for each response.
 async fn peak(args: &Args, clients: &[Client]) -> Result<f64, String> {
-    let told = Told::new()?;
+    let stats = Stats::new()?;
     let callers: Vec<_> = (0..args.callers)
         .map(|caller| {
-            let (told, client) = (Rc::clone(&told), clients[caller % clients.len()].clone());
+            let (stats, client) = (Rc::clone(&stats), clients[caller % clients.len()].clone());
             tokio::task::spawn_local(async move {
                 let mut key = caller as u64;
-                while !told.over.get() {
-                    told.ask(&client, key).await;
+                while !stats.stopped.get() {
+                    stats.ask(&client, key).await;
                     key += 7919;
                 }
             })
         })
         .collect();
     sleep(Duration::from_secs(2)).await;
-    let (before, began) = (told.granted.get(), Instant::now());
+    let (before, began) = (stats.granted.get(), Instant::now());
     sleep(Duration::from_secs(args.seconds.min(10))).await;
-    let peak = (told.granted.get() - before) as f64 / began.elapsed().as_secs_f64();
-    told.over.set(true);
+    let peak = (stats.granted.get() - before) as f64 / began.elapsed().as_secs_f64();
+    stats.stopped.set(true);
     for caller in callers {
         caller.await.map_err(|error| error.to_string())?;
     }
@@ -157,46 +157,46 @@ async fn peak(args: &Args, clients: &[Client]) -> Result<f64, String> {
 }
 
 async fn overload(args: &Args, clients: &[Client], peak: f64, nodes: &[u32]) -> Result<(), String> {
-    let (told, rate) = (Told::new()?, (peak * args.times).min(args.most));
+    let (stats, rate) = (Stats::new()?, (peak * args.times).min(args.most));
     let memory = || nodes.iter().chain(&[std::process::id()]).map(|pid| resident(*pid)).collect::<Result<Vec<_>, _>>();
     let mib = |bytes: &[u64]| bytes.iter().map(|bytes| (bytes >> 20).to_string()).collect::<Vec<_>>().join(" ");
     println!("memory before the overload (each node, then this program): {} MiB", mib(&memory()?));
-    let (began, mut asked, mut told_at, mut granted) = (Instant::now(), 0_u64, 0_u64, 0_u64);
+    let (began, mut sent, mut reported_at, mut granted) = (Instant::now(), 0_u64, 0_u64, 0_u64);
     let ends = began + Duration::from_secs(args.seconds);
     let mut next = began;
     while Instant::now() < ends {
         sleep_until(next).await;
-        next += BEAT;
+        next += SEND_INTERVAL;
         let due = (began.elapsed().as_secs_f64() * rate) as u64;
-        while asked < due {
-            let (told, client, key) = (Rc::clone(&told), clients[asked as usize % clients.len()].clone(), asked * 7919);
-            tokio::task::spawn_local(async move { told.ask(&client, key).await });
-            asked += 1;
+        while sent < due {
+            let (stats, client, key) = (Rc::clone(&stats), clients[sent as usize % clients.len()].clone(), sent * 7919);
+            tokio::task::spawn_local(async move { stats.ask(&client, key).await });
+            sent += 1;
         }
         let second = began.elapsed().as_secs() / 10;
-        if second > told_at {
-            let (now, waiting) = (told.granted.get(), told.waiting.get());
+        if second > reported_at {
+            let (now, in_flight) = (stats.granted.get(), stats.in_flight.get());
             println!(
-                "{:>4} s: {:.0} granted/s, {waiting} waiting, memory {} MiB",
+                "{:>4} s: {:.0} granted/s, {in_flight} waiting, memory {} MiB",
                 second * 10,
                 (now - granted) as f64 / 10.0,
                 mib(&memory()?)
             );
-            (told_at, granted) = (second, now);
+            (reported_at, granted) = (second, now);
         }
     }
     let took = began.elapsed().as_secs_f64();
-    let goodput = told.granted.get() as f64 / took;
-    println!("offered: {:.0}/s, {:.1} times the peak", asked as f64 / took, asked as f64 / took / peak);
+    let goodput = stats.granted.get() as f64 / took;
+    println!("offered: {:.0}/s, {:.1} times the peak", sent as f64 / took, sent as f64 / took / peak);
     println!("goodput: {goodput:.0} granted/s, {:.0} % of the peak", 100.0 * goodput / peak);
     let quantiles = |times: &Histogram<u64>| {
         let at = |quantile| times.value_at_quantile(quantile) as f64 / 1e3;
         format!("p50 {:.2} ms, p99 {:.2} ms", at(0.5), at(0.99))
     };
-    println!("decisions: {}", quantiles(&told.answers.borrow()));
-    println!("rejections: {}; {:?}", quantiles(&told.refusals.borrow()), told.refused.borrow());
-    while told.waiting.get() > 0 {
-        sleep(BEAT).await;
+    println!("decisions: {}", quantiles(&stats.decision_latency.borrow()));
+    println!("rejections: {}; {:?}", quantiles(&stats.rejection_latency.borrow()), stats.rejected.borrow());
+    while stats.in_flight.get() > 0 {
+        sleep(SEND_INTERVAL).await;
     }
     Ok(())
 }

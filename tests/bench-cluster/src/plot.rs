@@ -8,14 +8,14 @@ use crate::report::Median;
 
 const CLIENT: RGBColor = RGBColor(0x9e, 0xc5, 0xe8);
 const SERVERS: RGBColor = RGBColor(0x2b, 0x5d, 0x8c);
-const INK: RGBColor = RGBColor(0x22, 0x22, 0x22);
+const TEXT_COLOR: RGBColor = RGBColor(0x22, 0x22, 0x22);
 
 const WIDTH: u32 = 960;
 const ROW: u32 = 34;
 const TOP: u32 = 64;
 /// The x coordinate at which bars start, and the width of the longest bar, in pixels.
 const LEFT: i32 = 395;
-const ROOM: f64 = 445.0;
+const MAX_BAR_WIDTH: f64 = 445.0;
 
 /// Writes the chart to `path` as SVG.
 pub(crate) fn draw(medians: &[Median], path: &Path) -> Result<(), String> {
@@ -23,13 +23,13 @@ pub(crate) fn draw(medians: &[Median], path: &Path) -> Result<(), String> {
     let longest = shown.iter().map(|median| median.of.all_us()).fold(1.0, f64::max);
     let height = TOP + ROW * shown.len() as u32 + 16;
     let area = SVGBackend::new(path, (WIDTH, height)).into_drawing_area();
-    rows(&area, &shown, ROOM / longest).map_err(|error| format!("{}: {error}", path.display()))
+    rows(&area, &shown, MAX_BAR_WIDTH / longest).map_err(|error| format!("{}: {error}", path.display()))
 }
 
 type Area<'a> = DrawingArea<SVGBackend<'a>, plotters::coord::Shift>;
 
 fn rows(area: &Area<'_>, shown: &[&Median], scale: f64) -> Result<(), Box<dyn std::error::Error>> {
-    let text = |size: i32| ("sans-serif", size).into_font().color(&INK);
+    let text = |size: i32| ("sans-serif", size).into_font().color(&TEXT_COLOR);
     area.fill(&WHITE)?;
     area.draw(&Text::new("CPU time per decision, all processes (µs; lower is better)", (16, 12), text(18)))?;
     for (x, color, label) in [(LEFT, CLIENT, "client"), (LEFT + 100, SERVERS, "servers")] {

@@ -14,12 +14,12 @@ use crate::measure::Caller;
 use crate::servers::{Servers, free_ports};
 
 /// Maximum time for the cluster to start deciding checks.
-const START: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Name of the policy that grants every check.
-const PLENTY: &str = "plenty";
+const GRANTING_POLICY: &str = "plenty";
 /// Name of the policy that denies almost every check.
-const FLOODED: &str = "flooded";
+const DENYING_POLICY: &str = "flooded";
 
 /// The configuration of a cluster's node processes.
 pub(crate) struct Nodes<'a> {
@@ -33,7 +33,7 @@ pub(crate) struct Nodes<'a> {
 
 impl<'a> Nodes<'a> {
     /// Returns three `quorated` nodes with default settings.
-    pub(crate) fn usual(quorated: &'a Path) -> Nodes<'a> {
+    pub(crate) fn with_defaults(quorated: &'a Path) -> Nodes<'a> {
         Nodes { program: quorated, arguments: &[], count: 3, shards: None }
     }
 
@@ -44,8 +44,9 @@ impl<'a> Nodes<'a> {
         for port in ports {
             servers.start(self.command(servers, port), port).await?;
         }
-        let admin = Admin::new(addresses.clone()).map_err(told)?.deadline(START);
-        make(&admin, NewCluster { nodes: addresses.clone(), shards: self.shards, ..NewCluster::default() }).await?;
+        let admin = Admin::new(addresses.clone()).map_err(client_error)?.deadline(START_TIMEOUT);
+        initialize(&admin, NewCluster { nodes: addresses.clone(), shards: self.shards, ..NewCluster::default() })
+            .await?;
         Ok((admin, addresses))
     }
 
@@ -59,58 +60,58 @@ impl<'a> Nodes<'a> {
 }
 
 /// Formats a Quorate client error for the report.
-pub(crate) fn told(error: quorate_client::Error) -> String {
+pub(crate) fn client_error(error: quorate_client::Error) -> String {
     format!("quorate: {error}")
 }
 
 /// Starts a three-node cluster with both policies, and returns a client once every shard is deciding checks.
 pub(crate) async fn start(servers: &mut Servers, quorated: &Path) -> Result<Client, String> {
-    let (admin, addresses) = Nodes::usual(quorated).start(servers).await?;
+    let (admin, addresses) = Nodes::with_defaults(quorated).start(servers).await?;
     let minute = Span(60_000_000);
     let refill = |units, period| Rate { units, period };
     let bucket = |name, capacity, refill| Policy::new(name, Algorithm::TokenBucket { capacity, refill });
     let policies = vec![
-        bucket(PLENTY, CAPACITY, refill(REFILL_PER_MINUTE, minute)),
-        bucket(FLOODED, 1, refill(1, Span(60 * minute.0))),
+        bucket(GRANTING_POLICY, CAPACITY, refill(REFILL_PER_MINUTE, minute)),
+        bucket(DENYING_POLICY, 1, refill(1, Span(60 * minute.0))),
     ];
-    admin.policy_apply(Apply { policies, ..Apply::default() }).await.map_err(told)?;
+    admin.policy_apply(Apply { policies, ..Apply::default() }).await.map_err(client_error)?;
     // Use a long deadline, because the other contenders' clients have no timeout at all.
-    let client = connect(Client::builder().deadline(START), &addresses).await?;
-    settle(&client, PLENTY).await?;
+    let client = connect(Client::builder().deadline(START_TIMEOUT), &addresses).await?;
+    wait_until_ready(&client, GRANTING_POLICY).await?;
     Ok(client)
 }
 
 /// Connects a second client to the same cluster with the denial cache disabled.
-pub(crate) async fn forgetful(client: &Client) -> Result<Client, String> {
+pub(crate) async fn without_denial_cache(client: &Client) -> Result<Client, String> {
     let addresses: Vec<String> = client.topology().nodes.iter().map(|node| node.address.clone()).collect();
-    connect(Client::builder().deadline(START).remember_denials(Duration::ZERO), &addresses).await
+    connect(Client::builder().deadline(START_TIMEOUT).remember_denials(Duration::ZERO), &addresses).await
 }
 
 pub(crate) async fn connect(builder: ClientBuilder, addresses: &[String]) -> Result<Client, String> {
-    builder.endpoints(addresses.to_vec()).connect_timeout(START).connect().await.map_err(told)
+    builder.endpoints(addresses.to_vec()).connect_timeout(START_TIMEOUT).connect().await.map_err(client_error)
 }
 
 /// Initializes the cluster, retrying on errors. A retry resumes an interrupted initialization.
-async fn make(admin: &Admin, new: NewCluster) -> Result<(), String> {
-    let until = Instant::now() + START;
+async fn initialize(admin: &Admin, new: NewCluster) -> Result<(), String> {
+    let until = Instant::now() + START_TIMEOUT;
     loop {
         match admin.cluster_init(new.clone()).await {
             Ok(_) => return Ok(()),
-            Err(error) if Instant::now() > until => return Err(told(error)),
+            Err(error) if Instant::now() > until => return Err(client_error(error)),
             Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
         }
     }
 }
 
 /// Waits until a batch of 512 keys, enough to cover all shards, is decided without an error.
-pub(crate) async fn settle(client: &Client, policy: &str) -> Result<(), String> {
-    let until = Instant::now() + START;
+pub(crate) async fn wait_until_ready(client: &Client, policy: &str) -> Result<(), String> {
+    let until = Instant::now() + START_TIMEOUT;
     loop {
         let keys = (0..512).map(|number| format!("warm:{number}"));
         let decided = client.check_many(keys.map(|key| limit(policy, key))).await;
         match decided.into_iter().find_map(Result::err) {
             None => return Ok(()),
-            Some(error) if Instant::now() > until => return Err(told(error)),
+            Some(error) if Instant::now() > until => return Err(client_error(error)),
             Some(_) => tokio::time::sleep(Duration::from_millis(100)).await,
         }
     }
@@ -118,27 +119,30 @@ pub(crate) async fn settle(client: &Client, policy: &str) -> Result<(), String> 
 
 /// A caller that uses `check()` for a single key and `check_many()` for several.
 #[derive(Clone)]
-pub(crate) struct Checks {
+pub(crate) struct QuorateCaller {
     client: Client,
     policy: &'static str,
 }
 
-impl Checks {
+impl QuorateCaller {
     /// Creates `callers` callers that share `client`. They use the denying policy if `flooded` is true.
-    pub(crate) fn of(client: &Client, callers: usize, flooded: bool) -> Vec<Checks> {
-        vec![Checks { client: client.clone(), policy: if flooded { FLOODED } else { PLENTY } }; callers]
+    pub(crate) fn of(client: &Client, callers: usize, flooded: bool) -> Vec<QuorateCaller> {
+        vec![
+            QuorateCaller { client: client.clone(), policy: if flooded { DENYING_POLICY } else { GRANTING_POLICY } };
+            callers
+        ]
     }
 }
 
-impl Caller for Checks {
-    async fn ask(&mut self, texts: &[String]) -> Result<usize, String> {
-        if let [text] = texts {
-            return Ok(usize::from(self.client.check(self.policy, text.as_str()).await.map_err(told)?.allowed));
+impl Caller for QuorateCaller {
+    async fn ask(&mut self, keys: &[String]) -> Result<usize, String> {
+        if let [text] = keys {
+            return Ok(usize::from(self.client.check(self.policy, text.as_str()).await.map_err(client_error)?.allowed));
         }
-        let decided = self.client.check_many(texts.iter().map(|text| limit(self.policy, text.as_str()))).await;
+        let decided = self.client.check_many(keys.iter().map(|text| limit(self.policy, text.as_str()))).await;
         let mut granted = 0;
         for decision in decided {
-            granted += usize::from(decision.map_err(told)?.allowed);
+            granted += usize::from(decision.map_err(client_error)?.allowed);
         }
         Ok(granted)
     }

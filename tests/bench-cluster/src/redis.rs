@@ -33,7 +33,7 @@ return {allowed, math.floor(level)}
 
 /// The durability of a charge when Redis responds.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Safety {
+pub(crate) enum Durability {
     /// The charge is only in the memory of one process.
     Memory,
     /// The charge is on disk (`appendfsync always`).
@@ -43,8 +43,8 @@ pub(crate) enum Safety {
 }
 
 /// Starts a primary, and two replicas if `durability` requires them. Returns the primary's port.
-pub(crate) async fn start(servers: &mut Servers, safety: Safety) -> Result<u16, String> {
-    let count = if safety == Safety::Replicas { 3 } else { 1 };
+pub(crate) async fn start(servers: &mut Servers, durability: Durability) -> Result<u16, String> {
+    let count = if durability == Durability::Replicas { 3 } else { 1 };
     let ports = free_ports(count)?;
     let master = ports[0];
     for &port in &ports {
@@ -53,16 +53,16 @@ pub(crate) async fn start(servers: &mut Servers, safety: Safety) -> Result<u16, 
         let mut command = Command::new("redis-server");
         command.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", "", "--daemonize", "no"]);
         command.arg("--dir").arg(directory);
-        match safety {
-            Safety::Memory => command.args(["--appendonly", "no"]),
-            Safety::Disk | Safety::Replicas => command.args(["--appendonly", "yes", "--appendfsync", "always"]),
+        match durability {
+            Durability::Memory => command.args(["--appendonly", "no"]),
+            Durability::Disk | Durability::Replicas => command.args(["--appendonly", "yes", "--appendfsync", "always"]),
         };
         if port != master {
             command.args(["--replicaof", &format!("127.0.0.1 {master}"), "--repl-diskless-sync-delay", "0"]);
         }
         servers.start(command, port).await?;
     }
-    if safety == Safety::Replicas {
+    if durability == Durability::Replicas {
         wait_for_replicas(master).await?;
     }
     Ok(master)
@@ -85,16 +85,16 @@ async fn wait_for_replicas(master: u16) -> Result<(), String> {
 }
 
 /// A caller with its own connection, which runs the script once per check.
-pub(crate) struct Scripts {
+pub(crate) struct RedisCaller {
     connection: Connection,
     before_key: Vec<u8>,
     after_key: Vec<u8>,
     wait: bool,
 }
 
-impl Scripts {
+impl RedisCaller {
     /// Creates `callers` callers. If `wait` is true, a call completes only once a replica has acknowledged it.
-    pub(crate) async fn connect(port: u16, callers: usize, wait: bool) -> Result<Vec<Scripts>, String> {
+    pub(crate) async fn connect(port: u16, callers: usize, wait: bool) -> Result<Vec<RedisCaller>, String> {
         let mut all = Vec::with_capacity(callers);
         for _ in 0..callers {
             let mut connection = Connection::to(port).await?;
@@ -103,15 +103,15 @@ impl Scripts {
             let before_key = ["*7\r\n".to_owned(), word("EVALSHA"), word(&sha), word("1")].concat().into_bytes();
             let rate = format!("{:.12}", REFILL_PER_MINUTE as f64 / 60e6);
             let after_key = [word(&CAPACITY.to_string()), word(&rate), word("1")].concat().into_bytes();
-            all.push(Scripts { connection, before_key, after_key, wait });
+            all.push(RedisCaller { connection, before_key, after_key, wait });
         }
         Ok(all)
     }
 }
 
-impl Caller for Scripts {
-    async fn ask(&mut self, texts: &[String]) -> Result<usize, String> {
-        for text in texts {
+impl Caller for RedisCaller {
+    async fn ask(&mut self, keys: &[String]) -> Result<usize, String> {
+        for text in keys {
             let length = format!("${}\r\n", text.len());
             self.connection.add_encoded(&[
                 &self.before_key,
@@ -124,8 +124,8 @@ impl Caller for Scripts {
         if self.wait {
             self.connection.add(&["WAIT", "1", "1000"]);
         }
-        let integers = self.connection.call(texts.len() + usize::from(self.wait)).await?;
-        let (checks, replicas) = integers.split_at(2 * texts.len());
+        let integers = self.connection.call(keys.len() + usize::from(self.wait)).await?;
+        let (checks, replicas) = integers.split_at(2 * keys.len());
         if self.wait && replicas.first().is_none_or(|acknowledged| *acknowledged < 1) {
             return Err("redis: no replica acknowledged the write within a second".to_owned());
         }

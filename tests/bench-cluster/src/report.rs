@@ -7,9 +7,9 @@ use comfy_table::{CellAlignment, Table, presets};
 use serde_json::{Value, json};
 
 use crate::cases::{
-    CHECK_1, CHECK_1_TMPFS, CHECK_64, CHECK_256, CHECK_1024, CHECK_MANY, Case, DENIALS, DENIALS_ASKED, ECHO_1, REDIS,
-    REDIS_FSYNC, REDIS_FSYNC_PIPELINED, REDIS_PIPELINED, REDIS_REPLICAS, REDIS_REPLICAS_1, REDIS_REPLICAS_PIPELINED,
-    THROTTLECRAB, THROTTLECRAB_PIPELINED,
+    CHECK_1, CHECK_1_TMPFS, CHECK_64, CHECK_256, CHECK_1024, CHECK_MANY, Case, DENIALS, DENIALS_UNCACHED, ECHO_1,
+    REDIS, REDIS_FSYNC, REDIS_FSYNC_PIPELINED, REDIS_PIPELINED, REDIS_REPLICAS, REDIS_REPLICAS_1,
+    REDIS_REPLICAS_PIPELINED, THROTTLECRAB, THROTTLECRAB_PIPELINED,
 };
 use crate::machine;
 use crate::measure::Measured;
@@ -21,7 +21,7 @@ const ORDER: [Case; 18] = [
     CHECK_64,
     CHECK_MANY,
     DENIALS,
-    DENIALS_ASKED,
+    DENIALS_UNCACHED,
     CHECK_1,
     CHECK_1_TMPFS,
     REDIS,
@@ -113,12 +113,12 @@ impl Report {
         self.runs.entry(case).or_default().push(measured);
     }
 
-    pub(crate) fn leave_out(&mut self, stand: &'static str, why: String) {
-        self.left_out.insert(stand, why);
+    pub(crate) fn leave_out(&mut self, contender: &'static str, why: String) {
+        self.left_out.insert(contender, why);
     }
 
-    pub(crate) fn is_left_out(&self, stand: &str) -> bool {
-        self.left_out.contains_key(stand)
+    pub(crate) fn is_left_out(&self, contender: &str) -> bool {
+        self.left_out.contains_key(contender)
     }
 
     pub(crate) fn medians(&self) -> Vec<Median> {
@@ -156,8 +156,8 @@ impl fmt::Display for Report {
         if let Some(contention) = machine::contention() {
             writeln!(f, "CPU pressure: tasks waited for a core during {contention:.0} % of the last minute")?;
         }
-        let turns = self.runs.values().map(Vec::len).min().unwrap_or(0);
-        writeln!(f, "medians of {turns} rounds of {} s, {} keys\n", self.seconds, self.keys)?;
+        let rounds = self.runs.values().map(Vec::len).min().unwrap_or(0);
+        writeln!(f, "medians of {rounds} rounds of {} s, {} keys\n", self.seconds, self.keys)?;
         let mut table = Table::new();
         table.load_preset(presets::ASCII_MARKDOWN);
         table.set_header([
@@ -192,8 +192,8 @@ impl fmt::Display for Report {
                 writeln!(f, "{median:>8.3}  {}", ratio.what)?;
             }
         }
-        for (stand, why) in &self.left_out {
-            writeln!(f, "{stand} was skipped: {why}")?;
+        for (contender, why) in &self.left_out {
+            writeln!(f, "{contender} was skipped: {why}")?;
         }
         Ok(())
     }

@@ -18,9 +18,9 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) async fn to(port: u16) -> Result<Connection, String> {
-        let told = |error: std::io::Error| format!("127.0.0.1:{port}: {error}");
-        let stream = TcpStream::connect(("127.0.0.1", port)).await.map_err(told)?;
-        stream.set_nodelay(true).map_err(told)?;
+        let describe = |error: std::io::Error| format!("127.0.0.1:{port}: {error}");
+        let stream = TcpStream::connect(("127.0.0.1", port)).await.map_err(describe)?;
+        stream.set_nodelay(true).map_err(describe)?;
         Ok(Connection { stream, out: Vec::new(), input: Vec::new(), integers: Vec::new() })
     }
 
@@ -40,21 +40,21 @@ impl Connection {
     }
 
     /// Sends the queued commands, waits for `replies` replies, and returns the integers in them.
-    pub(crate) async fn call(&mut self, answers: usize) -> Result<&[i64], String> {
-        let told = |error: std::io::Error| format!("connection to the server failed: {error}");
-        self.stream.write_all(&self.out).await.map_err(told)?;
+    pub(crate) async fn call(&mut self, replies: usize) -> Result<&[i64], String> {
+        let describe = |error: std::io::Error| format!("connection to the server failed: {error}");
+        self.stream.write_all(&self.out).await.map_err(describe)?;
         self.out.clear();
         self.input.clear();
         self.integers.clear();
         let (mut got, mut at) = (0, 0);
-        while got < answers {
+        while got < replies {
             match read(&self.input[at..], &mut self.integers)? {
                 Some(used) => {
                     got += 1;
                     at += used;
                 }
                 None => {
-                    if self.stream.read_buf(&mut self.input).await.map_err(told)? == 0 {
+                    if self.stream.read_buf(&mut self.input).await.map_err(describe)? == 0 {
                         return Err("the server has closed the connection".to_owned());
                     }
                 }

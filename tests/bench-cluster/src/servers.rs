@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 /// Maximum time for a server to start listening.
-const START: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A set of server processes. Dropping it kills them and removes their directory.
 pub(crate) struct Servers {
@@ -33,7 +33,7 @@ impl Servers {
 
     /// Starts a server and waits until it listens on `port`.
     pub(crate) async fn start(&mut self, command: Command, port: u16) -> Result<(), String> {
-        let child = self.started(self.children.len(), command, port).await?;
+        let child = self.spawn_and_wait(self.children.len(), command, port).await?;
         self.children.push(child);
         Ok(())
     }
@@ -45,30 +45,30 @@ impl Servers {
     }
 
     /// Restarts the killed server at index `at`.
-    pub(crate) async fn start_again(&mut self, at: usize, command: Command, port: u16) -> Result<(), String> {
-        self.children[at] = self.started(at, command, port).await?;
+    pub(crate) async fn restart(&mut self, at: usize, command: Command, port: u16) -> Result<(), String> {
+        self.children[at] = self.spawn_and_wait(at, command, port).await?;
         Ok(())
     }
 
-    async fn started(&self, at: usize, mut command: Command, port: u16) -> Result<Child, String> {
+    async fn spawn_and_wait(&self, at: usize, mut command: Command, port: u16) -> Result<Child, String> {
         let name = command.get_program().to_string_lossy().into_owned();
         let log = self.directory().join(format!("{at}.log"));
-        let told = |error: std::io::Error| format!("{name}: {error}");
-        let output = File::create(&log).map_err(told)?;
-        let errors = output.try_clone().map_err(told)?;
+        let describe = |error: std::io::Error| format!("{name}: {error}");
+        let output = File::create(&log).map_err(describe)?;
+        let errors = output.try_clone().map_err(describe)?;
         // Keep `QUORATE_*` variables in the caller's environment from affecting the measurement.
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("QUORATE_")) {
             command.env_remove(name);
         }
-        let mut child = command.stdin(Stdio::null()).stdout(output).stderr(errors).spawn().map_err(told)?;
-        let until = Instant::now() + START;
+        let mut child = command.stdin(Stdio::null()).stdout(output).stderr(errors).spawn().map_err(describe)?;
+        let until = Instant::now() + START_TIMEOUT;
         while TcpStream::connect(("127.0.0.1", port)).await.is_err() {
             if !matches!(child.try_wait(), Ok(None)) || Instant::now() > until {
                 // Ignore errors: the process may already have exited.
                 let _ = child.kill();
                 let _ = child.wait();
-                let said = std::fs::read_to_string(&log).unwrap_or_default();
-                return Err(format!("{name} did not start listening on port {port}; its output: {said}"));
+                let output_text = std::fs::read_to_string(&log).unwrap_or_default();
+                return Err(format!("{name} did not start listening on port {port}; its output: {output_text}"));
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -92,22 +92,22 @@ impl Drop for Servers {
 
 /// Returns the resident memory of a process in bytes.
 pub(crate) fn resident(pid: u32) -> Result<u64, String> {
-    let told = |problem: &str| format!("process {pid}: {problem}");
-    let text = std::fs::read_to_string(format!("/proc/{pid}/status")).map_err(|error| told(&error.to_string()))?;
+    let describe = |problem: &str| format!("process {pid}: {problem}");
+    let text = std::fs::read_to_string(format!("/proc/{pid}/status")).map_err(|error| describe(&error.to_string()))?;
     let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kib = line.and_then(|line| line.trim().trim_end_matches(" kB").parse::<u64>().ok());
-    kib.map(|kib| kib << 10).ok_or_else(|| told("no VmRSS in its /proc status"))
+    kib.map(|kib| kib << 10).ok_or_else(|| describe("no VmRSS in its /proc status"))
 }
 
 /// Returns `count` ports that are currently free.
 pub(crate) fn free_ports(count: usize) -> Result<Vec<u16>, String> {
-    let told = |error: std::io::Error| format!("no free port: {error}");
+    let describe = |error: std::io::Error| format!("no free port: {error}");
     let listeners =
-        (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>().map_err(told)?;
-    listeners.iter().map(|listener| Ok(listener.local_addr().map_err(told)?.port())).collect()
+        (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>().map_err(describe)?;
+    listeners.iter().map(|listener| Ok(listener.local_addr().map_err(describe)?.port())).collect()
 }
 
 /// Returns true if `program` is installed and can be started.
-pub(crate) fn runs(program: &str) -> bool {
+pub(crate) fn is_installed(program: &str) -> bool {
     Command::new(program).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok()
 }

@@ -36,8 +36,9 @@ pub(crate) fn serve(args: &Args) -> Result<(), String> {
         (settings.listen, settings.advertise) = (args.listen, args.listen.to_string());
         let room = services::room(&settings)?;
         let mut parts = Parts::real(&args.data_dir).await.map_err(|error| error.to_string())?;
-        let pace = Pace { sync: Duration::from_millis(args.sync_ms), bytes_a_second: (args.sync_kib << 10).max(1) };
-        parts.disk = Disk::new(Slow { disk: parts.disk, pace });
+        let delay =
+            SyncDelay { sync: Duration::from_millis(args.sync_ms), bytes_per_second: (args.sync_kib << 10).max(1) };
+        parts.disk = Disk::new(SlowDevice { disk: parts.disk, delay });
         let node = Node::start(settings, parts).await.map_err(|error| error.to_string())?;
         services::serve(listener, room, node.routes(), std::future::pending()).await.map_err(|error| error.to_string())
     })
@@ -45,35 +46,35 @@ pub(crate) fn serve(args: &Args) -> Result<(), String> {
 
 /// The delay added to each fsync: a fixed part, plus a part proportional to the bytes written since the last one.
 #[derive(Clone, Copy, Debug)]
-struct Pace {
+struct SyncDelay {
     sync: Duration,
-    bytes_a_second: u64,
+    bytes_per_second: u64,
 }
 
 #[derive(Debug)]
-struct Slow {
+struct SlowDevice {
     disk: Disk,
-    pace: Pace,
+    delay: SyncDelay,
 }
 
 #[async_trait::async_trait]
-impl Device for Slow {
+impl Device for SlowDevice {
     async fn submit(&self, job: Job) -> io::Result<()> {
-        let pace = self.pace;
+        let delay = self.delay;
         self.disk
             .run(move |files| {
-                job(&SlowFiles(files, pace));
+                job(&SlowFiles(files, delay));
                 Ok(())
             })
             .await
     }
 }
 
-struct SlowFiles<'a>(&'a dyn Files, Pace);
+struct SlowFiles<'a>(&'a dyn Files, SyncDelay);
 
 impl SlowFiles<'_> {
     fn slow(&self, file: Box<dyn File>) -> Box<dyn File> {
-        Box::new(SlowFile { file, pace: self.1, written: AtomicU64::new(0) })
+        Box::new(SlowFile { file, delay: self.1, written: AtomicU64::new(0) })
     }
 }
 
@@ -113,7 +114,7 @@ impl Files for SlowFiles<'_> {
 
 struct SlowFile {
     file: Box<dyn File>,
-    pace: Pace,
+    delay: SyncDelay,
     /// Bytes written since the last fsync.
     written: AtomicU64,
 }
@@ -134,8 +135,8 @@ impl File for SlowFile {
 
     #[expect(clippy::disallowed_methods, reason = "blocking the disk thread is what simulates a slow disk")]
     fn sync(&self) -> io::Result<()> {
-        let written = self.written.swap(0, Ordering::Relaxed) as f64 / self.pace.bytes_a_second as f64;
-        std::thread::sleep(self.pace.sync + Duration::from_secs_f64(written));
+        let written = self.written.swap(0, Ordering::Relaxed) as f64 / self.delay.bytes_per_second as f64;
+        std::thread::sleep(self.delay.sync + Duration::from_secs_f64(written));
         self.file.sync()
     }
 
@@ -148,7 +149,7 @@ impl File for SlowFile {
     }
 
     /// Preallocation does not count toward the simulated bandwidth.
-    fn fill(&self, len: u64, at_leisure: bool) -> io::Result<()> {
-        self.file.fill(len, at_leisure)
+    fn fill(&self, len: u64, in_background: bool) -> io::Result<()> {
+        self.file.fill(len, in_background)
     }
 }

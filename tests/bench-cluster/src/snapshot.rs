@@ -14,21 +14,21 @@ use quorate_core::{Algorithm, Policy, Rate, Span};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::machine;
-use crate::quorate::{Nodes, connect, settle, told};
+use crate::quorate::{Nodes, client_error, connect, wait_until_ready};
 use crate::report::median;
 use crate::servers::{Servers, resident};
 
 /// Keys per call while the shard is filled, and the number of such calls in flight.
-const FILL: u64 = 512;
+const FILL_BATCH: u64 = 512;
 const FILLERS: u64 = 16;
 /// Number of callers, each with its own schedule.
 const CALLERS: u64 = 500;
 /// Interval between checks for the snapshot's temporary file.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Interval between samples of the leader's memory.
-const LOOK_MEMORY: Duration = Duration::from_millis(50);
+const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 /// Time before the temporary file appears and after it is renamed that still counts as part of the snapshot.
-const AROUND: Duration = Duration::from_millis(100);
+const MARGIN: Duration = Duration::from_millis(100);
 /// Deadline of each check.
 const DEADLINE: Duration = Duration::from_secs(10);
 
@@ -54,24 +54,24 @@ pub(crate) struct Args {
 
 /// The samples collected so far. Times are in microseconds since the callers started.
 #[derive(Default)]
-struct Seen {
+struct Samples {
     /// The scheduled time and the latency of each check.
     checks: RefCell<Vec<(u64, u32)>>,
     failed: Cell<u64>,
     /// The time of each memory sample and the leader's resident bytes.
     memory: RefCell<Vec<(u64, u64)>>,
-    over: Cell<bool>,
+    stopped: Cell<bool>,
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), String> {
     let quorated = crate::quorated(args.quorated.as_deref())?;
     crate::on_one_thread(async {
         let mut servers = Servers::under(&std::env::temp_dir())?;
-        let nodes = Nodes { count: args.nodes as usize, shards: Some(1), ..Nodes::usual(&quorated) };
+        let nodes = Nodes { count: args.nodes as usize, shards: Some(1), ..Nodes::with_defaults(&quorated) };
         let (admin, addresses) = nodes.start(&mut servers).await?;
-        admin.policy_apply(Apply { policies: policies(), ..Apply::default() }).await.map_err(told)?;
+        admin.policy_apply(Apply { policies: policies(), ..Apply::default() }).await.map_err(client_error)?;
         let client = connect(Client::builder().deadline(DEADLINE), &addresses).await?;
-        settle(&client, NAMES[0]).await?;
+        wait_until_ready(&client, POLICY_NAMES[0]).await?;
         eprintln!("filling {} keys", args.keys);
         fill(&client, args.keys).await?;
         let leader = leader(&admin).await?;
@@ -86,7 +86,7 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
     })
 }
 
-const NAMES: [&str; 3] = ["bucket", "window", "counter"];
+const POLICY_NAMES: [&str; 3] = ["bucket", "window", "counter"];
 
 /// Returns policies that deny nothing and whose keys do not expire during the run.
 fn policies() -> Vec<Policy> {
@@ -96,11 +96,11 @@ fn policies() -> Vec<Policy> {
         Algorithm::FixedWindow { limit, window },
         Algorithm::SlidingCounter { limit, window },
     ];
-    NAMES.iter().zip(algorithms).map(|(name, algorithm)| Policy::new(*name, algorithm)).collect()
+    POLICY_NAMES.iter().zip(algorithms).map(|(name, algorithm)| Policy::new(*name, algorithm)).collect()
 }
 
 fn policy_of(number: u64) -> &'static str {
-    NAMES[(number % 3) as usize]
+    POLICY_NAMES[(number % 3) as usize]
 }
 
 fn text(number: u64) -> String {
@@ -111,10 +111,10 @@ async fn fill(client: &Client, keys: u64) -> Result<(), String> {
     let next = Cell::new(0);
     let fill = async || {
         while next.get() < keys {
-            let from = next.replace(next.get() + FILL);
-            let asked = (from..(from + FILL).min(keys)).map(|number| limit(policy_of(number), text(number)));
+            let from = next.replace(next.get() + FILL_BATCH);
+            let asked = (from..(from + FILL_BATCH).min(keys)).map(|number| limit(policy_of(number), text(number)));
             for decided in client.check_many(asked).await {
-                let _ = decided.map_err(told)?;
+                let _ = decided.map_err(client_error)?;
             }
         }
         Ok::<_, String>(())
@@ -124,7 +124,7 @@ async fn fill(client: &Client, keys: u64) -> Result<(), String> {
 
 /// Returns the index of the node that leads the only shard.
 async fn leader(admin: &Admin) -> Result<usize, String> {
-    let status = admin.status().await.map_err(told)?;
+    let status = admin.status().await.map_err(client_error)?;
     let leader = status.shards.first().and_then(|shard| shard.leader).ok_or("the shard has no leader")?;
     status
         .nodes
@@ -134,21 +134,21 @@ async fn leader(admin: &Admin) -> Result<usize, String> {
 }
 
 async fn measure(args: &Args, client: &Client, part: &Path, pid: u32) -> Result<(), String> {
-    let (seen, began) = (Rc::new(Seen::default()), Instant::now());
+    let (samples, began) = (Rc::new(Samples::default()), Instant::now());
     let every = Duration::from_nanos(1_000_000_000 * CALLERS / args.rate);
     let callers: Vec<_> = (0..CALLERS)
         .map(|caller| {
             let first = began + every.mul_f64(caller as f64 / CALLERS as f64);
-            let (seen, client, keys) = (Rc::clone(&seen), client.clone(), args.keys);
-            tokio::task::spawn_local(async move { call(&seen, &client, began, first, every, caller, keys).await })
+            let (samples, client, keys) = (Rc::clone(&samples), client.clone(), args.keys);
+            tokio::task::spawn_local(async move { call(&samples, &client, began, first, every, caller, keys).await })
         })
         .collect();
-    let memory = Rc::clone(&seen);
+    let memory = Rc::clone(&samples);
     let watched = tokio::task::spawn_local(async move {
-        while !memory.over.get() {
+        while !memory.stopped.get() {
             let bytes = resident(pid)?;
             memory.memory.borrow_mut().push((micros(began), bytes));
-            sleep(LOOK_MEMORY).await;
+            sleep(MEMORY_SAMPLE_INTERVAL).await;
         }
         Ok::<_, String>(())
     });
@@ -170,12 +170,12 @@ async fn measure(args: &Args, client: &Client, part: &Path, pid: u32) -> Result<
         until(|| part.exists()).await;
         let from = micros(began);
         until(|| !part.exists()).await;
-        let around = AROUND.as_micros() as u64;
-        let (from, to) = (from.saturating_sub(around), micros(began) + around);
-        sleep(2 * AROUND).await;
+        let margin = MARGIN.as_micros() as u64;
+        let (from, to) = (from.saturating_sub(margin), micros(began) + margin);
+        sleep(2 * MARGIN).await;
         let length = to - from;
         let p99 = |from: u64, to: u64| {
-            let checks = seen.checks.borrow();
+            let checks = samples.checks.borrow();
             let mut took: Vec<u32> =
                 checks.iter().filter(|(due, _)| (from..to).contains(due)).map(|check| check.1).collect();
             took.sort_unstable();
@@ -183,7 +183,7 @@ async fn measure(args: &Args, client: &Client, part: &Path, pid: u32) -> Result<
         };
         let (before, during) = (p99(from.saturating_sub(length), from), p99(from, to));
         let most = |from: u64, to: u64| {
-            let memory = seen.memory.borrow();
+            let memory = samples.memory.borrow();
             let bytes = memory.iter().filter(|(at, _)| (from..to).contains(at)).map(|(_, bytes)| *bytes);
             bytes.max().map_or(f64::NAN, |bytes| bytes as f64 / f64::from(1 << 20))
         };
@@ -196,40 +196,48 @@ async fn measure(args: &Args, client: &Client, part: &Path, pid: u32) -> Result<
             during / before,
             peak / memory
         );
-        seen.checks.borrow_mut().clear();
-        seen.memory.borrow_mut().clear();
+        samples.checks.borrow_mut().clear();
+        samples.memory.borrow_mut().clear();
     }
     println!(
         "median: p99 x {:.2}, memory x {:.2}; {} checks failed",
         median(slower),
         median(larger),
-        seen.failed.get()
+        samples.failed.get()
     );
-    seen.over.set(true);
+    samples.stopped.set(true);
     for caller in callers {
         caller.await.map_err(|error| error.to_string())?;
     }
     watched.await.map_err(|error| error.to_string())?
 }
 
-async fn call(seen: &Seen, client: &Client, began: Instant, first: Instant, every: Duration, caller: u64, keys: u64) {
+async fn call(
+    samples: &Samples,
+    client: &Client,
+    began: Instant,
+    first: Instant,
+    every: Duration,
+    caller: u64,
+    keys: u64,
+) {
     let (mut due, mut number) = (first, caller);
-    while !seen.over.get() {
+    while !samples.stopped.get() {
         sleep_until(due).await;
         number = (number + 7919 * CALLERS) % keys;
         let decided = client.check(policy_of(number), text(number)).await;
         if decided.is_err() {
-            seen.failed.set(seen.failed.get() + 1);
+            samples.failed.set(samples.failed.get() + 1);
         }
         let at = due.saturating_duration_since(began).as_micros() as u64;
-        seen.checks.borrow_mut().push((at, u32::try_from(due.elapsed().as_micros()).unwrap_or(u32::MAX)));
+        samples.checks.borrow_mut().push((at, u32::try_from(due.elapsed().as_micros()).unwrap_or(u32::MAX)));
         due += every;
     }
 }
 
 async fn until(is: impl Fn() -> bool) {
     while !is() {
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -17,31 +17,31 @@ pub(crate) async fn start(servers: &mut Servers) -> Result<u16, String> {
 }
 
 /// A caller with its own connection, which sends one `THROTTLE` command per check.
-pub(crate) struct Throttles {
+pub(crate) struct ThrottlecrabCaller {
     connection: Connection,
     burst: String,
     per_minute: String,
 }
 
-impl Throttles {
+impl ThrottlecrabCaller {
     /// Creates `callers` callers.
-    pub(crate) async fn connect(port: u16, callers: usize) -> Result<Vec<Throttles>, String> {
+    pub(crate) async fn connect(port: u16, callers: usize) -> Result<Vec<ThrottlecrabCaller>, String> {
         let mut all = Vec::with_capacity(callers);
         for _ in 0..callers {
             let connection = Connection::to(port).await?;
             let (burst, per_minute) = (CAPACITY.to_string(), REFILL_PER_MINUTE.to_string());
-            all.push(Throttles { connection, burst, per_minute });
+            all.push(ThrottlecrabCaller { connection, burst, per_minute });
         }
         Ok(all)
     }
 }
 
-impl Caller for Throttles {
-    async fn ask(&mut self, texts: &[String]) -> Result<usize, String> {
-        for text in texts {
+impl Caller for ThrottlecrabCaller {
+    async fn ask(&mut self, keys: &[String]) -> Result<usize, String> {
+        for text in keys {
             self.connection.add(&["THROTTLE", text, &self.burst, &self.per_minute, "60", "1"]);
         }
-        let integers = self.connection.call(texts.len()).await?;
+        let integers = self.connection.call(keys.len()).await?;
         Ok(integers.iter().step_by(5).filter(|allowed| **allowed == 1).count())
     }
 }

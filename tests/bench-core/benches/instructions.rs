@@ -21,7 +21,7 @@ use quorate_bench::plain_map::PlainMap;
 const CHECKS: usize = 80 * BATCH;
 
 /// The gungraun version in `Cargo.toml`. The installed runner must have the same version.
-const RUNNER: &str = "0.20.0";
+const RUNNER_VERSION: &str = "0.20.0";
 
 /// A limiter that is already filled with keys, and the keys to check.
 struct Ready<L> {
@@ -33,15 +33,15 @@ fn ready<L>(limiter: L, keys: u64) -> Ready<L> {
     Ready { limiter, texts: keys::drawn(keys, Spread::Cold, CHECKS as u64) }
 }
 
-fn held(policy: &'static str, keys: u64) -> Ready<(Load, &'static str)> {
+fn filled_shard(policy: &'static str, keys: u64) -> Ready<(Load, &'static str)> {
     ready((Load::new(policy, keys), policy), keys)
 }
 
-fn held_in_session(policy: &'static str, keys: u64) -> Ready<(Load, &'static str)> {
+fn filled_shard_with_session(policy: &'static str, keys: u64) -> Ready<(Load, &'static str)> {
     ready((Load::new(policy, keys).with_session(), policy), keys)
 }
 
-fn governed(keys: u64) -> Ready<DefaultKeyedRateLimiter<String>> {
+fn filled_governor(keys: u64) -> Ready<DefaultKeyedRateLimiter<String>> {
     const PLENTY: NonZeroU32 = NonZeroU32::new(1_000_000_000).expect("the constant is nonzero");
     let limiter = RateLimiter::dashmap(Quota::per_hour(PLENTY));
     for number in 0..keys {
@@ -50,7 +50,7 @@ fn governed(keys: u64) -> Ready<DefaultKeyedRateLimiter<String>> {
     ready(limiter, keys)
 }
 
-fn mapped(keys: u64) -> Ready<PlainMap> {
+fn filled_map(keys: u64) -> Ready<PlainMap> {
     let mut map = PlainMap::new(1_000_000_000, 3_600);
     for number in 0..keys {
         let _ = map.check(&keys::text(number));
@@ -59,14 +59,14 @@ fn mapped(keys: u64) -> Ready<PlainMap> {
 }
 
 #[library_benchmark]
-#[bench::token_bucket_10k(args = ("token_bucket", 10_000), setup = held)]
-#[bench::token_bucket_100k(args = ("token_bucket", 100_000), setup = held)]
-#[bench::token_bucket_1m(args = ("token_bucket", 1_000_000), setup = held)]
-#[bench::token_bucket_100k_session(args = ("token_bucket", 100_000), setup = held_in_session)]
-#[bench::fixed_window_100k(args = ("fixed_window", 100_000), setup = held)]
-#[bench::sliding_counter_100k(args = ("sliding_counter", 100_000), setup = held)]
-#[bench::leaky_bucket_100k(args = ("leaky_bucket", 100_000), setup = held)]
-#[bench::sliding_log_10k(args = ("sliding_log", 10_000), setup = held)]
+#[bench::token_bucket_10k(args = ("token_bucket", 10_000), setup = filled_shard)]
+#[bench::token_bucket_100k(args = ("token_bucket", 100_000), setup = filled_shard)]
+#[bench::token_bucket_1m(args = ("token_bucket", 1_000_000), setup = filled_shard)]
+#[bench::token_bucket_100k_session(args = ("token_bucket", 100_000), setup = filled_shard_with_session)]
+#[bench::fixed_window_100k(args = ("fixed_window", 100_000), setup = filled_shard)]
+#[bench::sliding_counter_100k(args = ("sliding_counter", 100_000), setup = filled_shard)]
+#[bench::leaky_bucket_100k(args = ("leaky_bucket", 100_000), setup = filled_shard)]
+#[bench::sliding_log_10k(args = ("sliding_log", 10_000), setup = filled_shard)]
 fn in_core(mut ready: Ready<(Load, &'static str)>) -> Ready<(Load, &'static str)> {
     let (load, policy) = &mut ready.limiter;
     let granted: usize = ready.texts.chunks(BATCH).map(|texts| load.check(policy, texts)).sum();
@@ -76,7 +76,7 @@ fn in_core(mut ready: Ready<(Load, &'static str)>) -> Ready<(Load, &'static str)
 }
 
 #[library_benchmark]
-#[bench::governor_100k(args = (100_000), setup = governed)]
+#[bench::governor_100k(args = (100_000), setup = filled_governor)]
 fn in_governor(ready: Ready<DefaultKeyedRateLimiter<String>>) -> Ready<DefaultKeyedRateLimiter<String>> {
     let granted = ready.texts.iter().filter(|text| ready.limiter.check_key(text).is_ok()).count();
     assert_eq!(black_box(granted), CHECKS);
@@ -84,7 +84,7 @@ fn in_governor(ready: Ready<DefaultKeyedRateLimiter<String>>) -> Ready<DefaultKe
 }
 
 #[library_benchmark]
-#[bench::hash_map_100k(args = (100_000), setup = mapped)]
+#[bench::hash_map_100k(args = (100_000), setup = filled_map)]
 fn in_hash_map(mut ready: Ready<PlainMap>) -> Ready<PlainMap> {
     let granted = ready.texts.iter().filter(|text| ready.limiter.check(text)).count();
     assert_eq!(black_box(granted), CHECKS);
@@ -92,7 +92,7 @@ fn in_hash_map(mut ready: Ready<PlainMap>) -> Ready<PlainMap> {
 }
 
 #[library_benchmark]
-#[bench::token_bucket_10m(args = ("token_bucket", 10_000_000), setup = held)]
+#[bench::token_bucket_10m(args = ("token_bucket", 10_000_000), setup = filled_shard)]
 fn many_keys(mut ready: Ready<(Load, &'static str)>) -> Ready<(Load, &'static str)> {
     let (load, policy) = &mut ready.limiter;
     let granted: usize = ready.texts.chunks(BATCH).map(|texts| load.check(policy, texts)).sum();
@@ -128,11 +128,11 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let mut missing = Vec::new();
-    if !runs("valgrind") {
+    if !is_installed("valgrind") {
         missing.push("valgrind (Debian: apt-get install valgrind)".to_owned());
     }
-    if std::env::var_os("GUNGRAUN_RUNNER").is_none() && !runs("gungraun-runner") {
-        missing.push(format!("gungraun-runner (cargo install gungraun-runner --locked --version {RUNNER})"));
+    if std::env::var_os("GUNGRAUN_RUNNER").is_none() && !is_installed("gungraun-runner") {
+        missing.push(format!("gungraun-runner (cargo install gungraun-runner --locked --version {RUNNER_VERSION})"));
     }
     if !missing.is_empty() {
         eprintln!("instructions: this benchmark needs {}; install it and try again", missing.join(" and "));
@@ -147,6 +147,6 @@ fn main() -> ExitCode {
 }
 
 /// Returns true if `program` is installed and can be started.
-fn runs(program: &str) -> bool {
+fn is_installed(program: &str) -> bool {
     Command::new(program).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok()
 }

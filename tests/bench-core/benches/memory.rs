@@ -16,24 +16,24 @@ const TICK_US: i64 = 100_000;
 /// A time after which every key has expired.
 const EXPIRED_US: i64 = 3 * 3_600_000_000;
 /// Time allowed for the allocator to return freed memory to the operating system.
-const REST: Duration = Duration::from_secs(3);
+const RELEASE_DELAY: Duration = Duration::from_secs(3);
 
 fn main() {
     let keys = std::env::args().skip(1).find_map(|argument| argument.parse().ok()).unwrap_or(10_000_000);
     let before = resident();
-    let mut load = Load::of(&["token_bucket", "fixed_window", "sliding_counter"], keys);
+    let mut load = Load::with_policies(&["token_bucket", "fixed_window", "sliding_counter"], keys);
     let full = resident().saturating_sub(before);
     println!("{keys} keys: {:.1} bytes per key, {:.1} MB", full as f64 / keys as f64, full as f64 / 1e6);
-    load.pass(EXPIRED_US);
+    load.advance(EXPIRED_US);
     let mut ticks = 0;
     while load.keys() > 0 {
-        load.pass(TICK_US);
+        load.advance(TICK_US);
         ticks += 1;
     }
     println!("all keys freed after {:.1} s of logical time", f64::from(ticks) * TICK_US as f64 / 1e6);
     #[expect(clippy::disallowed_methods, reason = "the allocator releases memory after a real-time delay")]
-    std::thread::sleep(REST);
-    load.pass(TICK_US);
+    std::thread::sleep(RELEASE_DELAY);
+    load.advance(TICK_US);
     println!("{:.1} MB remain resident", resident().saturating_sub(before) as f64 / 1e6);
 }
 

@@ -13,7 +13,7 @@ pub enum Spread {
 }
 
 /// Number of keys used by [`Spread::Hot`].
-const HOT: u64 = 100;
+const HOT_KEYS: u64 = 100;
 
 /// Returns the text of key number `number`.
 pub fn text(number: u64) -> String {
@@ -30,7 +30,7 @@ pub fn mix(number: u64) -> u64 {
 /// Returns a sequence of `draws` keys, drawn from those numbered 0 to `keys - 1`.
 pub fn drawn(keys: u64, spread: Spread, draws: u64) -> Vec<String> {
     let among = match spread {
-        Spread::Hot => keys.min(HOT),
+        Spread::Hot => keys.min(HOT_KEYS),
         Spread::Cold => keys,
     };
     // Space the hot keys evenly over the whole range, so that they are not neighbors.

@@ -17,7 +17,7 @@ use crate::keys::text;
 pub const BATCH: usize = 128;
 
 /// Logical time between consecutive batches, in microseconds.
-const PACE_US: i64 = 100;
+const BATCH_INTERVAL_US: i64 = 100;
 
 /// Returns one policy per algorithm, named after it. None denies a check in these benchmarks, and their keys outlive
 /// the measurement. The exception is the sliding log, whose entries expire after a second to keep its memory small.
@@ -50,7 +50,7 @@ pub struct Load {
     ids: HashMap<String, PolicyId>,
     ring: RingSecret,
     table: TableSecret,
-    arc: Arc,
+    range: Arc,
     index: u64,
     stamp: i64,
     /// The session that checks are sent through, if any, and the number of frames sent in it.
@@ -69,14 +69,14 @@ impl Load {
     /// # Panics
     /// Panics if `policy` is not one of the [`policies`].
     pub fn new(policy: &str, keys: u64) -> Load {
-        Load::of(&[policy], keys)
+        Load::with_policies(&[policy], keys)
     }
 
     /// Creates a shard with `keys` keys in total, divided evenly among `policies`.
     ///
     /// # Panics
     /// Panics if a policy name is unknown.
-    pub fn of(policies: &[&str], keys: u64) -> Load {
+    pub fn with_policies(policies: &[&str], keys: u64) -> Load {
         let set = self::policies();
         let ids = set.policies.iter().map(|policy| (policy.name.clone(), policy.id)).collect();
         let mut load = Load {
@@ -84,7 +84,7 @@ impl Load {
             ids,
             ring: RingSecret([1; 16]),
             table: TableSecret([2; 16]),
-            arc: Arc::WHOLE,
+            range: Arc::WHOLE,
             index: 0,
             stamp: 1_700_000_000_000_000,
             session: None,
@@ -114,8 +114,8 @@ impl Load {
     }
 
     /// Advances logical time by `micros` microseconds in a single tick.
-    pub fn pass(&mut self, span: i64) {
-        self.stamp += span - PACE_US;
+    pub fn advance(&mut self, micros: i64) {
+        self.stamp += micros - BATCH_INTERVAL_US;
         self.apply(vec![(0, Command::Tick)]);
     }
 
@@ -128,7 +128,7 @@ impl Load {
             let policy = self.ids[policy];
             let key = text.as_bytes();
             let ring = self.ring.hash(key);
-            assert!(self.arc.contains(ring), "the only shard holds every key");
+            assert!(self.range.contains(ring), "the only shard holds every key");
             let key = Fingerprint { ring, table: self.table.hash(policy, key) };
             let limits = [Limit { policy, key, cost: Cost::ONE }].into_iter().collect();
             (place, Command::Check(Check { limits, ..Check::default() }))
@@ -139,7 +139,7 @@ impl Load {
 
     fn apply(&mut self, commands: Vec<(u32, Command)>) -> usize {
         self.index += 1;
-        self.stamp += PACE_US;
+        self.stamp += BATCH_INTERVAL_US;
         let frame = self.session.as_mut().map(|(session, sent)| {
             *sent += 1;
             let (sequence, lowest) = (Sequence(*sent), Sequence(sent.saturating_sub(1).max(1)));

@@ -3,10 +3,10 @@
 use quorate_core::LimitAnswer;
 use serde::Serialize;
 
-use super::replay::Answered;
+use super::replay::CheckOutcome;
 
 #[derive(Serialize)]
-struct One<'a> {
+struct LimitLine<'a> {
     policy: &'a str,
     key: &'a str,
     allowed: bool,
@@ -22,19 +22,19 @@ struct One<'a> {
 }
 
 #[derive(Serialize)]
-struct Several<'a> {
+struct CheckLine<'a> {
     allowed: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
-    limits: Option<Vec<One<'a>>>,
+    limits: Option<Vec<LimitLine<'a>>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_after_us: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     delay_us: Option<i64>,
 }
 
-fn one<'a>(answered: &'a Answered, answer: &LimitAnswer) -> One<'a> {
-    let limit = &answered.limits[usize::from(answer.ordinal)];
-    One {
+fn limit_line<'a>(outcome: &'a CheckOutcome, answer: &LimitAnswer) -> LimitLine<'a> {
+    let limit = &outcome.limits[usize::from(answer.ordinal)];
+    LimitLine {
         policy: &limit.policy,
         key: &limit.key,
         allowed: answer.allowed,
@@ -51,15 +51,19 @@ fn one<'a>(answered: &'a Answered, answer: &LimitAnswer) -> One<'a> {
 ///
 /// The result has a `limits` array if the event had one (`list`), and otherwise the fields of its only limit. A single
 /// disabled policy produces no limit result, so its line has only `allowed`.
-pub(super) fn line(answered: &Answered, list: bool) -> serde_json::Result<String> {
-    let decision = &answered.decision;
+pub(super) fn line(outcome: &CheckOutcome, list: bool) -> serde_json::Result<String> {
+    let decision = &outcome.decision;
     if let ([answer], false) = (decision.limits.as_slice(), list) {
-        let alone = One { allowed: decision.allowed, shadow_denied: decision.shadow_denied, ..one(answered, answer) };
-        return serde_json::to_string(&alone);
+        let single = LimitLine {
+            allowed: decision.allowed,
+            shadow_denied: decision.shadow_denied,
+            ..limit_line(outcome, answer)
+        };
+        return serde_json::to_string(&single);
     }
-    serde_json::to_string(&Several {
+    serde_json::to_string(&CheckLine {
         allowed: decision.allowed,
-        limits: list.then(|| decision.limits.iter().map(|answer| one(answered, answer)).collect()),
+        limits: list.then(|| decision.limits.iter().map(|answer| limit_line(outcome, answer)).collect()),
         retry_after_us: decision.retry_after.map(|span| span.0),
         delay_us: decision.delay.map(|span| span.0),
     })

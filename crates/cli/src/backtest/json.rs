@@ -7,27 +7,27 @@ use serde_json::{Map, Number, Value};
 
 /// Parses one JSON value. The error describes the problem and gives its column.
 pub(super) fn read(text: &str) -> Result<Value, String> {
-    serde_json::from_str::<Once>(text).map(|Once(value)| value).map_err(|error| {
+    serde_json::from_str::<UniqueFields>(text).map(|UniqueFields(value)| value).map_err(|error| {
         // Drop serde's line number: `text` is a single line, and the caller reports its number in the file.
-        let (what, place) = (error.to_string(), format!(" at line {} column {}", error.line(), error.column()));
-        let what = what.strip_suffix(&place).unwrap_or(&what);
-        let not_json = if error.is_data() { "" } else { "invalid JSON: " };
-        format!("{not_json}{what} (column {})", error.column())
+        let (message, position) = (error.to_string(), format!(" at line {} column {}", error.line(), error.column()));
+        let message = message.strip_suffix(&position).unwrap_or(&message);
+        let prefix = if error.is_data() { "" } else { "invalid JSON: " };
+        format!("{prefix}{message} (column {})", error.column())
     })
 }
 
 /// A JSON value in which no object has a duplicate field.
-struct Once(Value);
+struct UniqueFields(Value);
 
-impl<'de> Deserialize<'de> for Once {
+impl<'de> Deserialize<'de> for UniqueFields {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(Reader).map(Once)
+        deserializer.deserialize_any(ValueVisitor).map(UniqueFields)
     }
 }
 
-struct Reader;
+struct ValueVisitor;
 
-impl<'de> Visitor<'de> for Reader {
+impl<'de> Visitor<'de> for ValueVisitor {
     type Value = Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -64,7 +64,7 @@ impl<'de> Visitor<'de> for Reader {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
         let mut all = Vec::new();
-        while let Some(Once(item)) = items.next_element()? {
+        while let Some(UniqueFields(item)) = items.next_element()? {
             all.push(item);
         }
         Ok(Value::Array(all))
@@ -77,7 +77,7 @@ impl<'de> Visitor<'de> for Reader {
                 let shown: String = name.chars().take(64).collect();
                 return Err(A::Error::custom(format!("duplicate field {shown:?}")));
             }
-            let Once(value) = fields.next_value()?;
+            let UniqueFields(value) = fields.next_value()?;
             all.insert(name, value);
         }
         Ok(Value::Object(all))

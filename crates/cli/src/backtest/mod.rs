@@ -17,7 +17,7 @@ use std::path::PathBuf;
 
 use quorate_core::{mistakes, visible};
 
-use replay::{Answered, Granted, Replay};
+use replay::{CheckOutcome, Granted, Replay};
 use summary::Summary;
 use trace::{Event, EventKind};
 
@@ -100,8 +100,8 @@ pub enum BacktestError {
 /// ```
 pub fn run(args: &BacktestArgs, out: &mut impl Write) -> Result<(), BacktestError> {
     let policies = policies::read(&args.policies)?;
-    let refused = |message| BacktestError::Trace { file: args.policies.clone(), line: 1, message };
-    let replay = Replay::new(policies).map_err(refused)?;
+    let rejected = |message| BacktestError::Trace { file: args.policies.clone(), line: 1, message };
+    let replay = Replay::new(policies).map_err(rejected)?;
     let mut backtest = Backtest { replay, summary: Summary::default(), granted: HashMap::new() };
     let mut out = BufWriter::new(out);
     let done = backtest.run(args, &mut out);
@@ -127,13 +127,14 @@ impl Backtest {
             if trace.by_ref().take(TRACE_LINE_BYTES).read_until(b'\n', &mut bytes).map_err(unreadable)? == 0 {
                 break;
             }
-            let wrong = |message| BacktestError::Trace { file: file.clone(), line: line + 1, message };
+            let invalid = |message| BacktestError::Trace { file: file.clone(), line: line + 1, message };
             if bytes.len() as u64 == TRACE_LINE_BYTES && !bytes.ends_with(b"\n") {
-                return Err(wrong(format!("the line is longer than {TRACE_LINE_BYTES} bytes")));
+                return Err(invalid(format!("the line is longer than {TRACE_LINE_BYTES} bytes")));
             }
-            let text = mistakes::text(&bytes).map_err(|not| wrong(not.to_string()))?.trim_end();
+            let text = mistakes::text(&bytes).map_err(|error| invalid(error.to_string()))?.trim_end();
             if !text.trim_start().is_empty() {
-                let answer = Event::parse(text).and_then(|event| self.step(line, event, args.output)).map_err(wrong)?;
+                let answer =
+                    Event::parse(text).and_then(|event| self.step(line, event, args.output)).map_err(invalid)?;
                 if args.output == Format::Jsonl {
                     writeln!(out, "{answer}").map_err(BacktestError::Write)?;
                 }
@@ -153,22 +154,22 @@ impl Backtest {
     fn step(&mut self, line: usize, event: Event, output: Format) -> Result<String, String> {
         match event.kind {
             EventKind::Check { limits, list, peek, max_delay } => {
-                let answered = self.replay.check(event.at, limits, peek, max_delay)?;
-                self.answer(line, answered, list, peek, output)
+                let outcome = self.replay.check(event.at, limits, peek, max_delay)?;
+                self.answer(line, outcome, list, peek, output)
             }
-            EventKind::Refund { line: undone } if undone >= line => Err(format!(
-                "refund must refer to an earlier line, but line {line} refers to line {undone} (counting from 0)"
+            EventKind::Refund { line: target } if target >= line => Err(format!(
+                "refund must refer to an earlier line, but line {line} refers to line {target} (counting from 0)"
             )),
-            EventKind::Refund { line: undone } => {
-                let charge = self.granted.get_mut(&undone).map(Option::take);
+            EventKind::Refund { line: target } => {
+                let charge = self.granted.get_mut(&target).map(Option::take);
                 // Only a repeated refund reports false. Refunding a line that charged nothing is a successful no-op.
                 let refunded = !matches!(charge, Some(None));
                 self.replay.refund(event.at, charge.flatten())?;
-                answer::refunded(refunded).map_err(unwritable)
+                answer::refunded(refunded).map_err(serialization_error)
             }
             EventKind::Apply(policy) => {
                 let warnings = self.replay.install(event.at, vec![*policy])?;
-                answer::applied(warnings.first()).map_err(unwritable)
+                answer::applied(warnings.first()).map_err(serialization_error)
             }
         }
     }
@@ -176,24 +177,24 @@ impl Backtest {
     fn answer(
         &mut self,
         line: usize,
-        mut answered: Answered,
+        mut outcome: CheckOutcome,
         list: bool,
         peek: bool,
         output: Format,
     ) -> Result<String, String> {
-        if let Some(granted) = answered.granted.take() {
+        if let Some(granted) = outcome.granted.take() {
             self.granted.insert(line, Some(granted));
         }
         if output == Format::Jsonl {
-            return answer::line(&answered, list).map_err(unwritable);
+            return answer::line(&outcome, list).map_err(serialization_error);
         }
         if !peek {
-            self.summary.add(&answered);
+            self.summary.add(&outcome);
         }
         Ok(String::new())
     }
 }
 
-fn unwritable(error: serde_json::Error) -> String {
+fn serialization_error(error: serde_json::Error) -> String {
     format!("cannot serialize the result: {error}")
 }

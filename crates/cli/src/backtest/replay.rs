@@ -19,10 +19,10 @@ const TABLE: TableSecret = TableSecret(*b"a backtest: keys");
 #[derive(Debug)]
 pub(super) struct Replay {
     shard: Shard,
-    events: u64,
+    last_index: u64,
     set: PolicySet,
     /// The index of each policy in `set.policies`, by name.
-    places: HashMap<String, usize>,
+    index_by_name: HashMap<String, usize>,
 }
 
 /// The data needed to refund a granted check.
@@ -35,7 +35,7 @@ pub(super) struct Granted {
 
 /// A decision, with the policy and key of each limit in it.
 #[derive(Debug)]
-pub(super) struct Answered {
+pub(super) struct CheckOutcome {
     pub(super) decision: Decision,
     /// The limits in order of first mention, with duplicates merged. A limit result's `ordinal` indexes this list.
     pub(super) limits: Vec<NamedLimit>,
@@ -46,8 +46,8 @@ pub(super) struct Answered {
 impl Replay {
     /// Creates a shard with `policies` installed.
     pub(super) fn new(policies: Vec<Policy>) -> Result<Replay, String> {
-        let (shard, set, places) = (Shard::new(ShardId(1), Arc::WHOLE), PolicySet::default(), HashMap::new());
-        let mut replay = Replay { shard, events: 0, set, places };
+        let (shard, set, index_by_name) = (Shard::new(ShardId(1), Arc::WHOLE), PolicySet::default(), HashMap::new());
+        let mut replay = Replay { shard, last_index: 0, set, index_by_name };
         // Lift the shard's capacity limits: only the machine's memory bounds a backtest.
         let bounds = Bounds { keys: u64::MAX, log_bytes: u64::MAX, ..Bounds::default() };
         replay.apply(Stamp(0), &Command::Bounds(bounds))?;
@@ -61,16 +61,16 @@ impl Replay {
     }
 
     fn find(&self, name: &str) -> Option<&Policy> {
-        self.places.get(name).map(|place| &self.set.policies[*place])
+        self.index_by_name.get(name).map(|position| &self.set.policies[*position])
     }
 
     /// Applies `command` as the shard's next log entry. A rejection becomes an error message.
     fn apply(&mut self, at: Stamp, command: &Command) -> Result<(Receipt, Answer), String> {
-        self.events += 1;
-        let told = self.shard.apply_one(Term(1), Index(self.events), at, command);
-        match told.answer {
+        self.last_index += 1;
+        let result = self.shard.apply_one(Term(1), Index(self.last_index), at, command);
+        match result.answer {
             Answer::Refused(refusal) => Err(refusal.to_string()),
-            done => Ok((told.receipt, done)),
+            done => Ok((result.receipt, done)),
         }
     }
 
@@ -79,15 +79,15 @@ impl Replay {
         self.set.version.0 += 1;
         let mut warnings = Vec::new();
         for mut policy in policies {
-            match self.places.get(&policy.name) {
-                Some(place) => {
-                    let old = &mut self.set.policies[*place];
+            match self.index_by_name.get(&policy.name) {
+                Some(position) => {
+                    let old = &mut self.set.policies[*position];
                     policy.id = old.id;
                     warnings.extend(policy.warning_over(old));
                     *old = policy;
                 }
                 None => {
-                    self.places.insert(policy.name.clone(), self.set.policies.len());
+                    self.index_by_name.insert(policy.name.clone(), self.set.policies.len());
                     policy.id = PolicyId(self.set.policies.len() as u32 + 1);
                     self.set.policies.push(policy);
                 }
@@ -103,13 +103,13 @@ impl Replay {
         named: Vec<NamedLimit>,
         peek: bool,
         max_delay: Option<Span>,
-    ) -> Result<Answered, String> {
+    ) -> Result<CheckOutcome, String> {
         let limits = named.iter().map(|limit| self.limit(limit)).collect::<Result<_, _>>()?;
         let (receipt, answer) = self.apply(at, &Command::Check(Check { limits, peek, max_delay }))?;
         let Answer::Decision(decision) = answer else {
             return Err("the shard returned no decision for the check".into());
         };
-        let limits = join(named);
+        let limits = merge_duplicates(named);
         let charged = decision.limits.iter().filter(|answer| answer.charged);
         let charges: Vec<Charge> = charged
             .map(|answer| {
@@ -120,7 +120,7 @@ impl Replay {
             .collect();
         let granted =
             (!charges.is_empty()).then_some(Granted { receipt: receipt.position(), at: receipt.stamp, charges });
-        Ok(Answered { decision, limits, granted })
+        Ok(CheckOutcome { decision, limits, granted })
     }
 
     fn limit(&self, named: &NamedLimit) -> Result<Limit, String> {
@@ -145,13 +145,13 @@ impl Replay {
 }
 
 /// Merges limits with the same policy and key as the shard does: the first keeps its position and the costs add up.
-fn join(named: Vec<NamedLimit>) -> Vec<NamedLimit> {
-    let mut joined: Vec<NamedLimit> = Vec::with_capacity(named.len());
+fn merge_duplicates(named: Vec<NamedLimit>) -> Vec<NamedLimit> {
+    let mut merged: Vec<NamedLimit> = Vec::with_capacity(named.len());
     for limit in named {
-        match joined.iter_mut().find(|other| (&other.policy, &other.key) == (&limit.policy, &limit.key)) {
+        match merged.iter_mut().find(|other| (&other.policy, &other.key) == (&limit.policy, &limit.key)) {
             Some(other) => other.cost = other.cost.checked_add(limit.cost).unwrap_or(Cost::MAX),
-            None => joined.push(limit),
+            None => merged.push(limit),
         }
     }
-    joined
+    merged
 }

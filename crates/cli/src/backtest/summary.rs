@@ -7,7 +7,7 @@ use comfy_table::{Cell, CellAlignment, Table, presets};
 use quorate_core::{Mode, Policy, visible};
 use serde::Serialize;
 
-use super::replay::{Answered, Replay};
+use super::replay::{CheckOutcome, Replay};
 
 /// Number of most-denied keys listed for each policy.
 const KEYS_SHOWN: usize = 5;
@@ -49,9 +49,9 @@ struct Denied<'a> {
 
 impl Summary {
     /// Counts a check. The caller must not pass peeks.
-    pub(super) fn add(&mut self, answered: &Answered) {
-        for answer in &answered.decision.limits {
-            let limit = &answered.limits[usize::from(answer.ordinal)];
+    pub(super) fn add(&mut self, outcome: &CheckOutcome) {
+        for answer in &outcome.decision.limits {
+            let limit = &outcome.limits[usize::from(answer.ordinal)];
             if !self.policies.contains_key(&limit.policy) {
                 self.policies.insert(limit.policy.clone(), Counts::default());
             }
@@ -60,7 +60,7 @@ impl Summary {
             if !answer.allowed {
                 counts.denied += 1;
                 *counts.denied_keys.entry(limit.key.clone()).or_default() += 1;
-            } else if answered.decision.allowed {
+            } else if outcome.decision.allowed {
                 counts.granted += 1;
             } else {
                 counts.denied_elsewhere += 1;

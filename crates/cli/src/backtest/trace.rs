@@ -77,14 +77,17 @@ impl Event {
     pub fn parse(line: &str) -> Result<Event, String> {
         let value = json::read(line)?;
         let Value::Object(fields) = value else {
-            return Err(format!("the line is {}; expected a JSON object", kind(&value)));
+            return Err(format!("the line is {}; expected a JSON object", type_name(&value)));
         };
-        let at = Stamp(whole(&fields, "at_us", caps::LONGEST_US as u64)?.ok_or("the event has no at_us")? as i64);
+        let at =
+            Stamp(integer_field(&fields, "at_us", caps::LONGEST_US as u64)?.ok_or("the event has no at_us")? as i64);
         let kind = if fields.contains_key("refund") {
-            only(&fields, &["at_us", "refund"])?;
-            EventKind::Refund { line: whole(&fields, "refund", u64::from(u32::MAX))?.unwrap_or_default() as usize }
+            reject_unknown_fields(&fields, &["at_us", "refund"])?;
+            EventKind::Refund {
+                line: integer_field(&fields, "refund", u64::from(u32::MAX))?.unwrap_or_default() as usize,
+            }
         } else if let Some(policy) = fields.get("apply") {
-            only(&fields, &["at_us", "apply"])?;
+            reject_unknown_fields(&fields, &["at_us", "apply"])?;
             EventKind::Apply(Box::new(read_policy(policy)?))
         } else {
             read_check(&fields)?
@@ -96,35 +99,37 @@ impl Event {
 fn read_check(fields: &Fields) -> Result<EventKind, String> {
     let (limits, list) = match fields.get("limits") {
         None => {
-            only(fields, &["at_us", "policy", "key", "cost", "peek", "max_delay_us"])?;
+            reject_unknown_fields(fields, &["at_us", "policy", "key", "cost", "peek", "max_delay_us"])?;
             (vec![read_limit(fields)?], false)
         }
         Some(Value::Array(limits)) => {
-            only(fields, &["at_us", "limits", "peek", "max_delay_us"])?;
+            reject_unknown_fields(fields, &["at_us", "limits", "peek", "max_delay_us"])?;
             if limits.is_empty() || limits.len() > caps::LIMITS_PER_CHECK {
                 return Err(format!("limits has {} entries; expected 1 to {}", limits.len(), caps::LIMITS_PER_CHECK));
             }
             let limits = limits.iter().map(|limit| match limit {
-                Value::Object(fields) => only(fields, &["policy", "key", "cost"]).and_then(|()| read_limit(fields)),
-                other => Err(format!("a limit is {}; expected an object with policy, key and cost", kind(other))),
+                Value::Object(fields) => {
+                    reject_unknown_fields(fields, &["policy", "key", "cost"]).and_then(|()| read_limit(fields))
+                }
+                other => Err(format!("a limit is {}; expected an object with policy, key and cost", type_name(other))),
             });
             (limits.collect::<Result<_, _>>()?, true)
         }
-        Some(other) => return Err(format!("limits is {}; expected an array", kind(other))),
+        Some(other) => return Err(format!("limits is {}; expected an array", type_name(other))),
     };
     let peek = match fields.get("peek") {
         None => false,
         Some(Value::Bool(peek)) => *peek,
-        Some(other) => return Err(format!("peek is {}; expected true or false", kind(other))),
+        Some(other) => return Err(format!("peek is {}; expected true or false", type_name(other))),
     };
-    let max_delay = whole(fields, "max_delay_us", caps::LONGEST_US as u64)?.map(|us| Span(us as i64));
+    let max_delay = integer_field(fields, "max_delay_us", caps::LONGEST_US as u64)?.map(|us| Span(us as i64));
     Ok(EventKind::Check { limits, list, peek, max_delay })
 }
 
 fn read_limit(fields: &Fields) -> Result<NamedLimit, String> {
     let text = |name: &str| match fields.get(name) {
         Some(Value::String(text)) => Ok(text.clone()),
-        Some(other) => Err(format!("{name} is {}; expected a string", kind(other))),
+        Some(other) => Err(format!("{name} is {}; expected a string", type_name(other))),
         None => Err(format!(
             "the check has no {name}; an event needs either policy and key, or one of limits, refund and apply"
         )),
@@ -133,13 +138,13 @@ fn read_limit(fields: &Fields) -> Result<NamedLimit, String> {
     if key.len() > caps::KEY_BYTES {
         return Err(format!("the key has {} bytes; the maximum is {}", key.len(), caps::KEY_BYTES));
     }
-    let cost = whole(fields, "cost", caps::EXACT_UNITS)?.map_or(Some(Cost::ONE), Cost::exact);
+    let cost = integer_field(fields, "cost", caps::EXACT_UNITS)?.map_or(Some(Cost::ONE), Cost::exact);
     Ok(NamedLimit { policy, key, cost: cost.ok_or("the cost is too large")? })
 }
 
 fn read_policy(value: &Value) -> Result<Policy, String> {
     let Value::Object(fields) = value else {
-        return Err(format!("apply is {}; expected an object with the policy's fields", kind(value)));
+        return Err(format!("apply is {}; expected an object with the policy's fields", type_name(value)));
     };
     let fields: Vec<Field<'_>> = fields.iter().map(|(name, value)| Field { name, value: field_value(value) }).collect();
     policy_fields::read(&fields, caps::EXACT_UNITS).map_err(|mistakes| {
@@ -155,26 +160,26 @@ fn field_value(value: &Value) -> FieldValue<'_> {
             Some(number) => FieldValue::Integer(number),
             None => number.as_f64().map_or(FieldValue::Other("a number with too many digits"), FieldValue::Float),
         },
-        other => FieldValue::Other(kind(other)),
+        other => FieldValue::Other(type_name(other)),
     }
 }
 
 /// Returns the field `name` as an integer from 0 to `max`, or `None` if the field is absent.
-fn whole(fields: &Fields, name: &str, most: u64) -> Result<Option<u64>, String> {
+fn integer_field(fields: &Fields, name: &str, max: u64) -> Result<Option<u64>, String> {
     match fields.get(name) {
         None => Ok(None),
-        Some(value) => match value.as_u64().filter(|number| *number <= most) {
+        Some(value) => match value.as_u64().filter(|number| *number <= max) {
             Some(number) => Ok(Some(number)),
             None => {
-                let is = if value.is_number() { value.to_string() } else { kind(value).to_owned() };
-                Err(format!("{name} is {is}; expected an integer from 0 to {most}"))
+                let actual = if value.is_number() { value.to_string() } else { type_name(value).to_owned() };
+                Err(format!("{name} is {actual}; expected an integer from 0 to {max}"))
             }
         },
     }
 }
 
 /// Fails if `fields` has a field that is not in `known`. Ignoring it would hide a typo.
-fn only(fields: &Fields, known: &[&str]) -> Result<(), String> {
+fn reject_unknown_fields(fields: &Fields, known: &[&str]) -> Result<(), String> {
     match fields.keys().find(|name| !known.contains(&name.as_str())) {
         Some(name) => {
             let shown: String = name.chars().take(64).collect();
@@ -185,7 +190,7 @@ fn only(fields: &Fields, known: &[&str]) -> Result<(), String> {
 }
 
 /// Names the JSON type of `value`, for error messages.
-fn kind(value: &Value) -> &'static str {
+fn type_name(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
         Value::Bool(_) => "a boolean",
@@ -202,7 +207,7 @@ mod tests {
 
     #[test]
     fn invalid_event_error_says_what_is_expected() {
-        for (line, says) in [
+        for (line, expected) in [
             ("", "invalid JSON"),
             ("[]", "the line is an array; expected a JSON object"),
             ("{}", "the event has no at_us"),
@@ -229,7 +234,7 @@ mod tests {
             (r#"{"at_us": 1, "apply": []}"#, "apply is an array"),
         ] {
             let error = Event::parse(line).unwrap_err();
-            assert!(error.contains(says), "{line}: {error}");
+            assert!(error.contains(expected), "{line}: {error}");
         }
         let deep = "[".repeat(100_000);
         assert!(Event::parse(&deep).unwrap_err().contains("invalid JSON"));

@@ -20,8 +20,8 @@ pub fn of(pid: u32) -> Option<Duration> {
 /// Returns the sum of user and system ticks in a `/proc/PID/stat` line. Fields are counted from the last `)`, because
 /// the process name before them may itself contain parentheses.
 fn ticks(stat: &str) -> Option<u64> {
-    let (_, behind_name) = stat.rsplit_once(')')?;
-    let mut fields = behind_name.split_ascii_whitespace().skip(11);
+    let (_, after_name) = stat.rsplit_once(')')?;
+    let mut fields = after_name.split_ascii_whitespace().skip(11);
     let user: u64 = fields.next()?.parse().ok()?;
     let system: u64 = fields.next()?.parse().ok()?;
     Some(user + system)

@@ -12,7 +12,7 @@ use crate::bench::stop::Stop;
 use crate::bench::tally::{self, Tallies};
 
 /// The system under test: a cluster, or a stub in tests.
-pub trait Ask: Clone + Send + Sync + 'static {
+pub trait Checker: Clone + Send + Sync + 'static {
     /// Sends one check per key and returns one result per key.
     fn ask(&self, keys: Vec<String>) -> impl Future<Output = Vec<tally::Result>> + Send;
 }
@@ -39,48 +39,48 @@ pub struct Run {
     pub tallies: Tallies,
     stop: Stop,
     /// Number of checks that callers have claimed from [`Plan::checks`].
-    taken: AtomicU64,
+    claimed: AtomicU64,
 }
 
 impl Run {
     /// Stops the run. A caller finishes its call in flight; a caller waiting for its next scheduled call ends at once.
     pub fn stop(&self) {
-        self.stop.say();
+        self.stop.set();
     }
 
     /// Claims up to `plan.batch` of the remaining checks and returns the number claimed.
-    fn take(&self, plan: &Plan) -> usize {
+    fn claim(&self, plan: &Plan) -> usize {
         let Some(checks) = plan.checks else { return plan.batch };
-        let before = self.taken.fetch_add(plan.batch as u64, Ordering::Relaxed);
+        let before = self.claimed.fetch_add(plan.batch as u64, Ordering::Relaxed);
         usize::try_from(checks.saturating_sub(before)).unwrap_or(usize::MAX).min(plan.batch)
     }
 }
 
 /// Runs all callers to completion and returns the elapsed time. `keys` creates each caller's key generator.
-pub async fn run(run: &Arc<Run>, plan: &Plan, ask: impl Ask, keys: impl Fn(usize) -> Keys) -> Duration {
-    let began = Instant::now();
+pub async fn run(run: &Arc<Run>, plan: &Plan, ask: impl Checker, keys: impl Fn(usize) -> Keys) -> Duration {
+    let start = Instant::now();
     let callers: Vec<_> = (0..plan.callers)
-        .map(|caller| tokio::spawn(call(Arc::clone(run), plan.clone(), ask.clone(), keys(caller), caller, began)))
+        .map(|caller| tokio::spawn(run_caller(Arc::clone(run), plan.clone(), ask.clone(), keys(caller), caller, start)))
         .collect();
     for caller in callers {
         // A join error means that the caller panicked, which the panic hook has already reported.
         let _ = caller.await;
     }
-    began.elapsed()
+    start.elapsed()
 }
 
-async fn call(run: Arc<Run>, plan: Plan, ask: impl Ask, mut keys: Keys, caller: usize, began: Instant) {
-    let ends = plan.duration.map(|duration| began + duration);
+async fn run_caller(run: Arc<Run>, plan: Plan, ask: impl Checker, mut keys: Keys, caller: usize, start: Instant) {
+    let ends = plan.duration.map(|duration| start + duration);
     let mut turn = 0;
-    while !run.stop.is_said() {
+    while !run.stop.is_set() {
         let due = match plan.rate {
             None => Instant::now(),
             Some(rate) => {
-                let before = before(&plan, caller, turn);
+                let before = checks_before(&plan, caller, turn);
                 if plan.checks.is_some_and(|checks| before >= u128::from(checks)) {
                     return;
                 }
-                began + due(before, rate)
+                start + due_offset(before, rate)
             }
         };
         if ends.is_some_and(|ends| due >= ends) {
@@ -89,12 +89,12 @@ async fn call(run: Arc<Run>, plan: Plan, ask: impl Ask, mut keys: Keys, caller: 
         if plan.rate.is_some() && !run.stop.sleep_until(due).await {
             return;
         }
-        let checks = run.take(&plan);
+        let checks = run.claim(&plan);
         if checks == 0 {
             return;
         }
-        let asked = (0..checks).map(|_| keys.draw()).collect();
-        let results = ask.ask(asked).await;
+        let batch = (0..checks).map(|_| keys.draw()).collect();
+        let results = ask.ask(batch).await;
         let took = due.elapsed();
         for result in results {
             run.tallies.add(caller, result, took);
@@ -104,16 +104,21 @@ async fn call(run: Arc<Run>, plan: Plan, ask: impl Ask, mut keys: Keys, caller: 
 }
 
 /// Returns the number of checks scheduled before call number `turn` of `caller`. Callers go in round-robin order.
-fn before(plan: &Plan, caller: usize, turn: u64) -> u128 {
+fn checks_before(plan: &Plan, caller: usize, turn: u64) -> u128 {
     let call = u128::from(turn) * plan.callers as u128 + caller as u128;
     call * plan.batch as u128
 }
 
 /// Returns the time since the start at which a check is due if `before` checks precede it, at `rate` checks per second.
-fn due(before: u128, rate: u64) -> Duration {
+fn due_offset(before: u128, rate: u64) -> Duration {
     let nanos = before * 1_000_000_000 / u128::from(rate.max(1));
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }
+
+// Names from release 0.1.0.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `Checker`")]
+pub use self::Checker as Ask;
 
 #[cfg(test)]
 mod tests {
@@ -124,7 +129,7 @@ mod tests {
     #[derive(Clone)]
     struct Slow(Duration);
 
-    impl Ask for Slow {
+    impl Checker for Slow {
         async fn ask(&self, keys: Vec<String>) -> Vec<tally::Result> {
             tokio::time::sleep(self.0).await;
             let denied = |key: &String| key.ends_with('4');
@@ -132,19 +137,19 @@ mod tests {
         }
     }
 
-    fn ran(plan: Plan, slow: Duration) -> (Arc<Run>, Duration) {
+    fn run_plan(plan: Plan, slow: Duration) -> (Arc<Run>, Duration) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-        let under_way = Arc::new(Run::default());
+        let state = Arc::new(Run::default());
         let keys = |caller| Keys::new("k", 4, Distribution::Uniform, 1.0, caller as u64);
-        let took = runtime.block_on(run(&under_way, &plan, Slow(slow), keys));
-        (under_way, took)
+        let took = runtime.block_on(run(&state, &plan, Slow(slow), keys));
+        (state, took)
     }
 
     const PLAN: Plan = Plan { callers: 4, batch: 1, rate: None, duration: None, checks: None };
 
     #[test]
     fn run_sends_exactly_the_planned_number_of_checks() {
-        let (run, took) = ran(Plan { checks: Some(103), batch: 5, ..PLAN }, Duration::from_millis(10));
+        let (run, took) = run_plan(Plan { checks: Some(103), batch: 5, ..PLAN }, Duration::from_millis(10));
         let total = run.tallies.total();
         assert_eq!(total.decided(), 103);
         assert!(total.denied > 0 && total.granted > total.denied);
@@ -153,7 +158,7 @@ mod tests {
 
     #[test]
     fn run_ends_after_the_planned_duration() {
-        let (run, took) = ran(Plan { duration: Some(Duration::from_secs(1)), ..PLAN }, Duration::from_millis(100));
+        let (run, took) = run_plan(Plan { duration: Some(Duration::from_secs(1)), ..PLAN }, Duration::from_millis(100));
         assert_eq!(run.tallies.total().decided(), 40);
         assert_eq!(took, Duration::from_secs(1));
     }
@@ -161,9 +166,9 @@ mod tests {
     #[test]
     fn rate_is_kept_and_latency_counts_from_the_scheduled_time() {
         let plan = Plan { rate: Some(100), duration: Some(Duration::from_secs(1)), ..PLAN };
-        let (run, _) = ran(plan.clone(), Duration::from_millis(1));
+        let (run, _) = run_plan(plan.clone(), Duration::from_millis(1));
         assert_eq!(run.tallies.total().decided(), 100);
-        let (run, _) = ran(plan, Duration::from_millis(80));
+        let (run, _) = run_plan(plan, Duration::from_millis(80));
         let total = run.tallies.total();
         assert_eq!(total.decided(), 100);
         assert!(total.latency.max() > 1_000_000_000, "{}", total.latency.max());
@@ -172,22 +177,22 @@ mod tests {
     #[test]
     fn callers_do_not_wait_for_calls_beyond_the_check_limit() {
         let plan = Plan { callers: 64, rate: Some(10), checks: Some(100), ..PLAN };
-        let (run, took) = ran(plan, Duration::from_millis(1));
+        let (run, took) = run_plan(plan, Duration::from_millis(1));
         assert_eq!(run.tallies.total().decided(), 100);
         assert!(took < Duration::from_secs(10), "{took:?}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn stop_wakes_callers_waiting_for_their_next_call() {
-        let under_way = Arc::new(Run::default());
+        let state = Arc::new(Run::default());
         let plan = Plan { rate: Some(1), ..PLAN };
         let keys = |caller| Keys::new("k", 4, Distribution::Uniform, 1.0, caller as u64);
         let stops = async {
             tokio::time::sleep(Duration::from_millis(3_500)).await;
-            under_way.stop();
+            state.stop();
         };
-        let (took, ()) = tokio::join!(run(&under_way, &plan, Slow(Duration::ZERO), keys), stops);
+        let (took, ()) = tokio::join!(run(&state, &plan, Slow(Duration::ZERO), keys), stops);
         assert!(took < Duration::from_secs(4), "{took:?}");
-        assert_eq!(under_way.tallies.total().decided(), 4);
+        assert_eq!(state.tallies.total().decided(), 4);
     }
 }

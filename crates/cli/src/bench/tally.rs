@@ -7,7 +7,7 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 
 /// Upper bound of the latency histogram, which keeps three significant digits. Longer latencies are clamped.
-const LONGEST_NS: u64 = 600_000_000_000;
+const MAX_LATENCY_NS: u64 = 600_000_000_000;
 
 /// Result counts and latencies of one run.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub enum Result {
 
 /// Returns an empty histogram for latencies in nanoseconds.
 pub(crate) fn latencies() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, LONGEST_NS, 3).expect("the bounds are valid")
+    Histogram::new_with_bounds(1, MAX_LATENCY_NS, 3).expect("the bounds are valid")
 }
 
 impl Default for Tally {
@@ -53,7 +53,7 @@ impl Tally {
             Result::Failed(kind) => *self.failures.entry(kind).or_default() += 1,
         }
         if !matches!(result, Result::Failed(_)) {
-            self.latency.saturating_record(u64::try_from(took.as_nanos()).unwrap_or(LONGEST_NS).max(1));
+            self.latency.saturating_record(u64::try_from(took.as_nanos()).unwrap_or(MAX_LATENCY_NS).max(1));
         }
     }
 
@@ -89,20 +89,20 @@ impl Tallies {
 
     /// Returns the numbers of decided and of failed checks so far.
     pub fn so_far(&self) -> (u64, u64) {
-        let parts = self.0.iter().map(locked);
-        parts.fold((0, 0), |(decided, failed), part| (decided + part.decided(), failed + part.failed()))
+        let stripes = self.0.iter().map(locked);
+        stripes.fold((0, 0), |(decided, failed), stripe| (decided + stripe.decided(), failed + stripe.failed()))
     }
 
     /// Returns the sum of all stripes.
     pub fn total(&self) -> Tally {
         let mut total = Tally::default();
-        self.0.iter().for_each(|part| total.merge(&locked(part)));
+        self.0.iter().for_each(|stripe| total.merge(&locked(stripe)));
         total
     }
 }
 
-fn locked(part: &Mutex<Tally>) -> MutexGuard<'_, Tally> {
-    part.lock().unwrap_or_else(PoisonError::into_inner)
+fn locked(stripe: &Mutex<Tally>) -> MutexGuard<'_, Tally> {
+    stripe.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -34,7 +34,7 @@ pub struct BenchArgs {
     ///
     /// A rejected caller waits as long as Retry-After says, and the report shows whether that wait was accurate.
     /// {caller} is replaced by the caller's number, here and in --header.
-    #[arg(long, conflicts_with_all = NOT_OF_URL)]
+    #[arg(long, conflicts_with_all = CLUSTER_ONLY_OPTIONS)]
     url: Option<String>,
     /// With --url: header to send, as 'Name: value'; can be repeated
     #[arg(short = 'H', long = "header", value_name = "HEADER", requires = "url", conflicts_with = "policy")]
@@ -87,7 +87,7 @@ pub struct BenchArgs {
 }
 
 /// Options that conflict with `--url`.
-const NOT_OF_URL: [&str; 9] =
+const CLUSTER_ONLY_OPTIONS: [&str; 9] =
     ["policy", "keys", "key_prefix", "distribution", "skew", "cost", "rate", "batch", "cpu_of"];
 
 fn skew(text: &str) -> Result<f64, String> {
@@ -99,7 +99,7 @@ fn skew(text: &str) -> Result<f64, String> {
 
 impl BenchArgs {
     /// Returns true if the target is an HTTP service rather than a cluster.
-    pub(crate) fn asks_a_service(&self) -> bool {
+    pub(crate) fn targets_url(&self) -> bool {
         self.url.is_some()
     }
 }
@@ -127,9 +127,9 @@ async fn bench_url(global: &Global, url: String, args: &BenchArgs) -> Outcome {
     let (headers, body) = (args.headers.clone(), args.body.clone());
     let template = Template { url: url.clone(), headers, method: args.method.clone(), body };
     let callers = args.callers as usize;
-    let targets = (1..=callers).map(|caller| template.of(caller)).collect::<Result<Vec<_>, _>>();
+    let targets = (1..=callers).map(|caller| template.for_caller(caller)).collect::<Result<Vec<_>, _>>();
     let targets = targets.map_err(Failure::usage)?;
-    if callers > 1 && !template.tells_callers_apart() {
+    if callers > 1 && !template.distinguishes_callers() {
         note(
             "all callers send the same request, so they may share one limit and distort the Retry-After results; put \
              {caller} in --url or --header, or use --callers 1",
@@ -137,13 +137,13 @@ async fn bench_url(global: &Global, url: String, args: &BenchArgs) -> Outcome {
     }
     let duration = args.duration.unwrap_or(Duration::from_secs(10));
     let plan = url::Plan { duration, requests: args.checks, timeout: global.timeout };
-    let under_way = Arc::new(url::Run::default());
-    let so_far = || under_way.tally(|tally| (tally.answered(), tally.failed()));
+    let state = Arc::new(url::Run::default());
+    let so_far = || state.tally(|tally| (tally.answered(), tally.failed()));
     let elapsed = tokio::select! {
-        elapsed = url::run(&under_way, plan, targets) => elapsed,
-        never = watch("responses", so_far, || under_way.stop(), args.checks) => match never {},
+        elapsed = url::run(&state, plan, targets) => elapsed,
+        never = show_progress("responses", so_far, || state.stop(), args.checks) => match never {},
     };
-    let tally = under_way.tally(std::mem::take);
+    let tally = state.tally(std::mem::take);
     show(global.output, &BenchUrlView { url, callers, ..Default::default() }.measured(&tally, elapsed))?;
     match tally.failures.keys().next() {
         Some(kind) if tally.answered() == 0 => {
@@ -166,18 +166,18 @@ async fn bench(global: &Global, policy: String, args: &BenchArgs) -> Outcome {
     // Reject an invalid --cpu-of before contacting the cluster.
     others()?;
     let longest = format!("{}{}", args.key_prefix, args.keys);
-    let asker = connect::Asker::connect(global, &policy, &longest, args.cost).await?;
-    let under_way = Arc::new(Run::default());
+    let checker = connect::ClusterChecker::connect(global, &policy, &longest, args.cost).await?;
+    let state = Arc::new(Run::default());
     let (own_before, others_before) = (cpu::own(), others()?);
     let keys = |caller: usize| {
         Keys::new(&args.key_prefix, args.keys, args.distribution, args.skew, args.seed.wrapping_add(caller as u64))
     };
     let elapsed = tokio::select! {
-        elapsed = load::run(&under_way, &plan, asker.clone(), keys) => elapsed,
-        never = watch("decisions", || under_way.tallies.so_far(), || under_way.stop(), plan.checks) => match never {},
+        elapsed = load::run(&state, &plan, checker.clone(), keys) => elapsed,
+        never = show_progress("decisions", || state.tallies.so_far(), || state.stop(), plan.checks) => match never {},
     };
     let (own, others) = (cpu::own().saturating_sub(own_before), others()?.saturating_sub(others_before));
-    let tally = under_way.tallies.total();
+    let tally = state.tallies.total();
     let view = BenchView {
         policy,
         callers: plan.callers,
@@ -190,7 +190,7 @@ async fn bench(global: &Global, policy: String, args: &BenchArgs) -> Outcome {
     };
     let others = (!args.cpu_of.is_empty()).then_some(others);
     show(global.output, &view.measured(&tally, elapsed, own, others))?;
-    match asker.last_failure() {
+    match checker.last_failure() {
         Some(failure) if tally.decided() == 0 => Err(failure),
         _ => Ok(Code::Ok),
     }
@@ -201,11 +201,11 @@ fn cpu_of(pid: u32) -> Result<Duration, Failure> {
 }
 
 /// Shows progress if standard error is a terminal, and calls `stop` on Ctrl-C. Never returns.
-async fn watch(
-    what: &str,
+async fn show_progress(
+    unit: &str,
     so_far: impl Fn() -> (u64, u64),
     stop: impl Fn(),
-    most: Option<u64>,
+    total: Option<u64>,
 ) -> std::convert::Infallible {
     let bar = if std::io::stderr().is_terminal() { ProgressBar::new_spinner() } else { ProgressBar::hidden() };
     bar.set_style(ProgressStyle::with_template("{elapsed} {msg}").unwrap_or_else(|_| ProgressStyle::default_spinner()));
@@ -221,9 +221,9 @@ async fn watch(
             }
         }
         let (done, failed) = so_far();
-        let of = most.map_or(String::new(), |most| format!(" of {}", count(most)));
+        let of = total.map_or(String::new(), |total| format!(" of {}", count(total)));
         bar.set_message(format!(
-            "{} {what}{of}, {}/s, {} failed",
+            "{} {unit}{of}, {}/s, {} failed",
             count(done),
             count((done - before) * 2),
             count(failed)

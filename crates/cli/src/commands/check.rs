@@ -28,7 +28,7 @@ pub struct CheckArgs {
     pub cost: u64,
     /// Additional limit that must also allow the request; COST defaults to 1; can be repeated
     #[arg(long, value_name = "POLICY=KEY[:COST]")]
-    pub also: Vec<Also>,
+    pub also: Vec<LimitArg>,
     /// For a leaky bucket: deny the request if it would be delayed longer than this, such as 250ms
     #[arg(long, value_name = "DURATION", value_parser = span)]
     pub max_delay: Option<Span>,
@@ -36,7 +36,7 @@ pub struct CheckArgs {
 
 /// A limit given as `POLICY=KEY[:COST]`. Digits after the last colon are the cost; anything else is part of the key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Also {
+pub struct LimitArg {
     /// The policy's name.
     pub policy: String,
     /// The key.
@@ -45,7 +45,7 @@ pub struct Also {
     pub cost: u64,
 }
 
-impl FromStr for Also {
+impl FromStr for LimitArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -59,7 +59,7 @@ impl FromStr for Also {
         if policy.is_empty() || key.is_empty() {
             return Err("must be POLICY=KEY or POLICY=KEY:COST".into());
         }
-        Ok(Also { policy: policy.into(), key: key.into(), cost })
+        Ok(LimitArg { policy: policy.into(), key: key.into(), cost })
     }
 }
 
@@ -68,12 +68,17 @@ impl FromStr for Also {
 /// # Errors
 /// Fails if the arguments are invalid or the cluster returns no decision.
 pub async fn run(global: &Global, args: CheckArgs, peek: bool) -> Outcome {
-    let first = Also { policy: args.policy, key: args.key, cost: args.cost };
-    let limits: Vec<Also> = std::iter::once(first).chain(args.also).collect();
+    let first = LimitArg { policy: args.policy, key: args.key, cost: args.cost };
+    let limits: Vec<LimitArg> = std::iter::once(first).chain(args.also).collect();
     let view = connect::check(global, &limits, args.max_delay, peek).await?;
     show(global.output, &view)?;
     Ok(if view.allowed { Code::Ok } else { Code::Denied })
 }
+
+// Names from release 0.1.0.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `LimitArg`")]
+pub use self::LimitArg as Also;
 
 #[cfg(test)]
 mod tests {
@@ -81,7 +86,7 @@ mod tests {
 
     #[test]
     fn limit_argument_parses_policy_key_and_cost() {
-        let also = |text: &str| text.parse::<Also>().map(|also| (also.policy, also.key, also.cost));
+        let also = |text: &str| text.parse::<LimitArg>().map(|also| (also.policy, also.key, also.cost));
         assert_eq!(also("p=k"), Ok(("p".into(), "k".into(), 1)));
         assert_eq!(also("p=k:3"), Ok(("p".into(), "k".into(), 3)));
         assert_eq!(also("p=a=b:c"), Ok(("p".into(), "a=b:c".into(), 1)));

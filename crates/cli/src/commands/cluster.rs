@@ -93,8 +93,8 @@ async fn init(global: &Global, args: InitArgs) -> Outcome {
         )));
     }
     let new = NewCluster { nodes, name: Some(args.name), shards: args.shards, replicas: args.replicas };
-    let made = connect::cluster_init(global, new).await?;
-    show(global.output, &InitView::from(made))?;
+    let created = connect::cluster_init(global, new).await?;
+    show(global.output, &InitView::from(created))?;
     Ok(Code::Ok)
 }
 
@@ -112,22 +112,22 @@ async fn status(global: &Global) -> Outcome {
 
 async fn health(global: &Global, probe: bool) -> Outcome {
     let status = StatusView::from(connect::admin(global)?.status().await?);
-    let (mut view, mut unasked) = (HealthView::from(&status), None);
+    let (mut view, mut probe_failure) = (HealthView::from(&status), None);
     if probe && status.in_cluster {
         match connect::probe(global, &status).await {
             Ok(probes) => view = view.probed(&status, probes),
-            Err(failure) => unasked = Some(failure),
+            Err(failure) => probe_failure = Some(failure),
         }
     }
     show(global.output, &view)?;
-    ended(view.healthy, unasked)
+    health_outcome(view.healthy, probe_failure)
 }
 
 /// Returns the outcome of `cluster health`. If the cluster is unhealthy, that exit code takes precedence over the code
 /// of a failure to probe.
-fn ended(healthy: bool, unasked: Option<Failure>) -> Outcome {
+fn health_outcome(healthy: bool, probe_failure: Option<Failure>) -> Outcome {
     let code = if healthy { Code::Ok } else { Code::Unhealthy };
-    let Some(failure) = unasked else { return Ok(code) };
+    let Some(failure) = probe_failure else { return Ok(code) };
     let code = if healthy { failure.code } else { code };
     Err(Failure::new(code, format!("cannot probe the shards: {}", failure.message)))
 }
@@ -146,8 +146,8 @@ mod tests {
 
     #[test]
     fn probe_failure_does_not_hide_the_unhealthy_exit_code() {
-        let ends = |healthy, unasked: Option<Code>| {
-            ended(healthy, unasked.map(|code| Failure::new(code, "why")))
+        let ends = |healthy, probe_failure: Option<Code>| {
+            health_outcome(healthy, probe_failure.map(|code| Failure::new(code, "why")))
                 .map_err(|failure| (failure.code, failure.message))
         };
         let why = "cannot probe the shards: why".to_owned();

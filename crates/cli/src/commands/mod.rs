@@ -27,13 +27,13 @@ pub fn run(cli: Cli) -> Outcome {
     if global.output == Format::Jsonl && !matches!(command, Command::Backtest(_)) {
         return Err(Failure::usage("only backtest supports --output jsonl; use table or json"));
     }
-    let named = match &command {
+    let target_given = match &command {
         Command::Cluster(cluster::ClusterCommand::Init(_)) => true,
-        Command::Bench(args) => args.asks_a_service() || global.endpoints.is_some(),
+        Command::Bench(args) => args.targets_url() || global.endpoints.is_some(),
         _ => global.endpoints.is_some(),
     };
     dispatch(&global, command).map_err(|mut failure| {
-        if failure.code == Code::Unreachable && !named {
+        if failure.code == Code::Unreachable && !target_given {
             failure.message +=
                 "\nstart a local cluster with `quorated dev`, or use --endpoints to connect to another cluster";
         }
@@ -43,13 +43,13 @@ pub fn run(cli: Cli) -> Outcome {
 
 fn dispatch(global: &Global, command: Command) -> Outcome {
     match command {
-        Command::Check(args) => on_runtime(check::run(global, args, false)),
-        Command::Peek(args) => on_runtime(check::run(global, args, true)),
-        Command::Reset(args) => on_runtime(reset::run(global, args)),
+        Command::Check(args) => block_on(check::run(global, args, false)),
+        Command::Peek(args) => block_on(check::run(global, args, true)),
+        Command::Reset(args) => block_on(reset::run(global, args)),
         Command::Policy(command) => policy::run(global, command),
-        Command::Cluster(command) => on_runtime(cluster::run(global, command)),
-        Command::Node(command) => on_runtime(node::run(global, command)),
-        Command::Shard(command) => on_runtime(shard::run(global, command)),
+        Command::Cluster(command) => block_on(cluster::run(global, command)),
+        Command::Node(command) => block_on(node::run(global, command)),
+        Command::Shard(command) => block_on(shard::run(global, command)),
         Command::Snapshot(command) => snapshot::run(global, command),
         Command::Backtest(args) => backtest::run(global, args),
         Command::Bench(args) => bench::run(global, args),
@@ -59,7 +59,7 @@ fn dispatch(global: &Global, command: Command) -> Outcome {
 }
 
 /// Runs an async command to completion on a new single-threaded runtime.
-pub(crate) fn on_runtime(command: impl Future<Output = Outcome>) -> Outcome {
+pub(crate) fn block_on(command: impl Future<Output = Outcome>) -> Outcome {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(|error| Failure::failed(format!("cannot start the async runtime: {error}")))?.block_on(command)
 }

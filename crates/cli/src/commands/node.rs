@@ -10,11 +10,11 @@ use crate::consent::Consent;
 use crate::exit::{Code, Failure, Outcome};
 use crate::names::NodeName;
 use crate::output::show;
-use crate::progress::{Leaving, Stopping, still_holds};
+use crate::progress::{DrainTracker, RemovalTracker, still_holds};
 use crate::views::cluster::{NodeView, StatusView};
-use crate::views::health::{holds_up, need, replicas, titles, troubled};
-use crate::views::node::{Fate, FateView, NodeInfoView, NodesView};
-use crate::wait::{Ended, Patience};
+use crate::views::health::{first_warning, group_names, groups_needing, removal_blocker, replicas};
+use crate::views::node::{NodeInfoView, NodeOutcome, NodeOutcomeView, NodesView};
+use crate::wait::{WaitOptions, WaitOutcome};
 
 /// The subcommands of `node`.
 #[derive(Debug, Subcommand)]
@@ -51,7 +51,7 @@ pub struct DrainArgs {
     #[command(flatten)]
     consent: Consent,
     #[command(flatten)]
-    patience: Patience,
+    wait_options: WaitOptions,
 }
 
 /// Arguments of `node remove`.
@@ -66,7 +66,7 @@ pub struct RemoveArgs {
     #[command(flatten)]
     consent: Consent,
     #[command(flatten)]
-    patience: Patience,
+    wait_options: WaitOptions,
 }
 
 /// Arguments of `node replace`.
@@ -81,7 +81,7 @@ pub struct ReplaceArgs {
     #[command(flatten)]
     consent: Consent,
     #[command(flatten)]
-    patience: Patience,
+    wait_options: WaitOptions,
 }
 
 /// Runs a `node` subcommand.
@@ -100,19 +100,21 @@ pub async fn run(global: &Global, command: NodeCommand) -> Outcome {
             Ok(Code::Ok)
         }
         NodeCommand::Drain(args) => drain(global, args).await,
-        NodeCommand::Remove(args) if args.undo => keep(global, &args.node).await,
-        NodeCommand::Remove(args) => remove(global, &args.node, None, args.consent, args.patience).await,
-        NodeCommand::Replace(args) => remove(global, &args.old, Some(&args.with), args.consent, args.patience).await,
+        NodeCommand::Remove(args) if args.undo => cancel_removal(global, &args.node).await,
+        NodeCommand::Remove(args) => remove(global, &args.node, None, args.consent, args.wait_options).await,
+        NodeCommand::Replace(args) => {
+            remove(global, &args.old, Some(&args.with), args.consent, args.wait_options).await
+        }
     }
 }
 
-fn fate(node: &NodeView, state: Fate) -> FateView {
-    FateView { node: node.id, address: node.address.clone(), state, waits_for: None }
+fn outcome_view(node: &NodeView, state: NodeOutcome) -> NodeOutcomeView {
+    NodeOutcomeView { node: node.id, address: node.address.clone(), state, waits_for: None }
 }
 
 async fn drain(global: &Global, args: DrainArgs) -> Outcome {
     if args.force {
-        args.consent.can_be_asked()?;
+        args.consent.ensure_possible()?;
     }
     let status = connect::cluster(global).await?;
     let node = args.node.find(&status)?;
@@ -124,106 +126,109 @@ async fn drain(global: &Global, args: DrainArgs) -> Outcome {
     if args.force {
         args.consent.ask(&status.name, &drain_plan(&status, node))?;
     }
-    let others = connect::apart_from(global, &status, node);
+    let others = connect::prefer_other_nodes(global, &status, node);
     connect::admin(&others)?.node_drain(NodeId(node.id), args.force).await?;
     // Wait until the node has stopped, so that an immediate restart does not find it still running. Only another node
     // can observe that.
-    let is_seen = status.nodes.iter().any(|other| other.id != node.id && other.reachable);
-    let ended = match is_seen {
+    let has_observer = status.nodes.iter().any(|other| other.id != node.id && other.reachable);
+    let outcome = match has_observer {
         true => {
-            let mut stopping = Stopping::new(node);
-            args.patience.wait(&others, |status| stopping.progress(status)).await?
+            let mut tracker = DrainTracker::new(node);
+            args.wait_options.wait(&others, |status| tracker.progress(status)).await?
         }
-        false => Ended::NotWaited,
+        false => WaitOutcome::NotWaited,
     };
-    let (code, state) = (ended.code(), if ended == Ended::Done { Fate::Stopped } else { Fate::Draining });
-    show(global.output, &FateView { waits_for: ended.waits_for(), ..fate(node, state) })?;
+    let (code, state) =
+        (outcome.code(), if outcome == WaitOutcome::Done { NodeOutcome::Stopped } else { NodeOutcome::Draining });
+    show(global.output, &NodeOutcomeView { waits_for: outcome.waits_for(), ..outcome_view(node, state) })?;
     Ok(code)
 }
 
 /// Cancels a removal in progress.
-async fn keep(global: &Global, node: &NodeName) -> Outcome {
+async fn cancel_removal(global: &Global, node: &NodeName) -> Outcome {
     let status = connect::cluster(global).await?;
     let node = node.find(&status)?;
-    let stays = NodeRemoval { node: NodeId(node.id), undo: true, ..NodeRemoval::default() };
-    connect::admin(global)?.node_remove(stays).await?;
-    show(global.output, &fate(node, Fate::Member))?;
+    let undo = NodeRemoval { node: NodeId(node.id), undo: true, ..NodeRemoval::default() };
+    connect::admin(global)?.node_remove(undo).await?;
+    show(global.output, &outcome_view(node, NodeOutcome::Member))?;
     Ok(Code::Ok)
 }
 
 async fn remove(
     global: &Global,
     node: &NodeName,
-    heir: Option<&NodeName>,
+    replacement: Option<&NodeName>,
     consent: Consent,
-    patience: Patience,
+    wait_options: WaitOptions,
 ) -> Outcome {
-    consent.can_be_asked()?;
+    consent.ensure_possible()?;
     let status = connect::cluster(global).await?;
     let node = node.find(&status)?;
-    let heir = heir.map(|heir| heir.find(&status)).transpose()?;
-    if heir.is_some_and(|heir| heir.id == node.id) {
+    let replacement = replacement.map(|replacement| replacement.find(&status)).transpose()?;
+    if replacement.is_some_and(|replacement| replacement.id == node.id) {
         return Err(Failure::usage(format!("n{} cannot replace itself", node.id)));
     }
-    consent.ask(&status.name, &removal_plan(&status, node, heir))?;
+    consent.ask(&status.name, &removal_plan(&status, node, replacement))?;
     // Prefer the other nodes as endpoints, because this one stops when the removal completes.
-    let global = connect::apart_from(global, &status, node);
-    let heir = heir.map(|heir| NodeId(heir.id));
-    connect::admin(&global)?.node_remove(NodeRemoval { node: NodeId(node.id), heir, undo: false }).await?;
-    let mut leaving = Leaving::new(node.id);
-    let ended = patience.wait(&global, |status| leaving.progress(status)).await?;
-    let code = ended.code();
-    show(global.output, &removed(&status, node, ended))?;
+    let global = connect::prefer_other_nodes(global, &status, node);
+    let replacement = replacement.map(|replacement| NodeId(replacement.id));
+    connect::admin(&global)?.node_remove(NodeRemoval { node: NodeId(node.id), heir: replacement, undo: false }).await?;
+    let mut tracker = RemovalTracker::new(node.id);
+    let outcome = wait_options.wait(&global, |status| tracker.progress(status)).await?;
+    let code = outcome.code();
+    show(global.output, &removal_outcome(&status, node, outcome))?;
     Ok(code)
 }
 
 /// Builds the output of a removal. `status` is the cluster's status from before the removal started.
-fn removed(status: &StatusView, node: &NodeView, ended: Ended) -> FateView {
-    match ended {
-        Ended::Done => fate(node, Fate::Gone),
-        Ended::Late(what) => FateView { waits_for: Some(what), ..fate(node, Fate::Leaving) },
-        Ended::NotWaited => {
-            let waits_for = holds_up(status, node.id).map(|why| format!("{}: {why}", still_holds(node)));
-            FateView { waits_for, ..fate(node, Fate::Leaving) }
+fn removal_outcome(status: &StatusView, node: &NodeView, outcome: WaitOutcome) -> NodeOutcomeView {
+    match outcome {
+        WaitOutcome::Done => outcome_view(node, NodeOutcome::Gone),
+        WaitOutcome::TimedOut(what) => {
+            NodeOutcomeView { waits_for: Some(what), ..outcome_view(node, NodeOutcome::Leaving) }
+        }
+        WaitOutcome::NotWaited => {
+            let waits_for = removal_blocker(status, node.id).map(|why| format!("{}: {why}", still_holds(node)));
+            NodeOutcomeView { waits_for, ..outcome_view(node, NodeOutcome::Leaving) }
         }
     }
 }
 
 /// Describes the consequences of a forced drain, for the confirmation prompt.
 fn drain_plan(status: &StatusView, node: &NodeView) -> String {
-    let needed = need(status, node.id);
-    let then = if needed.is_empty() {
+    let needed = groups_needing(status, node.id);
+    let consequence = if needed.is_empty() {
         "all of its shards keep their quorum".into()
     } else {
-        format!("{} will be unavailable until quorum is restored", titles(&needed))
+        format!("{} will be unavailable until quorum is restored", group_names(&needed))
     };
-    format!("{} will stop; {then}", node.name())
+    format!("{} will stop; {consequence}", node.name())
 }
 
 /// Describes the consequences of a removal, for the confirmation prompt.
-fn removal_plan(status: &StatusView, node: &NodeView, heir: Option<&NodeView>) -> String {
-    let to = heir.map_or("other nodes".to_owned(), NodeView::name);
-    let held_up = match holds_up(status, node.id) {
+fn removal_plan(status: &StatusView, node: &NodeView, replacement: Option<&NodeView>) -> String {
+    let to = replacement.map_or("other nodes".to_owned(), NodeView::name);
+    let blocker = match removal_blocker(status, node.id) {
         Some(problem) => format!(". The removal cannot start yet: {problem}"),
-        None => match heir.map(|heir| (heir, troubled(heir))) {
-            Some((heir, _)) if !heir.reachable => {
-                format!(". While n{} is unreachable, replicas go to other nodes instead", heir.id)
+        None => match replacement.map(|replacement| (replacement, first_warning(replacement))) {
+            Some((replacement, _)) if !replacement.reachable => {
+                format!(". While n{} is unreachable, replicas go to other nodes instead", replacement.id)
             }
-            Some((heir, Some(warning))) => {
-                format!(". While n{} has a warning ({warning}), replicas go to other nodes instead", heir.id)
+            Some((replacement, Some(warning))) => {
+                format!(". While n{} has a warning ({warning}), replicas go to other nodes instead", replacement.id)
             }
             _ => String::new(),
         },
     };
     let stops = if node.reachable { ", then it will stop" } else { "" };
     let (name, count) = (node.name(), replicas(node.replicas));
-    format!("{name} will be removed permanently: its {count} will move to {to}{stops}{held_up}")
+    format!("{name} will be removed permanently: its {count} will move to {to}{stops}{blocker}")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::views::made_up::{kill, status, view};
+    use crate::views::fixtures::{kill, status, view};
 
     #[test]
     fn confirmation_prompt_describes_the_consequences() {
@@ -249,10 +254,10 @@ mod tests {
             plan.ends_with("then it will stop. While n5 is unreachable, replicas go to other nodes instead"),
             "{plan}"
         );
-        let mut unfit = status(5, &[&[1, 2, 3]]);
-        unfit.nodes[0].warnings = vec!["its disk is slow; replace it".into()];
-        let unfit = view(unfit);
-        let plan = removal_plan(&unfit, &unfit.nodes[2], Some(&unfit.nodes[4]));
+        let mut with_warning = status(5, &[&[1, 2, 3]]);
+        with_warning.nodes[0].warnings = vec!["its disk is slow; replace it".into()];
+        let with_warning = view(with_warning);
+        let plan = removal_plan(&with_warning, &with_warning.nodes[2], Some(&with_warning.nodes[4]));
         let expected =
             "then it will stop. While n5 has a warning (its disk is slow), replicas go to other nodes instead";
         assert!(plan.ends_with(expected), "{plan}");
@@ -271,7 +276,8 @@ mod tests {
 
     #[test]
     fn removal_without_waiting_still_reports_a_blocker() {
-        let waits_for = |status: &StatusView| removed(status, &status.nodes[2], Ended::NotWaited).waits_for;
+        let waits_for =
+            |status: &StatusView| removal_outcome(status, &status.nodes[2], WaitOutcome::NotWaited).waits_for;
         assert_eq!(waits_for(&view(status(5, &[&[1, 2, 3]]))), None);
         assert_eq!(
             waits_for(&view(status(3, &[&[1, 2, 3], &[2, 1, 3]]))).unwrap(),

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::args::Global;
 use crate::caps;
-use crate::commands::on_runtime;
+use crate::commands::block_on;
 use crate::connect;
 use crate::consent::Consent;
 use crate::exit::{Code, Failure, Outcome};
@@ -22,7 +22,7 @@ use crate::policies;
 use crate::views::policy::{ChangesView, PolicySetView, PolicyView, ValidView};
 
 /// Upper bound of the random delay before a retry.
-const PAUSE: Duration = Duration::from_millis(200);
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The subcommands of `policy`.
 #[derive(Debug, Subcommand)]
@@ -107,19 +107,19 @@ pub fn run(global: &Global, command: PolicyCommand) -> Outcome {
                     "{name} contains no policies; to remove policies, use `quorate policy rm`"
                 )));
             }
-            on_runtime(apply(global, policies, args))
+            block_on(apply(global, policies, args))
         }
-        PolicyCommand::Ls => on_runtime(async {
+        PolicyCommand::Ls => block_on(async {
             let set = connect::admin(global)?.policy_list().await?;
             show(global.output, &PolicySetView::new(set.version.0, &set.policies))?;
             Ok(Code::Ok)
         }),
-        PolicyCommand::Get(args) => on_runtime(get(global, args)),
-        PolicyCommand::Log => on_runtime(async {
+        PolicyCommand::Get(args) => block_on(get(global, args)),
+        PolicyCommand::Log => block_on(async {
             show(global.output, &connect::policy_log(global).await?)?;
             Ok(Code::Ok)
         }),
-        PolicyCommand::Rm(args) => on_runtime(remove(global, args)),
+        PolicyCommand::Rm(args) => block_on(remove(global, args)),
     }
 }
 
@@ -127,52 +127,52 @@ async fn apply(global: &Global, policies: Vec<Policy>, args: ApplyArgs) -> Outco
     let ApplyArgs { prune, dry_run, expect_version, consent, .. } = args;
     let apply = Apply { policies, prune, dry_run, expected_version: expect_version.map(PolicyVersion) };
     if dry_run {
-        return changes(global, planned(global, &apply).await?);
+        return show_changes(global, plan_changes(global, &apply).await?);
     }
-    let see = async |at: &Global| before_apply(at, &apply).await;
-    let agrees = async |lost: &str| agree(global, consent, lost).await;
-    let put = async |version: PolicyVersion| {
+    let preview = async |source: &Global| preview_apply(source, &apply).await;
+    let confirm = async |lost: &str| confirm_loss(global, consent, lost).await;
+    let write = async |version: PolicyVersion| {
         // Version 0 means that no policy has ever been applied. There is nothing to prune then, and 0 cannot be sent as
         // an expected version, so pruning could remove policies that were applied concurrently.
         let prune = prune && version != PolicyVersion::default();
         connect::policy_apply(global, Apply { prune, expected_version: Some(version), ..apply.clone() }).await
     };
-    let again = if expect_version.is_some() { Again::Never } else { Again::ChangedOrUnsure };
-    changes(global, change_seen(global, again, see, agrees, put).await?)
+    let retry_on = if expect_version.is_some() { RetryOn::Never } else { RetryOn::ConflictOrUnknown };
+    show_changes(global, update(global, retry_on, preview, confirm, write).await?)
 }
 
 async fn remove(global: &Global, args: RmArgs) -> Outcome {
-    let see = async |at: &Global| before_remove(at, &args).await;
-    let agrees = async |lost: &str| agree(global, args.consent, lost).await;
-    let put = async |version: PolicyVersion| connect::policy_remove(global, &args.names, version).await;
-    let again = if args.expect_version.is_some() { Again::Never } else { Again::Changed };
-    changes(global, change_seen(global, again, see, agrees, put).await?)
+    let preview = async |source: &Global| preview_remove(source, &args).await;
+    let confirm = async |lost: &str| confirm_loss(global, args.consent, lost).await;
+    let write = async |version: PolicyVersion| connect::policy_remove(global, &args.names, version).await;
+    let retry_on = if args.expect_version.is_some() { RetryOn::Never } else { RetryOn::Conflict };
+    show_changes(global, update(global, retry_on, preview, confirm, write).await?)
 }
 
 /// The failures after which an update reads the policies again and retries.
 #[derive(Clone, Copy, Debug)]
-enum Again {
+enum RetryOn {
     /// Never retry: the operator gave `--expect-version` and accepts no other version.
     Never,
     /// Retry if the policy set changed between the read and the write.
-    Changed,
+    Conflict,
     /// Also retry if the outcome of the write is unknown. Only for idempotent updates.
-    ChangedOrUnsure,
+    ConflictOrUnknown,
 }
 
-impl Again {
-    fn is_after(self, failure: &Failure) -> bool {
+impl RetryOn {
+    fn matches(self, failure: &Failure) -> bool {
         let has_changed = failure.code == Code::Conflict;
         match self {
-            Again::Never => false,
-            Again::Changed => has_changed,
-            Again::ChangedOrUnsure => has_changed || failure.may_be_done,
+            RetryOn::Never => false,
+            RetryOn::Conflict => has_changed,
+            RetryOn::ConflictOrUnknown => has_changed || failure.may_be_done,
         }
     }
 }
 
 /// The effect that an update would have on the current policy set.
-struct Seen {
+struct Preview {
     /// The version that was read. The write succeeds only against this version.
     version: PolicyVersion,
     /// True if the update would change anything.
@@ -181,37 +181,38 @@ struct Seen {
     lost: Vec<String>,
 }
 
-async fn before_apply(global: &Global, apply: &Apply) -> Result<Seen, Failure> {
-    let planned = planned(global, apply).await?;
+async fn preview_apply(global: &Global, apply: &Apply) -> Result<Preview, Failure> {
+    let planned = plan_changes(global, apply).await?;
     let differs = planned.changes.iter().any(|change| change.change != "unchanged");
-    Ok(Seen { version: PolicyVersion(planned.version), differs, lost: planned.warnings })
+    Ok(Preview { version: PolicyVersion(planned.version), differs, lost: planned.warnings })
 }
 
 /// Performs a dry run, and returns the changes with warnings about all state that would be discarded.
-async fn planned(global: &Global, apply: &Apply) -> Result<ChangesView, Failure> {
-    Ok(warned(connect::policy_apply(global, Apply { dry_run: true, ..apply.clone() }).await?))
+async fn plan_changes(global: &Global, apply: &Apply) -> Result<ChangesView, Failure> {
+    Ok(with_removal_warning(connect::policy_apply(global, Apply { dry_run: true, ..apply.clone() }).await?))
 }
 
 /// Prepends a warning about the consequences of removing policies, if `planned` removes any.
-fn warned(mut planned: ChangesView) -> ChangesView {
+fn with_removal_warning(mut planned: ChangesView) -> ChangesView {
     let removed = planned.changes.iter().filter(|change| change.change == "removed").map(|change| &*change.name);
     let removed: Vec<&str> = removed.collect();
     if !removed.is_empty() {
-        planned.warnings.insert(0, taken_away(&removed));
+        planned.warnings.insert(0, removal_warning(&removed));
     }
     planned
 }
 
-async fn before_remove(global: &Global, args: &RmArgs) -> Result<Seen, Failure> {
+async fn preview_remove(global: &Global, args: &RmArgs) -> Result<Preview, Failure> {
     let set = connect::admin(global)?.policy_list().await?;
     let version = args.expect_version.map_or(set.version, PolicyVersion);
-    let there = |name: &String| set.policies.iter().any(|policy| policy.name == *name);
+    let exists = |name: &String| set.policies.iter().any(|policy| policy.name == *name);
     // Skip the confirmation if the cluster is certain to reject an unknown name. That is certain only if the write is
     // conditional on the version just read, which is impossible for version 0 (no policy was ever applied).
-    let is_refused = !args.names.iter().all(there) && version == set.version && version != PolicyVersion::default();
+    let will_be_rejected =
+        !args.names.iter().all(exists) && version == set.version && version != PolicyVersion::default();
     let names: Vec<&str> = args.names.iter().map(String::as_str).collect();
-    let lost = if is_refused { Vec::new() } else { vec![taken_away(&names)] };
-    Ok(Seen { version, differs: true, lost })
+    let lost = if will_be_rejected { Vec::new() } else { vec![removal_warning(&names)] };
+    Ok(Preview { version, differs: true, lost })
 }
 
 /// Updates the policy set by compare-and-swap: `preview` reads it, `confirm` has the operator accept any loss of state,
@@ -219,79 +220,79 @@ async fn before_remove(global: &Global, args: &RmArgs) -> Result<Seen, Failure> 
 ///
 /// Retries as `retry_on` permits until `--timeout` expires, reading from a different node first each time. If a write's
 /// outcome is unknown and someone else has changed the policies since, fails rather than overwrite their change.
-async fn change_seen(
+async fn update(
     global: &Global,
-    again: Again,
-    see: impl AsyncFn(&Global) -> Result<Seen, Failure>,
-    agree: impl AsyncFn(&str) -> Result<(), Failure>,
-    put: impl AsyncFn(PolicyVersion) -> Result<ChangesView, Failure>,
+    retry_on: RetryOn,
+    preview: impl AsyncFn(&Global) -> Result<Preview, Failure>,
+    confirm: impl AsyncFn(&str) -> Result<(), Failure>,
+    write: impl AsyncFn(PolicyVersion) -> Result<ChangesView, Failure>,
 ) -> Result<ChangesView, Failure> {
-    let (mut at, mut until) = (global.clone(), Instant::now() + global.timeout);
-    let mut unsure = None;
+    let (mut source, mut deadline) = (global.clone(), Instant::now() + global.timeout);
+    let mut unknown = None;
     let changed = async {
         loop {
-            let Seen { version, differs, lost } = see(&at).await?;
-            if let Some((failure, before)) = &unsure
+            let Preview { version, differs, lost } = preview(&source).await?;
+            if let Some((failure, before)) = &unknown
                 && differs
                 && *before != version
             {
                 return Err(Failure::clone(failure));
             }
             if !lost.is_empty() {
-                let asked = Instant::now();
-                agree(&few(&lost, "; ")).await?;
+                let prompted = Instant::now();
+                confirm(&join_capped(&lost, "; ")).await?;
                 // Time spent at the prompt does not count against the timeout.
-                until += asked.elapsed();
+                deadline += prompted.elapsed();
             }
-            let failure = match put(version).await {
-                Err(failure) if again.is_after(&failure) && Instant::now() < until => failure,
+            let failure = match write(version).await {
+                Err(failure) if retry_on.matches(&failure) && Instant::now() < deadline => failure,
                 done => return done,
             };
             if failure.may_be_done {
                 note("quorate: the outcome of the change is unknown; checking again");
-                unsure = Some((failure, version));
+                unknown = Some((failure, version));
             } else {
                 note("quorate: the policies were changed concurrently; retrying");
             }
-            sleep(pause()).await;
-            at = connect::another_first(&at);
+            sleep(retry_delay()).await;
+            source = connect::rotate_endpoints(&source);
         }
     };
     // If a write may have succeeded, report that failure: a later error would wrongly suggest that nothing changed.
-    changed.await.map_err(|failure| unsure.map_or(failure, |(first, _)| first))
+    changed.await.map_err(|failure| unknown.map_or(failure, |(first, _)| first))
 }
 
 /// Returns a random delay, so that writers that conflicted do not retry at the same time.
-fn pause() -> Duration {
+fn retry_delay() -> Duration {
     let seed = SysRng.try_next_u64().unwrap_or_default();
-    SmallRng::seed_from_u64(seed).random_range(Duration::ZERO..=PAUSE)
+    SmallRng::seed_from_u64(seed).random_range(Duration::ZERO..=MAX_RETRY_DELAY)
 }
 
 /// Returns the warning shown before the policies in `names` are removed.
-fn taken_away(names: &[&str]) -> String {
+fn removal_warning(names: &[&str]) -> String {
     let (policy, it) = if names.len() == 1 { ("policy", "it") } else { ("policies", "them") };
     format!(
         "removing {policy} {} discards the usage recorded under {it}, and checks that still use {it} will be \
          rejected",
-        few(names, ", ")
+        join_capped(names, ", ")
     )
 }
 
 /// Joins the first [`caps::LISTED_ITEMS`] items with `separator`, followed by a count of the rest.
-fn few(all: &[impl AsRef<str>], between: &str) -> String {
-    let told = all.iter().take(caps::NAMED).map(|one| one.as_ref().to_owned());
-    let more = all.len().saturating_sub(caps::NAMED) as u64;
+fn join_capped(all: &[impl AsRef<str>], separator: &str) -> String {
+    let listed = all.iter().take(caps::LISTED_ITEMS).map(|one| one.as_ref().to_owned());
+    let more = all.len().saturating_sub(caps::LISTED_ITEMS) as u64;
     let more = (more > 0).then(|| format!("and {} more", human::count(more)));
-    told.chain(more).collect::<Vec<_>>().join(between)
+    listed.chain(more).collect::<Vec<_>>().join(separator)
 }
 
 /// Asks the operator to confirm an irreversible change.
-async fn agree(global: &Global, consent: Consent, what: &str) -> Result<(), Failure> {
-    consent.can_be_asked()?;
+async fn confirm_loss(global: &Global, consent: Consent, what: &str) -> Result<(), Failure> {
+    consent.ensure_possible()?;
     consent.ask(&connect::cluster(global).await?.name, what)
 }
 
-fn changes(global: &Global, view: ChangesView) -> Outcome {
+fn show_changes(global: &Global, view: ChangesView) -> Outcome {
     show(global.output, &view)?;
     for warning in &view.warnings {
         note(&format!("quorate: warning: {warning}"));
@@ -344,14 +345,14 @@ mod tests {
     fn global() -> Global {
         let cluster = OneCluster::default();
         let timeout = Duration::from_secs(10);
-        Global { endpoints: None, names_endpoints: false, timeout, output: Format::Table, cluster }
+        Global { endpoints: None, endpoints_from_flag: false, timeout, output: Format::Table, cluster }
     }
 
-    fn seen(version: u64) -> Seen {
-        Seen { version: PolicyVersion(version), differs: true, lost: Vec::new() }
+    fn preview_of(version: u64) -> Preview {
+        Preview { version: PolicyVersion(version), differs: true, lost: Vec::new() }
     }
 
-    async fn nobody_agrees(lost: &str) -> Result<(), Failure> {
+    async fn decline(lost: &str) -> Result<(), Failure> {
         Err(Failure::usage(lost))
     }
 
@@ -359,77 +360,78 @@ mod tests {
     fn removal_warns_that_checks_will_be_rejected() {
         let change = |name: &str, change| ChangeView::new(name.into(), change, None);
         let changes = vec![change("login", "removed"), change("gate", "added")];
-        let planned = warned(ChangesView { changes, warnings: vec!["mind".into()], ..ChangesView::default() });
+        let planned =
+            with_removal_warning(ChangesView { changes, warnings: vec!["mind".into()], ..ChangesView::default() });
         let lost = "removing policy login discards the usage recorded under it, and checks that still use it will be \
                     rejected";
         assert_eq!(planned.warnings, [lost, "mind"]);
-        assert_eq!(taken_away(&["login"]), lost, "`policy rm` shows the same warning");
-        let both = taken_away(&["login", "gate"]);
+        assert_eq!(removal_warning(&["login"]), lost, "`policy rm` shows the same warning");
+        let both = removal_warning(&["login", "gate"]);
         assert!(both.contains("policies login, gate discards the usage recorded under them, and checks"), "{both}");
-        let all = taken_away(&["p"; 4096]);
+        let all = removal_warning(&["p"; 4096]);
         assert!(all.contains("policies p, p, p, p, p, p, p, p, p, p, and 4,086 more discards"), "{all}");
-        assert!(warned(ChangesView::default()).warnings.is_empty());
+        assert!(with_removal_warning(ChangesView::default()).warnings.is_empty());
     }
 
     #[tokio::test(start_paused = true)]
     async fn concurrently_added_policy_is_not_removed_without_confirmation() {
         // Another operator applies `login` after the first read.
-        let in_force = Cell::new(1);
-        let see = async |_: &Global| {
-            let version = PolicyVersion(in_force.get());
-            let lost = if in_force.replace(2) == 2 { vec!["login".to_owned()] } else { Vec::new() };
-            Ok(Seen { version, differs: true, lost })
+        let active = Cell::new(1);
+        let preview = async |_: &Global| {
+            let version = PolicyVersion(active.get());
+            let lost = if active.replace(2) == 2 { vec!["login".to_owned()] } else { Vec::new() };
+            Ok(Preview { version, differs: true, lost })
         };
-        let put = async |version: PolicyVersion| match version.0 == in_force.get() {
+        let write = async |version: PolicyVersion| match version.0 == active.get() {
             true => Ok(ChangesView::default()),
             false => Err(Failure::new(Code::Conflict, "version conflict")),
         };
-        let changed = change_seen(&global(), Again::Changed, see, nobody_agrees, put).await;
+        let changed = update(&global(), RetryOn::Conflict, preview, decline, write).await;
         assert_eq!(changed, Err(Failure::usage("login")));
     }
 
     #[tokio::test(start_paused = true)]
     async fn concurrent_applies_all_succeed() {
-        let (all, in_force) = (LocalSet::new(), Rc::new(Cell::new(1)));
+        let (all, active) = (LocalSet::new(), Rc::new(Cell::new(1)));
         for _ in 0..10 {
-            let in_force = Rc::clone(&in_force);
+            let active = Rc::clone(&active);
             all.spawn_local(async move {
-                let see = async |_: &Global| Ok(seen(in_force.get()));
-                let put = async |version: PolicyVersion| {
+                let preview = async |_: &Global| Ok(preview_of(active.get()));
+                let write = async |version: PolicyVersion| {
                     sleep(Duration::from_millis(20)).await;
-                    if version.0 != in_force.get() {
+                    if version.0 != active.get() {
                         return Err(Failure::new(Code::Conflict, "version conflict"));
                     }
-                    in_force.set(version.0 + 1);
+                    active.set(version.0 + 1);
                     Ok(ChangesView::default())
                 };
-                change_seen(&global(), Again::ChangedOrUnsure, see, nobody_agrees, put).await.unwrap();
+                update(&global(), RetryOn::ConflictOrUnknown, preview, decline, write).await.unwrap();
             });
         }
         all.await;
-        assert_eq!(in_force.get(), 11);
+        assert_eq!(active.get(), 11);
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_idempotent_update_is_retried_after_unknown_outcome() {
-        let unsure = || Failure { may_be_done: true, ..Failure::failed("leader lost") };
-        for (again, is_back, ends) in [
-            (Again::ChangedOrUnsure, true, Ok(ChangesView::default())),
+        let unknown = || Failure { may_be_done: true, ..Failure::failed("leader lost") };
+        for (retry_on, recovers, expected) in [
+            (RetryOn::ConflictOrUnknown, true, Ok(ChangesView::default())),
             // The cluster becomes unreachable: the error must still say that the write may have succeeded.
-            (Again::ChangedOrUnsure, false, Err(unsure())),
+            (RetryOn::ConflictOrUnknown, false, Err(unknown())),
             // A removal is not idempotent, so it is not retried.
-            (Again::Changed, true, Err(unsure())),
+            (RetryOn::Conflict, true, Err(unknown())),
         ] {
             let tries = Cell::new(0);
-            let see = async |_: &Global| match is_back || tries.get() == 0 {
-                true => Ok(seen(1)),
+            let preview = async |_: &Global| match recovers || tries.get() == 0 {
+                true => Ok(preview_of(1)),
                 false => Err(Failure::new(Code::Unreachable, "unreachable")),
             };
-            let put = async |_: PolicyVersion| match tries.replace(tries.get() + 1) {
-                0 => Err(unsure()),
+            let write = async |_: PolicyVersion| match tries.replace(tries.get() + 1) {
+                0 => Err(unknown()),
                 _ => Ok(ChangesView::default()),
             };
-            assert_eq!(change_seen(&global(), again, see, nobody_agrees, put).await, ends, "{again:?}");
+            assert_eq!(update(&global(), retry_on, preview, decline, write).await, expected, "{retry_on:?}");
         }
     }
 
@@ -437,13 +439,13 @@ mod tests {
     async fn retry_after_unknown_outcome_does_not_overwrite_a_later_change() {
         let tries = Cell::new(0);
         // The write succeeded as version 2, and another operator then applied version 3.
-        let see = async |_: &Global| Ok(seen(if tries.get() == 0 { 1 } else { 3 }));
-        let unsure = || Failure { may_be_done: true, ..Failure::failed("leader lost") };
-        let put = async |_: PolicyVersion| {
+        let preview = async |_: &Global| Ok(preview_of(if tries.get() == 0 { 1 } else { 3 }));
+        let unknown = || Failure { may_be_done: true, ..Failure::failed("leader lost") };
+        let write = async |_: PolicyVersion| {
             tries.set(tries.get() + 1);
-            Err(unsure())
+            Err(unknown())
         };
-        let changed = change_seen(&global(), Again::ChangedOrUnsure, see, nobody_agrees, put).await;
-        assert_eq!((changed, tries.get()), (Err(unsure()), 1));
+        let changed = update(&global(), RetryOn::ConflictOrUnknown, preview, decline, write).await;
+        assert_eq!((changed, tries.get()), (Err(unknown()), 1));
     }
 }

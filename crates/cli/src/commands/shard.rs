@@ -8,9 +8,9 @@ use crate::connect;
 use crate::exit::{Code, Failure, Outcome};
 use crate::names::{NodeName, shard};
 use crate::output::show;
-use crate::progress::Moving;
+use crate::progress::MoveTracker;
 use crate::views::shard::{MoveView, ShardsView};
-use crate::wait::{Ended, Patience};
+use crate::wait::{WaitOptions, WaitOutcome};
 
 /// The subcommands of `shard`.
 #[derive(Debug, Subcommand)]
@@ -34,7 +34,7 @@ pub struct MoveArgs {
     #[arg(long, value_name = "NODE")]
     to: NodeName,
     #[command(flatten)]
-    patience: Patience,
+    wait_options: WaitOptions,
 }
 
 /// Runs a `shard` subcommand.
@@ -60,11 +60,11 @@ async fn move_replica(global: &Global, args: MoveArgs) -> Outcome {
     }
     connect::admin(global)?.shard_move(args.shard, NodeId(from), NodeId(to)).await?;
     let mut view = MoveView { shard: args.shard.0, from, to, ..MoveView::default() };
-    let mut moving = Moving::new(view.shard, to);
-    let ended = args.patience.wait(global, |status| moving.progress(status)).await?;
-    let code = ended.code();
-    view.done = ended == Ended::Done;
-    view.waits_for = ended.waits_for();
+    let mut tracker = MoveTracker::new(view.shard, to);
+    let outcome = args.wait_options.wait(global, |status| tracker.progress(status)).await?;
+    let code = outcome.code();
+    view.done = outcome == WaitOutcome::Done;
+    view.waits_for = outcome.waits_for();
     show(global.output, &view)?;
     Ok(code)
 }

@@ -15,7 +15,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 
 use crate::args::Global;
-use crate::commands::on_runtime;
+use crate::commands::block_on;
 use crate::connect;
 use crate::exit::{Code, Failure, Outcome};
 use crate::output::show;
@@ -56,7 +56,7 @@ pub struct InspectArgs {
 /// Fails if the file cannot be written or read, the backup is corrupt, or the cluster cannot provide one.
 pub fn run(global: &Global, command: SnapshotCommand) -> Outcome {
     match command {
-        SnapshotCommand::Save(args) => on_runtime(save(global, args)),
+        SnapshotCommand::Save(args) => block_on(save(global, args)),
         SnapshotCommand::Inspect(args) => {
             show(global.output, &inspect(&args.file)?)?;
             Ok(Code::Ok)
@@ -66,16 +66,16 @@ pub fn run(global: &Global, command: SnapshotCommand) -> Outcome {
 
 async fn save(global: &Global, args: SaveArgs) -> Outcome {
     let told = |error: io::Error| Failure::failed(format!("{}: {error}", args.file.display()));
-    may_be_written(&args.file, args.force)?;
+    check_destination(&args.file, args.force)?;
     let written = async {
         let mut to = BufWriter::new(NewFile::beside(&args.file).map_err(told)?);
         let mut backup = connect::admin(global)?.snapshot_save().await?;
-        while let Some(piece) = backup.next().await? {
-            to.write_all(&piece).map_err(told)?;
+        while let Some(chunk) = backup.next().await? {
+            to.write_all(&chunk).map_err(told)?;
         }
         let new = to.into_inner().map_err(|error| told(error.into_error()))?;
-        let whole = new.path().to_owned();
-        let view = aside(move || inspect(&whole)).await??;
+        let temporary = new.path().to_owned();
+        let view = run_in_background(move || inspect(&temporary)).await??;
         Ok::<_, Failure>((new, view))
     };
     let (new, view) = tokio::select! {
@@ -85,7 +85,7 @@ async fn save(global: &Global, args: SaveArgs) -> Outcome {
         written = written => written?,
     };
     new.keep(args.force).map_err(|error| match error.kind() {
-        io::ErrorKind::AlreadyExists => taken(&args.file),
+        io::ErrorKind::AlreadyExists => already_exists(&args.file),
         _ => told(error),
     })?;
     show(global.output, &view)?;
@@ -93,19 +93,19 @@ async fn save(global: &Global, args: SaveArgs) -> Outcome {
 }
 
 /// Runs slow `work` on a detached thread, so that this thread can still handle signals and exit without joining it.
-async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
-    let (tell, told) = oneshot::channel();
-    let thread = std::thread::Builder::new().name("verify-backup".into()).spawn(move || tell.send(work()).is_ok());
+async fn run_in_background<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
+    let (sender, told) = oneshot::channel();
+    let thread = std::thread::Builder::new().name("verify-backup".into()).spawn(move || sender.send(work()).is_ok());
     thread.map_err(|error| Failure::failed(format!("cannot start a thread: {error}")))?;
     told.await.map_err(|_| Failure::failed("verification of the new backup ended unexpectedly; please report this bug"))
 }
 
 /// Waits for SIGINT, SIGTERM or SIGHUP. Handling them lets the caller delete the incomplete file before exiting.
 async fn stopped() -> Failure {
-    let ends = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
-    let heard = ends.into_iter().filter(|kind| !is_ignored(*kind)).filter_map(|kind| signal(kind).ok());
-    let mut heard: Vec<Signal> = heard.collect();
-    poll_fn(|context| match heard.iter_mut().any(|signal| signal.poll_recv(context).is_ready()) {
+    let kinds = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
+    let handlers = kinds.into_iter().filter(|kind| !is_ignored(*kind)).filter_map(|kind| signal(kind).ok());
+    let mut handlers: Vec<Signal> = handlers.collect();
+    poll_fn(|context| match handlers.iter_mut().any(|signal| signal.poll_recv(context).is_ready()) {
         true => Poll::Ready(()),
         false => Poll::Pending,
     })
@@ -121,15 +121,15 @@ fn is_ignored(kind: SignalKind) -> bool {
     (ignored >> (kind.as_raw_value() - 1)) & 1 == 1
 }
 
-fn taken(file: &Path) -> Failure {
+fn already_exists(file: &Path) -> Failure {
     Failure::failed(format!("{} already exists; choose another file, or use --force to overwrite it", file.display()))
 }
 
 /// Checks that `file` does not exist or, with `force`, is a regular file. Replacing a device, symlink or directory
 /// would destroy more than a file's contents.
-fn may_be_written(file: &Path, force: bool) -> Result<(), Failure> {
+fn check_destination(file: &Path, force: bool) -> Result<(), Failure> {
     match fs::symlink_metadata(file) {
-        Ok(_) if !force => Err(taken(file)),
+        Ok(_) if !force => Err(already_exists(file)),
         Ok(there) if !there.is_file() => Err(Failure::failed(format!(
             "{} is not a regular file and will not be overwritten; choose another path",
             file.display()
@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     /// Returns a backup of a cluster with two empty shards.
-    fn saved() -> Vec<u8> {
+    fn sample_backup() -> Vec<u8> {
         let head = Head { cluster_name: "quorate".into(), ..Head::default() };
         let mut writer = Writer::begin(vec![], &head).unwrap();
         for id in [1, 2] {
@@ -207,13 +207,13 @@ mod tests {
 
     #[tokio::test]
     async fn background_work_does_not_block_the_runtime() {
-        let (goes_on, waits) = mpsc::channel::<()>();
+        let (release, blocked) = mpsc::channel::<()>();
         tokio::select! {
             biased;
-            _ = aside(move || waits.recv_timeout(Duration::from_secs(60))) => panic!("the work blocked the runtime"),
-            () = ready(()) => drop(goes_on),
+            _ = run_in_background(move || blocked.recv_timeout(Duration::from_secs(60))) => panic!("the work blocked the runtime"),
+            () = ready(()) => drop(release),
         }
-        assert_eq!(aside(|| 7).await, Ok(7));
+        assert_eq!(run_in_background(|| 7).await, Ok(7));
     }
 
     #[test]
@@ -222,11 +222,11 @@ mod tests {
         let at = |name: &str| directory.path().join(name);
         fs::write(at("old"), "old").unwrap();
         std::os::unix::fs::symlink(at("old"), at("link")).unwrap();
-        let may = |name: &str, force| may_be_written(&at(name), force).map_err(|failure| failure.message);
+        let may = |name: &str, force| check_destination(&at(name), force).map_err(|failure| failure.message);
         assert_eq!([may("new", false), may("new", true), may("old", true)], [Ok(()), Ok(()), Ok(())]);
         assert!(may("old", false).unwrap_err().contains("--force"));
         for other in [at("link"), directory.path().to_owned(), "/dev/null".into()] {
-            assert!(may_be_written(&other, true).unwrap_err().message.contains("not a regular file"), "{other:?}");
+            assert!(check_destination(&other, true).unwrap_err().message.contains("not a regular file"), "{other:?}");
         }
     }
 
@@ -234,7 +234,7 @@ mod tests {
     fn inspect_rejects_corruption_anywhere_in_the_file() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("backup");
-        let bytes = saved();
+        let bytes = sample_backup();
         fs::write(&file, &bytes).unwrap();
         let view = inspect(&file).unwrap();
         assert_eq!(

@@ -7,7 +7,7 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 
 use crate::bench::tally::Tally;
-use crate::human::{count, span};
+use crate::human::{count, duration};
 use crate::output::View;
 
 /// The settings and measurements of a cluster benchmark.
@@ -69,7 +69,7 @@ impl LatencyView {
 
     /// Formats the percentiles on one line.
     pub fn line(&self) -> String {
-        let [p50, p90, p99, p99_9, max] = [self.p50, self.p90, self.p99, self.p99_9, self.max].map(span);
+        let [p50, p90, p99, p99_9, max] = [self.p50, self.p90, self.p99, self.p99_9, self.max].map(duration);
         format!("p50 {p50}  p90 {p90}  p99 {p99}  p99.9 {p99_9}  max {max}")
     }
 }
@@ -84,7 +84,7 @@ impl BenchView {
         own_cpu: Duration,
         other_cpu: Option<Duration>,
     ) -> BenchView {
-        let micros = |duration: Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
+        let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let decisions = tally.decided();
         let per_decision = |cpu: Duration| (u64::try_from(cpu.as_nanos()).unwrap_or(u64::MAX)).checked_div(decisions);
         self.elapsed_us = micros(elapsed);
@@ -114,7 +114,7 @@ impl View for BenchView {
              latency         {}\n{}{}",
             count(self.decisions_per_second),
             count(self.decisions),
-            span(self.elapsed_us / 1000 * 1000),
+            duration(self.elapsed_us / 1000 * 1000),
             count(self.granted),
             count(self.denied),
             count(self.failed),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use crate::bench::url::tally::{Probes, Tally};
-use crate::human::{count, span};
+use crate::human::{count, duration};
 use crate::output::View;
 use crate::views::bench::LatencyView;
 
@@ -82,7 +82,7 @@ impl View for BenchUrlView {
              latency         {}\nRetry-After     on-time retries granted: {on_time}; early retries rejected: {early}\n",
             count(self.requests_per_second),
             count(self.requests),
-            span(self.elapsed_us / 1000 * 1000),
+            duration(self.elapsed_us / 1000 * 1000),
             self.latency_us.line(),
         );
         for (number, what) in [

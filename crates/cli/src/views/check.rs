@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::human::{count, span, time};
+use crate::human::{count, duration, time};
 use crate::output::{View, columns};
 use crate::views::or_dash;
 
@@ -93,9 +93,9 @@ impl CheckView {
             (false, true) => "would be denied",
         };
         let wait = match (self.allowed, self.retry_after_us, self.delay_us) {
-            (false, Some(us), _) => format!("; retry after {}", span(us)),
+            (false, Some(us), _) => format!("; retry after {}", duration(us)),
             (false, None, _) => "; a retry would not help".into(),
-            (true, _, Some(us)) if us > 0 => format!("; proceed after {}", span(us)),
+            (true, _, Some(us)) if us > 0 => format!("; proceed after {}", duration(us)),
             _ => String::new(),
         };
         let shadow = if self.shadow_denied { " (shadow mode; would be denied if enforced)" } else { "" };
@@ -142,9 +142,9 @@ impl LimitView {
             count(self.cost),
             count(self.limit),
             count(self.remaining),
-            or_dash(self.retry_after_us.map(span)),
-            span(self.reset_after_us),
-            or_dash(self.delay_us.map(span)),
+            or_dash(self.retry_after_us.map(duration)),
+            duration(self.reset_after_us),
+            or_dash(self.delay_us.map(duration)),
         ]
     }
 }

@@ -6,7 +6,7 @@ use quorate_client::admin::{ClusterStatus, MadeCluster, NodeStatus, ReplicaStatu
 use quorate_core::visible;
 use serde::{Serialize, Serializer};
 
-use crate::human::{bytes, count, span};
+use crate::human::{bytes, count, duration};
 use crate::output::{View, columns};
 use crate::views::health::{self, Problem};
 use crate::views::{hex, or_dash};
@@ -40,8 +40,13 @@ impl View for InitView {
 }
 
 impl From<MadeCluster> for InitView {
-    fn from(made: MadeCluster) -> Self {
-        InitView { cluster_id: hex(&made.cluster_id), name: made.name, nodes: made.nodes, shards: made.shards }
+    fn from(created: MadeCluster) -> Self {
+        InitView {
+            cluster_id: hex(&created.cluster_id),
+            name: created.name,
+            nodes: created.nodes,
+            shards: created.shards,
+        }
     }
 }
 
@@ -86,7 +91,7 @@ pub struct NodeView {
     pub leads: u32,
     pub clock_offset_us: i64,
     pub log_bytes: u64,
-    #[serde(serialize_with = "word")]
+    #[serde(serialize_with = "serialize_membership")]
     pub standing: Standing,
     /// The number of shards with a replica on this node.
     pub replicas: usize,
@@ -101,7 +106,7 @@ pub struct NodeView {
     pub stops: bool,
 }
 
-fn word<S: Serializer>(standing: &Standing, to: S) -> Result<S::Ok, S::Error> {
+fn serialize_membership<S: Serializer>(standing: &Standing, to: S) -> Result<S::Ok, S::Error> {
     to.serialize_str(standing.as_str())
 }
 
@@ -188,7 +193,7 @@ impl From<&ShardStatus> for ShardView {
         let mut replicas: Vec<ReplicaView> = shard.replicas.iter().map(ReplicaView::from).collect();
         replicas.sort_by_key(|replica| replica.node);
         let led = replicas.iter().find(|replica| leader != 0 && replica.node == leader);
-        let told = led
+        let source = led
             .or_else(|| replicas.iter().max_by_key(|replica| (replica.term, replica.applied_index)))
             .cloned()
             .unwrap_or_default();
@@ -196,14 +201,14 @@ impl From<&ShardStatus> for ShardView {
             id: shard.id.0,
             leader,
             term: shard.term.0,
-            commit_index: told.commit_index,
-            applied_index: told.applied_index,
-            log_bytes: told.log_bytes,
-            keys: told.keys,
-            keys_percent: told.keys_percent,
-            sliding_logs_percent: told.sliding_logs_percent,
-            evicted: told.evicted,
-            policy_version: told.policy_version,
+            commit_index: source.commit_index,
+            applied_index: source.applied_index,
+            log_bytes: source.log_bytes,
+            keys: source.keys,
+            keys_percent: source.keys_percent,
+            sliding_logs_percent: source.sliding_logs_percent,
+            evicted: source.evicted,
+            policy_version: source.policy_version,
             replicas,
             moving_to: shard.moving_to.iter().map(|node| node.0).collect(),
         }
@@ -250,11 +255,11 @@ impl From<ClusterStatus> for StatusView {
         view.nodes.sort_by_key(|node| node.id);
         view.shards.sort_by_key(|shard| shard.id);
         for at in 0..view.nodes.len() {
-            view.nodes[at].replicas = view.held(view.nodes[at].id).count();
+            view.nodes[at].replicas = view.shards_on(view.nodes[at].id).count();
         }
         // Outside a cluster the tables show almost nothing, so include the remedy with each problem.
-        let told = |one: Problem| if view.in_cluster { one.problem } else { one.to_string() };
-        view.problems = health::problems(&view).into_iter().map(told).collect();
+        let source = |one: Problem| if view.in_cluster { one.problem } else { one.to_string() };
+        view.problems = health::problems(&view).into_iter().map(source).collect();
         view.healthy = view.problems.is_empty();
         view
     }
@@ -267,12 +272,12 @@ impl StatusView {
     }
 
     /// Returns the shards that have a replica on `node`.
-    pub(crate) fn held(&self, node: u64) -> impl Iterator<Item = &ShardView> {
+    pub(crate) fn shards_on(&self, node: u64) -> impl Iterator<Item = &ShardView> {
         self.shards.iter().filter(move |shard| shard.replicas.iter().any(|replica| replica.node == node))
     }
 
     /// Returns true if `node` is being removed.
-    pub(crate) fn leaves(&self, node: u64) -> bool {
+    pub(crate) fn is_leaving(&self, node: u64) -> bool {
         self.nodes.iter().any(|one| one.id == node && one.standing == Standing::Leaving)
     }
 
@@ -301,7 +306,7 @@ impl ShardView {
                 percent if percent >= NEARLY_FULL => format!("{} ({percent} % full)", count(self.keys)),
                 _ => count(self.keys),
             },
-            self.places(),
+            self.placement(),
         ]
     }
 
@@ -311,7 +316,7 @@ impl ShardView {
     }
 
     /// Formats the current replicas and, during a move, the target nodes: `n1 n2 n3 → n1 n2 n4`.
-    fn places(&self) -> String {
+    fn placement(&self) -> String {
         let held: Vec<String> = self.replicas.iter().map(ReplicaView::short).collect();
         let to: Vec<String> = self.moving_to.iter().map(|node| format!("n{node}")).collect();
         if to.is_empty() { held.join(" ") } else { format!("{} → {}", held.join(" "), to.join(" ")) }
@@ -353,13 +358,13 @@ impl NodeView {
     pub(crate) fn clock(&self) -> String {
         match self.clock_offset_us {
             0 => "0s".into(),
-            us => format!("{}{}", if us < 0 { "-" } else { "+" }, span(us.unsigned_abs())),
+            us => format!("{}{}", if us < 0 { "-" } else { "+" }, duration(us.unsigned_abs())),
         }
     }
 
     /// Formats the node's uptime, rounded down to whole seconds.
-    pub(crate) fn up_for(&self) -> String {
-        span(self.uptime_us / 1_000_000 * 1_000_000)
+    pub(crate) fn uptime_text(&self) -> String {
+        duration(self.uptime_us / 1_000_000 * 1_000_000)
     }
 
     fn row(&self) -> [String; 10] {
@@ -371,7 +376,7 @@ impl NodeView {
             self.state(),
             self.replicas.to_string(),
             known(self.leads.to_string()),
-            known(self.up_for()),
+            known(self.uptime_text()),
             known(self.clock()),
             known(bytes(self.log_bytes)),
             known(self.version.clone()),
@@ -420,7 +425,7 @@ mod tests {
     use quorate_proto::v1;
 
     use super::*;
-    use crate::views::made_up::{kill, stands, status, view};
+    use crate::views::fixtures::{kill, set_standing, status, view};
 
     #[test]
     fn healthy_cluster_renders_node_and_shard_tables() {
@@ -453,8 +458,8 @@ control  n2         1          4        4  2 KiB      -  n1 n2
     #[test]
     fn membership_changes_and_moves_are_shown() {
         let mut status = status(4, &[&[1, 2, 3], &[1, 2, 4]]);
-        stands(&mut status, 3, v1::node::Standing::Leaving);
-        stands(&mut status, 4, v1::node::Standing::Joining);
+        set_standing(&mut status, 3, v1::node::Standing::Leaving);
+        set_standing(&mut status, 4, v1::node::Standing::Joining);
         status.nodes[2].warnings = vec!["its disk is 93 % full; free up space".into()];
         status.shards[0].moving_to = vec![1, 2, 4];
         status.shards[0].replicas.push(v1::ReplicaStatus { node: 4, term: 2, ..Default::default() });

@@ -7,7 +7,7 @@ use quorate_client::admin::Standing;
 use quorate_core::{caps, visible};
 use serde::Serialize;
 
-use crate::human::{count, span};
+use crate::human::{count, duration};
 use crate::output::{View, columns};
 use crate::views::cluster::{NEARLY_FULL, NodeView, ReplicaView, ShardView, StatusView};
 
@@ -76,7 +76,7 @@ impl HealthView {
         if !silent.is_empty() {
             let do_not = if silent.len() == 1 { "does not" } else { "do not" };
             self.problems.push(Problem::new(
-                format!("{} {do_not} answer a check in time", titles(&silent)),
+                format!("{} {do_not} answer a check in time", group_names(&silent)),
                 "look at the logs and the disks of the nodes that lead there, and at the network between the nodes",
             ));
             self.healthy = false;
@@ -88,7 +88,7 @@ impl HealthView {
 impl ProbeView {
     fn row(&self) -> [String; 2] {
         let answer = match (self.answered_in_us, self.problem) {
-            (Some(us), _) => format!("in {}", span(us)),
+            (Some(us), _) => format!("in {}", duration(us)),
             (None, why) => format!("none: {}", why.unwrap_or("unknown")),
         };
         [self.shard.to_string(), answer]
@@ -147,7 +147,7 @@ fn of_node(status: &StatusView, node: &NodeView) -> Vec<Problem> {
     };
     let state = match node.standing {
         // That it is dead is no news: what counts is whether others take its replicas.
-        Standing::Leaving => holds_up(status, id).map(|held_up| {
+        Standing::Leaving => removal_blocker(status, id).map(|held_up| {
             let Problem { problem, what_to_do } = held_up;
             Problem::new(
                 format!("node {name} leaves, and still holds {}: {problem}", replicas(node.replicas)),
@@ -193,13 +193,13 @@ fn said<'a>(node: &NodeView, texts: &'a [String]) -> impl Iterator<Item = Proble
 }
 
 /// What a node that answers warns of first, if it does: as long as that is so, it is given nothing to hold.
-pub(crate) fn troubled(node: &NodeView) -> Option<&str> {
+pub(crate) fn first_warning(node: &NodeView) -> Option<&str> {
     let warning = node.warnings.first()?.as_str();
     Some(warning.split_once("; ").map_or(warning, |(what, _)| what))
 }
 
 /// What keeps a node's replicas from going to others; none where they go by themselves.
-pub(crate) fn holds_up(status: &StatusView, node: u64) -> Option<Problem> {
+pub(crate) fn removal_blocker(status: &StatusView, node: u64) -> Option<Problem> {
     let held: Vec<&ShardView> = status.held(node).collect();
     let gone = status.unreachable();
     if held.is_empty() {
@@ -243,7 +243,7 @@ pub(crate) fn holds_up(status: &StatusView, node: u64) -> Option<Problem> {
             format!("n{} could take them, and has yet to take its own place up", taker.id),
             "wait a moment; if it does not run, start it",
         ),
-        Some(taker) => match troubled(taker) {
+        Some(taker) => match first_warning(taker) {
             Some(trouble) => Problem::new(
                 format!("n{} could take them, and is given nothing while it says: {trouble}", taker.id),
                 "see to that, or start another node with --join",
@@ -271,7 +271,7 @@ fn names<'a>(nodes: impl IntoIterator<Item = &'a u64>) -> String {
 }
 
 /// `the control group and shards 1, 2, 5-9`; by id.
-pub(crate) fn titles(groups: &[&ShardView]) -> String {
+pub(crate) fn group_names(groups: &[&ShardView]) -> String {
     let control = groups.iter().find(|group| group.id == 0).map(|group| group.title());
     let shards: Vec<u32> = groups.iter().map(|group| group.id).filter(|id| *id != 0).collect();
     let runs = shards.chunk_by(|a, b| a + 1 == *b).map(|run| match run {
@@ -317,7 +317,7 @@ impl ShardView {
 }
 
 /// The groups on that node that decide nothing without it: by then others may have stopped as well, and who does not keep up is no help.
-pub(crate) fn need(status: &StatusView, node: u64) -> Vec<&ShardView> {
+pub(crate) fn groups_needing(status: &StatusView, node: u64) -> Vec<&ShardView> {
     let stopping = status.nodes.iter().filter(|other| other.stops).map(|other| other.id);
     let without: BTreeSet<u64> = status.unreachable().into_iter().chain(stopping).chain([node]).collect();
     let needs = |group: &&ShardView| {
@@ -333,7 +333,7 @@ fn leaderless(status: &StatusView, gone: &BTreeSet<u64>) -> Vec<Problem> {
         status.groups().filter(|group| group.leader == 0).partition(|group| group.decides(gone));
     let said = |groups: Vec<&ShardView>, what_to_do: &str| {
         let has = if groups.len() == 1 { "has" } else { "have" };
-        (!groups.is_empty()).then(|| Problem::new(format!("{} {has} no leader", titles(&groups)), what_to_do))
+        (!groups.is_empty()).then(|| Problem::new(format!("{} {has} no leader", group_names(&groups)), what_to_do))
     };
     let soon = said(
         soon,
@@ -402,7 +402,7 @@ fn lagging(status: &StatusView, gone: &BTreeSet<u64>) -> impl Iterator<Item = Pr
     alike.into_iter().map(|(nodes, groups)| {
         let do_not = if nodes.len() == 1 { "does not" } else { "do not" };
         Problem::new(
-            format!("{}: {} {do_not} keep up with the leader", titles(&groups), names(&nodes)),
+            format!("{}: {} {do_not} keep up with the leader", group_names(&groups), names(&nodes)),
             "wait a moment, and stop no other node meanwhile; if it stays so, look at its disk, and at the network between the nodes",
         )
     })
@@ -420,7 +420,7 @@ fn filling(status: &StatusView) -> impl Iterator<Item = Problem> {
         };
         let then = "a full shard does as each policy's `on_full` says";
         Some(Problem::new(
-            format!("{}: {up_to}{most} % of {of}{evicted}", titles(&full)),
+            format!("{}: {up_to}{most} % of {of}{evicted}", group_names(&full)),
             format!("{what_to_do}; {then}"),
         ))
     };
@@ -473,7 +473,7 @@ fn short_of_replicas(status: &StatusView, gone: &BTreeSet<u64>) -> Vec<Problem> 
         let majority = if shortage.decides(0) { "" } else { "; that is no majority, so nothing can be decided there" };
         let live = all - missing.len();
         Problem::new(
-            format!("{}: {live} of {all} replicas live{without}{majority}", titles(&groups)),
+            format!("{}: {live} of {all} replicas live{without}{majority}", group_names(&groups)),
             shortage.what_to_do(status),
         )
     };
@@ -495,7 +495,7 @@ impl Shortage {
             let lost = "nothing is lost as long as their disks are not; `quorated salvage` is for when they are";
             format!("bring back {missing}: {lost}")
         } else if self.missing.iter().all(|node| status.leaves(*node)) {
-            let held_up = self.missing.iter().find_map(|node| holds_up(status, *node));
+            let held_up = self.missing.iter().find_map(|node| removal_blocker(status, *node));
             held_up.map_or_else(|| "wait: others take the replicas over".into(), |problem| problem.what_to_do)
         } else if self.decides(1) {
             format!("bring back {missing}, or replace what cannot come back")
@@ -512,7 +512,7 @@ mod tests {
     use quorate_proto::v1::node::Standing::{Joining, Leaving};
 
     use super::*;
-    use crate::views::made_up::{kill, missing, stands, status, view};
+    use crate::views::fixtures::{kill, missing, set_standing, status, view};
 
     fn check(status: v1::ClusterStatusResponse, lines: &str) {
         assert_eq!(HealthView::from(&view(status)).table(), lines);
@@ -716,7 +716,7 @@ node n1 (127.0.0.1:7600): its clock is off by 2s
     fn dead_leaving_node_is_reported_only_if_its_removal_is_blocked() {
         let mut three = status(3, &[&[1, 2, 3], &[2, 1, 3]]);
         three.control.as_mut().unwrap().leader = 1;
-        stands(&mut three, 3, Leaving);
+        set_standing(&mut three, 3, Leaving);
         kill(&mut three, 3);
         three.control.as_mut().unwrap().replicas.pop();
         check(
@@ -729,7 +729,7 @@ shards 1, 2: 2 of 3 replicas are up (down: n3)
 ",
         );
         let mut four = status(4, &[&[1, 2, 3]]);
-        stands(&mut four, 3, Leaving);
+        set_standing(&mut four, 3, Leaving);
         kill(&mut four, 3);
         four.control.as_mut().unwrap().replicas.remove(2);
         check(four, "shard 1: 2 of 3 replicas are up (down: n3)\n  → wait for other nodes to take over the replicas\n");
@@ -740,7 +740,7 @@ shards 1, 2: 2 of 3 replicas are up (down: n3)
         let held_up = |change: &dyn Fn(&mut v1::ClusterStatusResponse)| {
             let mut status = status(5, &[&[1, 2, 3], &[2, 3, 4]]);
             change(&mut status);
-            holds_up(&view(status), 3).map(|problem| problem.to_string())
+            removal_blocker(&view(status), 3).map(|problem| problem.to_string())
         };
         assert_eq!(held_up(&|_| {}), None);
         assert_eq!(held_up(&|status| kill(status, 5)), None);
@@ -753,7 +753,7 @@ shards 1, 2: 2 of 3 replicas are up (down: n3)
             }),
             held_up(&|status| {
                 status.shards[1].moving_to = vec![2, 4, 5];
-                stands(status, 5, Leaving);
+                set_standing(status, 5, Leaving);
                 kill(status, 5);
             }),
             held_up(&|status| {
@@ -769,7 +769,7 @@ shards 1, 2: 2 of 3 replicas are up (down: n3)
             }),
             held_up(&|status| {
                 status.nodes.retain(|node| node.id != 4);
-                stands(status, 5, Joining);
+                set_standing(status, 5, Joining);
                 status.shards.pop();
             }),
             held_up(&|status| {
@@ -795,7 +795,8 @@ shards 1, 2: 2 of 3 replicas are up (down: n3)
     #[test]
     fn consecutive_shards_are_listed_as_a_range() {
         let status = view(status(3, &[&[1, 2, 3][..]; 9]));
-        let titled = |ids: &[u32]| titles(&status.groups().filter(|group| ids.contains(&group.id)).collect::<Vec<_>>());
+        let titled =
+            |ids: &[u32]| group_names(&status.groups().filter(|group| ids.contains(&group.id)).collect::<Vec<_>>());
         assert_eq!(titled(&[0, 1, 2, 3, 5, 6, 8]), "the control group and shards 1-3, 5, 6, 8");
         assert_eq!([titled(&[0]), titled(&[7])], ["the control group", "shard 7"]);
     }
@@ -804,7 +805,8 @@ shards 1, 2: 2 of 3 replicas are up (down: n3)
     fn groups_that_would_lose_quorum_without_a_node() {
         let mut last = status(3, &[&[1, 2, 3], &[2, 1, 3]]);
         let mut status = status(4, &[&[1, 2, 3], &[2, 3, 4], &[1, 3, 4]]);
-        let titled = |status: &v1::ClusterStatusResponse, node| titles(&need(&view(status.clone()), node));
+        let titled =
+            |status: &v1::ClusterStatusResponse, node| group_names(&groups_needing(&view(status.clone()), node));
         assert_eq!(titled(&status, 1), "");
         let mut stopping = status.clone();
         stopping.nodes.iter_mut().filter(|node| node.id == 2).for_each(|node| node.stops = true);

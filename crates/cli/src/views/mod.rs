@@ -4,9 +4,9 @@ pub mod bench;
 pub mod bench_url;
 pub mod check;
 pub mod cluster;
-pub mod health;
 #[cfg(test)]
-pub(crate) mod made_up;
+pub(crate) mod fixtures;
+pub mod health;
 pub mod node;
 pub mod policy;
 pub mod shard;

@@ -7,7 +7,7 @@ use serde::Serialize;
 use crate::human::{bytes, count};
 use crate::output::{View, columns};
 use crate::views::cluster::{NodeView, ReplicaView, StatusView, nodes_table};
-use crate::views::health::holds_up;
+use crate::views::health::removal_blocker;
 use crate::views::or_dash;
 
 /// The output of `node ls`.
@@ -32,12 +32,12 @@ pub struct NodeInfoView {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub held_up: Option<String>,
     /// The node's replicas, sorted by shard. The control group comes first, as shard 0.
-    pub replicas: Vec<HeldView>,
+    pub replicas: Vec<NodeReplicaView>,
 }
 
 /// One replica in the output of `node info`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct HeldView {
+pub struct NodeReplicaView {
     /// The shard's ID, or 0 for the control group.
     pub shard: u32,
     /// True if this replica is the leader.
@@ -54,7 +54,7 @@ impl NodeInfoView {
     pub fn new(status: &StatusView, node: &NodeView) -> NodeInfoView {
         let held = status.groups().flat_map(|group| {
             let here = group.replicas.iter().filter(|replica| replica.node == node.id);
-            here.map(|replica| HeldView {
+            here.map(|replica| NodeReplicaView {
                 shard: group.id,
                 leads: group.leader == node.id,
                 behind: group.commit_index.saturating_sub(replica.applied_index),
@@ -62,7 +62,7 @@ impl NodeInfoView {
             })
         });
         let leaves = node.standing == Standing::Leaving;
-        let held_up = leaves.then(|| holds_up(status, node.id)).flatten();
+        let held_up = leaves.then(|| removal_blocker(status, node.id)).flatten();
         NodeInfoView {
             node: node.clone(),
             held_up: held_up.map(|problem| problem.to_string()),
@@ -71,7 +71,7 @@ impl NodeInfoView {
     }
 }
 
-impl HeldView {
+impl NodeReplicaView {
     fn row(&self) -> [String; 8] {
         let role = match (self.leads, self.replica.voter) {
             (true, _) => "leader",
@@ -104,7 +104,7 @@ impl View for NodeInfoView {
                 "version",
                 format!("{} (supports control commands up to version {})", node.version, node.commands_version),
             );
-            line("up for", node.up_for());
+            line("up for", node.uptime_text());
             line("clock", format!("{} from the cluster clock", node.clock()));
             line("log", bytes(node.log_bytes));
         }
@@ -115,7 +115,7 @@ impl View for NodeInfoView {
         let replicas = columns(
             ["SHARD", "ROLE", "TERM", "APPLIED", "BEHIND", "LOG", "KEYS", "PROBLEM"],
             &["SHARD", "TERM", "APPLIED", "BEHIND", "LOG", "KEYS"],
-            self.replicas.iter().map(HeldView::row).collect(),
+            self.replicas.iter().map(NodeReplicaView::row).collect(),
         );
         format!("{lines}\n{replicas}")
     }
@@ -123,13 +123,13 @@ impl View for NodeInfoView {
 
 /// The output of `node drain`, `node remove` and `node replace`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct FateView {
+pub struct NodeOutcomeView {
     /// The node's ID.
     pub node: u64,
     /// The node's address.
     pub address: String,
     /// The node's state when the command ended.
-    pub state: Fate,
+    pub state: NodeOutcome,
     /// The remaining work if `--wait` expired, or the blocker of a removal that was started with `--no-wait`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waits_for: Option<String>,
@@ -138,7 +138,7 @@ pub struct FateView {
 /// The state of a node after a drain, a removal or a canceled removal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Fate {
+pub enum NodeOutcome {
     /// The node is transferring its leaderships and will then stop.
     Draining,
     /// The node has been drained and has stopped.
@@ -151,32 +151,45 @@ pub enum Fate {
     Member,
 }
 
-impl View for FateView {
+impl View for NodeOutcomeView {
     fn table(&self) -> String {
         let what = match (self.state, &self.waits_for) {
-            (Fate::Draining, Some(what)) => format!("has not stopped yet: {}", visible::line(what)),
-            (Fate::Leaving, Some(what)) => format!("has not left yet: {}", visible::line(what)),
-            (Fate::Draining, None) => "is transferring leadership and will stop; restart it to bring it back".into(),
-            (Fate::Stopped, _) => "was drained and has stopped; restart it to bring it back".into(),
-            (Fate::Leaving, None) => "is leaving; its replicas move to other nodes in the background".into(),
-            (Fate::Gone, _) => "has been removed from the cluster".into(),
-            (Fate::Member, _) => "stays in the cluster".into(),
+            (NodeOutcome::Draining, Some(what)) => format!("has not stopped yet: {}", visible::line(what)),
+            (NodeOutcome::Leaving, Some(what)) => format!("has not left yet: {}", visible::line(what)),
+            (NodeOutcome::Draining, None) => {
+                "is transferring leadership and will stop; restart it to bring it back".into()
+            }
+            (NodeOutcome::Stopped, _) => "was drained and has stopped; restart it to bring it back".into(),
+            (NodeOutcome::Leaving, None) => "is leaving; its replicas move to other nodes in the background".into(),
+            (NodeOutcome::Gone, _) => "has been removed from the cluster".into(),
+            (NodeOutcome::Member, _) => "stays in the cluster".into(),
         };
         format!("n{} ({}) {what}\n", self.node, self.address)
     }
 }
+
+// Names from release 0.1.0.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `NodeOutcome`")]
+pub use self::NodeOutcome as Fate;
+#[doc(hidden)]
+#[deprecated(note = "renamed to `NodeOutcomeView`")]
+pub use self::NodeOutcomeView as FateView;
+#[doc(hidden)]
+#[deprecated(note = "renamed to `NodeReplicaView`")]
+pub use self::NodeReplicaView as HeldView;
 
 #[cfg(test)]
 mod tests {
     use quorate_proto::v1::node::Standing::Leaving;
 
     use super::*;
-    use crate::views::made_up::{stands, status, view};
+    use crate::views::fixtures::{set_standing, status, view};
 
     #[test]
     fn node_info_shows_problems_and_replicas() {
         let mut status = status(3, &[&[1, 2, 3], &[3, 1, 2]]);
-        stands(&mut status, 3, Leaving);
+        set_standing(&mut status, 3, Leaving);
         status.nodes[0].warnings = vec!["its disk is 93 % full; free up space".into()];
         status.nodes[0].commands_version = 2;
         status.nodes[0].zone = "b".into();
@@ -216,12 +229,12 @@ control  leader       2        4       0  2 KiB      -  -
 
     #[test]
     fn removal_outcome_renders_as_text_and_json() {
-        let view = FateView { node: 3, address: "c:7600".into(), state: Fate::Gone, waits_for: None };
+        let view = NodeOutcomeView { node: 3, address: "c:7600".into(), state: NodeOutcome::Gone, waits_for: None };
         assert_eq!(view.table(), "n3 (c:7600) has been removed from the cluster\n");
         assert_eq!(serde_json::to_string(&view).unwrap(), r#"{"node":3,"address":"c:7600","state":"gone"}"#);
-        let leaving = FateView { state: Fate::Leaving, ..view };
+        let leaving = NodeOutcomeView { state: NodeOutcome::Leaving, ..view };
         assert_eq!(leaving.table(), "n3 (c:7600) is leaving; its replicas move to other nodes in the background\n");
-        let late = FateView { waits_for: Some("n3 still holds 2 replicas".into()), ..leaving };
+        let late = NodeOutcomeView { waits_for: Some("n3 still holds 2 replicas".into()), ..leaving };
         assert_eq!(late.table(), "n3 (c:7600) has not left yet: n3 still holds 2 replicas\n");
     }
 }

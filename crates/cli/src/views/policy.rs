@@ -167,22 +167,22 @@ pub struct ChangeView {
 
 impl ChangeView {
     /// Creates the view. For a changed policy, `old_and_new` holds its previous and its new definition.
-    pub fn new(name: String, change: &'static str, was_and_is: Option<(&Policy, &Policy)>) -> ChangeView {
+    pub fn new(name: String, change: &'static str, old_and_new: Option<(&Policy, &Policy)>) -> ChangeView {
         ChangeView {
             name,
             change,
-            before: was_and_is.map(|(was, _)| PolicyView::from(was)),
-            differences: was_and_is.map(|(was, is)| differences(was, is)).unwrap_or_default(),
+            before: old_and_new.map(|(old, _)| PolicyView::from(old)),
+            differences: old_and_new.map(|(old, updated)| differences(old, updated)).unwrap_or_default(),
         }
     }
 }
 
 /// Lists the settings that differ, as in `capacity 200 → 20, mode shadow → enforce`.
-fn differences(was: &Policy, is: &Policy) -> String {
-    let both = settings(was).into_iter().zip(settings(is));
-    let differ = both.filter(|((_, was), (_, is))| was != is);
-    let told = differ.map(|((_, was), (name, is))| format!("{name} {} → {}", or_dash(was), or_dash(is)));
-    told.collect::<Vec<_>>().join(", ")
+fn differences(old: &Policy, updated: &Policy) -> String {
+    let both = settings(old).into_iter().zip(settings(updated));
+    let differ = both.filter(|((_, old), (_, updated))| old != updated);
+    let texts = differ.map(|((_, old), (name, updated))| format!("{name} {} → {}", or_dash(old), or_dash(updated)));
+    texts.collect::<Vec<_>>().join(", ")
 }
 
 /// Returns a policy's settings under their names in the policy file. A setting that does not apply is `None`.
@@ -222,8 +222,8 @@ impl View for ChangesView {
                 format!("{:width$}  {}{differences}\n", change.change, visible::line(&change.name))
             })
             .collect();
-        let moved = self.changes.iter().any(|change| change.change != "unchanged");
-        let last = match (self.dry_run, moved) {
+        let any_changed = self.changes.iter().any(|change| change.change != "unchanged");
+        let last = match (self.dry_run, any_changed) {
             (true, true) => format!("nothing was changed: this was a dry run against policy set {}\n", self.version),
             (true, false) | (false, false) => {
                 format!("nothing to change: policy set {} is already up to date\n", self.version)
@@ -358,13 +358,14 @@ per-user  token_bucket  2,000, refill 100/m  enforce        50  local           
     }
     #[test]
     fn changed_policy_shows_old_and_new_values() {
-        let [was, gate] = policies();
-        let mut is = was.clone();
-        is.algorithm = Algorithm::TokenBucket { capacity: 20, refill: Rate { units: 100, period: Span(1_000_000) } };
-        (is.mode, is.max_cost, is.on_unavailable) = (Mode::Shadow, None, OnUnavailable::FailOpen);
+        let [old, gate] = policies();
+        let mut updated = old.clone();
+        updated.algorithm =
+            Algorithm::TokenBucket { capacity: 20, refill: Rate { units: 100, period: Span(1_000_000) } };
+        (updated.mode, updated.max_cost, updated.on_unavailable) = (Mode::Shadow, None, OnUnavailable::FailOpen);
         let view = ChangesView {
             version: 4,
-            changes: vec![ChangeView::new("per-user".into(), "changed", Some((&was, &is)))],
+            changes: vec![ChangeView::new("per-user".into(), "changed", Some((&old, &updated)))],
             ..ChangesView::default()
         };
         assert_eq!(
@@ -378,7 +379,7 @@ per-user  token_bucket  2,000, refill 100/m  enforce        50  local           
             "{json}"
         );
         assert_eq!(
-            differences(&is, &Policy { mode: Mode::Shadow, ..gate }),
+            differences(&updated, &Policy { mode: Mode::Shadow, ..gate }),
             "algorithm token_bucket → leaky_bucket, capacity 20 → -, queue - → 20, rate 100/s → 5/s, on_unavailable fail_open → \
              fail_closed, description - → One each 200 ms"
         );

@@ -19,34 +19,34 @@ use self::tally::Tally;
 use crate::bench::stop::Stop;
 
 /// Margin by which the early probe precedes the earliest time at which a retry could be granted.
-const EARLY: Duration = Duration::from_millis(100);
+const EARLY_PROBE_MARGIN: Duration = Duration::from_millis(100);
 const SECOND: Duration = Duration::from_secs(1);
 
 /// The HTTP service under test.
 pub trait Service: Send + 'static {
     /// Sends one request. Returns the response, or the kind of failure.
-    fn send(&mut self) -> impl Future<Output = Result<Answer, &'static str>> + Send;
+    fn send(&mut self) -> impl Future<Output = Result<Response, &'static str>> + Send;
 }
 
 /// The parts of an HTTP response that the benchmark uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct Response {
     /// The HTTP status code.
     pub status: u16,
     /// The parsed `Retry-After` header, if present.
-    pub retry_after: Option<Wait>,
+    pub retry_after: Option<RetryAfter>,
 }
 
-impl Answer {
+impl Response {
     /// Returns true for 429 Too Many Requests and 503 Service Unavailable.
-    fn is_refusal(self) -> bool {
+    fn is_rejection(self) -> bool {
         matches!(self.status, 429 | 503)
     }
 }
 
 /// A parsed `Retry-After` header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wait {
+pub enum RetryAfter {
     /// A number of seconds, at least 1.
     Seconds(u64),
     /// An HTTP date, as its distance from the response's `Date`.
@@ -62,7 +62,7 @@ struct Denial {
     /// The wait that `Retry-After` demands.
     wait: Duration,
     /// The most by which rounding can have lengthened `wait`.
-    rounded: Duration,
+    rounding: Duration,
 }
 
 /// The limits of a run.
@@ -81,90 +81,92 @@ pub struct Plan {
 pub struct Run {
     tally: Mutex<Tally>,
     stop: Stop,
-    taken: AtomicU64,
+    claimed: AtomicU64,
 }
 
 impl Run {
     /// Stops the run. A caller finishes its request in flight; a caller waiting out a `Retry-After` ends at once.
     pub fn stop(&self) {
-        self.stop.say();
+        self.stop.set();
     }
 
     /// Calls `f` with the results so far, under their lock.
-    pub fn tally<T>(&self, look: impl FnOnce(&mut Tally) -> T) -> T {
-        look(&mut self.tally.lock().unwrap_or_else(PoisonError::into_inner))
+    pub fn tally<T>(&self, f: impl FnOnce(&mut Tally) -> T) -> T {
+        f(&mut self.tally.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Claims one request and returns false if none is left. Claiming the last one stops the run, which wakes waiting
     /// callers.
-    fn take(&self, plan: &Plan) -> bool {
-        if self.stop.is_said() {
+    fn claim(&self, plan: &Plan) -> bool {
+        if self.stop.is_set() {
             return false;
         }
-        let Some(most) = plan.requests else { return true };
-        let before = self.taken.fetch_add(1, Ordering::Relaxed);
-        if before + 1 >= most {
+        let Some(limit) = plan.requests else { return true };
+        let before = self.claimed.fetch_add(1, Ordering::Relaxed);
+        if before + 1 >= limit {
             self.stop();
         }
-        before < most
+        before < limit
     }
 
     /// Waits until `due`. If the run is stopped first, counts the wait as cut short and returns `None`.
     async fn wait(&self, due: Instant) -> Option<()> {
-        let goes_on = self.stop.sleep_until(due).await;
-        if !goes_on {
+        let completed = self.stop.sleep_until(due).await;
+        if !completed {
             self.tally(|tally| tally.cut_short += 1);
         }
-        goes_on.then_some(())
+        completed.then_some(())
     }
 }
 
 /// Runs one caller per service to completion and returns the elapsed time.
 pub async fn run<S: Service>(run: &Arc<Run>, plan: Plan, services: impl IntoIterator<Item = S>) -> Duration {
-    let began = Instant::now();
-    let call = |service| tokio::spawn(call(Arc::clone(run), plan, service, began + plan.duration));
-    let callers: Vec<_> = services.into_iter().map(call).collect();
+    let start = Instant::now();
+    let spawn = |service| tokio::spawn(run_caller(Arc::clone(run), plan, service, start + plan.duration));
+    let callers: Vec<_> = services.into_iter().map(spawn).collect();
     for caller in callers {
         // A join error means that the caller panicked, which the panic hook has already reported.
         let _ = caller.await;
     }
-    began.elapsed()
+    start.elapsed()
 }
 
 /// Sends and records one request. Returns the send time and the response (status 0 if the request failed), or `None` if
 /// the run is over.
-async fn send(run: &Run, plan: &Plan, service: &mut impl Service) -> Option<(Instant, Answer)> {
-    if !run.take(plan) {
+async fn send(run: &Run, plan: &Plan, service: &mut impl Service) -> Option<(Instant, Response)> {
+    if !run.claim(plan) {
         return None;
     }
     let sent = Instant::now();
-    let answer = timeout(plan.timeout, service.send()).await.unwrap_or(Err("timeout"));
-    run.tally(|tally| tally.add(answer, sent.elapsed()));
-    match answer {
-        Ok(answer) => Some((sent, answer)),
-        Err(_) => Some((sent, Answer { status: 0, retry_after: None })),
+    let response = timeout(plan.timeout, service.send()).await.unwrap_or(Err("timeout"));
+    run.tally(|tally| tally.add(response, sent.elapsed()));
+    match response {
+        Ok(response) => Some((sent, response)),
+        Err(_) => Some((sent, Response { status: 0, retry_after: None })),
     }
 }
 
-async fn call(run: Arc<Run>, plan: Plan, mut service: impl Service, ends: Instant) {
+async fn run_caller(run: Arc<Run>, plan: Plan, mut service: impl Service, end: Instant) {
     let mut denied = None;
-    while Instant::now() < ends {
-        let answered = match denied.take() {
+    while Instant::now() < end {
+        let result = match denied.take() {
             None => send(&run, &plan, &mut service).await,
-            Some(denial) => waited(&run, &plan, &mut service, denial, ends).await,
+            Some(denial) => retry_after_wait(&run, &plan, &mut service, denial, end).await,
         };
-        let Some((sent, answer)) = answered else { return };
-        denied = match answer.retry_after.filter(|_| answer.is_refusal()) {
-            Some(Wait::Seconds(seconds)) => Some(Denial { sent, wait: Duration::from_secs(seconds), rounded: SECOND }),
-            Some(Wait::Date(wait)) => Some(Denial { sent, wait, rounded: 2 * SECOND }),
-            Some(Wait::Unreadable) => {
+        let Some((sent, response)) = result else { return };
+        denied = match response.retry_after.filter(|_| response.is_rejection()) {
+            Some(RetryAfter::Seconds(seconds)) => {
+                Some(Denial { sent, wait: Duration::from_secs(seconds), rounding: SECOND })
+            }
+            Some(RetryAfter::Date(wait)) => Some(Denial { sent, wait, rounding: 2 * SECOND }),
+            Some(RetryAfter::Unreadable) => {
                 // The value is unusable, but the service does want a pause: wait one second.
-                run.stop.sleep_until(ends.min(Instant::now() + SECOND)).await;
+                run.stop.sleep_until(end.min(Instant::now() + SECOND)).await;
                 None
             }
             None => None,
         };
-        if answer.status == 0 {
+        if response.status == 0 {
             // Back off briefly after a failure, so that a dead service does not cause a busy loop.
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -174,43 +176,51 @@ async fn call(run: Arc<Run>, plan: Plan, mut service: impl Service, ends: Instan
 /// Waits out a `Retry-After`, retries, and returns the retry's send time and response, or `None` if the run ends first.
 ///
 /// If the wait is long enough that an earlier request must still be rejected, also sends such an early probe.
-async fn waited(
+async fn retry_after_wait(
     run: &Run,
     plan: &Plan,
     service: &mut impl Service,
-    Denial { sent, wait, rounded }: Denial,
-    ends: Instant,
-) -> Option<(Instant, Answer)> {
-    let told = Instant::now();
+    Denial { sent, wait, rounding }: Denial,
+    end: Instant,
+) -> Option<(Instant, Response)> {
+    let received = Instant::now();
     // Compare durations, not instants: adding a huge `Retry-After` to an instant would overflow.
-    if wait >= ends.saturating_duration_since(told) {
+    if wait >= end.saturating_duration_since(received) {
         run.tally(|tally| tally.cut_short += 1);
         return None;
     }
-    let due = told + wait;
+    let due = received + wait;
     // Measure from the send time of the rejected request, which is certainly before the service's decision.
-    let early = sent + wait.saturating_sub(rounded + EARLY);
-    if early > told {
+    let early = sent + wait.saturating_sub(rounding + EARLY_PROBE_MARGIN);
+    if early > received {
         run.wait(early).await?;
-        let answered = send(run, plan, service).await?;
-        let answer = answered.1;
+        let result = send(run, plan, service).await?;
+        let response = result.1;
         // A failed request says nothing about the accuracy of `Retry-After`.
-        if answer.status != 0 {
-            run.tally(|tally| tally.early.add(answer.is_refusal()));
-            if !answer.is_refusal() {
+        if response.status != 0 {
+            run.tally(|tally| tally.early.add(response.is_rejection()));
+            if !response.is_rejection() {
                 // The probe was charged, so a retry at the original time would no longer prove anything.
-                return Some(answered);
+                return Some(result);
             }
         }
     }
     run.wait(due).await?;
-    let answered = send(run, plan, service).await?;
-    let answer = answered.1;
-    if answer.status != 0 {
-        run.tally(|tally| tally.on_time.add(!answer.is_refusal()));
+    let result = send(run, plan, service).await?;
+    let response = result.1;
+    if response.status != 0 {
+        run.tally(|tally| tally.on_time.add(!response.is_rejection()));
     }
-    Some(answered)
+    Some(result)
 }
+
+// Names from release 0.1.0.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `Response`")]
+pub use self::Response as Answer;
+#[doc(hidden)]
+#[deprecated(note = "renamed to `RetryAfter`")]
+pub use self::RetryAfter as Wait;
 
 #[cfg(test)]
 mod tests {
@@ -219,55 +229,55 @@ mod tests {
     /// A service that grants one request per `every`. `retry_after_for` turns the exact wait into the header's value.
     struct Limited {
         every: Duration,
-        told: fn(Duration) -> Option<Wait>,
+        retry_after_for: fn(Duration) -> Option<RetryAfter>,
         next: Instant,
     }
 
     impl Service for Limited {
-        async fn send(&mut self) -> Result<Answer, &'static str> {
+        async fn send(&mut self) -> Result<Response, &'static str> {
             tokio::time::sleep(Duration::from_millis(1)).await;
             let now = Instant::now();
             if now < self.next {
-                return Ok(Answer { status: 429, retry_after: (self.told)(self.next - now) });
+                return Ok(Response { status: 429, retry_after: (self.retry_after_for)(self.next - now) });
             }
             self.next = now + self.every;
-            Ok(Answer { status: 200, retry_after: None })
+            Ok(Response { status: 200, retry_after: None })
         }
     }
 
-    fn up(wait: Duration) -> Option<Wait> {
-        Some(Wait::Seconds(wait.as_millis().div_ceil(1000) as u64))
+    fn rounded_up(wait: Duration) -> Option<RetryAfter> {
+        Some(RetryAfter::Seconds(wait.as_millis().div_ceil(1000) as u64))
     }
 
-    fn down(wait: Duration) -> Option<Wait> {
-        Some(Wait::Seconds(wait.as_secs().max(1)))
+    fn rounded_down(wait: Duration) -> Option<RetryAfter> {
+        Some(RetryAfter::Seconds(wait.as_secs().max(1)))
     }
 
-    fn twice(wait: Duration) -> Option<Wait> {
-        Some(Wait::Seconds(2 * wait.as_secs() + 2))
+    fn doubled(wait: Duration) -> Option<RetryAfter> {
+        Some(RetryAfter::Seconds(2 * wait.as_secs() + 2))
     }
 
     /// A date as sent just before the `Date` header's second ends, which is the worst case for rounding.
-    fn dated(wait: Duration) -> Option<Wait> {
-        Some(Wait::Date(Duration::from_secs(wait.as_millis().div_ceil(1000) as u64 + 1)))
+    fn as_date(wait: Duration) -> Option<RetryAfter> {
+        Some(RetryAfter::Date(Duration::from_secs(wait.as_millis().div_ceil(1000) as u64 + 1)))
     }
 
     const PLAN: Plan = Plan { duration: Duration::from_secs(60), requests: None, timeout: Duration::from_secs(1) };
 
-    fn ran(plan: Plan, callers: usize, every: u64, told: fn(Duration) -> Option<Wait>) -> Tally {
+    fn run_plan(plan: Plan, callers: usize, every: u64, retry_after_for: fn(Duration) -> Option<RetryAfter>) -> Tally {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-        let under_way = Arc::new(Run::default());
+        let state = Arc::new(Run::default());
         runtime.block_on(async {
             let next = Instant::now();
-            let service = |_| Limited { every: Duration::from_millis(every), told, next };
-            run(&under_way, plan, (0..callers).map(service)).await
+            let service = |_| Limited { every: Duration::from_millis(every), retry_after_for, next };
+            run(&state, plan, (0..callers).map(service)).await
         });
-        under_way.tally(std::mem::take)
+        state.tally(std::mem::take)
     }
 
     #[test]
     fn accurate_retry_after_passes_both_probes() {
-        let tally = ran(PLAN, 3, 4_500, up);
+        let tally = run_plan(PLAN, 3, 4_500, rounded_up);
         assert!(tally.on_time.held >= 30 && tally.on_time.broken == 0, "{:?}", (tally.on_time, tally.early));
         assert!(tally.early.held >= 30 && tally.early.broken == 0, "{:?}", (tally.on_time, tally.early));
         assert_eq!(
@@ -280,33 +290,33 @@ mod tests {
 
     #[test]
     fn accurate_retry_after_date_passes_both_probes() {
-        let tally = ran(PLAN, 1, 4_500, dated);
+        let tally = run_plan(PLAN, 1, 4_500, as_date);
         assert!(tally.on_time.held >= 8 && tally.on_time.broken == 0, "{:?}", (tally.on_time, tally.early));
         assert!(tally.early.held >= 8 && tally.early.broken == 0, "{:?}", (tally.on_time, tally.early));
     }
 
     #[test]
     fn unreadable_retry_after_causes_one_retry_per_second() {
-        let tally = ran(PLAN, 1, 100_000, |_| Some(Wait::Unreadable));
+        let tally = run_plan(PLAN, 1, 100_000, |_| Some(RetryAfter::Unreadable));
         assert!((50..=60).contains(&tally.unreadable), "{}", tally.unreadable);
         assert_eq!((tally.statuses[&429], tally.on_time), (tally.unreadable, Default::default()));
     }
 
     #[test]
     fn too_short_retry_after_is_detected() {
-        let tally = ran(PLAN, 1, 4_500, down);
+        let tally = run_plan(PLAN, 1, 4_500, rounded_down);
         assert!(tally.on_time.broken > 0 && tally.early.broken == 0, "{:?}", (tally.on_time, tally.early));
     }
 
     #[test]
     fn too_long_retry_after_is_detected() {
-        let tally = ran(PLAN, 1, 4_500, twice);
+        let tally = run_plan(PLAN, 1, 4_500, doubled);
         assert!(tally.early.broken > 0 && tally.on_time.broken == 0, "{:?}", (tally.on_time, tally.early));
     }
 
     #[test]
     fn one_second_retry_after_gets_no_early_probe() {
-        let tally = ran(PLAN, 1, 900, up);
+        let tally = run_plan(PLAN, 1, 900, rounded_up);
         assert!(
             tally.on_time.held > 50 && tally.early.held + tally.early.broken == 0,
             "{:?}",
@@ -316,14 +326,18 @@ mod tests {
 
     #[test]
     fn run_ends_after_the_planned_number_of_requests() {
-        let tally = ran(Plan { requests: Some(7), ..PLAN }, 2, 1, up);
+        let tally = run_plan(Plan { requests: Some(7), ..PLAN }, 2, 1, rounded_up);
         assert_eq!(tally.latency.len(), 7);
     }
 
     /// Each caller's first request is rejected with a `Retry-After` of 50 seconds.
     #[tokio::test(start_paused = true)]
     async fn end_of_run_interrupts_retry_after_waits() {
-        let limited = || Limited { every: Duration::ZERO, told: up, next: Instant::now() + Duration::from_secs(50) };
+        let limited = || Limited {
+            every: Duration::ZERO,
+            retry_after_for: rounded_up,
+            next: Instant::now() + Duration::from_secs(50),
+        };
         let counted = Arc::new(Run::default());
         let took = run(&counted, Plan { requests: Some(2), ..PLAN }, [limited(), limited()]).await;
         assert!(took < Duration::from_secs(1), "{took:?}");
@@ -340,13 +354,13 @@ mod tests {
 
     #[test]
     fn huge_retry_after_is_cut_short_without_overflow() {
-        let tally = ran(PLAN, 2, 4_500, |_| Some(Wait::Seconds(u64::MAX)));
+        let tally = run_plan(PLAN, 2, 4_500, |_| Some(RetryAfter::Seconds(u64::MAX)));
         assert_eq!((tally.cut_short, tally.on_time), (2, Default::default()));
     }
 
     #[test]
     fn rejection_without_retry_after_is_retried_at_once() {
-        let tally = ran(Plan { requests: Some(100), ..PLAN }, 1, 10_000, |_| None);
+        let tally = run_plan(Plan { requests: Some(100), ..PLAN }, 1, 10_000, |_| None);
         assert_eq!((tally.statuses[&429], tally.without_wait), (99, 99));
     }
 
@@ -354,13 +368,13 @@ mod tests {
     fn request_timeout_counts_as_failure() {
         struct Stuck;
         impl Service for Stuck {
-            async fn send(&mut self) -> Result<Answer, &'static str> {
+            async fn send(&mut self) -> Result<Response, &'static str> {
                 std::future::pending().await
             }
         }
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-        let under_way = Arc::new(Run::default());
-        runtime.block_on(run(&under_way, Plan { duration: Duration::from_secs(10), ..PLAN }, [Stuck]));
-        assert_eq!(under_way.tally(|tally| tally.failures["timeout"]), 10);
+        let state = Arc::new(Run::default());
+        runtime.block_on(run(&state, Plan { duration: Duration::from_secs(10), ..PLAN }, [Stuck]));
+        assert_eq!(state.tally(|tally| tally.failures["timeout"]), 10);
     }
 }

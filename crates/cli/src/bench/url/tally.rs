@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use hdrhistogram::Histogram;
 
-use super::{Answer, Wait};
+use super::{Response, RetryAfter};
 use crate::bench::tally::latencies;
 
 /// Result counts and latencies of one run.
@@ -60,18 +60,18 @@ impl Probes {
 }
 
 impl Tally {
-    pub(super) fn add(&mut self, answer: Result<Answer, &'static str>, took: Duration) {
-        let answer = match answer {
-            Ok(answer) => answer,
+    pub(super) fn add(&mut self, response: Result<Response, &'static str>, took: Duration) {
+        let response = match response {
+            Ok(response) => response,
             Err(kind) => return *self.failures.entry(kind).or_default() += 1,
         };
-        *self.statuses.entry(answer.status).or_default() += 1;
+        *self.statuses.entry(response.status).or_default() += 1;
         self.latency.saturating_record(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX).max(1));
-        if answer.is_refusal() {
-            match answer.retry_after {
+        if response.is_rejection() {
+            match response.retry_after {
                 None => self.without_wait += 1,
-                Some(Wait::Unreadable) => self.unreadable += 1,
-                Some(Wait::Seconds(_) | Wait::Date(_)) => {}
+                Some(RetryAfter::Unreadable) => self.unreadable += 1,
+                Some(RetryAfter::Seconds(_) | RetryAfter::Date(_)) => {}
             }
         }
     }

@@ -11,7 +11,7 @@ use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
-use super::{Answer, Service, Wait};
+use super::{Response, RetryAfter, Service};
 
 /// The placeholder for the caller's number in the URL and in headers.
 pub const CALLER: &str = "{caller}";
@@ -31,7 +31,7 @@ pub struct Template {
 
 impl Template {
     /// Returns true if the URL or a header contains `{caller}`, so that each caller sends a different request.
-    pub fn tells_callers_apart(&self) -> bool {
+    pub fn distinguishes_callers(&self) -> bool {
         std::iter::once(&self.url).chain(&self.headers).any(|text| text.contains(CALLER))
     }
 
@@ -39,7 +39,7 @@ impl Template {
     ///
     /// # Errors
     /// Returns a message if the URL or a header is invalid.
-    pub fn of(&self, caller: usize) -> Result<Target, String> {
+    pub fn for_caller(&self, caller: usize) -> Result<Target, String> {
         let fill = |text: &str| text.replace(CALLER, &caller.to_string());
         let url = fill(&self.url);
         let uri: Uri = url
@@ -70,10 +70,10 @@ impl Template {
 }
 
 fn header(line: &str) -> Result<(HeaderName, HeaderValue), String> {
-    let wrong = |why: &str| format!("--header {line:?}: {why}; expected 'Name: value'");
-    let (name, value) = line.split_once(':').ok_or_else(|| wrong("missing colon"))?;
-    let name = HeaderName::from_bytes(name.trim().as_bytes()).map_err(|_| wrong("invalid header name"))?;
-    let value = HeaderValue::from_str(value.trim()).map_err(|_| wrong("invalid header value"))?;
+    let invalid = |why: &str| format!("--header {line:?}: {why}; expected 'Name: value'");
+    let (name, value) = line.split_once(':').ok_or_else(|| invalid("missing colon"))?;
+    let name = HeaderName::from_bytes(name.trim().as_bytes()).map_err(|_| invalid("invalid header name"))?;
+    let value = HeaderValue::from_str(value.trim()).map_err(|_| invalid("invalid header value"))?;
     Ok((name, value))
 }
 
@@ -91,10 +91,10 @@ pub struct Target {
 impl Target {
     /// Takes the open connection, if it is still usable. It is put back only after a complete response, so a canceled
     /// request never leaves a half-used connection behind.
-    async fn kept(&mut self) -> Option<SendRequest<Full<Bytes>>> {
-        let mut kept = self.connection.take()?;
-        kept.ready().await.ok()?;
-        Some(kept)
+    async fn take_connection(&mut self) -> Option<SendRequest<Full<Bytes>>> {
+        let mut connection = self.connection.take()?;
+        connection.ready().await.ok()?;
+        Some(connection)
     }
 
     async fn connect(&self) -> Option<SendRequest<Full<Bytes>>> {
@@ -108,9 +108,9 @@ impl Target {
 }
 
 impl Service for Target {
-    async fn send(&mut self) -> Result<Answer, &'static str> {
-        let mut connection = match self.kept().await {
-            Some(kept) => kept,
+    async fn send(&mut self) -> Result<Response, &'static str> {
+        let mut connection = match self.take_connection().await {
+            Some(connection) => connection,
             None => self.connect().await.ok_or("connect")?,
         };
         let mut request = Request::new(Full::new(self.body.clone()));
@@ -122,22 +122,22 @@ impl Service for Target {
             frame.map_err(|_| "broken")?;
         }
         self.connection = Some(connection);
-        Ok(Answer { status: response.status().as_u16(), retry_after: retry_after(response.headers()) })
+        Ok(Response { status: response.status().as_u16(), retry_after: retry_after(response.headers()) })
     }
 }
 
 /// Parses the `Retry-After` header, if present. A date is measured from the response's `Date` header, because the
 /// service's clock may differ from the local one.
-fn retry_after(headers: &HeaderMap) -> Option<Wait> {
-    let said = headers.get(RETRY_AFTER)?.to_str().unwrap_or_default();
-    if let Ok(seconds) = said.parse::<u64>() {
-        return Some(if seconds == 0 { Wait::Unreadable } else { Wait::Seconds(seconds) });
+fn retry_after(headers: &HeaderMap) -> Option<RetryAfter> {
+    let value = headers.get(RETRY_AFTER)?.to_str().unwrap_or_default();
+    if let Ok(seconds) = value.parse::<u64>() {
+        return Some(if seconds == 0 { RetryAfter::Unreadable } else { RetryAfter::Seconds(seconds) });
     }
-    let Ok(until) = parse_http_date(said) else { return Some(Wait::Unreadable) };
-    let answered = headers.get(DATE).and_then(|date| parse_http_date(date.to_str().ok()?).ok());
-    match until.duration_since(answered.unwrap_or_else(now)) {
-        Ok(wait) if !wait.is_zero() => Some(Wait::Date(wait)),
-        _ => Some(Wait::Unreadable),
+    let Ok(until) = parse_http_date(value) else { return Some(RetryAfter::Unreadable) };
+    let response_date = headers.get(DATE).and_then(|date| parse_http_date(date.to_str().ok()?).ok());
+    match until.duration_since(response_date.unwrap_or_else(now)) {
+        Ok(wait) if !wait.is_zero() => Some(RetryAfter::Date(wait)),
+        _ => Some(RetryAfter::Unreadable),
     }
 }
 
@@ -172,31 +172,31 @@ mod tests {
             ("http://127.0.0.1/", &["a b: c"], "name"),
             ("http://127.0.0.1/", &["a: \u{1}"], "value"),
         ] {
-            let error = template(url, headers).of(1).unwrap_err();
+            let error = template(url, headers).for_caller(1).unwrap_err();
             assert!(error.contains(why), "{url} {headers:?}: {error}");
         }
-        assert!(template("http://h/{caller}", &[]).tells_callers_apart());
-        assert!(template("http://h/", &["x: {caller}"]).tells_callers_apart());
-        assert!(!template("http://h/", &["x: y"]).tells_callers_apart());
+        assert!(template("http://h/{caller}", &[]).distinguishes_callers());
+        assert!(template("http://h/", &["x: {caller}"]).distinguishes_callers());
+        assert!(!template("http://h/", &["x: y"]).distinguishes_callers());
     }
 
     #[test]
     fn retry_after_parses_as_seconds_or_date() {
-        let told = |retry_after| {
+        let parse = |retry_after| {
             let date = (DATE, HeaderValue::from_static("Sun, 06 Nov 1994 08:49:37 GMT"));
             super::retry_after(&HeaderMap::from_iter([date, (RETRY_AFTER, HeaderValue::from_static(retry_after))]))
         };
-        assert_eq!(told("120"), Some(Wait::Seconds(120)));
+        assert_eq!(parse("120"), Some(RetryAfter::Seconds(120)));
         for date in ["Sun, 06 Nov 1994 08:51:37 GMT", "Sunday, 06-Nov-94 08:51:37 GMT", "Sun Nov  6 08:51:37 1994"] {
-            assert_eq!(told(date), Some(Wait::Date(Duration::from_secs(120))), "{date}");
+            assert_eq!(parse(date), Some(RetryAfter::Date(Duration::from_secs(120))), "{date}");
         }
         let no_wait = ["0", "Sun, 06 Nov 1994 08:49:37 GMT", "Sun, 06 Nov 1994 08:49:00 GMT"];
         for text in ["", "soon", "1.5", "-1", "Sun, 06 Nov 1994"].into_iter().chain(no_wait) {
-            assert_eq!(told(text), Some(Wait::Unreadable), "{text}");
+            assert_eq!(parse(text), Some(RetryAfter::Unreadable), "{text}");
         }
 
         let last = HeaderValue::from_static("Fri, 31 Dec 9999 23:59:59 GMT");
-        let Some(Wait::Date(wait)) = super::retry_after(&HeaderMap::from_iter([(RETRY_AFTER, last)])) else {
+        let Some(RetryAfter::Date(wait)) = super::retry_after(&HeaderMap::from_iter([(RETRY_AFTER, last)])) else {
             panic!("a Retry-After date must parse without a Date header");
         };
         assert!(wait > Duration::from_secs(1_000_000_000));
@@ -208,24 +208,24 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let template = template(&format!("http://{address}/a/{{caller}}?b"), &["X-User: bench-{caller}"]);
-        let mut target = template.of(7).unwrap();
+        let mut target = template.for_caller(7).unwrap();
         let served = tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut seen = String::new();
-            let answers = [
+            let responses = [
                 "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi",
                 "HTTP/1.1 429 No\r\nretry-after: 13\r\ncontent-length: 0\r\n\r\n",
             ];
-            for answer in answers {
+            for response in responses {
                 let mut bytes = vec![0; 1000];
                 let read = stream.read(&mut bytes).await.unwrap();
                 seen = String::from_utf8(bytes[..read].to_vec()).unwrap();
-                stream.write_all(answer.as_bytes()).await.unwrap();
+                stream.write_all(response.as_bytes()).await.unwrap();
             }
             seen
         });
-        assert_eq!(target.send().await, Ok(Answer { status: 200, retry_after: None }));
-        assert_eq!(target.send().await, Ok(Answer { status: 429, retry_after: Some(Wait::Seconds(13)) }));
+        assert_eq!(target.send().await, Ok(Response { status: 200, retry_after: None }));
+        assert_eq!(target.send().await, Ok(Response { status: 429, retry_after: Some(RetryAfter::Seconds(13)) }));
         let seen = served.await.unwrap();
         assert!(seen.starts_with("GET /a/7?b HTTP/1.1\r\n"), "{seen}");
         assert!(seen.contains("x-user: bench-7\r\n") && seen.contains(&format!("host: {address}\r\n")), "{seen}");

@@ -77,7 +77,7 @@ pub(crate) fn kill(status: &mut v1::ClusterStatusResponse, id: u64) {
 }
 
 /// Sets the membership state of node `id`.
-pub(crate) fn stands(status: &mut v1::ClusterStatusResponse, id: u64, standing: v1::node::Standing) {
+pub(crate) fn set_standing(status: &mut v1::ClusterStatusResponse, id: u64, standing: v1::node::Standing) {
     for node in status.nodes.iter_mut().filter(|node| node.id == id) {
         node.set_standing(standing);
     }

@@ -3,26 +3,26 @@
 use std::rc::Rc;
 
 /// Length of the key sequence. It exceeds the number of callers times the batch size in every case.
-const DRAWN: usize = 1 << 17;
+const SEQUENCE_LENGTH: usize = 1 << 17;
 
 /// A sequence of keys in the order in which they are checked. Clones share the storage.
 #[derive(Clone)]
-pub(crate) struct Texts(Rc<[String]>);
+pub(crate) struct KeySequence(Rc<[String]>);
 
-impl Texts {
+impl KeySequence {
     /// Draws the sequence uniformly from `keys` distinct keys.
-    pub(crate) fn drawn(keys: u64) -> Texts {
-        Texts((1..=DRAWN as u64).map(|draw| format!("user:{:08}", mix(draw) % keys)).collect())
+    pub(crate) fn drawn(keys: u64) -> KeySequence {
+        KeySequence((1..=SEQUENCE_LENGTH as u64).map(|draw| format!("user:{:08}", mix(draw) % keys)).collect())
     }
 
     /// Returns a sequence that repeats a single key.
-    pub(crate) fn one() -> Texts {
-        Texts(std::iter::repeat_n("user:flooded".to_owned(), DRAWN).collect())
+    pub(crate) fn one() -> KeySequence {
+        KeySequence(std::iter::repeat_n("user:flooded".to_owned(), SEQUENCE_LENGTH).collect())
     }
 
     /// Returns the `batch` keys for call number `call` of `caller`. Each caller starts at a different offset.
     pub(crate) fn of(&self, caller: usize, call: usize, batch: usize) -> &[String] {
-        let turns = DRAWN / batch;
+        let turns = SEQUENCE_LENGTH / batch;
         let turn = (caller * 7919 + call) % turns;
         &self.0[turn * batch..(turn + 1) * batch]
     }
