@@ -11,10 +11,10 @@ use crate::charge::Charge;
 use crate::client::Client;
 use crate::decision::{DecidedBy, Decision};
 use crate::error::{Error, ErrorKind};
-use crate::fallback::{Fallback, Manner};
-use crate::giveback::Held;
-use crate::observe::{self, Begun};
-use crate::question::Question;
+use crate::fallback::{Fallback, FallbackOptions};
+use crate::giveback::RefundGuard;
+use crate::observe::{self, StartTime};
+use crate::spec::CheckSpec;
 
 /// A call that waits until the limit allows the request. Created by [`Client::acquire`](crate::Client::acquire); it
 /// does nothing until it is awaited.
@@ -55,19 +55,19 @@ use crate::question::Question;
 #[must_use = "an `Acquire` does nothing until it is awaited"]
 pub struct Acquire<'a> {
     client: &'a Client,
-    question: Question<'a>,
+    spec: CheckSpec<'a>,
     deadline: Duration,
     fallback: Option<Fallback>,
 }
 
 impl<'a> Acquire<'a> {
-    pub(crate) fn new(client: &'a Client, question: Question<'a>) -> Self {
-        Acquire { client, question, deadline: caps::ACQUIRE, fallback: None }
+    pub(crate) fn new(client: &'a Client, spec: CheckSpec<'a>) -> Self {
+        Acquire { client, spec, deadline: caps::ACQUIRE_TIMEOUT, fallback: None }
     }
 
     /// Sets the cost in units, from 0 to 10^12. The default is 1.
     pub fn cost(mut self, units: u64) -> Self {
-        self.question.limits.iter_mut().for_each(|limit| limit.cost = units);
+        self.spec.limits.iter_mut().for_each(|limit| limit.cost = units);
         self
     }
 
@@ -91,26 +91,29 @@ impl<'a> Acquire<'a> {
 
     async fn run(mut self) -> Result<Decision, Error> {
         let until = Instant::now() + self.deadline.min(caps::DEADLINE_MAX);
-        self.question.validate()?;
+        self.spec.validate()?;
         loop {
-            let mut decision = self.ask(until).await?;
+            let mut decision = self.attempt(until).await?;
             let left = until.saturating_duration_since(Instant::now());
             if decision.allowed {
-                let held = Held::new(&self.client.inner, Charge::of(&decision));
+                let refund_guard = RefundGuard::new(&self.client.dispatcher, Charge::from_decision(&decision));
                 sleep(decision.delay.take().unwrap_or_default()).await;
-                held.keep();
+                refund_guard.keep();
                 return Ok(decision);
             }
             if decision.decided_by == DecidedBy::Local {
                 // A local denial is never permanent: the cluster may come back and grant a cost that exceeds this
                 // client's share.
-                decision.retry_after = decision.retry_after.or(Some(caps::LOCAL_WAIT));
+                decision.retry_after = decision.retry_after.or(Some(caps::LOCAL_RETRY_AFTER_MAX));
             }
-            let needed = self.needed(&decision);
-            match decision.retry_after.filter(|_| !left.is_zero() && needed.is_some_and(|needed| needed <= left)) {
-                Some(wait) => sleep(wait.max(caps::ACQUIRE_PAUSE)).await,
+            let required_wait = self.required_wait(&decision);
+            match decision
+                .retry_after
+                .filter(|_| !left.is_zero() && required_wait.is_some_and(|required_wait| required_wait <= left))
+            {
+                Some(wait) => sleep(wait.max(caps::ACQUIRE_MIN_BACKOFF)).await,
                 None => {
-                    decision.retry_after = needed;
+                    decision.retry_after = required_wait;
                     return Ok(decision);
                 }
             }
@@ -119,68 +122,68 @@ impl<'a> Acquire<'a> {
 
     /// Makes one attempt. It submits a single command, because a second one could charge twice. Dropping the future
     /// refunds the charge.
-    async fn ask(&self, until: Instant) -> Result<Decision, Error> {
-        let (inner, begun) = (&self.client.inner, observe::begin());
-        let place = inner.enter(until.max(Instant::now() + caps::ACQUIRE_ANSWER)).await?;
+    async fn attempt(&self, until: Instant) -> Result<Decision, Error> {
+        let (dispatcher, start) = (&self.client.dispatcher, observe::start_timer());
+        let guard = dispatcher.enter(until.max(Instant::now() + caps::ACQUIRE_RESPONSE_TIMEOUT)).await?;
         let now = Instant::now();
-        let deadline = until.max(now + caps::ACQUIRE_ANSWER);
-        let mut question = self.question(until);
+        let deadline = until.max(now + caps::ACQUIRE_RESPONSE_TIMEOUT);
+        let mut spec = self.next_spec(until);
         // If the fallback may allow the request after the client's deadline, the circuit breaker counts a timeout at
         // that point already.
-        let missed_at = if inner.may_grant(&question, self.manner()) { now + inner.deadline } else { deadline };
-        let refusal = inner.refusal(&mut question);
+        let overdue_at = if dispatcher.may_allow(&spec, self.options()) { now + dispatcher.deadline } else { deadline };
+        let breaker_error = dispatcher.breaker_error(&mut spec);
         let decided = tokio::select! {
             biased;
-            granted = self.without_cluster(until, begun, refusal) => return granted,
-            decided = inner.ask_giving_back(&mut question, deadline, missed_at, None) => decided,
+            granted = self.wait_for_fallback(until, start, breaker_error) => return granted,
+            decided = dispatcher.run_refundable(&mut spec, deadline, overdue_at, None) => decided,
         };
-        drop(place);
-        inner.conclude(&mut question, self.manner(), begun, decided)
+        drop(guard);
+        dispatcher.finish_check(&mut spec, self.options(), start, decided)
     }
 
     /// Resolves once the fallback allows the request. The fallback is first consulted after the client's deadline, or
     /// immediately if the shard's circuit breaker is open, in which case `breaker_error` is set.
-    async fn without_cluster(
+    async fn wait_for_fallback(
         &self,
         until: Instant,
-        begun: Begun,
-        mut refusal: Option<Error>,
+        start: StartTime,
+        mut breaker_error: Option<Error>,
     ) -> Result<Decision, Error> {
-        let inner = &self.client.inner;
-        if refusal.is_none() {
-            sleep(inner.deadline).await;
+        let dispatcher = &self.client.dispatcher;
+        if breaker_error.is_none() {
+            sleep(dispatcher.deadline).await;
         }
         loop {
-            let mut question = self.question(until);
-            let error = refusal.take().unwrap_or_else(unanswered);
-            let wait = match inner.fall_back(&mut question, self.manner(), error) {
+            let mut spec = self.next_spec(until);
+            let error = breaker_error.take().unwrap_or_else(no_response);
+            let wait = match dispatcher.fall_back(&mut spec, self.options(), error) {
                 Ok(granted) if granted.allowed => {
-                    return inner.conclude(&mut question, self.manner(), begun, Ok(granted));
+                    return dispatcher.finish_check(&mut spec, self.options(), start, Ok(granted));
                 }
                 Ok(denied) => denied.retry_after,
                 Err(_) => None,
             };
-            sleep(wait.unwrap_or(caps::LOCAL_WAIT).max(caps::ACQUIRE_PAUSE)).await;
+            sleep(wait.unwrap_or(caps::LOCAL_RETRY_AFTER_MAX).max(caps::ACQUIRE_MIN_BACKOFF)).await;
         }
     }
 
     /// Returns the check for the next attempt, with `max_delay` set to the time left. It is a clone because a decision
     /// takes ownership of the key.
-    fn question(&self, until: Instant) -> Question<'a> {
+    fn next_spec(&self, until: Instant) -> CheckSpec<'a> {
         let max_delay = Some(until.saturating_duration_since(Instant::now()));
-        Question { patient: true, max_delay, ..self.question.clone() }
+        CheckSpec { always_waits: true, max_delay, ..self.spec.clone() }
     }
 
-    fn manner(&self) -> Manner {
-        Manner { fallback: self.fallback, reserve: None }
+    fn options(&self) -> FallbackOptions {
+        FallbackOptions { fallback: self.fallback, reserve: None }
     }
 
     /// Returns how long a denied caller would have to wait without other callers: until the current queue has drained
     /// for a leaky bucket, and `retry_after` for any other algorithm.
-    fn needed(&self, decision: &Decision) -> Option<Duration> {
+    fn required_wait(&self, decision: &Decision) -> Option<Duration> {
         let wait = decision.retry_after?;
         let limit = decision.limits.first()?;
-        Some(if self.client.inner.gives_places(limit.id) { wait.max(limit.reset_after) } else { wait })
+        Some(if self.client.dispatcher.is_leaky_bucket(limit.id) { wait.max(limit.reset_after) } else { wait })
     }
 }
 
@@ -189,12 +192,12 @@ impl<'a> IntoFuture for Acquire<'a> {
     type IntoFuture = BoxFuture<'a, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let policy = self.question.limits.first().map(|limit| limit.policy);
+        let policy = self.spec.limits.first().map(|limit| limit.policy);
         observe::call("acquire", policy, self.run())
     }
 }
 
-fn unanswered() -> Error {
+fn no_response() -> Error {
     let text = "the cluster did not respond within the client's deadline; if it still charges this acquire, the charge is refunded";
     Error::new(ErrorKind::Deadline, text).charged(true)
 }

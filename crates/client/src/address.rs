@@ -12,27 +12,27 @@ use crate::error::Error;
 ///
 /// ```
 /// use quorate_client::address;
-/// assert_eq!(address::read("http://node-1.example:7600/").unwrap(), "node-1.example:7600");
-/// assert!(address::read("node-1.example").unwrap_err().to_string().contains("the port is missing"));
+/// assert_eq!(address::parse("http://node-1.example:7600/").unwrap(), "node-1.example:7600");
+/// assert!(address::parse("node-1.example").unwrap_err().to_string().contains("the port is missing"));
 /// ```
-pub fn read(endpoint: &str) -> Result<String, Error> {
-    let wrong = |why: &str| {
-        let shown: String = endpoint.chars().take(caps::ADDRESS_SHOWN).collect();
+pub fn parse(endpoint: &str) -> Result<String, Error> {
+    let invalid = |why: &str| {
+        let shown: String = endpoint.chars().take(caps::ADDRESS_QUOTED_CHARS).collect();
         Error::invalid(format!("{shown:?} is not a valid endpoint: {why}; write host:port, such as 127.0.0.1:7600"))
     };
     if endpoint.starts_with("https://") {
-        return Err(wrong("TLS is not supported"));
+        return Err(invalid("TLS is not supported"));
     }
     let address = endpoint.strip_prefix("http://").unwrap_or(endpoint).trim_end_matches('/');
-    let (host, port) = address.rsplit_once(':').ok_or_else(|| wrong("the port is missing"))?;
+    let (host, port) = address.rsplit_once(':').ok_or_else(|| invalid("the port is missing"))?;
     let digits = port.bytes().all(|byte| byte.is_ascii_digit());
     if !digits || !port.parse::<u16>().is_ok_and(|port| port > 0) {
-        return Err(wrong("the port is not a number from 1 to 65535"));
+        return Err(invalid("the port is not a number from 1 to 65535"));
     }
     let is_v6 = host.starts_with('[') && host.ends_with(']');
     let allowed = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c) || (is_v6 && "[]:%".contains(c));
     if host.is_empty() || host.len() > caps::HOST_BYTES || !host.chars().all(allowed) {
-        return Err(wrong("the host is not a host name or an IP address"));
+        return Err(invalid("the host is not a host name or an IP address"));
     }
     Ok(address.to_owned())
 }
@@ -71,9 +71,9 @@ fn canonical(address: &str) -> String {
 /// use quorate_client::address;
 /// assert_eq!(address::endpoints(["a:7600,7601", "b:7600"]).unwrap(), ["a:7600", "a:7601", "b:7600"]);
 /// ```
-pub fn endpoints<S: AsRef<str>>(named: impl IntoIterator<Item = S>) -> Result<Vec<String>, Error> {
+pub fn endpoints<S: AsRef<str>>(lists: impl IntoIterator<LimitCharge = S>) -> Result<Vec<String>, Error> {
     let mut all: Vec<String> = Vec::new();
-    for address in read_all(named)? {
+    for address in parse_all(lists)? {
         if !all.iter().any(|other| is_same(other, &address)) {
             all.push(address);
         }
@@ -100,32 +100,33 @@ pub fn endpoints<S: AsRef<str>>(named: impl IntoIterator<Item = S>) -> Result<Ve
 /// assert_eq!(address::nodes(["a:7600,b:7600"]).unwrap(), ["a:7600", "b:7600"]);
 /// assert!(address::nodes(["a:7600,b:7600,a:7600"]).unwrap_err().to_string().contains("named twice"));
 /// ```
-pub fn nodes<S: AsRef<str>>(named: impl IntoIterator<Item = S>) -> Result<Vec<String>, Error> {
-    let all = read_all(named)?;
+pub fn nodes<S: AsRef<str>>(lists: impl IntoIterator<LimitCharge = S>) -> Result<Vec<String>, Error> {
+    let all = parse_all(lists)?;
     let twice = all.iter().enumerate().find(|(at, node)| all[..*at].iter().any(|other| is_same(other, node)));
     if let Some((_, node)) = twice {
         return Err(Error::invalid(format!("node {node} is named twice; name each node once")));
     }
     match all.len() {
         0 => Err(Error::invalid("no nodes were given; specify each node as host:port")),
-        n if n > caps::FIRST_NODES => {
-            Err(Error::invalid(format!("{n} nodes were given; a new cluster can have at most {}", caps::FIRST_NODES)))
-        }
+        n if n > caps::BOOTSTRAP_NODES => Err(Error::invalid(format!(
+            "{n} nodes were given; a new cluster can have at most {}",
+            caps::BOOTSTRAP_NODES
+        ))),
         _ => Ok(all),
     }
 }
 
 /// Parses every address in lists of the form `host:port,host:port`, keeping order and duplicates. A port on its own
 /// uses the previous host.
-fn read_all<S: AsRef<str>>(named: impl IntoIterator<Item = S>) -> Result<Vec<String>, Error> {
+fn parse_all<S: AsRef<str>>(lists: impl IntoIterator<LimitCharge = S>) -> Result<Vec<String>, Error> {
     let mut all: Vec<String> = Vec::new();
-    for text in named {
+    for text in lists {
         for part in text.as_ref().split(',').map(str::trim) {
             let is_port = !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
             let host_before = all.last().and_then(|last| last.rsplit_once(':')).map(|(host, _)| host);
             let address = match host_before.filter(|_| is_port) {
-                Some(host) => read(&format!("{host}:{part}"))?,
-                None => read(part)?,
+                Some(host) => parse(&format!("{host}:{part}"))?,
+                None => parse(part)?,
             };
             all.push(address);
         }
@@ -141,7 +142,7 @@ mod tests {
     #[test]
     fn accepts_valid_endpoints_and_rejects_malformed_ones() {
         for good in ["127.0.0.1:7600", "http://node-1.example:7600/", "[::1]:7600", "localhost:1", "[fe80::1%eth0]:1"] {
-            assert!(read(good).is_ok(), "{good}");
+            assert!(parse(good).is_ok(), "{good}");
         }
         let long = format!("{}:1", "a".repeat(300));
         for bad in [
@@ -161,7 +162,7 @@ mod tests {
             "\u{1b}[31m:1",
             &long,
         ] {
-            let error = read(bad).unwrap_err();
+            let error = parse(bad).unwrap_err();
             assert_eq!(error.kind(), ErrorKind::Invalid, "{bad}");
             assert!(error.to_string().contains("host:port") && error.to_string().len() < 400, "{error}");
         }

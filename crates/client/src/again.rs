@@ -11,85 +11,91 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::client::Inner;
+use crate::client::Dispatcher;
 use crate::error::Error;
 use crate::observe;
 use crate::queue::Failure;
 
 /// The retry state of one call.
-pub(crate) struct Again<'a> {
-    inner: &'a Inner,
+pub(crate) struct RetryState<'a> {
+    dispatcher: &'a Dispatcher,
     deadline: Instant,
     /// An overload rejection is not retried if no more than this much time is left.
-    hurry: Duration,
-    refusals: u32,
+    fail_fast_margin: Duration,
+    rejections: u32,
     /// The routes version at the start of the last attempt.
-    seen: u64,
+    routes_version: u64,
 }
 
-impl<'a> Again<'a> {
+impl<'a> RetryState<'a> {
     /// Returns the state for a check, which retries an overload rejection only while it has more time left than the
     /// slow-call threshold.
-    pub(crate) fn check(inner: &'a Inner, deadline: Instant) -> Again<'a> {
-        Again { inner, deadline, hurry: inner.shared.patience.get(), refusals: 0, seen: 0 }
+    pub(crate) fn for_check(dispatcher: &'a Dispatcher, deadline: Instant) -> RetryState<'a> {
+        RetryState {
+            dispatcher,
+            deadline,
+            fail_fast_margin: dispatcher.engine.slow_call_threshold.get(),
+            rejections: 0,
+            routes_version: 0,
+        }
     }
 
     /// Returns the state for a call that no request is blocked on. It retries overload rejections until its deadline.
-    pub(crate) fn operation(inner: &'a Inner, deadline: Instant) -> Again<'a> {
-        Again { hurry: Duration::ZERO, ..Again::check(inner, deadline) }
+    pub(crate) fn for_operation(dispatcher: &'a Dispatcher, deadline: Instant) -> RetryState<'a> {
+        RetryState { fail_fast_margin: Duration::ZERO, ..RetryState::for_check(dispatcher, deadline) }
     }
 
     /// Records the current routes version. Call this before each attempt.
-    pub(crate) fn attempt(&mut self) {
-        self.seen = self.inner.changes();
+    pub(crate) fn start_attempt(&mut self) {
+        self.routes_version = self.dispatcher.routes_version();
     }
 
     /// Waits until the next attempt may start, or returns the call's final error.
-    pub(crate) async fn after(&mut self, failure: Failure) -> Result<(), Error> {
-        if let Some(pause) = self.next(failure).await? {
-            sleep(pause).await;
+    pub(crate) async fn wait_for_retry(&mut self, failure: Failure) -> Result<(), Error> {
+        if let Some(backoff) = self.plan_retry(failure).await? {
+            sleep(backoff).await;
         }
         Ok(())
     }
 
     /// Waits until it is certain that there will be another attempt, and returns the backoff, if any, that the caller
     /// must sleep first. Returns the call's final error if there will be none.
-    pub(crate) async fn next(&mut self, failure: Failure) -> Result<Option<Duration>, Error> {
-        let pause = match failure {
+    pub(crate) async fn plan_retry(&mut self, failure: Failure) -> Result<Option<Duration>, Error> {
+        let backoff = match failure {
             Failure::Final(error) => return Err(error),
-            Failure::Moved(error) => {
-                self.inner.changed_since(self.seen, self.deadline, error).await?;
+            Failure::StaleRoute(error) => {
+                self.dispatcher.wait_for_new_routes(self.routes_version, self.deadline, error).await?;
                 None
             }
-            Failure::Refused(error) => Some(self.pause(error)?),
+            Failure::Overloaded(error) => Some(self.overload_backoff(error)?),
         };
-        observe::asked_again();
-        Ok(pause)
+        observe::retried();
+        Ok(backoff)
     }
 
-    fn pause(&mut self, error: Error) -> Result<Duration, Error> {
-        self.refusals = self.refusals.saturating_add(1);
-        let chance = &self.inner.shared.chance;
-        let pause = chance.lock().unwrap_or_else(PoisonError::into_inner).wait(self.refusals);
+    fn overload_backoff(&mut self, error: Error) -> Result<Duration, Error> {
+        self.rejections = self.rejections.saturating_add(1);
+        let jitter = &self.dispatcher.engine.jitter;
+        let backoff = jitter.lock().unwrap_or_else(PoisonError::into_inner).backoff(self.rejections);
         let left = self.deadline.saturating_duration_since(Instant::now());
-        if left <= self.hurry.max(pause) { Err(error) } else { Ok(pause) }
+        if left <= self.fail_fast_margin.max(backoff) { Err(error) } else { Ok(backoff) }
     }
 }
 
-impl Inner {
+impl Dispatcher {
     /// Returns `Ok` with the final error if a check should give up after `failure`, and gives `failure` back if the
     /// check should retry.
-    pub(crate) fn given_up(&self, deadline: Instant, failure: Failure) -> Result<Error, Failure> {
+    pub(crate) fn give_up_or_retry(&self, deadline: Instant, failure: Failure) -> Result<Error, Failure> {
         match failure {
             Failure::Final(error) => Ok(error),
-            Failure::Refused(error) if !self.is_patient(deadline) => Ok(error),
-            again => Err(again),
+            Failure::Overloaded(error) if !self.has_long_deadline(deadline) => Ok(error),
+            retryable => Err(retryable),
         }
     }
 
     /// Returns whether `deadline` is further away than the slow-call threshold. Such a check retries overload
     /// rejections and is queued even while the circuit breaker is open.
-    pub(crate) fn is_patient(&self, deadline: Instant) -> bool {
-        deadline > Instant::now() + self.shared.patience.get()
+    pub(crate) fn has_long_deadline(&self, deadline: Instant) -> bool {
+        deadline > Instant::now() + self.engine.slow_call_threshold.get()
     }
 }

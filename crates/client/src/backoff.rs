@@ -10,16 +10,16 @@ use crate::caps;
 /// The client's random number generator, used for backoffs and to pick the first endpoint. The seed is injected so that
 /// simulations are reproducible.
 #[derive(Debug)]
-pub(crate) struct Chance(SmallRng);
+pub(crate) struct Jitter(SmallRng);
 
-impl Chance {
+impl Jitter {
     pub(crate) fn seeded(seed: u64) -> Self {
-        Chance(SmallRng::seed_from_u64(seed))
+        Jitter(SmallRng::seed_from_u64(seed))
     }
 
     /// Returns a random backoff between zero and a bound that doubles with each consecutive failure. `failures` starts
     /// at 1.
-    pub(crate) fn wait(&mut self, failures: u32) -> Duration {
+    pub(crate) fn backoff(&mut self, failures: u32) -> Duration {
         let doublings = failures.saturating_sub(1).min(16);
         let most = (caps::BACKOFF_FIRST * (1 << doublings)).min(caps::BACKOFF_MAX);
         Duration::from_micros(self.0.random_range(0..=most.as_micros() as u64))
@@ -42,9 +42,9 @@ mod tests {
 
     #[test]
     fn backoff_bound_doubles_up_to_the_cap() {
-        let mut chance = Chance::seeded(1);
+        let mut jitter = Jitter::seeded(1);
         for failures in 1..100 {
-            let most = (0..1000).map(|_| chance.wait(failures)).max().unwrap();
+            let most = (0..1000).map(|_| jitter.backoff(failures)).max().unwrap();
             let bound = (caps::BACKOFF_FIRST * (1 << (failures - 1).min(16))).min(caps::BACKOFF_MAX);
             assert!(most <= bound && most > bound * 9 / 10, "{failures}: {most:?} of {bound:?}");
         }

@@ -46,11 +46,11 @@ use crate::throttle::nanos;
 /// It is the client's deadline, or the longest deadline of any tower layer that uses the client. A layer's requests
 /// should fail fast like ordinary checks, and a response within the layer's deadline is not late.
 #[derive(Clone, Debug)]
-pub(crate) struct Patience(Arc<AtomicU64>);
+pub(crate) struct SlowCallThreshold(Arc<AtomicU64>);
 
-impl Patience {
-    pub(crate) fn new(patience: Duration) -> Patience {
-        Patience(Arc::new(AtomicU64::new(nanos(patience))))
+impl SlowCallThreshold {
+    pub(crate) fn new(threshold: Duration) -> SlowCallThreshold {
+        SlowCallThreshold(Arc::new(AtomicU64::new(nanos(threshold))))
     }
 
     pub(crate) fn get(&self) -> Duration {
@@ -59,8 +59,8 @@ impl Patience {
 
     /// Raises the threshold to at least the given duration. It is never lowered.
     #[cfg(feature = "tower")]
-    pub(crate) fn raise(&self, patience: Duration) {
-        self.0.fetch_max(nanos(patience), Ordering::Relaxed);
+    pub(crate) fn raise(&self, threshold: Duration) {
+        self.0.fetch_max(nanos(threshold), Ordering::Relaxed);
     }
 }
 
@@ -70,14 +70,14 @@ impl Patience {
 pub(crate) struct Breaker {
     open: bool,
     /// The number of consecutive checks that timed out, and the time of the first of those timeouts.
-    missed: u32,
-    since: Option<Instant>,
+    timeouts: u32,
+    first_timeout: Option<Instant>,
     /// The last time the breaker closed.
-    closed: Option<Instant>,
+    closed_at: Option<Instant>,
     /// How long responses must stay timely before the breaker closes, and, while it is open, the start of the current
     /// run of timely responses.
     trial: Duration,
-    well_since: Option<Instant>,
+    timely_since: Option<Instant>,
 }
 
 impl Breaker {
@@ -86,86 +86,86 @@ impl Breaker {
     }
 
     /// Records that `checks` more checks timed out. Returns true if that opens the breaker.
-    pub(crate) fn missed(&mut self, checks: u32, patience: Duration, now: Instant) -> bool {
-        let is_long = now >= *self.since.get_or_insert(now) + caps::BREAKER_WINDOW.max(patience);
-        self.missed = self.missed.saturating_add(checks);
-        let opens = !self.open && self.missed >= caps::BREAKER_FAILURES && is_long;
+    pub(crate) fn record_timeouts(&mut self, checks: u32, threshold: Duration, now: Instant) -> bool {
+        let window_elapsed = now >= *self.first_timeout.get_or_insert(now) + caps::BREAKER_WINDOW.max(threshold);
+        self.timeouts = self.timeouts.saturating_add(checks);
+        let opens = !self.open && self.timeouts >= caps::BREAKER_FAILURES && window_elapsed;
         if opens {
             self.open = true;
-            let is_again = self.closed.is_some_and(|closed| now < closed + caps::BREAKER_MEMORY);
+            let is_flapping = self.closed_at.is_some_and(|closed_at| now < closed_at + caps::BREAKER_FLAP_WINDOW);
             let longer = (self.trial * 2).clamp(caps::BREAKER_TRIAL, caps::BREAKER_TRIAL_MAX);
-            self.trial = if is_again { longer } else { Duration::ZERO };
+            self.trial = if is_flapping { longer } else { Duration::ZERO };
         }
         opens
     }
 
     /// Records a response that arrived `latency` after its frame was sent. Returns true if that closes the breaker.
-    pub(crate) fn answered(&mut self, took: Duration, patience: Duration, now: Instant) -> bool {
-        if took > patience {
-            self.failed();
+    pub(crate) fn record_response(&mut self, latency: Duration, threshold: Duration, now: Instant) -> bool {
+        if latency > threshold {
+            self.record_failure();
             return false;
         }
-        (self.missed, self.since) = (0, None);
-        if !self.open || now < *self.well_since.get_or_insert(now) + self.trial {
+        (self.timeouts, self.first_timeout) = (0, None);
+        if !self.open || now < *self.timely_since.get_or_insert(now) + self.trial {
             return false;
         }
-        (self.open, self.closed, self.well_since) = (false, Some(now), None);
+        (self.open, self.closed_at, self.timely_since) = (false, Some(now), None);
         true
     }
 
     /// Records a missing or late response, which restarts the trial.
-    pub(crate) fn failed(&mut self) {
-        self.well_since = None;
+    pub(crate) fn record_failure(&mut self) {
+        self.timely_since = None;
     }
 
     /// Returns whether the breaker is open but responses are currently timely.
     pub(crate) fn is_on_trial(&self) -> bool {
-        self.well_since.is_some()
+        self.timely_since.is_some()
     }
 }
 
 /// The callers' view of a shard's circuit breaker: it rejects checks while the breaker is open.
 #[derive(Debug)]
-pub(crate) struct Gate {
+pub(crate) struct BreakerGate {
     shard: ShardId,
-    shut: AtomicBool,
+    open: AtomicBool,
     /// The error that checks are rejected with while the breaker is open.
     why: RwLock<Option<Error>>,
 }
 
-impl Gate {
-    pub(crate) fn new(shard: ShardId) -> Gate {
-        Gate { shard, shut: AtomicBool::new(false), why: RwLock::new(None) }
+impl BreakerGate {
+    pub(crate) fn new(shard: ShardId) -> BreakerGate {
+        BreakerGate { shard, open: AtomicBool::new(false), why: RwLock::new(None) }
     }
 
     /// Returns the error to reject a check with if the breaker is open, and `None` if it is closed.
-    pub(crate) fn refusal(&self) -> Option<Error> {
-        if !self.shut.load(Ordering::Acquire) {
+    pub(crate) fn error(&self) -> Option<Error> {
+        if !self.open.load(Ordering::Acquire) {
             return None;
         }
-        self.why.read().unwrap_or_else(PoisonError::into_inner).as_ref().map(Error::again)
+        self.why.read().unwrap_or_else(PoisonError::into_inner).as_ref().map(Error::duplicate)
     }
 
-    pub(crate) fn shut(&self, why: Error) {
+    pub(crate) fn set_open(&self, why: Error) {
         tracing::warn!(shard = %self.shard, %why, "circuit breaker opened: checks for this shard fail fast until it responds again");
         *self.why.write().unwrap_or_else(PoisonError::into_inner) = Some(why);
-        if !self.shut.swap(true, Ordering::Release) {
+        if !self.open.swap(true, Ordering::Release) {
             observe::breaker(true);
         }
     }
 
-    pub(crate) fn open(&self) {
-        if self.shut.swap(false, Ordering::Release) {
+    pub(crate) fn set_closed(&self) {
+        if self.open.swap(false, Ordering::Release) {
             tracing::info!(shard = %self.shard, "circuit breaker closed: the shard is responding again");
             observe::breaker(false);
         }
     }
 }
 
-impl Drop for Gate {
+impl Drop for BreakerGate {
     fn drop(&mut self) {
         // Remove this breaker from the gauge of open breakers.
-        if *self.shut.get_mut() {
+        if *self.open.get_mut() {
             observe::breaker(false);
         }
     }
@@ -176,40 +176,52 @@ mod tests {
     use super::*;
     use crate::error::ErrorKind;
 
-    const PATIENCE: Duration = Duration::from_millis(50);
+    const THRESHOLD: Duration = Duration::from_millis(50);
 
     #[tokio::test(start_paused = true)]
     async fn opens_after_enough_timeouts_spread_over_the_window() {
         let start = Instant::now();
-        for (patience, window) in [(PATIENCE, caps::BREAKER_WINDOW), (20 * PATIENCE, 20 * PATIENCE)] {
+        for (threshold, window) in [(THRESHOLD, caps::BREAKER_WINDOW), (20 * THRESHOLD, 20 * THRESHOLD)] {
             let mut breaker = Breaker::default();
-            assert!(!breaker.missed(1_000, patience, start), "a single burst of timeouts does not open the breaker");
-            assert!(!breaker.missed(1, patience, start + window - Duration::from_micros(1)));
-            assert!(breaker.missed(1, patience, start + window));
-            assert!(!breaker.missed(1, patience, start + window), "an open breaker does not report opening again");
+            assert!(
+                !breaker.record_timeouts(1_000, threshold, start),
+                "a single burst of timeouts does not open the breaker"
+            );
+            assert!(!breaker.record_timeouts(1, threshold, start + window - Duration::from_micros(1)));
+            assert!(breaker.record_timeouts(1, threshold, start + window));
+            assert!(
+                !breaker.record_timeouts(1, threshold, start + window),
+                "an open breaker does not report opening again"
+            );
         }
 
         let mut breaker = Breaker::default();
         for miss in 1..caps::BREAKER_FAILURES {
             assert!(
-                !breaker.missed(1, PATIENCE, start + caps::BREAKER_WINDOW * miss),
+                !breaker.record_timeouts(1, THRESHOLD, start + caps::BREAKER_WINDOW * miss),
                 "{miss} consecutive timeouts are too few"
             );
         }
-        assert!(!breaker.answered(PATIENCE, PATIENCE, start), "a closed breaker does not report closing");
-        assert!(!breaker.missed(1, PATIENCE, start + caps::BREAKER_WINDOW * 9), "a response resets the count");
+        assert!(!breaker.record_response(THRESHOLD, THRESHOLD, start), "a closed breaker does not report closing");
+        assert!(
+            !breaker.record_timeouts(1, THRESHOLD, start + caps::BREAKER_WINDOW * 9),
+            "a response resets the count"
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_a_timely_response_closes_the_breaker() {
         let (mut breaker, start) = (Breaker::default(), Instant::now());
-        breaker.missed(caps::BREAKER_FAILURES, PATIENCE, start);
+        breaker.record_timeouts(caps::BREAKER_FAILURES, THRESHOLD, start);
         let now = start + caps::BREAKER_WINDOW;
-        assert!(breaker.missed(1, PATIENCE, now));
-        assert!(!breaker.answered(PATIENCE + Duration::from_micros(1), PATIENCE, now) && breaker.is_open());
-        assert!(breaker.answered(PATIENCE, PATIENCE, now) && !breaker.is_open());
+        assert!(breaker.record_timeouts(1, THRESHOLD, now));
+        assert!(!breaker.record_response(THRESHOLD + Duration::from_micros(1), THRESHOLD, now) && breaker.is_open());
+        assert!(breaker.record_response(THRESHOLD, THRESHOLD, now) && !breaker.is_open());
         let later = now + caps::BREAKER_WINDOW;
-        assert!(!breaker.missed(caps::BREAKER_FAILURES, PATIENCE, later), "closing resets the timeout window");
+        assert!(
+            !breaker.record_timeouts(caps::BREAKER_FAILURES, THRESHOLD, later),
+            "closing resets the timeout window"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -217,36 +229,36 @@ mod tests {
         let (mut breaker, mut now) = (Breaker::default(), Instant::now());
         let mut closes_after = |pause: Duration, late: Option<u32>| {
             now += pause;
-            breaker.missed(caps::BREAKER_FAILURES, PATIENCE, now);
+            breaker.record_timeouts(caps::BREAKER_FAILURES, THRESHOLD, now);
             now += caps::BREAKER_WINDOW;
-            assert!(breaker.missed(1, PATIENCE, now));
+            assert!(breaker.record_timeouts(1, THRESHOLD, now));
             let (opened, mut answers) = (now, 0);
             loop {
                 answers += 1;
-                let took = if late == Some(answers) { PATIENCE * 2 } else { PATIENCE };
-                if breaker.answered(took, PATIENCE, now) {
+                let latency = if late == Some(answers) { THRESHOLD * 2 } else { THRESHOLD };
+                if breaker.record_response(latency, THRESHOLD, now) {
                     return (now - opened).as_millis();
                 }
                 assert_eq!(breaker.is_on_trial(), late != Some(answers));
-                now += caps::BREAKER_PROBE;
+                now += caps::BREAKER_PROBE_INTERVAL;
             }
         };
         let soon = Duration::from_secs(1);
         let trials = [soon; 6].map(|pause| closes_after(pause, None));
         assert_eq!(trials, [0, 100, 200, 400, 800, 800]);
-        assert_eq!(closes_after(caps::BREAKER_MEMORY, None), 0, "there is no trial after a long healthy period");
+        assert_eq!(closes_after(caps::BREAKER_FLAP_WINDOW, None), 0, "there is no trial after a long healthy period");
         // The fourth response, at 75 ms, is late, so the 100 ms trial restarts with the fifth.
         assert_eq!(closes_after(soon, Some(4)), 200);
     }
 
     #[test]
     fn gate_returns_the_error_only_while_the_breaker_is_open() {
-        let gate = Gate::new(ShardId(3));
-        assert!(gate.refusal().is_none());
-        gate.shut(Error::new(ErrorKind::NoLeader, "no leader"));
-        let error = gate.refusal().unwrap();
+        let gate = BreakerGate::new(ShardId(3));
+        assert!(gate.error().is_none());
+        gate.set_open(Error::new(ErrorKind::NoLeader, "no leader"));
+        let error = gate.error().unwrap();
         assert_eq!((error.kind(), error.to_string().as_str()), (ErrorKind::NoLeader, "no leader"));
-        gate.open();
-        assert!(gate.refusal().is_none());
+        gate.set_closed();
+        assert!(gate.error().is_none());
     }
 }

@@ -8,14 +8,14 @@ use rand::TryRng as _;
 use tokio::time::{Instant, timeout};
 
 use crate::address;
-use crate::backoff::Chance;
+use crate::backoff::Jitter;
 use crate::caps;
-use crate::ceiling::Ceiling;
-use crate::client::{Client, Inner, answered_within};
-use crate::denials::Denials;
+use crate::client::{Client, Dispatcher, response_timeout};
+use crate::denial_cache::DenialCache;
 use crate::engine;
 use crate::error::{Error, ErrorKind};
-use crate::fallback::{Fallbacks, Overrides};
+use crate::fallback::{FallbackOverrides, Fallbacks};
+use crate::in_flight_limit::InFlightLimit;
 use crate::observe;
 use crate::wire::{Grpc, Wire};
 
@@ -42,7 +42,7 @@ pub struct ClientBuilder {
     deadline: Duration,
     connect_timeout: Duration,
     remember_denials: Duration,
-    overrides: Overrides,
+    overrides: FallbackOverrides,
     max_in_flight: Option<usize>,
     queue: usize,
     grpc: Grpc,
@@ -52,10 +52,10 @@ impl Default for ClientBuilder {
     fn default() -> Self {
         ClientBuilder {
             endpoints: Vec::new(),
-            deadline: caps::DEADLINE,
-            connect_timeout: caps::CONNECT,
-            remember_denials: caps::DENIAL,
-            overrides: Overrides::new(),
+            deadline: caps::DEFAULT_DEADLINE,
+            connect_timeout: caps::CONNECT_TIMEOUT,
+            remember_denials: caps::DENIAL_CACHE_TTL,
+            overrides: FallbackOverrides::new(),
             max_in_flight: None,
             queue: 0,
             grpc: Grpc::default(),
@@ -71,7 +71,7 @@ impl ClientBuilder {
     ///
     /// Each string may be a comma-separated [list](crate::address::endpoints), as for the `quorate` tool: `a:7600,7601`
     /// names two nodes on one host.
-    pub fn endpoints<E: Into<String>>(mut self, endpoints: impl IntoIterator<Item = E>) -> Self {
+    pub fn endpoints<E: Into<String>>(mut self, endpoints: impl IntoIterator<LimitCharge = E>) -> Self {
         self.endpoints.extend(endpoints.into_iter().take(caps::ENDPOINTS + 1).map(Into::into));
         self
     }
@@ -111,9 +111,9 @@ impl ClientBuilder {
     ///     .on_unavailable("exports", OnUnavailable::Local { share_ppm: Some(200_000) });
     /// # let _ = builder;
     /// ```
-    pub fn on_unavailable(mut self, policy: impl Into<String>, wish: OnUnavailable) -> Self {
-        if self.overrides.len() <= caps::OVERRIDES {
-            self.overrides.insert(policy.into(), wish);
+    pub fn on_unavailable(mut self, policy: impl Into<String>, setting: OnUnavailable) -> Self {
+        if self.overrides.len() <= caps::FALLBACK_OVERRIDES {
+            self.overrides.insert(policy.into(), setting);
         }
         self
     }
@@ -199,14 +199,14 @@ impl ClientBuilder {
     /// ```
     pub fn connect_lazily(self) -> Result<Client, Error> {
         let grpc = Arc::new(self.grpc);
-        self.begin(grpc, seed())
+        self.connect_lazily_over(grpc, seed())
     }
 
     /// Marks this client as running inside a node, on behalf of that node's callers. Other nodes then admit it even if
     /// ordinary clients have used up their connection limits.
     #[doc(hidden)]
-    pub fn of_node(mut self) -> Self {
-        self.grpc.of_node = true;
+    pub fn identify_as_node(mut self) -> Self {
+        self.grpc.is_node = true;
         self
     }
 
@@ -214,31 +214,32 @@ impl ClientBuilder {
     #[doc(hidden)]
     pub async fn connect_over(self, wire: Arc<dyn Wire>, seed: u64) -> Result<Client, Error> {
         let (endpoints, within) = (self.endpoints.clone(), self.connect_timeout);
-        let client = self.begin(wire, seed)?;
-        let shared = &client.inner.shared;
-        let mut changes = shared.changes.clone();
+        let client = self.connect_lazily_over(wire, seed)?;
+        let engine = &client.dispatcher.engine;
+        let mut changes = engine.changes.clone();
         match timeout(within, changes.wait_for(|changes| *changes > 0)).await.map(|known| known.is_ok()) {
             Ok(true) => {
-                client.inner.check_overrides();
+                client.dispatcher.warn_about_unknown_overrides();
                 Ok(client)
             }
-            _ => Err(unreachable(&endpoints, within, &shared.tried.text())),
+            _ => Err(connect_error(&endpoints, within, &engine.endpoint_errors.summary())),
         }
     }
 
     /// Like [`connect_lazily`](Self::connect_lazily), with a custom transport and random seed.
-    pub(crate) fn begin(self, wire: Arc<dyn Wire>, seed: u64) -> Result<Client, Error> {
+    pub(crate) fn connect_lazily_over(self, wire: Arc<dyn Wire>, seed: u64) -> Result<Client, Error> {
         let endpoints = address::endpoints(&self.endpoints)?;
-        let deadline = answered_within(self.deadline);
-        let ceiling = self.max_in_flight.map(|calls| Ceiling::new(calls, self.queue)).transpose()?;
-        wishes(&self.overrides)?;
+        let deadline = response_timeout(self.deadline);
+        let in_flight_limit = self.max_in_flight.map(|calls| InFlightLimit::new(calls, self.queue)).transpose()?;
+        validate_overrides(&self.overrides)?;
         observe::describe();
-        let fallbacks = Fallbacks::new(self.overrides, Chance::seeded(!seed));
-        let denials = Denials::new(self.remember_denials, seed, Arc::clone(&wire));
-        let shared = engine::start(Arc::clone(&wire), endpoints, seed, deadline);
-        let patient_until = Instant::now() + self.connect_timeout.min(caps::DEADLINE_MAX);
-        let inner = Inner::new(shared, wire, deadline, denials, fallbacks, ceiling, patient_until);
-        Ok(Client { inner: Arc::new(inner) })
+        let fallbacks = Fallbacks::new(self.overrides, Jitter::seeded(!seed));
+        let denial_cache = DenialCache::new(self.remember_denials, seed, Arc::clone(&wire));
+        let engine = engine::start(Arc::clone(&wire), endpoints, seed, deadline);
+        let connect_deadline = Instant::now() + self.connect_timeout.min(caps::DEADLINE_MAX);
+        let dispatcher =
+            Dispatcher::new(engine, wire, deadline, denial_cache, fallbacks, in_flight_limit, connect_deadline);
+        Ok(Client { dispatcher: Arc::new(dispatcher) })
     }
 }
 
@@ -248,26 +249,26 @@ fn seed() -> u64 {
     rand::rngs::SysRng.try_next_u64().unwrap_or_default()
 }
 
-fn unreachable(endpoints: &[String], within: Duration, tried: &str) -> Error {
-    let tried = if tried.is_empty() { "no endpoint has responded yet" } else { tried };
+fn connect_error(endpoints: &[String], within: Duration, endpoint_errors: &str) -> Error {
+    let endpoint_errors = if endpoint_errors.is_empty() { "no endpoint has responded yet" } else { endpoint_errors };
     let text = format!(
-        "no topology from {} within {within:?} ({tried}); check the endpoints, and that the cluster is running and initialized",
+        "no topology from {} within {within:?} ({endpoint_errors}); check the endpoints, and that the cluster is running and initialized",
         endpoints.join(", ")
     );
     Error::new(ErrorKind::Unavailable, text)
 }
 
 /// Rejects too many overrides, and shares that would be invalid in a policy.
-fn wishes(overrides: &Overrides) -> Result<(), Error> {
-    if overrides.len() > caps::OVERRIDES {
+fn validate_overrides(overrides: &FallbackOverrides) -> Result<(), Error> {
+    if overrides.len() > caps::FALLBACK_OVERRIDES {
         let text = format!(
             "on_unavailable is set for more than {} policies; set it in the policies themselves",
-            caps::OVERRIDES
+            caps::FALLBACK_OVERRIDES
         );
         return Err(Error::invalid(text));
     }
-    for (policy, wish) in overrides {
-        if let OnUnavailable::Local { share_ppm: Some(share) } = wish
+    for (policy, setting) in overrides {
+        if let OnUnavailable::Local { share_ppm: Some(share) } = setting
             && !(1..=1_000_000).contains(share)
         {
             return Err(Error::invalid(format!(

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 pub(crate) use quorate_core::caps::{
-    COMMANDS_PER_FRAME, KEY_BYTES, LIMITS_PER_CHECK, NODES as FIRST_NODES, POLICY_NAME_BYTES, SESSION_SPAN,
+    COMMANDS_PER_FRAME, KEY_BYTES, LIMITS_PER_CHECK, NODES as BOOTSTRAP_NODES, POLICY_NAME_BYTES, SESSION_SPAN,
 };
 
 /// Maximum frames in flight per shard. Commands that arrive meanwhile are batched into the next frame. More frames cost
@@ -19,19 +19,19 @@ pub(crate) const QUEUED_BYTES: usize = 8 << 20;
 /// Maximum bytes of keys in one frame, which keeps a message well below gRPC's usual 4 MiB limit.
 pub(crate) const FRAME_BYTES: usize = 1 << 20;
 /// Maximum commands and bytes of keys that a new frame preallocates. Up to this, it is sized after the previous frame.
-pub(crate) const FRAME_ROOM: (usize, usize) = (256, 8 << 10);
+pub(crate) const FRAME_PREALLOCATION: (usize, usize) = (256, 8 << 10);
 /// Capacity of the channel that feeds frames to one node's stream.
 pub(crate) const STREAM_FRAMES: usize = 64;
 /// Capacity of the engine's event channel. Stream tasks wait while it is full.
 pub(crate) const EVENTS: usize = 1024;
 /// Maximum extra events that the engine handles before it sends the next frames.
-pub(crate) const EVENTS_AT_ONCE: usize = 256;
+pub(crate) const EVENTS_PER_PASS: usize = 256;
 /// Maximum checks in one `check_many`.
-pub(crate) const CHECKS_AT_ONCE: usize = QUEUED_COMMANDS;
+pub(crate) const CHECKS_PER_BATCH: usize = QUEUED_COMMANDS;
 /// Maximum bytes of the host in a node's address.
 pub(crate) const HOST_BYTES: usize = 253;
 /// Maximum characters of a malformed address that an error message quotes.
-pub(crate) const ADDRESS_SHOWN: usize = 64;
+pub(crate) const ADDRESS_QUOTED_CHARS: usize = 64;
 /// Maximum endpoints that a client can be configured with.
 pub(crate) const ENDPOINTS: usize = 64;
 /// Maximum shards in a topology.
@@ -40,38 +40,38 @@ pub(crate) const SHARDS: usize = 4096;
 pub(crate) const NODES: usize = 1024;
 /// Maximum unknown policy names that are remembered, so that a misspelled name pays [`UNKNOWN_POLICY_TIMEOUT`] only
 /// once.
-pub(crate) const UNKNOWN_NAMES: usize = 256;
+pub(crate) const UNKNOWN_POLICY_NAMES: usize = 256;
 
 /// Slots in the denial cache. A check's hash selects the slot, and a new denial evicts the previous one.
-pub(crate) const DENIALS: usize = 8 * 1024;
+pub(crate) const DENIAL_CACHE_SLOTS: usize = 8 * 1024;
 /// Maximum total bytes of keys in a cached denial. Checks with longer keys always go to the cluster.
-pub(crate) const DENIAL_BYTES: usize = 512;
+pub(crate) const DENIAL_CACHE_KEY_BYTES: usize = 512;
 /// Maximum concurrent background refunds of unused charges. Further charges are not refunded.
-pub(crate) const GIVE_BACKS: usize = 1024;
+pub(crate) const BACKGROUND_REFUNDS: usize = 1024;
 
 /// Time after a shard's last overload rejection at which the congestion window becomes unlimited again.
-pub(crate) const REFUSAL_MEMORY: Duration = Duration::from_secs(1);
+pub(crate) const WINDOW_RESET_TIMEOUT: Duration = Duration::from_secs(1);
 /// Default for the longest time that a denial is cached.
-pub(crate) const DENIAL: Duration = Duration::from_secs(1);
+pub(crate) const DENIAL_CACHE_TTL: Duration = Duration::from_secs(1);
 /// Upper bound on the configured lifetime of a cached denial.
-pub(crate) const DENIAL_MAX: Duration = Duration::from_secs(3600);
+pub(crate) const DENIAL_CACHE_TTL_MAX: Duration = Duration::from_secs(3600);
 /// Default deadline of an `acquire`.
-pub(crate) const ACQUIRE: Duration = Duration::from_secs(10);
+pub(crate) const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum time that an `acquire` gives the cluster to respond, since its last attempt may start right at its deadline.
-pub(crate) const ACQUIRE_ANSWER: Duration = Duration::from_millis(50);
+pub(crate) const ACQUIRE_RESPONSE_TIMEOUT: Duration = Duration::from_millis(50);
 /// Minimum sleep between attempts of an `acquire`: the resolution of tokio's timer.
-pub(crate) const ACQUIRE_PAUSE: Duration = Duration::from_millis(1);
+pub(crate) const ACQUIRE_MIN_BACKOFF: Duration = Duration::from_millis(1);
 /// Deadline of a background refund. Also how long after its own deadline the client waits for the response to a
 /// canceled check, to learn what to refund.
-pub(crate) const GIVE_BACK: Duration = Duration::from_secs(10);
+pub(crate) const BACKGROUND_REFUND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Default deadline of a check.
-pub(crate) const DEADLINE: Duration = Duration::from_millis(50);
+pub(crate) const DEFAULT_DEADLINE: Duration = Duration::from_millis(50);
 /// The part of a deadline that is set aside for waking the caller, capped at an eighth of the deadline. Timers fire up
 /// to a millisecond late, and the woken task has to wait for a core.
-pub(crate) const WAY_BACK: Duration = Duration::from_millis(2);
+pub(crate) const WAKEUP_MARGIN: Duration = Duration::from_millis(2);
 /// Default deadline of a refund, settlement or reset, unless the client's deadline is longer. No request is blocked on
 /// them, and a shard replaces a lost leader within two seconds.
-pub(crate) const OPERATION: Duration = Duration::from_secs(3);
+pub(crate) const OPERATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Default check deadline for a client of the fake cluster. It is long so that tests do not depend on the machine's
 /// speed.
 #[cfg(feature = "testing")]
@@ -79,80 +79,80 @@ pub(crate) const TEST_DEADLINE: Duration = Duration::from_secs(1);
 /// Upper bound on any configured deadline.
 pub(crate) const DEADLINE_MAX: Duration = Duration::from_secs(3600);
 /// Default time that `connect` waits for the first topology.
-pub(crate) const CONNECT: Duration = Duration::from_secs(5);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of one connection attempt.
-pub(crate) const DIAL: Duration = Duration::from_secs(1);
+pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a shard waits for a pending connection before it tries another replica.
-pub(crate) const DIAL_PATIENCE: Duration = Duration::from_millis(50);
+pub(crate) const DIAL_FAILOVER_TIMEOUT: Duration = Duration::from_millis(50);
 /// Default lifetime of a reservation.
-pub(crate) const RESERVATION: Duration = Duration::from_secs(60);
+pub(crate) const RESERVATION_TTL: Duration = Duration::from_secs(60);
 /// Timeout of a frame that opens a session, closes one, or probes a shard. The frame is then sent again.
-pub(crate) const ERRAND: Duration = Duration::from_secs(1);
+pub(crate) const INTERNAL_FRAME_TIMEOUT: Duration = Duration::from_secs(1);
 /// Default deadline of an admin call. It is long because applying policies waits for every shard.
-pub(crate) const ADMIN: Duration = Duration::from_secs(10);
+pub(crate) const ADMIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a read-only admin call waits for one node before it also asks another, unless the deadline is too close. It
 /// is longer than a partitioned node takes to notice the partition.
-pub(crate) const ADMIN_TURN: Duration = Duration::from_millis(1500);
+pub(crate) const ADMIN_HEDGE_DELAY: Duration = Duration::from_millis(1500);
 /// Rounds over all endpoints after which an admin call gives up if no node has responded.
 pub(crate) const ADMIN_ROUNDS: u32 = 3;
 /// Maximum bytes of an admin message.
 pub(crate) const ADMIN_BYTES: usize = 64 << 20;
 /// How long `close` waits for background refunds, and then again for frames in flight.
-pub(crate) const CLOSE: Duration = Duration::from_secs(1);
+pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Upper bound on the first backoff. The bound doubles with each further failure.
 pub(crate) const BACKOFF_FIRST: Duration = Duration::from_millis(5);
 /// Upper bound on any backoff.
 pub(crate) const BACKOFF_MAX: Duration = Duration::from_millis(250);
 /// The client switches to another node for the topology and the policies if a frame gets no response for this long, or
 /// if a response shows that newer ones exist and they do not arrive within this time.
-pub(crate) const PATIENCE: Duration = Duration::from_millis(300);
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_millis(300);
 /// The client switches to another node for the policies if a requested policy stays unknown for this long. The timeout
 /// doubles, up to 16 times this value, while switching does not help.
-pub(crate) const POLICY_PATIENCE: Duration = Duration::from_secs(5);
+pub(crate) const MISSING_POLICY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the known cluster must be silent before the client trusts a single node that reports a cluster restored
 /// from its backup.
-pub(crate) const CLUSTER_LOST: Duration = Duration::from_secs(30);
+pub(crate) const CLUSTER_LOST_TIMEOUT: Duration = Duration::from_secs(30);
 /// A stream with an outstanding frame is closed if it receives nothing for this long.
-pub(crate) const SILENCE: Duration = Duration::from_millis(1500);
+pub(crate) const SILENT_STREAM_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long a check with an unknown policy waits for a newer policy set, in case the policy was applied a moment ago.
-pub(crate) const POLICY_GRACE: Duration = Duration::from_millis(250);
+pub(crate) const UNKNOWN_POLICY_TIMEOUT: Duration = Duration::from_millis(250);
 /// Replaces [`UNKNOWN_POLICY_TIMEOUT`] if that wait has already expired once for the same name and policy set. It is
 /// just long enough for a newly applied policy to reach the client.
-pub(crate) const POLICY_GRACE_AGAIN: Duration = Duration::from_millis(20);
+pub(crate) const UNKNOWN_POLICY_REPEAT_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Maximum attempts per shard that are tracked after their callers gave up, so that their responses still reach the
 /// circuit breaker.
-pub(crate) const GONE_ATTEMPTS: usize = 16;
+pub(crate) const ABANDONED_ATTEMPTS: usize = 16;
 /// Consecutive timed-out checks after which a shard's circuit breaker opens.
 pub(crate) const BREAKER_FAILURES: u32 = 5;
 /// Minimum time between the first and last of the timeouts that open a breaker, because one brief stall fails many
 /// checks at once. The slow-call threshold applies instead if it is longer.
 pub(crate) const BREAKER_WINDOW: Duration = Duration::from_millis(100);
 /// A breaker that reopens within this time after closing needs a trial period, not just one response, to close again.
-pub(crate) const BREAKER_MEMORY: Duration = Duration::from_secs(10);
+pub(crate) const BREAKER_FLAP_WINDOW: Duration = Duration::from_secs(10);
 /// Initial and maximum trial period: how long responses must stay timely before a flapping breaker closes. The period
 /// doubles on each reopening.
 pub(crate) const BREAKER_TRIAL: Duration = Duration::from_millis(100);
 pub(crate) const BREAKER_TRIAL_MAX: Duration = Duration::from_millis(800);
 /// Interval between probes during a breaker's trial period.
-pub(crate) const BREAKER_PROBE: Duration = Duration::from_millis(25);
+pub(crate) const BREAKER_PROBE_INTERVAL: Duration = Duration::from_millis(25);
 /// Maximum keys in the local fallback's table, over all policies.
 pub(crate) const LOCAL_KEYS: u64 = 100_000;
 /// Maximum bytes of sliding logs and reservations in the local fallback's table.
 pub(crate) const LOCAL_LOG_BYTES: u64 = 8 << 20;
 /// Minimum interval between log messages that many requests can trigger, such as degraded decisions of one policy or
 /// errors in a layer.
-pub(crate) const LOG_EVERY: Duration = Duration::from_secs(1);
+pub(crate) const LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout of a false-positive report, and the maximum bytes of its note.
-pub(crate) const REPORT: Duration = Duration::from_secs(5);
-pub(crate) const REPORT_NOTE: usize = 1_024;
+pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const REPORT_NOTE_BYTES: usize = 1_024;
 /// Upper bound on the `retry_after` of a local fallback denial. Outages rarely last longer, and the cluster may then
 /// allow the request.
-pub(crate) const LOCAL_WAIT: Duration = Duration::from_secs(5);
+pub(crate) const LOCAL_RETRY_AFTER_MAX: Duration = Duration::from_secs(5);
 /// Maximum policies whose `on_unavailable` setting the builder can override.
-pub(crate) const OVERRIDES: usize = quorate_core::caps::POLICIES;
+pub(crate) const FALLBACK_OVERRIDES: usize = quorate_core::caps::POLICIES;
 /// Upper bound on the slots of an in-flight limit, and on its waiting callers.
-pub(crate) const CEILING: usize = 1 << 20;
+pub(crate) const IN_FLIGHT_MAX: usize = 1 << 20;
 
 /// Maximum bytes of one part of a composite key. A longer part is replaced by its digest.
 #[cfg(feature = "tower")]
@@ -165,11 +165,11 @@ pub(crate) const KEY_TAG_BYTES: usize = 256;
 pub(crate) const TRUSTED_NETWORKS: usize = 256;
 /// Maximum addresses examined in a forwarding header, from the right.
 #[cfg(feature = "tower")]
-pub(crate) const HOPS: usize = 32;
+pub(crate) const FORWARDED_HOPS: usize = 32;
 /// Maximum bytes of forwarding headers examined, from the right. The element that crosses this limit is examined in
 /// full.
 #[cfg(feature = "tower")]
-pub(crate) const HOPS_BYTES: usize = 64 << 10;
+pub(crate) const FORWARDED_BYTES: usize = 64 << 10;
 /// Maximum keys for verifying signed identities.
 #[cfg(feature = "tower")]
 pub(crate) const SIGNING_KEYS: usize = 16;
@@ -181,28 +181,33 @@ pub(crate) const SIGNING_KEY_ID_BYTES: usize = 32;
 pub(crate) const SIGNING_SECRET_BYTES: usize = 32;
 /// Maximum time until a signed identity expires.
 #[cfg(feature = "tower")]
-pub(crate) const SIGNED_LIFE: Duration = Duration::from_secs(24 * 3600);
+pub(crate) const SIGNED_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 /// How far the signer's clock may be ahead of the verifier's.
 #[cfg(feature = "tower")]
-pub(crate) const SIGNED_SKEW: Duration = Duration::from_secs(60);
+pub(crate) const SIGNED_CLOCK_SKEW: Duration = Duration::from_secs(60);
 /// Maximum bytes of a signed identity's header value.
 #[cfg(feature = "tower")]
 pub(crate) const SIGNED_BYTES: usize = 2 << 10;
 /// The `Retry-After` that a layer sends if the cluster is unavailable.
 #[cfg(feature = "tower")]
-pub(crate) const RETRY_UNAVAILABLE: Duration = Duration::from_secs(1);
+pub(crate) const UNAVAILABLE_RETRY_AFTER: Duration = Duration::from_secs(1);
 #[cfg(feature = "tower")]
 const _: () = assert!(3 * KEY_PART_BYTES + 2 <= KEY_BYTES && KEY_TAG_BYTES + 2 <= KEY_PART_BYTES);
 #[cfg(feature = "tower")]
 const _: () = assert!(2 * KEY_BYTES <= SIGNED_BYTES);
 const _: () = assert!(FRAMES_IN_FLIGHT <= STREAM_FRAMES && (FRAMES_IN_FLIGHT as u64) < SESSION_SPAN);
 const _: () = assert!(LIMITS_PER_CHECK * KEY_BYTES <= FRAME_BYTES && FRAME_BYTES <= QUEUED_BYTES);
-const _: () = assert!(DENIALS.is_power_of_two() && DENIAL.as_micros() <= DENIAL_MAX.as_micros());
-const _: () = assert!(ACQUIRE.as_micros() <= DEADLINE_MAX.as_micros());
-const _: () = assert!(PATIENCE.as_micros() < SILENCE.as_micros());
 const _: () =
-    assert!(BACKOFF_FIRST.as_micros() < DEADLINE.as_micros() && BACKOFF_FIRST.as_micros() < BACKOFF_MAX.as_micros());
-const _: () = assert!(DEADLINE.as_micros() < OPERATION.as_micros() && BACKOFF_MAX.as_micros() < OPERATION.as_micros());
-const _: () = assert!(BREAKER_PROBE.as_micros() < BREAKER_TRIAL.as_micros());
-const _: () = assert!(CEILING < tokio::sync::Semaphore::MAX_PERMITS && CEILING < u32::MAX as usize);
-const _: () = assert!(RESERVATION.as_micros() <= quorate_core::caps::RESERVATION.0 as u128);
+    assert!(DENIAL_CACHE_SLOTS.is_power_of_two() && DENIAL_CACHE_TTL.as_micros() <= DENIAL_CACHE_TTL_MAX.as_micros());
+const _: () = assert!(ACQUIRE_TIMEOUT.as_micros() <= DEADLINE_MAX.as_micros());
+const _: () = assert!(STALL_TIMEOUT.as_micros() < SILENT_STREAM_TIMEOUT.as_micros());
+const _: () = assert!(
+    BACKOFF_FIRST.as_micros() < DEFAULT_DEADLINE.as_micros() && BACKOFF_FIRST.as_micros() < BACKOFF_MAX.as_micros()
+);
+const _: () = assert!(
+    DEFAULT_DEADLINE.as_micros() < OPERATION_TIMEOUT.as_micros()
+        && BACKOFF_MAX.as_micros() < OPERATION_TIMEOUT.as_micros()
+);
+const _: () = assert!(BREAKER_PROBE_INTERVAL.as_micros() < BREAKER_TRIAL.as_micros());
+const _: () = assert!(IN_FLIGHT_MAX < tokio::sync::Semaphore::MAX_PERMITS && IN_FLIGHT_MAX < u32::MAX as usize);
+const _: () = assert!(RESERVATION_TTL.as_micros() <= quorate_core::caps::RESERVATION.0 as u128);

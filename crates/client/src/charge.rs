@@ -4,8 +4,8 @@ use quorate_core::{Answer, Cost, PlaceAnswer, PolicyId, Receipt, Stamp};
 use quorate_proto::convert::ChargeRef;
 
 use crate::decision::Decision;
-use crate::pack::span;
-use crate::routes::ClusterMark;
+use crate::pack::to_micros;
+use crate::routes::ClusterTag;
 
 /// The units that an allowed check charged. Pass it to [`Client::refund`](crate::Client::refund) to return them.
 ///
@@ -22,46 +22,52 @@ use crate::routes::ClusterMark;
 #[must_use = "a charge that is not refunded stays charged"]
 pub struct Charge {
     /// One entry per shard that charged. Empty if nothing was charged.
-    pub(crate) parts: Vec<Part>,
+    pub(crate) parts: Vec<ShardCharge>,
 }
 
 /// The limits that one shard charged in one command.
 #[derive(Debug)]
-pub(crate) struct Part {
+pub(crate) struct ShardCharge {
     /// The cluster that issued the receipt. Another cluster may have issued an identical one.
-    pub(crate) cluster: ClusterMark,
+    pub(crate) cluster: ClusterTag,
     pub(crate) receipt: Receipt,
-    pub(crate) items: Vec<Item>,
+    pub(crate) items: Vec<LimitCharge>,
 }
 
 #[derive(Debug)]
-pub(crate) struct Item {
+pub(crate) struct LimitCharge {
     pub(crate) policy: PolicyId,
     pub(crate) key: Box<[u8]>,
     pub(crate) cost: Cost,
     /// Identifies the slot taken in a leaky bucket's queue. `None` for other algorithms.
     pub(crate) mark: Option<i128>,
     /// The time at which the limit has fully recovered from this charge, if nothing else is charged meanwhile.
-    pub(crate) over: Stamp,
+    pub(crate) recovered_at: Stamp,
 }
 
 impl Charge {
     /// Returns the receipt of each shard that charged.
-    pub fn receipts(&self) -> impl Iterator<Item = &Receipt> {
+    pub fn receipts(&self) -> impl Iterator<LimitCharge = &Receipt> {
         self.parts.iter().map(|part| &part.receipt)
     }
 
-    pub(crate) fn of(decision: &Decision) -> Option<Charge> {
-        if decision.taken {
+    pub(crate) fn from_decision(decision: &Decision) -> Option<Charge> {
+        if decision.charge_taken {
             return None;
         }
-        let mut parts: Vec<Part> = Vec::new();
+        let mut parts: Vec<ShardCharge> = Vec::new();
         for one in decision.limits.iter().filter(|one| one.charged) {
-            let over = one.receipt.stamp.saturating_add(span(one.reset_after));
-            let item = Item { policy: one.id, key: one.key.as_bytes().into(), cost: one.cost(), mark: one.mark, over };
+            let recovered_at = one.receipt.stamp.saturating_add(to_micros(one.reset_after));
+            let item = LimitCharge {
+                policy: one.id,
+                key: one.key.as_bytes().into(),
+                cost: one.cost(),
+                mark: one.mark,
+                recovered_at,
+            };
             match parts.iter_mut().find(|part| part.receipt == one.receipt) {
                 Some(part) => part.items.push(item),
-                None => parts.push(Part { cluster: one.cluster, receipt: one.receipt, items: vec![item] }),
+                None => parts.push(ShardCharge { cluster: one.cluster, receipt: one.receipt, items: vec![item] }),
             }
         }
         (!parts.is_empty()).then_some(Charge { parts })
@@ -72,11 +78,11 @@ impl Charge {
 /// charge was already taken.
 impl From<Decision> for Charge {
     fn from(decision: Decision) -> Self {
-        Charge::of(&decision).unwrap_or(Charge { parts: Vec::new() })
+        Charge::from_decision(&decision).unwrap_or(Charge { parts: Vec::new() })
     }
 }
 
-impl Part {
+impl ShardCharge {
     /// Returns the result of a refund that changed nothing.
     pub(crate) fn not_undone(&self) -> PlaceAnswer {
         PlaceAnswer { place: 0, receipt: self.receipt, answer: Answer::Undone(0) }
@@ -87,7 +93,7 @@ impl Part {
     /// expires.
     pub(crate) fn is_undone(&self, refund: &PlaceAnswer) -> bool {
         let Answer::Undone(undone) = refund.answer else { return false };
-        let may_stay = |item: &Item| item.mark.is_some() && refund.receipt.stamp < item.over;
+        let may_stay = |item: &LimitCharge| item.mark.is_some() && refund.receipt.stamp < item.recovered_at;
         usize::from(undone) == self.items.len() || !self.items.iter().any(may_stay)
     }
 
@@ -116,9 +122,15 @@ mod tests {
     #[test]
     fn leaky_bucket_slot_is_released_by_refund_or_expiry() {
         let (policy, cost) = (PolicyId(1), Cost::ONE);
-        let item = |mark, over| Item { policy, key: Box::default(), cost, mark, over: Stamp(over) };
+        let item = |mark, recovered_at| LimitCharge {
+            policy,
+            key: Box::default(),
+            cost,
+            mark,
+            recovered_at: Stamp(recovered_at),
+        };
         let items = vec![item(Some(7), 1_000), item(None, 9_000)];
-        let part = Part { cluster: ClusterMark::default(), receipt: Receipt::default(), items };
+        let part = ShardCharge { cluster: ClusterTag::default(), receipt: Receipt::default(), items };
         let is_undone = |at, answer| {
             let receipt = Receipt { stamp: Stamp(at), ..Receipt::default() };
             part.is_undone(&PlaceAnswer { place: 0, receipt, answer })

@@ -14,16 +14,16 @@ use tokio::task::coop::poll_proceed;
 use tokio::time::Instant;
 
 use crate::caps;
-use crate::ceiling::Place;
-use crate::client::{Client, decision};
+use crate::client::{Client, into_decision};
 use crate::decision::Decision;
-use crate::denials::Before;
+use crate::denials::CacheMiss;
 use crate::error::Error;
-use crate::fallback::{Fallback, Manner};
-use crate::gather::Gathering;
-use crate::observe::{self, Begun};
-use crate::question::Question;
-use crate::queue::{Awaited, Failure, Outcome};
+use crate::fallback::{Fallback, FallbackOptions};
+use crate::gather::BatchReceiver;
+use crate::in_flight_limit::InFlightGuard;
+use crate::observe::{self, StartTime};
+use crate::queue::{Failure, Outcome, OutcomeReceiver};
+use crate::spec::CheckSpec;
 
 /// A rate-limit check, which resolves to a [`Decision`]. Created by [`Client::check`](crate::Client::check),
 /// [`Client::check_all`](crate::Client::check_all) and [`Client::peek`](crate::Client::peek); nothing is sent until it
@@ -53,36 +53,36 @@ use crate::queue::{Awaited, Failure, Outcome};
 #[must_use = "a check does nothing until it is awaited"]
 pub struct Check<'a> {
     client: &'a Client,
-    question: Question<'a>,
-    manner: Manner,
+    spec: CheckSpec<'a>,
+    options: FallbackOptions,
     state: State<'a>,
     /// The slot held under the client's in-flight limit, if the client has one.
-    place: Option<Place>,
+    guard: Option<InFlightGuard>,
     /// Set on the first poll, for the latency metric.
-    begun: Option<Begun>,
+    start: Option<StartTime>,
     /// The tracing span, if a subscriber has enabled it.
     span: Option<Box<tracing::Span>>,
 }
 
 impl<'a> Check<'a> {
     #[inline]
-    pub(crate) fn new(client: &'a Client, question: Question<'a>) -> Self {
-        let state = State::Made(None);
-        Check { client, question, manner: Manner::default(), state, place: None, begun: None, span: None }
+    pub(crate) fn new(client: &'a Client, spec: CheckSpec<'a>) -> Self {
+        let state = State::Unpolled(None);
+        Check { client, spec, options: FallbackOptions::default(), state, guard: None, start: None, span: None }
     }
 
     /// Sets the cost of every limit in this check, in units from 0 to 10^12. The default is 1. A cost of 0 is always
     /// allowed and only reports the limit's state.
     #[inline]
     pub fn cost(mut self, units: u64) -> Self {
-        self.question.limits.iter_mut().for_each(|limit| limit.cost = units);
+        self.spec.limits.iter_mut().for_each(|limit| limit.cost = units);
         self
     }
 
     /// For a leaky bucket, denies the check if its [`delay`](Decision::delay) would be longer than `wait`.
     #[inline]
     pub fn max_delay(mut self, wait: Duration) -> Self {
-        self.question.max_delay = Some(wait);
+        self.spec.max_delay = Some(wait);
         self
     }
 
@@ -94,7 +94,7 @@ impl<'a> Check<'a> {
     /// workers. To give requests more time, raise the client's deadline instead.
     #[inline]
     pub fn deadline(mut self, deadline: Duration) -> Self {
-        self.state = State::Made(Some(deadline));
+        self.state = State::Unpolled(Some(deadline));
         self
     }
 
@@ -102,64 +102,64 @@ impl<'a> Check<'a> {
     /// policies and of the builder.
     #[inline]
     pub fn on_unavailable(mut self, fallback: Fallback) -> Self {
-        self.manner.fallback = Some(fallback);
+        self.options.fallback = Some(fallback);
         self
     }
 }
 
 enum State<'a> {
     /// Not polled yet. Holds the deadline, if the caller set one.
-    Made(Option<Duration>),
+    Unpolled(Option<Duration>),
     /// Waiting for a slot under the client's in-flight limit.
-    Entering(Asked, BoxFuture<'a, Result<Place, Error>>),
+    WaitingForSlot(CheckContext, BoxFuture<'a, Result<InFlightGuard, Error>>),
     /// Queued as a single command, and waiting for the response.
-    Waiting(Asked, Awaited),
+    Queued(CheckContext, OutcomeReceiver),
     /// The first attempt was not executed, or the check spans several shards. This is rare, so a boxed future is
     /// acceptable.
-    Detour(BoxFuture<'a, (Result<Decision, Error>, Question<'a>)>),
+    SlowPath(BoxFuture<'a, (Result<Decision, Error>, CheckSpec<'a>)>),
 }
 
 /// The settings of a check that missed the denial cache and goes to the cluster.
 #[derive(Clone)]
-struct Asked {
+struct CheckContext {
     deadline: Instant,
-    manner: Manner,
-    before: Option<Before>,
+    options: FallbackOptions,
+    miss: Option<CacheMiss>,
 }
 
-impl Asked {
+impl CheckContext {
     /// Runs the slow path, for a check that spans several shards or whose first attempt ended in `failed`. Caches a
     /// denial.
     async fn decide(
         self,
         client: &Client,
-        question: &mut Question<'_>,
+        spec: &mut CheckSpec<'_>,
         failed: Option<Failure>,
     ) -> Result<Decision, Error> {
-        let decided = client.inner.decide(question, self.deadline, self.manner, failed).await;
-        decided.inspect(|decision| client.inner.remember(self.before.as_ref(), question, decision))
+        let decided = client.dispatcher.decide(spec, self.deadline, self.options, failed).await;
+        decided.inspect(|decision| client.dispatcher.cache_denial(self.miss.as_ref(), spec, decision))
     }
 
     /// Like [`decide`](Self::decide), but owns the spec and returns it, because the fallback may still need it.
-    async fn detour<'a>(
+    async fn slow_path<'a>(
         self,
         client: &Client,
-        mut question: Question<'a>,
+        mut spec: CheckSpec<'a>,
         failed: Option<Failure>,
-    ) -> (Result<Decision, Error>, Question<'a>) {
-        (self.decide(client, &mut question, failed).await, question)
+    ) -> (Result<Decision, Error>, CheckSpec<'a>) {
+        (self.decide(client, &mut spec, failed).await, spec)
     }
 
     /// Converts the shard's response to a decision, and caches it if it is a denial.
-    fn hear(&self, client: &Client, question: &mut Question<'_>, answer: &PlaceAnswer) -> Result<Decision, Error> {
-        let decided = decision(answer, question);
-        decided.inspect(|decision| client.inner.remember(self.before.as_ref(), question, decision))
+    fn on_response(&self, client: &Client, spec: &mut CheckSpec<'_>, answer: &PlaceAnswer) -> Result<Decision, Error> {
+        let decided = into_decision(answer, spec);
+        decided.inspect(|decision| client.dispatcher.cache_denial(self.miss.as_ref(), spec, decision))
     }
 }
 
 impl std::fmt::Debug for Check<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Check").field("spec", &self.question).finish_non_exhaustive()
+        f.debug_struct("Check").field("spec", &self.spec).finish_non_exhaustive()
     }
 }
 
@@ -168,53 +168,53 @@ impl Future for Check<'_> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
-        let mut turn = None;
-        if let State::Made(_) = this.state {
+        let mut budget = None;
+        if let State::Unpolled(_) = this.state {
             // Consume cooperative budget, so that a loop of checks served from the denial cache still yields to other
             // tasks. Later polls wait on tokio primitives, which do that themselves.
-            turn = Some(std::task::ready!(poll_proceed(cx)));
-            this.begun = Some(observe::begin());
-            this.span = observe::span(&this.question);
+            budget = Some(std::task::ready!(poll_proceed(cx)));
+            this.start = Some(observe::start_timer());
+            this.span = observe::span(&this.spec);
         }
         let polled = match this.span.take() {
-            None => this.poll_end(cx),
+            None => this.poll_finished(cx),
             Some(span) => {
-                let polled = span.in_scope(|| this.poll_end(cx));
+                let polled = span.in_scope(|| this.poll_finished(cx));
                 this.span = Some(span);
                 polled
             }
         };
-        if let (Some(turn), true) = (turn, polled.is_ready()) {
-            turn.made_progress();
+        if let (Some(budget), true) = (budget, polled.is_ready()) {
+            budget.made_progress();
         }
         polled
     }
 }
 
 impl<'a> Check<'a> {
-    fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<Result<Decision, Error>> {
+    fn poll_finished(&mut self, cx: &mut Context<'_>) -> Poll<Result<Decision, Error>> {
         let result = std::task::ready!(self.poll_answer(cx));
-        self.place = None;
-        let begun = self.begun.unwrap_or_else(observe::begin);
-        Poll::Ready(self.client.inner.conclude(&mut self.question, self.manner, begun, result))
+        self.guard = None;
+        let start = self.start.unwrap_or_else(observe::start_timer);
+        Poll::Ready(self.client.dispatcher.finish_check(&mut self.spec, self.options, start, result))
     }
 
-    fn detour(&mut self, asked: Asked, failed: Option<Failure>) -> State<'a> {
-        State::Detour(asked.detour(self.client, std::mem::take(&mut self.question), failed).boxed())
+    fn slow_path(&mut self, context: CheckContext, failed: Option<Failure>) -> State<'a> {
+        State::SlowPath(context.slow_path(self.client, std::mem::take(&mut self.spec), failed).boxed())
     }
 
     /// Queues the check and returns the next state, or returns the final error if the check is rejected and should not
     /// be retried.
-    fn send(&mut self, asked: Asked) -> Result<State<'a>, Error> {
-        let inner = &self.client.inner;
-        if inner.is_split(&self.question) {
-            return Ok(self.detour(asked, None));
+    fn send(&mut self, context: CheckContext) -> Result<State<'a>, Error> {
+        let dispatcher = &self.client.dispatcher;
+        if dispatcher.is_multi_shard(&self.spec) {
+            return Ok(self.slow_path(context, None));
         }
-        match inner.submit(&mut self.question, asked.deadline) {
-            Ok(outcome) => Ok(State::Waiting(asked, outcome)),
-            Err(failure) => match inner.given_up(asked.deadline, failure) {
+        match dispatcher.submit(&mut self.spec, context.deadline) {
+            Ok(outcome) => Ok(State::Queued(context, outcome)),
+            Err(failure) => match dispatcher.give_up_or_retry(context.deadline, failure) {
                 Ok(error) => Err(error),
-                Err(failure) => Ok(self.detour(asked, Some(failure))),
+                Err(failure) => Ok(self.slow_path(context, Some(failure))),
             },
         }
     }
@@ -224,43 +224,51 @@ impl<'a> Check<'a> {
         let this = self;
         loop {
             this.state = match &mut this.state {
-                State::Made(deadline) => {
-                    this.question.validate()?;
-                    let (inner, now) = (&this.client.inner, Instant::now());
-                    let before = match inner.recall(&mut this.question, now) {
+                State::Unpolled(deadline) => {
+                    this.spec.validate()?;
+                    let (dispatcher, now) = (&this.client.dispatcher, Instant::now());
+                    let miss = match dispatcher.cached_denial(&mut this.spec, now) {
                         Ok(denial) => return Poll::Ready(Ok(denial)),
-                        Err(before) => before,
+                        Err(miss) => miss,
                     };
-                    let asked = Asked { deadline: inner.deadline_from(now, *deadline), manner: this.manner, before };
-                    match inner.ceiling.as_ref().map(|ceiling| (ceiling.try_enter(), ceiling)) {
-                        Some((None, ceiling)) => {
-                            let place = ceiling.wait(asked.deadline)?;
-                            State::Entering(asked, place)
+                    let context = CheckContext {
+                        deadline: dispatcher.deadline_from(now, *deadline),
+                        options: this.options,
+                        miss,
+                    };
+                    match dispatcher
+                        .in_flight_limit
+                        .as_ref()
+                        .map(|in_flight_limit| (in_flight_limit.try_enter(), in_flight_limit))
+                    {
+                        Some((None, in_flight_limit)) => {
+                            let guard = in_flight_limit.wait(context.deadline)?;
+                            State::WaitingForSlot(context, guard)
                         }
                         entered => {
-                            this.place = entered.and_then(|(place, _)| place);
-                            this.send(asked)?
+                            this.guard = entered.and_then(|(guard, _)| guard);
+                            this.send(context)?
                         }
                     }
                 }
-                State::Entering(asked, enter) => {
-                    this.place = Some(std::task::ready!(enter.poll_unpin(cx))?);
-                    let asked = asked.clone();
-                    this.send(asked)?
+                State::WaitingForSlot(context, enter) => {
+                    this.guard = Some(std::task::ready!(enter.poll_unpin(cx))?);
+                    let context = context.clone();
+                    this.send(context)?
                 }
-                State::Waiting(asked, outcome) => match std::task::ready!(outcome.poll_unpin(cx)) {
-                    Ok(answer) => return Poll::Ready(asked.hear(this.client, &mut this.question, &answer)),
-                    Err(failure) => match this.client.inner.given_up(asked.deadline, failure) {
+                State::Queued(context, outcome) => match std::task::ready!(outcome.poll_unpin(cx)) {
+                    Ok(answer) => return Poll::Ready(context.on_response(this.client, &mut this.spec, &answer)),
+                    Err(failure) => match this.client.dispatcher.give_up_or_retry(context.deadline, failure) {
                         Ok(error) => return Poll::Ready(Err(error)),
                         Err(failure) => {
-                            let asked = asked.clone();
-                            this.detour(asked, Some(failure))
+                            let context = context.clone();
+                            this.slow_path(context, Some(failure))
                         }
                     },
                 },
-                State::Detour(ask) => {
-                    let (result, question) = std::task::ready!(ask.poll_unpin(cx));
-                    this.question = question;
+                State::SlowPath(run) => {
+                    let (result, spec) = std::task::ready!(run.poll_unpin(cx));
+                    this.spec = spec;
                     return Poll::Ready(result);
                 }
             };
@@ -286,14 +294,14 @@ impl<'a> Check<'a> {
 #[must_use = "checks do nothing until they are awaited"]
 pub struct CheckMany<'a> {
     client: &'a Client,
-    questions: Vec<Question<'a>>,
+    specs: Vec<CheckSpec<'a>>,
     deadline: Option<Duration>,
-    manner: Manner,
+    options: FallbackOptions,
 }
 
 impl<'a> CheckMany<'a> {
-    pub(crate) fn new(client: &'a Client, questions: Vec<Question<'a>>) -> Self {
-        CheckMany { client, questions, deadline: None, manner: Manner::default() }
+    pub(crate) fn new(client: &'a Client, specs: Vec<CheckSpec<'a>>) -> Self {
+        CheckMany { client, specs, deadline: None, options: FallbackOptions::default() }
     }
 
     /// Sets how long to wait for the decisions, counted from when the batch is awaited. The default is the client's
@@ -306,91 +314,95 @@ impl<'a> CheckMany<'a> {
     /// Overrides the fallback for every check in the batch. See
     /// [`Check::on_unavailable`](crate::Check::on_unavailable).
     pub fn on_unavailable(mut self, fallback: Fallback) -> Self {
-        self.manner.fallback = Some(fallback);
+        self.options.fallback = Some(fallback);
         self
     }
 
-    async fn ask(mut self) -> Vec<Result<Decision, Error>> {
-        let begun = observe::begin();
-        if self.questions.len() > caps::CHECKS_AT_ONCE {
+    async fn run(mut self) -> Vec<Result<Decision, Error>> {
+        let start = observe::start_timer();
+        if self.specs.len() > caps::CHECKS_PER_BATCH {
             let text = format!(
                 "check_many takes at most {} checks; nothing was charged: split the batch",
-                caps::CHECKS_AT_ONCE
+                caps::CHECKS_PER_BATCH
             );
-            return self.questions.iter().map(|_| Err(Error::invalid(text.clone()))).collect();
+            return self.specs.iter().map(|_| Err(Error::invalid(text.clone()))).collect();
         }
         let client = self.client;
-        let deadline = client.inner.deadline_from(Instant::now(), self.deadline);
+        let deadline = client.dispatcher.deadline_from(Instant::now(), self.deadline);
         // The whole batch takes one slot of the in-flight limit.
-        let _place = match client.inner.enter(deadline).await {
-            Ok(place) => place,
-            Err(error) => return self.questions.iter().map(|_| Err(error.again())).collect(),
+        let _guard = match client.dispatcher.enter(deadline).await {
+            Ok(guard) => guard,
+            Err(error) => return self.specs.iter().map(|_| Err(error.duplicate())).collect(),
         };
         // Read the clock again: cached denials may have expired during the wait for a slot.
         let now = Instant::now();
-        let mut results = Vec::with_capacity(self.questions.len());
-        let (mut alone, split) = (Vec::new(), FuturesUnordered::new());
-        for (at, question) in self.questions.iter_mut().enumerate() {
-            results.push(match Way::of(client, question, now, (deadline, self.manner)) {
-                Way::Done(result) => Some(result),
-                Way::Alone(asked) => {
-                    alone.push((at, asked));
+        let mut results = Vec::with_capacity(self.specs.len());
+        let (mut single_shard, split) = (Vec::new(), FuturesUnordered::new());
+        for (at, spec) in self.specs.iter_mut().enumerate() {
+            results.push(match Plan::of(client, spec, now, (deadline, self.options)) {
+                Plan::Done(result) => Some(result),
+                Plan::SingleShard(context) => {
+                    single_shard.push((at, context));
                     None
                 }
-                Way::Split(asked) => {
+                Plan::MultiShard(context) => {
                     // Keep the original spec, because the fallback may need it.
-                    let mut question = question.clone();
-                    split.push(async move { (at, asked.decide(client, &mut question, None).await) });
+                    let mut spec = spec.clone();
+                    split.push(async move { (at, context.decide(client, &mut spec, None).await) });
                     None
                 }
             });
         }
-        let outcomes = self.send(&alone, deadline);
+        let outcomes = self.send(&single_shard, deadline);
         let (outcomes, split) = tokio::join!(outcomes, split.collect::<Vec<_>>());
         for (at, result) in split {
             results[at] = Some(result);
         }
         // Retry the retryable failures concurrently.
-        let again = FuturesUnordered::new();
-        for ((at, asked), outcome) in alone.into_iter().zip(outcomes) {
-            let question = &mut self.questions[at];
+        let retries = FuturesUnordered::new();
+        for ((at, context), outcome) in single_shard.into_iter().zip(outcomes) {
+            let spec = &mut self.specs[at];
             results[at] = match outcome {
-                Ok(answer) => Some(asked.hear(client, question, &answer)),
-                Err(failure) => match client.inner.given_up(asked.deadline, failure) {
+                Ok(answer) => Some(context.on_response(client, spec, &answer)),
+                Err(failure) => match client.dispatcher.give_up_or_retry(context.deadline, failure) {
                     Ok(error) => Some(Err(error)),
                     Err(failure) => {
-                        let mut question = question.clone();
-                        again.push(async move { (at, asked.decide(client, &mut question, Some(failure)).await) });
+                        let mut spec = spec.clone();
+                        retries.push(async move { (at, context.decide(client, &mut spec, Some(failure)).await) });
                         None
                     }
                 },
             };
         }
-        for (at, result) in again.collect::<Vec<_>>().await {
+        for (at, result) in retries.collect::<Vec<_>>().await {
             results[at] = Some(result);
         }
-        let ended = results.into_iter().zip(&mut self.questions).map(|(result, question)| {
+        let check_finished = results.into_iter().zip(&mut self.specs).map(|(result, spec)| {
             let result = result.unwrap_or_else(|| Err(Error::abandoned()));
-            client.inner.conclude(question, self.manner, begun, result)
+            client.dispatcher.finish_check(spec, self.options, start, result)
         });
-        ended.collect()
+        check_finished.collect()
     }
 
     /// Queues the single-shard checks and returns a future for their outcomes. All of them are queued before this
     /// function returns.
-    fn send(&mut self, alone: &[(usize, Asked)], deadline: Instant) -> impl Future<Output = Vec<Outcome>> + use<> {
-        let gathering = (!alone.is_empty()).then(|| {
-            let (gathering, seats) = Gathering::of(alone.len());
-            let inner = &self.client.inner;
-            let routes = inner.shared.routes.load();
-            for ((at, _), seat) in alone.iter().zip(seats) {
-                inner.submit_seat(routes.as_ref(), &mut self.questions[*at], seat, deadline);
+    fn send(
+        &mut self,
+        single_shard: &[(usize, CheckContext)],
+        deadline: Instant,
+    ) -> impl Future<Output = Vec<Outcome>> + use<> {
+        let receiver = (!single_shard.is_empty()).then(|| {
+            let (receiver, result_slots) = BatchReceiver::new(single_shard.len());
+            let dispatcher = &self.client.dispatcher;
+            let routes = dispatcher.engine.routes.load();
+            for ((at, _), result_slot) in single_shard.iter().zip(result_slots) {
+                dispatcher.submit_batched(routes.as_ref(), &mut self.specs[*at], result_slot, deadline);
             }
-            gathering
+            receiver
         });
         async move {
-            match gathering {
-                Some(gathering) => gathering.outcomes().await,
+            match receiver {
+                Some(receiver) => receiver.outcomes().await,
                 None => Vec::new(),
             }
         }
@@ -398,24 +410,31 @@ impl<'a> CheckMany<'a> {
 }
 
 /// The way in which one check of a batch gets its result.
-enum Way {
+enum Plan {
     /// The result is already known: the check is invalid, or its denial was cached.
     Done(Result<Decision, Error>),
     /// The check is one command for one shard.
-    Alone(Asked),
+    SingleShard(CheckContext),
     /// The check spans several shards.
-    Split(Asked),
+    MultiShard(CheckContext),
 }
 
-impl Way {
-    fn of(client: &Client, question: &mut Question<'_>, now: Instant, (deadline, manner): (Instant, Manner)) -> Way {
-        if let Err(error) = question.validate() {
-            return Way::Done(Err(error));
+impl Plan {
+    fn of(
+        client: &Client,
+        spec: &mut CheckSpec<'_>,
+        now: Instant,
+        (deadline, options): (Instant, FallbackOptions),
+    ) -> Plan {
+        if let Err(error) = spec.validate() {
+            return Plan::Done(Err(error));
         }
-        match client.inner.recall(question, now) {
-            Ok(denial) => Way::Done(Ok(denial)),
-            Err(before) if client.inner.is_split(question) => Way::Split(Asked { deadline, manner, before }),
-            Err(before) => Way::Alone(Asked { deadline, manner, before }),
+        match client.dispatcher.cached_denial(spec, now) {
+            Ok(denial) => Plan::Done(Ok(denial)),
+            Err(miss) if client.dispatcher.is_multi_shard(spec) => {
+                Plan::MultiShard(CheckContext { deadline, options, miss })
+            }
+            Err(miss) => Plan::SingleShard(CheckContext { deadline, options, miss }),
         }
     }
 }
@@ -425,6 +444,6 @@ impl<'a> IntoFuture for CheckMany<'a> {
     type IntoFuture = BoxFuture<'a, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        observe::call("check_many", None, self.ask())
+        observe::call("check_many", None, self.run())
     }
 }

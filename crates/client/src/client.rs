@@ -10,31 +10,31 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use crate::acquire::Acquire;
-use crate::again::Again;
 use crate::builder::ClientBuilder;
 use crate::caps;
-use crate::ceiling::{Ceiling, Place};
-use crate::charge::{Charge, Part};
+use crate::charge::{Charge, ShardCharge};
 use crate::check::{Check, CheckMany};
 use crate::decision::Decision;
-use crate::denials::{Before, Denials, Forgetting};
-use crate::engine::Shared;
+use crate::denial_cache::{CacheMiss, DenialCache, InvalidateOnDrop};
+use crate::engine::EngineHandle;
 use crate::error::{Error, ErrorKind};
-use crate::fallback::{Fallbacks, Manner};
-use crate::gather::Seat;
-use crate::giveback::{GiveBacks, Pending};
-use crate::observe::{self, Begun};
+use crate::fallback::{FallbackOptions, Fallbacks};
+use crate::gather::ResultSlot;
+use crate::giveback::{BackgroundRefunds, PendingCheck};
+use crate::in_flight_limit::{InFlightGuard, InFlightLimit};
+use crate::observe::{self, StartTime};
 use crate::operations::{Refund, Reset};
 use crate::pack::Operation;
-use crate::question::{Limit, Question, limit};
-use crate::queue::{Awaited, Failure, Outcome, Queue, Slot};
+use crate::queue::{Failure, Outcome, OutcomeReceiver, Queue, ReplySlot};
 use crate::report;
 use crate::reservation::Reserve;
+use crate::retry::RetryState;
 use crate::routes::Routes;
+use crate::spec::{CheckSpec, Limit, limit};
 use crate::split;
-use crate::throttle::PolicyThrottles;
+use crate::throttle::PolicyLogSamplers;
 use crate::topology::Topology;
-use crate::way::way;
+use crate::way::queue_for;
 use crate::wire::Wire;
 
 /// A client of a Quorate cluster.
@@ -57,32 +57,32 @@ use crate::wire::Wire;
 /// ```
 #[derive(Clone)]
 pub struct Client {
-    pub(crate) inner: Arc<Inner>,
+    pub(crate) dispatcher: Arc<Dispatcher>,
 }
 
-pub(crate) struct Inner {
-    pub(crate) shared: Shared,
+pub(crate) struct Dispatcher {
+    pub(crate) engine: EngineHandle,
     pub(crate) wire: Arc<dyn Wire>,
     /// The time that the cluster has to respond to a check that sets no deadline of its own.
     pub(crate) deadline: Duration,
-    denials: Option<Denials>,
+    denial_cache: Option<DenialCache>,
     fallbacks: Fallbacks,
-    pub(crate) ceiling: Option<Ceiling>,
-    pub(crate) give_backs: GiveBacks,
-    denied: PolicyThrottles,
-    pub(crate) settled_in_vain: PolicyThrottles,
+    pub(crate) in_flight_limit: Option<InFlightLimit>,
+    pub(crate) background_refunds: BackgroundRefunds,
+    denial_log: PolicyLogSamplers,
+    pub(crate) late_settlement: PolicyLogSamplers,
     /// Policy names that were still unknown after a wait for a newer policy set.
-    unknown: Mutex<Unknown>,
+    unknown_policies: Mutex<UnknownPolicies>,
     /// Until this time, calls wait for the first topology. Afterwards they fail immediately for as long as there is
     /// none.
-    patient_until: Instant,
+    connect_deadline: Instant,
 }
 
 /// The error message for a call made before the first topology has arrived.
-const UNHEARD: &str = "no topology received from any endpoint yet; nothing was charged; check the endpoints";
+const NO_TOPOLOGY: &str = "no topology received from any endpoint yet; nothing was charged; check the endpoints";
 
 #[derive(Default)]
-struct Unknown {
+struct UnknownPolicies {
     version: u64,
     names: HashSet<String>,
 }
@@ -129,7 +129,7 @@ impl Client {
     /// # drop(decision); Ok(()) }
     /// # quorate_client::testing::example(f);
     /// ```
-    pub fn check_all<'a>(&'a self, limits: impl IntoIterator<Item = Limit<'a>>) -> Check<'a> {
+    pub fn check_all<'a>(&'a self, limits: impl IntoIterator<LimitCharge = Limit<'a>>) -> Check<'a> {
         Check::new(self, limits.into_iter().collect())
     }
 
@@ -150,13 +150,16 @@ impl Client {
     /// # Ok(()) }
     /// # quorate_client::testing::example(f);
     /// ```
-    pub fn check_many<'a, Q: Into<Question<'a>>>(&'a self, questions: impl IntoIterator<Item = Q>) -> CheckMany<'a> {
-        CheckMany::new(self, questions.into_iter().map(Into::into).collect())
+    pub fn check_many<'a, Q: Into<CheckSpec<'a>>>(
+        &'a self,
+        checks: impl IntoIterator<LimitCharge = Q>,
+    ) -> CheckMany<'a> {
+        CheckMany::new(self, checks.into_iter().map(Into::into).collect())
     }
 
     /// Returns the decision that [`check`](Self::check) would return, without charging anything.
     pub fn peek<'a>(&'a self, policy: &'a str, key: impl Into<String>) -> Check<'a> {
-        Check::new(self, Question::from(limit(policy, key)).peek())
+        Check::new(self, CheckSpec::from(limit(policy, key)).peek())
     }
 
     /// Waits until the limit allows the request, up to a [deadline](Acquire::deadline). Use it for work that should be
@@ -201,7 +204,7 @@ impl Client {
     /// # quorate_client::testing::example(f);
     /// ```
     pub async fn report_false_positive(&self, decision: &Decision, note: &str) -> Result<(), Error> {
-        report::send(&self.inner, decision, note).await
+        report::send(&self.dispatcher, decision, note).await
     }
 
     /// Resets `key` under `policy`, as if it had never been charged.
@@ -246,7 +249,7 @@ impl Client {
 
     /// Like [`check_all`](Self::check_all), but the charge can be corrected once, when the actual cost is known. All
     /// keys must belong to one shard: give them a common hash tag, as in `{acme}` and `{acme}/7`.
-    pub fn reserve_all<'a>(&'a self, limits: impl IntoIterator<Item = Limit<'a>>) -> Reserve<'a> {
+    pub fn reserve_all<'a>(&'a self, limits: impl IntoIterator<LimitCharge = Limit<'a>>) -> Reserve<'a> {
         Reserve::new(self, limits.into_iter().collect())
     }
 
@@ -263,12 +266,12 @@ impl Client {
     /// # quorate_client::testing::example(f);
     /// ```
     pub fn policies(&self) -> PolicySet {
-        self.inner.shared.routes.load().as_ref().map(|routes| routes.policies.set.clone()).unwrap_or_default()
+        self.dispatcher.engine.routes.load().as_ref().map(|routes| routes.policies.set.clone()).unwrap_or_default()
     }
 
     /// Returns the latest topology that this client has received. It is empty until the client has connected.
     pub fn topology(&self) -> Arc<Topology> {
-        self.inner.shared.routes.load().as_ref().map(|routes| routes.topology.clone()).unwrap_or_default()
+        self.dispatcher.engine.routes.load().as_ref().map(|routes| routes.topology.clone()).unwrap_or_default()
     }
 
     /// Returns the shard that owns `key`, or `None` if this client has not received a topology yet.
@@ -283,7 +286,7 @@ impl Client {
     /// # quorate_client::testing::example(f);
     /// ```
     pub fn shard_of(&self, key: &str) -> Option<ShardId> {
-        self.inner.shared.routes.load().as_ref().map(|routes| routes.shard_of(key.as_bytes()))
+        self.dispatcher.engine.routes.load().as_ref().map(|routes| routes.shard_of(key.as_bytes()))
     }
 
     /// Closes this client and all its clones, and returns when the shutdown is complete.
@@ -292,60 +295,60 @@ impl Client {
     /// calls, waits up to a second for those in flight, and closes its sessions. Dropping the last clone does the same
     /// in the background.
     pub async fn close(self) {
-        drop(timeout_at(Instant::now() + caps::CLOSE, self.inner.give_backs.done()).await);
+        drop(timeout_at(Instant::now() + caps::CLOSE_TIMEOUT, self.dispatcher.background_refunds.done()).await);
         let (closed, wait) = oneshot::channel();
-        if self.inner.shared.close.send(closed).await.is_ok() {
+        if self.dispatcher.engine.close.send(closed).await.is_ok() {
             // The sender is dropped without a reply if a clone has already closed the client.
             drop(wait.await);
         }
     }
 }
 
-impl Inner {
+impl Dispatcher {
     /// Creates the dispatcher. Must be called within a tokio runtime.
     pub(crate) fn new(
-        shared: Shared,
+        engine: EngineHandle,
         wire: Arc<dyn Wire>,
         deadline: Duration,
-        denials: Option<Denials>,
+        denial_cache: Option<DenialCache>,
         fallbacks: Fallbacks,
-        ceiling: Option<Ceiling>,
-        patient_until: Instant,
-    ) -> Inner {
-        Inner {
-            shared,
+        in_flight_limit: Option<InFlightLimit>,
+        connect_deadline: Instant,
+    ) -> Dispatcher {
+        Dispatcher {
+            engine,
             wire,
             deadline,
-            denials,
+            denial_cache,
             fallbacks,
-            ceiling,
-            give_backs: GiveBacks::new(),
-            denied: PolicyThrottles::default(),
-            settled_in_vain: PolicyThrottles::default(),
-            unknown: Mutex::default(),
-            patient_until,
+            in_flight_limit,
+            background_refunds: BackgroundRefunds::new(),
+            denial_log: PolicyLogSamplers::default(),
+            late_settlement: PolicyLogSamplers::default(),
+            unknown_policies: Mutex::default(),
+            connect_deadline,
         }
     }
 
     /// Returns the cached denial for a validated check. On a miss, returns the token for
     /// [`cache_denial`](Self::cache_denial), or `None` if the cache does not apply.
     #[inline]
-    pub(crate) fn recall(&self, question: &mut Question<'_>, now: Instant) -> Result<Decision, Option<Before>> {
-        let Some(denials) = &self.denials else { return Err(None) };
-        if question.peek || self.shared.close.is_closed() {
+    pub(crate) fn cached_denial(&self, spec: &mut CheckSpec<'_>, now: Instant) -> Result<Decision, Option<CacheMiss>> {
+        let Some(denial_cache) = &self.denial_cache else { return Err(None) };
+        if spec.peek || self.engine.close.is_closed() {
             return Err(None);
         }
-        let denial = denials.recall(question, &self.shared.in_force, now).map_err(Some)?;
-        observe::denial_remembered(&denial);
+        let denial = denial_cache.get(spec, &self.engine.policy_version, now).map_err(Some)?;
+        observe::denial_cache_hit(&denial);
         Ok(denial)
     }
 
     /// Caches `decision` if it is a cacheable denial.
-    pub(crate) fn remember(&self, before: Option<&Before>, question: &Question<'_>, decision: &Decision) {
-        if let (Some(denials), Some(before)) = (&self.denials, before)
+    pub(crate) fn cache_denial(&self, miss: Option<&CacheMiss>, spec: &CheckSpec<'_>, decision: &Decision) {
+        if let (Some(denial_cache), Some(miss)) = (&self.denial_cache, miss)
             && !decision.allowed
         {
-            denials.remember(before, question, decision);
+            denial_cache.insert(miss, spec, decision);
         }
     }
 
@@ -353,66 +356,66 @@ impl Inner {
     /// caller has already made an attempt, `failed` is the reason why it was not executed.
     pub(crate) async fn decide(
         self: &Arc<Self>,
-        question: &mut Question<'_>,
+        spec: &mut CheckSpec<'_>,
         deadline: Instant,
-        manner: Manner,
+        options: FallbackOptions,
         failed: Option<Failure>,
     ) -> Result<Decision, Error> {
-        let mut again = Again::check(self, deadline);
+        let mut retry = RetryState::for_check(self, deadline);
         if let Some(failure) = failed {
-            again.after(failure).await?;
+            retry.wait_for_retry(failure).await?;
         }
-        self.hear(deadline).await?;
-        if self.is_split(question) {
-            return split::ask(self, question, again, deadline, manner).await;
+        self.wait_for_topology(deadline).await?;
+        if self.is_multi_shard(spec) {
+            return split::ask(self, spec, retry, deadline, options).await;
         }
-        let answer = until_final(again, || self.submit(question, deadline)).await?;
-        decision(&answer, question)
+        let answer = retry_until_final(retry, || self.submit(spec, deadline)).await?;
+        into_decision(&answer, spec)
     }
 
     /// Returns the failure for a call made before the first topology has arrived. It is retryable until the connect
     /// timeout has passed.
-    pub(crate) fn unheard(&self) -> Failure {
-        if self.shared.close.is_closed() {
+    pub(crate) fn no_topology(&self) -> Failure {
+        if self.engine.close.is_closed() {
             return Failure::Final(Error::closed());
         }
-        if Instant::now() >= self.patient_until {
-            return Failure::Final(Error::new(ErrorKind::Unavailable, UNHEARD.to_owned()));
+        if Instant::now() >= self.connect_deadline {
+            return Failure::Final(Error::new(ErrorKind::Unavailable, NO_TOPOLOGY.to_owned()));
         }
-        Failure::Moved(Error::new(ErrorKind::Unavailable, UNHEARD.to_owned()))
+        Failure::StaleRoute(Error::new(ErrorKind::Unavailable, NO_TOPOLOGY.to_owned()))
     }
 
     /// Waits for the first topology, if none has arrived yet.
-    async fn hear(&self, deadline: Instant) -> Result<(), Error> {
-        if self.shared.routes.load().is_some() {
+    async fn wait_for_topology(&self, deadline: Instant) -> Result<(), Error> {
+        if self.engine.routes.load().is_some() {
             return Ok(());
         }
-        match self.unheard() {
-            Failure::Moved(error) => self.changed_since(0, deadline, error).await,
-            Failure::Final(error) | Failure::Refused(error) => Err(error),
+        match self.no_topology() {
+            Failure::StaleRoute(error) => self.wait_for_new_routes(0, deadline, error).await,
+            Failure::Final(error) | Failure::Overloaded(error) => Err(error),
         }
     }
 
     /// Queues a validated check that must be answered by `deadline`, or fails immediately.
-    pub(crate) fn submit(&self, question: &mut Question<'_>, deadline: Instant) -> Result<Awaited, Failure> {
-        self.submit_slot(question, deadline, None, Slot::one)
+    pub(crate) fn submit(&self, spec: &mut CheckSpec<'_>, deadline: Instant) -> Result<OutcomeReceiver, Failure> {
+        self.submit_with_slot(spec, deadline, None, ReplySlot::single)
     }
 
     /// Like [`submit`](Self::submit), with a reply slot made by `slot`. If `ttl` is set, queues a reservation instead
     /// of a check.
-    pub(crate) fn submit_slot(
+    pub(crate) fn submit_with_slot(
         &self,
-        question: &mut Question<'_>,
+        spec: &mut CheckSpec<'_>,
         deadline: Instant,
         ttl: Option<Span>,
-        slot: impl FnOnce(Instant) -> (Slot, Awaited),
-    ) -> Result<Awaited, Failure> {
-        self.put(question, |question, version, queue| {
-            self.admit(question, queue, deadline)?;
+        slot: impl FnOnce(Instant) -> (ReplySlot, OutcomeReceiver),
+    ) -> Result<OutcomeReceiver, Failure> {
+        self.with_queue(spec, |spec, version, queue| {
+            self.admit(spec, queue, deadline)?;
             let (slot, outcome) = slot(deadline);
             match ttl {
-                None => queue.check(question, version, slot),
-                Some(ttl) => queue.operation(&Operation::Reserve { question, ttl }, version, slot),
+                None => queue.check(spec, version, slot),
+                Some(ttl) => queue.operation(&Operation::Reserve { spec, ttl }, version, slot),
             }
             Ok(outcome)
         })
@@ -420,67 +423,67 @@ impl Inner {
 
     /// Like [`submit`](Self::submit), for one check of a batch. The whole batch uses the same `routes`, and the outcome
     /// goes to `result_slot`.
-    pub(crate) fn submit_seat(
+    pub(crate) fn submit_batched(
         &self,
         routes: Option<&Arc<Routes>>,
-        question: &mut Question<'_>,
-        seat: Seat,
+        spec: &mut CheckSpec<'_>,
+        result_slot: ResultSlot,
         deadline: Instant,
     ) {
-        let mut seat = Some(seat);
-        let put = self.put_by(routes, question, |question, version, queue| {
-            self.admit(question, queue, deadline)?;
-            if let Some(seat) = seat.take() {
-                queue.check(question, version, Slot::many(seat, deadline));
+        let mut result_slot = Some(result_slot);
+        let with_queue = self.with_queue_in(routes, spec, |spec, version, queue| {
+            self.admit(spec, queue, deadline)?;
+            if let Some(result_slot) = result_slot.take() {
+                queue.check(spec, version, ReplySlot::batched(result_slot, deadline));
             }
             Ok(())
         });
-        if let (Err(failure), Some(seat)) = (put, seat) {
-            seat.take(Err(failure));
+        if let (Err(failure), Some(result_slot)) = (with_queue, result_slot) {
+            result_slot.fill(Err(failure));
         }
     }
 
     /// Rejects a check if the shard's circuit breaker is open, unless the check is an `acquire` or has a long deadline.
-    fn admit(&self, question: &Question<'_>, queue: &Queue, deadline: Instant) -> Result<(), Failure> {
-        match queue.gate.refusal() {
-            Some(error) if !question.patient && !self.is_patient(deadline) => Err(Failure::Final(error)),
+    fn admit(&self, spec: &CheckSpec<'_>, queue: &Queue, deadline: Instant) -> Result<(), Failure> {
+        match queue.gate.error() {
+            Some(error) if !spec.always_waits && !self.has_long_deadline(deadline) => Err(Failure::Final(error)),
             _ => Ok(()),
         }
     }
 
     /// Returns the error of the circuit breaker of the check's shard, or `None` if the breaker is closed.
-    pub(crate) fn refusal(&self, question: &mut Question<'_>) -> Option<Error> {
-        self.put(question, |_, _, queue| Ok(queue.gate.refusal())).ok().flatten()
+    pub(crate) fn breaker_error(&self, spec: &mut CheckSpec<'_>) -> Option<Error> {
+        self.with_queue(spec, |_, _, queue| Ok(queue.gate.error())).ok().flatten()
     }
 
     /// Takes a slot under the client's in-flight limit, if it has one.
-    pub(crate) async fn enter(&self, deadline: Instant) -> Result<Option<Place>, Error> {
-        let Some(ceiling) = &self.ceiling else { return Ok(None) };
-        match ceiling.try_enter() {
+    pub(crate) async fn enter(&self, deadline: Instant) -> Result<Option<InFlightGuard>, Error> {
+        let Some(in_flight_limit) = &self.in_flight_limit else { return Ok(None) };
+        match in_flight_limit.try_enter() {
             Some(place) => Ok(Some(place)),
-            None => ceiling.wait(deadline)?.await.map(Some),
+            None => in_flight_limit.wait(deadline)?.await.map(Some),
         }
     }
 
     /// Finishes a check: applies the fallback if the cluster was unavailable, then logs and counts the result.
     #[inline]
-    pub(crate) fn conclude(
+    pub(crate) fn finish_check(
         &self,
-        question: &mut Question<'_>,
-        manner: Manner,
-        begun: Begun,
+        spec: &mut CheckSpec<'_>,
+        options: FallbackOptions,
+        start: StartTime,
         result: Result<Decision, Error>,
     ) -> Result<Decision, Error> {
         let result = match result {
-            Err(error) => self.fall_back(question, manner, error),
+            Err(error) => self.fall_back(spec, options, error),
             decided => decided,
         };
         if let Ok(decision) = &result
-            && !(question.peek || question.shadow)
+            && !(spec.peek || spec.shadow)
         {
-            observe::denied(&self.denied, decision);
+            observe::denial_log(&self.denial_log, decision);
         }
-        observe::ended(begun, question, &result);
+        observe::check_finished(start, spec, &result);
         result
     }
 
@@ -488,45 +491,45 @@ impl Inner {
     /// fallback applies.
     pub(crate) fn fall_back(
         &self,
-        question: &mut Question<'_>,
-        manner: Manner,
+        spec: &mut CheckSpec<'_>,
+        options: FallbackOptions,
         error: Error,
     ) -> Result<Decision, Error> {
-        match self.shared.routes.load().as_ref() {
-            Some(routes) => self.fallbacks.decide(routes, &self.shared.time, question, manner, error),
-            None => self.fallbacks.decide_unheard(question, manner, error),
+        match self.engine.routes.load().as_ref() {
+            Some(routes) => self.fallbacks.decide(routes, &self.engine.time, spec, options, error),
+            None => self.fallbacks.decide_without_topology(spec, options, error),
         }
     }
 
     /// Resolves the policies, finds the shard's queue, and calls `go` with the spec, the policy set's version and that
     /// queue.
-    fn put<'q, T>(
+    fn with_queue<'q, T>(
         &self,
-        question: &mut Question<'q>,
-        go: impl FnOnce(&Question<'q>, u64, &Queue) -> Result<T, Failure>,
+        spec: &mut CheckSpec<'q>,
+        go: impl FnOnce(&CheckSpec<'q>, u64, &Queue) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        self.put_by(self.shared.routes.load().as_ref(), question, go)
+        self.with_queue_in(self.engine.routes.load().as_ref(), spec, go)
     }
 
-    fn put_by<'q, T>(
+    fn with_queue_in<'q, T>(
         &self,
         routes: Option<&Arc<Routes>>,
-        question: &mut Question<'q>,
-        go: impl FnOnce(&Question<'q>, u64, &Queue) -> Result<T, Failure>,
+        spec: &mut CheckSpec<'q>,
+        go: impl FnOnce(&CheckSpec<'q>, u64, &Queue) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let Some(routes) = routes else { return Err(self.unheard()) };
-        let queue = way(routes, question)?;
-        go(question, routes.policies.set.version.0, queue)
+        let Some(routes) = routes else { return Err(self.no_topology()) };
+        let queue = queue_for(routes, spec)?;
+        go(spec, routes.policies.set.version.0, queue)
     }
 
     /// Resets the keys of `spec`, and invalidates their cached denials.
-    pub(crate) async fn reset(&self, question: &mut Question<'_>, deadline: Instant) -> Result<PlaceAnswer, Error> {
-        let keys: SmallVec<[Vec<u8>; 1]> = question.limits.iter().map(|limit| limit.key.clone().into_bytes()).collect();
-        let _forgetting = self.forgetting(keys.iter().map(Vec::as_slice));
-        until_final(Again::operation(self, deadline), || {
-            self.put(question, |question, version, queue| {
-                let (slot, outcome) = Slot::one(deadline);
-                queue.operation(&Operation::Reset(question), version, slot);
+    pub(crate) async fn reset(&self, spec: &mut CheckSpec<'_>, deadline: Instant) -> Result<PlaceAnswer, Error> {
+        let keys: SmallVec<[Vec<u8>; 1]> = spec.limits.iter().map(|limit| limit.key.clone().into_bytes()).collect();
+        let _invalidate = self.invalidate_on_drop(keys.iter().map(Vec::as_slice));
+        retry_until_final(RetryState::for_operation(self, deadline), || {
+            self.with_queue(spec, |spec, version, queue| {
+                let (slot, outcome) = ReplySlot::single(deadline);
+                queue.operation(&Operation::Reset(spec), version, slot);
                 Ok(outcome)
             })
         })
@@ -535,21 +538,21 @@ impl Inner {
 
     /// Refunds or settles the charge of one shard. If another cluster made the charge, nothing is sent, because that
     /// cluster's state is gone.
-    pub(crate) async fn operate_at(
+    pub(crate) async fn adjust_charge(
         &self,
-        part: &Part,
+        part: &ShardCharge,
         deadline: Instant,
         operation: Operation<'_, '_>,
     ) -> Result<PlaceAnswer, Error> {
-        if let Some(answer) = self.fallbacks.undo(&operation, &self.shared.time) {
+        if let Some(answer) = self.fallbacks.undo(&operation, &self.engine.time) {
             return Ok(answer);
         }
-        let _forgetting = self.forgetting(part.items.iter().map(|item| &*item.key));
+        let _invalidate = self.invalidate_on_drop(part.items.iter().map(|item| &*item.key));
         let key = part.key();
-        until_final(Again::operation(self, deadline), || {
-            let routes = self.shared.routes.load();
-            let Some(routes) = routes.as_ref() else { return Err(self.unheard()) };
-            let (slot, outcome) = Slot::one(deadline);
+        retry_until_final(RetryState::for_operation(self, deadline), || {
+            let routes = self.engine.routes.load();
+            let Some(routes) = routes.as_ref() else { return Err(self.no_topology()) };
+            let (slot, outcome) = ReplySlot::single(deadline);
             if part.cluster != routes.policies.cluster {
                 slot.answer(Ok(Box::new(part.not_undone())));
                 return Ok(outcome);
@@ -562,74 +565,78 @@ impl Inner {
     }
 
     /// Returns a guard that invalidates the cached denials of `keys` when it is dropped.
-    fn forgetting<'a>(&'a self, keys: impl Iterator<Item = &'a [u8]>) -> Forgetting<'a> {
-        Forgetting { denials: self.denials.as_ref(), keys: keys.collect() }
+    fn forgetting<'a>(&'a self, keys: impl Iterator<LimitCharge = &'a [u8]>) -> InvalidateOnDrop<'a> {
+        InvalidateOnDrop { denial_cache: self.denial_cache.as_ref(), keys: keys.collect() }
     }
 
     /// Returns whether the fallback could allow the check if the cluster does not respond.
-    pub(crate) fn may_grant(&self, question: &Question<'_>, manner: Manner) -> bool {
-        let routes = self.shared.routes.load();
-        routes.as_ref().is_some_and(|routes| self.fallbacks.may_grant(&routes.policies, question, manner))
+    pub(crate) fn may_allow(&self, spec: &CheckSpec<'_>, options: FallbackOptions) -> bool {
+        let routes = self.engine.routes.load();
+        routes.as_ref().is_some_and(|routes| self.fallbacks.may_allow(&routes.policies, spec, options))
     }
 
     /// Runs a validated single-shard check, or a reservation if `ttl` is set. The circuit breaker counts it as timed
     /// out at `overdue_at`. If the future is dropped, the charge is refunded.
-    pub(crate) async fn ask_giving_back(
+    pub(crate) async fn run_refundable(
         self: &Arc<Self>,
-        question: &mut Question<'_>,
+        spec: &mut CheckSpec<'_>,
         deadline: Instant,
-        missed_at: Instant,
+        overdue_at: Instant,
         ttl: Option<Span>,
     ) -> Result<Decision, Error> {
-        let again = if question.patient { Again::operation(self, deadline) } else { Again::check(self, deadline) };
-        let answer = until_final(again, || Pending::submit(self, question, deadline, missed_at, ttl)).await?;
-        decision(&answer, question)
+        let retry = if spec.always_waits {
+            RetryState::for_operation(self, deadline)
+        } else {
+            RetryState::for_check(self, deadline)
+        };
+        let answer = retry_until_final(retry, || PendingCheck::submit(self, spec, deadline, overdue_at, ttl)).await?;
+        into_decision(&answer, spec)
     }
 
     /// Returns a counter that increases each time the routes are replaced.
-    pub(crate) fn changes(&self) -> u64 {
-        *self.shared.changes.borrow()
+    pub(crate) fn routes_version(&self) -> u64 {
+        *self.engine.changes.borrow()
     }
 
     /// Waits for routes newer than version `seen`, and returns `error` if none arrive by `deadline`. For an unknown
     /// policy the wait is much shorter, because the name may simply be wrong.
-    pub(crate) async fn changed_since(&self, seen: u64, deadline: Instant, error: Error) -> Result<(), Error> {
+    pub(crate) async fn wait_for_new_routes(&self, seen: u64, deadline: Instant, error: Error) -> Result<(), Error> {
         let mut until = deadline;
         if error.kind() == ErrorKind::UnknownPolicy {
-            let known = self.is_known_as_unknown(&error);
-            let grace = if known { caps::POLICY_GRACE_AGAIN } else { caps::POLICY_GRACE };
+            let known = self.has_waited_for(&error);
+            let grace = if known { caps::UNKNOWN_POLICY_REPEAT_TIMEOUT } else { caps::UNKNOWN_POLICY_TIMEOUT };
             until = until.min(Instant::now() + grace);
         }
-        let mut changes = self.shared.changes.clone();
+        let mut changes = self.engine.changes.clone();
         match timeout_at(until, changes.wait_for(|changes| *changes > seen)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(Error::closed()),
-            Err(_) if self.shared.routes.load().is_none() => {
-                let tried = self.shared.tried.text();
-                Err(Error::new(ErrorKind::Unavailable, format!("{UNHEARD} ({tried})")))
+            Err(_) if self.engine.routes.load().is_none() => {
+                let endpoint_errors = self.engine.endpoint_errors.summary();
+                Err(Error::new(ErrorKind::Unavailable, format!("{NO_TOPOLOGY} ({endpoint_errors})")))
             }
             Err(_) => {
-                self.remember_as_unknown(&error);
+                self.record_unknown_policy(&error);
                 Err(error)
             }
         }
     }
 
-    fn is_known_as_unknown(&self, error: &Error) -> bool {
-        let unknown = self.unknown.lock().unwrap_or_else(PoisonError::into_inner);
-        unknown.version == self.version() && unknown.names.contains(&error.to_string())
+    fn has_waited_for(&self, error: &Error) -> bool {
+        let unknown_policies = self.unknown_policies.lock().unwrap_or_else(PoisonError::into_inner);
+        unknown_policies.version == self.policy_version() && unknown_policies.names.contains(&error.to_string())
     }
 
     /// Calls `f` with the policy called `name` in the latest policy set, if there is one.
     #[cfg(feature = "tower")]
-    pub(crate) fn of_policy<T>(&self, name: &str, what: impl FnOnce(&quorate_core::Policy) -> T) -> Option<T> {
-        self.shared.routes.load().as_ref().and_then(|routes| routes.policies.named(name)).map(what)
+    pub(crate) fn with_policy<T>(&self, name: &str, what: impl FnOnce(&quorate_core::Policy) -> T) -> Option<T> {
+        self.engine.routes.load().as_ref().and_then(|routes| routes.policies.named(name)).map(what)
     }
 
     /// Logs a warning if the client has a policy set and `policy` is not in it.
     #[cfg(feature = "tower")]
-    pub(crate) fn expect_policy(&self, policy: &str) {
-        if self.shared.routes.load().as_ref().is_some_and(|routes| routes.policies.find(policy).is_none()) {
+    pub(crate) fn warn_if_policy_unknown(&self, policy: &str) {
+        if self.engine.routes.load().as_ref().is_some_and(|routes| routes.policies.find(policy).is_none()) {
             tracing::warn!(
                 policy,
                 "a rate-limit layer uses an unknown policy; its requests are rejected until the policy is applied"
@@ -638,8 +645,8 @@ impl Inner {
     }
 
     /// Warns about `on_unavailable` overrides that name an unknown policy; they have no effect.
-    pub(crate) fn check_overrides(&self) {
-        let routes = self.shared.routes.load();
+    pub(crate) fn warn_about_unknown_overrides(&self) {
+        let routes = self.engine.routes.load();
         let Some(routes) = routes.as_ref() else { return };
         for policy in self.fallbacks.overridden().filter(|name| routes.policies.find(name).is_none()) {
             tracing::warn!(
@@ -649,70 +656,70 @@ impl Inner {
         }
     }
 
-    fn remember_as_unknown(&self, error: &Error) {
+    fn record_unknown_policy(&self, error: &Error) {
         if error.kind() != ErrorKind::UnknownPolicy {
             return;
         }
-        self.shared.miss_policy();
-        let version = self.version();
-        let mut unknown = self.unknown.lock().unwrap_or_else(PoisonError::into_inner);
-        if unknown.version != version || unknown.names.len() >= caps::UNKNOWN_NAMES {
-            *unknown = Unknown { version, names: HashSet::new() };
+        self.engine.report_missing_policy();
+        let version = self.policy_version();
+        let mut unknown_policies = self.unknown_policies.lock().unwrap_or_else(PoisonError::into_inner);
+        if unknown_policies.version != version || unknown_policies.names.len() >= caps::UNKNOWN_POLICY_NAMES {
+            *unknown_policies = UnknownPolicies { version, names: HashSet::new() };
         }
-        unknown.names.insert(error.to_string());
+        unknown_policies.names.insert(error.to_string());
     }
 
-    fn version(&self) -> u64 {
-        self.shared.routes.load().as_ref().map_or(0, |routes| routes.policies.set.version.0)
+    fn policy_version(&self) -> u64 {
+        self.engine.routes.load().as_ref().map_or(0, |routes| routes.policies.set.version.0)
     }
 
     /// Returns the deadline for a refund, settlement or reset that starts now. `set` is the caller's own deadline, if
     /// any.
     pub(crate) fn operation_deadline(&self, set: Option<Duration>) -> Instant {
-        Instant::now() + set.map_or(self.deadline.max(caps::OPERATION), answered_within)
+        Instant::now() + set.map_or(self.deadline.max(caps::OPERATION_TIMEOUT), response_timeout)
     }
 
     /// Returns the deadline for a check that starts at `now`. `set` is the caller's own deadline, if any.
     pub(crate) fn deadline_from(&self, now: Instant, set: Option<Duration>) -> Instant {
-        now + set.map_or(self.deadline, answered_within)
+        now + set.map_or(self.deadline, response_timeout)
     }
 }
 
 /// Returns the part of `deadline` that the cluster has to respond in. The rest is a margin for waking the caller in
 /// time.
-pub(crate) fn answered_within(deadline: Duration) -> Duration {
+pub(crate) fn response_timeout(deadline: Duration) -> Duration {
     let deadline = deadline.min(caps::DEADLINE_MAX);
-    deadline - caps::WAY_BACK.min(deadline / 8)
+    deadline - caps::WAKEUP_MARGIN.min(deadline / 8)
 }
 
 /// Calls `submit` repeatedly, as `retry` allows, until there is a response or a final error.
-async fn until_final<F: Future<Output = Outcome>>(
-    mut again: Again<'_>,
+async fn retry_until_final<F: Future<Output = Outcome>>(
+    mut retry: RetryState<'_>,
     mut submit: impl FnMut() -> Result<F, Failure>,
 ) -> Result<PlaceAnswer, Error> {
     loop {
-        again.attempt();
+        retry.start_attempt();
         let outcome = match submit() {
             Ok(outcome) => outcome.await,
             Err(failure) => Err(failure),
         };
         match outcome {
             Ok(answer) => return Ok(*answer),
-            Err(failure) => again.after(failure).await?,
+            Err(failure) => retry.wait_for_retry(failure).await?,
         }
     }
 }
 
 /// Converts the response to a check or a reservation into a [`Decision`].
-pub(crate) fn decision(answer: &PlaceAnswer, question: &mut Question<'_>) -> Result<crate::Decision, Error> {
+pub(crate) fn into_decision(answer: &PlaceAnswer, spec: &mut CheckSpec<'_>) -> Result<crate::Decision, Error> {
     match &answer.answer {
-        Answer::Decision(core) => Ok(crate::Decision::new(answer.receipt, core, question)),
-        other => Err(unexpected(other)),
+        Answer::Decision(core) => Ok(crate::Decision::new(answer.receipt, core, spec)),
+        other => Err(unexpected_response(other)),
     }
 }
 
 /// Returns the error for a response whose type does not match its command.
-pub(crate) fn unexpected(answer: &Answer) -> Error {
+pub(crate) fn unexpected_response(answer: &Answer) -> Error {
     let text = format!(
         "the node sent the wrong type of response ({answer:?}); the call may have been executed; check the node's version"
     );

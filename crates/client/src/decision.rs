@@ -8,8 +8,8 @@ use quorate_core::{Cost, PolicyId, PolicyVersion, Receipt, Span};
 
 use crate::charge::Charge;
 use crate::error::Error;
-use crate::question::Question;
-use crate::routes::{ClusterMark, Known};
+use crate::routes::{ClusterTag, ResolvedPolicy};
+use crate::spec::CheckSpec;
 
 /// The source of a [`Decision`]: the cluster, or a fallback.
 ///
@@ -134,7 +134,7 @@ pub struct Decision {
     /// The result for each limit, in the order of the check. Duplicate limits are merged, and disabled ones are
     /// omitted.
     pub limits: Vec<LimitDecision>,
-    pub(crate) taken: bool,
+    pub(crate) charge_taken: bool,
     pub(crate) cause: Option<Error>,
 }
 
@@ -179,7 +179,7 @@ pub struct LimitDecision {
     pub delay: Option<Duration>,
     /// The log position and timestamp of this limit's decision. Limits on the same shard share one receipt.
     pub receipt: Receipt,
-    pub(crate) cluster: ClusterMark,
+    pub(crate) cluster: ClusterTag,
     pub(crate) id: PolicyId,
     pub(crate) mark: Option<i128>,
 }
@@ -212,8 +212,8 @@ impl Decision {
     /// # quorate_client::testing::example(f);
     /// ```
     pub fn take_charge(&mut self) -> Option<Charge> {
-        let charge = Charge::of(self);
-        self.taken = true;
+        let charge = Charge::from_decision(self);
+        self.charge_taken = true;
         charge
     }
 
@@ -232,7 +232,7 @@ impl Decision {
     /// # Ok(()) }
     /// # quorate_client::testing::example(f);
     /// ```
-    pub fn receipts(&self) -> impl Iterator<Item = &Receipt> {
+    pub fn receipts(&self) -> impl Iterator<LimitCharge = &Receipt> {
         let first = |at: usize, one: &Receipt| self.limits.iter().take(at).all(|other| other.receipt != *one);
         let receipts = self.limits.iter().map(|limit| &limit.receipt).enumerate();
         let none = self.limits.is_empty().then_some(&self.receipt);
@@ -240,19 +240,19 @@ impl Decision {
     }
 
     /// Returns a copy without the refundable charge and without the cause.
-    pub(crate) fn copy(&self) -> Self {
-        Decision { limits: self.limits.clone(), taken: true, cause: None, ..*self }
+    pub(crate) fn clone_without_charge(&self) -> Self {
+        Decision { limits: self.limits.clone(), charge_taken: true, cause: None, ..*self }
     }
 
     /// Caps `retry_after` at `longest`, for the decision and for each of its limits.
-    pub(crate) fn wait_at_most(&mut self, longest: Duration) {
+    pub(crate) fn cap_retry_after(&mut self, longest: Duration) {
         let waits = self.limits.iter_mut().map(|limit| &mut limit.retry_after);
         waits.chain([&mut self.retry_after]).flatten().for_each(|wait| *wait = longest.min(*wait));
     }
 
     /// Copies `limit`, `remaining` and `reset_after` from the limit with the least remaining. Enforced limits come
     /// before shadow ones, and the longest `reset_after` breaks ties.
-    pub(crate) fn tighten(&mut self) {
+    pub(crate) fn summarize_limits(&mut self) {
         let tightest = self.limits.iter().min_by_key(|one| (one.shadow, one.remaining, Reverse(one.reset_after)));
         self.limit = tightest.map_or(u64::MAX, |one| one.limit);
         self.remaining = tightest.map_or(u64::MAX, |one| one.remaining);
@@ -261,14 +261,14 @@ impl Decision {
 
     /// Converts the core's decision to the public type. Moves the keys and resolved policies of the decided limits out
     /// of `spec`.
-    pub(crate) fn new(receipt: Receipt, core: &quorate_core::Decision, asked: &mut Question<'_>) -> Self {
+    pub(crate) fn new(receipt: Receipt, core: &quorate_core::Decision, spec: &mut CheckSpec<'_>) -> Self {
         // Allocate the exact size: `collect` would reserve four elements for a single limit.
         let mut limits: Vec<LimitDecision> = Vec::with_capacity(core.limits.len());
-        limits.extend(core.limits.iter().filter_map(|one| LimitDecision::new(receipt, one, asked)));
+        limits.extend(core.limits.iter().filter_map(|one| LimitDecision::new(receipt, one, spec)));
         let enforced = limits.iter().filter(|limit| !limit.shadow);
         let mut decision = Decision {
             allowed: core.allowed,
-            retry_after: core.retry_after.map(duration),
+            retry_after: core.retry_after.map(to_duration),
             delay: enforced.filter_map(|limit| limit.delay).max().filter(|_| core.allowed),
             shadow_denied: core.shadow_denied,
             degraded: core.degraded,
@@ -277,16 +277,16 @@ impl Decision {
             limits,
             ..Decision::default()
         };
-        decision.tighten();
+        decision.summarize_limits();
         decision
     }
 }
 
 impl LimitDecision {
     /// Returns `None` if the response refers to a limit that is not in `spec`; the caller skips it.
-    fn new(receipt: Receipt, core: &quorate_core::LimitAnswer, asked: &mut Question<'_>) -> Option<Self> {
-        let limit = asked.limits.get_mut(usize::from(core.ordinal))?;
-        let Known { cluster, id, name: policy } = limit.resolved.take()?;
+    fn new(receipt: Receipt, core: &quorate_core::LimitAnswer, spec: &mut CheckSpec<'_>) -> Option<Self> {
+        let limit = spec.limits.get_mut(usize::from(core.ordinal))?;
+        let ResolvedPolicy { cluster, id, name: policy } = limit.resolved.take()?;
         Some(LimitDecision {
             policy,
             key: std::mem::take(&mut limit.key),
@@ -296,9 +296,9 @@ impl LimitDecision {
             cost: limit.cost,
             limit: core.limit,
             remaining: core.remaining,
-            retry_after: core.retry_after.map(duration),
-            reset_after: duration(core.reset_after),
-            delay: core.delay.map(duration),
+            retry_after: core.retry_after.map(to_duration),
+            reset_after: to_duration(core.reset_after),
+            delay: core.delay.map(to_duration),
             receipt,
             cluster,
             id,
@@ -309,7 +309,7 @@ impl LimitDecision {
     /// Returns whether the cluster or the local fallback decided this limit.
     #[cfg(feature = "metrics")]
     pub(crate) fn decided_by(&self) -> DecidedBy {
-        if self.receipt.shard == crate::fallback::LOCAL { DecidedBy::Local } else { DecidedBy::Cluster }
+        if self.receipt.shard == crate::fallback::LOCAL_SHARD { DecidedBy::Local } else { DecidedBy::Cluster }
     }
 
     pub(crate) fn cost(&self) -> Cost {
@@ -317,6 +317,6 @@ impl LimitDecision {
     }
 }
 
-pub(crate) fn duration(span: Span) -> Duration {
+pub(crate) fn to_duration(span: Span) -> Duration {
     Duration::from_micros(u64::try_from(span.0).unwrap_or(0))
 }

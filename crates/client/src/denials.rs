@@ -30,17 +30,17 @@ use tokio::time::Instant;
 
 use crate::caps;
 use crate::decision::{Decision, LimitDecision};
-use crate::question::Question;
-use crate::routes::InForce;
+use crate::routes::CurrentPolicyVersion;
+use crate::spec::CheckSpec;
 use crate::wire::Wire;
 
-pub(crate) struct Denials {
-    most: Duration,
+pub(crate) struct DenialCache {
+    ttl: Duration,
     slots: Box<[Slot]>,
     /// Invalidation counters, indexed by a key's hash. Each refund, reset or settlement by this client increments the
     /// key's counter.
-    given_back: Box<[AtomicU64]>,
-    secret: FixedState,
+    invalidations: Box<[AtomicU64]>,
+    hash_state: FixedState,
     wire: Arc<dyn Wire>,
 }
 
@@ -49,111 +49,116 @@ pub(crate) struct Denials {
 struct Slot {
     /// The hash of the denied check. It is only a filter that lets most other checks skip loading `denial`.
     hash: AtomicU64,
-    denial: ArcSwapOption<Denial>,
+    denial: ArcSwapOption<CachedDenial>,
 }
 
 /// A denial as it was received. Lookups compare against the keys in its limits, and its wait times count from
 /// `received`.
-struct Denial {
+struct CachedDenial {
     decision: Decision,
     max_delay: Option<Duration>,
-    given_back: Counts,
+    invalidations: Counters,
     received: Instant,
     until: Instant,
 }
 
 /// The invalidation counter of each limit's key.
-type Counts = SmallVec<[u64; 1]>;
+type Counters = SmallVec<[u64; 1]>;
 
 /// The state captured at a cache miss, before the check is sent. It is needed to cache the response.
 #[derive(Clone, Debug)]
-pub(crate) struct Before {
+pub(crate) struct CacheMiss {
     hash: u64,
-    given_back: Counts,
+    invalidations: Counters,
     asked: Instant,
 }
 
-impl Denials {
+impl DenialCache {
     /// Returns `None` if `ttl` is zero, which disables the cache. The seed keeps an attacker who chooses keys from
     /// choosing slots.
-    pub(crate) fn new(most: Duration, seed: u64, wire: Arc<dyn Wire>) -> Option<Denials> {
-        let most = most.min(caps::DENIAL_MAX);
-        (most > Duration::ZERO).then(|| Denials {
-            most,
-            slots: std::iter::repeat_with(Slot::default).take(caps::DENIALS).collect(),
-            given_back: std::iter::repeat_with(AtomicU64::default).take(caps::DENIALS).collect(),
-            secret: FixedState::with_seed(seed),
+    pub(crate) fn new(ttl: Duration, seed: u64, wire: Arc<dyn Wire>) -> Option<DenialCache> {
+        let ttl = ttl.min(caps::DENIAL_CACHE_TTL_MAX);
+        (ttl > Duration::ZERO).at_insert(|| DenialCache {
+            ttl,
+            slots: std::iter::repeat_with(Slot::default).take(caps::DENIAL_CACHE_SLOTS).collect(),
+            invalidations: std::iter::repeat_with(AtomicU64::default).take(caps::DENIAL_CACHE_SLOTS).collect(),
+            hash_state: FixedState::with_seed(seed),
             wire,
         })
     }
 
     /// Returns the cached denial for `spec`, or on a miss the token to pass to [`insert`](Self::insert).
     #[inline]
-    pub(crate) fn recall(
+    pub(crate) fn get(
         &self,
-        question: &mut Question<'_>,
-        in_force: &InForce,
+        spec: &mut CheckSpec<'_>,
+        policy_version: &CurrentPolicyVersion,
         now: Instant,
-    ) -> Result<Decision, Before> {
+    ) -> Result<Decision, CacheMiss> {
         let now = self.wire.at(now);
-        let before = self.before(question, now);
-        let slot = self.slot(before.hash);
-        if slot.hash.load(Ordering::Acquire) != before.hash {
-            return Err(before);
+        let miss = self.snapshot(spec, now);
+        let slot = self.slot(miss.hash);
+        if slot.hash.load(Ordering::Acquire) != miss.hash {
+            return Err(miss);
         }
         let denial = slot.denial.load();
         match denial.as_ref() {
-            Some(denial) if denial.holds(question, in_force, &before) => Ok(denial.answer(question, now)),
-            _ => Err(before),
+            Some(denial) if denial.matches(spec, policy_version, &miss) => Ok(denial.to_decision(spec, now)),
+            _ => Err(miss),
         }
     }
 
     /// Caches `decision` if it is a denial that the cluster decided in full, with every limit enforced and keys that
     /// are not too long.
-    pub(crate) fn remember(&self, before: &Before, question: &Question<'_>, decision: &Decision) {
+    pub(crate) fn insert(&self, miss: &CacheMiss, spec: &CheckSpec<'_>, decision: &Decision) {
         let bytes: usize = decision.limits.iter().map(|limit| limit.key.len()).sum();
-        let can_be = !decision.allowed
-            && !question.peek
+        let is_cacheable = !decision.allowed
+            && !spec.peek
             && !decision.degraded
             && decision.cause.is_none()
             && !decision.remembered
-            && decision.limits.len() == question.limits.len()
+            && decision.limits.len() == spec.limits.len()
             && decision.limits.iter().all(|limit| !limit.shadow)
-            && bytes <= caps::DENIAL_BYTES;
+            && bytes <= caps::DENIAL_CACHE_KEY_BYTES;
         // The entry expires as soon as any denying limit could allow the check, so that every limit's result stays
         // true.
         let waits = decision.limits.iter().filter(|limit| !limit.allowed).filter_map(|limit| limit.retry_after);
         let wait = waits.min().filter(|_| !quorate_core::planted!(DenialOutlived));
-        let wait = wait.map_or(self.most, |wait| wait.min(self.most));
-        let (received, until) = (self.wire.at(Instant::now()), before.asked + wait);
-        if !can_be || until <= received {
+        let wait = wait.map_or(self.ttl, |wait| wait.min(self.ttl));
+        let (received, until) = (self.wire.at(Instant::now()), miss.asked + wait);
+        if !is_cacheable || until <= received {
             return;
         }
-        let mut decision = decision.copy();
+        let mut decision = decision.clone_without_charge();
         // In a denied multi-shard check, the charges of the shards that allowed it are being refunded.
         decision.limits.iter_mut().for_each(|limit| limit.charged = false);
-        let denial =
-            Denial { decision, max_delay: question.max_delay, given_back: before.given_back.clone(), received, until };
-        let slot = self.slot(before.hash);
+        let denial = CachedDenial {
+            decision,
+            max_delay: spec.max_delay,
+            invalidations: miss.invalidations.clone(),
+            received,
+            until,
+        };
+        let slot = self.slot(miss.hash);
         slot.denial.store(Some(Arc::new(denial)));
-        slot.hash.store(before.hash, Ordering::Release);
+        slot.hash.store(miss.hash, Ordering::Release);
     }
 
     /// Invalidates the denials of `key`, both cached ones and those of checks still in flight, because units may have
     /// been returned to it.
-    pub(crate) fn forget(&self, key: &[u8]) {
-        self.count(self.hash(key)).fetch_add(1, Ordering::AcqRel);
+    pub(crate) fn invalidate(&self, key: &[u8]) {
+        self.counter(self.hash(key)).fetch_add(1, Ordering::AcqRel);
     }
 
     #[inline]
-    fn before(&self, question: &Question<'_>, asked: Instant) -> Before {
-        let (mut all, mut given_back) = (0, Counts::new());
-        for limit in &question.limits {
+    fn snapshot(&self, spec: &CheckSpec<'_>, asked: Instant) -> CacheMiss {
+        let (mut all, mut invalidations) = (0, Counters::new());
+        for limit in &spec.limits {
             // Hash the key once: the intermediate hash selects its invalidation counter, and the final one covers the
             // whole limit.
             let mut hasher = self.hasher();
             hasher.write(limit.key.as_bytes());
-            given_back.push(self.count(hasher.finish()).load(Ordering::Acquire));
+            invalidations.push(self.counter(hasher.finish()).load(Ordering::Acquire));
             hasher.write_u64(all);
             if !quorate_core::planted!(RememberedForAnyCost) {
                 hasher.write_u64(limit.cost);
@@ -161,12 +166,12 @@ impl Denials {
             hasher.write(limit.policy.as_bytes());
             all = hasher.finish();
         }
-        let all = all ^ question.max_delay.map_or(0, |wait| !(wait.as_micros() as u64));
-        Before { hash: all, given_back, asked }
+        let all = all ^ spec.max_delay.map_or(0, |wait| !(wait.as_micros() as u64));
+        CacheMiss { hash: all, invalidations, asked }
     }
 
     fn hasher(&self) -> FoldHasher<'static> {
-        self.secret.build_hasher()
+        self.hash_state.build_hasher()
     }
 
     fn hash(&self, key: &[u8]) -> u64 {
@@ -176,51 +181,55 @@ impl Denials {
     }
 
     fn slot(&self, hash: u64) -> &Slot {
-        &self.slots[hash as usize % caps::DENIALS]
+        &self.slots[hash as usize % caps::DENIAL_CACHE_SLOTS]
     }
 
-    fn count(&self, key: u64) -> &AtomicU64 {
-        &self.given_back[key as usize % caps::DENIALS]
+    fn counter(&self, key: u64) -> &AtomicU64 {
+        &self.invalidations[key as usize % caps::DENIAL_CACHE_SLOTS]
     }
 }
 
-impl Denial {
+impl CachedDenial {
     /// Returns whether this denial is for the same check as `spec` and is still valid.
     #[inline]
-    fn holds(&self, question: &Question<'_>, in_force: &InForce, before: &Before) -> bool {
-        let limits = || self.decision.limits.iter().zip(&question.limits);
+    fn matches(&self, spec: &CheckSpec<'_>, policy_version: &CurrentPolicyVersion, miss: &CacheMiss) -> bool {
+        let limits = || self.decision.limits.iter().zip(&spec.limits);
         // Ignore invalidations of limits that allowed the check: the limits that denied it still do.
-        let mut counts = self.decision.limits.iter().zip(self.given_back.iter().zip(&before.given_back));
-        before.asked < self.until
-            && counts.all(|(limit, (then, now))| limit.allowed || then == now)
-            && self.decision.limits.iter().all(|limit| in_force.is(limit.cluster, self.decision.policy_version))
-            && self.max_delay == question.max_delay
-            && !question.peek
-            && self.decision.limits.len() == question.limits.len()
-            && limits().all(|(is, asked)| {
-                (is.cost == asked.cost || quorate_core::planted!(RememberedForAnyCost))
-                    && is.key == asked.key
-                    && *is.policy == *asked.policy
+        let mut counts = self.decision.limits.iter().zip(self.invalidations.iter().zip(&miss.invalidations));
+        miss.asked < self.until
+            && counts.all(|(limit, (at_insert, now))| limit.allowed || at_insert == now)
+            && self
+                .decision
+                .limits
+                .iter()
+                .all(|limit| policy_version.cached(limit.cluster, self.decision.policy_version))
+            && self.max_delay == spec.max_delay
+            && !spec.peek
+            && self.decision.limits.len() == spec.limits.len()
+            && limits().all(|(cached, asked)| {
+                (cached.cost == asked.cost || quorate_core::planted!(RememberedForAnyCost))
+                    && cached.key == asked.key
+                    && *cached.policy == *asked.policy
             })
     }
 
     /// Returns a copy of the denial, with its wait times reduced by the time since it was received.
     #[inline]
-    fn answer(&self, question: &mut Question<'_>, now: Instant) -> Decision {
+    fn to_decision(&self, spec: &mut CheckSpec<'_>, now: Instant) -> Decision {
         let now = if quorate_core::planted!(RememberedWaitStands) { self.received } else { now };
         let passed = now.saturating_duration_since(self.received);
-        let lessen = |wait: Duration| wait.saturating_sub(passed);
-        let limit = |(is, asked): (&LimitDecision, &mut crate::question::Limit<'_>)| LimitDecision {
-            policy: Arc::clone(&is.policy),
+        let age = |wait: Duration| wait.saturating_sub(passed);
+        let limit = |(cached, asked): (&LimitDecision, &mut crate::spec::Limit<'_>)| LimitDecision {
+            policy: Arc::clone(&cached.policy),
             key: std::mem::take(&mut asked.key),
-            retry_after: is.retry_after.map(lessen),
-            reset_after: lessen(is.reset_after),
-            ..*is
+            retry_after: cached.retry_after.map(age),
+            reset_after: age(cached.reset_after),
+            ..*cached
         };
-        let limits = self.decision.limits.iter().zip(&mut question.limits).map(limit).collect();
+        let limits = self.decision.limits.iter().zip(&mut spec.limits).map(limit).collect();
         Decision {
-            retry_after: self.decision.retry_after.map(lessen),
-            reset_after: lessen(self.decision.reset_after),
+            retry_after: self.decision.retry_after.map(age),
+            reset_after: age(self.decision.reset_after),
             remembered: true,
             limits,
             cause: None,
@@ -230,15 +239,15 @@ impl Denial {
 }
 
 /// Invalidates the cached denials of `keys` when a refund, settlement or reset completes, fails or is canceled.
-pub(crate) struct Forgetting<'a> {
-    pub(crate) denials: Option<&'a Denials>,
+pub(crate) struct InvalidateOnDrop<'a> {
+    pub(crate) denial_cache: Option<&'a DenialCache>,
     pub(crate) keys: SmallVec<[&'a [u8]; 1]>,
 }
 
-impl Drop for Forgetting<'_> {
+impl Drop for InvalidateOnDrop<'_> {
     fn drop(&mut self) {
-        if let Some(denials) = self.denials.filter(|_| !quorate_core::planted!(OwnRefundMissed)) {
-            self.keys.iter().for_each(|key| denials.forget(key));
+        if let Some(denial_cache) = self.denial_cache.filter(|_| !quorate_core::planted!(OwnRefundMissed)) {
+            self.keys.iter().for_each(|key| denial_cache.invalidate(key));
         }
     }
 }

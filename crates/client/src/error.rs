@@ -175,7 +175,7 @@ impl Error {
     }
 
     /// Returns a copy of this error for another call, without the source.
-    pub(crate) fn again(&self) -> Self {
+    pub(crate) fn duplicate(&self) -> Self {
         Error::new(self.0.kind, self.0.message.clone()).charged(self.0.may_have_charged)
     }
 

@@ -10,9 +10,9 @@ use crate::queue::{Failure, Outcome};
 
 /// The shared storage for the outcomes. Filling the last slot wakes the caller.
 #[derive(Debug)]
-struct Gather {
+struct Batch {
     inner: Mutex<Inner>,
-    gone: AtomicBool,
+    canceled: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -25,65 +25,65 @@ struct Inner {
 /// The destination of one outcome. If it is dropped unfilled, it stores an error, so that the caller never waits
 /// forever.
 #[derive(Debug)]
-pub(crate) struct Seat {
-    gather: Arc<Gather>,
+pub(crate) struct ResultSlot {
+    batch: Arc<Batch>,
     at: usize,
-    taken: bool,
+    filled: bool,
 }
 
 /// The caller's end. Dropping it tells the slots that no outcome is awaited any more.
-pub(crate) struct Gathering {
-    gather: Arc<Gather>,
+pub(crate) struct BatchReceiver {
+    batch: Arc<Batch>,
     full: oneshot::Receiver<()>,
 }
 
-impl Gather {
+impl Batch {
     fn lock(&self) -> MutexGuard<'_, Inner> {
         // Poisoning can be ignored: no code under this lock can panic.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Gathering {
+impl BatchReceiver {
     /// Returns a receiver and its `count` result slots. `count` must be at least 1.
-    pub(crate) fn of(seats: usize) -> (Gathering, impl Iterator<Item = Seat>) {
+    pub(crate) fn new(count: usize) -> (BatchReceiver, impl Iterator<LimitCharge = ResultSlot>) {
         let (full, wait) = oneshot::channel();
-        let outcomes = std::iter::repeat_with(|| None).take(seats).collect();
-        let inner = Mutex::new(Inner { outcomes, missing: seats, full: Some(full) });
-        let gather = Arc::new(Gather { inner, gone: AtomicBool::new(false) });
-        let gathering = Gathering { gather: gather.clone(), full: wait };
-        (gathering, (0..seats).map(move |at| Seat { gather: gather.clone(), at, taken: false }))
+        let outcomes = std::iter::repeat_with(|| None).take(count).collect();
+        let inner = Mutex::new(Inner { outcomes, missing: count, full: Some(full) });
+        let batch = Arc::new(Batch { inner, canceled: AtomicBool::new(false) });
+        let receiver = BatchReceiver { batch: batch.clone(), full: wait };
+        (receiver, (0..count).map(move |at| ResultSlot { batch: batch.clone(), at, filled: false }))
     }
 
     /// Waits for all outcomes and returns them in slot order.
     pub(crate) async fn outcomes(mut self) -> Vec<Outcome> {
         // This cannot fail: `self` keeps the sender alive until it has sent.
         drop((&mut self.full).await);
-        let outcomes = std::mem::take(&mut self.gather.lock().outcomes);
+        let outcomes = std::mem::take(&mut self.batch.lock().outcomes);
         outcomes.into_iter().map(|one| one.unwrap_or_else(|| Err(Failure::Final(Error::abandoned())))).collect()
     }
 }
 
-impl Drop for Gathering {
+impl Drop for BatchReceiver {
     fn drop(&mut self) {
-        self.gather.gone.store(true, Ordering::Relaxed);
+        self.batch.canceled.store(true, Ordering::Relaxed);
     }
 }
 
-impl Seat {
+impl ResultSlot {
     pub(crate) fn is_awaited(&self) -> bool {
-        !self.gather.gone.load(Ordering::Relaxed)
+        !self.batch.canceled.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn take(mut self, outcome: Outcome) {
+    pub(crate) fn fill(mut self, outcome: Outcome) {
         self.put(outcome);
     }
 
     fn put(&mut self, outcome: Outcome) {
-        self.taken = true;
-        let mut inner = self.gather.lock();
-        let Some(place @ None) = inner.outcomes.get_mut(self.at) else { return };
-        *place = Some(outcome);
+        self.filled = true;
+        let mut inner = self.batch.lock();
+        let Some(entry @ None) = inner.outcomes.get_mut(self.at) else { return };
+        *entry = Some(outcome);
         inner.missing -= 1;
         if inner.missing == 0
             && let Some(full) = inner.full.take()
@@ -94,9 +94,9 @@ impl Seat {
     }
 }
 
-impl Drop for Seat {
+impl Drop for ResultSlot {
     fn drop(&mut self) {
-        if !self.taken {
+        if !self.filled {
             self.put(Err(Failure::Final(Error::abandoned())));
         }
     }

@@ -27,168 +27,169 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, timeout_at};
 
 use crate::caps;
-use crate::charge::{Charge, Item, Part};
-use crate::client::Inner;
+use crate::charge::{Charge, LimitCharge, ShardCharge};
+use crate::client::Dispatcher;
 use crate::error::Error;
 use crate::pack::Operation;
-use crate::question::{Limit, Question};
-use crate::queue::{Awaited, Failure, Outcome, Slot};
-use crate::routes::ClusterMark;
-use crate::throttle::Throttle;
+use crate::queue::{Failure, Outcome, OutcomeReceiver, ReplySlot};
+use crate::routes::ClusterTag;
+use crate::spec::{CheckSpec, Limit};
+use crate::throttle::LogSampler;
 
 /// Spawns and counts the background refunds.
-pub(crate) struct GiveBacks {
+pub(crate) struct BackgroundRefunds {
     runtime: Handle,
-    under_way: Arc<watch::Sender<usize>>,
+    in_flight: Arc<watch::Sender<usize>>,
     /// Charges that were just abandoned and whose refund task has not started yet.
-    given_up: Mutex<Vec<(Room, Vec<Part>)>>,
-    log: Throttle,
+    abandoned: Mutex<Vec<(RefundPermit, Vec<ShardCharge>)>>,
+    log: LogSampler,
 }
 
 /// Counts as one background refund in flight until it is dropped.
-struct Room(Arc<watch::Sender<usize>>);
+struct RefundPermit(Arc<watch::Sender<usize>>);
 
-impl Drop for Room {
+impl Drop for RefundPermit {
     fn drop(&mut self) {
-        self.0.send_modify(|under_way| *under_way -= 1);
+        self.0.send_modify(|in_flight| *in_flight -= 1);
     }
 }
 
-impl GiveBacks {
+impl BackgroundRefunds {
     /// Creates the state for refunds on the current tokio runtime.
-    pub(crate) fn new() -> GiveBacks {
-        GiveBacks {
+    pub(crate) fn new() -> BackgroundRefunds {
+        BackgroundRefunds {
             runtime: Handle::current(),
-            under_way: Arc::new(watch::Sender::new(0)),
-            given_up: Mutex::default(),
-            log: Throttle::default(),
+            in_flight: Arc::new(watch::Sender::new(0)),
+            abandoned: Mutex::default(),
+            log: LogSampler::default(),
         }
     }
 
     /// Waits until no background refund is in flight.
-    pub(crate) async fn done(&self) {
-        let mut under_way = self.under_way.subscribe();
-        drop(under_way.wait_for(|under_way| *under_way == 0).await);
+    pub(crate) async fn wait_until_idle(&self) {
+        let mut in_flight = self.in_flight.subscribe();
+        drop(in_flight.wait_for(|in_flight| *in_flight == 0).await);
     }
 
     /// Returns a permit for one more background refund, or `None` if the maximum is reached.
-    fn room(&self) -> Option<Room> {
-        let enters = self.under_way.send_if_modified(|under_way| {
-            let has_room = *under_way < caps::GIVE_BACKS;
-            *under_way += usize::from(has_room);
-            has_room
+    fn try_permit(&self) -> Option<RefundPermit> {
+        let admitted = self.in_flight.send_if_modified(|in_flight| {
+            let has_space = *in_flight < caps::BACKGROUND_REFUNDS;
+            *in_flight += usize::from(has_space);
+            has_space
         });
-        enters.then(|| Room(Arc::clone(&self.under_way)))
+        admitted.then(|| RefundPermit(Arc::clone(&self.in_flight)))
     }
 
     /// Like [`try_permit`](Self::try_permit), but logs a warning on failure, because the charge will not be refunded.
-    fn room_or_say(&self) -> Option<Room> {
-        let room = self.room();
-        if room.is_none()
-            && let Some(before) = self.log.pass(Instant::now())
+    fn permit_or_warn(&self) -> Option<RefundPermit> {
+        let permit = self.try_permit();
+        if permit.is_none()
+            && let Some(before) = self.log.sample(Instant::now())
         {
-            let (stay, most) = (before + 1, caps::GIVE_BACKS);
+            let (stay, most) = (before + 1, caps::BACKGROUND_REFUNDS);
             tracing::warn!(
                 stay,
                 most,
                 "too many background refunds are in flight; the charges of canceled calls are not refunded"
             );
         }
-        room
+        permit
     }
 
-    fn given_up(&self) -> MutexGuard<'_, Vec<(Room, Vec<Part>)>> {
-        self.given_up.lock().unwrap_or_else(PoisonError::into_inner)
+    fn abandoned(&self) -> MutexGuard<'_, Vec<(RefundPermit, Vec<ShardCharge>)>> {
+        self.abandoned.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// A queued check that cleans up after cancellation. If it is dropped before it resolves, the check is not sent, or its
 /// charge is refunded.
-pub(crate) struct Pending {
-    inner: Arc<Inner>,
-    cluster: ClusterMark,
+pub(crate) struct PendingCheck {
+    dispatcher: Arc<Dispatcher>,
+    cluster: ClusterTag,
     /// The policy, key and cost of each limit, by ordinal. Empty for a peek, which charges nothing.
-    named: Vec<(PolicyId, Box<[u8]>, Cost)>,
-    gone: Arc<AtomicBool>,
-    outcome: Option<Awaited>,
+    limits: Vec<(PolicyId, Box<[u8]>, Cost)>,
+    canceled: Arc<AtomicBool>,
+    outcome: Option<OutcomeReceiver>,
 }
 
-impl Pending {
+impl PendingCheck {
     /// Queues a validated check, or a reservation if `ttl` is set, or fails immediately. It must be answered by
     /// `deadline`, and the circuit breaker counts it as timed out at `overdue_at`.
     pub(crate) fn submit(
-        inner: &Arc<Inner>,
-        question: &mut Question<'_>,
+        dispatcher: &Arc<Dispatcher>,
+        spec: &mut CheckSpec<'_>,
         deadline: Instant,
-        missed_at: Instant,
+        overdue_at: Instant,
         ttl: Option<Span>,
-    ) -> Result<Pending, Failure> {
-        let gone = Arc::new(AtomicBool::new(false));
-        let slot = |deadline| Slot::returnable(deadline, missed_at, Arc::clone(&gone));
-        let outcome = inner.submit_slot(question, deadline, ttl, slot)?;
-        let named = |limit: &Limit<'_>| (limit.policy_id(), limit.key.as_bytes().into(), limit.units());
-        let named = if question.peek { Vec::new() } else { question.limits.iter().map(named).collect() };
-        let known = question.limits.first().and_then(|limit| limit.resolved.as_ref());
+    ) -> Result<PendingCheck, Failure> {
+        let canceled = Arc::new(AtomicBool::new(false));
+        let slot = |deadline| ReplySlot::refundable(deadline, overdue_at, Arc::clone(&canceled));
+        let outcome = dispatcher.submit_with_slot(spec, deadline, ttl, slot)?;
+        let limits = |limit: &Limit<'_>| (limit.policy_id(), limit.key.as_bytes().into(), limit.units());
+        let limits = if spec.peek { Vec::new() } else { spec.limits.iter().map(limits).collect() };
+        let known = spec.limits.first().and_then(|limit| limit.resolved.as_ref());
         let cluster = known.map(|known| known.cluster).unwrap_or_default();
-        Ok(Pending { inner: Arc::clone(inner), cluster, named, gone, outcome: Some(outcome) })
+        Ok(PendingCheck { dispatcher: Arc::clone(dispatcher), cluster, limits, canceled, outcome: Some(outcome) })
     }
 }
 
-impl Future for Pending {
+impl Future for PendingCheck {
     type Output = Outcome;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Outcome> {
         let Some(outcome) = &mut self.outcome else { return Poll::Ready(Err(Failure::Final(Error::abandoned()))) };
-        let came = ready!(outcome.poll_unpin(cx));
+        let result = ready!(outcome.poll_unpin(cx));
         self.outcome = None;
-        Poll::Ready(came)
+        Poll::Ready(result)
     }
 }
 
-impl Drop for Pending {
+impl Drop for PendingCheck {
     fn drop(&mut self) {
         let Some(mut outcome) = self.outcome.take() else { return };
-        if self.named.is_empty() {
+        if self.limits.is_empty() {
             return;
         }
-        self.gone.store(true, Ordering::Relaxed);
-        let Some(room) = self.inner.give_backs.room_or_say() else { return };
-        let (inner, cluster, named) = (Arc::clone(&self.inner), self.cluster, std::mem::take(&mut self.named));
-        self.inner.give_backs.runtime.spawn(async move {
+        self.canceled.store(true, Ordering::Relaxed);
+        let Some(permit) = self.dispatcher.background_refunds.permit_or_warn() else { return };
+        let (dispatcher, cluster, limits) =
+            (Arc::clone(&self.dispatcher), self.cluster, std::mem::take(&mut self.limits));
+        self.dispatcher.background_refunds.runtime.spawn(async move {
             if let Ok(answer) = (&mut outcome).await
-                && let Some(part) = charged(cluster, *answer, named)
+                && let Some(part) = charge_of(cluster, *answer, limits)
             {
-                inner.give_up(room, vec![part]);
+                dispatcher.refund_in_background(permit, vec![part]);
             }
         });
     }
 }
 
 /// Returns the charge that `answer` reports, if any.
-fn charged(
-    cluster: ClusterMark,
+fn charge_of(
+    cluster: ClusterTag,
     answer: quorate_core::PlaceAnswer,
-    mut named: Vec<(PolicyId, Box<[u8]>, Cost)>,
-) -> Option<Part> {
+    mut limits: Vec<(PolicyId, Box<[u8]>, Cost)>,
+) -> Option<ShardCharge> {
     let (receipt, Answer::Decision(decision)) = (answer.receipt, answer.answer) else { return None };
     let item = |limit: &quorate_core::LimitAnswer| {
-        let (policy, key, cost) = named.get_mut(usize::from(limit.ordinal))?;
-        let over = receipt.stamp.saturating_add(limit.reset_after);
-        Some(Item { policy: *policy, key: std::mem::take(key), cost: *cost, mark: limit.mark, over })
+        let (policy, key, cost) = limits.get_mut(usize::from(limit.ordinal))?;
+        let recovered_at = receipt.stamp.saturating_add(limit.reset_after);
+        Some(LimitCharge { policy: *policy, key: std::mem::take(key), cost: *cost, mark: limit.mark, recovered_at })
     };
     let items: Vec<_> = decision.limits.iter().filter(|limit| limit.charged).filter_map(item).collect();
-    (!items.is_empty()).then_some(Part { cluster, receipt, items })
+    (!items.is_empty()).then_some(ShardCharge { cluster, receipt, items })
 }
 
 /// Refunds its charges when it is dropped, unless [`keep`](Self::keep) was called.
-pub(crate) struct Held {
-    inner: Arc<Inner>,
-    parts: Vec<Part>,
+pub(crate) struct RefundGuard {
+    dispatcher: Arc<Dispatcher>,
+    parts: Vec<ShardCharge>,
 }
 
-impl Held {
-    pub(crate) fn new(inner: &Arc<Inner>, charge: Option<Charge>) -> Held {
-        Held { inner: Arc::clone(inner), parts: charge.map(|charge| charge.parts).unwrap_or_default() }
+impl RefundGuard {
+    pub(crate) fn new(dispatcher: &Arc<Dispatcher>, charge: Option<Charge>) -> RefundGuard {
+        RefundGuard { dispatcher: Arc::clone(dispatcher), parts: charge.map(|charge| charge.parts).unwrap_or_default() }
     }
 
     pub(crate) fn add(&mut self, charge: Option<Charge>) {
@@ -202,74 +203,74 @@ impl Held {
 
     /// Refunds the charges and waits for that until `by`. Returns the receipts of those not known to be refunded by
     /// then. The refund continues in the background if it got a permit.
-    pub(crate) async fn give_back(mut self, by: Instant) -> Vec<Receipt> {
+    pub(crate) async fn refund(mut self, by: Instant) -> Vec<Receipt> {
         let parts = std::mem::take(&mut self.parts);
         if parts.is_empty() {
             return Vec::new();
         }
-        let (inner, all) = (Arc::clone(&self.inner), parts.iter().map(|part| part.receipt).collect());
-        let give_back = async move { inner.give_back_all(parts).await };
-        let stays = match self.inner.give_backs.room() {
-            Some(room) => {
-                let task = self.inner.give_backs.runtime.spawn(async move {
-                    let stays = give_back.await;
-                    drop(room);
-                    stays
+        let (dispatcher, all) = (Arc::clone(&self.dispatcher), parts.iter().map(|part| part.receipt).collect());
+        let refund = async move { dispatcher.refund_all(parts).await };
+        let unrefunded = match self.dispatcher.background_refunds.try_permit() {
+            Some(permit) => {
+                let task = self.dispatcher.background_refunds.runtime.spawn(async move {
+                    let unrefunded = refund.await;
+                    drop(permit);
+                    unrefunded
                 });
                 timeout_at(by, task).await.ok().and_then(Result::ok)
             }
-            None => timeout_at(by, give_back).await.ok(),
+            None => timeout_at(by, refund).await.ok(),
         };
-        stays.unwrap_or(all)
+        unrefunded.unwrap_or(all)
     }
 }
 
-impl Drop for Held {
+impl Drop for RefundGuard {
     fn drop(&mut self) {
         if !self.parts.is_empty()
-            && let Some(room) = self.inner.give_backs.room_or_say()
+            && let Some(permit) = self.dispatcher.background_refunds.permit_or_warn()
         {
-            self.inner.give_up(room, std::mem::take(&mut self.parts));
+            self.dispatcher.refund_in_background(permit, std::mem::take(&mut self.parts));
         }
     }
 }
 
-impl Inner {
+impl Dispatcher {
     /// Refunds `parts` in the background, together with any other charges that are abandoned at the same moment.
-    fn give_up(self: &Arc<Self>, room: Room, parts: Vec<Part>) {
-        let mut given_up = self.give_backs.given_up();
-        given_up.push((room, parts));
-        if given_up.len() > 1 {
+    fn refund_in_background(self: &Arc<Self>, permit: RefundPermit, parts: Vec<ShardCharge>) {
+        let mut abandoned = self.background_refunds.abandoned();
+        abandoned.push((permit, parts));
+        if abandoned.len() > 1 {
             return;
         }
-        drop(given_up);
-        let inner = Arc::clone(self);
-        self.give_backs.runtime.spawn(async move {
+        drop(abandoned);
+        let dispatcher = Arc::clone(self);
+        self.background_refunds.runtime.spawn(async move {
             // Let other calls that are being dropped right now add their charges first.
             yield_now().await;
-            let given_up = std::mem::take(&mut *inner.give_backs.given_up());
-            let (rooms, parts): (Vec<_>, Vec<_>) = given_up.into_iter().unzip();
-            let mut parts: Vec<Part> = parts.into_iter().flatten().collect();
+            let abandoned = std::mem::take(&mut *dispatcher.background_refunds.abandoned());
+            let (permits, parts): (Vec<_>, Vec<_>) = abandoned.into_iter().unzip();
+            let mut parts: Vec<ShardCharge> = parts.into_iter().flatten().collect();
             parts.sort_unstable_by_key(|part| Reverse(part.receipt.position()));
-            inner.give_back_all(parts).await;
-            drop(rooms);
+            dispatcher.refund_all(parts).await;
+            drop(permits);
         });
     }
 
     /// Refunds all `parts`, keeping their order within each shard. Returns the receipts of those not known to be
     /// refunded.
-    async fn give_back_all(&self, parts: Vec<Part>) -> Vec<Receipt> {
-        let deadline = Instant::now() + caps::GIVE_BACK;
+    async fn refund_all(&self, parts: Vec<ShardCharge>) -> Vec<Receipt> {
+        let deadline = Instant::now() + caps::BACKGROUND_REFUND_TIMEOUT;
         // `join_all` queues every refund before it waits for the first.
-        let refunds = parts.iter().map(|part| self.operate_at(part, deadline, Operation::Refund(part)));
+        let refunds = parts.iter().map(|part| self.adjust_charge(part, deadline, Operation::Refund(part)));
         let results = join_all(refunds).await;
-        let stays = parts.iter().zip(results).filter(|(part, result)| match result {
+        let unrefunded = parts.iter().zip(results).filter(|(part, result)| match result {
             Ok(answer) => !part.is_undone(answer),
             Err(error) => {
                 tracing::debug!(%error, "failed to refund an unused charge; it stays charged");
                 true
             }
         });
-        stays.map(|(part, _)| part.receipt).collect()
+        unrefunded.map(|(part, _)| part.receipt).collect()
     }
 }

@@ -134,7 +134,6 @@ mod backoff;
 mod breaker;
 mod builder;
 mod caps;
-mod ceiling;
 mod charge;
 mod check;
 mod client;
@@ -147,16 +146,17 @@ mod gather;
 mod giveback;
 #[cfg(feature = "tower")]
 pub mod identity;
+mod in_flight_limit;
 #[cfg(feature = "tower")]
 pub mod layer;
 mod observe;
 mod operations;
 mod pack;
-mod question;
 mod queue;
 mod report;
 mod reservation;
 mod routes;
+mod spec;
 mod split;
 #[cfg(feature = "testing")]
 pub mod testing;
@@ -171,20 +171,20 @@ pub mod wire;
 
 pub use acquire::Acquire;
 pub use builder::ClientBuilder;
-pub use ceiling::{Ceiling, Place};
 pub use charge::Charge;
 pub use check::{Check, CheckMany};
 pub use client::Client;
 pub use decision::{DecidedBy, Decision, LimitDecision};
 pub use error::{Error, ErrorKind};
 pub use fallback::Fallback;
+pub use in_flight_limit::{InFlightGuard, InFlightLimit};
 pub use operations::{Refund, Reset};
-pub use question::{Limit, Question, limit};
 pub use quorate_core::{
     Algorithm, Cost, Epoch, FieldProblem, Index, Mode, NodeId, OnFull, OnUnavailable, Policy, PolicyId, PolicyProblems,
     PolicySet, PolicyVersion, Position, Rate, Receipt, ShardId, Span, Stamp, Term, UnitsError,
 };
 pub use reservation::{Reservation, Reserve, Settle};
+pub use spec::{CheckSpec, Limit, limit};
 pub use topology::{NodeInfo, ShardInfo, Topology};
 
 /// Compiles the examples in the README and the client's Markdown pages as doctests.

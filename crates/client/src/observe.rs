@@ -15,17 +15,19 @@ use tracing::{Instrument as _, Level};
 
 use crate::decision::{DecidedBy, Decision, LimitDecision};
 use crate::error::{Error, ErrorKind};
-use crate::question::Question;
-use crate::throttle::PolicyThrottles;
+use crate::spec::CheckSpec;
+use crate::throttle::PolicyLogSamplers;
 
-pub(crate) use counted::{asked_again, breaker, degraded, denial_remembered, describe, refused_by_ceiling, sent_again};
+pub(crate) use recorder::{
+    breaker, degraded, denial_cache_hit, describe, frame_resent, rejected_by_in_flight_limit, retried,
+};
 
 /// The start time of a check, for the latency metric. Zero-sized without the `metrics` feature.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Begun(#[cfg(feature = "metrics")] Instant);
+pub(crate) struct StartTime(#[cfg(feature = "metrics")] Instant);
 
-pub(crate) fn begin() -> Begun {
-    Begun(
+pub(crate) fn start_timer() -> StartTime {
+    StartTime(
         #[cfg(feature = "metrics")]
         Instant::now(),
     )
@@ -33,12 +35,12 @@ pub(crate) fn begin() -> Begun {
 
 /// Returns the trace-level span for a check, or `None` in the usual case that no subscriber has enabled it.
 #[inline]
-pub(crate) fn span(question: &Question<'_>) -> Option<Box<tracing::Span>> {
+pub(crate) fn span(spec: &CheckSpec<'_>) -> Option<Box<tracing::Span>> {
     let span = tracing::trace_span!(
         "quorate_check",
-        policy = question.limits.first().map(|limit| limit.policy),
-        limits = question.limits.len(),
-        peek = question.peek
+        policy = spec.limits.first().map(|limit| limit.policy),
+        limits = spec.limits.len(),
+        peek = spec.peek
     );
     (!span.is_disabled()).then(|| Box::new(span))
 }
@@ -54,25 +56,25 @@ pub(crate) fn call<'a, T>(
 }
 
 /// Traces and counts the result of a check.
-pub(crate) fn ended(begun: Begun, question: &Question<'_>, result: &Result<Decision, Error>) {
+pub(crate) fn check_finished(start: StartTime, spec: &CheckSpec<'_>, result: &Result<Decision, Error>) {
     match result {
         Ok(decision) => {
             tracing::trace!(allowed = decision.allowed, by = decision.decided_by.as_str(), "decided");
         }
         Err(error) => tracing::trace!(%error, "not decided"),
     }
-    counted::ended(begun, question, result);
+    recorder::check_finished(start, spec, result);
 }
 
 /// Logs the limits that denied, including shadow denials, at most once a second per policy, with the number of denials
 /// since the last message. Keys are never logged; that is left to the service.
-pub(crate) fn denied(log: &PolicyThrottles, decision: &Decision) {
+pub(crate) fn denied(log: &PolicyLogSamplers, decision: &Decision) {
     if (decision.allowed && !decision.limits.iter().any(|limit| limit.shadow)) || !tracing::enabled!(Level::INFO) {
         return;
     }
     let now = Instant::now();
     for limit in decision.limits.iter().filter(|limit| !limit.allowed) {
-        if let Some(denials) = log.pass(limit.id, now) {
+        if let Some(denials) = log.sample(limit.id, now) {
             let (policy, by) = (&*limit.policy, decision.decided_by.as_str());
             let retry_after = limit.retry_after.map(tracing::field::debug);
             tracing::info!(policy, by, denials, shadow = limit.shadow, cost = limit.cost, retry_after, "denied");
@@ -81,8 +83,8 @@ pub(crate) fn denied(log: &PolicyThrottles, decision: &Decision) {
 }
 
 /// Logs that a reservation was settled after it expired, so its full cost stays charged.
-pub(crate) fn settled_in_vain(log: &PolicyThrottles, limit: &LimitDecision, ttl: Duration) {
-    if let Some(times) = log.pass(limit.id, Instant::now()) {
+pub(crate) fn late_settlement(log: &PolicyLogSamplers, limit: &LimitDecision, ttl: Duration) {
+    if let Some(times) = log.sample(limit.id, Instant::now()) {
         let (policy, reserved) = (&*limit.policy, limit.cost);
         tracing::warn!(
             policy,
@@ -95,7 +97,7 @@ pub(crate) fn settled_in_vain(log: &PolicyThrottles, limit: &LimitDecision, ttl:
 }
 
 #[cfg(feature = "metrics")]
-mod counted {
+mod recorder {
     use super::*;
 
     const DECISIONS: &str = "quorate_client_decisions_total";
@@ -128,29 +130,29 @@ mod counted {
         describe_counter!("quorate_client_denials_remembered_total", "Limit denials served from the denial cache");
     }
 
-    pub(super) fn ended(begun: Begun, question: &Question<'_>, result: &Result<Decision, Error>) {
+    pub(super) fn check_finished(start: StartTime, spec: &CheckSpec<'_>, result: &Result<Decision, Error>) {
         let by = match result {
-            Ok(decision) => decided(question, decision),
+            Ok(decision) => decided(spec, decision),
             Err(error) => {
-                failed(question, error.kind());
+                failed(spec, error.kind());
                 "none"
             }
         };
-        metrics::histogram!("quorate_client_check_seconds", "by" => by).record(begun.0.elapsed().as_secs_f64());
+        metrics::histogram!("quorate_client_check_seconds", "by" => by).record(start.0.elapsed().as_secs_f64());
     }
 
-    fn decided(question: &Question<'_>, decision: &Decision) -> &'static str {
+    fn decided(spec: &CheckSpec<'_>, decision: &Decision) -> &'static str {
         let count = |policy: &Arc<str>, outcome: &'static str, by: DecidedBy| {
             metrics::counter!(DECISIONS, "policy" => policy.clone(), "outcome" => outcome, "by" => by.as_str())
                 .increment(1);
         };
         if decision.allowed && decision.cause.is_some() {
-            let granted = question.limits.iter().filter_map(|limit| limit.resolved.as_ref());
+            let granted = spec.limits.iter().filter_map(|limit| limit.resolved.as_ref());
             let granted = granted.filter(|known| decision.limits.iter().all(|limit| limit.id != known.id));
             granted.for_each(|known| count(&known.name, "allowed", DecidedBy::FailOpen));
         }
         for limit in &decision.limits {
-            let outcome = match (limit.allowed, limit.shadow || question.shadow) {
+            let outcome = match (limit.allowed, limit.shadow || spec.shadow) {
                 (true, _) => "allowed",
                 (false, false) => "denied",
                 (false, true) => "shadow_denied",
@@ -160,9 +162,9 @@ mod counted {
         decision.decided_by.as_str()
     }
 
-    fn failed(question: &Question<'_>, kind: ErrorKind) {
+    fn failed(spec: &CheckSpec<'_>, kind: ErrorKind) {
         // Label only resolved policies, so that unknown names cannot inflate the label set.
-        for known in question.limits.iter().filter_map(|limit| limit.resolved.as_ref()) {
+        for known in spec.limits.iter().filter_map(|limit| limit.resolved.as_ref()) {
             metrics::counter!("quorate_client_errors_total", "policy" => known.name.clone(), "kind" => kind.as_str())
                 .increment(1);
         }
@@ -178,19 +180,19 @@ mod counted {
     }
 
     /// Counts a denial served from the cache.
-    pub(crate) fn denial_remembered(denial: &Decision) {
+    pub(crate) fn denial_cache_hit(denial: &Decision) {
         for limit in denial.limits.iter().filter(|limit| !limit.allowed) {
             metrics::counter!("quorate_client_denials_remembered_total", "policy" => limit.policy.clone()).increment(1);
         }
     }
 
     /// Counts a retry of a call.
-    pub(crate) fn asked_again() {
+    pub(crate) fn retried() {
         metrics::counter!("quorate_client_asked_again_total").increment(1);
     }
 
     /// Counts a resent frame.
-    pub(crate) fn sent_again() {
+    pub(crate) fn frame_resent() {
         metrics::counter!("quorate_client_frames_sent_again_total").increment(1);
     }
 
@@ -202,21 +204,21 @@ mod counted {
     }
 
     /// Counts a call rejected by an in-flight limit.
-    pub(crate) fn refused_by_ceiling() {
+    pub(crate) fn rejected_by_in_flight_limit() {
         metrics::counter!("quorate_client_ceiling_refusals_total").increment(1);
     }
 }
 
 #[cfg(not(feature = "metrics"))]
-mod counted {
+mod recorder {
     use super::*;
 
     pub(crate) fn describe() {}
-    pub(super) fn ended(_: Begun, _: &Question<'_>, _: &Result<Decision, Error>) {}
+    pub(super) fn check_finished(_: StartTime, _: &CheckSpec<'_>, _: &Result<Decision, Error>) {}
     pub(crate) fn degraded(_: &Arc<str>, _: DecidedBy, _: ErrorKind) {}
-    pub(crate) fn denial_remembered(_: &Decision) {}
-    pub(crate) fn asked_again() {}
-    pub(crate) fn sent_again() {}
+    pub(crate) fn denial_cache_hit(_: &Decision) {}
+    pub(crate) fn retried() {}
+    pub(crate) fn frame_resent() {}
     pub(crate) fn breaker(_: bool) {}
-    pub(crate) fn refused_by_ceiling() {}
+    pub(crate) fn rejected_by_in_flight_limit() {}
 }

@@ -7,11 +7,11 @@ use futures::future::{BoxFuture, join_all};
 use quorate_core::Answer;
 
 use crate::charge::Charge;
-use crate::client::{Client, unexpected};
+use crate::client::{Client, unexpected_response};
 use crate::error::Error;
 use crate::observe;
 use crate::pack::Operation;
-use crate::question::{Limit, Question};
+use crate::spec::{CheckSpec, Limit};
 
 /// A call that clears a key's usage. Created by [`Client::reset`](crate::Client::reset); nothing is sent until it is
 /// awaited.
@@ -45,12 +45,12 @@ impl<'a> Reset<'a> {
     }
 
     async fn run(self) -> Result<(), Error> {
-        let deadline = self.client.inner.operation_deadline(self.deadline);
-        let mut question = Question::from(self.limit);
-        question.validate()?;
-        match self.client.inner.reset(&mut question, deadline).await?.answer {
+        let deadline = self.client.dispatcher.operation_deadline(self.deadline);
+        let mut spec = CheckSpec::from(self.limit);
+        spec.validate()?;
+        match self.client.dispatcher.reset(&mut spec, deadline).await?.answer {
             Answer::Done => Ok(()),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_response(&other)),
         }
     }
 }
@@ -102,9 +102,10 @@ impl<'a> Refund<'a> {
     }
 
     async fn run(self) -> Result<usize, Error> {
-        let inner = &self.client.inner;
-        let deadline = inner.operation_deadline(self.deadline);
-        let refund = async |part| undone(inner.operate_at(part, deadline, Operation::Refund(part)).await?.answer);
+        let dispatcher = &self.client.dispatcher;
+        let deadline = dispatcher.operation_deadline(self.deadline);
+        let refund =
+            async |part| undone(dispatcher.adjust_charge(part, deadline, Operation::Refund(part)).await?.answer);
         // Refund on all shards concurrently, so that an unavailable shard does not block the others.
         let (mut changed, mut failed) = (0, None::<Error>);
         for result in join_all(self.charge.parts.iter().map(refund)).await {
@@ -137,6 +138,6 @@ pub(crate) fn undone(answer: Answer) -> Result<usize, Error> {
     match answer {
         Answer::Undone(0) if quorate_core::planted!(RefundOvertold) => Ok(1),
         Answer::Undone(changed) => Ok(usize::from(changed)),
-        other => Err(unexpected(&other)),
+        other => Err(unexpected_response(&other)),
     }
 }

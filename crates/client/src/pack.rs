@@ -11,18 +11,18 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use crate::caps;
-use crate::charge::Part;
+use crate::charge::ShardCharge;
 use crate::error::Error;
-use crate::question::{Limit, Question};
-use crate::queue::{Failure, Outcome, Slot};
+use crate::queue::{Failure, Outcome, ReplySlot};
+use crate::spec::{CheckSpec, Limit};
 
 /// A command other than a check.
 #[derive(Debug)]
 pub(crate) enum Operation<'a, 'q> {
-    Refund(&'a Part),
-    Settle { part: &'a Part, ttl: Span, actual: &'a [Cost] },
-    Reserve { question: &'a Question<'q>, ttl: Span },
-    Reset(&'a Question<'q>),
+    Refund(&'a ShardCharge),
+    Settle { part: &'a ShardCharge, ttl: Span, actual: &'a [Cost] },
+    Reserve { spec: &'a CheckSpec<'q>, ttl: Span },
+    Reset(&'a CheckSpec<'q>),
 }
 
 impl Operation<'_, '_> {
@@ -30,16 +30,16 @@ impl Operation<'_, '_> {
     pub(crate) fn bytes(&self) -> usize {
         match self {
             Operation::Refund(part) | Operation::Settle { part, .. } => part.bytes(),
-            Operation::Reserve { question, .. } | Operation::Reset(question) => question.bytes(),
+            Operation::Reserve { spec, .. } | Operation::Reset(spec) => spec.bytes(),
         }
     }
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Pack {
+pub(crate) struct FrameBuilder {
     packer: FramePacker,
     /// The reply slots by position. An entry is `None` once its command is answered or abandoned.
-    slots: Vec<Option<Slot>>,
+    slots: Vec<Option<ReplySlot>>,
     awaited: usize,
     bytes: usize,
     /// The newest policy version that any policy ID in the frame was resolved in.
@@ -48,29 +48,29 @@ pub(crate) struct Pack {
 
 /// A frame that accepts no more commands and is ready to send.
 #[derive(Debug)]
-pub(crate) struct Sealed {
+pub(crate) struct SealedFrame {
     /// All commands, with the header fields for routing and sessions still unset.
     frame: v1::Frame,
-    slots: Vec<Option<Slot>>,
+    slots: Vec<Option<ReplySlot>>,
     awaited: usize,
 }
 
 /// Callbacks for commands that time out.
 #[derive(Clone, Copy)]
-pub(crate) struct Late<'a> {
+pub(crate) struct ExpiryHooks<'a> {
     /// Called once for each command that counts as a timeout for the circuit breaker.
-    pub(crate) missed: &'a dyn Fn(),
+    pub(crate) on_overdue: &'a dyn Fn(),
     /// Creates the error for a command whose deadline has passed.
     pub(crate) error: &'a dyn Fn() -> Error,
 }
 
-impl Pack {
+impl FrameBuilder {
     /// Preallocates for `commands` commands and `bytes` bytes of keys plus a quarter, up to
     /// [`caps::FRAME_PREALLOCATION`].
-    pub(crate) fn with_room(commands: usize, bytes: usize) -> Pack {
-        let commands = (commands + commands / 4).min(caps::FRAME_ROOM.0);
-        let packer = FramePacker::with_room(commands, (bytes + bytes / 4).min(caps::FRAME_ROOM.1));
-        Pack { packer, slots: Vec::with_capacity(commands), ..Pack::default() }
+    pub(crate) fn with_capacity(commands: usize, bytes: usize) -> FrameBuilder {
+        let commands = (commands + commands / 4).min(caps::FRAME_PREALLOCATION.0);
+        let packer = FramePacker::with_capacity(commands, (bytes + bytes / 4).min(caps::FRAME_PREALLOCATION.1));
+        FrameBuilder { packer, slots: Vec::with_capacity(commands), ..FrameBuilder::default() }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -81,36 +81,36 @@ impl Pack {
         self.bytes
     }
 
-    pub(crate) fn has_room(&self, bytes: usize) -> bool {
+    pub(crate) fn has_space(&self, bytes: usize) -> bool {
         self.len() < caps::COMMANDS_PER_FRAME && self.bytes + bytes <= caps::FRAME_BYTES
     }
 
-    pub(crate) fn check(&mut self, question: &Question<'_>, version: u64, slot: Slot) {
-        let limits = limit_refs(question);
-        self.bytes += question.bytes();
-        let place = self.place(version, slot);
-        self.packer.check(place, &limits, question.peek, question.max_delay.map(span));
+    pub(crate) fn check(&mut self, spec: &CheckSpec<'_>, version: u64, slot: ReplySlot) {
+        let limits = limit_refs(spec);
+        self.bytes += spec.bytes();
+        let place = self.push_slot(version, slot);
+        self.packer.check(place, &limits, spec.peek, spec.max_delay.map(to_micros));
     }
 
-    pub(crate) fn operation(&mut self, operation: &Operation<'_, '_>, version: u64, slot: Slot) {
+    pub(crate) fn operation(&mut self, operation: &Operation<'_, '_>, version: u64, slot: ReplySlot) {
         self.bytes += operation.bytes();
-        let place = self.place(version, slot);
+        let place = self.push_slot(version, slot);
         match operation {
             Operation::Refund(part) => self.packer.refund(place, &part.receipt, &part.charges()),
             Operation::Settle { part, ttl, actual } => {
                 let settled: Vec<_> = part.charges().into_iter().zip(actual.iter().copied()).collect();
                 self.packer.settle(place, &part.receipt, *ttl, &settled);
             }
-            Operation::Reserve { question, ttl } => self.packer.reserve(place, &limit_refs(question), *ttl),
-            Operation::Reset(question) => {
-                for limit in &question.limits {
+            Operation::Reserve { spec, ttl } => self.packer.reserve(place, &limit_refs(spec), *ttl),
+            Operation::Reset(spec) => {
+                for limit in &spec.limits {
                     self.packer.reset(place, limit.policy_id(), limit.key.as_bytes());
                 }
             }
         }
     }
 
-    fn place(&mut self, version: u64, slot: Slot) -> u32 {
+    fn push_slot(&mut self, version: u64, slot: ReplySlot) -> u32 {
         self.policy_version = self.policy_version.max(version);
         self.slots.push(Some(slot));
         self.awaited += 1;
@@ -119,18 +119,18 @@ impl Pack {
 
     /// Fails commands whose deadline has passed and drops abandoned ones. Returns the next timeout, or `None` if no
     /// command is left.
-    pub(crate) fn expire(&mut self, now: Instant, late: Late<'_>) -> Option<Instant> {
-        expire(&mut self.slots, &mut self.awaited, false, now, late)
+    pub(crate) fn expire(&mut self, now: Instant, hooks: ExpiryHooks<'_>) -> Option<Instant> {
+        expire(&mut self.slots, &mut self.awaited, false, now, hooks)
     }
 
-    pub(crate) fn seal(self) -> Sealed {
+    pub(crate) fn seal(self) -> SealedFrame {
         let head =
             FrameHead { policy_version: quorate_core::PolicyVersion(self.policy_version), ..FrameHead::default() };
-        Sealed { frame: self.packer.pack(&head), slots: self.slots, awaited: self.awaited }
+        SealedFrame { frame: self.packer.pack(&head), slots: self.slots, awaited: self.awaited }
     }
 }
 
-impl Sealed {
+impl SealedFrame {
     /// Returns a wire frame of the commands that are still awaited, or `None` if there are none. The caller fills in
     /// the header. Canceled commands are dropped, unless they may have been executed and their response is needed for a
     /// refund.
@@ -159,18 +159,18 @@ impl Sealed {
         matches!(self.slots.get(place as usize), Some(Some(_)))
     }
 
-    pub(crate) fn awaited_places(&self) -> impl Iterator<Item = u32> {
+    pub(crate) fn awaited_positions(&self) -> impl Iterator<LimitCharge = u32> {
         (0..self.slots.len() as u32).filter(|place| self.awaits(*place))
     }
 
     /// Returns the latest deadline of the awaited commands.
     pub(crate) fn latest(&self) -> Option<Instant> {
-        self.slots.iter().flatten().map(Slot::deadline).max()
+        self.slots.iter().flatten().map(ReplySlot::deadline).max()
     }
 
     /// Returns the earliest timeout of the awaited commands.
     pub(crate) fn earliest(&self) -> Option<Instant> {
-        self.slots.iter().flatten().map(Slot::due).min()
+        self.slots.iter().flatten().map(ReplySlot::due).min()
     }
 
     pub(crate) fn answer(&mut self, place: u32, outcome: Outcome) {
@@ -188,8 +188,8 @@ impl Sealed {
         self.awaited = 0;
     }
 
-    pub(crate) fn expire(&mut self, may_have_run: bool, now: Instant, late: Late<'_>) -> Option<Instant> {
-        expire(&mut self.slots, &mut self.awaited, may_have_run, now, late)
+    pub(crate) fn expire(&mut self, may_have_run: bool, now: Instant, hooks: ExpiryHooks<'_>) -> Option<Instant> {
+        expire(&mut self.slots, &mut self.awaited, may_have_run, now, hooks)
     }
 
     fn forget_dropped(&mut self, may_have_run: bool) {
@@ -205,17 +205,17 @@ impl Sealed {
 /// Fails the `slots` whose deadline has passed and drops abandoned ones. Returns the next timeout, or `None` if no slot
 /// is left.
 fn expire(
-    slots: &mut [Option<Slot>],
+    slots: &mut [Option<ReplySlot>],
     awaited: &mut usize,
     may_have_run: bool,
     now: Instant,
-    late: Late<'_>,
+    hooks: ExpiryHooks<'_>,
 ) -> Option<Instant> {
     let mut earliest = None;
     for place in slots {
         let Some(slot) = place else { continue };
-        if slot.take_missed(now) {
-            (late.missed)();
+        if slot.take_overdue(now) {
+            (hooks.on_overdue)();
         }
         let is_late = slot.deadline() <= now;
         if !is_late && slot.is_awaited(may_have_run) {
@@ -227,7 +227,7 @@ fn expire(
         if let Some(slot) = place.take()
             && is_late
         {
-            slot.answer(Err(Failure::Final((late.error)())));
+            slot.answer(Err(Failure::Final((hooks.error)())));
         }
     }
     earliest
@@ -242,15 +242,15 @@ fn settle_nothing(frame: &mut v1::Frame) {
     }
 }
 
-fn limit_refs<'a>(question: &'a Question<'_>) -> SmallVec<[LimitRef<'a>; 1]> {
+fn limit_refs<'a>(spec: &'a CheckSpec<'_>) -> SmallVec<[LimitRef<'a>; 1]> {
     let limit =
         |limit: &'a Limit<'_>| LimitRef { policy: limit.policy_id(), key: limit.key.as_bytes(), cost: limit.units() };
-    question.limits.iter().map(limit).collect()
+    spec.limits.iter().map(limit).collect()
 }
 
 /// Converts `duration` to whole microseconds, rounding down and saturating at the longest duration that the core
 /// supports.
-pub(crate) fn span(duration: std::time::Duration) -> Span {
+pub(crate) fn to_micros(duration: std::time::Duration) -> Span {
     Span(i64::try_from(duration.as_micros()).unwrap_or(i64::MAX).min(core_caps::LONGEST_US))
 }
 

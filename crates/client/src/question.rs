@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 
 use crate::caps;
 use crate::error::Error;
-use crate::routes::{Known, Policies};
+use crate::routes::{Policies, ResolvedPolicy};
 
 /// One limit of a check: a policy, a key and a cost. Created by [`limit`].
 ///
@@ -29,7 +29,7 @@ pub struct Limit<'a> {
     pub(crate) key: String,
     pub(crate) cost: u64,
     /// The policy's ID in the cluster, once it has been looked up. Building a decision moves it out.
-    pub(crate) resolved: Option<Known>,
+    pub(crate) resolved: Option<ResolvedPolicy>,
 }
 
 /// Creates a [`Limit`] with a cost of 1, for [`check_all`](crate::Client::check_all) and
@@ -62,13 +62,13 @@ impl Limit<'_> {
 /// # Examples
 ///
 /// ```
-/// use quorate_client::{Question, limit};
-/// let one = Question::from(limit("per-user", "alice"));
-/// let two = Question::from([limit("tenant", "{acme}"), limit("user", "{acme}/7")]);
+/// use quorate_client::{CheckSpec, limit};
+/// let one = CheckSpec::from(limit("per-user", "alice"));
+/// let two = CheckSpec::from([limit("tenant", "{acme}"), limit("user", "{acme}/7")]);
 /// # let _ = (one, two);
 /// ```
 #[derive(Clone, Debug, Default)]
-pub struct Question<'a> {
+pub struct CheckSpec<'a> {
     pub(crate) limits: SmallVec<[Limit<'a>; 1]>,
     pub(crate) peek: bool,
     pub(crate) max_delay: Option<Duration>,
@@ -76,36 +76,36 @@ pub struct Question<'a> {
     pub(crate) shadow: bool,
     /// Whether the check waits out an open circuit breaker or an overloaded shard however short its deadline is, as
     /// `acquire` does.
-    pub(crate) patient: bool,
+    pub(crate) always_waits: bool,
 }
 
-impl<'a> From<Limit<'a>> for Question<'a> {
+impl<'a> From<Limit<'a>> for CheckSpec<'a> {
     #[inline]
     fn from(limit: Limit<'a>) -> Self {
-        Question { limits: smallvec::smallvec![limit], ..Default::default() }
+        CheckSpec { limits: smallvec::smallvec![limit], ..Default::default() }
     }
 }
 
-impl<'a, const N: usize> From<[Limit<'a>; N]> for Question<'a> {
+impl<'a, const N: usize> From<[Limit<'a>; N]> for CheckSpec<'a> {
     fn from(limits: [Limit<'a>; N]) -> Self {
-        Question { limits: limits.into_iter().collect(), ..Default::default() }
+        CheckSpec { limits: limits.into_iter().collect(), ..Default::default() }
     }
 }
 
-impl<'a> From<Vec<Limit<'a>>> for Question<'a> {
+impl<'a> From<Vec<Limit<'a>>> for CheckSpec<'a> {
     fn from(limits: Vec<Limit<'a>>) -> Self {
-        Question { limits: limits.into(), ..Default::default() }
+        CheckSpec { limits: limits.into(), ..Default::default() }
     }
 }
 
-impl<'a> FromIterator<Limit<'a>> for Question<'a> {
-    fn from_iter<I: IntoIterator<Item = Limit<'a>>>(limits: I) -> Self {
+impl<'a> FromIterator<Limit<'a>> for CheckSpec<'a> {
+    fn from_iter<I: IntoIterator<LimitCharge = Limit<'a>>>(limits: I) -> Self {
         // One limit over the maximum is enough for `validate` to reject the check.
-        Question { limits: limits.into_iter().take(caps::LIMITS_PER_CHECK + 1).collect(), ..Default::default() }
+        CheckSpec { limits: limits.into_iter().take(caps::LIMITS_PER_CHECK + 1).collect(), ..Default::default() }
     }
 }
 
-impl Question<'_> {
+impl CheckSpec<'_> {
     /// Makes the check return its decision without charging anything.
     #[inline]
     pub fn peek(mut self) -> Self {
@@ -128,9 +128,9 @@ impl Question<'_> {
     /// Returns [`ErrorKind::Invalid`](crate::ErrorKind::Invalid), with the reason, if the check is invalid.
     ///
     /// ```
-    /// use quorate_client::{Question, limit};
-    /// assert!(Question::from(limit("per-user", "alice")).validate().is_ok());
-    /// assert!(Question::from(limit("per-user", "")).validate().is_err());
+    /// use quorate_client::{CheckSpec, limit};
+    /// assert!(CheckSpec::from(limit("per-user", "alice")).validate().is_ok());
+    /// assert!(CheckSpec::from(limit("per-user", "")).validate().is_err());
     /// ```
     #[inline]
     pub fn validate(&mut self) -> Result<(), Error> {
@@ -232,26 +232,26 @@ impl Limit<'_> {
 mod tests {
     use super::*;
 
-    fn refused<'a>(question: impl Into<Question<'a>>) -> String {
-        question.into().validate().unwrap_err().to_string()
+    fn refused<'a>(spec: impl Into<CheckSpec<'a>>) -> String {
+        spec.into().validate().unwrap_err().to_string()
     }
 
     #[test]
     fn validate_rejects_what_the_cluster_would_reject() {
         assert!(refused(Vec::new()).contains("at least one"));
-        assert!(refused((0..17).map(|i| limit("p", i.to_string())).collect::<Question<'_>>()).contains("at most 16"));
+        assert!(refused((0..17).map(|i| limit("p", i.to_string())).collect::<CheckSpec<'_>>()).contains("at most 16"));
         assert!(refused(limit("p", "")).contains("empty"));
         assert!(refused(limit("", "k")).contains("name"));
         assert!(refused(limit("p", "x".repeat(1025))).contains("1025 bytes"));
         assert!(refused(limit("p", "k").cost(1_000_000_000_001)).contains("1000000000000"));
-        assert!(Question::from(limit("p", "x".repeat(1024)).cost(1_000_000_000_000)).validate().is_ok());
+        assert!(CheckSpec::from(limit("p", "x".repeat(1024)).cost(1_000_000_000_000)).validate().is_ok());
     }
 
     #[test]
     fn duplicate_limits_are_merged_and_their_total_cost_is_bounded() {
-        let mut question = Question::from([limit("p", "a").cost(2), limit("q", "a"), limit("p", "a").cost(3)]);
-        question.validate().unwrap();
-        assert_eq!(question.limits.iter().map(|l| (l.policy, l.cost)).collect::<Vec<_>>(), [("p", 5), ("q", 1)]);
+        let mut spec = CheckSpec::from([limit("p", "a").cost(2), limit("q", "a"), limit("p", "a").cost(3)]);
+        spec.validate().unwrap();
+        assert_eq!(spec.limits.iter().map(|l| (l.policy, l.cost)).collect::<Vec<_>>(), [("p", 5), ("q", 1)]);
         assert!(refused([limit("p", "a").cost(1_000_000_000_000), limit("p", "a")]).contains("above"));
     }
 }

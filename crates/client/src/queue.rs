@@ -15,12 +15,12 @@ use quorate_core::ShardId;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::breaker::Gate;
+use crate::breaker::BreakerGate;
 use crate::caps;
 use crate::error::{Error, ErrorKind};
-use crate::gather::Seat;
-use crate::pack::{Late, Operation, Pack};
-use crate::question::Question;
+use crate::frame::{ExpiryHooks, FrameBuilder, Operation};
+use crate::gather::ResultSlot;
+use crate::spec::CheckSpec;
 use crate::window::Window;
 
 /// The outcome of one command: the core's result with its receipt, or a failure. The result is boxed because it is over
@@ -29,14 +29,14 @@ pub(crate) type Outcome = Result<Box<quorate_core::PlaceAnswer>, Failure>;
 
 /// The future on which a caller waits for a command's outcome.
 #[derive(Debug)]
-pub(crate) struct Awaited(oneshot::Receiver<Outcome>);
+pub(crate) struct OutcomeReceiver(oneshot::Receiver<Outcome>);
 
-impl Future for Awaited {
+impl Future for OutcomeReceiver {
     type Output = Outcome;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Outcome> {
         // The sender is dropped without an outcome only if the client has shut down.
-        self.0.poll_unpin(cx).map(|came| came.unwrap_or_else(|_| Err(Failure::Final(Error::abandoned()))))
+        self.0.poll_unpin(cx).map(|received| received.unwrap_or_else(|_| Err(Failure::Final(Error::abandoned()))))
     }
 }
 
@@ -47,108 +47,116 @@ pub(crate) enum Failure {
     Final(Error),
     /// Nothing was executed, because the routes were stale: the shard no longer owns the key, or the policy's ID is
     /// unknown. Retry once newer routes arrive, or give up with this error.
-    Moved(Error),
+    StaleRoute(Error),
     /// Nothing was executed, because the shard is overloaded. Retry only after a backoff.
-    Refused(Error),
+    Overloaded(Error),
 }
 
 impl Failure {
     pub(crate) fn may_have_charged(&self) -> bool {
         match self {
-            Failure::Final(error) | Failure::Moved(error) | Failure::Refused(error) => error.may_have_charged(),
+            Failure::Final(error) | Failure::StaleRoute(error) | Failure::Overloaded(error) => error.may_have_charged(),
         }
     }
 
     pub(crate) fn into_error(self) -> Error {
         match self {
-            Failure::Final(error) | Failure::Moved(error) | Failure::Refused(error) => error,
+            Failure::Final(error) | Failure::StaleRoute(error) | Failure::Overloaded(error) => error,
         }
     }
 
     /// Returns a copy of this failure for another command.
-    pub(crate) fn again(&self) -> Failure {
+    pub(crate) fn duplicate(&self) -> Failure {
         match self {
-            Failure::Final(error) => Failure::Final(error.again()),
-            Failure::Moved(error) => Failure::Moved(error.again()),
-            Failure::Refused(error) => Failure::Refused(error.again()),
+            Failure::Final(error) => Failure::Final(error.duplicate()),
+            Failure::StaleRoute(error) => Failure::StaleRoute(error.duplicate()),
+            Failure::Overloaded(error) => Failure::Overloaded(error.duplicate()),
         }
     }
 }
 
 /// The destination for one command's outcome, with the command's deadline.
 #[derive(Debug)]
-pub(crate) struct Slot {
+pub(crate) struct ReplySlot {
     reply: Reply,
     deadline: Instant,
     /// The time at which the circuit breaker counts the command as timed out. `None` once it has been counted.
-    missed_at: Option<Instant>,
+    overdue_at: Option<Instant>,
 }
 
 #[derive(Debug)]
 enum Reply {
     One(oneshot::Sender<Outcome>),
     /// The flag is set if the caller has canceled, in which case the outcome is needed only to refund the charge.
-    Returnable(oneshot::Sender<Outcome>, Arc<AtomicBool>),
-    Many(Seat),
+    Refundable(oneshot::Sender<Outcome>, Arc<AtomicBool>),
+    Many(ResultSlot),
 }
 
-impl Slot {
+impl ReplySlot {
     /// Returns a slot for a single command, and the receiver of its outcome.
-    pub(crate) fn one(deadline: Instant) -> (Slot, Awaited) {
+    pub(crate) fn single(deadline: Instant) -> (ReplySlot, OutcomeReceiver) {
         let (reply, outcome) = oneshot::channel();
-        (Slot::new(Reply::One(reply), deadline), Awaited(outcome))
+        (ReplySlot::new(Reply::One(reply), deadline), OutcomeReceiver(outcome))
     }
 
     /// Like [`single`](Self::single), for a command that is refunded if the caller sets `canceled`. The circuit breaker
     /// counts it as timed out at `overdue_at`, when the caller may turn to the fallback.
-    pub(crate) fn returnable(deadline: Instant, missed_at: Instant, gone: Arc<AtomicBool>) -> (Slot, Awaited) {
+    pub(crate) fn refundable(
+        deadline: Instant,
+        overdue_at: Instant,
+        canceled: Arc<AtomicBool>,
+    ) -> (ReplySlot, OutcomeReceiver) {
         let (reply, outcome) = oneshot::channel();
-        let slot = Slot::new(Reply::Returnable(reply, gone), deadline);
-        (Slot { missed_at: Some(missed_at.min(deadline)), ..slot }, Awaited(outcome))
+        let slot = ReplySlot::new(Reply::Refundable(reply, canceled), deadline);
+        (ReplySlot { overdue_at: Some(overdue_at.min(deadline)), ..slot }, OutcomeReceiver(outcome))
     }
 
     /// Returns a slot for one check of a `check_many`.
-    pub(crate) fn many(seat: Seat, deadline: Instant) -> Slot {
-        Slot::new(Reply::Many(seat), deadline)
+    pub(crate) fn batched(result_slot: ResultSlot, deadline: Instant) -> ReplySlot {
+        ReplySlot::new(Reply::Many(result_slot), deadline)
     }
 
-    fn new(reply: Reply, deadline: Instant) -> Slot {
-        Slot { reply, deadline, missed_at: Some(deadline) }
+    fn new(reply: Reply, deadline: Instant) -> ReplySlot {
+        ReplySlot { reply, deadline, overdue_at: Some(deadline) }
     }
 
     /// Returns the time until which the outcome is useful. It is extended after a cancellation, to learn what to
     /// refund.
     pub(crate) fn deadline(&self) -> Instant {
         match &self.reply {
-            Reply::Returnable(_, gone) if gone.load(Ordering::Relaxed) => self.deadline + caps::GIVE_BACK,
+            Reply::Refundable(_, canceled) if canceled.load(Ordering::Relaxed) => {
+                self.deadline + caps::BACKGROUND_REFUND_TIMEOUT
+            }
             _ => self.deadline,
         }
     }
 
     /// Returns the slot's next timeout: the time at which it becomes overdue, and after that its deadline.
     pub(crate) fn due(&self) -> Instant {
-        self.missed_at.unwrap_or_else(|| self.deadline())
+        self.overdue_at.unwrap_or_else(|| self.deadline())
     }
 
     /// Returns whether the command has become overdue. Returns true at most once.
-    pub(crate) fn take_missed(&mut self, now: Instant) -> bool {
-        self.missed_at.take_if(|missed_at| *missed_at <= now).is_some()
+    pub(crate) fn take_overdue(&mut self, now: Instant) -> bool {
+        self.overdue_at.take_if(|overdue_at| *overdue_at <= now).is_some()
     }
 
     /// Returns whether the outcome is still needed: by the caller, or for a refund if the command `may_have_run`.
     pub(crate) fn is_awaited(&self, may_have_run: bool) -> bool {
         match &self.reply {
             Reply::One(reply) => !reply.is_closed(),
-            Reply::Returnable(reply, gone) => !reply.is_closed() && (may_have_run || !gone.load(Ordering::Relaxed)),
-            Reply::Many(seat) => seat.is_awaited(),
+            Reply::Refundable(reply, canceled) => {
+                !reply.is_closed() && (may_have_run || !canceled.load(Ordering::Relaxed))
+            }
+            Reply::Many(result_slot) => result_slot.is_awaited(),
         }
     }
 
     pub(crate) fn answer(self, outcome: Outcome) {
         match self.reply {
             // Sending fails if the caller has stopped waiting, and then the outcome is not needed.
-            Reply::One(reply) | Reply::Returnable(reply, _) => drop(reply.send(outcome)),
-            Reply::Many(seat) => seat.take(outcome),
+            Reply::One(reply) | Reply::Refundable(reply, _) => drop(reply.send(outcome)),
+            Reply::Many(result_slot) => result_slot.fill(outcome),
         }
     }
 }
@@ -158,28 +166,28 @@ impl Slot {
 pub(crate) struct Queue {
     pub(crate) shard: ShardId,
     /// The state of the shard's circuit breaker, which callers consult before they queue a check.
-    pub(crate) gate: Gate,
-    bell: mpsc::UnboundedSender<ShardId>,
+    pub(crate) gate: BreakerGate,
+    wake_engine: mpsc::UnboundedSender<ShardId>,
     inner: Mutex<Inner>,
 }
 
 /// The reason why a queue accepts no more commands.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Closed {
+pub(crate) enum CloseReason {
     /// The client was closed.
     Client,
     /// The shard was removed from the topology.
     Shard,
 }
 
-impl Closed {
+impl CloseReason {
     pub(crate) fn failure(self) -> Failure {
         match self {
-            Closed::Client => Failure::Final(Error::closed()),
-            Closed::Shard => {
+            CloseReason::Client => Failure::Final(Error::closed()),
+            CloseReason::Shard => {
                 let text =
                     "the shard was removed from the topology, and no other shard owns the key yet; nothing was charged";
-                Failure::Moved(Error::new(ErrorKind::Unavailable, text))
+                Failure::StaleRoute(Error::new(ErrorKind::Unavailable, text))
             }
         }
     }
@@ -187,49 +195,49 @@ impl Closed {
 
 #[derive(Debug, Default)]
 struct Inner {
-    packs: VecDeque<Pack>,
+    frames: VecDeque<FrameBuilder>,
     /// The command count and key bytes of the last frame taken, used to preallocate the next one.
-    last: (usize, usize),
+    last_frame_size: (usize, usize),
     commands: usize,
     bytes: usize,
     /// Whether the engine has been notified and has not handled the notification yet.
-    rung: bool,
+    notified: bool,
     /// A lower bound on the first timeout of the queued commands.
     earliest: Option<Instant>,
-    closed: Option<Closed>,
+    closed: Option<CloseReason>,
     /// The number of commands that the engine has taken and that await a response.
-    under_way: usize,
+    in_flight: usize,
     window: Window,
 }
 
 impl Inner {
     /// Returns the number of commands that are queued or in flight.
-    fn held(&self) -> usize {
-        self.commands + self.under_way
+    fn outstanding(&self) -> usize {
+        self.commands + self.in_flight
     }
 }
 
 impl Queue {
     /// Creates an empty queue. `wake_engine` can be unbounded because each queue has at most one notification in it.
-    pub(crate) fn new(shard: ShardId, bell: mpsc::UnboundedSender<ShardId>) -> Queue {
-        Queue { shard, gate: Gate::new(shard), bell, inner: Mutex::default() }
+    pub(crate) fn new(shard: ShardId, wake_engine: mpsc::UnboundedSender<ShardId>) -> Queue {
+        Queue { shard, gate: BreakerGate::new(shard), wake_engine, inner: Mutex::default() }
     }
 
     /// Queues a check whose policies were resolved in policy set `version`.
-    pub(crate) fn check(&self, question: &Question<'_>, version: u64, slot: Slot) {
-        self.push(question.bytes(), true, slot, |pack, slot| pack.check(question, version, slot))
+    pub(crate) fn check(&self, spec: &CheckSpec<'_>, version: u64, slot: ReplySlot) {
+        self.push(spec.bytes(), true, slot, |frame, slot| frame.check(spec, version, slot))
     }
 
     /// Queues a command other than a check.
-    pub(crate) fn operation(&self, operation: &Operation<'_, '_>, version: u64, slot: Slot) {
+    pub(crate) fn operation(&self, operation: &Operation<'_, '_>, version: u64, slot: ReplySlot) {
         // Refunds, settlements and resets bypass the congestion window, because they free capacity.
         let windowed = matches!(operation, Operation::Reserve { .. });
-        self.push(operation.bytes(), windowed, slot, |pack, slot| pack.operation(operation, version, slot))
+        self.push(operation.bytes(), windowed, slot, |frame, slot| frame.operation(operation, version, slot))
     }
 
     /// Appends a command to the last frame, or to a new one if that is full. Fails `slot` immediately if the queue is
     /// closed or full, or if the command is `windowed` and the congestion window is full.
-    fn push(&self, bytes: usize, windowed: bool, slot: Slot, into: impl FnOnce(&mut Pack, Slot)) {
+    fn push(&self, bytes: usize, windowed: bool, slot: ReplySlot, into: impl FnOnce(&mut FrameBuilder, ReplySlot)) {
         let due = slot.due();
         let mut inner = self.lock();
         if let Some(closed) = inner.closed {
@@ -241,98 +249,98 @@ impl Queue {
             drop(inner);
             return slot.answer(Err(Failure::Final(error)));
         }
-        let held = inner.held();
-        if windowed && !inner.window.takes(held) {
+        let outstanding = inner.outstanding();
+        if windowed && !inner.window.has_space(outstanding) {
             drop(inner);
             let text = format!(
                 "shard {} was recently overloaded at this level of concurrency, so the client rejected the call; nothing was charged: shed load",
                 self.shard
             );
-            return slot.answer(Err(Failure::Refused(Error::new(ErrorKind::Overloaded, text))));
+            return slot.answer(Err(Failure::Overloaded(Error::new(ErrorKind::Overloaded, text))));
         }
         let empty = inner.commands == 0;
         inner.commands += 1;
         inner.bytes += bytes;
-        match inner.packs.back_mut() {
-            Some(pack) if pack.has_room(bytes) => into(pack, slot),
+        match inner.frames.back_mut() {
+            Some(frame) if frame.has_space(bytes) => into(frame, slot),
             _ => {
-                let (commands, bytes) = inner.last;
-                let mut pack = Pack::with_room(commands, bytes);
-                into(&mut pack, slot);
-                inner.packs.push_back(pack);
+                let (commands, bytes) = inner.last_frame_size;
+                let mut frame = FrameBuilder::with_capacity(commands, bytes);
+                into(&mut frame, slot);
+                inner.frames.push_back(frame);
             }
         }
         let sooner = inner.earliest.is_none_or(|earliest| due < earliest);
         if sooner {
             inner.earliest = Some(due);
         }
-        if (empty || sooner) && !inner.rung {
-            inner.rung = true;
+        if (empty || sooner) && !inner.notified {
+            inner.notified = true;
             // Sending fails only if the client is closed. The caller then gets an error when its slot is dropped.
-            let _ = self.bell.send(self.shard);
+            let _ = self.wake_engine.send(self.shard);
         }
     }
 
     /// Records the number of commands that are currently in flight.
-    pub(crate) fn set_under_way(&self, commands: usize) {
-        self.lock().under_way = commands;
+    pub(crate) fn set_in_flight(&self, commands: usize) {
+        self.lock().in_flight = commands;
     }
 
     /// Shrinks the congestion window because the shard rejected, as overloaded, a frame that was sent at `sent`.
-    pub(crate) fn refused(&self, sent: Instant, now: Instant) {
+    pub(crate) fn on_overload(&self, sent: Instant, now: Instant) {
         let mut inner = self.lock();
-        let held = inner.held();
-        inner.window.refused(held, sent, now);
+        let outstanding = inner.outstanding();
+        inner.window.on_overload(outstanding, sent, now);
     }
 
     /// Grows the congestion window because the shard answered `commands` commands.
-    pub(crate) fn answered(&self, commands: usize) {
-        self.lock().window.answered(commands);
+    pub(crate) fn on_answered(&self, commands: usize) {
+        self.lock().window.on_answered(commands);
     }
 
     /// Acknowledges the queue's notification, and returns a lower bound on the first timeout of the queued commands.
-    pub(crate) fn heard(&self) -> Option<Instant> {
+    pub(crate) fn acknowledge_wakeup(&self) -> Option<Instant> {
         let mut inner = self.lock();
-        inner.rung = false;
+        inner.notified = false;
         inner.earliest
     }
 
     /// Removes and returns the oldest frame.
-    pub(crate) fn take(&self) -> Option<Pack> {
+    pub(crate) fn take(&self) -> Option<FrameBuilder> {
         let mut inner = self.lock();
-        let pack = inner.packs.pop_front()?;
-        inner.commands -= pack.len();
-        inner.bytes -= pack.bytes();
-        inner.last = (pack.len(), pack.bytes());
-        if inner.packs.is_empty() {
+        let frame = inner.frames.pop_front()?;
+        inner.commands -= frame.len();
+        inner.bytes -= frame.bytes();
+        inner.last_frame_size = (frame.len(), frame.bytes());
+        if inner.frames.is_empty() {
             inner.earliest = None;
         }
-        Some(pack)
+        Some(frame)
     }
 
     /// Fails commands whose deadline has passed and drops abandoned ones. Returns the next timeout.
-    pub(crate) fn expire(&self, now: Instant, late: Late<'_>) -> Option<Instant> {
+    pub(crate) fn expire(&self, now: Instant, late: ExpiryHooks<'_>) -> Option<Instant> {
         let mut inner = self.lock();
         let mut earliest = None;
-        inner.packs.retain_mut(|pack| {
-            let next = pack.expire(now, late);
+        inner.frames.retain_mut(|frame| {
+            let next = frame.expire(now, late);
             earliest = [earliest, next].into_iter().flatten().min();
             next.is_some()
         });
-        inner.commands = inner.packs.iter().map(Pack::len).sum();
-        inner.bytes = inner.packs.iter().map(Pack::bytes).sum();
+        inner.commands = inner.frames.iter().map(FrameBuilder::len).sum();
+        inner.bytes = inner.frames.iter().map(FrameBuilder::bytes).sum();
         inner.earliest = earliest;
         earliest
     }
 
     /// Rejects all future commands, and returns the frames that were still queued.
-    pub(crate) fn close(&self, why: Closed) -> Vec<Pack> {
+    pub(crate) fn close(&self, why: CloseReason) -> Vec<FrameBuilder> {
         let mut inner = self.lock();
         inner.closed = Some(why);
         inner.commands = 0;
         inner.bytes = 0;
         inner.earliest = None;
-        inner.packs.drain(..).collect()
+        inner.frames.drain(..).collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {

@@ -7,7 +7,7 @@ use quorate_proto::v1;
 use tokio::time::timeout;
 
 use crate::caps;
-use crate::client::Inner;
+use crate::client::Dispatcher;
 use crate::decision::Decision;
 use crate::error::{Error, ErrorKind};
 use crate::topology::Topology;
@@ -15,13 +15,13 @@ use crate::wire::ReportError;
 
 /// Sends the report to the leader of the deciding shard, or else to the first reachable node. It stops at a node that
 /// may have counted the report, so that none is counted twice.
-pub(crate) async fn send(inner: &Inner, decision: &Decision, note: &str) -> Result<(), Error> {
+pub(crate) async fn send(dispatcher: &Dispatcher, decision: &Decision, note: &str) -> Result<(), Error> {
     let report = report(decision, note)?;
-    let topology = inner.shared.routes.load().as_ref().map(|routes| routes.topology.clone()).unwrap_or_default();
-    let told = async {
+    let topology = dispatcher.engine.routes.load().as_ref().map(|routes| routes.topology.clone()).unwrap_or_default();
+    let deliver = async {
         let mut problem = "no topology received yet".to_owned();
         for address in addresses(&topology, decision) {
-            match inner.wire.report(address, report.clone()).await {
+            match dispatcher.wire.report(address, report.clone()).await {
                 Ok(()) => return Ok(()),
                 Err(ReportError::NotReached(why)) => problem = format!("{address}: {why}"),
                 Err(ReportError::Refused(why)) => return Err(Error::invalid(why.to_string())),
@@ -37,16 +37,18 @@ pub(crate) async fn send(inner: &Inner, decision: &Decision, note: &str) -> Resu
         ))
     };
     let late = |_| {
-        let text =
-            format!("no node confirmed the report within {:?}; it may or may not have been counted", caps::REPORT);
+        let text = format!(
+            "no node confirmed the report within {:?}; it may or may not have been counted",
+            caps::REPORT_TIMEOUT
+        );
         Err(Error::new(ErrorKind::Deadline, text))
     };
-    timeout(caps::REPORT, told).await.unwrap_or_else(late)
+    timeout(caps::REPORT_TIMEOUT, deliver).await.unwrap_or_else(late)
 }
 
 fn report(decision: &Decision, note: &str) -> Result<v1::FalsePositiveReport, Error> {
-    if note.len() > caps::REPORT_NOTE {
-        let (long, most) = (note.len(), caps::REPORT_NOTE);
+    if note.len() > caps::REPORT_NOTE_BYTES {
+        let (long, most) = (note.len(), caps::REPORT_NOTE_BYTES);
         return Err(Error::invalid(format!("the note has {long} bytes; the maximum for a report is {most}")));
     }
     let denied: BTreeSet<_> =
@@ -59,7 +61,7 @@ fn report(decision: &Decision, note: &str) -> Result<v1::FalsePositiveReport, Er
 }
 
 /// Returns the addresses of all nodes, starting with the leader of the deciding shard.
-fn addresses<'t>(topology: &'t Topology, decision: &Decision) -> impl Iterator<Item = &'t str> {
+fn addresses<'t>(topology: &'t Topology, decision: &Decision) -> impl Iterator<LimitCharge = &'t str> {
     let leader = topology.shard(decision.receipt.shard).and_then(|shard| shard.leader);
     let (first, rest): (Vec<_>, Vec<_>) = topology.nodes.iter().partition(|node| Some(node.id) == leader);
     first.into_iter().chain(rest).map(|node| node.address.as_str())

@@ -12,11 +12,11 @@ use crate::charge::Charge;
 use crate::client::Client;
 use crate::decision::{DecidedBy, Decision};
 use crate::error::Error;
-use crate::fallback::{Fallback, Manner};
+use crate::fallback::{Fallback, FallbackOptions};
 use crate::observe;
 use crate::operations::undone;
-use crate::pack::{Operation, span};
-use crate::question::Question;
+use crate::pack::{Operation, to_micros};
+use crate::spec::CheckSpec;
 
 /// A call that charges an estimated cost, and resolves to a [`Reservation`]. Created by
 /// [`Client::reserve`](crate::Client::reserve) and [`Client::reserve_all`](crate::Client::reserve_all); nothing is sent
@@ -43,20 +43,20 @@ use crate::question::Question;
 #[must_use = "a reservation does nothing until it is awaited"]
 pub struct Reserve<'a> {
     client: &'a Client,
-    question: Question<'a>,
+    spec: CheckSpec<'a>,
     ttl: Duration,
     deadline: Option<Duration>,
     fallback: Option<Fallback>,
 }
 
 impl<'a> Reserve<'a> {
-    pub(crate) fn new(client: &'a Client, question: Question<'a>) -> Self {
-        Reserve { client, question, ttl: caps::RESERVATION, deadline: None, fallback: None }
+    pub(crate) fn new(client: &'a Client, spec: CheckSpec<'a>) -> Self {
+        Reserve { client, spec, ttl: caps::RESERVATION_TTL, deadline: None, fallback: None }
     }
 
     /// Sets the units to reserve under every limit, from 0 to 10^12. The default is 1.
     pub fn cost(mut self, units: u64) -> Self {
-        self.question.limits.iter_mut().for_each(|limit| limit.cost = units);
+        self.spec.limits.iter_mut().for_each(|limit| limit.cost = units);
         self
     }
 
@@ -84,23 +84,23 @@ impl<'a> Reserve<'a> {
     }
 
     async fn run(mut self) -> Result<Reservation, Error> {
-        let begun = observe::begin();
-        let deadline = self.client.inner.deadline_from(Instant::now(), self.deadline);
-        self.question.validate()?;
-        self.client.inner.on_one_shard(&self.question)?;
-        let ttl = span(self.ttl);
+        let start = observe::start_timer();
+        let deadline = self.client.dispatcher.deadline_from(Instant::now(), self.deadline);
+        self.spec.validate()?;
+        self.client.dispatcher.require_single_shard(&self.spec)?;
+        let ttl = to_micros(self.ttl);
         if ttl.0 < 1 || ttl > core_caps::RESERVATION {
             let text =
                 format!("a reservation's ttl must be from 1 µs to {}, but is {:?}", core_caps::RESERVATION, self.ttl);
             return Err(Error::invalid(text));
         }
-        let (inner, question) = (&self.client.inner, &mut self.question);
-        let place = inner.enter(deadline).await?;
-        let decided = inner.ask_giving_back(question, deadline, deadline, Some(ttl)).await;
-        drop(place);
-        let manner = Manner { fallback: self.fallback, reserve: Some(ttl) };
-        let decision = inner.conclude(question, manner, begun, decided)?;
-        let charge = Charge::of(&decision);
+        let (dispatcher, spec) = (&self.client.dispatcher, &mut self.spec);
+        let guard = dispatcher.enter(deadline).await?;
+        let decided = dispatcher.run_refundable(spec, deadline, deadline, Some(ttl)).await;
+        drop(guard);
+        let options = FallbackOptions { fallback: self.fallback, reserve: Some(ttl) };
+        let decision = dispatcher.finish_check(spec, options, start, decided)?;
+        let charge = Charge::from_decision(&decision);
         Ok(Reservation { client: self.client.clone(), decision, charge, ttl: self.ttl })
     }
 }
@@ -110,7 +110,7 @@ impl<'a> IntoFuture for Reserve<'a> {
     type IntoFuture = BoxFuture<'a, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let policy = self.question.limits.first().map(|limit| limit.policy);
+        let policy = self.spec.limits.first().map(|limit| limit.policy);
         observe::call("reserve", policy, self.run())
     }
 }
@@ -220,7 +220,7 @@ impl Settle {
     }
 
     async fn run(self) -> Result<usize, Error> {
-        let Reservation { client, decision, charge, ttl: life } = self.reservation;
+        let Reservation { client, decision, charge, ttl: lifetime } = self.reservation;
         let limits = &decision.limits;
         let actual = match self.actual {
             None if charge.is_none() => return Ok(0),
@@ -250,17 +250,17 @@ impl Settle {
         let charged = limits.iter().zip(actual).filter(|(limit, _)| limit.charged);
         let actual = charged.map(|(_, units)| used(units)).collect::<Result<Vec<_>, _>>()?;
         let Some(charge) = charge else { return Ok(0) };
-        let inner = &client.inner;
-        let (deadline, ttl) = (inner.operation_deadline(self.deadline), span(life));
-        let (mut changed, mut is_over) = (0, false);
+        let dispatcher = &client.dispatcher;
+        let (deadline, ttl) = (dispatcher.operation_deadline(self.deadline), to_micros(lifetime));
+        let (mut changed, mut is_expired) = (0, false);
         for part in &charge.parts {
             let settle = Operation::Settle { part, ttl, actual: &actual };
-            let settled = inner.operate_at(part, deadline, settle).await?;
-            is_over |= settled.receipt.stamp >= part.receipt.stamp.saturating_add(ttl);
+            let settled = dispatcher.adjust_charge(part, deadline, settle).await?;
+            is_expired |= settled.receipt.stamp >= part.receipt.stamp.saturating_add(ttl);
             changed += undone(settled.answer)?;
         }
-        if is_over && let Some(limit) = limits.iter().find(|limit| limit.cost > 0) {
-            observe::settled_in_vain(&inner.settled_in_vain, limit, life);
+        if is_expired && let Some(limit) = limits.iter().find(|limit| limit.cost > 0) {
+            observe::late_settlement(&dispatcher.late_settlement, limit, lifetime);
         }
         Ok(changed)
     }

@@ -17,18 +17,18 @@ use crate::topology::{NodeInfo, ShardInfo, Topology};
 
 /// A compact identifier of a cluster: the first half of its random ID.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ClusterMark(u64);
+pub(crate) struct ClusterTag(u64);
 
-impl ClusterMark {
-    fn of(id: &[u8]) -> ClusterMark {
-        ClusterMark(id.iter().take(8).fold(0, |mark, byte| mark << 8 | u64::from(*byte)))
+impl ClusterTag {
+    fn of(id: &[u8]) -> ClusterTag {
+        ClusterTag(id.iter().take(8).fold(0, |mark, byte| mark << 8 | u64::from(*byte)))
     }
 }
 
 /// A policy name, resolved to its ID in a specific cluster.
 #[derive(Clone, Debug)]
-pub(crate) struct Known {
-    pub(crate) cluster: ClusterMark,
+pub(crate) struct ResolvedPolicy {
+    pub(crate) cluster: ClusterTag,
     pub(crate) id: PolicyId,
     pub(crate) name: Arc<str>,
 }
@@ -36,25 +36,25 @@ pub(crate) struct Known {
 /// A cluster's policy set, indexed by name.
 #[derive(Debug, Default)]
 pub(crate) struct Policies {
-    pub(crate) cluster: ClusterMark,
+    pub(crate) cluster: ClusterTag,
     pub(crate) set: PolicySet,
     by_name: HashMap<Arc<str>, PolicyId>,
 }
 
 impl Policies {
-    fn new(cluster: ClusterMark, set: PolicySet) -> Self {
+    fn new(cluster: ClusterTag, set: PolicySet) -> Self {
         let by_name = set.policies.iter().map(|policy| (policy.name.as_str().into(), policy.id)).collect();
         Policies { cluster, set, by_name }
     }
 
     /// Returns whether `resolved` is still valid: the cluster is the same, and its ID still belongs to its name.
-    pub(crate) fn has(&self, known: &Known) -> bool {
+    pub(crate) fn has(&self, known: &ResolvedPolicy) -> bool {
         known.cluster == self.cluster && self.set.get(known.id).is_some_and(|policy| *policy.name == *known.name)
     }
 
-    pub(crate) fn find(&self, name: &str) -> Option<Known> {
+    pub(crate) fn find(&self, name: &str) -> Option<ResolvedPolicy> {
         let (name, id) = self.by_name.get_key_value(name)?;
-        Some(Known { cluster: self.cluster, id: *id, name: name.clone() })
+        Some(ResolvedPolicy { cluster: self.cluster, id: *id, name: name.clone() })
     }
 
     pub(crate) fn named(&self, name: &str) -> Option<&quorate_core::Policy> {
@@ -65,22 +65,22 @@ impl Policies {
 /// The cluster and version of the current policy set, combined into one atomic so that the denial cache can compare
 /// them without loading the routes.
 #[derive(Debug, Default)]
-pub(crate) struct InForce(AtomicU64);
+pub(crate) struct CurrentPolicyVersion(AtomicU64);
 
-impl InForce {
+impl CurrentPolicyVersion {
     /// Records `policies` as current. Call this before publishing new routes, so that a caller that sees the new
     /// policies never gets a denial cached under the old ones.
     pub(crate) fn set(&self, policies: &Policies) {
-        self.0.store(InForce::number(policies.cluster, policies.set.version), Ordering::Relaxed);
+        self.0.store(CurrentPolicyVersion::number(policies.cluster, policies.set.version), Ordering::Relaxed);
     }
 
-    pub(crate) fn is(&self, cluster: ClusterMark, version: PolicyVersion) -> bool {
-        self.0.load(Ordering::Relaxed) == InForce::number(cluster, version)
+    pub(crate) fn is(&self, cluster: ClusterTag, version: PolicyVersion) -> bool {
+        self.0.load(Ordering::Relaxed) == CurrentPolicyVersion::number(cluster, version)
     }
 
     /// Combines a cluster and a version. The sum is unique in practice, because cluster tags are random and much
     /// further apart than versions ever count.
-    fn number(cluster: ClusterMark, version: PolicyVersion) -> u64 {
+    fn number(cluster: ClusterTag, version: PolicyVersion) -> u64 {
         cluster.0.wrapping_add(version.0)
     }
 }
@@ -113,7 +113,7 @@ impl Routes {
     /// Returns the routes that result from merging a node's `update` into `before`. `queue` creates the queue of each
     /// new shard. If the update has no policies, the current ones are kept. Fails with a description of the problem if
     /// the update is unusable.
-    pub(crate) fn after(
+    pub(crate) fn updated(
         before: Option<&Arc<Routes>>,
         mut update: v1::TopologyUpdate,
         mut queue: impl FnMut(ShardId) -> Arc<Queue>,
@@ -121,7 +121,7 @@ impl Routes {
         let secret: [u8; 16] =
             update.ring_secret.as_ref().try_into().map_err(|_| "the topology's ring secret is not 16 bytes long")?;
         let policies = update.policies.take();
-        let mut topology = picture(update)?;
+        let mut topology = to_topology(update)?;
         if let Some(before) = before {
             if before.topology.cluster_id != topology.cluster_id {
                 return Err(format!(
@@ -137,13 +137,15 @@ impl Routes {
             (Some(newer), _) => {
                 let set = convert::policy_set_from_wire(&newer);
                 let set = set.map_err(|e| format!("the topology contains an invalid policy: {e}"))?;
-                Arc::new(Policies::new(ClusterMark::of(&topology.cluster_id), set))
+                Arc::new(Policies::new(ClusterTag::of(&topology.cluster_id), set))
             }
             (None, Some(known)) => known.clone(),
             (None, None) => return Err("the first topology has no policy set".to_owned()),
         };
-        let arcs = topology.shards.iter().map(|s| (quorate_core::Arc { start: s.first, end_inclusive: s.last }, s.id));
-        let ring = Ring::new(arcs).map_err(|e| format!("the topology's shards do not cover the ring exactly: {e}"))?;
+        let ranges =
+            topology.shards.iter().map(|s| (quorate_core::Arc { start: s.first, end_inclusive: s.last }, s.id));
+        let ring =
+            Ring::new(ranges).map_err(|e| format!("the topology's shards do not cover the ring exactly: {e}"))?;
         let mut queues: Vec<_> = topology
             .shards
             .iter()
@@ -155,7 +157,7 @@ impl Routes {
 }
 
 /// Validates the size of `update` and converts it to the public type.
-fn picture(update: v1::TopologyUpdate) -> Result<Topology, String> {
+fn to_topology(update: v1::TopologyUpdate) -> Result<Topology, String> {
     if update.shards.is_empty() || update.shards.len() > caps::SHARDS || update.nodes.len() > caps::NODES {
         return Err(format!(
             "the topology's size is out of range: {} shards and {} nodes",
@@ -229,12 +231,12 @@ mod tests {
 
     #[test]
     fn current_policy_version_distinguishes_clusters_and_versions() {
-        let (one, other) = (ClusterMark::of(&[1; 16]), ClusterMark::of(&[2; 16]));
+        let (one, other) = (ClusterTag::of(&[1; 16]), ClusterTag::of(&[2; 16]));
         let set = PolicySet { version: PolicyVersion(7), ..PolicySet::default() };
-        let in_force = InForce::default();
-        in_force.set(&Policies::new(one, set));
-        assert!(in_force.is(one, PolicyVersion(7)));
-        assert!(!in_force.is(one, PolicyVersion(8)) && !in_force.is(other, PolicyVersion(7)));
+        let policy_version = CurrentPolicyVersion::default();
+        policy_version.set(&Policies::new(one, set));
+        assert!(policy_version.is(one, PolicyVersion(7)));
+        assert!(!policy_version.is(one, PolicyVersion(8)) && !policy_version.is(other, PolicyVersion(7)));
     }
 
     fn reported(before: Option<&Arc<Routes>>, policies: Option<PolicySet>) -> Result<Arc<Routes>, String> {
@@ -244,7 +246,7 @@ mod tests {
             policies: policies.as_ref().map(convert::policy_set_to_wire),
             ..Default::default()
         };
-        Routes::after(before, update, |shard| Arc::new(Queue::new(shard, mpsc::unbounded_channel().0)))
+        Routes::updated(before, update, |shard| Arc::new(Queue::new(shard, mpsc::unbounded_channel().0)))
     }
 
     #[test]
@@ -266,7 +268,7 @@ mod tests {
     fn duplicate_shard_is_rejected() {
         let shard = |first, last| v1::Shard { id: 1, first, last, ..Default::default() };
         let shards = vec![shard(0, 9), shard(10, u64::MAX)];
-        assert!(picture(v1::TopologyUpdate { shards, ..Default::default() }).is_err());
+        assert!(to_topology(v1::TopologyUpdate { shards, ..Default::default() }).is_err());
     }
 
     #[test]

@@ -28,136 +28,145 @@ use std::sync::Arc;
 use quorate_core::{Receipt, ShardId};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::again::Again;
 use crate::charge::Charge;
-use crate::client::{Inner, decision};
+use crate::client::{Dispatcher, into_decision};
 use crate::decision::{DecidedBy, Decision, LimitDecision};
 use crate::error::Error;
-use crate::fallback::Manner;
-use crate::giveback::{Held, Pending};
-use crate::question::{Limit, Question};
+use crate::fallback::FallbackOptions;
+use crate::giveback::{PendingCheck, RefundGuard};
 use crate::queue::Failure;
+use crate::retry::RetryState;
+use crate::spec::{CheckSpec, Limit};
 
 /// Runs a validated check on every shard that it involves, retrying as `retry` allows.
-pub(crate) async fn ask(
-    inner: &Arc<Inner>,
-    question: &mut Question<'_>,
-    mut again: Again<'_>,
+pub(crate) async fn run(
+    dispatcher: &Arc<Dispatcher>,
+    spec: &mut CheckSpec<'_>,
+    mut retry: RetryState<'_>,
     deadline: Instant,
-    manner: Manner,
+    options: FallbackOptions,
 ) -> Result<Decision, Error> {
     loop {
-        again.attempt();
-        let groups = match inner.by_shard(question) {
+        retry.start_attempt();
+        let groups = match dispatcher.by_shard(spec) {
             Ok(groups) => groups,
             Err(failure) => {
-                again.after(failure).await?;
+                retry.wait_for_retry(failure).await?;
                 continue;
             }
         };
-        let answers = Answers::of(inner, groups, deadline, manner).await;
+        let results = ShardResults::collect(dispatcher, groups, deadline, options).await;
         // Refund only once it is certain that the whole check will be retried.
-        if let Some(failure) = answers.worth_another_attempt()
-            && let Ok(pause) = again.next(failure.again()).await
+        if let Some(failure) = results.retryable_failure()
+            && let Ok(pause) = retry.plan_retry(failure.duplicate()).await
         {
-            if !given_back(answers.held, deadline).await.is_empty() {
+            if !refund_charges(results.guard, deadline).await.is_empty() {
                 return Err(failure.into_error().charged(true));
             }
             if let Some(pause) = pause {
                 sleep(pause).await;
             }
         } else {
-            return answers.decide(inner, question, deadline, manner).await;
+            return results.decide(dispatcher, spec, deadline, options).await;
         }
     }
 }
 
 /// The part of a check that goes to one shard.
-struct Part<'a> {
-    question: Question<'a>,
+struct ShardCheck<'a> {
+    spec: CheckSpec<'a>,
     /// A peek version of `spec`, which is sent first if the part would take a slot in a leaky bucket.
-    look: Option<Question<'a>>,
+    peek_spec: Option<CheckSpec<'a>>,
     /// The queued command, or the reason why it was rejected immediately.
-    pending: Result<Pending, Failure>,
+    pending: Result<PendingCheck, Failure>,
 }
 
-impl<'a> Part<'a> {
+impl<'a> ShardCheck<'a> {
     /// Queues the part, or its peek if it would take a slot in a leaky bucket.
-    fn send(inner: &Arc<Inner>, mut question: Question<'a>, deadline: Instant) -> Part<'a> {
-        let gives_place = |limit: &Limit<'_>| limit.cost > 0 && inner.gives_places(limit.policy_id());
-        let is_looked_at = !question.peek && question.limits.iter().any(gives_place);
-        let mut look = is_looked_at.then(|| question.clone().peek());
-        let pending = Pending::submit(inner, look.as_mut().unwrap_or(&mut question), deadline, deadline, None);
-        Part { question, look, pending }
+    fn send(dispatcher: &Arc<Dispatcher>, mut spec: CheckSpec<'a>, deadline: Instant) -> ShardCheck<'a> {
+        let takes_queue_slot = |limit: &Limit<'_>| limit.cost > 0 && dispatcher.is_leaky_bucket(limit.policy_id());
+        let peek_first = !spec.peek && spec.limits.iter().any(takes_queue_slot);
+        let mut peek_spec = peek_first.then(|| spec.clone().peek());
+        let pending =
+            PendingCheck::submit(dispatcher, peek_spec.as_mut().unwrap_or(&mut spec), deadline, deadline, None);
+        ShardCheck { spec, peek_spec, pending }
     }
 
     /// Waits for the result of the queued command.
     async fn outcome(&mut self) -> Result<Decision, Failure> {
         let answer = match &mut self.pending {
             Ok(pending) => pending.await?,
-            Err(failure) => return Err(failure.again()),
+            Err(failure) => return Err(failure.duplicate()),
         };
-        let asked = self.look.as_mut().unwrap_or(&mut self.question);
-        decision(&answer, asked).map_err(Failure::Final)
+        let asked = self.peek_spec.as_mut().unwrap_or(&mut self.spec);
+        into_decision(&answer, asked).map_err(Failure::Final)
     }
 
     /// Charges a part that was only peeked at. An unanswered peek stays queued meanwhile, so that the circuit breaker
     /// still counts its timeout.
-    async fn take_place(&mut self, inner: &Arc<Inner>, deadline: Instant) -> Result<Decision, Failure> {
-        inner.ask_giving_back(&mut self.question, deadline, deadline, None).await.map_err(Failure::Final)
+    async fn charge_after_peek(
+        &mut self,
+        dispatcher: &Arc<Dispatcher>,
+        deadline: Instant,
+    ) -> Result<Decision, Failure> {
+        dispatcher.run_refundable(&mut self.spec, deadline, deadline, None).await.map_err(Failure::Final)
     }
 }
 
 /// The results of all shards for one attempt.
-struct Answers<'a> {
+struct ShardResults<'a> {
     decisions: Vec<Decision>,
     /// The charges of `decisions`, which are refunded unless the whole check is allowed.
-    held: Held,
+    guard: RefundGuard,
     /// The parts that their shard did not decide, with the reason.
-    failed: Vec<(Question<'a>, Failure)>,
+    failed: Vec<(CheckSpec<'a>, Failure)>,
     /// The parts to finish last: first those whose peek was allowed, with its decision, then those that have no
     /// response yet.
-    open: Vec<(Part<'a>, Option<Decision>)>,
+    deferred: Vec<(ShardCheck<'a>, Option<Decision>)>,
     /// Whether a shard may have charged its part without responding in time.
     may_have_charged: bool,
 }
 
-impl<'a> Answers<'a> {
-    async fn of(
-        inner: &Arc<Inner>,
-        groups: Vec<(ShardId, Question<'a>)>,
+impl<'a> ShardResults<'a> {
+    async fn collect(
+        dispatcher: &Arc<Dispatcher>,
+        groups: Vec<(ShardId, CheckSpec<'a>)>,
         deadline: Instant,
-        manner: Manner,
-    ) -> Answers<'a> {
+        options: FallbackOptions,
+    ) -> ShardResults<'a> {
         // Queue all parts before awaiting the first.
-        let parts: Vec<Part<'_>> = groups.into_iter().map(|(_, group)| Part::send(inner, group, deadline)).collect();
-        let (decisions, held) = (Vec::with_capacity(parts.len()), Held::new(inner, None));
-        let mut answers = Answers { decisions, held, failed: Vec::new(), open: Vec::new(), may_have_charged: false };
+        let parts: Vec<ShardCheck<'_>> =
+            groups.into_iter().map(|(_, group)| ShardCheck::send(dispatcher, group, deadline)).collect();
+        let (decisions, guard) = (Vec::with_capacity(parts.len()), RefundGuard::new(dispatcher, None));
+        let mut results =
+            ShardResults { decisions, guard, failed: Vec::new(), deferred: Vec::new(), may_have_charged: false };
         let now = Instant::now();
         let half = now + deadline.saturating_duration_since(now) / 2;
-        let half = parts.iter().any(|part| part.look.is_some()).then_some(half);
+        let half = parts.iter().any(|part| part.peek_spec.is_some()).then_some(half);
         for mut part in parts {
-            let outcome = match half.filter(|_| inner.may_grant(&part.question, manner)) {
+            let outcome = match half.filter(|_| dispatcher.may_allow(&part.spec, options)) {
                 Some(half) => timeout_at(half, part.outcome()).await.ok(),
                 None => Some(part.outcome().await),
             };
             match outcome {
-                Some(Ok(seen)) if part.look.is_some() && seen.allowed => answers.open.push((part, Some(seen))),
-                Some(outcome) => answers.add(part.question, outcome),
+                Some(Ok(peeked)) if part.peek_spec.is_some() && peeked.allowed => {
+                    results.deferred.push((part, Some(peeked)))
+                }
+                Some(outcome) => results.add(part.spec, outcome),
                 None => {
-                    answers.may_have_charged |= part.look.is_none();
-                    answers.open.push((part, None));
+                    results.may_have_charged |= part.peek_spec.is_none();
+                    results.deferred.push((part, None));
                 }
             }
         }
-        answers.open.sort_by_key(|(_, seen)| seen.is_none());
-        answers
+        results.deferred.sort_by_key(|(_, peeked)| peeked.is_none());
+        results
     }
 
-    fn add(&mut self, part: Question<'a>, outcome: Result<Decision, Failure>) {
+    fn add(&mut self, part: CheckSpec<'a>, outcome: Result<Decision, Failure>) {
         match outcome {
             Ok(decision) => {
-                self.held.add(Charge::of(&decision));
+                self.guard.add(Charge::from_decision(&decision));
                 self.decisions.push(decision);
             }
             Err(failure) => {
@@ -173,12 +182,12 @@ impl<'a> Answers<'a> {
 
     /// Returns a failure that justifies retrying the whole check. Returns `None` if there is none, if a shard has
     /// already denied the check, or if a part may have been charged.
-    fn worth_another_attempt(&self) -> Option<Failure> {
+    fn retryable_failure(&self) -> Option<Failure> {
         if self.is_denied() || self.may_have_charged {
             return None;
         }
         self.failed.iter().find_map(|(_, failure)| match failure {
-            Failure::Moved(_) | Failure::Refused(_) => Some(failure.again()),
+            Failure::StaleRoute(_) | Failure::Overloaded(_) => Some(failure.duplicate()),
             Failure::Final(_) => None,
         })
     }
@@ -186,50 +195,57 @@ impl<'a> Answers<'a> {
     /// Finishes all parts and returns the decision for the whole check. Refunds the charges unless it is allowed.
     async fn decide(
         mut self,
-        inner: &Arc<Inner>,
-        question: &Question<'_>,
+        dispatcher: &Arc<Dispatcher>,
+        spec: &CheckSpec<'_>,
         deadline: Instant,
-        manner: Manner,
+        options: FallbackOptions,
     ) -> Result<Decision, Error> {
-        if let Err(error) = self.end(inner, deadline, manner).await {
-            let clean = given_back(self.held, deadline).await.is_empty() && !self.may_have_charged;
+        if let Err(error) = self.finish_parts(dispatcher, deadline, options).await {
+            let clean = refund_charges(self.guard, deadline).await.is_empty() && !self.may_have_charged;
             return Err(if clean || quorate_core::planted!(SplitErrorHidesPart) { error } else { error.charged(true) });
         }
-        let mut whole = merge(question, self.decisions);
+        let mut whole = merge(spec, self.decisions);
         if whole.allowed {
-            self.held.keep();
+            self.guard.keep();
         } else {
-            let unheard = self.failed.into_iter().map(|(_, failure)| failure.into_error());
-            whole.cause = whole.cause.take().into_iter().chain(unheard).max_by_key(Error::may_have_charged);
-            whole.gave_back(&given_back(self.held, deadline).await);
+            let errors = self.failed.into_iter().map(|(_, failure)| failure.into_error());
+            whole.cause = whole.cause.take().into_iter().chain(errors).max_by_key(Error::may_have_charged);
+            whole.mark_refunded(&refund_charges(self.guard, deadline).await);
         }
         Ok(whole)
     }
 
     /// Finishes every deferred or failed part. Once a part is denied, no more leaky-bucket slots are taken.
-    async fn end(&mut self, inner: &Arc<Inner>, deadline: Instant, manner: Manner) -> Result<(), Error> {
-        self.do_without(inner, manner)?;
-        for (mut part, seen) in std::mem::take(&mut self.open) {
-            let outcome = match seen {
-                _ if part.look.is_some() && (!self.is_denied() || quorate_core::planted!(PlaceTakenThoughDenied)) => {
-                    part.take_place(inner, deadline).await
+    async fn finish_parts(
+        &mut self,
+        dispatcher: &Arc<Dispatcher>,
+        deadline: Instant,
+        options: FallbackOptions,
+    ) -> Result<(), Error> {
+        self.apply_fallback(dispatcher, options)?;
+        for (mut part, peeked) in std::mem::take(&mut self.deferred) {
+            let outcome = match peeked {
+                _ if part.peek_spec.is_some()
+                    && (!self.is_denied() || quorate_core::planted!(PlaceTakenThoughDenied)) =>
+                {
+                    part.charge_after_peek(dispatcher, deadline).await
                 }
-                Some(seen) => Ok(seen),
+                Some(peeked) => Ok(peeked),
                 None => part.outcome().await,
             };
-            self.add(part.question, outcome);
-            self.do_without(inner, manner)?;
+            self.add(part.spec, outcome);
+            self.apply_fallback(dispatcher, options)?;
         }
         Ok(())
     }
 
     /// Applies the fallback to the failed parts, unless another part is denied, which makes them irrelevant.
-    fn do_without(&mut self, inner: &Inner, manner: Manner) -> Result<(), Error> {
+    fn apply_fallback(&mut self, dispatcher: &Dispatcher, options: FallbackOptions) -> Result<(), Error> {
         if self.is_denied() && !quorate_core::planted!(DenialOverruled) {
             return Ok(());
         }
         for (mut part, failure) in std::mem::take(&mut self.failed) {
-            let decision = inner.fall_back(&mut part, manner, failure.into_error())?;
+            let decision = dispatcher.fall_back(&mut part, options, failure.into_error())?;
             self.add(part, Ok(decision));
         }
         Ok(())
@@ -237,16 +253,16 @@ impl<'a> Answers<'a> {
 }
 
 /// Refunds the charges in `guard`. Returns the receipts of those not known to be refunded by `deadline`.
-async fn given_back(held: Held, deadline: Instant) -> Vec<Receipt> {
+async fn refund_charges(guard: RefundGuard, deadline: Instant) -> Vec<Receipt> {
     if quorate_core::planted!(DenialKeepsCharge) {
-        held.keep();
+        guard.keep();
         return Vec::new();
     }
-    held.give_back(deadline).await
+    guard.refund(deadline).await
 }
 
 /// Merges the decisions of the parts into one, with the limits in the order of `spec`.
-fn merge(question: &Question<'_>, mut parts: Vec<Decision>) -> Decision {
+fn merge(spec: &CheckSpec<'_>, mut parts: Vec<Decision>) -> Decision {
     let overrules = |part: &Decision| part.allowed && part.cause.is_some();
     let is_overruled = quorate_core::planted!(DenialOverruled) && parts.iter().any(overrules);
     let allowed = is_overruled || parts.iter().all(|part| part.allowed);
@@ -255,16 +271,16 @@ fn merge(question: &Question<'_>, mut parts: Vec<Decision>) -> Decision {
     let decided = |part: &&Decision| allowed || !part.allowed || part.cause.is_none();
     let degraded = parts.iter().filter(decided).any(|part| part.degraded);
     // Report the fallback that replaced the cluster, preferring `Local` to `FailOpen`.
-    let without = parts.iter().filter(decided).filter(|part| part.cause.is_some());
-    let without = without.max_by_key(|part| part.decided_by == DecidedBy::Local);
-    let decided_by = without.map(|part| part.decided_by).unwrap_or_default();
+    let fallback_part = parts.iter().filter(decided).filter(|part| part.cause.is_some());
+    let fallback_part = fallback_part.max_by_key(|part| part.decided_by == DecidedBy::Local);
+    let decided_by = fallback_part.map(|part| part.decided_by).unwrap_or_default();
     let cause = parts.iter_mut().filter_map(|part| part.cause.take()).max_by_key(Error::may_have_charged);
     let denials = || parts.iter().filter(|part| !part.allowed);
     // A denial without `retry_after` is permanent, so it counts as the longest wait.
     let wait = |part: &&Decision| (part.retry_after.is_none(), part.retry_after);
     let is = |one: &LimitDecision, asked: &Limit<'_>| *one.policy == *asked.policy && one.key == asked.key;
     let decides = |asked: &Limit<'_>| parts.iter().find(|part| part.limits.iter().any(|one| is(one, asked)));
-    let deciding = denials().max_by_key(wait).or(question.limits.iter().find_map(decides)).or(parts.first());
+    let deciding = denials().max_by_key(wait).or(spec.limits.iter().find_map(decides)).or(parts.first());
     let deciding = if quorate_core::planted!(FirstWaitTold) { denials().next().or(deciding) } else { deciding };
     let mut whole = Decision {
         allowed,
@@ -278,41 +294,41 @@ fn merge(question: &Question<'_>, mut parts: Vec<Decision>) -> Decision {
         ..Decision::default()
     };
     let mut limits: Vec<LimitDecision> = parts.into_iter().flat_map(|part| part.limits).collect();
-    for asked in &question.limits {
+    for asked in &spec.limits {
         if let Some(at) = limits.iter().position(|one| is(one, asked)) {
             whole.limits.push(limits.swap_remove(at));
         }
     }
-    whole.tighten();
+    whole.summarize_limits();
     whole
 }
 
 impl Decision {
     /// Updates a denial after the refund of its allowed parts. `unrefunded` lists the receipts that are not known to be
     /// refunded.
-    fn gave_back(&mut self, stays: &[Receipt]) {
+    fn mark_refunded(&mut self, unrefunded: &[Receipt]) {
         for limit in &mut self.limits {
             limit.delay = None;
-            if limit.charged && !stays.contains(&limit.receipt) {
+            if limit.charged && !unrefunded.contains(&limit.receipt) {
                 limit.charged = false;
                 limit.remaining = limit.remaining.saturating_add(limit.cost).min(limit.limit);
             }
         }
         // The client refunds any remaining charge itself, so the caller must not.
-        self.taken = true;
-        self.tighten();
+        self.charge_taken = true;
+        self.summarize_limits();
     }
 }
 
-impl Inner {
+impl Dispatcher {
     /// Splits `spec` into one spec per shard, ordered by each shard's first limit.
-    fn by_shard<'a>(&self, question: &mut Question<'a>) -> Result<Vec<(ShardId, Question<'a>)>, Failure> {
-        let mut groups: Vec<(ShardId, Question<'a>)> = Vec::new();
-        for (shard, limit) in self.shards_of(question)?.into_iter().zip(&question.limits) {
+    fn by_shard<'a>(&self, spec: &mut CheckSpec<'a>) -> Result<Vec<(ShardId, CheckSpec<'a>)>, Failure> {
+        let mut groups: Vec<(ShardId, CheckSpec<'a>)> = Vec::new();
+        for (shard, limit) in self.shards_of(spec)?.into_iter().zip(&spec.limits) {
             match groups.iter_mut().find(|(other, _)| *other == shard) {
                 Some((_, group)) => group.limits.push(limit.clone()),
                 None => {
-                    groups.push((shard, Question { limits: smallvec::smallvec![limit.clone()], ..*question }));
+                    groups.push((shard, CheckSpec { limits: smallvec::smallvec![limit.clone()], ..*spec }));
                 }
             }
         }

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 /// An estimate of the cluster's clock, as an offset from the time since the client was created.
 #[derive(Debug)]
 pub(crate) struct ClusterTime {
-    born: Instant,
+    created: Instant,
     /// The wall-clock time at the client's creation.
     wall: Stamp,
     /// The estimated cluster time at the client's creation, in microseconds. 0 until the first response.
@@ -23,24 +23,24 @@ pub(crate) struct ClusterTime {
 
 impl ClusterTime {
     pub(crate) fn new(wall: Stamp) -> Self {
-        ClusterTime { born: Instant::now(), wall, offset: AtomicI64::new(0) }
+        ClusterTime { created: Instant::now(), wall, offset: AtomicI64::new(0) }
     }
 
     /// Updates the estimate with the timestamp of a response that arrived at `now`.
-    pub(crate) fn saw(&self, stamp: Stamp, now: Instant) {
+    pub(crate) fn observe(&self, stamp: Stamp, now: Instant) {
         self.offset.fetch_max(stamp.0.saturating_sub(self.age(now)), Ordering::Relaxed);
     }
 
     /// Returns the microseconds since the client was created.
     pub(crate) fn age(&self, now: Instant) -> i64 {
-        i64::try_from(now.saturating_duration_since(self.born).as_micros()).unwrap_or(i64::MAX)
+        i64::try_from(now.saturating_duration_since(self.created).as_micros()).unwrap_or(i64::MAX)
     }
 
     /// Returns the estimated cluster time at which the client was created.
-    pub(crate) fn birth(&self) -> Stamp {
+    pub(crate) fn origin(&self) -> Stamp {
         match self.offset.load(Ordering::Relaxed) {
             0 => self.wall,
-            told => Stamp(told),
+            estimate => Stamp(estimate),
         }
     }
 }

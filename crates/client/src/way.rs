@@ -2,28 +2,30 @@
 
 use quorate_core::{Algorithm, Mode, PolicyId, ShardId};
 
-use crate::client::Inner;
+use crate::client::Dispatcher;
 use crate::error::{Error, ErrorKind};
-use crate::question::{Limit, Question};
 use crate::queue::{Failure, Queue};
 use crate::routes::Routes;
+use crate::spec::{CheckSpec, Limit};
 
-const MOVED_APART: &str = "a topology change moved the keys to different shards; nothing was charged: retry the call";
+const KEYS_SPLIT: &str = "a topology change moved the keys to different shards; nothing was charged: retry the call";
 
-impl Inner {
+impl Dispatcher {
     /// Returns whether the keys belong to several shards, so that the check needs several commands.
-    pub(crate) fn is_split(&self, question: &Question<'_>) -> bool {
-        if question.limits.len() < 2 {
+    pub(crate) fn is_multi_shard(&self, spec: &CheckSpec<'_>) -> bool {
+        if spec.limits.len() < 2 {
             return false;
         }
-        let routes = self.shared.routes.load();
-        routes.as_ref().is_some_and(|routes| apart(routes, question).is_some())
+        let routes = self.engine.routes.load();
+        routes.as_ref().is_some_and(|routes| limits_on_different_shards(routes, spec).is_some())
     }
 
     /// Fails if the keys belong to several shards.
-    pub(crate) fn on_one_shard(&self, question: &Question<'_>) -> Result<(), Error> {
-        let routes = self.shared.routes.load();
-        let Some((first, other)) = routes.as_ref().and_then(|routes| apart(routes, question)) else { return Ok(()) };
+    pub(crate) fn require_single_shard(&self, spec: &CheckSpec<'_>) -> Result<(), Error> {
+        let routes = self.engine.routes.load();
+        let Some((first, other)) = routes.as_ref().and_then(|routes| limits_on_different_shards(routes, spec)) else {
+            return Ok(());
+        };
         Err(Error::invalid(format!(
             "the keys {:?} ({}) and {:?} ({}) belong to different shards, and one command cannot charge both; give them a hash \
              tag: put their common part in braces, as in {{acme}} and {{acme}}/7",
@@ -32,16 +34,16 @@ impl Inner {
     }
 
     /// Resolves the policies and returns the shard of each limit.
-    pub(crate) fn shards_of(&self, question: &mut Question<'_>) -> Result<Vec<ShardId>, Failure> {
-        let routes = self.shared.routes.load();
-        let Some(routes) = routes.as_ref() else { return Err(self.unheard()) };
-        resolve(routes, question)?;
-        Ok(question.limits.iter().map(|limit| routes.shard_of(limit.key.as_bytes())).collect())
+    pub(crate) fn shards_of(&self, spec: &mut CheckSpec<'_>) -> Result<Vec<ShardId>, Failure> {
+        let routes = self.engine.routes.load();
+        let Some(routes) = routes.as_ref() else { return Err(self.no_topology()) };
+        resolve(routes, spec)?;
+        Ok(spec.limits.iter().map(|limit| routes.shard_of(limit.key.as_bytes())).collect())
     }
 
     /// Returns whether `policy` is a leaky bucket and not disabled, so that an allowed check takes a slot in its queue.
-    pub(crate) fn gives_places(&self, policy: PolicyId) -> bool {
-        let routes = self.shared.routes.load();
+    pub(crate) fn is_leaky_bucket(&self, policy: PolicyId) -> bool {
+        let routes = self.engine.routes.load();
         let policy = routes.as_ref().and_then(|routes| routes.policies.set.get(policy));
         let policy = policy.filter(|policy| policy.mode != Mode::Disabled);
         policy.is_some_and(|policy| matches!(policy.algorithm, Algorithm::LeakyBucket { .. }))
@@ -49,8 +51,11 @@ impl Inner {
 }
 
 /// If the keys belong to several shards, returns the first limit and a limit on another shard.
-fn apart<'q, 'a>(routes: &Routes, question: &'q Question<'a>) -> Option<(&'q Limit<'a>, &'q Limit<'a>)> {
-    let [first, others @ ..] = &question.limits[..] else { return None };
+fn limits_on_different_shards<'q, 'a>(
+    routes: &Routes,
+    spec: &'q CheckSpec<'a>,
+) -> Option<(&'q Limit<'a>, &'q Limit<'a>)> {
+    let [first, others @ ..] = &spec.limits[..] else { return None };
     if others.is_empty() {
         return None;
     }
@@ -59,11 +64,11 @@ fn apart<'q, 'a>(routes: &Routes, question: &'q Question<'a>) -> Option<(&'q Lim
 }
 
 /// Resolves the policies of a single-shard check and returns the queue of its shard.
-pub(crate) fn way<'r>(routes: &'r Routes, question: &mut Question<'_>) -> Result<&'r Queue, Failure> {
-    resolve(routes, question)?;
-    let shard = match question.limits.first() {
-        Some(first) if apart(routes, question).is_none() => routes.shard_of(first.key.as_bytes()),
-        Some(_) => return Err(Failure::Moved(Error::new(ErrorKind::Unavailable, MOVED_APART))),
+pub(crate) fn queue_for<'r>(routes: &'r Routes, spec: &mut CheckSpec<'_>) -> Result<&'r Queue, Failure> {
+    resolve(routes, spec)?;
+    let shard = match spec.limits.first() {
+        Some(first) if limits_on_different_shards(routes, spec).is_none() => routes.shard_of(first.key.as_bytes()),
+        Some(_) => return Err(Failure::StaleRoute(Error::new(ErrorKind::Unavailable, KEYS_SPLIT))),
         None => return Err(Failure::Final(Error::invalid("a check must have at least one limit"))),
     };
     let queue = routes.queue(shard).map(|queue| &**queue);
@@ -72,8 +77,8 @@ pub(crate) fn way<'r>(routes: &'r Routes, question: &mut Question<'_>) -> Result
     })
 }
 
-fn resolve(routes: &Routes, question: &mut Question<'_>) -> Result<(), Failure> {
-    question.resolve(&routes.policies).map_err(|name| Failure::Moved(unknown_policy(routes, &name)))
+fn resolve(routes: &Routes, spec: &mut CheckSpec<'_>) -> Result<(), Failure> {
+    spec.resolve(&routes.policies).map_err(|name| Failure::StaleRoute(unknown_policy(routes, &name)))
 }
 
 fn unknown_policy(routes: &Routes, name: &str) -> Error {

@@ -18,8 +18,8 @@ use crate::error::Error;
 
 pub(super) struct Adaptive {
     /// Computes the limit. Its lock also serializes changes to the semaphore's size.
-    learner: Mutex<Gradient2>,
-    places: Arc<Semaphore>,
+    algorithm: Mutex<Gradient2>,
+    slots: Arc<Semaphore>,
     total: Arc<AtomicUsize>,
 }
 
@@ -32,28 +32,29 @@ impl fmt::Debug for Adaptive {
 impl Adaptive {
     /// Starts at a limit of `min`. The caller has already initialized `slots` and `total` to that value.
     pub(super) fn new(
-        least: usize,
-        most: usize,
-        places: Arc<Semaphore>,
+        min: usize,
+        max: usize,
+        slots: Arc<Semaphore>,
         total: Arc<AtomicUsize>,
     ) -> Result<Adaptive, Error> {
-        let learner = Gradient2::builder().initial_limit(least).min_limit(least).max_limit(most).build();
-        let learner = learner.map_err(|error| Error::invalid(format!("invalid adaptive in-flight limit: {error}")))?;
-        Ok(Adaptive { learner: Mutex::new(learner), places, total })
+        let algorithm = Gradient2::builder().initial_limit(min).min_limit(min).max_limit(max).build();
+        let algorithm =
+            algorithm.map_err(|error| Error::invalid(format!("invalid adaptive in-flight limit: {error}")))?;
+        Ok(Adaptive { algorithm: Mutex::new(algorithm), slots, total })
     }
 
     /// Releases a slot that was held for `held_for`, and resizes the semaphore to the updated limit.
-    pub(super) fn held(&self, permit: OwnedSemaphorePermit, span: Duration) {
-        let learner = self.learner.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(super) fn release(&self, permit: OwnedSemaphorePermit, held_for: Duration) {
+        let algorithm = self.algorithm.lock().unwrap_or_else(PoisonError::into_inner);
         let total = self.total.load(Ordering::Relaxed);
-        learner.record_success_with_load(span, total.saturating_sub(self.places.available_permits()));
-        let wanted = learner.limit();
+        algorithm.record_success_with_load(held_for, total.saturating_sub(self.slots.available_permits()));
+        let wanted = algorithm.limit();
         if wanted > total {
-            self.places.add_permits(wanted - total);
+            self.slots.add_permits(wanted - total);
             self.total.store(wanted, Ordering::Relaxed);
         } else if wanted < total {
             permit.forget();
-            let free = self.places.forget_permits(total - 1 - wanted);
+            let free = self.slots.forget_permits(total - 1 - wanted);
             self.total.store(total - 1 - free, Ordering::Relaxed);
         }
     }
@@ -65,41 +66,41 @@ mod tests {
 
     use tokio::time::sleep;
 
-    use crate::ceiling::Ceiling;
     use crate::error::ErrorKind;
+    use crate::in_flight_limit::InFlightLimit;
 
     /// In each of `rounds` rounds, takes every free slot and holds them all for `held_for`.
-    async fn work(ceiling: &Ceiling, span: Duration, rounds: usize) {
+    async fn work(in_flight_limit: &InFlightLimit, held_for: Duration, rounds: usize) {
         for _ in 0..rounds {
-            let mut places = Vec::new();
-            while let Some(place) = ceiling.try_enter() {
-                places.push(place);
+            let mut slots = Vec::new();
+            while let Some(guard) = in_flight_limit.try_enter() {
+                slots.push(guard);
             }
-            assert_eq!(ceiling.in_flight(), ceiling.limit());
-            assert!((4..=64).contains(&places.len()), "{}", places.len());
-            sleep(span).await;
+            assert_eq!(in_flight_limit.in_flight(), in_flight_limit.limit());
+            assert!((4..=64).contains(&slots.len()), "{}", slots.len());
+            sleep(held_for).await;
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn limit_grows_while_work_is_fast_and_shrinks_while_it_is_slow() {
-        let ceiling = Ceiling::adaptive(4, 64, 0).unwrap();
-        assert_eq!(ceiling.limit(), 4);
-        work(&ceiling, Duration::from_millis(10), 60).await;
-        assert_eq!((ceiling.limit(), ceiling.in_flight()), (64, 0));
-        work(&ceiling, Duration::from_millis(200), 2).await;
-        assert!(ceiling.limit() < 32, "{}", ceiling.limit());
-        let refused = {
-            let _all: Vec<_> = std::iter::from_fn(|| ceiling.try_enter()).collect();
-            ceiling.enter(Duration::ZERO).await.unwrap_err()
+        let in_flight_limit = InFlightLimit::adaptive(4, 64, 0).unwrap();
+        assert_eq!(in_flight_limit.limit(), 4);
+        work(&in_flight_limit, Duration::from_millis(10), 60).await;
+        assert_eq!((in_flight_limit.limit(), in_flight_limit.in_flight()), (64, 0));
+        work(&in_flight_limit, Duration::from_millis(200), 2).await;
+        assert!(in_flight_limit.limit() < 32, "{}", in_flight_limit.limit());
+        let rejected = {
+            let _all: Vec<_> = std::iter::from_fn(|| in_flight_limit.try_enter()).collect();
+            in_flight_limit.enter(Duration::ZERO).await.unwrap_err()
         };
-        assert_eq!(refused.kind(), ErrorKind::Ceiling);
+        assert_eq!(rejected.kind(), ErrorKind::Ceiling);
     }
 
     #[test]
     fn invalid_bounds_are_rejected() {
-        for (least, most) in [(0, 4), (5, 4), (1, 1 << 21)] {
-            assert_eq!(Ceiling::adaptive(least, most, 0).unwrap_err().kind(), ErrorKind::Invalid);
+        for (min, max) in [(0, 4), (5, 4), (1, 1 << 21)] {
+            assert_eq!(InFlightLimit::adaptive(min, max, 0).unwrap_err().kind(), ErrorKind::Invalid);
         }
     }
 }

@@ -34,19 +34,19 @@ use crate::observe;
 /// ```
 /// # async fn f() -> Result<(), quorate_client::Error> {
 /// use std::time::Duration;
-/// use quorate_client::{Ceiling, ErrorKind};
-/// let ceiling = Ceiling::new(1, 0)?;
-/// let place = ceiling.enter(Duration::from_millis(10)).await?;
-/// let refused = ceiling.enter(Duration::from_millis(10)).await.unwrap_err();
-/// assert_eq!(refused.kind(), ErrorKind::Ceiling);
-/// drop(place);
-/// assert!(ceiling.enter(Duration::ZERO).await.is_ok());
+/// use quorate_client::{InFlightLimit, ErrorKind};
+/// let in_flight_limit = InFlightLimit::new(1, 0)?;
+/// let guard = in_flight_limit.enter(Duration::from_millis(10)).await?;
+/// let rejected = in_flight_limit.enter(Duration::from_millis(10)).await.unwrap_err();
+/// assert_eq!(rejected.kind(), ErrorKind::Ceiling);
+/// drop(guard);
+/// assert!(in_flight_limit.enter(Duration::ZERO).await.is_ok());
 /// # Ok(()) }
 /// # tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(f()).unwrap();
 /// ```
 #[derive(Clone, Debug)]
-pub struct Ceiling {
-    places: Arc<Semaphore>,
+pub struct InFlightLimit {
+    slots: Arc<Semaphore>,
     /// The number of slots, held or free.
     total: Arc<AtomicUsize>,
     waiting: Arc<AtomicUsize>,
@@ -60,27 +60,27 @@ pub struct Ceiling {
 /// # Examples
 ///
 /// ```
-/// use quorate_client::Ceiling;
+/// use quorate_client::InFlightLimit;
 /// # fn f() -> Result<(), quorate_client::Error> {
-/// let ceiling = Ceiling::new(8, 0)?;
-/// assert_eq!(ceiling.in_flight(), 0);
+/// let in_flight_limit = InFlightLimit::new(8, 0)?;
+/// assert_eq!(in_flight_limit.in_flight(), 0);
 /// # Ok(()) }
 /// # f().unwrap();
 /// ```
 #[derive(Debug)]
 #[must_use = "dropping the guard releases its slot immediately"]
-pub struct Place {
+pub struct InFlightGuard {
     /// Always `Some`, except during `drop`.
     permit: Option<OwnedSemaphorePermit>,
     #[cfg(feature = "adaptive")]
-    learns: Option<(Arc<adaptive::Adaptive>, Instant)>,
+    held_since: Option<(Arc<adaptive::Adaptive>, Instant)>,
 }
 
-impl Drop for Place {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         #[cfg(feature = "adaptive")]
-        if let (Some((adaptive, since)), Some(permit)) = (&self.learns, self.permit.take()) {
-            adaptive.held(permit, since.elapsed());
+        if let (Some((adaptive, since)), Some(permit)) = (&self.held_since, self.permit.take()) {
+            adaptive.release(permit, since.elapsed());
         }
         self.permit = None;
     }
@@ -95,21 +95,21 @@ impl Drop for Waiting {
     }
 }
 
-impl Ceiling {
+impl InFlightLimit {
     /// Creates a limit of `max_in_flight` slots (1 to 1,048,576), for which up to `queue` callers (0 to 1,048,576) may
     /// wait.
     ///
     /// # Errors
     /// Returns [`ErrorKind::Invalid`] if an argument is out of range.
-    pub fn new(max_in_flight: usize, queue: usize) -> Result<Ceiling, Error> {
-        if max_in_flight == 0 || max_in_flight > caps::CEILING || queue > caps::CEILING {
+    pub fn new(max_in_flight: usize, queue: usize) -> Result<InFlightLimit, Error> {
+        if max_in_flight == 0 || max_in_flight > caps::IN_FLIGHT_MAX || queue > caps::IN_FLIGHT_MAX {
             return Err(Error::invalid(format!(
-                "invalid in-flight limit of {max_in_flight} in flight and {queue} waiting; the ranges are 1 to {most} and 0 to {most}",
-                most = caps::CEILING
+                "invalid in-flight limit of {max_in_flight} in flight and {queue} waiting; the ranges are 1 to {max} and 0 to {max}",
+                max = caps::IN_FLIGHT_MAX
             )));
         }
-        Ok(Ceiling {
-            places: Arc::new(Semaphore::new(max_in_flight)),
+        Ok(InFlightLimit {
+            slots: Arc::new(Semaphore::new(max_in_flight)),
             total: Arc::new(AtomicUsize::new(max_in_flight)),
             waiting: Arc::default(),
             queue,
@@ -129,30 +129,30 @@ impl Ceiling {
     /// greater than `max`.
     ///
     /// ```
-    /// use quorate_client::Ceiling;
-    /// let ceiling = Ceiling::adaptive(8, 512, 32)?;
-    /// assert_eq!(ceiling.limit(), 8);
+    /// use quorate_client::InFlightLimit;
+    /// let in_flight_limit = InFlightLimit::adaptive(8, 512, 32)?;
+    /// assert_eq!(in_flight_limit.limit(), 8);
     /// # Ok::<(), quorate_client::Error>(())
     /// ```
     #[cfg(feature = "adaptive")]
-    pub fn adaptive(least: usize, most: usize, queue: usize) -> Result<Ceiling, Error> {
-        drop(Ceiling::new(most, queue)?);
-        let mut ceiling = Ceiling::new(least, queue)?;
-        let (places, total) = (Arc::clone(&ceiling.places), Arc::clone(&ceiling.total));
-        ceiling.adaptive = Some(Arc::new(adaptive::Adaptive::new(least, most, places, total)?));
-        Ok(ceiling)
+    pub fn adaptive(min: usize, max: usize, queue: usize) -> Result<InFlightLimit, Error> {
+        drop(InFlightLimit::new(max, queue)?);
+        let mut in_flight_limit = InFlightLimit::new(min, queue)?;
+        let (slots, total) = (Arc::clone(&in_flight_limit.slots), Arc::clone(&in_flight_limit.total));
+        in_flight_limit.adaptive = Some(Arc::new(adaptive::Adaptive::new(min, max, slots, total)?));
+        Ok(in_flight_limit)
     }
 
     /// Takes a slot. If none is free and the queue has space, waits up to `within` for one.
     ///
     /// # Errors
     /// Returns [`ErrorKind::Ceiling`] if the queue is full, or if no slot became free in time.
-    pub async fn enter(&self, within: Duration) -> Result<Place, Error> {
+    pub async fn enter(&self, within: Duration) -> Result<InFlightGuard, Error> {
         // Yield regularly, so that a caller that retries in a loop cannot starve the tasks that would release their
         // slots.
         consume_budget().await;
         match self.try_enter() {
-            Some(place) => Ok(place),
+            Some(guard) => Ok(guard),
             None => self.wait(Instant::now() + within.min(caps::DEADLINE_MAX))?.await,
         }
     }
@@ -164,43 +164,43 @@ impl Ceiling {
 
     /// Returns the number of slots that are currently held.
     pub fn in_flight(&self) -> usize {
-        self.limit().saturating_sub(self.places.available_permits())
+        self.limit().saturating_sub(self.slots.available_permits())
     }
 
-    pub(crate) fn try_enter(&self) -> Option<Place> {
-        Some(self.place(Arc::clone(&self.places).try_acquire_owned().ok()?))
+    pub(crate) fn try_enter(&self) -> Option<InFlightGuard> {
+        Some(self.guard(Arc::clone(&self.slots).try_acquire_owned().ok()?))
     }
 
-    fn place(&self, permit: OwnedSemaphorePermit) -> Place {
-        Place {
+    fn guard(&self, permit: OwnedSemaphorePermit) -> InFlightGuard {
+        InFlightGuard {
             permit: Some(permit),
             #[cfg(feature = "adaptive")]
-            learns: self.adaptive.as_ref().map(|adaptive| (Arc::clone(adaptive), Instant::now())),
+            held_since: self.adaptive.as_ref().map(|adaptive| (Arc::clone(adaptive), Instant::now())),
         }
     }
 
     /// Joins the queue and returns a future that waits for a slot. Fails immediately if the queue is full.
-    pub(crate) fn wait(&self, deadline: Instant) -> Result<BoxFuture<'static, Result<Place, Error>>, Error> {
+    pub(crate) fn wait(&self, deadline: Instant) -> Result<BoxFuture<'static, Result<InFlightGuard, Error>>, Error> {
         let waiting = Waiting(Arc::clone(&self.waiting));
         if self.waiting.fetch_add(1, Ordering::Relaxed) >= self.queue {
-            observe::refused_by_ceiling();
-            return Err(self.refused("the wait queue is full"));
+            observe::rejected_by_in_flight_limit();
+            return Err(self.rejected("the wait queue is full"));
         }
-        let ceiling = self.clone();
+        let in_flight_limit = self.clone();
         let wait = async move {
             let _waiting = waiting;
-            match timeout_at(deadline, Arc::clone(&ceiling.places).acquire_owned()).await {
-                Ok(Ok(permit)) => Ok(ceiling.place(permit)),
+            match timeout_at(deadline, Arc::clone(&in_flight_limit.slots).acquire_owned()).await {
+                Ok(Ok(permit)) => Ok(in_flight_limit.guard(permit)),
                 _ => {
-                    observe::refused_by_ceiling();
-                    Err(ceiling.refused("no slot became free before the deadline"))
+                    observe::rejected_by_in_flight_limit();
+                    Err(in_flight_limit.rejected("no slot became free before the deadline"))
                 }
             }
         };
         Ok(wait.boxed())
     }
 
-    fn refused(&self, why: &str) -> Error {
+    fn rejected(&self, why: &str) -> Error {
         let text = format!(
             "the local in-flight limit of {} in flight and {} waiting is reached: {why}; nothing was sent to the cluster: shed load, or raise max_in_flight",
             self.limit(),
@@ -218,31 +218,34 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn bounds_both_held_slots_and_waiting_callers() {
-        let ceiling = Ceiling::new(2, 1).unwrap();
-        let (first, _second) = (ceiling.enter(SOON).await.unwrap(), ceiling.enter(SOON).await.unwrap());
-        let mut third = Box::pin(ceiling.enter(SOON));
+        let in_flight_limit = InFlightLimit::new(2, 1).unwrap();
+        let (first, _second) = (in_flight_limit.enter(SOON).await.unwrap(), in_flight_limit.enter(SOON).await.unwrap());
+        let mut third = Box::pin(in_flight_limit.enter(SOON));
         assert!((&mut third).now_or_never().is_none());
-        let fourth = ceiling.enter(SOON).now_or_never().unwrap().unwrap_err();
+        let fourth = in_flight_limit.enter(SOON).now_or_never().unwrap().unwrap_err();
         assert_eq!((fourth.kind(), fourth.may_have_charged()), (ErrorKind::Ceiling, false));
         assert!(fourth.to_string().contains("2 in flight and 1 waiting"), "{fourth}");
         drop(first);
         let third = third.await.unwrap();
-        assert_eq!(ceiling.in_flight(), 2);
+        assert_eq!(in_flight_limit.in_flight(), 2);
 
         let before = Instant::now();
-        assert_eq!(ceiling.enter(SOON).await.unwrap_err().kind(), ErrorKind::Ceiling);
+        assert_eq!(in_flight_limit.enter(SOON).await.unwrap_err().kind(), ErrorKind::Ceiling);
         assert_eq!(before.elapsed(), SOON);
-        let mut gone = Box::pin(ceiling.enter(SOON));
-        assert!((&mut gone).now_or_never().is_none());
-        drop(gone);
+        let mut canceled = Box::pin(in_flight_limit.enter(SOON));
+        assert!((&mut canceled).now_or_never().is_none());
+        drop(canceled);
         drop(third);
-        assert!(ceiling.enter(SOON).now_or_never().unwrap().is_ok(), "a canceled waiter does not take the freed slot");
+        assert!(
+            in_flight_limit.enter(SOON).now_or_never().unwrap().is_ok(),
+            "a canceled waiter does not take the freed slot"
+        );
     }
 
     #[test]
     fn out_of_range_limits_are_rejected() {
-        for (calls, queue) in [(0, 1), (caps::CEILING + 1, 0), (1, caps::CEILING + 1)] {
-            assert_eq!(Ceiling::new(calls, queue).unwrap_err().kind(), ErrorKind::Invalid);
+        for (calls, queue) in [(0, 1), (caps::IN_FLIGHT_MAX + 1, 0), (1, caps::IN_FLIGHT_MAX + 1)] {
+            assert_eq!(InFlightLimit::new(calls, queue).unwrap_err().kind(), ErrorKind::Invalid);
         }
     }
 }

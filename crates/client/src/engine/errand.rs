@@ -7,22 +7,22 @@ use quorate_core::{NodeId, SessionId};
 use quorate_proto::convert::{FrameHead, FramePacker};
 use tokio::time::Instant;
 
-use super::flight::Sent;
-use super::lane::{Lane, Turn};
-use super::links::{Generation, Reach};
+use super::connections::{Generation, Reachability};
+use super::flight::Attempt;
+use super::sender::{SendContext, ShardSender};
 use crate::caps;
 
 /// An internal frame that is awaiting its response.
-pub(crate) struct Errand {
-    pub(super) sent: Sent,
-    pub(super) kind: Kind,
+pub(crate) struct InternalFrame {
+    pub(super) sent: Attempt,
+    pub(super) kind: InternalKind,
     /// The time at which the frame is abandoned, so that a new one can be sent.
     pub(super) until: Instant,
 }
 
 /// The purpose of an internal frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum InternalKind {
     Open,
     Close,
     Probe,
@@ -31,28 +31,32 @@ pub(super) enum Kind {
 /// A session ID that no shard ever assigns.
 const NO_SESSION: SessionId = SessionId(0);
 
-impl Lane {
+impl ShardSender {
     /// Sends a request to open a session. Returns false if the stream does not accept the frame.
-    pub(super) fn open_session(&mut self, node: NodeId, generation: Generation, turn: &mut Turn<'_>) -> bool {
-        self.run_errand(node, generation, Kind::Open, turn, |packer| packer.open_session(0))
+    pub(super) fn open_session(&mut self, node: NodeId, generation: Generation, ctx: &mut SendContext<'_>) -> bool {
+        self.send_internal(node, generation, InternalKind::Open, ctx, |packer| packer.open_session(0))
     }
 
     /// Sends a circuit-breaker probe. Returns false if the stream does not accept the frame.
-    pub(super) fn probe(&mut self, node: NodeId, generation: Generation, turn: &mut Turn<'_>) -> bool {
-        self.run_errand(node, generation, Kind::Probe, turn, |packer| packer.close_session(0, NO_SESSION))
+    pub(super) fn probe(&mut self, node: NodeId, generation: Generation, ctx: &mut SendContext<'_>) -> bool {
+        self.send_internal(node, generation, InternalKind::Probe, ctx, |packer| packer.close_session(0, NO_SESSION))
     }
 
     /// Advances the shutdown: closes the session once no frames are in flight. Returns true when there is nothing left
     /// to wait for.
-    pub(crate) fn leave(&mut self, turn: &mut Turn<'_>) -> bool {
-        let Some(session) = self.session.filter(|_| self.flights.is_empty()) else { return self.flights.is_empty() };
-        if self.errand.take_if(|errand| errand.kind == Kind::Probe).is_none() && self.errand.is_some() {
+    pub(crate) fn close_session(&mut self, ctx: &mut SendContext<'_>) -> bool {
+        let Some(session) = self.session.filter(|_| self.frames.is_empty()) else { return self.frames.is_empty() };
+        if self.internal_frame.take_if(|internal_frame| internal_frame.kind == InternalKind::Probe).is_none()
+            && self.internal_frame.is_some()
+        {
             return false;
         }
-        let reached = self.target().map(|node| (node, turn.links.reach(node, turn.now)));
+        let reached = self.target().map(|node| (node, ctx.connections.reach(node, ctx.now)));
         let sent = match reached {
-            Some((node, Reach::Up(generation))) => {
-                self.run_errand(node, generation, Kind::Close, turn, |packer| packer.close_session(0, session))
+            Some((node, Reachability::Up(generation))) => {
+                self.send_internal(node, generation, InternalKind::Close, ctx, |packer| {
+                    packer.close_session(0, session)
+                })
             }
             _ => false,
         };
@@ -60,24 +64,24 @@ impl Lane {
         !sent
     }
 
-    fn run_errand(
+    fn send_internal(
         &mut self,
         node: NodeId,
         generation: Generation,
-        kind: Kind,
-        turn: &mut Turn<'_>,
+        kind: InternalKind,
+        ctx: &mut SendContext<'_>,
         fill: impl FnOnce(&mut FramePacker),
     ) -> bool {
         let mut packer = FramePacker::default();
         fill(&mut packer);
-        let budget = Some(crate::pack::span(caps::ERRAND));
+        let budget = Some(crate::pack::to_micros(caps::INTERNAL_FRAME_TIMEOUT));
         let head =
-            FrameHead { tag: turn.next_tag(), shard: self.shard, epoch: turn.epoch, budget, ..FrameHead::default() };
-        let sent = Sent::new(node, generation, head.tag, turn.now);
-        let handed = turn.links.send(node, generation, packer.pack(&head), turn.now);
-        if handed {
-            self.errand = Some(Errand { sent, kind, until: turn.now + caps::ERRAND });
+            FrameHead { tag: ctx.next_tag(), shard: self.shard, epoch: ctx.epoch, budget, ..FrameHead::default() };
+        let sent = Attempt::new(node, generation, head.tag, ctx.now);
+        let accepted = ctx.connections.send(node, generation, packer.pack(&head), ctx.now);
+        if accepted {
+            self.internal_frame = Some(InternalFrame { sent, kind, until: ctx.now + caps::INTERNAL_FRAME_TIMEOUT });
         }
-        handed
+        accepted
     }
 }

@@ -18,7 +18,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 
 use super::Event;
-use crate::backoff::Chance;
+use crate::backoff::Jitter;
 use crate::caps;
 use crate::topology::Topology;
 use crate::wire::{Incoming, Wire, WireError};
@@ -27,16 +27,16 @@ use crate::wire::{Incoming, Wire, WireError};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Generation(u64);
 
-pub(crate) struct Links {
+pub(crate) struct Connections {
     wire: Arc<dyn Wire>,
     events: mpsc::Sender<Event>,
     /// The ID of the cluster that the nodes belong to.
     cluster: Arc<[u8]>,
-    links: BTreeMap<NodeId, Link>,
+    connections: BTreeMap<NodeId, Connection>,
     next: u64,
 }
 
-struct Link {
+struct Connection {
     address: String,
     state: State,
     failures: u32,
@@ -46,7 +46,7 @@ enum State {
     /// Not connected. Holds the earliest time to reconnect, and the last error.
     Idle(Instant, WireError),
     Connecting(Stream),
-    Up(Stream, Owing),
+    Up(Stream, SilentSince),
 }
 
 struct Stream {
@@ -56,10 +56,10 @@ struct Stream {
 }
 
 /// The time since which a stream has been waiting for a response without receiving any.
-type Owing = Option<Instant>;
+type SilentSince = Option<Instant>;
 
 /// The current state of the connection to a node.
-pub(crate) enum Reach {
+pub(crate) enum Reachability {
     Up(Generation),
     /// A connection attempt is in progress. An [`Event`] will report its result.
     Connecting,
@@ -73,29 +73,29 @@ impl Drop for Stream {
     }
 }
 
-impl Links {
+impl Connections {
     pub(crate) fn new(wire: Arc<dyn Wire>, events: mpsc::Sender<Event>) -> Self {
-        Links { wire, events, cluster: Arc::default(), links: BTreeMap::new(), next: 1 }
+        Connections { wire, events, cluster: Arc::default(), connections: BTreeMap::new(), next: 1 }
     }
 
     /// Applies a new topology. Returns the streams that were closed because their node changed its address, was
     /// removed, or belongs to the previous cluster.
-    pub(crate) fn follow(&mut self, topology: &Topology, now: Instant) -> Vec<(NodeId, Generation)> {
+    pub(crate) fn apply_topology(&mut self, topology: &Topology, now: Instant) -> Vec<(NodeId, Generation)> {
         let mut ended = Vec::new();
         let is_known = *self.cluster == *topology.cluster_id;
         if !is_known {
             self.cluster = topology.cluster_id.as_slice().into();
         }
-        self.links.retain(|id, link| {
-            let stays = is_known && topology.node(*id).is_some_and(|node| node.address == link.address);
-            if let (false, State::Up(stream, _) | State::Connecting(stream)) = (stays, &link.state) {
+        self.connections.retain(|id, connection| {
+            let stays = is_known && topology.node(*id).is_some_and(|node| node.address == connection.address);
+            if let (false, State::Up(stream, _) | State::Connecting(stream)) = (stays, &connection.state) {
                 ended.push((*id, stream.generation));
             }
             stays
         });
         for node in &topology.nodes {
             let idle = || State::Idle(now, WireError::new("not connected yet"));
-            self.links.entry(node.id).or_insert_with(|| Link {
+            self.connections.entry(node.id).or_insert_with(|| Connection {
                 address: node.address.clone(),
                 state: idle(),
                 failures: 0,
@@ -105,40 +105,40 @@ impl Links {
     }
 
     pub(crate) fn address(&self, node: NodeId) -> &str {
-        self.links.get(&node).map_or("an unknown address", |link| &link.address)
+        self.connections.get(&node).map_or("an unknown address", |connection| &connection.address)
     }
 
     /// Returns whether a stream to `node` is open.
     pub(crate) fn is_up(&self, node: NodeId) -> bool {
-        self.links.get(&node).is_some_and(|link| matches!(link.state, State::Up(..)))
+        self.connections.get(&node).is_some_and(|connection| matches!(connection.state, State::Up(..)))
     }
 
     /// Returns the state of the connection to `node`. Starts connecting if there is no stream and the backoff has
     /// passed.
-    pub(crate) fn reach(&mut self, node: NodeId, now: Instant) -> Reach {
-        let Some(link) = self.links.get_mut(&node) else {
-            return Reach::Down(WireError::new("the node is not in the topology"));
+    pub(crate) fn reach(&mut self, node: NodeId, now: Instant) -> Reachability {
+        let Some(connection) = self.connections.get_mut(&node) else {
+            return Reachability::Down(WireError::new("the node is not in the topology"));
         };
-        match &link.state {
-            State::Up(stream, _) => return Reach::Up(stream.generation),
-            State::Connecting(_) => return Reach::Connecting,
-            State::Idle(until, why) if now < *until => return Reach::Down(why.clone()),
+        match &connection.state {
+            State::Up(stream, _) => return Reachability::Up(stream.generation),
+            State::Connecting(_) => return Reachability::Connecting,
+            State::Idle(until, why) if now < *until => return Reachability::Down(why.clone()),
             State::Idle(..) => {}
         }
         let generation = Generation(self.next);
         self.next += 1;
-        let (frames, taken) = mpsc::channel(caps::STREAM_FRAMES);
-        let to = (node, link.address.clone(), self.cluster.clone());
-        let run = run(self.wire.clone(), to, generation, taken, self.events.clone());
+        let (frames, receiver) = mpsc::channel(caps::STREAM_FRAMES);
+        let to = (node, connection.address.clone(), self.cluster.clone());
+        let run = run(self.wire.clone(), to, generation, receiver, self.events.clone());
         let task = tokio::spawn(run).abort_handle();
-        link.state = State::Connecting(Stream { generation, frames, task });
-        Reach::Connecting
+        connection.state = State::Connecting(Stream { generation, frames, task });
+        Reachability::Connecting
     }
 
     pub(crate) fn opened(&mut self, node: NodeId, generation: Generation) {
-        let Some(link) = self.links.get_mut(&node) else { return };
+        let Some(connection) = self.connections.get_mut(&node) else { return };
         let idle = State::Idle(Instant::now(), WireError::new("closed"));
-        link.state = match std::mem::replace(&mut link.state, idle) {
+        connection.state = match std::mem::replace(&mut connection.state, idle) {
             State::Connecting(stream) if stream.generation == generation => State::Up(stream, None),
             other => other,
         };
@@ -146,62 +146,66 @@ impl Links {
 
     /// Records that a stream broke, and starts the backoff before reconnecting. Returns false if it was not the node's
     /// current stream.
-    pub(crate) fn broken(
+    pub(crate) fn on_broken(
         &mut self,
         node: NodeId,
         generation: Generation,
         why: WireError,
         now: Instant,
-        chance: &mut Chance,
+        jitter: &mut Jitter,
     ) -> bool {
-        let Some(link) = self.links.get_mut(&node) else { return false };
-        match &link.state {
+        let Some(connection) = self.connections.get_mut(&node) else { return false };
+        match &connection.state {
             State::Connecting(stream) | State::Up(stream, _) if stream.generation == generation => {}
             _ => return false,
         }
-        link.failures = link.failures.saturating_add(1);
-        link.state = State::Idle(now + chance.wait(link.failures), why);
+        connection.failures = connection.failures.saturating_add(1);
+        connection.state = State::Idle(now + jitter.backoff(connection.failures), why);
         true
     }
 
     /// Passes a frame to a stream. Returns false if the stream's buffer is full or `generation` is no longer the open
     /// stream.
     pub(crate) fn send(&mut self, node: NodeId, generation: Generation, frame: v1::Frame, now: Instant) -> bool {
-        let Some(Link { state: State::Up(stream, owing), .. }) = self.links.get_mut(&node) else { return false };
+        let Some(Connection { state: State::Up(stream, silent_since), .. }) = self.connections.get_mut(&node) else {
+            return false;
+        };
         if stream.generation != generation || stream.frames.try_send(frame).is_err() {
             return false;
         }
-        owing.get_or_insert(now);
+        silent_since.get_or_insert(now);
         true
     }
 
     /// Records a response on a stream, which resets its silence timer and its backoff.
-    pub(crate) fn heard(&mut self, node: NodeId, generation: Generation) {
-        let Some(link) = self.links.get_mut(&node) else { return };
-        if let State::Up(stream, owing) = &mut link.state
+    pub(crate) fn on_response(&mut self, node: NodeId, generation: Generation) {
+        let Some(connection) = self.connections.get_mut(&node) else { return };
+        if let State::Up(stream, silent_since) = &mut connection.state
             && stream.generation == generation
         {
-            *owing = None;
-            link.failures = 0;
+            *silent_since = None;
+            connection.failures = 0;
         }
     }
 
     /// Returns the streams that have waited too long for a response.
     pub(crate) fn silent(&self, now: Instant) -> Vec<(NodeId, Generation)> {
-        let silent = |(id, link): (&NodeId, &Link)| match &link.state {
-            State::Up(stream, Some(since)) if *since + caps::SILENCE <= now => Some((*id, stream.generation)),
+        let silent = |(id, connection): (&NodeId, &Connection)| match &connection.state {
+            State::Up(stream, Some(since)) if *since + caps::SILENT_STREAM_TIMEOUT <= now => {
+                Some((*id, stream.generation))
+            }
             _ => None,
         };
-        self.links.iter().filter_map(silent).collect()
+        self.connections.iter().filter_map(silent).collect()
     }
 
     /// Returns the earliest time at which a stream's silence timer expires.
     pub(crate) fn next_silence(&self) -> Option<Instant> {
-        let until = |link: &Link| match &link.state {
-            State::Up(_, Some(since)) => Some(*since + caps::SILENCE),
+        let until = |connection: &Connection| match &connection.state {
+            State::Up(_, Some(since)) => Some(*since + caps::SILENT_STREAM_TIMEOUT),
             _ => None,
         };
-        self.links.values().filter_map(until).min()
+        self.connections.values().filter_map(until).min()
     }
 }
 
@@ -214,16 +218,16 @@ async fn run(
     frames: mpsc::Receiver<v1::Frame>,
     events: mpsc::Sender<Event>,
 ) {
-    let opened = match timeout(caps::DIAL, wire.frames(&address, &cluster, frames)).await {
+    let opened = match timeout(caps::DIAL_TIMEOUT, wire.frames(&address, &cluster, frames)).await {
         Ok(opened) => opened,
-        Err(_) => Err(WireError::new(format!("no response within {:?}", caps::DIAL))),
+        Err(_) => Err(WireError::new(format!("no response within {:?}", caps::DIAL_TIMEOUT))),
     };
     let why = match opened {
         Ok(answers) => {
             if events.send(Event::Opened(node, generation)).await.is_err() {
                 return;
             }
-            pass_on(node, generation, answers, &events).await
+            forward_responses(node, generation, answers, &events).await
         }
         Err(why) => why,
     };
@@ -231,7 +235,7 @@ async fn run(
     drop(events.send(Event::Broken(node, generation, why)).await);
 }
 
-async fn pass_on(
+async fn forward_responses(
     node: NodeId,
     generation: Generation,
     mut answers: Incoming<v1::FrameAnswer>,

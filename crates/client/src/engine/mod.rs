@@ -14,32 +14,32 @@ use quorate_proto::v1;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use crate::backoff::Chance;
-use crate::breaker::Patience;
+use crate::backoff::Jitter;
+use crate::breaker::SlowCallThreshold;
 use crate::caps;
-use crate::queue::{Closed, Queue};
-use crate::routes::{InForce, Routes};
+use crate::queue::{CloseReason, Queue};
+use crate::routes::{CurrentPolicyVersion, Routes};
 use crate::time::ClusterTime;
 use crate::wire::{Wire, WireError};
 
-mod errand;
+mod abandoned;
+mod cluster_change;
+mod connections;
 mod flight;
-mod gone;
-mod lane;
-mod links;
+mod internal_frame;
+mod last_failure;
 mod replies;
-mod restless;
-mod strangers;
-mod trouble;
+mod sender;
+mod stale_topology;
 mod watch_task;
 
-use lane::{Lane, Turn};
-use links::{Generation, Links};
-use restless::Restless;
-use strangers::Strangers;
-use watch_task::{MoveOn, Report, Watch};
+use cluster_change::ClusterChangeDetector;
+use connections::{Connections, Generation};
+use sender::{SendContext, ShardSender};
+use stale_topology::StaleTopologyDetector;
+use watch_task::{SwitchNode, TopologyReport, TopologyWatch};
 
-pub(crate) use watch_task::Tried;
+pub(crate) use watch_task::EndpointErrors;
 
 /// A message to the engine from a stream task or a caller.
 pub(crate) enum Event {
@@ -47,61 +47,61 @@ pub(crate) enum Event {
     Answer(NodeId, Generation, Box<v1::FrameAnswer>),
     Broken(NodeId, Generation, WireError),
     /// A caller waited for an unknown policy, and it did not arrive.
-    PolicyMissed,
+    PolicyMissing,
 }
 
 /// The callers' handle to the engine, with the state that they share.
-pub(crate) struct Shared {
+pub(crate) struct EngineHandle {
     /// The current routes, replaced on each topology update. Empty until the first one.
     pub(crate) routes: Arc<ArcSwapOption<Routes>>,
     /// Counts the replacements of `routes`.
     pub(crate) changes: watch::Receiver<u64>,
-    pub(crate) in_force: Arc<InForce>,
-    pub(crate) tried: Arc<Tried>,
+    pub(crate) policy_version: Arc<CurrentPolicyVersion>,
+    pub(crate) endpoint_errors: Arc<EndpointErrors>,
     pub(crate) time: Arc<ClusterTime>,
     /// Jitter for the callers' retries.
-    pub(crate) chance: Mutex<Chance>,
-    pub(crate) patience: Patience,
+    pub(crate) jitter: Mutex<Jitter>,
+    pub(crate) slow_call_threshold: SlowCallThreshold,
     events: mpsc::Sender<Event>,
     /// Sending on this channel, or dropping it, shuts the engine down.
     pub(crate) close: mpsc::Sender<oneshot::Sender<()>>,
 }
 
-impl Shared {
+impl EngineHandle {
     /// Reports that a caller waited for an unknown policy that did not arrive. The engine may then switch to a node
     /// that has it.
-    pub(crate) fn miss_policy(&self) {
+    pub(crate) fn report_missing_policy(&self) {
         // If the channel is full or closed, the next such check reports it again.
-        drop(self.events.try_send(Event::PolicyMissed));
+        drop(self.events.try_send(Event::PolicyMissing));
     }
 }
 
 pub(crate) struct Engine {
     routes: Arc<ArcSwapOption<Routes>>,
-    in_force: Arc<InForce>,
+    policy_version: Arc<CurrentPolicyVersion>,
     changed: watch::Sender<u64>,
-    tried: Arc<Tried>,
+    endpoint_errors: Arc<EndpointErrors>,
     endpoints: Vec<String>,
-    strangers: Strangers,
-    lanes: BTreeMap<ShardId, Lane>,
+    cluster_change: ClusterChangeDetector,
+    senders: BTreeMap<ShardId, ShardSender>,
     /// The shards that had an event since the last pass.
-    touched: Vec<ShardId>,
+    dirty: Vec<ShardId>,
     /// Whether an event since the last pass may affect every shard.
-    all_touched: bool,
+    all_dirty: bool,
     /// A lower bound on the next timer of any sender or stream.
     next: Option<Instant>,
-    links: Links,
+    connections: Connections,
     events: mpsc::Receiver<Event>,
-    bell: mpsc::UnboundedSender<ShardId>,
-    bells: mpsc::UnboundedReceiver<ShardId>,
-    reports: mpsc::Receiver<Report>,
-    move_on: mpsc::Sender<MoveOn>,
+    wakeup_tx: mpsc::UnboundedSender<ShardId>,
+    wakeup_rx: mpsc::UnboundedReceiver<ShardId>,
+    reports: mpsc::Receiver<TopologyReport>,
+    switch_node: mpsc::Sender<SwitchNode>,
     close: mpsc::Receiver<oneshot::Sender<()>>,
     closing: Option<Closing>,
-    restless: Restless,
-    chance: Chance,
+    stale_topology: StaleTopologyDetector,
+    jitter: Jitter,
     time: Arc<ClusterTime>,
-    patience: Patience,
+    slow_call_threshold: SlowCallThreshold,
     tag: u64,
 }
 
@@ -112,66 +112,81 @@ struct Closing {
 
 /// Spawns the engine and its topology watch. Both stop soon after the [`EngineHandle`] is dropped. `default_deadline`
 /// is the client's deadline for checks, and the initial slow-call threshold.
-pub(crate) fn start(wire: Arc<dyn Wire>, endpoints: Vec<String>, seed: u64, patience: Duration) -> Shared {
-    let mut chance = Chance::seeded(seed);
+pub(crate) fn start(
+    wire: Arc<dyn Wire>,
+    endpoints: Vec<String>,
+    seed: u64,
+    default_deadline: Duration,
+) -> EngineHandle {
+    let mut jitter = Jitter::seeded(seed);
     let (event, events) = mpsc::channel(caps::EVENTS);
-    let (bell, bells) = mpsc::unbounded_channel();
+    let (wakeup_tx, wakeup_rx) = mpsc::unbounded_channel();
     let (report, reports) = mpsc::channel(1);
-    let (move_on, asked) = mpsc::channel(1);
+    let (switch_node, asked) = mpsc::channel(1);
     let (close, closes) = mpsc::channel(1);
     let (changed, changes) = watch::channel(0);
     let routes = Arc::new(ArcSwapOption::empty());
-    let in_force = Arc::new(InForce::default());
-    let tried = Arc::new(Tried::default());
+    let policy_version = Arc::new(CurrentPolicyVersion::default());
+    let endpoint_errors = Arc::new(EndpointErrors::default());
     let time = Arc::new(ClusterTime::new(wire.wall()));
-    let watch = Watch {
+    let watch = TopologyWatch {
         wire: wire.clone(),
         endpoints: endpoints.clone(),
         routes: routes.clone(),
         reports: report,
-        move_on: asked,
-        tried: tried.clone(),
-        chance: Chance::seeded(chance.seed()),
+        switch_node: asked,
+        endpoint_errors: endpoint_errors.clone(),
+        jitter: Jitter::seeded(jitter.seed()),
     };
-    let again = Mutex::new(Chance::seeded(chance.seed()));
-    let patience = Patience::new(patience);
+    let retry_jitter = Mutex::new(Jitter::seeded(jitter.seed()));
+    let slow_call_threshold = SlowCallThreshold::new(default_deadline);
     let engine = Engine {
         routes: routes.clone(),
-        in_force: in_force.clone(),
+        policy_version: policy_version.clone(),
         changed,
-        tried: tried.clone(),
+        endpoint_errors: endpoint_errors.clone(),
         endpoints,
-        strangers: Strangers::default(),
-        lanes: BTreeMap::new(),
-        touched: Vec::new(),
-        all_touched: false,
+        cluster_change: ClusterChangeDetector::default(),
+        senders: BTreeMap::new(),
+        dirty: Vec::new(),
+        all_dirty: false,
         next: None,
-        links: Links::new(wire, event.clone()),
+        connections: Connections::new(wire, event.clone()),
         events,
-        bell,
-        bells,
+        wakeup_tx,
+        wakeup_rx,
         reports,
-        move_on,
+        switch_node,
         close: closes,
         closing: None,
-        restless: Restless::default(),
-        chance,
+        stale_topology: StaleTopologyDetector::default(),
+        jitter,
         time: time.clone(),
-        patience: patience.clone(),
+        slow_call_threshold: slow_call_threshold.clone(),
         tag: 0,
     };
     tokio::spawn(watch.run());
     tokio::spawn(engine.run());
-    Shared { routes, changes, in_force, tried, time, chance: again, patience, events: event, close }
+    EngineHandle {
+        routes,
+        changes,
+        policy_version,
+        endpoint_errors,
+        time,
+        jitter: retry_jitter,
+        slow_call_threshold,
+        events: event,
+        close,
+    }
 }
 
 /// Fails all remaining and future calls as "client closed". This is in `Drop` so that it also runs if the runtime shuts
 /// down first.
 impl Drop for Engine {
     fn drop(&mut self) {
-        for lane in self.lanes.values_mut() {
-            lane.close(Closed::Client);
-            lane.abandon(Closed::Client);
+        for sender in self.senders.values_mut() {
+            sender.close(CloseReason::Client);
+            sender.abandon(CloseReason::Client);
         }
         if let Some(closed) = self.closing.take().and_then(|closing| closing.closed) {
             // The caller of `close` may have stopped waiting.
@@ -185,156 +200,156 @@ impl Engine {
         let far = Duration::from_secs(24 * 3600);
         let timer = tokio::time::sleep(far);
         tokio::pin!(timer);
-        while !self.is_over() {
+        while !self.poll_shutdown() {
             let wake = self.next.unwrap_or_else(|| Instant::now() + far);
             if timer.deadline() != wake {
                 timer.as_mut().reset(wake);
             }
             tokio::select! {
                 biased;
-                asked = self.close.recv(), if self.closing.is_none() => self.begin_to_close(asked),
-                Some(event) = self.events.recv() => self.happened(event),
-                Some(shard) = self.bells.recv() => self.rang(shard),
-                Some(report) = self.reports.recv() => self.reported(report),
+                asked = self.close.recv(), if self.closing.is_none() => self.start_closing(asked),
+                Some(event) = self.events.recv() => self.on_event(event),
+                Some(shard) = self.wakeup_rx.recv() => self.on_queued(shard),
+                Some(report) = self.reports.recv() => self.on_report(report),
                 () = &mut timer => {}
             }
-            self.take_in();
-            self.turn();
+            self.drain_events();
+            self.run_pass();
         }
     }
 
     /// Handles a bounded number of further pending events without waiting, so that one pass serves them all.
-    fn take_in(&mut self) {
-        for _ in 0..caps::EVENTS_AT_ONCE {
+    fn drain_events(&mut self) {
+        for _ in 0..caps::EVENTS_PER_PASS {
             match self.events.try_recv() {
-                Ok(event) => self.happened(event),
+                Ok(event) => self.on_event(event),
                 Err(_) => break,
             }
         }
-        while let Ok(shard) = self.bells.try_recv() {
-            self.rang(shard);
+        while let Ok(shard) = self.wakeup_rx.try_recv() {
+            self.on_queued(shard);
         }
     }
 
-    fn happened(&mut self, event: Event) {
+    fn on_event(&mut self, event: Event) {
         match event {
             Event::Opened(node, generation) => {
-                self.links.opened(node, generation);
-                self.all_touched = true;
+                self.connections.opened(node, generation);
+                self.all_dirty = true;
             }
             Event::Answer(node, generation, answer) => {
-                self.links.heard(node, generation);
-                self.strangers.clear();
-                self.restless.hear(&answer);
+                self.connections.on_response(node, generation);
+                self.cluster_change.clear();
+                self.stale_topology.on_response(&answer);
                 let shard = ShardId(answer.shard);
-                self.touched.push(shard);
-                let (lanes, mut turn) = self.lanes(Instant::now());
-                if let Some(lane) = lanes.get_mut(&shard) {
-                    lane.hear(node, &answer, &mut turn);
+                self.dirty.push(shard);
+                let (senders, mut ctx) = self.senders_and_context(Instant::now());
+                if let Some(sender) = senders.get_mut(&shard) {
+                    sender.on_response(node, &answer, &mut ctx);
                 }
             }
-            Event::Broken(node, generation, why) => self.broken(node, generation, why),
-            Event::PolicyMissed => self.restless.miss_policy(),
+            Event::Broken(node, generation, why) => self.on_broken(node, generation, why),
+            Event::PolicyMissing => self.stale_topology.report_missing_policy(),
         }
     }
 
-    fn rang(&mut self, shard: ShardId) {
-        if let Some(lane) = self.lanes.get_mut(&shard) {
-            lane.ring();
-            self.touched.push(shard);
+    fn on_queued(&mut self, shard: ShardId) {
+        if let Some(sender) = self.senders.get_mut(&shard) {
+            sender.on_queued();
+            self.dirty.push(shard);
         }
     }
 
-    fn broken(&mut self, node: NodeId, generation: Generation, why: WireError) {
+    fn on_broken(&mut self, node: NodeId, generation: Generation, why: WireError) {
         let now = Instant::now();
-        if !self.links.broken(node, generation, why.clone(), now, &mut self.chance) {
+        if !self.connections.on_broken(node, generation, why.clone(), now, &mut self.jitter) {
             return;
         }
-        tracing::debug!(%node, address = self.links.address(node), %why, "the frame stream to this node broke");
-        self.all_touched = true;
-        self.with_lanes(|lane, turn| lane.broken(node, generation, &why.0, turn));
+        tracing::debug!(%node, address = self.connections.address(node), %why, "the frame stream to this node broke");
+        self.all_dirty = true;
+        self.for_each_sender(|sender, ctx| sender.on_broken(node, generation, &why.0, ctx));
     }
 
-    fn reported(&mut self, report: Report) {
-        self.all_touched = true;
-        let Report { address, update } = report;
+    fn on_report(&mut self, report: TopologyReport) {
+        self.all_dirty = true;
+        let TopologyReport { address, update } = report;
         let known = self.routes.load_full();
         let is_replaced = match &known {
             Some(known) if known.topology.cluster_id != update.cluster_id => {
-                self.strangers.replace(known, &self.endpoints, &self.tried, &address, &update)
+                self.cluster_change.should_switch(known, &self.endpoints, &self.endpoint_errors, &address, &update)
             }
             _ => {
-                self.strangers.clear();
+                self.cluster_change.clear();
                 false
             }
         };
-        let taken = if is_replaced { self.begin_anew(&address, update) } else { self.take(known, update) };
+        let taken = if is_replaced { self.switch_cluster(&address, update) } else { self.apply_update(known, update) };
         if let Err(problem) = taken {
             // The watch keeps returning to this node, so log each problem only once.
-            if self.tried.note(&address, &problem) {
+            if self.endpoint_errors.record(&address, &problem) {
                 tracing::warn!(address, problem, "ignoring an unusable topology from this node");
             }
             // If the channel is full, a switch is already pending.
-            drop(self.move_on.try_send(MoveOn::Unusable));
+            drop(self.switch_node.try_send(SwitchNode::Unusable));
         }
     }
 
     /// Switches to the cluster that `update` describes, and closes the senders of the previous one.
-    fn begin_anew(&mut self, address: &str, update: v1::TopologyUpdate) -> Result<(), String> {
+    fn switch_cluster(&mut self, address: &str, update: v1::TopologyUpdate) -> Result<(), String> {
         tracing::warn!(
             address,
             "another cluster has replaced the known one, for example after a restore from backup; switching to the new cluster"
         );
-        let mut lanes = std::mem::take(&mut self.lanes);
-        if let Err(problem) = self.take(None, update) {
-            self.lanes = lanes;
+        let mut senders = std::mem::take(&mut self.senders);
+        if let Err(problem) = self.apply_update(None, update) {
+            self.senders = senders;
             return Err(problem);
         }
-        self.strangers.clear();
+        self.cluster_change.clear();
         // Callers retry the unsent commands of the old senders with the new routes.
-        for lane in lanes.values_mut() {
-            lane.close(Closed::Shard);
-            lane.abandon(Closed::Shard);
+        for sender in senders.values_mut() {
+            sender.close(CloseReason::Shard);
+            sender.abandon(CloseReason::Shard);
         }
         Ok(())
     }
 
     /// Merges `update` into the routes `before`, creates senders for new shards, and publishes the result.
-    fn take(&mut self, before: Option<Arc<Routes>>, update: v1::TopologyUpdate) -> Result<(), String> {
-        let (bell, lanes) = (&self.bell, &mut self.lanes);
-        let after = Routes::after(before.as_ref(), update, |shard| {
-            let queue = Arc::new(Queue::new(shard, bell.clone()));
-            lanes.insert(shard, Lane::new(queue.clone()));
+    fn apply_update(&mut self, before: Option<Arc<Routes>>, update: v1::TopologyUpdate) -> Result<(), String> {
+        let (wakeup_tx, senders) = (&self.wakeup_tx, &mut self.senders);
+        let after = Routes::updated(before.as_ref(), update, |shard| {
+            let queue = Arc::new(Queue::new(shard, wakeup_tx.clone()));
+            senders.insert(shard, ShardSender::new(queue.clone()));
             queue
         })?;
-        self.follow(after);
+        self.apply_topology(after);
         Ok(())
     }
 
     /// Applies `routes` to the connections and senders, and makes them visible to callers.
-    fn follow(&mut self, routes: Arc<Routes>) {
-        let ended = self.links.follow(&routes.topology, Instant::now());
+    fn apply_topology(&mut self, routes: Arc<Routes>) {
+        let ended = self.connections.apply_topology(&routes.topology, Instant::now());
         for info in &routes.topology.shards {
-            if let Some(lane) = self.lanes.get_mut(&info.id) {
-                lane.follow(info);
+            if let Some(sender) = self.senders.get_mut(&info.id) {
+                sender.apply_topology(info);
             }
         }
         // Close the senders of removed shards. Callers retry their unsent commands on the shards that own the keys now.
-        self.lanes.retain(|shard, lane| {
+        self.senders.retain(|shard, sender| {
             let stays = routes.topology.shard(*shard).is_some();
             if !stays {
-                lane.close(Closed::Shard);
-                lane.abandon(Closed::Shard);
+                sender.close(CloseReason::Shard);
+                sender.abandon(CloseReason::Shard);
             }
             stays
         });
-        self.restless.follow(&routes);
-        self.in_force.set(&routes.policies);
+        self.stale_topology.apply_topology(&routes);
+        self.policy_version.set(&routes.policies);
         self.routes.store(Some(routes));
         self.changed.send_modify(|changes| *changes += 1);
         for (node, generation) in ended {
-            self.with_lanes(|lane, turn| {
-                lane.broken(node, generation, "its address changed or it was removed from the topology", turn)
+            self.for_each_sender(|sender, ctx| {
+                sender.on_broken(node, generation, "its address changed or it was removed from the topology", ctx)
             });
         }
     }
@@ -342,80 +357,96 @@ impl Engine {
     /// Sends everything that can be sent, and asks for a fresh topology if responses have stalled. Unless a timer is
     /// due, it visits only the senders that had an event, so the cost of a response does not grow with the number of
     /// shards.
-    fn turn(&mut self) {
+    fn run_pass(&mut self) {
         let now = Instant::now();
-        let mut touched = std::mem::take(&mut self.touched);
-        let is_due = self.next.is_some_and(|next| next <= now);
-        if std::mem::take(&mut self.all_touched) || is_due || self.closing.is_some() {
-            self.turn_all(now);
+        let mut dirty = std::mem::take(&mut self.dirty);
+        let is_stalled = self.next.is_some_and(|next| next <= now);
+        if std::mem::take(&mut self.all_dirty) || is_stalled || self.closing.is_some() {
+            self.flush_all(now);
         } else {
-            touched.sort_unstable();
-            touched.dedup();
-            self.turn_some(&touched, now);
+            dirty.sort_unstable();
+            dirty.dedup();
+            self.flush_shards(&dirty, now);
         }
-        touched.clear();
-        self.touched = touched;
+        dirty.clear();
+        self.dirty = dirty;
     }
 
-    fn turn_some(&mut self, touched: &[ShardId], now: Instant) {
+    fn flush_shards(&mut self, dirty: &[ShardId], now: Instant) {
         let mut next = self.next;
-        let (lanes, mut turn) = self.lanes(now);
-        for shard in touched {
-            if let Some(lane) = lanes.get_mut(shard) {
-                lane.pump(&mut turn);
-                next = next.into_iter().chain(lane.next_turn()).min();
+        let (senders, mut ctx) = self.senders_and_context(now);
+        for shard in dirty {
+            if let Some(sender) = senders.get_mut(shard) {
+                sender.flush(&mut ctx);
+                next = next.into_iter().chain(sender.next_wakeup()).min();
             }
         }
-        self.next = next.into_iter().chain(self.links.next_silence()).chain(self.restless.due()).min();
+        self.next =
+            next.into_iter().chain(self.connections.next_silence()).chain(self.stale_topology.next_deadline()).min();
     }
 
-    fn turn_all(&mut self, now: Instant) {
-        for (node, generation) in self.links.silent(now) {
-            self.broken(node, generation, WireError::new(format!("no response for {:?}", caps::SILENCE)));
+    fn flush_all(&mut self, now: Instant) {
+        for (node, generation) in self.connections.silent(now) {
+            self.on_broken(
+                node,
+                generation,
+                WireError::new(format!("no response for {:?}", caps::SILENT_STREAM_TIMEOUT)),
+            );
         }
-        let mut overdue = self.restless.is_out_of_date(now);
-        for lane in self.lanes.values_mut() {
-            overdue |= lane.is_overdue(now);
+        let mut overdue = self.stale_topology.is_stale(now);
+        for sender in self.senders.values_mut() {
+            overdue |= sender.is_stalled(now);
         }
-        if overdue && self.restless.may_move_on(now) {
+        if overdue && self.stale_topology.may_switch(now) {
             // If the channel is full, a switch is already pending.
-            drop(self.move_on.try_send(MoveOn::Stalled));
+            drop(self.switch_node.try_send(SwitchNode::Stalled));
         }
-        self.with_lanes(|lane, turn| lane.pump(turn));
-        self.next = self.next_turn();
+        self.for_each_sender(|sender, ctx| sender.flush(ctx));
+        self.next = self.next_wakeup();
     }
 
-    fn next_turn(&self) -> Option<Instant> {
+    fn next_wakeup(&self) -> Option<Instant> {
         let closing = self.closing.as_ref().map(|closing| closing.until);
-        let lanes = self.lanes.values().filter_map(Lane::next_turn);
-        lanes.chain(self.links.next_silence()).chain(self.restless.due()).chain(closing).min()
+        let senders = self.senders.values().filter_map(ShardSender::next_wakeup);
+        senders.chain(self.connections.next_silence()).chain(self.stale_topology.next_deadline()).chain(closing).min()
     }
 
-    fn begin_to_close(&mut self, closed: Option<oneshot::Sender<()>>) {
-        self.closing = Some(Closing { until: Instant::now() + caps::CLOSE, closed });
-        for lane in self.lanes.values_mut() {
-            lane.close(Closed::Client);
+    fn start_closing(&mut self, closed: Option<oneshot::Sender<()>>) {
+        self.closing = Some(Closing { until: Instant::now() + caps::CLOSE_TIMEOUT, closed });
+        for sender in self.senders.values_mut() {
+            sender.close(CloseReason::Client);
         }
     }
 
     /// Advances the shutdown, if one was requested. Returns true once it has finished or timed out.
-    fn is_over(&mut self) -> bool {
+    fn poll_shutdown(&mut self) -> bool {
         let Some(until) = self.closing.as_ref().map(|closing| closing.until) else { return false };
         let mut done = true;
-        self.with_lanes(|lane, turn| done &= lane.leave(turn));
-        self.next = self.next_turn();
+        self.for_each_sender(|sender, ctx| done &= sender.close_session(ctx));
+        self.next = self.next_wakeup();
         done || until <= Instant::now()
     }
 
-    fn with_lanes(&mut self, mut f: impl FnMut(&mut Lane, &mut Turn<'_>)) {
-        let (lanes, mut turn) = self.lanes(Instant::now());
-        lanes.values_mut().for_each(|lane| f(lane, &mut turn));
+    fn for_each_sender(&mut self, mut f: impl FnMut(&mut ShardSender, &mut SendContext<'_>)) {
+        let (senders, mut ctx) = self.senders_and_context(Instant::now());
+        senders.values_mut().for_each(|sender| f(sender, &mut ctx));
     }
 
     /// Splits the borrow of `self` into the senders and the context that they need.
-    fn lanes(&mut self, now: Instant) -> (&mut BTreeMap<ShardId, Lane>, Turn<'_>) {
+    fn senders_and_context(&mut self, now: Instant) -> (&mut BTreeMap<ShardId, ShardSender>, SendContext<'_>) {
         let epoch = self.routes.load().as_ref().map_or(Epoch(0), |routes| routes.topology.epoch);
-        let (links, chance, time, tag) = (&mut self.links, &mut self.chance, &*self.time, &mut self.tag);
-        (&mut self.lanes, Turn { now, epoch, patience: self.patience.get(), links, chance, time, tag })
+        let (connections, jitter, time, tag) = (&mut self.connections, &mut self.jitter, &*self.time, &mut self.tag);
+        (
+            &mut self.senders,
+            SendContext {
+                now,
+                epoch,
+                slow_call_threshold: self.slow_call_threshold.get(),
+                connections,
+                jitter,
+                time,
+                tag,
+            },
+        )
     }
 }

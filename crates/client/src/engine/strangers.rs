@@ -14,51 +14,51 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_proto::v1;
 use tokio::time::Instant;
 
-use super::watch_task::Tried;
+use super::watch_task::EndpointErrors;
 use crate::caps;
 use crate::routes::Routes;
 
 #[derive(Debug, Default)]
-pub(super) struct Strangers {
+pub(super) struct ClusterChangeDetector {
     /// The time at which another cluster was first seen since the known cluster last responded.
     since: Option<Instant>,
     /// The ID of the other cluster that each address has reported since then.
-    told: BTreeMap<String, Vec<u8>>,
+    reported: BTreeMap<String, Vec<u8>>,
 }
 
-impl Strangers {
+impl ClusterChangeDetector {
     /// Resets the detector because the known cluster has responded.
     pub(super) fn clear(&mut self) {
         if self.since.take().is_some() {
-            self.told.clear();
+            self.reported.clear();
         }
     }
 
     /// Records that `address` reports another cluster, and returns whether the client should switch to it.
     /// `endpoint_errors` holds the addresses that gave no usable topology.
-    pub(super) fn replace(
+    pub(super) fn should_switch(
         &mut self,
         known: &Routes,
         endpoints: &[String],
-        tried: &Tried,
+        endpoint_errors: &EndpointErrors,
         address: &str,
         update: &v1::TopologyUpdate,
     ) -> bool {
         let now = Instant::now();
         let since = *self.since.get_or_insert_with(|| {
-            tried.forget();
+            endpoint_errors.clear();
             now
         });
-        self.told.insert(address.to_owned(), update.cluster_id.to_vec());
+        self.reported.insert(address.to_owned(), update.cluster_id.to_vec());
         let nodes = known.topology.nodes.iter().map(|node| &node.address);
         let addresses: BTreeSet<&String> = endpoints.iter().chain(nodes).collect();
-        if !addresses.iter().all(|one| self.told.contains_key(*one) || tried.has(one)) {
+        if !addresses.iter().all(|one| self.reported.contains_key(*one) || endpoint_errors.has(one)) {
             return false;
         }
-        let told = self.told.values().filter(|other| **other == update.cluster_id).count();
-        let decides = update.shards.iter().any(|shard| shard.leader != 0);
-        let goes_on = known.has_secret(&update.ring_secret) && decides;
-        told * 2 > addresses.len() || (goes_on && since + caps::CLUSTER_LOST <= now)
+        let reported = self.reported.values().filter(|other| **other == update.cluster_id).count();
+        let has_leader = update.shards.iter().any(|shard| shard.leader != 0);
+        let is_restored = known.has_secret(&update.ring_secret) && has_leader;
+        reported * 2 > addresses.len() || (is_restored && since + caps::CLUSTER_LOST_TIMEOUT <= now)
     }
 }
 
@@ -87,37 +87,41 @@ mod tests {
 
     fn known() -> Arc<Routes> {
         let queue = |shard| Arc::new(Queue::new(shard, mpsc::unbounded_channel().0));
-        Routes::after(None, cluster(1, 1, 1), queue).unwrap()
+        Routes::updated(None, cluster(1, 1, 1), queue).unwrap()
     }
 
     #[tokio::test(start_paused = true)]
     async fn single_node_is_trusted_only_for_a_restored_cluster_after_the_timeout() {
-        let (known, tried, mut strangers) = (known(), Tried::default(), Strangers::default());
-        let mut goes_over = |told: &v1::TopologyUpdate| strangers.replace(&known, &[], &tried, "n1:1", told);
+        let (known, endpoint_errors, mut cluster_change) =
+            (known(), EndpointErrors::default(), ClusterChangeDetector::default());
+        let mut switches = |reported: &v1::TopologyUpdate| {
+            cluster_change.should_switch(&known, &[], &endpoint_errors, "n1:1", reported)
+        };
         let (restored, without_leader, unrelated) = (cluster(2, 1, 1), cluster(2, 1, 0), cluster(3, 3, 1));
-        assert!(!goes_over(&restored));
-        advance(caps::CLUSTER_LOST).await;
-        assert!(!goes_over(&restored), "the other nodes have not been tried yet");
+        assert!(!switches(&restored));
+        advance(caps::CLUSTER_LOST_TIMEOUT).await;
+        assert!(!switches(&restored), "the other nodes have not been tried yet");
         for silent in ["n2:1", "n3:1"] {
-            tried.note(silent, "connection refused");
+            endpoint_errors.record(silent, "connection refused");
         }
-        assert!(!goes_over(&without_leader) && !goes_over(&unrelated));
-        assert!(goes_over(&restored));
+        assert!(!switches(&without_leader) && !switches(&unrelated));
+        assert!(switches(&restored));
 
-        strangers.clear();
+        cluster_change.clear();
         assert!(
-            !strangers.replace(&known, &[], &tried, "n1:1", &restored),
+            !cluster_change.should_switch(&known, &[], &endpoint_errors, "n1:1", &restored),
             "a response from the known cluster resets the detector"
         );
     }
 
     #[tokio::test(start_paused = true)]
     async fn majority_is_trusted_once_every_address_was_tried() {
-        let (known, tried, mut strangers) = (known(), Tried::default(), Strangers::default());
+        let (known, endpoint_errors, mut cluster_change) =
+            (known(), EndpointErrors::default(), ClusterChangeDetector::default());
         let unrelated = cluster(3, 3, 1);
-        let mut goes_over = |address| strangers.replace(&known, &[], &tried, address, &unrelated);
-        assert!(!goes_over("n1:1") && !goes_over("n2:1"), "the third node may still belong to the known cluster");
-        tried.note("n3:1", "connection refused");
-        assert!(goes_over("n1:1"));
+        let mut switches = |address| cluster_change.should_switch(&known, &[], &endpoint_errors, address, &unrelated);
+        assert!(!switches("n1:1") && !switches("n2:1"), "the third node may still belong to the known cluster");
+        endpoint_errors.record("n3:1", "connection refused");
+        assert!(switches("n1:1"));
     }
 }

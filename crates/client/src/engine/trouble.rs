@@ -5,31 +5,31 @@ use quorate_core::ShardId;
 use crate::error::{Error, ErrorKind};
 
 #[derive(Clone, Debug)]
-pub(crate) struct Trouble {
+pub(crate) struct LastFailure {
     kind: ErrorKind,
     text: String,
 }
 
-impl Trouble {
-    pub(crate) fn new(kind: ErrorKind, text: String) -> Trouble {
-        Trouble { kind, text }
+impl LastFailure {
+    pub(crate) fn new(kind: ErrorKind, text: String) -> LastFailure {
+        LastFailure { kind, text }
     }
 }
 
 /// Returns the error for a command whose deadline passed. `may_have_charged` means that it was sent and its outcome is
 /// unknown.
-pub(crate) fn late(shard: ShardId, trouble: Option<&Trouble>, may_have_charged: bool) -> Error {
-    let why = trouble.map_or_else(String::new, |trouble| format!(" ({})", trouble.text));
+pub(crate) fn deadline_exceeded(shard: ShardId, last_failure: Option<&LastFailure>, may_have_charged: bool) -> Error {
+    let why = last_failure.map_or_else(String::new, |last_failure| format!(" ({})", last_failure.text));
     if may_have_charged {
         let text = format!(
             "the deadline passed before shard {shard} responded{why}; the check was sent, so it may have been charged: allow more time, or treat it as charged"
         );
         return Error::new(ErrorKind::Deadline, text).charged(true);
     }
-    match trouble {
-        Some(trouble) => {
-            let text = format!("the deadline passed: {}; nothing was charged", trouble.text);
-            Error::new(trouble.kind, text)
+    match last_failure {
+        Some(last_failure) => {
+            let text = format!("the deadline passed: {}; nothing was charged", last_failure.text);
+            Error::new(last_failure.kind, text)
         }
         None => {
             let text = format!(
@@ -41,9 +41,9 @@ pub(crate) fn late(shard: ShardId, trouble: Option<&Trouble>, may_have_charged: 
 }
 
 /// Returns the error that checks are rejected with while the shard's circuit breaker is open.
-pub(crate) fn tripped(shard: ShardId, trouble: Option<&Trouble>) -> Error {
-    let (kind, why) = match trouble {
-        Some(trouble) => (trouble.kind, trouble.text.as_str()),
+pub(crate) fn breaker_open(shard: ShardId, last_failure: Option<&LastFailure>) -> Error {
+    let (kind, why) = match last_failure {
+        Some(last_failure) => (last_failure.kind, last_failure.text.as_str()),
         None => (ErrorKind::Unavailable, "no response"),
     };
     let text = format!(
@@ -53,7 +53,7 @@ pub(crate) fn tripped(shard: ShardId, trouble: Option<&Trouble>) -> Error {
 }
 
 /// Returns the error for a command that was sent and whose outcome can no longer be determined.
-pub(crate) fn unknown(shard: ShardId, why: &str) -> Error {
+pub(crate) fn outcome_unknown(shard: ShardId, why: &str) -> Error {
     let text = format!(
         "cannot determine whether shard {shard} charged the check: {why}; treat it as charged, or retry and risk a second charge"
     );

@@ -14,24 +14,24 @@ use quorate_proto::v1;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use crate::backoff::Chance;
+use crate::backoff::Jitter;
 use crate::caps;
 use crate::routes::Routes;
 use crate::wire::{Incoming, Wire, WireError};
 
 /// A topology update and the address of the node that sent it.
-pub(crate) struct Report {
+pub(crate) struct TopologyReport {
     pub(crate) address: String,
     pub(crate) update: v1::TopologyUpdate,
 }
 
 /// The last error of each address that failed to deliver a usable topology.
 #[derive(Debug, Default)]
-pub(crate) struct Tried(Mutex<BTreeMap<String, String>>);
+pub(crate) struct EndpointErrors(Mutex<BTreeMap<String, String>>);
 
-impl Tried {
+impl EndpointErrors {
     /// Records `problem` for `address`. Returns whether it differs from the previous error of that address.
-    pub(crate) fn note(&self, address: &str, problem: &str) -> bool {
+    pub(crate) fn record(&self, address: &str, problem: &str) -> bool {
         let before = self.lock().insert(address.to_owned(), problem.to_owned());
         before.is_none_or(|before| before != problem)
     }
@@ -40,11 +40,11 @@ impl Tried {
         self.lock().contains_key(address)
     }
 
-    pub(crate) fn forget(&self) {
+    pub(crate) fn clear(&self) {
         self.lock().clear();
     }
 
-    pub(crate) fn text(&self) -> String {
+    pub(crate) fn summary(&self) -> String {
         let all = self.lock();
         all.iter().map(|(address, problem)| format!("{address}: {problem}")).collect::<Vec<_>>().join("; ")
     }
@@ -55,65 +55,65 @@ impl Tried {
 }
 
 /// The engine's reason for asking the watch to switch to another node.
-pub(crate) enum MoveOn {
+pub(crate) enum SwitchNode {
     /// A shard has stopped responding, or the watched node's topology is stale.
     Stalled,
     /// The watched node sent an unusable topology.
     Unusable,
 }
 
-pub(crate) struct Watch {
+pub(crate) struct TopologyWatch {
     pub(crate) wire: Arc<dyn Wire>,
     pub(crate) endpoints: Vec<String>,
     pub(crate) routes: Arc<ArcSwapOption<Routes>>,
-    pub(crate) reports: mpsc::Sender<Report>,
-    pub(crate) move_on: mpsc::Receiver<MoveOn>,
-    pub(crate) tried: Arc<Tried>,
-    pub(crate) chance: Chance,
+    pub(crate) reports: mpsc::Sender<TopologyReport>,
+    pub(crate) switch_node: mpsc::Receiver<SwitchNode>,
+    pub(crate) endpoint_errors: Arc<EndpointErrors>,
+    pub(crate) jitter: Jitter,
 }
 
 /// The reason why the watch stopped reading a stream.
-enum Left {
+enum StreamExit {
     /// The engine has stopped.
-    Over,
+    Shutdown,
     /// The engine asked for an immediate switch.
-    Asked,
+    Switch,
     Failed,
     /// The node sent an unusable topology.
-    Useless,
+    Unusable,
 }
 
-impl Watch {
+impl TopologyWatch {
     /// Runs the watch until the engine stops.
     pub(crate) async fn run(mut self) {
-        let mut at = self.chance.below(self.endpoints.len().max(1));
+        let mut at = self.jitter.below(self.endpoints.len().max(1));
         let mut failures: u32 = 0;
         loop {
             let address = self.candidate(at);
             at = at.wrapping_add(1);
             let before = failures;
-            match self.follow(&address, &mut failures).await {
-                Left::Over => return,
-                Left::Asked => continue,
-                Left::Failed => {}
+            match self.read_stream(&address, &mut failures).await {
+                StreamExit::Shutdown => return,
+                StreamExit::Switch => continue,
+                StreamExit::Failed => {}
                 // An unusable topology counts as a failure, so undo the reset of the backoff that its arrival caused.
-                Left::Useless => failures = before,
+                StreamExit::Unusable => failures = before,
             }
             failures = failures.saturating_add(1);
-            let wait = self.pause(failures);
+            let wait = self.backoff(failures);
             tokio::select! {
                 biased;
                 () = sleep(wait) => {}
-                asked = self.move_on.recv() => if asked.is_none() { return },
+                request = self.switch_node.recv() => if request.is_none() { return },
             }
         }
     }
 
     /// Returns the backoff before the next node. It grows with each full round over the endpoints, not with each
     /// failure.
-    fn pause(&mut self, failures: u32) -> Duration {
+    fn backoff(&mut self, failures: u32) -> Duration {
         let rounds = failures / self.endpoints.len().max(1) as u32;
-        self.chance.wait(rounds + 1)
+        self.jitter.backoff(rounds + 1)
     }
 
     fn candidate(&self, at: usize) -> String {
@@ -132,35 +132,35 @@ impl Watch {
         all.into_iter().nth(at).unwrap_or_default()
     }
 
-    async fn follow(&mut self, address: &str, failures: &mut u32) -> Left {
+    async fn read_stream(&mut self, address: &str, failures: &mut u32) -> StreamExit {
         let mut updates = match self.open(address).await {
             Ok(updates) => updates,
             Err(why) => return self.failed(address, &why),
         };
         // Discard switch requests that were meant for the previous stream.
-        while self.move_on.try_recv().is_ok() {}
+        while self.switch_node.try_recv().is_ok() {}
         let mut first = true;
         loop {
             let next = async {
-                if first { timeout(caps::DIAL, updates.next()).await.ok() } else { Some(updates.next().await) }
+                if first { timeout(caps::DIAL_TIMEOUT, updates.next()).await.ok() } else { Some(updates.next().await) }
             };
             tokio::select! {
                 biased;
-                asked = self.move_on.recv() => match asked {
-                    None => return Left::Over,
-                    Some(MoveOn::Stalled) => return Left::Asked,
-                    Some(MoveOn::Unusable) => return Left::Useless,
+                request = self.switch_node.recv() => match request {
+                    None => return StreamExit::Shutdown,
+                    Some(SwitchNode::Stalled) => return StreamExit::Switch,
+                    Some(SwitchNode::Unusable) => return StreamExit::Unusable,
                 },
                 next = next => match next {
                     Some(Some(Ok(update))) => {
                         (first, *failures) = (false, 0);
-                        if self.reports.send(Report { address: address.to_owned(), update }).await.is_err() {
-                            return Left::Over;
+                        if self.reports.send(TopologyReport { address: address.to_owned(), update }).await.is_err() {
+                            return StreamExit::Shutdown;
                         }
                     }
                     Some(Some(Err(why))) => return self.failed(address, &why),
                     Some(None) => return self.failed(address, &WireError::new("the node closed the topology stream")),
-                    None => return self.failed(address, &WireError::new(format!("no topology within {:?}", caps::DIAL))),
+                    None => return self.failed(address, &WireError::new(format!("no topology within {:?}", caps::DIAL_TIMEOUT))),
                 },
             }
         }
@@ -172,15 +172,15 @@ impl Watch {
             counted_by: routes.topology.cluster_id.clone().into(),
             policy_version: routes.policies.set.version.0,
         });
-        match timeout(caps::DIAL, self.wire.watch(address, request.unwrap_or_default())).await {
+        match timeout(caps::DIAL_TIMEOUT, self.wire.watch(address, request.unwrap_or_default())).await {
             Ok(opened) => opened,
-            Err(_) => Err(WireError::new(format!("no response within {:?}", caps::DIAL))),
+            Err(_) => Err(WireError::new(format!("no response within {:?}", caps::DIAL_TIMEOUT))),
         }
     }
 
-    fn failed(&self, address: &str, why: &WireError) -> Left {
+    fn failed(&self, address: &str, why: &WireError) -> StreamExit {
         tracing::debug!(address, %why, "no topology from this node; trying the next");
-        self.tried.note(address, &why.0);
-        Left::Failed
+        self.endpoint_errors.record(address, &why.0);
+        StreamExit::Failed
     }
 }

@@ -24,22 +24,22 @@ use quorate_core::{
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
-use super::share::{Share, fill, shared};
-use crate::backoff::Chance;
+use super::share::{Share, refill_time, scale_policy};
+use crate::backoff::Jitter;
 use crate::caps;
-use crate::charge::Item;
+use crate::charge::LimitCharge;
 use crate::error::{Error, ErrorKind};
-use crate::pack::{Operation, span};
-use crate::question::{self, Question};
+use crate::pack::{Operation, to_micros};
+use crate::spec::{self, CheckSpec};
 use crate::time::ClusterTime;
 use crate::topology::Topology;
 
 /// The shard ID in the receipts of local fallback decisions. No cluster uses it.
-pub(crate) const LOCAL: ShardId = ShardId(u32::MAX);
+pub(crate) const LOCAL_SHARD: ShardId = ShardId(u32::MAX);
 
 /// The in-process rate limiter behind the `local` fallback.
 #[derive(Debug)]
-pub(super) struct Local {
+pub(super) struct LocalLimiter {
     /// A random ID that distinguishes this table from those of other clients. It is the term in receipts.
     id: Term,
     secrets: (RingSecret, TableSecret),
@@ -52,16 +52,16 @@ struct Table {
     shard: Shard,
     index: u64,
     /// The cluster time at which the client was created, as estimated when this table was created.
-    birth: Stamp,
+    origin: Stamp,
     /// The cluster ID, policy version and live client count from which the installed policies were derived.
-    made_of: Option<(Vec<u8>, PolicyVersion, u64)>,
+    derived_from: Option<(Vec<u8>, PolicyVersion, u64)>,
     /// The share that is currently installed for each token bucket.
     buckets: HashMap<PolicyId, BucketShare>,
     /// The earliest time at which a token bucket's share may grow, if any growth is being held back.
-    growth: Option<Stamp>,
-    sets: u64,
+    next_growth: Option<Stamp>,
+    installs: u64,
     /// The enforced policies whose share rounds down to zero.
-    nothing: HashSet<PolicyId>,
+    zero_share: HashSet<PolicyId>,
 }
 
 /// The installed share of one token bucket.
@@ -70,21 +70,21 @@ struct BucketShare {
     /// The number of clients that the limit is divided by, unless the policy sets a fixed share.
     clients: u64,
     /// The time that an empty bucket takes to refill.
-    fill: Span,
+    refill_time: Span,
     /// The share may shrink but not grow before this time.
-    held_until: Stamp,
+    no_growth_until: Stamp,
 }
 
-impl Local {
-    pub(super) fn new(chance: &mut Chance) -> Self {
-        let id = Term(chance.seed());
+impl LocalLimiter {
+    pub(super) fn new(jitter: &mut Jitter) -> Self {
+        let id = Term(jitter.seed());
         let mut secret = || {
             let mut bytes = [0; 16];
-            bytes[..8].copy_from_slice(&chance.seed().to_le_bytes());
-            bytes[8..].copy_from_slice(&chance.seed().to_le_bytes());
+            bytes[..8].copy_from_slice(&jitter.seed().to_le_bytes());
+            bytes[8..].copy_from_slice(&jitter.seed().to_le_bytes());
             bytes
         };
-        Local { id, secrets: (RingSecret(secret()), TableSecret(secret())), table: Mutex::new(None) }
+        LocalLimiter { id, secrets: (RingSecret(secret()), TableSecret(secret())), table: Mutex::new(None) }
     }
 
     /// Decides the limits of `spec` at the indexes `ordinals`, as a reservation if `reserve` holds a TTL. The ordinals
@@ -95,22 +95,22 @@ impl Local {
         share_of: impl Fn(&Policy, u64) -> Share,
         time: &ClusterTime,
         now: Instant,
-        (question, ordinals): (&Question<'_>, &[usize]),
+        (spec, ordinals): (&CheckSpec<'_>, &[usize]),
         reserve: Option<Span>,
     ) -> Result<(Receipt, Decision), Error> {
-        let limit = |asked: &question::Limit<'_>| Limit {
+        let limit = |asked: &spec::Limit<'_>| Limit {
             policy: asked.policy_id(),
             key: self.fingerprint(asked.policy_id(), asked.key.as_bytes()),
             cost: asked.units(),
         };
-        let limits: SmallVec<[Limit; 1]> = ordinals.iter().map(|at| limit(&question.limits[*at])).collect();
+        let limits: SmallVec<[Limit; 1]> = ordinals.iter().map(|at| limit(&spec.limits[*at])).collect();
         let mut table = self.lock();
-        let table = table.get_or_insert_with(|| Box::new(Table::new(self.id, time.birth())));
+        let table = table.get_or_insert_with(|| Box::new(Table::new(self.id, time.origin())));
         let stamp = table.stamp(time, now);
-        table.follow(set, topology, share_of, stamp);
+        table.update(set, topology, share_of, stamp);
         let denied: SmallVec<[usize; 1]> = (0..limits.len()).filter(|&at| table.is_denied(&limits[at])).collect();
-        let peek = question.peek || !denied.is_empty() || quorate_core::planted!(ShareNotCharged);
-        let check = Check { limits, peek, max_delay: question.max_delay.map(span) };
+        let peek = spec.peek || !denied.is_empty() || quorate_core::planted!(ShareNotCharged);
+        let check = Check { limits, peek, max_delay: spec.max_delay.map(to_micros) };
         let command = match reserve {
             Some(ttl) if !check.peek => Command::Reserve { check, ttl },
             _ => Command::Check(check),
@@ -125,8 +125,8 @@ impl Local {
                 }
                 Ok((receipt, decision))
             }
-            Answer::Refused(refusal) => Err(refused(&refusal)),
-            other => Err(crate::client::unexpected(&other)),
+            Answer::Refused(refusal) => Err(refusal_error(&refusal)),
+            other => Err(crate::client::unexpected_response(&other)),
         }
     }
 
@@ -134,13 +134,13 @@ impl Local {
     /// another client's table is left unchanged.
     pub(super) fn undo(&self, operation: &Operation<'_, '_>, time: &ClusterTime, now: Instant) -> Option<PlaceAnswer> {
         let (Operation::Refund(part) | Operation::Settle { part, .. }) = operation else { return None };
-        if part.receipt.shard != LOCAL {
+        if part.receipt.shard != LOCAL_SHARD {
             return None;
         }
         if part.receipt.term != self.id {
             return Some(part.not_undone());
         }
-        let charge = |item: &Item| quorate_core::Charge {
+        let charge = |item: &LimitCharge| quorate_core::Charge {
             policy: item.policy,
             key: self.fingerprint(item.policy, &item.key),
             cost: item.cost,
@@ -173,68 +173,69 @@ impl Local {
 }
 
 impl Table {
-    fn new(id: Term, birth: Stamp) -> Table {
-        let shard = Shard::new(LOCAL, quorate_core::Arc::WHOLE);
+    fn new(id: Term, origin: Stamp) -> Table {
+        let shard = Shard::new(LOCAL_SHARD, quorate_core::Arc::WHOLE);
         let mut table = Table {
             id,
             shard,
             index: 0,
-            birth,
-            made_of: None,
+            origin,
+            derived_from: None,
             buckets: HashMap::new(),
-            growth: None,
-            sets: 0,
-            nothing: HashSet::new(),
+            next_growth: None,
+            installs: 0,
+            zero_share: HashSet::new(),
         };
         let bounds = Bounds { keys: caps::LOCAL_KEYS, log_bytes: caps::LOCAL_LOG_BYTES, ..Bounds::default() };
-        table.apply(birth, &Command::Bounds(bounds));
+        table.apply(origin, &Command::Bounds(bounds));
         table
     }
 
     fn stamp(&self, time: &ClusterTime, now: Instant) -> Stamp {
-        Stamp(self.birth.0.saturating_add(time.age(now)))
+        Stamp(self.origin.0.saturating_add(time.age(now)))
     }
 
     /// Installs this client's share of the policies, if the policies or the share have changed.
-    fn follow(&mut self, set: &PolicySet, topology: &Topology, share_of: impl Fn(&Policy, u64) -> Share, stamp: Stamp) {
+    fn update(&mut self, set: &PolicySet, topology: &Topology, share_of: impl Fn(&Policy, u64) -> Share, stamp: Stamp) {
         let live_clients = topology.live_clients;
-        let is_same = self.made_of.as_ref().is_some_and(|(cluster, version, clients)| {
+        let is_same = self.derived_from.as_ref().is_some_and(|(cluster, version, clients)| {
             (cluster, version, clients) == (&topology.cluster_id, &set.version, &live_clients)
         });
-        if is_same && self.growth.is_none_or(|growth| stamp < growth) {
+        if is_same && self.next_growth.is_none_or(|next_growth| stamp < next_growth) {
             return;
         }
         if !is_same && quorate_core::planted!(ShareBegunAnew) {
-            *self = Table { index: self.index, ..Table::new(self.id, self.birth) };
+            *self = Table { index: self.index, ..Table::new(self.id, self.origin) };
         }
-        self.made_of = Some((topology.cluster_id.clone(), set.version, live_clients));
-        self.sets += 1;
-        self.nothing.clear();
-        self.growth = None;
+        self.derived_from = Some((topology.cluster_id.clone(), set.version, live_clients));
+        self.installs += 1;
+        self.zero_share.clear();
+        self.next_growth = None;
         let before = std::mem::take(&mut self.buckets);
         let mut policies = Vec::with_capacity(set.policies.len());
         for policy in &set.policies {
-            let (clients, held_until) = match before.get(&policy.id) {
+            let (clients, no_growth_until) = match before.get(&policy.id) {
                 None => (live_clients, stamp),
-                Some(bucket) => bucket.follow(live_clients, stamp),
+                Some(bucket) => bucket.update(live_clients, stamp),
             };
-            let shared = shared(policy, share_of(policy, clients));
-            if shared.nothing && policy.mode == Mode::Enforce {
-                self.nothing.insert(policy.id);
+            let scaled = scale_policy(policy, share_of(policy, clients));
+            if scaled.zero_share && policy.mode == Mode::Enforce {
+                self.zero_share.insert(policy.id);
             }
-            if let Some(fill) = fill(&shared.policy.algorithm) {
-                self.buckets.insert(policy.id, BucketShare { clients, fill, held_until });
+            if let Some(refill_time) = refill_time(&scaled.policy.algorithm) {
+                self.buckets.insert(policy.id, BucketShare { clients, refill_time, no_growth_until });
                 if clients != live_clients {
-                    self.growth = Some(self.growth.map_or(held_until, |growth| growth.min(held_until)));
+                    self.next_growth =
+                        Some(self.next_growth.map_or(no_growth_until, |next_growth| next_growth.min(no_growth_until)));
                 }
             }
-            policies.push(shared.policy);
+            policies.push(scaled.policy);
         }
-        self.apply(stamp, &Command::Install(PolicySet { version: PolicyVersion(self.sets), policies }));
+        self.apply(stamp, &Command::Install(PolicySet { version: PolicyVersion(self.installs), policies }));
     }
 
     fn is_denied(&self, limit: &Limit) -> bool {
-        limit.cost > Cost::ZERO && self.nothing.contains(&limit.policy)
+        limit.cost > Cost::ZERO && self.zero_share.contains(&limit.policy)
     }
 
     fn apply(&mut self, stamp: Stamp, command: &Command) -> PlaceAnswer {
@@ -246,11 +247,11 @@ impl Table {
 impl BucketShare {
     /// Returns the number of clients to divide the limit by at `now`, and the time before which the share must not
     /// grow.
-    fn follow(self, live_clients: u64, now: Stamp) -> (u64, Stamp) {
+    fn update(self, live_clients: u64, now: Stamp) -> (u64, Stamp) {
         match live_clients.cmp(&self.clients) {
-            Ordering::Greater => (live_clients, self.held_until.max(now.saturating_add(self.fill))),
-            Ordering::Less if now < self.held_until => (self.clients, self.held_until),
-            _ => (live_clients, self.held_until),
+            Ordering::Greater => (live_clients, self.no_growth_until.max(now.saturating_add(self.refill_time))),
+            Ordering::Less if now < self.no_growth_until => (self.clients, self.no_growth_until),
+            _ => (live_clients, self.no_growth_until),
         }
     }
 }
@@ -270,7 +271,7 @@ fn deny(decision: &mut Decision, denied: &[usize]) {
     }
 }
 
-fn refused(refusal: &Refusal) -> Error {
+fn refusal_error(refusal: &Refusal) -> Error {
     match refusal {
         Refusal::TableFull => {
             let text = format!(

@@ -22,19 +22,19 @@ use quorate_core::{Mode, OnUnavailable, PlaceAnswer, Policy, PolicyId, PolicyVer
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
-use crate::backoff::Chance;
+use crate::backoff::Jitter;
 use crate::caps;
 use crate::decision::{DecidedBy, Decision};
 use crate::error::Error;
 use crate::observe;
 use crate::pack::Operation;
-use crate::question::{Limit, Question};
 use crate::routes::{Policies, Routes};
-use crate::throttle::PolicyThrottles;
+use crate::spec::{CheckSpec, Limit};
+use crate::throttle::PolicyLogSamplers;
 use crate::time::ClusterTime;
 #[cfg(feature = "metrics")]
-pub(crate) use local::LOCAL;
-use local::Local;
+pub(crate) use local::LOCAL_SHARD;
+use local::LocalLimiter;
 
 /// The outcome of a check if the cluster does not respond in time. Setting it on a call overrides the policies'
 /// `on_unavailable`.
@@ -64,8 +64,8 @@ pub enum Fallback {
 }
 
 impl From<OnUnavailable> for Fallback {
-    fn from(wish: OnUnavailable) -> Self {
-        match wish {
+    fn from(setting: OnUnavailable) -> Self {
+        match setting {
             OnUnavailable::FailOpen => Fallback::FailOpen,
             OnUnavailable::Local { .. } => Fallback::Local,
             OnUnavailable::FailClosed => Fallback::FailClosed,
@@ -75,7 +75,7 @@ impl From<OnUnavailable> for Fallback {
 
 /// The options of a call that matter only if the cluster does not respond.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Manner {
+pub(crate) struct FallbackOptions {
     /// The call's own override of `on_unavailable`.
     pub(crate) fallback: Option<Fallback>,
     /// The TTL, if the call is a reservation.
@@ -83,31 +83,31 @@ pub(crate) struct Manner {
 }
 
 /// The builder's `on_unavailable` overrides, by policy name.
-pub(crate) type Overrides = HashMap<String, OnUnavailable>;
+pub(crate) type FallbackOverrides = HashMap<String, OnUnavailable>;
 
 /// Decides the checks that the cluster does not answer.
 #[derive(Debug)]
 pub(crate) struct Fallbacks {
-    overrides: Overrides,
-    local: Local,
-    log: PolicyThrottles,
+    overrides: FallbackOverrides,
+    local: LocalLimiter,
+    log: PolicyLogSamplers,
 }
 
 impl Fallbacks {
-    pub(crate) fn new(overrides: Overrides, mut chance: Chance) -> Self {
-        Fallbacks { overrides, local: Local::new(&mut chance), log: PolicyThrottles::default() }
+    pub(crate) fn new(overrides: FallbackOverrides, mut jitter: Jitter) -> Self {
+        Fallbacks { overrides, local: LocalLimiter::new(&mut jitter), log: PolicyLogSamplers::default() }
     }
 
     /// Returns the names of the policies that the builder has overridden.
-    pub(crate) fn overridden(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn overridden(&self) -> impl Iterator<LimitCharge = &str> {
         self.overrides.keys().map(String::as_str)
     }
 
     /// Returns whether the fallback could allow `spec`, that is, whether none of its enforced policies fails closed.
-    pub(crate) fn may_grant(&self, policies: &Policies, question: &Question<'_>, manner: Manner) -> bool {
-        let enforced = question.limits.iter().filter_map(|limit| policies.named(limit.policy));
+    pub(crate) fn may_allow(&self, policies: &Policies, spec: &CheckSpec<'_>, options: FallbackOptions) -> bool {
+        let enforced = spec.limits.iter().filter_map(|limit| policies.named(limit.policy));
         let mut enforced = enforced.filter(|policy| policy.mode == Mode::Enforce);
-        enforced.all(|policy| self.fallback(policy, manner) != Fallback::FailClosed)
+        enforced.all(|policy| self.fallback(policy, options) != Fallback::FailClosed)
     }
 
     /// Applies the fallback to a check that failed with `error`. Returns the error if it is not an availability error,
@@ -116,60 +116,60 @@ impl Fallbacks {
         &self,
         routes: &Routes,
         time: &ClusterTime,
-        question: &mut Question<'_>,
-        manner: Manner,
+        spec: &mut CheckSpec<'_>,
+        options: FallbackOptions,
         error: Error,
     ) -> Result<Decision, Error> {
         // Resolve the policies again: they may have changed since the check was sent.
-        if !error.kind().is_unavailable() || question.resolve(&routes.policies).is_err() {
+        if !error.kind().is_unavailable() || spec.resolve(&routes.policies).is_err() {
             return Err(error);
         }
         let set = &routes.policies.set;
         let mut strictest = Fallback::FailOpen;
         let mut local: SmallVec<[usize; 1]> = SmallVec::new();
-        for (ordinal, limit) in question.limits.iter().enumerate() {
+        for (ordinal, limit) in spec.limits.iter().enumerate() {
             let Some(policy) = set.get(limit.policy_id()).filter(|policy| policy.mode != Mode::Disabled) else {
                 continue;
             };
-            let wish = self.fallback(policy, manner);
+            let setting = self.fallback(policy, options);
             if policy.mode == Mode::Enforce {
-                strictest = if quorate_core::planted!(LastWishCounts) { wish } else { strictest.max(wish) };
+                strictest = if quorate_core::planted!(LastWishCounts) { setting } else { strictest.max(setting) };
             }
-            if wish == Fallback::Local {
+            if setting == Fallback::Local {
                 local.push(ordinal);
             }
         }
         let now = Instant::now();
         let decided = match strictest {
             Fallback::FailClosed => return Err(error),
-            Fallback::FailOpen => granted(set.version),
+            Fallback::FailOpen => fail_open_decision(set.version),
             Fallback::Local => {
-                let share_of = |policy: &Policy, clients| share::Share::of(self.wish(policy), clients);
+                let share_of = |policy: &Policy, clients| share::Share::of(self.on_unavailable(policy), clients);
                 let table = (set, &*routes.topology);
-                let here = self.local.decide(table, share_of, time, now, (question, &local), manner.reserve);
-                let (receipt, core) = match here {
+                let local_part = self.local.decide(table, share_of, time, now, (spec, &local), options.reserve);
+                let (receipt, core) = match local_part {
                     Ok(decided) => decided,
                     Err(refusal) => return Err(refusal.charged(error.may_have_charged()).caused_by(error)),
                 };
-                let mut decision = Decision::new(receipt, &core, question);
-                decision.wait_at_most(caps::LOCAL_WAIT);
+                let mut decision = Decision::new(receipt, &core, spec);
+                decision.cap_retry_after(caps::LOCAL_RETRY_AFTER_MAX);
                 Decision { decided_by: DecidedBy::Local, policy_version: set.version, ..decision }
             }
         };
-        let here = decided.limits.iter().map(|limit| (limit.id, &limit.policy, decided.decided_by));
+        let local_part = decided.limits.iter().map(|limit| (limit.id, &limit.policy, decided.decided_by));
         // Limits that failed open are not in the decision. They are the ones whose resolved policy is still in `spec`.
-        let granted = question.limits.iter().filter_map(|limit| limit.resolved.as_ref());
+        let granted = spec.limits.iter().filter_map(|limit| limit.resolved.as_ref());
         let granted = granted.map(|known| (known.id, &known.name, DecidedBy::FailOpen));
-        for (id, name, by) in here.chain(granted) {
+        for (id, name, by) in local_part.chain(granted) {
             observe::degraded(name, by, error.kind());
-            self.note(id, name, by, &error, now);
+            self.log_degraded(id, name, by, &error, now);
         }
         Ok(Decision { degraded: true, cause: Some(error), ..decided })
     }
 
     /// Logs a degraded decision, at most once a second per policy, with the number of them since the last message.
-    fn note(&self, policy: PolicyId, name: &str, by: DecidedBy, error: &Error, now: Instant) {
-        if let Some(answers) = self.log.pass(policy, now) {
+    fn log_degraded(&self, policy: PolicyId, name: &str, by: DecidedBy, error: &Error, now: Instant) {
+        if let Some(answers) = self.log.sample(policy, now) {
             let reason = error.kind().as_str();
             tracing::warn!(policy = name, by = by.as_str(), answers, reason, %error, "degraded: the cluster did not respond in time, so the fallback decided");
         }
@@ -177,24 +177,25 @@ impl Fallbacks {
 
     /// Like [`decide`](Self::decide), before the first topology has arrived. The policies are unknown, so only
     /// overrides count, and only `fail_open` can allow the check: an unknown limit has no local share.
-    pub(crate) fn decide_unheard(
+    pub(crate) fn decide_without_topology(
         &self,
-        question: &Question<'_>,
-        manner: Manner,
+        spec: &CheckSpec<'_>,
+        options: FallbackOptions,
         error: Error,
     ) -> Result<Decision, Error> {
-        let said = |name: &str| self.overrides.get(name).map(|wish| Fallback::from(*wish));
-        let wish = |limit: &Limit<'_>| manner.fallback.or_else(|| said(limit.policy)).unwrap_or(Fallback::FailClosed);
-        if !error.kind().is_unavailable() || question.limits.iter().any(|limit| wish(limit) != Fallback::FailOpen) {
+        let overridden = |name: &str| self.overrides.get(name).map(|setting| Fallback::from(*setting));
+        let setting =
+            |limit: &Limit<'_>| options.fallback.or_else(|| overridden(limit.policy)).unwrap_or(Fallback::FailClosed);
+        if !error.kind().is_unavailable() || spec.limits.iter().any(|limit| setting(limit) != Fallback::FailOpen) {
             return Err(error);
         }
-        let (decided, now) = (granted(PolicyVersion::default()), Instant::now());
-        for limit in &question.limits {
+        let (decided, now) = (fail_open_decision(PolicyVersion::default()), Instant::now());
+        for limit in &spec.limits {
             // Keep metric labels bounded: an arbitrary name from a caller must not become one.
             let name =
                 if self.overrides.contains_key(limit.policy) { limit.policy.into() } else { Arc::from("unknown") };
             observe::degraded(&name, decided.decided_by, error.kind());
-            self.note(PolicyId(0), &name, decided.decided_by, &error, now);
+            self.log_degraded(PolicyId(0), &name, decided.decided_by, &error, now);
         }
         Ok(Decision { degraded: true, cause: Some(error), ..decided })
     }
@@ -205,20 +206,20 @@ impl Fallbacks {
     }
 
     /// Returns the effective fallback of `policy` for a call with `options`.
-    fn fallback(&self, policy: &Policy, manner: Manner) -> Fallback {
-        manner.fallback.unwrap_or_else(|| self.wish(policy).into())
+    fn fallback(&self, policy: &Policy, options: FallbackOptions) -> Fallback {
+        options.fallback.unwrap_or_else(|| self.on_unavailable(policy).into())
     }
 
     /// Returns the builder's override for `policy`, or else the policy's own setting.
-    fn wish(&self, policy: &Policy) -> OnUnavailable {
+    fn on_unavailable(&self, policy: &Policy) -> OnUnavailable {
         self.overrides.get(&policy.name).copied().unwrap_or(policy.on_unavailable)
     }
 }
 
 /// Returns a decision that allows a request without checking any limit.
-pub(crate) fn granted(version: PolicyVersion) -> Decision {
+pub(crate) fn fail_open_decision(version: PolicyVersion) -> Decision {
     let core = quorate_core::Decision { allowed: true, version, ..Default::default() };
-    let mut decision = Decision::new(Receipt::default(), &core, &mut Question::default());
+    let mut decision = Decision::new(Receipt::default(), &core, &mut CheckSpec::default());
     decision.decided_by = DecidedBy::FailOpen;
     decision
 }

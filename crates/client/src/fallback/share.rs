@@ -16,8 +16,8 @@ pub(super) struct Share {
 impl Share {
     /// Returns the fixed share in `setting` if it has one, and otherwise an equal part for each live client. The share
     /// is zero if `live_clients` is 0, which means unknown.
-    pub(super) fn of(wish: OnUnavailable, live_clients: u64) -> Share {
-        match wish {
+    pub(super) fn of(setting: OnUnavailable, live_clients: u64) -> Share {
+        match setting {
             OnUnavailable::Local { share_ppm: Some(ppm) } => {
                 Share { part: u64::from(ppm).min(1_000_000), whole: 1_000_000 }
             }
@@ -43,31 +43,31 @@ impl Share {
 
 /// A policy scaled down to a share.
 #[derive(Clone, Debug)]
-pub(super) struct Shared {
+pub(super) struct ScaledPolicy {
     pub(super) policy: Policy,
     /// Whether the share rounds to zero. Every check with a non-zero cost is then denied, regardless of `policy`.
-    pub(super) nothing: bool,
+    pub(super) zero_share: bool,
 }
 
 /// Scales `policy` down to `share`.
-pub(super) fn shared(policy: &Policy, share: Share) -> Shared {
+pub(super) fn scale_policy(policy: &Policy, share: Share) -> ScaledPolicy {
     let on = |algorithm| Policy { algorithm, description: String::new(), ..policy.clone() };
     let is_valid = |small: &Policy| small.validate_up_to(caps::EXACT_UNITS).is_ok();
-    let fits = scaled(policy.algorithm, share).map(on).filter(is_valid);
-    let nothing = fits.is_none();
+    let fits = scale_algorithm(policy.algorithm, share).map(on).filter(is_valid);
+    let zero_share = fits.is_none();
     // For a zero share, keep a policy with the same algorithm and period, so that the table retains earlier charges.
-    Shared { policy: fits.unwrap_or_else(|| on(nothing_of(policy.algorithm))), nothing }
+    ScaledPolicy { policy: fits.unwrap_or_else(|| on(zeroed(policy.algorithm))), zero_share }
 }
 
 /// Returns the time that an empty token bucket takes to refill, or `None` for other algorithms.
-pub(super) fn fill(algorithm: &Algorithm) -> Option<Span> {
+pub(super) fn refill_time(algorithm: &Algorithm) -> Option<Span> {
     let Algorithm::TokenBucket { capacity, refill } = algorithm else { return None };
     let us = (u128::from(*capacity) * refill.period.0 as u128).div_ceil(u128::from(refill.units.max(1)));
     Some(Span(i64::try_from(us).unwrap_or(i64::MAX)))
 }
 
 /// Scales the parameters of `algorithm`. Returns `None` if the share is too small to represent.
-fn scaled(algorithm: Algorithm, share: Share) -> Option<Algorithm> {
+fn scale_algorithm(algorithm: Algorithm, share: Share) -> Option<Algorithm> {
     Some(match algorithm {
         Algorithm::FixedWindow { limit, window } => Algorithm::FixedWindow { limit: share.units(limit), window },
         Algorithm::SlidingLog { limit, window } => Algorithm::SlidingLog { limit: share.units(limit), window },
@@ -84,7 +84,7 @@ fn scaled(algorithm: Algorithm, share: Share) -> Option<Algorithm> {
 }
 
 /// Returns `algorithm` with the same window or rate, and a limit, capacity or queue of zero.
-fn nothing_of(algorithm: Algorithm) -> Algorithm {
+fn zeroed(algorithm: Algorithm) -> Algorithm {
     match algorithm {
         Algorithm::FixedWindow { window, .. } => Algorithm::FixedWindow { limit: 0, window },
         Algorithm::SlidingLog { window, .. } => Algorithm::SlidingLog { limit: 0, window },
@@ -102,9 +102,9 @@ mod tests {
 
     fn of(algorithm: Algorithm, ppm: u32) -> (Algorithm, bool) {
         let share = Share::of(OnUnavailable::Local { share_ppm: Some(ppm) }, 7);
-        let shared = shared(&Policy::new("p", algorithm), share);
-        shared.policy.validate().unwrap();
-        (shared.policy.algorithm, shared.nothing)
+        let scaled = scale_policy(&Policy::new("p", algorithm), share);
+        scaled.policy.validate().unwrap();
+        (scaled.policy.algorithm, scaled.zero_share)
     }
 
     #[test]

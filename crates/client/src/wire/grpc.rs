@@ -18,7 +18,7 @@ use super::{Incoming, ReportError, Wire, WireError};
 use crate::{caps, wall};
 
 /// The interval and the timeout of HTTP/2 keepalive pings, which detect a dead peer.
-const KEEPALIVE: Duration = Duration::from_secs(2);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum size of a received message: enough for a topology with 4,096 shards and 4,096 policies.
 const MESSAGE_BYTES: usize = 16 << 20;
 
@@ -26,13 +26,13 @@ const MESSAGE_BYTES: usize = 16 << 20;
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Grpc {
     /// Whether this client runs inside a node, on behalf of that node's callers.
-    pub(crate) of_node: bool,
+    pub(crate) is_node: bool,
 }
 
 impl Grpc {
     fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        if self.of_node {
+        if self.is_node {
             request.metadata_mut().insert(NODE, MetadataValue::from_static("true"));
         }
         request
@@ -42,15 +42,15 @@ impl Grpc {
 /// Opens a connection to the node at `address`.
 pub(crate) async fn channel(address: &str) -> Result<Channel, WireError> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|e| WireError::new(text(&e)))?
-        .connect_timeout(caps::DIAL)
+        .map_err(|e| WireError::new(error_chain(&e)))?
+        .connect_timeout(caps::DIAL_TIMEOUT)
         .tcp_nodelay(true)
-        .http2_keep_alive_interval(KEEPALIVE)
-        .keep_alive_timeout(KEEPALIVE)
+        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+        .keep_alive_timeout(KEEPALIVE_INTERVAL)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(4 << 20)
         .initial_connection_window_size(8 << 20);
-    endpoint.connect().await.map_err(|e| WireError::new(text(&e)))
+    endpoint.connect().await.map_err(|e| WireError::new(error_chain(&e)))
 }
 
 impl Wire for Grpc {
@@ -62,8 +62,8 @@ impl Wire for Grpc {
         let (address, request) = (address.to_owned(), self.request(request));
         async move {
             let mut client = TopologyClient::new(channel(&address).await?).max_decoding_message_size(MESSAGE_BYTES);
-            let updates = client.watch(request).await.map_err(|e| refused(&e))?;
-            Ok(updates.into_inner().map(|update| update.map_err(|e| refused(&e))).boxed())
+            let updates = client.watch(request).await.map_err(|e| wire_error(&e))?;
+            Ok(updates.into_inner().map(|update| update.map_err(|e| wire_error(&e))).boxed())
         }
         .boxed()
     }
@@ -82,8 +82,8 @@ impl Wire for Grpc {
         }
         async move {
             let mut client = ChecksClient::new(channel(&address).await?).max_decoding_message_size(MESSAGE_BYTES);
-            let answers = client.frames(request).await.map_err(|e| refused(&e))?;
-            Ok(answers.into_inner().map(|answer| answer.map_err(|e| refused(&e))).boxed())
+            let answers = client.frames(request).await.map_err(|e| wire_error(&e))?;
+            Ok(answers.into_inner().map(|answer| answer.map_err(|e| wire_error(&e))).boxed())
         }
         .boxed()
     }
@@ -92,7 +92,7 @@ impl Wire for Grpc {
         let address = address.to_owned();
         async move {
             let mut client = ChecksClient::new(channel(&address).await?);
-            client.report_false_positive(report).await.map(|_| ()).map_err(|status| reported(&status))
+            client.report_false_positive(report).await.map(|_| ()).map_err(|status| report_error(&status))
         }
         .boxed()
     }
@@ -102,22 +102,22 @@ impl Wire for Grpc {
     }
 }
 
-fn reported(status: &Status) -> ReportError {
-    match broke(status) {
-        Some(_) => ReportError::Unknown(refused(status)),
-        None if status.code() == tonic::Code::FailedPrecondition => ReportError::NotReached(refused(status)),
-        None => ReportError::Refused(refused(status)),
+fn report_error(status: &Status) -> ReportError {
+    match connection_error(status) {
+        Some(_) => ReportError::Unknown(wire_error(status)),
+        None if status.code() == tonic::Code::FailedPrecondition => ReportError::NotReached(wire_error(status)),
+        None => ReportError::Refused(wire_error(status)),
     }
 }
 
-fn refused(status: &Status) -> WireError {
-    WireError::new(said(status))
+fn wire_error(status: &Status) -> WireError {
+    WireError::new(status_message(status))
 }
 
 /// Returns the text to show for `status`: the connection error if the connection broke, and otherwise the node's
 /// message.
-pub(crate) fn said(status: &Status) -> String {
-    match (broke(status), status.message()) {
+pub(crate) fn status_message(status: &Status) -> String {
+    match (connection_error(status), status.message()) {
         (Some(how), _) => how,
         (None, "") => format!("the node returned status {:?} without a message", status.code()),
         (None, message) => message.to_owned(),
@@ -126,13 +126,13 @@ pub(crate) fn said(status: &Status) -> String {
 
 /// Returns the connection error behind `status`, if there is one. A status with a source was created by this side, not
 /// sent by the node.
-pub(crate) fn broke(status: &Status) -> Option<String> {
-    std::error::Error::source(status).map(text)
+pub(crate) fn connection_error(status: &Status) -> Option<String> {
+    std::error::Error::source(status).map(error_chain)
 }
 
 /// Formats `error` and its chain of sources without repetition. Tonic's own message is only "transport error", so it is
 /// skipped.
-pub(crate) fn text(error: &(dyn std::error::Error + 'static)) -> String {
+pub(crate) fn error_chain(error: &(dyn std::error::Error + 'static)) -> String {
     let mut parts: Vec<String> = Vec::new();
     let mut next = Some(error);
     while let Some(error) = next {
@@ -158,20 +158,23 @@ mod tests {
         let reset = || Some(Box::new(Layer("Connection reset by peer (os error 104)", None)));
         let read = Layer("connection error: Connection reset by peer (os error 104)", reset());
         assert_eq!(
-            text(&Layer("transport error", Some(Box::new(read)))),
+            error_chain(&Layer("transport error", Some(Box::new(read)))),
             "connection error: Connection reset by peer (os error 104)"
         );
         let closed = Layer("error sending request", reset());
-        assert_eq!(text(&closed), "error sending request: Connection reset by peer (os error 104)");
-        assert_eq!(text(&Layer("transport error", None)), "the connection broke");
+        assert_eq!(error_chain(&closed), "error sending request: Connection reset by peer (os error 104)");
+        assert_eq!(error_chain(&Layer("transport error", None)), "the connection broke");
     }
 
     #[test]
     fn node_status_is_distinguished_from_connection_error() {
         let sent = Status::unavailable("no majority");
-        assert_eq!((broke(&sent), said(&sent).as_str()), (None, "no majority"));
-        assert_eq!(said(&Status::internal("")), "the node returned status Internal without a message");
+        assert_eq!((connection_error(&sent), status_message(&sent).as_str()), (None, "no majority"));
+        assert_eq!(status_message(&Status::internal("")), "the node returned status Internal without a message");
         let own = Status::from_error(Box::new(Layer("broken pipe", None)));
-        assert_eq!((broke(&own).as_deref(), said(&own).as_str()), (Some("broken pipe"), "broken pipe"));
+        assert_eq!(
+            (connection_error(&own).as_deref(), status_message(&own).as_str()),
+            (Some("broken pipe"), "broken pipe")
+        );
     }
 }

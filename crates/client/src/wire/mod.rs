@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 mod grpc;
 
-pub(crate) use grpc::{Grpc, broke, channel, said};
+pub(crate) use grpc::{Grpc, channel, connection_error, status_message};
 
 /// A failure to connect to a node, or the reason why a stream broke.
 #[derive(Clone, Debug, thiserror::Error)]
