@@ -12,8 +12,11 @@ pub mod commands;
 mod compat;
 mod connect;
 mod consent;
+mod diagnose;
+mod duration;
 pub mod endpoints;
 pub mod exit;
+pub mod global;
 pub mod human;
 pub mod names;
 pub mod output;
@@ -24,7 +27,7 @@ mod wait;
 
 use std::process::ExitCode;
 
-use crate::args::Cli;
+use crate::commands::cli::Cli;
 use crate::exit::Code;
 
 /// Runs the tool with the arguments of this process.

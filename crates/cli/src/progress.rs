@@ -5,8 +5,9 @@
 
 use quorate_client::admin::Standing;
 
+use crate::diagnose::{removal_blocker, replica_count};
 use crate::views::cluster::{NodeView, StatusView};
-use crate::views::health::{Problem, removal_blocker, replicas};
+use crate::views::health::Problem;
 
 /// The state of a background operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,7 +60,7 @@ impl RemovalTracker {
 
 /// Describes the replicas that a leaving node has left.
 pub(crate) fn still_holds(node: &NodeView) -> String {
-    format!("n{} still holds {}", node.id, replicas(node.replicas))
+    format!("n{} still holds {}", node.id, replica_count(node.replicas))
 }
 
 /// Tracks the shutdown of a drained node.

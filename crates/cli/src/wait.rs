@@ -5,9 +5,10 @@ use std::time::Duration;
 use clap::Args;
 use tokio::time::{sleep, timeout};
 
-use crate::args::{Global, duration};
 use crate::connect;
+use crate::duration;
 use crate::exit::{Code, Failure};
+use crate::global::Global;
 use crate::output::note;
 use crate::progress::Progress;
 use crate::views::cluster::StatusView;
@@ -22,7 +23,7 @@ pub(crate) struct WaitOptions {
     #[arg(long, conflicts_with = "wait")]
     no_wait: bool,
     /// How long to wait for completion; after that, the operation continues in the background
-    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "10m")]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_nonzero, default_value = "10m")]
     wait: Duration,
 }
 

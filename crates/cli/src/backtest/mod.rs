@@ -4,8 +4,8 @@
 //! No cluster is contacted. An invalid line stops the run with its file and line number, because skipping it would
 //! silently distort the totals.
 
-mod answer;
 mod json;
+mod jsonl;
 mod replay;
 mod summary;
 pub mod trace;
@@ -155,7 +155,7 @@ impl Backtest {
         match event.kind {
             EventKind::Check { limits, list, peek, max_delay } => {
                 let outcome = self.replay.check(event.at, limits, peek, max_delay)?;
-                self.answer(line, outcome, list, peek, output)
+                self.record_check(line, outcome, list, peek, output)
             }
             EventKind::Refund { line: target } if target >= line => Err(format!(
                 "refund must refer to an earlier line, but line {line} refers to line {target} (counting from 0)"
@@ -165,16 +165,17 @@ impl Backtest {
                 // Only a repeated refund reports false. Refunding a line that charged nothing is a successful no-op.
                 let refunded = !matches!(charge, Some(None));
                 self.replay.refund(event.at, charge.flatten())?;
-                answer::refunded(refunded).map_err(serialization_error)
+                jsonl::refunded(refunded).map_err(serialization_error)
             }
             EventKind::Apply(policy) => {
                 let warnings = self.replay.install(event.at, vec![*policy])?;
-                answer::applied(warnings.first()).map_err(serialization_error)
+                jsonl::applied(warnings.first()).map_err(serialization_error)
             }
         }
     }
 
-    fn answer(
+    /// Stores the check's charges for later refunds, and either formats its result or adds it to the summary.
+    fn record_check(
         &mut self,
         line: usize,
         mut outcome: CheckOutcome,
@@ -186,7 +187,7 @@ impl Backtest {
             self.granted.insert(line, Some(granted));
         }
         if output == Format::Jsonl {
-            return answer::line(&outcome, list).map_err(serialization_error);
+            return jsonl::line(&outcome, list).map_err(serialization_error);
         }
         if !peek {
             self.summary.add(&outcome);

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::args::Global;
 use crate::backtest::{self, BacktestError};
 use crate::exit::{Code, Failure, Outcome};
+use crate::global::Global;
 
 /// Arguments of `backtest`.
 #[derive(Debug, Args)]

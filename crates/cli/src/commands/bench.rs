@@ -8,13 +8,14 @@ use clap::Args;
 use http::Method;
 use indicatif::{ProgressBar, ProgressStyle};
 
-use crate::args::{Global, duration};
 use crate::bench::keys::{Distribution, Keys};
 use crate::bench::load::{self, Plan, Run};
 use crate::bench::url::target::Template;
 use crate::bench::{cpu, url};
 use crate::connect;
+use crate::duration;
 use crate::exit::{Code, Failure, Outcome};
+use crate::global::Global;
 use crate::human::count;
 use crate::output::{note, show};
 use crate::views::bench::BenchView;
@@ -67,7 +68,7 @@ pub struct BenchArgs {
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     rate: Option<u64>,
     /// Length of the run [default: 10s, unless --checks is given]
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_nonzero)]
     duration: Option<Duration>,
     /// Stop after this many checks
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]

@@ -3,11 +3,13 @@
 use std::str::FromStr;
 
 use clap::Args;
+use quorate_client::limit;
 use quorate_core::Span;
 
-use crate::args::{Global, span};
 use crate::connect;
+use crate::duration;
 use crate::exit::{Code, Outcome};
+use crate::global::Global;
 use crate::output::show;
 
 /// Arguments of `check` and `peek`.
@@ -30,7 +32,7 @@ pub struct CheckArgs {
     #[arg(long, value_name = "POLICY=KEY[:COST]")]
     pub also: Vec<LimitArg>,
     /// For a leaky bucket: deny the request if it would be delayed longer than this, such as 250ms
-    #[arg(long, value_name = "DURATION", value_parser = span)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     pub max_delay: Option<Span>,
 }
 
@@ -70,7 +72,8 @@ impl FromStr for LimitArg {
 pub async fn run(global: &Global, args: CheckArgs, peek: bool) -> Outcome {
     let first = LimitArg { policy: args.policy, key: args.key, cost: args.cost };
     let limits: Vec<LimitArg> = std::iter::once(first).chain(args.also).collect();
-    let view = connect::check(global, &limits, args.max_delay, peek).await?;
+    let spec = limits.iter().map(|one| limit(&one.policy, one.key.as_str()).cost(one.cost)).collect();
+    let view = connect::check(global, spec, args.max_delay, peek).await?;
     show(global.output, &view)?;
     Ok(if view.allowed { Code::Ok } else { Code::Denied })
 }

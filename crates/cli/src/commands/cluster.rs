@@ -4,10 +4,10 @@ use clap::{Args, Subcommand};
 use quorate_client::admin::NewCluster;
 use quorate_core::{NodeId, ShardId, caps};
 
-use crate::args::Global;
 use crate::connect;
 use crate::endpoints::Nodes;
 use crate::exit::{Code, Failure, Outcome};
+use crate::global::Global;
 use crate::names::{NodeName, cluster, group};
 use crate::output::{note, show};
 use crate::views::cluster::{InitView, StatusView};
@@ -115,7 +115,7 @@ async fn health(global: &Global, probe: bool) -> Outcome {
     let (mut view, mut probe_failure) = (HealthView::from(&status), None);
     if probe && status.in_cluster {
         match connect::probe(global, &status).await {
-            Ok(probes) => view = view.probed(&status, probes),
+            Ok(probes) => view = view.with_probes(&status, probes),
             Err(failure) => probe_failure = Some(failure),
         }
     }

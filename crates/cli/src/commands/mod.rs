@@ -3,19 +3,21 @@
 pub mod backtest;
 pub mod bench;
 pub mod check;
+pub(crate) mod cli;
 pub mod cluster;
 pub mod completions;
 pub mod node;
 pub mod policy;
 pub mod reset;
+mod runtime;
 pub mod shard;
 pub mod snapshot;
 pub mod version;
 
-use std::future::Future;
-
-use crate::args::{Cli, Command, Global};
+use self::cli::{Cli, Command};
+use self::runtime::block_on;
 use crate::exit::{Code, Failure, Outcome};
+use crate::global::Global;
 use crate::output::Format;
 
 /// Runs the command given on the command line.
@@ -56,10 +58,4 @@ fn dispatch(global: &Global, command: Command) -> Outcome {
         Command::Completions(args) => completions::run(args),
         Command::Version => version::run(global),
     }
-}
-
-/// Runs an async command to completion on a new single-threaded runtime.
-pub(crate) fn block_on(command: impl Future<Output = Outcome>) -> Outcome {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| Failure::failed(format!("cannot start the async runtime: {error}")))?.block_on(command)
 }

@@ -4,15 +4,15 @@ use clap::{Args, Subcommand};
 use quorate_client::admin::NodeRemoval;
 use quorate_core::NodeId;
 
-use crate::args::Global;
 use crate::connect;
 use crate::consent::Consent;
+use crate::diagnose::{first_warning, group_names, groups_needing, removal_blocker, replica_count};
 use crate::exit::{Code, Failure, Outcome};
+use crate::global::Global;
 use crate::names::NodeName;
 use crate::output::show;
 use crate::progress::{DrainTracker, RemovalTracker, still_holds};
 use crate::views::cluster::{NodeView, StatusView};
-use crate::views::health::{first_warning, group_names, groups_needing, removal_blocker, replicas};
 use crate::views::node::{NodeInfoView, NodeOutcome, NodeOutcomeView, NodesView};
 use crate::wait::{WaitOptions, WaitOutcome};
 
@@ -221,7 +221,7 @@ fn removal_plan(status: &StatusView, node: &NodeView, replacement: Option<&NodeV
         },
     };
     let stops = if node.reachable { ", then it will stop" } else { "" };
-    let (name, count) = (node.name(), replicas(node.replicas));
+    let (name, count) = (node.name(), replica_count(node.replicas));
     format!("{name} will be removed permanently: its {count} will move to {to}{stops}{blocker}")
 }
 

@@ -4,9 +4,9 @@ use clap::Args;
 use quorate_core::visible;
 use serde::Serialize;
 
-use crate::args::Global;
 use crate::connect;
 use crate::exit::{Code, Outcome};
+use crate::global::Global;
 use crate::output::{View, show};
 
 /// Arguments of `reset`.

@@ -3,9 +3,9 @@
 use clap::{Args, Subcommand};
 use quorate_core::{NodeId, ShardId};
 
-use crate::args::Global;
 use crate::connect;
 use crate::exit::{Code, Failure, Outcome};
+use crate::global::Global;
 use crate::names::{NodeName, shard};
 use crate::output::show;
 use crate::progress::MoveTracker;

@@ -14,10 +14,10 @@ use quorate_core::GroupId;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 
-use crate::args::Global;
-use crate::commands::block_on;
+use crate::commands::runtime::block_on;
 use crate::connect;
 use crate::exit::{Code, Failure, Outcome};
+use crate::global::Global;
 use crate::output::show;
 use crate::views::hex;
 use crate::views::snapshot::{GroupView, SnapshotView};

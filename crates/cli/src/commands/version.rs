@@ -2,8 +2,8 @@
 
 use serde::Serialize;
 
-use crate::args::Global;
 use crate::exit::{Code, Outcome};
+use crate::global::Global;
 use crate::output::{View, show};
 
 #[derive(Serialize)]

@@ -2,13 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use quorate_client::admin::{ClusterStatus, MadeCluster, NodeStatus, ReplicaStatus, ShardStatus, Standing};
+use quorate_client::admin::{MadeCluster, NodeStatus, ReplicaStatus, ShardStatus, Standing};
 use quorate_core::visible;
 use serde::{Serialize, Serializer};
 
 use crate::human::{bytes, count, duration};
 use crate::output::{View, columns};
-use crate::views::health::{self, Problem};
 use crate::views::{hex, or_dash};
 
 /// Percentage of a shard's capacity at or above which the shard is reported as nearly full.
@@ -235,33 +234,6 @@ impl From<&NodeStatus> for NodeView {
             advice: node.advice.clone(),
             stops: node.stops,
         }
-    }
-}
-
-impl From<ClusterStatus> for StatusView {
-    fn from(status: ClusterStatus) -> Self {
-        let mut view = StatusView {
-            healthy: true,
-            in_cluster: !status.cluster_id.is_empty(),
-            problems: Vec::new(),
-            cluster_id: hex(&status.cluster_id),
-            name: status.name,
-            epoch: status.epoch.0,
-            policy_version: status.policy_version.0,
-            nodes: status.nodes.iter().map(NodeView::from).collect(),
-            control: status.control.as_ref().map(ShardView::from),
-            shards: status.shards.iter().map(ShardView::from).collect(),
-        };
-        view.nodes.sort_by_key(|node| node.id);
-        view.shards.sort_by_key(|shard| shard.id);
-        for at in 0..view.nodes.len() {
-            view.nodes[at].replicas = view.shards_on(view.nodes[at].id).count();
-        }
-        // Outside a cluster the tables show almost nothing, so include the remedy with each problem.
-        let source = |one: Problem| if view.in_cluster { one.problem } else { one.to_string() };
-        view.problems = health::problems(&view).into_iter().map(source).collect();
-        view.healthy = view.problems.is_empty();
-        view
     }
 }
 

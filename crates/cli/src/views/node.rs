@@ -1,13 +1,11 @@
 //! The output of the `quorate node` commands.
 
-use quorate_client::admin::Standing;
 use quorate_core::visible;
 use serde::Serialize;
 
 use crate::human::{bytes, count};
 use crate::output::{View, columns};
-use crate::views::cluster::{NodeView, ReplicaView, StatusView, nodes_table};
-use crate::views::health::removal_blocker;
+use crate::views::cluster::{NodeView, ReplicaView, nodes_table};
 use crate::views::or_dash;
 
 /// The output of `node ls`.
@@ -47,28 +45,6 @@ pub struct NodeReplicaView {
     /// The replica's status.
     #[serde(flatten)]
     pub replica: ReplicaView,
-}
-
-impl NodeInfoView {
-    /// Collects the details of `node` from `status`, including anything that blocks its removal.
-    pub fn new(status: &StatusView, node: &NodeView) -> NodeInfoView {
-        let held = status.groups().flat_map(|group| {
-            let here = group.replicas.iter().filter(|replica| replica.node == node.id);
-            here.map(|replica| NodeReplicaView {
-                shard: group.id,
-                leads: group.leader == node.id,
-                behind: group.commit_index.saturating_sub(replica.applied_index),
-                replica: replica.clone(),
-            })
-        });
-        let leaves = node.standing == Standing::Leaving;
-        let held_up = leaves.then(|| removal_blocker(status, node.id)).flatten();
-        NodeInfoView {
-            node: node.clone(),
-            held_up: held_up.map(|problem| problem.to_string()),
-            replicas: held.collect(),
-        }
-    }
 }
 
 impl NodeReplicaView {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use hdrhistogram::Histogram;
 
-use super::{Response, RetryAfter};
+use super::service::{Response, RetryAfter};
 use crate::bench::tally::latencies;
 
 /// Result counts and latencies of one run.

@@ -11,7 +11,7 @@ use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
-use super::{Response, RetryAfter, Service};
+use super::service::{Response, RetryAfter, Service};
 
 /// The placeholder for the caller's number in the URL and in headers.
 pub const CALLER: &str = "{caller}";

@@ -1,7 +1,5 @@
 //! Replays each trace in `tests/vectors` and compares every result with the same line of its `expect.jsonl`.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::fs;
 use std::path::{Path, PathBuf};
 

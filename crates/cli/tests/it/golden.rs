@@ -3,8 +3,6 @@
 //! Each `.txt` file in `tests/golden` records one command with its exit code, standard output and standard error.
 //! Regenerate them with `QUORATE_BLESS=1 cargo test -p quorate-cli --test it golden`.
 
-#![allow(clippy::unwrap_used)]
-
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 

@@ -1,7 +1,5 @@
 //! Tests of the errors and the summary of `quorate backtest`.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::fs;
 
 use quorate_cli::backtest::{self, BacktestArgs};

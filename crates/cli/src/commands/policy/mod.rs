@@ -1,28 +1,23 @@
 //! `quorate policy`: validates policy files, and lists, applies and removes the cluster's policies.
 
+mod compare_and_swap;
+
 use std::path::PathBuf;
-use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use quorate_client::admin::Apply;
 use quorate_core::{Policy, PolicyVersion, policy_file};
-use rand::rngs::{SmallRng, SysRng};
-use rand::{RngExt as _, SeedableRng as _, TryRng as _};
-use tokio::time::{Instant, sleep};
 
-use crate::args::Global;
-use crate::caps;
-use crate::commands::block_on;
+use self::compare_and_swap::{Preview, RetryOn, join_capped, update};
+use crate::commands::runtime::block_on;
 use crate::connect;
 use crate::consent::Consent;
 use crate::exit::{Code, Failure, Outcome};
+use crate::global::Global;
 use crate::human;
 use crate::output::{Format, note, print, show};
 use crate::policies;
 use crate::views::policy::{ChangesView, PolicySetView, PolicyView, ValidView};
-
-/// Upper bound of the random delay before a retry.
-const MAX_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The subcommands of `policy`.
 #[derive(Debug, Subcommand)]
@@ -149,38 +144,6 @@ async fn remove(global: &Global, args: RmArgs) -> Outcome {
     show_changes(global, update(global, retry_on, preview, confirm, write).await?)
 }
 
-/// The failures after which an update reads the policies again and retries.
-#[derive(Clone, Copy, Debug)]
-enum RetryOn {
-    /// Never retry: the operator gave `--expect-version` and accepts no other version.
-    Never,
-    /// Retry if the policy set changed between the read and the write.
-    Conflict,
-    /// Also retry if the outcome of the write is unknown. Only for idempotent updates.
-    ConflictOrUnknown,
-}
-
-impl RetryOn {
-    fn matches(self, failure: &Failure) -> bool {
-        let has_changed = failure.code == Code::Conflict;
-        match self {
-            RetryOn::Never => false,
-            RetryOn::Conflict => has_changed,
-            RetryOn::ConflictOrUnknown => has_changed || failure.may_be_done,
-        }
-    }
-}
-
-/// The effect that an update would have on the current policy set.
-struct Preview {
-    /// The version that was read. The write succeeds only against this version.
-    version: PolicyVersion,
-    /// True if the update would change anything.
-    differs: bool,
-    /// Descriptions of the state that the update would discard permanently.
-    lost: Vec<String>,
-}
-
 async fn preview_apply(global: &Global, apply: &Apply) -> Result<Preview, Failure> {
     let planned = plan_changes(global, apply).await?;
     let differs = planned.changes.iter().any(|change| change.change != "unchanged");
@@ -215,59 +178,6 @@ async fn preview_remove(global: &Global, args: &RmArgs) -> Result<Preview, Failu
     Ok(Preview { version, differs: true, lost })
 }
 
-/// Updates the policy set by compare-and-swap: `preview` reads it, `confirm` has the operator accept any loss of state,
-/// and `write` applies the update if the version is unchanged.
-///
-/// Retries as `retry_on` permits until `--timeout` expires, reading from a different node first each time. If a write's
-/// outcome is unknown and someone else has changed the policies since, fails rather than overwrite their change.
-async fn update(
-    global: &Global,
-    retry_on: RetryOn,
-    preview: impl AsyncFn(&Global) -> Result<Preview, Failure>,
-    confirm: impl AsyncFn(&str) -> Result<(), Failure>,
-    write: impl AsyncFn(PolicyVersion) -> Result<ChangesView, Failure>,
-) -> Result<ChangesView, Failure> {
-    let (mut source, mut deadline) = (global.clone(), Instant::now() + global.timeout);
-    let mut unknown = None;
-    let changed = async {
-        loop {
-            let Preview { version, differs, lost } = preview(&source).await?;
-            if let Some((failure, before)) = &unknown
-                && differs
-                && *before != version
-            {
-                return Err(Failure::clone(failure));
-            }
-            if !lost.is_empty() {
-                let prompted = Instant::now();
-                confirm(&join_capped(&lost, "; ")).await?;
-                // Time spent at the prompt does not count against the timeout.
-                deadline += prompted.elapsed();
-            }
-            let failure = match write(version).await {
-                Err(failure) if retry_on.matches(&failure) && Instant::now() < deadline => failure,
-                done => return done,
-            };
-            if failure.may_be_done {
-                note("quorate: the outcome of the change is unknown; checking again");
-                unknown = Some((failure, version));
-            } else {
-                note("quorate: the policies were changed concurrently; retrying");
-            }
-            sleep(retry_delay()).await;
-            source = connect::rotate_endpoints(&source);
-        }
-    };
-    // If a write may have succeeded, report that failure: a later error would wrongly suggest that nothing changed.
-    changed.await.map_err(|failure| unknown.map_or(failure, |(first, _)| first))
-}
-
-/// Returns a random delay, so that writers that conflicted do not retry at the same time.
-fn retry_delay() -> Duration {
-    let seed = SysRng.try_next_u64().unwrap_or_default();
-    SmallRng::seed_from_u64(seed).random_range(Duration::ZERO..=MAX_RETRY_DELAY)
-}
-
 /// Returns the warning shown before the policies in `names` are removed.
 fn removal_warning(names: &[&str]) -> String {
     let (policy, it) = if names.len() == 1 { ("policy", "it") } else { ("policies", "them") };
@@ -276,14 +186,6 @@ fn removal_warning(names: &[&str]) -> String {
          rejected",
         join_capped(names, ", ")
     )
-}
-
-/// Joins the first [`caps::LISTED_ITEMS`] items with `separator`, followed by a count of the rest.
-fn join_capped(all: &[impl AsRef<str>], separator: &str) -> String {
-    let listed = all.iter().take(caps::LISTED_ITEMS).map(|one| one.as_ref().to_owned());
-    let more = all.len().saturating_sub(caps::LISTED_ITEMS) as u64;
-    let more = (more > 0).then(|| format!("and {} more", human::count(more)));
-    listed.chain(more).collect::<Vec<_>>().join(separator)
 }
 
 /// Asks the operator to confirm an irreversible change.
@@ -332,120 +234,4 @@ async fn get(global: &Global, args: GetArgs) -> Outcome {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::cell::Cell;
-    use std::rc::Rc;
-
-    use quorate_client::admin::OneCluster;
-    use tokio::task::LocalSet;
-
-    use super::*;
-    use crate::views::policy::ChangeView;
-
-    fn global() -> Global {
-        let cluster = OneCluster::default();
-        let timeout = Duration::from_secs(10);
-        Global { endpoints: None, endpoints_from_flag: false, timeout, output: Format::Table, cluster }
-    }
-
-    fn preview_of(version: u64) -> Preview {
-        Preview { version: PolicyVersion(version), differs: true, lost: Vec::new() }
-    }
-
-    async fn decline(lost: &str) -> Result<(), Failure> {
-        Err(Failure::usage(lost))
-    }
-
-    #[test]
-    fn removal_warns_that_checks_will_be_rejected() {
-        let change = |name: &str, change| ChangeView::new(name.into(), change, None);
-        let changes = vec![change("login", "removed"), change("gate", "added")];
-        let planned =
-            with_removal_warning(ChangesView { changes, warnings: vec!["mind".into()], ..ChangesView::default() });
-        let lost = "removing policy login discards the usage recorded under it, and checks that still use it will be \
-                    rejected";
-        assert_eq!(planned.warnings, [lost, "mind"]);
-        assert_eq!(removal_warning(&["login"]), lost, "`policy rm` shows the same warning");
-        let both = removal_warning(&["login", "gate"]);
-        assert!(both.contains("policies login, gate discards the usage recorded under them, and checks"), "{both}");
-        let all = removal_warning(&["p"; 4096]);
-        assert!(all.contains("policies p, p, p, p, p, p, p, p, p, p, and 4,086 more discards"), "{all}");
-        assert!(with_removal_warning(ChangesView::default()).warnings.is_empty());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn concurrently_added_policy_is_not_removed_without_confirmation() {
-        // Another operator applies `login` after the first read.
-        let active = Cell::new(1);
-        let preview = async |_: &Global| {
-            let version = PolicyVersion(active.get());
-            let lost = if active.replace(2) == 2 { vec!["login".to_owned()] } else { Vec::new() };
-            Ok(Preview { version, differs: true, lost })
-        };
-        let write = async |version: PolicyVersion| match version.0 == active.get() {
-            true => Ok(ChangesView::default()),
-            false => Err(Failure::new(Code::Conflict, "version conflict")),
-        };
-        let changed = update(&global(), RetryOn::Conflict, preview, decline, write).await;
-        assert_eq!(changed, Err(Failure::usage("login")));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn concurrent_applies_all_succeed() {
-        let (all, active) = (LocalSet::new(), Rc::new(Cell::new(1)));
-        for _ in 0..10 {
-            let active = Rc::clone(&active);
-            all.spawn_local(async move {
-                let preview = async |_: &Global| Ok(preview_of(active.get()));
-                let write = async |version: PolicyVersion| {
-                    sleep(Duration::from_millis(20)).await;
-                    if version.0 != active.get() {
-                        return Err(Failure::new(Code::Conflict, "version conflict"));
-                    }
-                    active.set(version.0 + 1);
-                    Ok(ChangesView::default())
-                };
-                update(&global(), RetryOn::ConflictOrUnknown, preview, decline, write).await.unwrap();
-            });
-        }
-        all.await;
-        assert_eq!(active.get(), 11);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn only_idempotent_update_is_retried_after_unknown_outcome() {
-        let unknown = || Failure { may_be_done: true, ..Failure::failed("leader lost") };
-        for (retry_on, recovers, expected) in [
-            (RetryOn::ConflictOrUnknown, true, Ok(ChangesView::default())),
-            // The cluster becomes unreachable: the error must still say that the write may have succeeded.
-            (RetryOn::ConflictOrUnknown, false, Err(unknown())),
-            // A removal is not idempotent, so it is not retried.
-            (RetryOn::Conflict, true, Err(unknown())),
-        ] {
-            let tries = Cell::new(0);
-            let preview = async |_: &Global| match recovers || tries.get() == 0 {
-                true => Ok(preview_of(1)),
-                false => Err(Failure::new(Code::Unreachable, "unreachable")),
-            };
-            let write = async |_: PolicyVersion| match tries.replace(tries.get() + 1) {
-                0 => Err(unknown()),
-                _ => Ok(ChangesView::default()),
-            };
-            assert_eq!(update(&global(), retry_on, preview, decline, write).await, expected, "{retry_on:?}");
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn retry_after_unknown_outcome_does_not_overwrite_a_later_change() {
-        let tries = Cell::new(0);
-        // The write succeeded as version 2, and another operator then applied version 3.
-        let preview = async |_: &Global| Ok(preview_of(if tries.get() == 0 { 1 } else { 3 }));
-        let unknown = || Failure { may_be_done: true, ..Failure::failed("leader lost") };
-        let write = async |_: PolicyVersion| {
-            tries.set(tries.get() + 1);
-            Err(unknown())
-        };
-        let changed = update(&global(), RetryOn::ConflictOrUnknown, preview, decline, write).await;
-        assert_eq!((changed, tries.get()), (Err(unknown()), 1));
-    }
-}
+mod tests;

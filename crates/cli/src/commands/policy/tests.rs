@@ -1,0 +1,122 @@
+//! Tests of the removal warning and of concurrent and interrupted policy updates.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use quorate_client::admin::OneCluster;
+use tokio::task::LocalSet;
+use tokio::time::sleep;
+
+use super::*;
+use crate::views::policy::ChangeView;
+
+fn global() -> Global {
+    let cluster = OneCluster::default();
+    let timeout = Duration::from_secs(10);
+    Global { endpoints: None, endpoints_from_flag: false, timeout, output: Format::Table, cluster }
+}
+
+fn preview_of(version: u64) -> Preview {
+    Preview { version: PolicyVersion(version), differs: true, lost: Vec::new() }
+}
+
+async fn decline(lost: &str) -> Result<(), Failure> {
+    Err(Failure::usage(lost))
+}
+
+#[test]
+fn removal_warns_that_checks_will_be_rejected() {
+    let change = |name: &str, change| ChangeView::new(name.into(), change, None);
+    let changes = vec![change("login", "removed"), change("gate", "added")];
+    let planned = with_removal_warning(ChangesView {
+        changes,
+        warnings: vec!["another warning".into()],
+        ..ChangesView::default()
+    });
+    let lost = "removing policy login discards the usage recorded under it, and checks that still use it will be \
+                rejected";
+    assert_eq!(planned.warnings, [lost, "another warning"]);
+    assert_eq!(removal_warning(&["login"]), lost, "`policy rm` shows the same warning");
+    let both = removal_warning(&["login", "gate"]);
+    assert!(both.contains("policies login, gate discards the usage recorded under them, and checks"), "{both}");
+    let all = removal_warning(&["p"; 4096]);
+    assert!(all.contains("policies p, p, p, p, p, p, p, p, p, p, and 4,086 more discards"), "{all}");
+    assert!(with_removal_warning(ChangesView::default()).warnings.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrently_added_policy_is_not_removed_without_confirmation() {
+    // Another operator applies `login` after the first read.
+    let active = Cell::new(1);
+    let preview = async |_: &Global| {
+        let version = PolicyVersion(active.get());
+        let lost = if active.replace(2) == 2 { vec!["login".to_owned()] } else { Vec::new() };
+        Ok(Preview { version, differs: true, lost })
+    };
+    let write = async |version: PolicyVersion| match version.0 == active.get() {
+        true => Ok(ChangesView::default()),
+        false => Err(Failure::new(Code::Conflict, "version conflict")),
+    };
+    let changed = update(&global(), RetryOn::Conflict, preview, decline, write).await;
+    assert_eq!(changed, Err(Failure::usage("login")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_applies_all_succeed() {
+    let (all, active) = (LocalSet::new(), Rc::new(Cell::new(1)));
+    for _ in 0..10 {
+        let active = Rc::clone(&active);
+        all.spawn_local(async move {
+            let preview = async |_: &Global| Ok(preview_of(active.get()));
+            let write = async |version: PolicyVersion| {
+                sleep(Duration::from_millis(20)).await;
+                if version.0 != active.get() {
+                    return Err(Failure::new(Code::Conflict, "version conflict"));
+                }
+                active.set(version.0 + 1);
+                Ok(ChangesView::default())
+            };
+            update(&global(), RetryOn::ConflictOrUnknown, preview, decline, write).await.unwrap();
+        });
+    }
+    all.await;
+    assert_eq!(active.get(), 11);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_idempotent_update_is_retried_after_unknown_outcome() {
+    let unknown = || Failure { may_be_done: true, ..Failure::failed("leader lost") };
+    for (retry_on, recovers, expected) in [
+        (RetryOn::ConflictOrUnknown, true, Ok(ChangesView::default())),
+        // The cluster becomes unreachable: the error must still say that the write may have succeeded.
+        (RetryOn::ConflictOrUnknown, false, Err(unknown())),
+        // A removal is not idempotent, so it is not retried.
+        (RetryOn::Conflict, true, Err(unknown())),
+    ] {
+        let tries = Cell::new(0);
+        let preview = async |_: &Global| match recovers || tries.get() == 0 {
+            true => Ok(preview_of(1)),
+            false => Err(Failure::new(Code::Unreachable, "unreachable")),
+        };
+        let write = async |_: PolicyVersion| match tries.replace(tries.get() + 1) {
+            0 => Err(unknown()),
+            _ => Ok(ChangesView::default()),
+        };
+        assert_eq!(update(&global(), retry_on, preview, decline, write).await, expected, "{retry_on:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_after_unknown_outcome_does_not_overwrite_a_later_change() {
+    let tries = Cell::new(0);
+    // The write succeeded as version 2, and another operator then applied version 3.
+    let preview = async |_: &Global| Ok(preview_of(if tries.get() == 0 { 1 } else { 3 }));
+    let unknown = || Failure { may_be_done: true, ..Failure::failed("leader lost") };
+    let write = async |_: PolicyVersion| {
+        tries.set(tries.get() + 1);
+        Err(unknown())
+    };
+    let changed = update(&global(), RetryOn::ConflictOrUnknown, preview, decline, write).await;
+    assert_eq!((changed, tries.get()), (Err(unknown()), 1));
+}

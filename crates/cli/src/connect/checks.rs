@@ -1,0 +1,96 @@
+//! Checks, peeks and resets of single keys.
+
+use std::time::Duration;
+
+use quorate_client::{Decision, Fallback, LimitDecision, Question, Receipt, limit};
+use quorate_core::Span;
+
+use super::clients::client;
+use crate::exit::Failure;
+use crate::global::Global;
+use crate::views::check::{CheckView, LimitView, ReceiptView};
+
+/// Reports a check that no cluster would accept as a usage error, before any node is contacted.
+pub(super) fn validated(mut spec: Question<'_>) -> Result<Question<'_>, Failure> {
+    spec.validate().map_err(Failure::usage)?;
+    Ok(spec)
+}
+
+/// Sends one check, which may have several limits, and returns the decision.
+pub(crate) async fn check(
+    global: &Global,
+    spec: Question<'_>,
+    max_delay: Option<Span>,
+    peek: bool,
+) -> Result<CheckView, Failure> {
+    let mut spec = validated(spec)?;
+    let client = client(global).await?;
+    if peek {
+        spec = spec.peek();
+    }
+    if let Some(delay) = max_delay {
+        spec = spec.max_delay(Duration::from_micros(delay.0.unsigned_abs()));
+    }
+    // Fail closed: the operator wants the cluster's decision, never a local fallback.
+    let asked = client.check_many([spec]).deadline(global.timeout).on_unavailable(Fallback::FailClosed);
+    let decided = asked.await.pop();
+    client.close().await;
+    let decision = decided.ok_or_else(|| Failure::failed("the client returned no result for the check"))??;
+    Ok(check_view(decision, peek))
+}
+
+/// Clears the usage of `key` under `policy`.
+pub(crate) async fn reset(global: &Global, policy: &str, key: &str) -> Result<(), Failure> {
+    validated(limit(policy, key).into())?;
+    let client = client(global).await?;
+    let done = client.reset(policy, key).deadline(global.timeout).await;
+    client.close().await;
+    Ok(done?)
+}
+
+pub(super) fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}
+
+fn check_view(decision: Decision, peek: bool) -> CheckView {
+    let receipt = receipt_view(&decision.receipt);
+    let receipts: Vec<_> = decision.receipts().map(receipt_view).collect();
+    CheckView {
+        allowed: decision.allowed,
+        shadow_denied: decision.shadow_denied,
+        degraded: decision.degraded,
+        peek,
+        retry_after_us: decision.retry_after.map(micros),
+        delay_us: decision.delay.map(micros),
+        limits: decision.limits.into_iter().map(limit_view).collect(),
+        policy_version: Some(decision.policy_version.0),
+        receipt: Some(receipt),
+        receipts: if receipts.len() > 1 { receipts } else { Vec::new() },
+    }
+}
+
+fn receipt_view(receipt: &Receipt) -> ReceiptView {
+    ReceiptView {
+        shard: receipt.shard.0,
+        term: receipt.term.0,
+        index: receipt.index.0,
+        place: receipt.place,
+        stamp_us: receipt.stamp.0,
+    }
+}
+
+fn limit_view(limit: LimitDecision) -> LimitView {
+    LimitView {
+        policy: limit.policy.to_string(),
+        key: limit.key,
+        allowed: limit.allowed,
+        charged: limit.charged,
+        shadow: limit.shadow,
+        cost: limit.cost,
+        limit: limit.limit,
+        remaining: limit.remaining,
+        reset_after_us: micros(limit.reset_after),
+        retry_after_us: limit.retry_after.map(micros),
+        delay_us: limit.delay.map(micros),
+    }
+}

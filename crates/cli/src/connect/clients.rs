@@ -1,0 +1,70 @@
+//! Creates clients, and chooses the endpoints that they contact.
+
+use std::time::Duration;
+
+use quorate_client::admin::Admin;
+use quorate_client::{Client, address};
+use tokio::net::TcpStream;
+
+use crate::caps;
+use crate::endpoints::Endpoints;
+use crate::exit::{Code, Failure};
+use crate::global::Global;
+use crate::views::cluster::{NodeView, StatusView};
+
+/// Timeout of the TCP connection attempt that tests whether a node is listening.
+const LISTEN_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Fails at once if the connection to every node fails. The client would wait for the nodes to come up, which suits a
+/// service but not an operator. A connection attempt that times out is left for the client to handle.
+async fn ensure_reachable(nodes: &[String]) -> Result<(), Failure> {
+    let mut refused = Vec::new();
+    for node in nodes {
+        match tokio::time::timeout(LISTEN_CHECK_TIMEOUT, TcpStream::connect(node)).await {
+            Ok(Ok(_)) => return Ok(()),
+            Ok(Err(error)) => refused.push(format!("{node}: {error}")),
+            Err(_) => return Ok(()),
+        }
+    }
+    let message =
+        format!("no node can be reached ({}); check the endpoints and that the nodes are running", refused.join("; "));
+    Err(Failure::new(Code::Unreachable, message))
+}
+
+/// Connects a client for checks, with its denial cache disabled.
+pub(super) async fn client(global: &Global) -> Result<Client, Failure> {
+    ensure_reachable(&global.nodes()).await?;
+    // Every call sets its own deadline. A deadline longer than the client's default also makes the call wait through an
+    // open circuit breaker. The denial cache is off so that a benchmark measures the cluster.
+    let builder = Client::builder().endpoints(global.nodes()).connect_timeout(global.timeout);
+    Ok(builder.remember_denials(Duration::ZERO).connect().await?)
+}
+
+/// Returns an admin client for the configured endpoints.
+pub(crate) fn admin(global: &Global) -> Result<Admin, Failure> {
+    admin_at(global, global.nodes())
+}
+
+/// Returns an admin client for `nodes`.
+pub(super) fn admin_at(global: &Global, nodes: Vec<String>) -> Result<Admin, Failure> {
+    Ok(Admin::new(nodes)?.deadline(global.timeout).within(&global.cluster))
+}
+
+/// Returns `global` with its endpoints rotated by one, so that a retry after a stale read starts at another node.
+pub(crate) fn rotate_endpoints(global: &Global) -> Global {
+    let nodes = global.nodes();
+    let rotated = nodes.iter().skip(1).chain(nodes.first()).cloned().collect();
+    Global { endpoints: Some(Endpoints(rotated)), ..global.clone() }
+}
+
+/// Returns `global` with endpoints that outlive `node`: the other configured endpoints, then other reachable nodes, and
+/// `node` itself last if it was configured.
+pub(crate) fn prefer_other_nodes(global: &Global, status: &StatusView, node: &NodeView) -> Global {
+    let (own, mut nodes): (Vec<_>, Vec<_>) =
+        global.nodes().into_iter().partition(|named| address::is_same(named, &node.address));
+    let others = status.nodes.iter().filter(|other| other.id != node.id && other.reachable);
+    let others = others.map(|other| other.address.clone()).filter(|other| !address::is_same(other, &node.address));
+    nodes.extend(others.take(caps::EXTRA_ENDPOINTS));
+    nodes.extend(own);
+    Global { endpoints: Some(Endpoints(nodes)), ..global.clone() }
+}

@@ -1,0 +1,15 @@
+//! The commands' calls to a cluster, made through the client crate. Each call returns the data of a view, or a
+//! [`Failure`](crate::exit::Failure) with the matching exit code.
+
+mod bench;
+mod checks;
+mod clients;
+mod errors;
+mod operations;
+mod probes;
+
+pub(crate) use self::bench::ClusterChecker;
+pub(crate) use self::checks::{check, reset};
+pub(crate) use self::clients::{admin, prefer_other_nodes, rotate_endpoints};
+pub(crate) use self::operations::{cluster, cluster_init, policy_apply, policy_log, policy_remove};
+pub(crate) use self::probes::probe;

@@ -1,0 +1,66 @@
+//! Admin calls: initializing a cluster, reading its status and changing its policies.
+
+use std::collections::BTreeMap;
+
+use quorate_client::admin::{Applied, Apply, Change, MadeCluster, NewCluster};
+use quorate_core::{Policy, PolicyVersion};
+
+use super::clients::{admin, admin_at};
+use crate::exit::{Code, Failure};
+use crate::global::Global;
+use crate::views::cluster::StatusView;
+use crate::views::policy::{ChangeView, ChangesView, LogView, RecordView};
+
+/// Initializes a cluster. The request goes to the new cluster's own nodes unless `--endpoints` is on the command line.
+/// `QUORATE_ENDPOINTS` is ignored because it may point to a different cluster.
+pub(crate) async fn cluster_init(global: &Global, new: NewCluster) -> Result<MadeCluster, Failure> {
+    let endpoints = if global.endpoints_from_flag { global.nodes() } else { new.nodes.clone() };
+    Ok(admin_at(global, endpoints)?.cluster_init(new).await?)
+}
+
+/// Fetches the status of all nodes and shards. Fails with [`Code::Conflict`] if the contacted node is not in a cluster.
+pub(crate) async fn cluster(global: &Global) -> Result<StatusView, Failure> {
+    let view = StatusView::from(admin(global)?.status().await?);
+    if view.in_cluster { Ok(view) } else { Err(Failure::new(Code::Conflict, view.problems.join("\n"))) }
+}
+
+/// Fetches the recent policy changes.
+pub(crate) async fn policy_log(global: &Global) -> Result<LogView, Failure> {
+    let log = admin(global)?.policy_log().await?;
+    Ok(LogView { changes: log.into_iter().map(RecordView::from).collect() })
+}
+
+/// Applies policies, or performs a dry run.
+pub(crate) async fn policy_apply(global: &Global, apply: Apply) -> Result<ChangesView, Failure> {
+    let (dry_run, policies) = (apply.dry_run, apply.policies.clone());
+    Ok(changes(admin(global)?.policy_apply(apply).await?, &policies, dry_run))
+}
+
+/// Removes the named policies if the active policy set has the version `expected`.
+pub(crate) async fn policy_remove(
+    global: &Global,
+    names: &[String],
+    expected: PolicyVersion,
+) -> Result<ChangesView, Failure> {
+    let names: Vec<&str> = names.iter().map(String::as_str).collect();
+    Ok(changes(admin(global)?.policy_remove(&names, Some(expected)).await?, &[], false))
+}
+
+/// Describes the change to each policy. `policies` holds the new definitions that were sent.
+fn changes(applied: Applied, policies: &[Policy], dry_run: bool) -> ChangesView {
+    let (old_by_name, new_by_name) = (by_name(&applied.before), by_name(policies));
+    let change = |(name, change): (String, Change)| {
+        let old_and_new = old_by_name.get(&*name).copied().zip(new_by_name.get(&*name).copied());
+        ChangeView::new(name, change.as_str(), old_and_new)
+    };
+    ChangesView {
+        version: applied.version.0,
+        dry_run,
+        changes: applied.changes.into_iter().map(change).collect(),
+        warnings: applied.warnings,
+    }
+}
+
+fn by_name(policies: &[Policy]) -> BTreeMap<&str, &Policy> {
+    policies.iter().map(|policy| (policy.name.as_str(), policy)).collect()
+}

@@ -1,0 +1,82 @@
+//! Problems of individual nodes.
+
+use quorate_client::admin::Standing;
+
+use super::node_messages::{has_lost_its_data, is_wrong_node, split_remedy};
+use super::quorum::has_quorum;
+use super::removal::removal_blocker;
+use super::wording::replica_count;
+use crate::views::cluster::{NodeView, StatusView};
+use crate::views::health::Problem;
+
+/// Describes a node that belongs to no cluster (ID 0), or that has not heard from its cluster yet.
+pub(super) fn outside_cluster(node: &NodeView) -> Problem {
+    let address = &node.address;
+    if node.id == 0 {
+        let remedy = format!(
+            "if it belonged to one, its data is gone: query the other nodes, and do not initialize a new cluster with \
+             it. To create a new cluster: quorate cluster init --nodes {address},…"
+        );
+        return Problem::new(format!("node {address} is in no cluster yet"), remedy);
+    }
+    Problem::new(
+        format!("node {} has not heard from its cluster yet", node.name()),
+        "retry in a moment, or query another node",
+    )
+}
+
+/// Returns at most one problem with the node's state, followed by the node's own warnings.
+pub(super) fn node_problems(status: &StatusView, node: &NodeView) -> Vec<Problem> {
+    let (id, name) = (node.id, node.name());
+    let cause = if node.problem.is_empty() { String::new() } else { format!(": {}", node.problem) };
+    let if_lost = || match status.control.as_ref().is_none_or(|control| has_quorum(control, &status.unreachable())) {
+        true => format!(
+            "if it is permanently lost, start a new node with --join, then run: quorate node replace n{id} --with NODE"
+        ),
+        false => "no node can be replaced until the control group has a quorum".into(),
+    };
+    let state = match node.standing {
+        // A leaving node may well be down. It is a problem only if its replicas cannot move.
+        Standing::Leaving => removal_blocker(status, id).map(|Problem { problem, what_to_do }| {
+            let replicas = replica_count(node.replicas);
+            Problem::new(format!("node {name} is leaving but still holds {replicas}: {problem}"), what_to_do)
+        }),
+        Standing::Joining if !node.reachable => Some(Problem::new(
+            format!("node {name} was admitted but has not finished joining{cause}"),
+            format!("restart it with the same options and data directory, or remove it: quorate node remove n{id}"),
+        )),
+        _ if !node.reachable && has_lost_its_data(node) => Some(Problem::new(
+            format!("node {name} has lost its data{cause}"),
+            format!("remove it from the cluster: quorate node remove n{id} --no-wait; then start it with --join"),
+        )),
+        _ if !node.reachable && is_wrong_node(node) => Some(Problem::new(
+            format!("a different node responds at the address of {name}{cause}"),
+            format!(
+                "find out which node should have this address: one was started with the other's address, or a host \
+                 name resolves to the wrong machine; fix that and restart n{id}; {}",
+                if_lost()
+            ),
+        )),
+        _ if !node.reachable => Some(Problem::new(
+            format!("node {name} is unreachable{cause}"),
+            format!("restart it or fix its network; {}", if_lost()),
+        )),
+        _ if !node.problem.is_empty() => {
+            Some(Problem::new(format!("node {name} has a problem{cause}"), "check its log and restart it"))
+        }
+        _ => None,
+    };
+    state.into_iter().chain(reported_problems(node, &node.warnings)).collect()
+}
+
+/// Converts `messages`, which are the warnings or the advice of `node`, to problems.
+pub(super) fn reported_problems<'a>(
+    node: &NodeView,
+    messages: &'a [String],
+) -> impl Iterator<Item = Problem> + use<'a> {
+    let name = node.name();
+    messages.iter().map(move |message| {
+        let (problem, remedy) = split_remedy(message);
+        Problem::new(format!("node {name}: {problem}"), remedy.unwrap_or("check the node's machine and log"))
+    })
+}

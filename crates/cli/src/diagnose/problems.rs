@@ -1,0 +1,20 @@
+//! Collects all problems of a cluster, in the order in which they are shown.
+
+use super::{groups, nodes};
+use crate::views::cluster::StatusView;
+use crate::views::health::Problem;
+
+/// Returns every problem that makes the cluster unhealthy: first those of nodes, then those of groups.
+pub(super) fn problems(status: &StatusView) -> Vec<Problem> {
+    if !status.in_cluster {
+        return status.nodes.iter().map(nodes::outside_cluster).collect();
+    }
+    let down = status.unreachable();
+    let of_nodes = status.nodes.iter().flat_map(|node| nodes::node_problems(status, node));
+    of_nodes
+        .chain(groups::leaderless(status, &down))
+        .chain(status.groups().flat_map(|group| groups::faulty_replicas(group, &down)))
+        .chain(groups::under_replicated(status, &down))
+        .chain(groups::lagging(status, &down))
+        .collect()
+}

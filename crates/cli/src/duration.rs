@@ -1,0 +1,20 @@
+//! Parsers for durations on the command line.
+
+use std::time::Duration;
+
+use quorate_core::Span;
+
+/// Parses a nonzero duration such as `250ms`, `10s` or `5m`.
+pub(crate) fn parse_nonzero(text: &str) -> Result<Duration, String> {
+    let micros = parse(text)?;
+    if micros.0 == 0 {
+        Err("must be greater than zero".into())
+    } else {
+        Ok(Duration::from_micros(micros.0.unsigned_abs()))
+    }
+}
+
+/// Parses a duration such as `250ms`, `10s` or `5m`. Accepts `0s`.
+pub(crate) fn parse(text: &str) -> Result<Span, String> {
+    Span::parse(text).map_err(|error| error.to_string())
+}
