@@ -11,36 +11,36 @@ use tempfile::NamedTempFile;
 /// keys included.
 ///
 /// ```
-/// use quorate_backup::NewFile;
+/// use quorate_backup::AtomicFile;
 /// use std::io::Write as _;
 ///
 /// let directory = tempfile::tempdir()?;
 /// let name = directory.path().join("cluster.backup");
-/// let mut new = NewFile::beside(&name)?;
+/// let mut new = AtomicFile::create(&name)?;
 /// new.write_all(b"all of it")?;
 /// assert!(!name.exists());
-/// new.keep(false)?;
+/// new.persist(false)?;
 /// assert_eq!(std::fs::read(&name)?, b"all of it");
 /// # Ok::<(), std::io::Error>(())
 /// ```
 #[derive(Debug)]
-pub struct NewFile {
+pub struct AtomicFile {
     file: NamedTempFile,
     name: PathBuf,
 }
 
-impl NewFile {
+impl AtomicFile {
     /// Creates a temporary file in the same directory as `name`, the final path.
     ///
     /// # Errors
     /// Fails if no file can be created in that directory. The error names the directory, because the temporary name
     /// would mean nothing to the user.
-    pub fn beside(name: &Path) -> io::Result<NewFile> {
+    pub fn create(name: &Path) -> io::Result<AtomicFile> {
         let mut prefix: OsString = name.file_name().unwrap_or_default().to_owned();
         prefix.push(".");
-        let mut beside = tempfile::Builder::new();
-        beside.prefix(&prefix).suffix(".part");
-        let file = beside.tempfile_in(directory(name)).map_err(|error| {
+        let mut builder = tempfile::Builder::new();
+        builder.prefix(&prefix).suffix(".part");
+        let file = builder.tempfile_in(directory(name)).map_err(|error| {
             let (kind, at) = (error.kind(), directory(name).display());
             let what = match kind {
                 io::ErrorKind::NotFound => format!("there is no directory {at}; make it first, or name another"),
@@ -48,7 +48,7 @@ impl NewFile {
             };
             io::Error::new(kind, what)
         })?;
-        Ok(NewFile { file, name: name.to_owned() })
+        Ok(AtomicFile { file, name: name.to_owned() })
     }
 
     /// Returns the path of the temporary file.
@@ -61,7 +61,7 @@ impl NewFile {
     /// # Errors
     /// Fails with [`io::ErrorKind::AlreadyExists`] if the final path exists and `replaces` is false, or with a disk
     /// error. The temporary file is then removed.
-    pub fn keep(self, replaces: bool) -> io::Result<()> {
+    pub fn persist(self, replaces: bool) -> io::Result<()> {
         self.file.as_file().sync_all()?;
         if replaces {
             self.file.persist(&self.name)?
@@ -72,7 +72,7 @@ impl NewFile {
     }
 }
 
-impl Write for NewFile {
+impl Write for AtomicFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.file.write(bytes)
     }
@@ -97,28 +97,28 @@ mod tests {
     fn error_names_the_missing_directory() {
         let directory = tempfile::tempdir().unwrap();
         let missing = directory.path().join("backups");
-        let error = NewFile::beside(&missing.join("cluster")).unwrap_err();
-        let told = format!("there is no directory {}; make it first, or name another", missing.display());
-        assert_eq!((error.kind(), error.to_string()), (io::ErrorKind::NotFound, told));
+        let error = AtomicFile::create(&missing.join("cluster")).unwrap_err();
+        let expected = format!("there is no directory {}; make it first, or name another", missing.display());
+        assert_eq!((error.kind(), error.to_string()), (io::ErrorKind::NotFound, expected));
     }
 
     #[test]
     fn persist_overwrites_only_on_request_and_leaves_no_temporary_file() {
         let directory = tempfile::tempdir().unwrap();
         let name = directory.path().join("backup");
-        let there = || fs::read_dir(directory.path()).unwrap().count();
-        drop(NewFile::beside(&name).unwrap());
-        assert_eq!(there(), 0);
-        let (mut one, mut other) = (NewFile::beside(&name).unwrap(), NewFile::beside(&name).unwrap());
+        let file_count = || fs::read_dir(directory.path()).unwrap().count();
+        drop(AtomicFile::create(&name).unwrap());
+        assert_eq!(file_count(), 0);
+        let (mut one, mut other) = (AtomicFile::create(&name).unwrap(), AtomicFile::create(&name).unwrap());
         one.write_all(b"one").unwrap();
         other.write_all(b"other").unwrap();
-        one.keep(false).unwrap();
-        assert_eq!(other.keep(false).unwrap_err().kind(), io::ErrorKind::AlreadyExists);
-        assert_eq!((fs::read(&name).unwrap(), there()), (b"one".to_vec(), 1));
+        one.persist(false).unwrap();
+        assert_eq!(other.persist(false).unwrap_err().kind(), io::ErrorKind::AlreadyExists);
+        assert_eq!((fs::read(&name).unwrap(), file_count()), (b"one".to_vec(), 1));
         assert_eq!(fs::metadata(&name).unwrap().permissions().mode() & 0o777, 0o600);
-        let mut third = NewFile::beside(&name).unwrap();
+        let mut third = AtomicFile::create(&name).unwrap();
         third.write_all(b"third").unwrap();
-        third.keep(true).unwrap();
-        assert_eq!((fs::read(&name).unwrap(), there()), (b"third".to_vec(), 1));
+        third.persist(true).unwrap();
+        assert_eq!((fs::read(&name).unwrap(), file_count()), (b"third".to_vec(), 1));
     }
 }

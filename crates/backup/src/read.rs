@@ -4,8 +4,8 @@ use std::io::{self, Read};
 
 use quorate_core::{GroupId, Index, Shard, SnapshotError, Term};
 
-use crate::format::{DATA, END, FRAME_HEAD, GROUP, HEAD, MAGIC, PAYLOAD, VERSION, checksum};
-use crate::{Group, Head};
+use crate::format::{DATA, END, FRAME_HEADER_BYTES, GROUP, HEAD, MAGIC, MAX_PAYLOAD_BYTES, VERSION, checksum};
+use crate::header::{Group, Head};
 
 /// An error that stops a backup from being read.
 ///
@@ -75,19 +75,19 @@ pub enum Item {
 /// writer.group(&group)?;
 /// let bytes = writer.end()?;
 /// let reader = Reader::open(bytes.as_slice())?;
-/// let place = reader.place();
-/// let mut again = Reader::go_on(&bytes[place.offset() as usize..], reader.head().clone(), place);
+/// let position = reader.position();
+/// let mut again = Reader::resume(&bytes[position.offset() as usize..], reader.head().clone(), position);
 /// assert_eq!(again.next_group()?, Some(group));
 /// # Ok::<(), quorate_backup::BackupError>(())
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct ReadPosition {
     at: u64,
     frames: u32,
     groups: u32,
 }
 
-impl Place {
+impl ReadPosition {
     /// Returns the offset from the start of the file, in bytes.
     pub fn offset(self) -> u64 {
         self.at
@@ -111,7 +111,7 @@ pub struct Reader<R> {
     frames: u32,
     groups: u32,
     /// The item that a [`GroupReader`] read past the end of its group; the next call to `next` returns it.
-    ahead: Option<Item>,
+    peeked: Option<Item>,
     ended: bool,
 }
 
@@ -135,7 +135,7 @@ impl<R: Read> Reader<R> {
             return Err(BackupError::Version(version));
         }
         let head = Head::default();
-        let mut reader = Reader { from, head, at: 12, frames: 0, groups: 0, ahead: None, ended: false };
+        let mut reader = Reader { from, head, at: 12, frames: 0, groups: 0, peeked: None, ended: false };
         let (at, (kind, payload)) = (reader.at, reader.frame()?);
         let head = (kind == HEAD).then(|| read_head(&payload)).flatten();
         reader.head = head.ok_or(BackupError::Damaged { at, what: "missing or invalid header frame" })?;
@@ -154,7 +154,7 @@ impl<R: Read> Reader<R> {
     // Not `Iterator::next`, because reading cannot continue after an error.
     #[expect(clippy::should_implement_trait, reason = "returns a Result, unlike Iterator::next")]
     pub fn next(&mut self) -> Result<Option<Item>, BackupError> {
-        if let Some(item) = self.ahead.take() {
+        if let Some(item) = self.peeked.take() {
             return Ok(Some(item));
         }
         if self.ended {
@@ -180,15 +180,15 @@ impl<R: Read> Reader<R> {
     }
 
     /// Returns the position of the next item, for a later [`resume`](Self::resume).
-    pub fn place(&self) -> Place {
-        Place { at: self.at, frames: self.frames, groups: self.groups }
+    pub fn position(&self) -> ReadPosition {
+        ReadPosition { at: self.at, frames: self.frames, groups: self.groups }
     }
 
     /// Resumes reading a backup at a saved position. `from` must start at that position's
     /// [offset](ReadPosition::offset).
-    pub fn go_on(from: R, head: Head, place: Place) -> Reader<R> {
-        let Place { at, frames, groups } = place;
-        Reader { from, head, at, frames, groups, ahead: None, ended: false }
+    pub fn resume(from: R, head: Head, position: ReadPosition) -> Reader<R> {
+        let ReadPosition { at, frames, groups } = position;
+        Reader { from, head, at, frames, groups, peeked: None, ended: false }
     }
 
     /// Skips the rest of the current group's data and returns the next group, or `None` at the end of the backup.
@@ -207,7 +207,7 @@ impl<R: Read> Reader<R> {
 
     /// Returns the current group's data as a byte stream.
     pub fn group_data(&mut self) -> GroupReader<'_, R> {
-        GroupReader { reader: self, piece: Vec::new(), read: 0 }
+        GroupReader { reader: self, chunk: Vec::new(), read: 0 }
     }
 
     /// Decodes the current group's data as a shard snapshot.
@@ -224,11 +224,11 @@ impl<R: Read> Reader<R> {
 
     fn frame(&mut self) -> Result<(u32, Vec<u8>), BackupError> {
         let at = self.at;
-        let mut head = [0; FRAME_HEAD];
+        let mut head = [0; FRAME_HEADER_BYTES];
         self.read(&mut head)?;
         let number = |from: usize| u32::from_le_bytes([head[from], head[from + 1], head[from + 2], head[from + 3]]);
         let length = number(0) as usize;
-        if length > PAYLOAD {
+        if length > MAX_PAYLOAD_BYTES {
             return Err(BackupError::Damaged { at, what: "frame exceeds the maximum length" });
         }
         let mut payload = vec![0; length];
@@ -273,24 +273,24 @@ impl<R: Read> Reader<R> {
 #[derive(Debug)]
 pub struct GroupReader<'a, R> {
     reader: &'a mut Reader<R>,
-    piece: Vec<u8>,
+    chunk: Vec<u8>,
     read: usize,
 }
 
 impl<R: Read> Read for GroupReader<'_, R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        if self.read == self.piece.len() {
+        if self.read == self.chunk.len() {
             match self.reader.next() {
-                Ok(Some(Item::Data(piece))) => (self.piece, self.read) = (piece, 0),
+                Ok(Some(Item::Data(chunk))) => (self.chunk, self.read) = (chunk, 0),
                 Ok(other) => {
-                    self.reader.ahead = other;
+                    self.reader.peeked = other;
                     return Ok(0);
                 }
                 Err(BackupError::Io(error)) => return Err(error),
                 Err(error) => return Err(io::Error::new(io::ErrorKind::InvalidData, error)),
             }
         }
-        let left = &self.piece[self.read..];
+        let left = &self.chunk[self.read..];
         let count = left.len().min(into.len());
         into[..count].copy_from_slice(&left[..count]);
         self.read += count;

@@ -2,8 +2,8 @@
 
 use std::io::{self, Write};
 
-use crate::format::{DATA, END, GROUP, HEAD, MAGIC, PAYLOAD, VERSION, frame_head};
-use crate::{Group, Head};
+use crate::format::{DATA, END, GROUP, HEAD, MAGIC, MAX_PAYLOAD_BYTES, VERSION, frame_header};
+use crate::header::{Group, Head};
 
 /// Writes a backup sequentially: the header, each group followed by its data, then the end frame.
 ///
@@ -60,7 +60,7 @@ impl<W: Write> Writer<W> {
     /// # Errors
     /// Fails if the write fails.
     pub fn data(&mut self, data: &[u8]) -> io::Result<()> {
-        data.chunks(PAYLOAD).try_for_each(|piece| self.frame(DATA, piece))
+        data.chunks(MAX_PAYLOAD_BYTES).try_for_each(|chunk| self.frame(DATA, chunk))
     }
 
     /// Returns a byte sink for the current group's data. Each write produces a frame, so buffer small writes.
@@ -84,7 +84,7 @@ impl<W: Write> Writer<W> {
     }
 
     fn frame(&mut self, kind: u32, payload: &[u8]) -> io::Result<()> {
-        self.to.write_all(&frame_head(kind, self.frames, payload))?;
+        self.to.write_all(&frame_header(kind, self.frames, payload))?;
         self.to.write_all(payload)?;
         self.frames += 1;
         Ok(())

@@ -5,15 +5,15 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
-use quorate_core::{NodeId, Span, Stamp};
+use quorate_core::{Micros, NodeId, Stamp};
 use tokio::sync::watch;
 
 use super::{Clock, Estimate, Estimator, Monotonic, Sample, Wall};
 use crate::caps;
-use crate::locked;
+use crate::mutex::locked;
 
 /// A function that queries another node's wall clock. It yields `None` if the node does not respond in time.
-pub type AskClock = dyn Fn(NodeId) -> BoxFuture<'static, Option<Wall>> + Send + Sync;
+pub type ClockQuery = dyn Fn(NodeId) -> BoxFuture<'static, Option<Wall>> + Send + Sync;
 
 /// The state of this node's clock, for status reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,12 +73,12 @@ impl ClusterClock {
         let (now, estimate) = self.read();
         let ahead = last.0.saturating_sub(estimate.at(now).0);
         let unit = if ahead < DAY { MINUTE } else { DAY };
-        (estimate.trusted && ahead > caps::TIME_AHEAD.0).then(|| {
+        (estimate.trusted && ahead > caps::TIME_AHEAD_THRESHOLD.0).then(|| {
             format!(
                 "the time of shards that this node leads is {} ahead of the cluster clock because the clocks once ran \
                  ahead, so their limits refill more slowly for at least twice that long; if that is too long, create a \
                  new cluster with the same policies",
-                Span(ahead / unit * unit)
+                Micros(ahead / unit * unit)
             )
         })
     }
@@ -86,21 +86,21 @@ impl ClusterClock {
     /// Sets the voters of the control group, whose clocks determine the cluster time.
     pub fn set_voters(&self, voters: Vec<NodeId>) {
         locked(&self.estimator).set_voters(voters);
-        self.renew();
+        self.update_estimate();
     }
 
     /// Records a stamp found in a shard's log. If the sampled clocks disagree, the stamp serves as a lower bound for
     /// the current time.
-    pub fn remember(&self, stamp: Stamp) {
-        locked(&self.estimator).remember(self.clock.monotonic(), stamp);
-        self.renew();
+    pub fn observe_stamp(&self, stamp: Stamp) {
+        locked(&self.estimator).observe_stamp(self.clock.monotonic(), stamp);
+        self.update_estimate();
     }
 
-    fn renew(&self) {
+    fn update_estimate(&self) {
         let fresh = locked(&self.estimator).estimate(self.clock.monotonic(), self.clock.wall());
         let old = self.estimate.send_replace(fresh);
-        let doubtful = |estimate: &Estimate| estimate.doubt > caps::CLOCK_DOUBT;
-        if doubtful(&fresh) && !doubtful(&old) {
+        let is_uncertain = |estimate: &Estimate| estimate.doubt > caps::CLOCK_MAX_UNCERTAINTY;
+        if is_uncertain(&fresh) && !is_uncertain(&old) {
             tracing::warn!(
                 doubt_us = fresh.doubt.0,
                 heard = fresh.heard,
@@ -119,37 +119,37 @@ impl ClusterClock {
     }
 
     /// Samples all other voters' clocks concurrently, then updates the estimate.
-    pub async fn sample(&self, ask: &AskClock) {
+    pub async fn sample(&self, query: &ClockQuery) {
         let others: Vec<NodeId> = locked(&self.estimator).others().collect();
         let asked = others.into_iter().map(|node| async move {
             let asked = self.clock.monotonic();
-            let wall = ask(node).await?;
+            let wall = query(node).await?;
             Some((node, Sample { asked, answered: self.clock.monotonic(), wall }))
         });
         for (node, sample) in join_all(asked).await.into_iter().flatten() {
-            locked(&self.estimator).hear(node, sample);
+            locked(&self.estimator).record_sample(node, sample);
         }
-        self.renew();
+        self.update_estimate();
     }
 }
 
 /// Periodically samples the clocks of the control group's current and incoming voters: frequently until a majority has
 /// responded once, then about once per second. Returns when the sender of `incoming` is dropped.
-pub async fn keep_sampling(
+pub async fn run_sampler(
     clock: ClusterClock,
-    ask: Box<AskClock>,
+    query: Box<ClockQuery>,
     voters: impl Fn() -> BTreeSet<NodeId>,
-    mut coming: watch::Receiver<BTreeSet<NodeId>>,
+    mut incoming: watch::Receiver<BTreeSet<NodeId>>,
 ) {
     loop {
-        let next = coming.borrow_and_update().clone();
-        locked(&clock.estimator).set_coming(next);
+        let next = incoming.borrow_and_update().clone();
+        locked(&clock.estimator).set_incoming_voters(next);
         clock.set_voters(voters().into_iter().collect());
-        clock.sample(&*ask).await;
-        let pause = if clock.read().1.trusted { caps::CLOCK_PERIOD } else { caps::CLOCK_FIRST_PERIOD };
+        clock.sample(&*query).await;
+        let pause = if clock.read().1.trusted { caps::CLOCK_POLL_INTERVAL } else { caps::CLOCK_INITIAL_POLL_INTERVAL };
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
-            changed = coming.changed() => if changed.is_err() { return },
+            changed = incoming.changed() => if changed.is_err() { return },
         }
     }
 }
@@ -166,78 +166,78 @@ pub fn clock_from_wire(body: &[u8]) -> Option<Wall> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::HandClock;
+    use super::super::ManualClock;
     use super::*;
 
     const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
-    fn asking(walls: [Option<i64>; 2]) -> Box<AskClock> {
+    fn peer_clocks(walls: [Option<i64>; 2]) -> Box<ClockQuery> {
         Box::new(move |node| Box::pin(std::future::ready(walls[node.0 as usize - 2].map(Wall))))
     }
 
     #[tokio::test(start_paused = true)]
     async fn estimate_is_untrusted_until_a_majority_responds() {
-        let hand = HandClock::at(Wall(5_000));
-        let clock = ClusterClock::new(NODES[0], Arc::new(hand.clone()));
+        let manual = ManualClock::at(Wall(5_000));
+        let clock = ClusterClock::new(NODES[0], Arc::new(manual.clone()));
         clock.set_voters(NODES.to_vec());
-        clock.sample(&*asking([None, None])).await;
+        clock.sample(&*peer_clocks([None, None])).await;
         assert!(!clock.read().1.trusted);
-        clock.sample(&*asking([Some(100), Some(105)])).await;
+        clock.sample(&*peer_clocks([Some(100), Some(105)])).await;
         clock.trusted().await;
         assert_eq!((clock.now(), clock.status().own_offset_us), (Stamp(105), 4_895));
-        hand.advance(Span(10));
+        manual.advance(Micros(10));
         assert_eq!(clock.now(), Stamp(115));
     }
 
     #[tokio::test(start_paused = true)]
     async fn node_without_a_responding_majority_is_cut_off_after_a_delay() {
-        let hand = HandClock::at(Wall(5_000));
-        let clock = ClusterClock::new(NODES[0], Arc::new(hand.clone()));
+        let manual = ManualClock::at(Wall(5_000));
+        let clock = ClusterClock::new(NODES[0], Arc::new(manual.clone()));
         let is_cut_off = || clock.status().estimate.is_cut_off;
-        hand.advance(Span(caps::CUT_OFF.0 + 1));
+        manual.advance(Micros(caps::ISOLATION_TIMEOUT.0 + 1));
         clock.set_voters(Vec::new());
         clock.set_voters(NODES.to_vec());
-        clock.sample(&*asking([None, None])).await;
+        clock.sample(&*peer_clocks([None, None])).await;
         assert!(!is_cut_off(), "the other nodes may still be starting");
-        hand.advance(Span(caps::CUT_OFF.0 + 1));
-        clock.sample(&*asking([None, None])).await;
+        manual.advance(Micros(caps::ISOLATION_TIMEOUT.0 + 1));
+        clock.sample(&*peer_clocks([None, None])).await;
         assert!(is_cut_off());
-        clock.sample(&*asking([Some(100), None])).await;
+        clock.sample(&*peer_clocks([Some(100), None])).await;
         assert!(!is_cut_off(), "this node and one peer form a majority");
     }
 
     #[tokio::test(start_paused = true)]
     async fn sampler_tracks_incoming_voters_and_ends_when_the_channel_closes() {
-        let clock = ClusterClock::new(NODES[0], Arc::new(HandClock::at(Wall(7))));
+        let clock = ClusterClock::new(NODES[0], Arc::new(ManualClock::at(Wall(7))));
         let voters = || BTreeSet::from([NODES[0]]);
-        let (coming, follow) = watch::channel(BTreeSet::new());
-        let looping = tokio::spawn(keep_sampling(clock.clone(), asking([Some(3), Some(5)]), voters, follow));
+        let (incoming, receiver) = watch::channel(BTreeSet::new());
+        let sampler = tokio::spawn(run_sampler(clock.clone(), peer_clocks([Some(3), Some(5)]), voters, receiver));
         clock.trusted().await;
         assert_eq!(clock.now(), Stamp(7));
-        coming.send(NODES.into()).unwrap();
+        incoming.send(NODES.into()).unwrap();
         let mut estimates = clock.estimate.subscribe();
         estimates.wait_for(|estimate| estimate.heard == 3).await.unwrap();
         assert_eq!(clock.now(), Stamp(5));
-        drop(coming);
-        looping.await.unwrap();
+        drop(incoming);
+        sampler.await.unwrap();
     }
 
     #[test]
     fn advice_reports_shard_time_far_ahead_of_the_cluster_clock() {
         const HOUR: i64 = 3_600_000_000;
-        let clock = ClusterClock::new(NODES[0], Arc::new(HandClock::at(Wall(5_000))));
+        let clock = ClusterClock::new(NODES[0], Arc::new(ManualClock::at(Wall(5_000))));
         let advice = |ahead: i64| clock.advice(Stamp(5_000 + ahead));
         assert_eq!(advice(HOUR), None, "no advice while the estimate is untrusted");
         clock.set_voters(vec![NODES[0]]);
-        assert_eq!([advice(-HOUR), advice(0), advice(caps::TIME_AHEAD.0)], [None, None, None]);
-        for (ahead, told) in [(HOUR + 9, "is 1h ahead"), (50 * HOUR, "is 2d ahead")] {
-            assert!(advice(ahead).is_some_and(|advice| advice.contains(told)), "{:?}", advice(ahead));
+        assert_eq!([advice(-HOUR), advice(0), advice(caps::TIME_AHEAD_THRESHOLD.0)], [None, None, None]);
+        for (ahead, expected) in [(HOUR + 9, "is 1h ahead"), (50 * HOUR, "is 2d ahead")] {
+            assert!(advice(ahead).is_some_and(|advice| advice.contains(expected)), "{:?}", advice(ahead));
         }
     }
 
     #[test]
     fn wall_clock_round_trips_over_the_wire() {
-        assert_eq!(clock_from_wire(&clock_to_wire(&HandClock::at(Wall(-9)))), Some(Wall(-9)));
+        assert_eq!(clock_from_wire(&clock_to_wire(&ManualClock::at(Wall(-9)))), Some(Wall(-9)));
         assert_eq!(clock_from_wire(b"short"), None);
     }
 }

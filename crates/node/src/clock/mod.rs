@@ -10,17 +10,19 @@
 
 mod cluster;
 mod estimate;
+mod manual;
 mod stamper;
+mod system;
 
 use std::fmt::Debug;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
 
-use quorate_core::Span;
+use quorate_core::Micros;
 
-pub use cluster::{AskClock, ClockStatus, ClusterClock, clock_from_wire, clock_to_wire, keep_sampling};
+pub use cluster::{ClockQuery, ClockStatus, ClusterClock, clock_from_wire, clock_to_wire, run_sampler};
 pub use estimate::{Estimate, Estimator, Sample};
+pub use manual::ManualClock;
 pub use stamper::Stamper;
+pub use system::SystemClock;
 
 /// A reading of a node's monotonic clock, in microseconds since an arbitrary origin. Includes time spent suspended, and
 /// never goes back.
@@ -33,8 +35,8 @@ pub struct Wall(pub i64);
 
 impl Monotonic {
     /// Returns the time elapsed since `earlier`, or zero if `earlier` is later than `self`.
-    pub fn since(self, earlier: Monotonic) -> Span {
-        Span(self.0.saturating_sub(earlier.0).max(0))
+    pub fn since(self, earlier: Monotonic) -> Micros {
+        Micros(self.0.saturating_sub(earlier.0).max(0))
     }
 }
 
@@ -46,85 +48,13 @@ pub trait Clock: Debug + Send + Sync + 'static {
     fn wall(&self) -> Wall;
 }
 
-/// The operating system's clocks.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct SystemClock;
-
-impl SystemClock {
-    fn read(id: rustix::time::ClockId) -> i64 {
-        let time = rustix::time::clock_gettime(id);
-        time.tv_sec.saturating_mul(1_000_000).saturating_add(time.tv_nsec / 1_000)
-    }
-}
-
-impl Clock for SystemClock {
-    fn monotonic(&self) -> Monotonic {
-        Monotonic(Self::read(rustix::time::ClockId::Boottime))
-    }
-
-    fn wall(&self) -> Wall {
-        Wall(Self::read(rustix::time::ClockId::Realtime))
-    }
-}
-
-/// A [`Clock`] for tests that moves only when the test moves it. Clones share the same time.
-///
-/// ```
-/// use quorate_core::Span;
-/// use quorate_node::clock::{Clock as _, HandClock, Wall};
-/// let clock = HandClock::at(Wall(1_000));
-/// clock.advance(Span(5));
-/// assert_eq!(clock.wall(), Wall(1_005));
-/// clock.set_wall(Wall(0));
-/// assert_eq!(clock.monotonic().0, 5);
-/// ```
-#[derive(Clone, Debug, Default)]
-pub struct HandClock(Arc<Hands>);
-
-#[derive(Debug, Default)]
-struct Hands {
-    monotonic: AtomicI64,
-    wall: AtomicI64,
-}
-
-impl HandClock {
-    /// Creates a clock whose wall time is `wall` and whose monotonic time is 0.
-    pub fn at(wall: Wall) -> HandClock {
-        let clock = HandClock::default();
-        clock.set_wall(wall);
-        clock
-    }
-
-    /// Advances both the monotonic clock and the wall clock.
-    pub fn advance(&self, span: Span) {
-        self.0.monotonic.fetch_add(span.0, Ordering::Relaxed);
-        self.0.wall.fetch_add(span.0, Ordering::Relaxed);
-    }
-
-    /// Sets the wall clock, leaving the monotonic clock unchanged.
-    pub fn set_wall(&self, wall: Wall) {
-        self.0.wall.store(wall.0, Ordering::Relaxed);
-    }
-}
-
-impl Clock for HandClock {
-    fn monotonic(&self) -> Monotonic {
-        Monotonic(self.0.monotonic.load(Ordering::Relaxed))
-    }
-
-    fn wall(&self) -> Wall {
-        Wall(self.0.wall.load(Ordering::Relaxed))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn system_clock_is_monotonic_and_plausible() {
-        let (earlier, later) = (SystemClock.monotonic(), SystemClock.monotonic());
-        assert!(earlier <= later);
-        assert!(SystemClock.wall() > Wall(1_600_000_000_000_000), "this machine's wall clock is before 2020");
-    }
-}
+// Names from release 0.1.0.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `ClockQuery`")]
+pub use cluster::ClockQuery as AskClock;
+#[doc(hidden)]
+#[deprecated(note = "renamed to `run_sampler`")]
+pub use cluster::run_sampler as keep_sampling;
+#[doc(hidden)]
+#[deprecated(note = "renamed to `ManualClock`")]
+pub use manual::ManualClock as HandClock;

@@ -16,7 +16,7 @@ use quorate_core::{Stamp, caps};
 use super::{Estimate, Monotonic};
 
 /// A clock correction is limited to the elapsed time divided by this number.
-const SLEW: i64 = 10;
+const SLEW_DIVISOR: i64 = 10;
 
 /// Produces the stamps for the batches of a shard that this node leads.
 #[derive(Clone, Debug)]
@@ -24,33 +24,33 @@ pub struct Stamper {
     /// The slewed clock minus the monotonic clock, in microseconds.
     offset: i64,
     /// The monotonic time up to which corrections have been applied.
-    slewed: Monotonic,
+    slewed_until: Monotonic,
     last: Stamp,
     /// The time and the stamp at which half speed started. `None` unless the clock is behind the stamps.
-    behind: Option<(Monotonic, Stamp)>,
+    half_speed_since: Option<(Monotonic, Stamp)>,
 }
 
 impl Stamper {
     /// Creates the stamper of a new leader of a shard whose last stamp is `last`.
     pub fn new(estimate: &Estimate, now: Monotonic, last: Stamp) -> Stamper {
-        Stamper { offset: estimate.offset, slewed: now, last, behind: None }
+        Stamper { offset: estimate.offset, slewed_until: now, last, half_speed_since: None }
     }
 
     /// Returns the stamp for a batch proposed at `now`. It is never earlier than a previous stamp.
     pub fn stamp(&mut self, estimate: &Estimate, now: Monotonic) -> Stamp {
-        let mut max_correction = now.since(self.slewed).0 / SLEW;
+        let mut max_correction = now.since(self.slewed_until).0 / SLEW_DIVISOR;
         if quorate_core::planted!(ClockNotCorrected) {
             max_correction = 0;
         }
-        if room > 0 || estimate.offset == self.offset {
+        if max_correction > 0 || estimate.offset == self.offset {
             // An interval too short to allow one microsecond of correction carries over to the next call.
-            self.offset += estimate.offset.saturating_sub(self.offset).clamp(-room, room);
-            self.slewed = self.slewed.max(now);
+            self.offset += estimate.offset.saturating_sub(self.offset).clamp(-max_correction, max_correction);
+            self.slewed_until = self.slewed_until.max(now);
         }
         let clock = Stamp(now.0.saturating_add(self.offset).clamp(0, caps::LONGEST_US));
-        let (since, from) = self.behind.unwrap_or((now, self.last));
+        let (since, from) = self.half_speed_since.unwrap_or((now, self.last));
         let half = Stamp(from.0.saturating_add(now.since(since).0 / 2).min(caps::LONGEST_US));
-        self.behind = (clock < half).then_some((since, from));
+        self.half_speed_since = (clock < half).then_some((since, from));
         self.last = self.last.max(clock).max(half);
         self.offset = self.offset.max(estimate.offset.min(self.last.0.saturating_sub(now.0)));
         self.last
@@ -127,13 +127,13 @@ mod tests {
             let mut stamper = Stamper::new(&estimate(0), Monotonic(now), Stamp(last));
             let mut before = stamper.stamp(&estimate(0), Monotonic(now));
             prop_assert!(before >= Stamp(last));
-            for (passed, offset) in steps {
-                now += passed;
+            for (elapsed, offset) in steps {
+                now += elapsed;
                 let stamp = stamper.stamp(&estimate(offset), Monotonic(now));
-                let gone = stamp.0 - before.0;
-                prop_assert!(gone >= 0);
-                prop_assert!(gone <= passed + passed / 10 + 1, "stamps advanced {} us in {} us", gone, passed);
-                prop_assert!(gone >= passed / 2 - passed / 20 - 1 , "stamps advanced {} us in {} us", gone, passed);
+                let advanced = stamp.0 - before.0;
+                prop_assert!(advanced >= 0);
+                prop_assert!(advanced <= elapsed + elapsed / 10 + 1, "stamps advanced {} us in {} us", advanced, elapsed);
+                prop_assert!(advanced >= elapsed / 2 - elapsed / 20 - 1 , "stamps advanced {} us in {} us", advanced, elapsed);
                 before = stamp;
             }
         }

@@ -13,6 +13,7 @@
 //!  a write                  changes no byte outside its range   (a torn write may leave anything inside it)
 //! ```
 
+mod error;
 pub mod memory;
 pub mod real;
 mod torn;
@@ -26,56 +27,21 @@ use tokio::sync::oneshot;
 
 use crate::caps;
 
+pub use error::remedy;
+pub(crate) use error::{ignore_not_found, is_data_loss, is_out_of_space};
 pub use memory::MemoryDisk;
 pub use real::RealDisk;
 pub use torn::torn;
 
-/// The remedy for disk errors that have no more specific one.
-const REPLACE: &str = "replace the disk";
-
-/// Returns what an operator should do about a disk error, as an imperative phrase without a final period.
-pub fn remedy(error: &io::Error) -> &'static str {
-    match error.kind() {
-        _ if is_lack_of_room(error) => "free up disk space",
-        io::ErrorKind::ReadOnlyFilesystem | io::ErrorKind::PermissionDenied => {
-            "let the node write to its data directory"
-        }
-        _ => match rustix::io::Errno::from_io_error(error) {
-            Some(rustix::io::Errno::MFILE | rustix::io::Errno::NFILE) => {
-                "raise the limit on open files (`ulimit -n`, or LimitNOFILE= of the systemd unit)"
-            }
-            _ => REPLACE,
-        },
-    }
-}
-
-/// Returns true if the error means that the data is lost, so that only replacing the disk helps.
-pub(crate) fn is_loss(error: &io::Error) -> bool {
-    remedy(error) == REPLACE
-}
-
-/// Returns true if the error means that the disk is full or a quota is exceeded.
-pub(crate) fn is_lack_of_room(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-}
-
 /// Fails with `StorageFull` unless `bytes` bytes are free. Call this before a large write: a write that cannot fit
 /// would take the remaining space from other writers until it failed.
-pub(crate) fn look_for_room(files: &dyn Files, bytes: u64) -> io::Result<()> {
+pub(crate) fn ensure_free_space(files: &dyn Files, bytes: u64) -> io::Result<()> {
     let free = files.space()?.free;
     if free >= bytes {
         return Ok(());
     }
     let problem = format!("no space left on the disk for {bytes} bytes: only {free} are free");
     Err(io::Error::new(io::ErrorKind::StorageFull, problem))
-}
-
-/// Maps a `NotFound` error to the default value, and passes any other result through.
-pub(crate) fn if_there<T: Default>(done: io::Result<T>) -> io::Result<T> {
-    match done {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
-        done => done,
-    }
 }
 
 /// A unit of synchronous file I/O that runs to completion.
@@ -139,15 +105,15 @@ pub trait File: Send + Sync {
 
     /// Preallocates a new file by writing and syncing `len` zero bytes, so that later writes and syncs within that
     /// range change no metadata. Set `in_background` to throttle the work if no caller is waiting for the file yet.
-    fn fill(&self, len: u64, at_leisure: bool) -> io::Result<()> {
+    fn fill(&self, len: u64, in_background: bool) -> io::Result<()> {
         static ZEROS: [u8; 1 << 16] = [0; 1 << 16];
         let mut at = 0;
         while at < len {
-            let piece = ZEROS.len().min((len - at) as usize);
-            self.write_at(at, &ZEROS[..piece])?;
-            at += piece as u64;
-            if at_leisure {
-                if at % caps::DISK_PIECE == 0 {
+            let chunk = ZEROS.len().min((len - at) as usize);
+            self.write_at(at, &ZEROS[..chunk])?;
+            at += chunk as u64;
+            if in_background {
+                if at % caps::DISK_SYNC_CHUNK_BYTES == 0 {
                     self.sync()?;
                 }
                 self.pause();
@@ -197,7 +163,7 @@ impl Disk {
 
     /// Like [`run`](Self::run), but at low CPU priority. Use it for long jobs that are not urgent, such as writing a
     /// snapshot.
-    pub async fn run_at_leisure<T: Send + 'static>(
+    pub async fn run_in_background<T: Send + 'static>(
         &self,
         job: impl FnOnce(&dyn Files) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {

@@ -15,7 +15,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::{Device, Disk, File, Files, Job, Space};
 use crate::caps;
-use crate::locked;
+use crate::mutex::locked;
 
 /// The name of the lock file in the data directory. The process that uses the directory holds the lock.
 pub const LOCK: &str = "LOCK";
@@ -68,7 +68,7 @@ impl RealDisk {
 }
 
 /// Raises this process's limit on open files to the hard limit, and returns the resulting limit.
-pub(crate) fn allow_files() -> usize {
+pub(crate) fn raise_open_file_limit() -> usize {
     let limit = getrlimit(Resource::Nofile);
     // If the limit cannot be raised, the current one has to suffice.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
@@ -78,24 +78,25 @@ pub(crate) fn allow_files() -> usize {
 impl Directory {
     fn open(root: PathBuf, read_only: bool) -> io::Result<Self> {
         // The log has one file per segment, and a reader keeps all of them open.
-        allow_files();
+        raise_open_file_limit();
         let path = root.join(LOCK);
         let held = if read_only {
-            let lock = fs::File::open(&path).map_err(|e| no_node(e, &root, &path))?;
+            let lock = fs::File::open(&path).map_err(|e| explain_missing_lock(e, &root, &path))?;
             lock.try_lock().map(|()| lock)
         } else {
-            fs::create_dir_all(&root).map_err(|e| named(e, "create", &root))?;
-            hold(&path)
+            fs::create_dir_all(&root).map_err(|e| with_context(e, "create", &root))?;
+            acquire_lock(&path)
         };
         let lock = held.map_err(|e| match e {
             fs::TryLockError::WouldBlock => {
-                let who = holder(&path).map(|pid| format!("process {pid}, ")).unwrap_or_default();
+                let process = lock_holder(&path).map(|pid| format!("process {pid}, ")).unwrap_or_default();
                 let root = root.display();
-                let problem =
-                    format!("{root} is in use by {who}a running node; stop it first, or use another data directory");
+                let problem = format!(
+                    "{root} is in use by {process}a running node; stop it first, or use another data directory"
+                );
                 io::Error::new(io::ErrorKind::ResourceBusy, problem)
             }
-            fs::TryLockError::Error(e) => named(e, "lock", &path),
+            fs::TryLockError::Error(e) => with_context(e, "lock", &path),
         })?;
         Ok(Directory { root, read_only, _lock: lock })
     }
@@ -119,7 +120,7 @@ impl Directory {
 ///
 /// # Errors
 /// Fails if the file cannot be opened, or if another process holds the lock.
-pub fn hold(lock: &Path) -> Result<fs::File, fs::TryLockError> {
+pub fn acquire_lock(lock: &Path) -> Result<fs::File, fs::TryLockError> {
     let file = fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).open(lock);
     let file = file.map_err(fs::TryLockError::Error)?;
     // An existing lock file may be world-readable, and any user who can open it can lock it. This fails, harmlessly, if
@@ -134,7 +135,7 @@ pub fn hold(lock: &Path) -> Result<fs::File, fs::TryLockError> {
 }
 
 /// Returns the process ID recorded in a lock file, if any.
-pub fn holder(lock: &Path) -> Option<u32> {
+pub fn lock_holder(lock: &Path) -> Option<u32> {
     fs::read_to_string(lock).ok()?.trim().parse().ok()
 }
 
@@ -149,15 +150,15 @@ impl Device for RealDisk {
         let directory = self.0.clone();
         // Use a dedicated thread, because a thread cannot raise its priority again after lowering it.
         let thread = std::thread::Builder::new().name("disk-background".into()).spawn(move || {
-            static TOLD: Once = Once::new();
-            if let Err(error) = rustix::process::nice(caps::LEISURE_NICE) {
-                TOLD.call_once(|| {
+            static WARNED: Once = Once::new();
+            if let Err(error) = rustix::process::nice(caps::BACKGROUND_NICE) {
+                WARNED.call_once(|| {
                     tracing::warn!(%error, "cannot lower the thread priority: snapshots are written at normal priority");
                 });
             }
             job(&*directory);
         });
-        thread.map(drop).map_err(|error| named(error, "start a thread for", &self.0.root))
+        thread.map(drop).map_err(|error| with_context(error, "start a thread for", &self.0.root))
     }
 }
 
@@ -171,19 +172,19 @@ impl Files for Directory {
         self.writable()?;
         let path = self.path(path)?;
         let file = fs::OpenOptions::new().read(true).write(true).create_new(true).open(&path);
-        file.map(RealFile::boxed).map_err(|e| named(e, "create", &path))
+        file.map(RealFile::boxed).map_err(|e| with_context(e, "create", &path))
     }
 
     fn open(&self, path: &str) -> io::Result<Box<dyn File>> {
         let path = self.path(path)?;
         let file = fs::OpenOptions::new().read(true).write(!self.read_only).open(&path);
-        file.map(RealFile::boxed).map_err(|e| named(e, "open", &path))
+        file.map(RealFile::boxed).map_err(|e| with_context(e, "open", &path))
     }
 
     fn list(&self, dir: &str) -> io::Result<Vec<String>> {
         let path = self.path(dir)?;
         let mut names = Vec::new();
-        for entry in fs::read_dir(&path).map_err(|e| named(e, "list", &path))? {
+        for entry in fs::read_dir(&path).map_err(|e| with_context(e, "list", &path))? {
             // Skip names that are not UTF-8: the node never creates any.
             names.extend(entry?.file_name().into_string().ok());
         }
@@ -194,25 +195,25 @@ impl Files for Directory {
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         self.writable()?;
         let (from, to) = (self.path(from)?, self.path(to)?);
-        fs::rename(&from, to).map_err(|e| named(e, "rename", &from))
+        fs::rename(&from, to).map_err(|e| with_context(e, "rename", &from))
     }
 
     fn remove(&self, path: &str) -> io::Result<()> {
         self.writable()?;
         let path = self.path(path)?;
-        fs::remove_file(&path).map_err(|e| named(e, "remove", &path))
+        fs::remove_file(&path).map_err(|e| with_context(e, "remove", &path))
     }
 
     fn make_dir(&self, dir: &str) -> io::Result<()> {
         self.writable()?;
         let path = self.path(dir)?;
-        fs::create_dir_all(&path).map_err(|e| named(e, "create", &path))
+        fs::create_dir_all(&path).map_err(|e| with_context(e, "create", &path))
     }
 
     fn sync_dir(&self, dir: &str) -> io::Result<()> {
         self.writable()?;
         let path = self.path(dir)?;
-        fs::File::open(&path).and_then(|dir| dir.sync_all()).map_err(|e| named(e, "sync", &path))
+        fs::File::open(&path).and_then(|dir| dir.sync_all()).map_err(|e| with_context(e, "sync", &path))
     }
 
     fn space(&self) -> io::Result<Space> {
@@ -257,7 +258,7 @@ impl File for RealFile {
     fn pause(&self) {
         let mut since = locked(&self.busy_since);
         if let Some(since) = *since {
-            std::thread::sleep(since.elapsed().min(caps::DISK_PAUSE));
+            std::thread::sleep(since.elapsed().min(caps::BACKGROUND_WRITE_MAX_PAUSE));
         }
         *since = Some(Instant::now());
     }
@@ -268,7 +269,7 @@ impl File for RealFile {
 }
 
 /// Adds the failed operation and the path to an error's message.
-fn named(error: io::Error, verb: &str, path: &Path) -> io::Error {
+fn with_context(error: io::Error, verb: &str, path: &Path) -> io::Error {
     // "Too many open files" is unrelated to the path and has no `ErrorKind`. Wrapping the error would lose the errno
     // that identifies it.
     if let Some(Errno::MFILE | Errno::NFILE) = Errno::from_io_error(&error) {
@@ -279,32 +280,40 @@ fn named(error: io::Error, verb: &str, path: &Path) -> io::Error {
 
 /// Converts a failure to open the lock file of a read-only directory into an error that says why `root` is not a data
 /// directory.
-fn no_node(error: io::Error, root: &Path, lock: &Path) -> io::Error {
+fn explain_missing_lock(error: io::Error, root: &Path, lock: &Path) -> io::Error {
     let what = match (error.kind(), root.try_exists()) {
         (io::ErrorKind::NotFound, Ok(false)) => "does not exist",
         (io::ErrorKind::NotFound, _) => "holds no node",
         (io::ErrorKind::NotADirectory, _) => "is not a directory",
-        _ => return named(error, "open", lock),
+        _ => return with_context(error, "open", lock),
     };
     io::Error::new(error.kind(), format!("{} {what}; specify a node's data directory", root.display()))
 }
 
+// Names from release 0.1.0.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `acquire_lock`")]
+pub use self::acquire_lock as hold;
+#[doc(hidden)]
+#[deprecated(note = "renamed to `lock_holder`")]
+pub use self::lock_holder as holder;
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::{is_loss, remedy};
+    use crate::disk::{is_data_loss, remedy};
 
     #[test]
     fn open_file_limit_and_full_disk_are_not_data_loss() {
-        for (errno, told, lost) in [
+        for (errno, expected, lost) in [
             (Errno::MFILE, "raise the limit on open files", false),
             (Errno::NFILE, "raise the limit on open files", false),
             (Errno::NOSPC, "free up disk space", false),
             (Errno::IO, "replace the disk", true),
         ] {
-            let error = named(errno.into(), "open", Path::new("log/00000001.wal"));
-            assert!(remedy(&error).starts_with(told), "{error}");
-            assert_eq!(is_loss(&error), lost, "{error}");
+            let error = with_context(errno.into(), "open", Path::new("log/00000001.wal"));
+            assert!(remedy(&error).starts_with(expected), "{error}");
+            assert_eq!(is_data_loss(&error), lost, "{error}");
         }
     }
 
@@ -329,12 +338,12 @@ mod tests {
         assert_eq!(refused(&none).await, empty);
         let file = dir.path().join("file");
         fs::write(&file, "").unwrap();
-        let said = refused(&file).await;
-        assert_eq!(said, format!("{} is not a directory; specify a node's data directory", file.display()));
+        let message = refused(&file).await;
+        assert_eq!(message, format!("{} is not a directory; specify a node's data directory", file.display()));
         let first = RealDisk::open(dir.path()).await.unwrap();
         let refused = RealDisk::open(dir.path()).await.unwrap_err();
-        let holder = format!("in use by process {}, a running node", std::process::id());
-        assert!(refused.to_string().contains(&holder), "{refused}");
+        let expected = format!("in use by process {}, a running node", std::process::id());
+        assert!(refused.to_string().contains(&expected), "{refused}");
         drop(first);
         RealDisk::open_read_only(dir.path()).await.unwrap();
     }

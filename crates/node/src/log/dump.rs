@@ -3,15 +3,14 @@
 use bytes::Bytes;
 use quorate_core::{Batch, GroupId};
 
-use super::entry::Entry;
+use super::entry::{Entry, EntryKind};
 use super::error::LogError;
-use super::handle::checked;
 use super::marks::Marks;
+use super::membership::{self, Membership};
 use super::open::{Loaded, load, load_damaged};
+use super::read::decode_entry;
 use crate::disk::Disk;
 use crate::identity::Identity;
-use crate::raft::codec::from_log;
-use crate::raft::{Membership, Payload, Proposal};
 
 /// A read-only view of a log on disk. A torn write at the end of the log is neither removed nor returned.
 pub struct LogDump {
@@ -67,10 +66,12 @@ impl LogDump {
         let read = self.disk.run(move |_| {
             let Some(replayed) = loaded.replay.groups.get(&group) else { return Ok(vec![]) };
             let mut entries = Vec::new();
-            for (id, place) in replayed.entries.since(quorate_core::Index(from)).take(count) {
-                let Some(segment) = loaded.segments.iter().find(|segment| segment.id == place.segment) else { break };
-                let bytes = segment.file.read_exact_at(u64::from(place.offset), place.len as usize)?;
-                entries.push(checked(group, id, place, bytes));
+            for (id, location) in replayed.entries.since(quorate_core::Index(from)).take(count) {
+                let Some(segment) = loaded.segments.iter().find(|segment| segment.id == location.segment) else {
+                    break;
+                };
+                let bytes = segment.file.read_exact_at(u64::from(location.offset), location.len as usize)?;
+                entries.push(decode_entry(group, id, location, bytes));
             }
             Ok(entries)
         });
@@ -96,14 +97,18 @@ pub enum Dumped {
 /// # Errors
 /// Returns a description of the problem if the payload cannot be decoded, typically because a newer version wrote it.
 pub fn decode(group: GroupId, entry: Entry) -> Result<Dumped, String> {
-    let id = entry.id;
-    let entry = from_log(entry).map_err(|error| format!("entry {id} of {group}: {error}"))?;
-    match entry.payload {
-        Payload::Blank => Ok(Dumped::Blank),
-        Payload::Membership(membership) => Ok(Dumped::Membership(membership)),
-        Payload::Normal(Proposal(bytes)) if group == GroupId::CONTROL => Ok(Dumped::Control(bytes)),
-        Payload::Normal(Proposal(bytes)) => {
-            Batch::decode(&bytes).map(Dumped::Batch).map_err(|error| format!("entry {id} of {group}: {error}"))
+    let Entry { id, kind, payload } = entry;
+    match kind {
+        EntryKind::Blank => Ok(Dumped::Blank),
+        EntryKind::Membership => membership::decode(&mut &payload[..]).map(Dumped::Membership).ok_or_else(|| {
+            format!(
+                "entry {id} of {group}: cannot decode a membership: the data is corrupt, or was written by a newer \
+                 version of quorated"
+            )
+        }),
+        EntryKind::Proposal if group == GroupId::CONTROL => Ok(Dumped::Control(payload)),
+        EntryKind::Proposal => {
+            Batch::decode(&payload).map(Dumped::Batch).map_err(|error| format!("entry {id} of {group}: {error}"))
         }
     }
 }

@@ -3,8 +3,9 @@
 use std::io;
 use std::sync::Arc;
 
-use quorate_core::GroupId;
+use quorate_core::{GroupId, Index};
 
+use super::entry::EntryId;
 use crate::identity::Identity;
 
 /// An error that prevents the log from opening or from continuing. Cheap to clone, because every waiting caller
@@ -87,14 +88,25 @@ pub enum LogError {
     Closed,
 }
 
+/// An entry that does not fit the entries before it in its group's log.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SequenceError {
+    #[error("entry {id} is out of sequence: expected index {next}")]
+    Gap { id: EntryId, next: Index },
+    #[error("entry {0} has already been purged")]
+    Purged(EntryId),
+    #[error("entry {id} of {group} conflicts with an entry of another term at the same index")]
+    Conflict { id: EntryId, group: GroupId },
+}
+
 impl LogError {
     pub(crate) fn disk(what: &'static str) -> impl Fn(io::Error) -> LogError {
         move |source| LogError::Disk { what, source: Arc::new(source) }
     }
 
     /// Returns true if the operation failed only because the disk is full.
-    pub(crate) fn is_lack_of_room(&self) -> bool {
-        matches!(self, LogError::Disk { source, .. } if crate::disk::is_lack_of_room(source))
+    pub(crate) fn is_out_of_space(&self) -> bool {
+        matches!(self, LogError::Disk { source, .. } if crate::disk::is_out_of_space(source))
     }
 }
 

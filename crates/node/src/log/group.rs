@@ -16,11 +16,12 @@ use std::sync::{Mutex, MutexGuard};
 use quorate_core::{GroupId, Index, Term};
 
 use super::entry::{Entry, EntryId};
+use super::error::SequenceError;
 use super::marks::Marks;
 use super::record::{SegmentId, record_len};
-use super::replay::{Place, ReplayedGroup};
+use super::replay::{Location, ReplayedGroup};
 use crate::caps;
-use crate::locked;
+use crate::mutex::locked;
 
 /// A group's ID and its in-memory log state.
 #[derive(Debug)]
@@ -52,7 +53,7 @@ struct Slot {
 
 // A slot's memory must be a small fraction of what its entry counts toward the snapshot threshold, even if the deque
 // has twice the capacity that it needs.
-const _: () = assert!(40 * size_of::<Slot>() as u64 <= caps::LOG_ENTRY);
+const _: () = assert!(40 * size_of::<Slot>() as u64 <= caps::LOG_ENTRY_OVERHEAD_BYTES);
 
 /// Record bytes per segment, with one sum for each run of consecutive records in the same segment.
 #[derive(Debug, Default)]
@@ -64,16 +65,16 @@ pub(crate) enum Source {
     /// The entry is cached in memory.
     Tail(Entry),
     /// The entry must be read from a segment.
-    Segment(EntryId, Place),
+    Segment(EntryId, Location),
 }
 
 impl Group {
     pub(crate) fn new(id: GroupId, replayed: ReplayedGroup) -> Self {
-        let slots = replayed.entries.since(Index(0)).map(|(id, place)| Slot {
+        let slots = replayed.entries.since(Index(0)).map(|(id, location)| Slot {
             term: id.term,
-            len: place.len,
-            segment: Some(place.segment),
-            offset: place.offset,
+            len: location.len,
+            segment: Some(location.segment),
+            offset: location.offset,
         });
         let slots: VecDeque<Slot> = slots.collect();
         let bytes = slots.iter().map(|slot| u64::from(slot.len)).sum();
@@ -87,16 +88,16 @@ impl Group {
 }
 
 impl Slot {
-    fn place(&self) -> Option<Place> {
-        self.segment.map(|segment| Place { segment, offset: self.offset, len: self.len })
+    fn location(&self) -> Option<Location> {
+        self.segment.map(|segment| Location { segment, offset: self.offset, len: self.len })
     }
 }
 
 impl Runs {
-    pub(crate) fn add(&mut self, place: Place) {
+    pub(crate) fn add(&mut self, location: Location) {
         match self.0.last_mut() {
-            Some((last, bytes)) if *last == place.segment => *bytes += u64::from(place.len),
-            _ => self.0.push((place.segment, u64::from(place.len))),
+            Some((last, bytes)) if *last == location.segment => *bytes += u64::from(location.len),
+            _ => self.0.push((location.segment, u64::from(location.len))),
         }
     }
 }
@@ -107,32 +108,32 @@ impl GroupState {
         self.bytes
     }
 
-    /// Returns the size of the live entries in `range`, plus a fixed overhead of [`caps::LOG_ENTRY`] per entry.
+    /// Returns the size of the live entries in `range`, plus a fixed overhead of [`caps::LOG_ENTRY_OVERHEAD_BYTES`] per entry.
     pub(crate) fn weight(&self, range: Range<u64>) -> u64 {
         let at = |index: u64| index.saturating_sub(self.marks.first.0).min(self.slots.len() as u64) as usize;
         let slots = self.slots.range(at(range.start.min(range.end))..at(range.end));
-        slots.map(|slot| u64::from(slot.len) + caps::LOG_ENTRY).sum()
+        slots.map(|slot| u64::from(slot.len) + caps::LOG_ENTRY_OVERHEAD_BYTES).sum()
     }
 
     /// Returns the bytes that the live entries occupy in each segment.
     pub(crate) fn runs(&self) -> Runs {
         let mut runs = Runs::default();
-        self.slots.iter().filter_map(Slot::place).for_each(|place| runs.add(place));
+        self.slots.iter().filter_map(Slot::location).for_each(|location| runs.add(location));
         runs
     }
 
     /// Checks that `entries` are consecutive, leave no gap after the last entry, and have not been purged.
-    pub(crate) fn check_append(&self, entries: &[Entry]) -> Result<(), String> {
+    pub(crate) fn check_append(&self, entries: &[Entry]) -> Result<(), SequenceError> {
         let mut next = self.marks.next();
-        for (place, entry) in entries.iter().enumerate() {
+        for (position, entry) in entries.iter().enumerate() {
             let index = entry.id.index;
             match next {
-                Some(next) if index > next => return Err(format!("entry {} where {next} comes next", entry.id)),
-                Some(next) if place > 0 && index != next => {
-                    return Err(format!("entry {} where {next} comes next", entry.id));
+                Some(next) if index > next => return Err(SequenceError::Gap { id: entry.id, next }),
+                Some(next) if position > 0 && index != next => {
+                    return Err(SequenceError::Gap { id: entry.id, next });
                 }
                 Some(_) if self.marks.purged.is_some_and(|purged| index <= purged.index) => {
-                    return Err(format!("entry {} was purged", entry.id));
+                    return Err(SequenceError::Purged(entry.id));
                 }
                 _ => next = Some(Index(index.0 + 1)),
             }
@@ -163,7 +164,7 @@ impl GroupState {
         while self.slots.len() as u64 > self.marks.len() {
             let Some(slot) = self.slots.pop_back() else { break };
             self.bytes -= u64::from(slot.len);
-            slot.place().into_iter().for_each(|place| freed.add(place));
+            slot.location().into_iter().for_each(|location| freed.add(location));
             self.drop_tail(VecDeque::pop_back);
         }
         freed
@@ -176,7 +177,7 @@ impl GroupState {
         while self.slots.len() as u64 > self.marks.len() {
             let Some(slot) = self.slots.pop_front() else { break };
             self.bytes -= u64::from(slot.len);
-            slot.place().into_iter().for_each(|place| freed.add(place));
+            slot.location().into_iter().for_each(|location| freed.add(location));
             if self.tail.len() > self.slots.len() {
                 self.drop_tail(VecDeque::pop_front);
             }
@@ -191,12 +192,12 @@ impl GroupState {
     }
 
     /// Returns true if the log contains entry `id`, or if its index has been purged.
-    pub(crate) fn knows(&self, id: EntryId) -> bool {
+    pub(crate) fn contains_or_purged(&self, id: EntryId) -> bool {
         self.marks.purged.is_some_and(|purged| id.index <= purged.index) || self.term_at(id.index) == Some(id.term)
     }
 
     /// Returns true unless entry `id` conflicts with a live entry or with the last purged entry.
-    pub(crate) fn allows(&self, id: EntryId) -> bool {
+    pub(crate) fn is_compatible_with(&self, id: EntryId) -> bool {
         match (self.term_at(id.index), self.marks.purged) {
             (Some(term), _) => id.term == term,
             (None, Some(purged)) if id.index <= purged.index => {
@@ -208,7 +209,7 @@ impl GroupState {
 
     /// Returns the term of the live entry at `index`, if any.
     pub(crate) fn term_at(&self, index: Index) -> Option<Term> {
-        self.slot(index).and_then(|place| self.slots.get(place)).map(|slot| slot.term)
+        self.slot(index).and_then(|position| self.slots.get(position)).map(|slot| slot.term)
     }
 
     fn slot(&self, index: Index) -> Option<usize> {
@@ -217,12 +218,12 @@ impl GroupState {
 
     /// Changes the location of entry `id` from `from` to `location`. Returns false if the entry was removed or replaced
     /// in the meantime.
-    pub(crate) fn settle(&mut self, id: EntryId, from: Option<Place>, place: Place) -> bool {
+    pub(crate) fn relocate(&mut self, id: EntryId, from: Option<Location>, location: Location) -> bool {
         let slot = self.slot(id.index).and_then(|at| self.slots.get_mut(at));
-        let same = |slot: &&mut Slot| slot.term == id.term && slot.len == place.len && slot.place() == from;
+        let same = |slot: &&mut Slot| slot.term == id.term && slot.len == location.len && slot.location() == from;
         let Some(slot) = slot.filter(same) else { return false };
-        slot.segment = Some(place.segment);
-        slot.offset = place.offset;
+        slot.segment = Some(location.segment);
+        slot.offset = location.offset;
         true
     }
 
@@ -253,9 +254,9 @@ impl GroupState {
                 break;
             }
             let id = EntryId { term: slot.term, index: Index(index) };
-            match (at.checked_sub(tail_first).and_then(|at| self.tail.get(at)), slot.place()) {
+            match (at.checked_sub(tail_first).and_then(|at| self.tail.get(at)), slot.location()) {
                 (Some(entry), _) => found.push(Source::Tail(entry.clone())),
-                (None, Some(place)) => found.push(Source::Segment(id, place)),
+                (None, Some(location)) => found.push(Source::Segment(id, location)),
                 (None, None) => break,
             }
         }
@@ -263,7 +264,7 @@ impl GroupState {
     }
 
     /// Returns the first live entries stored in `segment`, up to `budget` bytes but at least one entry.
-    pub(crate) fn in_segment(&self, segment: SegmentId, budget: usize) -> Vec<(EntryId, Place)> {
+    pub(crate) fn in_segment(&self, segment: SegmentId, budget: usize) -> Vec<(EntryId, Location)> {
         let mut found = Vec::new();
         let mut bytes = 0;
         for (at, slot) in self.slots.iter().enumerate().filter(|(_, slot)| slot.segment == Some(segment)) {
@@ -272,7 +273,7 @@ impl GroupState {
                 break;
             }
             let id = EntryId { term: slot.term, index: Index(self.marks.first.0 + at as u64) };
-            found.extend(slot.place().map(|place| (id, place)));
+            found.extend(slot.location().map(|location| (id, location)));
         }
         found
     }

@@ -3,18 +3,18 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use quorate_core::{GroupId, Term};
 use tokio::sync::oneshot;
 
+use super::Log;
 use super::entry::{Ballot, Entry, EntryId};
 use super::error::LogError;
 use super::group::{Group, GroupState, Source};
 use super::marks::Marks;
 use super::queue::{Done, Request};
-use super::record::{Record, decode, record_len};
-use super::replay::Place;
-use super::{Log, Shared};
+use super::record::record_len;
+use super::replay::Location;
+use super::shared::Shared;
 
 /// One group's view of the log. Clones refer to the same log.
 ///
@@ -59,8 +59,8 @@ impl GroupLog {
 
     /// Returns true if the disk has no space for the next segment and this group has live entries in the oldest one.
     /// The group should then take a snapshot and purge the entries that it covers.
-    pub fn is_in_the_way(&self) -> bool {
-        let oldest = self.shared().segments.oldest().filter(|_| self.log.is_short());
+    pub fn blocks_reclamation(&self) -> bool {
+        let oldest = self.shared().segments.oldest().filter(|_| self.log.is_out_of_space());
         oldest.is_some_and(|(oldest, _)| !self.group.lock().in_segment(oldest, 0).is_empty())
     }
 
@@ -73,14 +73,14 @@ impl GroupLog {
     pub async fn append(&self, entries: Vec<Entry>, done: Done) -> Result<(), LogError> {
         let cost: usize = entries.iter().map(|entry| record_len(entry.payload.len())).sum();
         let cost = cost.min(self.shared().settings.queue_bytes);
-        match self.shared().room.acquire_many(cost as u32).await {
-            Ok(room) => room.forget(),
-            Err(_) => return Err(self.why_closed()),
+        match self.shared().queue_capacity.acquire_many(cost as u32).await {
+            Ok(permits) => permits.forget(),
+            Err(_) => return Err(self.closed_error()),
         }
         let mut state = self.group.lock();
-        if let Err(what) = state.check_append(&entries) {
-            self.shared().room.add_permits(cost);
-            return Err(LogError::Invalid { group: self.id(), what });
+        if let Err(error) = state.check_append(&entries) {
+            self.shared().queue_capacity.add_permits(cost);
+            return Err(LogError::Invalid { group: self.id(), what: error.to_string() });
         }
         let replaced =
             entries.first().filter(|first| state.marks.last.is_some_and(|last| first.id.index <= last.index));
@@ -90,7 +90,7 @@ impl GroupLog {
             self.truncate(&mut state, after)?;
         }
         let queue = self.shared().queue.lock();
-        queue.open()?;
+        queue.ensure_open()?;
         state.append(&entries);
         self.shared().queue.push(queue, Request::Append { group: self.group.clone(), entries, cost, done });
         Ok(())
@@ -104,8 +104,10 @@ impl GroupLog {
         let (sender, receiver) = oneshot::channel();
         {
             let queue = self.shared().queue.lock();
-            queue.open()?;
-            self.shared().queue.push(queue, Request::Vote { group: self.group.clone(), ballot, done: tell(sender) });
+            queue.ensure_open()?;
+            self.shared()
+                .queue
+                .push(queue, Request::Vote { group: self.group.clone(), ballot, done: send_result(sender) });
         }
         receiver.await.unwrap_or(Err(LogError::Closed))
     }
@@ -117,11 +119,13 @@ impl GroupLog {
     /// Fails if the log has failed.
     pub fn save_committed(&self, upto: EntryId) -> Result<(), LogError> {
         let mut state = self.group.lock();
-        if !state.knows(upto) || state.marks.committed.is_some_and(|committed| committed.index >= upto.index) {
+        if !state.contains_or_purged(upto)
+            || state.marks.committed.is_some_and(|committed| committed.index >= upto.index)
+        {
             return Ok(());
         }
         let queue = self.shared().queue.lock();
-        queue.open()?;
+        queue.ensure_open()?;
         state.marks.committed = Some(upto);
         self.shared().queue.commit(queue, self.id(), upto);
         Ok(())
@@ -130,18 +134,18 @@ impl GroupLog {
     /// Returns the first of `entries` that conflicts with an entry committed on this node. `entries` are consecutive
     /// entries from the log of the leader of `term`. A conflict is possible only if disks have lost data that the group
     /// relied on.
-    pub fn refuted(&self, term: Term, entries: impl IntoIterator<Item = EntryId>) -> Option<EntryId> {
+    pub fn find_conflict(&self, term: Term, entries: impl IntoIterator<Item = EntryId>) -> Option<EntryId> {
         let state = self.group.lock();
         if state.marks.vote.is_some_and(|vote| vote.term > term) {
             return None;
         }
         let committed = state.marks.committed.max(state.marks.purged)?;
-        entries.into_iter().take_while(|id| id.index <= committed.index).find(|id| !state.allows(*id))
+        entries.into_iter().take_while(|id| id.index <= committed.index).find(|id| !state.is_compatible_with(*id))
     }
 
     /// Clears the in-memory committed mark until it is saved again. Meanwhile only purged entries, which a snapshot
     /// covers, count as committed.
-    pub fn doubt_committed(&self) {
+    pub fn reset_committed(&self) {
         self.group.lock().marks.committed = None;
     }
 
@@ -155,10 +159,10 @@ impl GroupLog {
 
     fn truncate(&self, state: &mut GroupState, after: Option<EntryId>) -> Result<(), LogError> {
         let queue = self.shared().queue.lock();
-        queue.open()?;
+        queue.ensure_open()?;
         let freed = state.truncate(after);
         self.shared().queue.push(queue, Request::Truncate { group: self.id(), after });
-        self.shared().segments.free(&freed);
+        self.shared().segments.remove_live(&freed);
         Ok(())
     }
 
@@ -170,10 +174,10 @@ impl GroupLog {
     pub fn purge(&self, upto: EntryId) -> Result<(), LogError> {
         let mut state = self.group.lock();
         let queue = self.shared().queue.lock();
-        queue.open()?;
+        queue.ensure_open()?;
         let freed = state.purge(upto);
         self.shared().queue.push(queue, Request::Purge { group: self.id(), upto });
-        self.shared().segments.free(&freed);
+        self.shared().segments.remove_live(&freed);
         Ok(())
     }
 
@@ -185,8 +189,8 @@ impl GroupLog {
         let (sender, receiver) = oneshot::channel();
         {
             let queue = self.shared().queue.lock();
-            queue.open()?;
-            self.shared().queue.push(queue, Request::Flush { done: tell(sender) });
+            queue.ensure_open()?;
+            self.shared().queue.push(queue, Request::Flush { done: send_result(sender) });
         }
         receiver.await.unwrap_or(Err(LogError::Closed))
     }
@@ -198,11 +202,11 @@ impl GroupLog {
     pub async fn read(&self, range: Range<u64>, budget: usize) -> Result<Vec<Entry>, LogError> {
         loop {
             let found = self.group.lock().find(range.clone(), budget);
-            let places: Vec<(EntryId, Place)> = found.iter().filter_map(Source::place).collect();
-            if places.is_empty() {
+            let locations: Vec<(EntryId, Location)> = found.iter().filter_map(Source::location).collect();
+            if locations.is_empty() {
                 return Ok(found.into_iter().filter_map(Source::entry).collect());
             }
-            match self.shared().read_places(self.id(), places).await {
+            match self.shared().read_locations(self.id(), locations).await {
                 Ok(read) => {
                     let mut read = read.into_iter();
                     return Ok(found.into_iter().filter_map(|source| source.entry().or_else(|| read.next())).collect());
@@ -218,12 +222,12 @@ impl GroupLog {
         self.log.shared()
     }
 
-    fn why_closed(&self) -> LogError {
-        self.shared().queue.lock().open().err().unwrap_or(LogError::Closed)
+    fn closed_error(&self) -> LogError {
+        self.shared().queue.lock().ensure_open().err().unwrap_or(LogError::Closed)
     }
 }
 
-fn tell(sender: oneshot::Sender<Result<(), LogError>>) -> Done {
+fn send_result(sender: oneshot::Sender<Result<(), LogError>>) -> Done {
     Box::new(move |result| {
         // The caller may have stopped waiting.
         let _ = sender.send(result);
@@ -231,61 +235,11 @@ fn tell(sender: oneshot::Sender<Result<(), LogError>>) -> Done {
 }
 
 impl Source {
-    fn place(&self) -> Option<(EntryId, Place)> {
-        if let Source::Segment(id, place) = self { Some((*id, *place)) } else { None }
+    fn location(&self) -> Option<(EntryId, Location)> {
+        if let Source::Segment(id, location) = self { Some((*id, *location)) } else { None }
     }
 
     fn entry(self) -> Option<Entry> {
         if let Source::Tail(entry) = self { Some(entry) } else { None }
-    }
-}
-
-impl Shared {
-    /// Reads entries from their segments and verifies them.
-    pub(crate) async fn read_places(
-        self: &Arc<Self>,
-        group: GroupId,
-        places: Vec<(EntryId, Place)>,
-    ) -> Result<Vec<Entry>, LogError> {
-        let mut files = std::collections::BTreeMap::new();
-        for (_, place) in &places {
-            if let std::collections::btree_map::Entry::Vacant(vacant) = files.entry(place.segment) {
-                let file = self.segments.file(place.segment);
-                let gone = || LogError::Invalid { group, what: "these entries were purged".into() };
-                vacant.insert(file.ok_or_else(gone)?);
-            }
-        }
-        let read = self.disk.run(move |_| {
-            let mut entries = Vec::with_capacity(places.len());
-            for (id, place) in places {
-                let bytes = files[&place.segment].read_exact_at(u64::from(place.offset), place.len as usize)?;
-                entries.push(checked(group, id, place, bytes));
-            }
-            Ok(entries)
-        });
-        let read = read.await.map_err(LogError::disk("reading entries"));
-        let entries = read.and_then(|entries| entries.into_iter().collect::<Result<Vec<_>, _>>());
-        if let Err(error) = &entries {
-            self.fail(error.clone());
-        }
-        entries
-    }
-}
-
-/// Decodes the record in `bytes`, and verifies that it is entry `id` of `group`.
-pub(crate) fn checked(group: GroupId, id: EntryId, place: Place, bytes: Vec<u8>) -> Result<Entry, LogError> {
-    let rotten = |why: &str| LogError::Rotten {
-        file: place.segment.path(),
-        offset: u64::from(place.offset),
-        why: why.to_string(),
-    };
-    let found = decode(&bytes, place.segment, place.offset).map_err(rotten)?;
-    match found.record {
-        Record::Entry { id: there, kind, payload } if there == id && found.group == group => {
-            let from = payload.as_ptr() as usize - bytes.as_ptr() as usize;
-            let upto = from + payload.len();
-            Ok(Entry { id, kind, payload: Bytes::from(bytes).slice(from..upto) })
-        }
-        _ => Err(rotten("found a different record than was written")),
     }
 }

@@ -6,7 +6,8 @@
 use quorate_core::{Index, NodeId, Term};
 
 use super::entry::{Ballot, EntryId};
-use super::record::{Record, u64_at};
+use super::error::SequenceError;
+use super::integers::u64_at;
 
 /// A group's log metadata: its vote, its committed and purged positions, and the range of its entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,25 +46,7 @@ impl Marks {
         self.len() == 0
     }
 
-    /// Updates the marks for the next record in the log.
-    ///
-    /// # Errors
-    /// Fails if the record is an entry that leaves a gap after the last one.
-    pub(crate) fn enter(&mut self, record: &Record<'_>) -> Result<(), String> {
-        match record {
-            Record::Entry { id, .. } => return self.append(*id),
-            Record::Vote(ballot) => self.vote = Some(*ballot),
-            Record::Committed(id) => self.commit(*id),
-            Record::Purged(id) => self.purge(*id),
-            Record::Truncated(after) => self.truncate(*after),
-            Record::State(marks) => *self = **marks,
-            Record::Mark => {}
-            Record::Cleared => *self = Marks { vote: self.vote, ..Marks::default() },
-        }
-        Ok(())
-    }
-
-    fn append(&mut self, id: EntryId) -> Result<(), String> {
+    pub(crate) fn append(&mut self, id: EntryId) -> Result<(), SequenceError> {
         match self.next() {
             None => {
                 self.first = id.index;
@@ -72,12 +55,12 @@ impl Marks {
             Some(next) if next == id.index => self.last = Some(id),
             // A copy of an earlier entry, rewritten to free an old segment.
             Some(next) if id.index < next => {}
-            Some(next) => return Err(format!("entry {id} where {next} comes next")),
+            Some(next) => return Err(SequenceError::Gap { id, next }),
         }
         Ok(())
     }
 
-    fn commit(&mut self, upto: EntryId) {
+    pub(crate) fn commit(&mut self, upto: EntryId) {
         if self.committed.is_none_or(|committed| committed.index < upto.index) {
             self.committed = Some(upto);
         }
@@ -120,7 +103,7 @@ impl Marks {
 
     /// Returns true if a real log could have these marks: the live entries directly follow the purged ones, and the
     /// next index does not overflow.
-    fn is_possible(&self) -> bool {
+    fn is_consistent(&self) -> bool {
         let has_next = |id: &EntryId| id.index.0 < u64::MAX;
         let numbers = [self.committed, self.purged, self.last].iter().flatten().all(has_next);
         numbers
@@ -133,7 +116,7 @@ impl Marks {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(ENCODED);
+        let mut bytes = Vec::with_capacity(ENCODED_BYTES);
         let flags = [self.vote.is_some(), self.committed.is_some(), self.purged.is_some(), self.last.is_some()];
         bytes.extend(flags.map(u8::from));
         bytes.extend([self.vote.is_some_and(|vote| vote.committed).into(), 0, 0, 0]);
@@ -148,11 +131,11 @@ impl Marks {
     /// Decodes marks. Returns `None` if the input is too short or the marks are inconsistent.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         // Longer input is accepted, because later versions only append fields.
-        if bytes.len() < ENCODED {
+        if bytes.len() < ENCODED_BYTES {
             return None;
         }
-        let number = |place: usize| u64_at(bytes, 8 + 8 * place);
-        let id = |flag: usize, place| (bytes[flag] != 0).then(|| EntryId::new(number(place), number(place + 1)));
+        let number = |field: usize| u64_at(bytes, 8 + 8 * field);
+        let id = |flag: usize, field| (bytes[flag] != 0).then(|| EntryId::new(number(field), number(field + 1)));
         let marks = Marks {
             vote: (bytes[0] != 0).then(|| Ballot {
                 term: Term(number(0)),
@@ -164,11 +147,11 @@ impl Marks {
             last: id(3, 6),
             first: Index(number(8)),
         };
-        Some(marks).filter(Marks::is_possible)
+        Some(marks).filter(Marks::is_consistent)
     }
 }
 
-const ENCODED: usize = 8 + 9 * 8;
+const ENCODED_BYTES: usize = 8 + 9 * 8;
 
 fn pair(id: Option<EntryId>) -> (u64, u64) {
     id.map_or((0, 0), |id| (id.term.0, id.index.0))
@@ -185,7 +168,7 @@ mod tests {
         let full = Marks { vote, committed: id(1), purged: id(2), first: Index(4), last: id(3) };
         for marks in [full, Marks::default(), Marks { purged: None, ..full }, Marks { vote: None, ..full }] {
             assert_eq!(Marks::decode(&marks.encode()), Some(marks));
-            assert_eq!(marks.encode().len(), ENCODED);
+            assert_eq!(marks.encode().len(), ENCODED_BYTES);
         }
         assert_eq!(Marks::decode(&full.encode()[1..]), None);
     }
@@ -204,31 +187,5 @@ mod tests {
         for marks in impossible {
             assert_eq!(Marks::decode(&marks.encode()), None, "{marks:?}");
         }
-    }
-
-    #[test]
-    fn log_may_start_at_any_index_but_has_no_gaps() {
-        let entry = |term, index| Record::Entry {
-            id: EntryId::new(term, index),
-            kind: super::super::entry::EntryKind::Blank,
-            payload: &[],
-        };
-        let mut marks = Marks::default();
-        marks.enter(&entry(1, 5)).unwrap();
-        marks.enter(&entry(1, 6)).unwrap();
-        assert!(marks.enter(&entry(1, 8)).is_err());
-        assert_eq!((marks.first, marks.last, marks.len()), (Index(5), Some(EntryId::new(1, 6)), 2));
-        marks.enter(&Record::Truncated(Some(EntryId::new(1, 5)))).unwrap();
-        assert_eq!(marks.last, Some(EntryId::new(1, 5)));
-        marks.enter(&Record::Purged(EntryId::new(2, 9))).unwrap();
-        assert_eq!((marks.first, marks.last, marks.len()), (Index(10), Some(EntryId::new(2, 9)), 0));
-        marks.enter(&Record::Truncated(None)).unwrap();
-        assert_eq!(marks.last, Some(EntryId::new(2, 9)));
-        marks.enter(&entry(3, 10)).unwrap();
-        assert!(marks.holds(Index(10)) && !marks.holds(Index(9)) && !marks.holds(Index(11)));
-        marks.enter(&Record::Purged(EntryId::new(1, 9))).unwrap();
-        assert_eq!(marks.purged, Some(EntryId::new(2, 9)));
-        marks.enter(&Record::Purged(EntryId::new(3, 9))).unwrap();
-        assert_eq!((marks.purged, marks.last), (Some(EntryId::new(3, 9)), Some(EntryId::new(3, 10))));
     }
 }

@@ -14,32 +14,36 @@
 //!
 //! **Files.** `record`, `segment` and `membership` define the on-disk encodings, and `marks` a group's metadata.
 //! `scan`, `replay` and `open` read a log at startup. `group`, `segments` and `shared` hold the in-memory state.
-//! `queue` and `writer` append records and reclaim old segments. `dump` gives read-only access to a stopped node's log.
+//! `queue` and `writer` append records and reclaim old segments, and `read` reads entries back. `dump` gives
+//! read-only access to a stopped node's log.
 
-mod clean;
 pub mod dump;
 mod entry;
 mod error;
 mod group;
 mod handle;
+mod integers;
 mod marks;
+pub(crate) mod membership;
 mod open;
 mod queue;
+mod read;
 mod record;
 mod replay;
 mod scan;
 mod segment;
 mod segments;
+mod settings;
+mod shared;
 mod writer;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_core::GroupId;
 use tokio::sync::{Semaphore, watch};
-use tokio::time::Instant;
 
 pub use entry::{Ballot, Entry, EntryId, EntryKind};
 pub use error::LogError;
@@ -48,59 +52,19 @@ pub use marks::Marks;
 pub use queue::Done;
 pub use record::SegmentId;
 pub(crate) use segment::DIR;
+pub use settings::LogSettings;
+pub use shared::LogUsage;
 
-use crate::caps;
 use crate::disk::Disk;
 use crate::identity::Identity;
-use crate::locked;
-use crate::metrics::Durations;
+use crate::metrics::DurationHistogram;
+use crate::mutex::locked;
 use group::Group;
 use queue::Queue;
 use replay::ReplayedGroup;
 use segments::{Segment, Segments};
-use writer::{Head, Writer};
-
-/// The configuration of a [`Log`].
-#[derive(Clone, Debug)]
-pub struct LogSettings {
-    /// The size of a segment, in bytes. A larger entry gets a larger segment.
-    pub segment_bytes: u32,
-    /// Bytes of its newest entries that each group caches in memory.
-    pub tail_bytes: usize,
-    /// Maximum bytes of entries queued for writing. Appends wait while the queue is full.
-    pub queue_bytes: usize,
-    /// If set, entries are acknowledged once written, and the log is synced at this interval. Votes, control group
-    /// entries and [`GroupLog::flush`] still wait for a sync. If `None`, nothing is acknowledged before it is synced.
-    pub sync_every: Option<Duration>,
-    /// Allows creating a new log if the directory has none, or has only an unused log of another identity. Must be
-    /// false for a node that has ever been a cluster member.
-    pub may_create: bool,
-}
-
-impl Default for LogSettings {
-    fn default() -> Self {
-        LogSettings {
-            segment_bytes: caps::SEGMENT_BYTES,
-            tail_bytes: caps::LOG_TAIL_BYTES,
-            queue_bytes: caps::LOG_QUEUE_BYTES,
-            sync_every: None,
-            may_create: true,
-        }
-    }
-}
-
-/// Disk usage and activity counters of a [`Log`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LogUsage {
-    /// The number of segments on disk.
-    pub segments: u64,
-    /// The total size of the segments, in bytes.
-    pub bytes: u64,
-    /// Bytes of entries that have not been purged or truncated.
-    pub live_bytes: u64,
-    /// The number of syncs since the log was opened.
-    pub syncs: u64,
-}
+use shared::{Counters, Shared};
+use writer::{WriteHead, Writer, rollover};
 
 /// A node's write-ahead log. Clones refer to the same log. The writer task ends when the last clone and the last
 /// [`GroupLog`] are dropped.
@@ -109,34 +73,6 @@ pub struct Log(Arc<Guard>);
 
 #[derive(Debug)]
 struct Guard(Arc<Shared>);
-
-pub(crate) struct Shared {
-    disk: Disk,
-    identity: Identity,
-    settings: LogSettings,
-    groups: Mutex<BTreeMap<GroupId, Arc<Group>>>,
-    segments: Segments,
-    queue: Queue,
-    /// The free capacity of the queue, with one permit per byte.
-    room: Semaphore,
-    /// True if the last attempt to preallocate a segment failed because the disk was full.
-    is_short: AtomicBool,
-    /// Set during shutdown: a full disk fails the log instead of stalling it.
-    stops: AtomicBool,
-    counters: Counters,
-    failed: watch::Sender<Option<LogError>>,
-    ended: watch::Sender<bool>,
-}
-
-#[derive(Default)]
-struct Counters {
-    syncs: AtomicU64,
-    /// The duration of the longest sync since the last call to `Log::slowest_sync`, in microseconds.
-    slowest: AtomicU64,
-    sync_times: Durations,
-    /// The start time of the sync in progress, if any.
-    under_way: Mutex<Option<Instant>>,
-}
 
 impl Log {
     /// Opens a node's log and truncates any torn write at its end. Must be called within a tokio runtime, on which it
@@ -148,10 +84,10 @@ impl Log {
     pub async fn open(disk: Disk, identity: Identity, settings: LogSettings) -> Result<Log, LogError> {
         let may_create = settings.may_create;
         let loaded = disk.run(move |files| {
-            let whole = open::settle(files).and_then(|()| open::has_newest(files));
-            let loaded = whole.and_then(|()| open::load(files, Some(identity)));
+            let checked = open::drop_cached_pages(files).and_then(|()| open::check_newest_present(files));
+            let loaded = checked.and_then(|()| open::load(files, Some(identity)));
             Ok(match loaded {
-                Ok(Some(loaded)) => open::make_good(files, &loaded).map(|()| Some(loaded)),
+                Ok(Some(loaded)) => open::finish_recovery(files, &loaded).map(|()| Some(loaded)),
                 Err(found @ LogError::Foreign { .. }) if may_create => open::remove_unused(files, found).map(|()| None),
                 none_or_error => none_or_error,
             })
@@ -168,7 +104,7 @@ impl Log {
         segments.insert(head.segment, head_segment);
         let groups: BTreeMap<_, _> = groups.into_iter().map(|(id, group)| (id, Group::new(id, group))).collect();
         for group in groups.values() {
-            segments.need(&group.lock().runs());
+            segments.add_live(&group.lock().runs());
         }
         let shared = Arc::new(Shared {
             disk,
@@ -176,9 +112,9 @@ impl Log {
             groups: Mutex::new(groups.into_iter().map(|(id, group)| (id, Arc::new(group))).collect()),
             segments,
             queue: Queue::default(),
-            room: Semaphore::new(settings.queue_bytes),
-            is_short: AtomicBool::new(false),
-            stops: AtomicBool::new(false),
+            queue_capacity: Semaphore::new(settings.queue_bytes),
+            is_out_of_space: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
             counters: Counters::default(),
             failed: watch::Sender::new(None),
             ended: watch::Sender::new(false),
@@ -225,12 +161,12 @@ impl Log {
     pub fn slowest_sync(&self) -> Duration {
         let counters = &self.0.0.counters;
         let ended = Duration::from_micros(counters.slowest.swap(0, Ordering::Relaxed));
-        let under_way = locked(&counters.under_way).map_or(Duration::ZERO, |since| since.elapsed());
-        ended.max(under_way)
+        let in_progress = locked(&counters.sync_started).map_or(Duration::ZERO, |since| since.elapsed());
+        ended.max(in_progress)
     }
 
     /// Returns the histogram of sync durations.
-    pub fn sync_times(&self) -> Durations {
+    pub fn sync_times(&self) -> DurationHistogram {
         self.0.0.counters.sync_times.clone()
     }
 
@@ -241,14 +177,14 @@ impl Log {
     }
 
     /// Returns true if the last attempt to preallocate a segment failed because the disk was full.
-    pub fn is_short(&self) -> bool {
-        self.0.0.is_short.load(Ordering::Relaxed)
+    pub fn is_out_of_space(&self) -> bool {
+        self.0.0.is_out_of_space.load(Ordering::Relaxed)
     }
 
     /// Makes the log fail on a full disk from now on, instead of waiting for space. Call this before stopping the node,
     /// so that groups that are blocked on the log can shut down.
-    pub fn stop_waiting(&self) {
-        self.0.0.stops.store(true, Ordering::Relaxed);
+    pub fn stop_waiting_for_space(&self) {
+        self.0.0.is_stopping.store(true, Ordering::Relaxed);
     }
 
     /// Writes and syncs all queued requests, then stops the writer. Later requests fail.
@@ -270,52 +206,14 @@ impl Drop for Guard {
     }
 }
 
-impl Shared {
-    fn all_groups(&self) -> Vec<Arc<Group>> {
-        locked(&self.groups).values().cloned().collect()
-    }
-
-    fn usage(&self) -> LogUsage {
-        let (segments, bytes, live_bytes) = self.segments.totals();
-        LogUsage { segments, bytes, live_bytes, syncs: self.counters.syncs.load(Ordering::Relaxed) }
-    }
-
-    /// Returns true if the writer should wait for space on a full disk instead of failing.
-    fn may_wait(&self) -> bool {
-        !self.stops.load(Ordering::Relaxed) && !self.queue.is_closed()
-    }
-
-    /// Marks the log as failed, which fails all queued and future requests.
-    fn fail(&self, error: LogError) {
-        if !matches!(error, LogError::Closed) {
-            let first = self.failed.send_if_modified(|failed| {
-                let first = failed.is_none();
-                failed.get_or_insert_with(|| error.clone());
-                first
-            });
-            if first {
-                tracing::error!(node = self.identity.node.0, %error, "the write-ahead log has failed");
-            }
-        }
-        self.queue.fail(&error);
-        self.room.close();
-    }
-}
-
-impl std::fmt::Debug for Shared {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Log").field("identity", &self.identity).field("segments", &self.segments).finish()
-    }
-}
-
 /// Prepares a loaded log for appending. Returns the write position after its last record, and the replayed groups.
 fn resume(
     identity: Identity,
     mut loaded: open::Loaded,
     segments: &Segments,
-) -> Result<(Head, BTreeMap<GroupId, ReplayedGroup>), LogError> {
+) -> Result<(WriteHead, BTreeMap<GroupId, ReplayedGroup>), LogError> {
     let Some(last) = loaded.segments.pop() else { return Err(LogError::Missing) };
-    if loaded.is_note_damaged {
+    if loaded.is_checkpoint_corrupt {
         tracing::warn!(
             node = identity.node.0,
             file = last.id.newest_path(),
@@ -336,21 +234,21 @@ fn resume(
         segments.insert(segment.id, Segment { file: segment.file, size: segment.size, live: 0 });
     }
     // `open::finish_recovery` has synced all existing records.
-    let head = Head { segment: last.id, file: last.file, end: last.end, synced: last.end, size: last.size };
+    let head = WriteHead { segment: last.id, file: last.file, end: last.end, synced: last.end, size: last.size };
     Ok((head, loaded.replay.groups))
 }
 
 /// Creates the log directory and the first segment.
-async fn create(disk: &Disk, identity: Identity, settings: &LogSettings) -> Result<Head, LogError> {
+async fn create(disk: &Disk, identity: Identity, settings: &LogSettings) -> Result<WriteHead, LogError> {
     let made = disk.run(|files| {
         files.make_dir(segment::DIR)?;
         files.sync_dir("")
     });
     made.await.map_err(LogError::disk("creating the log's directory"))?;
-    let spare = writer::new_spare(disk.clone(), settings.segment_bytes.into(), false).await?;
+    let spare = rollover::new_spare(disk.clone(), settings.segment_bytes.into(), false).await?;
     let first = SegmentId(1);
-    let bytes = segment::beginning(identity, first, settings.segment_bytes, 0, std::iter::empty());
-    writer::begin(disk, spare, first, bytes).await
+    let bytes = segment::encode_start(identity, first, settings.segment_bytes, 0, std::iter::empty());
+    rollover::start_segment(disk, spare, first, bytes).await
 }
 
 #[cfg(test)]

@@ -6,8 +6,8 @@ use super::error::LogError;
 use super::record::SegmentId;
 use super::replay::Replay;
 use super::scan::{End, Records};
-use super::segment::{DIR, HEAD, Head, NOTE, SPARE};
-use crate::disk::{File, Files, if_there, is_loss};
+use super::segment::{CHECKPOINT_BYTES, DIR, HEADER_BYTES, SPARE_PATH, SegmentHeader};
+use crate::disk::{File, Files, ignore_not_found, is_data_loss};
 use crate::identity::Identity;
 
 /// The result of loading a log from disk.
@@ -21,7 +21,7 @@ pub(crate) struct Loaded {
     /// The start and end offsets of a torn write after the last record of the last segment.
     pub(crate) torn: Option<(u32, u64)>,
     /// True if the last segment's sync checkpoint is torn or corrupt, and so proves nothing.
-    pub(crate) is_note_damaged: bool,
+    pub(crate) is_checkpoint_corrupt: bool,
 }
 
 pub(crate) struct LoadedSegment {
@@ -48,7 +48,7 @@ pub(crate) fn load_damaged(files: &dyn Files, identity: Identity) -> Result<(Loa
     let mut read_all = || {
         read(files, &mut log)?;
         log.replay.check()?;
-        has_newest(files)?;
+        check_newest_present(files)?;
         if log.segments.is_empty() { Err(LogError::Missing) } else { Ok(()) }
     };
     let damage = match read_all() {
@@ -63,7 +63,7 @@ pub(crate) fn load_damaged(files: &dyn Files, identity: Identity) -> Result<(Loa
 fn is_damage(error: &LogError) -> bool {
     match error {
         LogError::Rotten { .. } | LogError::Incomplete { .. } | LogError::Missing => true,
-        LogError::Disk { source, .. } => is_loss(source),
+        LogError::Disk { source, .. } => is_data_loss(source),
         _ => false,
     }
 }
@@ -77,26 +77,27 @@ fn read(files: &dyn Files, log: &mut Loaded) -> Result<(), LogError> {
         segments.push((id, Arc::from(file)));
     }
     let Some((newest, _)) = segments.last() else { return Ok(()) };
-    let synced = synced(files, *newest);
-    log.is_note_damaged = matches!(synced, Ok(None));
+    let synced = read_checkpoint(files, *newest);
+    log.is_checkpoint_corrupt = matches!(synced, Ok(None));
     let mut known_synced = synced.as_ref().ok().copied().flatten().unwrap_or(0);
     if quorate_core::planted!(SyncedNoteIgnored) {
         known_synced = 0;
     }
-    for (place, (id, file)) in segments.iter().enumerate() {
+    for (position, (id, file)) in segments.iter().enumerate() {
         let size = length(&**file)?;
         let mut bytes = vec![0; size as usize];
         // After a read error the rest of the buffer stays zeroed, so no records are found in it.
         let all = file.read_at(0, &mut bytes).map_err(LogError::disk("reading a segment"));
-        let head = Head::decode(&bytes, *id, log.identity).map_err(|damage| all.clone().err().unwrap_or(damage))?;
+        let header =
+            SegmentHeader::decode(&bytes, *id, log.identity).map_err(|damage| all.clone().err().unwrap_or(damage))?;
         // Even if the caller accepts any identity, all segments must have the same one.
-        log.identity = Some(head.identity);
-        let next = segments.get(place + 1);
-        let sealed_at = next.map(|(next, file)| sealed_at(head, *next, &**file)).transpose();
+        log.identity = Some(header.identity);
+        let next = segments.get(position + 1);
+        let sealed_at = next.map(|(next, file)| sealed_at(header, *next, &**file)).transpose();
         // Replay this segment's records even if the next segment is missing or corrupt.
         let known_end = sealed_at.as_ref().ok().copied().flatten();
-        let read = read_segment(&bytes, head, known_end, known_synced, &mut log.replay);
-        let end = read.as_ref().map_or(head.base, |(end, _)| *end);
+        let read = read_segment(&bytes, header, known_end, known_synced, &mut log.replay);
+        let end = read.as_ref().map_or(header.base, |(end, _)| *end);
         log.segments.push(LoadedSegment { id: *id, file: Arc::clone(file), size, end });
         all?;
         sealed_at?;
@@ -108,46 +109,48 @@ fn read(files: &dyn Files, log: &mut Loaded) -> Result<(), LogError> {
 
 /// Returns the end offset of the segment with `header`, as recorded in the next segment. The next segment was created
 /// only after this one was fully synced.
-fn sealed_at(head: Head, next: SegmentId, file: &dyn File) -> Result<u32, LogError> {
-    if next != head.segment.next() {
-        let what = format!("segments are missing between {} and {}", head.segment.path(), next.path());
+fn sealed_at(header: SegmentHeader, next: SegmentId, file: &dyn File) -> Result<u32, LogError> {
+    if next != header.segment.next() {
+        let what = format!("segments are missing between {} and {}", header.segment.path(), next.path());
         return Err(LogError::Incomplete { what });
     }
-    let bytes = file.read_exact_at(0, HEAD.min(length(file)? as usize));
+    let bytes = file.read_exact_at(0, HEADER_BYTES.min(length(file)? as usize));
     let bytes = bytes.map_err(LogError::disk("reading a segment header"))?;
-    Ok(Head::decode(&bytes, next, Some(head.identity))?.previous_end)
+    Ok(SegmentHeader::decode(&bytes, next, Some(header.identity))?.previous_end)
 }
 
 /// Fails if the newest segment is missing. The remaining segments would otherwise look like a complete log.
-pub(crate) fn has_newest(files: &dyn Files) -> Result<(), LogError> {
+pub(crate) fn check_newest_present(files: &dyn Files) -> Result<(), LogError> {
     let (names, last) = (names(files)?, segment_ids(files)?.pop());
-    let said = names.iter().filter_map(|name| SegmentId::from_newest(name)).max();
-    match said.filter(|said| last < Some(*said)) {
-        Some(gone) => Err(LogError::Incomplete { what: format!("its newest segment, {}, is missing", gone.path()) }),
+    let marked = names.iter().filter_map(|name| SegmentId::from_newest(name)).max();
+    match marked.filter(|marked| last < Some(*marked)) {
+        Some(missing) => {
+            Err(LogError::Incomplete { what: format!("its newest segment, {}, is missing", missing.path()) })
+        }
         None => Ok(()),
     }
 }
 
 /// Returns the offset up to which the newest segment was synced, according to its checkpoint file. Returns `None` if
 /// the checkpoint is corrupt.
-fn synced(files: &dyn Files, newest: SegmentId) -> Result<Option<u32>, LogError> {
+fn read_checkpoint(files: &dyn Files, newest: SegmentId) -> Result<Option<u32>, LogError> {
     if quorate_core::planted!(RotCutOff) {
         return Ok(Some(0));
     }
-    let (path, told) = (newest.newest_path(), LogError::disk("reading the sync checkpoint"));
+    let (path, disk_error) = (newest.newest_path(), LogError::disk("reading the sync checkpoint"));
     if !names(files)?.iter().any(|name| path.ends_with(name)) {
         return Ok(Some(0));
     }
-    let file = files.open(&path).map_err(&told)?;
-    let mut note = [0; NOTE];
-    let read = file.read_at(0, &mut note).map_err(&told)?;
-    Ok(newest.synced(&note[..read]))
+    let file = files.open(&path).map_err(&disk_error)?;
+    let mut checkpoint = [0; CHECKPOINT_BYTES];
+    let read = file.read_at(0, &mut checkpoint).map_err(&disk_error)?;
+    Ok(newest.decode_checkpoint(&checkpoint[..read]))
 }
 
 /// Drops the newest segment's cached pages, so that reads return what is really on disk. If the previous process
 /// stopped because a sync failed, the page cache still shows entries that would not survive a crash. Older segments
 /// were fully synced before the newest one was created.
-pub(crate) fn settle(files: &dyn Files) -> Result<(), LogError> {
+pub(crate) fn drop_cached_pages(files: &dyn Files) -> Result<(), LogError> {
     let Some(last) = segment_ids(files)?.pop() else { return Ok(()) };
     files.open(&last.path()).and_then(|file| file.settle()).map_err(LogError::disk("syncing the newest segment"))
 }
@@ -161,49 +164,49 @@ fn segment_ids(files: &dyn Files) -> Result<Vec<SegmentId>, LogError> {
 }
 
 fn names(files: &dyn Files) -> Result<Vec<String>, LogError> {
-    if_there(files.list(DIR)).map_err(LogError::disk("listing the segments"))
+    ignore_not_found(files.list(DIR)).map_err(LogError::disk("listing the segments"))
 }
 
 /// Replays a segment's records, which must extend at least to `sealed_at` or, in the newest segment, to `synced`.
 /// Returns the offset at which the records end, and the end offset of a torn write after them, if any.
 fn read_segment(
     bytes: &[u8],
-    head: Head,
+    header: SegmentHeader,
     sealed_at: Option<u32>,
     synced: u32,
     replay: &mut Replay,
 ) -> Result<(u32, Option<usize>), LogError> {
-    let rotten = |offset: usize, why: &str| LogError::Rotten {
-        file: head.segment.path(),
+    let corrupt = |offset: usize, why: &str| LogError::Rotten {
+        file: header.segment.path(),
         offset: offset as u64,
         why: why.to_string(),
     };
-    if bytes.len() < head.size as usize {
-        return Err(rotten(bytes.len(), "the file is truncated"));
+    if bytes.len() < header.size as usize {
+        return Err(corrupt(bytes.len(), "the file is truncated"));
     }
     // The prefix that is known to have been synced. It includes the initial state of every group, and all of a segment
     // that has a successor.
-    let known = sealed_at.unwrap_or(synced).max(head.base) as usize;
-    let mut records = Records::new(bytes, head.segment, HEAD);
+    let known = sealed_at.unwrap_or(synced).max(header.base) as usize;
+    let mut records = Records::new(bytes, header.segment, HEADER_BYTES);
     while sealed_at.is_none_or(|end| records.offset() < end as usize) {
         let Some(found) = records.next() else { break };
-        replay.enter(head.segment, &found).map_err(|why| rotten(found.offset as usize, &why))?;
+        replay.apply(header.segment, &found).map_err(|error| corrupt(found.offset as usize, &error.to_string()))?;
     }
     let at = records.offset();
     if at < known {
-        return Err(rotten(at, records.why()));
+        return Err(corrupt(at, records.why()));
     }
     if sealed_at.is_some() {
         return if at == known {
             Ok((at as u32, None))
         } else {
-            Err(rotten(at, "a record extends past the segment's recorded end"))
+            Err(corrupt(at, "a record extends past the segment's recorded end"))
         };
     }
     match records.end() {
         End::Clean => Ok((at as u32, None)),
         End::Torn { upto } => Ok((at as u32, Some(upto))),
-        End::Rotten { why } => Err(rotten(at, why)),
+        End::Corrupt { why } => Err(corrupt(at, why)),
     }
 }
 
@@ -223,9 +226,9 @@ pub(crate) fn remove_unused(files: &dyn Files, found: LogError) -> Result<(), Lo
 
 /// Makes the loaded state durable and prepares the files for the writer: zeroes any torn write, and removes a leftover
 /// preallocated segment.
-pub(crate) fn make_good(files: &dyn Files, loaded: &Loaded) -> Result<(), LogError> {
+pub(crate) fn finish_recovery(files: &dyn Files, loaded: &Loaded) -> Result<(), LogError> {
     let done = || {
-        if_there(files.remove(SPARE))?;
+        ignore_not_found(files.remove(SPARE_PATH))?;
         let Some(last) = loaded.segments.last() else { return Ok(()) };
         if let Some((from, upto)) = loaded.torn {
             let mut at = u64::from(from);

@@ -15,7 +15,7 @@ use tokio::time::{Instant, Sleep};
 use super::entry::{Ballot, Entry, EntryId};
 use super::error::LogError;
 use super::group::Group;
-use crate::locked;
+use crate::mutex::locked;
 
 /// A callback that is called once with the result of a request.
 pub type Done = Box<dyn FnOnce(Result<(), LogError>) + Send>;
@@ -68,7 +68,7 @@ pub(crate) struct Inner {
     urgent: bool,
     /// True if the writer's idle timer is running, so that non-urgent requests need not wake it.
     armed: bool,
-    retractions: u64,
+    truncations: u64,
     failed: Option<LogError>,
 }
 
@@ -79,7 +79,7 @@ impl Request {
     }
 
     /// Returns true if this request truncates entries.
-    fn retracts(&self) -> bool {
+    fn is_truncation(&self) -> bool {
         matches!(self, Request::Truncate { .. })
     }
 
@@ -95,7 +95,7 @@ impl Request {
 
 impl Inner {
     /// Fails if the log has failed or is closed.
-    pub(crate) fn open(&self) -> Result<(), LogError> {
+    pub(crate) fn ensure_open(&self) -> Result<(), LogError> {
         match &self.failed {
             Some(error) => Err(error.clone()),
             None if self.work.closed => Err(LogError::Closed),
@@ -113,7 +113,7 @@ impl Queue {
 
     pub(crate) fn push(&self, mut inner: MutexGuard<'_, Inner>, request: Request) {
         let urgent = request.urgent();
-        inner.retractions += u64::from(request.retracts());
+        inner.truncations += u64::from(request.is_truncation());
         inner.work.requests.push(request);
         self.wake_up(inner, urgent);
     }
@@ -138,8 +138,8 @@ impl Queue {
     }
 
     /// Returns the total number of truncations ever queued.
-    pub(crate) fn retractions(&self) -> u64 {
-        self.lock().retractions
+    pub(crate) fn truncations(&self) -> u64 {
+        self.lock().truncations
     }
 
     /// Returns true if the queue is closed.
@@ -175,9 +175,9 @@ impl Queue {
     pub(crate) async fn next(
         &self,
         alarm: &mut Pin<Box<Sleep>>,
-        restless: bool,
+        has_idle_work: bool,
         idle: Duration,
-        ends: Option<Instant>,
+        deadline: Option<Instant>,
     ) -> (Work, bool) {
         loop {
             let armed = {
@@ -186,15 +186,15 @@ impl Queue {
                     drop(inner);
                     return (self.take(), false);
                 }
-                inner.armed = restless || !inner.work.requests.is_empty() || !inner.work.committed.is_empty();
+                inner.armed = has_idle_work || !inner.work.requests.is_empty() || !inner.work.committed.is_empty();
                 inner.armed
             };
             let woken = self.wake.notified();
-            let Some(ends) = (if armed { Some(Instant::now() + idle) } else { ends }) else {
+            let Some(deadline) = (if armed { Some(Instant::now() + idle) } else { deadline }) else {
                 woken.await;
                 continue;
             };
-            alarm.as_mut().reset(ends);
+            alarm.as_mut().reset(deadline);
             tokio::select! {
                 biased;
                 () = woken => {}

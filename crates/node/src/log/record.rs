@@ -20,10 +20,12 @@
 use quorate_core::{GroupId, Index, NodeId, Term};
 
 use super::entry::{Ballot, EntryId, EntryKind};
+use super::error::SequenceError;
+use super::integers::{u32_at, u64_at};
 use super::marks::Marks;
 
 /// The size of a record's header, in bytes.
-pub(crate) const HEAD: usize = 36;
+pub(crate) const HEADER_BYTES: usize = 36;
 /// Every record starts at a multiple of this many bytes.
 pub(crate) const ALIGN: usize = 4;
 
@@ -54,7 +56,7 @@ pub(crate) enum Record<'a> {
 
 /// A record decoded from a segment, with its offset and header fields.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Found<'a> {
+pub(crate) struct DecodedRecord<'a> {
     pub(crate) offset: u32,
     /// The record's length in bytes, including padding.
     pub(crate) len: u32,
@@ -65,7 +67,7 @@ pub(crate) struct Found<'a> {
 
 /// Returns the encoded length of a record with `payload` bytes of payload.
 pub(crate) fn record_len(payload: usize) -> usize {
-    (HEAD + payload).next_multiple_of(ALIGN)
+    (HEADER_BYTES + payload).next_multiple_of(ALIGN)
 }
 
 impl Record<'_> {
@@ -101,14 +103,34 @@ impl Record<'_> {
     }
 }
 
+impl Marks {
+    /// Updates the marks for the next record in the log.
+    ///
+    /// # Errors
+    /// Fails if the record is an entry that leaves a gap after the last one.
+    pub(crate) fn apply(&mut self, record: &Record<'_>) -> Result<(), SequenceError> {
+        match record {
+            Record::Entry { id, .. } => return self.append(*id),
+            Record::Vote(ballot) => self.vote = Some(*ballot),
+            Record::Committed(id) => self.commit(*id),
+            Record::Purged(id) => self.purge(*id),
+            Record::Truncated(after) => self.truncate(*after),
+            Record::State(marks) => *self = **marks,
+            Record::Mark => {}
+            Record::Cleared => *self = Marks { vote: self.vote, ..Marks::default() },
+        }
+        Ok(())
+    }
+}
+
 /// Decodes the record at the start of `bytes`, which were read from `offset` in `segment`.
 ///
 /// # Errors
 /// Returns the reason if the bytes are not a valid record.
-pub(crate) fn decode(bytes: &[u8], segment: SegmentId, offset: u32) -> Result<Found<'_>, &'static str> {
-    let head: &[u8; HEAD] = bytes.first_chunk().ok_or("the segment ends within a record")?;
-    let payload_len = u32_at(head, 4) as usize;
-    let [kind, flag, zeros @ ..] = [head[32], head[33], head[34], head[35]];
+pub(crate) fn decode(bytes: &[u8], segment: SegmentId, offset: u32) -> Result<DecodedRecord<'_>, &'static str> {
+    let header: &[u8; HEADER_BYTES] = bytes.first_chunk().ok_or("the segment ends within a record")?;
+    let payload_len = u32_at(header, 4) as usize;
+    let [kind, flag, zeros @ ..] = [header[32], header[33], header[34], header[35]];
     if kind == 0 && payload_len == 0 {
         return Err("record missing");
     }
@@ -117,11 +139,11 @@ pub(crate) fn decode(bytes: &[u8], segment: SegmentId, offset: u32) -> Result<Fo
     }
     let len = record_len(payload_len);
     let whole = bytes.get(..len).ok_or("the segment ends within a record")?;
-    if checksum(segment, offset, &whole[4..]) != u32_at(head, 0) {
+    if checksum(segment, offset, &whole[4..]) != u32_at(header, 0) {
         return Err("record checksum mismatch");
     }
-    let payload = &whole[HEAD..HEAD + payload_len];
-    let id = EntryId { term: Term(u64_at(head, 16)), index: Index(u64_at(head, 24)) };
+    let payload = &whole[HEADER_BYTES..HEADER_BYTES + payload_len];
+    let id = EntryId { term: Term(u64_at(header, 16)), index: Index(u64_at(header, 24)) };
     // Reject the maximum index, so that computing the next index cannot overflow.
     if kind != 2 && id.index == Index(u64::MAX) {
         return Err("entry index out of range");
@@ -136,29 +158,17 @@ pub(crate) fn decode(bytes: &[u8], segment: SegmentId, offset: u32) -> Result<Fo
         7 => Record::Mark,
         _ => Record::Cleared,
     };
-    Ok(Found { offset, len: len as u32, synced: u32_at(head, 8), group: GroupId(u32_at(head, 12)), record })
+    Ok(DecodedRecord { offset, len: len as u32, synced: u32_at(header, 8), group: GroupId(u32_at(header, 12)), record })
 }
 
 fn checksum(segment: SegmentId, offset: u32, bytes: &[u8]) -> u32 {
-    let mut place = [0; 8];
-    place[..4].copy_from_slice(&segment.0.to_le_bytes());
-    place[4..].copy_from_slice(&offset.to_le_bytes());
+    let mut seed = [0; 8];
+    seed[..4].copy_from_slice(&segment.0.to_le_bytes());
+    seed[4..].copy_from_slice(&offset.to_le_bytes());
     let mut crc = crc32fast::Hasher::new();
-    crc.update(&place);
+    crc.update(&seed);
     crc.update(bytes);
     crc.finalize()
-}
-
-pub(crate) fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    let mut four = [0; 4];
-    four.copy_from_slice(&bytes[at..at + 4]);
-    u32::from_le_bytes(four)
-}
-
-pub(crate) fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    let mut eight = [0; 8];
-    eight.copy_from_slice(&bytes[at..at + 8]);
-    u64::from_le_bytes(eight)
 }
 
 #[cfg(test)]
@@ -202,5 +212,27 @@ mod tests {
                 assert!(decode(&bytes[..len], SegmentId(2), 400).is_err());
             }
         }
+    }
+
+    #[test]
+    fn log_may_start_at_any_index_but_has_no_gaps() {
+        let entry = |term, index| Record::Entry { id: EntryId::new(term, index), kind: EntryKind::Blank, payload: &[] };
+        let mut marks = Marks::default();
+        marks.apply(&entry(1, 5)).unwrap();
+        marks.apply(&entry(1, 6)).unwrap();
+        assert!(marks.apply(&entry(1, 8)).is_err());
+        assert_eq!((marks.first, marks.last, marks.len()), (Index(5), Some(EntryId::new(1, 6)), 2));
+        marks.apply(&Record::Truncated(Some(EntryId::new(1, 5)))).unwrap();
+        assert_eq!(marks.last, Some(EntryId::new(1, 5)));
+        marks.apply(&Record::Purged(EntryId::new(2, 9))).unwrap();
+        assert_eq!((marks.first, marks.last, marks.len()), (Index(10), Some(EntryId::new(2, 9)), 0));
+        marks.apply(&Record::Truncated(None)).unwrap();
+        assert_eq!(marks.last, Some(EntryId::new(2, 9)));
+        marks.apply(&entry(3, 10)).unwrap();
+        assert!(marks.holds(Index(10)) && !marks.holds(Index(9)) && !marks.holds(Index(11)));
+        marks.apply(&Record::Purged(EntryId::new(1, 9))).unwrap();
+        assert_eq!(marks.purged, Some(EntryId::new(2, 9)));
+        marks.apply(&Record::Purged(EntryId::new(3, 9))).unwrap();
+        assert_eq!((marks.purged, marks.last), (Some(EntryId::new(3, 9)), Some(EntryId::new(3, 10))));
     }
 }

@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, VecDeque};
 use quorate_core::{GroupId, Index, Term};
 
 use super::entry::EntryId;
-use super::error::LogError;
+use super::error::{LogError, SequenceError};
 use super::marks::Marks;
-use super::record::{Found, Record, SegmentId};
+use super::record::{DecodedRecord, Record, SegmentId};
 
 /// The location of an entry's record in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct Location {
     pub(crate) segment: SegmentId,
     pub(crate) offset: u32,
     /// The length of the record, in bytes.
@@ -29,7 +29,7 @@ pub(crate) struct ReplayedGroup {
 /// an old segment was deleted and its entries were rewritten later in the log. Replaying a long log therefore takes no
 /// more memory than a running node needs for it.
 #[derive(Debug, Default)]
-pub(crate) struct Entries(BTreeMap<u64, VecDeque<(Term, Place)>>);
+pub(crate) struct Entries(BTreeMap<u64, VecDeque<(Term, Location)>>);
 
 /// The state of all groups after the records replayed so far.
 #[derive(Debug, Default)]
@@ -42,22 +42,22 @@ impl Replay {
     ///
     /// # Errors
     /// Fails if the record is inconsistent with the earlier ones.
-    pub(crate) fn enter(&mut self, segment: SegmentId, found: &Found<'_>) -> Result<(), String> {
+    pub(crate) fn apply(&mut self, segment: SegmentId, found: &DecodedRecord<'_>) -> Result<(), SequenceError> {
         if found.record == Record::Mark {
             return Ok(());
         }
         let group = self.groups.entry(found.group).or_default();
-        group.marks.enter(&found.record)?;
+        group.marks.apply(&found.record)?;
         match &found.record {
             Record::Entry { id, .. } if group.marks.holds(id.index) => {
-                let place = Place { segment, offset: found.offset, len: found.len };
-                let before = group.entries.put(id.index, (id.term, place));
+                let location = Location { segment, offset: found.offset, len: found.len };
+                let before = group.entries.put(id.index, (id.term, location));
                 if before.is_some_and(|(term, _)| term != id.term) {
-                    return Err(format!("entry {id} of {} is there already, of another term", found.group));
+                    return Err(SequenceError::Conflict { id: *id, group: found.group });
                 }
             }
             Record::Purged(_) | Record::Truncated(_) | Record::State(_) | Record::Cleared => {
-                group.entries.keep(&group.marks);
+                group.entries.retain_live(&group.marks);
             }
             _ => {}
         }
@@ -92,12 +92,12 @@ impl Replay {
 
 impl Entries {
     /// Returns the entries from `index` on.
-    pub(crate) fn since(&self, index: Index) -> impl Iterator<Item = (EntryId, Place)> {
+    pub(crate) fn since(&self, index: Index) -> impl Iterator<Item = (EntryId, Location)> {
         let first = self.0.range(..=index.0).next_back().map_or(index.0, |(first, _)| *first);
         self.0.range(first..).flat_map(move |(first, run)| {
             let before = index.0.saturating_sub(*first).min(run.len() as u64);
             let numbered = run.range(before as usize..).zip(first + before..);
-            numbered.map(|((term, place), index)| (EntryId { term: *term, index: Index(index) }, *place))
+            numbered.map(|((term, location), index)| (EntryId { term: *term, index: Index(index) }, *location))
         })
     }
 
@@ -106,7 +106,7 @@ impl Entries {
     }
 
     /// Stores the entry at `index`, and returns the entry that it replaces, if any.
-    fn put(&mut self, index: Index, entry: (Term, Place)) -> Option<(Term, Place)> {
+    fn put(&mut self, index: Index, entry: (Term, Location)) -> Option<(Term, Location)> {
         let before = self.0.range(..=index.0).next_back();
         let joined = before.filter(|(first, run)| index.0 - **first <= run.len() as u64);
         let first = joined.map_or(index.0, |(first, _)| *first);
@@ -123,7 +123,7 @@ impl Entries {
     }
 
     /// Removes the entries outside the range of `marks`, without visiting the entries that remain.
-    fn keep(&mut self, marks: &Marks) {
+    fn retain_live(&mut self, marks: &Marks) {
         let (first, end) = (marks.first.0, marks.next().map_or(0, |next| next.0));
         for (from, mut run) in std::mem::take(&mut self.0) {
             run.truncate(end.saturating_sub(from) as usize);
@@ -147,9 +147,9 @@ mod tests {
     #[test]
     fn long_log_replays_into_a_single_run() {
         let (id, mut replay) = (GroupId(1), Replay::default());
-        let mut enter = |segment, record| {
-            let found = Found { offset: 64, len: 36, synced: 0, group: id, record };
-            replay.enter(SegmentId(segment), &found).unwrap();
+        let mut apply = |segment, record| {
+            let found = DecodedRecord { offset: 64, len: 36, synced: 0, group: id, record };
+            replay.apply(SegmentId(segment), &found).unwrap();
             let group = &replay.groups[&id];
             (group.marks, group.entries.0.len())
         };
@@ -157,14 +157,14 @@ mod tests {
         // The segments that held entries 1 to 100 were deleted, and those entries were rewritten at the end of the log.
         let mut marks = Marks { first: Index(1), last: Some(EntryId::new(1, 100)), ..Marks::default() };
         for segment in 1..=100 {
-            enter(segment, Record::State(Box::new(marks)));
+            apply(segment, Record::State(Box::new(marks)));
             for more in 1..=100 {
-                let (now, runs) = enter(segment, entry(u64::from(segment) * 100 + more));
+                let (now, runs) = apply(segment, entry(u64::from(segment) * 100 + more));
                 assert_eq!(runs, 1);
                 marks = now;
             }
         }
-        let runs: Vec<usize> = (1..=100).map(|index| enter(100, entry(index)).1).collect();
+        let runs: Vec<usize> = (1..=100).map(|index| apply(100, entry(index)).1).collect();
         assert_eq!(runs, [vec![2; 99], vec![1]].concat());
         replay.check().unwrap();
         assert_eq!(replay.groups[&id].entries.count(), 10_100);
@@ -180,15 +180,16 @@ mod tests {
                 if random.random_ratio(1, 20) {
                     let last = Some(EntryId::new(1, random.random_range(index..=40)));
                     let marks = Marks { first: Index(index), last, ..Marks::default() };
-                    entries.keep(&marks);
+                    entries.retain_live(&marks);
                     map.retain(|index, _| marks.holds(*index));
                 } else {
-                    let entry = (Term(term), Place { segment: SegmentId(1), offset: 64, len: 36 });
+                    let entry = (Term(term), Location { segment: SegmentId(1), offset: 64, len: 36 });
                     assert_eq!(entries.put(Index(index), entry), map.insert(Index(index), entry));
                 }
                 let from = Index(random.random_range(0..=40));
-                let expected =
-                    map.range(from..).map(|(index, (term, place))| (EntryId { term: *term, index: *index }, *place));
+                let expected = map
+                    .range(from..)
+                    .map(|(index, (term, location))| (EntryId { term: *term, index: *index }, *location));
                 assert!(entries.since(from).eq(expected));
                 assert_eq!(entries.count(), map.len() as u64);
             }

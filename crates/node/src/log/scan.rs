@@ -16,7 +16,8 @@
 //! No later record proves that the last batch was synced. The writer therefore appends a `Mark` record after a short
 //! idle period.
 
-use super::record::{ALIGN, Found, HEAD, SegmentId, decode, u32_at};
+use super::integers::u32_at;
+use super::record::{ALIGN, DecodedRecord, HEADER_BYTES, SegmentId, decode};
 
 /// Iterates over a segment's records in order, and stops at the first invalid one.
 pub(crate) struct Records<'a> {
@@ -33,7 +34,7 @@ pub(crate) enum End {
     /// An unacknowledged, partly written batch follows, up to offset `upto`.
     Torn { upto: usize },
     /// A record that had been synced is corrupt.
-    Rotten { why: &'static str },
+    Corrupt { why: &'static str },
 }
 
 impl<'a> Records<'a> {
@@ -43,7 +44,7 @@ impl<'a> Records<'a> {
     }
 
     /// Returns the next record, or `None` if there is no valid record at the current offset.
-    pub(crate) fn next(&mut self) -> Option<Found<'a>> {
+    pub(crate) fn next(&mut self) -> Option<DecodedRecord<'a>> {
         let found = decode(self.bytes.get(self.at..)?, self.segment, self.at as u32).ok()?;
         self.at += found.len as usize;
         Some(found)
@@ -66,21 +67,21 @@ impl<'a> Records<'a> {
         let Some(upto) = last_nonzero(rest) else {
             return End::Clean;
         };
-        if self.vouched_for() {
-            return End::Rotten { why: self.why() };
+        if self.is_proven_synced() {
+            return End::Corrupt { why: self.why() };
         }
         End::Torn { upto: self.at + upto }
     }
 
     /// Returns true if a later valid record shows that the log was synced past the current offset. The bad record's
     /// length cannot be trusted, so this tries every aligned offset.
-    fn vouched_for(&self) -> bool {
+    fn is_proven_synced(&self) -> bool {
         if quorate_core::planted!(RotCutOff) {
             return false;
         }
         let mut at = self.at + ALIGN;
-        while at + HEAD <= self.bytes.len() {
-            let synced = u32_at(&self.bytes[at..at + HEAD], 8) as usize;
+        while at + HEADER_BYTES <= self.bytes.len() {
+            let synced = u32_at(&self.bytes[at..at + HEADER_BYTES], 8) as usize;
             if (self.at + 1..=at).contains(&synced) && decode(&self.bytes[at..], self.segment, at as u32).is_ok() {
                 return true;
             }
@@ -134,9 +135,9 @@ mod tests {
         // A fourth record was written after that batch was synced.
         let mut bytes = segment(&[0, 36, 36, 108]);
         bytes[36 + 20] ^= 1;
-        assert!(matches!(end_of(&bytes), (36, End::Rotten { .. })));
+        assert!(matches!(end_of(&bytes), (36, End::Corrupt { .. })));
         // A synced record that reads as all zeros is also corruption.
         bytes[36..72].fill(0);
-        assert!(matches!(end_of(&bytes), (36, End::Rotten { .. })));
+        assert!(matches!(end_of(&bytes), (36, End::Corrupt { .. })));
     }
 }

@@ -23,20 +23,21 @@
 use quorate_core::{GroupId, NodeId};
 
 use super::error::LogError;
+use super::integers::{u32_at, u64_at};
 use super::marks::Marks;
-use super::record::{Record, SegmentId, u32_at, u64_at};
+use super::record::{Record, SegmentId};
 use crate::identity::{ClusterId, Identity};
 
 /// The directory that holds the segments.
 pub(crate) const DIR: &str = "log";
 /// The path of the file that is being preallocated as the next segment.
-pub(crate) const SPARE: &str = "log/spare";
+pub(crate) const SPARE_PATH: &str = "log/spare";
 /// The format version that this program writes, and the newest that it reads.
 pub(crate) const VERSION: u32 = 1;
 /// The size of a sync checkpoint: the segment number, the synced offset and a checksum, 4 bytes each.
-pub(crate) const NOTE: usize = 12;
+pub(crate) const CHECKPOINT_BYTES: usize = 12;
 /// The size of a segment header, in bytes.
-pub(crate) const HEAD: usize = 64;
+pub(crate) const HEADER_BYTES: usize = 64;
 
 const MAGIC: &[u8; 8] = b"QUORWAL\n";
 const SUFFIX: &str = ".wal";
@@ -44,7 +45,7 @@ const NEWEST: &str = ".newest";
 
 /// A decoded segment header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Head {
+pub(crate) struct SegmentHeader {
     pub(crate) identity: Identity,
     pub(crate) segment: SegmentId,
     pub(crate) base: u32,
@@ -80,21 +81,23 @@ impl SegmentId {
     }
 
     /// Encodes the sync checkpoint which states that this segment is synced up to offset `synced`.
-    pub(crate) fn note(self, synced: u32) -> [u8; NOTE] {
-        let mut note = [0; NOTE];
-        note[..4].copy_from_slice(&self.0.to_le_bytes());
-        note[4..8].copy_from_slice(&synced.to_le_bytes());
-        let crc = crc32fast::hash(&note[..8]);
-        note[8..].copy_from_slice(&crc.to_le_bytes());
-        note
+    pub(crate) fn encode_checkpoint(self, synced: u32) -> [u8; CHECKPOINT_BYTES] {
+        let mut checkpoint = [0; CHECKPOINT_BYTES];
+        checkpoint[..4].copy_from_slice(&self.0.to_le_bytes());
+        checkpoint[4..8].copy_from_slice(&synced.to_le_bytes());
+        let crc = crc32fast::hash(&checkpoint[..8]);
+        checkpoint[8..].copy_from_slice(&crc.to_le_bytes());
+        checkpoint
     }
 
     /// Decodes a sync checkpoint and returns this segment's synced offset. Returns 0 if the checkpoint is empty or
     /// belongs to an earlier segment, and `None` if it is corrupt.
-    pub(crate) fn synced(self, note: &[u8]) -> Option<u32> {
-        let Some(whole) = note.first_chunk::<NOTE>() else { return note.is_empty().then_some(0) };
+    pub(crate) fn decode_checkpoint(self, checkpoint: &[u8]) -> Option<u32> {
+        let Some(whole) = checkpoint.first_chunk::<CHECKPOINT_BYTES>() else {
+            return checkpoint.is_empty().then_some(0);
+        };
         let (of, synced) = (SegmentId(u32_at(whole, 0)), u32_at(whole, 4));
-        (of.note(synced) == note).then_some(if of == self { synced } else { 0 })
+        (of.encode_checkpoint(synced) == checkpoint).then_some(if of == self { synced } else { 0 })
     }
 
     pub(crate) fn next(self) -> SegmentId {
@@ -104,26 +107,26 @@ impl SegmentId {
 
 /// Encodes the start of a new segment: the header and the state of every group. The result's length is the segment's
 /// `base`.
-pub(crate) fn beginning<'a>(
+pub(crate) fn encode_start<'a>(
     identity: Identity,
     segment: SegmentId,
     size: u32,
     previous_end: u32,
     groups: impl Iterator<Item = (GroupId, &'a Marks)>,
 ) -> Vec<u8> {
-    let mut bytes = vec![0; HEAD];
+    let mut bytes = vec![0; HEADER_BYTES];
     for (group, marks) in groups {
         let offset = bytes.len() as u32;
         Record::State(Box::new(*marks)).encode(group, segment, offset, offset, &mut bytes);
     }
-    let head = Head { identity, segment, base: bytes.len() as u32, previous_end, size };
-    bytes[..HEAD].copy_from_slice(&head.encode());
+    let header = SegmentHeader { identity, segment, base: bytes.len() as u32, previous_end, size };
+    bytes[..HEADER_BYTES].copy_from_slice(&header.encode());
     bytes
 }
 
-impl Head {
-    fn encode(&self) -> [u8; HEAD] {
-        let mut bytes = [0; HEAD];
+impl SegmentHeader {
+    fn encode(&self) -> [u8; HEADER_BYTES] {
+        let mut bytes = [0; HEADER_BYTES];
         bytes[..8].copy_from_slice(MAGIC);
         bytes[8..12].copy_from_slice(&VERSION.to_le_bytes());
         bytes[12..16].copy_from_slice(&self.base.to_le_bytes());
@@ -140,31 +143,31 @@ impl Head {
     /// Decodes the header of the file named for `segment`. If `expected` is given, the segment must belong to that
     /// identity.
     pub(crate) fn decode(bytes: &[u8], segment: SegmentId, expected: Option<Identity>) -> Result<Self, LogError> {
-        let rotten = |why: &str| LogError::Rotten { file: segment.path(), offset: 0, why: why.to_string() };
-        let head: &[u8; HEAD] =
-            bytes.first_chunk().ok_or_else(|| rotten("the file is shorter than a segment header"))?;
-        if &head[..8] != MAGIC {
-            return Err(rotten("wrong magic bytes for a log segment"));
+        let corrupt = |why: &str| LogError::Rotten { file: segment.path(), offset: 0, why: why.to_string() };
+        let header: &[u8; HEADER_BYTES] =
+            bytes.first_chunk().ok_or_else(|| corrupt("the file is shorter than a segment header"))?;
+        if &header[..8] != MAGIC {
+            return Err(corrupt("wrong magic bytes for a log segment"));
         }
-        let version = u32_at(head, 8);
+        let version = u32_at(header, 8);
         if version > VERSION {
             return Err(LogError::Newer { file: segment.path(), found: version, known: VERSION });
         }
-        if crc32fast::hash(&head[..60]) != u32_at(head, 60) {
-            return Err(rotten("header checksum mismatch"));
+        if crc32fast::hash(&header[..60]) != u32_at(header, 60) {
+            return Err(corrupt("header checksum mismatch"));
         }
         let mut cluster = [0; 16];
-        cluster.copy_from_slice(&head[16..32]);
+        cluster.copy_from_slice(&header[16..32]);
         let cluster = ClusterId(u128::from_le_bytes(cluster));
-        let identity = Identity { cluster, node: NodeId(u64_at(head, 32)) };
+        let identity = Identity { cluster, node: NodeId(u64_at(header, 32)) };
         if let Some(expected) = expected.filter(|expected| *expected != identity) {
             return Err(LogError::Foreign { file: segment.path(), found: identity, expected });
         }
-        if u64_at(head, 40) != u64::from(segment.0) {
-            return Err(rotten("the header has another segment's number"));
+        if u64_at(header, 40) != u64::from(segment.0) {
+            return Err(corrupt("the header has another segment's number"));
         }
-        let (base, previous_end, size) = (u32_at(head, 12), u32_at(head, 48), u32_at(head, 52));
-        Ok(Head { identity, segment, base, previous_end, size })
+        let (base, previous_end, size) = (u32_at(header, 12), u32_at(header, 48), u32_at(header, 52));
+        Ok(SegmentHeader { identity, segment, base, previous_end, size })
     }
 }
 
@@ -185,24 +188,24 @@ mod tests {
     fn header_round_trips_and_rejects_foreign_newer_or_corrupt_segments() {
         let identity = Identity { cluster: ClusterId(7 << 90), node: NodeId(3) };
         let marks = Marks::default();
-        let bytes = beginning(identity, SegmentId(9), 4096, 1234, [(GroupId(1), &marks)].into_iter());
-        let head = Head::decode(&bytes, SegmentId(9), Some(identity)).unwrap();
+        let bytes = encode_start(identity, SegmentId(9), 4096, 1234, [(GroupId(1), &marks)].into_iter());
+        let header = SegmentHeader::decode(&bytes, SegmentId(9), Some(identity)).unwrap();
         assert_eq!(
-            head,
-            Head { identity, segment: SegmentId(9), base: bytes.len() as u32, previous_end: 1234, size: 4096 }
+            header,
+            SegmentHeader { identity, segment: SegmentId(9), base: bytes.len() as u32, previous_end: 1234, size: 4096 }
         );
-        assert!(matches!(Head::decode(&bytes, SegmentId(8), Some(identity)), Err(LogError::Rotten { .. })));
+        assert!(matches!(SegmentHeader::decode(&bytes, SegmentId(8), Some(identity)), Err(LogError::Rotten { .. })));
         let other = Identity { node: NodeId(4), ..identity };
-        let foreign = Head::decode(&bytes, SegmentId(9), Some(other)).unwrap_err();
+        let foreign = SegmentHeader::decode(&bytes, SegmentId(9), Some(other)).unwrap_err();
         assert!(foreign.to_string().contains("belongs to node 3 of cluster"), "{foreign}");
         let mut newer = bytes.clone();
         newer[8] = 2;
-        let refused = Head::decode(&newer, SegmentId(9), Some(identity)).unwrap_err();
+        let refused = SegmentHeader::decode(&newer, SegmentId(9), Some(identity)).unwrap_err();
         assert!(refused.to_string().contains("format 2"), "{refused}");
-        for bit in 0..HEAD * 8 {
+        for bit in 0..HEADER_BYTES * 8 {
             let mut bytes = bytes.clone();
             bytes[bit / 8] ^= 1 << (bit % 8);
-            assert!(Head::decode(&bytes, SegmentId(9), Some(identity)).is_err(), "bit {bit}");
+            assert!(SegmentHeader::decode(&bytes, SegmentId(9), Some(identity)).is_err(), "bit {bit}");
         }
     }
 }

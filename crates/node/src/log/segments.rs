@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use super::group::Runs;
 use super::record::SegmentId;
 use crate::disk::File;
-use crate::locked;
+use crate::mutex::locked;
 
 /// All segments, by number.
 #[derive(Debug, Default)]
@@ -61,11 +61,11 @@ impl Segments {
         (segments.len() as u64, sum(|segment| segment.size), sum(|segment| segment.live))
     }
 
-    pub(crate) fn need(&self, runs: &Runs) {
+    pub(crate) fn add_live(&self, runs: &Runs) {
         self.change(runs, |live, bytes| live + bytes);
     }
 
-    pub(crate) fn free(&self, runs: &Runs) {
+    pub(crate) fn remove_live(&self, runs: &Runs) {
         self.change(runs, u64::saturating_sub);
     }
 

@@ -3,16 +3,10 @@
 //!
 //! A membership starts with its format version. All numbers are little-endian and of fixed width.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
-use openraft::EmptyNode;
-use quorate_core::NodeId;
 
 use super::types::{Entry, LogId, Membership, Payload, Proposal, SnapshotMeta, StoredMembership, log_id};
 use crate::log;
-
-const MEMBERSHIP_VERSION: u8 = 1;
 
 /// A decoding failure. The field names the value that could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -60,21 +54,7 @@ impl<'a> Reader<'a> {
 
     /// Reads a membership.
     pub fn membership(&mut self) -> Option<Membership> {
-        if self.u8()? != MEMBERSHIP_VERSION {
-            return None;
-        }
-        let mut configs = Vec::new();
-        for _ in 0..self.u32()? {
-            configs.push(self.nodes()?);
-        }
-        let nodes = self.nodes()?;
-        let nodes: std::collections::BTreeMap<_, _> = nodes.into_iter().map(|node| (node, EmptyNode {})).collect();
-        Membership::new(configs, nodes).ok()
-    }
-
-    fn nodes(&mut self) -> Option<BTreeSet<NodeId>> {
-        let count = self.u32()?;
-        (0..count).map(|_| self.u64().map(NodeId)).collect()
+        log::membership::decode(&mut self.0)
     }
 
     /// Reads a membership and the ID of the entry that set it.
@@ -99,18 +79,7 @@ pub fn put_log_id(id: Option<LogId>, into: &mut Vec<u8>) {
 
 /// Appends the encoding of a membership.
 pub fn put_membership(membership: &Membership, into: &mut Vec<u8>) {
-    into.push(MEMBERSHIP_VERSION);
-    let configs = membership.get_joint_config();
-    into.extend_from_slice(&(configs.len() as u32).to_le_bytes());
-    for config in configs {
-        put_nodes(config.iter(), config.len(), into);
-    }
-    put_nodes(membership.nodes().map(|(node, _)| node), membership.nodes().count(), into);
-}
-
-fn put_nodes<'a>(nodes: impl Iterator<Item = &'a NodeId>, count: usize, into: &mut Vec<u8>) {
-    into.extend_from_slice(&(count as u32).to_le_bytes());
-    nodes.for_each(|node| into.extend_from_slice(&node.0.to_le_bytes()));
+    log::membership::encode(membership, into);
 }
 
 /// Appends the encoding of a membership and of the ID of the entry that set it.
@@ -166,6 +135,10 @@ pub fn from_entry_id(id: log::EntryId) -> LogId {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
+    use quorate_core::NodeId;
+
     use super::*;
 
     #[test]

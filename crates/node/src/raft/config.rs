@@ -32,7 +32,7 @@ pub fn config(cluster: &str, settings: &RaftSettings) -> Result<Arc<Config>, Str
         // resend those entries in this term, nor any later ones.
         allow_log_reversion: Some(true),
         quorum_loss_probe_interval: Some(2 * max),
-        install_snapshot_timeout: millis(caps::SNAPSHOT_TRANSFER),
+        install_snapshot_timeout: millis(caps::SNAPSHOT_TRANSFER_TIMEOUT),
         max_payload_entries: caps::APPEND_ENTRIES,
         // `Group::run_compaction` triggers snapshots instead, based on the log's size.
         snapshot_policy: SnapshotPolicy::Never,
@@ -40,7 +40,7 @@ pub fn config(cluster: &str, settings: &RaftSettings) -> Result<Arc<Config>, Str
         replication_lag_threshold: u64::MAX,
         // `Group::run_compaction` also purges the log, after each snapshot.
         max_in_snapshot_log_to_keep: u64::MAX,
-        purge_batch_size: caps::PURGE_BATCH,
+        purge_batch_size: caps::PURGE_BATCH_ENTRIES,
         ..Config::default()
     };
     if quorate_core::planted!(LeaderRestored) {

@@ -16,12 +16,10 @@ use tokio::sync::watch;
 
 use super::applied::Applied;
 use super::codec::{Reader, put_snapshot_meta};
-use super::current_snapshot;
+use super::snapshots::{SnapshotFiles, SnapshotHandle, current_snapshot};
 use super::types::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::control::parts::Parts;
-use crate::control::{ControlCommand, ControlState, ControlStore};
-use crate::node::CONTROL_DIR;
-use crate::snapshot_files::{SnapshotFiles, SnapshotHandle};
+use crate::control::{CONTROL_DIR, ControlCommand, ControlState, ControlStore};
 
 /// The name of the control store part that records the last applied entry and the membership.
 const COVERED: &str = "covered";
@@ -36,7 +34,7 @@ pub struct ControlMachine {
     stored: Parts,
     files: SnapshotFiles,
     /// The newest control command version that this program supports.
-    known: u32,
+    max_version: u32,
 }
 
 impl ControlMachine {
@@ -47,10 +45,10 @@ impl ControlMachine {
     ///
     /// Fails if the disk fails, the stored data cannot be decoded, or the store and the snapshot files belong to
     /// different clusters.
-    pub async fn open(store: Arc<dyn ControlStore>, files: SnapshotFiles, known: u32) -> io::Result<Self> {
+    pub async fn open(store: Arc<dyn ControlStore>, files: SnapshotFiles, max_version: u32) -> io::Result<Self> {
         let stored = store.load().await.map_err(io::Error::other)?;
-        let (mut state, mut covered) = from_parts(&stored, known)?;
-        if state.is_born() && state.cluster() != files.cluster() {
+        let (mut state, mut covered) = from_parts(&stored, max_version)?;
+        if state.is_initialized() && state.cluster() != files.cluster() {
             let problem = format!(
                 "the control store belongs to cluster {}, but this node belongs to cluster {}; remove the directory \
                  {CONTROL_DIR:?} from the data directory, and the node will rebuild it from its log and the other nodes",
@@ -60,10 +58,10 @@ impl ControlMachine {
             return Err(io::Error::new(io::ErrorKind::InvalidData, problem));
         }
         if let Some(handle) = files.latest().await?.filter(|handle| handle.meta().last_log_id > covered.last_log_id) {
-            (state, covered) = (restore(&handle, known).await?, handle.meta().clone());
+            (state, covered) = (restore(&handle, max_version).await?, handle.meta().clone());
         }
         let (state, _) = watch::channel(Arc::new(state));
-        Ok(ControlMachine { state, covered, store, stored, files, known })
+        Ok(ControlMachine { state, covered, store, stored, files, max_version })
     }
 
     /// Returns the ID of the last applied entry.
@@ -95,12 +93,12 @@ impl ControlMachine {
     }
 }
 
-fn from_parts(parts: &Parts, known: u32) -> io::Result<(ControlState, SnapshotMeta)> {
+fn from_parts(parts: &Parts, max_version: u32) -> io::Result<(ControlState, SnapshotMeta)> {
     let invalid = |what: String| io::Error::new(io::ErrorKind::InvalidData, format!("invalid control store: {what}"));
     let Some(covered) = parts.get(COVERED) else { return Ok((ControlState::default(), SnapshotMeta::default())) };
     let covered = Reader(covered).snapshot_meta();
     let covered = covered.ok_or_else(|| invalid("cannot decode the last applied log ID".to_owned()))?;
-    Ok((ControlState::from_parts(parts, known).map_err(invalid)?, covered))
+    Ok((ControlState::from_parts(parts, max_version).map_err(invalid)?, covered))
 }
 
 fn to_parts(state: &ControlState, covered: &SnapshotMeta) -> Parts {
@@ -111,11 +109,11 @@ fn to_parts(state: &ControlState, covered: &SnapshotMeta) -> Parts {
     parts
 }
 
-async fn restore(handle: &SnapshotHandle, known: u32) -> io::Result<ControlState> {
+async fn restore(handle: &SnapshotHandle, max_version: u32) -> io::Result<ControlState> {
     let read = move |reader: &mut dyn Read| {
         let mut bytes = Vec::new();
         reader.read_to_end(&mut bytes)?;
-        ControlState::decode(&bytes, known).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+        ControlState::decode(&bytes, max_version).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
     };
     handle.read(read).await
 }
@@ -138,7 +136,7 @@ impl RaftStateMachine<TypeConfig> for ControlMachine {
             let answer = match entry.payload {
                 EntryPayload::Blank => Applied::None,
                 EntryPayload::Normal(proposal) => {
-                    let command = ControlCommand::decode(&proposal.0, self.known);
+                    let command = ControlCommand::decode(&proposal.0, self.max_version);
                     let command = command.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
                     Applied::Control(state.apply(command))
                 }
@@ -165,14 +163,14 @@ impl RaftStateMachine<TypeConfig> for ControlMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotHandle) -> Result<(), io::Error> {
-        let state = restore(&snapshot, self.known).await?;
+        let state = restore(&snapshot, self.max_version).await?;
         self.covered = meta.clone();
         self.commit(state).await
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<SnapshotHandle>>, io::Error> {
         let files = self.files.clone();
-        current_snapshot::of(self, files).await
+        current_snapshot(self, files).await
     }
 }
 
@@ -189,7 +187,7 @@ impl RaftSnapshotBuilder<TypeConfig> for ControlSnapshot {
 
     async fn build_snapshot(&mut self) -> Result<Snapshot<SnapshotHandle>, io::Error> {
         let bytes = self.state.encode();
-        let handle = self.files.create_once_it_fits(self.meta.clone(), move |to| to.write_all(&bytes)).await?;
+        let handle = self.files.create_when_space_allows(self.meta.clone(), move |to| to.write_all(&bytes)).await?;
         Ok(Snapshot { meta: self.meta.clone(), snapshot: handle })
     }
 }

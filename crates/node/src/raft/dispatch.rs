@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::io;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
@@ -14,17 +15,42 @@ use openraft::storage::RaftStateMachine;
 use quorate_core::{GroupId, Index};
 use quorate_proto::v1::peer_request::Kind;
 
-use super::group::Group;
+use super::group::{Diverged, Group};
 use super::messages::{Appended, Message, MessageError};
 use super::types::{Snapshot, SnapshotMeta, TypeConfig, Vote};
-use crate::snapshot_files::SnapshotHandle;
+use crate::raft::snapshots::SnapshotHandle;
 use crate::transport::{Call, Handler, SnapshotOut};
 
-type Answer = BoxFuture<'static, Result<Bytes, String>>;
+type ResponseFuture = BoxFuture<'static, Result<Bytes, String>>;
 
 /// The handler of requests addressed to the node rather than to one of its groups. It accepts the request
 /// synchronously; the returned future only waits for the response.
-pub type NodeCalls = Box<dyn Fn(Kind, Bytes) -> Answer + Send + Sync>;
+pub type NodeCalls = Box<dyn Fn(Kind, Bytes) -> ResponseFuture + Send + Sync>;
+
+/// The reason why a peer's request failed. The peer receives its text.
+#[derive(Debug, thiserror::Error)]
+enum DispatchError {
+    #[error("this node has no replica of group {0}")]
+    NoReplica(GroupId),
+    #[error("this release does not support the request's kind")]
+    UnknownKind,
+    #[error("this node has just started and does not grant votes yet")]
+    WithholdingVotes,
+    #[error(transparent)]
+    Message(#[from] MessageError),
+    #[error(transparent)]
+    Diverged(#[from] Diverged),
+    #[error(transparent)]
+    Snapshot(#[from] io::Error),
+    #[error(transparent)]
+    Raft(Box<dyn std::error::Error + Send + Sync>),
+}
+
+impl DispatchError {
+    fn raft(error: impl std::error::Error + Send + Sync + 'static) -> Self {
+        DispatchError::Raft(Box::new(error))
+    }
+}
 
 /// Routes incoming peer requests to this node's groups.
 pub struct Dispatch {
@@ -63,7 +89,7 @@ impl Dispatch {
 }
 
 impl Handler for Dispatch {
-    fn handle(&self, call: Call) -> Answer {
+    fn handle(&self, call: Call) -> ResponseFuture {
         match call.kind {
             Kind::Append | Kind::Vote | Kind::PreVote | Kind::TransferLeader => match self.group(call.group) {
                 Some(group) => group.handle(call.kind, call.body),
@@ -80,7 +106,7 @@ impl Handler for Dispatch {
         }
     }
 
-    fn install(&self, snapshot: SnapshotOut) -> Answer {
+    fn install(&self, snapshot: SnapshotOut) -> ResponseFuture {
         match self.group(snapshot.group) {
             Some(group) => group.install(snapshot),
             None => failed(DispatchError::NoReplica(snapshot.group)),
@@ -95,14 +121,10 @@ impl Handler for Dispatch {
     }
 }
 
-fn failed(problem: String) -> Answer {
-    ready(Err(problem)).boxed()
-}
-
 /// The requests that a group serves, as an object-safe trait that hides the type of its state machine.
 trait GroupCalls: Send + Sync {
-    fn handle(self: Arc<Self>, kind: Kind, body: Bytes) -> Answer;
-    fn install(self: Arc<Self>, snapshot: SnapshotOut) -> Answer;
+    fn handle(self: Arc<Self>, kind: Kind, body: Bytes) -> ResponseFuture;
+    fn install(self: Arc<Self>, snapshot: SnapshotOut) -> ResponseFuture;
     fn snapshot(self: Arc<Self>, at_least: Index) -> BoxFuture<'static, Result<Option<SnapshotOut>, String>>;
 }
 
@@ -110,73 +132,81 @@ impl<M> GroupCalls for Group<M>
 where
     M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotHandle>,
 {
-    fn handle(self: Arc<Self>, kind: Kind, body: Bytes) -> Answer {
+    fn handle(self: Arc<Self>, kind: Kind, body: Bytes) -> ResponseFuture {
         match kind {
             // A leader may still rely on a lease that this node granted before it restarted.
-            Kind::Vote | Kind::PreVote if self.is_silent() => {
-                failed("this node has just started, and grants no vote yet".to_owned())
-            }
-            Kind::Append => started(async move {
-                let request = read::<AppendEntriesRequest<TypeConfig>>(body)?;
+            Kind::Vote | Kind::PreVote if self.is_withholding_votes() => failed(DispatchError::WithholdingVotes),
+            Kind::Append => start_now(async move {
+                let request = AppendEntriesRequest::<TypeConfig>::decode(body)?;
                 let entries = request.entries.iter().map(|entry| entry.log_id);
-                self.agrees(&request.vote, request.prev_log_id.into_iter().chain(entries))?;
-                let response = self.raft().append_entries(request).await.map_err(words)?;
-                Ok(Appended { response, patience: Some(self.patience()) }.encode())
+                self.check_consistency(&request.vote, request.prev_log_id.into_iter().chain(entries))?;
+                let response = self.raft().append_entries(request).await.map_err(DispatchError::raft)?;
+                Ok(Appended { response, patience: Some(self.vote_timeout()) })
             }),
-            Kind::Vote => {
-                answer(async move { self.raft().vote(read::<VoteRequest<TypeConfig>>(body)?).await.map_err(words) })
-            }
-            Kind::PreVote => {
-                answer(async move { self.raft().pre_vote(read::<VoteRequest<TypeConfig>>(body)?).await.map_err(words) })
-            }
-            _ => answer(async move {
-                let request = read::<TransferLeaderRequest<TypeConfig>>(body)?;
-                self.raft().handle_transfer_leader(request).await.map(|taken| taken.is_ok()).map_err(words)
+            Kind::Vote => respond(async move {
+                self.raft().vote(VoteRequest::<TypeConfig>::decode(body)?).await.map_err(DispatchError::raft)
+            }),
+            Kind::PreVote => respond(async move {
+                self.raft().pre_vote(VoteRequest::<TypeConfig>::decode(body)?).await.map_err(DispatchError::raft)
+            }),
+            _ => respond(async move {
+                let request = TransferLeaderRequest::<TypeConfig>::decode(body)?;
+                self.raft()
+                    .handle_transfer_leader(request)
+                    .await
+                    .map(|taken| taken.is_ok())
+                    .map_err(DispatchError::raft)
             }),
         }
     }
 
-    fn install(self: Arc<Self>, snapshot: SnapshotOut) -> Answer {
-        answer(async move {
-            let (vote, meta) = (read::<Vote>(snapshot.vote)?, read::<SnapshotMeta>(snapshot.meta)?);
-            self.agrees(&vote, meta.last_log_id)?;
-            let handle = self.files().receive(meta.clone(), snapshot.length, snapshot.blocks).await.map_err(words)?;
-            self.raft().install_full_snapshot(vote, Snapshot { meta, snapshot: handle }).await.map_err(words)
+    fn install(self: Arc<Self>, snapshot: SnapshotOut) -> ResponseFuture {
+        respond(async move {
+            let (vote, meta) = (Vote::decode(snapshot.vote)?, SnapshotMeta::decode(snapshot.meta)?);
+            self.check_consistency(&vote, meta.last_log_id)?;
+            let handle = self.files().receive(meta.clone(), snapshot.length, snapshot.blocks).await?;
+            self.raft()
+                .install_full_snapshot(vote, Snapshot { meta, snapshot: handle })
+                .await
+                .map_err(DispatchError::raft)
         })
     }
 
     fn snapshot(self: Arc<Self>, at_least: Index) -> BoxFuture<'static, Result<Option<SnapshotOut>, String>> {
-        async move {
+        into_response(async move {
             let covers = |handle: &SnapshotHandle| handle.meta().last_log_id.is_some_and(|id| id.index() >= at_least.0);
-            let Some(handle) = self.files().latest().await.map_err(words)?.filter(covers) else {
-                self.raft().trigger().snapshot().await.map_err(words)?;
+            let Some(handle) = self.files().latest().await?.filter(covers) else {
+                self.raft().trigger().snapshot().await.map_err(DispatchError::raft)?;
                 return Ok(None);
             };
             let meta = handle.meta().encode();
             let (length, blocks) = (handle.len(), handle.blocks());
             Ok(Some(SnapshotOut { group: self.id(), vote: Bytes::new(), meta, length, blocks }))
-        }
-        .boxed()
+        })
     }
 }
 
-fn answer<A: Message>(work: impl Future<Output = Result<A, String>> + Send + 'static) -> Answer {
-    async move { work.await.map(|answer| answer.encode()) }.boxed()
+fn failed<T: Send + 'static>(error: DispatchError) -> BoxFuture<'static, Result<T, String>> {
+    into_response(ready(Err(error)))
 }
 
-/// Polls `work` once immediately, so that requests reach Raft in the order of the calls.
-fn started(work: impl Future<Output = Result<Bytes, String>> + Send + 'static) -> Answer {
-    let mut work = work.boxed();
-    match (&mut work).now_or_never() {
-        Some(done) => ready(done).boxed(),
-        None => work,
+/// Boxes `work` and converts its error to the text that [`Handler`] returns.
+fn into_response<T>(
+    work: impl Future<Output = Result<T, DispatchError>> + Send + 'static,
+) -> BoxFuture<'static, Result<T, String>> {
+    async move { work.await.map_err(|error| error.to_string()) }.boxed()
+}
+
+/// Encodes the result of `work` as the response.
+fn respond<R: Message>(work: impl Future<Output = Result<R, DispatchError>> + Send + 'static) -> ResponseFuture {
+    into_response(async move { work.await.map(|response| response.encode()) })
+}
+
+/// Like [`respond`], but polls `work` once immediately, so that requests reach Raft in the order of the calls.
+fn start_now<R: Message>(work: impl Future<Output = Result<R, DispatchError>> + Send + 'static) -> ResponseFuture {
+    let mut response = respond(work);
+    match (&mut response).now_or_never() {
+        Some(result) => ready(result).boxed(),
+        None => response,
     }
-}
-
-fn read<T: Message>(bytes: Bytes) -> Result<T, String> {
-    T::decode(bytes).map_err(|error: MessageError| error.to_string())
-}
-
-fn words(error: impl std::fmt::Display) -> String {
-    error.to_string()
 }

@@ -7,7 +7,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
-use quorate_core::{NodeId, Span};
+use quorate_core::{Micros, NodeId};
 
 use super::codec;
 use super::types::{Entry, LogId, Payload, SnapshotMeta, TypeConfig, Vote, log_id};
@@ -269,7 +269,7 @@ pub struct Appended {
     pub response: AppendEntriesResponse<TypeConfig>,
     /// The follower's vote timeout: how long it refuses votes after hearing from a leader. `None` if the follower runs
     /// an older release that does not report it.
-    pub patience: Option<Span>,
+    pub patience: Option<Micros>,
 }
 
 impl Message for Appended {
@@ -283,7 +283,7 @@ impl Message for Appended {
     fn read(from: &mut Bytes) -> Read<Self> {
         let response = AppendEntriesResponse::read(from)?;
         let patience = u64::read(from).ok().and_then(|micros| i64::try_from(micros).ok());
-        Ok(Appended { response, patience: patience.map(Span) })
+        Ok(Appended { response, patience: patience.map(Micros) })
     }
 }
 
@@ -380,7 +380,7 @@ mod tests {
         let response = AppendEntriesResponse::<TypeConfig>::PartialSuccess(Some(log_id(3, 7)));
         let before = Appended::decode(response.encode());
         assert_eq!(before, Ok(Appended { response: response.clone(), patience: None }));
-        let appended = Appended { response: response.clone(), patience: Some(Span(700_000)) };
+        let appended = Appended { response: response.clone(), patience: Some(Micros(700_000)) };
         assert_eq!(Appended::decode(appended.encode()), Ok(appended.clone()));
         assert_eq!(
             AppendEntriesResponse::<TypeConfig>::decode(appended.encode()),

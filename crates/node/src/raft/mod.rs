@@ -5,15 +5,15 @@ pub mod applied;
 pub mod codec;
 pub mod config;
 pub mod control_machine;
-mod current_snapshot;
 pub mod dispatch;
 pub mod group;
-pub mod lease;
+pub mod leader_lease;
 pub mod log_storage;
 pub mod messages;
 pub mod network;
 pub mod runtime;
 pub mod shard_machine;
+pub mod snapshots;
 pub mod types;
 
 pub use applied::Applied;
@@ -22,3 +22,10 @@ pub use dispatch::Dispatch;
 pub use group::{Group, GroupStatus, Leadership, ProposeError};
 pub use shard_machine::{ShardMachine, SharedShard};
 pub use types::{Entry, Membership, Payload, Proposal, SnapshotMeta, StoredMembership, TypeConfig, Vote, log_id};
+
+// Names from release 0.1.0.
+#[doc(hidden)]
+pub mod lease {
+    #[deprecated(note = "renamed to `leader_lease::LeaderLease`")]
+    pub use super::leader_lease::LeaderLease as Lease;
+}

@@ -33,22 +33,22 @@ pub fn seed_thread(seed: Option<u64>) {
 type Instant = <TokioRuntime as AsyncRuntime>::Instant;
 
 /// The origin and the interval of the common tick on which this process's Raft timers fire.
-static BEAT: OnceLock<(Instant, Duration)> = OnceLock::new();
+static TICK: OnceLock<(Instant, Duration)> = OnceLock::new();
 
-/// Delays openraft's timers in this process to the next multiple of `interval`, counted from this call. Only the first
+/// Delays openraft's timers in this process to the next multiple of `tick`, counted from this call. Only the first
 /// call has an effect. Simulations must not call it, because they should see timers fire in any order.
-pub fn wake_together(beat: Duration) {
-    let _first = BEAT.get_or_init(|| (Instant::now(), beat));
+pub fn align_timers(tick: Duration) {
+    let _first = TICK.get_or_init(|| (Instant::now(), tick));
 }
 
 /// Rounds `at` up to the next tick. Returns `at` unchanged if it is in the past or imminent.
-fn on_the_beat(at: Instant, now: Instant, (began, beat): (Instant, Duration)) -> Instant {
-    if at < now + caps::OFF_BEAT {
+fn round_up_to_tick(at: Instant, now: Instant, (origin, tick): (Instant, Duration)) -> Instant {
+    if at < now + caps::TIMER_ALIGNMENT_THRESHOLD {
         return at;
     }
-    let beat = beat.as_nanos().max(1);
-    let until = (at - began).as_nanos().div_ceil(beat) * beat;
-    began + Duration::from_nanos(u64::try_from(until).unwrap_or(u64::MAX))
+    let tick = tick.as_nanos().max(1);
+    let until = (at - origin).as_nanos().div_ceil(tick) * tick;
+    origin + Duration::from_nanos(u64::try_from(until).unwrap_or(u64::MAX))
 }
 
 /// Tokio, wrapped as openraft's async runtime.
@@ -116,7 +116,7 @@ impl AsyncRuntime for Runtime {
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-        TokioRuntime::sleep_until(BEAT.get().map_or(deadline, |beat| on_the_beat(deadline, Instant::now(), *beat)))
+        TokioRuntime::sleep_until(TICK.get().map_or(deadline, |tick| round_up_to_tick(deadline, Instant::now(), *tick)))
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
@@ -155,28 +155,33 @@ impl AsyncRuntime for Runtime {
     }
 }
 
+// Names from release 0.1.0.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `align_timers`")]
+pub use self::align_timers as wake_together;
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn deadlines_round_up_to_the_next_tick() {
-        let began = Instant::now();
-        let at = |millis| began + Duration::from_millis(millis);
-        let beat = (began, Duration::from_millis(20));
-        for (asked, comes) in [(0, 0), (1, 20), (19, 20), (20, 20), (21, 40), (3_600_000_001, 3_600_000_020)] {
-            assert_eq!(on_the_beat(at(asked), began, beat), at(comes), "{asked} ms");
+        let origin = Instant::now();
+        let at = |millis| origin + Duration::from_millis(millis);
+        let tick = (origin, Duration::from_millis(20));
+        for (asked, expected) in [(0, 0), (1, 20), (19, 20), (20, 20), (21, 40), (3_600_000_001, 3_600_000_020)] {
+            assert_eq!(round_up_to_tick(at(asked), origin, tick), at(expected), "{asked} ms");
         }
-        let past = began - Duration::from_millis(5);
-        assert_eq!(on_the_beat(past, began, beat), past, "a past deadline is not delayed");
+        let past = origin - Duration::from_millis(5);
+        assert_eq!(round_up_to_tick(past, origin, tick), past, "a past deadline is not delayed");
     }
 
     #[test]
     fn imminent_deadline_is_not_delayed_to_the_next_tick() {
-        let began = Instant::now();
-        let now = began + Duration::from_millis(3);
+        let origin = Instant::now();
+        let now = origin + Duration::from_millis(3);
         let soon = now + Duration::from_micros(1);
-        assert_eq!(on_the_beat(soon, now, (began, Duration::from_millis(20))), soon);
+        assert_eq!(round_up_to_tick(soon, now, (origin, Duration::from_millis(20))), soon);
     }
 
     #[test]

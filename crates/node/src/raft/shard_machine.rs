@@ -19,16 +19,15 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
-use quorate_core::{Batch, Image, Index, Shard, ShardId, Term};
+use quorate_core::{Batch, CapturedState, Index, Shard, ShardId, Term};
 use tokio::time::Instant;
 
 use super::applied::Applied;
-use super::current_snapshot;
+use super::snapshots::{SnapshotFiles, SnapshotHandle, current_snapshot};
 use super::types::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::caps;
-use crate::locked;
-use crate::metrics::Tally;
-use crate::snapshot_files::{SnapshotFiles, SnapshotHandle};
+use crate::metrics::ShardMetrics;
+use crate::mutex::locked;
 
 /// A shard's state behind a lock that is only held briefly. Clones share the same state.
 #[derive(Clone, Debug)]
@@ -77,7 +76,7 @@ pub struct ShardMachine {
     shard: SharedShard,
     files: SnapshotFiles,
     covered: SnapshotMeta,
-    tally: Arc<Tally>,
+    metrics: Arc<ShardMetrics>,
     #[cfg(feature = "planted")]
     opened: Instant,
 }
@@ -91,9 +90,9 @@ impl ShardMachine {
     /// Fails if the disk fails, or if the snapshot belongs to another shard.
     pub async fn open(
         id: ShardId,
-        arc: quorate_core::Arc,
+        arc: quorate_core::HashRange,
         files: SnapshotFiles,
-        tally: Arc<Tally>,
+        metrics: Arc<ShardMetrics>,
     ) -> io::Result<Self> {
         let (shard, covered) = match files.latest().await? {
             None => (Shard::new(id, arc), SnapshotMeta::default()),
@@ -109,7 +108,7 @@ impl ShardMachine {
             shard: SharedShard::new(shard, covered.last_log_id),
             files,
             covered,
-            tally,
+            metrics,
             #[cfg(feature = "planted")]
             opened: Instant::now(),
         })
@@ -134,7 +133,7 @@ impl ShardMachine {
     }
 
     /// Advances the applied index past an entry that does not affect the shard.
-    fn pass(&self, id: LogId) -> Applied {
+    fn skip_entry(&self, id: LogId) -> Applied {
         self.shard.lock().applied = Index(id.index());
         Applied::None
     }
@@ -153,7 +152,7 @@ impl ShardMachine {
         if want_answers {
             let in_force = Arc::clone(state.policies());
             drop(state);
-            self.tally.count_applied(index, &batch, &applied, &in_force);
+            self.metrics.count_applied(index, &batch, &applied, &in_force);
         }
         Ok(applied)
     }
@@ -181,13 +180,13 @@ impl RaftStateMachine<TypeConfig> for ShardMachine {
         while let Some(entry) = entries.next().await {
             let (entry, responder) = entry?;
             let answer = match entry.payload {
-                EntryPayload::Blank => self.pass(entry.log_id),
+                EntryPayload::Blank => self.skip_entry(entry.log_id),
                 EntryPayload::Normal(proposal) => {
                     Applied::Shard(self.apply_batch(entry.log_id, &proposal.0, responder.is_some())?)
                 }
                 EntryPayload::Membership(membership) => {
                     self.covered.last_membership = StoredMembership::new(Some(entry.log_id), membership);
-                    self.pass(entry.log_id)
+                    self.skip_entry(entry.log_id)
                 }
             };
             self.covered.last_log_id = Some(entry.log_id);
@@ -195,7 +194,7 @@ impl RaftStateMachine<TypeConfig> for ShardMachine {
                 responder.send(answer);
             }
             run += 1;
-            if run % caps::APPLY_RUN == 0 {
+            if run % caps::APPLY_YIELD_ENTRIES == 0 {
                 tokio::task::yield_now().await;
             }
         }
@@ -211,7 +210,7 @@ impl RaftStateMachine<TypeConfig> for ShardMachine {
             image: Some(self.shard.lock().capture()),
             meta: self.covered.clone(),
             files: self.files.clone(),
-            tally: Arc::clone(&self.tally),
+            metrics: Arc::clone(&self.metrics),
         }
     }
 
@@ -236,17 +235,17 @@ impl RaftStateMachine<TypeConfig> for ShardMachine {
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<SnapshotHandle>>, io::Error> {
         let files = self.files.clone();
-        current_snapshot::of(self, files).await
+        current_snapshot(self, files).await
     }
 }
 
 /// A captured shard state that can be written as a snapshot.
 #[derive(Debug)]
 pub struct ShardSnapshot {
-    image: Option<Image>,
+    image: Option<CapturedState>,
     meta: SnapshotMeta,
     files: SnapshotFiles,
-    tally: Arc<Tally>,
+    metrics: Arc<ShardMetrics>,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for ShardSnapshot {
@@ -255,8 +254,8 @@ impl RaftSnapshotBuilder<TypeConfig> for ShardSnapshot {
     async fn build_snapshot(&mut self) -> Result<Snapshot<SnapshotHandle>, io::Error> {
         let image = self.image.take().ok_or_else(|| io::Error::other("this snapshot builder has already been used"))?;
         let began = Instant::now();
-        let handle = self.files.create_once_it_fits(self.meta.clone(), move |to| image.write(to)).await?;
-        self.tally.snapshots.add(began.elapsed());
+        let handle = self.files.create_when_space_allows(self.meta.clone(), move |to| image.write(to)).await?;
+        self.metrics.snapshots.add(began.elapsed());
         Ok(Snapshot { meta: self.meta.clone(), snapshot: handle })
     }
 }

@@ -1,4 +1,9 @@
+//! Tests that the in-memory disk injects each fault as documented.
+
+use std::time::Duration;
+
 use super::*;
+use crate::disk::Space;
 
 /// Writes `d/f` with a synced prefix and an unsynced tail, and creates `d/g` without syncing its directory.
 async fn write_two(disk: &Disk) {
@@ -130,14 +135,17 @@ async fn last_write_offset_tracks_the_last_nonzero_write() {
     let memory = MemoryDisk::new(1);
     let disk = memory.mount().unwrap();
     write_two(&disk).await;
-    assert_eq!(memory.newest("d/f"), 6);
+    assert_eq!(memory.last_write_offset("d/f"), 6);
     let file = disk.run(|files| files.open("d/f")).await.unwrap();
     file.write_at(2, &[0; 4]).unwrap();
-    assert_eq!(memory.newest("d/f"), 6, "a write of only zeros is ignored");
+    assert_eq!(memory.last_write_offset("d/f"), 6, "a write of only zeros is ignored");
     file.write_at(2, b"last").unwrap();
-    assert_eq!((memory.newest("d/f"), memory.fork(2).newest("d/f"), memory.newest("none")), (2, 2, 0));
+    assert_eq!(
+        (memory.last_write_offset("d/f"), memory.fork(2).last_write_offset("d/f"), memory.last_write_offset("none")),
+        (2, 2, 0)
+    );
     memory.crash();
-    assert_eq!(memory.newest("d/f"), 0, "the crash may have lost the last write");
+    assert_eq!(memory.last_write_offset("d/f"), 0, "the crash may have lost the last write");
 }
 
 #[tokio::test(start_paused = true)]

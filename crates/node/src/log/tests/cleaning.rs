@@ -5,7 +5,7 @@ use futures::future::join_all;
 use super::*;
 
 /// Sleeps long enough for the writer to finish its idle work.
-async fn settle() {
+async fn wait_until_idle() {
     tokio::time::sleep(Duration::from_secs(5)).await;
 }
 
@@ -19,7 +19,7 @@ async fn purging_frees_disk_space() {
     assert!(log.usage().segments > 20);
     group.save_committed(EntryId::new(1, 499)).unwrap();
     group.purge(EntryId::new(1, 480)).unwrap();
-    settle().await;
+    wait_until_idle().await;
     let usage = log.usage();
     assert!(usage.segments <= 3, "{usage:?}");
     assert!(memory.paths().len() <= 4, "{:?}", memory.paths());
@@ -31,7 +31,7 @@ async fn purging_frees_disk_space() {
     assert_eq!(contents(&log).await, before);
     // Purge every entry, up to an index beyond the last one.
     log.group(GROUP).purge(EntryId::new(2, 1000)).unwrap();
-    settle().await;
+    wait_until_idle().await;
     append(&log.group(GROUP), vec![entry(2, 1001, 5)]).await.unwrap();
     assert_eq!(all(&log.group(GROUP)).await, [entry(2, 1001, 5)]);
     memory.crash();
@@ -51,7 +51,7 @@ async fn quiet_group_does_not_pin_old_segments() {
         append(&busy, (from..from + 20).map(|index| entry(1, index, 60)).collect()).await.unwrap();
         busy.purge(EntryId::new(1, from + 10)).unwrap();
     }
-    settle().await;
+    wait_until_idle().await;
     let usage = log.usage();
     assert!(usage.segments <= 8, "{usage:?}");
     let expected: Vec<Entry> = (0..10).map(|index| entry(7, index, 20)).collect();
@@ -76,7 +76,7 @@ async fn single_segment_log_continues_in_a_smaller_segment_on_a_full_disk() {
     for index in 1..200 {
         let appended = tokio::time::timeout(Duration::from_secs(60), append(&group, vec![entry(1, index, 500)])).await;
         assert!(matches!(appended, Ok(Ok(()))), "{index}: {appended:?}");
-        if group.is_in_the_way() {
+        if group.blocks_reclamation() {
             group.purge(EntryId::new(1, index)).unwrap();
         }
     }
@@ -91,7 +91,7 @@ async fn purge_frees_space_while_the_writer_waits_for_it() {
     let used = memory.used();
     memory.set_faults(Faults { capacity: Some(used), ..Faults::default() });
     let mut index = 200;
-    let waits = loop {
+    let pending = loop {
         let mut next = Box::pin(append(&group, vec![entry(1, index, 60)]));
         match tokio::time::timeout(Duration::from_secs(60), &mut next).await {
             Ok(done) => done.unwrap(),
@@ -99,13 +99,13 @@ async fn purge_frees_space_while_the_writer_waits_for_it() {
         }
         index += 1;
     };
-    assert!(group.is_in_the_way() && !log.group(GroupId(2)).is_in_the_way());
+    assert!(group.blocks_reclamation() && !log.group(GroupId(2)).blocks_reclamation());
     group.purge(EntryId::new(1, 180)).unwrap();
-    tokio::time::timeout(Duration::from_secs(60), waits)
+    tokio::time::timeout(Duration::from_secs(60), pending)
         .await
         .expect("the purge freed enough space for the append")
         .unwrap();
-    assert!(!group.is_in_the_way());
+    assert!(!group.blocks_reclamation());
     let expected: Vec<Entry> = (181..=index).map(|index| entry(1, index, 60)).collect();
     assert_eq!(all(&group).await, expected);
     drop((log, group));
@@ -116,8 +116,8 @@ async fn purge_frees_space_while_the_writer_waits_for_it() {
 #[tokio::test(start_paused = true)]
 async fn writer_resumes_after_a_purge_wherever_it_stalled() {
     // Each iteration writes further into the last segment that fits on the disk, and finally past its end.
-    for more in 0..50 {
-        let memory = MemoryDisk::new(more);
+    for extra in 0..50 {
+        let memory = MemoryDisk::new(extra);
         let log = open(&memory).await.unwrap();
         memory.set_faults(Faults { capacity: Some(4 * 2048 + 100), ..Faults::default() });
         let (quiet, busy) = ([2, 3].map(|id| log.group(GroupId(id))), log.group(GROUP));
@@ -125,26 +125,26 @@ async fn writer_resumes_after_a_purge_wherever_it_stalled() {
             append(group, (0..3).map(|index| entry(1, index, 20)).collect()).await.unwrap();
         }
         append(&busy, (0..46).map(|index| entry(1, index, 60)).collect()).await.unwrap();
-        for index in 46..46 + more {
+        for index in 46..46 + extra {
             busy.append(vec![entry(1, index, 4)], Box::new(|result| result.unwrap())).await.unwrap();
         }
-        settle().await;
+        wait_until_idle().await;
         busy.purge(EntryId::new(1, 45)).unwrap();
         // The writer rewrites the quiet groups' entries from the oldest segment, as far as space allows.
-        settle().await;
+        wait_until_idle().await;
         quiet.iter().for_each(|group| group.purge(EntryId::new(1, 2)).unwrap());
         let written = tokio::time::timeout(Duration::from_secs(60), busy.flush()).await;
-        written.unwrap_or_else(|_| panic!("the writer is stuck with {more} extra entries")).unwrap();
+        written.unwrap_or_else(|_| panic!("the writer is stuck with {extra} extra entries")).unwrap();
         let before = contents(&log).await;
         drop((log, quiet, busy));
         memory.crash();
-        assert_eq!(contents(&open(&memory).await.unwrap()).await, before, "{more} extra entries");
+        assert_eq!(contents(&open(&memory).await.unwrap()).await, before, "{extra} extra entries");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn full_log_can_reclaim_space_repeatedly() {
-    for takes_back in [false, true] {
+    for truncates in [false, true] {
         let (memory, segment_bytes) = (MemoryDisk::new(1), 32 << 10);
         let settings = LogSettings { segment_bytes, ..small() };
         let log = Log::open(memory.mount().unwrap(), identity(), settings).await.unwrap();
@@ -156,11 +156,11 @@ async fn full_log_can_reclaim_space_repeatedly() {
             append_all(next).await.into_iter().for_each(Result::unwrap);
             next += 1;
         }
-        settle().await;
+        wait_until_idle().await;
         // Leave less free space than one segment needs.
         let capacity = memory.used() + 30_000;
         memory.alter_faults(|faults| faults.capacity = Some(capacity));
-        let mut waits = loop {
+        let mut pending = loop {
             let mut appended = Box::pin(append_all(next));
             match tokio::time::timeout(Duration::from_secs(60), &mut appended).await {
                 Ok(done) => done.into_iter().for_each(Result::unwrap),
@@ -171,26 +171,26 @@ async fn full_log_can_reclaim_space_repeatedly() {
 
         // The log frees its oldest segment, but another writer on the disk takes that space.
         let mut upto = 0;
-        while groups.iter().any(GroupLog::is_in_the_way) {
+        while groups.iter().any(GroupLog::blocks_reclamation) {
             purge_all(upto);
             upto += 1;
         }
         memory.alter_faults(|faults| faults.capacity = Some(capacity - u64::from(segment_bytes)));
         assert!(
-            tokio::time::timeout(Duration::from_secs(60), &mut waits).await.is_err(),
+            tokio::time::timeout(Duration::from_secs(60), &mut pending).await.is_err(),
             "the appends are still blocked"
         );
 
-        if takes_back {
+        if truncates {
             groups[0].truncate_after(Some(EntryId::new(1, next - 1))).unwrap();
         }
         purge_all(next - 1);
-        let goes_on = async {
-            waits.await.into_iter().for_each(Result::unwrap);
+        let resume = async {
+            pending.await.into_iter().for_each(Result::unwrap);
             groups[0].flush().await.unwrap();
         };
-        let went_on = tokio::time::timeout(Duration::from_secs(60), goes_on).await;
-        assert!(went_on.is_ok(), "the writer is stuck; with truncation: {takes_back}");
+        let resumed = tokio::time::timeout(Duration::from_secs(60), resume).await;
+        assert!(resumed.is_ok(), "the writer is stuck; with truncation: {truncates}");
         let before = contents(&log).await;
         drop((log, groups));
         memory.crash();

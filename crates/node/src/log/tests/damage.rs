@@ -4,7 +4,7 @@ use super::*;
 
 /// Returns a disk with a log of two segments. If `closed_cleanly` is set, a final `Mark` record proves that the last
 /// batch was synced; otherwise nothing does.
-async fn small_log(vouched: bool) -> MemoryDisk {
+async fn small_log(closed_cleanly: bool) -> MemoryDisk {
     let memory = MemoryDisk::new(1);
     let settings = LogSettings { segment_bytes: 1024, ..small() };
     let log = Log::open(memory.mount().unwrap(), identity(), settings).await.unwrap();
@@ -16,7 +16,7 @@ async fn small_log(vouched: bool) -> MemoryDisk {
     two.save_vote(ballot(3, 2)).await.unwrap();
     append(&one, vec![entry(2, 6, 33)]).await.unwrap();
     assert_eq!(log.usage().segments, 2);
-    if vouched {
+    if closed_cleanly {
         log.close().await;
     }
     memory.kill();
@@ -30,7 +30,7 @@ async fn reopened(memory: &MemoryDisk) -> Result<Vec<(GroupId, Marks, Vec<Entry>
     Ok(contents(&log).await)
 }
 
-fn found(error: &LogError) -> bool {
+fn is_corruption(error: &LogError) -> bool {
     matches!(error, LogError::Rotten { .. } | LogError::Newer { .. } | LogError::Incomplete { .. })
 }
 
@@ -38,24 +38,24 @@ fn found(error: &LogError) -> bool {
 async fn bit_flip_in_synced_data_is_detected() {
     let memory = small_log(true).await;
     let whole = reopened(&memory.fork(0)).await.unwrap();
-    let (mut refused, mut cut) = (0, 0);
+    let (mut refused, mut harmless) = (0, 0);
     for path in memory.paths().iter().filter(|path| path.ends_with(".wal")) {
         for bit in 0..memory.bytes(path).len() * 8 {
             let damaged = memory.fork(0);
             damaged.flip_bit(path, bit);
             match reopened(&damaged).await {
                 Err(error) => {
-                    assert!(found(&error), "{path}, bit {bit}: {error}");
+                    assert!(is_corruption(&error), "{path}, bit {bit}: {error}");
                     refused += 1;
                 }
                 Ok(contents) => {
                     assert_eq!(contents, whole, "{path}, bit {bit}");
-                    cut += 1;
+                    harmless += 1;
                 }
             }
         }
     }
-    assert!(refused > 8000 && cut > 100, "{refused} rejected, {cut} harmless");
+    assert!(refused > 8000 && harmless > 100, "{refused} rejected, {harmless} harmless");
 }
 
 #[tokio::test(start_paused = true)]
@@ -88,9 +88,9 @@ async fn truncated_segment_is_detected() {
     for path in memory.paths().iter().filter(|path| path.ends_with(".wal")) {
         for len in 0..memory.bytes(path).len() {
             let damaged = memory.fork(0);
-            damaged.rot(path, |bytes| bytes.truncate(len));
+            damaged.corrupt(path, |bytes| bytes.truncate(len));
             let refused = reopened(&damaged).await.expect_err("a truncated segment is rejected");
-            assert!(found(&refused), "{path}, {len} bytes: {refused}");
+            assert!(is_corruption(&refused), "{path}, {len} bytes: {refused}");
         }
     }
 }
@@ -101,42 +101,42 @@ async fn zeroed_tail_is_detected() {
     let running = small_log(false).await;
     let log = Log::open(running.mount().unwrap(), identity(), small()).await.unwrap();
     append(&log.group(GROUP), vec![entry(3, 7, 20)]).await.unwrap();
-    tokio::time::sleep(2 * caps::LOG_NOTE).await;
+    tokio::time::sleep(2 * caps::LOG_MARK_INTERVAL).await;
     running.kill();
     for memory in [closed, running] {
         let path = "log/00000002.wal";
         let end = memory.bytes(path).iter().rposition(|byte| *byte != 0).unwrap() + 1;
         for from in 0..end {
             let damaged = memory.fork(0);
-            damaged.rot(path, |bytes| bytes[from..].fill(0));
+            damaged.corrupt(path, |bytes| bytes[from..].fill(0));
             let refused = reopened(&damaged).await.expect_err("a segment with a zeroed tail is rejected");
-            assert!(found(&refused), "zeros from {from}: {refused}");
+            assert!(is_corruption(&refused), "zeros from {from}: {refused}");
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn bit_flip_in_the_sync_checkpoint_is_detected() {
-    async fn is_told(memory: &MemoryDisk) -> bool {
+    async fn is_reported(memory: &MemoryDisk) -> bool {
         let loaded = memory.mount().unwrap().run(|files| Ok(crate::log::open::load(files, None))).await;
-        loaded.unwrap().unwrap().unwrap().is_note_damaged
+        loaded.unwrap().unwrap().unwrap().is_checkpoint_corrupt
     }
-    assert!(!is_told(&small_log(false).await).await, "an empty checkpoint is not corrupt");
+    assert!(!is_reported(&small_log(false).await).await, "an empty checkpoint is not corrupt");
     let (memory, path) = (small_log(true).await, SegmentId(2).newest_path());
-    assert!(!is_told(&memory).await);
+    assert!(!is_reported(&memory).await);
     let whole = reopened(&memory.fork(0)).await.unwrap();
-    for bit in 0..crate::log::segment::NOTE * 8 {
+    for bit in 0..crate::log::segment::CHECKPOINT_BYTES * 8 {
         let damaged = memory.fork(0);
         damaged.flip_bit(&path, bit);
-        assert!(is_told(&damaged).await, "bit {bit}");
+        assert!(is_reported(&damaged).await, "bit {bit}");
         assert_eq!(
             reopened(&damaged).await.unwrap(),
             whole,
             "the log still opens, because a power failure can tear the checkpoint"
         );
     }
-    memory.rot(&path, |bytes| *bytes = SegmentId(1).note(u32::MAX).to_vec());
-    assert!(!is_told(&memory).await, "the previous segment's checkpoint is not corrupt");
+    memory.corrupt(&path, |bytes| *bytes = SegmentId(1).encode_checkpoint(u32::MAX).to_vec());
+    assert!(!is_reported(&memory).await, "the previous segment's checkpoint is not corrupt");
 }
 
 #[tokio::test(start_paused = true)]
@@ -147,10 +147,10 @@ async fn salvage_reads_the_entries_before_the_corruption() {
     drop(whole);
     let path = "log/00000002.wal";
     let end = memory.bytes(path).iter().rposition(|byte| *byte != 0).unwrap();
-    memory.rot(path, |bytes| bytes[end - 60] ^= 1);
+    memory.corrupt(path, |bytes| bytes[end - 60] ^= 1);
     assert!(dump::LogDump::open(memory.mount().unwrap()).await.is_err());
-    let (dumped, rot) = dump::LogDump::open_damaged(memory.mount().unwrap(), identity()).await.unwrap();
-    assert!(found(&rot.unwrap()));
+    let (dumped, damage) = dump::LogDump::open_damaged(memory.mount().unwrap(), identity()).await.unwrap();
+    assert!(is_corruption(&damage.unwrap()));
     assert_eq!(
         dumped.entries(GROUP, 0, 100).await.unwrap(),
         before[..6],
@@ -166,7 +166,7 @@ async fn salvage_reads_a_segment_whose_successor_is_missing_or_corrupt() {
     headless.flip_bit(path, 100);
     for memory in [gone, headless] {
         let (dumped, damage) = dump::LogDump::open_damaged(memory.mount().unwrap(), identity()).await.unwrap();
-        assert!(found(&damage.unwrap()));
+        assert!(is_corruption(&damage.unwrap()));
         assert_eq!(dumped.entries(GROUP, 0, 100).await.unwrap().len(), 6);
     }
 }
@@ -202,7 +202,7 @@ async fn stale_records_from_an_older_file_are_ignored() {
     let memory = small_log(true).await;
     let whole = reopened(&memory.fork(0)).await.unwrap();
     let old = memory.bytes("log/00000001.wal");
-    memory.rot("log/00000002.wal", |bytes| {
+    memory.corrupt("log/00000002.wal", |bytes| {
         let end = (bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1).next_multiple_of(4);
         bytes[end..].copy_from_slice(&old[end..]);
     });

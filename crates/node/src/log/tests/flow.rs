@@ -20,18 +20,18 @@ async fn groups_share_a_sync_and_callbacks_come_in_order() {
             let (group, order) = (log.group(GroupId(id)), order.clone());
             tokio::spawn(async move {
                 for index in 0..50 {
-                    let (told, id) = (order.clone(), group.id());
+                    let (results, id) = (order.clone(), group.id());
                     let done = move |result: Result<(), LogError>| {
                         result.unwrap();
-                        told.lock().unwrap().push((id, index));
+                        results.lock().unwrap().push((id, index));
                     };
                     group.append(vec![entry(1, index, 3)], Box::new(done)).await.unwrap();
                     if index % 10 == 0 {
-                        let told = order.clone();
+                        let results = order.clone();
                         group.save_vote(ballot(index + 1, 1)).await.unwrap();
                         assert_eq!(group.marks().vote, Some(ballot(index + 1, 1)));
-                        let told = told.lock().unwrap().contains(&(group.id(), index));
-                        assert!(told, "appends before a vote are durable once the vote is");
+                        let results = results.lock().unwrap().contains(&(group.id(), index));
+                        assert!(results, "appends before a vote are durable once the vote is");
                     }
                 }
                 group.flush().await.unwrap();
@@ -165,10 +165,10 @@ async fn waiting_appends_receive_the_failure() {
     let latency = Some((Duration::from_millis(5), Duration::from_millis(5)));
     memory.set_faults(Faults { latency, sync_fails_after: Some(1), ..Faults::default() });
     let group = log.group(GROUP);
-    let told = Arc::new(Mutex::new(Vec::new()));
+    let results = Arc::new(Mutex::new(Vec::new()));
     for index in 0..100 {
-        let told = told.clone();
-        let done = move |result: Result<(), LogError>| told.lock().unwrap().push(result.is_ok());
+        let results = results.clone();
+        let done = move |result: Result<(), LogError>| results.lock().unwrap().push(result.is_ok());
         if group.append(vec![entry(1, index, 100)], Box::new(done)).await.is_err() {
             break;
         }
@@ -177,9 +177,9 @@ async fn waiting_appends_receive_the_failure() {
         }
     }
     log.close().await;
-    let told = told.lock().unwrap();
-    let good = told.iter().take_while(|good| **good).count();
-    assert!(good > 0 && told[good..].iter().all(|good| !good) && told.len() > good, "{told:?}");
+    let results = results.lock().unwrap();
+    let good = results.iter().take_while(|good| **good).count();
+    assert!(good > 0 && results[good..].iter().all(|good| !good) && results.len() > good, "{results:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -190,7 +190,7 @@ async fn log_waits_for_space_on_a_full_disk_and_loses_nothing() {
     memory.set_faults(full.clone());
     let group = log.group(GROUP);
     let mut acknowledged = 0;
-    let waits = loop {
+    let pending = loop {
         let mut next = Box::pin(append(&group, vec![entry(1, acknowledged, 100)]));
         match tokio::time::timeout(Duration::from_secs(60), &mut next).await {
             Ok(done) => done.unwrap(),
@@ -201,7 +201,7 @@ async fn log_waits_for_space_on_a_full_disk_and_loses_nothing() {
     assert!(acknowledged > 40);
     assert!(log.failed().borrow().is_none());
     memory.set_faults(Faults::default());
-    waits.await.unwrap();
+    pending.await.unwrap();
     acknowledged += 1;
     // Closing the log ends the wait for space with an error.
     memory.set_faults(full);
@@ -252,13 +252,13 @@ async fn sync_in_progress_counts_as_slow() {
             append(&group, vec![entry(1, index, 3)]).await.unwrap();
         }
     });
-    let mut looks = Vec::new();
+    let mut samples = Vec::new();
     for _ in 0..10 {
-        tokio::time::sleep(caps::ROOM_PERIOD).await;
-        looks.push(log.slowest_sync() >= caps::SYNC_SLOW);
+        tokio::time::sleep(caps::DISK_CHECK_INTERVAL).await;
+        samples.push(log.slowest_sync() >= caps::SLOW_SYNC_THRESHOLD);
     }
-    let are_most = |looks: &[bool]| 2 * looks.iter().filter(|slow| **slow).count() > looks.len();
-    assert!(looks.windows(caps::SYNC_LOOKS as usize).any(are_most), "{looks:?}");
+    let is_mostly_slow = |samples: &[bool]| 2 * samples.iter().filter(|slow| **slow).count() > samples.len();
+    assert!(samples.windows(caps::SLOW_SYNC_WINDOW_CHECKS as usize).any(is_mostly_slow), "{samples:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -267,7 +267,7 @@ async fn corrupt_entry_found_by_a_read_fails_the_log() {
     let log = open(&memory).await.unwrap();
     let group = log.group(GROUP);
     append(&group, (0..20).map(|index| entry(1, index, 60)).collect()).await.unwrap();
-    memory.rot("log/00000001.wal", |bytes| bytes[600] ^= 4);
+    memory.corrupt("log/00000001.wal", |bytes| bytes[600] ^= 4);
     let error = group.read(0..20, usize::MAX).await.unwrap_err();
     assert!(matches!(error, LogError::Rotten { .. }), "{error}");
     assert!(log.failed().borrow().is_some());
@@ -280,11 +280,11 @@ async fn idle_log_records_how_far_it_was_synced() {
     let log = open(&memory).await.unwrap();
     let group = log.group(GROUP);
     append(&group, vec![entry(1, 0, 100)]).await.unwrap();
-    tokio::time::sleep(2 * caps::LOG_NOTE).await;
+    tokio::time::sleep(2 * caps::LOG_MARK_INTERVAL).await;
     let syncs = memory.syncs();
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!(memory.syncs(), syncs, "an idle log does not keep syncing");
-    memory.rot("log/00000001.wal", |bytes| bytes[64 + 50] ^= 1);
+    memory.corrupt("log/00000001.wal", |bytes| bytes[64 + 50] ^= 1);
     memory.kill();
     let refused = open(&memory).await.unwrap_err();
     assert!(matches!(refused, LogError::Rotten { offset: 64, .. }), "{refused}");

@@ -34,7 +34,7 @@ impl Model {
         self.entries.last().map(|entry| entry.id).or(self.purged)
     }
 
-    fn enter(&mut self, op: &Op) {
+    fn apply(&mut self, op: &Op) {
         match op {
             Op::Entry(entry) => self.entries.push(entry.clone()),
             Op::Vote(ballot) => self.vote = Some(*ballot),
@@ -50,7 +50,7 @@ impl Model {
 
     fn of(ops: &[Op]) -> Model {
         let mut model = Model::default();
-        ops.iter().for_each(|op| model.enter(op));
+        ops.iter().for_each(|op| model.apply(op));
         model
     }
 }
@@ -69,7 +69,7 @@ struct History {
 
 impl History {
     fn push(&mut self, op: Op) {
-        self.now.enter(&op);
+        self.now.apply(&op);
         self.ops.push(op);
     }
 
@@ -189,12 +189,12 @@ async fn run(seed: u64, sync_every: Option<Duration>) {
 
 /// Asserts that each group matches a prefix of its history, then truncates the history to that prefix. If
 /// `keeps_acknowledged` is set, the prefix must include every acknowledged operation.
-async fn check(seed: u64, log: &Log, histories: &mut BTreeMap<GroupId, History>, whole: bool) {
+async fn check(seed: u64, log: &Log, histories: &mut BTreeMap<GroupId, History>, keeps_acknowledged: bool) {
     for (id, history) in histories {
         let group = log.group(*id);
         let (marks, entries) = (group.marks(), all(&group).await);
         let acknowledged = history.acknowledged.load(Ordering::SeqCst);
-        let least = if whole { acknowledged } else { history.durable };
+        let least = if keeps_acknowledged { acknowledged } else { history.durable };
         let Some(len) = history.matches(marks, &entries, least) else {
             panic!(
                 "seed {seed}, {id}: {marks:?} with {} entries matches no prefix of\n{:?}\n(at least {least} operations must survive)",
@@ -237,7 +237,7 @@ async fn until_power_fails(power_after: u64, capacity: Option<u64>) -> (bool, u3
         while upto < 200 {
             let entries = (upto..upto + 5).map(|index| entry(1, index, 40)).collect();
             let mut next = Box::pin(append(&group, entries));
-            let done = match tokio::time::timeout(2 * caps::ROOM_PERIOD, &mut next).await {
+            let done = match tokio::time::timeout(2 * caps::DISK_CHECK_INTERVAL, &mut next).await {
                 Ok(done) => done,
                 Err(_) => {
                     waited += 1;

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex};
 use quorate_core::{GroupId, NodeId, Term};
 
 use super::*;
+use crate::caps;
 use crate::disk::{MemoryDisk, memory::Faults};
 use crate::identity::ClusterId;
 
@@ -178,11 +179,11 @@ async fn find_conflict_reports_entries_that_contradict_committed_ones() {
     let group = log.group(GROUP);
     append(&group, (0..9).map(|index| entry(2, index, 4)).collect()).await.unwrap();
     group.save_vote(ballot(4, 1)).await.unwrap();
-    let refuted = |term, entries: &[(u64, u64)]| {
+    let find_conflict = |term, entries: &[(u64, u64)]| {
         let entries: Vec<_> = entries.iter().map(|(term, index)| EntryId::new(*term, *index)).collect();
-        group.refuted(Term(term), entries).map(|id| (id.term.0, id.index.0))
+        group.find_conflict(Term(term), entries).map(|id| (id.term.0, id.index.0))
     };
-    assert_eq!(refuted(4, &[(2, 5), (3, 6)]), None, "nothing is committed yet");
+    assert_eq!(find_conflict(4, &[(2, 5), (3, 6)]), None, "nothing is committed yet");
     group.save_committed(EntryId::new(2, 6)).unwrap();
     group.purge(EntryId::new(2, 3)).unwrap();
     for (entries, expected) in [
@@ -196,18 +197,18 @@ async fn find_conflict_reports_entries_that_contradict_committed_ones() {
         (&[(9, 9)], None),
         (&[], None),
     ] {
-        assert_eq!(refuted(4, entries), expected, "{entries:?}");
+        assert_eq!(find_conflict(4, entries), expected, "{entries:?}");
     }
-    assert_eq!(refuted(3, &[(3, 6)]), None, "a deposed leader's entries are not a conflict");
+    assert_eq!(find_conflict(3, &[(3, 6)]), None, "a deposed leader's entries are not a conflict");
 
     // Truncated entries stop counting as committed. Purged entries, which a snapshot covers, always count.
     group.flush().await.unwrap();
     group.truncate_after(Some(EntryId::new(2, 4))).unwrap();
     assert_eq!(group.marks().committed, Some(EntryId::new(2, 4)));
     append(&group, vec![entry(4, 5, 4)]).await.unwrap();
-    assert_eq!(refuted(5, &[(5, 5)]), None);
-    group.doubt_committed();
-    assert_eq!((refuted(5, &[(5, 4)]), refuted(5, &[(5, 3)])), (None, Some((5, 3))));
+    assert_eq!(find_conflict(5, &[(5, 5)]), None);
+    group.reset_committed();
+    assert_eq!((find_conflict(5, &[(5, 4)]), find_conflict(5, &[(5, 3)])), (None, Some((5, 3))));
     drop((log, group));
     memory.crash();
     assert_eq!(open(&memory).await.unwrap().group(GROUP).marks().committed, Some(EntryId::new(2, 4)));

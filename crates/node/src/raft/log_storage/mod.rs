@@ -40,19 +40,19 @@ impl LogStorage {
     ///
     /// Fails if the log has failed, or if the group has lost the applied entry and since committed a different one at
     /// its index.
-    pub async fn follow(&self, applied: Option<LogId>) -> io::Result<()> {
+    pub async fn reconcile_with_applied(&self, applied: Option<LogId>) -> io::Result<()> {
         let Some(applied) = applied else { return Ok(()) };
         let id = to_entry_id(applied);
         if self.0.marks().purged.is_some_and(|purged| purged.index == id.index && purged < id) {
             return Ok(self.0.purge(id)?);
         }
         let found = self.read(applied.index.saturating_sub(1), applied.index + 1, usize::MAX).await?;
-        let disputes = |there: &LogId| there.index == applied.index && *there != applied;
-        let Some(there) = found.last().map(|last| last.log_id).filter(disputes) else { return Ok(()) };
-        let is_agreed = self.0.marks().committed.is_some_and(|committed| committed.index >= id.index);
-        if there > applied && is_agreed {
+        let conflicts = |logged: &LogId| logged.index == applied.index && *logged != applied;
+        let Some(logged) = found.last().map(|last| last.log_id).filter(conflicts) else { return Ok(()) };
+        let is_committed = self.0.marks().committed.is_some_and(|committed| committed.index >= id.index);
+        if logged > applied && is_committed {
             return Err(io::Error::other(format!(
-                "the state includes entry {applied}, but the group has since committed {there} at that index: replace \
+                "the state includes entry {applied}, but the group has since committed {logged} at that index: replace \
                  this node under a new ID; the other replicas have its data"
             )));
         }
@@ -112,7 +112,7 @@ impl RaftLogReader<TypeConfig> for LogStorage {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (start, end) = bounds(&range);
-        pieces(self.clone(), start, end, |_| Ok(()))
+        stream_chunks(self.clone(), start, end, |_| Ok(()))
     }
 
     async fn leader_bounded_stream<RB>(
@@ -124,7 +124,7 @@ impl RaftLogReader<TypeConfig> for LogStorage {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (start, end) = bounds(&range);
-        pieces(self.clone(), start, end, move |vote: Option<Vote>| match vote {
+        stream_chunks(self.clone(), start, end, move |vote: Option<Vote>| match vote {
             Some(vote) if vote.committed && vote.leader_id == leader => Ok(()),
             vote => Err(LeaderBoundedStreamError::LeaderChanged(LeaderChanged::new(leader, vote))),
         })
@@ -133,25 +133,25 @@ impl RaftLogReader<TypeConfig> for LogStorage {
 
 /// Streams the entries of a range in size-limited chunks. `check_vote` must accept the current vote both before and
 /// after each chunk is read.
-fn pieces<E: From<io::Error> + Send + 'static>(
+fn stream_chunks<E: From<io::Error> + Send + 'static>(
     log: LogStorage,
     start: u64,
     end: u64,
-    allows: impl Fn(Option<Vote>) -> Result<(), E> + Send + 'static,
+    check_vote: impl Fn(Option<Vote>) -> Result<(), E> + Send + 'static,
 ) -> impl Stream<Item = Result<Entry, E>> + Send {
-    let piece = stream::try_unfold((log, start, allows), move |(log, start, allows)| async move {
-        allows(log.vote())?;
+    let chunk = stream::try_unfold((log, start, check_vote), move |(log, start, check_vote)| async move {
+        check_vote(log.vote())?;
         if start >= end {
             return Ok(None);
         }
         let entries = log.read(start, end, caps::LOG_READ_BYTES).await?;
-        allows(log.vote())?;
+        check_vote(log.vote())?;
         // Purging removes only a prefix of the range, so an empty read means that the range is exhausted.
         let Some(last) = entries.last() else { return Ok(None) };
         let next = last.log_id.index + 1;
-        Ok(Some((stream::iter(entries.into_iter().map(Ok)), (log, next, allows))))
+        Ok(Some((stream::iter(entries.into_iter().map(Ok)), (log, next, check_vote))))
     });
-    Box::pin(piece.flat_map(|piece: Result<_, E>| match piece {
+    Box::pin(chunk.flat_map(|chunk: Result<_, E>| match chunk {
         Ok(entries) => entries.left_stream(),
         Err(error) => stream::iter([Err(error)]).right_stream(),
     }))

@@ -164,24 +164,24 @@ async fn reconcile_removes_entries_that_conflict_with_the_applied_one() {
     let blank = |(term, index)| Entry { log_id: log_id(term, index), payload: Payload::Blank };
     storage.blocking_append([(1, 0), (1, 1), (5, 2), (5, 3)].map(blank)).await.unwrap();
     for fits in [None, Some(log_id(1, 1)), Some(log_id(5, 3)), Some(log_id(6, 4))] {
-        storage.follow(fits).await.unwrap();
+        storage.reconcile_with_applied(fits).await.unwrap();
         assert_eq!(storage.get_log_state().await.unwrap().last_log_id, Some(log_id(5, 3)), "{fits:?}");
     }
-    storage.follow(Some(log_id(6, 2))).await.unwrap();
+    storage.reconcile_with_applied(Some(log_id(6, 2))).await.unwrap();
     assert_eq!(storage.get_log_state().await.unwrap().last_log_id, Some(log_id(1, 1)));
-    storage.follow(Some(log_id(6, 0))).await.unwrap();
+    storage.reconcile_with_applied(Some(log_id(6, 0))).await.unwrap();
     assert_eq!(storage.get_log_state().await.unwrap().last_log_id, None);
     // An uncommitted entry of a later term is truncated too. A committed one is an error.
     storage.blocking_append([(1, 0), (5, 1), (5, 2)].map(blank)).await.unwrap();
     storage.save_committed(Some(log_id(1, 0))).await.unwrap();
-    storage.follow(Some(log_id(4, 2))).await.unwrap();
+    storage.reconcile_with_applied(Some(log_id(4, 2))).await.unwrap();
     assert_eq!(storage.get_log_state().await.unwrap().last_log_id, Some(log_id(5, 1)));
     storage.save_committed(Some(log_id(5, 1))).await.unwrap();
-    assert!(storage.follow(Some(log_id(4, 1))).await.is_err());
+    assert!(storage.reconcile_with_applied(Some(log_id(4, 1))).await.is_err());
     assert_eq!(storage.get_log_state().await.unwrap().last_log_id, Some(log_id(5, 1)));
     storage.purge(log_id(6, 9)).await.unwrap();
     for (applied, purged) in [((6, 9), (6, 9)), ((5, 8), (6, 9)), ((7, 9), (7, 9)), ((7, 12), (7, 9))] {
-        storage.follow(Some(log_id(applied.0, applied.1))).await.unwrap();
+        storage.reconcile_with_applied(Some(log_id(applied.0, applied.1))).await.unwrap();
         let state = storage.get_log_state().await.unwrap();
         let expected = Some(log_id(purged.0, purged.1));
         assert_eq!((state.last_purged_log_id, state.last_log_id), (expected, expected), "{applied:?}");

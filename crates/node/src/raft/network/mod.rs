@@ -10,6 +10,8 @@
 //!
 //! A shard's followers receive a new commit index only periodically, not with every append.
 
+mod commit_throttle;
+
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,12 +29,13 @@ use openraft::{OptionalSend, RaftNetworkFactory};
 use quorate_core::{GroupId, NodeId, Term};
 use quorate_proto::v1::peer_request::Kind;
 
-use super::lease::Lease;
+use super::leader_lease::LeaderLease;
 use super::messages::{Appended, Message, MessageError};
 use super::types::{LogId, Snapshot, TypeConfig, Vote};
 use crate::caps;
-use crate::snapshot_files::SnapshotHandle;
+use crate::raft::snapshots::SnapshotHandle;
 use crate::transport::{Call, CallError, SnapshotOut, Transport};
+use commit_throttle::CommitThrottle;
 
 type RpcError = RPCError<TypeConfig>;
 type AppendResult = Result<StreamAppendResult<TypeConfig>, RpcError>;
@@ -42,7 +45,7 @@ type AppendResult = Result<StreamAppendResult<TypeConfig>, RpcError>;
 pub struct Peers {
     group: GroupId,
     transport: Arc<dyn Transport>,
-    lease: Lease,
+    lease: LeaderLease,
 }
 
 /// One group's network client for one peer.
@@ -52,12 +55,12 @@ pub struct Peer {
     to: NodeId,
     transport: Arc<dyn Transport>,
     /// The group's leader lease, which records every accepted append.
-    lease: Lease,
+    lease: LeaderLease,
 }
 
 impl Peers {
     /// Creates the client factory of `group`. Its clients report accepted appends to `lease`.
-    pub fn new(group: GroupId, transport: Arc<dyn Transport>, lease: Lease) -> Self {
+    pub fn new(group: GroupId, transport: Arc<dyn Transport>, lease: LeaderLease) -> Self {
         Peers { group, transport, lease }
     }
 }
@@ -72,13 +75,18 @@ impl RaftNetworkFactory<TypeConfig> for Peers {
 
 impl Peer {
     /// Puts a request on the link, and returns a future for the response.
-    fn call(&self, kind: Kind, body: Bytes, patience: Duration) -> BoxFuture<'static, Result<Bytes, CallError>> {
-        self.transport.call(self.to, Call { group: self.group, kind, body }, patience)
+    fn call(&self, kind: Kind, body: Bytes, timeout: Duration) -> BoxFuture<'static, Result<Bytes, CallError>> {
+        self.transport.call(self.to, Call { group: self.group, kind, body }, timeout)
     }
 
-    async fn ask<Q: Message, A: Message>(&self, kind: Kind, question: &Q, option: &RPCOption) -> Result<A, RpcError> {
-        let answer = self.call(kind, question.encode(), option.hard_ttl()).await.map_err(unreachable)?;
-        A::decode(answer).map_err(unreadable)
+    async fn request_response<Q: Message, A: Message>(
+        &self,
+        kind: Kind,
+        request: &Q,
+        option: &RPCOption,
+    ) -> Result<A, RpcError> {
+        let answer = self.call(kind, request.encode(), option.hard_ttl()).await.map_err(unreachable)?;
+        A::decode(answer).map_err(decode_error)
     }
 
     /// Waits for link capacity if the append has entries, puts it on the link, and returns a future for the response.
@@ -86,74 +94,29 @@ impl Peer {
         let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
         let term = Term(request.vote.leader_id.term);
-        let (body, is_bare) = (request.encode(), request.entries.is_empty());
+        let (body, is_empty) = (request.encode(), request.entries.is_empty());
         drop(request);
-        let room = if is_bare { None } else { self.transport.room(self.to, body.len()).await };
+        let permit = if is_empty { None } else { self.transport.room(self.to, body.len()).await };
         let (lease, to, sent) = (self.lease.clone(), self.to, self.lease.now());
-        let answer = self.call(Kind::Append, body, caps::APPEND_PATIENCE);
+        let answer = self.call(Kind::Append, body, caps::APPEND_TIMEOUT);
         async move {
             let answer = answer.await;
-            drop(room);
-            let answer = answer.map_err(unreachable).and_then(|answer| Appended::decode(answer).map_err(unreadable));
+            drop(permit);
+            let answer = answer.map_err(unreachable).and_then(|answer| Appended::decode(answer).map_err(decode_error));
             let response = answer.map(|Appended { response, patience }| {
                 if let AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_) = response {
                     lease.accepted(term, to, sent, patience);
                 }
                 response
             });
-            conclude(response, prev, last)
+            to_stream_result(response, prev, last)
         }
         .boxed()
     }
 }
 
-/// Limits how often one append stream advances the commit index that it sends to a follower.
-///
-/// Each advance makes the follower apply entries. That costs a committed mark in its log, a command to its state
-/// machine task, a new entry stream, and a turn of its group's task for the result: the same for one small batch as for
-/// ten. In Raft, a stale commit index is safe and only delays the follower. So appends repeat the previous commit
-/// index, except at every [`caps::COMMIT_TOLD`]th entry. Those entries carry the newest commit index for every
-/// follower, so that all followers stop at the same indexes, where their digests can be compared. The first append of a
-/// stream also carries the newest index. Every heartbeat is a stream of its own, so when writes stop, the next
-/// heartbeat brings a follower up to date.
-///
-/// The cost is that followers apply in bursts, and a new leader has that much more to apply first. No caller waits for
-/// a shard's followers: the leader sends the responses and reports which policies are in force. The control group is
-/// exempt, because every node acts on its own copy of the control state.
-struct Told {
-    group: GroupId,
-    committed: Option<LogId>,
-    /// True once the stream has sent an append.
-    begun: bool,
-}
-
-impl Told {
-    fn nothing_yet(group: GroupId) -> Told {
-        Told { group, committed: None, begun: false }
-    }
-
-    /// Returns the append with the commit index to send, or `None` if its only purpose is to advance a shard follower's
-    /// commit index.
-    fn pass(&mut self, mut append: AppendEntriesRequest<TypeConfig>) -> Option<AppendEntriesRequest<TypeConfig>> {
-        if self.group == GroupId::CONTROL {
-            return Some(append);
-        }
-        let begins = !std::mem::replace(&mut self.begun, true);
-        if append.entries.is_empty() && !begins {
-            return None;
-        }
-        let [before, last] = [append.prev_log_id, append.entries.last().map(|entry| entry.log_id)]
-            .map(|id| id.map_or(0, |id| id.index()));
-        if begins || last / caps::COMMIT_TOLD > before / caps::COMMIT_TOLD {
-            self.committed = append.leader_commit;
-        }
-        append.leader_commit = self.committed;
-        Some(append)
-    }
-}
-
 /// Converts an append's response to openraft's stream result. The second value is true if the pipeline may continue.
-fn conclude(
+fn to_stream_result(
     response: Result<AppendEntriesResponse<TypeConfig>, RpcError>,
     prev: Option<LogId>,
     last: Option<LogId>,
@@ -161,15 +124,15 @@ fn conclude(
     match response {
         Err(error) => (Err(error), false),
         Ok(AppendEntriesResponse::Conflict) if prev.is_none() => {
-            (Err(unreadable(MessageError::Malformed("a conflict before the first entry"))), false)
+            (Err(decode_error(MessageError::Malformed("a conflict before the first entry"))), false)
         }
         Ok(response) => {
-            let whole = match &response {
+            let is_complete = match &response {
                 AppendEntriesResponse::Success => true,
                 AppendEntriesResponse::PartialSuccess(upto) => *upto == last,
                 _ => false,
             };
-            (Ok(response.into_stream_result(prev, last)), whole)
+            (Ok(response.into_stream_result(prev, last)), is_complete)
         }
     }
 }
@@ -183,15 +146,15 @@ impl NetStreamAppend<TypeConfig> for Peer {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        let mut told = Told::nothing_yet(self.group);
-        let input = input.filter_map(move |request| ready(told.pass(request)));
+        let mut throttle = CommitThrottle::new(self.group);
+        let input = input.filter_map(move |request| ready(throttle.filter(request)));
         let peer = &*self;
         let answers = input.then(move |request| peer.append(request)).buffered(caps::APPENDS_IN_FLIGHT);
         // Deliver the response that ends the pipeline, but none after it.
-        let answers = answers.scan(true, |goes_on, (answer, whole)| {
-            let told = goes_on.then_some(answer);
-            *goes_on &= whole;
-            ready(told)
+        let answers = answers.scan(true, |continues, (answer, is_complete)| {
+            let delivered = continues.then_some(answer);
+            *continues &= is_complete;
+            ready(delivered)
         });
         ready(Ok(answers.boxed())).boxed()
     }
@@ -203,7 +166,7 @@ impl NetVote<TypeConfig> for Peer {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        self.ask(Kind::Vote, &request, &option).await
+        self.request_response(Kind::Vote, &request, &option).await
     }
 
     async fn pre_vote(
@@ -211,7 +174,7 @@ impl NetVote<TypeConfig> for Peer {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        self.ask(Kind::PreVote, &request, &option).await
+        self.request_response(Kind::PreVote, &request, &option).await
     }
 }
 
@@ -221,7 +184,7 @@ impl NetTransferLeader<TypeConfig> for Peer {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
-        let done: bool = self.ask(Kind::TransferLeader, &request, &option).await?;
+        let done: bool = self.request_response(Kind::TransferLeader, &request, &option).await?;
         match done {
             true => Ok(Ok(())),
             false => Err(unreachable(CallError::Remote {
@@ -261,7 +224,7 @@ impl NetSnapshot<TypeConfig> for Peer {
             closed = cancel => Err(StreamingError::Closed(closed)),
             answer = sent => {
                 let answer = answer.map_err(unreachable)?;
-                SnapshotResponse::decode(answer).map_err(|error| unreadable(error).into())
+                SnapshotResponse::decode(answer).map_err(|error| decode_error(error).into())
             }
         }
     }
@@ -274,7 +237,7 @@ fn unreachable(error: CallError) -> RpcError {
     }
 }
 
-fn unreadable(error: MessageError) -> RpcError {
+fn decode_error(error: MessageError) -> RpcError {
     RPCError::Network(NetworkError::new(&error))
 }
 

@@ -1,7 +1,5 @@
 //! Tests that a backup round-trips, and that any change to the file is detected.
 
-#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
-
 use std::io::Read as _;
 
 use quorate_backup::{BackupError, Group, Head, Item, Reader, Writer};

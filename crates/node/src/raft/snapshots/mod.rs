@@ -20,26 +20,30 @@
 //!
 //! A snapshot is sent to another node as content only, without the header and checksums. The receiver writes its own.
 
+mod current;
+mod directory;
 mod format;
+mod handle;
 
-use std::collections::BTreeSet;
 use std::fmt;
-use std::io::{self, Read, Write};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::io::{self, Write};
+use std::sync::{Arc, MutexGuard};
 
 use bytes::Bytes;
-use futures::stream::{self, BoxStream, StreamExt};
+use futures::stream::{BoxStream, StreamExt};
 use quorate_core::GroupId;
 
-use crate::caps;
-use crate::disk::{Disk, File, Files, if_there, is_lack_of_room, is_loss, look_for_room};
-use crate::identity::ClusterId;
-use crate::locked;
-use crate::raft::types::SnapshotMeta;
-use format::{BlockReader, BlockWriter, Head};
+pub(super) use current::current_snapshot;
+pub(crate) use directory::{DIR, clear_unfinished, groups, transient_bytes};
+pub use handle::SnapshotHandle;
 
-/// The directory that holds the snapshots of all groups.
-pub(crate) const DIR: &str = "snapshots";
+use crate::caps;
+use crate::disk::{Disk, File, Files, ensure_free_space, ignore_not_found, is_data_loss, is_out_of_space};
+use crate::identity::ClusterId;
+use crate::mutex::locked;
+use crate::raft::types::SnapshotMeta;
+use format::{BlockReader, BlockWriter, Header, corruption, is_corruption};
+use handle::{Shared, VerifiedFile};
 
 /// The snapshot files of one group. Cheap to clone.
 #[derive(Clone)]
@@ -49,42 +53,7 @@ pub struct SnapshotFiles {
     group: GroupId,
     /// True when salvaging: no other replica has this data, so unreadable files are skipped instead of causing an
     /// error.
-    are_last: bool,
-    shared: Arc<Shared>,
-}
-
-/// The state that all clones of a [`SnapshotFiles`] and their handles share.
-#[derive(Default)]
-struct Shared {
-    /// Ensures that only one file is written at a time.
-    writing: tokio::sync::Mutex<()>,
-    /// True once the files are closed, after which no file is created or renamed. Disk jobs hold this lock while they
-    /// create, rename or remove the temporary file.
-    closed: Mutex<bool>,
-    /// The file that was most recently verified in full. Cleared when a read fails.
-    sound: Mutex<Option<Sound>>,
-    /// The name of the last snapshot written or, until one is written, of the first one found. Raft relies on it.
-    relied_on: Mutex<Option<String>>,
-}
-
-/// The properties of a snapshot file whose blocks have all passed their checksums.
-#[derive(Clone)]
-struct Sound {
-    name: String,
-    /// The length of the whole file, in bytes.
-    file_len: u64,
-    meta: SnapshotMeta,
-    head_len: u64,
-    /// The length of the snapshot's content, in bytes.
-    len: u64,
-}
-
-/// A handle to a snapshot on this node's disk. Cheap to clone.
-#[derive(Clone)]
-pub struct SnapshotHandle {
-    disk: Disk,
-    file: Arc<dyn File>,
-    about: Sound,
+    is_salvage: bool,
     shared: Arc<Shared>,
 }
 
@@ -94,22 +63,16 @@ impl fmt::Debug for SnapshotFiles {
     }
 }
 
-impl fmt::Debug for SnapshotHandle {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.about.name)
-    }
-}
-
 impl SnapshotFiles {
     /// Creates the handle for the snapshots of `group` in the data directory of `disk`.
     pub fn new(disk: Disk, cluster: ClusterId, group: GroupId) -> Self {
-        SnapshotFiles { disk, cluster, group, are_last: false, shared: Arc::default() }
+        SnapshotFiles { disk, cluster, group, is_salvage: false, shared: Arc::default() }
     }
 
     /// Like [`new`](Self::new), but for salvaging a lost cluster: a file that the disk cannot read is skipped like a
     /// corrupt one.
-    pub(crate) fn of_lost_cluster(disk: Disk, cluster: ClusterId, group: GroupId) -> Self {
-        SnapshotFiles { are_last: true, ..Self::new(disk, cluster, group) }
+    pub(crate) fn for_salvage(disk: Disk, cluster: ClusterId, group: GroupId) -> Self {
+        SnapshotFiles { is_salvage: true, ..Self::new(disk, cluster, group) }
     }
 
     /// Returns the group that the snapshots belong to.
@@ -141,7 +104,7 @@ impl SnapshotFiles {
     /// # Errors
     ///
     /// Same as [`create`](Self::create), except for a full disk. Also fails if the files are closed in the meantime.
-    pub async fn create_once_it_fits(
+    pub async fn create_when_space_allows(
         &self,
         meta: SnapshotMeta,
         write: impl Fn(&mut dyn Write) -> io::Result<()> + Send + Sync + 'static,
@@ -149,17 +112,17 @@ impl SnapshotFiles {
         let write = Arc::new(write);
         // Assume the size of the previous snapshot, so that a write that cannot fit does not take the remaining space
         // from the log.
-        let mut length = locked(&self.shared.sound).as_ref().map_or(0, |sound| sound.len);
-        let mut told = false;
+        let mut length = locked(&self.shared.verified).as_ref().map_or(0, |verified| verified.len);
+        let mut is_logged = false;
         loop {
             let again = Arc::clone(&write);
             match self.create_of_length(meta.clone(), length, move |to| again(to)).await {
-                Err(error) if is_lack_of_room(&error) => {
-                    if !std::mem::replace(&mut told, true) {
+                Err(error) if is_out_of_space(&error) => {
+                    if !std::mem::replace(&mut is_logged, true) {
                         tracing::error!(group = self.group.0, %error, "a snapshot is waiting for disk space");
                         length = self.measure(Arc::clone(&write)).await?;
                     }
-                    tokio::time::sleep(caps::ROOM_PERIOD).await;
+                    tokio::time::sleep(caps::DISK_CHECK_INTERVAL).await;
                 }
                 done => return done,
             }
@@ -167,7 +130,7 @@ impl SnapshotFiles {
     }
 
     /// Writes a snapshot that is streamed from another node. A full disk is reported only after a delay of
-    /// [`caps::ROOM_PERIOD`].
+    /// [`caps::DISK_CHECK_INTERVAL`].
     ///
     /// # Errors
     ///
@@ -176,55 +139,55 @@ impl SnapshotFiles {
         &self,
         meta: SnapshotMeta,
         length: u64,
-        pieces: BoxStream<'static, io::Result<Bytes>>,
+        chunks: BoxStream<'static, io::Result<Bytes>>,
     ) -> io::Result<SnapshotHandle> {
         let this = self.clone();
         // Run in a separate task, so that a partial file is removed even if the caller's future is dropped.
-        let received = tokio::spawn(async move { this.take_in(meta, length, pieces).await });
+        let received = tokio::spawn(async move { this.write_received(meta, length, chunks).await });
         let received = received.await.map_err(io::Error::other)?;
-        if received.as_ref().is_err_and(is_lack_of_room) {
+        if received.as_ref().is_err_and(is_out_of_space) {
             // Delay the error, because the sender retries immediately and the disk would still be full.
-            tokio::time::sleep(caps::ROOM_PERIOD).await;
+            tokio::time::sleep(caps::DISK_CHECK_INTERVAL).await;
         }
         received
     }
 
-    async fn take_in(
+    async fn write_received(
         &self,
         meta: SnapshotMeta,
         length: u64,
-        pieces: BoxStream<'static, io::Result<Bytes>>,
+        chunks: BoxStream<'static, io::Result<Bytes>>,
     ) -> io::Result<SnapshotHandle> {
         let _one = self.shared.writing.lock().await;
-        if let Err(error) = self.write_pieces(self.head(&meta), length, pieces).await {
+        if let Err(error) = self.write_chunks(self.header(&meta), length, chunks).await {
             let this = self.clone();
             // If the removal fails, the next snapshot removes the file when it starts.
-            let _ = self.disk.run(move |files| this.clear_away(files)).await;
+            let _ = self.disk.run(move |files| this.remove_temp(files)).await;
             return Err(error);
         }
-        self.adopt(meta).await
+        self.publish(meta).await
     }
 
     /// Writes the streamed chunks to the temporary file and syncs it.
-    async fn write_pieces(
+    async fn write_chunks(
         &self,
-        head: Head,
+        header: Header,
         length: u64,
-        mut pieces: BoxStream<'static, io::Result<Bytes>>,
+        mut chunks: BoxStream<'static, io::Result<Bytes>>,
     ) -> io::Result<()> {
         let this = self.clone();
-        let mut writer = self.disk.run(move |files| this.begin(files, &head, length)).await?;
+        let mut writer = self.disk.run(move |files| this.begin(files, &header, length)).await?;
         let mut received = 0;
-        while let Some(piece) = pieces.next().await {
-            let piece = piece?;
-            received += piece.len() as u64;
+        while let Some(chunk) = chunks.next().await {
+            let chunk = chunk?;
+            received += chunk.len() as u64;
             if received > length {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
                     format!("the received snapshot exceeds its declared length of {length} bytes"),
                 ));
             }
-            writer = self.disk.run(move |_| writer.write_all(&piece).map(|()| writer)).await?;
+            writer = self.disk.run(move |_| writer.write_all(&chunk).map(|()| writer)).await?;
         }
         if received < length {
             let problem = format!("the received snapshot ended after {received} of {length} bytes");
@@ -244,20 +207,20 @@ impl SnapshotFiles {
         write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static,
     ) -> io::Result<SnapshotHandle> {
         let _one = self.shared.writing.lock().await;
-        let (this, head) = (self.clone(), self.head(&meta));
-        let written = self.disk.run_at_leisure(move |files| {
-            let written = this.begin(files, &head, length).and_then(|mut writer| {
+        let (this, header) = (self.clone(), self.header(&meta));
+        let written = self.disk.run_in_background(move |files| {
+            let written = this.begin(files, &header, length).and_then(|mut writer| {
                 write(&mut writer)?;
                 writer.finish()?.sync()
             });
             if written.is_err() {
                 // If the removal fails, the next snapshot removes the file when it starts.
-                let _ = this.clear_away(files);
+                let _ = this.remove_temp(files);
             }
             written
         });
         written.await?;
-        self.adopt(meta).await
+        self.publish(meta).await
     }
 
     /// Returns the number of bytes that `write` produces, without storing them.
@@ -266,10 +229,10 @@ impl SnapshotFiles {
         write: Arc<impl Fn(&mut dyn Write) -> io::Result<()> + Send + Sync + 'static>,
     ) -> io::Result<u64> {
         let measure = move |_: &dyn Files| {
-            let mut length = Length(0);
+            let mut length = ByteCounter(0);
             write(&mut length).map(|()| length.0)
         };
-        self.disk.run_at_leisure(measure).await
+        self.disk.run_in_background(measure).await
     }
 
     /// Returns the newest snapshot that has passed verification, or `None` if there is none.
@@ -292,7 +255,7 @@ impl SnapshotFiles {
         // Read this before listing the files, so that a snapshot written in between is not reported as lost.
         let relied_on = locked(&self.shared.relied_on).clone();
         let latest = self.latest().await?;
-        let is_lost = relied_on.as_ref() > latest.as_ref().map(|handle| &handle.about.name);
+        let is_lost = relied_on.as_ref() > latest.as_ref().map(|handle| &handle.info.name);
         Ok((latest, is_lost))
     }
 
@@ -307,7 +270,7 @@ impl SnapshotFiles {
         let close = move |files: &dyn Files| {
             let mut closed = locked(&this.shared.closed);
             *closed = true;
-            if_there(files.remove(&this.aside()))
+            ignore_not_found(files.remove(&this.temp_path()))
         };
         self.disk.run(close).await
     }
@@ -323,46 +286,46 @@ impl SnapshotFiles {
         let remove = move |files: &dyn Files| {
             let names = this.names(files)?;
             // A job that has just written a snapshot may be removing the oldest one concurrently.
-            names.iter().try_for_each(|name| if_there(files.remove(&format!("{DIR}/{name}"))))?;
+            names.iter().try_for_each(|name| ignore_not_found(files.remove(&format!("{DIR}/{name}"))))?;
             if names.is_empty() { Ok(()) } else { files.sync_dir(DIR) }
         };
         self.disk.run(remove).await
     }
 
     /// Takes the lock that guards changes to the group's file names. Fails if the files are closed.
-    fn hold_names(&self) -> io::Result<MutexGuard<'_, bool>> {
+    fn lock_names(&self) -> io::Result<MutexGuard<'_, bool>> {
         let closed = locked(&self.shared.closed);
         if *closed { Err(io::Error::other("cannot write the snapshot: its replica has stopped")) } else { Ok(closed) }
     }
 
     /// Creates the temporary file, provided that the disk has space for `length` bytes of content.
-    fn begin(&self, files: &dyn Files, head: &Head, length: u64) -> io::Result<BlockWriter> {
-        let _held = self.hold_names()?;
-        let aside = self.aside();
+    fn begin(&self, files: &dyn Files, header: &Header, length: u64) -> io::Result<BlockWriter> {
+        let _held = self.lock_names()?;
+        let temp_path = self.temp_path();
         // Remove the leftover of an interrupted write.
-        if_there(files.remove(&aside))?;
+        ignore_not_found(files.remove(&temp_path))?;
         // Add a margin for the checksums and the file system's own overhead.
-        look_for_room(files, length.saturating_add(length / 64))?;
+        ensure_free_space(files, length.saturating_add(length / 64))?;
         files.make_dir(DIR)?;
         files.sync_dir("")?;
-        BlockWriter::begin(files.create(&aside)?, head)
+        BlockWriter::begin(files.create(&temp_path)?, header)
     }
 
     /// Removes the temporary file of a snapshot that will not be finished.
-    fn clear_away(&self, files: &dyn Files) -> io::Result<()> {
-        let _held = self.hold_names()?;
-        if_there(files.remove(&self.aside()))
+    fn remove_temp(&self, files: &dyn Files) -> io::Result<()> {
+        let _held = self.lock_names()?;
+        ignore_not_found(files.remove(&self.temp_path()))
     }
 
     fn find_latest(&self, files: &dyn Files) -> io::Result<Option<SnapshotHandle>> {
-        let sound = locked(&self.shared.sound).clone();
+        let verified = locked(&self.shared.verified).clone();
         for name in self.names(files)?.into_iter().rev() {
-            match self.open(files, &name, sound.as_ref()) {
+            match self.open(files, &name, verified.as_ref()) {
                 Ok(handle) => {
                     locked(&self.shared.relied_on).get_or_insert(name);
                     return Ok(Some(handle));
                 }
-                Err(error) if is_rot(&error) || (self.are_last && is_loss(&error)) => {
+                Err(error) if is_corruption(&error) || (self.is_salvage && is_data_loss(&error)) => {
                     tracing::error!(group = self.group.0, file = name, %error, "a snapshot file is corrupt; falling back to an older snapshot or one from another node");
                 }
                 Err(error) => return Err(error),
@@ -372,55 +335,60 @@ impl SnapshotFiles {
     }
 
     /// Opens a snapshot file, and verifies it in full unless it is the file that `verified` describes.
-    fn open(&self, files: &dyn Files, name: &str, sound: Option<&Sound>) -> io::Result<SnapshotHandle> {
+    fn open(&self, files: &dyn Files, name: &str, verified: Option<&VerifiedFile>) -> io::Result<SnapshotHandle> {
         let file: Arc<dyn File> = files.open(&format!("{DIR}/{name}"))?.into();
         let file_len = file.len()?;
-        let about = match sound.filter(|sound| sound.name == name && sound.file_len == file_len) {
-            Some(sound) => sound.clone(),
-            None => self.read_whole(&*file, name, file_len)?,
+        let info = match verified.filter(|verified| verified.name == name && verified.file_len == file_len) {
+            Some(verified) => verified.clone(),
+            None => self.verify(&*file, name, file_len)?,
         };
-        Ok(SnapshotHandle { disk: self.disk.clone(), file, about, shared: Arc::clone(&self.shared) })
+        Ok(SnapshotHandle { disk: self.disk.clone(), file, info, shared: Arc::clone(&self.shared) })
     }
 
-    fn read_whole(&self, file: &dyn File, name: &str, file_len: u64) -> io::Result<Sound> {
-        let (head, head_len) = Head::read(file)?;
-        if (head.cluster, head.group) != (self.cluster, self.group) {
-            return Err(rot(format!("the snapshot belongs to group {} of cluster {}", head.group.0, head.cluster)));
+    fn verify(&self, file: &dyn File, name: &str, file_len: u64) -> io::Result<VerifiedFile> {
+        let (header, header_len) = Header::read(file)?;
+        if (header.cluster, header.group) != (self.cluster, self.group) {
+            return Err(corruption(format!(
+                "the snapshot belongs to group {} of cluster {}",
+                header.group.0, header.cluster
+            )));
         }
-        let len = io::copy(&mut BlockReader::new(file, head_len), &mut io::sink())?;
-        let sound = Sound { name: name.to_owned(), file_len, meta: head.meta, head_len, len };
-        *locked(&self.shared.sound) = Some(sound.clone());
-        Ok(sound)
+        let len = io::copy(&mut BlockReader::new(file, header_len), &mut io::sink())?;
+        let verified = VerifiedFile { name: name.to_owned(), file_len, meta: header.meta, header_len, len };
+        *locked(&self.shared.verified) = Some(verified.clone());
+        Ok(verified)
     }
 
     /// Renames the temporary file to its final name. Then removes the oldest snapshots, and any invalid files whose
     /// names sort after the new one.
-    async fn adopt(&self, meta: SnapshotMeta) -> io::Result<SnapshotHandle> {
+    async fn publish(&self, meta: SnapshotMeta) -> io::Result<SnapshotHandle> {
         let this = self.clone();
-        let adopt = move |files: &dyn Files| {
+        let publish = move |files: &dyn Files| {
             let name = this.name(&meta);
-            let held = this.hold_names()?;
-            files.rename(&this.aside(), &format!("{DIR}/{name}"))?;
+            let held = this.lock_names()?;
+            files.rename(&this.temp_path(), &format!("{DIR}/{name}"))?;
             files.sync_dir(DIR)?;
             drop(held);
             let handle = this.open(files, &name, None)?;
             *locked(&this.shared.relied_on) = Some(name.clone());
-            let is_sham = |other: &String| *other > name && this.open(files, other, None).is_err_and(|e| is_rot(&e));
-            let (shams, names): (Vec<String>, Vec<String>) = this.names(files)?.into_iter().partition(is_sham);
-            for old in names.iter().rev().skip(caps::SNAPSHOTS_KEPT).chain(&shams) {
-                if_there(files.remove(&format!("{DIR}/{old}")))?;
+            let is_invalid_newer =
+                |other: &String| *other > name && this.open(files, other, None).is_err_and(|e| is_corruption(&e));
+            let (invalid, names): (Vec<String>, Vec<String>) =
+                this.names(files)?.into_iter().partition(is_invalid_newer);
+            for old in names.iter().rev().skip(caps::SNAPSHOTS_KEPT).chain(&invalid) {
+                ignore_not_found(files.remove(&format!("{DIR}/{old}")))?;
             }
             tracing::info!(group = this.group.0, file = name, bytes = handle.len(), "saved a snapshot");
             Ok(handle)
         };
-        self.disk.run_at_leisure(adopt).await
+        self.disk.run_in_background(publish).await
     }
 
-    fn head(&self, meta: &SnapshotMeta) -> Head {
-        Head { cluster: self.cluster, group: self.group, meta: meta.clone() }
+    fn header(&self, meta: &SnapshotMeta) -> Header {
+        Header { cluster: self.cluster, group: self.group, meta: meta.clone() }
     }
 
-    fn aside(&self) -> String {
+    fn temp_path(&self) -> String {
         format!("{DIR}/g{}.part", self.group.0)
     }
 
@@ -432,54 +400,17 @@ impl SnapshotFiles {
     /// Returns the names of the group's snapshot files, oldest first.
     fn names(&self, files: &dyn Files) -> io::Result<Vec<String>> {
         let prefix = format!("g{}-", self.group.0);
-        let mut names = if_there(files.list(DIR))?;
+        let mut names = ignore_not_found(files.list(DIR))?;
         names.retain(|name| name.starts_with(&prefix) && name.ends_with(".snap"));
         names.sort();
         Ok(names)
     }
 }
 
-/// Returns the groups that have snapshot files.
-pub(crate) async fn groups(disk: &Disk) -> io::Result<BTreeSet<GroupId>> {
-    let group = |name: &String| {
-        let (group, _) = name.strip_suffix(".snap")?.strip_prefix('g')?.split_once('-')?;
-        group.parse().ok().map(GroupId)
-    };
-    disk.run(move |files| Ok(if_there(files.list(DIR))?.iter().filter_map(group).collect())).await
-}
-
-/// Removes the temporary files of snapshots that an earlier process did not finish. On a full disk they could keep the
-/// node from starting.
-pub(crate) fn clear_unfinished(files: &dyn Files) -> io::Result<()> {
-    let names = if_there(files.list(DIR))?;
-    names.iter().filter(|name| name.ends_with(".part")).try_for_each(|name| files.remove(&format!("{DIR}/{name}")))
-}
-
-/// Returns the bytes that snapshots occupy only temporarily: a group that already has the maximum number of snapshots
-/// deletes an old one for each new one.
-pub(crate) fn borrowed(files: &dyn Files) -> io::Result<u64> {
-    let names = if_there(files.list(DIR))?;
-    let mut bytes = 0;
-    // The names sort by group, then from oldest to newest, with the temporary file last.
-    for of_group in names.chunk_by(|one, next| group_part(one) == group_part(next)) {
-        let whole = of_group.iter().filter(|name| name.ends_with(".snap")).count();
-        let Some(beyond) = whole.checked_sub(caps::SNAPSHOTS_KEPT) else { continue };
-        for name in of_group[..beyond].iter().chain(&of_group[whole..]) {
-            bytes += if_there(files.open(&format!("{DIR}/{name}")).and_then(|file| file.len()))?;
-        }
-    }
-    Ok(bytes)
-}
-
-/// Returns the prefix of a file name that identifies its group.
-fn group_part(name: &str) -> &str {
-    name.split(['-', '.']).next().unwrap_or_default()
-}
-
 /// A writer that only counts bytes.
-struct Length(u64);
+struct ByteCounter(u64);
 
-impl Write for Length {
+impl Write for ByteCounter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0 += bytes.len() as u64;
         Ok(bytes.len())
@@ -487,64 +418,6 @@ impl Write for Length {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
-    }
-}
-
-/// Creates the error for a corrupt snapshot file.
-fn rot(what: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what)
-}
-
-fn is_rot(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
-}
-
-impl SnapshotHandle {
-    /// Returns the snapshot's metadata.
-    pub fn meta(&self) -> &SnapshotMeta {
-        &self.about.meta
-    }
-
-    /// Returns the length of the snapshot's content, in bytes.
-    pub fn len(&self) -> u64 {
-        self.about.len
-    }
-
-    /// Returns true if the snapshot's content is empty.
-    pub fn is_empty(&self) -> bool {
-        self.about.len == 0
-    }
-
-    /// Passes the content to `read`, which runs as a disk job and may therefore block.
-    ///
-    /// # Errors
-    ///
-    /// Fails if `read` fails or a block is corrupt.
-    pub async fn read<T: Send + 'static>(
-        &self,
-        read: impl FnOnce(&mut dyn Read) -> io::Result<T> + Send + 'static,
-    ) -> io::Result<T> {
-        let (file, from) = (self.file.clone(), self.about.head_len);
-        let read = self.disk.run(move |_| read(&mut BlockReader::new(&*file, from))).await;
-        read.inspect_err(|_| self.doubt())
-    }
-
-    /// Forgets the cached verification after a failed read, so that the file is verified in full before its next use.
-    fn doubt(&self) {
-        *locked(&self.shared.sound) = None;
-    }
-
-    /// Streams the content as verified blocks. The stream ends at the first error.
-    pub fn blocks(&self) -> BoxStream<'static, io::Result<Bytes>> {
-        let next = |place: Option<format::Place>, handle: SnapshotHandle| async move {
-            let Some(place) = place else { return Ok(None) };
-            let file = handle.file.clone();
-            let read = handle.disk.run(move |_| format::read_block(&*file, place)).await;
-            let (bytes, place) = read.inspect_err(|_| handle.doubt())?;
-            Ok((!bytes.is_empty()).then(|| (Bytes::from(bytes), (place, handle))))
-        };
-        let start = (Some(format::Place::first(self.about.head_len)), self.clone());
-        stream::try_unfold(start, move |(place, handle)| next(place, handle)).boxed()
     }
 }
 

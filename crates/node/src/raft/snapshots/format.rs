@@ -5,7 +5,6 @@ use std::io::{self, Read, Write};
 
 use quorate_core::GroupId;
 
-use super::rot;
 use crate::caps;
 use crate::disk::File;
 use crate::identity::ClusterId;
@@ -15,19 +14,19 @@ use crate::raft::types::SnapshotMeta;
 const MAGIC: &[u8; 8] = b"QRTSNAP\n";
 const VERSION: u32 = 1;
 /// The size of the header's fixed part: magic, version, cluster, group, and the length of the metadata.
-const HEAD: usize = 8 + 4 + 16 + 4 + 4;
-const CHECKSUM: usize = 4;
+const HEADER_BYTES: usize = 8 + 4 + 16 + 4 + 4;
+const CHECKSUM_BYTES: usize = 4;
 /// The size of the length and the checksum that precede each block.
-const BLOCK_HEAD: usize = 4 + CHECKSUM;
+const BLOCK_HEADER_BYTES: usize = 4 + CHECKSUM_BYTES;
 
 /// The header of a snapshot file.
-pub(super) struct Head {
+pub(super) struct Header {
     pub(super) cluster: ClusterId,
     pub(super) group: GroupId,
     pub(super) meta: SnapshotMeta,
 }
 
-impl Head {
+impl Header {
     fn bytes(&self) -> Vec<u8> {
         let mut meta = Vec::new();
         put_snapshot_meta(&self.meta, &mut meta);
@@ -43,21 +42,21 @@ impl Head {
     }
 
     /// Reads and verifies the header, and returns it with its length in bytes.
-    pub(super) fn read(file: &dyn File) -> io::Result<(Head, u64)> {
-        let mut bytes = file.read_exact_at(0, HEAD)?;
+    pub(super) fn read(file: &dyn File) -> io::Result<(Header, u64)> {
+        let mut bytes = file.read_exact_at(0, HEADER_BYTES)?;
         if !bytes.starts_with(MAGIC) {
-            return Err(rot("wrong magic bytes for a snapshot file".to_owned()));
+            return Err(corruption("wrong magic bytes for a snapshot file".to_owned()));
         }
         let u32_at =
             |bytes: &[u8], at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
-        let meta_len = u32_at(&bytes, HEAD - 4) as usize;
+        let meta_len = u32_at(&bytes, HEADER_BYTES - 4) as usize;
         if meta_len > caps::SNAPSHOT_META_BYTES {
-            return Err(rot("the snapshot header exceeds the maximum length".to_owned()));
+            return Err(corruption("the snapshot header exceeds the maximum length".to_owned()));
         }
-        bytes.extend(file.read_exact_at(HEAD as u64, meta_len + CHECKSUM)?);
-        let (body, sum) = bytes.split_at(HEAD + meta_len);
+        bytes.extend(file.read_exact_at(HEADER_BYTES as u64, meta_len + CHECKSUM_BYTES)?);
+        let (body, sum) = bytes.split_at(HEADER_BYTES + meta_len);
         if crc32fast::hash(body).to_le_bytes() != sum {
-            return Err(rot("checksum mismatch in the snapshot header".to_owned()));
+            return Err(corruption("checksum mismatch in the snapshot header".to_owned()));
         }
         let version = u32_at(body, 8);
         if version > VERSION {
@@ -69,15 +68,16 @@ impl Head {
         }
         let mut cluster = [0; 16];
         cluster.copy_from_slice(&body[12..28]);
-        let meta = Reader(&body[HEAD..])
+        let meta = Reader(&body[HEADER_BYTES..])
             .snapshot_meta()
-            .ok_or_else(|| rot("invalid metadata in the snapshot header".to_owned()))?;
-        let head = Head { cluster: ClusterId(u128::from_le_bytes(cluster)), group: GroupId(u32_at(body, 28)), meta };
-        Ok((head, bytes.len() as u64))
+            .ok_or_else(|| corruption("invalid metadata in the snapshot header".to_owned()))?;
+        let header =
+            Header { cluster: ClusterId(u128::from_le_bytes(cluster)), group: GroupId(u32_at(body, 28)), meta };
+        Ok((header, bytes.len() as u64))
     }
 }
 
-fn checksum(number: u64, bytes: &[u8]) -> [u8; CHECKSUM] {
+fn checksum(number: u64, bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&number.to_le_bytes());
     hasher.update(bytes);
@@ -94,12 +94,12 @@ pub(super) struct BlockWriter {
 }
 
 impl BlockWriter {
-    pub(super) fn begin(file: Box<dyn File>, head: &Head) -> io::Result<Self> {
-        let head = head.bytes();
-        file.write_at(0, &head)?;
+    pub(super) fn begin(file: Box<dyn File>, header: &Header) -> io::Result<Self> {
+        let header = header.bytes();
+        file.write_at(0, &header)?;
         Ok(BlockWriter {
             file,
-            at: head.len() as u64,
+            at: header.len() as u64,
             number: 0,
             total: 0,
             block: Vec::with_capacity(caps::SNAPSHOT_BLOCK_BYTES),
@@ -121,7 +121,7 @@ impl BlockWriter {
         let length = (self.block.len() as u32).to_le_bytes();
         let bytes = [&length[..], &checksum(self.number, &self.block), &self.block].concat();
         self.file.write_at(self.at, &bytes)?;
-        if (self.at + bytes.len() as u64) / caps::DISK_PIECE > self.at / caps::DISK_PIECE {
+        if (self.at + bytes.len() as u64) / caps::DISK_SYNC_CHUNK_BYTES > self.at / caps::DISK_SYNC_CHUNK_BYTES {
             self.file.sync()?;
         }
         self.file.pause();
@@ -135,12 +135,12 @@ impl BlockWriter {
 
 impl Write for BlockWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let piece = bytes.len().min(caps::SNAPSHOT_BLOCK_BYTES - self.block.len());
-        self.block.extend_from_slice(&bytes[..piece]);
+        let chunk = bytes.len().min(caps::SNAPSHOT_BLOCK_BYTES - self.block.len());
+        self.block.extend_from_slice(&bytes[..chunk]);
         if self.block.len() == caps::SNAPSHOT_BLOCK_BYTES {
             self.put_block()?;
         }
-        Ok(piece)
+        Ok(chunk)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -150,65 +150,74 @@ impl Write for BlockWriter {
 
 /// The position of the next block in a snapshot file.
 #[derive(Clone, Copy)]
-pub(super) struct Place {
+pub(super) struct BlockPosition {
     at: u64,
     number: u64,
     total: u64,
 }
 
-impl Place {
+impl BlockPosition {
     pub(super) fn first(at: u64) -> Self {
-        Place { at, number: 0, total: 0 }
+        BlockPosition { at, number: 0, total: 0 }
     }
 }
 
 /// Reads and verifies one block, and returns it with the position of the next. At the end marker, returns no bytes and
 /// no position.
-pub(super) fn read_block(file: &dyn File, place: Place) -> io::Result<(Vec<u8>, Option<Place>)> {
-    let head = file.read_exact_at(place.at, BLOCK_HEAD)?;
-    let (length, sum) = head.split_at(4);
+pub(super) fn read_block(file: &dyn File, position: BlockPosition) -> io::Result<(Vec<u8>, Option<BlockPosition>)> {
+    let header = file.read_exact_at(position.at, BLOCK_HEADER_BYTES)?;
+    let (length, sum) = header.split_at(4);
     let length = u32::from_le_bytes([length[0], length[1], length[2], length[3]]) as usize;
     if length > caps::SNAPSHOT_BLOCK_BYTES {
-        return Err(rot(format!("snapshot block {} exceeds the maximum length", place.number)));
+        return Err(corruption(format!("snapshot block {} exceeds the maximum length", position.number)));
     }
     // The end marker has length 0, and carries the 8-byte total length instead of data.
     let carried = if length == 0 { 8 } else { length };
-    let bytes = file.read_exact_at(place.at + BLOCK_HEAD as u64, carried)?;
-    if checksum(place.number, &bytes) != sum {
-        return Err(rot(format!("checksum mismatch in snapshot block {}", place.number)));
+    let bytes = file.read_exact_at(position.at + BLOCK_HEADER_BYTES as u64, carried)?;
+    if checksum(position.number, &bytes) != sum {
+        return Err(corruption(format!("checksum mismatch in snapshot block {}", position.number)));
     }
     if length == 0 {
-        let whole = place.total.to_le_bytes() == bytes[..];
-        return if whole { Ok((Vec::new(), None)) } else { Err(rot("a snapshot block is missing".to_owned())) };
+        let whole = position.total.to_le_bytes() == bytes[..];
+        return if whole { Ok((Vec::new(), None)) } else { Err(corruption("a snapshot block is missing".to_owned())) };
     }
-    let at = place.at + (BLOCK_HEAD + length) as u64;
-    Ok((bytes, Some(Place { at, number: place.number + 1, total: place.total + length as u64 })))
+    let at = position.at + (BLOCK_HEADER_BYTES + length) as u64;
+    Ok((bytes, Some(BlockPosition { at, number: position.number + 1, total: position.total + length as u64 })))
 }
 
 /// Reads a snapshot file's blocks as one byte stream.
 pub(super) struct BlockReader<'a> {
     file: &'a dyn File,
-    next: Option<Place>,
+    next: Option<BlockPosition>,
     block: Vec<u8>,
     taken: usize,
 }
 
 impl<'a> BlockReader<'a> {
     pub(super) fn new(file: &'a dyn File, from: u64) -> Self {
-        BlockReader { file, next: Some(Place::first(from)), block: Vec::new(), taken: 0 }
+        BlockReader { file, next: Some(BlockPosition::first(from)), block: Vec::new(), taken: 0 }
     }
 }
 
 impl Read for BlockReader<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         if self.taken == self.block.len() {
-            let Some(place) = self.next else { return Ok(0) };
-            (self.block, self.next) = read_block(self.file, place)?;
+            let Some(position) = self.next else { return Ok(0) };
+            (self.block, self.next) = read_block(self.file, position)?;
             self.taken = 0;
         }
-        let piece = into.len().min(self.block.len() - self.taken);
-        into[..piece].copy_from_slice(&self.block[self.taken..self.taken + piece]);
-        self.taken += piece;
-        Ok(piece)
+        let chunk = into.len().min(self.block.len() - self.taken);
+        into[..chunk].copy_from_slice(&self.block[self.taken..self.taken + chunk]);
+        self.taken += chunk;
+        Ok(chunk)
     }
+}
+
+/// Creates the error for a corrupt snapshot file.
+pub(super) fn corruption(what: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, what)
+}
+
+pub(super) fn is_corruption(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
 }

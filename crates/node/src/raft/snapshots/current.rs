@@ -8,12 +8,15 @@ use std::io;
 
 use openraft::storage::{RaftSnapshotBuilder as _, RaftStateMachine};
 
-use super::types::{Snapshot, TypeConfig};
-use crate::snapshot_files::{SnapshotFiles, SnapshotHandle};
+use super::{SnapshotFiles, SnapshotHandle};
+use crate::raft::types::{Snapshot, TypeConfig};
 
 /// Returns the newest snapshot of `machine` from `files`, rebuilding it if it was lost. Returns `None` if there never
 /// was one.
-pub(super) async fn of<M>(machine: &mut M, files: SnapshotFiles) -> io::Result<Option<Snapshot<SnapshotHandle>>>
+pub(in crate::raft) async fn current_snapshot<M>(
+    machine: &mut M,
+    files: SnapshotFiles,
+) -> io::Result<Option<Snapshot<SnapshotHandle>>>
 where
     M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotHandle>,
 {

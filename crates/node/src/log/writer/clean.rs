@@ -19,17 +19,17 @@ use std::sync::atomic::Ordering;
 
 use quorate_core::GroupId;
 
-use super::entry::EntryId;
-use super::error::LogError;
-use super::group::Group;
-use super::record::{Record, SegmentId, record_len};
-use super::replay::Place;
-use super::segment::DIR;
-use super::writer::Writer;
+use super::Writer;
 use crate::caps;
+use crate::log::entry::EntryId;
+use crate::log::error::LogError;
+use crate::log::group::Group;
+use crate::log::record::{Record, SegmentId, record_len};
+use crate::log::replay::Location;
+use crate::log::segment::DIR;
 
 /// A group and the current locations of its entries that are to be rewritten.
-type Moved = (Arc<Group>, Vec<(EntryId, Place)>);
+type Moved = (Arc<Group>, Vec<(EntryId, Location)>);
 
 /// The next step in reclaiming the oldest segment.
 #[derive(Default)]
@@ -63,7 +63,7 @@ impl Writer {
             if entries.is_empty() {
                 continue;
             }
-            let bytes: usize = entries.iter().map(|(_, place)| place.len as usize).sum();
+            let bytes: usize = entries.iter().map(|(_, location)| location.len as usize).sum();
             cleaning.moves.push((group, entries));
             budget = budget.saturating_sub(bytes);
             if budget == 0 {
@@ -74,18 +74,18 @@ impl Writer {
     }
 
     /// Adds copies of the oldest segment's live entries to the current batch.
-    pub(super) async fn write_again(&mut self, moves: Vec<Moved>) -> Result<(), LogError> {
-        for (group, places) in moves {
-            let entries = match self.shared.read_places(group.id, places.clone()).await {
+    pub(super) async fn rewrite_entries(&mut self, moves: Vec<Moved>) -> Result<(), LogError> {
+        for (group, locations) in moves {
+            let entries = match self.shared.read_locations(group.id, locations.clone()).await {
                 // While the writer waited for space for an earlier copy, these entries were purged and their segment
                 // was removed.
                 Err(LogError::Invalid { .. }) => return Ok(()),
                 entries => entries?,
             };
-            for (entry, (id, from)) in entries.iter().zip(places) {
+            for (entry, (id, from)) in entries.iter().zip(locations) {
                 let record = Record::Entry { id, kind: entry.kind, payload: &entry.payload };
-                let place = self.put(group.id, record).await?;
-                self.batch.moved(&group, (id, Some(from), place));
+                let location = self.put(group.id, record).await?;
+                self.batch.record_location(&group, (id, Some(from), location));
             }
         }
         Ok(())
@@ -99,7 +99,7 @@ impl Writer {
     /// The reserved space can be used only once, and logs written by older versions have none. A truncation cannot move
     /// ahead of queued entries in this way, so nothing is freed while one is queued: until it is written, the segments
     /// still list the truncated entries as live.
-    pub(super) async fn make_room(&mut self, oldest: SegmentId) -> Result<bool, LogError> {
+    pub(super) async fn reclaim_oldest(&mut self, oldest: SegmentId) -> Result<bool, LogError> {
         let unwritten = |group: &Arc<Group>| {
             let upto = group.lock().marks.purged?;
             let written = self.written.get(&group.id)?;
@@ -109,11 +109,11 @@ impl Writer {
         let end = u64::from(self.head.end) + (purged.len() * record_len(0)) as u64;
         // Check for truncations last, so that any truncation that this misses is ordered after the purges collected
         // above.
-        if end > self.head.size || self.shared.queue.retractions() != self.retractions {
+        if end > self.head.size || self.shared.queue.truncations() != self.truncations {
             return Ok(false);
         }
         for (group, upto) in purged {
-            self.enter(group, &Record::Purged(upto))?;
+            self.push_record(group, &Record::Purged(upto))?;
         }
         self.flush(true).await?;
         self.release(Some(oldest)).await?;
@@ -124,17 +124,17 @@ impl Writer {
     /// in this one.
     pub(super) async fn release(&mut self, segment: Option<SegmentId>) -> Result<(), LogError> {
         if self.unlinking.as_ref().is_some_and(|unlinking| unlinking.is_finished()) {
-            self.unlinked().await?;
+            self.finish_unlink().await?;
         }
         // The segment may already have been removed while the writer waited for disk space.
         let Some(segment) = segment.filter(|segment| self.shared.segments.remove(*segment)) else { return Ok(()) };
         let shared = self.shared.clone();
         self.unlinking = Some(tokio::spawn(async move {
-            let unlinked = shared.disk.run(move |files| {
+            let unlink = shared.disk.run(move |files| {
                 files.remove(&segment.path())?;
                 files.sync_dir(DIR)
             });
-            unlinked.await.map_err(LogError::disk("unlinking a segment"))?;
+            unlink.await.map_err(LogError::disk("unlinking a segment"))?;
             tracing::info!(node = shared.identity.node.0, segment = segment.0, "purged a segment of the log");
             Ok(())
         }));
@@ -142,11 +142,11 @@ impl Writer {
     }
 
     /// Waits for the unlink in progress, if any, to free its disk space.
-    pub(super) async fn unlinked(&mut self) -> Result<(), LogError> {
+    pub(super) async fn finish_unlink(&mut self) -> Result<(), LogError> {
         let Some(unlinking) = self.unlinking.take() else { return Ok(()) };
         unlinking.await.map_err(std::io::Error::other).map_err(LogError::disk("unlinking a segment"))??;
         // If preallocating the next segment failed for lack of space, discard that result so that it is retried.
-        if self.shared.is_short.load(Ordering::Relaxed) {
+        if self.shared.is_out_of_space.load(Ordering::Relaxed) {
             self.spare.take_if(|spare| spare.is_finished());
         }
         Ok(())

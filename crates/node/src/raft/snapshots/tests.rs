@@ -1,8 +1,9 @@
 //! Tests that a snapshot is either read back exactly as it was written, or not used at all.
 
+use std::collections::BTreeSet;
 use std::task::Poll;
 
-use futures::TryStreamExt;
+use futures::{TryStreamExt, stream};
 
 use super::*;
 use crate::disk::{MemoryDisk, RealDisk};
@@ -22,7 +23,7 @@ fn in_memory(memory: &MemoryDisk) -> SnapshotFiles {
 }
 
 /// Returns a fresh handle to the same files, as a restarted replica would create.
-fn again(files: &SnapshotFiles) -> SnapshotFiles {
+fn reopen(files: &SnapshotFiles) -> SnapshotFiles {
     SnapshotFiles::new(files.disk.clone(), files.cluster, files.group)
 }
 
@@ -54,8 +55,8 @@ async fn latest_returns_the_newest_snapshot_and_two_are_kept() {
         let latest = files.latest().await.unwrap().unwrap();
         assert_eq!((latest.meta().clone(), latest.len()), (meta(index), len as u64));
         assert_eq!(read(&latest).await.unwrap(), content(len));
-        let pieces: Vec<Bytes> = latest.blocks().try_collect().await.unwrap();
-        assert_eq!(pieces.concat(), content(len));
+        let chunks: Vec<Bytes> = latest.blocks().try_collect().await.unwrap();
+        assert_eq!(chunks.concat(), content(len));
     }
     let kept = std::fs::read_dir(directory.path().join(DIR)).unwrap().count();
     assert_eq!(kept, caps::SNAPSHOTS_KEPT);
@@ -65,11 +66,11 @@ async fn latest_returns_the_newest_snapshot_and_two_are_kept() {
 async fn received_snapshot_with_the_wrong_length_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let files = files(&directory).await;
-    let pieces = |count: usize| stream::iter((0..count).map(|_| Ok(Bytes::from(content(1000))))).boxed();
-    let handle = files.receive(meta(5), 3000, pieces(3)).await.unwrap();
+    let chunks = |count: usize| stream::iter((0..count).map(|_| Ok(Bytes::from(content(1000))))).boxed();
+    let handle = files.receive(meta(5), 3000, chunks(3)).await.unwrap();
     assert_eq!(read(&handle).await.unwrap().len(), 3000);
     for (length, count) in [(3001, 3), (2999, 3), (1, 0)] {
-        assert!(files.receive(meta(6), length, pieces(count)).await.is_err());
+        assert!(files.receive(meta(6), length, chunks(count)).await.is_err());
         assert_eq!(files.latest().await.unwrap().unwrap().meta(), &meta(5));
     }
 }
@@ -83,7 +84,7 @@ async fn every_flipped_bit_and_truncation_is_detected() {
     let path = directory.path().join(DIR).join(files.name(&meta(2)));
     let good = std::fs::read(&path).unwrap();
     let older = |what: String| {
-        let files = again(&files);
+        let files = reopen(&files);
         async move {
             let latest = files.latest().await.unwrap().unwrap();
             assert_eq!(latest.meta(), &meta(1), "{what}");
@@ -108,7 +109,7 @@ async fn file_is_verified_once_and_again_after_a_failed_read() {
     write(&files, 1, content(10)).await;
     write(&files, 2, content(200)).await;
     let path = format!("{DIR}/{}", files.name(&meta(2)));
-    for files in [&files, &again(&files)] {
+    for files in [&files, &reopen(&files)] {
         files.latest().await.unwrap();
         memory.alter_faults(|faults| faults.unreadable = Some((path.clone(), 0)));
         let latest = files.latest().await.unwrap().unwrap();
@@ -135,13 +136,13 @@ async fn snapshot_of_another_cluster_is_skipped() {
 async fn invalid_file_with_a_newer_name_displaces_no_snapshot() {
     let directory = tempfile::tempdir().unwrap();
     let files = files(&directory).await;
-    let strangers = SnapshotFiles::new(files.disk.clone(), ClusterId(8), GroupId(3));
+    let foreign = SnapshotFiles::new(files.disk.clone(), ClusterId(8), GroupId(3));
     for index in [100, 200] {
-        write(&strangers, index, content(10)).await;
+        write(&foreign, index, content(10)).await;
     }
     for index in [1, 2] {
         write(&files, index, content(10)).await;
-        assert_eq!(again(&files).latest().await.unwrap().unwrap().meta(), &meta(index));
+        assert_eq!(reopen(&files).latest().await.unwrap().unwrap().meta(), &meta(index));
     }
     let names = |files: SnapshotFiles| async move { files.disk.clone().run(move |disk| files.names(disk)).await };
     assert_eq!(names(files.clone()).await.unwrap(), [1, 2].map(|index| files.name(&meta(index))));
@@ -175,10 +176,10 @@ async fn snapshot_in_progress_is_discarded_on_close() {
     let files = files(&directory).await;
     write(&files, 1, content(10)).await;
     let (begun, has_begun) = tokio::sync::oneshot::channel();
-    let (go_on, may_go_on) = std::sync::mpsc::channel();
+    let (resume, resumed) = std::sync::mpsc::channel();
     let write_slowly = move |to: &mut dyn Write| {
         begun.send(()).unwrap();
-        may_go_on.recv().unwrap();
+        resumed.recv().unwrap();
         to.write_all(b"of a group that has gone another way")
     };
     let writer = files.clone();
@@ -187,13 +188,13 @@ async fn snapshot_in_progress_is_discarded_on_close() {
 
     files.close().await.unwrap();
     // The restarted replica has its own handle, and writes a snapshot while the old write is still blocked.
-    let again = again(&files);
-    again.remove_all().await.unwrap();
-    write(&again, 1, content(20)).await;
-    go_on.send(()).unwrap();
+    let reopen = reopen(&files);
+    reopen.remove_all().await.unwrap();
+    write(&reopen, 1, content(20)).await;
+    resume.send(()).unwrap();
     assert!(written.await.unwrap().is_err());
     assert!(files.create(meta(3), |_| Ok(())).await.is_err());
-    assert_eq!(again.latest().await.unwrap().unwrap().len(), 20);
+    assert_eq!(reopen.latest().await.unwrap().unwrap().len(), 20);
     assert_eq!(std::fs::read_dir(directory.path().join(DIR)).unwrap().count(), 1);
 }
 
@@ -221,24 +222,24 @@ async fn snapshot_on_a_full_disk_leaves_no_file_and_succeeds_once_it_fits() {
     let bytes = content(200_000);
     let fails = bytes.clone();
     let full = files.create(meta(2), move |to| to.write_all(&fails)).await.unwrap_err();
-    assert!(is_lack_of_room(&full), "{full}");
-    let pieces =
+    assert!(is_out_of_space(&full), "{full}");
+    let chunks =
         || stream::iter([Ok(Bytes::from(content(50_000))), Err(io::Error::other("the stream failed"))]).boxed();
     let begin = tokio::time::Instant::now();
-    assert!(is_lack_of_room(&files.receive(meta(2), 200_000, pieces()).await.unwrap_err()));
-    assert!(begin.elapsed() >= caps::ROOM_PERIOD, "the error is delayed to throttle the sender's retries");
-    assert!(!is_lack_of_room(&files.receive(meta(2), 90_000, pieces()).await.unwrap_err()));
+    assert!(is_out_of_space(&files.receive(meta(2), 200_000, chunks()).await.unwrap_err()));
+    assert!(begin.elapsed() >= caps::DISK_CHECK_INTERVAL, "the error is delayed to throttle the sender's retries");
+    assert!(!is_out_of_space(&files.receive(meta(2), 90_000, chunks()).await.unwrap_err()));
     assert_eq!(memory.used(), used);
 
     let expected = bytes.clone();
-    let mut waits = std::pin::pin!(files.create_once_it_fits(meta(2), move |to| to.write_all(&bytes)));
+    let mut pending = std::pin::pin!(files.create_when_space_allows(meta(2), move |to| to.write_all(&bytes)));
     assert!(
-        tokio::time::timeout(10 * caps::ROOM_PERIOD, &mut waits).await.is_err(),
+        tokio::time::timeout(10 * caps::DISK_CHECK_INTERVAL, &mut pending).await.is_err(),
         "the snapshot waits for disk space"
     );
     assert_eq!((memory.used(), files.latest().await.unwrap().unwrap().meta().clone()), (used, meta(1)));
     memory.alter_faults(|faults| faults.capacity = None);
-    assert_eq!(read(&waits.await.unwrap()).await.unwrap(), expected);
+    assert_eq!(read(&pending.await.unwrap()).await.unwrap(), expected);
 }
 
 #[tokio::test(start_paused = true)]
@@ -249,21 +250,21 @@ async fn snapshot_is_not_started_if_the_previous_size_does_not_fit() {
     write(&files, 1, bytes.clone()).await;
     let used = memory.used();
     memory.alter_faults(|faults| faults.capacity = Some(used + 100_000));
-    let mut waits = std::pin::pin!(files.create_once_it_fits(meta(2), move |to| to.write_all(&bytes)));
+    let mut pending = std::pin::pin!(files.create_when_space_allows(meta(2), move |to| to.write_all(&bytes)));
     assert!(
-        tokio::time::timeout(10 * caps::ROOM_PERIOD, &mut waits).await.is_err(),
+        tokio::time::timeout(10 * caps::DISK_CHECK_INTERVAL, &mut pending).await.is_err(),
         "the snapshot waits for disk space"
     );
     assert!(!memory.take_was_full(), "the waiting snapshot never filled the disk");
     memory.alter_faults(|faults| faults.capacity = None);
-    assert_eq!(waits.await.unwrap().len(), 200_000);
+    assert_eq!(pending.await.unwrap().len(), 200_000);
 }
 
 #[tokio::test]
 async fn transient_bytes_counts_only_space_that_will_be_freed() {
     let disk = MemoryDisk::new(1).mount().unwrap();
-    let borrowed = disk.run(|files| {
-        assert_eq!(borrowed(files)?, 0);
+    let transient_bytes = disk.run(|files| {
+        assert_eq!(transient_bytes(files)?, 0);
         files.make_dir(DIR)?;
         let written = [
             ("g1-2-1.snap", 1),
@@ -279,9 +280,9 @@ async fn transient_bytes_counts_only_space_that_will_be_freed() {
         for (name, len) in written {
             files.create(&format!("{DIR}/{name}"))?.write_at(0, &vec![0; len])?;
         }
-        borrowed(files)
+        transient_bytes(files)
     });
-    assert_eq!(borrowed.await.unwrap(), 340);
+    assert_eq!(transient_bytes.await.unwrap(), 340);
 }
 
 #[tokio::test(start_paused = true)]
@@ -301,11 +302,11 @@ async fn close_ends_the_wait_for_disk_space() {
     let memory = MemoryDisk::new(1);
     let files = in_memory(&memory);
     memory.alter_faults(|faults| faults.capacity = Some(0));
-    let mut waits = std::pin::pin!(files.create_once_it_fits(meta(1), |to| to.write_all(b"some")));
+    let mut pending = std::pin::pin!(files.create_when_space_allows(meta(1), |to| to.write_all(b"some")));
     assert!(
-        tokio::time::timeout(10 * caps::ROOM_PERIOD, &mut waits).await.is_err(),
+        tokio::time::timeout(10 * caps::DISK_CHECK_INTERVAL, &mut pending).await.is_err(),
         "the snapshot waits for disk space"
     );
     files.close().await.unwrap();
-    assert!(waits.await.is_err());
+    assert!(pending.await.is_err());
 }

@@ -22,64 +22,64 @@
 
 use std::sync::{Arc, Mutex};
 
-use quorate_core::{NodeId, Span, Term};
+use quorate_core::{Micros, NodeId, Term};
 
 use crate::clock::{Clock, Monotonic};
-use crate::locked;
+use crate::mutex::locked;
 
 /// One group's leader lease on this node. Clones share the same state.
 #[derive(Clone, Debug)]
-pub struct Lease(Arc<Shared>);
+pub struct LeaderLease(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
     clock: Arc<dyn Clock>,
-    patience: Span,
-    heard: Mutex<Heard>,
+    vote_timeout: Micros,
+    acks: Mutex<TermAcks>,
 }
 
 /// The followers' acknowledgments in one term in which this node leads.
 #[derive(Debug, Default)]
-struct Heard {
+struct TermAcks {
     term: Term,
     /// The newest append that each follower has acknowledged.
-    answered: Vec<Answered>,
+    latest: Vec<Ack>,
     /// True if the lease was revoked for this term, because leadership was offered to another node.
-    is_over: bool,
+    is_revoked: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Answered {
-    by: NodeId,
+struct Ack {
+    follower: NodeId,
     /// The time at which the append was sent.
     sent: Monotonic,
     /// The follower's vote timeout, if it reported one.
-    patience: Option<Span>,
+    vote_timeout: Option<Micros>,
 }
 
-impl Heard {
+impl TermAcks {
     /// Returns the newest acknowledgment of `follower` in `term`, if any.
-    fn of(&self, term: Term, follower: NodeId) -> Option<&Answered> {
-        self.answered.iter().filter(|_| self.term == term).find(|answered| answered.by == follower)
+    fn of(&self, term: Term, follower: NodeId) -> Option<&Ack> {
+        self.latest.iter().filter(|_| self.term == term).find(|latest| latest.follower == follower)
     }
 }
 
 /// Returns how long a leader may rely on a follower with the given vote timeout.
-fn lasts(patience: Span) -> Span {
-    Span(patience.0 / 4 * 3)
+fn lease_duration(vote_timeout: Micros) -> Micros {
+    Micros(vote_timeout.0 / 4 * 3)
 }
 
-impl Lease {
+impl LeaderLease {
     /// Creates a lease that is not yet held. `election_max` is how long this node refuses votes after hearing from a
     /// leader.
-    pub fn new(clock: Arc<dyn Clock>, election_max: std::time::Duration) -> Lease {
-        let patience = Span(i64::try_from(election_max.as_micros()).unwrap_or(i64::MAX));
-        Lease(Arc::new(Shared { clock, patience, heard: Mutex::default() }))
+    pub fn new(clock: Arc<dyn Clock>, election_max: std::time::Duration) -> LeaderLease {
+        let vote_timeout = Micros(i64::try_from(election_max.as_micros()).unwrap_or(i64::MAX));
+        LeaderLease(Arc::new(Shared { clock, vote_timeout, acks: Mutex::default() }))
     }
 
     /// Returns how long this node refuses votes after hearing from a leader.
-    pub fn patience(&self) -> Span {
-        self.0.patience
+    pub fn vote_timeout(&self) -> Micros {
+        self.0.vote_timeout
     }
 
     /// Returns the current time on the clock that measures the lease.
@@ -89,33 +89,34 @@ impl Lease {
 
     /// Records that `follower` accepted an append that this node sent at time `sent` as the leader of `term`.
     /// `vote_timeout` is the timeout that the follower reported.
-    pub fn accepted(&self, term: Term, follower: NodeId, sent: Monotonic, patience: Option<Span>) {
-        let mut heard = locked(&self.0.heard);
-        if term > heard.term {
-            *heard = Heard { term, ..Heard::default() };
-        } else if term < heard.term {
+    pub fn accepted(&self, term: Term, follower: NodeId, sent: Monotonic, vote_timeout: Option<Micros>) {
+        let mut acks = locked(&self.0.acks);
+        if term > acks.term {
+            *acks = TermAcks { term, ..TermAcks::default() };
+        } else if term < acks.term {
             return;
         }
-        let answered = Answered { by: follower, sent, patience };
-        match heard.answered.iter_mut().find(|answered| answered.by == follower) {
+        let latest = Ack { follower: follower, sent, vote_timeout };
+        match acks.latest.iter_mut().find(|latest| latest.follower == follower) {
             Some(newest) if newest.sent > sent => {}
-            Some(newest) => *newest = answered,
-            None => heard.answered.push(answered),
+            Some(newest) => *newest = latest,
+            None => acks.latest.push(latest),
         }
     }
 
     /// Revokes the lease for the rest of `term`. Call this before offering leadership to another node.
-    pub fn give_up(&self, term: Term) {
-        let mut heard = locked(&self.0.heard);
-        if term >= heard.term {
-            *heard = Heard { term, answered: Vec::new(), is_over: true };
+    pub fn revoke(&self, term: Term) {
+        let mut acks = locked(&self.0.acks);
+        if term >= acks.term {
+            *acks = TermAcks { term, latest: Vec::new(), is_revoked: true };
         }
     }
 
     /// Returns true if `follower` has recently acknowledged an append that this node sent as the leader of `term`.
-    pub fn hears(&self, term: Term, follower: NodeId) -> bool {
-        let heard = locked(&self.0.heard);
-        heard.of(term, follower).is_some_and(|newest| self.now().since(newest.sent) < lasts(self.0.patience))
+    pub fn is_responsive(&self, term: Term, follower: NodeId) -> bool {
+        let acks = locked(&self.0.acks);
+        acks.of(term, follower)
+            .is_some_and(|newest| self.now().since(newest.sent) < lease_duration(self.0.vote_timeout))
     }
 
     /// Returns true if this node, the leader of `term`, holds the lease: a majority of each voter set has acknowledged
@@ -124,21 +125,22 @@ impl Lease {
     where
         V: IntoIterator<Item = &'v NodeId>,
     {
-        let heard = locked(&self.0.heard);
-        if heard.term > term || (heard.term == term && heard.is_over) {
+        let acks = locked(&self.0.acks);
+        if acks.term > term || (acks.term == term && acks.is_revoked) {
             return false;
         }
         // Read the clock last, so that the lease is checked at a time after all the reads that it protects.
         let now = self.now();
         // Use the shortest known timeout, because a follower that reported a longer one may since have restarted with
         // the shorter one.
-        let least = heard.answered.iter().filter_map(|answered| answered.patience).fold(self.0.patience, Span::min);
+        let shortest =
+            acks.latest.iter().filter_map(|latest| latest.vote_timeout).fold(self.0.vote_timeout, Micros::min);
         let is_fresh = |voter: &NodeId| {
-            let told = heard.of(term, *voter).filter(|newest| newest.patience.is_some());
+            let reported = acks.of(term, *voter).filter(|newest| newest.vote_timeout.is_some());
             if quorate_core::planted!(LeaseNeverEnds) {
-                return told.is_some();
+                return reported.is_some();
             }
-            told.is_some_and(|newest| now.since(newest.sent) < lasts(least))
+            reported.is_some_and(|newest| now.since(newest.sent) < lease_duration(shortest))
         };
         voters.into_iter().all(|voters| {
             let (mut all, mut fresh) = (0, 0);
@@ -156,36 +158,36 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::clock::{HandClock, Wall};
+    use crate::clock::{ManualClock, Wall};
 
     const ME: NodeId = NodeId(1);
     const T: Term = Term(3);
 
-    fn lease() -> (Lease, HandClock) {
-        let hand = HandClock::at(Wall(1_000_000_000));
-        (Lease::new(Arc::new(hand.clone()), Duration::from_millis(1000)), hand)
+    fn lease() -> (LeaderLease, ManualClock) {
+        let clock = ManualClock::at(Wall(1_000_000_000));
+        (LeaderLease::new(Arc::new(clock.clone()), Duration::from_millis(1000)), clock)
     }
 
-    fn accepted(lease: &Lease, term: Term, follower: NodeId, sent: Monotonic) {
-        lease.accepted(term, follower, sent, Some(Span(1_000_000)));
+    fn accepted(lease: &LeaderLease, term: Term, follower: NodeId, sent: Monotonic) {
+        lease.accepted(term, follower, sent, Some(Micros(1_000_000)));
     }
 
-    fn holds(lease: &Lease, voters: &[u64]) -> bool {
+    fn holds(lease: &LeaderLease, voters: &[u64]) -> bool {
         let voters: Vec<NodeId> = voters.iter().copied().map(NodeId).collect();
         lease.holds(T, ME, [&voters])
     }
 
     #[test]
     fn lease_lasts_three_quarters_of_the_vote_timeout_from_the_send_time() {
-        let (lease, hand) = lease();
+        let (lease, clock) = lease();
         assert!(!holds(&lease, &[1, 2, 3]) && holds(&lease, &[1]));
         let sent = lease.now();
-        hand.advance(Span(400_000));
+        clock.advance(Micros(400_000));
         accepted(&lease, T, NodeId(2), sent);
         assert!(holds(&lease, &[1, 2, 3]) && !holds(&lease, &[1, 2, 3, 4]) && !holds(&lease, &[1, 3, 4]));
-        hand.advance(Span(349_999));
+        clock.advance(Micros(349_999));
         assert!(holds(&lease, &[1, 2, 3]));
-        hand.advance(Span(1));
+        clock.advance(Micros(1));
         assert!(!holds(&lease, &[1, 2, 3]));
         // A late acknowledgment of an older append does not shorten the lease.
         accepted(&lease, T, NodeId(3), lease.now());
@@ -198,17 +200,17 @@ mod tests {
 
     #[test]
     fn lease_is_limited_by_the_shortest_vote_timeout() {
-        let (lease, hand) = lease();
-        lease.accepted(T, NodeId(2), lease.now(), Some(Span(5_000_000)));
-        hand.advance(Span(749_999));
+        let (lease, clock) = lease();
+        lease.accepted(T, NodeId(2), lease.now(), Some(Micros(5_000_000)));
+        clock.advance(Micros(749_999));
         assert!(holds(&lease, &[1, 2, 3]));
-        hand.advance(Span(1));
+        clock.advance(Micros(1));
         assert!(!holds(&lease, &[1, 2, 3]), "the leader's own timeout limits the lease");
-        lease.accepted(T, NodeId(2), lease.now(), Some(Span(5_000_000)));
-        lease.accepted(T, NodeId(3), lease.now(), Some(Span(400_000)));
-        hand.advance(Span(299_999));
+        lease.accepted(T, NodeId(2), lease.now(), Some(Micros(5_000_000)));
+        lease.accepted(T, NodeId(3), lease.now(), Some(Micros(400_000)));
+        clock.advance(Micros(299_999));
         assert!(holds(&lease, &[1, 2, 3]));
-        hand.advance(Span(1));
+        clock.advance(Micros(1));
         assert!(!holds(&lease, &[1, 2, 3]));
     }
 
@@ -216,19 +218,19 @@ mod tests {
     fn follower_without_a_reported_vote_timeout_does_not_count() {
         let (lease, _) = lease();
         lease.accepted(T, NodeId(2), lease.now(), None);
-        assert!(!holds(&lease, &[1, 2, 3]) && lease.hears(T, NodeId(2)));
+        assert!(!holds(&lease, &[1, 2, 3]) && lease.is_responsive(T, NodeId(2)));
         accepted(&lease, T, NodeId(3), lease.now());
         assert!(holds(&lease, &[1, 2, 3]));
     }
 
     #[test]
     fn follower_is_responsive_only_after_a_recent_acknowledgment() {
-        let (lease, hand) = lease();
+        let (lease, clock) = lease();
         accepted(&lease, T, NodeId(2), lease.now());
-        assert_eq!([2, 3].map(|node| lease.hears(T, NodeId(node))), [true, false]);
-        assert!(!lease.hears(Term(4), NodeId(2)), "an acknowledgment counts only in its own term");
-        hand.advance(Span(750_000));
-        assert!(!lease.hears(T, NodeId(2)));
+        assert_eq!([2, 3].map(|node| lease.is_responsive(T, NodeId(node))), [true, false]);
+        assert!(!lease.is_responsive(Term(4), NodeId(2)), "an acknowledgment counts only in its own term");
+        clock.advance(Micros(750_000));
+        assert!(!lease.is_responsive(T, NodeId(2)));
     }
 
     #[test]
@@ -239,7 +241,7 @@ mod tests {
         accepted(&lease, T, NodeId(2), lease.now());
         accepted(&lease, Term(2), NodeId(3), lease.now());
         assert!(holds(&lease, &[1, 2, 3]));
-        lease.give_up(T);
+        lease.revoke(T);
         accepted(&lease, T, NodeId(2), lease.now());
         assert!(!holds(&lease, &[1, 2, 3]) && !holds(&lease, &[1]));
         accepted(&lease, Term(4), NodeId(2), lease.now());
