@@ -1,27 +1,36 @@
-//! A node of Quorate: Raft groups, log, snapshots, control plane, services.
-
-use std::sync::{Mutex, MutexGuard, PoisonError};
+//! A node of the Quorate rate limiter. The program `quorated` is a thin wrapper around this library.
+//!
+//! | Modules | Purpose |
+//! |---|---|
+//! | [`node`] | assembles all other modules into a node; start here |
+//! | [`server`], [`services`], [`metrics`] | connections, gRPC handlers and metrics |
+//! | [`sequencer`] | batches and stamps each shard's commands, and proposes them |
+//! | [`raft`], [`transport`] | Raft groups, snapshots, and the links between nodes |
+//! | [`control`] | the control group's state: nodes, shards and policies |
+//! | [`log`], [`disk`], [`backup`] | the write-ahead log, file access, restore and salvage |
+//! | [`clock`], [`random`], [`identity`] | time, randomness and IDs |
+//! | [`settings`], [`caps`], [`memory`] | settings, fixed limits and the memory budget |
+//! | [`testing`] | test doubles |
 
 pub mod backup;
 pub mod caps;
 pub mod clock;
+mod compat;
 pub mod control;
 pub mod disk;
 pub mod identity;
 pub mod log;
 pub mod memory;
 pub mod metrics;
+mod mutex;
 pub mod node;
-pub mod process;
 pub mod raft;
 pub mod random;
 pub mod sequencer;
+pub mod server;
 pub mod services;
 pub mod settings;
-pub mod snapshot_files;
+pub mod testing;
 pub mod transport;
 
-/// Locks it, also where somebody panicked who had it: that ends his task, and is not to end all others that come after him.
-pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
+pub use compat::*;

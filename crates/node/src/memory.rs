@@ -19,7 +19,7 @@ use crate::caps;
 const CGROUPS: &str = "/sys/fs/cgroup";
 
 /// Returns the memory available to this process in bytes: the machine's memory, or its cgroup limit if that is lower.
-pub fn of_machine() -> u64 {
+pub fn available_bytes() -> u64 {
     // Use `sysinfo`, because the shipped systemd unit hides `/proc/meminfo`.
     let machine = rustix::system::sysinfo();
     let all = machine.totalram * u64::from(machine.mem_unit);
@@ -49,14 +49,14 @@ fn limit_of(groups: &str, root: &Path) -> Option<u64> {
 ///
 /// The default is half of the memory; the rest is for open calls, the log, and copies made while snapshots are written
 /// or installed. It is rounded down so that machines of nearly equal size get the same value.
-pub fn usual(memory: u64) -> u64 {
+pub fn default_state_bytes(memory: u64) -> u64 {
     let half = (memory / 2).max(1);
     let step = 1_u64 << half.ilog2().saturating_sub(2);
     half / step * step
 }
 
 /// Returns whether a shard state of `state_bytes` would leave less than a quarter of `memory` for everything else.
-pub fn is_short(memory: u64, state_bytes: u64) -> bool {
+pub fn lacks_headroom(memory: u64, state_bytes: u64) -> bool {
     state_bytes > memory / 4 * 3
 }
 
@@ -71,6 +71,17 @@ pub fn bounds(state_bytes: u64, shards: usize) -> Bounds {
         session_bytes,
     }
 }
+
+// Names from release 0.1.0.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `available_bytes`")]
+pub use self::available_bytes as of_machine;
+#[doc(hidden)]
+#[deprecated(note = "renamed to `default_state_bytes`")]
+pub use self::default_state_bytes as usual;
+#[doc(hidden)]
+#[deprecated(note = "renamed to `lacks_headroom`")]
+pub use self::lacks_headroom as is_short;
 
 #[cfg(test)]
 mod tests {
@@ -93,17 +104,17 @@ mod tests {
     fn nearly_equal_machines_get_the_same_default() {
         // The kernel reports slightly less memory than is installed.
         for (mib, usual_mib) in [(3_750, 1_792), (3_900, 1_792), (15_600, 7_168), (15_900, 7_168), (16_384, 8_192)] {
-            assert_eq!(usual(mib * MIB), usual_mib * MIB, "{mib} MiB");
+            assert_eq!(default_state_bytes(mib * MIB), usual_mib * MIB, "{mib} MiB");
         }
-        assert_eq!(usual(0), 1);
+        assert_eq!(default_state_bytes(0), 1);
     }
 
     #[test]
     fn budget_meant_for_a_larger_machine_lacks_headroom() {
         for (gib, short) in [(2, true), (4, true), (5, true), (6, false), (8, false), (16, false)] {
-            assert_eq!(is_short(gib * GIB, 4 * GIB), short, "{gib} GiB");
+            assert_eq!(lacks_headroom(gib * GIB, 4 * GIB), short, "{gib} GiB");
         }
-        assert!(!is_short(GIB, usual(GIB)));
+        assert!(!lacks_headroom(GIB, default_state_bytes(GIB)));
     }
 
     #[test]

@@ -7,16 +7,16 @@ use std::io::{self, BufReader, Read, Seek, SeekFrom};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use quorate_backup::{BackupError, Group, Head, Place, Reader};
-use quorate_core::{GroupId, PolicySet, PolicyVersion, Stamp};
+use quorate_backup::{BackupError, Group, Head, ReadPosition, Reader};
+use quorate_core::{GroupId, PolicySet, PolicyVersion, ShardId, Stamp};
 
-use crate::control::state::check_ring;
-use crate::control::{COMMANDS_VERSION, ControlState, PutPolicies};
+use crate::control::state::{LayoutError, check_ring};
+use crate::control::{COMMANDS_VERSION, ControlRefusal, ControlState, PutPolicies};
 use crate::identity::ClusterId;
 
 /// Upper bound for the terms, indexes and versions in a backup. No real cluster reaches it, and a cluster that starts
 /// below it cannot overflow a counter.
-const MOST: u64 = u64::MAX / 4;
+const MAX_COUNTER: u64 = u64::MAX / 4;
 
 /// The Raft groups of one cluster, merged from one or more backup files. Each group comes from the file with its
 /// highest term and index.
@@ -24,18 +24,31 @@ const MOST: u64 = u64::MAX / 4;
 pub struct Contents {
     head: Head,
     control: ControlState,
-    groups: BTreeMap<GroupId, Found>,
+    groups: BTreeMap<GroupId, GroupLocation>,
 }
 
 /// The location of a group's data in a backup file.
 #[derive(Clone, Debug)]
-struct Found {
+struct GroupLocation {
     /// Kept open because the process may switch to a user who cannot open the file.
     file: Arc<File>,
-    place: Place,
+    position: ReadPosition,
     group: Group,
     /// The shard's hash range, or `None` for the control group.
-    arc: Option<quorate_core::Arc>,
+    arc: Option<quorate_core::HashRange>,
+}
+
+/// The reason why no cluster can start from a backup whose checksums are valid.
+#[derive(Debug, thiserror::Error)]
+enum Inconsistency {
+    #[error("a term, an index, the epoch or the policy version is too high")]
+    CounterTooHigh,
+    #[error(transparent)]
+    Layout(#[from] LayoutError),
+    #[error("{0}'s hash range differs from the one in the control state")]
+    RangeMismatch(ShardId),
+    #[error(transparent)]
+    Policies(#[from] ControlRefusal),
 }
 
 impl Contents {
@@ -47,14 +60,14 @@ impl Contents {
     pub fn read(paths: &[PathBuf]) -> Result<Contents, String> {
         let mut head: Option<Head> = None;
         let mut control: Option<(Group, ControlState)> = None;
-        let mut groups: BTreeMap<GroupId, Found> = BTreeMap::new();
-        let mut in_force: BTreeMap<PolicyVersion, Arc<PolicySet>> = BTreeMap::new();
+        let mut groups: BTreeMap<GroupId, GroupLocation> = BTreeMap::new();
+        let mut installed: BTreeMap<PolicyVersion, Arc<PolicySet>> = BTreeMap::new();
         for path in paths {
-            let told = |problem: &dyn fmt::Display| format!("{}: {problem}", path.display());
-            let file = Arc::new(File::open(path).map_err(|error| told(&error))?);
-            let mut reader = Reader::open(BufReader::new(&*file)).map_err(|error| told(&error))?;
+            let describe = |problem: &dyn fmt::Display| format!("{}: {problem}", path.display());
+            let file = Arc::new(File::open(path).map_err(|error| describe(&error))?);
+            let mut reader = Reader::open(BufReader::new(&*file)).map_err(|error| describe(&error))?;
             if let Some(head) = head.as_ref().filter(|head| head.cluster_id != reader.head().cluster_id) {
-                return Err(told(&format!(
+                return Err(describe(&format!(
                     "belongs to a different cluster ({}) than the first file ({})",
                     cluster(reader.head()),
                     cluster(head)
@@ -63,35 +76,39 @@ impl Contents {
             if head.as_ref().is_none_or(|head| head.saved_at_us < reader.head().saved_at_us) {
                 head = Some(reader.head().clone());
             }
-            while let Some(group) = reader.next_group().map_err(|error| told(&error))? {
-                let (place, mut arc) = (reader.place(), None);
+            while let Some(group) = reader.next_group().map_err(|error| describe(&error))? {
+                let (position, mut arc) = (reader.position(), None);
                 if group.id == GroupId::CONTROL {
                     let mut bytes = Vec::new();
-                    reader.group_data().read_to_end(&mut bytes).map_err(|error| told(&BackupError::from(error)))?;
-                    let state = ControlState::decode(&bytes, COMMANDS_VERSION).map_err(|error| told(&error))?;
-                    if control.as_ref().is_none_or(|(known, _)| is_further(&group, known)) {
+                    reader.group_data().read_to_end(&mut bytes).map_err(|error| describe(&BackupError::from(error)))?;
+                    let state = ControlState::decode(&bytes, COMMANDS_VERSION).map_err(|error| describe(&error))?;
+                    if control.as_ref().is_none_or(|(known, _)| is_more_recent(&group, known)) {
                         control = Some((group, state));
                     }
                 } else {
-                    let shard = reader.shard().map_err(|error| told(&error))?;
+                    let shard = reader.shard().map_err(|error| describe(&error))?;
                     if GroupId::from(shard.id()) != group.id {
-                        return Err(told(&format!("the data of group {} contains shard {}", group.id.0, shard.id())));
+                        return Err(describe(&format!(
+                            "the data of group {} contains shard {}",
+                            group.id.0,
+                            shard.id()
+                        )));
                     }
                     arc = Some(shard.arc());
-                    in_force.entry(shard.policies().version).or_insert_with(|| Arc::clone(shard.policies()));
+                    installed.entry(shard.policies().version).or_insert_with(|| Arc::clone(shard.policies()));
                 }
-                if groups.get(&group.id).is_none_or(|known| is_further(&group, &known.group)) {
-                    groups.insert(group.id, Found { file: Arc::clone(&file), place, group, arc });
+                if groups.get(&group.id).is_none_or(|known| is_more_recent(&group, &known.group)) {
+                    groups.insert(group.id, GroupLocation { file: Arc::clone(&file), position, group, arc });
                 }
             }
         }
         let head = head.ok_or("no backup file was given")?;
         let (_, mut control) = control.ok_or("none of the files contains the control group")?;
-        if !control.is_born() {
+        if !control.is_initialized() {
             return Err("the backup was taken before the cluster was initialized".to_owned());
         }
-        in_force.into_values().for_each(|policies| adopt(&mut control, policies));
-        can_go_on(&control, &groups)
+        installed.into_values().for_each(|policies| adopt_policies(&mut control, policies));
+        check_consistency(&control, &groups)
             .map_err(|problem| format!("the backup is inconsistent: {problem}; use another backup"))?;
         let missing = control.shards.iter().filter(|shard| !groups.contains_key(&shard.id.into()));
         let missing: Vec<String> = missing.map(|shard| shard.id.to_string()).collect();
@@ -125,9 +142,9 @@ impl Contents {
         &self,
         group: GroupId,
     ) -> Option<(Group, impl FnOnce(&mut dyn io::Write) -> io::Result<()> + Send + use<>)> {
-        let Found { file, place, group, .. } = self.groups.get(&group)?.clone();
+        let GroupLocation { file, position, group, .. } = self.groups.get(&group)?.clone();
         let head = self.head.clone();
-        Some((group, move |to: &mut dyn io::Write| copy(&file, head, place, to)))
+        Some((group, move |to: &mut dyn io::Write| copy(&file, head, position, to)))
     }
 }
 
@@ -135,7 +152,7 @@ impl Contents {
 ///
 /// A shard's policies are always committed. A salvaged control group may end before them, or with an uncommitted change
 /// that has the same version. The shard's set must win, because a shard ignores a set whose version it already has.
-fn adopt(control: &mut ControlState, policies: Arc<PolicySet>) {
+fn adopt_policies(control: &mut ControlState, policies: Arc<PolicySet>) {
     let ids = policies.policies.iter().map(|policy| policy.id);
     control.last_policy = ids.fold(control.last_policy, Ord::max);
     if policies.version >= control.policies.version && policies != control.policies {
@@ -146,24 +163,25 @@ fn adopt(control: &mut ControlState, policies: Arc<PolicySet>) {
 
 /// Checks that nodes can start from this state and that clients can use it. Checksums only prove that the files are
 /// unchanged.
-fn can_go_on(control: &ControlState, groups: &BTreeMap<GroupId, Found>) -> Result<(), String> {
+fn check_consistency(control: &ControlState, groups: &BTreeMap<GroupId, GroupLocation>) -> Result<(), Inconsistency> {
     let ends = groups.values().flat_map(|found| [found.group.term.0, found.group.index.0]);
-    if ends.chain([control.epoch.0, control.policies.version.0]).any(|count| count > MOST) {
-        return Err("a term, an index, the epoch or the version of the policies is too high".to_owned());
+    if ends.chain([control.epoch.0, control.policies.version.0]).any(|count| count > MAX_COUNTER) {
+        return Err(Inconsistency::CounterTooHigh);
     }
     check_ring(&control.shards)?;
     for shard in &control.shards {
         if groups.get(&shard.id.into()).is_some_and(|found| found.arc != Some(shard.arc)) {
-            return Err(format!("{} holds another arc than the cluster has given it", shard.id));
+            return Err(Inconsistency::RangeMismatch(shard.id));
         }
     }
     let all = PutPolicies { policies: control.policies.policies.clone(), ..PutPolicies::default() };
-    control.preview(&all).map(drop).map_err(|refusal| refusal.to_string())
+    control.preview(&all)?;
+    Ok(())
 }
 
-fn copy(mut file: &File, head: Head, place: Place, to: &mut dyn io::Write) -> io::Result<()> {
-    file.seek(SeekFrom::Start(place.offset()))?;
-    let mut reader = Reader::go_on(BufReader::new(file), head, place);
+fn copy(mut file: &File, head: Head, position: ReadPosition, to: &mut dyn io::Write) -> io::Result<()> {
+    file.seek(SeekFrom::Start(position.offset()))?;
+    let mut reader = Reader::resume(BufReader::new(file), head, position);
     io::copy(&mut reader.group_data(), to).map(drop)
 }
 
@@ -172,7 +190,7 @@ fn cluster(head: &Head) -> String {
     format!("{} {}", head.cluster_name, ClusterId(u128::from_be_bytes(head.cluster_id)))
 }
 
-fn is_further(one: &Group, other: &Group) -> bool {
+fn is_more_recent(one: &Group, other: &Group) -> bool {
     (one.term, one.index) > (other.term, other.index)
 }
 

@@ -2,7 +2,7 @@
 //! salvaging a backup from a stopped node when the cluster can no longer produce one.
 //!
 //! ```text
-//!  running cluster ──services::admin::save──► backup file ──restore, on each node──► data directory ─► started: a new cluster
+//!  running cluster ──services::admin::save──► backup file ──restore on each node──► data directories of a new cluster
 //!  stopped node's data directory ──salvage──► backup file
 //! ```
 //!

@@ -14,10 +14,11 @@ use crate::control::{ControlState, NodeInfo};
 use crate::disk::Disk;
 use crate::identity::Identity;
 use crate::log::{Ballot, Log, LogSettings};
-use crate::node::{Record, can_be};
+use crate::node::MemberFile;
+use crate::node::spec::{SpecError, validate_cluster};
 use crate::raft::Membership;
+use crate::raft::snapshots::SnapshotFiles;
 use crate::raft::types::{SnapshotMeta, StoredMembership, log_id};
-use crate::snapshot_files::SnapshotFiles;
 
 /// The layout of the cluster that a backup is restored into. All fields except `me` must be the same on every node.
 ///
@@ -58,14 +59,27 @@ pub struct Restored {
     pub shards: Vec<ShardId>,
 }
 
+/// An error in a restore [`Plan`].
+#[derive(Debug, thiserror::Error)]
+enum PlanError {
+    #[error(transparent)]
+    Cluster(#[from] SpecError),
+    #[error("{zones} zones were given for {members} members; give one zone per member, or none")]
+    ZoneCount { zones: usize, members: usize },
+    #[error("this node's address {0:?} is not one of the members")]
+    NotAMember(String),
+    #[error("the token is empty; give any text not used for an earlier restore, the same on all nodes")]
+    MissingToken,
+}
+
 /// Restores `contents` into an empty data directory, as a node of a new cluster.
 ///
 /// # Errors
 /// Returns a message with a remedy if the plan is invalid, the directory is not empty, or the disk fails.
 pub async fn restore(disk: Disk, contents: &Contents, plan: &Plan) -> Result<Restored, String> {
-    let told = |error: io::Error| error.to_string();
-    let (me, state) = check(contents, plan)?;
-    if let Some(record) = Record::load(&disk).await.map_err(told)? {
+    let describe = |error: io::Error| error.to_string();
+    let (me, state) = check(contents, plan).map_err(|error| error.to_string())?;
+    if let Some(record) = MemberFile::load(&disk).await.map_err(describe)? {
         return Err(format!("the data directory already belongs to {}; give an empty one", record.identity));
     }
     let cluster = state.cluster();
@@ -89,21 +103,21 @@ pub async fn restore(disk: Disk, contents: &Contents, plan: &Plan) -> Result<Res
         } else {
             files.create(meta, copy).await
         };
-        written.map_err(told)?;
+        written.map_err(describe)?;
         // Saving a vote in the last term makes the next leader's term higher than any in the backup.
         let ballot = Ballot { term: Term(saved.term.0), node: me, committed: false };
         log.group(group).save_vote(ballot).await.map_err(|error| error.to_string())?;
     }
     log.close().await;
     // The member file is written last: without it, a node does not start from a partly restored directory.
-    let record = Record {
+    let record = MemberFile {
         identity,
         cluster_name: state.name.clone(),
         members: plan.members.clone(),
         ids: Vec::new(),
         began: true,
     };
-    record.save(&disk).await.map_err(told)?;
+    record.save(&disk).await.map_err(describe)?;
     Ok(Restored { identity, shards })
 }
 
@@ -112,24 +126,22 @@ pub async fn restore(disk: Disk, contents: &Contents, plan: &Plan) -> Result<Res
 /// # Errors
 /// Returns a message if the plan is invalid.
 pub fn planned(contents: &Contents, plan: &Plan) -> Result<Identity, String> {
-    let (node, state) = check(contents, plan)?;
+    let (node, state) = check(contents, plan).map_err(|error| error.to_string())?;
     Ok(Identity { cluster: state.cluster(), node })
 }
 
 /// Validates the plan, and returns this node's ID and the new cluster's initial control state.
-fn check(contents: &Contents, plan: &Plan) -> Result<(NodeId, ControlState), String> {
+fn check(contents: &Contents, plan: &Plan) -> Result<(NodeId, ControlState), PlanError> {
     let members = &plan.members;
     let name = plan.name.clone().unwrap_or_else(|| contents.head().cluster_name.clone());
-    can_be(members, &name, plan.replicas)?;
+    validate_cluster(members, &name, plan.replicas)?;
     if !plan.zones.is_empty() && plan.zones.len() != members.len() {
-        return Err(format!("{} zones for {} members; give one for each, or none", plan.zones.len(), members.len()));
+        return Err(PlanError::ZoneCount { zones: plan.zones.len(), members: members.len() });
     }
     let me = (1..).map(NodeId).zip(members).find(|(_, member)| **member == plan.me).map(|(id, _)| id);
-    let me = me.ok_or_else(|| format!("{:?}, which this node is to be, is none of the members", plan.me))?;
+    let me = me.ok_or_else(|| PlanError::NotAMember(plan.me.clone()))?;
     if plan.token.is_empty() {
-        return Err(
-            "a token is missing: any text that was used for no restore before, the same on all nodes".to_owned()
-        );
+        return Err(PlanError::MissingToken);
     }
     let replicas = plan.replicas.map_or(contents.control().replicas.max(1), |replicas| replicas as u32);
     let zone = |at: usize| plan.zones.get(at).cloned().unwrap_or_default();
@@ -144,7 +156,7 @@ fn check(contents: &Contents, plan: &Plan) -> Result<(NodeId, ControlState), Str
 ///
 /// Nodes restored from the same inputs get the same ID. Any difference gives a different ID, so nodes that disagree on
 /// replica placement, voters or policies reject each other.
-fn cluster_id(contents: &Contents, beginning: &ControlState, token: &str) -> [u8; 16] {
+fn cluster_id(contents: &Contents, initial: &ControlState, token: &str) -> [u8; 16] {
     let mut hasher = SipHasher13::new();
     let mut put = |bytes: &[u8]| {
         hasher.write(&(bytes.len() as u64).to_le_bytes());
@@ -156,13 +168,13 @@ fn cluster_id(contents: &Contents, beginning: &ControlState, token: &str) -> [u8
         put(&group.term.0.to_le_bytes());
         put(&group.index.0.to_le_bytes());
     }
-    put(beginning.name.as_bytes());
-    put(&beginning.replicas.to_le_bytes());
-    put(&beginning.policies.version.0.to_le_bytes());
-    beginning.policies.policies.iter().for_each(|policy| put(&policy_to_wire(policy).encode_to_vec()));
-    put(&beginning.last_policy.0.to_le_bytes());
-    beginning.nodes.values().for_each(|node| put(&node.to_wire().encode_to_vec()));
-    beginning.shards.iter().for_each(|shard| put(&shard.to_wire().encode_to_vec()));
+    put(initial.name.as_bytes());
+    put(&initial.replicas.to_le_bytes());
+    put(&initial.policies.version.0.to_le_bytes());
+    initial.policies.policies.iter().for_each(|policy| put(&policy_to_wire(policy).encode_to_vec()));
+    put(&initial.last_policy.0.to_le_bytes());
+    initial.nodes.values().for_each(|node| put(&node.to_wire().encode_to_vec()));
+    initial.shards.iter().for_each(|shard| put(&shard.to_wire().encode_to_vec()));
     put(token.as_bytes());
     hasher.finish128().as_bytes()
 }
@@ -172,15 +184,15 @@ mod tests {
     use std::io::Write as _;
 
     use quorate_backup::{Group, Head, Writer};
-    use quorate_core::{Algorithm, Command, Index, Policy, PolicyId, PolicySet, PolicyVersion, Shard, Span, Stamp};
+    use quorate_core::{Algorithm, Command, Index, Micros, Policy, PolicyId, PolicySet, PolicyVersion, Shard, Stamp};
 
     use super::*;
-    use crate::control::state::tests::lived;
+    use crate::control::state::tests::sample_state;
     use crate::control::{ControlCommand, PutPolicies};
 
     /// Returns a backup of three nodes and two shards, with `policies` installed in the first shard.
     fn contents(policies: PolicySet) -> Contents {
-        read(&lived(), policies, (2, 40)).unwrap()
+        read(&sample_state(), policies, (2, 40)).unwrap()
     }
 
     /// Writes and reads a backup with the two sample shards and the given control state. All groups end at the given
@@ -190,7 +202,7 @@ mod tests {
         let head = Head { cluster_id: state.cluster_id, cluster_name: state.name.clone(), ..Head::default() };
         let group = |id| Group { id, term: Term(term), index: Index(index) };
         let mut writer = Writer::begin(Vec::new(), &head).unwrap();
-        for (info, set) in lived().shards.iter().zip([policies, PolicySet::default()]) {
+        for (info, set) in sample_state().shards.iter().zip([policies, PolicySet::default()]) {
             let mut shard = Shard::new(info.id, info.arc);
             shard.apply_one(Term(2), Index(40), Stamp(1), &Command::Install(set));
             writer.group(&group(info.id.into())).unwrap();
@@ -210,10 +222,10 @@ mod tests {
     #[test]
     fn restore_adopts_newer_policies_from_a_shard() {
         let policy = |name: &str, id| {
-            let window = Algorithm::FixedWindow { limit: 5, window: Span(1_000_000) };
+            let window = Algorithm::FixedWindow { limit: 5, window: Micros(1_000_000) };
             Policy { id: PolicyId(id), ..Policy::new(name, window) }
         };
-        let known = lived().policies.version;
+        let known = sample_state().policies.version;
         let newer = PolicySet { version: PolicyVersion(known.0 + 2), policies: vec![policy("newer", 9)] };
         let (with, without) = (contents(newer.clone()), contents(PolicySet::default()));
         let (_, mut state) = check(&with, &plan()).unwrap();
@@ -228,11 +240,11 @@ mod tests {
 
     #[test]
     fn committed_policies_replace_an_uncommitted_change_of_the_same_version() {
-        let mut committed = PolicySet::clone(&lived().policies);
+        let mut committed = PolicySet::clone(&sample_state().policies);
         let agreed = contents(committed.clone());
-        assert_eq!(*agreed.control(), lived());
+        assert_eq!(*agreed.control(), sample_state());
 
-        committed.policies[2].algorithm = Algorithm::FixedWindow { limit: 9, window: Span(1_000_000) };
+        committed.policies[2].algorithm = Algorithm::FixedWindow { limit: 9, window: Micros(1_000_000) };
         let forked = contents(committed.clone());
         assert_eq!(*forked.control().policies, committed);
         let history: Vec<_> = forked.control().history.iter().map(|record| record.version.0).collect();
@@ -247,7 +259,7 @@ mod tests {
     #[test]
     fn inconsistent_backup_is_rejected() {
         let refused = |change: fn(&mut ControlState), version, end, why: &str| {
-            let mut state = lived();
+            let mut state = sample_state();
             change(&mut state);
             let problem =
                 read(&state, PolicySet { version: PolicyVersion(version), policies: vec![] }, end).unwrap_err();

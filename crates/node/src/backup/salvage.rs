@@ -16,34 +16,35 @@ use quorate_backup::{Group, Head, Writer};
 use quorate_core::{Batch, GroupId, Index, Shard, Term};
 
 use super::contents::saved_at;
+use crate::control::command::ControlDecodeError;
 use crate::control::parts::Parts;
 use crate::control::{COMMANDS_VERSION, ControlCommand, ControlState, MemoryControlStore, ShardInfo};
 use crate::disk::Disk;
 use crate::identity::Identity;
 use crate::log::dump::{Dumped, LogDump, decode};
 use crate::log::{Entry, LogError, Marks};
-use crate::node::Record;
+use crate::node::MemberFile;
 use crate::raft::ControlMachine;
+use crate::raft::snapshots::{self, SnapshotFiles};
 use crate::raft::types::LogId;
-use crate::snapshot_files::{self, SnapshotFiles};
 
 /// Number of log entries read at a time.
-const AT_ONCE: usize = 256;
+const READ_BATCH_ENTRIES: usize = 256;
 /// Size of the output buffer.
-const BUFFER: usize = 256 << 10;
+const BUFFER_BYTES: usize = 256 << 10;
 
 /// A stopped node's data directory, opened for salvage.
 pub struct Salvage {
     disk: Disk,
     log: LogDump,
     damage: Option<LogError>,
-    record: Record,
+    record: MemberFile,
     control: ControlState,
-    reached: Reached,
+    reached: Recovered,
 }
 
 /// A group's last recovered position, and the highest index known to be committed.
-type Reached = (Group, Index);
+type Recovered = (Group, Index);
 
 /// A summary of a salvaged backup.
 #[derive(Clone, Debug, Default)]
@@ -52,6 +53,28 @@ pub struct Salvaged {
     pub groups: Vec<(Group, Index)>,
     /// The groups that could not be recovered from this node, each with the reason.
     pub missing: Vec<(GroupId, String)>,
+}
+
+/// The reason why a group cannot be recovered from this node.
+#[derive(Debug, thiserror::Error)]
+enum GroupError {
+    #[error(transparent)]
+    Snapshot(#[from] std::io::Error),
+    #[error(transparent)]
+    Log(#[from] LogError),
+    /// Holds the message of [`decode`].
+    #[error("{0}")]
+    Entry(String),
+    #[error(transparent)]
+    ControlCommand(#[from] ControlDecodeError),
+    #[error("the group has no intact snapshot and no log entries")]
+    SnapshotCorrupt,
+    #[error("the snapshot of group {} is lost, and the log starts after it", group.0)]
+    SnapshotLost { group: GroupId },
+    #[error("this node had not received any of the group's data")]
+    NeverReceived,
+    #[error("the group has no snapshot, and the start of its log is lost")]
+    LogStartLost,
 }
 
 impl Salvage {
@@ -63,23 +86,27 @@ impl Salvage {
     /// # Errors
     /// Returns a message if the directory belongs to no cluster, its control state is corrupt, or the disk fails.
     pub async fn open(disk: Disk, store: Parts) -> Result<Salvage, String> {
-        let record = Record::load(&disk).await.map_err(|error| error.to_string())?;
+        let record = MemberFile::load(&disk).await.map_err(|error| error.to_string())?;
         let record = record.ok_or("the data directory does not belong to a cluster member")?;
         let log = LogDump::open_damaged(disk.clone(), record.identity).await;
         let (log, damage) = log.map_err(|error| error.to_string())?;
-        let files = SnapshotFiles::of_lost_cluster(disk.clone(), record.identity.cluster, GroupId::CONTROL);
+        let files = SnapshotFiles::for_salvage(disk.clone(), record.identity.cluster, GroupId::CONTROL);
         let store = Arc::new(MemoryControlStore::from(store));
         let machine = ControlMachine::open(store, files, COMMANDS_VERSION).await.map_err(|error| error.to_string())?;
         let mut control = ControlState::clone(&machine.watch().borrow());
         let reached = replay(&log, GroupId::CONTROL, machine.applied(), |_, entry| {
             if let Dumped::Control(bytes) = entry {
-                control.apply(ControlCommand::decode(&bytes, COMMANDS_VERSION).map_err(|error| error.to_string())?);
+                control.apply(ControlCommand::decode(&bytes, COMMANDS_VERSION)?);
             }
             Ok(())
         });
-        let reached = reached.await?;
-        if !control.is_born() {
-            return Err("the node stopped before it learned that its cluster was initialized, so it holds no decisions to salvage".to_owned());
+        let reached = reached.await.map_err(|error| error.to_string())?;
+        if !control.is_initialized() {
+            return Err(
+                "the node stopped before it learned that its cluster was initialized, so it holds no decisions to \
+                 salvage"
+                    .to_owned(),
+            );
         }
         Ok(Salvage { disk, log, damage, record, control, reached })
     }
@@ -92,7 +119,7 @@ impl Salvage {
     /// Describes the log's corruption, if any. Entries after the corrupt position are lost.
     pub fn damage(&self) -> Option<String> {
         Some(match self.damage.as_ref()? {
-            LogError::Rotten { file, offset, why } => format!("{file} is damaged at byte {offset} ({why})"),
+            LogError::Rotten { file, offset, why } => format!("{file} is corrupt at byte {offset} ({why})"),
             LogError::Incomplete { what } => format!("the log is incomplete: {what}"),
             LogError::Disk { source, .. } => format!("the disk cannot read the whole log ({source})"),
             _ => "the log is missing".to_owned(),
@@ -123,7 +150,7 @@ impl Salvage {
         for info in self.control.shards_of(me) {
             match self.shard(info).await {
                 Ok(found) => shards.push(found),
-                Err(problem) => salvaged.missing.push((info.id.into(), problem)),
+                Err(problem) => salvaged.missing.push((info.id.into(), problem.to_string())),
             }
         }
         let head = Head {
@@ -132,32 +159,32 @@ impl Salvage {
             saved_at_us: saved_at(shards.iter().map(|(_, shard)| shard.stamp())),
             version: env!("CARGO_PKG_VERSION").to_owned(),
         };
-        let told = |error: std::io::Error| format!("cannot write the backup: {error}");
-        let mut writer = Writer::begin(to, &head).map_err(told)?;
+        let describe = |error: std::io::Error| format!("cannot write the backup: {error}");
+        let mut writer = Writer::begin(to, &head).map_err(describe)?;
         for (reached, shard) in shards {
-            writer.group(&reached.0).map_err(told)?;
-            let mut out = BufWriter::with_capacity(BUFFER, writer.group_data());
-            shard.capture().write(&mut out).and_then(|()| out.flush()).map_err(told)?;
+            writer.group(&reached.0).map_err(describe)?;
+            let mut out = BufWriter::with_capacity(BUFFER_BYTES, writer.group_data());
+            shard.capture().write(&mut out).and_then(|()| out.flush()).map_err(describe)?;
             salvaged.groups.push(reached);
         }
-        writer.group(&self.reached.0).and_then(|()| writer.data(&self.control.encode())).map_err(told)?;
+        writer.group(&self.reached.0).and_then(|()| writer.data(&self.control.encode())).map_err(describe)?;
         salvaged.groups.push(self.reached);
-        Ok((salvaged, writer.end().map_err(told)?))
+        Ok((salvaged, writer.end().map_err(describe)?))
     }
 
-    async fn shard(&self, info: &ShardInfo) -> Result<(Reached, Shard), String> {
+    async fn shard(&self, info: &ShardInfo) -> Result<(Recovered, Shard), GroupError> {
         let group = GroupId::from(info.id);
-        let files = SnapshotFiles::of_lost_cluster(self.disk.clone(), self.identity().cluster, group);
-        let latest = files.latest().await.map_err(|error| error.to_string())?;
+        let files = SnapshotFiles::for_salvage(self.disk.clone(), self.identity().cluster, group);
+        let latest = files.latest().await?;
         let (mut shard, mut last) = (Shard::new(info.id, info.arc), None);
         if let Some(handle) = latest {
             last = handle.meta().last_log_id;
             let restored = handle.read(|from| Shard::restore(from).map_err(std::io::Error::other));
-            shard = restored.await.map_err(|error| error.to_string())?;
+            shard = restored.await?;
         } else if marks(&self.log, group).last.is_none()
-            && snapshot_files::groups(&self.disk).await.is_ok_and(|groups| groups.contains(&group))
+            && snapshots::groups(&self.disk).await.is_ok_and(|groups| groups.contains(&group))
         {
-            return Err("no snapshot of it is whole, and the log has nothing of it".to_owned());
+            return Err(GroupError::SnapshotCorrupt);
         }
         let reached = replay(&self.log, group, last, |entry, dumped| {
             if let Dumped::Batch(batch) = dumped {
@@ -188,17 +215,17 @@ async fn replay(
     log: &LogDump,
     group: GroupId,
     last: Option<LogId>,
-    mut apply: impl FnMut((Term, Index), Dumped) -> Result<(), String>,
-) -> Result<Reached, String> {
+    mut apply: impl FnMut((Term, Index), Dumped) -> Result<(), GroupError>,
+) -> Result<Recovered, GroupError> {
     let marks = marks(log, group);
     let mut next = last.map_or(0, |id| id.index + 1);
     if marks.purged.is_some_and(|purged| purged.index.0 >= next) {
-        return Err(format!("the snapshot of group {} is lost, and its log begins after it", group.0));
+        return Err(GroupError::SnapshotLost { group });
     }
     let mut reached = last.map_or((Term(0), Index(0)), |id| (Term(id.leader_id.term), Index(id.index)));
     let committed = marks.committed.map_or(reached.1, |id| id.index.max(reached.1));
     loop {
-        let entries: Vec<Entry> = log.entries(group, next, AT_ONCE).await.map_err(|error| error.to_string())?;
+        let entries: Vec<Entry> = log.entries(group, next, READ_BATCH_ENTRIES).await?;
         let before = next;
         for entry in entries {
             // A corrupt log can have gaps, and can still contain entries that were truncated before the snapshot was
@@ -208,15 +235,15 @@ async fn replay(
             }
             reached = (entry.id.term, entry.id.index);
             next += 1;
-            apply(reached, decode(group, entry)?)?;
+            apply(reached, decode(group, entry).map_err(GroupError::Entry)?)?;
         }
         if next == before {
             break;
         }
     }
     match (next, marks.last) {
-        (0, None) => Err("nothing of it had come to this node yet".to_owned()),
-        (0, Some(_)) => Err("it has no snapshot, and the beginning of its log is lost".to_owned()),
+        (0, None) => Err(GroupError::NeverReceived),
+        (0, Some(_)) => Err(GroupError::LogStartLost),
         _ => Ok((Group { id: group, term: reached.0, index: reached.1 }, committed)),
     }
 }
@@ -229,7 +256,7 @@ mod tests {
     use quorate_core::{NodeId, ShardId};
 
     use super::*;
-    use crate::control::state::tests::lived;
+    use crate::control::state::tests::sample_state;
     use crate::control::{ControlAnswer, ControlStore as _};
     use crate::disk::MemoryDisk;
     use crate::log::{EntryId, EntryKind, Log, LogSettings};
@@ -246,7 +273,7 @@ mod tests {
     /// it. Shard 2 is assigned to node 1, but none of its data has arrived.
     async fn node(memory: &MemoryDisk) -> Identity {
         let disk = memory.mount().unwrap();
-        let mut state = lived();
+        let mut state = sample_state();
         state.apply(ControlCommand::AddNode { address: "node-4:7600".into(), zone: String::new() });
         state.apply(ControlCommand::NodeArrived(NodeId(4)));
         let place = ControlCommand::PlaceShard(ShardId(1), [4, 2, 3].map(NodeId).into());
@@ -259,7 +286,7 @@ mod tests {
         let shard = Shard::new(ShardId(1), state.shard(ShardId(1)).unwrap().arc);
         files(GroupId(1)).create(meta(), move |to| shard.capture().write(to)).await.unwrap();
         let members = state.nodes.values().take(3).map(|node| node.address.clone()).collect();
-        let record = Record { identity, cluster_name: state.name.clone(), members, ids: Vec::new(), began: true };
+        let record = MemberFile { identity, cluster_name: state.name.clone(), members, ids: Vec::new(), began: true };
         record.save(&disk).await.unwrap();
         memory.kill();
         identity
@@ -282,8 +309,8 @@ mod tests {
         let (salvaged, _) = salvage.write(Vec::new()).await.unwrap();
         let groups: Vec<_> = salvaged.groups.iter().map(|(group, _)| (group.id.0, group.index.0)).collect();
         assert_eq!(groups, reached);
-        let (missing, told) = &salvaged.missing[0];
-        assert_eq!((missing.0, told.as_str()), (2, why));
+        let (missing, describe) = &salvaged.missing[0];
+        assert_eq!((missing.0, describe.as_str()), (2, why));
     }
 
     #[tokio::test(start_paused = true)]
@@ -332,9 +359,9 @@ mod tests {
         let (flipped, unreadable) = (memory.fork(2), memory.fork(3));
         flipped.flip_bit(&path, at * 8);
         unreadable.alter_faults(|faults| faults.unreadable = Some((path.clone(), at)));
-        for (memory, told) in [(flipped, path.as_str()), (unreadable, "the disk cannot read")] {
+        for (memory, describe) in [(flipped, path.as_str()), (unreadable, "the disk cannot read")] {
             let salvage = Salvage::open(memory.mount().unwrap(), Parts::new()).await.unwrap();
-            assert!(salvage.damage().unwrap().contains(told));
+            assert!(salvage.damage().unwrap().contains(describe));
             check(&salvage, [(1, 49), (0, 40)], "the group has no snapshot, and the start of its log is lost").await;
         }
     }

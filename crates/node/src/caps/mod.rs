@@ -16,7 +16,7 @@ mod server;
 mod services;
 mod transport;
 
-pub use quorate_core::caps::{CLUSTER_NAME_BYTES, NODES, REPLICA_COUNTS, REPLICA_COUNTS_TOLD, SHARDS};
+pub use quorate_core::caps::{CLUSTER_NAME_BYTES, NODES, REPLICA_COUNTS, REPLICA_COUNTS_TEXT, SHARDS};
 
 pub use self::admin::*;
 pub use self::bootstrap::*;

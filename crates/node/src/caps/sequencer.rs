@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_core::Span;
+use quorate_core::Micros;
 
 use super::admin::ADMIN_MESSAGE_BYTES;
 
@@ -20,13 +20,13 @@ pub const QUEUE_SHARE_FACTOR: usize = 8;
 pub const ADMISSION_TARGET_RATIO: f64 = 0.7;
 /// Time for which every batch must miss the latency target before the admission limit is lowered, so that a single disk
 /// stall does not count as overload.
-pub const ADMISSION_OVERLOAD_WINDOW: Span = Span(500_000);
+pub const ADMISSION_OVERLOAD_WINDOW: Micros = Micros(500_000);
 /// Lower bound of a shard's admission limit: this many commands may be queued or in flight regardless of latency.
 pub const ADMISSION_MIN_COMMANDS: usize = 64;
 /// A shard removes its admission limit this long after the last late or rejected command.
-pub const ADMISSION_RESET_DELAY: Span = Span(1_000_000);
+pub const ADMISSION_RESET_DELAY: Micros = Micros(1_000_000);
 /// Admission control treats shorter caller timeouts as if they were this long.
-pub const ADMISSION_MIN_TIMEOUT: Span = Span(10_000);
+pub const ADMISSION_MIN_TIMEOUT: Micros = Micros(10_000);
 /// Interval at which the leader checks in-flight frames for expired deadlines.
 pub const OVERDUE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Minimum interval between ticks. A tick is an entry that advances the time of an idle shard so that its state can

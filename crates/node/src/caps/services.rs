@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_core::Span;
+use quorate_core::Micros;
 
 use super::admin::STATUS_TIMEOUT;
 use super::transport::{LINK_PING_INTERVAL, LINK_PING_TIMEOUT};
@@ -10,7 +10,7 @@ use super::transport::{LINK_PING_INTERVAL, LINK_PING_TIMEOUT};
 /// Maximum number of unanswered frames per stream. At the limit, the node stops reading from the stream.
 pub const FRAMES_IN_FLIGHT: usize = 1024;
 /// Default and maximum timeout of a frame.
-pub const FRAME_TIMEOUT: Span = Span(30_000_000);
+pub const FRAME_TIMEOUT: Micros = Micros(30_000_000);
 /// Default and maximum timeout of a unary `Check` call.
 pub const UNARY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Topology changes within this time are sent to subscribers as one update.

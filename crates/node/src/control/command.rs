@@ -6,17 +6,17 @@
 use std::fmt;
 
 use prost::Message;
-use quorate_core::{Arc, Epoch, NodeId, Policy, PolicyVersion, ShardId, Stamp};
+use quorate_core::{Epoch, HashRange, NodeId, Policy, PolicyVersion, ShardId, Stamp};
 use quorate_proto::convert::{policy_from_wire, policy_to_wire};
 use quorate_proto::v1::{self, control_command::Command};
 
-use super::state::{NodeInfo, ShardInfo, Standing};
+use super::state::{MembershipState, NodeInfo, ShardInfo};
 
 /// The newest command version that this build supports.
 pub const COMMANDS_VERSION: u32 = 2;
 
 /// The command version that introduced membership changes.
-const MEMBERSHIP: u32 = 2;
+const MEMBERSHIP_VERSION: u32 = 2;
 
 /// The topology epoch of a newly initialized cluster.
 pub(crate) const FIRST_EPOCH: Epoch = Epoch(1);
@@ -98,7 +98,8 @@ pub struct PutPolicies {
 pub enum ControlDecodeError {
     /// The command was written by a newer version of the program.
     #[error(
-        "a control command requires version {needs}, but this build supports up to {known}: run a newer quorated on this node"
+        "a control command requires version {needs}, but this build supports up to {known}: run a newer quorated \
+        on this node"
     )]
     Newer {
         /// The command version that the command requires.
@@ -123,18 +124,18 @@ fn malformed(problem: impl fmt::Display) -> ControlDecodeError {
 }
 
 /// Converts a cluster ID or a secret to an array, checking that it has 16 bytes.
-pub(crate) fn sixteen(bytes: &[u8]) -> Result<[u8; 16], &'static str> {
+pub(crate) fn to_16_bytes(bytes: &[u8]) -> Result<[u8; 16], &'static str> {
     bytes.try_into().map_err(|_| "a cluster ID or secret is not 16 bytes long")
 }
 
 impl ControlCommand {
     /// Returns the command version that a node must support to apply this command.
-    pub fn needs(&self) -> u32 {
+    pub fn required_version(&self) -> u32 {
         match self {
             ControlCommand::Genesis(genesis) => genesis.version,
             ControlCommand::PutPolicies(_) => 1,
             ControlCommand::RaiseVersion(version) => *version,
-            _ => MEMBERSHIP,
+            _ => MEMBERSHIP_VERSION,
         }
     }
 
@@ -155,7 +156,7 @@ impl ControlCommand {
             ControlCommand::ShardPlaced(shard, replicas) => Command::ShardPlaced(place_to_wire(*shard, replicas)),
             ControlCommand::RaiseVersion(version) => Command::RaiseVersion(*version),
         };
-        v1::ControlCommand { needs: self.needs(), command: Some(command) }.encode_to_vec()
+        v1::ControlCommand { needs: self.required_version(), command: Some(command) }.encode_to_vec()
     }
 
     /// Decodes the output of [`encode`](Self::encode). `known` is the newest command version that the caller supports.
@@ -174,7 +175,7 @@ impl ControlCommand {
             Some(Command::AddNode(v1::AddNode { address, zone })) => Ok(ControlCommand::AddNode { address, zone }),
             Some(Command::NodeArrived(node)) => Ok(ControlCommand::NodeArrived(NodeId(node))),
             Some(Command::RemoveNode(v1::RemoveNode { node, heir, undo })) => {
-                Ok(ControlCommand::RemoveNode { node: NodeId(node), heir: some_node(heir), undo })
+                Ok(ControlCommand::RemoveNode { node: NodeId(node), heir: node_from_wire(heir), undo })
             }
             Some(Command::ForgetNode(node)) => Ok(ControlCommand::ForgetNode(NodeId(node))),
             Some(Command::PlaceShard(place)) => {
@@ -185,7 +186,7 @@ impl ControlCommand {
             }
             Some(Command::RaiseVersion(version)) => Ok(ControlCommand::RaiseVersion(version)),
         }?;
-        match command.needs() {
+        match command.required_version() {
             // The version in the envelope is not trusted: check the decoded command too.
             needs if needs > known => Err(ControlDecodeError::Newer { needs, known }),
             _ => Ok(command),
@@ -202,7 +203,7 @@ fn node_ids(nodes: Vec<u64>) -> Vec<NodeId> {
 }
 
 /// Converts a protobuf node ID, in which 0 means "no node".
-pub(crate) fn some_node(node: u64) -> Option<NodeId> {
+pub(crate) fn node_from_wire(node: u64) -> Option<NodeId> {
     (node > 0).then_some(NodeId(node))
 }
 
@@ -222,12 +223,12 @@ impl Genesis {
     fn from_wire(wire: v1::Genesis, version: u32) -> Result<Genesis, ControlDecodeError> {
         Ok(Genesis {
             version: version.max(1),
-            cluster_id: sixteen(&wire.cluster_id).map_err(malformed)?,
+            cluster_id: to_16_bytes(&wire.cluster_id).map_err(malformed)?,
             name: wire.name,
             nodes: wire.nodes.into_iter().map(NodeInfo::from_wire).collect(),
             shards: wire.shards.into_iter().map(ShardInfo::from_wire).collect(),
-            ring_secret: sixteen(&wire.ring_secret).map_err(malformed)?,
-            table_secret: sixteen(&wire.table_secret).map_err(malformed)?,
+            ring_secret: to_16_bytes(&wire.ring_secret).map_err(malformed)?,
+            table_secret: to_16_bytes(&wire.table_secret).map_err(malformed)?,
             replicas: wire.replicas,
         })
     }
@@ -265,9 +266,9 @@ impl NodeInfo {
 
     pub(crate) fn from_wire(wire: v1::Node) -> Self {
         let standing = match wire.standing() {
-            v1::node::Standing::Member => Standing::Member,
-            v1::node::Standing::Joining => Standing::Joining,
-            v1::node::Standing::Leaving => Standing::Leaving { heir: some_node(wire.heir) },
+            v1::node::Standing::Member => MembershipState::Member,
+            v1::node::Standing::Joining => MembershipState::Joining,
+            v1::node::Standing::Leaving => MembershipState::Leaving { heir: node_from_wire(wire.heir) },
         };
         NodeInfo { standing, ..NodeInfo::new(NodeId(wire.id), wire.address, wire.zone) }
     }
@@ -291,7 +292,7 @@ impl ShardInfo {
     pub(crate) fn from_wire(wire: v1::Shard) -> Self {
         ShardInfo {
             id: ShardId(wire.id),
-            arc: Arc { start: wire.first, end_inclusive: wire.last },
+            arc: HashRange { start: wire.first, end_inclusive: wire.last },
             replicas: node_ids(wire.replicas),
             leaving: node_ids(wire.leaving),
             moved: wire.moved,
@@ -302,13 +303,13 @@ impl ShardInfo {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::{Algorithm, Span};
+    use quorate_core::{Algorithm, Micros};
 
     use super::super::state::tests::genesis;
     use super::*;
 
     fn commands() -> Vec<ControlCommand> {
-        let policy = Policy::new("a", Algorithm::FixedWindow { limit: 5, window: Span(1_000_000) });
+        let policy = Policy::new("a", Algorithm::FixedWindow { limit: 5, window: Micros(1_000_000) });
         let put = PutPolicies {
             policies: vec![policy],
             prune: true,
@@ -342,9 +343,9 @@ mod tests {
         let refused = Err(ControlDecodeError::Newer { needs: COMMANDS_VERSION + 1, known: COMMANDS_VERSION });
         let newer = v1::ControlCommand { needs: COMMANDS_VERSION + 1, command: None }.encode_to_vec();
         assert_eq!(ControlCommand::decode(&newer, COMMANDS_VERSION), refused);
-        let modest = v1::ControlCommand { needs: 1, command: Some(Command::RaiseVersion(COMMANDS_VERSION + 1)) };
-        let modest = ControlCommand::decode(&modest.encode_to_vec(), COMMANDS_VERSION);
-        assert_eq!(modest, refused, "a command that understates its version must be rejected too");
+        let understated = v1::ControlCommand { needs: 1, command: Some(Command::RaiseVersion(COMMANDS_VERSION + 1)) };
+        let understated = ControlCommand::decode(&understated.encode_to_vec(), COMMANDS_VERSION);
+        assert_eq!(understated, refused, "a command that understates its version must be rejected too");
         let unknown = v1::ControlCommand { needs: COMMANDS_VERSION, command: None }.encode_to_vec();
         assert!(matches!(ControlCommand::decode(&unknown, COMMANDS_VERSION), Err(ControlDecodeError::Malformed(_))));
     }

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use quorate_core::{NodeId, ShardId};
 
 use super::command::ControlCommand;
-use super::state::{ControlAnswer, ControlRefusal, ControlState, NodeInfo, Standing};
+use super::state::{ControlAnswer, ControlRefusal, ControlState, MembershipState, NodeInfo};
 use crate::caps;
 
 type Answer = Result<ControlAnswer, ControlRefusal>;
@@ -24,8 +24,8 @@ impl ControlState {
             ControlCommand::AddNode { address, zone } => self.add_node(address, zone),
             ControlCommand::NodeArrived(node) => {
                 let info = self.node_mut(node)?;
-                if info.standing == Standing::Joining {
-                    info.standing = Standing::Member;
+                if info.standing == MembershipState::Joining {
+                    info.standing = MembershipState::Member;
                 }
                 Ok(ControlAnswer::Done)
             }
@@ -46,7 +46,7 @@ impl ControlState {
     }
 
     fn add_node(&mut self, address: String, zone: String) -> Answer {
-        if !self.is_born() {
+        if !self.is_initialized() {
             return Err(ControlRefusal::Conflict("the cluster is not initialized yet".to_owned()));
         }
         if self.nodes.len() >= caps::NODES {
@@ -54,26 +54,28 @@ impl ControlState {
         }
         // Ignore leaving nodes: one may be dead, and its replacement may reuse its address.
         match self.nodes.values_mut().find(|node| node.address == address && !node.is_leaving()) {
-            Some(node) if node.standing == Standing::Joining => {
+            Some(node) if node.standing == MembershipState::Joining => {
                 node.zone = zone;
                 return Ok(ControlAnswer::Node(node.id));
             }
             Some(node) => {
                 let id = node.id;
                 return Err(ControlRefusal::Conflict(format!(
-                    "{address} is {id}'s address, and the node there has an empty data directory. It has lost {id}'s votes and acknowledged writes, so it cannot rejoin as {id}: restore the original data directory if it still exists, or run `quorate node remove {id}`; this node then joins with a new ID"
+                    "{address} is {id}'s address, and the node there has an empty data directory. It has lost {id}'s \
+                     votes and acknowledged writes, so it cannot rejoin as {id}: restore the original data directory \
+                     if it still exists, or run `quorate node remove {id}`; this node then joins with a new ID"
                 )));
             }
             None => {}
         }
-        let spent = || ControlRefusal::Conflict("node IDs are exhausted: create a new cluster".to_owned());
-        let last = match quorate_core::planted!(NumberGivenAgain) {
-            true => self.nodes.keys().next_back().copied().unwrap_or_default(),
-            false => self.last_node,
-        };
-        let id = NodeId(last.0.checked_add(1).ok_or_else(spent)?);
+        let exhausted = || ControlRefusal::Conflict("node IDs are exhausted: create a new cluster".to_owned());
+        let mut last = self.last_node;
+        if quorate_core::planted!(NumberGivenAgain) {
+            last = self.nodes.keys().next_back().copied().unwrap_or_default();
+        }
+        let id = NodeId(last.0.checked_add(1).ok_or_else(exhausted)?);
         self.last_node = id;
-        self.nodes.insert(id, NodeInfo { standing: Standing::Joining, ..NodeInfo::new(id, address, zone) });
+        self.nodes.insert(id, NodeInfo { standing: MembershipState::Joining, ..NodeInfo::new(id, address, zone) });
         Ok(ControlAnswer::Node(id))
     }
 
@@ -88,15 +90,15 @@ impl ControlState {
         let others = self.members().filter(|member| member.id != node).count();
         let info = self.node_mut(node)?;
         match (info.standing, undo) {
-            (Standing::Joining, true) => {}
-            (Standing::Joining, false) => drop(self.nodes.remove(&node)),
-            (_, true) => info.standing = Standing::Member,
+            (MembershipState::Joining, true) => {}
+            (MembershipState::Joining, false) => drop(self.nodes.remove(&node)),
+            (_, true) => info.standing = MembershipState::Member,
             (_, false) if others == 0 => {
                 return Err(ControlRefusal::Conflict(format!(
                     "cannot remove {node}: it is the only member; start another node with `--join` first"
                 )));
             }
-            (_, false) => info.standing = Standing::Leaving { heir },
+            (_, false) => info.standing = MembershipState::Leaving { heir },
         }
         Ok(ControlAnswer::Done)
     }
@@ -121,9 +123,9 @@ impl ControlState {
         }
         let members: BTreeSet<NodeId> = self.members().map(|node| node.id).collect();
         let info = self.shard_mut(shard)?;
-        if let Some(stranger) = replicas.iter().find(|node| !members.contains(node) && !info.replicas.contains(node)) {
+        if let Some(outsider) = replicas.iter().find(|node| !members.contains(node) && !info.replicas.contains(node)) {
             return Err(ControlRefusal::Conflict(format!(
-                "{stranger} is not an active member, so it cannot hold {shard}"
+                "{outsider} is not an active member, so it cannot hold {shard}"
             )));
         }
         if info.replicas == replicas {
@@ -149,14 +151,14 @@ impl ControlState {
 impl NodeInfo {
     /// Returns whether the node is being removed from the cluster.
     pub fn is_leaving(&self) -> bool {
-        matches!(self.standing, Standing::Leaving { .. })
+        matches!(self.standing, MembershipState::Leaving { .. })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::command::COMMANDS_VERSION;
-    use super::super::state::tests::lived;
+    use super::super::state::tests::sample_state;
     use super::*;
 
     fn add(state: &mut ControlState, address: &str) -> ControlAnswer {
@@ -169,7 +171,7 @@ mod tests {
 
     #[test]
     fn node_ids_are_never_reused() {
-        let mut state = lived();
+        let mut state = sample_state();
         assert_eq!(add(&mut state, "node-4:7600"), ControlAnswer::Node(NodeId(4)));
         assert_eq!(add(&mut state, "node-4:7600"), ControlAnswer::Node(NodeId(4)), "an unfinished join keeps its ID");
         assert!(!state.members().any(|node| node.id == NodeId(4)));
@@ -186,7 +188,7 @@ mod tests {
 
     #[test]
     fn a_shard_moves_in_two_steps() {
-        let mut state = lived();
+        let mut state = sample_state();
         add(&mut state, "node-4:7600");
         let to = vec![NodeId(4), NodeId(2), NodeId(3)];
         let place = ControlCommand::PlaceShard(ShardId(1), to.clone());
@@ -208,7 +210,7 @@ mod tests {
 
     #[test]
     fn node_is_forgotten_only_when_it_holds_no_replicas() {
-        let mut state = lived();
+        let mut state = sample_state();
         assert_eq!(remove(&mut state, 3), ControlAnswer::Done);
         assert!(matches!(state.apply(ControlCommand::ForgetNode(NodeId(3))), ControlAnswer::Refused(_)));
         assert_eq!(state.control_voters(), [1, 2, 3].map(NodeId).into(), "two voters would tolerate no failure");

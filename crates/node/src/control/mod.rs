@@ -18,5 +18,10 @@ mod voters;
 
 pub use command::{COMMANDS_VERSION, ControlCommand, Genesis, PutPolicies};
 pub use policies::{Change, ChangeKind, PolicyRecord};
-pub use state::{ControlAnswer, ControlRefusal, ControlState, NodeInfo, ShardInfo, Standing};
-pub use store::{ControlStore, MemoryControlStore, SledControlStore, StoreError};
+pub use state::{ControlAnswer, ControlRefusal, ControlState, MembershipState, NodeInfo, ShardInfo};
+pub use store::{CONTROL_DIR, ControlStore, MemoryControlStore, SledControlStore, StoreError};
+
+// Names from release 0.1.0.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `MembershipState`")]
+pub use self::state::MembershipState as Standing;

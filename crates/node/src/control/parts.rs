@@ -13,7 +13,7 @@ use quorate_core::{Epoch, NodeId, PolicyId, PolicySet, PolicyVersion, Stamp};
 use quorate_proto::convert::{policy_from_wire, policy_to_wire};
 use quorate_proto::v1;
 
-use super::command::sixteen;
+use super::command::to_16_bytes;
 use super::policies::PolicyRecord;
 use super::state::{ControlState, NodeInfo, ShardInfo};
 
@@ -25,6 +25,15 @@ const NODE: &str = "node/";
 const SHARD: &str = "shard/";
 const POLICY: &str = "policy/";
 const HISTORY: &str = "history/";
+
+/// An error from decoding the parts of one kind.
+#[derive(Debug, thiserror::Error)]
+enum PartError {
+    #[error("cannot decode part {name}: {source}")]
+    Undecodable { name: String, source: prost::DecodeError },
+    #[error("part {name} holds a value with a different number")]
+    WrongName { name: String },
+}
 
 impl ControlState {
     /// Encodes the state as named parts.
@@ -67,8 +76,9 @@ impl ControlState {
     /// # Errors
     /// Returns a message if the parts are corrupt, or the cluster version is newer than `known`.
     pub fn from_parts(parts: &Parts, known: u32) -> Result<ControlState, String> {
+        let describe = |error: PartError| error.to_string();
         let Some(head) = parts.get(HEAD) else {
-            return match list(parts, NODE, |node: &v1::Node| node.id)?.is_empty() {
+            return match list(parts, NODE, |node: &v1::Node| node.id).map_err(describe)?.is_empty() {
                 true => Ok(ControlState::default()),
                 false => Err("the head part is missing".to_owned()),
             };
@@ -77,17 +87,18 @@ impl ControlState {
             v1::ControlHead::decode(head.clone()).map_err(|error| format!("cannot decode the head part: {error}"))?;
         if head.cluster_version > known {
             return Err(format!(
-                "the state has cluster version {}, but this build supports up to {known}: run a newer quorated on this node",
+                "the state has cluster version {}, but this build supports up to {known}: run a newer quorated on this \
+                 node",
                 head.cluster_version
             ));
         }
         if head.epoch.max(head.policy_version) > u64::MAX / 2 {
             return Err("the epoch or the policy version is implausibly high".to_owned());
         }
-        let nodes = list(parts, NODE, |node: &v1::Node| node.id)?;
-        let shards = list(parts, SHARD, |shard: &v1::Shard| shard.id.into())?;
-        let policies = list(parts, POLICY, |policy: &v1::Policy| policy.id.into())?;
-        let history = list(parts, HISTORY, |record: &v1::PolicyRecord| record.version)?;
+        let nodes = list(parts, NODE, |node: &v1::Node| node.id).map_err(describe)?;
+        let shards = list(parts, SHARD, |shard: &v1::Shard| shard.id.into()).map_err(describe)?;
+        let policies = list(parts, POLICY, |policy: &v1::Policy| policy.id.into()).map_err(describe)?;
+        let history = list(parts, HISTORY, |record: &v1::PolicyRecord| record.version).map_err(describe)?;
         let counts = [nodes.len(), shards.len(), policies.len(), history.len()].map(|count| count as u32);
         if counts != [head.nodes, head.shards, head.policies, head.history] {
             return Err("the number of parts does not match the counts in the head part".to_owned());
@@ -102,12 +113,16 @@ impl ControlState {
         // Older heads lack `last_node` and `replicas`, which then decode as 0. Such a cluster has had no joins or
         // moves, so both values can be derived from the other parts.
         let newest = nodes.iter().map(|node| node.id).max().unwrap_or_default();
+        let mut last_node = newest.max(head.last_node);
+        if quorate_core::planted!(LastNumberNotLoaded) {
+            last_node = newest;
+        }
         let replicas = match head.replicas {
             0 => shards.first().map_or(0, |shard| shard.replicas.len().max(1) as u32),
             replicas => replicas,
         };
         Ok(ControlState {
-            cluster_id: sixteen(&head.cluster_id)?,
+            cluster_id: to_16_bytes(&head.cluster_id)?,
             name: head.name,
             epoch: Epoch(head.epoch),
             nodes: nodes.into_iter().map(NodeInfo::from_wire).map(|node| (node.id, node)).collect(),
@@ -116,10 +131,10 @@ impl ControlState {
             last_policy: PolicyId(head.last_policy),
             history: history.into_iter().map(record_from_wire).collect(),
             cluster_version: head.cluster_version,
-            last_node: NodeId(newest.max(if quorate_core::planted!(LastNumberNotLoaded) { 0 } else { head.last_node })),
+            last_node: NodeId(last_node),
             replicas,
-            ring_secret: sixteen(&head.ring_secret)?,
-            table_secret: sixteen(&head.table_secret)?,
+            ring_secret: to_16_bytes(&head.ring_secret)?,
+            table_secret: to_16_bytes(&head.table_secret)?,
         })
     }
 
@@ -150,11 +165,11 @@ fn put(parts: &mut Parts, kind: &str, number: u64, value: &impl Message) {
 
 /// Decodes all parts of one kind, and checks that each is stored under the name derived from its own number. Otherwise,
 /// two parts with the same number would collapse into one on the next write.
-fn list<T: Message + Default>(parts: &Parts, kind: &str, number: impl Fn(&T) -> u64) -> Result<Vec<T>, String> {
+fn list<T: Message + Default>(parts: &Parts, kind: &str, number: impl Fn(&T) -> u64) -> Result<Vec<T>, PartError> {
     let of_kind = parts.range(kind.to_owned()..).take_while(|(found, _)| found.starts_with(kind));
     let read = |(found, value): (&String, &Bytes)| {
-        let part = T::decode(value.clone()).map_err(|error| format!("its part {found}: {error}"))?;
-        if *found == name(kind, number(&part)) { Ok(part) } else { Err(format!("its part {found} is another's")) }
+        let part = T::decode(value.clone()).map_err(|source| PartError::Undecodable { name: found.clone(), source })?;
+        if *found == name(kind, number(&part)) { Ok(part) } else { Err(PartError::WrongName { name: found.clone() }) }
     };
     of_kind.map(read).collect()
 }
@@ -184,17 +199,17 @@ fn record_from_wire(wire: v1::PolicyRecord) -> PolicyRecord {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::{Algorithm, Policy, Span};
+    use quorate_core::{Algorithm, Micros, Policy};
 
     use super::super::command::{COMMANDS_VERSION, ControlCommand, PutPolicies};
     use super::super::state::ControlAnswer;
-    use super::super::state::tests::lived;
+    use super::super::state::tests::sample_state;
     use super::*;
     use crate::caps;
 
     #[test]
     fn state_round_trips_through_parts() {
-        for state in [ControlState::default(), lived()] {
+        for state in [ControlState::default(), sample_state()] {
             assert_eq!(ControlState::from_parts(&state.to_parts(), COMMANDS_VERSION).as_ref(), Ok(&state));
             assert_eq!(ControlState::decode(&state.encode(), COMMANDS_VERSION), Ok(state));
         }
@@ -203,7 +218,7 @@ mod tests {
 
     #[test]
     fn any_missing_part_is_detected() {
-        let whole = lived().to_parts();
+        let whole = sample_state().to_parts();
         for name in whole.keys() {
             let mut parts = whole.clone();
             parts.remove(name);
@@ -214,7 +229,7 @@ mod tests {
     #[test]
     fn part_stored_under_the_wrong_name_is_detected() {
         for (name, other) in [(name(SHARD, 1), name(SHARD, 2)), (name(POLICY, 3), name(POLICY, 9))] {
-            let mut parts = lived().to_parts();
+            let mut parts = sample_state().to_parts();
             let part = parts[&name].clone();
             parts.insert(other.clone(), part);
             assert!(ControlState::from_parts(&parts, COMMANDS_VERSION).unwrap_err().contains(&other));
@@ -223,7 +238,7 @@ mod tests {
 
     #[test]
     fn policy_id_above_the_last_assigned_id_is_detected() {
-        let mut state = lived();
+        let mut state = sample_state();
         state.last_policy = PolicyId(state.policies.policies.last().unwrap().id.0 - 1);
         assert!(
             ControlState::decode(&state.encode(), COMMANDS_VERSION)
@@ -234,21 +249,21 @@ mod tests {
 
     #[test]
     fn fields_missing_from_an_older_head_are_derived() {
-        let mut parts = lived().to_parts();
+        let mut parts = sample_state().to_parts();
         let head = v1::ControlHead::decode(parts[HEAD].clone()).unwrap();
         let older = v1::ControlHead { last_node: 0, replicas: 0, ..head };
         parts.insert(HEAD.to_owned(), older.encode_to_vec().into());
         let mut state = ControlState::from_parts(&parts, COMMANDS_VERSION).unwrap();
-        assert_eq!(state, lived());
+        assert_eq!(state, sample_state());
         let add = ControlCommand::AddNode { address: "node-4:7600".into(), zone: String::new() };
         assert_eq!(state.apply(add), ControlAnswer::Node(NodeId(4)));
     }
 
     #[test]
     fn changing_one_policy_changes_three_parts() {
-        let mut state = lived();
+        let mut state = sample_state();
         let before = state.to_parts();
-        let policy = Policy::new("p1", Algorithm::FixedWindow { limit: 99, window: Span(1_000_000) });
+        let policy = Policy::new("p1", Algorithm::FixedWindow { limit: 99, window: Micros(1_000_000) });
         state.apply(ControlCommand::PutPolicies(PutPolicies { policies: vec![policy], ..PutPolicies::default() }));
         let changed = state.to_parts().iter().filter(|(name, part)| before.get(*name) != Some(*part)).count();
         assert_eq!(changed, 3);
@@ -256,11 +271,11 @@ mod tests {
 
     #[test]
     fn largest_part_fits_the_store_limit() {
-        let mut state = lived();
+        let mut state = sample_state();
         let name = |i: usize| format!("{i:0width$}", width = quorate_core::caps::POLICY_NAME_BYTES);
         let policies = (0..4000).map(|i| Policy {
             description: "d".repeat(quorate_core::caps::DESCRIPTION_BYTES),
-            ..Policy::new(name(i), Algorithm::FixedWindow { limit: 1, window: Span(1_000_000) })
+            ..Policy::new(name(i), Algorithm::FixedWindow { limit: 1, window: Micros(1_000_000) })
         });
         let put = PutPolicies { policies: policies.collect(), ..PutPolicies::default() };
         state.apply(ControlCommand::PutPolicies(put));
@@ -270,7 +285,7 @@ mod tests {
 
     #[test]
     fn newer_cluster_version_is_rejected() {
-        let state = ControlState { cluster_version: COMMANDS_VERSION + 1, ..lived() };
+        let state = ControlState { cluster_version: COMMANDS_VERSION + 1, ..sample_state() };
         assert!(ControlState::decode(&state.encode(), COMMANDS_VERSION).unwrap_err().contains("newer"));
     }
 }

@@ -71,7 +71,7 @@ pub fn next_set(
         )));
     }
     validate(put)?;
-    let mut next = Next::new(set, last_id);
+    let mut next = SetBuilder::new(set, last_id);
     for name in &put.remove {
         next.remove(name)?;
     }
@@ -112,17 +112,17 @@ fn shown(name: &str) -> String {
 }
 
 /// A policy set under construction.
-struct Next {
+struct SetBuilder {
     /// The policies by name.
     policies: HashMap<String, Policy>,
     last_id: PolicyId,
     changes: Vec<Change>,
 }
 
-impl Next {
-    fn new(set: &PolicySet, last_id: PolicyId) -> Next {
+impl SetBuilder {
+    fn new(set: &PolicySet, last_id: PolicyId) -> SetBuilder {
         let policies = set.policies.iter().map(|policy| (policy.name.clone(), policy.clone())).collect();
-        Next { policies, last_id, changes: Vec::new() }
+        SetBuilder { policies, last_id, changes: Vec::new() }
     }
 
     fn note(&mut self, name: &str, kind: ChangeKind) {
@@ -143,17 +143,19 @@ impl Next {
     /// Adds or replaces a policy. A replaced policy keeps its ID, and a new one gets the next ID.
     fn place(&mut self, policy: &Policy) -> Result<(), ControlRefusal> {
         let old = self.policies.get(&policy.name);
-        let kept =
-            old.filter(|old| !quorate_core::planted!(ChangedPolicyRenumbered) || old.algorithm == policy.algorithm);
+        let mut kept = old;
+        if quorate_core::planted!(ChangedPolicyRenumbered) && old.is_some_and(|old| old.algorithm != policy.algorithm) {
+            kept = None;
+        }
         let new = match kept {
             Some(old) => Policy { id: old.id, ..policy.clone() },
             None => {
-                let spent = || ControlRefusal::Invalid("policy IDs are exhausted: create a new cluster".to_owned());
-                self.last_id = PolicyId(self.last_id.0.checked_add(1).ok_or_else(spent)?);
+                let exhausted = || ControlRefusal::Invalid("policy IDs are exhausted: create a new cluster".to_owned());
+                self.last_id = PolicyId(self.last_id.0.checked_add(1).ok_or_else(exhausted)?);
                 Policy { id: self.last_id, ..policy.clone() }
             }
         };
-        let warning = old.and_then(|old| new.warning_over(old));
+        let warning = old.and_then(|old| new.change_warning(old));
         match self.policies.insert(new.name.clone(), new.clone()) {
             None => self.note(&policy.name, ChangeKind::Added),
             Some(old) if old == new => self.note(&policy.name, ChangeKind::Unchanged),
@@ -206,12 +208,12 @@ impl PolicyRecord {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::{Algorithm, Span};
+    use quorate_core::{Algorithm, Micros};
 
     use super::*;
 
     fn window(name: &str, limit: u64) -> Policy {
-        Policy::new(name, Algorithm::FixedWindow { limit, window: Span(1_000_000) })
+        Policy::new(name, Algorithm::FixedWindow { limit, window: Micros(1_000_000) })
     }
 
     fn put(policies: Vec<Policy>) -> PutPolicies {
@@ -277,9 +279,9 @@ mod tests {
     #[test]
     fn changing_the_algorithm_gives_a_warning() {
         let (set, last, _) = next_set(&PolicySet::default(), PolicyId(0), &put(vec![window("a", 1)])).unwrap();
-        let log = Policy::new("a", Algorithm::SlidingLog { limit: 1, window: Span(1_000_000) });
+        let log = Policy::new("a", Algorithm::SlidingLog { limit: 1, window: Micros(1_000_000) });
         let (_, _, changes) = next_set(&set, last, &put(vec![log])).unwrap();
-        assert!(changes[0].warning.as_ref().unwrap().contains("as good as new"));
+        assert!(changes[0].warning.as_ref().unwrap().contains("all of its keys are reset"));
     }
 
     #[test]

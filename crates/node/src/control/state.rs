@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::sync;
 
-use quorate_core::{Arc, Epoch, NodeId, PolicyId, PolicySet, PolicyVersion, Ring, RingSecret, ShardId, TableSecret};
+use quorate_core::{
+    Epoch, HashRange, NodeId, PolicyId, PolicySet, PolicyVersion, Ring, RingError, RingSecret, ShardId, TableSecret,
+};
 use quorate_proto::v1;
 
 use super::command::{ControlCommand, FIRST_EPOCH, Genesis, PutPolicies};
@@ -25,13 +27,13 @@ pub struct NodeInfo {
     /// The node's zone, or empty if it has none.
     pub zone: String,
     /// Whether the node is joining, a member or leaving.
-    pub standing: Standing,
+    pub standing: MembershipState,
 }
 
 impl NodeInfo {
     /// Creates the entry of an active member.
     pub fn new(id: NodeId, address: String, zone: String) -> NodeInfo {
-        NodeInfo { id, address, zone, standing: Standing::Member }
+        NodeInfo { id, address, zone, standing: MembershipState::Member }
     }
 
     /// Returns whether both nodes are in the same zone. Nodes without a zone share none.
@@ -42,7 +44,7 @@ impl NodeInfo {
 
 /// A node's stage in the membership life cycle.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Standing {
+pub enum MembershipState {
     /// The node is an active member and may hold replicas.
     #[default]
     Member,
@@ -55,13 +57,13 @@ pub enum Standing {
     },
 }
 
-impl Standing {
+impl MembershipState {
     /// Returns the protobuf enum value and the ID of the replacement node (0 if none).
     pub(crate) fn to_wire(self) -> (i32, u64) {
         match self {
-            Standing::Member => (v1::node::Standing::Member.into(), 0),
-            Standing::Joining => (v1::node::Standing::Joining.into(), 0),
-            Standing::Leaving { heir } => (v1::node::Standing::Leaving.into(), heir.map_or(0, |heir| heir.0)),
+            MembershipState::Member => (v1::node::Standing::Member.into(), 0),
+            MembershipState::Joining => (v1::node::Standing::Joining.into(), 0),
+            MembershipState::Leaving { heir } => (v1::node::Standing::Leaving.into(), heir.map_or(0, |heir| heir.0)),
         }
     }
 }
@@ -72,7 +74,7 @@ pub struct ShardInfo {
     /// The shard's ID.
     pub id: ShardId,
     /// The range of the ring that the shard owns.
-    pub arc: Arc,
+    pub arc: HashRange,
     /// The nodes assigned to hold the shard. For a new shard, the first one initializes the Raft group and becomes its
     /// leader.
     pub replicas: Vec<NodeId>,
@@ -86,7 +88,7 @@ pub struct ShardInfo {
 
 impl ShardInfo {
     /// Creates the entry of a shard that has never moved.
-    pub fn new(id: ShardId, arc: Arc, replicas: Vec<NodeId>) -> ShardInfo {
+    pub fn new(id: ShardId, arc: HashRange, replicas: Vec<NodeId>) -> ShardInfo {
         ShardInfo { id, arc, replicas, leaving: Vec::new(), moving: false, moved: false }
     }
 
@@ -97,7 +99,7 @@ impl ShardInfo {
 
     /// Chooses a new shard's replicas round-robin, starting at an offset given by the shard ID and spreading them over
     /// zones.
-    pub(crate) fn place(id: ShardId, arc: Arc, nodes: &[NodeInfo], replicas: usize) -> ShardInfo {
+    pub(crate) fn place(id: ShardId, arc: HashRange, nodes: &[NodeInfo], replicas: usize) -> ShardInfo {
         let turn = (id.0 as usize - 1) % nodes.len();
         let round = nodes[turn..].iter().chain(&nodes[..turn]).collect();
         ShardInfo::new(id, arc, spread(round, replicas).into_iter().map(|node| node.id).collect())
@@ -108,8 +110,8 @@ impl ShardInfo {
 pub(super) fn spread(mut nodes: Vec<&NodeInfo>, count: usize) -> Vec<&NodeInfo> {
     let mut chosen: Vec<&NodeInfo> = Vec::new();
     while chosen.len() < count && !nodes.is_empty() {
-        let crowd = |at: &usize| chosen.iter().filter(|other| other.shares_zone(nodes[*at])).count();
-        let next = (0..nodes.len()).min_by_key(crowd).unwrap_or(0);
+        let zone_peers = |at: &usize| chosen.iter().filter(|other| other.shares_zone(nodes[*at])).count();
+        let next = (0..nodes.len()).min_by_key(zone_peers).unwrap_or(0);
         chosen.push(nodes.remove(next));
     }
     chosen
@@ -158,6 +160,19 @@ pub enum ControlRefusal {
     Conflict(String),
 }
 
+/// An inconsistency in the nodes and shards that a cluster starts with.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LayoutError {
+    #[error("a new cluster needs at least one node, and node IDs must be unique and numbered from 1")]
+    NodeIds,
+    #[error("the shards do not form a ring: {0}")]
+    Ring(#[from] RingError),
+    #[error("shard IDs must be unique and numbered from 1")]
+    ShardIds,
+    #[error("the replicas of {0} must be one or more distinct nodes of the cluster")]
+    Replicas(ShardId),
+}
+
 /// The result of applying a control command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ControlAnswer {
@@ -191,7 +206,7 @@ impl fmt::Debug for ControlState {
 
 impl ControlState {
     /// Returns whether the genesis command has been applied.
-    pub fn is_born(&self) -> bool {
+    pub fn is_initialized(&self) -> bool {
         self.epoch >= FIRST_EPOCH
     }
 
@@ -227,7 +242,7 @@ impl ControlState {
 
     /// Returns the active members: the nodes that are neither joining nor leaving.
     pub fn members(&self) -> impl Iterator<Item = &NodeInfo> {
-        self.nodes.values().filter(|node| node.standing == Standing::Member)
+        self.nodes.values().filter(|node| node.standing == MembershipState::Member)
     }
 
     /// Returns the initial state of a cluster restored from this one: the same policies, shards and secrets on
@@ -249,7 +264,7 @@ impl ControlState {
     /// Applies a command. Never fails: an invalid command yields [`ControlAnswer::Refused`] on every node alike.
     pub fn apply(&mut self, command: ControlCommand) -> ControlAnswer {
         match command {
-            ControlCommand::Genesis(genesis) => self.be_born(genesis),
+            ControlCommand::Genesis(genesis) => self.initialize(genesis),
             ControlCommand::PutPolicies(put) => self.put_policies(&put),
             ControlCommand::RaiseVersion(version) => {
                 self.cluster_version = self.cluster_version.max(version);
@@ -265,12 +280,12 @@ impl ControlState {
         }
     }
 
-    fn be_born(&mut self, genesis: Genesis) -> ControlAnswer {
-        if self.is_born() {
+    fn initialize(&mut self, genesis: Genesis) -> ControlAnswer {
+        if self.is_initialized() {
             return ControlAnswer::Done;
         }
         if let Err(problem) = check_genesis(&genesis) {
-            return ControlAnswer::Refused(ControlRefusal::Invalid(problem));
+            return ControlAnswer::Refused(ControlRefusal::Invalid(problem.to_string()));
         }
         let mut shards = genesis.shards;
         shards.sort_by_key(|shard| shard.arc.start);
@@ -318,35 +333,39 @@ impl ControlState {
 }
 
 /// Checks that the genesis command's nodes, shards and replicas are consistent.
-fn check_genesis(genesis: &Genesis) -> Result<(), String> {
+fn check_genesis(genesis: &Genesis) -> Result<(), LayoutError> {
     let nodes: BTreeSet<NodeId> = genesis.nodes.iter().map(|node| node.id).collect();
     if nodes.is_empty() || nodes.len() != genesis.nodes.len() || nodes.contains(&NodeId(0)) {
-        return Err("the nodes of a new cluster are numbered from 1, each once".to_owned());
+        return Err(LayoutError::NodeIds);
     }
     check_ring(&genesis.shards)?;
     for shard in &genesis.shards {
         let replicas: BTreeSet<NodeId> = shard.replicas.iter().copied().collect();
         if replicas.is_empty() || replicas.len() != shard.replicas.len() || !replicas.is_subset(&nodes) {
-            return Err(format!("the replicas of {} are not nodes of the cluster, each once", shard.id));
+            return Err(LayoutError::Replicas(shard.id));
         }
     }
     Ok(())
 }
 
 /// Checks that the shards cover the ring and have unique, nonzero IDs.
-pub(crate) fn check_ring(shards: &[ShardInfo]) -> Result<(), String> {
-    Ring::new(shards.iter().map(|shard| (shard.arc, shard.id)))
-        .map_err(|error| format!("the shards do not make a ring: {error}"))?;
+pub(crate) fn check_ring(shards: &[ShardInfo]) -> Result<(), LayoutError> {
+    Ring::new(shards.iter().map(|shard| (shard.arc, shard.id)))?;
     let ids: BTreeSet<ShardId> = shards.iter().map(|shard| shard.id).collect();
     if ids.len() != shards.len() || ids.contains(&ShardId(0)) {
-        return Err("the shards of a new cluster are numbered from 1, each once".to_owned());
+        return Err(LayoutError::ShardIds);
     }
     Ok(())
 }
 
+// Names from release 0.1.0.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `MembershipState`")]
+pub use self::MembershipState as Standing;
+
 #[cfg(test)]
 pub(crate) mod tests {
-    use quorate_core::{Algorithm, Policy, Span};
+    use quorate_core::{Algorithm, Micros, Policy};
 
     use super::super::command::COMMANDS_VERSION;
     use super::*;
@@ -356,7 +375,7 @@ pub(crate) mod tests {
         let node = |id| NodeInfo::new(NodeId(id), format!("node-{id}:7600"), format!("z{id}"));
         let half = u64::MAX / 2;
         let shard = |id, start, end_inclusive| {
-            ShardInfo::new(ShardId(id), Arc { start, end_inclusive }, (1..=3).map(NodeId).collect())
+            ShardInfo::new(ShardId(id), HashRange { start, end_inclusive }, (1..=3).map(NodeId).collect())
         };
         Genesis {
             version: COMMANDS_VERSION,
@@ -371,11 +390,11 @@ pub(crate) mod tests {
     }
 
     /// Returns an initialized state with three policies and their history.
-    pub(crate) fn lived() -> ControlState {
+    pub(crate) fn sample_state() -> ControlState {
         let mut state = ControlState::default();
         assert_eq!(state.apply(ControlCommand::Genesis(genesis())), ControlAnswer::Done);
         for i in 0..3 {
-            let policy = Policy::new(format!("p{i}"), Algorithm::FixedWindow { limit: i, window: Span(1_000_000) });
+            let policy = Policy::new(format!("p{i}"), Algorithm::FixedWindow { limit: i, window: Micros(1_000_000) });
             let put = PutPolicies { policies: vec![policy], ..PutPolicies::default() };
             assert!(matches!(state.apply(ControlCommand::PutPolicies(put)), ControlAnswer::Policies { .. }));
         }
@@ -385,9 +404,9 @@ pub(crate) mod tests {
     #[test]
     fn second_genesis_is_ignored() {
         let mut state = ControlState::default();
-        assert!(!state.is_born() && state.ring().is_none());
+        assert!(!state.is_initialized() && state.ring().is_none());
         state.apply(ControlCommand::Genesis(genesis()));
-        assert!(state.is_born() && state.ring().is_some());
+        assert!(state.is_initialized() && state.ring().is_some());
         let other = Genesis { name: "other".into(), ring_secret: [1; 16], ..genesis() };
         let before = state.clone();
         assert_eq!(state.apply(ControlCommand::Genesis(other)), ControlAnswer::Done);
@@ -397,28 +416,28 @@ pub(crate) mod tests {
     #[test]
     fn invalid_genesis_is_rejected() {
         let mut bad = vec![Genesis { nodes: vec![], ..genesis() }, Genesis { shards: vec![], ..genesis() }];
-        let mut twins = genesis();
-        twins.nodes[1].id = NodeId(1);
-        let mut stranger = genesis();
-        stranger.shards[0].replicas.push(NodeId(9));
+        let mut duplicate_node = genesis();
+        duplicate_node.nodes[1].id = NodeId(1);
+        let mut outsider = genesis();
+        outsider.shards[0].replicas.push(NodeId(9));
         let mut twice = genesis();
         twice.shards[0].replicas.push(NodeId(1));
         let mut same = genesis();
         same.shards[1].id = ShardId(1);
-        bad.extend([twins, stranger, twice, same]);
+        bad.extend([duplicate_node, outsider, twice, same]);
         for genesis in bad {
             let mut state = ControlState::default();
             let answer = state.apply(ControlCommand::Genesis(genesis));
             assert!(matches!(answer, ControlAnswer::Refused(ControlRefusal::Invalid(_))), "{answer:?}");
-            assert!(!state.is_born());
+            assert!(!state.is_initialized());
         }
     }
 
     #[test]
     fn the_history_is_bounded() {
-        let mut state = lived();
+        let mut state = sample_state();
         for i in 0..2 * caps::POLICY_HISTORY as u64 {
-            let policy = Policy::new("p", Algorithm::FixedWindow { limit: i, window: Span(1_000_000) });
+            let policy = Policy::new("p", Algorithm::FixedWindow { limit: i, window: Micros(1_000_000) });
             let put = PutPolicies { policies: vec![policy], ..PutPolicies::default() };
             state.apply(ControlCommand::PutPolicies(put));
         }
@@ -438,23 +457,24 @@ pub(crate) mod tests {
             .collect();
         assert_eq!(placed, [vec![1, 3, 4], vec![2, 3, 4], vec![3, 4, 1], vec![4, 1, 3]]);
         let two_zones = ["a", "a", "a", "b", "b"].into_iter().zip(1..).map(|(zone, id)| node(id, zone));
-        let shard = ShardInfo::place(ShardId(1), Arc::WHOLE, &two_zones.collect::<Vec<_>>(), 4);
+        let shard = ShardInfo::place(ShardId(1), HashRange::WHOLE, &two_zones.collect::<Vec<_>>(), 4);
         assert_eq!(shard.replicas, [1, 4, 2, 5].map(NodeId), "the replicas must be split evenly between the zones");
         let two = [node(1, "a"), node(2, "a")];
         assert_eq!(
-            ShardInfo::place(ShardId(2), Arc { start: 0, end_inclusive: 1 }, &two, 2).replicas,
+            ShardInfo::place(ShardId(2), HashRange { start: 0, end_inclusive: 1 }, &two, 2).replicas,
             [NodeId(2), NodeId(1)]
         );
     }
 
     #[test]
     fn restore_onto_fewer_nodes_keeps_the_target_replica_count() {
-        let alone = lived().moved("other".into(), vec![NodeInfo::new(NodeId(1), "a:1".into(), String::new())], 3);
+        let alone =
+            sample_state().moved("other".into(), vec![NodeInfo::new(NodeId(1), "a:1".into(), String::new())], 3);
         assert_eq!((alone.replicas, alone.shards[0].replicas.clone()), (3, vec![NodeId(1)]));
     }
 
     #[test]
     fn debug_output_omits_secrets() {
-        assert!(!format!("{:?}", lived()).contains("77, 77"));
+        assert!(!format!("{:?}", sample_state()).contains("77, 77"));
     }
 }

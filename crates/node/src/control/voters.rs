@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 
 use quorate_core::NodeId;
 
-use super::state::{ControlState, NodeInfo, Standing, spread};
+use super::state::{ControlState, MembershipState, NodeInfo, spread};
 use crate::caps;
 
 impl ControlState {
@@ -36,7 +36,7 @@ impl ControlState {
     pub fn next_voters(&self, now: &BTreeSet<NodeId>, answers: impl Fn(NodeId) -> bool) -> BTreeSet<NodeId> {
         let next = self.voters_among(|node| now.contains(&node) || answers(node));
         let live = next.iter().filter(|node| answers(**node)).count();
-        let stays = |node: &NodeId| self.nodes.get(node).is_some_and(|node| node.standing == Standing::Member);
+        let stays = |node: &NodeId| self.nodes.get(node).is_some_and(|node| node.standing == MembershipState::Member);
         // If no voter is leaving and the set does not grow, postpone the change until all new voters are reachable.
         // Otherwise the quorum would depend on one more specific node.
         let can_wait = next.len() <= now.len() && now.iter().all(stays);
@@ -46,18 +46,18 @@ impl ControlState {
     }
 
     /// Returns the target voter set, considering only the nodes that pass the filter.
-    fn voters_among(&self, is_there: impl Fn(NodeId) -> bool) -> BTreeSet<NodeId> {
-        let members: Vec<&NodeInfo> = self.members().filter(|node| is_there(node.id)).collect();
+    fn voters_among(&self, is_candidate: impl Fn(NodeId) -> bool) -> BTreeSet<NodeId> {
+        let members: Vec<&NodeInfo> = self.members().filter(|node| is_candidate(node.id)).collect();
         let least = self.replicas.max(caps::DEFAULT_REPLICAS) as usize;
         let missing = least.saturating_sub(members.len());
-        let leave = self.nodes.values().filter(|node| node.is_leaving() && is_there(node.id));
-        let missed: Vec<&NodeInfo> =
+        let leave = self.nodes.values().filter(|node| node.is_leaving() && is_candidate(node.id));
+        let still_needed: Vec<&NodeInfo> =
             leave.filter(|node| self.shards_of(node.id).next().is_some()).take(missing).collect();
-        let count = match (members.len() + missed.len()).min(caps::CONTROL_VOTERS) {
+        let count = match (members.len() + still_needed.len()).min(caps::CONTROL_VOTERS) {
             even if even > 2 && even.is_multiple_of(2) => even - 1,
             count => count,
         };
-        let mut voters: Vec<&NodeInfo> = spread(members, count).into_iter().chain(missed).take(count).collect();
+        let mut voters: Vec<&NodeInfo> = spread(members, count).into_iter().chain(still_needed).take(count).collect();
         if is_in_one_zone(&voters) && !is_in_one_zone(&voters[..least.min(count)]) {
             voters.truncate(least);
         }
@@ -72,7 +72,7 @@ fn is_in_one_zone(nodes: &[&NodeInfo]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::{Arc, ShardId};
+    use quorate_core::{HashRange, ShardId};
 
     use super::super::state::ShardInfo;
     use super::*;
@@ -87,14 +87,14 @@ mod tests {
             let (id, zone) = (NodeId(id.parse().unwrap()), rest.trim_end_matches(['-', '.']));
             let mut info = NodeInfo::new(id, format!("node-{}:7600", id.0), zone.to_owned());
             if zone != rest {
-                info.standing = Standing::Leaving { heir: None };
+                info.standing = MembershipState::Leaving { heir: None };
             }
             if !rest.ends_with('.') {
                 held.push(id);
             }
             state.nodes.insert(id, info);
         }
-        state.shards.push(ShardInfo::new(ShardId(1), Arc::WHOLE, held));
+        state.shards.push(ShardInfo::new(ShardId(1), HashRange::WHOLE, held));
         state
     }
 
@@ -184,11 +184,11 @@ mod tests {
                 for (now, live) in sets.iter().flat_map(|now| sets.iter().map(move |live| (now, live))) {
                     let answers = |node: NodeId| live.contains(&node);
                     let next = state.next_voters(now, answers);
-                    let told =
+                    let case =
                         format!("{nodes}, {replicas} replicas: voters {now:?} and reachable {live:?} gave {next:?}");
-                    assert!(next == *now || next.intersection(live).count() * 2 > next.len(), "{told}");
-                    assert_eq!(state.next_voters(&next, answers), next, "{told}");
-                    assert!(live.len() < all.len() || next == state.control_voters(), "{told}");
+                    assert!(next == *now || next.intersection(live).count() * 2 > next.len(), "{case}");
+                    assert_eq!(state.next_voters(&next, answers), next, "{case}");
+                    assert!(live.len() < all.len() || next == state.control_voters(), "{case}");
                 }
             }
         }

@@ -19,9 +19,9 @@ pub(super) struct DiskGuard {
     /// The disk space at the last sample.
     space: Option<Space>,
     /// Whether the disk is nearly full.
-    is_short: bool,
+    is_nearly_full: bool,
     /// One bit per recent sample, with the newest in the lowest bit. A set bit means that the sample saw a slow sync.
-    looks: u32,
+    slow_samples: u32,
     /// The slowest sync seen while the disk counts as slow, or `None` if it does not.
     slow: Option<Duration>,
 }
@@ -29,26 +29,27 @@ pub(super) struct DiskGuard {
 impl DiskGuard {
     /// Creates a guard with no samples, for a log with segments of `segment_bytes`.
     pub(super) fn new(segment_bytes: u64) -> DiskGuard {
-        DiskGuard { segment_bytes, space: None, is_short: false, looks: 0, slow: None }
+        DiskGuard { segment_bytes, space: None, is_nearly_full: false, slow_samples: 0, slow: None }
     }
 
     /// Records a sample: the disk space, the bytes that snapshots occupy only temporarily, and the slowest sync since
     /// the previous sample.
-    pub(super) fn look(&mut self, space: Space, borrowed: u64, slowest: Duration) {
+    pub(super) fn record_sample(&mut self, space: Space, transient: u64, slowest: Duration) {
         self.space = Some(space);
         // The log's next segment and a snapshot must fit. On a small disk, each threshold is capped at a tenth of its
         // size.
         let segments = (2 * self.segment_bytes).min(space.total / 10);
-        let least = segments.max(caps::DISK_RESERVE_BYTES.min(space.total / 10));
-        let lacks = |free: u64, least: u64| free < if self.is_short { least + least / 4 } else { least };
+        let reserve = segments.max(caps::DISK_RESERVE_BYTES.min(space.total / 10));
+        let is_below =
+            |free: u64, reserve: u64| free < if self.is_nearly_full { reserve + reserve / 4 } else { reserve };
         // Count temporary snapshot space as free. Otherwise the node would transfer all its leaderships every time it
         // writes a snapshot.
-        self.is_short = lacks(space.free, segments) || lacks(space.free + borrowed, least);
-        self.looks = self.looks << 1 | u32::from(slowest >= caps::SLOW_SYNC_THRESHOLD);
-        let latest = self.looks & ((1 << caps::SLOW_SYNC_WINDOW_CHECKS) - 1);
+        self.is_nearly_full = is_below(space.free, segments) || is_below(space.free + transient, reserve);
+        self.slow_samples = self.slow_samples << 1 | u32::from(slowest >= caps::SLOW_SYNC_THRESHOLD);
+        let latest = self.slow_samples & ((1 << caps::SLOW_SYNC_WINDOW_CHECKS) - 1);
         if latest.count_ones() > caps::SLOW_SYNC_WINDOW_CHECKS / 2 {
             self.slow = self.slow.max(Some(slowest));
-        } else if self.looks == 0 {
+        } else if self.slow_samples == 0 {
             self.slow = None;
         }
     }
@@ -59,22 +60,24 @@ impl DiskGuard {
     }
 
     /// Returns whether the disk has enough free space.
-    pub(super) fn has_room(&self) -> bool {
-        !self.is_short
+    pub(super) fn has_space(&self) -> bool {
+        !self.is_nearly_full
     }
 
     /// Returns the operator warnings for the disk, each in the form `problem; remedy`.
     pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
-        let short = self.space.filter(|_| self.is_short).map(|space| {
+        let short = self.space.filter(|_| self.is_nearly_full).map(|space| {
             format!(
-                "its disk is nearly full ({} of {} MiB free), so leaderships move to other nodes where possible; free disk space before log writes stall",
+                "its disk is nearly full ({} of {} MiB free), so leaderships move to other nodes where possible; free \
+                 disk space before log writes stall",
                 space.free >> 20,
                 space.total >> 20
             )
         });
         let slow = self.slow.map(|slow| {
             format!(
-                "its disk took {:.1} s for a sync, so leaderships move to other nodes where possible; check what else uses the disk, or replace it",
+                "its disk took {:.1} s for a sync, so leaderships move to other nodes where possible; check what else \
+                 uses the disk, or replace it",
                 slow.as_secs_f64()
             )
         });
@@ -98,16 +101,16 @@ mod tests {
     fn nearly_full_warning_has_hysteresis() {
         let mut guard = DiskGuard::new(16 * MIB);
         for (free, leads) in [(128, true), (127, false), (0, false), (159, false), (160, true), (128, true)] {
-            guard.look(with(free), 0, FAST);
-            assert_eq!((guard.has_room(), guard.warnings().count()), (leads, usize::from(!leads)), "{free} MiB free");
+            guard.record_sample(with(free), 0, FAST);
+            assert_eq!((guard.has_space(), guard.warnings().count()), (leads, usize::from(!leads)), "{free} MiB free");
         }
         let mut large = DiskGuard::new(256 * MIB);
-        large.look(with(511), 0, FAST);
-        assert!(!large.has_room(), "two segments must fit");
+        large.record_sample(with(511), 0, FAST);
+        assert!(!large.has_space(), "two segments must fit");
         let mut small = DiskGuard::new(16 * MIB);
-        small.look(Space { free: 11 * MIB, total: 100 * MIB }, 0, FAST);
-        assert!(small.has_room(), "a small disk reserves only a tenth of its size");
-        small.look(Space { free: 9 * MIB, total: 100 * MIB }, 0, FAST);
+        small.record_sample(Space { free: 11 * MIB, total: 100 * MIB }, 0, FAST);
+        assert!(small.has_space(), "a small disk reserves only a tenth of its size");
+        small.record_sample(Space { free: 9 * MIB, total: 100 * MIB }, 0, FAST);
         assert!(small.warnings().next().unwrap().contains("9 of 100 MiB free"));
     }
 
@@ -115,35 +118,35 @@ mod tests {
     fn temporary_snapshot_space_counts_as_free() {
         let mut guard = DiskGuard::new(16 * MIB);
         for written in [0, 130, 200] {
-            guard.look(with(250 - written), written * MIB, FAST);
-            assert!(guard.has_room(), "with {written} MiB of the snapshot written");
+            guard.record_sample(with(250 - written), written * MIB, FAST);
+            assert!(guard.has_space(), "with {written} MiB of the snapshot written");
         }
-        guard.look(with(31), 219 * MIB, FAST);
-        assert!(!guard.has_room(), "two log segments must still fit");
-        guard.look(with(40), 119 * MIB, FAST);
-        assert!(!guard.has_room(), "still below the threshold that clears the warning");
-        guard.look(with(40), 120 * MIB, FAST);
-        assert!(guard.has_room());
+        guard.record_sample(with(31), 219 * MIB, FAST);
+        assert!(!guard.has_space(), "two log segments must still fit");
+        guard.record_sample(with(40), 119 * MIB, FAST);
+        assert!(!guard.has_space(), "still below the threshold that clears the warning");
+        guard.record_sample(with(40), 120 * MIB, FAST);
+        assert!(guard.has_space());
     }
 
     #[test]
     fn slow_warning_needs_repeated_slow_syncs_and_clears_with_a_delay() {
         let mut guard = DiskGuard::new(16 * MIB);
-        let mut look = |slowest| {
-            guard.look(with(5_000), 0, slowest);
-            assert!(guard.has_room(), "a slow disk must not count as full");
+        let mut record_sample = |slowest| {
+            guard.record_sample(with(5_000), 0, slowest);
+            assert!(guard.has_space(), "a slow disk must not count as full");
             guard.warnings().next()
         };
         assert_eq!(
-            [SLOW, FAST, SLOW, FAST, FAST, FAST, FAST].map(&mut look),
+            [SLOW, FAST, SLOW, FAST, FAST, FAST, FAST].map(&mut record_sample),
             [const { None }; 7],
             "occasional slow syncs must not cause a warning"
         );
-        assert_eq!([SLOW, SLOW].map(&mut look), [const { None }; 2]);
-        assert!(look(SLOW).unwrap().contains("1.0 s for a sync"));
+        assert_eq!([SLOW, SLOW].map(&mut record_sample), [const { None }; 2]);
+        assert!(record_sample(SLOW).unwrap().contains("1.0 s for a sync"));
         for _ in 0..31 {
-            assert!(look(FAST).is_some());
+            assert!(record_sample(FAST).is_some());
         }
-        assert_eq!(look(FAST), None);
+        assert_eq!(record_sample(FAST), None);
     }
 }

@@ -20,91 +20,79 @@
 //! | `peer`, `admin` | the node's side of the peer and admin services |
 //! | `failure` | fatal errors |
 
+mod admin;
+mod admission;
+mod assignment;
+mod bootstrap;
 mod disk_guard;
+mod environment;
 mod failure;
-mod found;
 mod join;
 mod member;
-mod parts;
+mod member_file;
 mod peer;
-mod placing;
-mod record;
+pub mod process;
+mod rebalancer;
 mod replica;
+pub(crate) mod spec;
+mod watchdog;
 
 use std::future::Future;
 use std::io;
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
 
-use bytes::Bytes;
-use futures::future::{BoxFuture, FutureExt, ready};
-use quorate_core::{GroupId, Index, NodeId, ShardId, Stamp};
+use futures::future::{FutureExt, ready};
 use quorate_proto::v1;
-use quorate_proto::v1::peer_request::Kind;
-use tokio::sync::{Mutex, Notify, OwnedMutexGuard, watch};
+use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::service::Routes;
 
-pub use failure::Failure;
-pub(crate) use found::can_be;
-pub use parts::{CONTROL_DIR, MakeTransport, OpenStore, Parts};
-pub use record::Record;
-
+use self::failure::Failed;
+use self::member::{Member, MemberError};
+use self::peer::Peers;
 use crate::caps;
 use crate::clock::Monotonic;
-use crate::control::{ControlAnswer, ControlCommand, ControlState};
-use crate::disk::{Disk, Files, if_there};
+use crate::disk::{Disk, Files, ignore_not_found};
 use crate::identity::{ClusterId, Identity};
 use crate::log::Log;
 use crate::metrics::Reading;
 use crate::raft::dispatch::NodeCalls;
-use crate::raft::{Leadership, ProposeError};
-use crate::services::admin::Cluster;
-use crate::services::front::TopologySender;
+use crate::raft::snapshots;
 use crate::services::ingress::Ingress;
-use crate::services::topology::Newest;
-use crate::services::{Admin, Checks, Followers, Health, Reports, Topology, peer_calls, routes};
+use crate::services::topology::{TopologyReceiver, TopologySender};
+use crate::services::{Admin, Checks, Health, Reports, Subscribers, Topology, peer_calls, routes};
 use crate::settings::Settings;
-use crate::snapshot_files;
-use crate::transport::{CallError, Handler, SnapshotOut};
-use found::assign_from_wire;
-use member::{Failed, Member};
-use peer::Peers;
+use crate::transport::Handler;
 
-/// The reason why a node rejected an assignment to a cluster.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum AssignError {
-    /// The request is malformed or meant for a different node.
-    #[error("{0}")]
-    Invalid(String),
-    /// The node has a conflicting assignment or none to activate, or its disk failed.
-    #[error("{0}")]
-    Taken(String),
-}
+pub use self::assignment::AssignError;
+pub use self::environment::{Environment, MakeTransport, OpenStore};
+pub use self::failure::Failure;
+pub use self::member_file::MemberFile;
+pub use crate::control::CONTROL_DIR;
 
 /// A Quorate node. Its tasks run on the tokio runtime that started it.
 pub struct Node {
     settings: Settings,
-    parts: Parts,
+    env: Environment,
     ingress: Arc<Ingress>,
     clients: TopologySender,
-    followers: Followers,
+    subscribers: Subscribers,
     health: Health,
     member: OnceLock<Arc<Member>>,
     /// The node's assignment while it is reserved but not yet activated.
-    held: watch::Sender<Option<Record>>,
+    reservation: watch::Sender<Option<MemberFile>>,
     /// The cluster whose members call this node as one of their own although it has no assignment, and the time of the
     /// last such call.
-    missed: watch::Sender<Option<(ClusterId, Instant)>>,
+    misdirected: watch::Sender<Option<(ClusterId, Instant)>>,
     /// Serializes changes to the node's assignment.
-    joining: Arc<Mutex<()>>,
+    assignment_lock: Arc<Mutex<()>>,
     /// Serializes bootstrap requests.
-    founding: Mutex<()>,
+    bootstrap_lock: Mutex<()>,
     failed: Failed,
     started: Monotonic,
     /// Notified whenever another member calls this node.
-    spoken_to: Arc<Notify>,
+    peer_called: Arc<Notify>,
     reports: Arc<Reports>,
     /// A random ID that distinguishes this process from others that run with the same node identity.
     process: u64,
@@ -120,50 +108,50 @@ impl Node {
     ///
     /// Fails if the disk or its contents are unusable, or the node was removed from its cluster. The message includes a
     /// remedy.
-    pub async fn start(settings: Settings, parts: Parts) -> Result<Arc<Node>, Failure> {
-        settle_names(&parts.disk).await.map_err(|error| error.to_string())?;
-        let record = Record::load(&parts.disk).await.map_err(|error| error.to_string())?;
+    pub async fn start(settings: Settings, env: Environment) -> Result<Arc<Node>, Failure> {
+        clean_and_sync_directories(&env.disk).await.map_err(|error| error.to_string())?;
+        let member_file = MemberFile::load(&env.disk).await.map_err(|error| error.to_string())?;
         let node = Arc::new_cyclic(|me| Node {
-            ingress: Arc::new(Ingress::new(Arc::clone(&parts.clock))),
+            ingress: Arc::new(Ingress::new(Arc::clone(&env.clock))),
             clients: watch::channel(None).0,
-            followers: Followers::default(),
+            subscribers: Subscribers::default(),
             health: Health::default(),
             member: OnceLock::new(),
-            held: watch::channel(None).0,
-            missed: watch::channel(None).0,
-            joining: Arc::default(),
-            founding: Mutex::default(),
+            reservation: watch::channel(None).0,
+            misdirected: watch::channel(None).0,
+            assignment_lock: Arc::default(),
+            bootstrap_lock: Mutex::default(),
             failed: watch::channel(None).0,
-            started: parts.clock.monotonic(),
-            spoken_to: Arc::default(),
+            started: env.clock.monotonic(),
+            peer_called: Arc::default(),
             reports: Arc::default(),
-            process: parts.random.next_u64(),
+            process: env.random.next_u64(),
             drained: watch::channel(false).0,
             me: me.clone(),
             settings,
-            parts,
+            env,
         });
         node.health.set_serving(false).await;
-        let join = node.settings.join.split(',').filter(|one| !one.is_empty());
+        let join = node.settings.join.split(',').filter(|address| !address.is_empty());
         let join: Vec<String> = join.map(str::to_owned).collect();
-        match record {
-            Some(record) if record.began => node.become_member(record).await?,
-            Some(record) if record.joined() => {
-                let others = record.members.iter().filter(|address| **address != node.settings.advertise);
+        match member_file {
+            Some(member_file) if member_file.began => node.become_member(member_file).await?,
+            Some(member_file) if member_file.joined() => {
+                let others = member_file.members.iter().filter(|address| **address != node.settings.advertise);
                 let members = others.cloned().chain(join).collect();
-                node.held.send_replace(Some(record));
+                node.reservation.send_replace(Some(member_file));
                 tokio::spawn(join::join(Arc::clone(&node), members));
             }
             None if !join.is_empty() => {
                 tracing::info!(address = node.advertise(), members = node.settings.join, "joining a cluster");
                 tokio::spawn(join::join(Arc::clone(&node), join));
             }
-            Some(record) => {
+            Some(member_file) => {
                 tracing::info!(
                     address = node.advertise(),
                     "this node is reserved for a cluster that is not initialized yet"
                 );
-                node.held.send_replace(Some(record));
+                node.reservation.send_replace(Some(member_file));
             }
             None => tracing::info!(address = node.advertise(), "this node is in no cluster yet"),
         }
@@ -174,7 +162,7 @@ impl Node {
     pub fn routes(&self) -> Routes {
         let newest = self.clients.subscribe();
         let checks = Checks::new(Arc::clone(&self.ingress), self.advertise(), Arc::clone(&self.reports), newest);
-        let topology = Topology::new(self.clients.subscribe(), self.followers.clone());
+        let topology = Topology::new(self.clients.subscribe(), self.subscribers.clone());
         // The caller's reference keeps the `Arc` alive, so the upgrade cannot fail.
         let node = self.me.upgrade().expect("a node is always inside its Arc");
         routes(checks, topology, Admin::new(Arc::clone(&node)), Peers::new(node), &self.health)
@@ -186,7 +174,7 @@ impl Node {
     }
 
     /// Subscribes to the topology that the node publishes to its clients.
-    pub fn topology(&self) -> Newest {
+    pub fn topology(&self) -> TopologyReceiver {
         self.clients.subscribe()
     }
 
@@ -238,19 +226,19 @@ impl Node {
     ///
     /// Fails if the request is invalid or rejected, or the control group is unavailable.
     pub async fn admit(&self, request: v1::JoinRequest) -> Result<v1::JoinResponse, Status> {
-        join::admit(self, request).await
+        admission::admit(self, request).await
     }
 
     fn fail(&self, why: impl Into<Failure>) {
-        member::fail(&self.failed, why);
+        failure::fail(&self.failed, why);
     }
 
     /// Reports the node as not serving and transfers all its leaderships. The node keeps answering calls until
     /// [`shutdown`](Self::shutdown).
-    pub async fn hand_over(&self) {
+    pub async fn transfer_leaderships(&self) {
         self.health.set_serving(false).await;
         if let Some(member) = self.member() {
-            member.leave().await;
+            member.prepare_to_stop().await;
         }
     }
 
@@ -265,12 +253,12 @@ impl Node {
         self.member.get().cloned()
     }
 
-    fn joined(&self) -> Result<Arc<Member>, String> {
-        self.member().ok_or_else(|| "this node is in no cluster".to_owned())
+    fn joined(&self) -> Result<Arc<Member>, MemberError> {
+        self.member().ok_or(MemberError::NoCluster)
     }
 
-    fn parts(&self) -> &Parts {
-        &self.parts
+    fn env(&self) -> &Environment {
+        &self.env
     }
 
     fn advertise(&self) -> String {
@@ -283,153 +271,46 @@ impl Node {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             address: self.advertise(),
             zone: self.settings.zone.clone(),
-            commands_version: self.parts.commands_version,
+            commands_version: self.env.commands_version,
             process: self.process,
             ..v1::IdentifyResponse::default()
         };
-        let missed = *self.missed.borrow();
-        if let Some((cluster, _)) = missed.filter(|(_, called)| called.elapsed() < caps::MISDIRECTED_CALL_TTL) {
+        let misdirected = *self.misdirected.borrow();
+        if let Some((cluster, _)) = misdirected.filter(|(_, called)| called.elapsed() < caps::MISDIRECTED_CALL_TTL) {
             answer.missed_by = cluster.0.to_be_bytes().to_vec().into();
         }
-        if let Some(record) = self.record() {
-            answer.cluster_id = record.identity.cluster.0.to_be_bytes().to_vec().into();
-            answer.node_id = record.identity.node.0;
-            answer.members = record.members;
-            answer.cluster_name = record.cluster_name;
-            answer.began = record.began;
+        if let Some(member_file) = self.member_file() {
+            answer.cluster_id = member_file.identity.cluster.0.to_be_bytes().to_vec().into();
+            answer.node_id = member_file.identity.node.0;
+            answer.members = member_file.members;
+            answer.cluster_name = member_file.cluster_name;
+            answer.began = member_file.began;
         }
         answer
     }
 
     /// Returns the node's assignment, whether it is reserved or active.
-    fn record(&self) -> Option<Record> {
+    fn member_file(&self) -> Option<MemberFile> {
         match self.member() {
-            Some(member) => Some(member.record().clone()),
-            None => self.held.borrow().clone(),
+            Some(member) => Some(member.member_file().clone()),
+            None => self.reservation.borrow().clone(),
         }
     }
 
-    /// Handles a bootstrap coordinator's `Assign` call: reserves this node for a cluster, or activates it if
-    /// `request.begin` is set.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the request is invalid or meant for another node, or conflicts with this node's assignment.
-    pub async fn assign(&self, request: v1::AssignRequest) -> Result<(), AssignError> {
-        let begin = request.begin;
-        let record = assign_from_wire(request).map_err(|problem| AssignError::Invalid(problem.to_owned()))?;
-        let own = self.advertise();
-        let meant = record.numbered().find(|(node, _)| *node == record.identity.node).map(|(_, address)| address);
-        if meant != Some(&own) {
-            let meant = meant.cloned().unwrap_or_default();
-            return Err(AssignError::Invalid(format!("the assignment is for {meant}, but this node advertises {own}")));
-        }
-        let done = if begin { self.follow(record).await } else { self.hold(record).await };
-        done.map_err(AssignError::Taken)
-    }
-
-    /// Saves `record` as the node's reservation. Idempotent.
-    ///
-    /// An existing reservation is replaced only by one for the same nodes with a lower cluster ID, so that exactly one
-    /// of two concurrent bootstraps wins.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the node is already a member or has a reservation that takes precedence, or the disk fails.
-    async fn hold(&self, record: Record) -> Result<(), String> {
-        let one = Arc::clone(&self.joining).lock_owned().await;
-        match self.record() {
-            Some(is) if is.is_same_as(&record) => return Ok(()),
-            Some(is) if is.began || !is.has_members_of(&record) || is.identity.cluster < record.identity.cluster => {
-                return Err(self.is_another(&is, &record));
-            }
-            _ => {}
-        }
-        let (disk, held) = (self.parts.disk.clone(), self.held.clone());
-        let hold = async move {
-            record.save(&disk).await.map_err(|error| error.to_string())?;
-            held.send_replace(Some(record));
-            Ok::<_, String>(())
-        };
-        see_through(one, hold.boxed()).await
-    }
-
-    /// Activates the node's reservation, which must equal `record`. During a bootstrap, the caller must have seen all
-    /// members reserved.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the reservation is missing or has been replaced, or the member cannot start.
-    async fn begin(&self, record: &Record) -> Result<(), String> {
-        let one = Arc::clone(&self.joining).lock_owned().await;
-        match self.record() {
-            Some(is) if !is.is_same_as(record) => Err(self.is_another(&is, record)),
-            None => Err(self.is_blank(record)),
-            Some(is) if is.began => Ok(()),
-            Some(is) => self.take_up(is, one).await,
-        }
-    }
-
-    /// Activates this node in a cluster that is already active elsewhere, replacing any reservation for the same nodes.
-    ///
-    /// A node without a reservation is rejected: it has lost its data directory, and may have voted before.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the node has a conflicting assignment or none, or the member cannot start.
-    async fn follow(&self, record: Record) -> Result<(), String> {
-        let one = Arc::clone(&self.joining).lock_owned().await;
-        match self.record() {
-            None => Err(self.is_blank(&record)),
-            Some(is) if is.began && is.is_same_as(&record) => Ok(()),
-            Some(is) if is.began || !is.has_members_of(&record) => Err(self.is_another(&is, &record)),
-            Some(_) => self.take_up(record, one).await,
-        }
-    }
-
-    async fn take_up(&self, record: Record, one: OwnedMutexGuard<()>) -> Result<(), String> {
-        // The caller's reference keeps the `Arc` alive, so the upgrade cannot fail.
-        let node = self.me.upgrade().expect("a node is always inside its Arc");
-        let take_up = async move { node.become_member(record).await.map_err(|failure| failure.to_string()) };
-        see_through(one, take_up.boxed()).await
-    }
-
-    /// Handles a call from a member of `cluster` to this node before it is a member itself.
-    ///
-    /// Only active members make calls, so a bootstrap reservation for that cluster is activated. A joining node is not
-    /// activated here: it must send its second `Join` call first, or the cluster would wait for that call forever.
-    pub async fn called_by_member_of(&self, cluster: ClusterId) {
-        let held = self.held.borrow().clone();
-        if held.is_none() {
-            self.missed.send_replace(Some((cluster, Instant::now())));
-        }
-        if let Some(record) = held.filter(|held| held.identity.cluster == cluster && !held.joined())
-            && let Err(problem) = self.follow(record).await
-        {
-            tracing::warn!(problem, "cannot activate this node's reserved cluster membership");
-        }
-    }
-
-    fn is_another(&self, is: &Record, meant: &Record) -> String {
-        let how = if is.began { "is" } else { "is held to become" };
-        format!("{} {how} {} already, and cannot become {}", self.advertise(), is.identity, meant.identity)
-    }
-
-    fn is_blank(&self, meant: &Record) -> String {
-        found::lost_its_memory(&self.advertise(), meant.identity.cluster)
-    }
-
-    async fn become_member(&self, record: Record) -> Result<(), Failure> {
-        let identity = record.identity;
-        let (parts, settings, ingress) = (self.parts.clone(), self.settings.clone(), Arc::clone(&self.ingress));
+    /// Starts the member and its background tasks, and reports the node as serving.
+    async fn become_member(&self, member_file: MemberFile) -> Result<(), Failure> {
+        let identity = member_file.identity;
+        let (env, settings, ingress) = (self.env.clone(), self.settings.clone(), Arc::clone(&self.ingress));
         let (calls, clients) = (self.calls(), self.clients.clone());
-        let member = Member::start(record, parts, settings, ingress, clients, calls, self.failed.clone()).await?;
-        tokio::spawn(join::keep_place(self.me.clone(), Arc::clone(&self.spoken_to)));
-        tokio::spawn(join::keep_alone(self.me.clone()));
+        let member = Member::start(member_file, env, settings, ingress, clients, calls, self.failed.clone())
+            .await
+            .map_err(MemberError::into_failure)?;
+        tokio::spawn(watchdog::monitor_membership(self.me.clone(), Arc::clone(&self.peer_called)));
+        tokio::spawn(watchdog::detect_duplicate_node(self.me.clone()));
         let _ = self.member.set(member);
-        self.held.send_replace(None);
+        self.reservation.send_replace(None);
         self.health.set_serving(true).await;
-        tokio::spawn(placing::keep_placing(self.me.clone()));
+        tokio::spawn(rebalancer::run(self.me.clone()));
         tracing::info!(node = identity.node.0, cluster = %identity.cluster, "this node is a member");
         Ok(())
     }
@@ -439,133 +320,33 @@ impl Node {
         let node = self.me.clone();
         Box::new(move |kind, body| match node.upgrade() {
             Some(node) => {
-                node.spoken_to.notify_one();
-                peer_calls::answer(&node, &*node.parts.clock, kind, body)
+                node.peer_called.notify_one();
+                peer_calls::answer(&node, &*node.env.clock, kind, body)
             }
             None => ready(Err("the node is stopping".to_owned())).boxed(),
         })
     }
 }
 
-#[tonic::async_trait]
-impl Cluster for Node {
-    fn me(&self) -> Option<NodeId> {
-        self.member().map(|member| member.identity().node)
-    }
-
-    fn state(&self) -> Option<Arc<ControlState>> {
-        self.member().map(|member| member.state()).filter(|state| state.is_born())
-    }
-
-    fn leadership(&self) -> Leadership {
-        self.member().map(|member| member.control_leadership()).unwrap_or_default()
-    }
-
-    async fn propose(&self, command: ControlCommand) -> Result<ControlAnswer, ProposeError> {
-        match self.member() {
-            Some(member) => member.propose(&command).await,
-            None => Err(ProposeError::NotLeader { leader: None }),
-        }
-    }
-
-    fn call(
-        &self,
-        node: NodeId,
-        kind: Kind,
-        body: Bytes,
-        patience: Duration,
-    ) -> BoxFuture<'static, Result<Bytes, CallError>> {
-        match self.joined() {
-            Ok(member) => member.call(node, kind, body, patience),
-            Err(problem) => ready(Err(CallError::Unreachable { node, problem })).boxed(),
-        }
-    }
-
-    fn snapshot(
-        &self,
-        node: NodeId,
-        group: GroupId,
-        at_least: Index,
-    ) -> BoxFuture<'static, Result<Option<SnapshotOut>, CallError>> {
-        match self.joined() {
-            Ok(member) => async move { member.snapshot(node, group, at_least).await }.boxed(),
-            Err(problem) => ready(Err(CallError::Unreachable { node, problem })).boxed(),
-        }
-    }
-
-    fn status(&self) -> v1::NodeStatus {
-        v1::NodeStatus {
-            address: self.advertise(),
-            zone: self.settings.zone.clone(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            commands_version: self.parts.commands_version,
-            clients: self.followers.count(),
-            uptime_us: self.parts.clock.monotonic().since(self.started).0 as u64,
-            false_positives: self.reports.counts().into_iter().collect(),
-            ..self.member().map(|member| member.status()).unwrap_or_default()
-        }
-    }
-
-    fn now(&self) -> Stamp {
-        match self.member() {
-            Some(member) => member.clock().now(),
-            None => Stamp(self.parts.clock.wall().0),
-        }
-    }
-
-    async fn go_over(&self, shard: ShardId, replicas: &[NodeId]) -> Result<bool, String> {
-        self.joined()?.go_over(shard, replicas).await
-    }
-
-    async fn hand_over_to(&self, group: GroupId, heir: NodeId) -> Result<(), String> {
-        self.joined()?.hand_over_to(group, heir).await
-    }
-
-    fn hear_of_clients(&self, all: u64) {
-        if let Some(member) = self.member() {
-            member.hear_of_clients(all);
-        }
-        self.followers.hear_of_all();
-    }
-
-    fn say_it_stops(&self, stops: bool) {
-        if let Some(member) = self.member() {
-            member.say_it_stops(stops);
-        }
-    }
-
-    fn drain(&self) {
-        self.drained.send_replace(true);
-    }
-
-    async fn found(&self, request: v1::ClusterInitRequest) -> Result<v1::ClusterInitResponse, Status> {
-        let _one = self.founding.lock().await;
-        found::found(self, request).await
-    }
-}
-
-/// Runs a change of the node's assignment in its own task, which holds the assignment lock until it finishes.
-///
-/// A slow disk can outlast the caller's timeout. The change then completes anyway, and a retry finds it done.
-async fn see_through(one: OwnedMutexGuard<()>, change: BoxFuture<'static, Result<(), String>>) -> Result<(), String> {
-    let changed = tokio::spawn(async move {
-        let _one = one;
-        change.await
-    });
-    changed.await.unwrap_or_else(|error| Err(error.to_string()))
-}
-
 /// Deletes unfinished snapshots and syncs the directories. The previous process may have crashed before syncing them,
 /// so a power failure could otherwise remove files that this process relies on.
-async fn settle_names(disk: &Disk) -> io::Result<()> {
+async fn clean_and_sync_directories(disk: &Disk) -> io::Result<()> {
     let sync = |files: &dyn Files| {
         // Delete first, because the disk may be too full for anything else.
-        snapshot_files::clear_unfinished(files)?;
+        snapshots::clear_unfinished(files)?;
         files.sync_dir("")?;
-        if_there(files.sync_dir(snapshot_files::DIR))
+        ignore_not_found(files.sync_dir(snapshots::DIR))
     };
     disk.run(sync).await
 }
 
 #[cfg(test)]
 mod tests;
+
+// Names from release 0.1.0.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `Environment`")]
+pub use self::environment::Environment as Parts;
+#[doc(hidden)]
+#[deprecated(note = "renamed to `MemberFile`")]
+pub use self::member_file::MemberFile as Record;

@@ -8,13 +8,14 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{AssignError, Node};
+use super::Node;
+use super::assignment::AssignError;
 use crate::identity::ClusterId;
 use crate::transport::tonic::{PeerService, cluster_of};
 
 /// The error for a member that calls this node although it is in no cluster. Released tools match the text `in no
 /// cluster`.
-const BLANK: &str = "it is in no cluster: its data directory was emptied or replaced";
+const NOT_IN_CLUSTER: &str = "it is in no cluster: its data directory was emptied or replaced";
 
 /// The implementation of the `Peer` service.
 pub(super) struct Peers {
@@ -34,7 +35,7 @@ impl Peers {
         {
             self.node.called_by_member_of(cluster).await;
         }
-        let member = self.node.member().ok_or_else(|| Status::failed_precondition(BLANK))?;
+        let member = self.node.member().ok_or_else(|| Status::failed_precondition(NOT_IN_CLUSTER))?;
         Ok(PeerService::new(member.identity(), member.dispatch()))
     }
 }

@@ -7,14 +7,14 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
-use quorate_core::{Answer, Applied, Bounds, NodeId, PlaceAnswer, PolicySet, Receipt, ShardId, Stamp, Term};
+use quorate_core::{Answer, Applied, Bounds, CommandResult, NodeId, PolicySet, Receipt, ShardId, Stamp, Term};
 use quorate_proto::v1;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::metrics::Tally;
+use crate::metrics::ShardMetrics;
 use crate::raft::{self, Group, GroupStatus, Leadership, ProposeError, ShardMachine, SharedShard};
-use crate::sequencer::{Proposer, Suspect};
+use crate::sequencer::{DenialCandidate, Proposer};
 
 /// A handle to a shard's local replica. Clones refer to the same replica.
 #[derive(Clone)]
@@ -22,7 +22,7 @@ pub(super) struct Replica {
     shard: ShardId,
     state: SharedShard,
     group: Group<ShardMachine>,
-    tally: Arc<Tally>,
+    metrics: Arc<ShardMetrics>,
 }
 
 /// A future that resolves to the result of a proposed batch.
@@ -43,8 +43,13 @@ impl Future for Ticket {
 
 impl Replica {
     /// Creates the handle for `group`, which applies entries to `state`. `tally` receives the shard's metrics.
-    pub(super) fn new(shard: ShardId, state: SharedShard, group: Group<ShardMachine>, tally: Arc<Tally>) -> Replica {
-        Replica { shard, state, group, tally }
+    pub(super) fn new(
+        shard: ShardId,
+        state: SharedShard,
+        group: Group<ShardMachine>,
+        metrics: Arc<ShardMetrics>,
+    ) -> Replica {
+        Replica { shard, state, group, metrics }
     }
 
     /// Returns the shard's Raft group.
@@ -95,12 +100,12 @@ impl Proposer for Replica {
     }
 
     async fn propose(&self, batch: Bytes) -> Result<Ticket, ProposeError> {
-        let (began, tally) = (Instant::now(), Arc::clone(&self.tally));
+        let (began, metrics) = (Instant::now(), Arc::clone(&self.metrics));
         let applied = self.group.propose(batch).await?;
         let timed = async move {
             let applied = applied.await;
             if applied.is_ok() {
-                tally.commits.add(began.elapsed());
+                metrics.commits.add(began.elapsed());
             }
             applied
         };
@@ -119,24 +124,30 @@ impl Proposer for Replica {
         *self.state.lock().bounds()
     }
 
-    fn deny(&self, term: Term, stamp: Stamp, coming: u64, suspects: &[Suspect<'_>]) -> Vec<Option<PlaceAnswer>> {
+    fn deny(
+        &self,
+        term: Term,
+        stamp: Stamp,
+        coming: u64,
+        candidates: &[DenialCandidate<'_>],
+    ) -> Vec<Option<CommandResult>> {
         let state = self.state.lock();
         let index = state.applied();
         let receipt =
             Receipt { shard: self.shard, term, index, place: Receipt::UNLOGGED, stamp: stamp.max(state.stamp()) };
-        let look = |suspect: &Suspect<'_>| {
-            let decision = state.sure_denial(stamp, suspect.frame, suspect.check, coming)?;
-            Some(PlaceAnswer { place: suspect.place, receipt, answer: Answer::Decision(decision) })
+        let try_deny = |candidate: &DenialCandidate<'_>| {
+            let decision = state.deny_from_state(stamp, candidate.frame, candidate.check, coming)?;
+            Some(CommandResult { place: candidate.place, receipt, answer: Answer::Decision(decision) })
         };
-        let answers: Vec<_> = suspects.iter().map(look).collect();
-        let in_force = Arc::clone(state.policies());
+        let answers: Vec<_> = candidates.iter().map(try_deny).collect();
+        let policies = Arc::clone(state.policies());
         drop(state);
         // Check the leader lease after reading the state: a newer leader could have made decisions that this state
         // lacks.
         if !self.group.has_lease(term) {
-            return vec![None; suspects.len()];
+            return vec![None; candidates.len()];
         }
-        self.tally.count(answers.iter().flatten(), &in_force);
+        self.metrics.count(answers.iter().flatten(), &policies);
         answers
     }
 

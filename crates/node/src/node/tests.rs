@@ -4,21 +4,27 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use async_trait::async_trait;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use quorate_core::{GroupId, Index, NodeId};
+use quorate_proto::v1::peer_request::Kind;
 
 use super::*;
 use crate::clock::{Clock, Wall};
-use crate::control::{COMMANDS_VERSION, ControlStore, MemoryControlStore, ShardInfo};
+use crate::control::{COMMANDS_VERSION, ControlAnswer, ControlCommand, ControlStore, MemoryControlStore, ShardInfo};
 use crate::disk::MemoryDisk;
 use crate::log::{Entry, EntryId, EntryKind, LogSettings};
+use crate::raft::snapshots::SnapshotFiles;
 use crate::raft::types::SnapshotMeta;
 use crate::random::SystemRandom;
-use crate::snapshot_files::SnapshotFiles;
-use crate::transport::{Call, Directory, JoinError, Newcomers, Transport};
+use crate::services::admin::Cluster as _;
+use crate::transport::{Call, CallError, Directory, JoinError, JoinTransport, SnapshotOut, Transport};
 
 /// A timeout far longer than any operation should take.
-const LONG: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An in-process network: the running nodes by address.
 #[derive(Clone)]
@@ -26,7 +32,7 @@ struct Net {
     nodes: Arc<Mutex<BTreeMap<String, Arc<Node>>>>,
     began: Instant,
     /// Set if a node requested votes while it was not reachable, before its start completed or after it stopped.
-    stood_early: Arc<AtomicBool>,
+    campaigned_early: Arc<AtomicBool>,
 }
 
 /// The state that survives a restart of a node.
@@ -39,10 +45,10 @@ struct Machine {
 
 /// A clock that follows tokio's (paused) time.
 #[derive(Debug)]
-struct Clocks(Instant);
+struct RuntimeClock(Instant);
 
 /// A member's transport, which calls the other nodes' handlers directly.
-struct Way {
+struct DirectTransport {
     me: NodeId,
     directory: Directory,
     net: Net,
@@ -61,7 +67,7 @@ impl Machine {
 
 impl Net {
     fn new() -> Net {
-        Net { nodes: Arc::default(), began: Instant::now(), stood_early: Arc::default() }
+        Net { nodes: Arc::default(), began: Instant::now(), campaigned_early: Arc::default() }
     }
 
     /// Creates a cluster with `nodes` nodes and two shards of `replicas` replicas each (0 for the default).
@@ -77,13 +83,13 @@ impl Net {
             replicas,
             ..v1::ClusterInitRequest::default()
         };
-        let founder = net.node(&machines[0]);
+        let coordinator = net.node(&machines[0]);
         let made = async {
-            while founder.found(request.clone()).await.is_err() {
+            while coordinator.found(request.clone()).await.is_err() {
                 tokio::time::sleep(caps::ADMIN_RETRY_DELAY).await;
             }
         };
-        tokio::time::timeout(LONG, made).await.expect("bootstrap timed out");
+        tokio::time::timeout(TEST_TIMEOUT, made).await.expect("bootstrap timed out");
         (net, machines)
     }
 
@@ -97,8 +103,8 @@ impl Net {
         settings.advertise.clone_from(&machine.address);
         settings.log.segment_bytes = 128 << 10;
         let (net, store) = (self.clone(), machine.store.clone());
-        let parts = Parts {
-            clock: Arc::new(Clocks(self.began)),
+        let env = Environment {
+            clock: Arc::new(RuntimeClock(self.began)),
             random: Arc::new(SystemRandom),
             disk: machine.disk.mount().unwrap(),
             store: Arc::new(move || {
@@ -106,13 +112,13 @@ impl Net {
                 async move { Ok(Arc::new(store) as Arc<dyn ControlStore>) }.boxed()
             }),
             transport: Arc::new(move |me: Identity, directory| {
-                Arc::new(Way { me: me.node, directory, net: net.clone() })
+                Arc::new(DirectTransport { me: me.node, directory, net: net.clone() })
             }),
             newcomers: Arc::new(self.clone()),
             memory: machine.memory,
             commands_version: COMMANDS_VERSION,
         };
-        let node = Node::start(settings, parts).await.map_err(|failure| failure.to_string())?;
+        let node = Node::start(settings, env).await.map_err(|failure| failure.to_string())?;
         self.nodes.lock().unwrap().insert(machine.address.clone(), node);
         Ok(())
     }
@@ -134,7 +140,7 @@ impl Net {
     }
 }
 
-impl Clock for Clocks {
+impl Clock for RuntimeClock {
     fn monotonic(&self) -> Monotonic {
         Monotonic(self.0.elapsed().as_micros() as i64)
     }
@@ -150,14 +156,14 @@ impl fmt::Debug for Net {
     }
 }
 
-impl fmt::Debug for Way {
+impl fmt::Debug for DirectTransport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "DirectTransport({})", self.me)
     }
 }
 
 #[async_trait]
-impl Newcomers for Net {
+impl JoinTransport for Net {
     async fn identify(&self, address: &str) -> Result<v1::IdentifyResponse, String> {
         Ok(self.find(address)?.identify())
     }
@@ -168,11 +174,11 @@ impl Newcomers for Net {
 
     async fn join(&self, address: &str, request: v1::JoinRequest) -> Result<v1::JoinResponse, JoinError> {
         let node = self.find(address).map_err(JoinError::NotNow)?;
-        node.admit(request).await.map_err(|status| JoinError::told_by(address, &status))
+        node.admit(request).await.map_err(|status| JoinError::from_status(address, &status))
     }
 }
 
-impl Way {
+impl DirectTransport {
     fn handler(&self, to: NodeId) -> Result<Arc<dyn Handler>, CallError> {
         let node = self.directory.address(to).and_then(|address| self.net.find(&address).ok());
         let unreachable = || CallError::Unreachable { node: to, problem: "the node is not running".to_owned() };
@@ -181,10 +187,10 @@ impl Way {
 }
 
 #[async_trait]
-impl Transport for Way {
-    fn call(&self, to: NodeId, call: Call, patience: Duration) -> BoxFuture<'static, Result<Bytes, CallError>> {
+impl Transport for DirectTransport {
+    fn call(&self, to: NodeId, call: Call, timeout: Duration) -> BoxFuture<'static, Result<Bytes, CallError>> {
         if matches!(call.kind, Kind::PreVote | Kind::Vote) && self.handler(self.me).is_err() {
-            self.net.stood_early.store(true, Ordering::Relaxed);
+            self.net.campaigned_early.store(true, Ordering::Relaxed);
         }
         let answer = match self.handler(to) {
             Ok(handler) => handler.handle(call),
@@ -192,7 +198,7 @@ impl Transport for Way {
         };
         let lost = move |_| CallError::Lost { node: to, problem: "timed out".to_owned() };
         async move {
-            let answer = tokio::time::timeout(patience, answer).await.map_err(lost)?;
+            let answer = tokio::time::timeout(timeout, answer).await.map_err(lost)?;
             answer.map_err(|problem| CallError::Remote { node: to, problem })
         }
         .boxed()
@@ -215,13 +221,13 @@ impl Transport for Way {
 }
 
 /// Polls until the condition holds. Panics with `what` on a timeout.
-async fn until(what: &str, is_so: impl Fn() -> bool) {
+async fn until(what: &str, condition: impl Fn() -> bool) {
     let waited = async {
-        while !is_so() {
+        while !condition() {
             tokio::time::sleep(caps::ADMIN_RETRY_DELAY).await;
         }
     };
-    assert!(tokio::time::timeout(LONG, waited).await.is_ok(), "timed out waiting until {what}");
+    assert!(tokio::time::timeout(TEST_TIMEOUT, waited).await.is_ok(), "timed out waiting until {what}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -270,7 +276,10 @@ async fn control_store_of_another_cluster_is_rejected() {
     let ((_, earlier, other), (net, machine, own)) = (stopped().await, stopped().await);
     let mixed = Machine { store: earlier.store, disk: machine.disk.fork(2), ..Machine::new(1) };
     let refusal = net.try_to_start(&mixed).await.unwrap_err();
-    assert!(refusal.contains(&format!("is of cluster {other}, and this node of cluster {own}; remove")), "{refusal}");
+    assert!(
+        refusal.contains(&format!("belongs to cluster {other}, but this node belongs to cluster {own}; remove")),
+        "{refusal}"
+    );
 
     let emptied = Machine { store: MemoryControlStore::default(), ..machine };
     net.start(&emptied).await;
@@ -299,7 +308,7 @@ async fn leftover_data_of_a_moved_replica_is_deleted_on_restart() {
     }
     net.start(machine).await;
     let log = net.node(machine).log().unwrap();
-    let snapshots = format!("{}/g{}-", snapshot_files::DIR, other.0);
+    let snapshots = format!("{}/g{}-", snapshots::DIR, other.0);
     let has_snapshot = || machine.disk.paths().iter().any(|path| path.starts_with(&snapshots));
     until("the moved replica's log and snapshot are deleted", || {
         log.group(other).marks().is_empty() && !has_snapshot()
@@ -316,8 +325,8 @@ async fn leaders_stay_and_fail_over_when_all_disks_are_nearly_full() {
         machine.disk.alter_faults(|faults| faults.capacity = Some(used + used / 20));
     }
     let status = |machine: &Machine| net.node(machine).status();
-    let says_so = |machine: &Machine| status(machine).warnings.iter().any(|warning| warning.contains("nearly full"));
-    until("every node warns that its disk is nearly full", || machines.iter().all(&says_so)).await;
+    let reports_it = |machine: &Machine| status(machine).warnings.iter().any(|warning| warning.contains("nearly full"));
+    until("every node warns that its disk is nearly full", || machines.iter().all(&reports_it)).await;
     // Each node transfers its leaderships once; wait for that to finish.
     tokio::time::sleep(Duration::from_secs(10)).await;
     let terms = || {
@@ -354,7 +363,7 @@ async fn rolling_restart_needs_no_election_timeout() {
         until("the cluster is healthy", || keep_up() && statuses().iter().all(|status| status.warnings.is_empty()))
             .await;
         let began = Instant::now();
-        net.node(machine).hand_over().await;
+        net.node(machine).transfer_leaderships().await;
         net.stop(machine).await;
         assert_eq!(led().len(), groups, "every group must have a leader after {} stops", machine.address);
         assert!(began.elapsed() < Settings::in_dir("/").raft.election_min, "the shutdown took {:?}", began.elapsed());
@@ -365,14 +374,14 @@ async fn rolling_restart_needs_no_election_timeout() {
 #[tokio::test(start_paused = true)]
 async fn cluster_clock_does_not_need_a_node_that_never_became_a_voter() {
     let (net, machines) = Net::cluster(1, 0).await;
-    let (founder, second) = (&machines[0], NodeId(2));
+    let (coordinator, second) = (&machines[0], NodeId(2));
     let add = ControlCommand::AddNode { address: "n2:7600".to_owned(), zone: String::new() };
-    assert_eq!(net.node(founder).propose(add).await, Ok(ControlAnswer::Node(second)));
-    assert_eq!(net.node(founder).propose(ControlCommand::NodeArrived(second)).await, Ok(ControlAnswer::Done));
-    net.stop(founder).await;
-    net.start(founder).await;
+    assert_eq!(net.node(coordinator).propose(add).await, Ok(ControlAnswer::Node(second)));
+    assert_eq!(net.node(coordinator).propose(ControlCommand::NodeArrived(second)).await, Ok(ControlAnswer::Done));
+    net.stop(coordinator).await;
+    net.start(coordinator).await;
     let is_trusted = || {
-        let member = net.node(founder).member();
+        let member = net.node(coordinator).member();
         member.is_some_and(|member| member.clock().status().estimate.trusted)
     };
     until("the only voter trusts its own clock", is_trusted).await;
@@ -389,12 +398,12 @@ async fn node_starts_no_election_before_it_is_reachable() {
     for machine in &machines {
         net.stop(machine).await;
     }
-    net.stood_early.store(false, Ordering::Relaxed);
+    net.campaigned_early.store(false, Ordering::Relaxed);
     // Make the first node's startup take longer than its groups' election timeout.
     let latency = Duration::from_secs(1);
     machines[0].disk.alter_faults(|faults| faults.latency = Some((latency, latency)));
     futures::join!(net.start(&machines[0]), net.start(&machines[1]));
-    assert!(!net.stood_early.load(Ordering::Relaxed));
+    assert!(!net.campaigned_early.load(Ordering::Relaxed));
     machines[0].disk.alter_faults(|faults| faults.latency = None);
     until("the two restarted nodes have elected leaders", || machines[..2].iter().all(&is_led)).await;
 }
@@ -403,14 +412,15 @@ async fn node_starts_no_election_before_it_is_reachable() {
 async fn node_with_a_different_memory_budget_reports_advice() {
     let (net, mut machines) = Net::cluster(3, 0).await;
     let status = |machine: &Machine| net.node(machine).status();
-    let says_so = |machine: &Machine| status(machine).advice.iter().any(|advice| advice.contains("memory.state_bytes"));
+    let reports_it =
+        |machine: &Machine| status(machine).advice.iter().any(|advice| advice.contains("memory.state_bytes"));
     let is_bounded = |machine: &Machine| status(machine).replicas[1..].iter().all(|replica| replica.stamp_us > 0);
     until("every shard has applied its leader's bounds", || machines.iter().all(is_bounded)).await;
-    assert!(!machines.iter().any(says_so));
+    assert!(!machines.iter().any(reports_it));
     net.stop(&machines[2]).await;
     machines[2].memory *= 2;
     net.start(&machines[2]).await;
-    until("the node reports the memory advice", || says_so(&machines[2])).await;
+    until("the node reports the memory advice", || reports_it(&machines[2])).await;
 }
 
 #[tokio::test]
@@ -418,11 +428,11 @@ async fn startup_deletes_unfinished_snapshots() {
     let memory = MemoryDisk::new(1);
     let disk = memory.mount().unwrap();
     let write = |files: &dyn Files| {
-        files.make_dir(snapshot_files::DIR)?;
+        files.make_dir(snapshots::DIR)?;
         let mut names = ["g1.part", "g1-2-3.snap"].iter();
-        names.try_for_each(|name| files.create(&format!("{}/{name}", snapshot_files::DIR)).map(drop))
+        names.try_for_each(|name| files.create(&format!("{}/{name}", snapshots::DIR)).map(drop))
     };
     disk.run(write).await.unwrap();
-    settle_names(&disk).await.unwrap();
+    clean_and_sync_directories(&disk).await.unwrap();
     assert_eq!(memory.paths(), ["snapshots/g1-2-3.snap"]);
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::mistakes::{Lines, Mistakes};
+use quorate_core::text::diagnostics::{Diagnostics, Lines};
 use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
 
@@ -23,7 +23,7 @@ pub struct Sources {
 }
 
 /// Maximum number of characters of an invalid name or value that a message quotes.
-const SHOWN: usize = 80;
+const QUOTED_CHARS: usize = 80;
 
 /// `QUORATE_*` variables that are not settings: the argument parser or the `quorate` CLI reads them.
 const OTHER_VARIABLES: [&str; 3] = ["QUORATE_CONFIG", "QUORATE_ENDPOINTS", "QUORATE_TIMEOUT"];
@@ -40,7 +40,7 @@ const OTHER_VARIABLES: [&str; 3] = ["QUORATE_CONFIG", "QUORATE_ENDPOINTS", "QUOR
 /// assert_eq!(problems.to_string(), "node.toml:2: threds is not a setting; threads was probably meant");
 /// ```
 pub fn load(sources: &Sources) -> Result<Settings, Problems> {
-    let mut layers = Layers { settings: Settings::in_dir(""), from: BTreeMap::new(), problems: Mistakes::default() };
+    let mut layers = Layers { settings: Settings::in_dir(""), from: BTreeMap::new(), problems: Diagnostics::default() };
     layers.settings.advertise.clear();
     if let Some((name, text)) = &sources.file {
         layers.file(name, text);
@@ -51,12 +51,12 @@ pub fn load(sources: &Sources) -> Result<Settings, Problems> {
             layers.text(setting, value, Source::Flag(format!("--{}", setting.flag())));
         }
     }
-    layers.relations();
+    layers.check_constraints();
     if layers.problems.is_empty() {
         return Ok(layers.settings);
     }
     let rest = |first: Problem, more| Problem { message: format!("and {more} more errors"), ..first };
-    Err(Problems(layers.problems.told(rest)))
+    Err(Problems(layers.problems.finish(rest)))
 }
 
 fn find(name: &str) -> Option<&'static Setting> {
@@ -67,7 +67,7 @@ struct Layers {
     settings: Settings,
     /// The source of each setting that was given, even if its value was invalid.
     from: BTreeMap<&'static str, Source>,
-    problems: Mistakes<Problem>,
+    problems: Diagnostics<Problem>,
 }
 
 impl Layers {
@@ -87,7 +87,7 @@ impl Layers {
     }
 
     fn file_table(&mut self, prefix: &str, table: &DeTable<'_>, source: &dyn Fn(usize) -> Source) {
-        for (key, value) in as_written(table) {
+        for (key, value) in in_file_order(table) {
             let name = format!("{prefix}{}", key.get_ref());
             let at = source(key.span().start);
             let is_section = SETTINGS.iter().any(|s| s.name.strip_prefix(&name).is_some_and(|r| r.starts_with('.')));
@@ -112,7 +112,7 @@ impl Layers {
         let sections = || SETTINGS.iter().filter_map(|s| s.name.split_once('.')).map(|(section, _)| section);
         self.problem(at, unknown(name, sections()));
         let meant = nearest(&shown(name), sections());
-        for (key, value) in as_written(table) {
+        for (key, value) in in_file_order(table) {
             if meant.and_then(|section| find(&format!("{section}.{}", key.get_ref()))).is_none() {
                 self.misplaced(name, key.get_ref(), value.get_ref(), &source(key.span().start));
             }
@@ -141,7 +141,7 @@ impl Layers {
     }
 
     fn file_value(&mut self, setting: &'static Setting, value: &DeValue<'_>, source: Source) {
-        let (taken, shown) = match value {
+        let (parsed, shown) = match value {
             DeValue::Boolean(flag) => (Some(Value::Bool(*flag)), flag.to_string()),
             DeValue::Integer(number) => {
                 let digits = u64::from_str_radix(number.as_str(), number.radix()).ok();
@@ -150,8 +150,8 @@ impl Layers {
             DeValue::String(text) => (Some(Value::Text(text.to_string())), format!("{text:?}")),
             other => (None, format!("a {}", other.type_str())),
         };
-        let ok = taken.is_some_and(|value| setting.set_value(&mut self.settings, value));
-        self.taken(setting, ok, &shown, source);
+        let ok = parsed.is_some_and(|value| setting.set_value(&mut self.settings, value));
+        self.record_source(setting, ok, &shown, source);
     }
 
     fn env(&mut self, env: &[(String, String)]) {
@@ -175,10 +175,10 @@ impl Layers {
 
     fn text(&mut self, setting: &'static Setting, text: &str, source: Source) {
         let ok = setting.set_text(&mut self.settings, text);
-        self.taken(setting, ok, &format!("{text:?}"), source);
+        self.record_source(setting, ok, &format!("{text:?}"), source);
     }
 
-    fn taken(&mut self, setting: &'static Setting, ok: bool, text: &str, source: Source) {
+    fn record_source(&mut self, setting: &'static Setting, ok: bool, text: &str, source: Source) {
         if !ok {
             let message = format!("{} cannot be {}; it must be {}", setting.name, shown(text), setting.allowed());
             self.problem(source.clone(), message);
@@ -192,9 +192,10 @@ impl Layers {
 
     /// Checks the constraints between settings. A setting with an invalid value keeps its lower-precedence value, so it
     /// is not reported again here. The exception is `data_dir`, which has no default.
-    fn relations(&mut self) {
+    fn check_constraints(&mut self) {
         if !self.from.contains_key("data_dir") {
-            let message = "data_dir is not set; specify the node's data directory with --data-dir, QUORATE_DATA_DIR or the settings file";
+            let message = "data_dir is not set; specify the node's data directory with --data-dir, QUORATE_DATA_DIR or \
+                the settings file";
             self.problem(Source::Default, message.into());
         }
         self.addresses();
@@ -225,7 +226,8 @@ impl Layers {
         }
         let open = |name: &str, address: &str| {
             format!(
-                "{name} is {address}, which is not loopback: traffic would be unencrypted and unauthenticated; to allow that, pass --insecure (insecure = true)"
+                "{name} is {address}, which is not loopback: traffic would be unencrypted and unauthenticated; to \
+                allow that, pass --insecure (insecure = true)"
             )
         };
         let metrics = self.settings.metrics.listen.filter(|metrics| !metrics.ip().is_loopback());
@@ -243,7 +245,8 @@ impl Layers {
         } else if !advertised && !is_advertisable(&listen) {
             let source = self.source(&["listen"]);
             let message = format!(
-                "listen is {listen}, which other machines cannot connect to; set advertise to the host:port by which others reach this node"
+                "listen is {listen}, which other machines cannot connect to; set advertise to the host:port by \
+                    which others reach this node"
             );
             self.problem(source, message);
         }
@@ -251,7 +254,7 @@ impl Layers {
 }
 
 /// Returns a table's entries in file order.
-fn as_written<'a, 'i>(table: &'a DeTable<'i>) -> Vec<(&'a Spanned<DeString<'i>>, &'a Spanned<DeValue<'i>>)> {
+fn in_file_order<'a, 'i>(table: &'a DeTable<'i>) -> Vec<(&'a Spanned<DeString<'i>>, &'a Spanned<DeValue<'i>>)> {
     let mut rows: Vec<_> = table.iter().collect();
     rows.sort_by_key(|(key, _)| key.span().start);
     rows
@@ -259,7 +262,7 @@ fn as_written<'a, 'i>(table: &'a DeTable<'i>) -> Vec<(&'a Spanned<DeString<'i>>,
 
 /// Truncates a name or value for use in a message.
 fn shown(text: &str) -> String {
-    text.chars().take(SHOWN).collect()
+    text.chars().take(QUOTED_CHARS).collect()
 }
 
 fn unknown<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> String {

@@ -80,7 +80,8 @@ pub const SETTINGS: &[Setting] = &[
         name: "join",
         kind: Kind::Text("hosts and ports, such as node-1.example.com:7600,node-2.example.com:7600", are_advertisable),
         default: "",
-        meaning: "Members of a running cluster to join. A node with an empty data directory joins through them and gets a new ID. Ignored once the node is a member.",
+        meaning: "Members of a running cluster to join. A node with an empty data directory joins through them and \
+            gets a new ID. Ignored once the node is a member.",
         set: |settings, value| settings.join = value.text(),
     },
     Setting {
@@ -94,28 +95,35 @@ pub const SETTINGS: &[Setting] = &[
         name: "threads",
         kind: Kind::Whole(1, 256),
         default: "1",
-        meaning: "Threads that serve calls and Raft; the log and the control database have their own. One thread uses the least CPU per check; more give more throughput.",
+        meaning: "Threads that serve calls and Raft; the log and the control database have their own. One thread uses \
+            the least CPU per check; more give more throughput.",
         set: |settings, value| settings.threads = value.whole() as usize,
     },
     Setting {
         name: "connections",
         kind: Kind::Whole(crate::caps::CONNECTIONS_MIN as u64, 1 << 20),
         default: "4096",
-        meaning: "Maximum concurrent connections. One address may hold at most as many as remain free. At the limit, clients are refused, but nodes and operators can still connect. Set it to at least 1.5 times the number of client processes.",
+        meaning: "Maximum concurrent connections. One address may hold at most as many as remain free. At the limit, \
+            clients are refused, but nodes and operators can still connect. Set it to at least 1.5 times the number \
+            of client processes.",
         set: |settings, value| settings.connections = value.whole() as usize,
     },
     Setting {
         name: "memory.state_bytes",
         kind: Kind::Whole(MIB, 4 * 1024 * 1024 * MIB),
         default: "",
-        meaning: "Memory budget in bytes for this node's shard state: keys, sliding logs, reservations and cached responses. It determines each shard's capacity. Use the same value on all nodes. Defaults to about half of the machine's or container's memory.",
+        meaning: "Memory budget in bytes for this node's shard state: keys, sliding logs, reservations and cached \
+            responses. It determines each shard's capacity. Use the same value on all nodes. Defaults to about half \
+            of the machine's or container's memory.",
         set: |settings, value| settings.memory.state_bytes = Some(value.whole()),
     },
     Setting {
         name: "log.sync",
         kind: Kind::Word(&["always", "interval"]),
         default: "always",
-        meaning: "When to sync the log to disk: `always` before acknowledging, or at an `interval`. With `interval`, the last interval's decisions are lost if all nodes that have them lose power. Killing a process loses nothing, and votes are always synced.",
+        meaning: "When to sync the log to disk: `always` before acknowledging, or at an `interval`. With `interval`, \
+            the last interval's decisions are lost if all nodes that have them lose power. Killing a process loses \
+            nothing, and votes are always synced.",
         set: |settings, value| {
             settings.log.sync = if value.text() == "interval" { Sync::Interval } else { Sync::Always }
         },
@@ -131,14 +139,16 @@ pub const SETTINGS: &[Setting] = &[
         name: "log.segment_bytes",
         kind: Kind::Whole(MIB, 1024 * MIB),
         default: "16777216",
-        meaning: "Size of one log file in bytes. Each file is preallocated and is deleted as a whole. A restarting node reads the newest file before it rejoins.",
+        meaning: "Size of one log file in bytes. Each file is preallocated and is deleted as a whole. A restarting \
+            node reads the newest file before it rejoins.",
         set: |settings, value| settings.log.segment_bytes = value.whole(),
     },
     Setting {
         name: "snapshot.log_bytes",
         kind: Kind::Whole(MIB, 64 * 1024 * MIB),
         default: "67108864",
-        meaning: "A shard takes a snapshot when its log has grown by this many bytes, or by the size of its state (about 48 bytes per key) if that is larger. Each entry counts 1 KiB extra for its in-memory index.",
+        meaning: "A shard takes a snapshot when its log has grown by this many bytes, or by the size of its state \
+            (about 48 bytes per key) if that is larger. Each entry counts 1 KiB extra for its in-memory index.",
         set: |settings, value| settings.snapshot.log_bytes = value.whole(),
     },
     Setting {
@@ -152,14 +162,16 @@ pub const SETTINGS: &[Setting] = &[
         name: "raft.election_min_ms",
         kind: Kind::Whole(30, 60_000),
         default: "300",
-        meaning: "Minimum wait in milliseconds before a node starts an election. The wait begins once the leader has been silent for `raft.election_max_ms`.",
+        meaning: "Minimum wait in milliseconds before a node starts an election. The wait begins once the leader has \
+            been silent for `raft.election_max_ms`.",
         set: |settings, value| settings.raft.election_min = Duration::from_millis(value.whole()),
     },
     Setting {
         name: "raft.election_max_ms",
         kind: Kind::Whole(31, 120_000),
         default: "700",
-        meaning: "Maximum of that wait; each node picks a random value in between. Also, no node votes within this time of hearing from a leader.",
+        meaning: "Maximum of that wait; each node picks a random value in between. Also, no node votes within this \
+            time of hearing from a leader.",
         set: |settings, value| settings.raft.election_max = Duration::from_millis(value.whole()),
     },
     Setting {
@@ -174,7 +186,8 @@ pub const SETTINGS: &[Setting] = &[
         name: "metrics.listen",
         kind: Kind::Text("an IP address and a port, such as 127.0.0.1:7680", |text| text.parse::<SocketAddr>().is_ok()),
         default: "",
-        meaning: "The address that serves `GET /metrics` in OpenMetrics (Prometheus) format; disabled unless set. A non-loopback address needs `insecure`.",
+        meaning: "The address that serves `GET /metrics` in OpenMetrics (Prometheus) format; disabled unless set. A \
+            non-loopback address needs `insecure`.",
         set: |settings, value| settings.metrics.listen = value.text().parse().ok(),
     },
     Setting {

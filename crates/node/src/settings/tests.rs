@@ -86,45 +86,46 @@ threads = 2
     assert_eq!(
         problems(file, &[], &[]),
         "\
-node.toml:2: `segment_bytes` stands above the first section; it belongs in [log]
-node.toml:3: checks is a table: write [checks] and what it holds below
-node.toml:5: `data_dir` stands in [raft]; it belongs above the first section
-node.toml:6: `advertise` stands in [raft]; it belongs above the first section
-node.toml:7: `insecure` stands in [raft]; it belongs above the first section
-node.toml:8: `join` stands in [raft]; it belongs above the first section
+node.toml:2: `segment_bytes` is above the first section, but belongs in [log]
+node.toml:3: checks is a section: write [checks] and put its settings below that line
+node.toml:5: `data_dir` is in [raft], but belongs above the first section
+node.toml:6: `advertise` is in [raft], but belongs above the first section
+node.toml:7: `insecure` is in [raft], but belongs above the first section
+node.toml:8: `join` is in [raft], but belongs above the first section
 node.toml:8: join cannot be \"nowhere\"; it must be hosts and ports, such as node-1.example.com:7600,node-2.example.com:7600
-node.toml:10: `queue` stands in [log]; it belongs in [checks]
-node.toml:11: `listen` stands in [log]; it belongs above the first section or in [metrics]
+node.toml:10: `queue` is in [log], but belongs in [checks]
+node.toml:11: `listen` is in [log], but belongs above the first section or in [metrics]
 node.toml:12: rafd is not a setting; raft was probably meant
-node.toml:14: `zone` stands in [rafd]; it belongs above the first section
+node.toml:14: `zone` is in [rafd], but belongs above the first section
 node.toml:15: server is not a setting; `quorated --help` lists all
-node.toml:16: `threads` stands in [server]; it belongs above the first section"
+node.toml:16: `threads` is in [server], but belongs above the first section"
     );
 }
 
 #[test]
 fn toml_syntax_error_reports_its_line() {
-    let said = problems("data_dir = \"d\"\nzone = \n", &[], &[]);
-    assert!(said.starts_with("node.toml:2: not TOML: "), "{said}");
-    let said = problems("data_dir = \"d\"\nzone = \"a\"\nzone = \"b\"\n", &[], &[]);
-    assert!(said.starts_with("node.toml:3: not TOML: duplicate key"), "{said}");
+    let message = problems("data_dir = \"d\"\nzone = \n", &[], &[]);
+    assert!(message.starts_with("node.toml:2: not TOML: "), "{message}");
+    let message = problems("data_dir = \"d\"\nzone = \"a\"\nzone = \"b\"\n", &[], &[]);
+    assert!(message.starts_with("node.toml:3: not TOML: duplicate key"), "{message}");
 }
 
 #[test]
 fn non_loopback_address_requires_insecure() {
-    let said = problems("data_dir = \"d\"\nlisten = \"0.0.0.0:7600\"\n", &[], &[]);
+    let message = problems("data_dir = \"d\"\nlisten = \"0.0.0.0:7600\"\n", &[], &[]);
     assert_eq!(
-        said,
-        "node.toml:2: listen is 0.0.0.0:7600, which is not loopback: traffic would be unencrypted and unauthenticated; to allow that, pass --insecure (insecure = true)"
+        message,
+        "node.toml:2: listen is 0.0.0.0:7600, which is not loopback: traffic would be unencrypted and \
+        unauthenticated; to allow that, pass --insecure (insecure = true)"
     );
-    let said = problems("data_dir = \"d\"\n", &[("QUORATE_ADVERTISE", "node-1:7600")], &[]);
-    assert!(said.starts_with("QUORATE_ADVERTISE: advertise is node-1:7600, which is not loopback"), "{said}");
-    let said = problems("data_dir = \"d\"\nlisten = \"0.0.0.0:7600\"\n", &[], &[("insecure", "true")]);
-    assert!(said.ends_with("set advertise to the host:port by which others reach this node"), "{said}");
+    let message = problems("data_dir = \"d\"\n", &[("QUORATE_ADVERTISE", "node-1:7600")], &[]);
+    assert!(message.starts_with("QUORATE_ADVERTISE: advertise is node-1:7600, which is not loopback"), "{message}");
+    let message = problems("data_dir = \"d\"\nlisten = \"0.0.0.0:7600\"\n", &[], &[("insecure", "true")]);
+    assert!(message.ends_with("set advertise to the host:port by which others reach this node"), "{message}");
     let file = "data_dir = \"d\"\nlisten = \"0.0.0.0:7600\"\nadvertise = \"node-1:7600\"\ninsecure = true\n";
     assert_eq!(load(&sources(file, &[], &[])).unwrap().advertise, "node-1:7600");
-    let said = problems("data_dir = \"d\"\n[metrics]\nlisten = \"0.0.0.0:7680\"\n", &[], &[]);
-    assert!(said.starts_with("node.toml:3: metrics.listen is 0.0.0.0:7680, which is not loopback"), "{said}");
+    let message = problems("data_dir = \"d\"\n[metrics]\nlisten = \"0.0.0.0:7680\"\n", &[], &[]);
+    assert!(message.starts_with("node.toml:3: metrics.listen is 0.0.0.0:7680, which is not loopback"), "{message}");
     for loopback in ["127.0.0.2:1", "[::1]:7600"] {
         load(&sources("data_dir = \"d\"", &[("QUORATE_LISTEN", loopback)], &[])).unwrap();
     }
@@ -141,8 +142,8 @@ node.toml:4: raft.election_max_ms (300) must be more than raft.election_min_ms (
 
 #[test]
 fn data_dir_is_required() {
-    let said = load(&Sources::default()).unwrap_err().to_string();
-    assert!(said.starts_with("settings: data_dir is not set"), "{said}");
+    let message = load(&Sources::default()).unwrap_err().to_string();
+    assert!(message.starts_with("settings: data_dir is not set"), "{message}");
 }
 
 #[test]
@@ -183,14 +184,14 @@ fn logging_level_must_be_a_valid_filter() {
 
 #[test]
 fn errors_are_deduplicated_and_bounded() {
-    let told = |text: &str| problems(text, &[], &[]);
-    let deep = told(&"[".repeat(200_000));
+    let errors_of = |text: &str| problems(text, &[], &[]);
+    let deep = errors_of(&"[".repeat(200_000));
     assert!(deep.lines().count() <= 3, "{deep}");
-    let hordes: String = (0..200).map(|i| format!("nonsense_{i} = 1\n")).collect();
-    let hordes = told(&hordes);
-    assert_eq!(hordes.lines().count(), quorate_core::caps::MISTAKES_TOLD + 1);
-    assert_eq!(hordes.lines().last().unwrap(), "node.toml:51: and 151 more errors");
-    let long = told(&format!("{} = 1\n", "x".repeat(100_000)));
+    let many: String = (0..200).map(|i| format!("nonsense_{i} = 1\n")).collect();
+    let many = errors_of(&many);
+    assert_eq!(many.lines().count(), quorate_core::caps::REPORTED_ERRORS + 1);
+    assert_eq!(many.lines().last().unwrap(), "node.toml:51: and 151 more errors");
+    let long = errors_of(&format!("{} = 1\n", "x".repeat(100_000)));
     assert!(long.len() < 500, "{} bytes", long.len());
 }
 
@@ -267,7 +268,10 @@ fn settings_page_matches_the_table() {
     };
     let rows: String = SETTINGS.iter().map(row).collect();
     let page = format!(
-        "# Node settings\n\nSettings come from flags, environment variables, the `--config` file and defaults, in that order of precedence.\n[deploy/node.toml](../deploy/node.toml) is an annotated file to start from. A node with unknown or invalid settings does\nnot start, and reports all of them at once, each with its source.\n\n| setting | default | allowed | meaning |\n|---|---|---|---|\n{rows}"
+        "# Node settings\n\nSettings come from flags, environment variables, the `--config` file and \
+        defaults, in that order of precedence.\n[deploy/node.toml](../deploy/node.toml) is an annotated file to \
+        start from. A node with unknown or invalid settings does\nnot start, and reports all of them at once, each \
+        with its source.\n\n| setting | default | allowed | meaning |\n|---|---|---|---|\n{rows}"
     );
     let file = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../docs/settings.md");
     if std::env::var_os("BLESS").is_some() {

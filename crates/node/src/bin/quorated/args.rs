@@ -1,0 +1,70 @@
+//! The command line of `quorated`. The node's flags are generated from the settings table, so every setting has one.
+
+use clap::builder::PathBufValueParser;
+use clap::{Arg, ArgAction, ArgMatches, Args as _, Command};
+use quorate_node::settings::{Kind, SETTINGS, Setting};
+
+use crate::parent::PARENT;
+use crate::{dev, dump, restore, salvage};
+
+const ABOUT: &str = "A node of the replicated rate limiter Quorate";
+const LONG_ABOUT: &str = "A node of the replicated rate limiter Quorate.
+
+Without a command, runs a node until SIGTERM or SIGINT. Settings come from flags, QUORATE_* environment variables,
+the --config file and defaults, in that order of precedence. `quorated dev` runs a whole cluster on this machine.
+
+Exit codes: 0 success, 1 failure, 2 invalid usage or settings, 3 the node was removed from its cluster.";
+
+/// Builds the command-line parser.
+pub(crate) fn command() -> Command {
+    let dev =
+        dev::DevArgs::augment_args(Command::new("dev")).about("Run a local cluster for evaluation and development");
+    let dump = dump::DumpArgs::augment_args(Command::new("dump")).about("Print the contents of a stopped node's log");
+    let restore = restore::RestoreArgs::augment_args(Command::new("restore"))
+        .about("Restore a backup into an empty data directory, as a node of a new cluster");
+    let salvage = salvage::SalvageArgs::augment_args(Command::new("salvage"))
+        .about("Write a backup from a stopped node's data: the last resort after a majority is permanently lost");
+    let log = Command::new("log").about("Inspect a stopped node's log").subcommand(dump).arg_required_else_help(true);
+    let parent = Arg::new(PARENT).long(PARENT).hide(true).value_parser(clap::value_parser!(i32));
+    let config = Arg::new("config")
+        .long("config")
+        .value_name("FILE")
+        .env("QUORATE_CONFIG")
+        .value_parser(PathBufValueParser::new())
+        .help("The settings file; deploy/node.toml describes every setting");
+    Command::new("quorated")
+        .version(env!("CARGO_PKG_VERSION"))
+        .about(ABOUT)
+        .long_about(LONG_ABOUT)
+        .args_conflicts_with_subcommands(true)
+        .max_term_width(110)
+        .arg(config)
+        .arg(parent)
+        .args(SETTINGS.iter().map(flag))
+        .subcommand(dev)
+        .subcommand(restore)
+        .subcommand(salvage)
+        .subcommand(log)
+}
+
+/// Returns the name and value of each setting that was passed as a flag.
+pub(crate) fn given(matches: &ArgMatches) -> Vec<(&'static str, String)> {
+    let text = |setting: &Setting| matches.get_one::<String>(setting.name).cloned();
+    SETTINGS.iter().filter_map(|setting| Some((setting.name, text(setting)?))).collect()
+}
+
+fn flag(setting: &'static Setting) -> Arg {
+    let default = if setting.default.is_empty() { String::new() } else { format!(" [default: {}]", setting.default) };
+    let arg = Arg::new(setting.name)
+        .long(setting.flag())
+        .action(ArgAction::Set)
+        .help_heading("Settings")
+        .help(format!("{} [{}]{default} [env: {}]", setting.meaning, setting.allowed(), setting.env()));
+    match setting.kind {
+        Kind::Bool => arg.num_args(0..=1).require_equals(true).default_missing_value("true").value_name("BOOL"),
+        Kind::Whole(..) => arg.value_name("NUMBER"),
+        Kind::Word(_) => arg.value_name("WORD"),
+        Kind::Text(..) if setting.name == "data_dir" => arg.value_name("DIR"),
+        Kind::Text(..) => arg.value_name("TEXT"),
+    }
+}

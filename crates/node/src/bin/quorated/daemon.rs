@@ -1,0 +1,61 @@
+//! `quorated` without a subcommand: loads the settings and runs a node.
+
+use std::fs::File;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+
+use clap::ArgMatches;
+use quorate_core::text::diagnostics;
+use quorate_node::caps;
+use quorate_node::node::{self, process};
+use quorate_node::settings::{self, Settings, Sources};
+use rustix::thread::set_name;
+
+use crate::args::given;
+use crate::owner;
+use crate::parent::{PARENT, die_with};
+use crate::report::Failure;
+
+/// Runs a node with the settings from the command line, the environment and the settings file.
+pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
+    let mut settings = read_settings(matches)?;
+    settings.data_dir = owner::enter(&settings.data_dir)?;
+    if let Some(parent) = matches.get_one::<i32>(PARENT) {
+        // `quorated dev` starts its children as `/proc/self/exe`, which `ps` and `killall` would show as "exe". A
+        // failure to rename the process is harmless.
+        let _ = set_name(c"quorated");
+        // This must come after `owner::enter`, because changing the user clears the parent-death signal.
+        die_with(*parent)?;
+    }
+    process::run(settings, |parts| parts).map_err(|failure| match failure {
+        node::Failure::Removed(why) => Failure::removed(why),
+        node::Failure::Failed(why) => Failure::failed(why),
+    })
+}
+
+fn read_settings(matches: &ArgMatches) -> Result<Settings, Failure> {
+    let file = match matches.get_one::<PathBuf>("config") {
+        None => None,
+        Some(path) => Some((path.display().to_string(), read_file(path)?)),
+    };
+    let env = std::env::vars_os().filter_map(|(name, value)| {
+        let name = name.into_string().ok().filter(|name| name.starts_with("QUORATE_"))?;
+        Some((name, value.to_string_lossy().into_owned()))
+    });
+    settings::load(&Sources { file, env: env.collect(), flags: given(matches) }).map_err(Failure::usage)
+}
+
+fn read_file(path: &Path) -> Result<String, Failure> {
+    let name = path.display();
+    let mut bytes = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(caps::SETTINGS_BYTES + 1).read_to_end(&mut bytes));
+    read.map_err(|error| Failure::usage(format!("{name}: cannot read the settings file: {error}")))?;
+    if bytes.len() as u64 > caps::SETTINGS_BYTES {
+        return Err(Failure::usage(format!(
+            "{name}: the settings file is larger than the limit of {} bytes",
+            caps::SETTINGS_BYTES
+        )));
+    }
+    let text = diagnostics::text(&bytes).map_err(|not| Failure::usage(format!("{name}:{}: {not}", not.line)))?;
+    Ok(text.to_owned())
+}

@@ -1,0 +1,162 @@
+//! `quorated restore`: restores a backup into an empty data directory, as a node of a new cluster.
+
+use std::io::Write as _;
+use std::path::PathBuf;
+
+use clap::{ArgMatches, Args, FromArgMatches as _};
+use quorate_node::backup::{Contents, Plan, Restored, planned, restore};
+use quorate_node::disk::RealDisk;
+use quorate_node::identity::ClusterId;
+
+use crate::confirm::{ConfirmError, confirm};
+use crate::owner;
+use crate::probe::running;
+use crate::report::{Failure, print_notice};
+
+/// The arguments of `quorated restore`.
+#[derive(Debug, Args)]
+pub(crate) struct RestoreArgs {
+    /// The backup file, or several files salvaged from single nodes; each group is taken from the most recent one
+    #[arg(value_name = "FILE", required = true)]
+    files: Vec<PathBuf>,
+    /// The data directory to restore into; must be empty
+    #[arg(long, value_name = "DIR", env = "QUORATE_DATA_DIR", hide_env_values = true)]
+    data_dir: PathBuf,
+    /// The address of every node in the new cluster; must be the same on all nodes
+    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', required = true)]
+    members: Vec<String>,
+    /// This node's address among --members; must match its `advertise` setting
+    #[arg(long, value_name = "HOST:PORT", env = "QUORATE_ADVERTISE")]
+    advertise: String,
+    /// Any text not used for an earlier restore, such as the date and reason; must be the same on all nodes
+    #[arg(long, value_name = "TEXT")]
+    token: String,
+    /// The zone of each node, in --members order; must be the same on all nodes
+    #[arg(long, value_name = "ZONE,…", value_delimiter = ',')]
+    zones: Vec<String>,
+    /// The new cluster's name; must be the same on all nodes [default: the old cluster's]
+    #[arg(long, value_name = "NAME")]
+    name: Option<String>,
+    /// Replicas per shard: 1, 3 or 5; must be the same on all nodes [default: the old cluster's, as nodes allow]
+    #[arg(long, value_name = "COUNT")]
+    replicas: Option<usize>,
+    /// Skip the confirmation prompt shown if other nodes of the new cluster are already running
+    #[arg(long)]
+    yes: bool,
+}
+
+/// An error that ends `quorated restore` after the backup and the plan were validated.
+#[derive(Debug, thiserror::Error)]
+enum RestoreError {
+    #[error("{}: a node of another cluster runs there already; nothing was done. If that cluster was restored from the \
+        same backup and this node has never run in it, pass the same files, --members, --token, --zones, --name and \
+        --replicas as there. If this node has lost its data directory, remove it with `quorate node remove` and \
+        start it with --join. To replace that cluster with a new one, stop all its nodes \
+        first", addresses.join(", "))]
+    OtherCluster { addresses: Vec<String> },
+    #[error("{0} is already running as a node of this cluster; there is nothing to restore")]
+    AlreadyRunning(String),
+    #[error(transparent)]
+    Unconfirmed(#[from] ConfirmError),
+    #[error(transparent)]
+    DataDir(std::io::Error),
+    /// Holds the message of [`restore`], which reports errors as text.
+    #[error("{0}")]
+    Write(String),
+}
+
+/// Restores the data directory.
+pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
+    let args = RestoreArgs::from_arg_matches(matches).map_err(Failure::usage)?;
+    let contents = Contents::read(&args.files).map_err(failed)?;
+    let plan = Plan {
+        members: args.members,
+        zones: args.zones,
+        me: args.advertise,
+        name: args.name,
+        replicas: args.replicas,
+        token: args.token,
+    };
+    let me = planned(&contents, &plan).map_err(|problem| Failure::usage(format!("restore: {problem}")))?;
+    // Switch users only after opening the backup files, which may be readable only by root.
+    let data_dir = owner::enter(&args.data_dir)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::failed)?;
+    let restored = runtime.block_on(async {
+        let found = running(&plan.members).await;
+        let others = others_of(&found, &plan.me, me.cluster)?;
+        if !args.yes && !others.is_empty() {
+            ask(&contents, &plan, &others)?;
+        }
+        let disk = RealDisk::open(data_dir).await.map_err(RestoreError::DataDir)?;
+        restore(disk, &contents, &plan).await.map_err(RestoreError::Write)
+    });
+    let Restored { identity, shards } = restored.map_err(failed)?;
+    let of = contents.control();
+    let text = format!(
+        "{} is now {}, at {}: {} of {} shards, {} policies (set {}).\nRestore the other nodes with the same files, \
+         --members, --token, --zones, --name and --replicas, then start all nodes with their usual settings.\n",
+        args.data_dir.display(),
+        identity,
+        plan.me,
+        shards.len(),
+        of.shards.len(),
+        of.policies.policies.len(),
+        of.policies.version.0
+    );
+    // A closed standard output is not an error.
+    let _ = std::io::stdout().lock().write_all(text.as_bytes());
+    Ok(())
+}
+
+/// Returns the addresses in `found` at which other nodes of the new cluster are running.
+///
+/// # Errors
+/// Fails if this node is already running, or if a node of a different cluster runs at a member's address. The new
+/// cluster would lack that member, and the running nodes would reject this one.
+fn others_of<'a>(found: &[(&'a str, ClusterId)], me: &str, cluster: ClusterId) -> Result<Vec<&'a str>, RestoreError> {
+    let of = |this: bool| -> Vec<&'a str> {
+        found.iter().filter(|(_, other)| (*other == cluster) == this).map(|(address, _)| *address).collect()
+    };
+    let (ours, foreign) = (of(true), of(false));
+    if !foreign.is_empty() {
+        return Err(RestoreError::OtherCluster { addresses: foreign.into_iter().map(str::to_owned).collect() });
+    }
+    if ours.contains(&me) {
+        return Err(RestoreError::AlreadyRunning(me.to_owned()));
+    }
+    Ok(ours)
+}
+
+/// Asks for confirmation because other nodes of the new cluster are running. If this node has already run in that
+/// cluster, no backup contains the writes that it acknowledged since.
+fn ask(contents: &Contents, plan: &Plan, others: &[&str]) -> Result<(), ConfirmError> {
+    print_notice(format!(
+        "{} of the {} nodes of this cluster are already running ({}). Continue only if {} has never run in it: \
+         otherwise the charges that it acknowledged are lost and may be granted again. If a node has lost its data \
+         directory, remove it with `quorate node remove` and start it with --join",
+        others.len(),
+        plan.members.len(),
+        others.join(", "),
+        plan.me
+    ));
+    confirm(plan.name.as_ref().unwrap_or(&contents.control().name))
+}
+
+fn failed(problem: impl std::fmt::Display) -> Failure {
+    Failure::failed(format!("restore: {problem}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn running_nodes_must_be_other_members_of_the_new_cluster() {
+        let (one, two) = (ClusterId(1), ClusterId(2));
+        assert_eq!(others_of(&[("a:1", one), ("c:1", one)], "b:1", one).unwrap(), ["a:1", "c:1"]);
+        let foreign = others_of(&[("a:1", one), ("c:1", two)], "b:1", one).unwrap_err().to_string();
+        assert!(foreign.starts_with("c:1: a node of another cluster runs there already"), "{foreign}");
+        let itself = others_of(&[("b:1", one)], "b:1", one).unwrap_err().to_string();
+        assert!(itself.starts_with("b:1 is already running"), "{itself}");
+    }
+}

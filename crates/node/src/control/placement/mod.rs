@@ -1,0 +1,324 @@
+//! Plans the next moves of replicas and leaderships from the control state and the nodes' status reports.
+//!
+//! The planner is a pure function. The control group's leader calls it repeatedly and executes the returned steps, so a
+//! new leader resumes any move in progress. The priorities are:
+//!
+//! 1. Finish moves in progress, or redirect them if a target node is leaving.
+//! 2. Move replicas off leaving nodes, and forget those nodes once they hold no replica and no vote.
+//! 3. Add replicas to shards that are below the target count, if there are enough nodes.
+//! 4. Spread each shard's replicas over zones, then balance the number of replicas per node.
+//! 5. Balance the number of leaderships per node, even while a move waits for an unreachable node.
+//!
+//! While one replica of a shard is down or lagging, the shard's other replicas stay in place unless their node is
+//! leaving: the move's target would be one more node that the shard's quorum depends on.
+//!
+//! Invariant: each step of priorities 4 and 5 either reduces the number of a shard's replicas that share a zone, or
+//! keeps that number and evens out two nodes whose load differs by at least two. Balancing therefore converges and
+//! never oscillates.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use quorate_core::{NodeId, ShardId};
+use quorate_proto::v1;
+
+use super::command::{ControlCommand, node_from_wire};
+use super::state::{ControlState, MembershipState, NodeInfo, ShardInfo};
+use crate::caps;
+
+/// An action for the control group's leader to execute.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Commit this command in the control group.
+    Agree(ControlCommand),
+    /// Ask the shard's leader to change its Raft membership to `replicas`, then commit the completion of the move.
+    GoOver {
+        /// The shard to move.
+        shard: ShardId,
+        /// The shard's current leader.
+        leader: NodeId,
+        /// The target replicas.
+        replicas: Vec<NodeId>,
+    },
+    /// Ask a group's leader to transfer its leadership.
+    HandOver {
+        /// The shard, or 0 for the control group.
+        shard: ShardId,
+        /// The current leader.
+        leader: NodeId,
+        /// The target of the transfer.
+        to: NodeId,
+    },
+}
+
+/// Returns the steps to execute next, or an empty list if the cluster is balanced.
+pub fn next(state: &ControlState, status: &v1::ClusterStatusResponse) -> Vec<Step> {
+    let planner = Planner { state, nodes: status.nodes.iter().map(|node| (NodeId(node.id), node)).collect(), status };
+    let mut steps: Vec<Step> = planner.moves_in_progress().collect();
+    steps.extend(planner.version());
+    steps.extend(planner.forget_node());
+    // A leaderless shard may be stuck forever, so its move does not count toward the limit.
+    let moves = state.shards.iter().filter(|shard| shard.moving && planner.leader(shard.id).is_some()).count();
+    if moves < caps::CONCURRENT_MOVES {
+        steps.extend(
+            planner.placement().map(|(shard, replicas)| Step::Agree(ControlCommand::PlaceShard(shard, replicas))),
+        );
+    }
+    if steps.iter().all(|step| planner.is_blocked(step)) {
+        steps.extend(planner.leadership().or_else(|| planner.control()));
+    }
+    steps
+}
+
+/// The inputs of one planning round.
+struct Planner<'a> {
+    state: &'a ControlState,
+    status: &'a v1::ClusterStatusResponse,
+    nodes: BTreeMap<NodeId, &'a v1::NodeStatus>,
+}
+
+impl Planner<'_> {
+    /// Returns the next step of each move in progress whose shard has a leader.
+    fn moves_in_progress(&self) -> impl Iterator<Item = Step> {
+        let moving = self.state.shards.iter().filter(|shard| shard.moving);
+        moving.filter_map(|shard| {
+            let leader = self.leader(shard.id)?;
+            // A leaving node may be dead and never receive the replica, so redirect the move.
+            let mut redirect = self.replace_leaving(shard);
+            if quorate_core::planted!(MoveNeverOverruled) {
+                redirect = None;
+            }
+            if let Some((shard, replicas)) = redirect {
+                return Some(Step::Agree(ControlCommand::PlaceShard(shard, replicas)));
+            }
+            Some(Step::GoOver { shard: shard.id, leader, replicas: shard.replicas.clone() })
+        })
+    }
+
+    /// Returns whether a step cannot succeed until an unreachable or unhealthy node recovers.
+    fn is_blocked(&self, step: &Step) -> bool {
+        matches!(step, Step::GoOver { replicas, .. } if replicas.iter().any(|node| !self.is_healthy(*node)))
+    }
+
+    /// Returns the shard's replicas with one leaving node replaced, if a replacement exists. An unreachable node is
+    /// replaced first: there may be only one replacement, and a reachable node can keep serving meanwhile.
+    fn replace_leaving(&self, shard: &ShardInfo) -> Option<(ShardId, Vec<NodeId>)> {
+        let leaving = shard.replicas.iter().enumerate().filter(|(_, node)| self.is_leaving(**node));
+        let (at, node) = leaving.min_by_key(|(_, node)| self.is_reachable(**node))?;
+        self.replaced(shard, at, self.replacement_for(shard, *node)?)
+    }
+
+    /// Returns a step that raises the cluster version, if every node supports a newer command version.
+    fn version(&self) -> Option<Step> {
+        let all = self.state.nodes.values().filter(|node| node.standing != MembershipState::Joining);
+        let known = all.map(|node| self.nodes.get(&node.id).map_or(0, |status| status.commands_version));
+        if quorate_core::planted!(RaisedTooSoon) {
+            let version = known.max().filter(|version| *version > self.state.cluster_version)?;
+            return Some(Step::Agree(ControlCommand::RaiseVersion(version)));
+        }
+        let version = known.min()?;
+        (version > self.state.cluster_version).then_some(Step::Agree(ControlCommand::RaiseVersion(version)))
+    }
+
+    /// Returns a step that forgets a leaving node that holds no replica and no vote.
+    fn forget_node(&self) -> Option<Step> {
+        let holds = |node: NodeId| self.state.shards_of(node).next().is_some() || self.is_voter(node);
+        let gone = self.state.nodes.values().find(|node| node.is_leaving() && !holds(node.id))?;
+        Some(Step::Agree(ControlCommand::ForgetNode(gone.id)))
+    }
+
+    /// Returns whether any group's leader still lists the node as a voter. Such a node must not be reported as removed,
+    /// because the operator may then take down another node.
+    fn is_voter(&self, node: NodeId) -> bool {
+        let replicas = self.status.control.iter().chain(&self.status.shards).flat_map(|group| &group.replicas);
+        let mut sets = replicas.filter(|replica| replica.leader == replica.node).flat_map(|replica| &replica.voters);
+        sets.any(|set| set.nodes.contains(&node.0))
+    }
+
+    /// Returns the next shard to move and its new replicas.
+    fn placement(&self) -> Option<(ShardId, Vec<NodeId>)> {
+        // A shard's membership can only change through its leader.
+        let movable = || self.state.shards.iter().filter(|shard| !shard.moving && self.leader(shard.id).is_some());
+        let leave = movable().find_map(|shard| self.replace_leaving(shard));
+        let wanted = (self.state.replicas as usize).min(self.state.members().count());
+        let grow = || {
+            movable().filter(|shard| self.is_fully_healthy(shard, None)).find_map(|shard| {
+                let mut replicas = shard.replicas.clone();
+                // Nodes that cannot take a replica yet get one in a later round.
+                while replicas.len() < wanted
+                    && let Some(node) = self.least_loaded(&replicas, None)
+                {
+                    replicas.push(node);
+                }
+                (replicas.len() > shard.replicas.len()).then_some((shard.id, replicas))
+            })
+        };
+        leave.or_else(grow).or_else(|| self.balance_replicas(movable().collect()))
+    }
+
+    /// Returns the best move of a single replica: one that reduces zone sharing within its shard, or else one to a node
+    /// with at least two fewer replicas that does not increase zone sharing.
+    fn balance_replicas(&self, movable: Vec<&ShardInfo>) -> Option<(ShardId, Vec<NodeId>)> {
+        let mut best: Option<((usize, usize), ShardId, Vec<NodeId>)> = None;
+        for shard in movable {
+            let replicas = shard.replicas.iter().enumerate();
+            for (at, from) in replicas.filter(|(_, from)| self.is_fully_healthy(shard, Some(**from))) {
+                let others: Vec<NodeId> = shard.replicas.iter().copied().filter(|node| node != from).collect();
+                let Some(to) = self.least_loaded(&shard.replicas, Some(&others)) else { continue };
+                let (before, after) = (self.zone_peers(*from, &others), self.zone_peers(to, &others));
+                let gain = (before.saturating_sub(after), self.held(*from).saturating_sub(self.held(to)));
+                let is_better = before > after || (before == after && gain.1 >= 2);
+                let Some((_, replicas)) = self.replaced(shard, at, to) else { continue };
+                if is_better && best.as_ref().is_none_or(|(most, ..)| gain > *most) {
+                    best = Some((gain, shard.id, replicas));
+                }
+            }
+        }
+        best.map(|(_, shard, replicas)| (shard, replicas))
+    }
+
+    /// Returns a transfer that shifts one leadership from a node to another that leads at least two fewer shards.
+    ///
+    /// If the two nodes share no shard, a breadth-first search finds a chain of transfers through other nodes. The last
+    /// transfer of the chain is returned first.
+    fn leadership(&self) -> Option<Step> {
+        let leads = |node: NodeId| self.state.shards.iter().filter(|shard| self.leader(shard.id) == Some(node)).count();
+        let possible_transfers = self.possible_transfers();
+        let mut best: Option<(usize, std::cmp::Reverse<usize>, Step)> = None;
+        for from in self.nodes.keys().copied().filter(|node| leads(*node) > 0) {
+            // A node that is leaving or has warnings should lead nothing, so treat its load as infinite.
+            let many = if self.is_leaving(from) || self.has_warnings(from) { usize::MAX } else { leads(from) };
+            let (mut reached, mut queue) = (BTreeSet::from([from]), VecDeque::from([(from, 0)]));
+            while let Some((at, length)) = queue.pop_front() {
+                for &(shard, leader, to) in possible_transfers.iter().filter(|(_, leader, _)| *leader == at) {
+                    if !reached.insert(to) {
+                        continue;
+                    }
+                    queue.push_back((to, length + 1));
+                    let (gain, near) = (many.saturating_sub(leads(to)), std::cmp::Reverse(length));
+                    if gain >= 2 && best.as_ref().is_none_or(|(most, nearest, _)| (gain, near) > (*most, *nearest)) {
+                        best = Some((gain, near, Step::HandOver { shard, leader, to }));
+                    }
+                }
+            }
+        }
+        best.map(|(.., step)| step)
+    }
+
+    /// Returns a transfer of the control group's leadership from a node with warnings to a healthy node.
+    fn control(&self) -> Option<Step> {
+        let leader =
+            node_from_wire(self.status.control.as_ref()?.leader).filter(|leader| self.has_warnings(*leader))?;
+        let mut others = self.nodes.keys().copied().filter(|node| *node != leader);
+        let to = others.find(|node| self.may_lead(ShardId(0), leader, *node))?;
+        Some(Step::HandOver { shard: ShardId(0), leader, to })
+    }
+
+    /// Returns every currently possible leadership transfer as `(shard, leader, target)`.
+    fn possible_transfers(&self) -> Vec<(ShardId, NodeId, NodeId)> {
+        let mut possible_transfers = Vec::new();
+        for shard in &self.state.shards {
+            let Some(leader) = self.leader(shard.id) else { continue };
+            let others = shard.replicas.iter().filter(|to| **to != leader && self.may_lead(shard.id, leader, **to));
+            possible_transfers.extend(others.map(|to| (shard.id, leader, *to)));
+        }
+        possible_transfers
+    }
+
+    /// Returns whether the replica on `to` can take over as leader: its node is eligible, and it is a healthy,
+    /// caught-up voter.
+    fn may_lead(&self, shard: ShardId, leader: NodeId, to: NodeId) -> bool {
+        let replica = |node| self.replica(shard, node);
+        let (Some(leader), Some(replica)) = (replica(leader), replica(to)) else { return false };
+        let close = replica.applied_index + caps::CAUGHT_UP_LAG_ENTRIES >= leader.applied_index;
+        self.is_eligible_leader(to) && replica.voter && replica.problem.is_empty() && close
+    }
+
+    /// Returns whether the node is healthy, is not leaving, and has been up long enough to receive leaderships.
+    fn is_eligible_leader(&self, node: NodeId) -> bool {
+        if quorate_core::planted!(NeverSettled) {
+            return false;
+        }
+        let settled =
+            self.nodes.get(&node).is_some_and(|node| node.uptime_us >= caps::LEADER_MIN_UPTIME.as_micros() as u64);
+        settled && self.is_healthy(node) && !self.is_leaving(node)
+    }
+
+    /// Returns whether all replicas of the shard are running and caught up, according to their nodes and the leader.
+    ///
+    /// The replica that is about to be moved (`departing`) only needs a reachable node: a lagging replica should be
+    /// moved, whereas a dead node may come back.
+    fn is_fully_healthy(&self, shard: &ShardInfo, departing: Option<NodeId>) -> bool {
+        let works = |node: &NodeId| {
+            let Some(replica) = self.replica(shard.id, *node) else { return false };
+            let keep_up = replica.lagging.iter().all(|late| Some(NodeId(*late)) == departing);
+            keep_up && (replica.problem.is_empty() || Some(*node) == departing)
+        };
+        shard.replicas.iter().all(works)
+    }
+
+    fn replica(&self, shard: ShardId, node: NodeId) -> Option<&v1::ReplicaStatus> {
+        self.nodes.get(&node)?.replicas.iter().find(|replica| replica.shard == shard.0)
+    }
+
+    fn leader(&self, shard: ShardId) -> Option<NodeId> {
+        self.status.shards.iter().find(|status| status.id == shard.0).and_then(|status| node_from_wire(status.leader))
+    }
+
+    fn is_reachable(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|status| status.reachable)
+    }
+
+    /// Returns whether the node is reachable and has no warnings.
+    fn is_healthy(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|status| status.reachable && status.warnings.is_empty())
+    }
+
+    /// Returns whether the node is reachable but has warnings.
+    fn has_warnings(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|status| status.reachable && !status.warnings.is_empty())
+    }
+
+    fn is_leaving(&self, node: NodeId) -> bool {
+        self.state.nodes.get(&node).is_none_or(NodeInfo::is_leaving)
+    }
+
+    /// Returns the number of replicas assigned to a node, including those still moving to it.
+    fn held(&self, node: NodeId) -> usize {
+        self.state.shards.iter().filter(|shard| shard.replicas.contains(&node)).count()
+    }
+
+    /// Returns how many of `others` are in the same zone as `node`.
+    fn zone_peers(&self, node: NodeId, others: &[NodeId]) -> usize {
+        let Some(node) = self.state.nodes.get(&node) else { return 0 };
+        let others = others.iter().filter_map(|other| self.state.nodes.get(other));
+        others.filter(|other| other.shares_zone(node)).count()
+    }
+
+    /// Selects the node that takes over a leaving node's replica of `shard`, preferring the designated replacement.
+    fn replacement_for(&self, shard: &ShardInfo, leaving: NodeId) -> Option<NodeId> {
+        let heir = self.state.nodes.get(&leaving).and_then(|node| match node.standing {
+            MembershipState::Leaving { heir } => heir,
+            _ => None,
+        });
+        let others: Vec<NodeId> = shard.replicas.iter().copied().filter(|node| *node != leaving).collect();
+        let can = |heir: &NodeId| !shard.replicas.contains(heir) && !self.is_leaving(*heir) && self.is_healthy(*heir);
+        heir.filter(can).or_else(|| self.least_loaded(&shard.replicas, Some(&others)))
+    }
+
+    /// Selects a healthy member that is not in `holders`. Prefers the zone with the fewest of `others` (default:
+    /// `holders`), then the node with the fewest replicas.
+    fn least_loaded(&self, holders: &[NodeId], others: Option<&[NodeId]>) -> Option<NodeId> {
+        let others = others.unwrap_or(holders);
+        let free = self.state.members().filter(|node| self.is_healthy(node.id) && !holders.contains(&node.id));
+        free.min_by_key(|node| (self.zone_peers(node.id, others), self.held(node.id), node.id)).map(|node| node.id)
+    }
+
+    fn replaced(&self, shard: &ShardInfo, at: usize, to: NodeId) -> Option<(ShardId, Vec<NodeId>)> {
+        let mut replicas = shard.replicas.clone();
+        *replicas.get_mut(at)? = to;
+        Some((shard.id, replicas))
+    }
+}
+
+#[cfg(test)]
+mod tests;

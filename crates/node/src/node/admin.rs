@@ -1,0 +1,116 @@
+//! Implements [`Cluster`], through which the admin service and the rebalancer operate on the node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::{BoxFuture, FutureExt, ready};
+use quorate_core::{GroupId, Index, NodeId, ShardId, Stamp};
+use quorate_proto::v1;
+use quorate_proto::v1::peer_request::Kind;
+use tonic::Status;
+
+use super::{Node, bootstrap};
+use crate::control::{ControlAnswer, ControlCommand, ControlState};
+use crate::raft::{Leadership, ProposeError};
+use crate::services::admin::Cluster;
+use crate::transport::{CallError, SnapshotOut};
+
+#[tonic::async_trait]
+impl Cluster for Node {
+    fn me(&self) -> Option<NodeId> {
+        self.member().map(|member| member.identity().node)
+    }
+
+    fn state(&self) -> Option<Arc<ControlState>> {
+        self.member().map(|member| member.state()).filter(|state| state.is_initialized())
+    }
+
+    fn leadership(&self) -> Leadership {
+        self.member().map(|member| member.control_leadership()).unwrap_or_default()
+    }
+
+    async fn propose(&self, command: ControlCommand) -> Result<ControlAnswer, ProposeError> {
+        match self.member() {
+            Some(member) => member.propose(&command).await,
+            None => Err(ProposeError::NotLeader { leader: None }),
+        }
+    }
+
+    fn call(
+        &self,
+        node: NodeId,
+        kind: Kind,
+        body: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<Bytes, CallError>> {
+        match self.joined() {
+            Ok(member) => member.call(node, kind, body, timeout),
+            Err(error) => ready(Err(CallError::Unreachable { node, problem: error.to_string() })).boxed(),
+        }
+    }
+
+    fn snapshot(
+        &self,
+        node: NodeId,
+        group: GroupId,
+        at_least: Index,
+    ) -> BoxFuture<'static, Result<Option<SnapshotOut>, CallError>> {
+        match self.joined() {
+            Ok(member) => async move { member.snapshot(node, group, at_least).await }.boxed(),
+            Err(error) => ready(Err(CallError::Unreachable { node, problem: error.to_string() })).boxed(),
+        }
+    }
+
+    fn status(&self) -> v1::NodeStatus {
+        v1::NodeStatus {
+            address: self.advertise(),
+            zone: self.settings.zone.clone(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            commands_version: self.env.commands_version,
+            clients: self.subscribers.count(),
+            uptime_us: self.env.clock.monotonic().since(self.started).0 as u64,
+            false_positives: self.reports.counts().into_iter().collect(),
+            ..self.member().map(|member| member.status()).unwrap_or_default()
+        }
+    }
+
+    fn now(&self) -> Stamp {
+        match self.member() {
+            Some(member) => member.clock().now(),
+            None => Stamp(self.env.clock.wall().0),
+        }
+    }
+
+    async fn go_over(&self, shard: ShardId, replicas: &[NodeId]) -> Result<bool, String> {
+        let member = self.joined().map_err(|error| error.to_string())?;
+        member.change_membership(shard, replicas).await.map_err(|error| error.to_string())
+    }
+
+    async fn hand_over_to(&self, group: GroupId, heir: NodeId) -> Result<(), String> {
+        let member = self.joined().map_err(|error| error.to_string())?;
+        member.transfer_leadership_to(group, heir).await.map_err(|error| error.to_string())
+    }
+
+    fn hear_of_clients(&self, all: u64) {
+        if let Some(member) = self.member() {
+            member.set_total_clients(all);
+        }
+        self.subscribers.note_total_received();
+    }
+
+    fn say_it_stops(&self, stops: bool) {
+        if let Some(member) = self.member() {
+            member.set_stopping(stops);
+        }
+    }
+
+    fn drain(&self) {
+        self.drained.send_replace(true);
+    }
+
+    async fn found(&self, request: v1::ClusterInitRequest) -> Result<v1::ClusterInitResponse, Status> {
+        let _guard = self.bootstrap_lock.lock().await;
+        bootstrap::create_cluster(self, request).await
+    }
+}

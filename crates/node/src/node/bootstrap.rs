@@ -1,0 +1,336 @@
+//! Bootstraps a new cluster from nodes that are in no cluster (`quorate cluster init`).
+//!
+//! ```text
+//!  request ─► identify ─► reserve ─► activate this node ─► activate the others ─► genesis ─► shards initialize
+//!             all nodes   a slot on                                               (once)
+//!                         each node
+//! ```
+//!
+//! Every step is idempotent, so repeating the request on any of the nodes completes an interrupted bootstrap. The
+//! genesis command comes last, when every node knows that it is a member, so an initialized cluster always has all its
+//! members.
+//!
+//! A *reserved* node has saved its node ID and cluster ID, but has not voted or written to a log, so its reservation
+//! can be replaced. No node is *activated* (started as a member) until all nodes are reserved. So once any node is
+//! active, a node without a reservation must have lost its data directory. It may have voted, and must never get its ID
+//! back.
+//!
+//! Two operators may send requests to different nodes at once. A reservation for a lower cluster ID replaces one for a
+//! higher ID, and the losing coordinator continues with the winning cluster. A coordinator activates only a cluster
+//! that it saw reserved on all nodes, so at most one of the two is activated.
+
+use futures::future::join_all;
+use quorate_core::{NodeId, PolicyVersion, Ring};
+use quorate_proto::v1;
+use quorate_proto::v1::control_reply::Reply;
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+
+use super::Node;
+use super::assignment::{MembershipError, assign_to_wire};
+use super::member_file::{MemberFile, same_nodes};
+use super::spec::{ClusterSpec, ensure_matches_existing, parse_spec};
+use crate::caps;
+use crate::control::{ControlCommand, Genesis, NodeInfo, ShardInfo};
+use crate::identity::{ClusterId, Identity};
+use crate::services::admin::change::{propose, unfinished, wait_for_shards};
+use crate::settings::is_zone;
+
+/// A prospective member's response to `Identify`.
+#[derive(Clone, Debug)]
+pub(super) struct Candidate {
+    address: String,
+    zone: String,
+    pub(super) cluster: Option<ClusterId>,
+    members: Vec<String>,
+    cluster_name: String,
+    /// Whether the node has been activated as a member.
+    pub(super) began: bool,
+    /// The newest command version that the node supports.
+    commands_version: u32,
+    /// The cluster whose members call this node as one of their own, although it has no member file.
+    missed_by: Option<ClusterId>,
+}
+
+/// Creates the cluster, or completes an interrupted bootstrap.
+pub(super) async fn create_cluster(
+    node: &Node,
+    request: v1::ClusterInitRequest,
+) -> Result<v1::ClusterInitResponse, Status> {
+    let deadline = Instant::now() + caps::BOOTSTRAP_TIMEOUT;
+    let asked = request.clone();
+    let spec = parse_spec(request).map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let own = node.advertise();
+    match node.member() {
+        Some(member) => ensure_same_members(&own, member.identity().cluster, &member.member_file().members, &spec)?,
+        None if !spec.nodes.contains(&own) => {
+            return Err(Status::invalid_argument(format!(
+                "this node advertises {own}, which is not among the nodes listed; add that address, or send the \
+                 request to a listed node"
+            )));
+        }
+        None => {}
+    }
+    match node.member().filter(|member| member.state().is_initialized()) {
+        None => assemble(node, &spec, deadline).await?,
+        Some(member) => ensure_no_data_lost(node, &spec, member.identity().cluster).await?,
+    }
+    wait_until_initialized(node, deadline).await?;
+    wait_for_shards(node, PolicyVersion(0), deadline).await.map_err(|lagging| {
+        unfinished(format!(
+            "the cluster is initialized, but these shards have no leader yet: {lagging}; check the \
+            cluster's status, or repeat the request to wait for them"
+        ))
+    })?;
+    let Some(member) = node.member() else { return Err(Status::unavailable(crate::services::JOINING)) };
+    let state = member.state();
+    ensure_matches_existing(&asked, &state).map_err(|error| Status::already_exists(error.to_string()))?;
+    let number = |address: &String| {
+        member.member_file().members_with_ids().find(|(_, known)| *known == address).map(|(node, _)| node.0)
+    };
+    Ok(v1::ClusterInitResponse {
+        cluster_id: state.cluster_id.to_vec().into(),
+        name: state.name.clone(),
+        nodes: spec.nodes.iter().filter_map(number).collect(),
+        shards: state.shards.len() as u32,
+    })
+}
+
+/// Fails if a node of the existing cluster has lost its data, so that a repeated request reports it. Unreachable nodes
+/// are ignored.
+async fn ensure_no_data_lost(node: &Node, spec: &ClusterSpec, cluster: ClusterId) -> Result<(), Status> {
+    for candidate in join_all(spec.nodes.iter().map(|address| identify(node, address))).await.into_iter().flatten() {
+        if candidate.cluster.is_none() {
+            return Err(data_lost(candidate.address, cluster));
+        }
+    }
+    Ok(())
+}
+
+/// Activates every node as a member, then commits the genesis command.
+async fn assemble(node: &Node, spec: &ClusterSpec, deadline: Instant) -> Result<(), Status> {
+    let (candidates, member_files) = loop {
+        match activate_all(node, spec).await? {
+            Activation::Complete { candidates, member_files } => break (candidates, member_files),
+            // A concurrent bootstrap is using the same nodes. Retry until one of the two wins.
+            Activation::Displaced(problem) if Instant::now() >= deadline => return Err(Status::aborted(problem)),
+            Activation::Displaced(_) => sleep(caps::ADMIN_RETRY_DELAY).await,
+        }
+    };
+    let Some(MemberFile { identity: Identity { cluster, .. }, cluster_name: name, members, .. }) =
+        member_files.into_iter().next()
+    else {
+        return Err(Status::internal("cannot create a cluster without nodes"));
+    };
+    let genesis = genesis(node, spec, cluster, name, &members, &candidates);
+    loop {
+        let problem = match propose(node, &genesis).await {
+            Ok(Reply::Done(_)) => return Ok(()),
+            Ok(Reply::Refused(refusal)) => return Err(Status::invalid_argument(refusal.message)),
+            other => format!("{other:?}"),
+        };
+        if Instant::now() >= deadline {
+            return Err(Status::unavailable(format!(
+                "the nodes are members, but their control group is not working yet ({problem}); repeat the request"
+            )));
+        }
+        sleep(caps::ADMIN_RETRY_DELAY).await;
+    }
+}
+
+/// The outcome of one attempt to reserve and activate all nodes.
+enum Activation {
+    /// All nodes are active members.
+    Complete { candidates: Vec<Candidate>, member_files: Vec<MemberFile> },
+    /// A node rejected its assignment, usually because a concurrent bootstrap reserved it. Holds the error message.
+    Displaced(String),
+}
+
+/// Reserves all nodes, then activates them.
+async fn activate_all(node: &Node, spec: &ClusterSpec) -> Result<Activation, Status> {
+    let mut candidates = Vec::new();
+    for answer in join_all(spec.nodes.iter().map(|address| identify(node, address))).await {
+        candidates.push(answer?);
+    }
+    let member_files = member_files(node, spec, &candidates)?;
+    let own = node.advertise();
+    let (mine, others): (Vec<_>, Vec<_>) =
+        member_files.iter().zip(&member_files[0].members).partition(|(_, at)| **at == own);
+    let began = candidates.iter().any(|candidate| candidate.began);
+    let assign = async |member_file: &MemberFile, address: &String, begin: bool| {
+        if *address == own {
+            node.assign(assign_to_wire(member_file, begin)).await.map_err(|error| error.to_string())
+        } else {
+            node.env().newcomers.assign(address, assign_to_wire(member_file, begin)).await
+        }
+    };
+    if !began {
+        // Reserve sequentially, so that two concurrent coordinators meet at the same node and agree on the winner.
+        for (member_file, address) in member_files.iter().zip(&member_files[0].members) {
+            if let Err(problem) = assign(member_file, address, false).await {
+                return Ok(Activation::Displaced(problem));
+            }
+        }
+        for (member_file, _) in mine {
+            if let Err(problem) = node.begin(member_file).await {
+                return Ok(Activation::Displaced(problem.to_string()));
+            }
+        }
+    }
+    let assigned = if began { member_files.iter().zip(&member_files[0].members).collect() } else { others };
+    for assigned in
+        join_all(assigned.into_iter().map(|(member_file, address)| assign(member_file, address, true))).await
+    {
+        assigned.map_err(Status::unavailable)?;
+    }
+    Ok(Activation::Complete { candidates, member_files })
+}
+
+/// Returns the member file for each node. The cluster is the one already active on some node, or else the reserved one
+/// with the lowest ID, or else a new one.
+fn member_files(node: &Node, spec: &ClusterSpec, candidates: &[Candidate]) -> Result<Vec<MemberFile>, Status> {
+    if let Some((found, cluster)) = candidates.iter().find_map(|found| Some((found, found.missed_by?))) {
+        return Err(data_lost(found.address.clone(), cluster));
+    }
+    let placed = candidates.iter().filter_map(|found| Some((found, found.cluster?)));
+    let first = placed.clone().min_by_key(|(found, cluster)| (!found.began, *cluster));
+    let (cluster, name, members) = match first {
+        Some((found, cluster)) => (cluster, found.cluster_name.clone(), found.members.clone()),
+        None => (generate_cluster_id(node), spec.name.clone(), coordinator_first(&node.advertise(), &spec.nodes)),
+    };
+    for (candidate, other) in placed {
+        ensure_same_members(&candidate.address, other, &candidate.members, spec)?;
+        if other != cluster && candidate.began {
+            return Err(Status::already_exists(format!(
+                "{} belongs to cluster {other}, but another listed node belongs to cluster {cluster}; empty the data \
+                 directories of the nodes that should form the new cluster",
+                candidate.address
+            )));
+        }
+    }
+    if first.is_some_and(|(found, _)| found.began)
+        && let Some(blank) = candidates.iter().find(|candidate| candidate.cluster.is_none())
+    {
+        return Err(data_lost(blank.address.clone(), cluster));
+    }
+    let member_file = |(id, _)| MemberFile {
+        identity: Identity { cluster, node: NodeId(id) },
+        cluster_name: name.clone(),
+        members: members.clone(),
+        ids: Vec::new(),
+        began: false,
+    };
+    Ok((1..).zip(&members).map(member_file).collect())
+}
+
+/// Returns the error for a node that `cluster` lists as a member, but whose data directory says nothing of it.
+fn data_lost(address: String, cluster: ClusterId) -> Status {
+    Status::failed_precondition(MembershipError::DataLost { address, cluster }.to_string())
+}
+
+/// Asks the node at `address` for its identity, and validates the response.
+pub(super) async fn identify(node: &Node, address: &String) -> Result<Candidate, Status> {
+    let answer = if *address == node.advertise() {
+        node.identify()
+    } else {
+        node.env().newcomers.identify(address).await.map_err(Status::unavailable)?
+    };
+    if answer.address != *address {
+        return Err(Status::invalid_argument(format!(
+            "the node at {address} advertises {}; use that address, or set its `advertise` to {address}",
+            answer.address
+        )));
+    }
+    if !is_zone(&answer.zone) {
+        return Err(Status::invalid_argument(format!("the node at {address} reports an invalid zone name")));
+    }
+    Ok(Candidate {
+        address: address.clone(),
+        zone: answer.zone,
+        cluster: ClusterId::from_bytes(&answer.cluster_id),
+        missed_by: ClusterId::from_bytes(&answer.missed_by),
+        members: answer.members,
+        cluster_name: answer.cluster_name,
+        began: answer.began,
+        commands_version: answer.commands_version,
+    })
+}
+
+/// Orders the members with the coordinating node first, which makes it a voter of the control group in a cluster of any
+/// size.
+fn coordinator_first(own: &str, nodes: &[String]) -> Vec<String> {
+    let others = nodes.iter().filter(|node| *node != own);
+    std::iter::once(own.to_owned()).chain(others.cloned()).collect()
+}
+
+/// Checks that the cluster which the node at `address` belongs to consists of the requested nodes.
+fn ensure_same_members(
+    address: &str,
+    cluster: ClusterId,
+    members: &[String],
+    spec: &ClusterSpec,
+) -> Result<(), Status> {
+    if same_nodes(members, &spec.nodes) {
+        return Ok(());
+    }
+    Err(Status::already_exists(format!(
+        "{address} already belongs to cluster {cluster}, whose nodes are {}; list the same nodes to finish creating \
+         that cluster, or other nodes to create a new one. If two concurrent attempts block each other, neither \
+         holds data yet: stop the nodes, empty their data directories, and start over",
+        members.join(", ")
+    )))
+}
+
+fn generate_cluster_id(node: &Node) -> ClusterId {
+    let mut id = [0; 16];
+    node.env().random.fill(&mut id);
+    ClusterId(u128::from_be_bytes(id))
+}
+
+/// Builds the genesis command: places the shards on the nodes and generates the secrets.
+fn genesis(
+    node: &Node,
+    spec: &ClusterSpec,
+    cluster: ClusterId,
+    name: String,
+    members: &[String],
+    candidates: &[Candidate],
+) -> ControlCommand {
+    let zone = |address: &String| {
+        let candidate = candidates.iter().find(|candidate| candidate.address == *address);
+        candidate.map(|candidate| candidate.zone.clone()).unwrap_or_default()
+    };
+    let nodes: Vec<NodeInfo> =
+        (1..).map(NodeId).zip(members).map(|(id, address)| NodeInfo::new(id, address.clone(), zone(address))).collect();
+    let ring = Ring::even(spec.shards);
+    let shards =
+        ring.arcs().iter().map(|&(arc, id)| ShardInfo::place(id, arc, &nodes, spec.replicas as usize)).collect();
+    let (mut ring_secret, mut table_secret) = ([0; 16], [0; 16]);
+    node.env().random.fill(&mut ring_secret);
+    node.env().random.fill(&mut table_secret);
+    let cluster_id = cluster.0.to_be_bytes();
+    // A node that reports no command version supports version 1.
+    let version = candidates.iter().map(|candidate| candidate.commands_version.max(1)).min().unwrap_or(1);
+    ControlCommand::Genesis(Genesis {
+        version,
+        cluster_id,
+        name,
+        nodes,
+        shards,
+        ring_secret,
+        table_secret,
+        replicas: spec.target_replicas,
+    })
+}
+
+/// Waits until this node has applied the genesis command.
+async fn wait_until_initialized(node: &Node, deadline: Instant) -> Result<(), Status> {
+    let Some(member) = node.member() else { return Err(Status::unavailable(crate::services::JOINING)) };
+    let mut state = member.watch_state();
+    let initialized = tokio::time::timeout_at(deadline, state.wait_for(|state| state.is_initialized()));
+    match initialized.await {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(_)) => Err(Status::unavailable("this node is stopping")),
+        Err(_) => Err(Status::unavailable(crate::services::JOINING)),
+    }
+}

@@ -1,0 +1,71 @@
+//! Errors of a running member.
+
+use std::error::Error;
+use std::io;
+
+use quorate_core::{GroupId, NodeId, ShardId};
+
+use crate::control::StoreError;
+use crate::log::LogError;
+use crate::node::failure::Failure;
+
+/// An error from starting or operating a member.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::node) enum MemberError {
+    #[error(transparent)]
+    Disk(#[from] io::Error),
+    #[error(transparent)]
+    Log(#[from] LogError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// Holds the message of a Raft group, whose public methods report errors as text.
+    #[error("{0}")]
+    Raft(String),
+    #[error("log.segment_bytes is too large")]
+    SegmentTooLarge,
+    #[error("{shard} cannot start: {source}")]
+    OpenShard { shard: ShardId, source: io::Error },
+    #[error("this node is in no cluster")]
+    NoCluster,
+    #[error(
+        "{0} was removed from the cluster, and its replicas have moved to other nodes; to run a node here again, \
+        empty the data directory and start it with `join`"
+    )]
+    Removed(NodeId),
+    #[error(
+        "the cluster knows {node} at {known}, but `advertise` is {advertise}: either this is a copy of that node's \
+        data directory, which must not run alongside it, or the setting was changed; set `advertise` to {known} \
+        again"
+    )]
+    AddressMismatch { node: NodeId, known: String, advertise: String },
+    #[error(
+        "the control group has lost changes that {0} had committed, because disks lost writes that they reported \
+        as synced; remove this node from the cluster, empty its data directory and start it with `join`"
+    )]
+    ControlGroupDiverged(NodeId),
+    #[error(
+        "the snapshot of group {group} is lost, the log entries that it covered are purged, and none could be \
+        fetched from another replica ({problem}); start the other nodes that hold this group, then restart this one"
+    )]
+    SnapshotUnavailable { group: GroupId, problem: String },
+    #[error("cannot decode the metadata of a fetched snapshot: {0}")]
+    SnapshotMeta(#[source] Box<dyn Error + Send + Sync>),
+    #[error("this node has no replica of {0}")]
+    NoReplica(ShardId),
+    #[error("this node's control state assigns {0} to different replicas than the request")]
+    PlacementSuperseded(ShardId),
+    #[error("{target} did not take over the leadership of {group}; the leader is {leader}")]
+    TransferFailed { group: GroupId, leader: NodeId, target: NodeId },
+    #[error("this node knows of no leader for {0}")]
+    NoLeader(GroupId),
+}
+
+impl MemberError {
+    /// Converts the error into the node's fatal error.
+    pub(in crate::node) fn into_failure(self) -> Failure {
+        match self {
+            MemberError::Removed(_) => Failure::Removed(self.to_string()),
+            _ => Failure::Failed(self.to_string()),
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! A member's status, metrics, warnings and advice, and the task that monitors its disk.
+//!
+//! Every warning and piece of advice has the form `problem; remedy`, except the notice that the node is about to stop.
+//! Released tools split the text at the first `"; "`. The disk's warnings are built by
+//! [`DiskGuard`](crate::node::disk_guard::DiskGuard).
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use quorate_core::Stamp;
+use quorate_proto::v1;
+
+use super::Member;
+use crate::disk::Files;
+use crate::metrics::MemberReading;
+use crate::mutex::locked;
+use crate::node::member_file::MemberFile;
+use crate::node::replica::{Replica, status_to_wire};
+use crate::raft::snapshots;
+use crate::sequencer::Proposer as _;
+use crate::{caps, memory};
+
+impl Member {
+    /// Returns the status of this node and its replicas.
+    pub(in crate::node) fn status(&self) -> v1::NodeStatus {
+        let mut replicas = vec![status_to_wire(0, &self.control.status())];
+        replicas.extend(self.replicas().values().map(Replica::status));
+        let me = self.identity().node.0;
+        let led = replicas.iter().filter(|replica| replica.leader == me);
+        let time = led.map(|replica| Stamp(replica.stamp_us)).max();
+        v1::NodeStatus {
+            id: me,
+            clock_offset_us: self.clock().status().own_offset_us,
+            log_bytes: self.log.usage().bytes,
+            replicas,
+            warnings: self.warnings(),
+            advice: self.advice().chain(time.and_then(|time| self.clock().advice(time))).collect(),
+            stops: self.stops.load(Ordering::Relaxed),
+            ..v1::NodeStatus::default()
+        }
+    }
+
+    /// Collects the current values for the metrics endpoint.
+    pub(in crate::node) fn reading(&self) -> MemberReading {
+        MemberReading {
+            status: self.status(),
+            policies: Arc::clone(&self.state().policies),
+            space: locked(&self.disk_guard).space(),
+            tally: Arc::clone(&self.metrics),
+            log_syncs: self.log.sync_times(),
+        }
+    }
+
+    /// Sets whether the node's status reports that it is about to stop.
+    pub(in crate::node) fn set_stopping(&self, stops: bool) {
+        self.stops.store(stops, Ordering::Relaxed);
+    }
+
+    /// Returns the problems that make this node unfit, each in the form `problem; remedy`. A node with warnings
+    /// receives no new replicas, and its leaderships move to other nodes where possible.
+    fn warnings(&self) -> Vec<String> {
+        let clock = self.clock().status();
+        let off = clock.own_offset_us;
+        let off = (off.unsigned_abs() > caps::CLOCK_SKEW_THRESHOLD.0.unsigned_abs()).then(|| {
+            format!("its clock is {:.1} s off the cluster's; check its time synchronization", off as f64 / 1e6)
+        });
+        let cut_off = clock.estimate.is_cut_off.then(|| {
+            "it cannot reach a majority of the voters in time, so leaderships move to other nodes where possible; \
+             check its firewall and DNS, or start the other nodes"
+                .to_owned()
+        });
+        let stops = self.stops.load(Ordering::Relaxed).then(|| "it is about to stop".to_owned());
+        let is_withholding_votes = self.control.is_withholding_votes()
+            || self.replicas().values().any(|replica| replica.group().is_withholding_votes());
+        let starts =
+            is_withholding_votes.then(|| "it has just started and does not vote yet; wait a second".to_owned());
+        locked(&self.disk_guard).warnings().chain(off).chain(cut_off).chain(stops).chain(starts).collect()
+    }
+
+    /// Returns configuration problems, each in the form `problem; remedy`. Unlike warnings, they do not affect
+    /// placement.
+    fn advice(&self) -> impl Iterator<Item = String> {
+        let (state, set) = (self.state(), &self.settings.zone);
+        let known = state.nodes.get(&self.identity().node).map(|node| &node.zone);
+        let zone = known.filter(|known| !set.is_empty() && set != *known).map(|known| {
+            format!(
+                "its `zone` is set to {set:?}, but the cluster recorded {known:?} when it joined; restore the old \
+                setting, or replace the node with one that joins in the new zone"
+            )
+        });
+        let own = self.bounds();
+        // Once a shard has applied an entry, its bounds come from a leader's memory budget.
+        let has_foreign_bounds = |replica: &Replica| replica.stamp() > Stamp(0) && replica.bounds() != own;
+        let memory = self.replicas().values().any(has_foreign_bounds).then(|| {
+            "its shards' capacity was set by a node with a different memory budget; set `memory.state_bytes` to the \
+             same value on all nodes"
+                .to_owned()
+        });
+        let lacks_headroom = memory::lacks_headroom(self.env.memory, self.state_bytes());
+        let short = lacks_headroom.then(|| {
+            "its shards may grow to use nearly all of the machine's memory, which would get the process killed; lower \
+             `memory.state_bytes` on all nodes, or give this node more memory"
+                .to_owned()
+        });
+        zone.into_iter().chain(memory).chain(short)
+    }
+
+    /// Samples the disk periodically, and fails the node if its data directory was emptied. Transfers all leaderships
+    /// once when the disk becomes nearly full; any that come back for lack of a better node are kept.
+    pub(super) async fn monitor_disk(self: Arc<Self>) {
+        while self.log.failed().borrow().is_none() {
+            let sample = |files: &dyn Files| {
+                let transient = snapshots::transient_bytes(files).unwrap_or_default();
+                Ok((MemberFile::exists(files).ok(), files.space().ok(), transient))
+            };
+            let (exists, space, transient) = self.env.disk.run(sample).await.unwrap_or_default();
+            if exists == Some(false) {
+                return self.fail(format!(
+                    "its data directory was emptied while it ran, so its acknowledged writes are lost: remove it with \
+                     `quorate node remove {}`, then start it with `join`",
+                    self.identity().node
+                ));
+            }
+            if let Some(space) = space {
+                let (had_space, has_space) = {
+                    let mut guard = locked(&self.disk_guard);
+                    let had_space = guard.has_space();
+                    guard.record_sample(space, transient, self.log.slowest_sync());
+                    (had_space, guard.has_space())
+                };
+                if has_space != had_space {
+                    let message =
+                        if has_space { "the disk has enough free space again" } else { "the disk is nearly full" };
+                    tracing::warn!(node = self.identity().node.0, free = space.free, "{message}");
+                }
+                if had_space && !has_space {
+                    self.transfer_leaderships().await;
+                }
+            }
+            tokio::time::sleep(caps::DISK_CHECK_INTERVAL).await;
+        }
+    }
+}

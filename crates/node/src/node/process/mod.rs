@@ -1,0 +1,139 @@
+//! Runs a node as a process: starts it, serves requests, and stops it on a signal or a failure.
+//!
+//! ```text
+//!  starting ─── SIGTERM, SIGINT ─► Ok
+//!  serving ─┬─ SIGTERM, SIGINT, drain ─► transfer leaderships ─► finish open calls ─► sync the log ─► Ok
+//!           └─ failure ────────────────► transfer leaderships (best effort) ────────────────────────► Err
+//! ```
+
+mod logging;
+
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use tokio::net::TcpListener;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::oneshot;
+
+use super::Node;
+use super::environment::Environment;
+use super::failure::Failure;
+use crate::raft::runtime::align_timers;
+use crate::settings::Settings;
+use crate::{caps, metrics, server};
+
+/// An error from binding a listener.
+#[derive(Debug, thiserror::Error)]
+enum ListenError {
+    #[error("{address} is taken by another process; stop that process, or change `{setting}`")]
+    AddressInUse { setting: &'static str, address: SocketAddr },
+    #[error("cannot listen on {address}: {source}; change `{setting}`")]
+    Bind { setting: &'static str, address: SocketAddr, source: std::io::Error },
+}
+
+/// Runs a node until it is asked to stop. Call this at most once per process.
+///
+/// `parts` receives the real [`Environment`] and may replace some of its components.
+///
+/// # Errors
+///
+/// Returns the cause and a remedy if the node cannot start, fails, is removed from its cluster, or does not stop in
+/// time.
+pub fn run(settings: Settings, env: impl FnOnce(Environment) -> Environment) -> Result<(), Failure> {
+    logging::init(&settings.logging);
+    align_timers(settings.raft.heartbeat.mul_f64(caps::TIMER_TICK_PER_HEARTBEAT));
+    let mut builder = match settings.threads {
+        1 => tokio::runtime::Builder::new_current_thread(),
+        _ => tokio::runtime::Builder::new_multi_thread(),
+    };
+    let runtime = builder.worker_threads(settings.threads).enable_all().build();
+    let runtime = runtime.map_err(|error| format!("cannot start the async runtime: {error}"))?;
+    let done = runtime.block_on(serve(settings, env));
+    // Any remaining tasks have no responses left to send, so do not wait long for them.
+    runtime.shutdown_timeout(Duration::from_secs(1));
+    done
+}
+
+async fn serve(settings: Settings, customize: impl FnOnce(Environment) -> Environment) -> Result<(), Failure> {
+    let listen = |kind| signal(kind).map_err(|error| format!("cannot listen for signals: {error}"));
+    let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
+    let stop_signal = async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    };
+    let mut stop_signal = std::pin::pin!(stop_signal);
+    let connection_limit = server::connection_limit(&settings)?;
+    let listener = listen_on("listen", settings.listen).await.map_err(|error| error.to_string())?;
+    let metrics_listener = match settings.metrics.listen {
+        Some(address) => Some(listen_on("metrics.listen", address).await.map_err(|error| error.to_string())?),
+        None => None,
+    };
+    let env = customize(Environment::real(&settings.data_dir).await.map_err(|error| error.to_string())?);
+    let metrics_node = Arc::new(OnceLock::<Weak<Node>>::new());
+    if let Some(metrics_listener) = metrics_listener {
+        let (began, metrics_node) = (env.clock.wall(), Arc::clone(&metrics_node));
+        tokio::spawn(server::serve_metrics(metrics_listener, move || {
+            let node = metrics_node.get().and_then(Weak::upgrade);
+            metrics::text(began, node.map(|node| node.reading()).as_ref())
+        }));
+    }
+    tracing::info!(listen = %settings.listen, data_dir = %settings.data_dir.display(), "starting");
+    let node = tokio::select! {
+        node = Node::start(settings, env) => node?,
+        // Startup can wait indefinitely for free disk space. No request has been answered yet, so it is safe to
+        // abandon.
+        () = &mut stop_signal => {
+            tracing::info!("stopping before startup completed");
+            return Ok(());
+        }
+    };
+    let _ = metrics_node.set(Arc::downgrade(&node));
+    let (stop, stopped) = oneshot::channel::<()>();
+    let stopped = async move {
+        // Dropping the sender also stops the server.
+        let _ = stopped.await;
+    };
+    let mut server_task = tokio::spawn(server::serve(listener, connection_limit, node.routes(), stopped));
+    let failed = tokio::select! {
+        () = &mut stop_signal => None,
+        () = node.drained() => None,
+        why = node.failed() => Some(why),
+        ended = &mut server_task => Some(match ended {
+            Ok(Ok(())) => "the gRPC server stopped unexpectedly".into(),
+            Ok(Err(error)) => format!("the gRPC server failed: {error}").into(),
+            Err(error) => format!("the gRPC server failed: {error}").into(),
+        }),
+    };
+    if let Some(why) = failed {
+        match &why {
+            Failure::Failed(why) => tracing::error!("the node failed and is stopping: {why}"),
+            Failure::Removed(why) => tracing::warn!("the node is stopping permanently: {why}"),
+        }
+        // Transfer what leaderships can still be transferred, so that those groups need no election.
+        let _ = tokio::time::timeout(caps::LEADER_TRANSFER_TIMEOUT, node.transfer_leaderships()).await;
+        return Err(why);
+    }
+    tracing::info!("stopping");
+    let stopping = async {
+        node.transfer_leaderships().await;
+        drop(stop);
+        let _ = server_task.await;
+        node.shutdown().await;
+    };
+    let timeout = caps::SHUTDOWN_TIMEOUT;
+    tokio::time::timeout(timeout, stopping).await.map_err(|_| {
+        Failure::Failed(format!("the node did not stop within {timeout:?}; no acknowledged decision is lost"))
+    })
+}
+
+/// Binds `address`. `setting` names the setting that it came from, for error messages.
+async fn listen_on(setting: &'static str, address: SocketAddr) -> Result<TcpListener, ListenError> {
+    TcpListener::bind(address).await.map_err(|source| match source.kind() {
+        ErrorKind::AddrInUse => ListenError::AddressInUse { setting, address },
+        _ => ListenError::Bind { setting, address, source },
+    })
+}

@@ -1,0 +1,155 @@
+//! The rebalancer, which moves replicas and leaderships while this node leads the control group.
+//!
+//! Each round collects the cluster's status, asks [`placement`] for the next steps and executes them. It also publishes
+//! the cluster-wide client count.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use futures::future::join_all;
+use quorate_core::GroupId;
+use quorate_proto::v1::{self, peer_request::Kind};
+use tokio::time::{Instant, sleep};
+
+use super::Node;
+use crate::caps;
+use crate::control::command::node_from_wire;
+use crate::control::placement::{self, Step};
+use crate::control::{ControlAnswer, ControlCommand, ControlRefusal};
+use crate::raft::ProposeError;
+use crate::services::Cluster as _;
+use crate::services::admin::cluster_status;
+use crate::services::admin::members::{LeaderCallError, change_membership, transfer_leadership};
+
+/// The reason why a rebalancing step failed.
+#[derive(Debug, thiserror::Error)]
+enum StepError {
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+    #[error(transparent)]
+    Rejected(#[from] ControlRefusal),
+    #[error(transparent)]
+    Leader(#[from] LeaderCallError),
+}
+
+/// Runs rebalancing rounds until the node is dropped.
+pub(super) async fn run(node: Weak<Node>) {
+    let (mut pause, mut clients) = (caps::REBALANCE_INTERVAL, ClientCounter::default());
+    loop {
+        sleep(pause).await;
+        let Some(node) = node.upgrade() else { return };
+        pause = caps::REBALANCE_INTERVAL;
+        let leads = node.leadership().is_self;
+        let Some(state) = node.state().filter(|_| leads) else {
+            clients.since = None;
+            continue;
+        };
+        let status = cluster_status(&*node).await;
+        let leader = status.control.as_ref().and_then(|control| node_from_wire(control.leader));
+        if leader.is_some_and(|leader| Some(leader) != node.me()) {
+            // Another node has been elected, and this node has not heard of it.
+            clients.since = None;
+            continue;
+        }
+        if let Some(all) = clients.count(&status) {
+            tokio::spawn(broadcast_client_count(Arc::clone(&node), all));
+        }
+        for step in placement::next(&state, &status) {
+            tracing::debug!(?step, "executing a rebalancing step");
+            let result = execute(&node, &step).await;
+            // A failed leadership transfer stalls its shard, so do not retry it quickly. A transfer is always the last
+            // step, so no later step overwrites this delay.
+            let transfer_failed = result.is_err() && matches!(step, Step::HandOver { .. });
+            pause = if transfer_failed { caps::REBALANCE_INTERVAL } else { caps::REBALANCE_ACTIVE_INTERVAL };
+            if let Err(problem) = result {
+                tracing::info!(?step, problem = problem.to_string(), "a rebalancing step failed and will be retried");
+            }
+        }
+    }
+}
+
+/// Sums the nodes' client counts.
+#[derive(Default)]
+struct ClientCounter {
+    /// The last count that each node reported. An unreachable node keeps its last count.
+    by_node: BTreeMap<u64, u64>,
+    /// The time since which this node has led the control group with a quorum.
+    since: Option<Instant>,
+}
+
+impl ClientCounter {
+    /// Returns the total number of clients, or `None` during the grace period after an election or a quorum loss, while
+    /// clients may still be reconnecting.
+    fn count(&mut self, status: &v1::ClusterStatusResponse) -> Option<u64> {
+        self.by_node.retain(|id, _| status.nodes.iter().any(|node| node.id == *id));
+        self.by_node.extend(status.nodes.iter().filter(|node| node.reachable).map(|node| (node.id, node.clients)));
+        if status.control.as_ref().is_none_or(|control| control.leader == 0) {
+            self.since = None;
+            return None;
+        }
+        let grace_elapsed = self.since.get_or_insert_with(Instant::now).elapsed() >= caps::CLIENT_RECONNECT_GRACE;
+        grace_elapsed.then(|| self.by_node.values().fold(0, |all: u64, here| all.saturating_add(*here)))
+    }
+}
+
+/// Sends the total client count to every node, which forwards it to its clients. Errors are ignored because the next
+/// round sends it again.
+async fn broadcast_client_count(node: Arc<Node>, all: u64) {
+    let (Some(me), Some(state)) = (node.me(), node.state()) else { return };
+    node.hear_of_clients(all);
+    let others = state.nodes.keys().filter(|other| **other != me);
+    let calls = others
+        .map(|other| node.call(*other, Kind::ClientCounter, all.to_le_bytes().to_vec().into(), caps::STATUS_TIMEOUT));
+    join_all(calls).await;
+}
+
+async fn execute(node: &Arc<Node>, step: &Step) -> Result<(), StepError> {
+    match step {
+        Step::Agree(command) => commit(node, command.clone()).await,
+        Step::GoOver { shard, leader, replicas } => {
+            let mut is_complete = change_membership(&**node, *shard, *leader, replicas).await?;
+            if quorate_core::planted!(MovedTooSoon) {
+                is_complete = true;
+            }
+            if is_complete {
+                commit(node, ControlCommand::ShardPlaced(*shard, replicas.clone())).await?;
+            }
+            Ok(())
+        }
+        Step::HandOver { shard, leader, to } => {
+            Ok(transfer_leadership(&**node, GroupId::from(*shard), *leader, *to).await?)
+        }
+    }
+}
+
+async fn commit(node: &Node, command: ControlCommand) -> Result<(), StepError> {
+    match node.propose(command).await? {
+        ControlAnswer::Refused(refusal) => Err(refusal.into()),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn client_total_needs_a_quorum_and_a_grace_period() {
+        let status = |leader, clients: [u64; 2]| {
+            let node = |(id, clients)| v1::NodeStatus { id, clients, reachable: clients > 0, ..Default::default() };
+            v1::ClusterStatusResponse {
+                nodes: (1..).zip(clients).map(node).collect(),
+                control: Some(v1::ShardStatus { leader, ..Default::default() }),
+                ..Default::default()
+            }
+        };
+        let mut clients = ClientCounter::default();
+        assert_eq!(clients.count(&status(1, [2, 3])), None, "clients may still be reconnecting");
+        sleep(caps::CLIENT_RECONNECT_GRACE).await;
+        assert_eq!(clients.count(&status(1, [2, 3])), Some(5));
+        assert_eq!(clients.count(&status(1, [4, 0])), Some(7), "an unreachable node keeps its last count");
+        assert_eq!(clients.count(&status(0, [4, 0])), None);
+        sleep(caps::CLIENT_RECONNECT_GRACE).await;
+        assert_eq!(clients.count(&status(1, [4, 3])), None);
+    }
+}
