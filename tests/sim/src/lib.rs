@@ -1,37 +1,35 @@
-//! Whole clusters of Quorate in one thread, on virtual time, from one seed.
+//! Deterministic simulation testing for Quorate: a whole cluster and its clients in one thread, on virtual time.
 //!
-//! The nodes and the clients are the shipped ones; what they take from their machines (clocks, chance, disks, networks) comes
-//! from here. A seed gives the same story, byte for byte, where it is the first of its process.
+//! The nodes and clients are the production code. The simulator supplies their clocks, random numbers, disks and
+//! network, injects faults, and checks invariants. A seed produces the same trace, byte for byte, as long as its run is
+//! the first one in its process.
 //!
-//! ```text
-//!  world ── ticks ──► machine × 8: runtime, disk, clock ── node      peers: nodes to nodes ─┐
-//!    │                machine: runtime ── clients, load              wire: clients to nodes ┴► net
-//!    ├─ faults: what strikes when      strikes: how      operator: nodes that come and go
-//!    ├─ tap: what was applied anywhere    history: what callers were told
-//!    └─ check/: one promise a file
-//! ```
+//! Each module imports only from the modules below it:
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | [`runner`] | Runs batches of seeds, shrinks failures, and reads the table of planted faults. |
+//! | [`world`] | Drives one run: bootstrap, fault injection (the nemesis), the operator, and recovery. |
+//! | [`cluster`] | The machines that run nodes, and the transport between them. |
+//! | [`check`] | The invariant checkers, and the observer that records the nodes' logs and states for them. |
+//! | [`schedule`] | The fault schedule: which faults to inject, where and when. |
+//! | [`workload`] | The clients' calls, and the history that records them. |
+//! | [`environment`] | The simulated network and clocks, and disk corruption. |
+//! | [`common`] | The trace, the fault counters, machine IDs and the runtime. |
+//!
+//! # Terms
+//!
+//! - A *world* is one simulated cluster with its clients, and a *run* is the simulation of one world from one seed.
+//! - A *strike* is one numbered fault injection. Shrinking removes strikes from a failing run.
+//! - A *theme* focuses a run's fault schedule on one scenario.
+//! - A *planted fault* is a deliberate bug in the production code, which the checkers must detect.
+//! - Simulated times and durations of type `i64` are in microseconds.
 
-mod birth;
 pub mod check;
-pub mod clock;
-pub mod coverage;
-mod crowd;
-pub mod faults;
-pub mod history;
-pub mod load;
-pub mod machine;
-pub mod many;
-pub mod net;
-pub mod observer;
-mod operator;
-pub mod peers;
-pub mod planted;
-pub mod rot;
-pub mod shrink;
-mod strikes;
-pub mod trace;
-pub mod wire;
+pub mod cluster;
+pub mod common;
+pub mod environment;
+pub mod runner;
+pub mod schedule;
+pub mod workload;
 pub mod world;
-
-pub use crowd::CLIENT_COUNT;
-pub use world::{Options, RunResult, run};

@@ -10,8 +10,8 @@ use quorate_core::ShardId;
 
 use super::replay::Replay;
 use super::{CheckResult, KeySpace};
-use crate::history::{Call, Op, Verdict, is_from_shard};
-use crate::load::{FAIL_OPEN, LEAKY, LOCAL_SHARE, SHADOW};
+use crate::workload::history::{Call, Op, Verdict, is_from_shard};
+use crate::workload::policies::{FAIL_OPEN, LEAKY, LOCAL_SHARE, SHADOW};
 
 /// Checks that the log has a refund for each charge of a denied check that is reported as not charged.
 pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>, key_space: &KeySpace) -> CheckResult {

@@ -14,8 +14,8 @@ use quorate_core::{Position, Receipt, Term};
 use quorate_law::{Limiter, Rule, Time};
 
 use super::CheckResult;
-use crate::history::{Call, LOCAL, LimitRequest, LimitResult, Op, Outcome, Verdict};
-use crate::load::{self, FAIL_OPEN, LOCAL_SHARE, SHADOW};
+use crate::workload::history::{Call, LOCAL, LimitRequest, LimitResult, Op, Outcome, Verdict};
+use crate::workload::policies::{self, FAIL_OPEN, LOCAL_SHARE, SHADOW};
 
 /// Checks every call that the cluster did not decide, or decided only in part.
 pub fn check(ops: &[Op]) -> CheckResult {

@@ -16,7 +16,7 @@ use quorate_proto::v1::ReplicaStatus;
 
 use super::whole::Whole;
 use super::{CheckResult, Logs};
-use crate::history::{Op, Outcome};
+use crate::workload::history::{Op, Outcome};
 
 /// The number of polls, about ten seconds, within which an overdue purge or snapshot must happen.
 const DEADLINE_POLLS: u64 = 200;

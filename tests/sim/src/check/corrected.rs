@@ -11,7 +11,7 @@ use quorate_core::{Command, Position, Receipt, ShardId};
 
 use super::CheckResult;
 use super::replay::Replay;
-use crate::history::{Call, Op, Outcome, is_from_shard};
+use crate::workload::history::{Call, Op, Outcome, is_from_shard};
 
 /// Returns the actual costs of each corrected charge, by the charge's position. The list is empty for a refund.
 fn corrections(replay: &Replay) -> BTreeMap<Position, Vec<u64>> {

@@ -6,8 +6,8 @@ use quorate_node::node::Node;
 use quorate_node::services::Cluster;
 
 use super::CheckResult;
-use crate::net::MachineId;
-use crate::rot::Damage;
+use crate::common::layout::MachineId;
+use crate::environment::damage::Damage;
 
 /// Checks that a node is allowed to run on a disk with `damage`.
 pub fn may_run(machine: MachineId, damage: &Damage) -> CheckResult {

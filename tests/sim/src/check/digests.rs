@@ -8,9 +8,9 @@ use quorate_core::ShardId;
 use quorate_node::control::ControlState;
 
 use super::CheckResult;
+use super::observations::Observations;
 use super::whole::Whole;
-use crate::net::MachineId;
-use crate::observer::Observations;
+use crate::common::layout::MachineId;
 
 /// Checks that a node's control state equals every other observed state with the same epoch, policy version and command
 /// version. Every change to the state increases one of those three numbers.

@@ -11,9 +11,9 @@ use quorate_node::log::Marks;
 use quorate_node::settings;
 
 use super::CheckResult;
-use crate::net::MachineId;
-use crate::observer::Observations;
-use crate::rot;
+use super::observations::Observations;
+use crate::common::layout::MachineId;
+use crate::environment::damage;
 
 /// Simulates a power loss on copies of `disks`, with `seed` choosing which unsynced writes survive. No disk may be
 /// corrupt or lost.
@@ -61,7 +61,7 @@ mod tests {
     use quorate_node::log::EntryId;
 
     use super::*;
-    use crate::observer::AppliedEntry;
+    use crate::check::observations::AppliedEntry;
 
     #[test]
     fn applied_entry_must_survive_in_two_of_three_logs() {

@@ -7,10 +7,10 @@ use quorate_core::{GroupId, NodeId};
 use quorate_node::control::{ControlState, MembershipState};
 
 use super::CheckResult;
-use crate::history::{Op, Outcome};
-use crate::load::FINAL_KEY_PREFIX;
-use crate::observer::Observations;
-use crate::peers::machine_of;
+use super::observations::Observations;
+use crate::common::layout::machine_of;
+use crate::workload::application::FINAL_KEY_PREFIX;
+use crate::workload::history::{Op, Outcome};
 
 /// Describes how the cluster differs from its converged state, or returns `None` if it has converged. Converged means
 /// that every node is a full member, no shard is moving, all replicas have applied the same log and the newest
@@ -69,9 +69,22 @@ pub fn served(ops: &[Op]) -> CheckResult {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use tokio::time::Instant;
+
     use super::*;
-    use crate::history::{Call, LimitRequest};
-    use crate::load::TAGS;
+    use crate::common::coverage::Coverage;
+    use crate::common::runtime::runtime;
+    use crate::common::trace::Trace;
+    use crate::environment::net::Net;
+    use crate::environment::nodes::Nodes;
+    use crate::environment::wire::SimWire;
+    use crate::workload::application::Application;
+    use crate::workload::history::{Call, History, LimitRequest};
+    use crate::workload::mix::Workload;
+    use crate::workload::policies::TAGS;
 
     #[test]
     fn unanswered_final_call_is_a_violation() {
@@ -83,5 +96,27 @@ mod tests {
         let before = op(0, "early", Outcome::Abandoned);
         assert_eq!(served(&[before, op(0, "last 1 of 0", decided()), op(6, "last 1", decided())]), Ok(()));
         assert!(served(&[op(0, "last 1 of 0", Outcome::Abandoned), op(6, "last 1", decided())]).is_err());
+    }
+
+    #[test]
+    fn client_that_never_connects_is_a_violation() {
+        let (history, coverage) = (History::new(Trace::default()), Coverage::default());
+        let wire =
+            SimWire { here: 1, net: Net::new(1, 2, coverage.clone()), nodes: Nodes::default(), dead: Arc::default() };
+        runtime(1).block_on(async {
+            let app = Application {
+                index: 3,
+                floods: false,
+                workload: Workload::Mixed,
+                nodes: 1,
+                wire,
+                coverage,
+                history: history.clone(),
+                stop: Arc::default(),
+                time_origin: (0, Instant::now()),
+            };
+            app.run(1, vec![Duration::from_secs(600)]).await;
+        });
+        assert!(served(&history.ops()).unwrap_err().contains("last 0 of 3"));
     }
 }

@@ -9,9 +9,9 @@ use quorate_node::raft::SnapshotMeta;
 use quorate_node::raft::snapshots::SnapshotFiles;
 
 use super::CheckResult;
-use crate::machine::runtime;
-use crate::net::MachineId;
-use crate::observer::{AppliedEntry, Observations};
+use super::observations::{AppliedEntry, Observations};
+use crate::common::layout::MachineId;
+use crate::common::runtime::runtime;
 
 /// Checks an entry that `machine` applied. Returns whether this is the first observation of that index.
 pub fn applied(

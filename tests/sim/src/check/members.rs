@@ -4,8 +4,8 @@
 use quorate_core::NodeId;
 
 use super::CheckResult;
-use crate::net::MachineId;
-use crate::observer::Observations;
+use super::observations::Observations;
+use crate::common::layout::MachineId;
 
 /// Checks that `node` has only ever run on one disk, which is identified by `machine` and its number of `wipes`.
 pub fn runs(seen: &mut Observations, node: NodeId, machine: MachineId, wipes: u64) -> CheckResult {

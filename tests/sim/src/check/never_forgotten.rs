@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use quorate_core::{Command, GroupId, Receipt, ShardId};
 
 use super::never_twice::spans_shards;
+use super::observations::Observations;
 use super::replay::Replay;
 use super::{CheckResult, Logs};
-use crate::history::{Call, Op};
-use crate::observer::Observations;
+use crate::workload::history::{Call, Op};
 
 /// Checks that each backup contains every decision that was returned before the backup was requested.
 pub fn check_backups(ops: &[Op], seen: &Observations) -> CheckResult {

@@ -22,7 +22,7 @@ use quorate_law::{Limiter, Rule, Time};
 use super::replay::Replay;
 use super::whole::Whole;
 use super::{CheckResult, KeySpace, true_waits};
-use crate::history::{Call, LimitRequest, LimitResult, Op, Verdict};
+use crate::workload::history::{Call, LimitRequest, LimitResult, Op, Verdict};
 
 /// The results of executing all logs in the reference model.
 #[derive(Debug, Default)]
@@ -497,7 +497,7 @@ mod tests {
     use quorate_core::{Algorithm, LimitAnswer, PolicyVersion, RingSecret, Stamp, TableSecret};
 
     use super::*;
-    use crate::history::Outcome;
+    use crate::workload::history::Outcome;
 
     const SHARD: ShardId = ShardId(1);
     const WINDOW: Micros = Micros(60_000_000);

@@ -7,8 +7,8 @@ use quorate_core::{Command, Fingerprint, Position, ShardId};
 
 use super::replay::Replay;
 use super::{CheckResult, KeySpace};
-use crate::history::{Call, Op, Outcome};
-use crate::load::TAGS;
+use crate::workload::history::{Call, Op, Outcome};
+use crate::workload::policies::TAGS;
 
 /// Returns whether the call is a check whose keys may belong to several shards. Keys with the same `{...}` routing
 /// prefix always share a shard.

@@ -2,7 +2,7 @@
 
 use quorate_core::{GroupId, NodeId};
 
-use crate::observer::Observations;
+use super::observations::Observations;
 
 /// Checks an append that `node` sent in `term`. Returns whether it is the first append of that term.
 pub fn append(seen: &mut Observations, group: GroupId, term: u64, node: NodeId) -> Result<bool, String> {

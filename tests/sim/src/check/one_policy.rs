@@ -11,10 +11,10 @@ use std::collections::BTreeMap;
 use quorate_core::{Command, PolicySet, PolicyVersion, Position, ShardId};
 
 use super::CheckResult;
+use super::observations::Observations;
 use super::replay::Replay;
-use crate::history::{Op, is_from_shard};
-use crate::load;
-use crate::observer::Observations;
+use crate::workload::history::{Op, is_from_shard};
+use crate::workload::policies;
 
 /// Checks the installed policy sets, and the policy version that each decision reports.
 pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>, seen: &Observations) -> CheckResult {

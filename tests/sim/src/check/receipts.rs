@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use quorate_core::{Command, Fingerprint, Position, ShardId};
 
 use super::{CheckResult, KeySpace, Logs};
-use crate::history::Op;
+use crate::workload::history::Op;
 
 /// Checks that each decision's position is after those of all decisions on its shard that returned before the call
 /// started.

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use quorate_core::{Position, ShardId};
 
 use super::CheckResult;
-use crate::history::{LimitResult, Op, Outcome, Verdict};
+use crate::workload::history::{LimitResult, Op, Outcome, Verdict};
 
 /// The maximum time for which a client caches a denial, in microseconds.
 const CACHE_TTL_US: i64 = 1_000_000;

@@ -10,9 +10,9 @@ use quorate_core::{ShardId, Term};
 use quorate_node::caps;
 
 use super::{CheckResult, Logs};
-use crate::clock::EPOCH;
-use crate::coverage::{Coverage, Fault};
-use crate::history::Op;
+use crate::common::coverage::{Coverage, Fault};
+use crate::environment::clock::EPOCH;
+use crate::workload::history::Op;
 
 /// The allowed difference between a decision's timestamp and the true time, in microseconds. Nodes sample each other's
 /// clocks over the network, with delays of up to a quarter of a second.
@@ -77,7 +77,7 @@ mod tests {
 
     use super::*;
     use crate::check::Entry;
-    use crate::history::{Call, Outcome};
+    use crate::workload::history::{Call, Outcome};
 
     const SECOND: i64 = 1_000_000;
 

@@ -6,7 +6,7 @@
 use quorate_law::{Limiter, Rule, Time};
 
 use super::CheckResult;
-use crate::history::{LimitResult, Verdict};
+use crate::workload::history::{LimitResult, Verdict};
 
 /// The request to one limit, and the reference model's verdict on it.
 pub struct WaitQuery {

@@ -1,0 +1,45 @@
+//! Runs a batch of seeds without a planted fault.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use anstream::eprintln;
+use quorate_sim::runner::batch::{Summary, run_batch};
+use quorate_sim::schedule::options::Options;
+use quorate_sim::world::RunResult;
+use tokio::time::Instant;
+
+use crate::args::{Args, DEFAULT_SEEDS};
+use crate::child::run_in_child;
+use crate::interrupt::is_interrupted;
+use crate::report::{COVERAGE_SEEDS, print_failure, print_summary};
+
+/// The number of seeds between progress lines.
+const PROGRESS_INTERVAL_SEEDS: u64 = 100;
+
+/// Runs the batch of seeds and prints its summary. Returns whether it passed.
+pub(crate) fn run_seeds(args: &Args, started: Instant) -> bool {
+    let first = args.options();
+    let count = args.seeds.unwrap_or(DEFAULT_SEEDS);
+    eprintln!(
+        "running up to {count} seeds, starting at {}; press Ctrl-C to stop early and print the summary",
+        first.seed
+    );
+    let left = AtomicUsize::new(args.shrink);
+    let on_result = |result: &RunResult| {
+        if result.violations.is_empty() {
+            return;
+        }
+        let shrinks = left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok();
+        print_failure(&Options { seed: result.seed, ..first.clone() }, result, shrinks);
+    };
+    let should_continue = |so_far: &Summary| {
+        let took = started.elapsed().as_secs();
+        if so_far.seeds.is_multiple_of(PROGRESS_INTERVAL_SEEDS) {
+            eprintln!("{} seeds, {} failed, {took} s", so_far.seeds, so_far.failed.len());
+        }
+        let has_time = args.minutes.is_none_or(|minutes| took / 60 < minutes);
+        !is_interrupted() && (has_time || so_far.seeds < COVERAGE_SEEDS)
+    };
+    let summary = run_batch(&first, args.batch(count), run_in_child, on_result, should_continue);
+    print_summary(&summary, first.is_fully_random() && summary.seeds >= COVERAGE_SEEDS && !is_interrupted())
+}

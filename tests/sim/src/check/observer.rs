@@ -1,0 +1,289 @@
+//! Observes the nodes from outside (applied log entries, replica states, leaders) and runs the online checkers.
+//!
+//! One watcher task polls each node, on that node's machine. The applied log is stored once per group, because an entry
+//! that any replica has applied is the entry at that index forever.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::hash::{DefaultHasher, Hasher as _};
+use std::io::Read as _;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_backup::Reader;
+use quorate_core::{GroupId, NodeId, PolicyVersion};
+use quorate_node::control::ControlState;
+use quorate_node::log::dump::{Dumped, decode};
+use quorate_node::log::{Entry, EntryKind};
+use quorate_node::node::Node;
+use quorate_node::raft::messages::Message as _;
+use quorate_node::raft::types::Vote;
+use quorate_node::services::Cluster;
+
+use super::bounded::{GrowthCheck, PurgeCheck};
+use super::observations::{AppliedEntry, DigestSample, Observations};
+use super::{CheckResult, digests, log_matching, members, one_leader};
+use crate::common::coverage::{Coverage, Fault};
+use crate::common::layout::MachineId;
+use crate::common::trace::Trace;
+
+/// The interval at which a watcher polls its node.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The maximum number of bytes of entries to read per poll and group.
+const READ_BYTES: usize = 4 << 20;
+
+/// Displays the length and hash of a payload. The hash is computed only if the trace line is actually formatted.
+struct PayloadSummary<'a>(&'a [u8]);
+
+impl fmt::Display for PayloadSummary<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut hasher = DefaultHasher::new();
+        hasher.write(self.0);
+        write!(f, "{} bytes, {:016x}", self.0.len(), hasher.finish())
+    }
+}
+
+/// Records observations and runs the online checkers on them. Clones share the same observations.
+#[derive(Clone)]
+pub struct Observer {
+    seen: Arc<Mutex<Observations>>,
+    trace: Trace,
+    coverage: Coverage,
+}
+
+impl Observer {
+    /// Creates an observer with no observations.
+    pub fn new(trace: Trace, coverage: Coverage) -> Observer {
+        Observer { seen: Arc::default(), trace, coverage }
+    }
+
+    /// Locks and returns the observations.
+    pub fn observations(&self) -> MutexGuard<'_, Observations> {
+        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records that `machine` sent an append request, and checks that its term has only one leader.
+    pub fn record_append(&self, machine: MachineId, group: GroupId, body: &Bytes) {
+        let Some((term, node)) = append_sender(body) else { return };
+        let found = one_leader::append(&mut self.observations(), group, term, node);
+        match found {
+            Ok(true) => {
+                self.trace.line(format_args!("{node} leads {group} in term {term}"));
+                self.observations().elected.push(machine);
+            }
+            Ok(false) => {}
+            Err(what) => self.trace.violation("one leader a term", what),
+        }
+    }
+
+    /// Records and validates a backup that was requested at time `requested_at`.
+    pub fn record_backup(&self, requested_at: i64, bytes: &[u8]) {
+        if let Err(problem) = self.read_backup(requested_at, bytes) {
+            self.trace.violation("never forgotten", format!("a backup is invalid: {problem}"));
+        }
+    }
+
+    fn read_backup(&self, requested_at: i64, bytes: &[u8]) -> Result<(), String> {
+        let mut reader = Reader::open(bytes).map_err(|error| error.to_string())?;
+        let mut last_indexes = BTreeMap::new();
+        let (mut agreed, mut in_force) = (PolicyVersion(0), PolicyVersion(0));
+        while let Some(group) = reader.next_group().map_err(|error| error.to_string())? {
+            last_indexes.insert(group.id, group.index.0);
+            if group.id == GroupId::CONTROL {
+                let mut state = Vec::new();
+                reader.group_data().read_to_end(&mut state).map_err(|error| error.to_string())?;
+                agreed = ControlState::decode(&state, u32::MAX)?.policies.version;
+            } else {
+                let shard = reader.shard().map_err(|error| error.to_string())?;
+                in_force = in_force.max(shard.policies().version);
+                let sample = DigestSample { machine: None, digest: shard.digest().0 };
+                self.observations().digests.entry((group.id, group.index.0)).or_default().push(sample);
+            }
+        }
+        // A cluster restored from such a backup could never install its policies on that shard.
+        if agreed < in_force {
+            return Err(format!("the control group has policies {agreed}, but a shard has the newer {in_force}"));
+        }
+        self.trace.line(format_args!("a backup was taken, up to the indexes {last_indexes:?}"));
+        self.observations().backups.push((requested_at, last_indexes));
+        Ok(())
+    }
+
+    /// Polls `node` until its machine stops.
+    pub async fn watch(self, machine: MachineId, wipes: u64, node: Arc<Node>) {
+        let mut cursors: BTreeMap<GroupId, u64> = BTreeMap::new();
+        let mut covered: BTreeMap<GroupId, (u64, u64)> = BTreeMap::new();
+        let mut bounds: BTreeMap<GroupId, (PurgeCheck, GrowthCheck)> = BTreeMap::new();
+        let mut known: Option<Arc<ControlState>> = None;
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let Some(log) = node.log() else { continue };
+            let found = members::runs(&mut self.observations(), log.identity().node, machine, wipes);
+            self.report("nodes come and go", found);
+            // An unchanged control state has already been checked.
+            if let Some(state) = Cluster::state(&*node)
+                && known.as_ref().is_none_or(|known| !Arc::ptr_eq(known, &state))
+            {
+                known = Some(Arc::clone(&state));
+                let found = digests::agreed(&mut self.observations(), machine, state);
+                self.report("digests", found);
+            }
+            for replica in Cluster::status(&*node).replicas {
+                let group = GroupId(replica.shard);
+                let applied = replica.applied_index;
+                self.record_state(machine, group, &replica);
+                let log = log.group(group);
+                let marks = log.marks();
+                let (snapshot, purged) = (replica.snapshot_index, marks.purged.map_or(0, |p| p.index.0));
+                self.record_compaction(machine, &mut covered, group, (snapshot, purged));
+                let (purges, growth) = bounds.entry(group).or_default();
+                let found = purges.poll(snapshot, purged).and(growth.poll(&replica, marks.len()));
+                let locate = |what: String| format!("the log of {group} on machine {machine}: {what}");
+                self.report("bounded", found.map_err(locate));
+                let from = cursors.get(&group).copied().unwrap_or(0);
+                // Skip a log that ends before the applied index. A snapshot was installed over it, so it is about to be
+                // discarded and may conflict with the snapshot.
+                let is_superseded = log.marks().last.is_none_or(|last| last.index.0 < applied);
+                if applied < from || is_superseded {
+                    continue;
+                }
+                if let Ok(entries) = log.read(from..applied + 1, READ_BYTES).await {
+                    for entry in entries {
+                        cursors.insert(group, entry.id.index.0 + 1);
+                        self.record_entry(machine, group, entry);
+                    }
+                }
+            }
+        }
+    }
+
+    fn report(&self, checker: &str, found: CheckResult) {
+        if let Err(what) = found {
+            self.trace.violation(checker, what);
+        }
+    }
+
+    fn record_compaction(
+        &self,
+        machine: MachineId,
+        covered: &mut BTreeMap<GroupId, (u64, u64)>,
+        group: GroupId,
+        (snapshot, purged): (u64, u64),
+    ) {
+        let before = covered.insert(group, (snapshot, purged)).unwrap_or((snapshot, purged));
+        if snapshot > before.0 {
+            self.coverage.count(Fault::SnapshotTaken);
+            self.trace.line(format_args!("{group}: machine {machine} has a snapshot up to {snapshot}"));
+        }
+        if purged > before.1 {
+            self.coverage.count(Fault::LogPurged);
+            self.trace.line(format_args!("{group}: machine {machine} has purged its log up to {purged}"));
+        }
+    }
+
+    fn record_state(&self, machine: MachineId, group: GroupId, replica: &quorate_proto::v1::ReplicaStatus) {
+        let mut seen = self.observations();
+        seen.keys.insert((group, machine), replica.keys);
+        seen.policies.insert((group, machine), replica.policy_version);
+        seen.reported_leaders.insert((group, machine), (replica.term, replica.leader));
+        let before = seen.applied.insert((group, machine), replica.applied_index);
+        if group == GroupId::CONTROL || before == Some(replica.applied_index) || replica.applied_index == 0 {
+            return;
+        }
+        let digest = replica.digest[..].try_into().map_or(0, u128::from_be_bytes);
+        let index = replica.applied_index;
+        self.trace.line(format_args!("{group}: machine {machine} has applied up to {index}: {digest:032x}"));
+        seen.digests.entry((group, index)).or_default().push(DigestSample { machine: Some(machine), digest });
+    }
+
+    fn record_entry(&self, machine: MachineId, group: GroupId, entry: Entry) {
+        let (index, term, payload) = (entry.id.index.0, entry.id.term.0, entry.payload.clone());
+        let is_traced = entry.kind == EntryKind::Membership || (group == GroupId::CONTROL && !payload.is_empty());
+        let traced = is_traced.then(|| entry.clone());
+        let applied =
+            AppliedEntry { term, kind: entry.kind as u8, payload: entry.payload, observed_at: self.trace.now() };
+        let found = log_matching::applied(&mut self.observations(), machine, group, index, applied);
+        match found {
+            Ok(true) => {
+                self.trace.line(format_args!(
+                    "{group}: entry {index} of term {term} is applied: {}",
+                    PayloadSummary(&payload)
+                ));
+                match traced.map(|entry| decode(group, entry)) {
+                    Some(Ok(Dumped::Membership(members))) => {
+                        let voters = members.get_joint_config().clone();
+                        self.trace.line(format_args!("{group}: the voters are now {voters:?}"));
+                        self.observations().voters.insert(group, voters);
+                    }
+                    Some(Ok(agreed)) => self.trace.line(format_args!("{group}: control command: {agreed:.200?}")),
+                    _ => {}
+                }
+            }
+            Ok(false) => {}
+            Err(what) => self.trace.violation("log matching", what),
+        }
+    }
+}
+
+/// Decodes the sender's term and node ID from the body of an append request.
+fn append_sender(append: &Bytes) -> Option<(u64, NodeId)> {
+    // The vote follows the one-byte version.
+    let mut body = append.slice(1..);
+    let vote = Vote::read(&mut body).ok()?;
+    Some((vote.leader_id.term, vote.leader_id.voted_for))
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_backup::{Group, Head, Writer};
+    use quorate_core::{Command, Index, PolicySet, Shard, ShardId, Stamp, Term};
+    use quorate_node::log::EntryId;
+    use quorate_proto::v1::ReplicaStatus;
+
+    use super::*;
+
+    /// Returns the violations for a backup whose only shard has policy version `in_force` and whose control group has
+    /// version `agreed`.
+    fn backup_violations(in_force: u64, agreed: u64) -> Vec<String> {
+        let set = |version| PolicySet { version: PolicyVersion(version), policies: Vec::new() };
+        let mut shard = Shard::new(ShardId(1), quorate_core::HashRange::WHOLE);
+        let _installed = shard.apply_one(Term(1), Index(1), Stamp(1), &Command::Install(set(in_force)));
+        let mut state = ControlState::default();
+        state.policies = Arc::new(set(agreed));
+
+        let group = |id| Group { id, term: Term(1), index: Index(1) };
+        let mut writer = Writer::begin(Vec::new(), &Head::default()).unwrap();
+        writer.group(&group(GroupId(1))).unwrap();
+        shard.capture().write(&mut writer.group_data()).unwrap();
+        writer.group(&group(GroupId::CONTROL)).unwrap();
+        writer.data(&state.encode()).unwrap();
+        let observer = Observer::new(Trace::default(), Coverage::default());
+        observer.record_backup(0, &writer.end().unwrap());
+        observer.trace.violations()
+    }
+
+    /// Returns the hash of a trace in which a shard applies one entry and reaches the state `digest`.
+    fn trace_hash(payload: &'static str, digest: u8) -> Option<u64> {
+        let observer = Observer::new(Trace::new(false, true), Coverage::default());
+        let id = EntryId { term: Term(1), index: Index(1) };
+        observer.record_entry(0, GroupId(1), Entry { id, kind: EntryKind::Proposal, payload: payload.into() });
+        let digest = vec![digest; 16].into();
+        observer.record_state(0, GroupId(1), &ReplicaStatus { applied_index: 1, digest, ..ReplicaStatus::default() });
+        observer.trace.hash()
+    }
+
+    #[test]
+    fn trace_hash_depends_on_entries_and_digests() {
+        assert!(trace_hash("one", 1).is_some());
+        assert_eq!(trace_hash("one", 1), trace_hash("one", 1));
+        assert_ne!(trace_hash("one", 1), trace_hash("two", 1));
+        assert_ne!(trace_hash("one", 1), trace_hash("one", 2));
+    }
+
+    #[test]
+    fn backup_with_policies_older_than_a_shards_is_a_violation() {
+        assert_eq!(backup_violations(2, 2), [""; 0]);
+        assert!(backup_violations(2, 1)[0].contains("the control group has policies v1, but a shard has the newer v2"));
+    }
+}

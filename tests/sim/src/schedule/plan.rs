@@ -1,0 +1,198 @@
+//! The plan of a run: cluster parameters and a weight for each kind of fault, all drawn from the seed.
+
+use std::time::Duration;
+
+use quorate_node::caps::MEMORY_BYTES_PER_KEY;
+use quorate_node::settings::{self, RaftSettings, Settings};
+use rand::RngExt as _;
+use rand::rngs::SmallRng;
+
+use super::action::Action;
+use super::options::Options;
+use super::scenarios::{HOUR, draw_victims, long_outage, one_way, two_way};
+use super::theme::{FaultKind, Theme};
+use crate::common::layout::{MachineId, SHARDS};
+use crate::environment::clock::STOPPED_DRIFT;
+use crate::environment::net::NetworkProfile;
+use crate::workload::mix::Workload;
+
+/// The number of keys that a shard can hold in a run with too little memory.
+const SMALL_TABLE_KEYS: u64 = 20;
+/// The capacity of a shard's command queue in a run with short queues. It equals the number of checks that the final
+/// client sends at once.
+const SHORT_QUEUE: usize = 24;
+
+/// The configuration and fault mix of one run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Plan {
+    /// The initial number of nodes.
+    pub nodes: usize,
+    /// The requested number of replicas per shard, or 0 for the default.
+    pub replicas: u32,
+    /// The duration of the fault phase, in microseconds.
+    pub fault_duration: i64,
+    /// Whether the cluster is first filled with many keys, to make snapshots large.
+    pub large: bool,
+    /// Whether some leaders are attacked right after their election.
+    pub attack_new_leaders: bool,
+    /// The scenario that the run focuses on.
+    theme: Theme,
+    /// The mix of calls that the clients make.
+    pub workload: Workload,
+    /// The Raft timeouts.
+    pub raft: RaftSettings,
+    /// The log's sync mode. `Interval` is used only in runs without power loss or fsync failures, because only there
+    /// must it lose nothing.
+    pub sync: settings::Sync,
+    /// The capacity of each shard's command queue.
+    pub queue: usize,
+    /// The minimum and maximum interval between two strikes, in microseconds.
+    strike_interval: (i64, i64),
+    /// The weight of each kind of fault, in the order of `FaultKind::ALL`.
+    weights: [u32; FaultKind::ALL.len()],
+    /// Whether clients are replaced by new ones during the run.
+    replace_clients: bool,
+}
+
+impl Plan {
+    /// Draws a plan. Values that are set in `options` override the drawn ones.
+    pub fn draw(random: &mut SmallRng, options: &Options) -> Plan {
+        let mut weights = [0; FaultKind::ALL.len()];
+        weights.iter_mut().for_each(|weight| *weight = [0, 1, 1, 3, 6][random.random_range(0..5)]);
+        if weights.iter().all(|weight| *weight == 0) {
+            weights = [1; FaultKind::ALL.len()];
+        }
+        let theme = Theme::draw(random);
+        let theme = options.theme.unwrap_or(theme);
+        let weights = theme.weights().unwrap_or(weights);
+        let (defaults, max_nodes) = (Settings::in_dir("/"), 6 + (options.seed % 2) as usize);
+        let (mut nodes, mut raft) = ([1, 2, 3, 3, 3, 3, 3, 4, 5, max_nodes][random.random_range(0..10)], defaults.raft);
+        if theme == Theme::Usurpers {
+            // Longer election timeouts widen the window in which a stale leader can do harm.
+            let times = random.random_range(1..4);
+            (raft.election_min, raft.election_max) = (raft.election_min * times, raft.election_max * times);
+        }
+        if theme != Theme::Any {
+            nodes = nodes.clamp(3, if matches!(theme, Theme::Usurpers | Theme::Absence) { 3 } else { 5 });
+        }
+        let nodes = options.nodes.unwrap_or(nodes);
+        let (election_timeout, strike_interval) =
+            (raft.election_max.as_micros() as i64, random.random_range(600_000..3_000_000));
+        let strike_interval = match theme {
+            // Leave time for a new leader to be elected and accepted before the next strike.
+            Theme::Usurpers => (election_timeout * 2, election_timeout * 6),
+            Theme::Peace => (2_000_000, 8_000_000),
+            // Leave time for all nodes to resume and for the clock to be corrected.
+            Theme::Clocks => (6_000_000, 9_000_000),
+            Theme::Firewalls => (4_000_000, 14_000_000),
+            // The first strike lasts until the end, so no second one is needed.
+            Theme::Absence => (HOUR, 2 * HOUR),
+            _ => (50_000, strike_interval),
+        };
+        let replicas = if theme == Theme::Any { [0, 0, 0, 0, 1, 5][random.random_range(0..6)] } else { 0 };
+        let drawn = random.random_range(15_000_000..30_000_000) * theme.duration_factor();
+        let attack_new_leaders = random.random_range(0..4) == 0 && theme != Theme::Absence;
+        let strikes =
+            |kind: FaultKind| FaultKind::ALL.iter().zip(weights).any(|(of, weight)| *of == kind && weight > 0);
+        let may_lose_unsynced = attack_new_leaders || strikes(FaultKind::PowerLoss) || strikes(FaultKind::FailingDisk);
+        let at_intervals = random.random::<bool>() && !may_lose_unsynced;
+        // A log that is never compacted only becomes noticeably large with many keys and a long run.
+        let large_one_in = if theme == Theme::Peace { 2 } else { 10 };
+        // One machine is down while the keys are loaded, so every shard must tolerate the loss of a node.
+        let large = random.random_range(0..large_one_in) == 0 && nodes >= 3 && replicas != 1 && theme != Theme::Crowds;
+        Plan {
+            nodes,
+            replicas: if replicas as usize <= nodes { replicas } else { 0 },
+            theme,
+            workload: theme.workload(),
+            raft,
+            sync: if at_intervals { settings::Sync::Interval } else { settings::Sync::Always },
+            fault_duration: options.fault_duration.map_or(drawn, |lasts| lasts.as_micros() as i64),
+            large,
+            queue: if random.random_range(0..3) == 0 && !large { SHORT_QUEUE } else { defaults.checks.queue },
+            attack_new_leaders,
+            strike_interval,
+            weights,
+            replace_clients: random.random_range(0..2) == 0,
+        }
+    }
+
+    /// Returns the memory budget for a node's shard state, in bytes, or `None` for the default.
+    pub fn state_bytes(&self) -> Option<u64> {
+        (self.workload == Workload::ManyKeys).then_some(u64::from(SHARDS) * SMALL_TABLE_KEYS * MEMORY_BYTES_PER_KEY)
+    }
+
+    /// Draws the interval until the next strike, in microseconds.
+    pub fn next_interval(&self, random: &mut SmallRng) -> i64 {
+        random.random_range(self.strike_interval.0..self.strike_interval.1)
+    }
+
+    /// Draws the lifetimes of the successive clients that run under one client index.
+    pub fn lifetimes(&self, random: &mut SmallRng) -> Vec<Duration> {
+        let mut lifetimes = Vec::new();
+        if self.replace_clients {
+            lifetimes.extend((0..3).map(|_| Duration::from_millis(random.random_range(500..9_000))));
+        }
+        lifetimes.push(Duration::from_secs(600));
+        lifetimes
+    }
+
+    /// Draws the next fault to inject. `nodes` lists the machines that should run a node.
+    pub fn next_action(&self, random: &mut SmallRng, nodes: &[MachineId]) -> Action {
+        let mut draw = random.random_range(0..self.weights.iter().sum::<u32>());
+        let kind = self.weights.iter().position(|weight| {
+            let here = draw < *weight;
+            draw = draw.saturating_sub(*weight);
+            here
+        });
+        let here = nodes[random.random_range(0..nodes.len())];
+        let short = random.random_range(20_000..1_500_000);
+        let long = random.random_range(500_000..6_000_000);
+        let cut = if random.random_range(0..10) == 0 { long_outage(random) } else { short.max(long / 2) };
+        match FaultKind::ALL[kind.unwrap_or(0)] {
+            FaultKind::Kill => Action::Kill(draw_victims(random, nodes), short, false),
+            FaultKind::PowerLoss => Action::Kill(draw_victims(random, nodes), short, true),
+            FaultKind::Pause => Action::Pause(here, if random.random_range(0..3) == 0 { long } else { short }),
+            FaultKind::CutOneWay => Action::Cut(one_way(random, here, nodes), cut),
+            FaultKind::CutTwoWay => Action::Cut(two_way(random, here, nodes), cut),
+            FaultKind::Flap => Action::Flap(two_way(random, here, nodes)),
+            FaultKind::Firewall => Action::Firewall(here, long_outage(random)),
+            FaultKind::Clock if self.theme == Theme::Clocks => Action::RestartWithWrongClock(here),
+            FaultKind::Clock if self.theme == Theme::Absence => Action::WrongClockWithoutMinority(here),
+            FaultKind::Clock => {
+                let sign: i64 = if random.random_range(0..2) == 0 { 1 } else { -1 };
+                match random.random_range(0..3) {
+                    0 => Action::StepClock(here, sign * HOUR, long * 2),
+                    1 => Action::DriftClock(here, sign * random.random_range(10_000..100_000), long * 2),
+                    _ => Action::DriftClock(here, STOPPED_DRIFT, long * 2),
+                }
+            }
+            FaultKind::Network => {
+                let up_to = |most: u32, random: &mut SmallRng| random.random_range(0..most);
+                let profile = NetworkProfile {
+                    loss_ppm: up_to(60_000, random),
+                    duplicate_ppm: up_to(60_000, random),
+                    delay_ppm: up_to(200_000, random),
+                    max_extra_delay: random.random_range(1_000..700_000),
+                    ..NetworkProfile::HEALTHY
+                };
+                Action::SetNetwork(profile, long)
+            }
+            FaultKind::SlowDisk => Action::SlowDisk(here, Duration::from_millis(random.random_range(10..300)), long),
+            FaultKind::StaleLeader if random.random_range(0..5) == 0 => Action::TransferAndIsolate(here, long / 2),
+            FaultKind::StaleLeader => Action::StaleLeader(here),
+            FaultKind::LateResponses => Action::LateResponses(here),
+            FaultKind::Policy => Action::ChangePolicy,
+            FaultKind::Nodes => Action::ChangeNodes,
+            FaultKind::Placement => Action::ChangePlacement,
+            FaultKind::Backup => Action::Backup,
+            FaultKind::FullDisk => Action::LimitDiskSpace(here, random.random_range(0..200_000), long),
+            FaultKind::FailingDisk => match random.random_range(0..4) {
+                0 => Action::FailReads(here, "log/", long),
+                1 => Action::FailReads(here, "snapshots/", long),
+                _ => Action::FailSync(here, random.random_range(0..40)),
+            },
+            FaultKind::Corruption => Action::CorruptFile(here, short),
+        }
+    }
+}

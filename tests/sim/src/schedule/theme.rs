@@ -1,0 +1,139 @@
+//! The categories of fault, and the themes that weight them.
+
+use rand::RngExt as _;
+use rand::rngs::SmallRng;
+
+use crate::workload::mix::Workload;
+
+/// A category of fault. The plan gives each category a weight, and draws an [`Action`] within the category.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FaultKind {
+    Kill,
+    PowerLoss,
+    Pause,
+    CutOneWay,
+    CutTwoWay,
+    Flap,
+    Firewall,
+    Clock,
+    Network,
+    SlowDisk,
+    StaleLeader,
+    LateResponses,
+    Policy,
+    Nodes,
+    Placement,
+    Backup,
+    FullDisk,
+    FailingDisk,
+    Corruption,
+}
+
+impl FaultKind {
+    pub(super) const ALL: [FaultKind; 19] = [
+        FaultKind::Kill,
+        FaultKind::PowerLoss,
+        FaultKind::Pause,
+        FaultKind::CutOneWay,
+        FaultKind::CutTwoWay,
+        FaultKind::Flap,
+        FaultKind::Firewall,
+        FaultKind::Clock,
+        FaultKind::Network,
+        FaultKind::SlowDisk,
+        FaultKind::StaleLeader,
+        FaultKind::LateResponses,
+        FaultKind::Policy,
+        FaultKind::Nodes,
+        FaultKind::Placement,
+        FaultKind::Backup,
+        FaultKind::FullDisk,
+        FaultKind::FailingDisk,
+        FaultKind::Corruption,
+    ];
+}
+
+/// A scenario that a run focuses on. Repeating one kind of fault reaches rare interleavings that a random mix would
+/// seldom hit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Theme {
+    /// A random mix of all kinds of fault
+    Any,
+    /// A partitioned leader still believes that it leads while another is elected
+    Usurpers,
+    /// Frames arrive late, after the client has already retried them
+    LateFrames,
+    /// Nodes are added, removed, replaced and restarted
+    Nodes,
+    /// Policies change while leaders are partitioned
+    Policies,
+    /// Files on disk are corrupted
+    Rot,
+    /// A long run with few faults
+    Peace,
+    /// A node restarts while one clock is wrong and no majority of clocks agrees
+    Clocks,
+    /// The clients use more keys than the nodes have memory for
+    Crowds,
+    /// One clock is wrong, and another node is down until its clock samples have expired
+    Absence,
+    /// One node at a time rejects incoming calls, for long enough that it notices
+    Firewalls,
+}
+
+impl Theme {
+    pub(super) fn draw(random: &mut SmallRng) -> Theme {
+        match random.random_range(0..40) {
+            0..8 => Theme::Usurpers,
+            8..12 => Theme::LateFrames,
+            12..14 => Theme::Nodes,
+            14..16 => Theme::Policies,
+            16 => Theme::Rot,
+            17 => Theme::Peace,
+            18 => Theme::Clocks,
+            19..21 => Theme::Crowds,
+            21 => Theme::Absence,
+            22 => Theme::Firewalls,
+            _ => Theme::Any,
+        }
+    }
+
+    /// Returns the theme's fixed weight for each kind of fault, or `None` if the weights are random.
+    pub(super) fn weights(self) -> Option<[u32; FaultKind::ALL.len()]> {
+        let kinds: &[(FaultKind, u32)] = match self {
+            Theme::Any => return None,
+            Theme::Usurpers => &[(FaultKind::StaleLeader, 4), (FaultKind::CutTwoWay, 1)],
+            Theme::LateFrames => &[(FaultKind::Network, 5), (FaultKind::CutTwoWay, 1), (FaultKind::LateResponses, 3)],
+            Theme::Nodes => {
+                &[(FaultKind::Nodes, 8), (FaultKind::Placement, 2), (FaultKind::Kill, 1), (FaultKind::CutTwoWay, 1)]
+            }
+            Theme::Policies => {
+                &[(FaultKind::Policy, 4), (FaultKind::CutOneWay, 2), (FaultKind::CutTwoWay, 2), (FaultKind::Pause, 2)]
+            }
+            Theme::Rot => &[(FaultKind::Corruption, 4), (FaultKind::Kill, 1), (FaultKind::Nodes, 1)],
+            Theme::Peace => {
+                &[(FaultKind::Kill, 1), (FaultKind::Placement, 1), (FaultKind::Policy, 1), (FaultKind::Backup, 1)]
+            }
+            Theme::Clocks | Theme::Absence => &[(FaultKind::Clock, 1)],
+            Theme::Crowds => {
+                &[(FaultKind::Kill, 2), (FaultKind::CutTwoWay, 2), (FaultKind::Policy, 2), (FaultKind::Placement, 1)]
+            }
+            Theme::Firewalls => &[(FaultKind::Firewall, 4), (FaultKind::Kill, 1), (FaultKind::Placement, 1)],
+        };
+        Some(FaultKind::ALL.map(|kind| kinds.iter().find(|(of, _)| *of == kind).map_or(0, |(_, weight)| *weight)))
+    }
+
+    /// Returns the factor by which the theme lengthens the fault phase.
+    pub(super) fn duration_factor(self) -> i64 {
+        if matches!(self, Theme::Usurpers | Theme::Nodes | Theme::Peace | Theme::Firewalls) { 2 } else { 1 }
+    }
+
+    pub(super) fn workload(self) -> Workload {
+        match self {
+            Theme::Usurpers => Workload::Denials,
+            Theme::LateFrames => Workload::Sparse,
+            Theme::Crowds => Workload::ManyKeys,
+            _ => Workload::Mixed,
+        }
+    }
+}

@@ -1,0 +1,7 @@
+//! The workload: the policies, the calls that the simulated clients make, and the history that records them.
+
+pub mod application;
+mod calls;
+pub mod history;
+pub mod mix;
+pub mod policies;

@@ -1,0 +1,101 @@
+//! Bootstraps a world's cluster, with concurrent requests to several nodes and crashes during the process.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::future::{BoxFuture, FutureExt as _};
+use quorate_node::node::Node;
+use quorate_node::services::{Admin, Cluster};
+use quorate_node::settings;
+use quorate_proto::v1;
+use quorate_proto::v1::admin_server::Admin as _;
+use rand::RngExt as _;
+use rand::seq::SliceRandom as _;
+
+use super::{PHASE_TIMEOUT_US, World};
+use crate::common::layout::{MachineId, SHARDS, address};
+use crate::schedule::action::Action;
+use crate::workload::policies;
+
+/// Retries the cluster initialization on `node` until it succeeds, then sets `made`.
+async fn retry_init(node: Arc<Node>, made: Arc<AtomicBool>, request: v1::ClusterInitRequest) {
+    while Cluster::found(&*node, request.clone()).await.is_err() {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    made.store(true, Ordering::Relaxed);
+}
+
+/// Retries the policy request on `node` until it succeeds, then sets `applied`.
+async fn retry_apply(node: Arc<Node>, applied: Arc<AtomicBool>, request: v1::PolicyApplyRequest) {
+    let admin = Admin::new(node);
+    while admin.policy_apply(tonic::Request::new(request.clone())).await.is_err() {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    applied.store(true, Ordering::Relaxed);
+}
+
+impl World {
+    /// Sends the same initialization request to a random subset of the nodes at once, and kills up to three machines
+    /// meanwhile. Returns whether all nodes joined the same cluster in time.
+    pub(super) fn bootstrap(&mut self) -> bool {
+        let nodes = self.plan.nodes;
+        let mut targets: Vec<MachineId> = (0..nodes).collect();
+        targets.shuffle(&mut self.random);
+        targets.truncate(self.random.random_range(1..=nodes));
+        for _ in 0..self.random.random_range(0..4) {
+            let (at, victim) = (self.random.random_range(0..1_500_000), self.random.random_range(0..nodes));
+            let (down, power) = (self.random.random_range(50_000..1_500_000), self.random.random::<bool>());
+            let power = power && self.plan.sync == settings::Sync::Always;
+            self.schedule(at, Action::Kill(vec![victim], down, power));
+        }
+        let request = v1::ClusterInitRequest {
+            nodes: (0..nodes).map(address).collect(),
+            shards: SHARDS,
+            replicas: self.plan.replicas,
+            ..v1::ClusterInitRequest::default()
+        };
+        if !self.request_until_done(&targets, |node, made| retry_init(node, made, request.clone()).boxed()) {
+            return false;
+        }
+        let all_joined = |world: &World| {
+            let clusters = (0..nodes).map(|here| world.shared.nodes.get(here).map(|node| node.identify()));
+            let clusters: Option<Vec<_>> = clusters.collect();
+            clusters.is_some_and(|nodes| nodes.iter().all(|node| node.began && node.cluster_id == nodes[0].cluster_id))
+        };
+        self.run_until(PHASE_TIMEOUT_US, all_joined)
+    }
+
+    /// Applies the current policy set to every shard through the node on machine `via`. Returns whether that finished
+    /// in time.
+    pub(super) fn apply_policies(&mut self, via: MachineId) -> bool {
+        let request = policies::apply_request(self.policy_changes);
+        self.request_until_done(&[via], |node, applied| retry_apply(node, applied, request.clone()).boxed())
+    }
+
+    /// Spawns `request` on each of the machines `targets`, and again after each restart, until one of the tasks sets
+    /// its flag. Returns whether that happened in time.
+    fn request_until_done(
+        &mut self,
+        targets: &[MachineId],
+        request: impl Fn(Arc<Node>, Arc<AtomicBool>) -> BoxFuture<'static, ()>,
+    ) -> bool {
+        let done: Arc<AtomicBool> = Arc::default();
+        let mut requested_in_boot = vec![0; self.machines.len()];
+        let end = self.now + PHASE_TIMEOUT_US;
+        while !done.load(Ordering::Relaxed) {
+            if self.now >= end {
+                return false;
+            }
+            for &here in targets {
+                let boot = self.machines[here].boots();
+                if let Some(node) = self.shared.nodes.get(here).filter(|_| requested_in_boot[here] != boot) {
+                    requested_in_boot[here] = boot;
+                    self.machines[here].spawn(request(node, Arc::clone(&done)));
+                }
+            }
+            self.tick();
+        }
+        true
+    }
+}

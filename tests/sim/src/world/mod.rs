@@ -1,0 +1,294 @@
+//! A world is one simulated cluster with its clients. This module runs one world from start to end.
+//!
+//! ```text
+//!  boot ─► bootstrap ─► apply policies ─► workload and faults ─► heal ─► converge ─► final checks
+//!          bootstrap                      clients, nemesis,      recovery
+//!                                         operator, supervisor
+//! ```
+//!
+//! Time advances in ticks. Each tick delivers the messages that are due, then runs every machine for one tick, one at a
+//! time in random order. A message is never delivered before the next tick, so no machine can observe another machine's
+//! future.
+
+mod bootstrap;
+mod clients;
+mod nemesis;
+mod operator;
+mod recovery;
+mod result;
+mod supervisor;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use quorate_node::control::COMMANDS_VERSION;
+use rand::rngs::SmallRng;
+use rand::seq::SliceRandom as _;
+use rand::{RngExt as _, SeedableRng as _};
+use rustix::time::{ClockId, clock_gettime};
+use tokio::runtime::Runtime;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+pub use self::clients::CLIENT_COUNT;
+use self::operator::OperatorTask;
+pub use self::result::RunResult;
+use crate::check::observer::Observer;
+use crate::check::{KeySpace, final_checks};
+use crate::cluster::machine::{NodeMachine, Role, Shared};
+use crate::common::coverage::Coverage;
+use crate::common::layout::{CLIENT_MACHINE, MachineId, NODE_MACHINES};
+use crate::common::runtime::runtime;
+use crate::common::trace::Trace;
+use crate::environment::net::Net;
+use crate::environment::nodes::Nodes;
+use crate::schedule::action::Action;
+use crate::schedule::options::Options;
+use crate::schedule::plan::Plan;
+use crate::workload::history::History;
+
+/// The step by which simulated time advances.
+const TICK: Duration = Duration::from_millis(8);
+/// The time that a cluster gets to bootstrap, or to converge after all faults are healed, in microseconds.
+const PHASE_TIMEOUT_US: i64 = 60_000_000;
+/// The interval at which `run_until` evaluates its condition, in microseconds. It spans several ticks because
+/// evaluating a condition can cost more than a tick.
+const CONDITION_INTERVAL_US: i64 = 40_000;
+
+/// One simulated cluster with its clients, network and fault schedule.
+pub struct World {
+    options: Options,
+    now: i64,
+    /// The generator for the order in which machines run within a tick.
+    order: SmallRng,
+    /// The generator for the current strike and its consequences. Each strike reseeds it.
+    random: SmallRng,
+    machines: Vec<NodeMachine>,
+    clients: Runtime,
+    clients_started: Instant,
+    shared: Shared,
+    history: History,
+    stop: Arc<AtomicBool>,
+    /// The tasks of the clients, which make calls until `stop` is set.
+    client_tasks: Vec<JoinHandle<()>>,
+    plan: Plan,
+    /// The scheduled actions, by due time and sequence number.
+    actions: BTreeMap<(i64, u64), Action>,
+    /// The number of actions scheduled so far, which orders actions that are due at the same time.
+    sequence: u64,
+    /// The machines that crash during this tick: how far into the tick, and whether they also lose power.
+    pending_crashes: BTreeMap<MachineId, (Duration, bool)>,
+    /// The index of the current policy set (see `policies::policies`). It starts at a random value.
+    policy_changes: usize,
+    /// The numbers of the strikes injected so far.
+    injected: Vec<u32>,
+    /// The number of leaders elected while the plan allowed attacks on new leaders.
+    elections: u32,
+    /// The operator's current task, and the time of its last request for that task.
+    task: Option<OperatorTask>,
+    last_request_at: i64,
+    /// The newest release (control command version), which the operator installs on added and restarted machines.
+    release: u32,
+}
+
+/// Runs one world. The world is leaked, because dropping it is slow and its process exits after this one run.
+pub fn run(options: &Options) -> RunResult {
+    quorate_node::raft::runtime::seed_thread(Some(options.seed ^ 0x7a5e_ed00));
+    #[cfg(feature = "planted")]
+    quorate_core::planted::plant(options.planted);
+    let mut world = World::new(options);
+    let finished = catch_unwind(AssertUnwindSafe(|| world.run_phases()));
+    let mut result = world.result(options.seed);
+    // Report a panic as a failure, so that it gets a trace and can be shrunk like any other.
+    if let Err(panic) = finished {
+        let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref().copied());
+        result.violations.push(format!("panic: {}", text.unwrap_or_default()));
+    }
+    std::mem::forget(world);
+    result
+}
+
+impl World {
+    fn new(options: &Options) -> World {
+        let mut random = SmallRng::seed_from_u64(options.seed);
+        let (trace, coverage) = (Trace::new(options.keep_trace, options.hashed), Coverage::default());
+        trace.capture_logs();
+        let shared = Shared {
+            net: Net::new(random.random(), NODE_MACHINES + 1, coverage.clone()),
+            nodes: Nodes::default(),
+            observer: Observer::new(trace.clone(), coverage.clone()),
+            trace: trace.clone(),
+            coverage,
+        };
+        let machines = (0..NODE_MACHINES).map(|here| NodeMachine::new(here, random.random(), shared.clone())).collect();
+        let clients = runtime(random.random());
+        let clients_started = {
+            let _inside = clients.enter();
+            Instant::now()
+        };
+        let plan = Plan::draw(&mut random, options);
+        let policy_changes = random.random_range(0..100);
+        trace.line(format_args!("seed {}: {plan:?}", options.seed));
+        World {
+            options: options.clone(),
+            now: 0,
+            order: SmallRng::seed_from_u64(random.random()),
+            random,
+            machines,
+            clients,
+            clients_started,
+            history: History::new(trace),
+            shared,
+            stop: Arc::default(),
+            client_tasks: Vec::new(),
+            plan,
+            actions: BTreeMap::new(),
+            sequence: 0,
+            pending_crashes: BTreeMap::new(),
+            policy_changes,
+            injected: Vec::new(),
+            elections: 0,
+            task: None,
+            last_request_at: 0,
+            release: COMMANDS_VERSION,
+        }
+    }
+
+    fn run_phases(&mut self) {
+        self.shared.net.start(CLIENT_MACHINE, None);
+        for here in 0..self.plan.nodes {
+            self.machines[here].role = Role::Node;
+            self.start(here);
+        }
+        if !self.bootstrap() {
+            return self.violation("it comes back", "cluster bootstrap timed out");
+        }
+        if !self.apply_policies(0) {
+            return self.violation("it comes back", "applying the initial policies timed out");
+        }
+        self.start_clients(self.options.clients.unwrap_or(CLIENT_COUNT));
+        self.shared.trace.line(format_args!("fault injection starts"));
+        let end = self.now + self.plan.fault_duration;
+        let (mut next, mut number) = (self.now + 500_000, 0);
+        let mut intervals = SmallRng::seed_from_u64(self.options.seed);
+        while self.now < end && !self.shared.trace.has_violation() {
+            if self.now >= next {
+                number += 1;
+                self.strike(number);
+                next = self.now + self.plan.next_interval(&mut intervals);
+            }
+            self.tick();
+            self.attack_new_leaders();
+        }
+        self.heal();
+        if self.shared.trace.has_violation() {
+            return;
+        }
+        self.check_majority_suffices();
+        self.converge();
+        self.check_snapshots();
+        let seen = self.shared.observer.observations();
+        final_checks::run(
+            &self.shared.trace,
+            &self.shared.coverage,
+            &self.history.ops(),
+            &seen,
+            self.key_space(),
+            self.plan.queue,
+        );
+    }
+
+    /// Starts the node on machine `here`.
+    fn start(&mut self, here: MachineId) {
+        self.machines[here].start(&self.plan);
+    }
+
+    fn result(&self, seed: u64) -> RunResult {
+        let trace = &self.shared.trace;
+        RunResult {
+            seed,
+            decisions: self.history.decided(),
+            simulated: Duration::from_micros(self.now as u64),
+            cpu: Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default(),
+            violations: trace.violations(),
+            hash: trace.hash(),
+            coverage: self.shared.coverage.clone(),
+            injected: self.injected.clone(),
+            trace: trace.lines(),
+        }
+    }
+
+    fn violation(&self, checker: &str, what: &str) {
+        self.shared.trace.violation(checker, what);
+    }
+
+    /// Returns the cluster's hash secrets, shard ranges and policies, or `None` if no running node has the control
+    /// state.
+    fn key_space(&self) -> Option<KeySpace> {
+        let state = self.control_state()?;
+        Some(KeySpace {
+            ring: state.ring_secret(),
+            table: state.table_secret(),
+            shards: state.shards.iter().map(|shard| (shard.id, shard.arc)).collect(),
+            policies: Arc::clone(&state.policies),
+        })
+    }
+
+    /// Advances the world by one tick.
+    fn tick(&mut self) {
+        while let Some(entry) = self.actions.first_entry().filter(|entry| entry.key().0 <= self.now) {
+            let action = entry.remove();
+            self.apply_action(action);
+        }
+        for (machine, delivery) in self.shared.net.advance(self.now) {
+            if machine == CLIENT_MACHINE {
+                let _inside = self.clients.enter();
+                delivery();
+            } else {
+                self.machines[machine].deliver(delivery);
+            }
+        }
+        self.poll_operator();
+        let mut order: Vec<MachineId> = (0..=NODE_MACHINES).collect();
+        order.shuffle(&mut self.order);
+        for here in order {
+            if here == CLIENT_MACHINE {
+                self.clients.block_on(async { tokio::time::sleep(TICK).await });
+                continue;
+            }
+            match self.pending_crashes.remove(&here) {
+                Some((offset, power_loss)) => {
+                    self.machines[here].run_for(offset);
+                    self.machines[here].stop(power_loss);
+                }
+                None => self.machines[here].run_for(TICK),
+            }
+            self.supervise(here);
+        }
+        self.now += TICK.as_micros() as i64;
+        self.shared.trace.set_now(self.now);
+    }
+
+    /// Schedules `action` to run `after` microseconds from now.
+    fn schedule(&mut self, after: i64, action: Action) {
+        self.sequence += 1;
+        self.actions.insert((self.now + after, self.sequence), action);
+    }
+
+    /// Ticks until `condition` holds, for at most `timeout` microseconds. Returns whether it holds.
+    fn run_until(&mut self, timeout: i64, condition: impl Fn(&World) -> bool) -> bool {
+        let end = self.now + timeout;
+        while self.now < end {
+            if self.now % CONDITION_INTERVAL_US == 0 && condition(self) {
+                return true;
+            }
+            self.tick();
+        }
+        condition(self)
+    }
+}

@@ -1,0 +1,364 @@
+//! The simulated operator, who adds, removes, replaces and restarts nodes, moves replicas and leaderships, and takes
+//! backups.
+//!
+//! The operator works on one [`OperatorTask`] at a time. It polls the cluster state, sends the request that is still
+//! missing to any running node, and is done when the cluster state shows the result. It gives the cluster no other
+//! help: the cluster must complete an accepted change by itself, whichever nodes crash.
+
+use std::sync::Arc;
+
+use futures::StreamExt as _;
+use quorate_core::{GroupId, NodeId};
+use quorate_node::control::{ControlState, MembershipState, NodeInfo};
+use quorate_node::node::Node;
+use quorate_node::services::{Admin, Cluster as _};
+use quorate_proto::v1;
+use quorate_proto::v1::admin_server::Admin as _;
+use rand::RngExt as _;
+use rand::seq::IndexedRandom as _;
+use tonic::Status;
+
+use super::{TICK, World};
+use crate::cluster::machine::Role;
+use crate::common::coverage::Fault;
+use crate::common::layout::{MachineId, address, machine_of};
+use crate::schedule::action::Action;
+use crate::schedule::scenarios;
+
+/// The interval at which the operator checks its task, in microseconds.
+const POLL_INTERVAL_US: i64 = 200_000;
+/// The minimum interval between two requests for a task, in microseconds.
+const RETRY_INTERVAL_US: i64 = 1_000_000;
+/// The time after which an earlier request has either taken effect or never will, in microseconds.
+const REQUEST_EXPIRY_US: i64 = 10_000_000;
+
+/// A membership change or rolling restart that the operator is carrying out.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum OperatorTask {
+    /// Adds the node on this machine to the cluster.
+    Add(MachineId),
+    /// Removes this node, which runs on this machine.
+    Remove(MachineId, NodeId),
+    /// Cancels this node's removal, because another node that could have taken its replicas was lost.
+    CancelRemoval(MachineId, NodeId),
+    /// Replaces this node, whose disk was lost, with a new node on this machine.
+    Replace(NodeId, MachineId),
+    /// Restarts the nodes on these machines one at a time, from last to first. The number is the last machine's boot
+    /// count before its restart.
+    Restart(Vec<MachineId>, u64),
+}
+
+/// An admin request that the operator sends to a node.
+enum Request {
+    Remove(v1::NodeRemoveRequest),
+    Drain(v1::NodeDrainRequest),
+    Move(v1::ShardMoveRequest),
+    Transfer(v1::LeaderTransferRequest),
+}
+
+async fn call_admin(node: Arc<Node>, request: Request) -> Result<(), Status> {
+    let admin = Admin::new(node);
+    match request {
+        Request::Remove(request) => admin.node_remove(tonic::Request::new(request)).await.map(drop),
+        Request::Drain(request) => admin.node_drain(tonic::Request::new(request)).await.map(drop),
+        Request::Move(request) => admin.shard_move(tonic::Request::new(request)).await.map(drop),
+        Request::Transfer(request) => admin.leader_transfer(tonic::Request::new(request)).await.map(drop),
+    }
+}
+
+fn is_full_member(state: &ControlState, node: NodeId) -> bool {
+    state.nodes.get(&node).is_some_and(|node| node.standing == MembershipState::Member)
+}
+
+/// Streams a backup of the whole cluster from `node`. Returns `None` if the backup fails.
+async fn download_backup(node: Arc<Node>) -> Option<Vec<u8>> {
+    let pieces = Admin::new(node).snapshot_save(tonic::Request::new(v1::SnapshotSaveRequest {})).await;
+    let mut pieces = pieces.ok()?.into_inner();
+    let mut bytes = Vec::new();
+    while let Some(piece) = pieces.next().await {
+        bytes.extend_from_slice(&piece.ok()?.piece);
+    }
+    Some(bytes)
+}
+
+impl World {
+    /// Returns the control state with the highest epoch among the running nodes.
+    pub(super) fn control_state(&self) -> Option<Arc<ControlState>> {
+        let states = self.node_machines().into_iter().filter_map(|here| self.shared.nodes.get(here)?.state());
+        states.max_by_key(|state| state.epoch)
+    }
+
+    /// Returns the members whose machines should still run a node.
+    pub(super) fn members(&self, state: &ControlState) -> Vec<(MachineId, NodeId)> {
+        let members = state.members().filter_map(|node| Some((machine_of(&node.address)?, node.id)));
+        members.filter(|(here, _)| self.machines[*here].role == Role::Node).collect()
+    }
+
+    /// Sends `request` to a random running node. If it succeeds, counts the fault `counts`.
+    fn send_request(&mut self, request: Request, counts: Option<Fault>) {
+        let up: Vec<MachineId> =
+            self.node_machines().into_iter().filter(|here| self.shared.nodes.get(*here).is_some()).collect();
+        let Some(&here) = up.choose(&mut self.random) else { return };
+        let Some(node) = self.shared.nodes.get(here) else { return };
+        let (coverage, trace) = (self.shared.coverage.clone(), self.shared.trace.clone());
+        self.machines[here].spawn(async move {
+            match call_admin(node, request).await {
+                Ok(()) => counts.into_iter().for_each(|fault| coverage.count(fault)),
+                Err(status) => trace.line(format_args!("operator request rejected: {}", status.message())),
+            }
+        });
+    }
+
+    /// Starts a random operator task. If one is already in progress, changes a shard's placement instead.
+    pub(super) fn change_nodes(&mut self) {
+        let Some(state) = self.control_state().filter(|_| self.task.is_none()) else { return self.change_placement() };
+        let members = self.members(&state);
+        let spares: Vec<MachineId> =
+            (0..self.machines.len()).filter(|here| self.machines[*here].role == Role::Spare).collect();
+        // Pick the newest member half of the time: once it is removed, the highest node ID is free but must not be
+        // reused.
+        let last = members.iter().max_by_key(|(_, node)| *node).filter(|_| self.random.random());
+        let member = last.or_else(|| members.choose(&mut self.random)).copied();
+        // Keep at least three nodes, and enough to hold all replicas. With fewer, no node could take over the removed
+        // node's replicas, or no node could be spared.
+        let can_shrink = members.len() > (state.replicas as usize).max(3);
+        let task = match (self.random.random_range(0..10), member, spares.choose(&mut self.random).copied()) {
+            (0..3, _, Some(spare)) => {
+                self.join(spare, &state);
+                OperatorTask::Add(spare)
+            }
+            (3..7, Some((here, node)), _) if can_shrink => OperatorTask::Remove(here, node),
+            (2..8, Some((here, node)), spare) if self.can_lose_one(&state) => {
+                // The replacement runs on a spare machine, or on the same machine with a new disk.
+                let replacement = spare.filter(|_| self.random.random()).unwrap_or(here);
+                self.destroy_and_replace((here, node), replacement, &state)
+            }
+            _ => {
+                let all: Vec<MachineId> = members.into_iter().map(|(here, _)| here).collect();
+                let Some(first) = all.last() else { return };
+                let boots = self.machines[*first].boots();
+                // Half of the rolling restarts are upgrades.
+                self.release += u32::from(self.random.random_range(0..2) == 0);
+                OperatorTask::Restart(all, boots)
+            }
+        };
+        self.start_task(task);
+    }
+
+    fn start_task(&mut self, task: OperatorTask) {
+        self.shared.trace.line(format_args!("operator task starts: {task:?}"));
+        self.task = Some(task);
+    }
+
+    /// Starts a node on machine `here`, whose disk is empty, and configures it to join the current members.
+    fn join(&mut self, here: MachineId, state: &ControlState) {
+        let members: Vec<&str> =
+            state.members().map(|node| node.address.as_str()).filter(|other| *other != address(here)).collect();
+        self.machines[here].join = members.join(",");
+        self.machines[here].release = self.release;
+        self.machines[here].role = Role::Node;
+        self.start(here);
+    }
+
+    /// Returns whether the cluster can permanently lose any one machine's data. That requires that every group,
+    /// including both voter sets of a joint configuration, keeps a majority, and that no other data is lost or node is
+    /// leaving.
+    pub(super) fn can_lose_one(&self, state: &ControlState) -> bool {
+        let is_intact = state.nodes.values().all(|node| node.standing == MembershipState::Member)
+            && self.has_all_disks()
+            && !matches!(self.task, Some(OperatorTask::Remove(..)));
+        let seen = self.shared.observer.observations();
+        let mut groups = state.shards.iter().map(|shard| GroupId::from(shard.id)).chain([GroupId::CONTROL]);
+        is_intact
+            && state.replicas >= 3
+            && groups.all(|group| {
+                let sets = seen.voters.get(&group).map(Vec::as_slice).unwrap_or_default();
+                !sets.is_empty() && sets.iter().all(|voters| voters.len() >= 3)
+            })
+    }
+
+    /// Returns whether every disk that the cluster depends on is intact.
+    pub(super) fn has_all_disks(&self) -> bool {
+        self.machines.iter().all(|machine| machine.role != Role::Lost && machine.damage.is_none())
+            && !matches!(self.task, Some(OperatorTask::Replace(..) | OperatorTask::CancelRemoval(..)))
+    }
+
+    /// Destroys the disk of machine `here`, if the cluster can tolerate that and the operator is idle.
+    pub(super) fn lose_disk_if_tolerable(&mut self, here: MachineId) {
+        let Some(state) = self.control_state().filter(|state| self.task.is_none() && self.can_lose_one(state)) else {
+            return;
+        };
+        if let Some(member) = self.members(&state).into_iter().find(|(machine, _)| *machine == here) {
+            let task = self.destroy_and_replace(member, here, &state);
+            self.start_task(task);
+        }
+    }
+
+    /// Destroys a member's disk and starts its replacement on machine `replacement`.
+    fn destroy_and_replace(
+        &mut self,
+        (here, node): (MachineId, NodeId),
+        replacement: MachineId,
+        state: &ControlState,
+    ) -> OperatorTask {
+        self.shared.coverage.count(Fault::DiskLost);
+        self.machines[here].stop(true);
+        self.machines[here].wipe();
+        self.machines[here].role = Role::Spare;
+        self.join(replacement, state);
+        OperatorTask::Replace(node, replacement)
+    }
+
+    /// Replaces a node that exited because its disk is corrupt, adjusting the current task first.
+    fn replace_lost_node(&mut self) {
+        let lost = (0..self.machines.len()).find(|here| self.machines[*here].role == Role::Lost);
+        let Some((here, state)) = lost.zip(self.control_state()) else { return };
+        self.task = match self.task.take() {
+            Some(OperatorTask::Restart(..)) => None,
+            // The node that was being added is the lost one, so that task can never finish.
+            Some(OperatorTask::Add(added)) if added == here => None,
+            Some(OperatorTask::Remove(here, node)) => Some(OperatorTask::CancelRemoval(here, node)),
+            task => task,
+        };
+        // A node that was still joining gets the same ID again, so it is added instead of replaced.
+        let had_joined = |node: &&NodeInfo| node.address == address(here) && node.standing != MembershipState::Joining;
+        let node = state.nodes.values().filter(had_joined).map(|node| node.id).max();
+        if self.task.is_none() {
+            self.machines[here].wipe();
+            self.join(here, &state);
+            self.task = Some(node.map_or(OperatorTask::Add(here), |node| OperatorTask::Replace(node, here)));
+            self.shared.trace.line(format_args!("operator task after a lost disk: {:?}", self.task));
+        }
+    }
+
+    /// Checks the progress of the operator's task, and finishes it or sends its next request.
+    pub(super) fn poll_operator(&mut self) {
+        if self.now % POLL_INTERVAL_US >= TICK.as_micros() as i64 {
+            return;
+        }
+        self.replace_lost_node();
+        let Some(state) = self.control_state() else { return };
+        let Some(task) = self.task.take() else { return };
+        let is_member = |here: MachineId| {
+            state.members().any(|node| node.address == address(here)) && self.shared.nodes.get(here).is_some()
+        };
+        let done = match &task {
+            OperatorTask::Add(here) => is_member(*here).then_some(Fault::NodeAdded),
+            OperatorTask::Remove(_, node) | OperatorTask::CancelRemoval(_, node) if !state.nodes.contains_key(node) => {
+                Some(Fault::NodeRemoved)
+            }
+            OperatorTask::CancelRemoval(_, node)
+                if is_full_member(&state, *node) && self.now >= self.last_request_at + REQUEST_EXPIRY_US =>
+            {
+                self.shared.trace.line(format_args!("the removal of {node} is canceled"));
+                return;
+            }
+            OperatorTask::Remove(..) | OperatorTask::CancelRemoval(..) => None,
+            OperatorTask::Replace(lost, replacement) => {
+                (!state.nodes.contains_key(lost) && is_member(*replacement)).then_some(Fault::NodeReplaced)
+            }
+            OperatorTask::Restart(left, _) => left.is_empty().then_some(Fault::AllRestarted),
+        };
+        if let Some(fault) = done {
+            if fault == Fault::AllRestarted && self.release > state.cluster_version {
+                self.shared.coverage.count(Fault::Upgraded);
+            }
+            self.shared.trace.line(format_args!("operator task done: {task:?}"));
+            self.shared.coverage.count(fault);
+            if let OperatorTask::Remove(here, _) | OperatorTask::CancelRemoval(here, _) = task {
+                self.machines[here].stop(false);
+                self.machines[here].wipe();
+                self.machines[here].role = Role::Spare;
+            }
+            return;
+        }
+        self.task = Some(self.advance_task(task, &state));
+    }
+
+    /// Sends the next request that `task` needs, if one is due, and returns the updated task.
+    fn advance_task(&mut self, task: OperatorTask, state: &ControlState) -> OperatorTask {
+        let is_due = self.now >= self.last_request_at + RETRY_INTERVAL_US;
+        let request = match &task {
+            OperatorTask::Remove(_, node) if is_full_member(state, *node) => {
+                Request::Remove(v1::NodeRemoveRequest { node: node.0, ..Default::default() })
+            }
+            OperatorTask::CancelRemoval(_, node) if !is_full_member(state, *node) => {
+                Request::Remove(v1::NodeRemoveRequest { node: node.0, undo: true, ..Default::default() })
+            }
+            OperatorTask::Replace(node, replacement) if is_full_member(state, *node) => {
+                let replacement =
+                    state.members().find(|member| member.address == address(*replacement) && member.id != *node);
+                let replacement_id = replacement.map_or(0, |member| member.id.0);
+                Request::Remove(v1::NodeRemoveRequest { node: node.0, heir: replacement_id, ..Default::default() })
+            }
+            OperatorTask::Restart(left, boots) => {
+                let Some(&here) = left.last() else { return task };
+                if self.machines[here].boots() > *boots || self.machines[here].role != Role::Node {
+                    let mut left = left.clone();
+                    left.pop();
+                    let boots = left.last().map_or(0, |next| self.machines[*next].boots());
+                    return OperatorTask::Restart(left, boots);
+                }
+                let node = state.members().find(|node| node.address == address(here)).map_or(0, |node| node.id.0);
+                // Force the drain if a group would lose its majority without this node.
+                let is_too_small = state.nodes.len() < 3 || state.replicas < 3;
+                Request::Drain(v1::NodeDrainRequest { node, force: is_too_small })
+            }
+            _ => return task,
+        };
+        if is_due {
+            if let (Request::Drain(_), OperatorTask::Restart(left, _)) = (&request, &task) {
+                left.last().into_iter().for_each(|here| self.machines[*here].release = self.release);
+            }
+            self.last_request_at = self.now;
+            self.send_request(request, None);
+        }
+        task
+    }
+
+    /// Takes a backup through a random running node and passes it to the observer.
+    pub(super) fn take_backup(&mut self) {
+        let up: Vec<MachineId> =
+            self.node_machines().into_iter().filter(|here| self.shared.nodes.get(*here).is_some()).collect();
+        let Some(&here) = up.choose(&mut self.random) else { return };
+        let Some(node) = self.shared.nodes.get(here) else { return };
+        let (coverage, observer, requested_at) = (self.shared.coverage.clone(), self.shared.observer.clone(), self.now);
+        self.machines[here].spawn(async move {
+            if let Some(bytes) = download_backup(node).await {
+                observer.record_backup(requested_at, &bytes);
+                coverage.count(Fault::BackupTaken);
+            }
+        });
+    }
+
+    /// Moves a random replica or transfers a random leadership, and sometimes injects a fault during the move.
+    pub(super) fn change_placement(&mut self) {
+        let Some(state) = self.control_state() else { return };
+        let members: Vec<NodeId> = state.members().map(|node| node.id).collect();
+        let (Some(shard), Some(&to)) = (state.shards.choose(&mut self.random), members.choose(&mut self.random)) else {
+            return;
+        };
+        let from = shard.replicas.choose(&mut self.random).map_or(0, |node| node.0);
+        if shard.replicas.contains(&to) {
+            let shard = if self.random.random_range(0..4) == 0 { 0 } else { shard.id.0 };
+            self.send_request(
+                Request::Transfer(v1::LeaderTransferRequest { shard, to: to.0 }),
+                Some(Fault::LeaderMoved),
+            );
+        } else {
+            let request = v1::ShardMoveRequest { shard: shard.id.0, from, to: to.0 };
+            self.send_request(Request::Move(request), Some(Fault::ReplicaMoved));
+            if let Some(there) = machine_of(&state.nodes[&to].address).filter(|_| self.random.random()) {
+                // Destroy the target's disk while the replica is moving there.
+                let soon = self.random.random_range(0..300_000);
+                self.schedule(soon, Action::LoseDisk(there));
+            } else if let Some(remaining) = shard.replicas.iter().find(|node| node.0 != from)
+                && let Some(there) = machine_of(&state.nodes[remaining].address).filter(|_| self.random.random())
+            {
+                // Firewall a remaining replica for so long that it learns of the move only from a snapshot.
+                let duration = scenarios::long_outage(&mut self.random);
+                self.apply_action(Action::Firewall(there, duration));
+            }
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! The last phase of a run: heals all faults, and checks that the cluster serves clients and converges.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use quorate_node::node::Node;
+use quorate_node::services::Cluster as _;
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom as _;
+use rand::{RngExt as _, SeedableRng as _};
+use tokio::task::JoinHandle;
+
+use super::{PHASE_TIMEOUT_US, World};
+use crate::check::it_comes_back;
+use crate::cluster::machine::Role;
+use crate::common::coverage::Fault;
+use crate::common::layout::{MachineId, NODE_MACHINES};
+use crate::environment::net::NetworkProfile;
+use crate::schedule::action::Action;
+use crate::workload::history::{Op, Outcome};
+
+impl World {
+    /// Ends all faults, cancels the scheduled ones, and restarts the nodes that are down.
+    pub(super) fn heal(&mut self) {
+        self.shared.trace.line(format_args!("all faults are healed"));
+        self.actions.clear();
+        self.pending_crashes.clear();
+        self.shared.net.heal_all();
+        self.shared.net.set_profile(NetworkProfile::HEALTHY);
+        for here in 0..NODE_MACHINES {
+            let machine = &mut self.machines[here];
+            machine.clock.set(0, self.now);
+            machine.heal_disk();
+            machine.resume();
+            if !machine.is_up() && machine.role == Role::Node {
+                self.start(here);
+            }
+        }
+    }
+
+    /// Checks that a majority is enough. In half of the runs that can spare a node, keeps one node down until the
+    /// others have changed the policies and served a new client.
+    pub(super) fn check_majority_suffices(&mut self) {
+        self.random = SmallRng::seed_from_u64(self.options.seed);
+        let Some(state) = self.control_state().filter(|state| self.random.random() && self.can_lose_one(state)) else {
+            return;
+        };
+        let members: Vec<MachineId> = self.members(&state).into_iter().map(|(here, _)| here).collect();
+        let Some([victim, via]) = members.sample_array(&mut self.random) else { return };
+        self.shared.coverage.count(Fault::NodeKeptDown);
+        self.shared.trace.line(format_args!("machine {victim} is kept down"));
+        self.machines[victim].stop(false);
+        self.policy_changes += 1;
+        if !self.apply_policies(via) {
+            self.violation("it comes back", &format!("a policy change timed out while machine {victim} was down"));
+        } else if !self.serve_new_client_under_load() {
+            self.violation("it comes back", &format!("a new client was not served while machine {victim} was down"));
+        }
+        self.apply_action(Action::Start(victim));
+    }
+
+    /// Checks that every client is served and all replicas converge.
+    pub(super) fn converge(&mut self) {
+        // The clients that ran during the faults continue for one second, then make their final calls.
+        let end = self.now + 1_000_000;
+        while self.now < end {
+            self.tick();
+        }
+        self.stop.store(true, Ordering::Relaxed);
+        let answered = |op: &Op| op.outcome != Outcome::Pending;
+        let done = |world: &World| {
+            world.client_tasks.iter().all(JoinHandle::is_finished) && world.history.ops().iter().all(answered)
+        };
+        if !self.run_until(PHASE_TIMEOUT_US, done) {
+            self.violation("it comes back", "a call is still pending long after its deadline");
+        }
+        if !self.serve_new_client() {
+            return self.violation("it comes back", "a new client was not served after all faults were healed");
+        }
+        // Wait 500 ms after the last response, so that the observers have seen every applied entry.
+        let is_quiet = |world: &World| {
+            let since = world.now - 500_000;
+            world.history.ops().iter().all(|op| op.ended_at.is_none_or(|at| at < since))
+        };
+        if !self.run_until(PHASE_TIMEOUT_US, |world| world.unconverged().is_none() && is_quiet(world)) {
+            let unconverged = self.unconverged().unwrap_or_default();
+            self.violation("it comes back", &unconverged);
+        }
+    }
+
+    /// Describes what has not converged yet, or returns `None` if everything has.
+    fn unconverged(&self) -> Option<String> {
+        let state = self.control_state();
+        if let Some(task) = &self.task {
+            let nodes = state.iter().flat_map(|state| state.nodes.values());
+            let nodes: Vec<_> = nodes.map(|node| (node.id, node.standing)).collect();
+            return Some(format!("the operator's task is unfinished: {task:?}; nodes: {nodes:?}"));
+        }
+        if let Some(problem) = self.pending_upgrade() {
+            return Some(problem);
+        }
+        it_comes_back::unconverged(&self.shared.observer.observations(), &*state?)
+    }
+
+    /// Returns a description if all nodes support a newer control command version than the cluster uses.
+    fn pending_upgrade(&self) -> Option<String> {
+        let nodes: Vec<Arc<Node>> =
+            self.node_machines().into_iter().filter_map(|here| self.shared.nodes.get(here)).collect();
+        let known = nodes.iter().map(|node| node.identify().commands_version).min()?;
+        let agreed = nodes.iter().filter_map(|node| node.state()).map(|state| state.cluster_version).min()?;
+        (agreed < known)
+            .then(|| format!("all nodes support command version {known}, but the cluster still uses version {agreed}"))
+    }
+}

@@ -1,0 +1,106 @@
+//! Runs the `sim` binary on a few seeds with a short fault phase. `just sim` is the long form.
+
+use std::io::{BufRead, BufReader, Read};
+use std::process::{Command, Stdio};
+
+use rustix::process::{Pid, Signal, kill_process};
+
+/// Runs `seed` in its own process, as a batch does. Returns the summary line and the whole output.
+fn seed(seed: u64) -> (String, String) {
+    let mut sim = Command::new(env!("CARGO_BIN_EXE_sim"));
+    let output = sim.arg(seed.to_string()).args(["--lasts", "5000"]).output().unwrap();
+    let trace = String::from_utf8(output.stdout).unwrap();
+    assert!(
+        output.status.success(),
+        "seed {seed} failed; for its trace, run: just sim {seed} --lasts 5000\n{}",
+        last(&trace)
+    );
+    let decisions = last(&trace).split_whitespace().nth(2).and_then(|number| number.parse::<u64>().ok()).unwrap();
+    assert!(decisions > 50, "seed {seed} made too few decisions: {}", last(&trace));
+    (last(&trace).to_owned(), trace)
+}
+
+fn last(trace: &str) -> &str {
+    trace.lines().last().unwrap_or_default()
+}
+
+#[test]
+fn same_seed_produces_same_trace() {
+    let (first, second) = (seed(1), seed(1));
+    assert!(first.1.lines().count() > 1_000);
+    assert_eq!(first, second);
+}
+
+#[test]
+fn node_logs_appear_in_trace_without_changing_its_hash() {
+    let trace = |more: &[&str]| {
+        let mut sim = Command::new(env!("CARGO_BIN_EXE_sim"));
+        sim.args(["1", "--theme", "any", "--nodes", "2", "--strikes", "0", "--lasts", "1000"]).args(more);
+        String::from_utf8(sim.output().unwrap().stdout).unwrap()
+    };
+    let (plain, logged) = (trace(&[]), trace(&["--log", "info"]));
+    assert!(logged.contains(" machine 0 logged: INFO ") && logged.contains(" machine 1 logged: INFO "));
+    assert_eq!(last(&logged), last(&plain));
+}
+
+#[test]
+fn different_seeds_produce_different_traces() {
+    assert_ne!(seed(3).0, seed(4).0);
+}
+
+#[test]
+fn interrupted_batch_still_prints_summary() {
+    let mut sim = Command::new(env!("CARGO_BIN_EXE_sim"));
+    sim.args(["--theme", "any", "--nodes", "1", "--strikes", "0", "--lasts", "1000"]);
+    let mut sim = sim.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    // The first line is printed after the signal handler is installed.
+    let mut progress = BufReader::new(sim.stderr.take().unwrap());
+    progress.read_line(&mut String::new()).unwrap();
+    kill_process(Pid::from_child(&sim), Signal::INT).unwrap();
+    let ended = sim.wait_with_output().unwrap();
+    let summary = String::from_utf8(ended.stdout).unwrap();
+    assert_eq!(ended.status.code(), Some(130), "{summary}");
+    assert!(summary.contains(" simulated hours; 0 failed\n"), "{summary}");
+    let speed = summary.lines().find_map(|line| line.strip_suffix(" simulated seconds per CPU second"));
+    assert!(speed.unwrap().parse::<f64>().unwrap().is_finite(), "{summary}");
+}
+
+#[test]
+fn second_interrupt_ends_running_seeds() {
+    let mut sim = Command::new(env!("CARGO_BIN_EXE_sim"));
+    // This run is too long to finish during the test.
+    sim.args(["--theme", "any", "--nodes", "1", "--strikes", "0", "--lasts", "1000000000"]);
+    let mut sim = sim.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut progress = BufReader::new(sim.stderr.take().unwrap());
+    for _ in 0..2 {
+        progress.read_line(&mut String::new()).unwrap();
+        kill_process(Pid::from_child(&sim), Signal::INT).unwrap();
+    }
+    assert_eq!(sim.wait().unwrap().code(), Some(130));
+    // A child process that kept running would report its broken stdout pipe on stderr. Stderr closes once all children
+    // have exited.
+    let mut rest = String::new();
+    progress.read_to_string(&mut rest).unwrap();
+    assert_eq!(rest, "");
+}
+
+#[test]
+fn exits_successfully_if_output_is_closed() {
+    for seeds in [&["1"][..], &["--seeds", "1"]] {
+        let (_, closed) = std::io::pipe().unwrap();
+        let mut sim = Command::new(env!("CARGO_BIN_EXE_sim"));
+        sim.args(seeds).args(["--theme", "any", "--nodes", "1", "--strikes", "0", "--lasts", "1000"]);
+        let ended = sim.stdout(closed.try_clone().unwrap()).stderr(closed).status().unwrap();
+        assert_eq!(ended.code(), Some(0), "{seeds:?}");
+    }
+}
+
+#[test]
+fn invalid_arguments_are_rejected() {
+    let last = u64::MAX.to_string();
+    let counts = [&["--threads", "0"][..], &["--from", &last], &["1", "--seeds", "2"], &["1", "--clients", "0"]];
+    for invalid in counts.into_iter().chain([&["1", "--log", "inof"][..], &["1", "--log", "openraft=inof"]]) {
+        let ended = Command::new(env!("CARGO_BIN_EXE_sim")).args(invalid).output().unwrap();
+        assert_eq!(ended.status.code(), Some(2), "{invalid:?}");
+    }
+}
