@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_core::Span;
+use quorate_core::Micros;
 
 /// Parses a nonzero duration such as `250ms`, `10s` or `5m`.
 pub(crate) fn parse_nonzero(text: &str) -> Result<Duration, String> {
@@ -15,6 +15,6 @@ pub(crate) fn parse_nonzero(text: &str) -> Result<Duration, String> {
 }
 
 /// Parses a duration such as `250ms`, `10s` or `5m`. Accepts `0s`.
-pub(crate) fn parse(text: &str) -> Result<Span, String> {
-    Span::parse(text).map_err(|error| error.to_string())
+pub(crate) fn parse(text: &str) -> Result<Micros, String> {
+    Micros::parse(text).map_err(|error| error.to_string())
 }

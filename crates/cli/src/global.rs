@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use quorate_client::admin::OneCluster;
+use quorate_client::admin::ClusterPin;
 
 use crate::duration;
 use crate::endpoints::Endpoints;
@@ -34,7 +34,7 @@ pub struct Global {
     pub output: Format,
     /// Pins all admin calls of one command to the first cluster that responds.
     #[arg(skip)]
-    pub(crate) cluster: OneCluster,
+    pub(crate) cluster: ClusterPin,
 }
 
 /// Help heading for the options that every command accepts.

@@ -29,7 +29,7 @@ impl FromStr for NodeName {
     fn from_str(text: &str) -> Result<Self, String> {
         match numbered(text, 'n').and_then(|digits| digits.parse().ok()) {
             Some(number) => Ok(NodeName::Number(number)),
-            None => address::read(text)
+            None => address::parse(text)
                 .map(NodeName::Address)
                 .map_err(|_| "must be a node ID such as n3, or a host:port address".into()),
         }

@@ -1,13 +1,13 @@
 //! Command output. Data goes to standard output, as a table or as JSON; everything else goes to standard error.
 //!
-//! All human-readable output has its control characters escaped here (see [`visible`]). Names, keys and messages come
+//! All human-readable output has its control characters escaped here (see [`escape`]). Names, keys and messages come
 //! from files and from the cluster, and could otherwise inject terminal escape sequences.
 
 use std::io::{ErrorKind, Write as _};
 
 use clap::ValueEnum;
 use comfy_table::{CellAlignment, Table, presets};
-use quorate_core::visible;
+use quorate_core::text::escape;
 use serde::Serialize;
 
 use crate::exit::Failure;
@@ -36,7 +36,7 @@ pub trait View: Serialize {
 /// Fails if the output cannot be written or `format` is [`Format::Jsonl`]. A closed pipe is not an error.
 pub fn show(format: Format, view: &impl View) -> Result<(), Failure> {
     match format {
-        Format::Table => print(&visible::lines(&view.table())),
+        Format::Table => print(&escape::lines(&view.table())),
         Format::Json => {
             let json = serde_json::to_string(view);
             print(&format!(
@@ -64,7 +64,7 @@ pub fn print(text: &str) -> Result<(), Failure> {
 
 /// Writes an escaped line to standard error, ignoring write errors.
 pub fn note(line: &str) {
-    let _ = writeln!(std::io::stderr().lock(), "{}", visible::line(line));
+    let _ = writeln!(std::io::stderr().lock(), "{}", escape::line(line));
 }
 
 /// Renders a borderless table. The columns named in `right` are right-aligned.
@@ -73,7 +73,7 @@ pub fn columns<const N: usize>(header: [&str; N], right: &[&str], rows: Vec<[Str
     table.load_preset(presets::NOTHING).set_header(header);
     for row in rows {
         // Escape line breaks, so that a cell's content cannot pose as another row.
-        table.add_row(row.map(|cell| visible::line(&cell).into_owned()));
+        table.add_row(row.map(|cell| escape::line(&cell).into_owned()));
     }
     for (at, name) in header.iter().enumerate() {
         if let Some(column) = table.column_mut(at) {

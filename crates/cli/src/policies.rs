@@ -3,8 +3,9 @@
 use std::io::{self, Read as _};
 use std::path::Path;
 
-use quorate_core::policy_file::Problem;
-use quorate_core::{Policy, mistakes, policy_file, visible};
+use quorate_core::Policy;
+use quorate_core::policy::file::{self as policy_file, Problem};
+use quorate_core::text::{diagnostics, escape};
 
 use crate::caps::POLICY_FILE_BYTES;
 
@@ -46,13 +47,13 @@ pub fn name(file: &Path) -> String {
 /// Fails if the file is unreadable, too large or invalid. Parse errors include their line numbers.
 pub fn read(file: &Path) -> Result<Vec<Policy>, PolicyFileError> {
     // Escape the name so that it cannot break an error message across lines.
-    let name = visible::line(&name(file)).into_owned();
+    let name = escape::line(&name(file)).into_owned();
     let bytes = match bytes(file) {
         Ok(bytes) if bytes.len() as u64 > POLICY_FILE_BYTES => return Err(PolicyFileError::TooLarge { name }),
         Ok(bytes) => bytes,
         Err(source) => return Err(PolicyFileError::Read { name, source }),
     };
-    let text = mistakes::text(&bytes).map_err(|not| {
+    let text = diagnostics::text(&bytes).map_err(|not| {
         PolicyFileError::Mistakes(vec![Problem { file: name.clone(), line: not.line, message: not.to_string() }])
     })?;
     policy_file::parse(text, &name).map_err(PolicyFileError::Mistakes)

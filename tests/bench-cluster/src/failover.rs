@@ -17,7 +17,7 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use quorate_client::admin::{Admin, Apply, ClusterStatus};
 use quorate_client::{Client, limit};
-use quorate_core::{Algorithm, NodeId, Policy, Rate, ShardId, Span};
+use quorate_core::{Algorithm, Micros, NodeId, Policy, Rate, ShardId};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::machine;
@@ -74,7 +74,7 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
         let mut servers = Servers::under(&std::env::temp_dir())?;
         let nodes = Nodes { count: args.nodes as usize, shards: Some(args.shards), ..Nodes::with_defaults(&quorated) };
         let (admin, addresses) = nodes.start(&mut servers).await?;
-        let refill = Rate { units: 1_000_000, period: Span(1_000_000) };
+        let refill = Rate { units: 1_000_000, period: Micros(1_000_000) };
         let policies = vec![Policy::new(POLICY, Algorithm::TokenBucket { capacity: 1_000_000, refill })];
         admin.policy_apply(Apply { policies, ..Apply::default() }).await.map_err(client_error)?;
         let probe_client = connect(Client::builder().deadline(FAILOVER_TIMEOUT), &addresses).await?;

@@ -14,7 +14,7 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use quorate_client::Client;
 use quorate_client::admin::Apply;
-use quorate_core::{Algorithm, Policy, Rate, Span};
+use quorate_core::{Algorithm, Micros, Policy, Rate};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::machine;
@@ -109,7 +109,7 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
         let arguments = arguments.map(ToOwned::to_owned);
         let nodes = Nodes { arguments: &arguments, ..Nodes::with_defaults(&program) };
         let (admin, addresses) = nodes.start(&mut servers).await?;
-        let refill = Rate { units: 100, period: Span(60_000_000) };
+        let refill = Rate { units: 100, period: Micros(60_000_000) };
         let policies = vec![Policy::new(POLICY, Algorithm::TokenBucket { capacity: 1_000_000_000, refill })];
         admin.policy_apply(Apply { policies, ..Apply::default() }).await.map_err(client_error)?;
         let mut clients = Vec::new();

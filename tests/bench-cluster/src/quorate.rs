@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_client::admin::{Admin, Apply, NewCluster};
 use quorate_client::{Client, ClientBuilder, limit};
-use quorate_core::{Algorithm, Policy, Rate, Span};
+use quorate_core::{Algorithm, Micros, Policy, Rate};
 use tokio::time::Instant;
 
 use crate::cases::{CAPACITY, REFILL_PER_MINUTE};
@@ -67,12 +67,12 @@ pub(crate) fn client_error(error: quorate_client::Error) -> String {
 /// Starts a three-node cluster with both policies, and returns a client once every shard is deciding checks.
 pub(crate) async fn start(servers: &mut Servers, quorated: &Path) -> Result<Client, String> {
     let (admin, addresses) = Nodes::with_defaults(quorated).start(servers).await?;
-    let minute = Span(60_000_000);
+    let minute = Micros(60_000_000);
     let refill = |units, period| Rate { units, period };
     let bucket = |name, capacity, refill| Policy::new(name, Algorithm::TokenBucket { capacity, refill });
     let policies = vec![
         bucket(GRANTING_POLICY, CAPACITY, refill(REFILL_PER_MINUTE, minute)),
-        bucket(DENYING_POLICY, 1, refill(1, Span(60 * minute.0))),
+        bucket(DENYING_POLICY, 1, refill(1, Micros(60 * minute.0))),
     ];
     admin.policy_apply(Apply { policies, ..Apply::default() }).await.map_err(client_error)?;
     // Use a long deadline, because the other contenders' clients have no timeout at all.

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_node::disk::{Device, Disk, File, Files, Job, Space};
-use quorate_node::node::{Node, Parts};
-use quorate_node::services;
+use quorate_node::node::{Environment, Node};
+use quorate_node::server;
 use quorate_node::settings::Settings;
 use tokio::net::TcpListener;
 
@@ -34,13 +34,15 @@ pub(crate) fn serve(args: &Args) -> Result<(), String> {
         let listener = TcpListener::bind(args.listen).await.map_err(|error| error.to_string())?;
         let mut settings = Settings::in_dir(&args.data_dir);
         (settings.listen, settings.advertise) = (args.listen, args.listen.to_string());
-        let room = services::room(&settings)?;
-        let mut parts = Parts::real(&args.data_dir).await.map_err(|error| error.to_string())?;
+        let connections = server::connection_limit(&settings)?;
+        let mut environment = Environment::real(&args.data_dir).await.map_err(|error| error.to_string())?;
         let delay =
             SyncDelay { sync: Duration::from_millis(args.sync_ms), bytes_per_second: (args.sync_kib << 10).max(1) };
-        parts.disk = Disk::new(SlowDevice { disk: parts.disk, delay });
-        let node = Node::start(settings, parts).await.map_err(|error| error.to_string())?;
-        services::serve(listener, room, node.routes(), std::future::pending()).await.map_err(|error| error.to_string())
+        environment.disk = Disk::new(SlowDevice { disk: environment.disk, delay });
+        let node = Node::start(settings, environment).await.map_err(|error| error.to_string())?;
+        server::serve(listener, connections, node.routes(), std::future::pending())
+            .await
+            .map_err(|error| error.to_string())
     })
 }
 

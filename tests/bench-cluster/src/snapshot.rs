@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use quorate_client::admin::{Admin, Apply};
 use quorate_client::{Client, limit};
-use quorate_core::{Algorithm, Policy, Rate, Span};
+use quorate_core::{Algorithm, Micros, Policy, Rate};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::machine;
@@ -90,7 +90,7 @@ const POLICY_NAMES: [&str; 3] = ["bucket", "window", "counter"];
 
 /// Returns policies that deny nothing and whose keys do not expire during the run.
 fn policies() -> Vec<Policy> {
-    let (limit, window) = (100_000, Span(366 * 86_400 * 1_000_000));
+    let (limit, window) = (100_000, Micros(366 * 86_400 * 1_000_000));
     let algorithms = [
         Algorithm::TokenBucket { capacity: limit, refill: Rate { units: 1, period: window } },
         Algorithm::FixedWindow { limit, window },

@@ -7,8 +7,9 @@
 use std::collections::HashMap;
 
 use quorate_core::{
-    Algorithm, Arc, Batch, Bounds, Check, Command, Cost, Fingerprint, FrameId, Group, Index, Limit, Policy, PolicyId,
-    PolicySet, PolicyVersion, Rate, RingSecret, Sequence, SessionId, Shard, ShardId, Span, Stamp, TableSecret, Term,
+    Algorithm, Batch, Bounds, Check, Command, CommandGroup, Cost, Fingerprint, FrameId, HashRange, Index, Limit,
+    Micros, Policy, PolicyId, PolicySet, PolicyVersion, Rate, RingSecret, Sequence, SessionId, Shard, ShardId, Stamp,
+    TableSecret, Term,
 };
 
 use crate::keys::text;
@@ -22,14 +23,14 @@ const BATCH_INTERVAL_US: i64 = 100;
 /// Returns one policy per algorithm, named after it. None denies a check in these benchmarks, and their keys outlive
 /// the measurement. The exception is the sliding log, whose entries expire after a second to keep its memory small.
 pub fn policies() -> PolicySet {
-    let (limit, window) = (100_000_000, Span(3_600_000_000));
+    let (limit, window) = (100_000_000, Micros(3_600_000_000));
     let rate = Rate { units: 100, period: window };
     let algorithms = [
         Algorithm::TokenBucket { capacity: limit, refill: rate },
         Algorithm::FixedWindow { limit, window },
         Algorithm::SlidingCounter { limit, window },
         Algorithm::LeakyBucket { queue: limit, rate },
-        Algorithm::SlidingLog { limit: 100_000, window: Span(1_000_000) },
+        Algorithm::SlidingLog { limit: 100_000, window: Micros(1_000_000) },
     ];
     let policies = (1..).zip(algorithms).map(|(id, algorithm)| {
         let mut policy = Policy::new(algorithm.name(), algorithm);
@@ -50,7 +51,7 @@ pub struct Load {
     ids: HashMap<String, PolicyId>,
     ring: RingSecret,
     table: TableSecret,
-    range: Arc,
+    range: HashRange,
     index: u64,
     stamp: i64,
     /// The session that checks are sent through, if any, and the number of frames sent in it.
@@ -80,11 +81,11 @@ impl Load {
         let set = self::policies();
         let ids = set.policies.iter().map(|policy| (policy.name.clone(), policy.id)).collect();
         let mut load = Load {
-            shard: Shard::new(ShardId(1), Arc::WHOLE),
+            shard: Shard::new(ShardId(1), HashRange::WHOLE),
             ids,
             ring: RingSecret([1; 16]),
             table: TableSecret([2; 16]),
-            range: Arc::WHOLE,
+            range: HashRange::WHOLE,
             index: 0,
             stamp: 1_700_000_000_000_000,
             session: None,
@@ -145,7 +146,7 @@ impl Load {
             let (sequence, lowest) = (Sequence(*sent), Sequence(sent.saturating_sub(1).max(1)));
             FrameId { session: *session, sequence, lowest_unanswered: lowest }
         });
-        let batch = Batch { stamp: Stamp(self.stamp), groups: vec![Group { frame, commands }] };
+        let batch = Batch { stamp: Stamp(self.stamp), groups: vec![CommandGroup { frame, commands }] };
         let applied = self.shard.apply(Term(1), Index(self.index), &batch, true);
         let granted = |answer: &quorate_core::PlaceAnswer| match &answer.answer {
             quorate_core::Answer::Decision(decision) => decision.allowed,

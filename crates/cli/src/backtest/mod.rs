@@ -15,7 +15,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::path::PathBuf;
 
-use quorate_core::{mistakes, visible};
+use quorate_core::text::{diagnostics, escape};
 
 use replay::{CheckOutcome, Granted, Replay};
 use summary::Summary;
@@ -52,7 +52,7 @@ pub struct BacktestArgs {
 #[derive(Debug, thiserror::Error)]
 pub enum BacktestError {
     /// The trace file could not be read.
-    #[error("{} cannot be read: {source}", visible::line(&file.to_string_lossy()))]
+    #[error("{} cannot be read: {source}", escape::line(&file.to_string_lossy()))]
     Read {
         /// The path of the trace.
         file: PathBuf,
@@ -63,7 +63,7 @@ pub enum BacktestError {
     #[error(transparent)]
     Policies(#[from] PolicyFileError),
     /// A line of the trace is invalid, or the shard rejected its event.
-    #[error("{}:{line}: {message}", visible::line(&file.to_string_lossy()))]
+    #[error("{}:{line}: {message}", escape::line(&file.to_string_lossy()))]
     Trace {
         /// The path of the trace.
         file: PathBuf,
@@ -131,7 +131,7 @@ impl Backtest {
             if bytes.len() as u64 == TRACE_LINE_BYTES && !bytes.ends_with(b"\n") {
                 return Err(invalid(format!("the line is longer than {TRACE_LINE_BYTES} bytes")));
             }
-            let text = mistakes::text(&bytes).map_err(|error| invalid(error.to_string()))?.trim_end();
+            let text = diagnostics::text(&bytes).map_err(|error| invalid(error.to_string()))?.trim_end();
             if !text.trim_start().is_empty() {
                 let answer =
                     Event::parse(text).and_then(|event| self.step(line, event, args.output)).map_err(invalid)?;

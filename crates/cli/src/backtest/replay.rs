@@ -6,8 +6,8 @@
 use std::collections::HashMap;
 
 use quorate_core::{
-    Answer, Arc, Bounds, Charge, Check, Command, Cost, Decision, Fingerprint, Index, Limit, Policy, PolicyId,
-    PolicySet, Position, Receipt, RingSecret, Shard, ShardId, Span, Stamp, TableSecret, Term,
+    Answer, Bounds, Charge, Check, Command, Cost, Decision, Fingerprint, HashRange, Index, Limit, Micros, Policy,
+    PolicyId, PolicySet, Position, Receipt, RingSecret, Shard, ShardId, Stamp, TableSecret, Term,
 };
 
 use super::trace::NamedLimit;
@@ -46,7 +46,8 @@ pub(super) struct CheckOutcome {
 impl Replay {
     /// Creates a shard with `policies` installed.
     pub(super) fn new(policies: Vec<Policy>) -> Result<Replay, String> {
-        let (shard, set, index_by_name) = (Shard::new(ShardId(1), Arc::WHOLE), PolicySet::default(), HashMap::new());
+        let (shard, set, index_by_name) =
+            (Shard::new(ShardId(1), HashRange::WHOLE), PolicySet::default(), HashMap::new());
         let mut replay = Replay { shard, last_index: 0, set, index_by_name };
         // Lift the shard's capacity limits: only the machine's memory bounds a backtest.
         let bounds = Bounds { keys: u64::MAX, log_bytes: u64::MAX, ..Bounds::default() };
@@ -83,7 +84,7 @@ impl Replay {
                 Some(position) => {
                     let old = &mut self.set.policies[*position];
                     policy.id = old.id;
-                    warnings.extend(policy.warning_over(old));
+                    warnings.extend(policy.change_warning(old));
                     *old = policy;
                 }
                 None => {
@@ -102,7 +103,7 @@ impl Replay {
         at: Stamp,
         named: Vec<NamedLimit>,
         peek: bool,
-        max_delay: Option<Span>,
+        max_delay: Option<Micros>,
     ) -> Result<CheckOutcome, String> {
         let limits = named.iter().map(|limit| self.limit(limit)).collect::<Result<_, _>>()?;
         let (receipt, answer) = self.apply(at, &Command::Check(Check { limits, peek, max_delay }))?;

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::io::{self, Write};
 
 use comfy_table::{Cell, CellAlignment, Table, presets};
-use quorate_core::{Mode, Policy, visible};
+use quorate_core::text::escape;
+use quorate_core::{Mode, Policy};
 use serde::Serialize;
 
 use super::replay::{CheckOutcome, Replay};
@@ -118,7 +119,7 @@ impl Summary {
         ]);
         for row in self.rows(replay) {
             let most: Vec<String> =
-                row.most_denied.iter().map(|key| format!("\"{}\" {}", visible::line(key.key), key.denied)).collect();
+                row.most_denied.iter().map(|key| format!("\"{}\" {}", escape::line(key.key), key.denied)).collect();
             let count = |number: u64| Cell::new(number).set_alignment(CellAlignment::Right);
             table.add_row([
                 Cell::new(row.policy),

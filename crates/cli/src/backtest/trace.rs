@@ -4,8 +4,8 @@
 //! more lenient than a cluster in two ways, because recorded traces need it: a key may be empty, and costs and the
 //! limits of applied policies may be as large as [`caps::EXACT_UNITS`], the bound for exact arithmetic.
 
-use quorate_core::policy_fields::{self, Field, FieldValue};
-use quorate_core::{Cost, Policy, Span, Stamp, caps};
+use quorate_core::policy::fields::{self as policy_fields, Field, FieldValue};
+use quorate_core::{Cost, Micros, Policy, Stamp, caps};
 use serde_json::{Map, Value};
 
 use super::json;
@@ -42,7 +42,7 @@ pub enum EventKind {
         /// True if the check must not charge anything.
         peek: bool,
         /// The longest leaky-bucket delay that the caller accepts.
-        max_delay: Option<Span>,
+        max_delay: Option<Micros>,
     },
     /// Refunds the check on an earlier line.
     Refund {
@@ -122,7 +122,7 @@ fn read_check(fields: &Fields) -> Result<EventKind, String> {
         Some(Value::Bool(peek)) => *peek,
         Some(other) => return Err(format!("peek is {}; expected true or false", type_name(other))),
     };
-    let max_delay = integer_field(fields, "max_delay_us", caps::LONGEST_US as u64)?.map(|us| Span(us as i64));
+    let max_delay = integer_field(fields, "max_delay_us", caps::LONGEST_US as u64)?.map(|us| Micros(us as i64));
     Ok(EventKind::Check { limits, list, peek, max_delay })
 }
 

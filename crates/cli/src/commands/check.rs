@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use clap::Args;
 use quorate_client::limit;
-use quorate_core::Span;
+use quorate_core::Micros;
 
 use crate::connect;
 use crate::duration;
@@ -33,7 +33,7 @@ pub struct CheckArgs {
     pub also: Vec<LimitArg>,
     /// For a leaky bucket: deny the request if it would be delayed longer than this, such as 250ms
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
-    pub max_delay: Option<Span>,
+    pub max_delay: Option<Micros>,
 }
 
 /// A limit given as `POLICY=KEY[:COST]`. Digits after the last colon are the cost; anything else is part of the key.

@@ -49,7 +49,7 @@ pub struct InitArgs {
 
 fn replicas(text: &str) -> Result<u32, String> {
     let count = text.parse().ok().filter(|count: &u32| caps::REPLICA_COUNTS.contains(&(*count as usize)));
-    count.ok_or_else(|| format!("must be {}", caps::REPLICA_COUNTS_TOLD))
+    count.ok_or_else(|| format!("must be {}", caps::REPLICA_COUNTS_TEXT))
 }
 
 /// Arguments of `cluster health`.

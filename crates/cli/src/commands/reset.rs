@@ -1,7 +1,7 @@
 //! `quorate reset`: clears a key's usage under one policy.
 
 use clap::Args;
-use quorate_core::visible;
+use quorate_core::text::escape;
 use serde::Serialize;
 
 use crate::connect;
@@ -27,7 +27,7 @@ struct ResetView {
 
 impl View for ResetView {
     fn table(&self) -> String {
-        format!("{} {} was reset\n", visible::line(&self.policy), visible::line(&self.key))
+        format!("{} {} was reset\n", escape::line(&self.policy), escape::line(&self.key))
     }
 }
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::task::Poll;
 
 use clap::{Args, Subcommand};
-use quorate_backup::{BackupError, NewFile, Reader};
+use quorate_backup::{AtomicFile, BackupError, Reader};
 use quorate_core::GroupId;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
@@ -65,15 +65,15 @@ pub fn run(global: &Global, command: SnapshotCommand) -> Outcome {
 }
 
 async fn save(global: &Global, args: SaveArgs) -> Outcome {
-    let told = |error: io::Error| Failure::failed(format!("{}: {error}", args.file.display()));
+    let file_error = |error: io::Error| Failure::failed(format!("{}: {error}", args.file.display()));
     check_destination(&args.file, args.force)?;
     let written = async {
-        let mut to = BufWriter::new(NewFile::beside(&args.file).map_err(told)?);
+        let mut to = BufWriter::new(AtomicFile::create(&args.file).map_err(file_error)?);
         let mut backup = connect::admin(global)?.snapshot_save().await?;
         while let Some(chunk) = backup.next().await? {
-            to.write_all(&chunk).map_err(told)?;
+            to.write_all(&chunk).map_err(file_error)?;
         }
-        let new = to.into_inner().map_err(|error| told(error.into_error()))?;
+        let new = to.into_inner().map_err(|error| file_error(error.into_error()))?;
         let temporary = new.path().to_owned();
         let view = run_in_background(move || inspect(&temporary)).await??;
         Ok::<_, Failure>((new, view))
@@ -84,9 +84,9 @@ async fn save(global: &Global, args: SaveArgs) -> Outcome {
         stopped = stopped() => return Err(stopped),
         written = written => written?,
     };
-    new.keep(args.force).map_err(|error| match error.kind() {
+    new.persist(args.force).map_err(|error| match error.kind() {
         io::ErrorKind::AlreadyExists => already_exists(&args.file),
-        _ => told(error),
+        _ => file_error(error),
     })?;
     show(global.output, &view)?;
     Ok(Code::Ok)
@@ -94,10 +94,12 @@ async fn save(global: &Global, args: SaveArgs) -> Outcome {
 
 /// Runs slow `work` on a detached thread, so that this thread can still handle signals and exit without joining it.
 async fn run_in_background<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
-    let (sender, told) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     let thread = std::thread::Builder::new().name("verify-backup".into()).spawn(move || sender.send(work()).is_ok());
     thread.map_err(|error| Failure::failed(format!("cannot start a thread: {error}")))?;
-    told.await.map_err(|_| Failure::failed("verification of the new backup ended unexpectedly; please report this bug"))
+    receiver
+        .await
+        .map_err(|_| Failure::failed("verification of the new backup ended unexpectedly; please report this bug"))
 }
 
 /// Waits for SIGINT, SIGTERM or SIGHUP. Handling them lets the caller delete the incomplete file before exiting.
@@ -143,10 +145,10 @@ fn check_destination(file: &Path, force: bool) -> Result<(), Failure> {
 
 /// Reads the whole backup, verifying each shard's state against its recorded digest.
 fn inspect(file: &Path) -> Result<SnapshotView, Failure> {
-    let told = |problem: &dyn std::fmt::Display| Failure::failed(format!("{}: {problem}", file.display()));
-    let opened = File::open(file).map_err(|error| told(&error))?;
-    let bytes = opened.metadata().map_err(|error| told(&error))?.len();
-    let mut reader = Reader::open(BufReader::new(opened)).map_err(|error| told(&error))?;
+    let file_error = |problem: &dyn std::fmt::Display| Failure::failed(format!("{}: {problem}", file.display()));
+    let opened = File::open(file).map_err(|error| file_error(&error))?;
+    let bytes = opened.metadata().map_err(|error| file_error(&error))?.len();
+    let mut reader = Reader::open(BufReader::new(opened)).map_err(|error| file_error(&error))?;
     let head = reader.head().clone();
     let mut view = SnapshotView {
         cluster_id: hex(&head.cluster_id),
@@ -156,14 +158,14 @@ fn inspect(file: &Path) -> Result<SnapshotView, Failure> {
         bytes,
         ..SnapshotView::default()
     };
-    while let Some(group) = reader.next_group().map_err(|error| told(&error))? {
+    while let Some(group) = reader.next_group().map_err(|error| file_error(&error))? {
         let mut shown =
             GroupView { group: group.id.0, term: group.term.0, index: group.index.0, ..GroupView::default() };
         if group.id == GroupId::CONTROL {
             let mut rest = reader.group_data();
-            io::copy(&mut rest.by_ref(), &mut io::sink()).map_err(|error| told(&BackupError::from(error)))?;
+            io::copy(&mut rest.by_ref(), &mut io::sink()).map_err(|error| file_error(&BackupError::from(error)))?;
         } else {
-            let shard = reader.shard().map_err(|error| told(&error))?;
+            let shard = reader.shard().map_err(|error| file_error(&error))?;
             shown.keys = Some(shard.keys());
             shown.stamp_us = Some(shard.stamp().0);
             shown.policy_version = Some(shard.policies().version.0);
@@ -181,7 +183,7 @@ mod tests {
     use std::time::Duration;
 
     use quorate_backup::{Group, Head, Writer};
-    use quorate_core::{Arc, Index, Shard, ShardId, Term};
+    use quorate_core::{HashRange, Index, Shard, ShardId, Term};
 
     use super::*;
 
@@ -191,7 +193,7 @@ mod tests {
         let mut writer = Writer::begin(vec![], &head).unwrap();
         for id in [1, 2] {
             writer.group(&Group { id: GroupId(id), term: Term(3), index: Index(40) }).unwrap();
-            Shard::new(ShardId(id), Arc::WHOLE).capture().write(&mut writer.group_data()).unwrap();
+            Shard::new(ShardId(id), HashRange::WHOLE).capture().write(&mut writer.group_data()).unwrap();
         }
         writer.group(&Group { id: GroupId::CONTROL, term: Term(1), index: Index(2) }).unwrap();
         writer.data(b"agreements").unwrap();
@@ -242,13 +244,13 @@ mod tests {
             [(1, Some(0)), (2, Some(0)), (0, None)]
         );
         for at in [0, 40, bytes.len() / 2, bytes.len() - 1] {
-            let mut damaged = bytes.clone();
-            damaged[at] ^= 4;
-            fs::write(&file, damaged).unwrap();
+            let mut corrupted = bytes.clone();
+            corrupted[at] ^= 4;
+            fs::write(&file, corrupted).unwrap();
             let failure = inspect(&file).unwrap_err();
             assert_eq!(failure.code, Code::Failed);
             assert!(
-                failure.message.contains(if at == 0 { "no backup" } else { "damaged at byte" }),
+                failure.message.contains(if at == 0 { "not a Quorate backup" } else { "corrupt at byte" }),
                 "{}",
                 failure.message
             );

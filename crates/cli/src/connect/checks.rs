@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_client::{Decision, Fallback, LimitDecision, Question, Receipt, limit};
-use quorate_core::Span;
+use quorate_client::{CheckSpec, Decision, Fallback, LimitDecision, Receipt, limit};
+use quorate_core::Micros;
 
 use super::clients::client;
 use crate::exit::Failure;
@@ -11,7 +11,7 @@ use crate::global::Global;
 use crate::views::check::{CheckView, LimitView, ReceiptView};
 
 /// Reports a check that no cluster would accept as a usage error, before any node is contacted.
-pub(super) fn validated(mut spec: Question<'_>) -> Result<Question<'_>, Failure> {
+pub(super) fn validated(mut spec: CheckSpec<'_>) -> Result<CheckSpec<'_>, Failure> {
     spec.validate().map_err(Failure::usage)?;
     Ok(spec)
 }
@@ -19,8 +19,8 @@ pub(super) fn validated(mut spec: Question<'_>) -> Result<Question<'_>, Failure>
 /// Sends one check, which may have several limits, and returns the decision.
 pub(crate) async fn check(
     global: &Global,
-    spec: Question<'_>,
-    max_delay: Option<Span>,
+    spec: CheckSpec<'_>,
+    max_delay: Option<Micros>,
     peek: bool,
 ) -> Result<CheckView, Failure> {
     let mut spec = validated(spec)?;

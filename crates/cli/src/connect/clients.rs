@@ -27,7 +27,7 @@ async fn ensure_reachable(nodes: &[String]) -> Result<(), Failure> {
         }
     }
     let message =
-        format!("no node can be reached ({}); check the endpoints and that the nodes are running", refused.join("; "));
+        format!("no node can be reached ({}); check the endpoints, and that the nodes run", refused.join("; "));
     Err(Failure::new(Code::Unreachable, message))
 }
 

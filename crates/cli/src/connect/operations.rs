@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_client::admin::{Applied, Apply, Change, MadeCluster, NewCluster};
+use quorate_client::admin::{Applied, Apply, Change, CreatedCluster, NewCluster};
 use quorate_core::{Policy, PolicyVersion};
 
 use super::clients::{admin, admin_at};
@@ -13,7 +13,7 @@ use crate::views::policy::{ChangeView, ChangesView, LogView, RecordView};
 
 /// Initializes a cluster. The request goes to the new cluster's own nodes unless `--endpoints` is on the command line.
 /// `QUORATE_ENDPOINTS` is ignored because it may point to a different cluster.
-pub(crate) async fn cluster_init(global: &Global, new: NewCluster) -> Result<MadeCluster, Failure> {
+pub(crate) async fn cluster_init(global: &Global, new: NewCluster) -> Result<CreatedCluster, Failure> {
     let endpoints = if global.endpoints_from_flag { global.nodes() } else { new.nodes.clone() };
     Ok(admin_at(global, endpoints)?.cluster_init(new).await?)
 }

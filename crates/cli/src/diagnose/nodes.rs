@@ -1,6 +1,6 @@
 //! Problems of individual nodes.
 
-use quorate_client::admin::Standing;
+use quorate_client::admin::MembershipState;
 
 use super::node_messages::{has_lost_its_data, is_wrong_node, split_remedy};
 use super::quorum::has_quorum;
@@ -37,11 +37,11 @@ pub(super) fn node_problems(status: &StatusView, node: &NodeView) -> Vec<Problem
     };
     let state = match node.standing {
         // A leaving node may well be down. It is a problem only if its replicas cannot move.
-        Standing::Leaving => removal_blocker(status, id).map(|Problem { problem, what_to_do }| {
+        MembershipState::Leaving => removal_blocker(status, id).map(|Problem { problem, what_to_do }| {
             let replicas = replica_count(node.replicas);
             Problem::new(format!("node {name} is leaving but still holds {replicas}: {problem}"), what_to_do)
         }),
-        Standing::Joining if !node.reachable => Some(Problem::new(
+        MembershipState::Joining if !node.reachable => Some(Problem::new(
             format!("node {name} was admitted but has not finished joining{cause}"),
             format!("restart it with the same options and data directory, or remove it: quorate node remove n{id}"),
         )),

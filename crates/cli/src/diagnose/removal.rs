@@ -1,6 +1,6 @@
 //! Finds the reason why a node's removal cannot make progress.
 
-use quorate_client::admin::Standing;
+use quorate_client::admin::MembershipState;
 
 use super::node_messages::first_warning;
 use super::wording::node_names;
@@ -51,18 +51,18 @@ fn stalled_move(status: &StatusView, node: u64, shards: &[&ShardView]) -> Option
 fn no_destination(status: &StatusView, node: u64, shards: &[&ShardView]) -> Option<Problem> {
     let could_receive = |other: &NodeView, shard: &ShardView| {
         let has_replica = shard.replicas.iter().any(|replica| replica.node == other.id);
-        other.id != node && other.standing != Standing::Leaving && !has_replica
+        other.id != node && other.standing != MembershipState::Leaving && !has_replica
     };
     let candidates: Vec<&NodeView> =
         status.nodes.iter().filter(|other| shards.iter().any(|shard| could_receive(other, shard))).collect();
     // The cluster moves no replicas to a node that has a warning.
     let is_ready =
-        |other: &&NodeView| other.reachable && other.standing == Standing::Member && other.warnings.is_empty();
+        |other: &&NodeView| other.reachable && other.standing == MembershipState::Member && other.warnings.is_empty();
     if shards.iter().any(|shard| !shard.moving_to.is_empty()) || candidates.iter().any(is_ready) {
         return None;
     }
     Some(match candidates.first() {
-        Some(candidate) if candidate.standing == Standing::Joining => Problem::new(
+        Some(candidate) if candidate.standing == MembershipState::Joining => Problem::new(
             format!("n{} could receive the replicas but has not finished joining", candidate.id),
             "wait a moment; if it is not running, start it",
         ),

@@ -1,6 +1,6 @@
 //! Constructors of the views that contain a diagnosis. They are here so that `views` need not import this module.
 
-use quorate_client::admin::{ClusterStatus, Standing};
+use quorate_client::admin::{ClusterStatus, MembershipState};
 
 use super::capacity::nearly_full_shards;
 use super::nodes::reported_problems;
@@ -76,7 +76,7 @@ impl NodeInfoView {
                 replica: replica.clone(),
             })
         });
-        let is_leaving = node.standing == Standing::Leaving;
+        let is_leaving = node.standing == MembershipState::Leaving;
         let held_up = is_leaving.then(|| removal_blocker(status, node.id)).flatten();
         NodeInfoView {
             node: node.clone(),

@@ -22,13 +22,13 @@ fn healthy_cluster_prints_one_word() {
 fn probe_finds_an_unresponsive_shard() {
     let status = view(status(3, &[&[1, 2, 3], &[2, 1, 3]]));
     let answered = |shard, us| ProbeView { shard, answered_in_us: Some(us), problem: None };
-    let well = HealthView::from(&status).with_probes(&status, vec![answered(1, 3_100), answered(2, 950)]);
-    assert_eq!(well.table(), "healthy\n\nSHARD  RESPONSE\n    1  in 3.1ms\n    2  in 950µs\n");
+    let responsive = HealthView::from(&status).with_probes(&status, vec![answered(1, 3_100), answered(2, 950)]);
+    assert_eq!(responsive.table(), "healthy\n\nSHARD  RESPONSE\n    1  in 3.1ms\n    2  in 950µs\n");
     let silent = ProbeView { shard: 2, answered_in_us: None, problem: Some("deadline") };
-    let ill = HealthView::from(&status).with_probes(&status, vec![answered(1, 3_100), silent]);
-    assert!(!ill.healthy);
+    let unresponsive = HealthView::from(&status).with_probes(&status, vec![answered(1, 3_100), silent]);
+    assert!(!unresponsive.healthy);
     assert_eq!(
-        ill.table(),
+        unresponsive.table(),
         "\
 shard 2 did not respond to a probe in time
   → check the leaders' logs and disks, and the network between the nodes
@@ -61,12 +61,15 @@ fn wrong_node_at_an_address_is_diagnosed() {
     let mut status = status(3, &[&[1, 2, 3]]);
     kill(&mut status, 3);
     status.control.as_mut().unwrap().leader = 1;
-    let elsewhere = "this is node 1 of cluster 07, and the caller is of cluster ab01";
+    let elsewhere = "this is node 1 of cluster 07, but the caller belongs to cluster ab01";
     status.nodes.iter_mut().filter(|node| node.id == 3).for_each(|node| node.problem = elsewhere.into());
-    let told = problems(&view(status)).swap_remove(0);
-    assert_eq!(told.problem, format!("a different node responds at the address of n3 (127.0.0.1:7602): {elsewhere}"));
-    assert!(told.what_to_do.starts_with("find out which node should have this address"), "{told}");
-    assert!(told.what_to_do.ends_with("quorate node replace n3 --with NODE"), "{told}");
+    let problem = problems(&view(status)).swap_remove(0);
+    assert_eq!(
+        problem.problem,
+        format!("a different node responds at the address of n3 (127.0.0.1:7602): {elsewhere}")
+    );
+    assert!(problem.what_to_do.starts_with("find out which node should have this address"), "{problem}");
+    assert!(problem.what_to_do.ends_with("quorate node replace n3 --with NODE"), "{problem}");
 }
 
 #[test]
@@ -137,8 +140,8 @@ fn advice_does_not_make_the_cluster_unhealthy() {
     status.nodes[2].advice = vec!["its `zone` has changed; restore the old value".into()];
     let health = HealthView::from(&view(status));
     assert!(health.healthy);
-    let told = "healthy\nnode n1 (127.0.0.1:7600): its `zone` has changed\n  → restore the old value\n";
-    assert_eq!(health.table(), told);
+    let expected = "healthy\nnode n1 (127.0.0.1:7600): its `zone` has changed\n  → restore the old value\n";
+    assert_eq!(health.table(), expected);
 }
 
 #[test]
@@ -229,42 +232,42 @@ shards 1, 2: 2 of 3 replicas are up (down: n3)
 
 #[test]
 fn each_removal_blocker_has_its_own_remedy() {
-    let held_up = |change: &dyn Fn(&mut v1::ClusterStatusResponse)| {
+    let blocker_after = |change: &dyn Fn(&mut v1::ClusterStatusResponse)| {
         let mut status = status(5, &[&[1, 2, 3], &[2, 3, 4]]);
         change(&mut status);
         removal_blocker(&view(status), 3).map(|problem| problem.to_string())
     };
-    assert_eq!(held_up(&|_| {}), None);
-    assert_eq!(held_up(&|status| kill(status, 5)), None);
+    assert_eq!(blocker_after(&|_| {}), None);
+    assert_eq!(blocker_after(&|status| kill(status, 5)), None);
     let texts = [
-        held_up(&|status| status.control.as_mut().unwrap().leader = 0),
-        held_up(&|status| status.shards.iter_mut().for_each(|shard| shard.leader = 0)),
-        held_up(&|status| {
+        blocker_after(&|status| status.control.as_mut().unwrap().leader = 0),
+        blocker_after(&|status| status.shards.iter_mut().for_each(|shard| shard.leader = 0)),
+        blocker_after(&|status| {
             status.shards[1].moving_to = vec![2, 4, 5];
             kill(status, 5);
         }),
-        held_up(&|status| {
+        blocker_after(&|status| {
             status.shards[1].moving_to = vec![2, 4, 5];
             set_standing(status, 5, Leaving);
             kill(status, 5);
         }),
-        held_up(&|status| {
+        blocker_after(&|status| {
             status.shards.pop();
             kill(status, 4);
             kill(status, 5);
         }),
-        held_up(&|status| {
+        blocker_after(&|status| {
             status.shards.pop();
             kill(status, 5);
-            let taker = status.nodes.iter_mut().find(|node| node.id == 4).unwrap();
-            taker.warnings = vec!["its clock is 3.2 s off the cluster's; check time synchronization".into()];
+            let candidate = status.nodes.iter_mut().find(|node| node.id == 4).unwrap();
+            candidate.warnings = vec!["its clock is 3.2 s off the cluster's; check time synchronization".into()];
         }),
-        held_up(&|status| {
+        blocker_after(&|status| {
             status.nodes.retain(|node| node.id != 4);
             set_standing(status, 5, Joining);
             status.shards.pop();
         }),
-        held_up(&|status| {
+        blocker_after(&|status| {
             status.nodes.retain(|node| node.id < 4);
             status.shards.pop();
         }),
@@ -287,33 +290,32 @@ fn each_removal_blocker_has_its_own_remedy() {
 #[test]
 fn consecutive_shards_are_listed_as_a_range() {
     let status = view(status(3, &[&[1, 2, 3][..]; 9]));
-    let titled =
-        |ids: &[u32]| group_names(&status.groups().filter(|group| ids.contains(&group.id)).collect::<Vec<_>>());
-    assert_eq!(titled(&[0, 1, 2, 3, 5, 6, 8]), "the control group and shards 1-3, 5, 6, 8");
-    assert_eq!([titled(&[0]), titled(&[7])], ["the control group", "shard 7"]);
+    let names = |ids: &[u32]| group_names(&status.groups().filter(|group| ids.contains(&group.id)).collect::<Vec<_>>());
+    assert_eq!(names(&[0, 1, 2, 3, 5, 6, 8]), "the control group and shards 1-3, 5, 6, 8");
+    assert_eq!([names(&[0]), names(&[7])], ["the control group", "shard 7"]);
 }
 
 #[test]
 fn groups_that_would_lose_quorum_without_a_node() {
     let mut last = status(3, &[&[1, 2, 3], &[2, 1, 3]]);
     let mut status = status(4, &[&[1, 2, 3], &[2, 3, 4], &[1, 3, 4]]);
-    let titled = |status: &v1::ClusterStatusResponse, node| group_names(&groups_needing(&view(status.clone()), node));
-    assert_eq!(titled(&status, 1), "");
+    let names = |status: &v1::ClusterStatusResponse, node| group_names(&groups_needing(&view(status.clone()), node));
+    assert_eq!(names(&status, 1), "");
     let mut stopping = status.clone();
     stopping.nodes.iter_mut().filter(|node| node.id == 2).for_each(|node| node.stops = true);
     assert_eq!(
-        [titled(&stopping, 1), titled(&stopping, 4)],
+        [names(&stopping, 1), names(&stopping, 4)],
         ["the control group and shard 1", "the control group and shard 2"]
     );
     let mut behind = status.clone();
     let leader = behind.shards[0].replicas.iter_mut().find(|replica| replica.node == 1);
     leader.unwrap().lagging = vec![2];
-    assert_eq!([titled(&behind, 3), titled(&behind, 4)], ["shard 1", ""]);
+    assert_eq!([names(&behind, 3), names(&behind, 4)], ["shard 1", ""]);
     kill(&mut status, 4);
-    assert_eq!(titled(&status, 3), "the control group and shards 2, 3");
-    assert_eq!(titled(&status, 4), "");
+    assert_eq!(names(&status, 3), "the control group and shards 2, 3");
+    assert_eq!(names(&status, 4), "");
     // Groups that have already lost their quorum are listed too.
     kill(&mut last, 2);
     kill(&mut last, 3);
-    assert_eq!(titled(&last, 1), "the control group and shards 1, 2");
+    assert_eq!(names(&last, 1), "the control group and shards 1, 2");
 }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use quorate_client::admin::{MadeCluster, NodeStatus, ReplicaStatus, ShardStatus, Standing};
-use quorate_core::visible;
+use quorate_client::admin::{CreatedCluster, MembershipState, NodeStatus, ReplicaStatus, ShardStatus};
+use quorate_core::text::escape;
 use serde::{Serialize, Serializer};
 
 use crate::human::{bytes, count, duration};
@@ -30,7 +30,7 @@ impl View for InitView {
     fn table(&self) -> String {
         format!(
             "cluster {} ({}) of {} nodes and {} shards\n",
-            visible::line(&self.name),
+            escape::line(&self.name),
             self.cluster_id,
             self.nodes.len(),
             self.shards
@@ -38,8 +38,8 @@ impl View for InitView {
     }
 }
 
-impl From<MadeCluster> for InitView {
-    fn from(created: MadeCluster) -> Self {
+impl From<CreatedCluster> for InitView {
+    fn from(created: CreatedCluster) -> Self {
         InitView {
             cluster_id: hex(&created.cluster_id),
             name: created.name,
@@ -91,7 +91,7 @@ pub struct NodeView {
     pub clock_offset_us: i64,
     pub log_bytes: u64,
     #[serde(serialize_with = "serialize_membership")]
-    pub standing: Standing,
+    pub standing: MembershipState,
     /// The number of shards with a replica on this node.
     pub replicas: usize,
     pub commands_version: u32,
@@ -105,7 +105,7 @@ pub struct NodeView {
     pub stops: bool,
 }
 
-fn serialize_membership<S: Serializer>(standing: &Standing, to: S) -> Result<S::Ok, S::Error> {
+fn serialize_membership<S: Serializer>(standing: &MembershipState, to: S) -> Result<S::Ok, S::Error> {
     to.serialize_str(standing.as_str())
 }
 
@@ -250,7 +250,7 @@ impl StatusView {
 
     /// Returns true if `node` is being removed.
     pub(crate) fn is_leaving(&self, node: u64) -> bool {
-        self.nodes.iter().any(|one| one.id == node && one.standing == Standing::Leaving)
+        self.nodes.iter().any(|one| one.id == node && one.standing == MembershipState::Leaving)
     }
 
     /// Returns the IDs of the unreachable nodes.
@@ -321,7 +321,7 @@ impl NodeView {
             (false, _) => "unreachable",
         };
         match self.standing {
-            Standing::Member => state.into(),
+            MembershipState::Member => state.into(),
             standing => format!("{state}, {}", standing.as_str()),
         }
     }
@@ -382,7 +382,7 @@ impl View for StatusView {
         }
         format!(
             "cluster {} ({})  topology {}  policy set {}  {}\n\n{nodes}\n{}",
-            visible::line(&self.name),
+            escape::line(&self.name),
             self.cluster_id,
             self.epoch,
             self.policy_version,

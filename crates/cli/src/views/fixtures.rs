@@ -85,5 +85,5 @@ pub(crate) fn set_standing(status: &mut v1::ClusterStatusResponse, id: u64, stan
 
 /// Converts a status response as the CLI does, including the diagnosis.
 pub(crate) fn view(status: v1::ClusterStatusResponse) -> StatusView {
-    StatusView::from(ClusterStatus::of(status))
+    StatusView::from(ClusterStatus::from_proto(status))
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use quorate_core::visible;
+use quorate_core::text::escape;
 use serde::Serialize;
 
 use crate::human::duration;
@@ -69,8 +69,7 @@ impl ProbeView {
 
 impl View for HealthView {
     fn table(&self) -> String {
-        let lines =
-            |one: &Problem| format!("{}\n  → {}\n", visible::line(&one.problem), visible::line(&one.what_to_do));
+        let lines = |one: &Problem| format!("{}\n  → {}\n", escape::line(&one.problem), escape::line(&one.what_to_do));
         let healthy = self.healthy.then(|| "healthy\n".to_owned());
         let probes = (!self.probes.is_empty()).then(|| {
             let rows = self.probes.iter().map(ProbeView::row).collect();

@@ -1,6 +1,6 @@
 //! The output of the `quorate node` commands.
 
-use quorate_core::visible;
+use quorate_core::text::escape;
 use serde::Serialize;
 
 use crate::human::{bytes, count};
@@ -87,7 +87,7 @@ impl View for NodeInfoView {
         let problem = (!node.problem.is_empty()).then_some(&node.problem);
         problem.into_iter().chain(&node.warnings).chain(&self.held_up).for_each(|text| line("problem", text.clone()));
         node.advice.iter().for_each(|text| line("advice", text.clone()));
-        let lines: String = lines.iter().map(|(name, text)| format!("{name:<9}{}\n", visible::line(text))).collect();
+        let lines: String = lines.iter().map(|(name, text)| format!("{name:<9}{}\n", escape::line(text))).collect();
         let replicas = columns(
             ["SHARD", "ROLE", "TERM", "APPLIED", "BEHIND", "LOG", "KEYS", "PROBLEM"],
             &["SHARD", "TERM", "APPLIED", "BEHIND", "LOG", "KEYS"],
@@ -130,8 +130,8 @@ pub enum NodeOutcome {
 impl View for NodeOutcomeView {
     fn table(&self) -> String {
         let what = match (self.state, &self.waits_for) {
-            (NodeOutcome::Draining, Some(what)) => format!("has not stopped yet: {}", visible::line(what)),
-            (NodeOutcome::Leaving, Some(what)) => format!("has not left yet: {}", visible::line(what)),
+            (NodeOutcome::Draining, Some(what)) => format!("has not stopped yet: {}", escape::line(what)),
+            (NodeOutcome::Leaving, Some(what)) => format!("has not left yet: {}", escape::line(what)),
             (NodeOutcome::Draining, None) => {
                 "is transferring leadership and will stop; restart it to bring it back".into()
             }

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use quorate_client::admin::PolicyRecord;
-use quorate_core::{Algorithm, Mode, OnFull, OnUnavailable, Policy, Rate, Span, visible};
+use quorate_core::text::escape;
+use quorate_core::{Algorithm, Micros, Mode, OnFull, OnUnavailable, Policy, Rate};
 use serde::Serialize;
 
 use crate::human::{count, time};
@@ -192,12 +193,12 @@ fn settings(policy: &Policy) -> [(&'static str, Option<String>); 12] {
     [
         ("algorithm", Some(view.algorithm.into())),
         ("limit", view.limit.map(count)),
-        ("window", view.window_us.map(|us| Span(us).to_string())),
+        ("window", view.window_us.map(|us| Micros(us).to_string())),
         ("capacity", view.capacity.map(count)),
         ("queue", view.queue.map(count)),
         (
             if view.capacity.is_some() { "refill" } else { "rate" },
-            rate.map(|(units, period)| Rate { units, period: Span(period) }.to_string()),
+            rate.map(|(units, period)| Rate { units, period: Micros(period) }.to_string()),
         ),
         ("mode", Some(view.mode.into())),
         ("max_cost", view.max_cost.map(count)),
@@ -217,9 +218,9 @@ impl View for ChangesView {
             .map(|change| {
                 let differences = match change.differences.as_str() {
                     "" => String::new(),
-                    text => format!(": {}", visible::line(text)),
+                    text => format!(": {}", escape::line(text)),
                 };
-                format!("{:width$}  {}{differences}\n", change.change, visible::line(&change.name))
+                format!("{:width$}  {}{differences}\n", change.change, escape::line(&change.name))
             })
             .collect();
         let any_changed = self.changes.iter().any(|change| change.change != "unchanged");
@@ -294,7 +295,7 @@ pub struct ValidView {
 impl View for ValidView {
     fn table(&self) -> String {
         let policies = PolicySetView { version: 0, policies: self.policies.clone() }.table();
-        let file = visible::line(&self.file);
+        let file = escape::line(&self.file);
         match self.policies.len() {
             0 => format!("{file}: no policies\n"),
             1 => format!("{policies}{file}: 1 policy, valid\n"),
@@ -312,12 +313,14 @@ mod tests {
     fn policies() -> [Policy; 2] {
         let mut user = Policy::new(
             "per-user",
-            Algorithm::TokenBucket { capacity: 2000, refill: Rate { units: 100, period: Span(60_000_000) } },
+            Algorithm::TokenBucket { capacity: 2000, refill: Rate { units: 100, period: Micros(60_000_000) } },
         );
         user.max_cost = Cost::new(50);
         user.on_unavailable = OnUnavailable::Local { share_ppm: Some(100_000) };
-        let mut gate =
-            Policy::new("gate", Algorithm::LeakyBucket { queue: 20, rate: Rate { units: 5, period: Span(1_000_000) } });
+        let mut gate = Policy::new(
+            "gate",
+            Algorithm::LeakyBucket { queue: 20, rate: Rate { units: 5, period: Micros(1_000_000) } },
+        );
         gate.description = "One each 200 ms".into();
         [user, gate]
     }
@@ -361,7 +364,7 @@ per-user  token_bucket  2,000, refill 100/m  enforce        50  local           
         let [old, gate] = policies();
         let mut updated = old.clone();
         updated.algorithm =
-            Algorithm::TokenBucket { capacity: 20, refill: Rate { units: 100, period: Span(1_000_000) } };
+            Algorithm::TokenBucket { capacity: 20, refill: Rate { units: 100, period: Micros(1_000_000) } };
         (updated.mode, updated.max_cost, updated.on_unavailable) = (Mode::Shadow, None, OnUnavailable::FailOpen);
         let view = ChangesView {
             version: 4,

@@ -126,7 +126,7 @@ fn changing_the_algorithm_produces_a_warning() {
     assert_eq!(error, None);
     let lines: Vec<&str> = out.lines().collect();
     assert_eq!(lines[0], r#"{"applied":true}"#);
-    assert!(lines[1].contains("fixed_window to sliding_log: every key of it starts as good as new"), "{out}");
+    assert!(lines[1].contains("fixed_window to sliding_log: all of its keys are reset"), "{out}");
 }
 
 #[test]

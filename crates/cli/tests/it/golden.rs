@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use quorate_core::visible;
+use quorate_core::text::escape;
 
 /// Runs `quorate` in `tests/golden` and compares the result with the golden file `{name}.txt`.
 fn check(name: &str, args: &[&str]) {
@@ -20,7 +20,7 @@ fn check(name: &str, args: &[&str]) {
         .output()
         .expect("quorate should start");
     let words: Vec<String> =
-        args.iter().map(|arg| if arg.contains(' ') { format!("'{arg}'") } else { visible::line(arg).into() }).collect();
+        args.iter().map(|arg| if arg.contains(' ') { format!("'{arg}'") } else { escape::line(arg).into() }).collect();
     let shown = format!(
         "$ quorate {}\nexit {}\n---- stdout\n{}---- stderr\n{}",
         words.join(" "),

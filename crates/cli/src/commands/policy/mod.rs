@@ -6,7 +6,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use quorate_client::admin::Apply;
-use quorate_core::{Policy, PolicyVersion, policy_file};
+use quorate_core::policy::file as policy_file;
+use quorate_core::{Policy, PolicyVersion};
 
 use self::compare_and_swap::{Preview, RetryOn, join_capped, update};
 use crate::commands::runtime::block_on;

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use quorate_client::admin::OneCluster;
+use quorate_client::admin::ClusterPin;
 use tokio::task::LocalSet;
 use tokio::time::sleep;
 
@@ -12,7 +12,7 @@ use super::*;
 use crate::views::policy::ChangeView;
 
 fn global() -> Global {
-    let cluster = OneCluster::default();
+    let cluster = ClusterPin::default();
     let timeout = Duration::from_secs(10);
     Global { endpoints: None, endpoints_from_flag: false, timeout, output: Format::Table, cluster }
 }
