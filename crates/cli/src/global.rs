@@ -20,17 +20,37 @@ pub struct Global {
         value_name = "NODES",
         env = "QUORATE_ENDPOINTS",
         hide_env_values = true,
-        help = format!("Nodes to contact, as host:port,host:port; a bare port reuses the previous host [default: {DEFAULT_ENDPOINTS}]")
+        help = format!(
+            "Nodes to contact, as host:port,host:port; a bare port reuses the previous host \
+             [default: {DEFAULT_ENDPOINTS}]"
+        )
     )]
     pub endpoints: Option<Endpoints>,
     /// True if `endpoints` came from the command line rather than from the environment.
     #[arg(skip)]
     pub(crate) endpoints_from_flag: bool,
     /// How long to wait for a response, such as 500ms or 10s
-    #[arg(long, global = true, help_heading = COMMON_HEADING, value_name = "DURATION", env = "QUORATE_TIMEOUT", default_value = "10s", value_parser = duration::parse_nonzero, hide_env_values = true)]
+    #[arg(
+        long,
+        global = true,
+        help_heading = COMMON_HEADING,
+        value_name = "DURATION",
+        env = "QUORATE_TIMEOUT",
+        default_value = "10s",
+        value_parser = duration::parse_nonzero,
+        hide_env_values = true
+    )]
     pub timeout: Duration,
     /// Format of the data on standard output; messages and errors go to standard error
-    #[arg(short, long, global = true, help_heading = COMMON_HEADING, value_enum, value_name = "FORMAT", default_value_t)]
+    #[arg(
+        short,
+        long,
+        global = true,
+        help_heading = COMMON_HEADING,
+        value_enum,
+        value_name = "FORMAT",
+        default_value_t
+    )]
     pub output: Format,
     /// Pins all admin calls of one command to the first cluster that responds.
     #[arg(skip)]

@@ -81,7 +81,7 @@ async fn save(global: &Global, args: SaveArgs) -> Outcome {
     let (new, view) = tokio::select! {
         // Poll this branch first, to install the signal handlers before there is a temporary file to clean up.
         biased;
-        stopped = stopped() => return Err(stopped),
+        failure = termination_signal() => return Err(failure),
         written = written => written?,
     };
     new.persist(args.force).map_err(|error| match error.kind() {
@@ -103,7 +103,7 @@ async fn run_in_background<T: Send + 'static>(work: impl FnOnce() -> T + Send + 
 }
 
 /// Waits for SIGINT, SIGTERM or SIGHUP. Handling them lets the caller delete the incomplete file before exiting.
-async fn stopped() -> Failure {
+async fn termination_signal() -> Failure {
     let kinds = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
     let handlers = kinds.into_iter().filter(|kind| !is_ignored(*kind)).filter_map(|kind| signal(kind).ok());
     let mut handlers: Vec<Signal> = handlers.collect();
@@ -115,7 +115,7 @@ async fn stopped() -> Failure {
     Failure::failed("interrupted by a signal; nothing was saved")
 }
 
-/// Returns true if the process ignores the signal, as under `nohup`. No handler must be installed for such a signal.
+/// Returns true if the process ignores the signal, as under `nohup`. Such a signal must not get a handler.
 fn is_ignored(kind: SignalKind) -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -132,7 +132,7 @@ fn already_exists(file: &Path) -> Failure {
 fn check_destination(file: &Path, force: bool) -> Result<(), Failure> {
     match fs::symlink_metadata(file) {
         Ok(_) if !force => Err(already_exists(file)),
-        Ok(there) if !there.is_file() => Err(Failure::failed(format!(
+        Ok(existing) if !existing.is_file() => Err(Failure::failed(format!(
             "{} is not a regular file and will not be overwritten; choose another path",
             file.display()
         ))),

@@ -1,4 +1,4 @@
-//! Checks, peeks and resets of single keys.
+//! Checks, peeks and resets of keys.
 
 use std::time::Duration;
 
@@ -32,8 +32,8 @@ pub(crate) async fn check(
         spec = spec.max_delay(Duration::from_micros(delay.0.unsigned_abs()));
     }
     // Fail closed: the operator wants the cluster's decision, never a local fallback.
-    let asked = client.check_many([spec]).deadline(global.timeout).on_unavailable(Fallback::FailClosed);
-    let decided = asked.await.pop();
+    let request = client.check_many([spec]).deadline(global.timeout).on_unavailable(Fallback::FailClosed);
+    let decided = request.await.pop();
     client.close().await;
     let decision = decided.ok_or_else(|| Failure::failed("the client returned no result for the check"))??;
     Ok(check_view(decision, peek))
