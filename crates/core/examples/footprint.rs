@@ -27,11 +27,11 @@ fn mix(i: u64) -> u64 {
 }
 
 fn policies() -> PolicySet {
-    let rate = Rate { units: 100, period: Span(60_000_000) };
+    let rate = Rate { units: 100, period: Micros(60_000_000) };
     let algorithms = [
         Algorithm::TokenBucket { capacity: 200, refill: rate },
-        Algorithm::FixedWindow { limit: 100, window: Span(3_600_000_000) },
-        Algorithm::SlidingCounter { limit: 100, window: Span(3_600_000_000) },
+        Algorithm::FixedWindow { limit: 100, window: Micros(3_600_000_000) },
+        Algorithm::SlidingCounter { limit: 100, window: Micros(3_600_000_000) },
     ];
     let policies = (1..).zip(algorithms).map(|(id, algorithm)| {
         let mut policy = Policy::new(format!("p{id}"), algorithm);
@@ -58,7 +58,7 @@ impl Load {
     fn apply(&mut self, commands: Vec<(u32, Command)>) {
         self.index += 1;
         self.stamp += 10;
-        let batch = Batch { stamp: Stamp(self.stamp), groups: vec![Group { frame: None, commands }] };
+        let batch = Batch { stamp: Stamp(self.stamp), groups: vec![CommandGroup { frame: None, commands }] };
         self.shard.apply(Term(1), Index(self.index), &batch, false);
     }
 }
@@ -74,7 +74,7 @@ fn time(load: &mut Load, count: u64, per: u64, key: impl Fn(u64) -> Command) -> 
                 let commands = (0..per).map(|place| (place as u32, key(done + place))).collect();
                 done += per;
                 load.stamp += 10;
-                Batch { stamp: Stamp(load.stamp), groups: vec![Group { frame: None, commands }] }
+                Batch { stamp: Stamp(load.stamp), groups: vec![CommandGroup { frame: None, commands }] }
             })
             .collect();
         let start = Instant::now();
@@ -91,7 +91,7 @@ fn main() {
     let mut args = std::env::args().skip(1).map(|arg| arg.replace('_', "").parse::<u64>().unwrap());
     let (keys, per) = (args.next().unwrap_or(10_000_000), args.next().unwrap_or(1));
     let checks = args.next().unwrap_or(1_000_000);
-    let mut load = Load { shard: Shard::new(ShardId(1), Arc::WHOLE), index: 0, stamp: 1_700_000_000_000_000 };
+    let mut load = Load { shard: Shard::new(ShardId(1), HashRange::WHOLE), index: 0, stamp: 1_700_000_000_000_000 };
     load.apply(vec![(0, Command::Install(policies()))]);
     let before = rss();
     let start = Instant::now();
@@ -110,14 +110,14 @@ fn main() {
     println!("hot token bucket {hot:.0} ns");
 
     let start = Instant::now();
-    let image = load.shard.capture();
+    let captured = load.shard.capture();
     println!("capture          {:.1} us", start.elapsed().as_nanos() as f64 / 1e3);
     let copying = time(&mut load, checks / 3, per, |i| check(mix(i + 11) % keys, 3));
     println!("check, captured  {copying:.0} ns");
     let (start, mut bytes) = (Instant::now(), Count(0));
-    image.write(&mut bytes).unwrap();
+    captured.write(&mut bytes).unwrap();
     println!("snapshot written {:.1} MB in {:.2} s", bytes.0 as f64 / 1e6, start.elapsed().as_secs_f64());
-    drop(image);
+    drop(captured);
 
     let start = Instant::now();
     let mut ticks = 0;

@@ -12,9 +12,9 @@ use crate::policy::{Policy, PolicySet};
 /// The changes that turn one policy set into a newer one.
 ///
 /// ```
-/// use quorate_core::{Algorithm, Amendment, Policy, PolicyId, PolicySet, PolicyVersion, Span};
+/// use quorate_core::{Algorithm, Amendment, Policy, PolicyId, PolicySet, PolicyVersion, Micros};
 /// let policy = |id, limit| {
-///     let algorithm = Algorithm::FixedWindow { limit, window: Span(1_000_000) };
+///     let algorithm = Algorithm::FixedWindow { limit, window: Micros(1_000_000) };
 ///     Policy { id: PolicyId(id), ..Policy::new(format!("policy-{id}"), algorithm) }
 /// };
 /// let old = PolicySet { version: PolicyVersion(1), policies: vec![policy(1, 5), policy(2, 5), policy(3, 5)] };
@@ -67,10 +67,12 @@ impl Amendment {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Algorithm, Answer, Arc, Batch, Command, Group, Index, Shard, ShardId, Span, Stamp, Term, caps};
+    use crate::{
+        Algorithm, Answer, Batch, Command, CommandGroup, HashRange, Index, Micros, Shard, ShardId, Stamp, Term, caps,
+    };
 
     fn policy(id: u32, window: i64) -> Policy {
-        let algorithm = Algorithm::FixedWindow { limit: 5, window: Span(window) };
+        let algorithm = Algorithm::FixedWindow { limit: 5, window: Micros(window) };
         Policy { id: PolicyId(id), ..Policy::new("p", algorithm) }
     }
 
@@ -80,7 +82,7 @@ mod tests {
 
     fn encoded(command: Command) -> Vec<u8> {
         let mut bytes = Vec::new();
-        let groups = vec![Group { frame: None, commands: vec![(0, command)] }];
+        let groups = vec![CommandGroup { frame: None, commands: vec![(0, command)] }];
         Batch { stamp: Stamp(1), groups }.encode(&mut bytes);
         bytes
     }
@@ -105,7 +107,7 @@ mod tests {
 
     #[test]
     fn amendment_that_yields_an_invalid_set_is_refused() {
-        let mut shard = Shard::new(ShardId(1), Arc::WHOLE);
+        let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
         let mut apply = |command| shard.apply_one(Term(1), Index(1), Stamp(1), &command).answer;
         assert_eq!(apply(Command::Install(set(1, 1..3))), Answer::Done);
         let twice = set(2, [3, 3].into_iter());

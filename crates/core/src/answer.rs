@@ -5,13 +5,13 @@
 use smallvec::SmallVec;
 
 use crate::ids::{Index, PolicyId, PolicyVersion, Position, SessionId, ShardId, Term};
-use crate::units::{Cost, Span, Stamp};
+use crate::units::{Cost, Micros, Stamp};
 
 /// The result for one limit of a check. `docs/semantics.md` defines each field.
 ///
 /// ```
-/// use quorate_core::{LimitAnswer, PolicyId, Span};
-/// let answer = LimitAnswer { policy: PolicyId(1), allowed: true, limit: 5, remaining: 4, reset_after: Span(1_000_000), ..Default::default() };
+/// use quorate_core::{LimitAnswer, PolicyId, Micros};
+/// let answer = LimitAnswer { policy: PolicyId(1), allowed: true, limit: 5, remaining: 4, reset_after: Micros(1_000_000), ..Default::default() };
 /// assert_eq!(answer.retry_after, None);
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -32,11 +32,11 @@ pub struct LimitAnswer {
     /// The number of unit-cost requests that would be granted right after this decision.
     pub remaining: u64,
     /// For a denial, the shortest wait after which the same request would be granted. `None` if it never would be.
-    pub retry_after: Option<Span>,
+    pub retry_after: Option<Micros>,
     /// The time until the key has fully recovered, if no further requests arrive.
-    pub reset_after: Span,
+    pub reset_after: Micros,
     /// The time for which the caller must delay a granted request. Set for leaky buckets only.
-    pub delay: Option<Span>,
+    pub delay: Option<Micros>,
     /// A token that a refund of this charge must present along with the receipt: the time at which a leaky bucket's
     /// queue drains after the charge, in 1/R microseconds (R is the rate's units per period). `None` for other
     /// algorithms.
@@ -59,9 +59,9 @@ pub struct Decision {
     pub shadow_denied: bool,
     /// For a denial, the longest wait among the enforced limits that denied. `None` if one of them would never grant
     /// the check.
-    pub retry_after: Option<Span>,
+    pub retry_after: Option<Micros>,
     /// For a grant, the longest delay among the limits. `None` if no leaky bucket was charged.
-    pub delay: Option<Span>,
+    pub delay: Option<Micros>,
     /// The result for each limit, in order of first appearance in the check. Disabled limits are omitted.
     pub limits: SmallVec<[LimitAnswer; 1]>,
     /// The version of the policy set that made the decision.
@@ -73,7 +73,7 @@ pub struct Decision {
 
 impl Decision {
     /// Builds the decision for a check of a single enforced limit, made under policy set `version`.
-    pub(crate) fn of_one(limit: LimitAnswer, version: PolicyVersion) -> Decision {
+    pub(crate) fn single(limit: LimitAnswer, version: PolicyVersion) -> Decision {
         Decision {
             allowed: limit.allowed,
             shadow_denied: false,
@@ -194,12 +194,12 @@ impl Receipt {
 /// The answer to one command of a frame, with its receipt.
 ///
 /// ```
-/// use quorate_core::{Answer, PlaceAnswer, Receipt};
-/// let answer = PlaceAnswer { place: 3, receipt: Receipt::default(), answer: Answer::Done };
+/// use quorate_core::{Answer, CommandResult, Receipt};
+/// let answer = CommandResult { place: 3, receipt: Receipt::default(), answer: Answer::Done };
 /// assert_eq!(answer.place, 3);
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PlaceAnswer {
+pub struct CommandResult {
     /// The index of the command within its frame.
     pub place: u32,
     /// The receipt of the decision. For a retried frame, this is the receipt of the original decision.
@@ -216,5 +216,5 @@ pub struct PlaceAnswer {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
     /// The answers for each command group, in batch order. Empty if the caller did not request answers.
-    pub groups: Vec<Vec<PlaceAnswer>>,
+    pub groups: Vec<Vec<CommandResult>>,
 }

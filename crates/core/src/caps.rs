@@ -25,7 +25,7 @@ pub const DESCRIPTION_BYTES: usize = 1024;
 /// The maximum number of fields parsed in one policy definition. A valid policy has far fewer.
 pub const POLICY_FIELDS: usize = 64;
 /// The maximum number of errors reported for one file. Further errors are only counted.
-pub const MISTAKES_TOLD: usize = 50;
+pub const REPORTED_ERRORS: usize = 50;
 /// The maximum number of policies in a policy set.
 pub const POLICIES: usize = 4096;
 /// The maximum number of limits in one check.
@@ -36,11 +36,11 @@ pub const COMMANDS_PER_FRAME: usize = 1024;
 pub const COMMANDS_PER_BATCH: usize = 16 * COMMANDS_PER_FRAME;
 /// The maximum number of commands that the batch decoder accepts. It exceeds [`COMMANDS_PER_BATCH`] because logs
 /// written by older builds can have the leader's own commands on top of a full batch.
-pub const COMMANDS_READ: usize = COMMANDS_PER_BATCH + COMMANDS_PER_FRAME;
+pub const COMMANDS_PER_DECODED_BATCH: usize = COMMANDS_PER_BATCH + COMMANDS_PER_FRAME;
 /// The maximum size of an encoded batch, in bytes.
 pub const BATCH_BYTES: usize = 8 << 20;
 /// The maximum time to live of a reservation: one hour.
-pub const RESERVATION: crate::units::Span = crate::units::Span(3600 * 1_000_000);
+pub const RESERVATION: crate::units::Micros = crate::units::Micros(3600 * 1_000_000);
 /// The maximum number of open reservations on one key.
 pub const HOLDS_PER_KEY: usize = 1024;
 /// The size of a session's window: how many sequence numbers it may use, starting at its lowest unanswered frame.
@@ -50,7 +50,7 @@ pub const SESSIONS: u64 = 10_000;
 /// The default memory budget per shard for the answers that sessions store, in bytes.
 pub const SESSION_BYTES: u64 = 256 << 20;
 /// A session expires after sending no frame for this long, in logical time: one hour.
-pub const SESSION_IDLE: crate::units::Span = crate::units::Span(3600 * 1_000_000);
+pub const SESSION_IDLE: crate::units::Micros = crate::units::Micros(3600 * 1_000_000);
 /// The default maximum number of keys per shard.
 pub const KEYS: u64 = 20_000_000;
 /// The default memory budget per shard for sliding logs and reservations, in bytes.
@@ -65,7 +65,7 @@ pub const SHARDS: u32 = 1024;
 /// The allowed numbers of replicas per shard.
 pub const REPLICA_COUNTS: [usize; 3] = [1, 3, 5];
 /// [`REPLICA_COUNTS`] and the reason for it, as text for error messages.
-pub const REPLICA_COUNTS_TOLD: &str =
+pub const REPLICA_COUNTS_TEXT: &str =
     "1, 3 or 5: an even number of replicas tolerates no more failures than the odd number below it";
 
 /// The maximum number of nested messages and repeated strings or blobs in one protobuf message. Each takes up to a few
@@ -77,5 +77,5 @@ pub const MESSAGE_PARTS: usize = 1 << 16;
 const _: () = assert!(COMMANDS_PER_FRAME * (3 + LIMITS_PER_CHECK) <= MESSAGE_PARTS && 3 * POLICIES < MESSAGE_PARTS);
 // The bucket arithmetic relies on these bounds to avoid overflow (see `limit/pace.rs`).
 const _: () = assert!(EXACT_UNITS < 1 << 42 && SPAN_MAX_US < 1 << 45 && UNITS <= EXACT_UNITS);
-const _: () = assert!(COMMANDS_PER_FRAME <= COMMANDS_PER_BATCH && COMMANDS_PER_BATCH <= COMMANDS_READ);
+const _: () = assert!(COMMANDS_PER_FRAME <= COMMANDS_PER_BATCH && COMMANDS_PER_BATCH <= COMMANDS_PER_DECODED_BATCH);
 const _: () = assert!(SPAN_MIN_US > 0 && SPAN_MAX_US < LONGEST_US);

@@ -12,11 +12,11 @@ use crate::answer::{Decision, LimitAnswer};
 use crate::ids::Position;
 use crate::limit::{State, Verdict};
 use crate::policy::{Mode, Policy};
-use crate::units::{Cost, Span, Stamp};
+use crate::units::{Cost, Micros, Stamp};
 
 /// One limit of a check that may be charged. The caller has merged duplicates (same policy and key).
 #[derive(Debug)]
-pub(crate) struct Asked<'a> {
+pub(crate) struct LimitToCharge<'a> {
     pub(crate) policy: &'a Policy,
     /// The key's state under `policy`.
     pub(crate) state: &'a mut State,
@@ -24,12 +24,12 @@ pub(crate) struct Asked<'a> {
     /// The index of the limit within the check, copied to the answer.
     pub(crate) ordinal: u16,
     /// If set, the limit is evaluated but never charged, even if the other limits are.
-    pub(crate) left_out: bool,
+    pub(crate) is_skipped: bool,
 }
 
 /// One limit of a read-only check.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Peeked<'a> {
+pub(crate) struct LimitToPeek<'a> {
     pub(crate) policy: &'a Policy,
     /// The key's state under `policy`.
     pub(crate) state: &'a State,
@@ -44,53 +44,55 @@ pub(crate) struct Peeked<'a> {
 /// reject reservations on leaky buckets, must pass a `t` no earlier than any time the states have seen, and must fill
 /// in the decision's `version` and `degraded`.
 pub(crate) fn decide(
-    limits: &mut [Asked<'_>],
+    limits: &mut [LimitToCharge<'_>],
     t: Stamp,
-    max_delay: Option<Span>,
+    max_delay: Option<Micros>,
     reserve: Option<(Position, Stamp)>,
 ) -> Decision {
     let mut decision = Decision::default();
     for limit in limits.iter() {
-        ask(&mut decision.limits, limit.policy, limit.state, limit.cost, limit.ordinal, t, max_delay);
+        push_verdict(&mut decision.limits, limit.policy, limit.state, limit.cost, limit.ordinal, t, max_delay);
     }
-    conclude(&mut decision, limits.len());
+    combine_verdicts(&mut decision, limits.len());
     let mut answers = decision.limits.iter_mut();
     for limit in limits.iter_mut().filter(|limit| limit.policy.mode != Mode::Disabled) {
         let Some(answer) = answers.next() else { break };
-        let is_due = !limit.left_out && (limit.cost > Cost::ZERO || reserve.is_some());
-        answer.charged =
-            (decision.allowed || (answer.shadow && crate::planted!(ShadowChargedAlone))) && answer.allowed && is_due;
+        let is_chargeable = !limit.is_skipped && (limit.cost > Cost::ZERO || reserve.is_some());
+        answer.charged = decision.allowed && answer.allowed && is_chargeable;
+        if crate::planted!(ShadowChargedAlone) && answer.shadow {
+            answer.charged = answer.allowed && is_chargeable;
+        }
         if answer.charged {
             answer.mark = limit.state.charge(&limit.policy.algorithm, t, limit.cost, reserve);
         }
-        stand(answer, limit.policy, limit.state, t);
+        fill_status(answer, limit.policy, limit.state, t);
     }
     decision
 }
 
 /// Evaluates a check like [`decide`], but charges nothing: `remaining` and `reset_after` describe the unchanged states.
-pub(crate) fn peek(limits: &[Peeked<'_>], t: Stamp, max_delay: Option<Span>) -> Decision {
+pub(crate) fn peek(limits: &[LimitToPeek<'_>], t: Stamp, max_delay: Option<Micros>) -> Decision {
     let mut decision = Decision::default();
     for limit in limits {
-        ask(&mut decision.limits, limit.policy, limit.state, limit.cost, limit.ordinal, t, max_delay);
+        push_verdict(&mut decision.limits, limit.policy, limit.state, limit.cost, limit.ordinal, t, max_delay);
     }
-    conclude(&mut decision, limits.len());
+    combine_verdicts(&mut decision, limits.len());
     let asked = limits.iter().filter(|limit| limit.policy.mode != Mode::Disabled);
     for (answer, limit) in decision.limits.iter_mut().zip(asked) {
-        stand(answer, limit.policy, limit.state, t);
+        fill_status(answer, limit.policy, limit.state, t);
     }
     decision
 }
 
 /// Appends the limit's verdict to `answers`, unless its policy is disabled.
-fn ask(
+fn push_verdict(
     answers: &mut SmallVec<[LimitAnswer; 1]>,
     policy: &Policy,
     state: &State,
     cost: Cost,
     ordinal: u16,
     t: Stamp,
-    max_delay: Option<Span>,
+    max_delay: Option<Micros>,
 ) {
     if policy.mode == Mode::Disabled {
         return;
@@ -115,7 +117,7 @@ fn ask(
 }
 
 /// Derives the overall decision from the per-limit verdicts. `asked` is the number of limits, including disabled ones.
-fn conclude(decision: &mut Decision, asked: usize) {
+fn combine_verdicts(decision: &mut Decision, asked: usize) {
     let denied = |answer: &&LimitAnswer| !answer.allowed && !answer.shadow;
     decision.allowed = !decision.limits.iter().any(|answer| denied(&answer));
     if decision.allowed {
@@ -132,9 +134,9 @@ fn conclude(decision: &mut Decision, asked: usize) {
 }
 
 /// Copies the limit's status after the decision (limit, remaining, reset time) into `answer`.
-fn stand(answer: &mut LimitAnswer, policy: &Policy, state: &State, t: Stamp) {
-    let standing = state.standing(&policy.algorithm, t);
-    answer.limit = standing.limit;
-    answer.remaining = standing.remaining;
-    answer.reset_after = standing.reset_after;
+fn fill_status(answer: &mut LimitAnswer, policy: &Policy, state: &State, t: Stamp) {
+    let status = state.status(&policy.algorithm, t);
+    answer.limit = status.limit;
+    answer.remaining = status.remaining;
+    answer.reset_after = status.reset_after;
 }

@@ -10,7 +10,7 @@ use crate::caps;
 use crate::ids::{PolicyId, Position, Sequence, SessionId};
 use crate::key::Fingerprint;
 use crate::policy::PolicySet;
-use crate::units::{Cost, Span, Stamp};
+use crate::units::{Cost, Micros, Stamp};
 
 /// One limit of a check: a policy, a key and a cost.
 ///
@@ -42,7 +42,7 @@ pub struct Check {
     /// If set, the check is evaluated but nothing is charged.
     pub peek: bool,
     /// The longest acceptable queueing delay. A leaky bucket denies the check if the request would wait longer.
-    pub max_delay: Option<Span>,
+    pub max_delay: Option<Micros>,
 }
 
 /// One limit charged by a granted check, as named in a refund or a settlement.
@@ -90,7 +90,7 @@ pub enum Command {
         /// The check to evaluate and charge.
         check: Check,
         /// The time until the unsettled reservation expires; at most [`caps::RESERVATION`].
-        ttl: Span,
+        ttl: Micros,
     },
     /// Corrects a reservation to the cost that was actually used. Kind 4.
     Settle {
@@ -99,7 +99,7 @@ pub enum Command {
         /// The stamp from the reservation's receipt.
         at: Stamp,
         /// The time to live that the reservation was made with.
-        ttl: Span,
+        ttl: Micros,
         /// The reservation's charges.
         charges: SmallVec<[Charge; 1]>,
         /// The actual cost of each charge, in the same order.
@@ -183,12 +183,12 @@ pub struct FrameId {
 /// Commands that arrived together: the commands of one frame, or commands sent outside any session.
 ///
 /// ```
-/// use quorate_core::{Command, Group};
-/// let group = Group { frame: None, commands: vec![(0, Command::Tick)] };
+/// use quorate_core::{Command, CommandGroup};
+/// let group = CommandGroup { frame: None, commands: vec![(0, Command::Tick)] };
 /// assert_eq!(group.commands.len(), 1);
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Group {
+pub struct CommandGroup {
     /// The frame's ID, or `None` outside a session, in which case a retry is charged again.
     pub frame: Option<FrameId>,
     /// Each command with its index in the frame.
@@ -207,7 +207,7 @@ pub struct Batch {
     /// The time that the leader assigned to the entry. All replicas decide by it.
     pub stamp: Stamp,
     /// The command groups, in the order in which they are applied.
-    pub groups: Vec<Group>,
+    pub groups: Vec<CommandGroup>,
 }
 
 impl Batch {

@@ -10,8 +10,8 @@ use std::fmt;
 /// The digest of a whole shard.
 ///
 /// ```
-/// use quorate_core::{Arc, Shard, ShardId};
-/// let (one, other) = (Shard::new(ShardId(1), Arc::WHOLE), Shard::new(ShardId(1), Arc::WHOLE));
+/// use quorate_core::{HashRange, Shard, ShardId};
+/// let (one, other) = (Shard::new(ShardId(1), HashRange::WHOLE), Shard::new(ShardId(1), HashRange::WHOLE));
 /// assert_eq!(one.digest(), other.digest());
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -80,9 +80,9 @@ impl Hash {
 /// of two lanes, every key word is multiplied by its state word, each mixed with its own odd constant. Changing a word,
 /// or swapping it with another key's, therefore changes the sum.
 #[inline]
-pub(crate) fn pairs(whose: [u64; 3], what: [u64; 3]) -> u128 {
+pub(crate) fn hash_slot(key_words: [u64; 3], state_words: [u64; 3]) -> u128 {
     let lane = |odd: [u64; 4]| {
-        let pair = |at: usize| fold(whose[at] ^ odd[at], what[at] ^ odd[at + 1]);
+        let pair = |at: usize| fold(key_words[at] ^ odd[at], state_words[at] ^ odd[at + 1]);
         pair(0).wrapping_add(pair(1).rotate_left(21)).wrapping_add(pair(2).rotate_left(42))
     };
     u128::from(lane(ODD)) << 64 | u128::from(lane(OTHER_ODD))
@@ -130,7 +130,7 @@ mod tests {
     #[test]
     fn flipping_any_slot_bit_changes_both_hash_halves() {
         let base = [0x0123_4567_89ab_cdef, 0xfedc_ba98_7654_3210, 3, 9 << 53, 1 << 40, 0];
-        let hash = |words: [u64; 6]| pairs([words[0], words[1], words[2]], [words[3], words[4], words[5]]);
+        let hash = |words: [u64; 6]| hash_slot([words[0], words[1], words[2]], [words[3], words[4], words[5]]);
         for word in 0..base.len() {
             for bit in 0..64 {
                 let mut other = base;
@@ -146,7 +146,7 @@ mod tests {
     fn swapping_states_between_keys_changes_the_sum() {
         let keys = [[11, 5, 1], [12, 6, 1]];
         let states = [[7, 100, 4], [7, 200, 9]];
-        let sum = |a: [u64; 3], b: [u64; 3]| pairs(keys[0], a).wrapping_add(pairs(keys[1], b));
+        let sum = |a: [u64; 3], b: [u64; 3]| hash_slot(keys[0], a).wrapping_add(hash_slot(keys[1], b));
         let right = sum(states[0], states[1]);
         for at in 1..3 {
             let (mut one, mut other) = (states[0], states[1]);

@@ -22,14 +22,14 @@ use crate::policy::{Algorithm, Policy, PolicySet};
 use crate::units::Stamp;
 
 /// The maximum number of generations of one policy that can have keys. A key stores only 8 bits of its generation.
-pub(crate) const GENERATIONS: usize = 250;
+pub(crate) const MAX_GENERATIONS: usize = 250;
 /// The maximum number of past generations across all policies, not counting those that one install adds. The cap lets a
 /// snapshot store them in one block.
-pub(crate) const PAST: usize = 16 * caps::POLICIES;
+pub(crate) const MAX_PAST_GENERATIONS: usize = 16 * caps::POLICIES;
 
 /// A replaced generation of a policy, kept until its keys have been migrated.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Past {
+pub(crate) struct PastGeneration {
     pub(crate) policy: Policy,
     /// The time at which this generation was replaced.
     pub(crate) until: Stamp,
@@ -37,7 +37,7 @@ pub(crate) struct Past {
     pub(crate) keys: u64,
 }
 
-impl Past {
+impl PastGeneration {
     fn is_valid(&self) -> bool {
         is_within_bounds(&self.policy) && (0..=caps::LONGEST_US).contains(&self.until.0)
     }
@@ -45,58 +45,64 @@ impl Past {
 
 /// The generation history and key counts of one installed policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Rule {
+pub(crate) struct PolicyHistory {
     pub(crate) id: PolicyId,
     /// The current generation: how many times the algorithm or its parameters have changed.
     pub(crate) generation: u64,
     /// The number of keys whose state belongs to the current generation.
     pub(crate) keys: u64,
     /// The past generations, oldest first. The last one was replaced by the current policy.
-    pub(crate) past: VecDeque<Past>,
+    pub(crate) past: VecDeque<PastGeneration>,
     /// Charges before this log position are void (not refundable), because the algorithm, window or rate changed here.
-    pub(crate) gone_before: Position,
+    pub(crate) void_before: Position,
 }
 
 /// The installed policy set, with the generation history of each policy.
 #[derive(Clone, Debug)]
-pub(crate) struct Installed {
+pub(crate) struct InstalledPolicies {
     set: sync::Arc<PolicySet>,
     /// One entry for each of `set.policies`, in the same order.
-    rules: Vec<Rule>,
+    histories: Vec<PolicyHistory>,
     /// The highest policy ID ever installed.
     highest: PolicyId,
 }
 
-impl Installed {
+impl InstalledPolicies {
     pub(crate) fn new() -> Self {
-        Installed { set: sync::Arc::new(PolicySet::default()), rules: Vec::new(), highest: PolicyId(0) }
+        InstalledPolicies { set: sync::Arc::new(PolicySet::default()), histories: Vec::new(), highest: PolicyId(0) }
     }
 
     /// Rebuilds the installed policies from a snapshot. Returns `None` if the parts are inconsistent.
-    pub(crate) fn restored(set: PolicySet, rules: Vec<Rule>, highest: PolicyId) -> Option<Self> {
+    pub(crate) fn restored(set: PolicySet, histories: Vec<PolicyHistory>, highest: PolicyId) -> Option<Self> {
         let fits = is_valid(&set)
-            && set.policies.len() == rules.len()
-            && set.policies.iter().zip(&rules).all(|(policy, rule)| policy.id == rule.id && rule.id <= highest)
-            && rules.iter().all(|rule| rule.past.len() < GENERATIONS && rule.past.len() as u64 <= rule.generation)
-            && rules.iter().flat_map(|rule| &rule.past).all(Past::is_valid);
-        fits.then(|| Installed { set: sync::Arc::new(set), rules, highest })
+            && set.policies.len() == histories.len()
+            && set
+                .policies
+                .iter()
+                .zip(&histories)
+                .all(|(policy, history)| policy.id == history.id && history.id <= highest)
+            && histories
+                .iter()
+                .all(|history| history.past.len() < MAX_GENERATIONS && history.past.len() as u64 <= history.generation)
+            && histories.iter().flat_map(|history| &history.past).all(PastGeneration::is_valid);
+        fits.then(|| InstalledPolicies { set: sync::Arc::new(set), histories, highest })
     }
 
     pub(crate) fn set(&self) -> &sync::Arc<PolicySet> {
         &self.set
     }
 
-    pub(crate) fn rules(&self) -> &[Rule] {
-        &self.rules
+    pub(crate) fn histories(&self) -> &[PolicyHistory] {
+        &self.histories
     }
 
     /// Returns the index of the policy in the set.
     pub(crate) fn find(&self, id: PolicyId) -> Option<usize> {
         // IDs are assigned consecutively from 1, so unless a policy was deleted, its index is its ID minus 1.
         let guess = (id.0 as usize).wrapping_sub(1);
-        match self.rules.get(guess) {
-            Some(rule) if rule.id == id => Some(guess),
-            _ => self.rules.binary_search_by_key(&id, |rule| rule.id).ok(),
+        match self.histories.get(guess) {
+            Some(history) if history.id == id => Some(guess),
+            _ => self.histories.binary_search_by_key(&id, |history| history.id).ok(),
         }
     }
 
@@ -106,12 +112,12 @@ impl Installed {
 
     /// Returns the low 8 bits of the policy's current generation, which is what a key stores.
     pub(crate) fn generation(&self, at: usize) -> u8 {
-        self.rules[at].generation as u8
+        self.histories[at].generation as u8
     }
 
     /// Returns the policy's algorithm as of `generation`, or `None` if that generation is not kept.
     pub(crate) fn algorithm(&self, at: usize, generation: u8) -> Option<&Algorithm> {
-        let past = &self.rules[at].past;
+        let past = &self.histories[at].past;
         match self.generation(at).wrapping_sub(generation) {
             0 => Some(&self.policy(at).algorithm),
             behind => Some(&past[past.len().checked_sub(behind.into())?].policy.algorithm),
@@ -120,63 +126,63 @@ impl Installed {
 
     /// Returns whether the charge with this receipt is void, because the policy's algorithm, window or rate changed
     /// after it.
-    pub(crate) fn is_gone(&self, at: usize, receipt: Position) -> bool {
-        receipt < self.rules[at].gone_before
+    pub(crate) fn is_void(&self, at: usize, receipt: Position) -> bool {
+        receipt < self.histories[at].void_before
     }
 
     /// Returns a read-only view of `state` migrated to the current policy. Copies the state only if it needs migrating.
-    pub(crate) fn bring_up<'a>(&self, at: usize, generation: u8, state: Cow<'a, State>) -> Cow<'a, State> {
+    pub(crate) fn migrated<'a>(&self, at: usize, generation: u8, state: Cow<'a, State>) -> Cow<'a, State> {
         if generation == self.generation(at) {
             return state;
         }
-        Cow::Owned(self.bring_up_owned(at, generation, state.into_owned()))
+        Cow::Owned(self.migrate_owned(at, generation, state.into_owned()))
     }
 
     /// Migrates `state` from `generation` to the current policy, through every generation in between.
-    pub(crate) fn bring_up_owned(&self, at: usize, generation: u8, mut state: State) -> State {
-        let rule = &self.rules[at];
-        let behind = (rule.generation as u8).wrapping_sub(generation) as usize;
-        let missed = rule.past.len().saturating_sub(behind);
-        for (older, past) in rule.past.iter().enumerate().skip(missed) {
-            let newer = rule.past.get(older + 1).map_or(self.policy(at), |past| &past.policy);
+    pub(crate) fn migrate_owned(&self, at: usize, generation: u8, mut state: State) -> State {
+        let history = &self.histories[at];
+        let behind = (history.generation as u8).wrapping_sub(generation) as usize;
+        let missed = history.past.len().saturating_sub(behind);
+        for (older, past) in history.past.iter().enumerate().skip(missed) {
+            let newer = history.past.get(older + 1).map_or(self.policy(at), |past| &past.policy);
             state = migrate(&past.policy, newer, state, past.until);
         }
         state
     }
 
     /// Counts one more key in `generation` of the policy. Returns `false` if that generation is not kept.
-    pub(crate) fn enter(&mut self, at: usize, generation: u8) -> bool {
+    pub(crate) fn count_key(&mut self, at: usize, generation: u8) -> bool {
         let count = self.count(at, generation);
         count.map(|count| *count += 1).is_some()
     }
 
     /// Counts one key fewer in `generation`, and drops the oldest past generations that have no keys left. Does nothing
     /// if the policy was deleted.
-    pub(crate) fn leave(&mut self, policy: PolicyId, generation: u8) {
+    pub(crate) fn uncount_key(&mut self, policy: PolicyId, generation: u8) {
         let Some(at) = self.find(policy) else { return };
         if let Some(count) = self.count(at, generation) {
             *count = count.saturating_sub(1);
         }
-        let past = &mut self.rules[at].past;
+        let past = &mut self.histories[at].past;
         while past.front().is_some_and(|past| past.keys == 0) {
             past.pop_front();
         }
     }
 
     /// Subtracts `keys` from the key count of the policy's current generation.
-    pub(crate) fn leave_current(&mut self, at: usize, keys: u64) {
-        let rule = &mut self.rules[at];
-        rule.keys = rule.keys.saturating_sub(keys);
+    pub(crate) fn uncount_current_keys(&mut self, at: usize, keys: u64) {
+        let history = &mut self.histories[at];
+        history.keys = history.keys.saturating_sub(keys);
     }
 
     fn count(&mut self, at: usize, generation: u8) -> Option<&mut u64> {
-        let rule = &mut self.rules[at];
-        let behind = (rule.generation as u8).wrapping_sub(generation) as usize;
+        let history = &mut self.histories[at];
+        let behind = (history.generation as u8).wrapping_sub(generation) as usize;
         if behind == 0 {
-            return Some(&mut rule.keys);
+            return Some(&mut history.keys);
         }
-        let at = rule.past.len().checked_sub(behind)?;
-        Some(&mut rule.past[at].keys)
+        let at = history.past.len().checked_sub(behind)?;
+        Some(&mut history.past[at].keys)
     }
 
     pub(crate) fn highest(&self) -> PolicyId {
@@ -187,55 +193,61 @@ impl Installed {
     /// of generations, if there are too many past generations in total, or if `set` reuses a deleted ID (which the
     /// control group never does).
     pub(crate) fn needs_sweep(&self, set: &PolicySet) -> bool {
-        let comes_back = |policy: &Policy| policy.id <= self.highest && self.find(policy.id).is_none();
-        self.rules.iter().any(|rule| rule.past.len() + 1 >= GENERATIONS)
-            || self.past() > PAST
-            || set.policies.iter().any(comes_back)
+        let reuses_deleted_id = |policy: &Policy| policy.id <= self.highest && self.find(policy.id).is_none();
+        self.histories.iter().any(|history| history.past.len() + 1 >= MAX_GENERATIONS)
+            || self.past() > MAX_PAST_GENERATIONS
+            || set.policies.iter().any(reuses_deleted_id)
     }
 
     /// Returns the number of past generations across all policies.
     fn past(&self) -> usize {
-        self.rules.iter().map(|rule| rule.past.len()).sum()
+        self.histories.iter().map(|history| history.past.len()).sum()
     }
 
     /// Installs `set` at log position `position` and time `t`. Returns whether any existing key needs migrating or
     /// dropping.
     pub(crate) fn install(&mut self, set: PolicySet, position: Position, t: Stamp) -> bool {
-        let mut concerned = false;
-        let mut rules = Vec::with_capacity(set.policies.len());
-        let mut old = std::mem::take(&mut self.rules).into_iter().zip(&self.set.policies).peekable();
+        let mut affects_keys = false;
+        let mut histories = Vec::with_capacity(set.policies.len());
+        let mut old = std::mem::take(&mut self.histories).into_iter().zip(&self.set.policies).peekable();
         for policy in &set.policies {
-            while let Some((rule, _)) = old.next_if(|(rule, _)| rule.id < policy.id) {
-                concerned |= keys(&rule) > 0;
+            while let Some((history, _)) = old.next_if(|(history, _)| history.id < policy.id) {
+                affects_keys |= keys(&history) > 0;
             }
-            let kept = old.next_if(|(rule, _)| rule.id == policy.id);
-            rules.push(match kept {
-                None => Rule { id: policy.id, generation: 0, keys: 0, past: VecDeque::new(), gone_before: position },
-                Some((rule, before)) if before.algorithm == policy.algorithm => rule,
-                Some((mut rule, before)) => {
-                    concerned |= keys(&rule) > 0;
-                    replace(&mut rule, before, policy, position, t);
-                    rule
+            let kept = old.next_if(|(history, _)| history.id == policy.id);
+            histories.push(match kept {
+                None => PolicyHistory {
+                    id: policy.id,
+                    generation: 0,
+                    keys: 0,
+                    past: VecDeque::new(),
+                    void_before: position,
+                },
+                Some((history, before)) if before.algorithm == policy.algorithm => history,
+                Some((mut history, before)) => {
+                    affects_keys |= keys(&history) > 0;
+                    start_generation(&mut history, before, policy, position, t);
+                    history
                 }
             });
         }
-        for (rule, _) in old {
-            concerned |= keys(&rule) > 0;
+        for (history, _) in old {
+            affects_keys |= keys(&history) > 0;
         }
-        self.rules = rules;
+        self.histories = histories;
         self.highest = self.highest.max(set.policies.last().map_or(PolicyId(0), |policy| policy.id));
         self.set = sync::Arc::new(set);
-        concerned
+        affects_keys
     }
 
     /// Mixes the generation histories into `hash`. The caller hashes the policy set itself from its encoding.
     pub(crate) fn hash(&self, hash: Hash) -> Hash {
         let mut hash = hash.word(self.highest.0.into());
-        for rule in &self.rules {
-            let gone = rule.gone_before;
-            hash = hash.word(rule.id.0.into()).word(rule.generation).word(rule.keys);
-            hash = hash.word(gone.index.0).word(gone.place.into()).word(rule.past.len() as u64);
-            for past in &rule.past {
+        for history in &self.histories {
+            let void_before = history.void_before;
+            hash = hash.word(history.id.0.into()).word(history.generation).word(history.keys);
+            hash = hash.word(void_before.index.0).word(void_before.place.into()).word(history.past.len() as u64);
+            for past in &history.past {
                 hash = hash.word(past.until.0 as u64).word(past.keys);
             }
         }
@@ -243,25 +255,28 @@ impl Installed {
     }
 }
 
-fn keys(rule: &Rule) -> u64 {
-    rule.keys + rule.past.iter().map(|past| past.keys).sum::<u64>()
+fn keys(history: &PolicyHistory) -> u64 {
+    history.keys + history.past.iter().map(|past| past.keys).sum::<u64>()
 }
 
-fn replace(rule: &mut Rule, before: &Policy, after: &Policy, position: Position, t: Stamp) {
-    if keys(rule) > 0 {
+fn start_generation(history: &mut PolicyHistory, before: &Policy, after: &Policy, position: Position, t: Stamp) {
+    if keys(history) > 0 {
         let past = Policy { description: String::new(), ..before.clone() };
-        rule.past.push_back(Past { policy: past, until: t, keys: rule.keys });
+        history.past.push_back(PastGeneration { policy: past, until: t, keys: history.keys });
     }
     // If the policy has no keys, nothing needs migrating, so the generation advances without a past record.
-    rule.generation += 1;
-    rule.keys = 0;
-    if !same_pace(&before.algorithm, &after.algorithm) && !crate::planted!(OldPaceRefunded) {
-        rule.gone_before = position;
+    history.generation += 1;
+    history.keys = 0;
+    if crate::planted!(OldPaceRefunded) {
+        return;
+    }
+    if !keeps_charges_refundable(&before.algorithm, &after.algorithm) {
+        history.void_before = position;
     }
 }
 
 /// Returns whether the algorithm and its window or rate are unchanged, so that earlier charges remain refundable.
-fn same_pace(before: &Algorithm, after: &Algorithm) -> bool {
+fn keeps_charges_refundable(before: &Algorithm, after: &Algorithm) -> bool {
     match (*before, *after) {
         (Algorithm::FixedWindow { window: a, .. }, Algorithm::FixedWindow { window: b, .. })
         | (Algorithm::SlidingLog { window: a, .. }, Algorithm::SlidingLog { window: b, .. })
@@ -288,23 +303,27 @@ fn is_within_bounds(policy: &Policy) -> bool {
 mod tests {
     use super::*;
     use crate::ids::PolicyVersion;
-    use crate::units::Span;
+    use crate::units::Micros;
 
     #[test]
     fn past_generations_never_exceed_what_a_snapshot_can_hold() {
         let set = |version: u64| {
-            let algorithm = Algorithm::FixedWindow { limit: version, window: Span(1_000) };
+            let algorithm = Algorithm::FixedWindow { limit: version, window: Micros(1_000) };
             let policy = |id| Policy { id: PolicyId(id), ..Policy::new("p", algorithm) };
             PolicySet { version: PolicyVersion(version), policies: (1..=caps::POLICIES as u32).map(policy).collect() }
         };
-        let (mut installed, mut version) = (Installed::new(), 1);
+        let (mut installed, mut version) = (InstalledPolicies::new(), 1);
         while !installed.needs_sweep(&set(version)) {
             installed.install(set(version), Position::default(), Stamp(1));
             for at in 0..caps::POLICIES {
-                installed.enter(at, installed.generation(at));
+                installed.count_key(at, installed.generation(at));
             }
             version += 1;
         }
-        assert!((PAST..=PAST + caps::POLICIES).contains(&installed.past()), "{}", installed.past());
+        assert!(
+            (MAX_PAST_GENERATIONS..=MAX_PAST_GENERATIONS + caps::POLICIES).contains(&installed.past()),
+            "{}",
+            installed.past()
+        );
     }
 }

@@ -133,8 +133,11 @@ mod tests {
     #[test]
     fn fingerprint_hashes_never_change() {
         let key = std::array::from_fn(|i| i as u8);
-        let print = Fingerprint::new(&RingSecret(key), &TableSecret(key), PolicyId(1), b"alice");
-        assert_eq!(format!("{:016x} {:016x}", print.table, print.ring), "880c2cff8ddec1a2 cbfb4a035000f64a");
+        let fingerprint = Fingerprint::new(&RingSecret(key), &TableSecret(key), PolicyId(1), b"alice");
+        assert_eq!(
+            format!("{:016x} {:016x}", fingerprint.table, fingerprint.ring),
+            "880c2cff8ddec1a2 cbfb4a035000f64a"
+        );
     }
 
     #[test]

@@ -39,17 +39,17 @@ pub mod units;
 pub mod visible;
 
 pub use amendment::Amendment;
-pub use answer::{Answer, Applied, Decision, LimitAnswer, PlaceAnswer, Receipt, Refusal};
+pub use answer::{Answer, Applied, CommandResult, Decision, LimitAnswer, Receipt, Refusal};
 pub use codec::DecodeError;
-pub use command::{Batch, Bounds, Charge, Check, Command, FrameId, Group, Limit};
+pub use command::{Batch, Bounds, Charge, Check, Command, CommandGroup, FrameId, Limit};
 pub use digest::Digest;
 pub use ids::{Epoch, GroupId, Index, NodeId, PolicyId, PolicyVersion, Position, Sequence, SessionId, ShardId, Term};
 pub use key::{Fingerprint, RingSecret, TableSecret};
 pub use policy::{Algorithm, FieldProblem, Mode, OnFull, OnUnavailable, Policy, PolicyProblems, PolicySet};
-pub use ring::{Arc, Ring, RingError};
+pub use ring::{HashRange, Ring, RingError};
 pub use shard::{Shard, Usage};
-pub use snapshot::{Image, SnapshotError};
-pub use units::{Cost, Rate, Span, Stamp, UnitsError};
+pub use snapshot::{CapturedState, SnapshotError};
+pub use units::{Cost, Micros, Rate, Stamp, UnitsError};
 
 /// Evaluates to whether the named fault from the `planted` module is enabled on this thread.
 #[cfg(feature = "planted")]

@@ -9,7 +9,7 @@ use crate::caps;
 /// An index of a text's line breaks, for cheaply converting many byte offsets to line numbers.
 ///
 /// ```
-/// use quorate_core::mistakes::Lines;
+/// use quorate_core::text::diagnostics::Lines;
 /// let lines = Lines::of("one\ntwo\n");
 /// assert_eq!((lines.at(0), lines.at(3), lines.at(4)), (1, 1, 2));
 /// ```
@@ -35,62 +35,62 @@ impl Lines {
 /// A collector of errors. It drops duplicates, and only counts the errors beyond [`caps::REPORTED_ERRORS`].
 ///
 /// ```
-/// use quorate_core::mistakes::Mistakes;
-/// let mut mistakes = Mistakes::default();
+/// use quorate_core::text::diagnostics::Diagnostics;
+/// let mut errors = Diagnostics::default();
 /// for number in [1, 1, 2] {
-///     mistakes.add(format!("{number} is odd"));
+///     errors.add(format!("bad value {number}"));
 /// }
-/// assert_eq!(mistakes.told(|_, more| format!("and {more} more")), ["1 is odd", "2 is odd"]);
+/// assert_eq!(errors.finish(|_, omitted| format!("and {omitted} more")), ["bad value 1", "bad value 2"]);
 /// ```
 #[derive(Clone, Debug)]
-pub struct Mistakes<M> {
-    told: Vec<M>,
+pub struct Diagnostics<M> {
+    reported: Vec<M>,
     seen: HashSet<M>,
     /// The first error beyond the cap, and the number of errors beyond the cap.
-    more: Option<(M, usize)>,
+    omitted: Option<(M, usize)>,
 }
 
-impl<M> Default for Mistakes<M> {
+impl<M> Default for Diagnostics<M> {
     fn default() -> Self {
-        Mistakes { told: Vec::new(), seen: HashSet::new(), more: None }
+        Diagnostics { reported: Vec::new(), seen: HashSet::new(), omitted: None }
     }
 }
 
-impl<M: Clone + Eq + Hash> Mistakes<M> {
+impl<M: Clone + Eq + Hash> Diagnostics<M> {
     /// Records an error, unless an equal one is already in the list.
-    pub fn add(&mut self, mistake: M) {
-        if self.seen.contains(&mistake) {
+    pub fn add(&mut self, error: M) {
+        if self.seen.contains(&error) {
             return;
         }
-        match &mut self.more {
-            Some((_, more)) => *more += 1,
-            None if self.told.len() >= caps::MISTAKES_TOLD => self.more = Some((mistake, 1)),
+        match &mut self.omitted {
+            Some((_, omitted)) => *omitted += 1,
+            None if self.reported.len() >= caps::REPORTED_ERRORS => self.omitted = Some((error, 1)),
             None => {
-                self.seen.insert(mistake.clone());
-                self.told.push(mistake);
+                self.seen.insert(error.clone());
+                self.reported.push(error);
             }
         }
     }
 
     /// Returns whether no error was recorded.
     pub fn is_empty(&self) -> bool {
-        self.told.is_empty()
+        self.reported.is_empty()
     }
 
     /// Returns the errors in the order in which they were added. If the cap was exceeded, appends one summary that
     /// `rest` builds from the first omitted error and the number of omitted errors.
-    pub fn told(mut self, rest: impl FnOnce(M, usize) -> M) -> Vec<M> {
-        if let Some((first, more)) = self.more.take() {
-            self.told.push(rest(first, more));
+    pub fn finish(mut self, rest: impl FnOnce(M, usize) -> M) -> Vec<M> {
+        if let Some((first, omitted)) = self.omitted.take() {
+            self.reported.push(rest(first, omitted));
         }
-        self.told
+        self.reported
     }
 }
 
 /// The location of the first byte of a file that is not valid UTF-8.
 ///
 /// ```
-/// let error = quorate_core::mistakes::text(b"one\ntwo \xff").unwrap_err();
+/// let error = quorate_core::text::diagnostics::text(b"one\ntwo \xff").unwrap_err();
 /// assert_eq!((error.line, error.to_string().as_str()), (2, "byte 5 of the line is 0xff, which is not UTF-8; save the file as UTF-8"));
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -141,15 +141,15 @@ mod tests {
 
     #[test]
     fn duplicates_are_dropped_and_errors_beyond_the_cap_are_counted() {
-        let mut mistakes = Mistakes::default();
-        for number in (0..caps::MISTAKES_TOLD + 3).chain([0, 1]) {
-            mistakes.add(number.to_string());
-            mistakes.add("0".to_owned());
+        let mut errors = Diagnostics::default();
+        for number in (0..caps::REPORTED_ERRORS + 3).chain([0, 1]) {
+            errors.add(number.to_string());
+            errors.add("0".to_owned());
         }
-        let told = mistakes.told(|first, more| format!("{first} and {more} in all"));
-        assert_eq!(told.len(), caps::MISTAKES_TOLD + 1);
-        assert_eq!(told.last().unwrap(), &format!("{} and 3 in all", caps::MISTAKES_TOLD));
-        assert!(Mistakes::<u8>::default().told(|first, _| first).is_empty());
+        let reported = errors.finish(|first, omitted| format!("{first} and {omitted} in all"));
+        assert_eq!(reported.len(), caps::REPORTED_ERRORS + 1);
+        assert_eq!(reported.last().unwrap(), &format!("{} and 3 in all", caps::REPORTED_ERRORS));
+        assert!(Diagnostics::<u8>::default().reported(|first, _| first).is_empty());
     }
 
     #[test]

@@ -7,13 +7,13 @@ use std::fmt;
 
 use crate::caps;
 use crate::ids::{PolicyId, PolicyVersion};
-use crate::units::{Cost, Rate, Span};
+use crate::units::{Cost, Micros, Rate};
 
 /// A rate limiting algorithm with its parameters. `docs/semantics.md` defines each one.
 ///
 /// ```
-/// use quorate_core::{Algorithm, Rate, Span};
-/// let bucket = Algorithm::TokenBucket { capacity: 200, refill: Rate { units: 100, period: Span(60_000_000) } };
+/// use quorate_core::{Algorithm, Rate, Micros};
+/// let bucket = Algorithm::TokenBucket { capacity: 200, refill: Rate { units: 100, period: Micros(60_000_000) } };
 /// assert_eq!(bucket.name(), "token_bucket");
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,21 +23,21 @@ pub enum Algorithm {
         /// The units per window: 0 to 10^12.
         limit: u64,
         /// The window length: 1 ms to 366 days.
-        window: Span,
+        window: Micros,
     },
     /// Grants at most `limit` units in any interval of length `window`, exactly.
     SlidingLog {
         /// The units per window: 0 to 100,000.
         limit: u64,
         /// The window length: 1 ms to 366 days.
-        window: Span,
+        window: Micros,
     },
     /// Grants approximately at most `limit` units in any interval of length `window`, estimated from two counters.
     SlidingCounter {
         /// The units per window: 0 to 10^12.
         limit: u64,
         /// The window length: 1 ms to 366 days.
-        window: Span,
+        window: Micros,
     },
     /// Grants from a bucket of `capacity` tokens that refills at a steady rate.
     TokenBucket {
@@ -108,8 +108,8 @@ pub enum OnFull {
 /// A named rate limiting rule.
 ///
 /// ```
-/// use quorate_core::{Algorithm, Policy, Span};
-/// let policy = Policy::new("per-user", Algorithm::FixedWindow { limit: 5, window: Span(1_000_000) });
+/// use quorate_core::{Algorithm, Policy, Micros};
+/// let policy = Policy::new("per-user", Algorithm::FixedWindow { limit: 5, window: Micros(1_000_000) });
 /// assert_eq!(policy.name, "per-user");
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -165,8 +165,8 @@ impl Policy {
 /// A validation error in one field of a policy.
 ///
 /// ```
-/// use quorate_core::{Algorithm, Policy, Span};
-/// let policy = Policy::new("p", Algorithm::FixedWindow { limit: 5, window: Span(1) });
+/// use quorate_core::{Algorithm, Policy, Micros};
+/// let policy = Policy::new("p", Algorithm::FixedWindow { limit: 5, window: Micros(1) });
 /// let problems = policy.validate().unwrap_err();
 /// assert_eq!(problems.0[0].to_string(), "window is 0.001ms; it must be 1ms to 366d");
 /// ```
@@ -181,8 +181,8 @@ pub struct FieldProblem {
 /// All validation errors of a policy. The list is never empty.
 ///
 /// ```
-/// use quorate_core::{Algorithm, Policy, Span};
-/// let policy = Policy::new("a b", Algorithm::FixedWindow { limit: 5, window: Span(1) });
+/// use quorate_core::{Algorithm, Policy, Micros};
+/// let policy = Policy::new("a b", Algorithm::FixedWindow { limit: 5, window: Micros(1) });
 /// assert_eq!(policy.validate().unwrap_err().0.len(), 2);
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -210,8 +210,8 @@ impl Policy {
     /// violations.
     ///
     /// ```
-    /// use quorate_core::{Algorithm, Policy, Rate, Span};
-    /// let slow = Rate { units: 1, period: Span(366 * 86_400_000_000) };
+    /// use quorate_core::{Algorithm, Policy, Rate, Micros};
+    /// let slow = Rate { units: 1, period: Micros(366 * 86_400_000_000) };
     /// assert!(Policy::new("p", Algorithm::TokenBucket { capacity: 100_000, refill: slow }).validate().is_ok());
     /// assert!(Policy::new("p", Algorithm::TokenBucket { capacity: 200_000, refill: slow }).validate().is_err());
     /// ```
@@ -222,15 +222,15 @@ impl Policy {
     /// Returns a warning for the operator if replacing `old` with this policy discards recorded usage.
     ///
     /// ```
-    /// use quorate_core::{Algorithm, Policy, Span};
-    /// let old = Policy::new("p", Algorithm::FixedWindow { limit: 5, window: Span(1_000_000) });
-    /// let new = Policy::new("p", Algorithm::SlidingLog { limit: 5, window: Span(1_000_000) });
-    /// assert!(new.warning_over(&old).is_some());
-    /// assert_eq!(new.warning_over(&new), None);
-    /// let short = Policy::new("p", Algorithm::SlidingLog { limit: 5, window: Span(1_000) });
-    /// assert!(short.warning_over(&new).is_some() && new.warning_over(&short).is_none());
+    /// use quorate_core::{Algorithm, Policy, Micros};
+    /// let old = Policy::new("p", Algorithm::FixedWindow { limit: 5, window: Micros(1_000_000) });
+    /// let new = Policy::new("p", Algorithm::SlidingLog { limit: 5, window: Micros(1_000_000) });
+    /// assert!(new.change_warning(&old).is_some());
+    /// assert_eq!(new.change_warning(&new), None);
+    /// let short = Policy::new("p", Algorithm::SlidingLog { limit: 5, window: Micros(1_000) });
+    /// assert!(short.change_warning(&new).is_some() && new.change_warning(&short).is_none());
     /// ```
-    pub fn warning_over(&self, old: &Policy) -> Option<String> {
+    pub fn change_warning(&self, old: &Policy) -> Option<String> {
         let (name, from, to) = (&self.name, old.algorithm.name(), self.algorithm.name());
         if from != to {
             return Some(format!(
@@ -250,7 +250,7 @@ impl Policy {
     /// Like [`Policy::validate`], but allows limits, capacities, queues and rates up to `units` (at most
     /// [`caps::EXACT_UNITS`]) instead of 10^12. Used for traces, which may exceed what a cluster accepts.
     pub fn validate_up_to(&self, units: u64) -> Result<(), PolicyProblems> {
-        let mut problems = Problems { units: units.min(caps::EXACT_UNITS), found: Vec::new() };
+        let mut problems = Validator { units: units.min(caps::EXACT_UNITS), found: Vec::new() };
         problems.name(&self.name);
         match self.algorithm {
             Algorithm::FixedWindow { limit, window } | Algorithm::SlidingCounter { limit, window } => {
@@ -264,12 +264,12 @@ impl Policy {
             Algorithm::TokenBucket { capacity, refill } => {
                 problems.count("capacity", capacity, problems.units);
                 problems.rate("refill", refill);
-                problems.longest("capacity", capacity, refill, "fill the bucket");
+                problems.drain_time("capacity", capacity, refill, "fill the bucket");
             }
             Algorithm::LeakyBucket { queue, rate } => {
                 problems.count("queue", queue, problems.units);
                 problems.rate("rate", rate);
-                problems.longest("queue", queue.saturating_add(1), rate, "drain the queue");
+                problems.drain_time("queue", queue.saturating_add(1), rate, "drain the queue");
             }
         }
         if self.max_cost == Some(Cost::ZERO) {
@@ -281,20 +281,20 @@ impl Policy {
             problems.add("share", format!("share is {share} parts per million; it must be 1 to 1000000"));
         }
         if self.description.len() > caps::DESCRIPTION_BYTES {
-            let (is, most) = (self.description.len(), caps::DESCRIPTION_BYTES);
-            problems.add("description", format!("description has {is} bytes; the maximum is {most}"));
+            let (value, max) = (self.description.len(), caps::DESCRIPTION_BYTES);
+            problems.add("description", format!("description has {value} bytes; the maximum is {max}"));
         }
         if problems.found.is_empty() { Ok(()) } else { Err(PolicyProblems(problems.found)) }
     }
 }
 
 /// Collects the validation errors of one policy.
-struct Problems {
+struct Validator {
     units: u64,
     found: Vec<FieldProblem>,
 }
 
-impl Problems {
+impl Validator {
     fn add(&mut self, field: &'static str, message: String) {
         self.found.push(FieldProblem { field, message });
     }
@@ -303,35 +303,35 @@ impl Problems {
         let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte);
         if name.is_empty() || name.len() > caps::POLICY_NAME_BYTES || !name.bytes().all(allowed) {
             let shown: String = name.chars().take(caps::POLICY_NAME_BYTES).collect();
-            let most = caps::POLICY_NAME_BYTES;
-            self.add("name", format!("name is {shown:?}; it must be 1 to {most} letters, digits, or any of - _ . /"));
+            let max = caps::POLICY_NAME_BYTES;
+            self.add("name", format!("name is {shown:?}; it must be 1 to {max} letters, digits, or any of - _ . /"));
         }
     }
 
-    fn count(&mut self, field: &'static str, is: u64, most: u64) {
-        if is > most {
-            self.add(field, format!("{field} is {is}; it must be 0 to {most}"));
+    fn count(&mut self, field: &'static str, value: u64, max: u64) {
+        if value > max {
+            self.add(field, format!("{field} is {value}; it must be 0 to {max}"));
         }
     }
 
-    fn span(&mut self, field: &'static str, is: Span) {
-        if !(caps::SPAN_MIN_US..=caps::SPAN_MAX_US).contains(&is.0) {
-            self.add(field, format!("{field} is {is}; it must be 1ms to 366d"));
+    fn span(&mut self, field: &'static str, value: Micros) {
+        if !(caps::SPAN_MIN_US..=caps::SPAN_MAX_US).contains(&value.0) {
+            self.add(field, format!("{field} is {value}; it must be 1ms to 366d"));
         }
     }
 
-    fn rate(&mut self, field: &'static str, is: Rate) {
-        if is.units == 0 || is.units > self.units {
-            self.add(field, format!("{field} is {} units per period; it must be 1 to {}", is.units, self.units));
+    fn rate(&mut self, field: &'static str, value: Rate) {
+        if value.units == 0 || value.units > self.units {
+            self.add(field, format!("{field} is {} units per period; it must be 1 to {}", value.units, self.units));
         }
-        if !(caps::SPAN_MIN_US..=caps::SPAN_MAX_US).contains(&is.period.0) {
-            self.add(field, format!("{field} has a period of {}; it must be 1ms to 366d", is.period));
+        if !(caps::SPAN_MIN_US..=caps::SPAN_MAX_US).contains(&value.period.0) {
+            self.add(field, format!("{field} has a period of {}; it must be 1ms to 366d", value.period));
         }
     }
 
     /// Checks that filling or draining the whole bucket takes at most 2^62 microseconds. Skipped if a parameter is
     /// already invalid.
-    fn longest(&mut self, field: &'static str, units: u64, rate: Rate, to: &str) {
+    fn drain_time(&mut self, field: &'static str, units: u64, rate: Rate, to: &str) {
         if !self.found.iter().any(|problem| problem.field != "name") {
             let (work, speed) = (i128::from(units) * i128::from(rate.period.0), i128::from(rate.units));
             if work > i128::from(caps::LONGEST_US) * speed {

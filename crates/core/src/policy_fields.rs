@@ -7,7 +7,7 @@
 
 use crate::caps::{POLICY_FIELDS, SPAN_MIN_US, UNITS};
 use crate::policy::{Algorithm, FieldProblem, Mode, OnFull, OnUnavailable, Policy};
-use crate::units::{Cost, Rate, Span};
+use crate::units::{Cost, Micros, Rate};
 
 /// The value of a field, reduced to the types that policies use.
 ///
@@ -65,7 +65,7 @@ const COMMON: [&str; 8] =
     ["name", "algorithm", "mode", "max_cost", "on_unavailable", "share", "on_full", "description"];
 
 /// Returns the names of the two fields that `algorithm` requires.
-fn needs(algorithm: &str) -> [&'static str; 2] {
+fn required_fields(algorithm: &str) -> [&'static str; 2] {
     match algorithm {
         "token_bucket" => ["capacity", "refill"],
         "leaky_bucket" => ["queue", "rate"],
@@ -92,7 +92,7 @@ pub fn read(fields: &[Field<'_>], units: u64) -> Result<Policy, Vec<Mistake>> {
         return Err(vec![Mistake { field: None, missing: false, message }]);
     }
     let mut reader = Reader { fields, mistakes: Vec::new() };
-    reader.refuse_unknown();
+    reader.reject_unknown_fields();
     let policy = reader.policy();
     if let Err(problems) = policy.validate_up_to(units) {
         for FieldProblem { field, message } in problems.0 {
@@ -110,8 +110,13 @@ struct Reader<'a> {
 /// Returns the candidate with the smallest edit distance to `name`, if it is close enough to be a likely typo.
 pub(crate) fn nearest<'a>(name: &str, candidates: &[&'a str]) -> Option<&'a str> {
     let name: String = name.chars().take(64).collect();
-    let alike = |candidate: &&'a str| (strsim::damerau_levenshtein(&name, candidate), *candidate);
-    candidates.iter().map(alike).min().filter(|(steps, meant)| *steps <= meant.len() / 3 + 1).map(|(_, meant)| meant)
+    let distance_to = |candidate: &&'a str| (strsim::damerau_levenshtein(&name, candidate), *candidate);
+    candidates
+        .iter()
+        .map(distance_to)
+        .min()
+        .filter(|(steps, suggestion)| *steps <= suggestion.len() / 3 + 1)
+        .map(|(_, suggestion)| suggestion)
 }
 
 /// Formats the error for an unknown name, with a spelling suggestion and the list of valid names.
@@ -119,7 +124,7 @@ fn unknown(what: &str, name: &str, known: &[&str]) -> String {
     let shown: String = name.chars().take(64).collect();
     let allowed = known.join(", ");
     match nearest(name, known) {
-        Some(meant) => format!("unknown {what} {shown:?}; did you mean {meant}? Expected one of {allowed}"),
+        Some(suggestion) => format!("unknown {what} {shown:?}; did you mean {suggestion}? Expected one of {allowed}"),
         None => format!("unknown {what} {shown:?}; expected one of {allowed}"),
     }
 }
@@ -142,9 +147,9 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn refuse_unknown(&mut self) {
+    fn reject_unknown_fields(&mut self) {
         let own: &[&str] = match self.algorithm() {
-            Some(algorithm) => &needs(algorithm),
+            Some(algorithm) => &required_fields(algorithm),
             None => &["limit", "window", "capacity", "refill", "queue", "rate"],
         };
         let known: Vec<&str> = COMMON.iter().chain(own).copied().collect();
@@ -159,10 +164,11 @@ impl<'a> Reader<'a> {
             if known.contains(&field.name) {
                 continue;
             }
-            let owners: Vec<&str> = ALGORITHMS.into_iter().filter(|a| needs(a).contains(&field.name)).collect();
+            let owners: Vec<&str> =
+                ALGORITHMS.into_iter().filter(|a| required_fields(a).contains(&field.name)).collect();
             let message = match self.algorithm().filter(|_| !owners.is_empty()) {
                 Some(algorithm) => {
-                    let ([a, b], owners) = (needs(algorithm), owners.join(", "));
+                    let ([a, b], owners) = (required_fields(algorithm), owners.join(", "));
                     format!("{} belongs to {owners}; a {algorithm} takes {a} and {b}", field.name)
                 }
                 None => unknown("field", field.name, &known),
@@ -175,8 +181,8 @@ impl<'a> Reader<'a> {
     /// validated.
     fn policy(&mut self) -> Policy {
         let name = self.text("name", true).unwrap_or("unnamed");
-        let harmless = Algorithm::FixedWindow { limit: 0, window: Span(1_000_000) };
-        let mut policy = Policy::new(name, self.read_algorithm().unwrap_or(harmless));
+        let placeholder = Algorithm::FixedWindow { limit: 0, window: Micros(1_000_000) };
+        let mut policy = Policy::new(name, self.read_algorithm().unwrap_or(placeholder));
         let modes = [("enforce", Mode::Enforce), ("shadow", Mode::Shadow), ("disabled", Mode::Disabled)];
         policy.mode = self.choice("mode", &modes).unwrap_or_default();
         if let Some(units) = self.count("max_cost", false) {
@@ -198,10 +204,10 @@ impl<'a> Reader<'a> {
             if let Some(text) = text {
                 self.add("algorithm", unknown("algorithm", text, &ALGORITHMS));
             }
-            self.read_numbers();
+            self.check_parameter_types();
             return None;
         };
-        let [first, second] = needs(known);
+        let [first, second] = required_fields(known);
         let count = self.count(first, true).unwrap_or(0);
         Some(match known {
             "token_bucket" => Algorithm::TokenBucket { capacity: count, refill: self.rate(second) },
@@ -213,7 +219,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Type-checks the parameter fields of all algorithms. Used if the algorithm itself is missing or unknown.
-    fn read_numbers(&mut self) {
+    fn check_parameter_types(&mut self) {
         for name in ["limit", "capacity", "queue"] {
             self.count(name, false);
         }
@@ -251,7 +257,7 @@ impl<'a> Reader<'a> {
             ("algorithm", _) => format!("the policy has no algorithm; expected one of {}", ALGORITHMS.join(", ")),
             (name, algorithm) => {
                 let algorithm = algorithm.unwrap_or("policy");
-                let [a, b] = needs(algorithm);
+                let [a, b] = required_fields(algorithm);
                 format!("the policy has no {name}; a {algorithm} needs {a} and {b}")
             }
         };
@@ -264,7 +270,7 @@ impl<'a> Reader<'a> {
         &mut self,
         name: &str,
         needed: bool,
-        wants: &str,
+        expected: &str,
         read: impl Fn(FieldValue<'a>) -> Option<T>,
     ) -> Option<T> {
         let Some(value) = self.value(name) else {
@@ -281,7 +287,7 @@ impl<'a> Reader<'a> {
                 FieldValue::Text(text) => format!("{:?}", text.chars().take(64).collect::<String>()),
                 FieldValue::Other(kind) => kind.to_owned(),
             };
-            self.add(name, format!("{name} is {is}; expected {wants}"));
+            self.add(name, format!("{name} is {is}; expected {expected}"));
         }
         read
     }
@@ -300,34 +306,34 @@ impl<'a> Reader<'a> {
         })
     }
 
-    fn span(&mut self, name: &str) -> Span {
-        let wants = "a quoted duration, such as \"250ms\", \"10s\" or \"1h\"";
-        let span = self.field(name, true, wants, |value| match value {
-            FieldValue::Text(text) => Span::parse(text).ok(),
+    fn span(&mut self, name: &str) -> Micros {
+        let expected = "a quoted duration, such as \"250ms\", \"10s\" or \"1h\"";
+        let span = self.field(name, true, expected, |value| match value {
+            FieldValue::Text(text) => Micros::parse(text).ok(),
             _ => None,
         });
-        span.unwrap_or(Span(1_000_000))
+        span.unwrap_or(Micros(1_000_000))
     }
 
     fn rate(&mut self, name: &str) -> Rate {
-        let wants = "a quoted rate, such as \"100/s\", \"100/10s\" or \"6000/1h\"";
-        let rate = self.field(name, true, wants, |value| match value {
+        let expected = "a quoted rate, such as \"100/s\", \"100/10s\" or \"6000/1h\"";
+        let rate = self.field(name, true, expected, |value| match value {
             FieldValue::Text(text) => Rate::parse(text).ok(),
             _ => None,
         });
         // The placeholder rate is fast enough to be valid with any capacity, so it causes no follow-up error.
-        rate.unwrap_or(Rate { units: UNITS, period: Span(SPAN_MIN_US) })
+        rate.unwrap_or(Rate { units: UNITS, period: Micros(SPAN_MIN_US) })
     }
 
     fn choice<T: Copy>(&mut self, name: &str, choices: &[(&str, T)]) -> Option<T> {
         let names: Vec<&str> = choices.iter().map(|choice| choice.0).collect();
-        let mut wants = format!("one of {}", names.join(", "));
+        let mut expected = format!("one of {}", names.join(", "));
         if let Some(FieldValue::Text(text)) = self.value(name)
-            && let Some(meant) = nearest(text, &names)
+            && let Some(suggestion) = nearest(text, &names)
         {
-            wants = format!("{wants}; did you mean {meant}?");
+            expected = format!("{expected}; did you mean {suggestion}?");
         }
-        self.field(name, false, &wants, |value| match value {
+        self.field(name, false, &expected, |value| match value {
             FieldValue::Text(text) => choices.iter().find(|choice| choice.0 == text).map(|choice| choice.1),
             _ => None,
         })

@@ -10,7 +10,7 @@ use toml::Spanned;
 use toml::de::{DeArray, DeTable, DeValue};
 
 use crate::caps;
-use crate::mistakes::{Lines, Mistakes};
+use crate::mistakes::{Diagnostics, Lines};
 use crate::policy::{Algorithm, Mode, OnFull, OnUnavailable, Policy};
 use crate::policy_fields::{self, Field, FieldValue};
 use crate::visible;
@@ -43,22 +43,27 @@ pub struct Problem {
 /// ```
 pub fn parse(text: &str, file_name: &str) -> Result<Vec<Policy>, Vec<Problem>> {
     let (table, syntax) = DeTable::parse_recoverable(text);
-    let mut file = File { file_name, lines: Lines::of(text), torn: HashSet::new(), problems: Mistakes::default() };
-    let mut torn = HashSet::new();
+    let mut file = File {
+        file_name,
+        lines: Lines::of(text),
+        syntax_error_lines: HashSet::new(),
+        problems: Diagnostics::default(),
+    };
+    let mut syntax_error_lines = HashSet::new();
     for error in &syntax {
         let at = error.span().map_or(0, |span| span.start);
         file.add(at, format!("invalid TOML: {}", error.message().lines().next().unwrap_or_default()));
-        torn.insert(file.lines.at(at));
+        syntax_error_lines.insert(file.lines.at(at));
     }
-    file.torn = torn;
+    file.syntax_error_lines = syntax_error_lines;
     let policies = file.policies(table.get_ref());
     if file.problems.is_empty() {
         return Ok(policies);
     }
     let more = |first: Problem, more| Problem { message: format!("and {more} more errors"), ..first };
-    let mut problems = file.problems.told(more);
-    let told = problems.len().min(caps::MISTAKES_TOLD);
-    problems[..told].sort_by_key(|problem| problem.line);
+    let mut problems = file.problems.finish(more);
+    let reported = problems.len().min(caps::REPORTED_ERRORS);
+    problems[..reported].sort_by_key(|problem| problem.line);
     Err(problems)
 }
 
@@ -66,14 +71,14 @@ struct File<'a> {
     file_name: &'a str,
     lines: Lines,
     /// The lines with TOML syntax errors. No other error is reported for them, because their parsed content is a guess.
-    torn: HashSet<usize>,
-    problems: Mistakes<Problem>,
+    syntax_error_lines: HashSet<usize>,
+    problems: Diagnostics<Problem>,
 }
 
 impl File<'_> {
     fn add(&mut self, at: usize, message: String) {
         let line = self.lines.at(at);
-        if !self.torn.contains(&line) {
+        if !self.syntax_error_lines.contains(&line) {
             self.problems.add(Problem { file: self.file_name.to_owned(), line, message });
         }
     }
@@ -84,12 +89,12 @@ impl File<'_> {
             match value.get_ref() {
                 DeValue::Array(array) if key.get_ref() == "policy" => {
                     if array.len() > caps::POLICIES {
-                        let (is, most) = (array.len(), caps::POLICIES);
-                        self.add(key.span().start, format!("the file has {is} policies; the maximum is {most}"));
+                        let (is, max) = (array.len(), caps::POLICIES);
+                        self.add(key.span().start, format!("the file has {is} policies; the maximum is {max}"));
                         continue;
                     }
                     policies.extend(array.iter().filter_map(|policy| self.policy(policy)));
-                    self.refuse_twins(array);
+                    self.reject_duplicate_names(array);
                 }
                 _ if key.get_ref() == "policy" => {
                     self.add(
@@ -118,27 +123,27 @@ impl File<'_> {
             );
             return None;
         };
-        let places: Vec<usize> = table.iter().map(|(key, _)| key.span().start).collect();
-        let loose: Vec<Field<'_>> = table.iter().map(|(key, value)| field(key.get_ref(), value.get_ref())).collect();
-        let mistakes = match policy_fields::read(&loose, caps::UNITS) {
+        let offsets: Vec<usize> = table.iter().map(|(key, _)| key.span().start).collect();
+        let fields: Vec<Field<'_>> = table.iter().map(|(key, value)| field(key.get_ref(), value.get_ref())).collect();
+        let mistakes = match policy_fields::read(&fields, caps::UNITS) {
             Ok(policy) => return Some(policy),
             Err(mistakes) => mistakes,
         };
-        let name = loose.iter().find_map(|field| match (field.name, field.value) {
+        let name = fields.iter().find_map(|field| match (field.name, field.value) {
             ("name", FieldValue::Text(name)) => Some(name.chars().take(caps::POLICY_NAME_BYTES).collect::<String>()),
             _ => None,
         });
         // If the file has syntax errors, do not report missing fields: they may be on a line that could not be parsed.
-        let torn = !self.torn.is_empty();
-        for mistake in mistakes.into_iter().filter(|mistake| !(torn && mistake.missing)) {
-            let at = mistake.field.map_or(value.span().start, |i| places[i]);
+        let has_syntax_errors = !self.syntax_error_lines.is_empty();
+        for mistake in mistakes.into_iter().filter(|mistake| !(has_syntax_errors && mistake.missing)) {
+            let at = mistake.field.map_or(value.span().start, |i| offsets[i]);
             let of = name.as_ref().map(|name| format!("policy {name:?}: ")).unwrap_or_default();
             self.add(at, format!("{of}{}", mistake.message));
         }
         None
     }
 
-    fn refuse_twins(&mut self, array: &DeArray<'_>) {
+    fn reject_duplicate_names(&mut self, array: &DeArray<'_>) {
         let mut first: HashMap<&str, usize> = HashMap::new();
         for policy in array {
             let Some(value) = policy.get_ref().get("name") else { continue };
@@ -177,8 +182,8 @@ fn field<'a>(name: &'a str, value: &'a DeValue<'_>) -> Field<'a> {
 /// default are omitted.
 ///
 /// ```
-/// use quorate_core::{policy_file, Algorithm, Policy, Span};
-/// let policy = Policy::new("p", Algorithm::FixedWindow { limit: 5, window: Span(60_000_000) });
+/// use quorate_core::{policy_file, Algorithm, Policy, Micros};
+/// let policy = Policy::new("p", Algorithm::FixedWindow { limit: 5, window: Micros(60_000_000) });
 /// let text = policy_file::to_toml(&[policy.clone()]);
 /// assert_eq!(text, "[[policy]]\nname = \"p\"\nalgorithm = \"fixed_window\"\nlimit = 5\nwindow = \"1m\"\n");
 /// assert_eq!(policy_file::parse(&text, "p.toml"), Ok(vec![policy]));

@@ -20,25 +20,25 @@ pub(crate) struct Reset {
 
 /// A reset together with its key, as stored in the map.
 #[derive(Clone, Copy, Debug)]
-struct Remembered {
+struct ResetRecord {
     key: Key,
     reset: Reset,
 }
 
-impl Slot for Remembered {
+impl Slot for ResetRecord {
     fn key(&self) -> Key {
         self.key
     }
 
     fn unused() -> Self {
-        Remembered { key: Key::default(), reset: Reset { at: Position::default(), until: Stamp(0) } }
+        ResetRecord { key: Key::default(), reset: Reset { at: Position::default(), until: Stamp(0) } }
     }
 }
 
 /// The reset records of a shard.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Resets {
-    all: Pages<Remembered>,
+    all: Pages<ResetRecord>,
     sum: Sum,
 }
 
@@ -52,33 +52,33 @@ impl Resets {
     }
 
     /// Returns whether the charge with this receipt is void because the key was reset after it.
-    pub(crate) fn is_gone(&self, key: Key, receipt: Position) -> bool {
-        self.len() > 0 && self.all.get(key).is_some_and(|of| receipt < of.reset.at)
+    pub(crate) fn is_void(&self, key: Key, receipt: Position) -> bool {
+        self.len() > 0 && self.all.get(key).is_some_and(|record| receipt < record.reset.at)
     }
 
     /// Records a reset. It replaces an earlier record for the key, and is kept until the later of their two expiry
     /// times.
     pub(crate) fn put(&mut self, key: Key, reset: Reset) {
         let until = self.remove(key).map_or(reset.until, |before| before.until.max(reset.until));
-        let of = Remembered { key, reset: Reset { until, ..reset } };
-        self.sum.add(hash(&of));
-        self.all.put(of);
+        let record = ResetRecord { key, reset: Reset { until, ..reset } };
+        self.sum.add(hash(&record));
+        self.all.put(record);
     }
 
     pub(crate) fn remove(&mut self, key: Key) -> Option<Reset> {
-        let of = self.all.remove(key)?;
-        self.sum.remove(hash(&of));
-        Some(of.reset)
+        let record = self.all.remove(key)?;
+        self.sum.remove(hash(&record));
+        Some(record.reset)
     }
 
     /// Iterates over the reset records in key order, starting at `key`.
     pub(crate) fn from(&self, key: Key) -> impl Iterator<Item = (Key, Reset)> {
-        self.all.from(key).map(|of| (of.key, of.reset))
+        self.all.from(key).map(|record| (record.key, record.reset))
     }
 }
 
-fn hash(of: &Remembered) -> u128 {
-    let Remembered { key: Key { print, policy }, reset: Reset { at, until } } = *of;
-    let words = [print.table, print.ring, policy.0.into(), at.index.0, at.place.into(), until.0 as u64];
+fn hash(record: &ResetRecord) -> u128 {
+    let ResetRecord { key: Key { fingerprint, policy }, reset: Reset { at, until } } = *record;
+    let words = [fingerprint.table, fingerprint.ring, policy.0.into(), at.index.0, at.place.into(), until.0 as u64];
     words.into_iter().fold(Hash::of(Part::Reset), Hash::word).end()
 }

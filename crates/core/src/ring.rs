@@ -7,22 +7,22 @@ use crate::ids::ShardId;
 /// An inclusive range of ring hashes.
 ///
 /// ```
-/// use quorate_core::Arc;
-/// let arc = Arc { start: 10, end_inclusive: 19 };
+/// use quorate_core::HashRange;
+/// let arc = HashRange { start: 10, end_inclusive: 19 };
 /// assert!(arc.contains(19) && !arc.contains(20));
-/// assert!(Arc::WHOLE.contains(u64::MAX));
+/// assert!(HashRange::WHOLE.contains(u64::MAX));
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Arc {
+pub struct HashRange {
     /// The first hash of the range.
     pub start: u64,
     /// The last hash of the range. It is not below `start`, because ranges do not wrap around.
     pub end_inclusive: u64,
 }
 
-impl Arc {
+impl HashRange {
     /// The range that covers the whole ring.
-    pub const WHOLE: Arc = Arc { start: 0, end_inclusive: u64::MAX };
+    pub const WHOLE: HashRange = HashRange { start: 0, end_inclusive: u64::MAX };
 
     /// Returns whether `hash` is in the range.
     pub fn contains(self, hash: u64) -> bool {
@@ -33,8 +33,8 @@ impl Arc {
 /// The reason why a list of hash ranges does not form a ring.
 ///
 /// ```
-/// use quorate_core::{Arc, Ring, RingError, ShardId};
-/// let half = Arc { start: 0, end_inclusive: u64::MAX / 2 };
+/// use quorate_core::{HashRange, Ring, RingError, ShardId};
+/// let half = HashRange { start: 0, end_inclusive: u64::MAX / 2 };
 /// assert_eq!(Ring::new([(half, ShardId(1))]).unwrap_err(), RingError::Gap { from: u64::MAX / 2 + 1 });
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -71,7 +71,7 @@ pub enum RingError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ring {
     /// The ranges and their owners, sorted by start.
-    arcs: Vec<(Arc, ShardId)>,
+    arcs: Vec<(HashRange, ShardId)>,
 }
 
 impl Ring {
@@ -79,7 +79,7 @@ impl Ring {
     ///
     /// # Errors
     /// Fails unless the ranges cover every hash exactly once.
-    pub fn new(arcs: impl IntoIterator<Item = (Arc, ShardId)>) -> Result<Ring, RingError> {
+    pub fn new(arcs: impl IntoIterator<Item = (HashRange, ShardId)>) -> Result<Ring, RingError> {
         let mut arcs: Vec<_> = arcs.into_iter().collect();
         arcs.sort_by_key(|(arc, shard)| (arc.start, *shard));
         let mut next = Some(0);
@@ -106,7 +106,7 @@ impl Ring {
     pub fn even(shards: u32) -> Ring {
         let shards = u128::from(shards.max(1));
         let start = |i: u128| (i << 64) / shards;
-        let arc = |i| Arc { start: start(i) as u64, end_inclusive: (start(i + 1) - 1) as u64 };
+        let arc = |i| HashRange { start: start(i) as u64, end_inclusive: (start(i + 1) - 1) as u64 };
         Ring { arcs: (0..shards).map(|i| (arc(i), ShardId(i as u32 + 1))).collect() }
     }
 
@@ -117,7 +117,7 @@ impl Ring {
     }
 
     /// Returns every hash range with its owner, sorted by start.
-    pub fn arcs(&self) -> &[(Arc, ShardId)] {
+    pub fn arcs(&self) -> &[(HashRange, ShardId)] {
         &self.arcs
     }
 }
@@ -141,13 +141,13 @@ mod tests {
 
     #[test]
     fn gaps_overlaps_and_backward_ranges_are_rejected() {
-        let arc = |start, end_inclusive| Arc { start, end_inclusive };
+        let arc = |start, end_inclusive| HashRange { start, end_inclusive };
         assert_eq!(Ring::new([]), Err(RingError::Gap { from: 0 }));
         assert_eq!(Ring::new([(arc(5, u64::MAX), ShardId(1))]), Err(RingError::Gap { from: 0 }));
         assert_eq!(Ring::new([(arc(5, 4), ShardId(1))]), Err(RingError::Backwards(ShardId(1))));
         let overlap = [(arc(0, 9), ShardId(1)), (arc(9, u64::MAX), ShardId(2))];
         assert_eq!(Ring::new(overlap), Err(RingError::Overlap { first: ShardId(1), second: ShardId(2), at: 9 }));
-        let twice = [(Arc::WHOLE, ShardId(1)), (arc(7, 8), ShardId(2))];
+        let twice = [(HashRange::WHOLE, ShardId(1)), (arc(7, 8), ShardId(2))];
         assert_eq!(Ring::new(twice), Err(RingError::Overlap { first: ShardId(1), second: ShardId(2), at: 7 }));
     }
 }

@@ -22,7 +22,7 @@ use std::sync;
 
 use smallvec::SmallVec;
 
-use crate::answer::{PlaceAnswer, Refusal};
+use crate::answer::{CommandResult, Refusal};
 use crate::caps;
 use crate::codec::answer::RunReader;
 use crate::command::{Bounds, FrameId};
@@ -34,9 +34,9 @@ use crate::table::pages::{Pages, Slot};
 use crate::units::Stamp;
 
 /// The accounted size of a session, excluding its frames.
-const SESSION_COST: u64 = 192;
+const SESSION_OVERHEAD_BYTES: u64 = 192;
 /// The accounted size of a stored frame, excluding its answers.
-const FRAME_COST: u64 = 64;
+const FRAME_OVERHEAD_BYTES: u64 = 64;
 
 /// A frame for which at least one command has been decided.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,31 +56,31 @@ pub(crate) struct Session {
     pub(crate) used_at: Stamp,
     pub(crate) frames: VecDeque<Frame>,
     /// The index under which the session is listed in the LRU order; at or before its last use. Not replicated state.
-    pub(crate) filed: Index,
+    pub(crate) lru_index: Index,
 }
 
 /// A session and its ID, as stored in the map.
 #[derive(Clone, Debug)]
-struct Kept {
+struct SessionSlot {
     id: SessionId,
     /// `None` in an unused slot.
     session: Option<sync::Arc<Session>>,
 }
 
-impl Slot for Kept {
+impl Slot for SessionSlot {
     fn key(&self) -> Key {
         key(self.id)
     }
 
     fn unused() -> Self {
-        Kept { id: SessionId(0), session: None }
+        SessionSlot { id: SessionId(0), session: None }
     }
 }
 
 /// Returns the map key of a session. IDs are consecutive and the map needs uniform hashes, so the ID is scrambled by a
 /// bijection.
 fn key(id: SessionId) -> Key {
-    Key { print: Fingerprint { table: id.0.wrapping_mul(0x9e37_79b9_7f4a_7c15), ring: 0 }, policy: PolicyId(0) }
+    Key { fingerprint: Fingerprint { table: id.0.wrapping_mul(0x9e37_79b9_7f4a_7c15), ring: 0 }, policy: PolicyId(0) }
 }
 
 /// All sessions of a shard.
@@ -88,7 +88,7 @@ fn key(id: SessionId) -> Key {
 pub(crate) struct Sessions {
     shard: ShardId,
     next: u64,
-    all: Pages<Kept>,
+    all: Pages<SessionSlot>,
     /// The sessions in LRU order, updated lazily. Not replicated state, and not copied by a capture.
     idle: BTreeMap<(Index, SessionId), Stamp>,
     bytes: u64,
@@ -97,11 +97,11 @@ pub(crate) struct Sessions {
 
 /// The stored answers of a frame, sorted by command index.
 #[derive(Debug)]
-pub(crate) struct Recorded(Vec<PlaceAnswer>);
+pub(crate) struct Recorded(Vec<CommandResult>);
 
 impl Recorded {
     /// Returns the stored answer to the command at index `place`, if it was decided.
-    pub(crate) fn get(&self, place: u32) -> Option<&PlaceAnswer> {
+    pub(crate) fn get(&self, place: u32) -> Option<&CommandResult> {
         let at = self.0.partition_point(|answer| answer.place < place);
         self.0.get(at).filter(|answer| answer.place == place)
     }
@@ -113,7 +113,7 @@ pub(crate) enum Admitted {
     /// None of the frame's commands has been decided before.
     Fresh,
     /// The frame is a retry, and these commands have already been decided.
-    Again(Recorded),
+    Retry(Recorded),
     /// The whole frame is refused.
     Refused(Refusal),
 }
@@ -124,8 +124,8 @@ impl Session {
         words.into_iter().fold(Hash::of(Part::Session), Hash::word).end()
     }
 
-    fn cost(&self) -> u64 {
-        SESSION_COST + self.frames.iter().map(Frame::cost).sum::<u64>()
+    fn accounted_bytes(&self) -> u64 {
+        SESSION_OVERHEAD_BYTES + self.frames.iter().map(Frame::accounted_bytes).sum::<u64>()
     }
 
     /// Returns `Ok` with the index of the frame, or `Err` with the index at which to insert it.
@@ -138,12 +138,12 @@ impl Session {
 }
 
 impl Frame {
-    fn cost(&self) -> u64 {
-        FRAME_COST + self.runs.iter().map(|run| run_cost(run)).sum::<u64>()
+    fn accounted_bytes(&self) -> u64 {
+        FRAME_OVERHEAD_BYTES + self.runs.iter().map(|run| run_bytes(run)).sum::<u64>()
     }
 }
 
-fn run_cost(run: &[u8]) -> u64 {
+fn run_bytes(run: &[u8]) -> u64 {
     run.len() as u64 + 32
 }
 
@@ -164,18 +164,18 @@ impl Sessions {
     /// Adds a session read from a snapshot. Returns `false` if the session is inconsistent or a duplicate.
     pub(crate) fn restore(&mut self, session: Session) -> bool {
         let ascending = session.frames.iter().is_sorted_by(|a, b| a.sequence < b.sequence);
-        let in_span = session.frames.iter().all(|frame| spans(session.lowest, frame.sequence));
-        if !ascending || !in_span || session.id.0 >= self.next || self.get(session.id).is_some() {
+        let in_window = session.frames.iter().all(|frame| is_in_window(session.lowest, frame.sequence));
+        if !ascending || !in_window || session.id.0 >= self.next || self.get(session.id).is_some() {
             return false;
         }
-        self.bytes += session.cost();
+        self.bytes += session.accounted_bytes();
         self.sum.add(session.hash());
         for frame in &session.frames {
             frame.runs.iter().for_each(|run| self.sum.add(run_hash(session.id, frame.sequence, run)));
         }
-        let session = Session { filed: session.used, ..session };
-        self.idle.insert((session.filed, session.id), session.used_at);
-        self.keep(session);
+        let session = Session { lru_index: session.used, ..session };
+        self.idle.insert((session.lru_index, session.id), session.used_at);
+        self.insert(session);
         true
     }
 
@@ -197,7 +197,7 @@ impl Sessions {
 
     /// Returns all sessions, sorted by ID.
     pub(crate) fn sorted(&self) -> Vec<&Session> {
-        let all = self.all.from(Key::default()).filter_map(|kept| kept.session.as_deref());
+        let all = self.all.from(Key::default()).filter_map(|slot| slot.session.as_deref());
         let mut all: Vec<_> = all.collect();
         all.sort_unstable_by_key(|session| session.id);
         all
@@ -212,36 +212,36 @@ impl Sessions {
         self.all.get(key(id))?.session.as_deref()
     }
 
-    fn keep(&mut self, session: Session) {
-        self.all.put(Kept { id: session.id, session: Some(sync::Arc::new(session)) });
+    fn insert(&mut self, session: Session) {
+        self.all.put(SessionSlot { id: session.id, session: Some(sync::Arc::new(session)) });
     }
 
     /// Advances the next session ID into the range that belongs to `term`.
-    pub(crate) fn number_in(&mut self, term: Term) {
+    pub(crate) fn use_ids_of_term(&mut self, term: Term) {
         // Real terms never reach 2^30. The clamp keeps the ID within what the snapshot decoder accepts.
         self.next = self.next.max(term.0.saturating_sub(1).min(1 << 30) << 32);
     }
 
     /// Opens a session. If the shard is at its session bound, the least recently used session expires.
     pub(crate) fn open(&mut self, index: Index, t: Stamp, bounds: &Bounds) -> SessionId {
-        while self.len() >= bounds.sessions.max(1) && self.expire_idlest(None) {}
+        while self.len() >= bounds.sessions.max(1) && self.expire_least_recently_used(None) {}
         let id = SessionId(self.next);
         self.next += 1;
         let session =
-            Session { id, lowest: Sequence(1), used: index, used_at: t, frames: VecDeque::new(), filed: index };
-        self.bytes += session.cost();
+            Session { id, lowest: Sequence(1), used: index, used_at: t, frames: VecDeque::new(), lru_index: index };
+        self.bytes += session.accounted_bytes();
         self.sum.add(session.hash());
         self.idle.insert((index, id), t);
-        self.keep(session);
-        self.keep_bounds(bounds, Some(id));
+        self.insert(session);
+        self.enforce_bounds(bounds, Some(id));
         id
     }
 
     /// Closes a session, if it exists.
     pub(crate) fn close(&mut self, id: SessionId) {
-        let Some(session) = self.all.remove(key(id)).and_then(|kept| kept.session) else { return };
-        self.idle.remove(&(session.filed, id));
-        self.bytes -= session.cost();
+        let Some(session) = self.all.remove(key(id)).and_then(|slot| slot.session) else { return };
+        self.idle.remove(&(session.lru_index, id));
+        self.bytes -= session.accounted_bytes();
         self.sum.remove(session.hash());
         for frame in &session.frames {
             frame.runs.iter().for_each(|run| self.sum.remove(run_hash(id, frame.sequence, run)));
@@ -257,9 +257,12 @@ impl Sessions {
         self.sum.remove(session.hash());
         (session.used, session.used_at) = (index, t);
         session.lowest = session.lowest.max(frame.lowest_unanswered);
-        let slip = u64::from(crate::planted!(AwaitedFrameForgotten) && frame.sequence > session.lowest);
-        while let Some(first) = session.frames.pop_front_if(|first| first.sequence.0 < session.lowest.0 + slip) {
-            self.bytes -= first.cost();
+        let mut keep_from = session.lowest.0;
+        if crate::planted!(AwaitedFrameForgotten) && frame.sequence > session.lowest {
+            keep_from += 1;
+        }
+        while let Some(first) = session.frames.pop_front_if(|first| first.sequence.0 < keep_from) {
+            self.bytes -= first.accounted_bytes();
             first.runs.iter().for_each(|run| self.sum.remove(run_hash(session.id, first.sequence, run)));
         }
         // Discarded frames no longer count against the memory budget, so release their capacity too.
@@ -270,14 +273,14 @@ impl Sessions {
         if frame.sequence < session.lowest {
             return Admitted::Refused(Refusal::Acknowledged);
         }
-        if !spans(session.lowest, frame.sequence) {
+        if !is_in_window(session.lowest, frame.sequence) {
             return Admitted::Refused(Refusal::SessionSpan);
         }
         if crate::planted!(RetryChargesAgain) {
             return Admitted::Fresh;
         }
         match session.find(frame.sequence) {
-            Ok(at) => recorded(self.shard, &session.frames[at]).map_or_else(Admitted::Refused, Admitted::Again),
+            Ok(at) => recorded(self.shard, &session.frames[at]).map_or_else(Admitted::Refused, Admitted::Retry),
             Err(_) => Admitted::Fresh,
         }
     }
@@ -289,76 +292,78 @@ impl Sessions {
             Ok(at) => at,
             Err(at) => {
                 session.frames.insert(at, Frame { sequence: frame.sequence, runs: SmallVec::new() });
-                self.bytes += FRAME_COST;
+                self.bytes += FRAME_OVERHEAD_BYTES;
                 at
             }
         };
         session.frames[at].runs.push(run.into());
-        self.bytes += run_cost(run);
+        self.bytes += run_bytes(run);
         self.sum.add(run_hash(frame.session, frame.sequence, run));
-        self.keep_bounds(bounds, Some(frame.session));
+        self.enforce_bounds(bounds, Some(frame.session));
     }
 
     /// Returns whether a frame may be answered without logging it: none of its commands was decided before, it is
     /// within the session's window, and the session is less than halfway to its idle timeout.
-    pub(crate) fn is_new(&self, frame: FrameId, t: Stamp) -> bool {
+    pub(crate) fn can_skip_log(&self, frame: FrameId, t: Stamp) -> bool {
         self.get(frame.session).is_some_and(|session| {
             frame.sequence >= frame.lowest_unanswered
-                && spans(session.lowest.max(frame.lowest_unanswered), frame.sequence)
+                && is_in_window(session.lowest.max(frame.lowest_unanswered), frame.sequence)
                 && session.find(frame.sequence).is_err()
-                && session.used_at.saturating_add(crate::units::Span(caps::SESSION_IDLE.0 / 2)) > t
+                && session.used_at.saturating_add(crate::units::Micros(caps::SESSION_IDLE.0 / 2)) > t
         })
     }
 
     /// Expires the sessions that have reached the idle timeout by `t`.
     pub(crate) fn expire(&mut self, t: Stamp) {
-        while let Some(used_at) = self.idlest(None).and_then(|id| self.get(id)).map(|session| session.used_at) {
+        while let Some(used_at) =
+            self.least_recently_used(None).and_then(|id| self.get(id)).map(|session| session.used_at)
+        {
             if used_at.saturating_add(caps::SESSION_IDLE) > t {
                 return;
             }
-            self.expire_idlest(None);
+            self.expire_least_recently_used(None);
         }
     }
 
     /// Returns a lower bound on the time at which the first session reaches the idle timeout.
     pub(crate) fn expires_at(&self) -> Option<Stamp> {
-        let (_, filed_at) = self.idle.first_key_value()?;
-        Some(filed_at.saturating_add(caps::SESSION_IDLE))
+        let (_, listed_at) = self.idle.first_key_value()?;
+        Some(listed_at.saturating_add(caps::SESSION_IDLE))
     }
 
     /// Expires the least recently used sessions until the bounds are met. The `active` session expires last.
-    pub(crate) fn keep_bounds(&mut self, bounds: &Bounds, active: Option<SessionId>) {
+    pub(crate) fn enforce_bounds(&mut self, bounds: &Bounds, active: Option<SessionId>) {
         let over = |sessions: &Self| sessions.len() > bounds.sessions || sessions.bytes > bounds.session_bytes;
-        while over(self) && (self.expire_idlest(active) || self.expire_idlest(None)) {}
+        while over(self) && (self.expire_least_recently_used(active) || self.expire_least_recently_used(None)) {}
     }
 
-    fn expire_idlest(&mut self, but: Option<SessionId>) -> bool {
-        let Some(id) = self.idlest(but) else { return false };
+    fn expire_least_recently_used(&mut self, except: Option<SessionId>) -> bool {
+        let Some(id) = self.least_recently_used(except) else { return false };
         self.close(id);
         true
     }
 
     /// Returns the least recently used session other than `except`. Ties go to the lowest ID.
-    fn idlest(&mut self, but: Option<SessionId>) -> Option<SessionId> {
+    fn least_recently_used(&mut self, except: Option<SessionId>) -> Option<SessionId> {
         loop {
-            let &(filed, id) = self.idle.keys().find(|(_, id)| but != Some(*id))?;
+            let &(lru_index, id) = self.idle.keys().find(|(_, id)| except != Some(*id))?;
             let &Session { used, used_at, .. } = self.get(id)?;
-            if used == filed {
+            if used == lru_index {
                 return Some(id);
             }
             // The session was used after it was listed, so move it to its real position and try the next one.
-            self.idle.remove(&(filed, id));
+            self.idle.remove(&(lru_index, id));
             self.idle.insert((used, id), used_at);
-            get_mut(&mut self.all, id)?.filed = used;
+            get_mut(&mut self.all, id)?.lru_index = used;
         }
     }
 }
 
-fn get_mut(all: &mut Pages<Kept>, id: SessionId) -> Option<&mut Session> {
+fn get_mut(all: &mut Pages<SessionSlot>, id: SessionId) -> Option<&mut Session> {
     all.get_mut(key(id))?.session.as_mut().map(sync::Arc::make_mut)
 }
 
-fn spans(lowest: Sequence, sequence: Sequence) -> bool {
+fn is_in_window(lowest: Sequence, sequence: Sequence) -> bool {
     sequence >= lowest && sequence.0 - lowest.0 < caps::SESSION_SPAN
 }
 
@@ -366,14 +371,14 @@ fn spans(lowest: Sequence, sequence: Sequence) -> bool {
 /// client retries all of its frames at the same time.
 fn recorded(shard: ShardId, frame: &Frame) -> Result<Recorded, Refusal> {
     let answers = frame.runs.iter().flat_map(|run| answers(shard, run));
-    let mut answers: Vec<PlaceAnswer> = answers.collect::<Result<_, _>>()?;
+    let mut answers: Vec<CommandResult> = answers.collect::<Result<_, _>>()?;
     answers.sort_by_key(|answer| answer.place);
     Ok(Recorded(answers))
 }
 
 /// Iterates over the answers of a run. An answer that cannot be decoded yields [`Refusal::Acknowledged`]: it is lost
 /// like an acknowledged answer, and its command must not be decided again.
-fn answers(shard: ShardId, run: &[u8]) -> impl Iterator<Item = Result<PlaceAnswer, Refusal>> {
+fn answers(shard: ShardId, run: &[u8]) -> impl Iterator<Item = Result<CommandResult, Refusal>> {
     let mut reader = RunReader::new(shard, run);
     let next = move || match &mut reader {
         Ok(reader) => reader.next().transpose(),
@@ -383,7 +388,7 @@ fn answers(shard: ShardId, run: &[u8]) -> impl Iterator<Item = Result<PlaceAnswe
 }
 
 /// Returns the answer to the command at index `place`, if the run contains one.
-pub(crate) fn find_in_run(shard: ShardId, run: &[u8], place: u32) -> Result<Option<PlaceAnswer>, Refusal> {
+pub(crate) fn find_in_run(shard: ShardId, run: &[u8], place: u32) -> Result<Option<CommandResult>, Refusal> {
     answers(shard, run).find(|answer| !matches!(answer, Ok(answer) if answer.place != place)).transpose()
 }
 
@@ -399,13 +404,13 @@ mod tests {
             let (sequence, lowest_unanswered) = (Sequence(sequence), Sequence(lowest));
             FrameId { session, sequence, lowest_unanswered }
         };
-        let room = |sessions: &Sessions| sessions.get(session).expect("the session is open").frames.capacity();
+        let capacity = |sessions: &Sessions| sessions.get(session).expect("the session is open").frames.capacity();
         for sequence in 1..=1_000 {
             sessions.admit(frame(sequence, 1), Index(2), Stamp(1));
             sessions.record(frame(sequence, 1), &[0], &bounds);
         }
-        assert!(room(&sessions) >= 1_000);
+        assert!(capacity(&sessions) >= 1_000);
         sessions.admit(frame(1_001, 1_001), Index(3), Stamp(1));
-        assert!(room(&sessions) <= 16, "{}", room(&sessions));
+        assert!(capacity(&sessions) <= 16, "{}", capacity(&sessions));
     }
 }

@@ -30,9 +30,9 @@ use crate::codec::state::{
 use crate::codec::{DecodeError, Reader, put_fixed, put_int, put_part, put_uint};
 use crate::digest::{Digest, Sum};
 use crate::ids::{Index, PolicyId, Sequence, SessionId, ShardId};
-use crate::installed::{Installed, PAST, Past, Rule};
+use crate::installed::{InstalledPolicies, MAX_PAST_GENERATIONS, PastGeneration, PolicyHistory};
 use crate::resets::Reset;
-use crate::ring::Arc;
+use crate::ring::HashRange;
 use crate::session::{Frame, Session, Sessions};
 use crate::shard::{Round, Shard, Sweep};
 use crate::table::{Key, Table};
@@ -42,19 +42,19 @@ const MAGIC: [u8; 4] = *b"QSNP";
 /// The format version that this build writes.
 const VERSION: u32 = 2;
 /// The first format version that uses the current digest function.
-const DIGEST_SINCE: u32 = 2;
+const FIRST_VERSION_WITH_CURRENT_DIGEST: u32 = 2;
 /// The payload size at which a block is written. One key's log or one frame's answers can make a block larger.
-const BLOCK: usize = 64 << 10;
+const BLOCK_TARGET_BYTES: usize = 64 << 10;
 /// The largest payload that the reader accepts.
-const BLOCK_MAX: u32 = 64 << 20;
+const BLOCK_MAX_BYTES: u32 = 64 << 20;
 
 // One key's sliding log fits in a block: each entry is two varints of at most 10 bytes.
-const _: () = assert!(2 * BLOCK as u64 + 20 * caps::SLIDING_LOG_KEPT < BLOCK_MAX as u64);
+const _: () = assert!(2 * BLOCK_TARGET_BYTES as u64 + 20 * caps::SLIDING_LOG_KEPT < BLOCK_MAX_BYTES as u64);
 // All policies and their past generations fit in one block.
 const _: () = assert!(
-    (PAST + caps::POLICIES) * (caps::POLICY_NAME_BYTES + 128)
+    (MAX_PAST_GENERATIONS + caps::POLICIES) * (caps::POLICY_NAME_BYTES + 128)
         + caps::POLICIES * (caps::POLICY_NAME_BYTES + caps::DESCRIPTION_BYTES + 128)
-        < BLOCK_MAX as usize
+        < BLOCK_MAX_BYTES as usize
 );
 
 const HEAD: u32 = 1;
@@ -115,14 +115,14 @@ pub enum SnapshotError {
 /// A point-in-time copy of a shard's state, which can be written as a snapshot while the shard keeps applying entries.
 ///
 /// ```
-/// use quorate_core::{Arc, Shard, ShardId};
-/// let shard = Shard::new(ShardId(1), Arc::WHOLE);
+/// use quorate_core::{HashRange, Shard, ShardId};
+/// let shard = Shard::new(ShardId(1), HashRange::WHOLE);
 /// let mut bytes = vec![];
 /// shard.capture().write(&mut bytes).unwrap();
 /// assert_eq!(Shard::restore(&mut bytes.as_slice()).unwrap().digest(), shard.digest());
 /// ```
 #[derive(Debug)]
-pub struct Image {
+pub struct CapturedState {
     shard: Shard,
     digest: Digest,
 }
@@ -130,43 +130,46 @@ pub struct Image {
 impl Shard {
     /// Captures the current state. This takes microseconds and a few thousand reference count updates regardless of the
     /// state's size, because memory is shared and copied on write.
-    pub fn capture(&self) -> Image {
+    pub fn capture(&self) -> CapturedState {
         if crate::planted!(SnapshotDropsKey) {
             let mut shard = self.fork();
             let first = shard.table.from(Key::default()).next().map(|(key, _)| key);
             if let Some(key) = first
-                && let Some((had, _)) = shard.table.take(key)
+                && let Some((origin, _)) = shard.table.take(key)
             {
                 shard.table.remove(key);
-                shard.installed.leave(key.policy, had.generation);
+                shard.installed.uncount_key(key.policy, origin.generation);
             }
             let digest = shard.digest();
-            return Image { shard, digest };
+            return CapturedState { shard, digest };
         }
-        Image { shard: self.fork(), digest: self.digest() }
+        CapturedState { shard: self.fork(), digest: self.digest() }
     }
 
-    /// Restores a shard from a snapshot written by [`Image::write`]. Reads nothing past the end of the snapshot.
+    /// Restores a shard from a snapshot written by [`CapturedState::write`]. Reads nothing past the end of the snapshot.
     ///
     /// # Errors
     /// Fails, without loading anything, if the snapshot is invalid in any way. Each [`SnapshotError`] message gives the
     /// remedy.
     pub fn restore(from: &mut dyn Read) -> Result<Shard, SnapshotError> {
         let mut blocks = BlockReader::new(from)?;
-        let mut building = Building::default();
+        let mut restorer = Restorer::default();
         loop {
             let section = blocks.next()?;
             let block = blocks.number - 1;
-            let read = building.read(section, &mut Reader::new(&blocks.payload));
+            let read = restorer.read(section, &mut Reader::new(&blocks.payload));
             match read.map_err(|source| SnapshotError::Malformed { block, source })? {
                 None => {}
-                Some(said) => return building.finish(Some(said).filter(|_| blocks.version >= DIGEST_SINCE)),
+                Some(stored) => {
+                    return restorer
+                        .finish(Some(stored).filter(|_| blocks.version >= FIRST_VERSION_WITH_CURRENT_DIGEST));
+                }
             }
         }
     }
 }
 
-impl Image {
+impl CapturedState {
     /// Writes the snapshot one block at a time, rehashing every key to verify the digest.
     ///
     /// # Errors
@@ -175,7 +178,7 @@ impl Image {
     pub fn write(&self, to: &mut dyn Write) -> io::Result<()> {
         to.write_all(&MAGIC)?;
         to.write_all(&VERSION.to_le_bytes())?;
-        let mut blocks = BlockWriter { to, payload: Vec::with_capacity(BLOCK + 4096), number: 0 };
+        let mut blocks = BlockWriter { to, payload: Vec::with_capacity(BLOCK_TARGET_BYTES + 4096), number: 0 };
         let shard = &self.shard;
         put_head(&mut blocks.payload, shard);
         blocks.flush(HEAD)?;
@@ -192,7 +195,10 @@ impl Image {
             let message = "the keys in memory do not match their digest: rebuild this replica from the others";
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
-        for (key, reset) in shard.resets.from(Key::default()).filter(|_| !crate::planted!(SnapshotOmitsResets)) {
+        for (key, reset) in shard.resets.from(Key::default()) {
+            if crate::planted!(SnapshotOmitsResets) {
+                break;
+            }
             put_key(&mut blocks.payload, key);
             put_position(&mut blocks.payload, reset.at);
             put_int(&mut blocks.payload, reset.until.0);
@@ -225,7 +231,7 @@ struct BlockWriter<'a> {
 
 impl BlockWriter<'_> {
     fn flush_if_full(&mut self, section: u32) -> io::Result<()> {
-        if self.payload.len() >= BLOCK { self.flush(section) } else { Ok(()) }
+        if self.payload.len() >= BLOCK_TARGET_BYTES { self.flush(section) } else { Ok(()) }
     }
 
     fn flush(&mut self, section: u32) -> io::Result<()> {
@@ -233,7 +239,7 @@ impl BlockWriter<'_> {
             return Ok(());
         }
         let length = u32::try_from(self.payload.len()).unwrap_or(u32::MAX);
-        if length > BLOCK_MAX {
+        if length > BLOCK_MAX_BYTES {
             let message = format!(
                 "block {} of the snapshot exceeds the size that can be restored: report this as a bug",
                 self.number
@@ -245,7 +251,7 @@ impl BlockWriter<'_> {
         self.to.write_all(&crc(&header, &self.payload).to_le_bytes())?;
         self.to.write_all(&self.payload)?;
         self.payload.clear();
-        self.payload.shrink_to(2 * BLOCK);
+        self.payload.shrink_to(2 * BLOCK_TARGET_BYTES);
         self.number += 1;
         Ok(())
     }
@@ -300,8 +306,8 @@ impl<'a> BlockReader<'a> {
         let read: [u8; 12] = self.array()?;
         let word = |at: usize| u32::from_le_bytes([read[at], read[at + 1], read[at + 2], read[at + 3]]);
         let (length, section, number) = (word(0), word(4), word(8));
-        let said = u32::from_le_bytes(self.array()?);
-        if length > BLOCK_MAX || number != self.number {
+        let stored_crc = u32::from_le_bytes(self.array()?);
+        if length > BLOCK_MAX_BYTES || number != self.number {
             return Err(SnapshotError::Damaged(self.number));
         }
         self.payload.clear();
@@ -310,7 +316,7 @@ impl<'a> BlockReader<'a> {
         if self.payload.len() < length as usize {
             return Err(SnapshotError::Cut(self.number));
         }
-        if crc(&read, &self.payload) != said {
+        if crc(&read, &self.payload) != stored_crc {
             return Err(SnapshotError::Damaged(self.number));
         }
         self.number += 1;
@@ -320,42 +326,42 @@ impl<'a> BlockReader<'a> {
 
 /// A shard that is being restored from snapshot blocks.
 #[derive(Default)]
-struct Building {
+struct Restorer {
     shard: Option<Shard>,
     sessions: Vec<Session>,
     /// The lowest section number that may still appear.
-    due: u32,
+    next_section: u32,
     /// A description of an inconsistency found so far, if any.
-    misfit: Option<&'static str>,
+    inconsistency: Option<&'static str>,
 }
 
-impl Building {
+impl Restorer {
     /// Loads one block of `section`. Returns the stored digest if this is the final block.
     fn read(&mut self, section: u32, from: &mut Reader<'_>) -> Result<Option<Digest>, DecodeError> {
         if (HEAD..=FRAMES).contains(&section) {
-            if section < self.due {
-                self.misfit = Some("sections out of order");
+            if section < self.next_section {
+                self.inconsistency = Some("sections out of order");
                 return Ok(None);
             }
-            self.due = if matches!(section, HEAD | POLICIES) { section + 1 } else { section };
+            self.next_section = if matches!(section, HEAD | POLICIES) { section + 1 } else { section };
         }
         if section == HEAD {
             self.shard = Some(get_head(from)?);
             return Ok(None);
         }
         let Some(shard) = &mut self.shard else {
-            self.misfit = Some("the first section is not the head");
+            self.inconsistency = Some("the first section is not the head");
             return Ok(None);
         };
         match section {
             POLICIES => match get_policies(from)? {
                 Some(installed) => shard.installed = installed,
-                None => self.misfit = Some("invalid policies"),
+                None => self.inconsistency = Some("invalid policies"),
             },
             KEYS => {
                 while from.left() > 0 {
                     if !read_key(shard, from)? {
-                        self.misfit = Some("invalid keys");
+                        self.inconsistency = Some("invalid keys");
                     }
                 }
             }
@@ -376,7 +382,7 @@ impl Building {
                     let (id, frame) = get_frame(from)?;
                     match self.sessions.binary_search_by_key(&id, |session| session.id) {
                         Ok(at) => self.sessions[at].frames.push_back(frame),
-                        Err(_) => self.misfit = Some("a frame of an unknown session"),
+                        Err(_) => self.inconsistency = Some("a frame of an unknown session"),
                     }
                 }
             }
@@ -390,20 +396,20 @@ impl Building {
     }
 
     /// Returns the restored shard, after comparing its digest with `stored` if one is given.
-    fn finish(self, said: Option<Digest>) -> Result<Shard, SnapshotError> {
+    fn finish(self, stored: Option<Digest>) -> Result<Shard, SnapshotError> {
         let mut shard = self.shard.ok_or(SnapshotError::Inconsistent("no head section"))?;
-        if let Some(misfit) = self.misfit {
-            return Err(SnapshotError::Inconsistent(misfit));
+        if let Some(inconsistency) = self.inconsistency {
+            return Err(SnapshotError::Inconsistent(inconsistency));
         }
         for session in self.sessions {
             if !shard.sessions.restore(session) {
                 return Err(SnapshotError::Inconsistent("invalid sessions"));
             }
         }
-        let is = shard.digest();
-        match said.filter(|said| *said != is) {
+        let computed = shard.digest();
+        match stored.filter(|stored| *stored != computed) {
             None => Ok(shard),
-            Some(said) => Err(SnapshotError::Digest { said, is }),
+            Some(stored) => Err(SnapshotError::Digest { said: stored, is: computed }),
         }
     }
 }
@@ -421,7 +427,7 @@ fn read_key(shard: &mut Shard, from: &mut Reader<'_>) -> Result<bool, DecodeErro
         if !written_under.is_some_and(|algorithm| entry.state.is_possible(algorithm, shard.stamp)) {
             return Ok(false);
         }
-        shard.installed.enter(at, entry.generation);
+        shard.installed.count_key(at, entry.generation);
     }
     shard.table.put(key, entry.generation, entry.state.into_owned());
     Ok(true)
@@ -438,15 +444,15 @@ fn put_head(out: &mut Vec<u8>, shard: &Shard) {
     for round in [&shard.sweep.keys, &shard.sweep.resets] {
         put_key(out, round.cursor);
         put_int(out, round.due.0);
-        put_int(out, round.passed.0);
+        put_int(out, round.visited_due.0);
     }
     put_uint(out, shard.sweep.credit);
-    put_uint(out, shard.sweep.most);
+    put_uint(out, shard.sweep.peak_len);
 }
 
 fn get_head(from: &mut Reader<'_>) -> Result<Shard, DecodeError> {
     let id = ShardId(from.uint32("a shard ID")?);
-    let mut shard = Shard::new(id, Arc { start: from.fixed()?, end_inclusive: from.fixed()? });
+    let mut shard = Shard::new(id, HashRange { start: from.fixed()?, end_inclusive: from.fixed()? });
     shard.stamp = Stamp(from.int()?);
     if !(0..=caps::LONGEST_US).contains(&shard.stamp.0) {
         return Err(DecodeError::OutOfBounds("a stamp"));
@@ -454,9 +460,9 @@ fn get_head(from: &mut Reader<'_>) -> Result<Shard, DecodeError> {
     shard.bounds = get_bounds(&mut from.part()?)?;
     shard.sessions = Sessions::restored(id, get_count(from)?);
     shard.evicted = get_count(from)?;
-    let mut round = || Ok(Round { cursor: get_key(from)?, due: Stamp(from.int()?), passed: Stamp(from.int()?) });
+    let mut round = || Ok(Round { cursor: get_key(from)?, due: Stamp(from.int()?), visited_due: Stamp(from.int()?) });
     let (keys, resets) = (round()?, round()?);
-    shard.sweep = Sweep { keys, resets, credit: from.uint()?, most: from.uint()? };
+    shard.sweep = Sweep { keys, resets, credit: from.uint()?, peak_len: from.uint()? };
     Ok(shard)
 }
 
@@ -466,15 +472,15 @@ fn get_count(from: &mut Reader<'_>) -> Result<u64, DecodeError> {
     if count <= u64::MAX / 2 { Ok(count) } else { Err(DecodeError::OutOfBounds("a count")) }
 }
 
-fn put_policies(out: &mut Vec<u8>, installed: &Installed) {
+fn put_policies(out: &mut Vec<u8>, installed: &InstalledPolicies) {
     put_uint(out, installed.highest().0.into());
     put_part(out, |out| put_policy_set(out, installed.set()));
-    for rule in installed.rules() {
+    for history in installed.histories() {
         put_part(out, |out| {
-            put_uint(out, rule.generation);
-            put_position(out, rule.gone_before);
-            put_uint(out, rule.past.len() as u64);
-            for past in &rule.past {
+            put_uint(out, history.generation);
+            put_position(out, history.void_before);
+            put_uint(out, history.past.len() as u64);
+            for past in &history.past {
                 put_part(out, |out| {
                     put_int(out, past.until.0);
                     put_part(out, |out| put_policy(out, &past.policy));
@@ -485,22 +491,22 @@ fn put_policies(out: &mut Vec<u8>, installed: &Installed) {
 }
 
 /// Decodes the installed policies. Key counts start at 0 and are rebuilt as the keys are loaded.
-fn get_policies(from: &mut Reader<'_>) -> Result<Option<Installed>, DecodeError> {
+fn get_policies(from: &mut Reader<'_>) -> Result<Option<InstalledPolicies>, DecodeError> {
     let highest = PolicyId(from.uint32("a policy ID")?);
     let set = get_policy_set(&mut from.part()?)?;
-    let mut rules = Vec::with_capacity(set.policies.len());
+    let mut histories = Vec::with_capacity(set.policies.len());
     for policy in &set.policies {
         let part = &mut from.part()?;
-        let (generation, gone_before) = (get_count(part)?, get_position(part)?);
+        let (generation, void_before) = (get_count(part)?, get_position(part)?);
         let mut past = std::collections::VecDeque::new();
         for _ in 0..part.count(4)? {
             let part = &mut part.part()?;
             let until = Stamp(part.int()?);
-            past.push_back(Past { until, policy: get_policy(&mut part.part()?)?, keys: 0 });
+            past.push_back(PastGeneration { until, policy: get_policy(&mut part.part()?)?, keys: 0 });
         }
-        rules.push(Rule { id: policy.id, generation, keys: 0, past, gone_before });
+        histories.push(PolicyHistory { id: policy.id, generation, keys: 0, past, void_before });
     }
-    Ok(Installed::restored(set, rules, highest))
+    Ok(InstalledPolicies::restored(set, histories, highest))
 }
 
 fn put_session(out: &mut Vec<u8>, session: &Session) {
@@ -516,7 +522,7 @@ fn get_session(from: &mut Reader<'_>) -> Result<Session, DecodeError> {
     let from = &mut from.part()?;
     let (id, lowest) = (SessionId(from.uint()?), Sequence(from.uint()?));
     let (used, used_at) = (Index(from.uint()?), Stamp(from.int()?));
-    Ok(Session { id, lowest, used, used_at, frames: Default::default(), filed: used })
+    Ok(Session { id, lowest, used, used_at, frames: Default::default(), lru_index: used })
 }
 
 fn put_frame(out: &mut Vec<u8>, session: SessionId, frame: &Frame) {
@@ -545,12 +551,12 @@ mod tests {
     use crate::ids::{PolicyVersion, Position};
     use crate::limit::State;
     use crate::policy::{Algorithm, Policy, PolicySet};
-    use crate::units::Span;
+    use crate::units::Micros;
 
     /// Returns a shard with policy 2 installed and one key that belongs to `policy`.
     fn with_key_of(policy: u32) -> Shard {
-        let mut shard = Shard::new(ShardId(1), Arc::WHOLE);
-        let algorithm = Algorithm::FixedWindow { limit: 5, window: Span(1_000) };
+        let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
+        let algorithm = Algorithm::FixedWindow { limit: 5, window: Micros(1_000) };
         let policies = vec![Policy { id: PolicyId(2), ..Policy::new("p", algorithm) }];
         shard.installed.install(PolicySet { version: PolicyVersion(1), policies }, Position::default(), Stamp(0));
         let key = Key { policy: PolicyId(policy), ..Key::default() };
@@ -559,8 +565,8 @@ mod tests {
     }
 
     /// Loads the given sections of `shard` in order and returns the inconsistency found, ignoring the digest.
-    fn misfit(shard: &Shard, sections: &[u32]) -> Option<&'static str> {
-        let mut building = Building::default();
+    fn inconsistency(shard: &Shard, sections: &[u32]) -> Option<&'static str> {
+        let mut restorer = Restorer::default();
         for &section in sections {
             let mut payload = Vec::new();
             match section {
@@ -569,15 +575,15 @@ mod tests {
                 KEYS => shard.table.from(Key::default()).for_each(|(key, entry)| put_entry(&mut payload, key, &entry)),
                 _ => {}
             }
-            building.read(section, &mut Reader::new(&payload)).unwrap();
+            restorer.read(section, &mut Reader::new(&payload)).unwrap();
         }
-        building.misfit
+        restorer.inconsistency
     }
 
     #[test]
     fn sections_out_of_order_are_rejected() {
         let shard = with_key_of(2);
-        assert_eq!(misfit(&shard, &[HEAD, 99, POLICIES, 0, KEYS, RESETS, RESETS, FRAMES]), None);
+        assert_eq!(inconsistency(&shard, &[HEAD, 99, POLICIES, 0, KEYS, RESETS, RESETS, FRAMES]), None);
         for sections in [
             &[HEAD, POLICIES, KEYS, POLICIES][..],
             &[HEAD, POLICIES, KEYS, HEAD],
@@ -585,20 +591,22 @@ mod tests {
             &[HEAD, POLICIES, POLICIES],
             &[HEAD, POLICIES, FRAMES, SESSIONS],
         ] {
-            assert_eq!(misfit(&shard, sections), Some("sections out of order"), "{sections:?}");
+            assert_eq!(inconsistency(&shard, sections), Some("sections out of order"), "{sections:?}");
         }
     }
 
     #[test]
     fn key_of_a_deleted_policy_is_accepted_but_not_of_a_future_one() {
-        assert_eq!(misfit(&with_key_of(1), &[HEAD, POLICIES, KEYS]), None);
-        assert_eq!(misfit(&with_key_of(3), &[HEAD, POLICIES, KEYS]), Some("invalid keys"));
+        assert_eq!(inconsistency(&with_key_of(1), &[HEAD, POLICIES, KEYS]), None);
+        assert_eq!(inconsistency(&with_key_of(3), &[HEAD, POLICIES, KEYS]), Some("invalid keys"));
     }
 
     #[test]
     fn policy_id_above_the_recorded_highest_is_rejected() {
-        let had = with_key_of(2).installed;
-        let restored = |id| Installed::restored(PolicySet::clone(had.set()), had.rules().to_vec(), PolicyId(id));
+        let installed = with_key_of(2).installed;
+        let restored = |id| {
+            InstalledPolicies::restored(PolicySet::clone(installed.set()), installed.histories().to_vec(), PolicyId(id))
+        };
         assert!(restored(2).is_some());
         assert!(restored(1).is_none());
     }
@@ -606,7 +614,7 @@ mod tests {
     #[test]
     fn oversized_block_is_not_written() {
         let mut written = Vec::new();
-        let mut blocks = BlockWriter { to: &mut written, payload: vec![0; BLOCK_MAX as usize + 1], number: 0 };
+        let mut blocks = BlockWriter { to: &mut written, payload: vec![0; BLOCK_MAX_BYTES as usize + 1], number: 0 };
         assert!(blocks.flush(KEYS).is_err());
         assert!(written.is_empty());
     }

@@ -7,7 +7,7 @@ use std::fmt;
 /// An error from parsing a duration or a rate.
 ///
 /// ```
-/// let error = quorate_core::Span::parse("10 sec").unwrap_err();
+/// let error = quorate_core::Micros::parse("10 sec").unwrap_err();
 /// assert_eq!(error.to_string(), "\"10 sec\" is not a duration; write a number followed by us, ms, s, m, h or d, such as 250ms or 1h");
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -18,14 +18,14 @@ pub struct UnitsError {
     expected: &'static str,
 }
 
-const SPAN_UNITS: [(&str, i64); 6] =
+const DURATION_UNITS: [(&str, i64); 6] =
     [("us", 1), ("ms", 1_000), ("s", 1_000_000), ("m", 60_000_000), ("h", 3_600_000_000), ("d", 86_400_000_000)];
 
 /// A logical timestamp: microseconds since the Unix epoch, 0 to 2^62.
 ///
 /// ```
-/// use quorate_core::{Span, Stamp};
-/// assert_eq!(Stamp(5).saturating_add(Span(7)), Stamp(12));
+/// use quorate_core::{Micros, Stamp};
+/// assert_eq!(Stamp(5).saturating_add(Micros(7)), Stamp(12));
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Stamp(pub i64);
@@ -33,10 +33,10 @@ pub struct Stamp(pub i64);
 /// A duration in microseconds, 0 to 2^62.
 ///
 /// ```
-/// assert_eq!(quorate_core::Span(1_500_000).to_string(), "1.5s");
+/// assert_eq!(quorate_core::Micros(1_500_000).to_string(), "1.5s");
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Span(pub i64);
+pub struct Micros(pub i64);
 
 /// A number of units, 0 to 10^12.
 ///
@@ -51,35 +51,35 @@ pub struct Cost(u64);
 /// A rate of R units per period P. R ranges from 1 to 10^12, and P from 1 ms to 366 days.
 ///
 /// ```
-/// use quorate_core::{Rate, Span};
-/// assert_eq!(Rate { units: 100, period: Span(1_000_000) }.to_string(), "100/s");
+/// use quorate_core::{Rate, Micros};
+/// assert_eq!(Rate { units: 100, period: Micros(1_000_000) }.to_string(), "100/s");
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rate {
     /// The number of units per period (R).
     pub units: u64,
     /// The length of the period (P).
-    pub period: Span,
+    pub period: Micros,
 }
 
 impl Stamp {
     /// Returns the timestamp `duration` later, capped at 2^62.
-    pub fn saturating_add(self, span: Span) -> Stamp {
-        Stamp(self.0.saturating_add(span.0).min(crate::caps::LONGEST_US))
+    pub fn saturating_add(self, duration: Micros) -> Stamp {
+        Stamp(self.0.saturating_add(duration.0).min(crate::caps::LONGEST_US))
     }
 }
 
-impl Span {
+impl Micros {
     /// Parses a duration such as `250ms`, `10s`, `1.5s`, `5m`, `1h` or `1d`. It must be a whole number of microseconds,
     /// at most 2^62.
     ///
     /// ```
-    /// use quorate_core::Span;
-    /// assert_eq!(Span::parse("5m"), Ok(Span(300_000_000)));
-    /// assert!(Span::parse("0.0000001s").is_err());
+    /// use quorate_core::Micros;
+    /// assert_eq!(Micros::parse("5m"), Ok(Micros(300_000_000)));
+    /// assert!(Micros::parse("0.0000001s").is_err());
     /// ```
-    pub fn parse(text: &str) -> Result<Span, UnitsError> {
-        parse_us(text).map(Span).ok_or_else(|| UnitsError {
+    pub fn parse(text: &str) -> Result<Micros, UnitsError> {
+        parse_us(text).map(Micros).ok_or_else(|| UnitsError {
             text: text.chars().take(64).collect(),
             what: "duration",
             expected: "a number followed by us, ms, s, m, h or d, such as 250ms or 1h",
@@ -90,7 +90,7 @@ impl Span {
 /// Parses a duration into microseconds. Returns `None` if it is malformed, inexact or too long.
 fn parse_us(text: &str) -> Option<i64> {
     let (number, unit) = text.split_at(text.find(|c: char| c.is_ascii_alphabetic())?);
-    let &(_, scale) = SPAN_UNITS.iter().find(|(name, _)| *name == unit)?;
+    let &(_, scale) = DURATION_UNITS.iter().find(|(name, _)| *name == unit)?;
     let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
     let digits = |text: &str| !text.is_empty() && text.len() <= 19 && text.bytes().all(|byte| byte.is_ascii_digit());
     if !digits(whole) || !digits(fraction) || fraction.len() > 12 {
@@ -107,9 +107,9 @@ impl Rate {
     /// [`Policy::validate`](crate::Policy::validate) enforces the maximum of 10^12 units and the bounds of the period.
     ///
     /// ```
-    /// use quorate_core::{Rate, Span};
+    /// use quorate_core::{Rate, Micros};
     /// assert_eq!(Rate::parse("100/m"), Rate::parse("100/1m"));
-    /// assert_eq!(Rate::parse("3/10s"), Ok(Rate { units: 3, period: Span(10_000_000) }));
+    /// assert_eq!(Rate::parse("3/10s"), Ok(Rate { units: 3, period: Micros(10_000_000) }));
     /// ```
     pub fn parse(text: &str) -> Result<Rate, UnitsError> {
         let read = || {
@@ -120,7 +120,7 @@ impl Rate {
             } else {
                 parse_us(period)?
             };
-            (units > 0 && period > 0).then_some(Rate { units, period: Span(period) })
+            (units > 0 && period > 0).then_some(Rate { units, period: Micros(period) })
         };
         read().ok_or_else(|| UnitsError {
             text: text.chars().take(64).collect(),
@@ -130,11 +130,11 @@ impl Rate {
     }
 }
 
-impl std::str::FromStr for Span {
+impl std::str::FromStr for Micros {
     type Err = UnitsError;
 
-    fn from_str(text: &str) -> Result<Span, UnitsError> {
-        Span::parse(text)
+    fn from_str(text: &str) -> Result<Micros, UnitsError> {
+        Micros::parse(text)
     }
 }
 
@@ -188,7 +188,7 @@ impl fmt::Display for Cost {
     }
 }
 
-impl fmt::Display for Span {
+impl fmt::Display for Micros {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Valid durations are never negative, but the error that rejects a negative one must be able to display it.
         let (sign, us) = (if self.0 < 0 { "-" } else { "" }, self.0.unsigned_abs());
@@ -237,7 +237,7 @@ mod tests {
             ("366d", 31_622_400_000_000),
             ("4611686018427387904us", 1 << 62),
         ] {
-            assert_eq!(Span::parse(text), Ok(Span(us)), "{text}");
+            assert_eq!(Micros::parse(text), Ok(Micros(us)), "{text}");
         }
         let hostile = [
             "",
@@ -264,14 +264,14 @@ mod tests {
             "1s\n",
         ];
         for text in hostile {
-            assert!(Span::parse(text).is_err(), "{text:?}");
+            assert!(Micros::parse(text).is_err(), "{text:?}");
         }
     }
 
     #[test]
     fn rates_parse_exactly_or_fail() {
-        assert_eq!(Rate::parse("100/m"), Ok(Rate { units: 100, period: Span(60_000_000) }));
-        assert_eq!(Rate::parse("3/7ms"), Ok(Rate { units: 3, period: Span(7_000) }));
+        assert_eq!(Rate::parse("100/m"), Ok(Rate { units: 100, period: Micros(60_000_000) }));
+        assert_eq!(Rate::parse("3/7ms"), Ok(Rate { units: 3, period: Micros(7_000) }));
         for text in [
             "",
             "/",
@@ -293,13 +293,13 @@ mod tests {
 
     #[test]
     fn negative_durations_display_with_a_sign() {
-        let shown = |us| Span(us).to_string();
+        let shown = |us| Micros(us).to_string();
         assert_eq!(
             [-50, -1_500, -1_000, -5_000_000, -90_500_000].map(shown),
             ["-0.05ms", "-1.5ms", "-1ms", "-5s", "-90.5s"]
         );
         assert_eq!(shown(i64::MIN), "-9223372036854.775808s");
-        assert_eq!(Rate { units: 3, period: Span(-10_000_000) }.to_string(), "3/-10s");
+        assert_eq!(Rate { units: 3, period: Micros(-10_000_000) }.to_string(), "3/-10s");
     }
 
     #[test]
@@ -318,8 +318,8 @@ mod tests {
             90_061_000_001,
             1 << 62,
         ] {
-            assert_eq!(Span::parse(&Span(us).to_string()), Ok(Span(us)));
-            let rate = Rate { units: 7, period: Span(us) };
+            assert_eq!(Micros::parse(&Micros(us).to_string()), Ok(Micros(us)));
+            let rate = Rate { units: 7, period: Micros(us) };
             assert_eq!(Rate::parse(&rate.to_string()), Ok(rate));
         }
     }

@@ -2,19 +2,19 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod history;
+mod generator;
 
-use history::{History, snapshot};
+use generator::{LogGenerator, snapshot};
 use proptest::prelude::*;
 use quorate_core::*;
 
 fn shard(seed: u64, batches: u64) -> Shard {
-    let mut history = History::new(seed, 12);
-    let mut shard = Shard::new(ShardId(1), Arc::WHOLE);
+    let mut generator = LogGenerator::new(seed, 12);
+    let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
     for _ in 0..batches {
-        let (term, index, batch) = history.batch();
+        let (term, index, batch) = generator.batch();
         let applied = shard.apply(term, index, &batch, true);
-        history.learn(&batch, &applied);
+        generator.learn(&batch, &applied);
     }
     shard
 }
@@ -82,16 +82,16 @@ proptest! {
     #[test]
     fn arbitrary_bytes_as_a_batch_never_panic(bytes: Vec<u8>) {
         if let Ok(batch) = Batch::decode(&bytes) {
-            let _ = Shard::new(ShardId(1), Arc::WHOLE).apply(Term(1), Index(1), &batch, true);
+            let _ = Shard::new(ShardId(1), HashRange::WHOLE).apply(Term(1), Index(1), &batch, true);
         }
     }
 
     #[test]
     fn corrupt_batches_never_panic_or_break_the_state(seed: u64, at: prop::sample::Index, byte: u8, cut: prop::sample::Index) {
-        let mut history = History::new(seed, 5);
-        let mut shard = Shard::new(ShardId(1), Arc::WHOLE);
+        let mut generator = LogGenerator::new(seed, 5);
+        let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
         for _ in 0..3 {
-            let (term, index, batch) = history.batch();
+            let (term, index, batch) = generator.batch();
             let mut bytes = vec![];
             batch.encode(&mut bytes);
             let at = at.index(bytes.len());

@@ -12,15 +12,15 @@ fn apply(shard: &mut Shard, index: &mut u64, stamp: i64, commands: Vec<Command>)
 fn apply_frame(shard: &mut Shard, index: &mut u64, stamp: i64, frame: Option<FrameId>, commands: Vec<Command>) {
     *index += 1;
     let commands = (0..).zip(commands).collect();
-    let batch = Batch { stamp: Stamp(stamp), groups: vec![Group { frame, commands }] };
+    let batch = Batch { stamp: Stamp(stamp), groups: vec![CommandGroup { frame, commands }] };
     shard.apply(Term(1), Index(*index), &batch, false);
 }
 
 #[test]
 fn burst_of_keys_is_swept_within_a_minute_of_ticks() {
-    let mut policy = Policy::new("p", Algorithm::FixedWindow { limit: 5, window: Span(1_000_000) });
+    let mut policy = Policy::new("p", Algorithm::FixedWindow { limit: 5, window: Micros(1_000_000) });
     policy.id = PolicyId(1);
-    let (mut shard, mut index) = (Shard::new(ShardId(1), Arc::WHOLE), 0);
+    let (mut shard, mut index) = (Shard::new(ShardId(1), HashRange::WHOLE), 0);
     let set = PolicySet { version: PolicyVersion(1), policies: vec![policy] };
     apply(&mut shard, &mut index, 5, vec![Command::Install(set)]);
     assert!(shard.expires_at().is_none());
@@ -45,7 +45,7 @@ fn burst_of_keys_is_swept_within_a_minute_of_ticks() {
 #[test]
 fn no_session_expires_before_expires_at() {
     const SECOND: i64 = 1_000_000;
-    let (mut shard, mut index) = (Shard::new(ShardId(1), Arc::WHOLE), 0);
+    let (mut shard, mut index) = (Shard::new(ShardId(1), HashRange::WHOLE), 0);
     apply(&mut shard, &mut index, SECOND, vec![Command::OpenSession]);
     apply(&mut shard, &mut index, 2 * SECOND, vec![Command::OpenSession]);
     // Use the older session again, so that the newer one expires first.
@@ -53,7 +53,7 @@ fn no_session_expires_before_expires_at() {
     let frame = FrameId { session: SessionId(1), sequence: Sequence(1), lowest_unanswered: Sequence(1) };
     apply_frame(&mut shard, &mut index, used, Some(frame), vec![Command::Tick]);
     let first = Stamp(2 * SECOND).saturating_add(caps::SESSION_IDLE);
-    assert!(shard.expires_at().is_some_and(|told| told <= first), "{:?}", shard.expires_at());
+    assert!(shard.expires_at().is_some_and(|expires_at| expires_at <= first), "{:?}", shard.expires_at());
     apply(&mut shard, &mut index, first.0, vec![Command::Tick]);
     assert_eq!(shard.usage().sessions, 1);
     assert_eq!(shard.expires_at(), Some(Stamp(used).saturating_add(caps::SESSION_IDLE)));

@@ -9,7 +9,7 @@ use std::fs;
 use std::path::Path;
 
 use proptest::prelude::*;
-use quorate_core::{Algorithm, Cost, Mode, OnFull, OnUnavailable, Policy, Rate, Span, caps, policy_file};
+use quorate_core::{Algorithm, Cost, Micros, Mode, OnFull, OnUnavailable, Policy, Rate, caps, policy_file};
 
 #[test]
 fn errors_match_the_golden_files() {
@@ -23,13 +23,13 @@ fn errors_match_the_golden_files() {
         seen += 1;
         let name = path.file_name().unwrap().to_str().unwrap();
         let problems = policy_file::parse(&fs::read_to_string(&path).unwrap(), name).unwrap_err();
-        let said: String = problems.iter().map(|problem| format!("{problem}\n")).collect();
+        let errors: String = problems.iter().map(|problem| format!("{problem}\n")).collect();
         let golden = path.with_extension("txt");
         if std::env::var_os("QUORATE_BLESS").is_some() {
-            fs::write(&golden, &said).unwrap();
+            fs::write(&golden, &errors).unwrap();
         }
         assert_eq!(
-            said,
+            errors,
             fs::read_to_string(&golden).unwrap(),
             "errors for {name} differ; QUORATE_BLESS=1 regenerates the expected text"
         );
@@ -37,23 +37,23 @@ fn errors_match_the_golden_files() {
     assert_eq!(seen, 3);
 }
 
-fn said(text: &str) -> Vec<String> {
+fn errors(text: &str) -> Vec<String> {
     policy_file::parse(text, "p.toml").unwrap_err().iter().map(ToString::to_string).collect()
 }
 
 #[test]
 fn too_many_policies_give_one_error_and_are_not_parsed() {
     let many = |count: usize| "[[policy]]\nlimit = -1\n".repeat(count);
-    assert_eq!(said(&many(caps::POLICIES + 1)), ["p.toml:1: the file has 4097 policies; the maximum is 4096"]);
-    assert_eq!(said(&many(caps::POLICIES)).len(), caps::MISTAKES_TOLD + 1);
+    assert_eq!(errors(&many(caps::POLICIES + 1)), ["p.toml:1: the file has 4097 policies; the maximum is 4096"]);
+    assert_eq!(errors(&many(caps::POLICIES)).len(), caps::REPORTED_ERRORS + 1);
 }
 
 #[test]
 fn errors_are_deduplicated_and_capped() {
-    let deep = said(&"[".repeat(200_000));
+    let deep = errors(&"[".repeat(200_000));
     assert!((1..=2).contains(&deep.len()) && deep[0].starts_with("p.toml:1: invalid TOML: "), "{deep:?}");
-    let wrong: Vec<String> = said(&"[[policy]]\n".repeat(100));
-    assert_eq!(wrong.len(), caps::MISTAKES_TOLD + 1);
+    let wrong: Vec<String> = errors(&"[[policy]]\n".repeat(100));
+    assert_eq!(wrong.len(), caps::REPORTED_ERRORS + 1);
     assert_eq!(wrong[2], "p.toml:2: the policy has no name");
     assert_eq!(wrong.last().unwrap(), "p.toml:26: and 150 more errors");
 }
@@ -63,7 +63,7 @@ fn parameters_are_checked_even_if_the_algorithm_is_unknown() {
     let text = "[[policy]]\nname = \"p\"\nalgorithm = \"gcra\"\nqueue = -1\nrate = \"fast\"\nwindow = 3\n";
     let allowed = "fixed_window, sliding_log, sliding_counter, token_bucket, leaky_bucket";
     assert_eq!(
-        said(text),
+        errors(text),
         [
             format!("p.toml:3: policy \"p\": unknown algorithm \"gcra\"; expected one of {allowed}"),
             "p.toml:4: policy \"p\": queue is -1; expected a non-negative integer".to_owned(),
@@ -76,32 +76,32 @@ fn parameters_are_checked_even_if_the_algorithm_is_unknown() {
 #[test]
 fn policy_with_too_many_fields_gives_one_error() {
     let fields: String = (0..10_000).map(|i| format!("f{i} = 1\n")).collect();
-    assert_eq!(said(&format!("[[policy]]\n{fields}")), ["p.toml:1: the policy has 10000 fields; the maximum is 64"]);
+    assert_eq!(errors(&format!("[[policy]]\n{fields}")), ["p.toml:1: the policy has 10000 fields; the maximum is 64"]);
 }
 
 #[test]
 fn control_characters_are_escaped_and_round_trip() {
-    let mut policy = Policy::new("p", Algorithm::FixedWindow { limit: 1, window: Span(1_000_000) });
+    let mut policy = Policy::new("p", Algorithm::FixedWindow { limit: 1, window: Micros(1_000_000) });
     policy.description = "\u{1b}]0;t\u{7} \"a\\b\" \u{9b}\u{202e}\u{e0041}\r\n\t'''é".into();
     let text = policy_file::to_toml(std::slice::from_ref(&policy));
     assert!(text.chars().all(|c| c == '\n' || c == 'é' || (' '..='~').contains(&c)), "{text}");
     assert_eq!(policy_file::parse(&text, "p.toml"), Ok(vec![policy]), "{text}");
 }
 
-fn spans() -> impl Strategy<Value = Span> {
+fn durations() -> impl Strategy<Value = Micros> {
     prop_oneof![
-        (caps::SPAN_MIN_US..=caps::SPAN_MAX_US).prop_map(Span),
+        (caps::SPAN_MIN_US..=caps::SPAN_MAX_US).prop_map(Micros),
         prop_oneof![Just("1ms"), Just("250ms"), Just("10s"), Just("5m"), Just("1h"), Just("1d"), Just("366d")]
-            .prop_map(|text| Span::parse(text).unwrap()),
+            .prop_map(|text| Micros::parse(text).unwrap()),
     ]
 }
 
 fn algorithms() -> impl Strategy<Value = Algorithm> {
-    let rates = || (1..=caps::UNITS, spans()).prop_map(|(units, period)| Rate { units, period });
+    let rates = || (1..=caps::UNITS, durations()).prop_map(|(units, period)| Rate { units, period });
     prop_oneof![
-        (0..=caps::UNITS, spans()).prop_map(|(limit, window)| Algorithm::FixedWindow { limit, window }),
-        (0..=caps::SLIDING_LOG_LIMIT, spans()).prop_map(|(limit, window)| Algorithm::SlidingLog { limit, window }),
-        (0..=caps::UNITS, spans()).prop_map(|(limit, window)| Algorithm::SlidingCounter { limit, window }),
+        (0..=caps::UNITS, durations()).prop_map(|(limit, window)| Algorithm::FixedWindow { limit, window }),
+        (0..=caps::SLIDING_LOG_LIMIT, durations()).prop_map(|(limit, window)| Algorithm::SlidingLog { limit, window }),
+        (0..=caps::UNITS, durations()).prop_map(|(limit, window)| Algorithm::SlidingCounter { limit, window }),
         (0..=caps::UNITS, rates()).prop_map(|(capacity, refill)| Algorithm::TokenBucket { capacity, refill }),
         (0..=caps::UNITS, rates()).prop_map(|(queue, rate)| Algorithm::LeakyBucket { queue, rate }),
     ]

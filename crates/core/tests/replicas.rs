@@ -3,25 +3,25 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod history;
+mod generator;
 
-use history::{History, snapshot};
+use generator::{LogGenerator, snapshot};
 use proptest::prelude::*;
 use quorate_core::*;
 
 fn run(seed: u64, batches: u64, keys: u64) {
-    let mut history = History::new(seed, keys);
-    let new = || Shard::new(ShardId(1), Arc::WHOLE);
+    let mut generator = LogGenerator::new(seed, keys);
+    let new = || Shard::new(ShardId(1), HashRange::WHOLE);
     let (mut leader, mut follower, mut restored) = (new(), new(), new());
-    let half = history.draw.below(batches);
-    let mut images = vec![];
+    let half = generator.rng.below(batches);
+    let mut captures = vec![];
     for at in 0..batches {
         if at == half {
             restored = Shard::restore(&mut snapshot(&leader).as_slice()).expect("the leader's snapshot restores");
             assert_eq!(snapshot(&restored), snapshot(&leader));
             assert_eq!(restored.usage(), leader.usage());
         }
-        let (term, index, batch) = history.batch();
+        let (term, index, batch) = generator.batch();
         let mut bytes = vec![];
         batch.encode(&mut bytes);
         let decoded = Batch::decode(&bytes).expect("an encoded batch decodes");
@@ -35,15 +35,15 @@ fn run(seed: u64, batches: u64, keys: u64) {
         assert_eq!(leader.digest(), follower.digest(), "batch {at} of seed {seed}");
         if at % 37 == 0 {
             // A captured state must not change when the shard applies later entries.
-            images.push((leader.capture(), snapshot(&leader)));
-            if images.len() > 2 {
-                let (image, bytes) = images.remove(0);
+            captures.push((leader.capture(), snapshot(&leader)));
+            if captures.len() > 2 {
+                let (captured, bytes) = captures.remove(0);
                 let mut later = vec![];
-                image.write(&mut later).unwrap();
+                captured.write(&mut later).unwrap();
                 assert!(later == bytes, "a captured state changed before batch {at} of seed {seed}");
             }
         }
-        history.learn(&batch, &applied);
+        generator.learn(&batch, &applied);
     }
     // Restoring recomputes the digest from scratch and fails unless it equals the incrementally maintained one.
     assert_eq!(Shard::restore(&mut snapshot(&follower).as_slice()).unwrap().digest(), leader.digest());
@@ -60,20 +60,20 @@ proptest! {
 
     #[test]
     fn apply_one_matches_a_batch_of_one_command(seed: u64, keys in 1_u64..40) {
-        let mut history = History::new(seed, keys);
-        let (mut batched, mut alone) = (Shard::new(ShardId(1), Arc::WHOLE), Shard::new(ShardId(1), Arc::WHOLE));
+        let mut generator = LogGenerator::new(seed, keys);
+        let (mut batched, mut alone) = (Shard::new(ShardId(1), HashRange::WHOLE), Shard::new(ShardId(1), HashRange::WHOLE));
         let mut index = Index(0);
         for _ in 0..50 {
-            let (term, _, batch) = history.batch();
+            let (term, _, batch) = generator.batch();
             for (_, command) in batch.groups.iter().flat_map(|group| &group.commands) {
                 index.0 += 1;
                 let commands = vec![(0, command.clone())];
-                let batch = Batch { stamp: batch.stamp, groups: vec![Group { frame: None, commands }] };
+                let batch = Batch { stamp: batch.stamp, groups: vec![CommandGroup { frame: None, commands }] };
                 let applied = batched.apply(term, index, &batch, true);
                 let answer = alone.apply_one(term, index, batch.stamp, command);
                 assert_eq!(Applied { groups: vec![vec![answer]] }, applied);
                 assert_eq!(alone.digest(), batched.digest(), "{command:?}");
-                history.learn(&batch, &applied);
+                generator.learn(&batch, &applied);
             }
         }
     }
@@ -89,11 +89,12 @@ proptest! {
 fn amendments_and_full_policy_sets_give_the_same_state() {
     let (mut sets, mut amendments) = (0, 0);
     for seed in 0..40 {
-        let mut history = History::new(seed, 1 + seed);
-        let (mut whole, mut amended) = (Shard::new(ShardId(1), Arc::WHOLE), Shard::new(ShardId(1), Arc::WHOLE));
+        let mut generator = LogGenerator::new(seed, 1 + seed);
+        let (mut whole, mut amended) =
+            (Shard::new(ShardId(1), HashRange::WHOLE), Shard::new(ShardId(1), HashRange::WHOLE));
         let mut index = Index(0);
         for _ in 0..150 {
-            let (term, _, batch) = history.batch();
+            let (term, _, batch) = generator.batch();
             for (_, mut command) in batch.groups.into_iter().flat_map(|group| group.commands) {
                 index.0 += 1;
                 let mut other = command.clone();
@@ -101,7 +102,7 @@ fn amendments_and_full_policy_sets_give_the_same_state() {
                     let in_force = whole.policies();
                     for policy in &mut set.policies {
                         // Keep most policies unchanged, so that an amendment is worthwhile.
-                        if let Some(old) = in_force.get(policy.id).filter(|_| !history.draw.one_in(4)) {
+                        if let Some(old) = in_force.get(policy.id).filter(|_| !generator.rng.one_in(4)) {
                             *policy = old.clone();
                         }
                     }
@@ -116,7 +117,7 @@ fn amendments_and_full_policy_sets_give_the_same_state() {
                         }
                     };
                 }
-                let alone = |command| vec![Group { frame: None, commands: vec![(0, command)] }];
+                let alone = |command| vec![CommandGroup { frame: None, commands: vec![(0, command)] }];
                 let batch = Batch { stamp: batch.stamp, groups: alone(command) };
                 let mut bytes = vec![];
                 Batch { stamp: batch.stamp, groups: alone(other) }.encode(&mut bytes);
@@ -125,7 +126,7 @@ fn amendments_and_full_policy_sets_give_the_same_state() {
                 let applied = whole.apply(term, index, &batch, true);
                 assert_eq!(amended.apply(term, index, &other, true), applied);
                 assert_eq!(amended.digest(), whole.digest(), "{other:?} of seed {seed}");
-                history.learn(&batch, &applied);
+                generator.learn(&batch, &applied);
             }
         }
         assert!(snapshot(&amended) == snapshot(&whole), "snapshots differ at the end of seed {seed}");

@@ -2,12 +2,12 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod history;
+mod generator;
 
-use history::{History, snapshot};
+use generator::{LogGenerator, snapshot};
 use quorate_core::*;
 
-fn gives_back(command: &Command) -> bool {
+fn returns_allowance(command: &Command) -> bool {
     !matches!(
         command,
         Command::Check(_) | Command::Reserve { .. } | Command::Tick | Command::OpenSession | Command::CloseSession(_)
@@ -24,19 +24,19 @@ fn limits(command: &Command) -> u64 {
 /// Runs a random log. Returns the number of checks that `deny_from_state` denied ahead of the log, and the total number
 /// of denials.
 fn run(seed: u64, keys: u64) -> (u64, u64) {
-    let mut history = History::new(seed, keys);
-    let mut shard = Shard::new(ShardId(1), Arc::WHOLE);
-    let (mut sure, mut denied) = (0, 0);
+    let mut generator = LogGenerator::new(seed, keys);
+    let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
+    let (mut denied_early, mut denied) = (0, 0);
     for _ in 0..150 {
-        let (term, index, batch) = history.batch();
+        let (term, index, batch) = generator.batch();
         let commands =
             || batch.groups.iter().flat_map(|group| group.commands.iter().map(move |(_, c)| (group.frame, c)));
-        let coming = commands().map(|(_, command)| limits(command)).sum();
+        let pending = commands().map(|(_, command)| limits(command)).sum();
         let stamp = batch.stamp.max(shard.stamp());
         let early: Vec<Option<Decision>> = commands()
-            .take_while(|(_, command)| !gives_back(command))
+            .take_while(|(_, command)| !returns_allowance(command))
             .map(|(frame, command)| match command {
-                Command::Check(check) => shard.sure_denial(stamp, frame, check, coming),
+                Command::Check(check) => shard.deny_from_state(stamp, frame, check, pending),
                 _ => None,
             })
             .collect();
@@ -50,31 +50,31 @@ fn run(seed: u64, keys: u64) -> (u64, u64) {
                     !granted,
                     "seed {seed}: the check was denied early as {early:?}, but granted by the log at {index}: {answer:?}"
                 );
-                sure += 1;
+                denied_early += 1;
             }
         }
         denied +=
             answers.iter().filter(|answer| matches!(answer, Answer::Decision(one) if !one.allowed)).count() as u64;
-        history.learn(&batch, &applied);
+        generator.learn(&batch, &applied);
     }
     assert!(Shard::restore(&mut snapshot(&shard).as_slice()).is_ok());
-    (sure, denied)
+    (denied_early, denied)
 }
 
 #[test]
 fn log_never_grants_a_check_denied_from_state() {
-    let (mut sure, mut denied) = (0, 0);
+    let (mut denied_early, mut denied) = (0, 0);
     for seed in 0..400 {
         let (one, all) = run(seed, 1 + seed % 40);
-        (sure, denied) = (sure + one, denied + all);
+        (denied_early, denied) = (denied_early + one, denied + all);
     }
     // Guard against a vacuous test: many denials are made early, but not those behind a refund or in a full table.
-    assert!(sure * 10 > denied && sure < denied, "{sure} of {denied} denials were made early");
+    assert!(denied_early * 10 > denied && denied_early < denied, "{denied_early} of {denied} denials were made early");
 }
 
 fn one_second() -> (Shard, Check) {
-    let mut shard = Shard::new(ShardId(1), Arc::WHOLE);
-    let mut policy = Policy::new("p", Algorithm::FixedWindow { limit: 1, window: Span(1_000_000) });
+    let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
+    let mut policy = Policy::new("p", Algorithm::FixedWindow { limit: 1, window: Micros(1_000_000) });
     policy.id = PolicyId(1);
     let limit = Limit { policy: PolicyId(1), key: Fingerprint { table: 7, ring: 7 }, cost: Cost::ONE };
     let check = Check { limits: [limit].into_iter().collect(), ..Check::default() };
@@ -85,24 +85,24 @@ fn one_second() -> (Shard, Check) {
 }
 
 fn apply(shard: &mut Shard, index: u64, frame: Option<FrameId>, commands: Vec<(u32, Command)>) {
-    let batch = Batch { stamp: Stamp(5_000_000), groups: vec![Group { frame, commands }] };
+    let batch = Batch { stamp: Stamp(5_000_000), groups: vec![CommandGroup { frame, commands }] };
     shard.apply(Term(1), Index(index), &batch, false);
 }
 
 #[test]
 fn denial_from_state_lasts_until_the_allowance_returns() {
     let (mut shard, check) = one_second();
-    let at = |stamp, shard: &Shard| shard.sure_denial(Stamp(stamp), None, &check, 0);
+    let at = |stamp, shard: &Shard| shard.deny_from_state(Stamp(stamp), None, &check, 0);
     assert_eq!(at(5_000_000, &shard), None);
     apply(&mut shard, 2, None, vec![(0, Command::Check(check.clone()))]);
     let denial = at(5_400_000, &shard).unwrap();
-    assert_eq!((denial.allowed, denial.retry_after), (false, Some(Span(600_000))));
+    assert_eq!((denial.allowed, denial.retry_after), (false, Some(Micros(600_000))));
     assert!(at(5_999_999, &shard).is_some());
     assert_eq!(at(6_000_000, &shard), None);
     // A stamp earlier than the shard's time is treated as the shard's time.
-    assert_eq!(at(0, &shard).unwrap().retry_after, Some(Span(1_000_000)));
+    assert_eq!(at(0, &shard).unwrap().retry_after, Some(Micros(1_000_000)));
     let peek = Check { peek: true, ..check.clone() };
-    assert_eq!(shard.sure_denial(Stamp(5_400_000), None, &peek, 0), Some(denial));
+    assert_eq!(shard.deny_from_state(Stamp(5_400_000), None, &peek, 0), Some(denial));
 }
 
 #[test]
@@ -114,12 +114,12 @@ fn retried_or_invalid_frames_are_not_denied_from_state() {
         lowest_unanswered: Sequence(lowest),
     };
     apply(&mut shard, 2, Some(frame(1, 1)), vec![(0, Command::Check(check.clone()))]);
-    let sure = |frame, stamp| shard.sure_denial(Stamp(stamp), Some(frame), &check, 0).is_some();
-    assert!(sure(frame(2, 1), 5_000_000));
-    assert!(!sure(frame(1, 1), 5_000_000), "a retried frame may already have been granted");
-    assert!(!sure(frame(2, 3), 5_000_000), "the frame is below its own lowest unanswered sequence number");
-    assert!(!sure(frame(1 + caps::SESSION_SPAN, 1), 5_000_000), "the frame is beyond the session's window");
-    assert!(!sure(FrameId { session: SessionId(9), ..frame(2, 1) }, 5_000_000), "the session does not exist");
+    let denied_early = |frame, stamp| shard.deny_from_state(Stamp(stamp), Some(frame), &check, 0).is_some();
+    assert!(denied_early(frame(2, 1), 5_000_000));
+    assert!(!denied_early(frame(1, 1), 5_000_000), "a retried frame may already have been granted");
+    assert!(!denied_early(frame(2, 3), 5_000_000), "the frame is below its own lowest unanswered sequence number");
+    assert!(!denied_early(frame(1 + caps::SESSION_SPAN, 1), 5_000_000), "the frame is beyond the session's window");
+    assert!(!denied_early(FrameId { session: SessionId(9), ..frame(2, 1) }, 5_000_000), "the session does not exist");
 }
 
 #[test]
@@ -129,6 +129,6 @@ fn session_halfway_to_its_idle_timeout_must_use_the_log() {
     check.limits[0].cost = Cost::new(2).unwrap();
     let frame = FrameId { session: SessionId(1), sequence: Sequence(1), lowest_unanswered: Sequence(1) };
     let half = 5_000_000 + caps::SESSION_IDLE.0 / 2;
-    assert!(shard.sure_denial(Stamp(half - 1), Some(frame), &check, 0).is_some());
-    assert!(shard.sure_denial(Stamp(half), Some(frame), &check, 0).is_none());
+    assert!(shard.deny_from_state(Stamp(half - 1), Some(frame), &check, 0).is_some());
+    assert!(shard.deny_from_state(Stamp(half), Some(frame), &check, 0).is_none());
 }

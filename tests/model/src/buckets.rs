@@ -4,10 +4,10 @@ use num_bigint::BigInt;
 use num_rational::BigRational;
 use num_traits::Zero;
 
-use crate::{Charge, Time, floor_at_zero, whole};
+use crate::{Charge, Time, floor_at_zero, rational};
 
-fn lowest() -> BigRational {
-    whole(-1_000_000_000_000_i64)
+fn min_level() -> BigRational {
+    rational(-1_000_000_000_000_i64)
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -28,22 +28,22 @@ impl TokenBucket {
     }
 
     fn rate(&self) -> BigRational {
-        whole(self.units) / whole(self.period)
+        rational(self.units) / rational(self.period)
     }
 
     /// Returns the level that the bucket refills to: its capacity minus the held units.
-    fn top(&self) -> BigRational {
-        whole(self.capacity) - whole(self.held.iter().map(|(_, _, units)| u128::from(*units)).sum::<u128>())
+    fn max_level(&self) -> BigRational {
+        rational(self.capacity) - rational(self.held.iter().map(|(_, _, units)| u128::from(*units)).sum::<u128>())
     }
 
     fn level(&self) -> BigRational {
-        self.level.clone().unwrap_or_else(|| self.top())
+        self.level.clone().unwrap_or_else(|| self.max_level())
     }
 
     fn fill_until(&mut self, t: Time) {
         if let Some(level) = &self.level {
-            let filled = level + whole(t - self.now) * self.rate();
-            self.level = Some(filled.min(self.top()));
+            let filled = level + rational(t - self.now) * self.rate();
+            self.level = Some(filled.min(self.max_level()));
         }
         self.now = t;
     }
@@ -62,7 +62,7 @@ impl TokenBucket {
     }
 
     pub fn grants(&self, cost: u64, _: Option<Time>) -> bool {
-        self.level() >= whole(cost)
+        self.level() >= rational(cost)
     }
 
     pub fn limit(&self) -> BigInt {
@@ -74,11 +74,11 @@ impl TokenBucket {
     }
 
     pub fn is_new(&self) -> bool {
-        self.held.is_empty() && self.level() == whole(self.capacity)
+        self.held.is_empty() && self.level() == rational(self.capacity)
     }
 
     pub fn charge(&mut self, charge: &Charge) {
-        let level = self.level() - whole(charge.cost);
+        let level = self.level() - rational(charge.cost);
         self.level = Some(level);
         if let Some(expires) = charge.expires.filter(|_| charge.cost > 0) {
             self.held.push((expires, charge.id, charge.cost));
@@ -95,35 +95,35 @@ impl TokenBucket {
         if self.holds(charge) {
             return self.settle(charge, 0);
         }
-        let back = whole(charge.cost) - whole(self.now - charge.at) * self.rate();
+        let back = rational(charge.cost) - rational(self.now - charge.at) * self.rate();
         // A bucket that was never charged has nothing to refund.
         if back > BigRational::zero() && self.level.is_some() {
-            self.level = Some((self.level() + back).min(self.top()));
+            self.level = Some((self.level() + back).min(self.max_level()));
         }
     }
 
     pub fn settle(&mut self, charge: &Charge, actual: u64) {
         if !self.holds(charge) {
-            return self.owe(actual.saturating_sub(charge.cost));
+            return self.charge_debt(actual.saturating_sub(charge.cost));
         }
         let level = self.level();
         self.held.retain(|held| held.1 != charge.id);
-        self.level = Some((level + whole(charge.cost) - whole(actual)).max(lowest()));
+        self.level = Some((level + rational(charge.cost) - rational(actual)).max(min_level()));
     }
 
     /// Charges `units` unconditionally. The level never falls below -10^12.
-    pub fn owe(&mut self, units: u64) {
+    pub fn charge_debt(&mut self, units: u64) {
         if units > 0 {
-            self.level = Some((self.level() - whole(units)).max(lowest()));
+            self.level = Some((self.level() - rational(units)).max(min_level()));
         }
     }
 
     pub fn inherit(&mut self, old: TokenBucket) {
         let level = old.level();
         self.held = old.held;
-        let parts = whole(self.period);
+        let parts = rational(self.period);
         let level = (level * &parts).floor() / parts;
-        self.level = Some(level.min(self.top()));
+        self.level = Some(level.min(self.max_level()));
     }
 }
 
@@ -146,20 +146,20 @@ impl LeakyBucket {
     }
 
     pub fn wait(&self) -> BigRational {
-        (&self.next - whole(self.now)).max(BigRational::zero())
+        (&self.next - rational(self.now)).max(BigRational::zero())
     }
 
     fn backlog(&self) -> BigRational {
-        self.wait() * whole(self.units) / whole(self.period)
+        self.wait() * rational(self.units) / rational(self.period)
     }
 
     fn takes(&self, cost: u64) -> BigRational {
-        whole(cost) * whole(self.period) / whole(self.units)
+        rational(cost) * rational(self.period) / rational(self.units)
     }
 
     pub fn grants(&self, cost: u64, max_delay: Option<Time>) -> bool {
-        self.backlog() + whole(cost) <= whole(self.queue) + whole(1)
-            && max_delay.is_none_or(|most| self.wait() <= whole(most))
+        self.backlog() + rational(cost) <= rational(self.queue) + rational(1)
+            && max_delay.is_none_or(|max| self.wait() <= rational(max))
     }
 
     pub fn limit(&self) -> BigInt {
@@ -167,7 +167,7 @@ impl LeakyBucket {
     }
 
     pub fn remaining(&self) -> BigInt {
-        floor_at_zero(&(whole(self.queue) + whole(1) - self.backlog()))
+        floor_at_zero(&(rational(self.queue) + rational(1) - self.backlog()))
     }
 
     pub fn is_new(&self) -> bool {
@@ -176,19 +176,19 @@ impl LeakyBucket {
 
     pub fn charge(&mut self, cost: u64) -> Option<BigRational> {
         if cost > 0 {
-            self.next = self.next.clone().max(whole(self.now)) + self.takes(cost);
+            self.next = self.next.clone().max(rational(self.now)) + self.takes(cost);
         }
         Some(self.next.clone())
     }
 
     pub fn refund(&mut self, charge: &Charge) {
-        if charge.left_next.as_ref() == Some(&self.next) && self.next > whole(self.now) {
-            self.next = whole(self.now).max(&self.next - self.takes(charge.cost));
+        if charge.left_next.as_ref() == Some(&self.next) && self.next > rational(self.now) {
+            self.next = rational(self.now).max(&self.next - self.takes(charge.cost));
         }
     }
 
     pub fn inherit(&mut self, old: &LeakyBucket) {
-        let parts = whole(self.units);
+        let parts = rational(self.units);
         self.next = (&old.next * &parts).ceil() / parts;
     }
 }

@@ -65,7 +65,7 @@ impl From<&Algorithm> for Rule {
 impl Rule {
     /// Returns whether charges made under this rule stay refundable under `other`: the algorithm and its window or rate
     /// are equal.
-    pub fn is_same_course_as(&self, other: &Rule) -> bool {
+    pub fn preserves_charges_under(&self, other: &Rule) -> bool {
         match (self, other) {
             (Rule::FixedWindow { window: a, .. }, Rule::FixedWindow { window: b, .. })
             | (Rule::SlidingLog { window: a, .. }, Rule::SlidingLog { window: b, .. })
@@ -124,18 +124,18 @@ pub enum Limiter {
 }
 
 macro_rules! each {
-    ($limiter:expr, $it:ident => $do:expr) => {
+    ($limiter:expr, $model:ident => $do:expr) => {
         match $limiter {
-            Limiter::FixedWindow($it) => $do,
-            Limiter::SlidingLog($it) => $do,
-            Limiter::SlidingCounter($it) => $do,
-            Limiter::TokenBucket($it) => $do,
-            Limiter::LeakyBucket($it) => $do,
+            Limiter::FixedWindow($model) => $do,
+            Limiter::SlidingLog($model) => $do,
+            Limiter::SlidingCounter($model) => $do,
+            Limiter::TokenBucket($model) => $do,
+            Limiter::LeakyBucket($model) => $do,
         }
     };
 }
 
-pub(crate) fn whole(n: impl Into<BigInt>) -> BigRational {
+pub(crate) fn rational(n: impl Into<BigInt>) -> BigRational {
     BigRational::from_integer(n.into())
 }
 
@@ -160,7 +160,7 @@ impl Limiter {
 
     /// Advances the key's time to `t`.
     pub fn pass(&mut self, t: Time) {
-        each!(self, it => it.pass(t));
+        each!(self, model => model.pass(t));
     }
 
     /// Returns a copy of the key advanced to `t` with no requests in between.
@@ -176,30 +176,32 @@ impl Limiter {
             return true;
         }
         match self {
-            Limiter::LeakyBucket(it) => it.grants(cost, max_delay),
-            other => each!(other, it => it.grants(cost, None)),
+            Limiter::LeakyBucket(model) => model.grants(cost, max_delay),
+            other => each!(other, model => model.grants(cost, None)),
         }
     }
 
     /// Returns the maximum number of unit-cost requests that an idle key could be granted at once.
     pub fn limit(&self) -> BigInt {
-        each!(self, it => it.limit())
+        each!(self, model => model.limit())
     }
 
     /// Returns the number of unit-cost requests that would be granted now.
     pub fn remaining(&self) -> BigInt {
-        each!(self, it => it.remaining())
+        each!(self, model => model.remaining())
     }
 
     /// Returns whether the key has fully recovered, so that it behaves as if it had never been charged.
     pub fn is_new(&self) -> bool {
-        each!(self, it => it.is_new())
+        each!(self, model => model.is_new())
     }
 
     /// Returns the queueing delay of a request granted now, rounded up. `None` unless this is a leaky bucket.
     pub fn delay(&self, cost: u64) -> Option<BigInt> {
         match self {
-            Limiter::LeakyBucket(it) => Some(if cost == 0 { BigInt::zero() } else { it.wait().ceil().to_integer() }),
+            Limiter::LeakyBucket(model) => {
+                Some(if cost == 0 { BigInt::zero() } else { model.wait().ceil().to_integer() })
+            }
             _ => None,
         }
     }
@@ -208,11 +210,11 @@ impl Limiter {
     pub fn charge(&mut self, now: Time, id: u64, cost: u64, expires: Option<Time>) -> Charge {
         let mut charge = Charge { id, at: now, cost, expires, left_next: None };
         match self {
-            Limiter::TokenBucket(it) => it.charge(&charge),
-            Limiter::LeakyBucket(it) => charge.left_next = it.charge(cost),
-            Limiter::FixedWindow(it) => it.charge(cost),
-            Limiter::SlidingLog(it) => it.charge(cost),
-            Limiter::SlidingCounter(it) => it.charge(cost),
+            Limiter::TokenBucket(model) => model.charge(&charge),
+            Limiter::LeakyBucket(model) => charge.left_next = model.charge(cost),
+            Limiter::FixedWindow(model) => model.charge(cost),
+            Limiter::SlidingLog(model) => model.charge(cost),
+            Limiter::SlidingCounter(model) => model.charge(cost),
         }
         charge
     }
@@ -220,46 +222,46 @@ impl Limiter {
     /// Returns whether `charge` is a token bucket reservation that is neither settled nor expired. Only a reset or a
     /// change of algorithm voids such a charge.
     pub fn holds(&self, charge: &Charge) -> bool {
-        matches!(self, Limiter::TokenBucket(it) if it.holds(charge))
+        matches!(self, Limiter::TokenBucket(model) if model.holds(charge))
     }
 
     /// Refunds the part of a charge that the passage of time has not already restored.
     pub fn refund(&mut self, charge: &Charge) {
         match self {
-            Limiter::FixedWindow(it) => it.refund(charge.at, charge.cost),
-            Limiter::SlidingLog(it) => it.refund(charge.at, charge.cost),
-            Limiter::SlidingCounter(it) => it.refund(charge.at, charge.cost),
-            Limiter::TokenBucket(it) => it.refund(charge),
-            Limiter::LeakyBucket(it) => it.refund(charge),
+            Limiter::FixedWindow(model) => model.refund(charge.at, charge.cost),
+            Limiter::SlidingLog(model) => model.refund(charge.at, charge.cost),
+            Limiter::SlidingCounter(model) => model.refund(charge.at, charge.cost),
+            Limiter::TokenBucket(model) => model.refund(charge),
+            Limiter::LeakyBucket(model) => model.refund(charge),
         }
     }
 
     /// Settles a reservation with its `actual` cost. If the charge is void (`is_void`), nothing is refunded, but an
     /// overrun is still charged.
-    pub fn settle(&mut self, now: Time, charge: &Charge, actual: u64, gone: bool) {
+    pub fn settle(&mut self, now: Time, charge: &Charge, actual: u64, is_void: bool) {
         if charge.expires.is_none_or(|expires| now >= expires) {
             return;
         }
-        if gone && actual <= charge.cost {
+        if is_void && actual <= charge.cost {
             return;
         }
         let (less, more) = (charge.cost.saturating_sub(actual), actual.saturating_sub(charge.cost));
         match self {
-            Limiter::TokenBucket(it) if gone => it.owe(more),
-            Limiter::TokenBucket(it) => it.settle(charge, actual),
+            Limiter::TokenBucket(model) if is_void => model.charge_debt(more),
+            Limiter::TokenBucket(model) => model.settle(charge, actual),
             // A leaky bucket cannot be reserved, but the policy may have changed to one since the reservation.
             Limiter::LeakyBucket(_) => {}
-            Limiter::FixedWindow(it) => {
-                it.refund(charge.at, less);
-                it.charge(more);
+            Limiter::FixedWindow(model) => {
+                model.refund(charge.at, less);
+                model.charge(more);
             }
-            Limiter::SlidingLog(it) => {
-                it.refund(charge.at, less);
-                it.charge(more);
+            Limiter::SlidingLog(model) => {
+                model.refund(charge.at, less);
+                model.charge(more);
             }
-            Limiter::SlidingCounter(it) => {
-                it.refund(charge.at, less);
-                it.charge(more);
+            Limiter::SlidingCounter(model) => {
+                model.refund(charge.at, less);
+                model.charge(more);
             }
         }
     }

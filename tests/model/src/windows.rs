@@ -4,7 +4,7 @@ use num_bigint::BigInt;
 use num_rational::BigRational;
 use num_traits::Zero;
 
-use crate::{Time, floor_at_zero, whole};
+use crate::{Time, floor_at_zero, rational};
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct FixedWindow {
@@ -146,11 +146,11 @@ impl SlidingCounter {
 
     fn estimate(&self) -> BigRational {
         let e = self.now - self.k * self.window;
-        whole(self.prev) * whole(self.window - e) / whole(self.window) + whole(self.curr)
+        rational(self.prev) * rational(self.window - e) / rational(self.window) + rational(self.curr)
     }
 
     pub fn grants(&self, cost: u64, _: Option<Time>) -> bool {
-        self.estimate() + whole(cost) <= whole(self.limit)
+        self.estimate() + rational(cost) <= rational(self.limit)
     }
 
     pub fn limit(&self) -> BigInt {
@@ -158,7 +158,7 @@ impl SlidingCounter {
     }
 
     pub fn remaining(&self) -> BigInt {
-        floor_at_zero(&(whole(self.limit) - self.estimate()))
+        floor_at_zero(&(rational(self.limit) - self.estimate()))
     }
 
     pub fn is_new(&self) -> bool {

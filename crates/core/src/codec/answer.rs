@@ -15,9 +15,9 @@
 use smallvec::SmallVec;
 
 use super::{DecodeError, Reader, put_int, put_uint, put_wide_int};
-use crate::answer::{Answer, Decision, LimitAnswer, PlaceAnswer, Receipt, Refusal};
+use crate::answer::{Answer, CommandResult, Decision, LimitAnswer, Receipt, Refusal};
 use crate::ids::{Index, PolicyId, PolicyVersion, SessionId, ShardId, Term};
-use crate::units::{Cost, Span, Stamp};
+use crate::units::{Cost, Micros, Stamp};
 
 const ALLOWED: u8 = 1;
 const SHADOW: u8 = 2;
@@ -30,66 +30,71 @@ const CHARGED: u8 = 64;
 /// Flag on the kind byte: place and ordinal both follow those of the previous answer, so no deltas are stored.
 const NEXT: u8 = 128;
 const DECISION: u8 = 1;
-const ALIKE: u8 = 5;
+const REPEAT: u8 = 5;
 
 /// The fields that consecutive single-limit grants share until the policy or the cost changes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Usual {
+struct GrantTemplate {
     version: PolicyVersion,
     policy: PolicyId,
     limit: u64,
     cost: Cost,
 }
 
-impl Usual {
+impl GrantTemplate {
     /// Returns the template of a plain grant: enforced, charged, and without a delay or refund mark.
-    fn of(answer: &LimitAnswer, version: PolicyVersion) -> Option<Usual> {
+    fn of(answer: &LimitAnswer, version: PolicyVersion) -> Option<GrantTemplate> {
         let LimitAnswer { policy, limit, cost, .. } = *answer;
-        let usual = answer.allowed && answer.charged && !answer.shadow && answer.ordinal == 0;
-        (usual && answer.delay.is_none() && answer.mark.is_none()).then_some(Usual { version, policy, limit, cost })
+        let is_plain = answer.allowed && answer.charged && !answer.shadow && answer.ordinal == 0;
+        (is_plain && answer.delay.is_none() && answer.mark.is_none()).then_some(GrantTemplate {
+            version,
+            policy,
+            limit,
+            cost,
+        })
     }
 
     /// Returns the template of a non-degraded decision that consists of one plain grant.
-    fn of_decision(decision: &Decision) -> Option<Usual> {
+    fn of_decision(decision: &Decision) -> Option<GrantTemplate> {
         match decision.limits.as_slice() {
-            [limit] if !decision.degraded => Usual::of(limit, decision.version),
+            [limit] if !decision.degraded => GrantTemplate::of(limit, decision.version),
             _ => None,
         }
     }
 }
 
 /// Encodes one run: the answers that one log entry produced for one frame.
-pub(crate) struct Run {
+pub(crate) struct RunWriter {
     place: u32,
     ordinal: u32,
-    last: Option<Usual>,
+    last: Option<GrantTemplate>,
 }
 
-impl Run {
+impl RunWriter {
     /// Starts a run by writing the term, index and stamp of the entry's receipt.
-    pub(crate) fn begin(out: &mut Vec<u8>, receipt: &Receipt) -> Run {
+    pub(crate) fn begin(out: &mut Vec<u8>, receipt: &Receipt) -> RunWriter {
         put_uint(out, receipt.term.0);
         put_uint(out, receipt.index.0);
         put_int(out, receipt.stamp.0);
-        Run { place: 0, ordinal: 0, last: None }
+        RunWriter { place: 0, ordinal: 0, last: None }
     }
 
     /// Appends the answer to the command at index `place` of the frame and index `ordinal` of the log entry.
     pub(crate) fn add(&mut self, out: &mut Vec<u8>, place: u32, ordinal: u32, answer: &Answer) {
-        let usual = match answer {
-            Answer::Decision(decision) => Usual::of_decision(decision),
+        let template = match answer {
+            Answer::Decision(decision) => GrantTemplate::of_decision(decision),
             _ => None,
         };
         match answer {
-            Answer::Decision(Decision { limits, .. }) if usual.is_some() && usual == self.last => {
-                self.put_alike(out, place, ordinal, &limits[0]);
+            Answer::Decision(Decision { limits, .. }) if template.is_some() && template == self.last => {
+                self.put_repeat(out, place, ordinal, &limits[0]);
             }
             answer => {
                 self.put_kind(out, place, ordinal, kind(answer));
                 put_answer(out, answer);
             }
         }
-        self.last = usual.or(self.last);
+        self.last = template.or(self.last);
     }
 
     /// Appends the answer to a single-limit check that was decided under policy set `version`.
@@ -102,15 +107,15 @@ impl Run {
         answer: &LimitAnswer,
         version: PolicyVersion,
     ) {
-        if self.last.is_some() && Usual::of(answer, version) == self.last {
-            return self.put_alike(out, place, ordinal, answer);
+        if self.last.is_some() && GrantTemplate::of(answer, version) == self.last {
+            return self.put_repeat(out, place, ordinal, answer);
         }
-        self.add(out, place, ordinal, &Answer::Decision(Decision::of_one(answer.clone(), version)));
+        self.add(out, place, ordinal, &Answer::Decision(Decision::single(answer.clone(), version)));
     }
 
     #[inline]
-    fn put_alike(&mut self, out: &mut Vec<u8>, place: u32, ordinal: u32, answer: &LimitAnswer) {
-        self.put_kind(out, place, ordinal, ALIKE);
+    fn put_repeat(&mut self, out: &mut Vec<u8>, place: u32, ordinal: u32, answer: &LimitAnswer) {
+        self.put_kind(out, place, ordinal, REPEAT);
         put_uint(out, answer.remaining);
         put_int(out, answer.reset_after.0);
     }
@@ -132,7 +137,7 @@ impl Run {
 #[cfg(test)]
 thread_local! {
     /// The number of stored answers decoded on this thread. Tests use it to detect repeated decoding.
-    pub(crate) static READ: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+    pub(crate) static DECODED_ANSWERS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
 /// Decodes the answers of a run in order.
@@ -141,7 +146,7 @@ pub(crate) struct RunReader<'a> {
     receipt: Receipt,
     place: u32,
     ordinal: u32,
-    last: Option<Usual>,
+    last: Option<GrantTemplate>,
 }
 
 impl<'a> RunReader<'a> {
@@ -152,33 +157,33 @@ impl<'a> RunReader<'a> {
         Ok(RunReader { reader, receipt, place: 0, ordinal: 0, last: None })
     }
 
-    pub(crate) fn next(&mut self) -> Result<Option<PlaceAnswer>, DecodeError> {
+    pub(crate) fn next(&mut self) -> Result<Option<CommandResult>, DecodeError> {
         if self.reader.left() == 0 {
             return Ok(None);
         }
         #[cfg(test)]
-        READ.set(READ.get() + 1);
+        DECODED_ANSWERS.set(DECODED_ANSWERS.get() + 1);
         let kind = self.reader.byte()?;
         let (mut place, mut ordinal) = (self.place, self.ordinal);
         if kind & NEXT == 0 {
-            place = step(place, self.reader.int()?)?;
-            ordinal = step(ordinal, self.reader.int()?)?;
+            place = apply_delta(place, self.reader.int()?)?;
+            ordinal = apply_delta(ordinal, self.reader.int()?)?;
         }
         self.place = place.wrapping_add(1);
         self.ordinal = ordinal.wrapping_add(1);
         let receipt = Receipt { place: ordinal, ..self.receipt };
         let answer = match kind & !NEXT {
-            ALIKE => self.alike()?,
+            REPEAT => self.read_repeat()?,
             kind => get_answer(kind, &mut self.reader)?,
         };
         if let Answer::Decision(decision) = &answer {
-            self.last = Usual::of_decision(decision).or(self.last);
+            self.last = GrantTemplate::of_decision(decision).or(self.last);
         }
-        Ok(Some(PlaceAnswer { place, receipt, answer }))
+        Ok(Some(CommandResult { place, receipt, answer }))
     }
 
-    fn alike(&mut self) -> Result<Answer, DecodeError> {
-        let Usual { version, policy, limit, cost } =
+    fn read_repeat(&mut self) -> Result<Answer, DecodeError> {
+        let GrantTemplate { version, policy, limit, cost } =
             self.last.ok_or(DecodeError::OutOfBounds("a repeated answer without a predecessor"))?;
         let answer = LimitAnswer {
             policy,
@@ -186,15 +191,15 @@ impl<'a> RunReader<'a> {
             charged: true,
             limit,
             remaining: self.reader.uint()?,
-            reset_after: Span(self.reader.int()?),
+            reset_after: Micros(self.reader.int()?),
             cost,
             ..LimitAnswer::default()
         };
-        Ok(Answer::Decision(Decision::of_one(answer, version)))
+        Ok(Answer::Decision(Decision::single(answer, version)))
     }
 }
 
-fn step(expected: u32, by: i64) -> Result<u32, DecodeError> {
+fn apply_delta(expected: u32, by: i64) -> Result<u32, DecodeError> {
     let place = i64::from(expected).checked_add(by).and_then(|place| u32::try_from(place).ok());
     place.ok_or(DecodeError::OutOfBounds("a command index"))
 }
@@ -234,12 +239,12 @@ fn flag(set: bool, flag: u8) -> u8 {
     if set { flag } else { 0 }
 }
 
-fn put_spans(out: &mut Vec<u8>, spans: [Option<Span>; 2]) {
-    spans.into_iter().flatten().for_each(|span| put_int(out, span.0));
+fn put_durations(out: &mut Vec<u8>, durations: [Option<Micros>; 2]) {
+    durations.into_iter().flatten().for_each(|duration| put_int(out, duration.0));
 }
 
-fn get_span(from: &mut Reader<'_>, there: bool) -> Result<Option<Span>, DecodeError> {
-    if there { Ok(Some(Span(from.int()?))) } else { Ok(None) }
+fn get_duration(from: &mut Reader<'_>, is_present: bool) -> Result<Option<Micros>, DecodeError> {
+    if is_present { Ok(Some(Micros(from.int()?))) } else { Ok(None) }
 }
 
 fn put_decision(out: &mut Vec<u8>, decision: &Decision) {
@@ -251,7 +256,7 @@ fn put_decision(out: &mut Vec<u8>, decision: &Decision) {
             | flag(decision.delay.is_some(), DELAY),
     );
     put_uint(out, decision.version.0);
-    put_spans(out, [decision.retry_after, decision.delay]);
+    put_durations(out, [decision.retry_after, decision.delay]);
     put_uint(out, decision.limits.len() as u64);
     for limit in &decision.limits {
         out.push(
@@ -266,7 +271,7 @@ fn put_decision(out: &mut Vec<u8>, decision: &Decision) {
             put_uint(out, number);
         }
         put_int(out, limit.reset_after.0);
-        put_spans(out, [limit.retry_after, limit.delay]);
+        put_durations(out, [limit.retry_after, limit.delay]);
         if let Some(mark) = limit.mark {
             put_wide_int(out, mark);
         }
@@ -276,8 +281,8 @@ fn put_decision(out: &mut Vec<u8>, decision: &Decision) {
 fn get_decision(from: &mut Reader<'_>) -> Result<Decision, DecodeError> {
     let flags = from.byte()?;
     let version = PolicyVersion(from.uint()?);
-    let retry_after = get_span(from, flags & RETRY != 0)?;
-    let delay = get_span(from, flags & DELAY != 0)?;
+    let retry_after = get_duration(from, flags & RETRY != 0)?;
+    let delay = get_duration(from, flags & DELAY != 0)?;
     let count = from.count(7)?;
     let mut limits = SmallVec::with_capacity(count);
     for _ in 0..count {
@@ -305,9 +310,9 @@ fn get_limit_answer(from: &mut Reader<'_>) -> Result<LimitAnswer, DecodeError> {
         limit: from.uint()?,
         remaining: from.uint()?,
         cost: super::batch::get_cost(from)?,
-        reset_after: Span(from.int()?),
-        retry_after: get_span(from, flags & RETRY != 0)?,
-        delay: get_span(from, flags & DELAY != 0)?,
+        reset_after: Micros(from.int()?),
+        retry_after: get_duration(from, flags & RETRY != 0)?,
+        delay: get_duration(from, flags & DELAY != 0)?,
         mark: if flags & MARK != 0 { Some(from.wide_int()?) } else { None },
     })
 }
@@ -387,7 +392,7 @@ mod tests {
             charged: true,
             limit: 1_000_000,
             remaining,
-            reset_after: Span(600_000),
+            reset_after: Micros(600_000),
             cost: Cost::ONE,
             ..LimitAnswer::default()
         }
@@ -396,10 +401,10 @@ mod tests {
     /// Returns answers of every kind, ordered so that similar grants are sometimes adjacent and sometimes not. The
     /// command indexes have a gap.
     fn answers() -> Vec<(u32, Answer)> {
-        let decision = |limit: LimitAnswer, version| Answer::Decision(Decision::of_one(limit, PolicyVersion(version)));
-        let denied = LimitAnswer { allowed: false, charged: false, retry_after: Some(Span(7)), ..granted(1, 0) };
-        let paced = LimitAnswer { delay: Some(Span(5)), mark: Some(1 << 90), ..granted(1, 3) };
-        let degraded = Decision { degraded: true, ..Decision::of_one(granted(1, 5), PolicyVersion(1)) };
+        let decision = |limit: LimitAnswer, version| Answer::Decision(Decision::single(limit, PolicyVersion(version)));
+        let denied = LimitAnswer { allowed: false, charged: false, retry_after: Some(Micros(7)), ..granted(1, 0) };
+        let paced = LimitAnswer { delay: Some(Micros(5)), mark: Some(1 << 90), ..granted(1, 3) };
+        let degraded = Decision { degraded: true, ..Decision::single(granted(1, 5), PolicyVersion(1)) };
         let shadowed = LimitAnswer { shadow: true, ..granted(1, 4) };
         let two = Decision { limits: [granted(1, 1), granted(2, 1)].into_iter().collect(), ..Decision::default() };
         let all = [
@@ -429,11 +434,11 @@ mod tests {
     fn stored_answers_round_trip() {
         let receipt = Receipt { shard: ShardId(3), term: Term(2), index: Index(900), place: 4, stamp: Stamp(77) };
         let mut bytes = Vec::new();
-        let mut run = Run::begin(&mut bytes, &receipt);
+        let mut run = RunWriter::begin(&mut bytes, &receipt);
         let mut expected = Vec::new();
         for (ordinal, (place, answer)) in (receipt.place..).zip(answers()) {
             run.add(&mut bytes, place, ordinal, &answer);
-            expected.push(PlaceAnswer { place, receipt: Receipt { place: ordinal, ..receipt }, answer });
+            expected.push(CommandResult { place, receipt: Receipt { place: ordinal, ..receipt }, answer });
         }
         let mut reader = RunReader::new(receipt.shard, &bytes).unwrap();
         let read: Vec<_> = std::iter::from_fn(|| reader.next().unwrap()).collect();
@@ -443,7 +448,7 @@ mod tests {
     #[test]
     fn repeated_grant_takes_at_most_ten_bytes() {
         let mut bytes = Vec::new();
-        let mut run = Run::begin(&mut bytes, &Receipt::default());
+        let mut run = RunWriter::begin(&mut bytes, &Receipt::default());
         for place in 0..3 {
             let before = bytes.len();
             run.add_single(&mut bytes, place, place, &granted(1, 999_999), PolicyVersion(1));
@@ -454,8 +459,8 @@ mod tests {
     #[test]
     fn repeated_grant_without_a_predecessor_is_an_error() {
         let mut bytes = Vec::new();
-        Run::begin(&mut bytes, &Receipt::default());
-        bytes.extend([ALIKE | NEXT, 1, 1]);
+        RunWriter::begin(&mut bytes, &Receipt::default());
+        bytes.extend([REPEAT | NEXT, 1, 1]);
         let mut reader = RunReader::new(ShardId(1), &bytes).unwrap();
         assert_eq!(reader.next(), Err(DecodeError::OutOfBounds("a repeated answer without a predecessor")));
     }

@@ -18,10 +18,10 @@ use super::state::{
 use super::{DecodeError, Reader, put_fixed, put_int, put_part, put_uint, put_wide_int};
 use crate::amendment::Amendment;
 use crate::caps;
-use crate::command::{Batch, Charge, Check, Command, FrameId, Group, Limit};
+use crate::command::{Batch, Charge, Check, Command, CommandGroup, FrameId, Limit};
 use crate::ids::{PolicyId, PolicyVersion, Position, Sequence, SessionId};
 use crate::key::Fingerprint;
-use crate::units::{Cost, Span, Stamp};
+use crate::units::{Cost, Micros, Stamp};
 
 const VERSION: u8 = 1;
 
@@ -32,20 +32,20 @@ const SINGLE: u8 = 4;
 
 /// The encoded size of a *compact* check: one limit, the next command index, and a policy ID and cost below 128. Nearly
 /// all commands are compact, so they are encoded and decoded as one fixed-size array.
-const USUAL: usize = 22;
+const COMPACT_BYTES: usize = 22;
 /// The first four bytes of a compact check: index delta, kind, body length and flags.
-const USUAL_HEAD: [u8; 4] = [0, 1, USUAL as u8 - 3, SINGLE];
+const COMPACT_HEADER: [u8; 4] = [0, 1, COMPACT_BYTES as u8 - 3, SINGLE];
 
-const LIMIT_LEAST: usize = 18;
-const COMMAND_LEAST: usize = 3;
-const GROUP_LEAST: usize = 2;
+const MIN_LIMIT_BYTES: usize = 18;
+const MIN_COMMAND_BYTES: usize = 3;
+const MIN_GROUP_BYTES: usize = 2;
 
 impl Batch {
     /// Appends the batch's encoding to `out`.
     ///
     /// ```
-    /// use quorate_core::{Batch, Command, Group, Stamp};
-    /// let batch = Batch { stamp: Stamp(5), groups: vec![Group { frame: None, commands: vec![(0, Command::Tick)] }] };
+    /// use quorate_core::{Batch, Command, CommandGroup, Stamp};
+    /// let batch = Batch { stamp: Stamp(5), groups: vec![CommandGroup { frame: None, commands: vec![(0, Command::Tick)] }] };
     /// let mut bytes = vec![];
     /// batch.encode(&mut bytes);
     /// assert_eq!(Batch::decode(&bytes), Ok(batch));
@@ -71,21 +71,21 @@ impl Batch {
             other => return Err(DecodeError::Version(other.into())),
         }
         let stamp = Stamp(reader.int()?);
-        let count = reader.count(GROUP_LEAST)?;
-        if count > caps::COMMANDS_READ {
+        let count = reader.count(MIN_GROUP_BYTES)?;
+        if count > caps::COMMANDS_PER_DECODED_BATCH {
             return Err(DecodeError::OutOfBounds("the number of groups"));
         }
         let mut groups = Vec::with_capacity(count);
-        let mut room = caps::COMMANDS_READ;
+        let mut commands_left = caps::COMMANDS_PER_DECODED_BATCH;
         for _ in 0..count {
-            groups.push(get_group(&mut reader, &mut room)?);
+            groups.push(get_group(&mut reader, &mut commands_left)?);
         }
         reader.end()?;
         Ok(Batch { stamp, groups })
     }
 }
 
-fn put_group(out: &mut Vec<u8>, group: &Group) {
+fn put_group(out: &mut Vec<u8>, group: &CommandGroup) {
     match group.frame {
         None => out.push(0),
         Some(frame) => {
@@ -99,7 +99,7 @@ fn put_group(out: &mut Vec<u8>, group: &Group) {
     let mut expected = 0_u32;
     for (place, command) in &group.commands {
         if *place == expected
-            && let Some(bytes) = usual_to_bytes(command)
+            && let Some(bytes) = encode_compact(command)
         {
             out.extend_from_slice(&bytes);
             expected = place.wrapping_add(1);
@@ -111,7 +111,7 @@ fn put_group(out: &mut Vec<u8>, group: &Group) {
     }
 }
 
-fn get_group(reader: &mut Reader<'_>, room: &mut usize) -> Result<Group, DecodeError> {
+fn get_group(reader: &mut Reader<'_>, commands_left: &mut usize) -> Result<CommandGroup, DecodeError> {
     let frame = match reader.byte()? {
         0 => None,
         1 => {
@@ -122,13 +122,13 @@ fn get_group(reader: &mut Reader<'_>, room: &mut usize) -> Result<Group, DecodeE
         }
         _ => return Err(DecodeError::OutOfBounds("a command group's frame flag")),
     };
-    let count = reader.count(COMMAND_LEAST)?;
-    *room = room.checked_sub(count).ok_or(DecodeError::OutOfBounds("the number of commands"))?;
+    let count = reader.count(MIN_COMMAND_BYTES)?;
+    *commands_left = commands_left.checked_sub(count).ok_or(DecodeError::OutOfBounds("the number of commands"))?;
     let mut commands = Vec::with_capacity(count);
     let mut expected = 0_u32;
     for _ in 0..count {
-        if let Some(limit) = reader.peek::<USUAL>().and_then(usual_from_bytes) {
-            reader.take(USUAL)?;
+        if let Some(limit) = reader.peek::<COMPACT_BYTES>().and_then(decode_compact) {
+            reader.take(COMPACT_BYTES)?;
             let check = Check { limits: SmallVec::from_buf([limit]), ..Check::default() };
             commands.push((expected, Command::Check(check)));
             expected = expected.wrapping_add(1);
@@ -140,15 +140,15 @@ fn get_group(reader: &mut Reader<'_>, room: &mut usize) -> Result<Group, DecodeE
         let kind = reader.uint()?;
         commands.push((place, get_command(kind, reader.part()?)?));
     }
-    Ok(Group { frame, commands })
+    Ok(CommandGroup { frame, commands })
 }
 
-fn usual_to_bytes(command: &Command) -> Option<[u8; USUAL]> {
+fn encode_compact(command: &Command) -> Option<[u8; COMPACT_BYTES]> {
     let Command::Check(Check { limits, peek: false, max_delay: None }) = command else { return None };
     let [limit] = limits.as_slice() else { return None };
     let small = |number: u64| u8::try_from(number).ok().filter(|byte| *byte < 0x80);
-    let mut bytes = [0; USUAL];
-    bytes[..4].copy_from_slice(&USUAL_HEAD);
+    let mut bytes = [0; COMPACT_BYTES];
+    bytes[..4].copy_from_slice(&COMPACT_HEADER);
     bytes[4] = small(limit.policy.0.into())?;
     bytes[5..13].copy_from_slice(&limit.key.table.to_le_bytes());
     bytes[13..21].copy_from_slice(&limit.key.ring.to_le_bytes());
@@ -156,10 +156,10 @@ fn usual_to_bytes(command: &Command) -> Option<[u8; USUAL]> {
     Some(bytes)
 }
 
-fn usual_from_bytes(bytes: &[u8; USUAL]) -> Option<Limit> {
+fn decode_compact(bytes: &[u8; COMPACT_BYTES]) -> Option<Limit> {
     let &[a, b, c, d, policy, ref key @ .., cost] = bytes;
     let (hashes, _) = key.as_chunks::<8>();
-    if [a, b, c, d] != USUAL_HEAD || policy >= 0x80 || cost >= 0x80 {
+    if [a, b, c, d] != COMPACT_HEADER || policy >= 0x80 || cost >= 0x80 {
         return None;
     }
     let key = Fingerprint { table: u64::from_le_bytes(hashes[0]), ring: u64::from_le_bytes(hashes[1]) };
@@ -221,12 +221,12 @@ fn get_command(kind: u64, mut body: Reader<'_>) -> Result<Command, DecodeError> 
             Command::Refund { receipt, at, charges: get_charges(body)? }
         }
         3 => {
-            let ttl = Span(body.int()?);
+            let ttl = Micros(body.int()?);
             Command::Reserve { check: get_check(body)?, ttl }
         }
         4 => {
             let (receipt, at) = get_receipt(body)?;
-            let ttl = Span(body.int()?);
+            let ttl = Micros(body.int()?);
             let charges = get_charges(body)?;
             let count = body.count(1)?;
             let actual = (0..count).map(|_| get_cost(body)).collect::<Result<_, _>>()?;
@@ -262,8 +262,8 @@ fn put_check(out: &mut Vec<u8>, check: &Check) {
 
 fn get_check(body: &mut Reader<'_>) -> Result<Check, DecodeError> {
     let flags = body.byte()?;
-    let max_delay = if flags & MAX_DELAY != 0 { Some(Span(body.int()?)) } else { None };
-    let count = if flags & SINGLE != 0 { 1 } else { body.count(LIMIT_LEAST)? };
+    let max_delay = if flags & MAX_DELAY != 0 { Some(Micros(body.int()?)) } else { None };
+    let count = if flags & SINGLE != 0 { 1 } else { body.count(MIN_LIMIT_BYTES)? };
     let mut limits = SmallVec::with_capacity(count);
     for _ in 0..count {
         limits.push(Limit { policy: get_policy_id(body)?, key: get_key(body)?, cost: get_cost(body)? });
@@ -288,7 +288,7 @@ fn put_charges(out: &mut Vec<u8>, charges: &[Charge]) {
 }
 
 fn get_charges(body: &mut Reader<'_>) -> Result<SmallVec<[Charge; 1]>, DecodeError> {
-    let count = body.count(LIMIT_LEAST + 1)?;
+    let count = body.count(MIN_LIMIT_BYTES + 1)?;
     let mut charges = SmallVec::with_capacity(count);
     for _ in 0..count {
         let (policy, key, cost) = (get_policy_id(body)?, get_key(body)?, get_cost(body)?);
@@ -356,7 +356,7 @@ mod tests {
     }
 
     /// Encodes a command at the next index through the general, field-by-field path.
-    fn written(command: &Command) -> Vec<u8> {
+    fn encode_general(command: &Command) -> Vec<u8> {
         let mut bytes = vec![0];
         put_command(&mut bytes, command);
         bytes
@@ -366,9 +366,9 @@ mod tests {
     fn compact_encoding_matches_the_general_encoding() {
         for (policy, cost) in [(0, 0), (1, 1), (127, 127)] {
             let command = Command::Check(check(policy, cost));
-            let bytes = usual_to_bytes(&command).expect("the check qualifies for the compact encoding");
-            assert_eq!(bytes.as_slice(), written(&command));
-            assert_eq!(usual_from_bytes(&bytes), Some(check(policy, cost).limits[0]));
+            let bytes = encode_compact(&command).expect("the check qualifies for the compact encoding");
+            assert_eq!(bytes.as_slice(), encode_general(&command));
+            assert_eq!(decode_compact(&bytes), Some(check(policy, cost).limits[0]));
         }
     }
 
@@ -376,7 +376,7 @@ mod tests {
     fn decoder_accepts_a_full_batch_plus_one_frame() {
         let ticks = |count: usize| {
             let commands = (0..count as u32).map(|place| (place, Command::Tick)).collect();
-            Group { frame: None, commands }
+            CommandGroup { frame: None, commands }
         };
         for (more, fits) in [(2, true), (caps::COMMANDS_PER_FRAME, true), (caps::COMMANDS_PER_FRAME + 1, false)] {
             let groups = vec![ticks(more), ticks(caps::COMMANDS_PER_BATCH)];
@@ -393,15 +393,15 @@ mod tests {
             check(128, 1),
             check(1, 128),
             Check { peek: true, ..check(1, 1) },
-            Check { max_delay: Some(Span(0)), ..check(1, 1) },
+            Check { max_delay: Some(Micros(0)), ..check(1, 1) },
             two,
         ];
         for command in others.map(Command::Check).into_iter().chain([Command::Tick]) {
-            assert_eq!(usual_to_bytes(&command), None, "{command:?}");
-            let mut bytes = written(&command);
-            bytes.resize(USUAL, 0);
+            assert_eq!(encode_compact(&command), None, "{command:?}");
+            let mut bytes = encode_general(&command);
+            bytes.resize(COMPACT_BYTES, 0);
             let bytes = bytes.first_chunk().expect("the buffer was resized to the compact length");
-            assert_eq!(usual_from_bytes(bytes), None, "{command:?}");
+            assert_eq!(decode_compact(bytes), None, "{command:?}");
         }
     }
 }

@@ -10,7 +10,7 @@ use crate::key::Fingerprint;
 use crate::limit::{HeldBucket, Hold, SlidingLog, State};
 use crate::policy::{Algorithm, Mode, OnFull, OnUnavailable, Policy, PolicySet};
 use crate::table::{Entry, Key};
-use crate::units::{Cost, Rate, Span, Stamp};
+use crate::units::{Cost, Micros, Rate, Stamp};
 
 pub(crate) fn put_bounds(out: &mut Vec<u8>, bounds: &Bounds) {
     for bound in [bounds.keys, bounds.log_bytes, bounds.sessions, bounds.session_bytes] {
@@ -104,7 +104,7 @@ pub(crate) fn get_policy(from: &mut Reader<'_>) -> Result<Policy, DecodeError> {
 }
 
 pub(crate) fn put_algorithm(out: &mut Vec<u8>, algorithm: &Algorithm) {
-    let (kind, most, span, units) = match *algorithm {
+    let (kind, max, duration, units) = match *algorithm {
         Algorithm::FixedWindow { limit, window } => (0, limit, window, None),
         Algorithm::SlidingLog { limit, window } => (1, limit, window, None),
         Algorithm::SlidingCounter { limit, window } => (2, limit, window, None),
@@ -112,8 +112,8 @@ pub(crate) fn put_algorithm(out: &mut Vec<u8>, algorithm: &Algorithm) {
         Algorithm::LeakyBucket { queue, rate } => (4, queue, rate.period, Some(rate.units)),
     };
     out.push(kind);
-    put_uint(out, most);
-    put_int(out, span.0);
+    put_uint(out, max);
+    put_int(out, duration.0);
     if let Some(units) = units {
         put_uint(out, units);
     }
@@ -121,27 +121,27 @@ pub(crate) fn put_algorithm(out: &mut Vec<u8>, algorithm: &Algorithm) {
 
 pub(crate) fn get_algorithm(from: &mut Reader<'_>) -> Result<Algorithm, DecodeError> {
     let kind = from.byte()?;
-    let most = from.uint()?;
-    let window = Span(from.int()?);
+    let max = from.uint()?;
+    let window = Micros(from.int()?);
     Ok(match kind {
-        0 => Algorithm::FixedWindow { limit: most, window },
-        1 => Algorithm::SlidingLog { limit: most, window },
-        2 => Algorithm::SlidingCounter { limit: most, window },
-        3 => Algorithm::TokenBucket { capacity: most, refill: Rate { units: from.uint()?, period: window } },
-        4 => Algorithm::LeakyBucket { queue: most, rate: Rate { units: from.uint()?, period: window } },
+        0 => Algorithm::FixedWindow { limit: max, window },
+        1 => Algorithm::SlidingLog { limit: max, window },
+        2 => Algorithm::SlidingCounter { limit: max, window },
+        3 => Algorithm::TokenBucket { capacity: max, refill: Rate { units: from.uint()?, period: window } },
+        4 => Algorithm::LeakyBucket { queue: max, rate: Rate { units: from.uint()?, period: window } },
         other => return Err(DecodeError::Version(other.into())),
     })
 }
 
 pub(crate) fn put_key(out: &mut Vec<u8>, key: Key) {
-    put_fixed(out, key.print.table);
-    put_fixed(out, key.print.ring);
+    put_fixed(out, key.fingerprint.table);
+    put_fixed(out, key.fingerprint.ring);
     put_uint(out, key.policy.0.into());
 }
 
 pub(crate) fn get_key(from: &mut Reader<'_>) -> Result<Key, DecodeError> {
-    let print = Fingerprint { table: from.fixed()?, ring: from.fixed()? };
-    Ok(Key { print, policy: PolicyId(from.uint32("a policy ID")?) })
+    let fingerprint = Fingerprint { table: from.fixed()?, ring: from.fixed()? };
+    Ok(Key { fingerprint, policy: PolicyId(from.uint32("a policy ID")?) })
 }
 
 pub(crate) fn put_position(out: &mut Vec<u8>, position: Position) {
@@ -199,8 +199,8 @@ pub(crate) fn get_entry(from: &mut Reader<'_>) -> Result<(Key, Entry<'static>), 
     let state = match from.byte()? {
         0 => State::FixedWindow { window: get_window(from)?, used: from.uint()? },
         1 => State::SlidingCounter { window: get_window(from)?, prev: from.uint()?, curr: from.uint()? },
-        2 => State::TokenBucket { full_at: get_moment(from)? },
-        3 => State::LeakyBucket { next: get_moment(from)? },
+        2 => State::TokenBucket { full_at: get_bucket_time(from)? },
+        3 => State::LeakyBucket { next: get_bucket_time(from)? },
         4 => State::SlidingLog(Box::new(get_log(from)?)),
         5 => State::HeldBucket(Box::new(get_held(from)?)),
         other => return Err(DecodeError::Version(other.into())),
@@ -236,7 +236,7 @@ fn get_log(from: &mut Reader<'_>) -> Result<SlidingLog, DecodeError> {
 }
 
 fn get_held(from: &mut Reader<'_>) -> Result<HeldBucket, DecodeError> {
-    let full_at = get_moment(from)?;
+    let full_at = get_bucket_time(from)?;
     let count = from.count(4)?;
     if !(1..=caps::HOLDS_PER_KEY).contains(&count) {
         return Err(DecodeError::OutOfBounds("the number of a bucket's reservations"));
@@ -259,12 +259,12 @@ fn get_held(from: &mut Reader<'_>) -> Result<HeldBucket, DecodeError> {
 /// Reads a window number. The upper bound is the number of the shortest window at the maximum timestamp.
 fn get_window(from: &mut Reader<'_>) -> Result<i64, DecodeError> {
     let window = from.int()?;
-    let most = caps::LONGEST_US / caps::SPAN_MIN_US + 1;
-    if (0..=most).contains(&window) { Ok(window) } else { Err(DecodeError::OutOfBounds("a window number")) }
+    let max = caps::LONGEST_US / caps::SPAN_MIN_US + 1;
+    if (0..=max).contains(&window) { Ok(window) } else { Err(DecodeError::OutOfBounds("a window number")) }
 }
 
 /// Reads the time at which a token bucket is full or a leaky bucket is drained, in 1/R microseconds.
-fn get_moment(from: &mut Reader<'_>) -> Result<i128, DecodeError> {
-    let moment = from.wide_int()?;
-    if moment.unsigned_abs() < 1 << 120 { Ok(moment) } else { Err(DecodeError::OutOfBounds("a bucket's timestamp")) }
+fn get_bucket_time(from: &mut Reader<'_>) -> Result<i128, DecodeError> {
+    let time = from.wide_int()?;
+    if time.unsigned_abs() < 1 << 120 { Ok(time) } else { Err(DecodeError::OutOfBounds("a bucket's timestamp")) }
 }

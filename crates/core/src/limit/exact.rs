@@ -5,7 +5,7 @@
 //! and are divided in 64 bits, which is several times faster.
 
 use crate::caps::LONGEST_US;
-use crate::units::Span;
+use crate::units::Micros;
 
 /// Returns `a / b` rounded up. Requires `a >= 0` and `b > 0`.
 pub(super) fn div_up(a: i128, b: i128) -> i128 {
@@ -38,8 +38,8 @@ pub(super) fn scale_up(a: i128, m: i128, d: i128) -> i128 {
 
 /// Converts microseconds to a duration, clamped to 0..=2^62 (146,000 years). Every duration of a valid policy fits;
 /// only the wait of a key in debt can be longer.
-pub(super) fn span(us: i128) -> Span {
-    Span(us.clamp(0, i128::from(LONGEST_US)) as i64)
+pub(super) fn span(us: i128) -> Micros {
+    Micros(us.clamp(0, i128::from(LONGEST_US)) as i64)
 }
 
 #[cfg(test)]
@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn durations_are_clamped_to_the_valid_range() {
-        assert_eq!(span(-5), Span(0));
-        assert_eq!(span(i128::MAX), Span(1 << 62));
+        assert_eq!(span(-5), Micros(0));
+        assert_eq!(span(i128::MAX), Micros(1 << 62));
     }
 }

@@ -3,8 +3,8 @@
 //! Invariant: `used` applies only to the window whose number is stored with it, and counts as 0 in later windows.
 //! `used` exceeds the limit only through debt from a settlement, and saturates at 2^64 - 1.
 
-use super::{Standing, Verdict};
-use crate::units::{Cost, Span, Stamp};
+use super::{LimitStatus, Verdict};
+use crate::units::{Cost, Micros, Stamp};
 
 /// The parameters of a fixed window: at most `limit` units per `window` microseconds.
 #[derive(Clone, Copy)]
@@ -15,7 +15,7 @@ pub(super) struct FixedWindow {
 
 /// The state of a fixed window: a window number and the units used in that window.
 #[derive(Clone, Copy)]
-pub(super) struct Used {
+pub(super) struct WindowUsage {
     pub(super) window: i64,
     pub(super) used: u64,
 }
@@ -26,16 +26,16 @@ impl FixedWindow {
     }
 
     /// Returns the state advanced to the window that contains `t`.
-    fn at(self, state: Used, t: Stamp) -> Used {
+    fn at(self, state: WindowUsage, t: Stamp) -> WindowUsage {
         let window = self.window_of(t);
-        if window > state.window { Used { window, used: 0 } } else { state }
+        if window > state.window { WindowUsage { window, used: 0 } } else { state }
     }
 
-    fn until_next(self, state: Used, t: Stamp) -> Span {
-        Span((state.window + 1) * self.window - t.0)
+    fn until_next(self, state: WindowUsage, t: Stamp) -> Micros {
+        Micros((state.window + 1) * self.window - t.0)
     }
 
-    pub(super) fn verdict(self, state: Used, t: Stamp, cost: Cost) -> Verdict {
+    pub(super) fn verdict(self, state: WindowUsage, t: Stamp, cost: Cost) -> Verdict {
         let state = self.at(state, t);
         if cost == Cost::ZERO || state.used.saturating_add(cost.get()) <= self.limit {
             return Verdict::granted();
@@ -43,37 +43,39 @@ impl FixedWindow {
         Verdict::denied((cost.get() <= self.limit).then(|| self.until_next(state, t)))
     }
 
-    pub(super) fn charge(self, state: Used, t: Stamp, units: u64) -> Used {
+    pub(super) fn charge(self, state: WindowUsage, t: Stamp, units: u64) -> WindowUsage {
         let state = self.at(state, t);
-        Used { used: state.used.saturating_add(units), ..state }
+        WindowUsage { used: state.used.saturating_add(units), ..state }
     }
 
-    pub(super) fn standing(self, state: Used, t: Stamp) -> Standing {
+    pub(super) fn status(self, state: WindowUsage, t: Stamp) -> LimitStatus {
         let state = self.at(state, t);
-        Standing {
+        LimitStatus {
             limit: self.limit,
             remaining: self.limit.saturating_sub(state.used),
-            reset_after: if state.used == 0 { Span(0) } else { self.until_next(state, t) },
+            reset_after: if state.used == 0 { Micros(0) } else { self.until_next(state, t) },
         }
     }
 
     /// Refunds `units` of a charge made at `at`, if the charge's window is still the current one.
-    pub(super) fn refund(self, state: Used, t: Stamp, at: Stamp, units: u64) -> Used {
-        if (self.window_of(at) != self.window_of(t) && !crate::planted!(RefundCrossesWindow))
-            || state.window != self.window_of(t)
-        {
+    pub(super) fn refund(self, state: WindowUsage, t: Stamp, at: Stamp, units: u64) -> WindowUsage {
+        let mut charged_window = self.window_of(at);
+        if crate::planted!(RefundCrossesWindow) {
+            charged_window = self.window_of(t);
+        }
+        if charged_window != self.window_of(t) || state.window != self.window_of(t) {
             return state;
         }
-        Used { used: state.used.saturating_sub(units), ..state }
+        WindowUsage { used: state.used.saturating_sub(units), ..state }
     }
 
     /// Returns the time in microseconds at which the key has fully recovered, or 0 if nothing is used.
-    pub(super) fn as_new_us(self, state: Used) -> i128 {
+    pub(super) fn recovered_at_us(self, state: WindowUsage) -> i128 {
         if state.used == 0 { 0 } else { (i128::from(state.window) + 1) * i128::from(self.window) }
     }
 
     /// Converts the state to the parameters `new`: the current window's usage counts as charged at `t`.
-    pub(super) fn migrate(self, new: FixedWindow, state: Used, t: Stamp) -> Used {
-        Used { window: new.window_of(t), used: self.at(state, t).used }
+    pub(super) fn migrate(self, new: FixedWindow, state: WindowUsage, t: Stamp) -> WindowUsage {
+        WindowUsage { window: new.window_of(t), used: self.at(state, t).used }
     }
 }

@@ -4,22 +4,22 @@
 //! Q (the queue length) wait, so the bucket holds at most Q + 1 units.
 
 use super::pace::Pace;
-use super::{Standing, Verdict};
-use crate::units::{Cost, Span, Stamp};
+use super::{LimitStatus, Verdict};
+use crate::units::{Cost, Micros, Stamp};
 
 /// The parameters of a leaky bucket. The capacity is the queue length plus 1.
 #[derive(Clone, Copy)]
 pub(super) struct LeakyBucket(pub(super) Pace);
 
 impl LeakyBucket {
-    pub(super) fn verdict(self, next: i128, t: Stamp, cost: Cost, max_delay: Option<Span>) -> Verdict {
+    pub(super) fn verdict(self, next: i128, t: Stamp, cost: Cost, max_delay: Option<Micros>) -> Verdict {
         let pace = self.0;
         if cost == Cost::ZERO {
-            return Verdict { delay: Some(Span(0)), ..Verdict::granted() };
+            return Verdict { delay: Some(Micros(0)), ..Verdict::granted() };
         }
         let wait = pace.backlog(next, t);
         let over = wait + pace.work(cost.get()) - pace.work(pace.capacity);
-        let late = max_delay.map_or(0, |most| wait - pace.ticks(most));
+        let late = max_delay.map_or(0, |max| wait - pace.ticks(max));
         if over <= 0 && late <= 0 {
             return Verdict { delay: Some(pace.span(wait)), ..Verdict::granted() };
         }
@@ -28,9 +28,9 @@ impl LeakyBucket {
         Verdict::denied((cost.get() <= pace.capacity).then(|| pace.span(over.max(late))))
     }
 
-    pub(super) fn standing(self, next: i128, t: Stamp) -> Standing {
+    pub(super) fn status(self, next: i128, t: Stamp) -> LimitStatus {
         let wait = self.0.backlog(next, t);
-        Standing {
+        LimitStatus {
             limit: self.0.capacity,
             remaining: self.0.remaining(i128::from(self.0.capacity), wait),
             reset_after: self.0.span(wait),
@@ -41,7 +41,11 @@ impl LeakyBucket {
     /// drained yet.
     pub(super) fn refund(self, next: i128, t: Stamp, units: u64, mark: Option<i128>) -> i128 {
         let now = self.0.moment(t);
-        if (mark != Some(next) && !crate::planted!(AnyPlaceTakenBack)) || next <= now {
+        let mut is_last = mark == Some(next);
+        if crate::planted!(AnyPlaceTakenBack) {
+            is_last = true;
+        }
+        if !is_last || next <= now {
             return next;
         }
         now.max(next - self.0.work(units))

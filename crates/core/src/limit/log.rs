@@ -22,7 +22,7 @@ use crate::digest::{Hash, Part, Sum};
 use crate::units::Stamp;
 
 /// The distance between checkpoints in the encoded entries.
-const MARK_BYTES: usize = 512;
+const CHECKPOINT_INTERVAL_BYTES: usize = 512;
 
 /// The grants of one key under a sliding log policy, with their times.
 #[derive(Debug, Default)]
@@ -31,23 +31,23 @@ pub(crate) struct SlidingLog {
     first: (Stamp, u64),
     newest: Stamp,
     sum: u128,
-    passed: u128,
+    dropped: u128,
     /// The sum of the hashes of all entries.
     digest: Sum,
     /// The offset of the second entry in `bytes`.
     head: usize,
     bytes: Vec<u8>,
-    marks: VecDeque<Mark>,
+    checkpoints: VecDeque<Checkpoint>,
 }
 
 /// An index record that lets decoding start at an entry in the middle of the log.
 #[derive(Clone, Copy, Debug)]
-struct Mark {
+struct Checkpoint {
     offset: usize,
     /// The time of the entry preceding `offset`.
     before: Stamp,
     /// The total units of all entries before `offset`, including dropped ones.
-    passed: u128,
+    units_before: u128,
 }
 
 /// An iterator over the entries of a [`SlidingLog`], oldest first.
@@ -137,10 +137,10 @@ impl SlidingLog {
         if self.is_empty() {
             self.first = (at, units);
         } else {
-            let last = self.marks.back().map_or(self.head, |mark| mark.offset);
-            if self.bytes.len() >= last + MARK_BYTES {
-                let passed = self.passed + self.sum;
-                self.marks.push_back(Mark { offset: self.bytes.len(), before: self.newest, passed });
+            let last = self.checkpoints.back().map_or(self.head, |checkpoint| checkpoint.offset);
+            if self.bytes.len() >= last + CHECKPOINT_INTERVAL_BYTES {
+                let units_before = self.dropped + self.sum;
+                self.checkpoints.push_back(Checkpoint { offset: self.bytes.len(), before: self.newest, units_before });
             }
             put_entry(&mut self.bytes, at.0 - self.newest.0, units);
         }
@@ -150,47 +150,47 @@ impl SlidingLog {
     }
 
     /// Drops all entries at or before `cutoff`.
-    pub(super) fn prune(&mut self, gone: Stamp) {
-        if self.is_empty() || self.first.0 > gone {
+    pub(super) fn prune(&mut self, cutoff: Stamp) {
+        if self.is_empty() || self.first.0 > cutoff {
             return;
         }
-        if self.newest <= gone {
+        if self.newest <= cutoff {
             *self = SlidingLog::default();
             return;
         }
-        while self.first.0 <= gone && self.drop_first() {}
-        self.give_back();
+        while self.first.0 <= cutoff && self.drop_first() {}
+        self.release_spare_memory();
     }
 
     /// Drops the oldest entries as long as the remaining ones total at least `enough` units. `enough` must not be 0.
     pub(super) fn keep_newest(&mut self, enough: u64) {
         while self.sum - u128::from(self.first.1) >= u128::from(enough) && self.drop_first() {}
-        self.give_back();
+        self.release_spare_memory();
     }
 
     /// Releases the memory of dropped and refunded entries once it is a large part of the allocation.
-    fn give_back(&mut self) {
+    fn release_spare_memory(&mut self) {
         if self.head > self.bytes.len() / 2 {
             self.bytes.drain(..self.head);
-            for mark in &mut self.marks {
-                mark.offset -= self.head;
+            for checkpoint in &mut self.checkpoints {
+                checkpoint.offset -= self.head;
             }
             self.head = 0;
         }
         if self.bytes.capacity() > 4 * self.bytes.len() + 64 {
             self.bytes.shrink_to(2 * self.bytes.len());
         }
-        if self.marks.capacity() > 4 * (self.bytes.len() / MARK_BYTES) + 4 {
+        if self.checkpoints.capacity() > 4 * (self.bytes.len() / CHECKPOINT_INTERVAL_BYTES) + 4 {
             // Refunds can leave checkpoints close together, so thin them out.
-            let mut next = self.head + MARK_BYTES;
-            self.marks.retain(|mark| {
-                let is_far = mark.offset >= next;
+            let mut next = self.head + CHECKPOINT_INTERVAL_BYTES;
+            self.checkpoints.retain(|checkpoint| {
+                let is_far = checkpoint.offset >= next;
                 if is_far {
-                    next = mark.offset + MARK_BYTES;
+                    next = checkpoint.offset + CHECKPOINT_INTERVAL_BYTES;
                 }
                 is_far
             });
-            self.marks.shrink_to(2 * self.marks.len());
+            self.checkpoints.shrink_to(2 * self.checkpoints.len());
         }
     }
 
@@ -203,46 +203,46 @@ impl SlidingLog {
         };
         self.head = self.bytes.len() - rest.len();
         self.sum -= u128::from(self.first.1);
-        self.passed += u128::from(self.first.1);
+        self.dropped += u128::from(self.first.1);
         self.digest.remove(entry_hash(self.first));
         self.first = next;
-        while self.marks.front().is_some_and(|mark| mark.offset < self.head) {
-            self.marks.pop_front();
+        while self.checkpoints.front().is_some_and(|checkpoint| checkpoint.offset < self.head) {
+            self.checkpoints.pop_front();
         }
         true
     }
 
     /// Seeks to the last checkpoint for which `is_before` holds. Returns the entries from there on, the total units of
     /// the retained entries before it, and the time of the preceding entry.
-    fn seek(&self, is_before: impl Fn(&Mark) -> bool) -> (Entries<'_>, u128, Stamp) {
-        match self.marks.partition_point(is_before).checked_sub(1).and_then(|place| self.marks.get(place)) {
+    fn seek(&self, is_before: impl Fn(&Checkpoint) -> bool) -> (Entries<'_>, u128, Stamp) {
+        match self.checkpoints.partition_point(is_before).checked_sub(1).and_then(|place| self.checkpoints.get(place)) {
             None => (self.entries(), 0, self.first.0),
-            Some(mark) => {
-                let mut rest = &self.bytes[mark.offset..];
-                let next = take_entry(&mut rest, mark.before);
-                (Entries { next, rest }, mark.passed - self.passed, mark.before)
+            Some(checkpoint) => {
+                let mut rest = &self.bytes[checkpoint.offset..];
+                let next = take_entry(&mut rest, checkpoint.before);
+                (Entries { next, rest }, checkpoint.units_before - self.dropped, checkpoint.before)
             }
         }
     }
 
     /// Returns the total units of the entries after `cutoff`.
-    pub(super) fn sum_after(&self, gone: Stamp) -> u128 {
-        if self.is_empty() || self.newest <= gone {
+    pub(super) fn sum_after(&self, cutoff: Stamp) -> u128 {
+        if self.is_empty() || self.newest <= cutoff {
             return 0;
         }
-        if self.first.0 > gone {
+        if self.first.0 > cutoff {
             return self.sum;
         }
-        let (entries, before, _) = self.seek(|mark| mark.before <= gone);
-        let past: u128 = entries.take_while(|entry| entry.0 <= gone).map(|entry| u128::from(entry.1)).sum();
+        let (entries, before, _) = self.seek(|checkpoint| checkpoint.before <= cutoff);
+        let past: u128 = entries.take_while(|entry| entry.0 <= cutoff).map(|entry| u128::from(entry.1)).sum();
         self.sum - before - past
     }
 
     /// Returns the time of the oldest entry that is followed by at most `budget` units. Once that entry expires, the
     /// log's total is within `budget`.
-    pub(super) fn leaves(&self, room: u64) -> Stamp {
-        let enough = self.sum.saturating_sub(room.into());
-        let (entries, mut sum, _) = self.seek(|mark| mark.passed - self.passed < enough);
+    pub(super) fn last_to_expire(&self, budget: u64) -> Stamp {
+        let enough = self.sum.saturating_sub(budget.into());
+        let (entries, mut sum, _) = self.seek(|checkpoint| checkpoint.units_before - self.dropped < enough);
         for (at, units) in entries {
             sum += u128::from(units);
             if sum >= enough {
@@ -263,7 +263,7 @@ impl SlidingLog {
             units -= part;
             taken = true;
         }
-        self.give_back();
+        self.release_spare_memory();
         taken
     }
 
@@ -277,15 +277,15 @@ impl SlidingLog {
         self.first.1 -= part;
         self.digest.add(entry_hash(self.first));
         self.sum -= u128::from(part);
-        for mark in &mut self.marks {
-            mark.passed -= u128::from(part);
+        for checkpoint in &mut self.checkpoints {
+            checkpoint.units_before -= u128::from(part);
         }
         part
     }
 
     /// Removes up to `units` from the first encoded entry with time `at`. Returns the units removed.
     fn take_from_coded(&mut self, at: Stamp, units: u64) -> u64 {
-        let (mut entries, _, mut before) = self.seek(|mark| mark.before < at);
+        let (mut entries, _, mut before) = self.seek(|checkpoint| checkpoint.before < at);
         let (start, entry) = loop {
             let Some(entry) = entries.next.filter(|entry| entry.0 <= at) else { return 0 };
             if entry.0 == at {
@@ -320,12 +320,12 @@ impl SlidingLog {
         let (old_len, taken) = (end - start, entry.1 - left);
         self.digest.remove(entry_hash(entry));
         self.sum -= u128::from(taken);
-        for mark in self.marks.iter_mut().filter(|mark| mark.offset > start) {
-            mark.passed -= u128::from(taken);
-            if left == 0 && mark.offset == gap {
-                (mark.offset, mark.before) = (start, before);
+        for checkpoint in self.checkpoints.iter_mut().filter(|checkpoint| checkpoint.offset > start) {
+            checkpoint.units_before -= u128::from(taken);
+            if left == 0 && checkpoint.offset == gap {
+                (checkpoint.offset, checkpoint.before) = (start, before);
             } else {
-                mark.offset = mark.offset - old_len + coded.len();
+                checkpoint.offset = checkpoint.offset - old_len + coded.len();
             }
         }
         self.bytes.splice(start..end, coded);
@@ -335,9 +335,10 @@ impl SlidingLog {
 
 impl Clone for SlidingLog {
     fn clone(&self) -> Self {
-        let mark = |mark: &Mark| Mark { offset: mark.offset - self.head, ..*mark };
-        let (bytes, marks) = (self.bytes[self.head..].to_vec(), self.marks.iter().map(mark).collect());
-        SlidingLog { head: 0, bytes, marks, ..*self }
+        let checkpoint = |checkpoint: &Checkpoint| Checkpoint { offset: checkpoint.offset - self.head, ..*checkpoint };
+        let (bytes, checkpoints) =
+            (self.bytes[self.head..].to_vec(), self.checkpoints.iter().map(checkpoint).collect());
+        SlidingLog { head: 0, bytes, checkpoints, ..*self }
     }
 }
 
@@ -366,8 +367,8 @@ mod tests {
         assert_eq!((log.sum, log.digest(), log.coded_len()), (again.sum, again.digest(), again.coded_len()));
         assert_eq!(log.sum, entries.iter().map(|e| u128::from(e.1)).sum());
         assert!(entries.is_empty() || log.newest == entries[entries.len() - 1].0);
-        for mark in &log.marks {
-            let kept: u128 = mark.passed - log.passed;
+        for checkpoint in &log.checkpoints {
+            let kept: u128 = checkpoint.units_before - log.dropped;
             let mut sum = 0;
             let after = entries.iter().position(|entry| {
                 let found = sum == kept;
@@ -375,9 +376,9 @@ mod tests {
                 found
             });
             let after = after.unwrap_or(entries.len());
-            assert_eq!(mark.before, entries[after - 1].0);
-            let mut rest = &log.bytes[mark.offset..];
-            assert_eq!(take_entry(&mut rest, mark.before), entries.get(after).copied());
+            assert_eq!(checkpoint.before, entries[after - 1].0);
+            let mut rest = &log.bytes[checkpoint.offset..];
+            assert_eq!(take_entry(&mut rest, checkpoint.before), entries.get(after).copied());
         }
     }
 
@@ -411,9 +412,9 @@ mod tests {
                 take(&mut entries, at, units);
             }
             if random(200) == 0 && !entries.is_empty() {
-                let (gone, _) = entries[random(entries.len() as u64) as usize];
-                log.prune(gone);
-                entries.retain(|entry| entry.0 > gone);
+                let (cutoff, _) = entries[random(entries.len() as u64) as usize];
+                log.prune(cutoff);
+                entries.retain(|entry| entry.0 > cutoff);
             }
             if random(300) == 0 {
                 let enough = 1 + random(1 << 20);
@@ -431,13 +432,13 @@ mod tests {
                 let (at, _) = entries.get(random(1 + entries.len() as u64) as usize).copied().unwrap_or_default();
                 let after = entries.iter().filter(|entry| entry.0 > at).map(|e| u128::from(e.1)).sum::<u128>();
                 assert_eq!(log.sum_after(at), after);
-                let room = random(1 << 31) << random(10);
+                let budget = random(1 << 31) << random(10);
                 let mut left = log.sum;
                 let first = entries.iter().find(|entry| {
                     left -= u128::from(entry.1);
-                    left <= room.into()
+                    left <= budget.into()
                 });
-                assert_eq!(first.map(|e| e.0), first.map(|_| log.leaves(room)));
+                assert_eq!(first.map(|e| e.0), first.map(|_| log.last_to_expire(budget)));
             }
         }
     }
@@ -446,12 +447,12 @@ mod tests {
     fn steady_stream_takes_about_two_bytes_per_entry() {
         let log = filled((0..10_000).map(|i| (Stamp(i * 5_000), 1)));
         assert_eq!(log.bytes.len(), 2 * 9_999);
-        assert!(log.marks.len() <= 2 * 9_999 / MARK_BYTES);
+        assert!(log.checkpoints.len() <= 2 * 9_999 / CHECKPOINT_INTERVAL_BYTES);
     }
 
     #[test]
     fn pruning_and_refunds_release_memory() {
-        let bytes = |log: &SlidingLog| log.bytes.capacity() + log.marks.capacity() * size_of::<Mark>();
+        let bytes = |log: &SlidingLog| log.bytes.capacity() + log.checkpoints.capacity() * size_of::<Checkpoint>();
         let mut log = filled((0..10_000).map(|i| (Stamp(i * 5_000), 1)));
         log.prune(Stamp(9_990 * 5_000));
         assert!(bytes(&log) <= 256, "{}", bytes(&log));

@@ -27,19 +27,19 @@ mod tests;
 mod token_bucket;
 mod undo;
 
-use fixed_window::{FixedWindow, Used};
+use fixed_window::{FixedWindow, WindowUsage};
 use leaky_bucket::LeakyBucket;
 pub(crate) use log::SlidingLog;
 use pace::Pace;
 use sliding_counter::{Counts, SlidingCounter};
-use token_bucket::{Filling, TokenBucket};
+use token_bucket::{BucketView, TokenBucket};
 pub(crate) use token_bucket::{HeldBucket, Hold};
-pub(crate) use undo::{is_held, overrun, refund, settle};
+pub(crate) use undo::{charge_overrun, is_held, refund, settle};
 
 use crate::caps::LONGEST_US;
 use crate::ids::Position;
 use crate::policy::{Algorithm, Policy};
-use crate::units::{Cost, Rate, Span, Stamp};
+use crate::units::{Cost, Micros, Rate, Stamp};
 
 /// The stored state of one key under one policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,9 +81,9 @@ pub(crate) enum State {
 pub(crate) struct Verdict {
     pub(crate) allowed: bool,
     /// The wait until a denied request would be granted. `None` for a grant, or if waiting cannot help.
-    pub(crate) retry_after: Option<Span>,
+    pub(crate) retry_after: Option<Micros>,
     /// The queueing delay of a request that a leaky bucket granted.
-    pub(crate) delay: Option<Span>,
+    pub(crate) delay: Option<Micros>,
 }
 
 impl Verdict {
@@ -91,33 +91,32 @@ impl Verdict {
         Verdict { allowed: true, retry_after: None, delay: None }
     }
 
-    fn denied(retry_after: Option<Span>) -> Verdict {
-        let retry_after = match crate::planted!(WaitTooShort) {
-            true => retry_after.map(|wait| Span(wait.0 - 1)),
-            false => retry_after,
-        };
+    fn denied(retry_after: Option<Micros>) -> Verdict {
+        if crate::planted!(WaitTooShort) {
+            return Verdict { allowed: false, retry_after: retry_after.map(|wait| Micros(wait.0 - 1)), delay: None };
+        }
         Verdict { allowed: false, retry_after, delay: None }
     }
 }
 
 /// The result of evaluating and charging a single limit in one step.
 #[derive(Debug)]
-pub(crate) struct Taken {
+pub(crate) struct SingleOutcome {
     pub(crate) verdict: Verdict,
     /// The new state, including the charge if the limit granted it.
     pub(crate) state: State,
     /// The token that a refund of a leaky bucket charge must present.
     pub(crate) mark: Option<i128>,
     /// The limit's status after the charge.
-    pub(crate) standing: Standing,
+    pub(crate) status: LimitStatus,
 }
 
 /// A limit's status at one time: its size, its remaining units, and the time until it has fully recovered.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Standing {
+pub(crate) struct LimitStatus {
     pub(crate) limit: u64,
     pub(crate) remaining: u64,
-    pub(crate) reset_after: Span,
+    pub(crate) reset_after: Micros,
 }
 
 fn token_bucket(capacity: u64, rate: Rate) -> TokenBucket {
@@ -144,33 +143,33 @@ impl State {
     }
 
     /// Returns whether the key has fully recovered at `t`, so that dropping its state would change no answer.
-    pub(crate) fn is_new(&self, algorithm: &Algorithm, t: Stamp) -> bool {
-        self.as_new_at(algorithm) <= t
+    pub(crate) fn is_recovered(&self, algorithm: &Algorithm, t: Stamp) -> bool {
+        self.recovered_at(algorithm) <= t
     }
 
     /// Returns the first microsecond at which the key has fully recovered if it stays idle, or 0 if it holds no charge.
     /// A time beyond 2^62, which logical time never passes, is reported as 2^62 + 1.
-    pub(crate) fn as_new_at(&self, algorithm: &Algorithm) -> Stamp {
-        Stamp(self.as_new_us(algorithm).min(i128::from(LONGEST_US) + 1) as i64)
+    pub(crate) fn recovered_at(&self, algorithm: &Algorithm) -> Stamp {
+        Stamp(self.recovered_at_us(algorithm).min(i128::from(LONGEST_US) + 1) as i64)
     }
 
-    fn as_new_us(&self, algorithm: &Algorithm) -> i128 {
+    fn recovered_at_us(&self, algorithm: &Algorithm) -> i128 {
         match (algorithm, self) {
             (&Algorithm::FixedWindow { limit, window }, State::FixedWindow { .. }) => {
-                FixedWindow { limit, window: window.0 }.as_new_us(self.used())
+                FixedWindow { limit, window: window.0 }.recovered_at_us(self.used())
             }
             (&Algorithm::SlidingCounter { limit, window }, State::SlidingCounter { .. }) => {
-                SlidingCounter { limit, window: window.0 }.as_new_us(self.counts())
+                SlidingCounter { limit, window: window.0 }.recovered_at_us(self.counts())
             }
             (&Algorithm::SlidingLog { limit, window }, State::SlidingLog(log)) => {
-                sliding_log::Rule { limit, window: window.0 }.as_new_us(log)
+                sliding_log::Rule { limit, window: window.0 }.recovered_at_us(log)
             }
             (&Algorithm::TokenBucket { capacity, refill }, State::TokenBucket { full_at }) => {
                 token_bucket(capacity, refill).0.microsecond(*full_at)
             }
             (&Algorithm::TokenBucket { capacity, refill }, State::HeldBucket(bucket)) => {
                 let rule = token_bucket(capacity, refill);
-                rule.0.microsecond(rule.full_at_last(Filling::before_expiries(bucket)))
+                rule.0.microsecond(rule.full_at_after_expiries(BucketView::before_expiries(bucket)))
             }
             (&Algorithm::LeakyBucket { queue, rate }, State::LeakyBucket { next }) => {
                 leaky_bucket(queue, rate).0.microsecond(*next)
@@ -201,7 +200,7 @@ impl State {
     }
 
     /// Evaluates whether this limit alone would grant `cost` at `t`.
-    pub(crate) fn verdict(&self, algorithm: &Algorithm, t: Stamp, cost: Cost, max_delay: Option<Span>) -> Verdict {
+    pub(crate) fn verdict(&self, algorithm: &Algorithm, t: Stamp, cost: Cost, max_delay: Option<Micros>) -> Verdict {
         match *algorithm {
             Algorithm::FixedWindow { limit, window } => {
                 FixedWindow { limit, window: window.0 }.verdict(self.used(), t, cost)
@@ -218,7 +217,7 @@ impl State {
             }
             Algorithm::TokenBucket { capacity, refill } => {
                 let rule = token_bucket(capacity, refill);
-                rule.verdict(self.filling(rule, t), t, cost)
+                rule.verdict(self.view(rule, t), t, cost)
             }
             Algorithm::LeakyBucket { queue, rate } => {
                 leaky_bucket(queue, rate).verdict(self.next(), t, cost, max_delay)
@@ -227,26 +226,24 @@ impl State {
     }
 
     /// Returns the limit's size, remaining units and recovery time at `t`.
-    pub(crate) fn standing(&self, algorithm: &Algorithm, t: Stamp) -> Standing {
+    pub(crate) fn status(&self, algorithm: &Algorithm, t: Stamp) -> LimitStatus {
         match *algorithm {
-            Algorithm::FixedWindow { limit, window } => {
-                FixedWindow { limit, window: window.0 }.standing(self.used(), t)
-            }
+            Algorithm::FixedWindow { limit, window } => FixedWindow { limit, window: window.0 }.status(self.used(), t),
             Algorithm::SlidingCounter { limit, window } => {
-                SlidingCounter { limit, window: window.0 }.standing(self.counts(), t)
+                SlidingCounter { limit, window: window.0 }.status(self.counts(), t)
             }
             Algorithm::SlidingLog { limit, window } => {
                 let rule = sliding_log::Rule { limit, window: window.0 };
                 if let State::SlidingLog(log) = self {
-                    return rule.standing(log, t);
+                    return rule.status(log, t);
                 }
-                rule.standing(&SlidingLog::default(), t)
+                rule.status(&SlidingLog::default(), t)
             }
             Algorithm::TokenBucket { capacity, refill } => {
                 let rule = token_bucket(capacity, refill);
-                rule.standing(self.filling(rule, t), t)
+                rule.status(self.view(rule, t), t)
             }
-            Algorithm::LeakyBucket { queue, rate } => leaky_bucket(queue, rate).standing(self.next(), t),
+            Algorithm::LeakyBucket { queue, rate } => leaky_bucket(queue, rate).status(self.next(), t),
         }
     }
 
@@ -274,13 +271,13 @@ impl State {
             }
             Algorithm::TokenBucket { capacity, refill } => {
                 let rule = token_bucket(capacity, refill);
-                let filling = self.filling(rule, t);
+                let view = self.view(rule, t);
                 let Some((id, expires)) = hold else {
-                    let full_at = rule.0.charged(filling.full_at(), t, cost.get());
-                    self.refill(full_at, filling.live().len());
+                    let full_at = rule.0.charged(view.full_at(), t, cost.get());
+                    self.set_bucket(full_at, view.live().len());
                     return None;
                 };
-                let mut bucket = HeldBucket { full_at: filling.full_at(), holds: filling.live().to_vec() };
+                let mut bucket = HeldBucket { full_at: view.full_at(), holds: view.live().to_vec() };
                 bucket.hold(Hold { id, cost, expires });
                 *self = State::HeldBucket(Box::new(bucket));
             }
@@ -297,27 +294,27 @@ impl State {
     /// [`status`](State::status) in one step. Returns `None` for a sliding log, and for a token bucket with
     /// reservations, whose states do not fit in a table slot.
     #[inline]
-    pub(crate) fn take_one(
+    pub(crate) fn check_and_charge(
         &self,
         algorithm: &Algorithm,
         t: Stamp,
         cost: Cost,
-        max_delay: Option<Span>,
-    ) -> Option<Taken> {
+        max_delay: Option<Micros>,
+    ) -> Option<SingleOutcome> {
         Some(match *algorithm {
             Algorithm::FixedWindow { limit, window } => {
                 let rule = FixedWindow { limit, window: window.0 };
                 let used = self.used();
                 let verdict = rule.verdict(used, t, cost);
                 let used = if verdict.allowed { rule.charge(used, t, cost.get()) } else { used };
-                Taken { verdict, state: used.into(), mark: None, standing: rule.standing(used, t) }
+                SingleOutcome { verdict, state: used.into(), mark: None, status: rule.status(used, t) }
             }
             Algorithm::SlidingCounter { limit, window } => {
                 let rule = SlidingCounter { limit, window: window.0 };
                 let counts = self.counts();
                 let verdict = rule.verdict(counts, t, cost);
                 let counts = if verdict.allowed { rule.charge(counts, t, cost.get()) } else { counts };
-                Taken { verdict, state: counts.into(), mark: None, standing: rule.standing(counts, t) }
+                SingleOutcome { verdict, state: counts.into(), mark: None, status: rule.status(counts, t) }
             }
             Algorithm::TokenBucket { capacity, refill } => {
                 let rule = token_bucket(capacity, refill);
@@ -325,14 +322,14 @@ impl State {
                     State::TokenBucket { full_at } => *full_at,
                     _ => return None,
                 };
-                if let Some((full_at, standing)) = rule.grant(full_at, t, cost) {
+                if let Some((full_at, status)) = rule.grant(full_at, t, cost) {
                     let (verdict, state) = (Verdict::granted(), State::TokenBucket { full_at });
-                    return Some(Taken { verdict, state, mark: None, standing });
+                    return Some(SingleOutcome { verdict, state, mark: None, status });
                 }
-                let verdict = rule.verdict(Filling::plain(full_at), t, cost);
+                let verdict = rule.verdict(BucketView::plain(full_at), t, cost);
                 let full_at = if verdict.allowed { rule.0.charged(full_at, t, cost.get()) } else { full_at };
-                let standing = rule.standing(Filling::plain(full_at), t);
-                Taken { verdict, state: State::TokenBucket { full_at }, mark: None, standing }
+                let status = rule.status(BucketView::plain(full_at), t);
+                SingleOutcome { verdict, state: State::TokenBucket { full_at }, mark: None, status }
             }
             Algorithm::LeakyBucket { queue, rate } => {
                 let rule = leaky_bucket(queue, rate);
@@ -340,16 +337,16 @@ impl State {
                 let verdict = rule.verdict(next, t, cost, max_delay);
                 let next = if verdict.allowed { rule.0.charged(next, t, cost.get()) } else { next };
                 let mark = verdict.allowed.then_some(next);
-                Taken { verdict, state: State::LeakyBucket { next }, mark, standing: rule.standing(next, t) }
+                SingleOutcome { verdict, state: State::LeakyBucket { next }, mark, status: rule.status(next, t) }
             }
             Algorithm::SlidingLog { .. } => return None,
         })
     }
 
-    fn used(&self) -> Used {
+    fn used(&self) -> WindowUsage {
         match *self {
-            State::FixedWindow { window, used } => Used { window, used },
-            _ => Used { window: 0, used: 0 },
+            State::FixedWindow { window, used } => WindowUsage { window, used },
+            _ => WindowUsage { window: 0, used: 0 },
         }
     }
 
@@ -378,16 +375,16 @@ impl State {
     }
 
     /// Returns the token bucket's view at `t`, with expired reservations counted as used.
-    fn filling(&self, rule: TokenBucket, t: Stamp) -> Filling<'_> {
+    fn view(&self, rule: TokenBucket, t: Stamp) -> BucketView<'_> {
         match self {
-            State::TokenBucket { full_at } => Filling::plain(*full_at),
+            State::TokenBucket { full_at } => BucketView::plain(*full_at),
             State::HeldBucket(bucket) => rule.at(bucket, t),
-            _ => Filling::plain(0),
+            _ => BucketView::plain(0),
         }
     }
 
     /// Sets a token bucket's `full_at` and keeps only the last `live` of its holds.
-    fn refill(&mut self, full_at: i128, live: usize) {
+    fn set_bucket(&mut self, full_at: i128, live: usize) {
         match self {
             State::HeldBucket(bucket) if live > 0 => {
                 bucket.full_at = full_at;
@@ -402,8 +399,8 @@ impl State {
     }
 }
 
-impl From<Used> for State {
-    fn from(state: Used) -> State {
+impl From<WindowUsage> for State {
+    fn from(state: WindowUsage) -> State {
         State::FixedWindow { window: state.window, used: state.used }
     }
 }
@@ -423,7 +420,7 @@ pub(crate) fn migrate(old: &Policy, new: &Policy, state: State, t: Stamp) -> Sta
     if old.algorithm == new.algorithm {
         return state;
     }
-    if state.is_new(&old.algorithm, t) {
+    if state.is_recovered(&old.algorithm, t) {
         return State::new(&new.algorithm);
     }
     match (&old.algorithm, &new.algorithm, state) {
@@ -455,9 +452,9 @@ pub(crate) fn migrate(old: &Policy, new: &Policy, state: State, t: Stamp) -> Sta
             mut state,
         ) => {
             let (old, new) = (token_bucket(capacity, refill), token_bucket(new_capacity, new_refill));
-            let filling = state.filling(old, t);
-            let (full_at, live) = (old.migrate(new, filling, t), filling.live().len());
-            state.refill(full_at, live);
+            let view = state.view(old, t);
+            let (full_at, live) = (old.migrate(new, view, t), view.live().len());
+            state.set_bucket(full_at, live);
             state
         }
         (

@@ -9,7 +9,7 @@
 //! 2^106.
 
 use super::exact::{div_up, scale_up, span};
-use crate::units::{Rate, Span, Stamp};
+use crate::units::{Micros, Rate, Stamp};
 
 /// A bucket's drain rate and its maximum backlog in units.
 #[derive(Clone, Copy)]
@@ -33,7 +33,7 @@ impl Pace {
     }
 
     /// Converts a duration to ticks (1/R microseconds).
-    pub(super) fn ticks(self, span: Span) -> i128 {
+    pub(super) fn ticks(self, span: Micros) -> i128 {
         i128::from(span.0) * self.per_us()
     }
 
@@ -53,7 +53,7 @@ impl Pace {
     }
 
     /// Converts ticks to a duration, rounded up.
-    pub(super) fn span(self, ticks: i128) -> Span {
+    pub(super) fn span(self, ticks: i128) -> Micros {
         span(div_up(ticks.max(0), self.per_us()))
     }
 

@@ -7,8 +7,8 @@
 //! at 2^64 - 1.
 
 use super::exact::{div_down, div_up, span};
-use super::{Standing, Verdict};
-use crate::units::{Cost, Span, Stamp};
+use super::{LimitStatus, Verdict};
+use crate::units::{Cost, Micros, Stamp};
 
 /// The parameters of a sliding counter: approximately at most `limit` units in any `window` microseconds.
 #[derive(Clone, Copy)]
@@ -61,7 +61,7 @@ impl SlidingCounter {
         if self.estimate_up(state, t).saturating_add(cost.get()) <= self.limit {
             return Verdict::granted();
         }
-        Verdict::denied(self.limit.checked_sub(cost.get()).map(|room| self.retry_after(state, t, room)))
+        Verdict::denied(self.limit.checked_sub(cost.get()).map(|budget| self.retry_after(state, t, budget)))
     }
 
     /// Returns the shortest wait until the estimate, currently above `budget`, is at most `budget`.
@@ -69,13 +69,13 @@ impl SlidingCounter {
     /// While the key is idle the estimate falls continuously: at a window boundary `prev` has decayed to 0 and `curr`
     /// starts to decay in its place. It therefore crosses `budget` exactly once: in this window if `curr <= budget`,
     /// otherwise in the next window (at its very end if `budget` is 0).
-    fn retry_after(self, state: Counts, t: Stamp, room: u64) -> Span {
-        let (fading, room, before) = match room.checked_sub(state.curr) {
-            Some(room) => (state.prev, room, 0),
-            None => (state.curr, room, self.window),
+    fn retry_after(self, state: Counts, t: Stamp, budget: u64) -> Micros {
+        let (fading, budget, before) = match budget.checked_sub(state.curr) {
+            Some(budget) => (state.prev, budget, 0),
+            None => (state.curr, budget, self.window),
         };
         // Solve fading * left / window <= budget for `left`, the time left in the window.
-        let left = div_down(i128::from(room) * i128::from(self.window), i128::from(fading.max(1)));
+        let left = div_down(i128::from(budget) * i128::from(self.window), i128::from(fading.max(1)));
         let begin = i128::from(state.window) * i128::from(self.window) + i128::from(before);
         span(begin + i128::from(self.window) - left - i128::from(t.0))
     }
@@ -85,12 +85,12 @@ impl SlidingCounter {
         Counts { curr: state.curr.saturating_add(units), ..state }
     }
 
-    pub(super) fn standing(self, state: Counts, t: Stamp) -> Standing {
+    pub(super) fn status(self, state: Counts, t: Stamp) -> LimitStatus {
         let state = self.at(state, t);
-        Standing {
+        LimitStatus {
             limit: self.limit,
             remaining: self.limit.saturating_sub(self.estimate_up(state, t)),
-            reset_after: span(self.as_new_us(state) - i128::from(t.0)),
+            reset_after: span(self.recovered_at_us(state) - i128::from(t.0)),
         }
     }
 
@@ -105,12 +105,15 @@ impl SlidingCounter {
     }
 
     /// Returns the time in microseconds at which the key has fully recovered, or 0 if both counts are 0.
-    pub(super) fn as_new_us(self, state: Counts) -> i128 {
-        let windows = match state {
+    pub(super) fn recovered_at_us(self, state: Counts) -> i128 {
+        let mut windows = match state {
             Counts { curr: 0, prev: 0, .. } => return 0,
             Counts { curr: 0, .. } => 1,
-            _ => 2 - i128::from(crate::planted!(CounterSweptEarly)),
+            _ => 2,
         };
+        if crate::planted!(CounterSweptEarly) {
+            windows = 1;
+        }
         (i128::from(state.window) + windows) * i128::from(self.window)
     }
 
@@ -121,7 +124,10 @@ impl SlidingCounter {
         if self.window == new.window {
             return state;
         }
-        let curr = if crate::planted!(NewWindowDropsFading) { state.curr } else { self.estimate_up(state, t) };
+        let mut curr = self.estimate_up(state, t);
+        if crate::planted!(NewWindowDropsFading) {
+            curr = state.curr;
+        }
         Counts { window: new.window_of(t), prev: 0, curr }
     }
 }

@@ -10,9 +10,9 @@
 
 use super::exact::span;
 use super::log::SlidingLog;
-use super::{Standing, Verdict};
+use super::{LimitStatus, Verdict};
 use crate::caps;
-use crate::units::{Cost, Span, Stamp};
+use crate::units::{Cost, Micros, Stamp};
 
 /// The parameters of a sliding log: at most `limit` units in any `window` microseconds.
 #[derive(Clone, Copy)]
@@ -23,46 +23,48 @@ pub(super) struct Rule {
 
 impl Rule {
     /// Returns the start of the window that ends at `t`. Only later entries count.
-    fn gone(self, t: Stamp) -> Stamp {
+    fn cutoff(self, t: Stamp) -> Stamp {
         Stamp(t.0 - self.window)
     }
 
     pub(super) fn verdict(self, log: &SlidingLog, t: Stamp, cost: Cost) -> Verdict {
-        if cost == Cost::ZERO || log.sum_after(self.gone(t)) + u128::from(cost.get()) <= u128::from(self.limit) {
+        if cost == Cost::ZERO || log.sum_after(self.cutoff(t)) + u128::from(cost.get()) <= u128::from(self.limit) {
             return Verdict::granted();
         }
         // Wait until enough of the oldest entries have expired for the cost to fit.
-        let wait = |room| span(i128::from(log.leaves(room).0) + i128::from(self.window) - i128::from(t.0));
-        let cost = if crate::planted!(LogWaitsForOne) && cost.get() <= self.limit { Cost::ONE } else { cost };
+        let wait = |budget| span(i128::from(log.last_to_expire(budget).0) + i128::from(self.window) - i128::from(t.0));
+        if crate::planted!(LogWaitsForOne) && cost.get() <= self.limit {
+            return Verdict::denied(self.limit.checked_sub(1).map(wait));
+        }
         Verdict::denied(self.limit.checked_sub(cost.get()).map(wait))
     }
 
     pub(super) fn charge(self, log: &mut SlidingLog, t: Stamp, units: u64) {
-        log.prune(self.gone(t));
+        log.prune(self.cutoff(t));
         log.push(t, units);
         log.keep_newest(caps::SLIDING_LOG_KEPT);
     }
 
-    pub(super) fn standing(self, log: &SlidingLog, t: Stamp) -> Standing {
-        let sum = log.sum_after(self.gone(t));
+    pub(super) fn status(self, log: &SlidingLog, t: Stamp) -> LimitStatus {
+        let sum = log.sum_after(self.cutoff(t));
         let remaining = u128::from(self.limit).saturating_sub(sum) as u64;
-        let until = if sum == 0 { Span(0) } else { Span(log.newest().0 + self.window - t.0) };
-        Standing { limit: self.limit, remaining, reset_after: until }
+        let until = if sum == 0 { Micros(0) } else { Micros(log.newest().0 + self.window - t.0) };
+        LimitStatus { limit: self.limit, remaining, reset_after: until }
     }
 
     /// Refunds `units` from the entries with time `at`, if they are still in the window. Returns whether anything was
     /// refunded.
     pub(super) fn refund(self, log: &mut SlidingLog, t: Stamp, at: Stamp, units: u64) -> bool {
-        at > self.gone(t) && log.take(at, units)
+        at > self.cutoff(t) && log.take(at, units)
     }
 
     /// Returns the time in microseconds at which the key has fully recovered, or 0 if the log is empty.
-    pub(super) fn as_new_us(self, log: &SlidingLog) -> i128 {
+    pub(super) fn recovered_at_us(self, log: &SlidingLog) -> i128 {
         if log.is_empty() { 0 } else { i128::from(log.newest().0) + i128::from(self.window) }
     }
 
     /// Prepares the log for a policy change at `t` by dropping expired entries. The rest count under the new window.
     pub(super) fn migrate(self, log: &mut SlidingLog, t: Stamp) {
-        log.prune(self.gone(t));
+        log.prune(self.cutoff(t));
     }
 }

@@ -1,10 +1,10 @@
 //! Example-based tests of reservations: holding units, settlement, expiry and debt.
 
 use super::{State, migrate, refund, settle};
-use crate::check::{Asked, decide};
+use crate::check::{LimitToCharge, decide};
 use crate::{
-    Algorithm, Answer, Arc, Charge, Check, Command, Cost, Decision, Fingerprint, Index, Limit, LimitAnswer, Policy,
-    PolicyId, PolicySet, PolicyVersion, Position, Rate, Shard, ShardId, Span, Stamp, Term,
+    Algorithm, Answer, Charge, Check, Command, Cost, Decision, Fingerprint, HashRange, Index, Limit, LimitAnswer,
+    Micros, Policy, PolicyId, PolicySet, PolicyVersion, Position, Rate, Shard, ShardId, Stamp, Term,
 };
 
 const SECOND: i64 = 1_000_000;
@@ -29,8 +29,13 @@ impl Key {
     }
 
     fn ask(&mut self, t: i64, cost: u64, hold: Option<(Position, Stamp)>) -> LimitAnswer {
-        let asked =
-            Asked { policy: &self.policy, state: &mut self.state, cost: units(cost), ordinal: 0, left_out: false };
+        let asked = LimitToCharge {
+            policy: &self.policy,
+            state: &mut self.state,
+            cost: units(cost),
+            ordinal: 0,
+            is_skipped: false,
+        };
         let Decision { limits, .. } = decide(&mut [asked], Stamp(t), None, hold);
         limits[0].clone()
     }
@@ -52,7 +57,7 @@ impl Key {
 }
 
 fn bucket() -> Key {
-    Key::new(Algorithm::TokenBucket { capacity: 10, refill: Rate { units: 1, period: Span(SECOND) } })
+    Key::new(Algorithm::TokenBucket { capacity: 10, refill: Rate { units: 1, period: Micros(SECOND) } })
 }
 
 #[test]
@@ -63,15 +68,15 @@ fn bucket_refills_only_to_capacity_minus_held_units() {
     assert_eq!(key.check(1_000 * SECOND, 0).remaining, 4);
     // A cost that does not fit beside the held units must wait for the reservation to expire, and then for the refill.
     let answer = key.check(1_000 * SECOND, 5);
-    assert_eq!((answer.allowed, answer.retry_after), (false, Some(Span(HOUR - 1_000 * SECOND + SECOND))));
-    assert_eq!(answer.reset_after, Span(HOUR - 1_000 * SECOND + 6 * SECOND));
+    assert_eq!((answer.allowed, answer.retry_after), (false, Some(Micros(HOUR - 1_000 * SECOND + SECOND))));
+    assert_eq!(answer.reset_after, Micros(HOUR - 1_000 * SECOND + 6 * SECOND));
     assert!(!key.check(HOUR + SECOND - 1, 5).allowed);
     assert!(key.check(HOUR + SECOND, 5).allowed);
 }
 
 #[test]
 fn settling_reservations_releases_their_memory() {
-    let refill = Rate { units: 1, period: Span(SECOND) };
+    let refill = Rate { units: 1, period: Micros(SECOND) };
     let mut key = Key::new(Algorithm::TokenBucket { capacity: 1_000, refill });
     let reserved: Vec<Reserved> = (0..100).map(|_| key.reserve(0, 1, HOUR)).collect();
     for settled in &reserved[1..] {
@@ -87,7 +92,7 @@ fn settlement_releases_held_units_and_charges_the_actual_cost_at_settlement_time
     let reserved = key.reserve(0, 6, HOUR);
     assert!(key.settle(100 * SECOND, reserved, 2));
     let answer = key.check(100 * SECOND, 0);
-    assert_eq!((answer.remaining, answer.reset_after), (8, Span(2 * SECOND)));
+    assert_eq!((answer.remaining, answer.reset_after), (8, Micros(2 * SECOND)));
     assert!(matches!(key.state, State::TokenBucket { .. }), "a bucket without reservations reverts to the plain state");
     assert!(!key.settle(101 * SECOND, reserved, 2), "a second settlement changes nothing");
 }
@@ -100,8 +105,8 @@ fn expired_reservation_is_charged_in_full_at_its_expiry() {
     assert!(!key.settle(60 * SECOND, reserved, 0), "an expired reservation cannot be settled");
     assert_eq!(key.check(60 * SECOND, 0).remaining, 4);
     assert_eq!(key.check(63 * SECOND, 0).remaining, 7);
-    assert!(key.state.is_new(&key.policy.algorithm, Stamp(66 * SECOND)));
-    assert!(!key.state.is_new(&key.policy.algorithm, Stamp(66 * SECOND - 1)));
+    assert!(key.state.is_recovered(&key.policy.algorithm, Stamp(66 * SECOND)));
+    assert!(!key.state.is_recovered(&key.policy.algorithm, Stamp(66 * SECOND - 1)));
 }
 
 #[test]
@@ -120,14 +125,18 @@ fn debt_is_charged_unconditionally_down_to_the_minimum_level() {
     let answer = key.check(0, 1);
     // The level is 10 - 10^12 minus one held unit, and the requested unit is available once it has refilled to 1.
     assert_eq!((answer.allowed, answer.remaining), (false, 0));
-    assert_eq!(answer.retry_after, Some(Span((1_000_000_000_000 - 9 + 1) * SECOND)));
+    assert_eq!(answer.retry_after, Some(Micros((1_000_000_000_000 - 9 + 1) * SECOND)));
     assert!(key.settle(0, second, 1_000_000_000_000));
-    assert_eq!(key.check(0, 1).retry_after, Some(Span((1_000_000_000_000 + 1) * SECOND)), "the level stays at -10^12");
+    assert_eq!(
+        key.check(0, 1).retry_after,
+        Some(Micros((1_000_000_000_000 + 1) * SECOND)),
+        "the level stays at -10^12"
+    );
 }
 
 #[test]
 fn window_settlement_refunds_unused_units_and_charges_the_overrun() {
-    let window = Span(10 * SECOND);
+    let window = Micros(10 * SECOND);
     for algorithm in [
         Algorithm::FixedWindow { limit: 10, window },
         Algorithm::SlidingLog { limit: 10, window },
@@ -147,7 +156,7 @@ fn window_settlement_refunds_unused_units_and_charges_the_overrun() {
 fn zero_cost_reservation_can_be_settled_with_a_cost() {
     let mut key = bucket();
     let reserved = key.reserve(0, 0, HOUR);
-    assert_eq!(key.check(0, 0).reset_after, Span(0), "a zero-cost reservation holds no units");
+    assert_eq!(key.check(0, 0).reset_after, Micros(0), "a zero-cost reservation holds no units");
     assert!(key.settle(SECOND, reserved, 3));
     assert_eq!(key.check(SECOND, 0).remaining, 7);
 }
@@ -157,7 +166,7 @@ fn reservations_survive_a_policy_change() {
     let mut key = bucket();
     let reserved = key.reserve(0, 6, HOUR);
     let mut smaller = key.policy.clone();
-    smaller.algorithm = Algorithm::TokenBucket { capacity: 5, refill: Rate { units: 1, period: Span(2 * SECOND) } };
+    smaller.algorithm = Algorithm::TokenBucket { capacity: 5, refill: Rate { units: 1, period: Micros(2 * SECOND) } };
     key.state = migrate(&key.policy, &smaller, key.state, Stamp(SECOND));
     key.policy = smaller;
     // Six units are held of a capacity of five, so the bucket's maximum level is negative until they are settled.
@@ -172,18 +181,18 @@ fn reservations_survive_a_policy_change() {
 fn held_units_are_released_after_the_refill_rate_changes() {
     let (policy, key, receipt) = (PolicyId(1), Fingerprint::default(), Position { index: Index(2), place: 0 });
     let install = |version, a_second| {
-        let refill = Rate { units: a_second, period: Span(SECOND) };
+        let refill = Rate { units: a_second, period: Micros(SECOND) };
         let bucket = Policy::new("p", Algorithm::TokenBucket { capacity: 10, refill });
         let set = PolicySet { version: PolicyVersion(version), policies: vec![Policy { id: policy, ..bucket }] };
         Command::Install(set)
     };
     let check = |cost| Check { limits: [Limit { policy, key, cost }].into_iter().collect(), ..Check::default() };
     let charges = || [Charge { policy, key, cost: units(10), mark: None }].into_iter().collect();
-    let (at, ttl, actual) = (Stamp(10), Span(HOUR), [units(1)].into_iter().collect());
+    let (at, ttl, actual) = (Stamp(10), Micros(HOUR), [units(1)].into_iter().collect());
     let settle = Command::Settle { receipt, at, ttl, charges: charges(), actual };
     let refund = Command::Refund { receipt, at, charges: charges() };
     for (correction, remaining) in [(settle, 9), (refund, 10)] {
-        let mut shard = Shard::new(ShardId(1), Arc::WHOLE);
+        let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
         let mut apply =
             |index, stamp, command: &Command| shard.apply_one(Term(1), Index(index), Stamp(stamp), command).answer;
         assert_eq!(apply(1, 1, &install(1, 1)), Answer::Done);

@@ -12,10 +12,10 @@
 
 use super::exact::scale_down;
 use super::pace::Pace;
-use super::{Standing, Verdict};
+use super::{LimitStatus, Verdict};
 use crate::caps::UNITS;
 use crate::ids::Position;
-use crate::units::{Cost, Span, Stamp};
+use crate::units::{Cost, Micros, Stamp};
 
 /// The parameters of a token bucket: its capacity and refill rate.
 #[derive(Clone, Copy)]
@@ -43,7 +43,7 @@ pub(crate) struct HeldBucket {
 
 /// A read-only view of a token bucket at one time, with the holds that have not expired by then.
 #[derive(Clone, Copy)]
-pub(super) struct Filling<'a> {
+pub(super) struct BucketView<'a> {
     full_at: i128,
     live: &'a [Hold],
     held: u64,
@@ -53,14 +53,14 @@ fn held(holds: &[Hold]) -> u64 {
     holds.iter().map(|hold| hold.cost.get()).sum()
 }
 
-impl<'a> Filling<'a> {
+impl<'a> BucketView<'a> {
     pub(super) fn plain(full_at: i128) -> Self {
-        Filling { full_at, live: &[], held: 0 }
+        BucketView { full_at, live: &[], held: 0 }
     }
 
     /// Returns the view in which none of the bucket's holds has expired.
     pub(super) fn before_expiries(bucket: &'a HeldBucket) -> Self {
-        Filling { full_at: bucket.full_at, live: &bucket.holds, held: held(&bucket.holds) }
+        BucketView { full_at: bucket.full_at, live: &bucket.holds, held: held(&bucket.holds) }
     }
 
     /// Returns the unexpired holds.
@@ -75,115 +75,122 @@ impl<'a> Filling<'a> {
 
 impl TokenBucket {
     /// Returns the view at `t`, in which every expired hold has been charged in full.
-    pub(super) fn at(self, bucket: &HeldBucket, t: Stamp) -> Filling<'_> {
+    pub(super) fn at(self, bucket: &HeldBucket, t: Stamp) -> BucketView<'_> {
         let (mut full_at, mut live) = (bucket.full_at, bucket.holds.as_slice());
         while let Some((hold, rest)) = live.split_first().filter(|(hold, _)| hold.expires <= t) {
-            if !crate::planted!(ExpiredHoldForgiven) {
-                full_at = self.0.charged(full_at, hold.expires, hold.cost.get());
-            }
             live = rest;
+            if crate::planted!(ExpiredHoldForgiven) {
+                continue;
+            }
+            full_at = self.0.charged(full_at, hold.expires, hold.cost.get());
         }
-        Filling { full_at, live, held: held(live) }
+        BucketView { full_at, live, held: held(live) }
     }
 
     /// Returns the level that the bucket refills to: its capacity minus the held units. Negative only if the capacity
     /// was lowered below the held units.
-    fn room(self, filling: Filling<'_>) -> i128 {
-        i128::from(self.0.capacity) - i128::from(filling.held)
+    fn max_level(self, view: BucketView<'_>) -> i128 {
+        i128::from(self.0.capacity) - i128::from(view.held)
     }
 
     /// Returns the refill time still needed at `t` for `cost` to be available, in 1/R microseconds. At most 0 if it is
     /// available.
-    fn missing(self, filling: Filling<'_>, t: Stamp, cost: Cost) -> i128 {
+    fn shortfall(self, view: BucketView<'_>, t: Stamp, cost: Cost) -> i128 {
         let pace = self.0;
-        pace.backlog(filling.full_at, t) + pace.work(cost.get()) - self.room(filling) * i128::from(pace.rate.period.0)
+        pace.backlog(view.full_at, t) + pace.work(cost.get()) - self.max_level(view) * i128::from(pace.rate.period.0)
     }
 
     /// The fast path for a bucket without holds: charges `cost` and returns the new `full_at` and status. Returns
     /// `None` if the cost is not available or an intermediate value exceeds 64 bits, which is rare; the caller then
     /// takes the general path.
     #[inline]
-    pub(super) fn grant(self, full_at: i128, t: Stamp, cost: Cost) -> Option<(i128, Standing)> {
+    pub(super) fn grant(self, full_at: i128, t: Stamp, cost: Cost) -> Option<(i128, LimitStatus)> {
         let Pace { capacity, rate } = self.0;
         let (period, now) = (rate.period.0 as u64, self.0.moment(t));
         let backlog = u64::try_from((full_at - now).max(0)).ok()?.checked_add(cost.get().checked_mul(period)?)?;
         let left = capacity.checked_mul(period)?.checked_sub(backlog)?;
         let reset_after = i64::try_from(backlog.div_ceil(rate.units)).ok()?;
-        let standing = Standing { limit: capacity, remaining: left / period, reset_after: Span(reset_after) };
-        Some((now + i128::from(backlog), standing))
+        let status = LimitStatus { limit: capacity, remaining: left / period, reset_after: Micros(reset_after) };
+        Some((now + i128::from(backlog), status))
     }
 
-    pub(super) fn verdict(self, filling: Filling<'_>, t: Stamp, cost: Cost) -> Verdict {
-        if cost == Cost::ZERO || self.missing(filling, t, cost) <= 0 {
+    pub(super) fn verdict(self, view: BucketView<'_>, t: Stamp, cost: Cost) -> Verdict {
+        if cost == Cost::ZERO || self.shortfall(view, t, cost) <= 0 {
             return Verdict::granted();
         }
-        Verdict::denied((cost.get() <= self.0.capacity).then(|| self.retry_after(filling, t, cost)))
+        Verdict::denied((cost.get() <= self.0.capacity).then(|| self.retry_after(view, t, cost)))
     }
 
     /// Returns the shortest wait until `cost` is available. `cost` must be unavailable at `t` and at most the capacity.
     ///
     /// The level of an idle bucket only rises, but it is capped at the capacity minus the held units until the next
     /// hold expires. Each interval between two expiries is therefore tried in turn.
-    fn retry_after(self, mut filling: Filling<'_>, t: Stamp, cost: Cost) -> Span {
+    fn retry_after(self, mut view: BucketView<'_>, t: Stamp, cost: Cost) -> Micros {
         let mut from = t;
-        while let Some((next, rest)) = filling.live.split_first() {
-            if i128::from(cost.get()) <= self.room(filling) || crate::planted!(WaitPassesOverHolds) {
-                let wait = self.0.span(self.missing(filling, from, cost));
+        while let Some((next, rest)) = view.live.split_first() {
+            let mut can_refill_to_cost = i128::from(cost.get()) <= self.max_level(view);
+            if crate::planted!(WaitPassesOverHolds) {
+                can_refill_to_cost = true;
+            }
+            if can_refill_to_cost {
+                let wait = self.0.span(self.shortfall(view, from, cost));
                 if from.saturating_add(wait) <= next.expires {
-                    return Span(from.0 - t.0 + wait.0);
+                    return Micros(from.0 - t.0 + wait.0);
                 }
             }
             from = next.expires;
-            let full_at = self.0.charged(filling.full_at, next.expires, next.cost.get());
-            filling = Filling { full_at, live: rest, held: filling.held - next.cost.get() };
+            let full_at = self.0.charged(view.full_at, next.expires, next.cost.get());
+            view = BucketView { full_at, live: rest, held: view.held - next.cost.get() };
         }
-        let wait = self.0.span(self.missing(filling, from, cost));
+        let wait = self.0.span(self.shortfall(view, from, cost));
         super::exact::span(i128::from(from.0) - i128::from(t.0) + i128::from(wait.0))
     }
 
-    pub(super) fn standing(self, filling: Filling<'_>, t: Stamp) -> Standing {
-        let backlog = self.0.backlog(filling.full_at, t);
-        Standing {
+    pub(super) fn status(self, view: BucketView<'_>, t: Stamp) -> LimitStatus {
+        let backlog = self.0.backlog(view.full_at, t);
+        LimitStatus {
             limit: self.0.capacity,
-            remaining: self.0.remaining(self.room(filling), backlog),
-            reset_after: self.0.span(self.full_at_last(filling) - self.0.moment(t)),
+            remaining: self.0.remaining(self.max_level(view), backlog),
+            reset_after: self.0.span(self.full_at_after_expiries(view) - self.0.moment(t)),
         }
     }
 
     /// Returns the time at which the bucket is full if every open hold expires unsettled, in 1/R microseconds.
-    pub(super) fn full_at_last(self, filling: Filling<'_>) -> i128 {
+    pub(super) fn full_at_after_expiries(self, view: BucketView<'_>) -> i128 {
         let used = |full_at, hold: &Hold| self.0.charged(full_at, hold.expires, hold.cost.get());
-        filling.live.iter().fold(filling.full_at, used)
+        view.live.iter().fold(view.full_at, used)
     }
 
     /// Returns `full_at` after charging a settlement's `actual` cost at `t`. `view` must no longer include the settled
     /// hold. The level never falls below -10^12.
-    pub(super) fn settled(self, filling: Filling<'_>, t: Stamp, actual: Cost) -> i128 {
-        let lowest = (self.room(filling) + i128::from(UNITS)) * i128::from(self.0.rate.period.0);
+    pub(super) fn settled(self, view: BucketView<'_>, t: Stamp, actual: Cost) -> i128 {
+        let lowest = (self.max_level(view) + i128::from(UNITS)) * i128::from(self.0.rate.period.0);
         let now = self.0.moment(t);
-        let after = self.0.charged(filling.full_at, t, actual.get());
-        after.min(now + lowest).max(filling.full_at)
+        let after = self.0.charged(view.full_at, t, actual.get());
+        after.min(now + lowest).max(view.full_at)
     }
 
     /// Returns `full_at` after refunding, at `t`, `units` that were charged at `at`. Units refilled since `at` are not
     /// refunded again.
     pub(super) fn refunded(self, full_at: i128, t: Stamp, at: Stamp, units: u64) -> i128 {
-        let at = if crate::planted!(RefundIgnoresRefill) { t } else { at };
-        let back = self.0.work(units) - self.0.ticks(Span((t.0 - at.0).max(0)));
+        let mut back = self.0.work(units) - self.0.ticks(Micros((t.0 - at.0).max(0)));
+        if crate::planted!(RefundIgnoresRefill) {
+            back = self.0.work(units);
+        }
         let now = self.0.moment(t);
         if back <= 0 || full_at <= now { full_at } else { now.max(full_at - back) }
     }
 
     /// Returns `full_at` under the parameters `new`. The level is carried over, rounded down to a multiple of 1/P units
     /// of the new rate and capped at the new maximum level.
-    pub(super) fn migrate(self, new: TokenBucket, filling: Filling<'_>, t: Stamp) -> i128 {
+    pub(super) fn migrate(self, new: TokenBucket, view: BucketView<'_>, t: Stamp) -> i128 {
         if crate::planted!(BucketKeepsMoment) {
-            return self.0.same_moment(new.0, filling.full_at);
+            return self.0.same_moment(new.0, view.full_at);
         }
         let (old_period, new_period) = (i128::from(self.0.rate.period.0), i128::from(new.0.rate.period.0));
-        let level = self.room(filling) * old_period - self.0.backlog(filling.full_at, t);
+        let level = self.max_level(view) * old_period - self.0.backlog(view.full_at, t);
         let level = scale_down(level, new_period, old_period);
-        new.0.moment(t) + (new.room(filling) * new_period - level).max(0)
+        new.0.moment(t) + (new.max_level(view) * new_period - level).max(0)
     }
 }
 

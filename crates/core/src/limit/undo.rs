@@ -24,7 +24,7 @@ pub(crate) fn refund(
 ) -> bool {
     match policy.algorithm {
         Algorithm::TokenBucket { .. } if is_held(state, t, receipt) => release(policy, state, t, receipt, Cost::ZERO),
-        _ => take_back(policy, state, t, at, cost, mark),
+        _ => return_units(policy, state, t, at, cost, mark),
     }
 }
 
@@ -53,24 +53,31 @@ pub(crate) fn settle(
         Algorithm::TokenBucket { .. } if in_time && is_held(state, t, receipt) => {
             release(policy, state, t, receipt, actual)
         }
-        Algorithm::TokenBucket { .. } => overrun(policy, state, t, expires, cost, actual),
-        _ if in_time && actual < cost => take_back(policy, state, t, at, cost.saturating_sub(actual), None),
-        _ => overrun(policy, state, t, expires, cost, actual),
+        Algorithm::TokenBucket { .. } => charge_overrun(policy, state, t, expires, cost, actual),
+        _ if in_time && actual < cost => return_units(policy, state, t, at, cost.saturating_sub(actual), None),
+        _ => charge_overrun(policy, state, t, expires, cost, actual),
     }
 }
 
 /// Charges the part of `actual` that exceeds the reserved `cost`, at `t` and unconditionally. This is all that a
 /// settlement does if its charge was voided by a reset or a policy change. Returns whether the state changed.
-pub(crate) fn overrun(policy: &Policy, state: &mut State, t: Stamp, expires: Stamp, cost: Cost, actual: Cost) -> bool {
+pub(crate) fn charge_overrun(
+    policy: &Policy,
+    state: &mut State,
+    t: Stamp,
+    expires: Stamp,
+    cost: Cost,
+    actual: Cost,
+) -> bool {
     let over = actual.saturating_sub(cost);
     match policy.algorithm {
         _ if t >= expires || over == Cost::ZERO => return false,
         Algorithm::LeakyBucket { .. } => return false,
         Algorithm::TokenBucket { capacity, refill } => {
             let rule = token_bucket(capacity, refill);
-            let filling = state.filling(rule, t);
-            let (full_at, live) = (rule.settled(filling, t, over), filling.live().len());
-            state.refill(full_at, live);
+            let view = state.view(rule, t);
+            let (full_at, live) = (rule.settled(view, t, over), view.live().len());
+            state.set_bucket(full_at, live);
         }
         _ => {
             state.charge(&policy.algorithm, t, over, None);
@@ -79,7 +86,7 @@ pub(crate) fn overrun(policy: &Policy, state: &mut State, t: Stamp, expires: Sta
     true
 }
 
-fn take_back(policy: &Policy, state: &mut State, t: Stamp, at: Stamp, cost: Cost, mark: Option<i128>) -> bool {
+fn return_units(policy: &Policy, state: &mut State, t: Stamp, at: Stamp, cost: Cost, mark: Option<i128>) -> bool {
     if cost == Cost::ZERO {
         return false;
     }
@@ -96,13 +103,13 @@ fn take_back(policy: &Policy, state: &mut State, t: Stamp, at: Stamp, cost: Cost
         }
         Algorithm::TokenBucket { capacity, refill } => {
             let rule = token_bucket(capacity, refill);
-            let filling = state.filling(rule, t);
-            let (full_at, live) = (filling.full_at(), filling.live().len());
+            let view = state.view(rule, t);
+            let (full_at, live) = (view.full_at(), view.live().len());
             let after = rule.refunded(full_at, t, at, units);
             if after == full_at {
                 return false;
             }
-            state.refill(after, live);
+            state.set_bucket(after, live);
             return true;
         }
         Algorithm::LeakyBucket { queue, rate } => {
@@ -127,14 +134,14 @@ fn release(policy: &Policy, state: &mut State, t: Stamp, receipt: Position, actu
     let Algorithm::TokenBucket { capacity, refill } = policy.algorithm else { return false };
     let rule = token_bucket(capacity, refill);
     // The order matters: charge the expired holds, remove this hold, then charge its actual cost.
-    let filling = state.filling(rule, t);
-    let (full_at, live) = (filling.full_at(), filling.live().len());
-    state.refill(full_at, live);
+    let view = state.view(rule, t);
+    let (full_at, live) = (view.full_at(), view.live().len());
+    state.set_bucket(full_at, live);
     if let State::HeldBucket(bucket) = state {
         bucket.holds.retain(|hold| hold.id != receipt);
     }
-    let filling = state.filling(rule, t);
-    let (full_at, live) = (rule.settled(filling, t, actual), filling.live().len());
-    state.refill(full_at, live);
+    let view = state.view(rule, t);
+    let (full_at, live) = (rule.settled(view, t, actual), view.live().len());
+    state.set_bucket(full_at, live);
     true
 }

@@ -6,45 +6,45 @@ use std::borrow::Cow;
 use smallvec::SmallVec;
 
 use super::Shard;
-use super::room::Room;
+use super::capacity::Capacity;
 use crate::answer::{Answer, Decision, Refusal};
 use crate::caps;
-use crate::check::{Asked, Peeked, decide, peek};
+use crate::check::{LimitToCharge, LimitToPeek, decide, peek};
 use crate::codec::answer::invalid;
 use crate::command::Check;
 use crate::ids::Position;
 use crate::limit::State;
 use crate::policy::{Algorithm, Mode};
-use crate::table::{Had, Key};
-use crate::units::{Cost, Span, Stamp};
+use crate::table::{Key, Origin};
+use crate::units::{Cost, Micros, Stamp};
 
 /// One limit of a check, with its policy looked up and duplicates merged.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Wanted {
+pub(super) struct ResolvedLimit {
     /// The index of the limit's policy in the installed set.
     pub(super) at: usize,
     pub(super) key: Key,
     pub(super) cost: Cost,
 }
 
-pub(super) type AllWanted = SmallVec<[Wanted; 2]>;
+pub(super) type ResolvedLimits = SmallVec<[ResolvedLimit; 2]>;
 
 /// A limit's state, migrated to the current policy.
 struct Loaded {
     state: State,
     /// Where the state came from, or `None` if the key was not in the table.
-    had: Option<Had>,
+    origin: Option<Origin>,
 }
 
 impl Shard {
     pub(super) fn check(&mut self, check: &Check, position: Position) -> Answer {
-        match self.check_single(check) {
-            Some(limit) => Answer::Decision(Decision::of_one(limit, self.policies().version)),
+        match self.check_fast_path(check) {
+            Some(limit) => Answer::Decision(Decision::single(limit, self.policies().version)),
             None => answer(self.try_check(check, position, None)),
         }
     }
 
-    pub(super) fn reserve(&mut self, check: &Check, ttl: Span, position: Position) -> Answer {
+    pub(super) fn reserve(&mut self, check: &Check, ttl: Micros, position: Position) -> Answer {
         answer(self.try_reserve(check, ttl, position))
     }
 
@@ -53,10 +53,10 @@ impl Shard {
     /// Time only restores allowance, so a denial holds for any check at that time unless a command that returns
     /// allowance is in flight ahead of it.
     pub fn evaluate(&self, stamp: Stamp, check: &Check) -> Answer {
-        answer(self.join(check).map(|wanted| self.peek(&wanted, stamp.max(self.stamp), check.max_delay)))
+        answer(self.resolve(check).map(|resolved| self.peek(&resolved, stamp.max(self.stamp), check.max_delay)))
     }
 
-    fn try_reserve(&mut self, check: &Check, ttl: Span, position: Position) -> Result<Decision, Refusal> {
+    fn try_reserve(&mut self, check: &Check, ttl: Micros, position: Position) -> Result<Decision, Refusal> {
         if check.peek {
             return Err(Refusal::Invalid(invalid::PEEK));
         }
@@ -67,36 +67,36 @@ impl Shard {
     }
 
     fn try_check(&mut self, check: &Check, position: Position, expires: Option<Stamp>) -> Result<Decision, Refusal> {
-        let wanted = self.join(check)?;
-        let unheld = if expires.is_some() { self.hold(&wanted)? } else { 0 };
+        let resolved = self.resolve(check)?;
+        let cannot_hold = if expires.is_some() { self.check_reservable(&resolved)? } else { 0 };
         if check.peek {
-            return Ok(self.peek(&wanted, self.stamp, check.max_delay));
+            return Ok(self.peek(&resolved, self.stamp, check.max_delay));
         }
-        let room = if self.may_lack_room(&wanted, expires.is_some()) {
-            self.make_room(&wanted, check.max_delay, expires.is_some(), unheld, position)?
+        let capacity = if self.may_exceed_bounds(&resolved, expires.is_some()) {
+            self.secure_capacity(&resolved, check.max_delay, expires.is_some(), cannot_hold, position)?
         } else {
-            Room::Enough
+            Capacity::Enough
         };
-        if let Room::NotNeeded(denied) = room {
+        if let Capacity::NotNeeded(denied) = capacity {
             return Ok(denied);
         }
-        let is_left_out = |ordinal: usize| room.skips(ordinal) || unheld & 1 << ordinal != 0;
+        let is_skipped = |ordinal: usize| capacity.skips(ordinal) || cannot_hold & 1 << ordinal != 0;
         let mut loaded: SmallVec<[Loaded; 1]> = SmallVec::new();
-        for (ordinal, wanted) in wanted.iter().enumerate() {
+        for (ordinal, resolved) in resolved.iter().enumerate() {
             // A skipped limit is evaluated on a copy of its state, which is never stored.
-            loaded.push(match is_left_out(ordinal) {
-                true => Loaded { state: self.glance(wanted).into_owned(), had: None },
-                false => self.load(wanted),
+            loaded.push(match is_skipped(ordinal) {
+                true => Loaded { state: self.view_state(resolved).into_owned(), origin: None },
+                false => self.load(resolved),
             });
         }
-        let mut asked: SmallVec<[Asked<'_>; 1]> = (0..)
-            .zip(wanted.iter().zip(&mut loaded))
-            .map(|(ordinal, (wanted, loaded))| Asked {
-                policy: self.installed.policy(wanted.at),
+        let mut asked: SmallVec<[LimitToCharge<'_>; 1]> = (0..)
+            .zip(resolved.iter().zip(&mut loaded))
+            .map(|(ordinal, (resolved, loaded))| LimitToCharge {
+                policy: self.installed.policy(resolved.at),
                 state: &mut loaded.state,
-                cost: wanted.cost,
+                cost: resolved.cost,
                 ordinal,
-                left_out: is_left_out(usize::from(ordinal)),
+                is_skipped: is_skipped(usize::from(ordinal)),
             })
             .collect();
         let hold = expires.map(|expires| (position, expires));
@@ -107,58 +107,58 @@ impl Shard {
             decision.version.0 -= 1;
         }
         let mut answers = decision.limits.iter().peekable();
-        for (ordinal, (wanted, loaded)) in wanted.iter().zip(loaded).enumerate() {
+        for (ordinal, (resolved, loaded)) in resolved.iter().zip(loaded).enumerate() {
             let answer = answers.next_if(|answer| usize::from(answer.ordinal) == ordinal);
             match answer {
-                Some(answer) if answer.charged => self.store(wanted, loaded.state, loaded.had),
-                _ => self.put_back(wanted, loaded.state, loaded.had),
+                Some(answer) if answer.charged => self.store(resolved, loaded.state, loaded.origin),
+                _ => self.put_back(resolved, loaded.state, loaded.origin),
             }
         }
-        decision.degraded = room.is_degraded() || unheld != 0;
+        decision.degraded = capacity.is_degraded() || cannot_hold != 0;
         Ok(decision)
     }
 
     /// Validates a check and resolves its limits, merging duplicates by adding their costs.
-    fn join(&self, check: &Check) -> Result<AllWanted, Refusal> {
+    fn resolve(&self, check: &Check) -> Result<ResolvedLimits, Refusal> {
         if check.limits.is_empty() {
             return Err(Refusal::Invalid(invalid::NO_LIMITS));
         }
         if check.limits.len() > caps::LIMITS_PER_CHECK {
             return Err(Refusal::Invalid(invalid::TOO_MANY_LIMITS));
         }
-        let mut wanted = AllWanted::new();
+        let mut resolved = ResolvedLimits::new();
         for limit in &check.limits {
             let at = self.installed.find(limit.policy).ok_or(Refusal::UnknownPolicy(limit.policy))?;
-            let key = Key { print: limit.key, policy: limit.policy };
-            match wanted.iter_mut().find(|wanted| wanted.key == key) {
-                None => wanted.push(Wanted { at, key, cost: limit.cost }),
-                Some(wanted) => {
-                    wanted.cost = Cost::new(wanted.cost.get() + limit.cost.get()).ok_or(Refusal::CostTooLarge)?;
+            let key = Key { fingerprint: limit.key, policy: limit.policy };
+            match resolved.iter_mut().find(|resolved| resolved.key == key) {
+                None => resolved.push(ResolvedLimit { at, key, cost: limit.cost }),
+                Some(resolved) => {
+                    resolved.cost = Cost::new(resolved.cost.get() + limit.cost.get()).ok_or(Refusal::CostTooLarge)?;
                 }
             }
         }
-        for wanted in &wanted {
-            let policy = self.installed.policy(wanted.at);
+        for resolved in &resolved {
+            let policy = self.installed.policy(resolved.at);
             match policy.max_cost {
-                Some(max) if wanted.cost > max && policy.mode == Mode::Enforce => {
-                    return Err(Refusal::CostAboveMax { cost: wanted.cost, max });
+                Some(max) if resolved.cost > max && policy.mode == Mode::Enforce => {
+                    return Err(Refusal::CostAboveMax { cost: resolved.cost, max });
                 }
                 _ => {}
             }
         }
-        Ok(wanted)
+        Ok(resolved)
     }
 
     /// Refuses a reservation that one of its enforced limits cannot hold. Shadow-mode limits never refuse: those that
     /// cannot hold it are returned as a bitmask of limit indexes to skip.
-    fn hold(&self, wanted: &[Wanted]) -> Result<u32, Refusal> {
+    fn check_reservable(&self, resolved: &[ResolvedLimit]) -> Result<u32, Refusal> {
         let held = |key| self.table.get(key).map_or(0, |entry| entry.state.holds(self.stamp));
-        let mut left_out = 0;
-        for (ordinal, wanted) in wanted.iter().enumerate().filter(|(_, wanted)| !self.is_disabled(wanted)) {
-            let policy = self.installed.policy(wanted.at);
+        let mut skip_mask = 0;
+        for (ordinal, resolved) in resolved.iter().enumerate().filter(|(_, resolved)| !self.is_disabled(resolved)) {
+            let policy = self.installed.policy(resolved.at);
             let refusal = match policy.algorithm {
                 Algorithm::LeakyBucket { .. } => Refusal::NotReservable,
-                Algorithm::TokenBucket { .. } if held(wanted.key) >= caps::HOLDS_PER_KEY => {
+                Algorithm::TokenBucket { .. } if held(resolved.key) >= caps::HOLDS_PER_KEY => {
                     Refusal::Invalid(invalid::HOLDS)
                 }
                 _ => continue,
@@ -166,24 +166,24 @@ impl Shard {
             if policy.mode != Mode::Shadow {
                 return Err(refusal);
             }
-            left_out |= 1 << ordinal;
+            skip_mask |= 1 << ordinal;
         }
-        Ok(left_out)
+        Ok(skip_mask)
     }
 
-    pub(super) fn is_disabled(&self, wanted: &Wanted) -> bool {
-        self.installed.policy(wanted.at).mode == Mode::Disabled
+    pub(super) fn is_disabled(&self, resolved: &ResolvedLimit) -> bool {
+        self.installed.policy(resolved.at).mode == Mode::Disabled
     }
 
     /// Evaluates the limits at `t` without charging them.
-    pub(super) fn peek(&self, wanted: &[Wanted], t: Stamp, max_delay: Option<Span>) -> Decision {
-        let states: SmallVec<[Cow<'_, State>; 1]> = wanted.iter().map(|wanted| self.glance(wanted)).collect();
-        let peeked: SmallVec<[Peeked<'_>; 1]> = (0..)
-            .zip(wanted.iter().zip(&states))
-            .map(|(ordinal, (wanted, state))| Peeked {
-                policy: self.installed.policy(wanted.at),
+    pub(super) fn peek(&self, resolved: &[ResolvedLimit], t: Stamp, max_delay: Option<Micros>) -> Decision {
+        let states: SmallVec<[Cow<'_, State>; 1]> = resolved.iter().map(|resolved| self.view_state(resolved)).collect();
+        let peeked: SmallVec<[LimitToPeek<'_>; 1]> = (0..)
+            .zip(resolved.iter().zip(&states))
+            .map(|(ordinal, (resolved, state))| LimitToPeek {
+                policy: self.installed.policy(resolved.at),
                 state,
-                cost: wanted.cost,
+                cost: resolved.cost,
                 ordinal,
             })
             .collect();
@@ -191,55 +191,56 @@ impl Shard {
     }
 
     /// Returns a read-only view of a limit's state, migrated to the current policy.
-    fn glance(&self, wanted: &Wanted) -> Cow<'_, State> {
-        let entry = if self.is_disabled(wanted) { None } else { self.table.get(wanted.key) };
+    fn view_state(&self, resolved: &ResolvedLimit) -> Cow<'_, State> {
+        let entry = if self.is_disabled(resolved) { None } else { self.table.get(resolved.key) };
         match entry {
             None => Cow::Owned(State::NEW),
-            Some(entry) => self.installed.bring_up(wanted.at, entry.generation, entry.state),
+            Some(entry) => self.installed.migrated(resolved.at, entry.generation, entry.state),
         }
     }
 
     /// Takes a limit's state from the table and migrates it to the current policy. The caller must store it or put it
     /// back.
-    fn load(&mut self, wanted: &Wanted) -> Loaded {
-        let entry = if self.is_disabled(wanted) { None } else { self.table.take(wanted.key) };
+    fn load(&mut self, resolved: &ResolvedLimit) -> Loaded {
+        let entry = if self.is_disabled(resolved) { None } else { self.table.take(resolved.key) };
         match entry {
-            None => Loaded { state: State::NEW, had: None },
-            Some((had, state)) => {
-                Loaded { state: self.installed.bring_up_owned(wanted.at, had.generation, state), had: Some(had) }
-            }
+            None => Loaded { state: State::NEW, origin: None },
+            Some((origin, state)) => Loaded {
+                state: self.installed.migrate_owned(resolved.at, origin.generation, state),
+                origin: Some(origin),
+            },
         }
     }
 
     /// Stores a changed state, or drops the key if it has fully recovered. `origin` describes the entry that the state
     /// was loaded from.
-    pub(super) fn store(&mut self, wanted: &Wanted, state: State, had: Option<Had>) {
-        let had = had.map(|had| had.generation);
-        let as_new_at = state.as_new_at(&self.installed.policy(wanted.at).algorithm);
-        if as_new_at <= self.stamp {
-            if let Some(had) = had {
-                self.table.remove(wanted.key);
-                self.installed.leave(wanted.key.policy, had);
+    pub(super) fn store(&mut self, resolved: &ResolvedLimit, state: State, origin: Option<Origin>) {
+        let origin = origin.map(|origin| origin.generation);
+        let recovered_at = state.recovered_at(&self.installed.policy(resolved.at).algorithm);
+        if recovered_at <= self.stamp {
+            if let Some(origin) = origin {
+                self.table.remove(resolved.key);
+                self.installed.uncount_key(resolved.key.policy, origin);
             }
             return;
         }
-        let generation = self.installed.generation(wanted.at);
-        self.table.put(wanted.key, generation, state);
-        if had != Some(generation) {
-            self.installed.enter(wanted.at, generation);
-            if let Some(had) = had {
-                self.installed.leave(wanted.key.policy, had);
+        let generation = self.installed.generation(resolved.at);
+        self.table.put(resolved.key, generation, state);
+        if origin != Some(generation) {
+            self.installed.count_key(resolved.at, generation);
+            if let Some(origin) = origin {
+                self.installed.uncount_key(resolved.key.policy, origin);
             }
         }
-        self.sweep.note(as_new_at);
+        self.sweep.note(recovered_at);
     }
 
     /// Returns a loaded state that was not charged to the table. A state that was migrated or moved out of the table
     /// must be stored again, because the original may be gone and the state may fit in its slot by now.
-    pub(super) fn put_back(&mut self, wanted: &Wanted, state: State, had: Option<Had>) {
-        let Some(from) = had else { return };
-        if from.moved_out || from.generation != self.installed.generation(wanted.at) {
-            self.store(wanted, state, had);
+    pub(super) fn put_back(&mut self, resolved: &ResolvedLimit, state: State, origin: Option<Origin>) {
+        let Some(from) = origin else { return };
+        if from.moved_out || from.generation != self.installed.generation(resolved.at) {
+            self.store(resolved, state, origin);
         }
     }
 }

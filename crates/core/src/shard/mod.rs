@@ -24,17 +24,17 @@ mod undo;
 use std::borrow::Cow;
 use std::sync;
 
-use crate::answer::{Answer, Applied, Decision, PlaceAnswer, Receipt, Refusal};
+use crate::answer::{Answer, Applied, CommandResult, Decision, Receipt, Refusal};
 use crate::caps;
-use crate::codec::answer::{Run, invalid};
+use crate::codec::answer::{RunWriter, invalid};
 use crate::codec::state::{put_bounds, put_policy_set};
-use crate::command::{Batch, Bounds, Check, Command, FrameId, Group};
+use crate::command::{Batch, Bounds, Check, Command, CommandGroup, FrameId};
 use crate::digest::{Digest, Hash, Part, Sum};
 use crate::ids::{Index, ShardId, Term};
-use crate::installed::{self, Installed};
+use crate::installed::{self, InstalledPolicies};
 use crate::policy::PolicySet;
 use crate::resets::Resets;
-use crate::ring::Arc;
+use crate::ring::HashRange;
 use crate::session::{Admitted, Sessions, find_in_run};
 use crate::table::Table;
 use crate::units::Stamp;
@@ -44,14 +44,14 @@ pub(crate) use sweep::{Round, Sweep};
 ///
 /// ```
 /// use quorate_core::*;
-/// let mut shard = Shard::new(ShardId(1), Arc::WHOLE);
-/// let mut policy = Policy::new("per-user", Algorithm::FixedWindow { limit: 1, window: Span(1_000_000) });
+/// let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
+/// let mut policy = Policy::new("per-user", Algorithm::FixedWindow { limit: 1, window: Micros(1_000_000) });
 /// policy.id = PolicyId(1);
 /// let set = PolicySet { version: PolicyVersion(1), policies: vec![policy] };
 /// let limit = Limit { policy: PolicyId(1), key: Fingerprint { table: 7, ring: 7 }, cost: Cost::ONE };
 /// let check = Check { limits: [limit].into_iter().collect(), ..Check::default() };
 /// let commands = vec![(0, Command::Install(set)), (1, Command::Check(check.clone())), (2, Command::Check(check))];
-/// let batch = Batch { stamp: Stamp(5_000_000), groups: vec![Group { frame: None, commands }] };
+/// let batch = Batch { stamp: Stamp(5_000_000), groups: vec![CommandGroup { frame: None, commands }] };
 ///
 /// let applied = shard.apply(Term(1), Index(1), &batch, true);
 /// let allowed = |at: usize| matches!(&applied.groups[0][at].answer, Answer::Decision(decision) if decision.allowed);
@@ -61,10 +61,10 @@ pub(crate) use sweep::{Round, Sweep};
 #[derive(Debug)]
 pub struct Shard {
     pub(crate) shard: ShardId,
-    pub(crate) arc: Arc,
+    pub(crate) arc: HashRange,
     pub(crate) stamp: Stamp,
     pub(crate) bounds: Bounds,
-    pub(crate) installed: Installed,
+    pub(crate) installed: InstalledPolicies,
     pub(crate) table: Table,
     pub(crate) resets: Resets,
     pub(crate) sessions: Sessions,
@@ -73,14 +73,14 @@ pub struct Shard {
     /// A scratch buffer for encoding a frame's answers. Not replicated state.
     run: Vec<u8>,
     /// The cached hash of the bounds and policies, which rarely change and can be megabytes in size.
-    rules_hash: sync::OnceLock<Hash>,
+    config_hash: sync::OnceLock<Hash>,
 }
 
 /// A shard's resource usage.
 ///
 /// ```
-/// use quorate_core::{Arc, Shard, ShardId, Usage};
-/// assert_eq!(Shard::new(ShardId(1), Arc::WHOLE).usage(), Usage::default());
+/// use quorate_core::{HashRange, Shard, ShardId, Usage};
+/// assert_eq!(Shard::new(ShardId(1), HashRange::WHOLE).usage(), Usage::default());
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
@@ -101,20 +101,20 @@ pub struct Usage {
 
 impl Shard {
     /// Creates an empty shard: no policies, no keys, and time 0.
-    pub fn new(shard: ShardId, arc: Arc) -> Shard {
+    pub fn new(shard: ShardId, arc: HashRange) -> Shard {
         Shard {
             shard,
             arc,
             stamp: Stamp(0),
             bounds: Bounds::default(),
-            installed: Installed::new(),
+            installed: InstalledPolicies::new(),
             table: Table::default(),
             resets: Resets::default(),
             sessions: Sessions::new(shard),
             sweep: Sweep::default(),
             evicted: 0,
             run: Vec::new(),
-            rules_hash: sync::OnceLock::new(),
+            config_hash: sync::OnceLock::new(),
         }
     }
 
@@ -126,7 +126,7 @@ impl Shard {
             resets: self.resets.clone(),
             sessions: self.sessions.fork(),
             run: Vec::new(),
-            rules_hash: self.rules_hash.clone(),
+            config_hash: self.config_hash.clone(),
             ..*self
         }
     }
@@ -135,12 +135,12 @@ impl Shard {
     /// command order; otherwise, as on a follower, no answers are collected.
     pub fn apply(&mut self, term: Term, index: Index, batch: &Batch, want_answers: bool) -> Applied {
         let (before, mut receipt) = self.begin(term, index, batch.stamp);
-        self.table.warm(batch);
+        self.table.prefetch(batch);
         let mut groups = Vec::with_capacity(if want_answers { batch.groups.len() } else { 0 });
         for group in &batch.groups {
             let mut answers = want_answers.then(|| Vec::with_capacity(group.commands.len()));
             match group.frame {
-                None => self.apply_loose(group, &mut receipt, &mut answers),
+                None => self.apply_without_session(group, &mut receipt, &mut answers),
                 Some(frame) => self.apply_frame(frame, group, &mut receipt, &mut answers),
             }
             groups.extend(answers);
@@ -151,11 +151,11 @@ impl Shard {
 
     /// Applies an entry that holds one command outside any session. Equivalent to [`apply`](Self::apply), without
     /// building a batch.
-    pub fn apply_one(&mut self, term: Term, index: Index, stamp: Stamp, command: &Command) -> PlaceAnswer {
+    pub fn apply_one(&mut self, term: Term, index: Index, stamp: Stamp, command: &Command) -> CommandResult {
         let (before, receipt) = self.begin(term, index, stamp);
         let answer = self.execute(command, &receipt);
         self.sweep(1, before);
-        PlaceAnswer { place: 0, receipt, answer }
+        CommandResult { place: 0, receipt, answer }
     }
 
     /// Advances the shard to an entry's time. Returns the previous time and the receipt of the entry's first command.
@@ -167,11 +167,16 @@ impl Shard {
     }
 
     /// Applies a group of commands that belongs to no session.
-    fn apply_loose(&mut self, group: &Group, receipt: &mut Receipt, answers: &mut Option<Vec<PlaceAnswer>>) {
+    fn apply_without_session(
+        &mut self,
+        group: &CommandGroup,
+        receipt: &mut Receipt,
+        answers: &mut Option<Vec<CommandResult>>,
+    ) {
         for (place, command) in &group.commands {
             let answer = self.execute(command, receipt);
             if let Some(answers) = answers {
-                answers.push(PlaceAnswer { place: *place, receipt: *receipt, answer });
+                answers.push(CommandResult { place: *place, receipt: *receipt, answer });
             }
             receipt.place += 1;
         }
@@ -182,14 +187,14 @@ impl Shard {
     fn apply_frame(
         &mut self,
         frame: FrameId,
-        group: &Group,
+        group: &CommandGroup,
         receipt: &mut Receipt,
-        answers: &mut Option<Vec<PlaceAnswer>>,
+        answers: &mut Option<Vec<CommandResult>>,
     ) {
         let admitted = self.sessions.admit(frame, receipt.index, receipt.stamp);
         let mut bytes = std::mem::take(&mut self.run);
         bytes.clear();
-        let mut run = Run::begin(&mut bytes, receipt);
+        let mut run = RunWriter::begin(&mut bytes, receipt);
         let empty = bytes.len();
         // Command indexes normally ascend. A lower index may repeat a command that this same group has just decided.
         let mut fresh_from = 0;
@@ -197,29 +202,33 @@ impl Shard {
             let seen = *place < fresh_from;
             fresh_from = fresh_from.max(place.saturating_add(1));
             if let (Command::Check(check), Admitted::Fresh, false) = (command, &admitted, seen)
-                && let Some(limit) = self.check_single(check)
+                && let Some(limit) = self.check_fast_path(check)
             {
                 let version = self.policies().version;
                 run.add_single(&mut bytes, *place, receipt.place, &limit, version);
                 if let Some(answers) = answers {
-                    let answer = Answer::Decision(Decision::of_one(limit, version));
-                    answers.push(PlaceAnswer { place: *place, receipt: *receipt, answer });
+                    let answer = Answer::Decision(Decision::single(limit, version));
+                    answers.push(CommandResult { place: *place, receipt: *receipt, answer });
                 }
                 receipt.place += 1;
                 continue;
             }
             let known = match &admitted {
                 Admitted::Refused(refusal) => Err(refusal.clone()),
-                Admitted::Again(recorded) => Ok(recorded.get(*place).cloned()),
+                Admitted::Retry(recorded) => Ok(recorded.get(*place).cloned()),
                 Admitted::Fresh => Ok(None),
             };
-            let known = match known {
+            let mut known = match known {
                 Ok(None) if seen => find_in_run(self.shard, &bytes, *place),
                 known => known,
             };
-            let here = |answer| PlaceAnswer { place: *place, receipt: *receipt, answer };
+            if crate::planted!(RetryNewReceipt)
+                && let Ok(Some(known)) = &mut known
+            {
+                known.receipt = *receipt;
+            }
+            let here = |answer| CommandResult { place: *place, receipt: *receipt, answer };
             let answer = match known {
-                Ok(Some(known)) if crate::planted!(RetryNewReceipt) => here(known.answer),
                 Ok(Some(known)) => known,
                 Ok(None) => {
                     let answer = self.execute(command, receipt);
@@ -252,7 +261,7 @@ impl Shard {
             Command::Amend(amendment) => self.install(Cow::Owned(amendment.amend(self.policies())), receipt),
             Command::OpenSession | Command::OpenNextSession => {
                 if *command == Command::OpenSession {
-                    self.sessions.number_in(receipt.term);
+                    self.sessions.use_ids_of_term(receipt.term);
                 }
                 Answer::SessionOpened(self.sessions.open(receipt.index, receipt.stamp, &self.bounds))
             }
@@ -262,8 +271,8 @@ impl Shard {
             }
             Command::Bounds(bounds) => {
                 self.bounds = *bounds;
-                self.rules_hash = sync::OnceLock::new();
-                self.sessions.keep_bounds(bounds, None);
+                self.config_hash = sync::OnceLock::new();
+                self.sessions.enforce_bounds(bounds, None);
                 Answer::Done
             }
         }
@@ -284,7 +293,7 @@ impl Shard {
         if self.installed.install(set.into_owned(), receipt.position(), receipt.stamp) {
             self.sweep.note(Stamp(0));
         }
-        self.rules_hash = sync::OnceLock::new();
+        self.config_hash = sync::OnceLock::new();
         Answer::Done
     }
 
@@ -294,7 +303,7 @@ impl Shard {
     }
 
     /// Returns the range of ring hashes that the shard owns.
-    pub fn arc(&self) -> Arc {
+    pub fn arc(&self) -> HashRange {
         self.arc
     }
 
@@ -342,13 +351,13 @@ impl Shard {
 
     /// Returns the hash of all state other than keys, reset records and sessions.
     fn head_hash(&self) -> u128 {
-        let rules = self.rules_hash.get_or_init(|| {
+        let config = self.config_hash.get_or_init(|| {
             let mut bytes = Vec::new();
             put_bounds(&mut bytes, &self.bounds);
             put_policy_set(&mut bytes, self.policies());
             Hash::of(Part::Head).bytes(&bytes)
         });
-        let hash = rules.word(self.stamp.0 as u64);
+        let hash = config.word(self.stamp.0 as u64);
         let hash = hash.word(self.shard.0.into()).word(self.arc.start).word(self.arc.end_inclusive);
         let hash = hash.word(self.sessions.next()).word(self.evicted);
         self.sweep.hash(self.installed.hash(hash)).end()
@@ -361,12 +370,18 @@ impl Shard {
     /// conditions that the caller must ensure: `stamp` is no earlier than any proposed stamp, and no command that
     /// returns allowance (a refund, a settlement, a reset or a policy set) is in flight.
     ///
-    /// A check in a session's `frame` is denied only if the session has never seen that frame. `coming` is the number
+    /// A check in a session's `frame` is denied only if the session has never seen that frame. `pending` is the number
     /// of limits that in-flight commands may still charge; if those could evict a key from a full table, this returns
     /// `None`.
-    pub fn sure_denial(&self, stamp: Stamp, frame: Option<FrameId>, check: &Check, coming: u64) -> Option<Decision> {
+    pub fn deny_from_state(
+        &self,
+        stamp: Stamp,
+        frame: Option<FrameId>,
+        check: &Check,
+        pending: u64,
+    ) -> Option<Decision> {
         let stamp = stamp.max(self.stamp);
-        if self.may_throw_out(coming) || frame.is_some_and(|frame| !self.sessions.is_new(frame, stamp)) {
+        if self.may_evict(pending) || frame.is_some_and(|frame| !self.sessions.can_skip_log(frame, stamp)) {
             return None;
         }
         match self.evaluate(stamp, check) {
@@ -389,19 +404,19 @@ impl Shard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::answer::READ;
+    use crate::codec::answer::DECODED_ANSWERS;
     use crate::ids::{PolicyId, PolicyVersion, Sequence, SessionId};
     use crate::key::Fingerprint;
 
     #[test]
     fn policy_and_bounds_hash_is_cached_until_they_change() {
-        let mut shard = Shard::new(ShardId(1), Arc::WHOLE);
+        let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
         let policies = PolicySet { version: PolicyVersion(1), policies: Vec::new() };
         let changes = [Command::Install(policies), Command::Bounds(Bounds { keys: 7, ..Bounds::default() })];
         for (command, stays) in changes.into_iter().map(|change| (change, false)).chain([(Command::Tick, true)]) {
             let before = shard.digest();
             shard.apply_one(Term(1), Index(1), Stamp(1), &command);
-            assert_eq!(shard.rules_hash.get().is_some(), stays);
+            assert_eq!(shard.config_hash.get().is_some(), stays);
             assert!(stays || shard.digest() != before);
             // Restoring recomputes the digest, so it fails if the cached hash is stale.
             let mut snapshot = Vec::new();
@@ -412,18 +427,18 @@ mod tests {
 
     #[test]
     fn command_with_an_undecodable_stored_answer_is_not_decided_again() {
-        let mut shard = Shard::new(ShardId(1), Arc::WHOLE);
+        let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
         shard.apply_one(Term(1), Index(1), Stamp(1), &Command::OpenSession);
         let mut of_a_newer_kind = Vec::new();
-        Run::begin(&mut of_a_newer_kind, &Receipt::default());
+        RunWriter::begin(&mut of_a_newer_kind, &Receipt::default());
         of_a_newer_kind.extend([127, 0, 0]);
         for (sequence, run) in [(1, &[0xff][..]), (2, &of_a_newer_kind[..])] {
             let frame = FrameId { session: SessionId(1), sequence: Sequence(sequence), lowest_unanswered: Sequence(1) };
             shard.sessions.record(frame, run, &Bounds::default());
             let commands = vec![(0, Command::OpenSession), (1, Command::OpenSession)];
-            let batch = Batch { stamp: Stamp(1), groups: vec![Group { frame: Some(frame), commands }] };
+            let batch = Batch { stamp: Stamp(1), groups: vec![CommandGroup { frame: Some(frame), commands }] };
             let applied = shard.apply(Term(1), Index(1 + sequence), &batch, true);
-            let is_refused = |answer: &PlaceAnswer| answer.answer == Answer::Refused(Refusal::Acknowledged);
+            let is_refused = |answer: &CommandResult| answer.answer == Answer::Refused(Refusal::Acknowledged);
             assert!(applied.groups[0].len() == 2 && applied.groups[0].iter().all(is_refused), "{applied:?}");
             assert_eq!(shard.usage().sessions, 1);
         }
@@ -439,7 +454,7 @@ mod tests {
 
     #[test]
     fn lost_session_id_is_not_reused_in_a_later_term() {
-        let new = || Shard::new(ShardId(1), Arc::WHOLE);
+        let new = || Shard::new(ShardId(1), HashRange::WHOLE);
         // Simulate a power failure that loses the end of the log, after which the shard continues in a new term.
         let forgotten = opened(&mut new(), 5, &Command::OpenSession);
         let mut shard = new();
@@ -447,14 +462,14 @@ mod tests {
         assert_eq!([forgotten, others[0], others[1]].map(|session| session.0), [4_u64 << 32, 5 << 32, (5 << 32) + 1]);
 
         let frame = FrameId { session: forgotten, sequence: Sequence(1), lowest_unanswered: Sequence(1) };
-        let groups = vec![Group { frame: Some(frame), commands: vec![(0, Command::Tick)] }];
+        let groups = vec![CommandGroup { frame: Some(frame), commands: vec![(0, Command::Tick)] }];
         let applied = shard.apply(Term(6), Index(2), &Batch { stamp: Stamp(1), groups }, true);
         assert_eq!(applied.groups[0][0].answer, Answer::Refused(Refusal::UnknownSession(forgotten)));
     }
 
     #[test]
     fn legacy_open_session_entries_get_consecutive_ids_across_terms() {
-        let mut shard = Shard::new(ShardId(1), Arc::WHOLE);
+        let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
         // A log entry in the older encoding, with one `OpenNextSession` command.
         let entry = [1, 2, 1, 0, 1, 0, 7, 0];
         for (term, number) in [(5, 1), (6, 2)] {
@@ -466,19 +481,19 @@ mod tests {
 
     #[test]
     fn retried_frame_decodes_each_stored_answer_once() {
-        let mut shard = Shard::new(ShardId(1), Arc::WHOLE);
+        let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
         let command = |place| (place, Command::Reset { policy: PolicyId(1), key: Fingerprint::default() });
         let commands: Vec<_> = (0..caps::COMMANDS_PER_FRAME as u32).map(command).collect();
         let mut apply = |index, frame, commands: &[(u32, Command)]| {
-            let batch = Batch { stamp: Stamp(1), groups: vec![Group { frame, commands: commands.to_vec() }] };
+            let batch = Batch { stamp: Stamp(1), groups: vec![CommandGroup { frame, commands: commands.to_vec() }] };
             shard.apply(Term(1), Index(index), &batch, true).groups.remove(0)
         };
         apply(1, None, &[(0, Command::OpenSession)]);
         let frame = FrameId { session: SessionId(1), sequence: Sequence(1), lowest_unanswered: Sequence(1) };
         let (half, rest) = commands.split_at(commands.len() / 2);
         let first = [apply(2, Some(frame), half), apply(3, Some(frame), rest)].concat();
-        let before = READ.get();
+        let before = DECODED_ANSWERS.get();
         assert_eq!(apply(4, Some(frame), &commands), first);
-        assert_eq!(READ.get() - before, commands.len());
+        assert_eq!(DECODED_ANSWERS.get() - before, commands.len());
     }
 }

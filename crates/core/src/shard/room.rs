@@ -15,28 +15,28 @@
 //! Evictions are planned for all limits of a check before any is carried out, so a refused check evicts nothing.
 
 use super::Shard;
-use super::check::Wanted;
+use super::check::ResolvedLimit;
 use crate::answer::{Decision, Refusal};
 use crate::digest::{Hash, Part};
 use crate::ids::{PolicyId, Position};
 use crate::key::Fingerprint;
 use crate::policy::{Algorithm, Mode, OnFull, Policy};
 use crate::table::{Entry, Key};
-use crate::units::{Cost, Span, Stamp};
+use crate::units::{Cost, Micros, Stamp};
 
 /// The maximum number of keys scanned for eviction candidates.
-const LOOKED_AT: usize = 64;
+const MAX_SCANNED_KEYS: usize = 64;
 /// The number of evictable keys from which the victim is chosen.
-const CHOSEN_FROM: usize = 8;
+const SAMPLE_SIZE: usize = 8;
 /// The number of keys swept before a check is refused or a key is evicted.
-const SWEPT_FIRST: u64 = 64;
+const KEYS_SWEPT_FIRST: u64 = 64;
 
 /// A generous upper bound on the bytes that one charge adds to a sliding log.
-const GROWTH: u64 = 1 << 10;
+const MAX_LOG_GROWTH_BYTES: u64 = 1 << 10;
 
 /// The outcome of securing capacity for a check's charges.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Room {
+pub(super) enum Capacity {
     /// All charges fit without evictions.
     Enough,
     /// The charges fit because keys were evicted or limits are skipped.
@@ -48,20 +48,20 @@ pub(super) enum Room {
     NotNeeded(Decision),
 }
 
-impl Room {
+impl Capacity {
     /// Returns whether the limit at index `ordinal` must not be charged.
     pub(super) fn skips(&self, ordinal: usize) -> bool {
-        matches!(self, Room::Degraded { skipped } if skipped & 1 << ordinal != 0)
+        matches!(self, Capacity::Degraded { skipped } if skipped & 1 << ordinal != 0)
     }
 
     pub(super) fn is_degraded(&self) -> bool {
-        matches!(self, Room::Degraded { .. })
+        matches!(self, Capacity::Degraded { .. })
     }
 }
 
 /// The evictions and skipped limits needed for a set of charges to fit.
 #[derive(Default)]
-struct Found {
+struct EvictionPlan {
     /// The keys to evict.
     victims: Vec<Key>,
     /// The indexes of the limits for which no capacity was found.
@@ -70,7 +70,7 @@ struct Found {
 
 /// A bounded resource of the shard: the number of keys, or the memory for logs and reservations.
 #[derive(Clone, Copy)]
-enum Kind {
+enum Resource {
     Keys,
     Logs,
 }
@@ -86,7 +86,7 @@ fn evicts(policy: &Policy) -> bool {
 impl Shard {
     /// Returns the maximum number of keys, including reset records.
     #[inline]
-    pub(super) fn most_keys(&self) -> u64 {
+    pub(super) fn max_keys(&self) -> u64 {
         if crate::planted!(FullTooSoon) {
             return self.bounds.keys / 2;
         }
@@ -94,21 +94,21 @@ impl Shard {
     }
 
     /// Returns whether a check's charges might exceed a bound. The test is cheap and may give false positives.
-    pub(super) fn may_lack_room(&self, wanted: &[Wanted], reserve: bool) -> bool {
-        self.table.len() + self.resets.len() + wanted.len() as u64 > self.most_keys()
+    pub(super) fn may_exceed_bounds(&self, resolved: &[ResolvedLimit], reserve: bool) -> bool {
+        self.table.len() + self.resets.len() + resolved.len() as u64 > self.max_keys()
             || (self.table.log_bytes() >= self.bounds.log_bytes
-                && wanted.iter().any(|wanted| self.grows_log(wanted, reserve)))
+                && resolved.iter().any(|resolved| self.grows_log(resolved, reserve)))
     }
 
     /// Returns whether `pending` more charges might evict a key of an enforced policy. May give false positives.
-    pub(super) fn may_throw_out(&self, coming: u64) -> bool {
-        let keys = self.table.len() + self.resets.len() + coming > self.most_keys();
-        let logs = self.table.log_bytes() + coming * GROWTH > self.bounds.log_bytes;
+    pub(super) fn may_evict(&self, pending: u64) -> bool {
+        let keys = self.table.len() + self.resets.len() + pending > self.max_keys();
+        let logs = self.table.log_bytes() + pending * MAX_LOG_GROWTH_BYTES > self.bounds.log_bytes;
         (keys || logs) && self.policies().policies.iter().any(evicts)
     }
 
-    fn grows_log(&self, wanted: &Wanted, reserve: bool) -> bool {
-        match self.installed.policy(wanted.at).algorithm {
+    fn grows_log(&self, resolved: &ResolvedLimit, reserve: bool) -> bool {
+        match self.installed.policy(resolved.at).algorithm {
             Algorithm::SlidingLog { .. } => true,
             Algorithm::TokenBucket { .. } => reserve,
             _ => false,
@@ -120,94 +120,98 @@ impl Shard {
     }
 
     /// Frees capacity for the charges of a check, if it would be granted. Limits in the `skip_mask` bitmask need none.
-    pub(super) fn make_room(
+    pub(super) fn secure_capacity(
         &mut self,
-        wanted: &[Wanted],
-        max_delay: Option<Span>,
+        resolved: &[ResolvedLimit],
+        max_delay: Option<Micros>,
         reserve: bool,
-        left_out: u32,
+        skip_mask: u32,
         position: Position,
-    ) -> Result<Room, Refusal> {
-        let decision = self.peek(wanted, self.stamp, max_delay);
+    ) -> Result<Capacity, Refusal> {
+        let decision = self.peek(resolved, self.stamp, max_delay);
         if !decision.allowed {
-            return Ok(Room::NotNeeded(decision));
+            return Ok(Capacity::NotNeeded(decision));
         }
         let charged = decision
             .limits
             .iter()
             .filter(|answer| answer.allowed && answer.cost > Cost::ZERO)
             .map(|answer| usize::from(answer.ordinal))
-            .filter(|&at| left_out & 1 << at == 0)
+            .filter(|&at| skip_mask & 1 << at == 0)
             .collect();
-        self.sweep_some(SWEPT_FIRST);
-        let Found { victims, skipped } = self.find_room(wanted, charged, reserve, Some(position));
-        if skipped.iter().any(|&at| self.is_enforced(wanted[at].key.policy)) {
+        self.sweep_some(KEYS_SWEPT_FIRST);
+        let EvictionPlan { victims, skipped } = self.plan_capacity(resolved, charged, reserve, Some(position));
+        if skipped.iter().any(|&at| self.is_enforced(resolved[at].key.policy)) {
             return Err(Refusal::TableFull);
         }
         if victims.is_empty() && skipped.is_empty() {
-            return Ok(Room::Enough);
+            return Ok(Capacity::Enough);
         }
         for victim in victims {
-            self.throw_out(victim);
+            self.evict(victim);
         }
-        Ok(Room::Degraded { skipped: skipped.into_iter().fold(0, |bits, at| bits | 1 << at) })
+        Ok(Capacity::Degraded { skipped: skipped.into_iter().fold(0, |bits, at| bits | 1 << at) })
     }
 
     /// Finds capacity for the overruns of a settlement and returns the keys that have none. Evicts nothing, because a
     /// settlement's answer cannot be marked degraded.
-    pub(super) fn find_room_for_debts(&mut self, debts: &[Wanted]) -> Vec<Key> {
-        if !self.may_lack_room(debts, false) {
+    pub(super) fn overruns_without_capacity(&mut self, overruns: &[ResolvedLimit]) -> Vec<Key> {
+        if !self.may_exceed_bounds(overruns, false) {
             return Vec::new();
         }
-        self.sweep_some(SWEPT_FIRST);
-        let found = self.find_room(debts, (0..debts.len()).collect(), false, None);
-        found.skipped.into_iter().map(|at| debts[at].key).collect()
+        self.sweep_some(KEYS_SWEPT_FIRST);
+        let plan = self.plan_capacity(overruns, (0..overruns.len()).collect(), false, None);
+        plan.skipped.into_iter().map(|at| overruns[at].key).collect()
     }
 
     /// Plans capacity for the limits at the indexes in `charged`. `position` seeds the choice of keys to evict for
     /// enforced policies; with `None`, nothing is evicted.
-    fn find_room(
+    fn plan_capacity(
         &self,
-        wanted: &[Wanted],
+        resolved: &[ResolvedLimit],
         mut charged: Vec<usize>,
         reserve: bool,
         position: Option<Position>,
-    ) -> Found {
-        let policy = |at: usize| self.installed.policy(wanted[at].at);
+    ) -> EvictionPlan {
+        let policy = |at: usize| self.installed.policy(resolved[at].at);
         // Give free capacity to enforced policies first, and among those to the ones that refuse rather than evict.
         charged.sort_by_key(|&at| (policy(at).mode != Mode::Enforce, policy(at).on_full == OnFull::Evict));
-        let (mut found, mut coming) = (Found::default(), 0);
+        let (mut plan, mut pending) = (EvictionPlan::default(), 0);
         for at in charged {
-            let is_new = !self.table.has(wanted[at].key);
+            let is_new = !self.table.has(resolved[at].key);
             let position = position.filter(|_| policy(at).mode == Mode::Enforce);
-            let (before, mut fits) = (found.victims.len(), true);
-            for (kind, adds) in [(Kind::Keys, is_new), (Kind::Logs, self.grows_log(&wanted[at], reserve))] {
-                if !adds || self.has_room(kind, coming, &found.victims) {
+            let (before, mut fits) = (plan.victims.len(), true);
+            for (resource, adds) in [(Resource::Keys, is_new), (Resource::Logs, self.grows_log(&resolved[at], reserve))]
+            {
+                if !adds || self.has_capacity(resource, pending, &plan.victims) {
                     continue;
                 }
                 let victim =
-                    position.and_then(|position| self.choose_victim(kind, wanted, position, at, &found.victims));
+                    position.and_then(|position| self.choose_victim(resource, resolved, position, at, &plan.victims));
                 fits &= victim.is_some();
-                found.victims.extend(victim);
+                plan.victims.extend(victim);
             }
             if fits {
-                coming += u64::from(is_new && !crate::planted!(LastRoomGivenTwice));
+                if crate::planted!(LastRoomGivenTwice) {
+                    continue;
+                }
+                pending += u64::from(is_new);
             } else {
-                found.victims.truncate(before);
-                found.skipped.push(at);
+                plan.victims.truncate(before);
+                plan.skipped.push(at);
             }
         }
-        found
+        plan
     }
 
     /// Returns whether one more key or log entry fits after `victims` are evicted and `pending` other keys are added.
-    fn has_room(&self, kind: Kind, coming: u64, victims: &[Key]) -> bool {
-        match kind {
-            Kind::Keys => {
+    fn has_capacity(&self, resource: Resource, pending: u64, victims: &[Key]) -> bool {
+        match resource {
+            Resource::Keys => {
                 let stay = self.table.len() - victims.len() as u64;
-                stay + self.resets.len() + coming < self.most_keys()
+                stay + self.resets.len() + pending < self.max_keys()
             }
-            Kind::Logs => {
+            Resource::Logs => {
                 let freed: u64 = victims.iter().map(|key| self.table.log_bytes_of(*key)).sum();
                 self.table.log_bytes() - freed < self.bounds.log_bytes
             }
@@ -218,45 +222,47 @@ impl Shard {
     /// `None` if no sampled key may be evicted.
     fn choose_victim(
         &self,
-        kind: Kind,
-        wanted: &[Wanted],
+        resource: Resource,
+        resolved: &[ResolvedLimit],
         position: Position,
         at: usize,
         victims: &[Key],
     ) -> Option<Key> {
         let seed = Hash::of(Part::Head).word(position.index.0).word(position.place.into()).word(at as u64).end();
-        let from = Key { print: Fingerprint { table: seed as u64, ring: 0 }, ..Key::default() };
-        let sample: Box<dyn Iterator<Item = (Key, Entry<'_>)>> = match kind {
-            Kind::Keys => Box::new(self.table.from(from).chain(self.table.from(Key::default()))),
-            Kind::Logs => Box::new(self.table.logs_from(from).chain(self.table.logs_from(Key::default()))),
+        let from = Key { fingerprint: Fingerprint { table: seed as u64, ring: 0 }, ..Key::default() };
+        let sample: Box<dyn Iterator<Item = (Key, Entry<'_>)>> = match resource {
+            Resource::Keys => Box::new(self.table.from(from).chain(self.table.from(Key::default()))),
+            Resource::Logs => Box::new(self.table.logs_from(from).chain(self.table.logs_from(Key::default()))),
         };
         let nearest = sample
             .filter(|(key, _)| !victims.contains(key))
-            .take(LOOKED_AT)
-            .filter(|(key, _)| wanted.iter().all(|wanted| wanted.key != *key))
-            .filter_map(|(key, entry)| Some((self.may_go(key, entry, self.installed.policy(wanted[at].at))?, key)))
-            .take(CHOSEN_FROM)
+            .take(MAX_SCANNED_KEYS)
+            .filter(|(key, _)| resolved.iter().all(|resolved| resolved.key != *key))
+            .filter_map(|(key, entry)| {
+                Some((self.eviction_rank(key, entry, self.installed.policy(resolved[at].at))?, key))
+            })
+            .take(SAMPLE_SIZE)
             .min();
         nearest.map(|(_, key)| key)
     }
 
-    fn throw_out(&mut self, key: Key) {
+    fn evict(&mut self, key: Key) {
         if let Some(generation) = self.table.remove(key) {
             self.evicted += u64::from(self.is_enforced(key.policy));
-            self.installed.leave(key.policy, generation);
+            self.installed.uncount_key(key.policy, generation);
         }
     }
 
     /// Ranks `key` as a victim for a new key of the policy `incoming`, or returns `None` if it may not be evicted. The
     /// rank is whether its policy is enforced, then its time of full recovery; the lowest rank is evicted.
-    fn may_go(&self, key: Key, entry: Entry<'_>, comes: &Policy) -> Option<(bool, Stamp)> {
+    fn eviction_rank(&self, key: Key, entry: Entry<'_>, incoming: &Policy) -> Option<(bool, Stamp)> {
         let Some(at) = self.installed.find(key.policy) else { return Some((false, Stamp(0))) };
         let policy = self.installed.policy(at);
         let is_enforced = policy.mode == Mode::Enforce;
-        if is_enforced && !(evicts(comes) && evicts(policy)) {
+        if is_enforced && !(evicts(incoming) && evicts(policy)) {
             return None;
         }
-        let state = self.installed.bring_up(at, entry.generation, entry.state);
-        (!is_enforced || state.holds(self.stamp) == 0).then(|| (is_enforced, state.as_new_at(&policy.algorithm)))
+        let state = self.installed.migrated(at, entry.generation, entry.state);
+        (!is_enforced || state.holds(self.stamp) == 0).then(|| (is_enforced, state.recovered_at(&policy.algorithm)))
     }
 }

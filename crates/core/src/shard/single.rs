@@ -8,7 +8,7 @@ use super::Shard;
 use crate::answer::LimitAnswer;
 use crate::caps;
 use crate::command::Check;
-use crate::limit::{State, Taken};
+use crate::limit::{SingleOutcome, State};
 use crate::policy::Mode;
 use crate::table::Key;
 use crate::units::{Cost, Stamp};
@@ -16,7 +16,7 @@ use crate::units::{Cost, Stamp};
 impl Shard {
     /// Decides the check if it qualifies for the fast path. Otherwise returns `None` and changes nothing.
     #[inline]
-    pub(super) fn check_single(&mut self, check: &Check) -> Option<LimitAnswer> {
+    pub(super) fn check_fast_path(&mut self, check: &Check) -> Option<LimitAnswer> {
         if crate::planted!(OldVersionTold) {
             return None;
         }
@@ -29,24 +29,24 @@ impl Shard {
         if policy.mode != Mode::Enforce || policy.max_cost.is_some_and(|max| limit.cost > max) {
             return None;
         }
-        let key = Key { print: limit.key, policy: limit.policy };
-        let (state, is_there) = match self.table.look(key) {
+        let key = Key { fingerprint: limit.key, policy: limit.policy };
+        let (state, exists) = match self.table.lookup(key) {
             Some(slot) if slot.generation() == generation => (slot.state()?, true),
             Some(_) => return None,
             None => (State::NEW, false),
         };
-        if !is_there && self.is_full() {
+        if !exists && self.is_full() {
             return None;
         }
-        let Taken { verdict, state, mark, standing } =
-            state.take_one(&policy.algorithm, self.stamp, limit.cost, check.max_delay)?;
+        let SingleOutcome { verdict, state, mark, status } =
+            state.check_and_charge(&policy.algorithm, self.stamp, limit.cost, check.max_delay)?;
         if verdict.allowed {
             self.table.put_fitting(key, generation, &state);
-            if !is_there {
-                self.installed.enter(at, generation);
+            if !exists {
+                self.installed.count_key(at, generation);
             }
-            let as_new_at = self.stamp.0.saturating_add(standing.reset_after.0).min(caps::LONGEST_US + 1);
-            self.sweep.note(Stamp(as_new_at));
+            let recovered_at = self.stamp.0.saturating_add(status.reset_after.0).min(caps::LONGEST_US + 1);
+            self.sweep.note(Stamp(recovered_at));
         }
         Some(LimitAnswer {
             policy: limit.policy,
@@ -54,10 +54,10 @@ impl Shard {
             allowed: verdict.allowed,
             charged: verdict.allowed,
             shadow: false,
-            limit: standing.limit,
-            remaining: standing.remaining,
+            limit: status.limit,
+            remaining: status.remaining,
             retry_after: verdict.retry_after,
-            reset_after: standing.reset_after,
+            reset_after: status.reset_after,
             delay: verdict.delay,
             mark,
             cost: limit.cost,
@@ -70,6 +70,6 @@ impl Shard {
         if crate::planted!(TableOverfilled) {
             return false;
         }
-        self.table.len() + self.resets.len() >= self.most_keys()
+        self.table.len() + self.resets.len() >= self.max_keys()
     }
 }

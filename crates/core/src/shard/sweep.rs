@@ -9,19 +9,19 @@
 use smallvec::SmallVec;
 
 use super::Shard;
-use super::check::Wanted;
+use super::check::ResolvedLimit;
 use crate::digest::Hash;
 use crate::table::{Entry, Key};
-use crate::units::{Cost, Span, Stamp};
+use crate::units::{Cost, Micros, Stamp};
 
 /// The maximum duration of one round over the table, provided that entries keep arriving.
-const ROUND: Span = Span(20_000_000);
+const ROUND_DURATION: Micros = Micros(20_000_000);
 /// The number of keys visited per applied command.
-const PER_COMMAND: u64 = 2;
+const KEYS_PER_COMMAND: u64 = 2;
 /// The minimum number of keys visited at once, which amortizes the seek to the cursor.
-const AT_LEAST: u64 = 32;
+const MIN_STEP_KEYS: u64 = 32;
 /// The maximum number of keys visited for one log entry.
-const AT_MOST: u64 = 65_536;
+const MAX_STEP_KEYS: u64 = 65_536;
 
 /// The progress of one round of the sweep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub(crate) struct Round {
     /// A lower bound on the time at which any key can be dropped.
     pub(crate) due: Stamp,
     /// A lower bound on the time at which any key that this round has visited can be dropped.
-    pub(crate) passed: Stamp,
+    pub(crate) visited_due: Stamp,
 }
 
 /// The state of a shard's sweep, with separate rounds for keys and reset records.
@@ -43,32 +43,32 @@ pub(crate) struct Sweep {
     pub(crate) credit: u64,
     /// The peak number of keys and reset records during this round. It sets the pace, so that the sweep does not slow
     /// down as keys are dropped.
-    pub(crate) most: u64,
+    pub(crate) peak_len: u64,
 }
 
 const NEVER: Stamp = Stamp(i64::MAX);
 
 impl Default for Round {
     fn default() -> Self {
-        Round { cursor: Key::default(), due: NEVER, passed: NEVER }
+        Round { cursor: Key::default(), due: NEVER, visited_due: NEVER }
     }
 }
 
 impl Round {
     fn note(&mut self, due: Stamp) {
         self.due = self.due.min(due);
-        self.passed = self.passed.min(due);
+        self.visited_due = self.visited_due.min(due);
     }
 
     /// Starts a new round. The finished round visited every key, so its minimum becomes the due time.
     fn wrap(&mut self) {
-        *self = Round { cursor: Key::default(), due: self.passed, passed: NEVER };
+        *self = Round { cursor: Key::default(), due: self.visited_due, visited_due: NEVER };
     }
 
     fn hash(&self, hash: Hash) -> Hash {
         let key = self.cursor;
-        let hash = hash.word(key.print.table).word(key.print.ring).word(key.policy.0.into());
-        hash.word(self.due.0 as u64).word(self.passed.0 as u64)
+        let hash = hash.word(key.fingerprint.table).word(key.fingerprint.ring).word(key.policy.0.into());
+        hash.word(self.due.0 as u64).word(self.visited_due.0 as u64)
     }
 }
 
@@ -90,7 +90,7 @@ impl Sweep {
     }
 
     pub(super) fn hash(&self, hash: Hash) -> Hash {
-        self.resets.hash(self.keys.hash(hash)).word(self.credit).word(self.most)
+        self.resets.hash(self.keys.hash(hash)).word(self.credit).word(self.peak_len)
     }
 }
 
@@ -100,12 +100,13 @@ impl Shard {
         if self.stamp < self.sweep.keys.due.min(self.sweep.resets.due) {
             return;
         }
-        let elapsed = (self.stamp.0 - before.0).clamp(0, ROUND.0) as u64;
-        self.sweep.most = self.sweep.most.max(self.table.len() + self.resets.len());
-        let earned = PER_COMMAND * commands + self.sweep.most.saturating_mul(elapsed) / ROUND.0 as u64 + 1;
+        let elapsed = (self.stamp.0 - before.0).clamp(0, ROUND_DURATION.0) as u64;
+        self.sweep.peak_len = self.sweep.peak_len.max(self.table.len() + self.resets.len());
+        let earned =
+            KEYS_PER_COMMAND * commands + self.sweep.peak_len.saturating_mul(elapsed) / ROUND_DURATION.0 as u64 + 1;
         self.sweep.credit = self.sweep.credit.saturating_add(earned);
-        if self.sweep.credit >= AT_LEAST {
-            let credit = std::mem::take(&mut self.sweep.credit).min(AT_MOST);
+        if self.sweep.credit >= MIN_STEP_KEYS {
+            let credit = std::mem::take(&mut self.sweep.credit).min(MAX_STEP_KEYS);
             self.sweep_some(credit);
         }
     }
@@ -127,40 +128,40 @@ impl Shard {
         let (now, installed) = (self.stamp, &self.installed);
         // Keys for the slow path: those of past generations or deleted policies, and those whose state does not fit its
         // slot.
-        let mut others = Vec::new();
-        let mut passed = NEVER;
+        let mut slow_path_keys = Vec::new();
+        let mut visited_due = NEVER;
         // The number of dropped keys per policy. Nearly all keys belong to a few policies.
-        let mut gone: SmallVec<[(usize, u64); 4]> = SmallVec::new();
-        let (seen, last) = self.table.sift(self.sweep.keys.cursor, count as usize, |key, generation, state| {
+        let mut dropped: SmallVec<[(usize, u64); 4]> = SmallVec::new();
+        let (seen, last) = self.table.remove_where(self.sweep.keys.cursor, count as usize, |key, generation, state| {
             let at = installed.find(key.policy).filter(|at| installed.generation(*at) == generation);
             let (Some(at), Some(state)) = (at, state) else {
-                others.push(key);
+                slow_path_keys.push(key);
                 return false;
             };
-            let due = state.as_new_at(&installed.policy(at).algorithm);
+            let due = state.recovered_at(&installed.policy(at).algorithm);
             if due > now {
-                passed = passed.min(due);
+                visited_due = visited_due.min(due);
                 return false;
             }
-            match gone.iter_mut().find(|(policy, _)| *policy == at) {
+            match dropped.iter_mut().find(|(policy, _)| *policy == at) {
                 Some((_, keys)) => *keys += 1,
-                None => gone.push((at, 1)),
+                None => dropped.push((at, 1)),
             }
             true
         });
-        for (at, keys) in gone {
-            self.installed.leave_current(at, keys);
+        for (at, keys) in dropped {
+            self.installed.uncount_current_keys(at, keys);
         }
-        for key in others {
-            match self.table.get(key).and_then(|entry| self.as_new_at(key, &entry)) {
-                Some(due) if due > now => passed = passed.min(due),
-                _ => self.renew(key),
+        for key in slow_path_keys {
+            match self.table.get(key).and_then(|entry| self.recovered_at(key, &entry)) {
+                Some(due) if due > now => visited_due = visited_due.min(due),
+                _ => self.migrate_or_drop(key),
             }
         }
-        self.sweep.keys.passed = self.sweep.keys.passed.min(passed);
+        self.sweep.keys.visited_due = self.sweep.keys.visited_due.min(visited_due);
         if (seen as u64) < count {
             self.sweep.keys.wrap();
-            self.sweep.most = self.table.len() + self.resets.len();
+            self.sweep.peak_len = self.table.len() + self.resets.len();
         } else {
             self.sweep.keys.cursor = last.next();
         }
@@ -168,45 +169,49 @@ impl Shard {
 
     /// Returns the time at which a key has fully recovered, or `None` if it belongs to a past generation or a deleted
     /// policy.
-    fn as_new_at(&self, key: Key, entry: &Entry<'_>) -> Option<Stamp> {
+    fn recovered_at(&self, key: Key, entry: &Entry<'_>) -> Option<Stamp> {
         let at = self.installed.find(key.policy)?;
         if entry.generation != self.installed.generation(at) {
             return None;
         }
-        Some(entry.state.as_new_at(&self.installed.policy(at).algorithm))
+        Some(entry.state.recovered_at(&self.installed.policy(at).algorithm))
     }
 
     /// Migrates a key to its policy's current generation. Drops the key if it has fully recovered or its policy was
     /// deleted.
-    fn renew(&mut self, key: Key) {
-        let Some((had, state)) = self.table.take(key) else { return };
-        let generation = had.generation;
+    fn migrate_or_drop(&mut self, key: Key) {
+        let Some((origin, state)) = self.table.take(key) else { return };
+        let generation = origin.generation;
         match self.installed.find(key.policy) {
             Some(at) => {
-                let state = self.installed.bring_up_owned(at, generation, state);
-                self.store(&Wanted { at, key, cost: Cost::ZERO }, state, Some(had));
+                let state = self.installed.migrate_owned(at, generation, state);
+                self.store(&ResolvedLimit { at, key, cost: Cost::ZERO }, state, Some(origin));
             }
             None => {
                 self.table.remove(key);
-                self.installed.leave(key.policy, generation);
+                self.installed.uncount_key(key.policy, generation);
             }
         }
     }
 
     fn sweep_resets(&mut self, count: u64) {
         let (mut seen, mut last) = (0, Key::default());
-        let mut over = Vec::new();
-        let mut passed = NEVER;
+        let mut expired = Vec::new();
+        let mut visited_due = NEVER;
         for (key, reset) in self.resets.from(self.sweep.resets.cursor).take(count as usize) {
             (seen, last) = (seen + 1, key);
-            if reset.until <= self.stamp || crate::planted!(ResetSweptEarly) {
-                over.push(key);
+            if crate::planted!(ResetSweptEarly) {
+                expired.push(key);
+                continue;
+            }
+            if reset.until <= self.stamp {
+                expired.push(key);
             } else {
-                passed = passed.min(reset.until);
+                visited_due = visited_due.min(reset.until);
             }
         }
-        self.sweep.resets.passed = self.sweep.resets.passed.min(passed);
-        for key in over {
+        self.sweep.resets.visited_due = self.sweep.resets.visited_due.min(visited_due);
+        for key in expired {
             self.resets.remove(key);
         }
         if seen < count { self.sweep.resets.wrap() } else { self.sweep.resets.cursor = last.next() }

@@ -25,20 +25,20 @@ use crate::limit::State;
 /// A table key: a fingerprint and a policy. Keys sort by table hash first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Key {
-    pub(crate) print: Fingerprint,
+    pub(crate) fingerprint: Fingerprint,
     pub(crate) policy: PolicyId,
 }
 
 impl Key {
     /// Returns the key that `charge` was made to.
     pub(crate) fn of(charge: &Charge) -> Key {
-        Key { print: charge.key, policy: charge.policy }
+        Key { fingerprint: charge.key, policy: charge.policy }
     }
 
     /// Returns the next key in sort order, or the same key if it is the greatest.
     pub(crate) fn next(self) -> Key {
-        let Key { print: Fingerprint { table, ring }, policy } = self;
-        let key = |table, ring, policy| Key { print: Fingerprint { table, ring }, policy: PolicyId(policy) };
+        let Key { fingerprint: Fingerprint { table, ring }, policy } = self;
+        let key = |table, ring, policy| Key { fingerprint: Fingerprint { table, ring }, policy: PolicyId(policy) };
         if let Some(policy) = policy.0.checked_add(1) {
             return key(table, ring, policy);
         }
@@ -59,7 +59,7 @@ pub(crate) struct Entry<'a> {
 
 /// Describes the table entry that a state was taken from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Had {
+pub(crate) struct Origin {
     /// The policy generation that the state was written under.
     pub(crate) generation: u8,
     /// Whether the state is of a kind stored outside its slot, so that taking it may have left a placeholder behind.
@@ -69,19 +69,19 @@ pub(crate) struct Had {
 
 /// A state that is too large for a slot, with its key.
 #[derive(Clone, Debug)]
-struct Bulk {
+struct OverflowSlot {
     key: Key,
     /// `None` in an unused slot.
     state: Option<Arc<State>>,
 }
 
-impl Slot for Bulk {
+impl Slot for OverflowSlot {
     fn key(&self) -> Key {
         self.key
     }
 
     fn unused() -> Self {
-        Bulk { key: Key::default(), state: None }
+        OverflowSlot { key: Key::default(), state: None }
     }
 }
 
@@ -91,7 +91,7 @@ impl Slot for Bulk {
 pub(crate) struct Table {
     slots: Pages<Packed>,
     /// The states that do not fit in their slots: sliding logs and token buckets with reservations.
-    bulk: Pages<Bulk>,
+    overflow: Pages<OverflowSlot>,
     log_bytes: u64,
     sum: Sum,
 }
@@ -124,55 +124,55 @@ impl Table {
     }
 
     /// Prefetches the slots that a batch's checks will look up, so that their cache misses overlap. Changes nothing.
-    pub(crate) fn warm(&self, batch: &Batch) {
+    pub(crate) fn prefetch(&self, batch: &Batch) {
         let checks = batch.groups.iter().flat_map(|group| &group.commands).filter_map(|(_, command)| match command {
             Command::Check(check) => Some(&check.limits),
             _ => None,
         });
-        self.slots.warm(checks.flatten().map(|limit| Key { print: limit.key, policy: limit.policy }));
+        self.slots.prefetch(checks.flatten().map(|limit| Key { fingerprint: limit.key, policy: limit.policy }));
     }
 
     fn entry(&self, slot: &Packed) -> Entry<'_> {
         let state = match slot.state() {
             Some(state) => Cow::Owned(state),
             None => {
-                let bulk = self.bulk.get(slot.key()).and_then(|bulk| bulk.state.as_deref());
-                let state = bulk.expect("a state too large for its slot is in the overflow map");
-                debug_assert!(is_bulk(state), "a state that was taken was not put back");
+                let overflow = self.overflow.get(slot.key()).and_then(|overflow| overflow.state.as_deref());
+                let state = overflow.expect("a state too large for its slot is in the overflow map");
+                debug_assert!(overflows_slot(state), "a state that was taken was not put back");
                 Cow::Borrowed(state)
             }
         };
         Entry { generation: slot.generation(), state }
     }
 
-    /// Takes a key's state for modification. If it was [moved out](Had::moved_out), the caller must put it back,
+    /// Takes a key's state for modification. If it was [moved out](Origin::moved_out), the caller must put it back,
     /// changed or not, or remove the key.
-    pub(crate) fn take(&mut self, key: Key) -> Option<(Had, State)> {
-        let slot = self.slots.look(key)?;
+    pub(crate) fn take(&mut self, key: Key) -> Option<(Origin, State)> {
+        let slot = self.slots.lookup(key)?;
         let generation = slot.generation();
         if let Some(state) = slot.state() {
-            return Some((Had { generation, moved_out: false }, state));
+            return Some((Origin { generation, moved_out: false }, state));
         }
-        let bulk = self.bulk.get_mut(key).and_then(|bulk| bulk.state.as_mut());
-        let bulk = bulk.expect("a state too large for its slot is in the overflow map");
-        let state = match Arc::get_mut(bulk) {
+        let overflow = self.overflow.get_mut(key).and_then(|overflow| overflow.state.as_mut());
+        let overflow = overflow.expect("a state too large for its slot is in the overflow map");
+        let state = match Arc::get_mut(overflow) {
             Some(state) => std::mem::replace(state, State::NEW),
-            None => (**bulk).clone(),
+            None => (**overflow).clone(),
         };
-        Some((Had { generation, moved_out: true }, state))
+        Some((Origin { generation, moved_out: true }, state))
     }
 
     /// Returns a key's slot, and caches its location for a following [`Table::put_fitting`].
     #[inline]
-    pub(crate) fn look(&mut self, key: Key) -> Option<&Packed> {
-        self.slots.look(key)
+    pub(crate) fn lookup(&mut self, key: Key) -> Option<&Packed> {
+        self.slots.lookup(key)
     }
 
     /// Stores a state that fits in its slot. The key's previous state, if any, must also have fit.
     #[inline]
     pub(crate) fn put_fitting(&mut self, key: Key, generation: u8, state: &State) {
         let slot = Packed::new(key, generation, state);
-        debug_assert!(!is_bulk(state));
+        debug_assert!(!overflows_slot(state));
         self.sum.add(slot.hash());
         if let Some(before) = self.slots.put(slot) {
             self.sum.remove(before.hash());
@@ -189,21 +189,21 @@ impl Table {
             self.sum.remove(before.hash());
             self.log_bytes -= before.log_bytes();
         }
-        if is_bulk(&state) {
-            self.put_bulk(key, state);
+        if overflows_slot(&state) {
+            self.put_overflow(key, state);
         } else if before.is_some_and(|before| before.log_bytes() > 0) {
-            self.bulk.remove(key);
+            self.overflow.remove(key);
         }
     }
 
-    fn put_bulk(&mut self, key: Key, state: State) {
-        let Some(bulk) = self.bulk.get_mut(key) else {
-            self.bulk.put(Bulk { key, state: Some(Arc::new(state)) });
+    fn put_overflow(&mut self, key: Key, state: State) {
+        let Some(overflow) = self.overflow.get_mut(key) else {
+            self.overflow.put(OverflowSlot { key, state: Some(Arc::new(state)) });
             return;
         };
-        match bulk.state.as_mut().and_then(Arc::get_mut) {
+        match overflow.state.as_mut().and_then(Arc::get_mut) {
             Some(there) => *there = state,
-            None => bulk.state = Some(Arc::new(state)),
+            None => overflow.state = Some(Arc::new(state)),
         }
     }
 
@@ -213,7 +213,7 @@ impl Table {
         self.sum.remove(slot.hash());
         if slot.log_bytes() > 0 {
             self.log_bytes -= slot.log_bytes();
-            self.bulk.remove(key);
+            self.overflow.remove(key);
         }
         Some(slot.generation())
     }
@@ -221,21 +221,21 @@ impl Table {
     /// Visits up to `max` keys in order, starting at `from`, and removes those for which `should_remove` returns
     /// `true`. Only states that fit in their slots may be removed this way. Returns the number of keys visited and the
     /// last one.
-    pub(crate) fn sift(
+    pub(crate) fn remove_where(
         &mut self,
         from: Key,
-        most: usize,
-        mut goes: impl FnMut(Key, u8, Option<State>) -> bool,
+        max: usize,
+        mut should_remove: impl FnMut(Key, u8, Option<State>) -> bool,
     ) -> (usize, Key) {
         let sum = &mut self.sum;
-        self.slots.sift(from, most, |slot| {
+        self.slots.remove_where(from, max, |slot| {
             let state = slot.state();
             debug_assert!(state.is_some() || slot.log_bytes() > 0);
-            let goes = goes(slot.key(), slot.generation(), state);
-            if goes {
+            let should_remove = should_remove(slot.key(), slot.generation(), state);
+            if should_remove {
                 sum.remove(slot.hash());
             }
-            goes
+            should_remove
         })
     }
 
@@ -246,7 +246,7 @@ impl Table {
 
     /// Iterates in key order, starting at `key`, over the entries that count against the memory budget for logs.
     pub(crate) fn logs_from(&self, key: Key) -> impl Iterator<Item = (Key, Entry<'_>)> {
-        self.bulk.from(key).filter_map(|bulk| Some((bulk.key, self.get(bulk.key)?)))
+        self.overflow.from(key).filter_map(|overflow| Some((overflow.key, self.get(overflow.key)?)))
     }
 
     /// Recomputes an entry's contribution to the digest from its state.
@@ -256,7 +256,7 @@ impl Table {
 }
 
 /// Returns whether a state is too large for a slot.
-fn is_bulk(state: &State) -> bool {
+fn overflows_slot(state: &State) -> bool {
     matches!(state, State::SlidingLog(_) | State::HeldBucket(_))
 }
 

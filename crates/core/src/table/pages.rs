@@ -23,15 +23,15 @@ use std::sync::Arc;
 use super::Key;
 
 /// The target average number of keys per page.
-const KEYS: u64 = 32;
+const KEYS_PER_PAGE: u64 = 32;
 /// The page length above which the hashes must be skewed, so that the page is binary searched.
-const LONG: usize = 8 * KEYS as usize;
+const BINARY_SEARCH_SLOTS: usize = 8 * KEYS_PER_PAGE as usize;
 /// The number of slots by which a page's capacity grows.
-const STEP: usize = 4;
+const GROWTH_SLOTS: usize = 4;
 /// The number of unused slots at which a page shrinks. A lower value would reallocate repeatedly as keys come and go.
-const SPARE: usize = 16;
+const SHRINK_SLOTS: usize = 16;
 /// The number of pages per chunk.
-const PAGES: usize = 64;
+const PAGES_PER_CHUNK: usize = 64;
 
 /// An entry of the map.
 pub(crate) trait Slot: Clone {
@@ -45,17 +45,17 @@ pub(crate) trait Slot: Clone {
 #[derive(Clone, Debug)]
 pub(crate) struct Pages<S> {
     chunks: Vec<Arc<Chunk<S>>>,
-    count: Count,
+    count: PageCount,
     len: u64,
     /// A hint for the location of the key last looked up: the storage index of an existing page, and a slot in it.
     last: (u32, u32),
 }
 
-type Chunk<S> = [Page<S>; PAGES];
+type Chunk<S> = [Page<S>; PAGES_PER_CHUNK];
 
 /// The number of pages, which determines the page of every hash.
 #[derive(Clone, Copy, Debug)]
-struct Count {
+struct PageCount {
     pages: u32,
     /// The base-2 logarithm of `pages`, rounded down.
     bits: u32,
@@ -69,12 +69,12 @@ struct Page<S> {
 }
 
 /// The location of a key, or the location at which it would be inserted.
-struct Spot<'a, S> {
+struct Location<'a, S> {
     /// The page number.
     number: u32,
     page: &'a Page<S>,
     slot: usize,
-    there: bool,
+    found: bool,
 }
 
 impl<S> Default for Page<S> {
@@ -85,7 +85,7 @@ impl<S> Default for Page<S> {
 
 impl<S: Slot> Default for Pages<S> {
     fn default() -> Self {
-        Pages { chunks: vec![empty_chunk()], count: Count::new(1), len: 0, last: (0, 0) }
+        Pages { chunks: vec![empty_chunk()], count: PageCount::new(1), len: 0, last: (0, 0) }
     }
 }
 
@@ -98,7 +98,7 @@ fn empty_chunk<S: Slot>() -> Arc<Chunk<S>> {
 ///
 /// As a result, a range at the end of the spiral holds half as many keys as an equally long range at its start.
 #[inline]
-fn along(hash: u64) -> u64 {
+fn spiral_position(hash: u64) -> u64 {
     let x = hash >> 34;
     // 11/16 x + 5/16 x² approximates 2^x - 1 closely enough.
     x * ((11 << 30) + 5 * x)
@@ -107,30 +107,30 @@ fn along(hash: u64) -> u64 {
 /// Returns the storage index of a page number. After a split, the lower half keeps the original index and the upper
 /// half is appended.
 #[inline]
-fn place(number: u32) -> u32 {
+fn storage_index(number: u32) -> u32 {
     (number >> number.trailing_zeros()) / 2
 }
 
 /// Returns the page at a storage index.
 #[inline]
-fn page_at<S>(chunks: &[Arc<Chunk<S>>], place: u32) -> &Page<S> {
-    &chunks[place as usize / PAGES][place as usize % PAGES]
+fn page_at<S>(chunks: &[Arc<Chunk<S>>], storage_index: u32) -> &Page<S> {
+    &chunks[storage_index as usize / PAGES_PER_CHUNK][storage_index as usize % PAGES_PER_CHUNK]
 }
 
-impl Count {
-    fn new(pages: u32) -> Count {
-        Count { pages, bits: pages.ilog2() }
+impl PageCount {
+    fn new(pages: u32) -> PageCount {
+        PageCount { pages, bits: pages.ilog2() }
     }
 
     /// Returns the number of the page that holds `hash`, and the hash's offset in that page's range as a fraction of
     /// 2^64.
     #[inline]
     fn page_of(self, hash: u64) -> (u32, u64) {
-        let along = along(hash);
+        let spiral_position = spiral_position(hash);
         // Compute the number as if every page of this doubling were already split, then halve it if this page is not.
-        let cut = (2 << self.bits) + (along >> (63 - self.bits)) as u32;
+        let cut = (2 << self.bits) + (spiral_position >> (63 - self.bits)) as u32;
         let whole = u32::from(cut >= 2 * self.pages);
-        (cut >> whole, along << (self.bits + 1 - whole))
+        (cut >> whole, spiral_position << (self.bits + 1 - whole))
     }
 
     /// Returns the number of the page that follows page `number` in hash order.
@@ -151,8 +151,8 @@ impl Count {
 impl<S: Slot> Page<S> {
     /// Creates a page with these slots and a little spare capacity.
     fn of(slots: &[S]) -> Self {
-        let room = slots.len().next_multiple_of(STEP) - slots.len();
-        let all = slots.iter().cloned().chain(std::iter::repeat_n(S::unused(), room));
+        let spare = slots.len().next_multiple_of(GROWTH_SLOTS) - slots.len();
+        let all = slots.iter().cloned().chain(std::iter::repeat_n(S::unused(), spare));
         Page { slots: all.collect(), len: slots.len() as u32 }
     }
 
@@ -164,8 +164,8 @@ impl<S: Slot> Page<S> {
         let len = self.len as usize;
         if len == self.slots.len() {
             let (before, after) = self.slots.split_at(at);
-            let room = std::iter::repeat_n(S::unused(), STEP - 1);
-            let all = before.iter().cloned().chain([slot]).chain(after.iter().cloned()).chain(room);
+            let spare = std::iter::repeat_n(S::unused(), GROWTH_SLOTS - 1);
+            let all = before.iter().cloned().chain([slot]).chain(after.iter().cloned()).chain(spare);
             self.slots = all.collect();
         } else {
             let slots = Arc::make_mut(&mut self.slots);
@@ -181,25 +181,25 @@ impl<S: Slot> Page<S> {
         let slot = std::mem::replace(&mut slots[at], S::unused());
         slots[at..len].rotate_left(1);
         self.len -= 1;
-        self.give_back();
+        self.release_spare_memory();
         slot
     }
 
     /// Shrinks the page if it has many unused slots.
-    fn give_back(&mut self) {
-        if self.slots.len() >= self.len as usize + SPARE {
+    fn release_spare_memory(&mut self) {
+        if self.slots.len() >= self.len as usize + SHRINK_SLOTS {
             *self = Page::of(self.used());
         }
     }
 
     /// Removes the slot at `first`, and the slots after it and before `end` for which `should_remove` returns `true`.
     /// Visits each slot once, in order. Returns the number removed.
-    fn sift(&mut self, first: usize, end: usize, mut goes: impl FnMut(&S) -> bool) -> usize {
+    fn remove_where(&mut self, first: usize, end: usize, mut should_remove: impl FnMut(&S) -> bool) -> usize {
         let len = self.len as usize;
         let slots = &mut Arc::make_mut(&mut self.slots)[..len];
         let mut kept = first;
         for at in first + 1..end {
-            if !goes(&slots[at]) {
+            if !should_remove(&slots[at]) {
                 slots.swap(kept, at);
                 kept += 1;
             }
@@ -208,7 +208,7 @@ impl<S: Slot> Page<S> {
         slots[kept..].rotate_left(gone);
         slots[len - gone..].fill(S::unused());
         self.len -= gone as u32;
-        self.give_back();
+        self.release_spare_memory();
         gone
     }
 
@@ -223,10 +223,10 @@ impl<S: Slot> Page<S> {
     #[inline]
     fn find(&self, key: Key, rest: u64) -> (usize, bool) {
         let used = self.used();
-        let sought = key.print.table;
-        let below = |slot: &S| slot.key().print.table < sought;
+        let sought = key.fingerprint.table;
+        let below = |slot: &S| slot.key().fingerprint.table < sought;
         let mut at = self.guess(rest);
-        if used.len() > LONG {
+        if used.len() > BINARY_SEARCH_SLOTS {
             at = used.partition_point(|slot| slot.key() < key);
         } else if used.get(at).is_some_and(below) {
             // The estimate is off by a few slots at most, so scan up or down to the first slot whose hash is not lower.
@@ -240,11 +240,11 @@ impl<S: Slot> Page<S> {
             }
         }
         while let Some(slot) = used.get(at) {
-            let there = slot.key();
-            if there == key {
+            let found = slot.key();
+            if found == key {
                 return (at, true);
             }
-            if there > key {
+            if found > key {
                 break;
             }
             at += 1;
@@ -262,59 +262,60 @@ impl<S: Slot> Pages<S> {
     /// Locates a key. Borrows only the chunks, so that the caller can update the location hint while it holds the
     /// result.
     #[inline]
-    fn find(chunks: &[Arc<Chunk<S>>], count: Count, key: Key) -> Spot<'_, S> {
-        let (number, rest) = count.page_of(key.print.table);
-        let page = page_at(chunks, place(number));
-        let (slot, there) = page.find(key, rest);
-        Spot { number, page, slot, there }
+    fn find(chunks: &[Arc<Chunk<S>>], count: PageCount, key: Key) -> Location<'_, S> {
+        let (number, rest) = count.page_of(key.fingerprint.table);
+        let page = page_at(chunks, storage_index(number));
+        let (slot, found) = page.find(key, rest);
+        Location { number, page, slot, found }
     }
 
     /// Returns the page at a storage index for modification, first copying its chunk if a clone shares it.
     #[inline]
-    fn page_mut(&mut self, place: u32) -> &mut Page<S> {
-        &mut Arc::make_mut(&mut self.chunks[place as usize / PAGES])[place as usize % PAGES]
+    fn page_mut(&mut self, storage_index: u32) -> &mut Page<S> {
+        &mut Arc::make_mut(&mut self.chunks[storage_index as usize / PAGES_PER_CHUNK])
+            [storage_index as usize % PAGES_PER_CHUNK]
     }
 
     /// Returns the entry for `key`.
     pub(crate) fn get(&self, key: Key) -> Option<&S> {
-        let spot = Self::find(&self.chunks, self.count, key);
-        if spot.there { spot.page.slots.get(spot.slot) } else { None }
+        let location = Self::find(&self.chunks, self.count, key);
+        if location.found { location.page.slots.get(location.slot) } else { None }
     }
 
     /// Returns the entry for `key`, and caches its location to speed up a following `put`.
     #[inline]
-    pub(crate) fn look(&mut self, key: Key) -> Option<&S> {
-        let spot = Self::find(&self.chunks, self.count, key);
-        self.last = (place(spot.number), spot.slot as u32);
-        if spot.there { spot.page.slots.get(spot.slot) } else { None }
+    pub(crate) fn lookup(&mut self, key: Key) -> Option<&S> {
+        let location = Self::find(&self.chunks, self.count, key);
+        self.last = (storage_index(location.number), location.slot as u32);
+        if location.found { location.page.slots.get(location.slot) } else { None }
     }
 
     /// Returns the entry for `key` for modification. The caller must not change the entry's key.
     pub(crate) fn get_mut(&mut self, key: Key) -> Option<&mut S> {
-        let Spot { number, slot, there, .. } = Self::find(&self.chunks, self.count, key);
-        there.then(|| &mut Arc::make_mut(&mut self.page_mut(place(number)).slots)[slot])
+        let Location { number, slot, found, .. } = Self::find(&self.chunks, self.count, key);
+        found.then(|| &mut Arc::make_mut(&mut self.page_mut(storage_index(number)).slots)[slot])
     }
 
     /// Inserts an entry and returns the entry that it replaced.
     #[inline]
     pub(crate) fn put(&mut self, slot: S) -> Option<S> {
-        let (place, at) = self.last;
-        let page = self.page_mut(place);
-        if page.used().get(at as usize).is_some_and(|there| there.key() == slot.key()) {
+        let (storage_index, at) = self.last;
+        let page = self.page_mut(storage_index);
+        if page.used().get(at as usize).is_some_and(|found| found.key() == slot.key()) {
             return Some(std::mem::replace(&mut Arc::make_mut(&mut page.slots)[at as usize], slot));
         }
         self.put_anywhere(slot)
     }
 
     fn put_anywhere(&mut self, slot: S) -> Option<S> {
-        let Spot { number, slot: at, there, .. } = Self::find(&self.chunks, self.count, slot.key());
-        let page = self.page_mut(place(number));
-        if there {
+        let Location { number, slot: at, found, .. } = Self::find(&self.chunks, self.count, slot.key());
+        let page = self.page_mut(storage_index(number));
+        if found {
             return Some(std::mem::replace(&mut Arc::make_mut(&mut page.slots)[at], slot));
         }
         page.insert(at, slot);
         self.len += 1;
-        if self.len > KEYS * u64::from(self.count.pages) {
+        if self.len > KEYS_PER_PAGE * u64::from(self.count.pages) {
             self.add_page();
         }
         None
@@ -322,11 +323,11 @@ impl<S: Slot> Pages<S> {
 
     /// Removes and returns the entry for `key`.
     pub(crate) fn remove(&mut self, key: Key) -> Option<S> {
-        let Spot { number, slot, there, .. } = Self::find(&self.chunks, self.count, key);
-        if !there {
+        let Location { number, slot, found, .. } = Self::find(&self.chunks, self.count, key);
+        if !found {
             return None;
         }
-        let slot = self.page_mut(place(number)).remove(slot);
+        let slot = self.page_mut(storage_index(number)).remove(slot);
         self.gone(1);
         Some(slot)
     }
@@ -334,24 +335,29 @@ impl<S: Slot> Pages<S> {
     /// Subtracts removed keys from the length, and merges pages if the map has become sparse.
     fn gone(&mut self, keys: usize) {
         self.len -= keys as u64;
-        while self.len < KEYS * 3 / 4 * u64::from(self.count.pages - 1) {
+        while self.len < KEYS_PER_PAGE * 3 / 4 * u64::from(self.count.pages - 1) {
             self.drop_page();
         }
     }
 
     /// Visits up to `max` entries in order, starting at `from`, and removes those for which `should_remove` returns
     /// `true`. Returns the number visited and the last key visited.
-    pub(crate) fn sift(&mut self, from: Key, most: usize, mut goes: impl FnMut(&S) -> bool) -> (usize, Key) {
-        let Spot { mut number, slot: mut begin, .. } = Self::find(&self.chunks, self.count, from);
+    pub(crate) fn remove_where(
+        &mut self,
+        from: Key,
+        max: usize,
+        mut should_remove: impl FnMut(&S) -> bool,
+    ) -> (usize, Key) {
+        let Location { mut number, slot: mut begin, .. } = Self::find(&self.chunks, self.count, from);
         let (mut seen, mut last, mut gone) = (0, from, 0);
-        while seen < most {
-            let used = page_at(&self.chunks, place(number)).used();
-            let end = used.len().min(begin + most - seen);
+        while seen < max {
+            let used = page_at(&self.chunks, storage_index(number)).used();
+            let end = used.len().min(begin + max - seen);
             if begin < end {
                 last = used[end - 1].key();
                 // Borrow the page mutably only if something is removed, to avoid copying a shared page.
-                if let Some(first) = used[begin..end].iter().position(&mut goes) {
-                    gone += self.page_mut(place(number)).sift(begin + first, end, &mut goes);
+                if let Some(first) = used[begin..end].iter().position(&mut should_remove) {
+                    gone += self.page_mut(storage_index(number)).remove_where(begin + first, end, &mut should_remove);
                 }
                 seen += end - begin;
             }
@@ -367,11 +373,11 @@ impl<S: Slot> Pages<S> {
 
     /// Prefetches the memory that lookups of `keys` will most likely read. Changes nothing. Real lookups wait for one
     /// cache miss after another; these loads are independent, so their misses overlap.
-    pub(crate) fn warm(&self, keys: impl Iterator<Item = Key>) {
+    pub(crate) fn prefetch(&self, keys: impl Iterator<Item = Key>) {
         let read = keys.fold(0, |read, key| {
-            let (number, rest) = self.count.page_of(key.print.table);
-            let page = page_at(&self.chunks, place(number));
-            let slot = page.slots.get(page.guess(rest)).map_or(0, |slot| slot.key().print.table);
+            let (number, rest) = self.count.page_of(key.fingerprint.table);
+            let page = page_at(&self.chunks, storage_index(number));
+            let slot = page.slots.get(page.guess(rest)).map_or(0, |slot| slot.key().fingerprint.table);
             read ^ slot ^ Arc::strong_count(&page.slots) as u64
         });
         std::hint::black_box(read);
@@ -379,49 +385,49 @@ impl<S: Slot> Pages<S> {
 
     /// Splits the lowest-numbered page in two.
     fn add_page(&mut self) {
-        let Count { pages: first, bits } = self.count;
-        let cut = self.page_mut(place(first));
+        let PageCount { pages: first, bits } = self.count;
+        let cut = self.page_mut(storage_index(first));
         let used = cut.used();
-        let (lower, upper) =
-            used.split_at(used.partition_point(|slot| along(slot.key().print.table) << bits >> 63 == 0));
+        let (lower, upper) = used
+            .split_at(used.partition_point(|slot| spiral_position(slot.key().fingerprint.table) << bits >> 63 == 0));
         let (lower, upper) = (Page::of(lower), Page::of(upper));
         *cut = lower;
-        if first as usize / PAGES == self.chunks.len() {
+        if first as usize / PAGES_PER_CHUNK == self.chunks.len() {
             self.chunks.push(empty_chunk());
         }
         *self.page_mut(first) = upper;
-        self.count = Count::new(first + 1);
+        self.count = PageCount::new(first + 1);
     }
 
     /// Merges the two highest-numbered pages.
     fn drop_page(&mut self) {
         let first = self.count.pages - 1;
         let upper = std::mem::take(self.page_mut(first));
-        let lower = self.page_mut(place(first));
+        let lower = self.page_mut(storage_index(first));
         *lower = Page::of(&[lower.used(), upper.used()].concat());
-        self.count = Count::new(first);
+        self.count = PageCount::new(first);
         self.last = (0, 0);
-        self.chunks.truncate((first as usize).div_ceil(PAGES));
+        self.chunks.truncate((first as usize).div_ceil(PAGES_PER_CHUNK));
         self.chunks.shrink_to(2 * self.chunks.len());
     }
 
     /// Iterates over the entries in key order, starting at `key`.
-    pub(crate) fn from(&self, key: Key) -> From<'_, S> {
-        let Spot { number, page, slot, .. } = Self::find(&self.chunks, self.count, key);
-        From { pages: self, number, slots: page.used()[slot..].iter() }
+    pub(crate) fn from(&self, key: Key) -> Iter<'_, S> {
+        let Location { number, page, slot, .. } = Self::find(&self.chunks, self.count, key);
+        Iter { pages: self, number, slots: page.used()[slot..].iter() }
     }
 }
 
 /// An iterator over a map's entries in key order.
 #[derive(Debug)]
-pub(crate) struct From<'a, S> {
+pub(crate) struct Iter<'a, S> {
     pages: &'a Pages<S>,
     /// The number of the page that `slots` iterates over.
     number: u32,
     slots: std::slice::Iter<'a, S>,
 }
 
-impl<'a, S: Slot> Iterator for From<'a, S> {
+impl<'a, S: Slot> Iterator for Iter<'a, S> {
     type Item = &'a S;
 
     fn next(&mut self) -> Option<&'a S> {
@@ -430,7 +436,7 @@ impl<'a, S: Slot> Iterator for From<'a, S> {
                 return Some(slot);
             }
             self.number = self.pages.count.after(self.number)?;
-            self.slots = page_at(&self.pages.chunks, place(self.number)).used().iter();
+            self.slots = page_at(&self.pages.chunks, storage_index(self.number)).used().iter();
         }
     }
 }
@@ -446,23 +452,23 @@ mod tests {
     use crate::key::Fingerprint;
 
     #[derive(Clone, Debug, PartialEq)]
-    struct Counted(Key, Option<Arc<u64>>);
+    struct TestSlot(Key, Option<Arc<u64>>);
 
-    impl Slot for Counted {
+    impl Slot for TestSlot {
         fn key(&self) -> Key {
             self.0
         }
 
         fn unused() -> Self {
-            Counted(Key::default(), None)
+            TestSlot(Key::default(), None)
         }
     }
 
     fn key(hash: u64, ring: u64) -> Key {
-        Key { print: Fingerprint { table: hash, ring }, policy: PolicyId(1) }
+        Key { fingerprint: Fingerprint { table: hash, ring }, policy: PolicyId(1) }
     }
 
-    fn check(pages: &Pages<Counted>, model: &BTreeMap<Key, u64>) {
+    fn check(pages: &Pages<TestSlot>, model: &BTreeMap<Key, u64>) {
         assert_eq!(pages.len(), model.len() as u64);
         assert!(
             pages
@@ -470,18 +476,18 @@ mod tests {
                 .map(|slot| (slot.0, **slot.1.as_ref().unwrap()))
                 .eq(model.iter().map(|(k, v)| (*k, *v)))
         );
-        assert_eq!(pages.chunks.len(), (pages.count.pages as usize).div_ceil(PAGES));
+        assert_eq!(pages.chunks.len(), (pages.count.pages as usize).div_ceil(PAGES_PER_CHUNK));
         let all = || pages.chunks.iter().flat_map(|chunk| chunk.iter());
         assert!(
             all().skip(pages.count.pages as usize).all(|page| page.slots.is_empty()),
             "storage beyond the last page must be empty"
         );
-        let keys = KEYS * u64::from(pages.count.pages);
-        assert!(pages.len() <= keys && pages.len() >= (keys - KEYS) * 3 / 4, "{} pages", pages.count.pages);
+        let keys = KEYS_PER_PAGE * u64::from(pages.count.pages);
+        assert!(pages.len() <= keys && pages.len() >= (keys - KEYS_PER_PAGE) * 3 / 4, "{} pages", pages.count.pages);
         for number in pages.count.pages..2 * pages.count.pages {
-            let page = page_at(&pages.chunks, place(number));
-            assert!(page.slots.len() < page.len as usize + SPARE, "a page must release its spare capacity");
-            assert!(page.used().iter().all(|slot| pages.count.page_of(slot.0.print.table).0 == number));
+            let page = page_at(&pages.chunks, storage_index(number));
+            assert!(page.slots.len() < page.len as usize + SHRINK_SLOTS, "a page must release its spare capacity");
+            assert!(page.used().iter().all(|slot| pages.count.page_of(slot.0.fingerprint.table).0 == number));
             assert!(
                 page.slots[page.len as usize..].iter().all(|slot| slot.1.is_none()),
                 "unused slots must not keep values alive"
@@ -508,8 +514,8 @@ mod tests {
             spread in 1_u64..2_000,
             steps in prop::collection::vec((any::<u64>(), 0_u8..10), 1..6_000),
         ) {
-            let (mut pages, mut model) = (Pages::<Counted>::default(), BTreeMap::new());
-            let mut images = vec![];
+            let (mut pages, mut model) = (Pages::<TestSlot>::default(), BTreeMap::new());
+            let mut captures = vec![];
             for (at, (raw, what)) in steps.into_iter().enumerate() {
                 // Inserts dominate in the first 3,000 steps, and removals afterward.
                 let grows = at < 3_000;
@@ -520,7 +526,7 @@ mod tests {
                 }
                 match (what, grows) {
                     (0..=4, true) | (0, false) => {
-                        let before = pages.put(Counted(key, Some(Arc::new(raw))));
+                        let before = pages.put(TestSlot(key, Some(Arc::new(raw))));
                         prop_assert_eq!(before.map(|slot| *slot.1.unwrap()), model.insert(key, raw));
                     }
                     (5, _) => {
@@ -533,11 +539,11 @@ mod tests {
                     }
                     (6, _) => {
                         prop_assert_eq!(pages.get(key).map(|slot| **slot.1.as_ref().unwrap()), model.get(&key).copied());
-                        prop_assert_eq!(pages.look(key).is_some(), model.contains_key(&key));
+                        prop_assert_eq!(pages.lookup(key).is_some(), model.contains_key(&key));
                         let from: Vec<Key> = pages.from(key).take(70).map(|slot| slot.0).collect();
                         prop_assert!(from.iter().eq(model.range(key..).take(70).map(|(key, _)| key)));
                     }
-                    (7, true) if at % 40 == 0 => images.push((pages.clone(), model.clone())),
+                    (7, true) if at % 40 == 0 => captures.push((pages.clone(), model.clone())),
                     _ => {
                         let gone = pages.remove(key);
                         prop_assert_eq!(gone.map(|slot| *slot.1.unwrap()), model.remove(&key));
@@ -548,7 +554,7 @@ mod tests {
                 }
             }
             check(&pages, &model);
-            images.iter().for_each(|(pages, model)| check(pages, model));
+            captures.iter().for_each(|(pages, model)| check(pages, model));
             for key in model.keys() {
                 pages.remove(*key);
             }
@@ -558,16 +564,16 @@ mod tests {
 
     #[test]
     fn map_stays_compact_while_growing_and_shrinking() {
-        let (mut pages, mut model) = (Pages::<Counted>::default(), BTreeMap::new());
+        let (mut pages, mut model) = (Pages::<TestSlot>::default(), BTreeMap::new());
         let hash = |i: u64| i.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         for i in 0..60_000 {
-            pages.put(Counted(key(hash(i), i), Some(Arc::new(i))));
+            pages.put(TestSlot(key(hash(i), i), Some(Arc::new(i))));
             model.insert(key(hash(i), i), i);
         }
         check(&pages, &model);
         assert!(pages.chunks.len() > 8, "{}", pages.chunks.len());
         let longest = pages.chunks.iter().flat_map(|chunk| chunk.iter()).map(|page| page.len).max();
-        assert!(longest < Some(4 * KEYS as u32), "{longest:?} slots in a page");
+        assert!(longest < Some(4 * KEYS_PER_PAGE as u32), "{longest:?} slots in a page");
         let used: usize = pages.chunks.iter().flat_map(|chunk| chunk.iter()).map(|page| page.slots.len()).sum();
         assert!(used < 60_000 * 11 / 10, "{used} slots for 60000 keys");
         for i in 0..59_990 {

@@ -12,7 +12,7 @@
 
 use super::pages::Slot;
 use super::{Key, log_bytes};
-use crate::digest::{Hash, Part, pairs};
+use crate::digest::{Hash, Part, hash_slot};
 use crate::ids::PolicyId;
 use crate::key::Fingerprint;
 use crate::limit::{HeldBucket, State};
@@ -45,7 +45,7 @@ const _: () = assert!(size_of::<Packed>() == 44);
 impl Slot for Packed {
     #[inline]
     fn key(&self) -> Key {
-        Key { print: Fingerprint { table: self.table, ring: self.ring }, policy: PolicyId(self.policy) }
+        Key { fingerprint: Fingerprint { table: self.table, ring: self.ring }, policy: PolicyId(self.policy) }
     }
 
     fn unused() -> Self {
@@ -69,7 +69,7 @@ impl Packed {
         // microseconds.
         debug_assert!(number >> NUMBER_BITS == 0);
         let head = kind << KIND_SHIFT | u64::from(generation) << NUMBER_BITS | number;
-        let Key { print: Fingerprint { table, ring }, policy } = key;
+        let Key { fingerprint: Fingerprint { table, ring }, policy } = key;
         Packed { table, ring, head, low, high, policy: policy.0 }
     }
 
@@ -103,8 +103,8 @@ impl Packed {
     #[inline]
     pub(crate) fn hash(&self) -> u128 {
         // Pair each state word with a word derived from the key, so that every part of the state is bound to its key.
-        let whose = [self.table, self.ring, self.table.rotate_left(32) ^ u64::from(self.policy)];
-        pairs(whose, [self.head, self.low, self.high])
+        let key_words = [self.table, self.ring, self.table.rotate_left(32) ^ u64::from(self.policy)];
+        hash_slot(key_words, [self.head, self.low, self.high])
     }
 }
 

@@ -7,12 +7,12 @@ use std::collections::HashSet;
 use quorate_core::*;
 
 /// A small pseudo-random number generator (SplitMix64) that gives the same sequence on every platform.
-pub(crate) struct Draw(u64);
+pub(crate) struct Rng(u64);
 
-impl Draw {
+impl Rng {
     /// Creates a generator from a seed.
     pub(crate) fn new(seed: u64) -> Self {
-        Draw(seed ^ 0x5851_f42d_4c95_7f2d)
+        Rng(seed ^ 0x5851_f42d_4c95_7f2d)
     }
 
     /// Returns the next 64 random bits.
@@ -25,8 +25,8 @@ impl Draw {
     }
 
     /// Returns a random number below `bound`.
-    pub(crate) fn below(&mut self, most: u64) -> u64 {
-        self.next() % most
+    pub(crate) fn below(&mut self, max: u64) -> u64 {
+        self.next() % max
     }
 
     /// Returns `true` with probability `1 / of`.
@@ -36,29 +36,29 @@ impl Draw {
 }
 
 /// Returns the fingerprint that generated logs use for key number `key` (from 1) of `policy`.
-pub(crate) fn print(policy: PolicyId, key: u64) -> Fingerprint {
+pub(crate) fn fingerprint(policy: PolicyId, key: u64) -> Fingerprint {
     Fingerprint { table: key.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(policy.0), ring: key }
 }
 
 /// Generates log entries one at a time. Like a client, it tracks receipts and sessions, so that later entries can refer
 /// to them.
-pub(crate) struct History {
-    pub draw: Draw,
+pub(crate) struct LogGenerator {
+    pub rng: Rng,
     pub keys: u64,
     stamp: i64,
     version: u64,
     index: u64,
-    receipts: Vec<(Position, Stamp, Span, Vec<Charge>)>,
+    receipts: Vec<(Position, Stamp, Micros, Vec<Charge>)>,
     sessions: Vec<(SessionId, u64, u64)>,
     opened: HashSet<SessionId>,
-    sent: Vec<Group>,
+    sent: Vec<CommandGroup>,
 }
 
-impl History {
+impl LogGenerator {
     /// Creates a generator that uses `keys` distinct keys per policy.
     pub(crate) fn new(seed: u64, keys: u64) -> Self {
-        History {
-            draw: Draw::new(seed),
+        LogGenerator {
+            rng: Rng::new(seed),
             keys,
             stamp: 1_700_000_000_000_000,
             version: 0,
@@ -71,16 +71,16 @@ impl History {
     }
 
     fn policy(&mut self, id: u32) -> Policy {
-        let d = &mut self.draw;
-        let window = Span([1_000, 50_000, 1_000_000, 7_000_000][d.below(4) as usize]);
+        let d = &mut self.rng;
+        let window = Micros([1_000, 50_000, 1_000_000, 7_000_000][d.below(4) as usize]);
         let rate = Rate { units: 1 + d.below(9), period: window };
-        let most = d.below(20);
+        let max = d.below(20);
         let algorithm = match (u64::from(id) + u64::from(d.one_in(12))) % 5 {
-            0 => Algorithm::FixedWindow { limit: most, window },
-            1 => Algorithm::SlidingLog { limit: most, window },
-            2 => Algorithm::SlidingCounter { limit: most, window },
-            3 => Algorithm::TokenBucket { capacity: most, refill: rate },
-            _ => Algorithm::LeakyBucket { queue: most, rate },
+            0 => Algorithm::FixedWindow { limit: max, window },
+            1 => Algorithm::SlidingLog { limit: max, window },
+            2 => Algorithm::SlidingCounter { limit: max, window },
+            3 => Algorithm::TokenBucket { capacity: max, refill: rate },
+            _ => Algorithm::LeakyBucket { queue: max, rate },
         };
         let mut policy = Policy::new(format!("policy-{id}"), algorithm);
         policy.id = PolicyId(id);
@@ -91,10 +91,10 @@ impl History {
     }
 
     fn set(&mut self) -> PolicySet {
-        self.version += self.draw.below(3);
+        self.version += self.rng.below(3);
         let mut policies = Vec::new();
         for id in 1..=10 {
-            if !self.draw.one_in(9) {
+            if !self.rng.one_in(9) {
                 policies.push(self.policy(id));
             }
         }
@@ -102,32 +102,32 @@ impl History {
     }
 
     fn limit(&mut self) -> Limit {
-        let policy = PolicyId(1 + self.draw.below(10) as u32);
-        let key = print(policy, 1 + self.draw.below(self.keys));
-        Limit { policy, key, cost: Cost::new(self.draw.below(4)).unwrap() }
+        let policy = PolicyId(1 + self.rng.below(10) as u32);
+        let key = fingerprint(policy, 1 + self.rng.below(self.keys));
+        Limit { policy, key, cost: Cost::new(self.rng.below(4)).unwrap() }
     }
 
     fn check(&mut self) -> Check {
-        let count = if self.draw.one_in(4) { 1 + self.draw.below(4) } else { 1 };
+        let count = if self.rng.one_in(4) { 1 + self.rng.below(4) } else { 1 };
         let limits = (0..count).map(|_| self.limit()).collect();
-        let max_delay = self.draw.one_in(8).then(|| Span(self.draw.below(100_000) as i64));
-        Check { limits, peek: self.draw.one_in(10), max_delay }
+        let max_delay = self.rng.one_in(8).then(|| Micros(self.rng.below(100_000) as i64));
+        Check { limits, peek: self.rng.one_in(10), max_delay }
     }
 
     fn command(&mut self) -> Command {
-        match self.draw.below(100) {
+        match self.rng.below(100) {
             0..60 => Command::Check(self.check()),
             60..70 => {
-                let ttl = Span(self.draw.below(2_000_000) as i64);
+                let ttl = Micros(self.rng.below(2_000_000) as i64);
                 Command::Reserve { check: self.check(), ttl }
             }
             70..88 if !self.receipts.is_empty() => {
-                let at = self.draw.below(self.receipts.len() as u64) as usize;
+                let at = self.rng.below(self.receipts.len() as u64) as usize;
                 let (receipt, at, ttl, charges) = self.receipts.swap_remove(at);
-                if self.draw.one_in(2) {
+                if self.rng.one_in(2) {
                     return Command::Refund { receipt, at, charges: charges.into() };
                 }
-                let actual = charges.iter().map(|_| Cost::new(self.draw.below(6)).unwrap()).collect();
+                let actual = charges.iter().map(|_| Cost::new(self.rng.below(6)).unwrap()).collect();
                 Command::Settle { receipt, at, ttl, charges: charges.into(), actual }
             }
             88..93 => {
@@ -137,57 +137,57 @@ impl History {
             93..95 => Command::Install(self.set()),
             95..98 => Command::OpenSession,
             98 => Command::Bounds(Bounds {
-                keys: self.keys / 2 + self.draw.below(2 * self.keys),
-                log_bytes: 1_000 + self.draw.below(50_000),
-                sessions: 1 + self.draw.below(6),
-                session_bytes: 2_000 + self.draw.below(60_000),
+                keys: self.keys / 2 + self.rng.below(2 * self.keys),
+                log_bytes: 1_000 + self.rng.below(50_000),
+                sessions: 1 + self.rng.below(6),
+                session_bytes: 2_000 + self.rng.below(60_000),
             }),
             _ => match self.sessions.last() {
-                Some((session, ..)) if self.draw.one_in(6) => Command::CloseSession(*session),
+                Some((session, ..)) if self.rng.one_in(6) => Command::CloseSession(*session),
                 _ => Command::Tick,
             },
         }
     }
 
-    fn group(&mut self) -> Group {
-        let commands = (0..self.draw.below(6)).map(|place| (place as u32, self.command())).collect();
+    fn group(&mut self) -> CommandGroup {
+        let commands = (0..self.rng.below(6)).map(|place| (place as u32, self.command())).collect();
         let frame = match self.sessions.is_empty() {
-            false if self.draw.one_in(2) => {
-                let at = self.draw.below(self.sessions.len() as u64) as usize;
+            false if self.rng.one_in(2) => {
+                let at = self.rng.below(self.sessions.len() as u64) as usize;
                 let (session, next, lowest) = &mut self.sessions[at];
                 *next += 1;
-                *lowest = (*lowest).max(next.saturating_sub(self.draw.below(5)));
+                *lowest = (*lowest).max(next.saturating_sub(self.rng.below(5)));
                 let (sequence, lowest_unanswered) = (Sequence(*next), Sequence(*lowest));
                 Some(FrameId { session: *session, sequence, lowest_unanswered })
             }
             _ => None,
         };
-        Group { frame, commands }
+        CommandGroup { frame, commands }
     }
 
     /// Generates the next log entry.
     pub(crate) fn batch(&mut self) -> (Term, Index, Batch) {
-        self.index += 1 + self.draw.below(2);
-        self.stamp += match self.draw.below(12) {
-            0 => -(self.draw.below(10_000) as i64),
-            1 => self.draw.below(5_000_000) as i64,
-            2 if self.draw.one_in(40) => self.draw.below(4_000_000_000) as i64,
-            _ => self.draw.below(20_000) as i64,
+        self.index += 1 + self.rng.below(2);
+        self.stamp += match self.rng.below(12) {
+            0 => -(self.rng.below(10_000) as i64),
+            1 => self.rng.below(5_000_000) as i64,
+            2 if self.rng.one_in(40) => self.rng.below(4_000_000_000) as i64,
+            _ => self.rng.below(20_000) as i64,
         };
-        let mut groups: Vec<Group> = (0..1 + self.draw.below(4)).map(|_| self.group()).collect();
+        let mut groups: Vec<CommandGroup> = (0..1 + self.rng.below(4)).map(|_| self.group()).collect();
         if self.version == 0 {
             self.version = 1;
             let set = self.set();
             groups.insert(
                 0,
-                Group { frame: None, commands: vec![(0, Command::Install(set)), (1, Command::OpenSession)] },
+                CommandGroup { frame: None, commands: vec![(0, Command::Install(set)), (1, Command::OpenSession)] },
             );
         }
         // Sometimes retry an earlier frame, in whole or in part.
-        if self.draw.one_in(3) && !self.sent.is_empty() {
-            let at = self.draw.below(self.sent.len() as u64) as usize;
+        if self.rng.one_in(3) && !self.sent.is_empty() {
+            let at = self.rng.below(self.sent.len() as u64) as usize;
             let mut again = self.sent[at].clone();
-            again.commands.retain(|_| !self.draw.one_in(3));
+            again.commands.retain(|_| !self.rng.one_in(3));
             groups.push(again);
         }
         for group in groups.iter().filter(|group| group.frame.is_some()) {
@@ -208,7 +208,7 @@ impl History {
         self.sessions.drain(..self.sessions.len().saturating_sub(5));
     }
 
-    fn learn_one(&mut self, command: &Command, answer: &PlaceAnswer) {
+    fn learn_one(&mut self, command: &Command, answer: &CommandResult) {
         if let Answer::SessionOpened(session) = answer.answer
             && !self.opened.contains(&session)
         {
@@ -216,7 +216,7 @@ impl History {
             self.sessions.push((session, 0, 1));
         }
         let (check, ttl) = match command {
-            Command::Check(check) => (check, Span(1_000_000)),
+            Command::Check(check) => (check, Micros(1_000_000)),
             Command::Reserve { check, ttl } => (check, *ttl),
             _ => return,
         };

@@ -5,11 +5,11 @@
 //! has fully recovered. Each reported wait is verified on both sides: the request must be denied one microsecond before
 //! it ends, and granted when it ends. Ticks are applied at random, so that the shard sweeps recovered keys.
 
-use quorate_core::{Algorithm, Cost, Decision, LimitAnswer, Mode, Policy, PolicyId, Position, Span, Stamp, caps};
+use quorate_core::{Algorithm, Cost, Decision, LimitAnswer, Micros, Mode, Policy, PolicyId, Position, Stamp, caps};
 use quorate_law::{Charge, Limiter, Rule, Time};
 
 use super::random::{self, KINDS, Kind, Random};
-use super::subject::{Named, Undo, Whole};
+use super::subject::{LimitSpec, Subject, Undo};
 
 const KEYS: usize = 2;
 
@@ -32,24 +32,24 @@ pub struct Tally {
 }
 
 /// A charge that can still be refunded or settled.
-struct Open {
+struct OpenCharge {
     policy: usize,
     key: usize,
     receipt: Position,
     cost: Cost,
     mark: Option<i128>,
     /// The key's epoch when the charge was made. A reset, or a change of algorithm, window or rate, starts a new epoch.
-    era: u64,
-    law: Charge,
+    epoch: u64,
+    model: Charge,
 }
 
 struct Key {
-    law: Limiter,
-    era: u64,
+    model: Limiter,
+    epoch: u64,
 }
 
 pub struct History {
-    subject: Whole,
+    subject: Subject,
     pub random: Random,
     kinds: Vec<Kind>,
     policies: Vec<Policy>,
@@ -58,14 +58,14 @@ pub struct History {
     /// The stamp for the next entry: equal to `now`, or earlier if the clock has stepped back.
     stamp: i64,
     events: u64,
-    open: Vec<Open>,
+    open: Vec<OpenCharge>,
     /// Recently reported waits and recovery times, used to aim time steps at those boundaries.
     waits: Vec<i64>,
     /// A description of each event so far, printed if the comparison fails.
-    pub story: Vec<String>,
+    pub trace: Vec<String>,
 }
 
-fn most_at_once(algorithm: &Algorithm) -> u64 {
+fn max_burst(algorithm: &Algorithm) -> u64 {
     match *algorithm {
         Algorithm::FixedWindow { limit, .. }
         | Algorithm::SlidingLog { limit, .. }
@@ -101,7 +101,7 @@ impl History {
             assert_eq!(policy.validate(), Ok(()), "{policy:?}");
             policies.push(policy);
         }
-        let key = |policy: &Policy| Key { law: Limiter::new(Rule::from(&policy.algorithm)), era: 0 };
+        let key = |policy: &Policy| Key { model: Limiter::new(Rule::from(&policy.algorithm)), epoch: 0 };
         let keys = policies.iter().map(|policy| (0..KEYS).map(|_| key(policy)).collect()).collect();
         let now = match random.up_to(9) {
             0 => 0,
@@ -109,17 +109,17 @@ impl History {
             2 => random.up_to(1 << 61) as i64,
             _ => 1_790_000_000_000_000 + random.up_to(1 << 40) as i64,
         };
-        let story = policies.iter().map(|policy| format!("{policy:?}")).collect();
+        let trace = policies.iter().map(|policy| format!("{policy:?}")).collect();
         let (kinds, open, waits) = (kinds.to_vec(), Vec::new(), Vec::new());
-        let subject = Whole::new(&policies, KEYS);
-        History { subject, random, kinds, policies, keys, now, stamp: now, events: 0, open, waits, story }
+        let subject = Subject::new(&policies, KEYS);
+        History { subject, random, kinds, policies, keys, now, stamp: now, events: 0, open, waits, trace }
     }
 
     /// Runs one random event. Panics if the shard and the reference model disagree.
     pub fn step(&mut self, tally: &mut Tally) {
         self.events += 1;
         tally.events += 1;
-        self.let_time_pass();
+        self.advance_time();
         match self.random.up_to(99) {
             0..=69 => self.check(tally, false),
             70..=79 => self.undo(tally),
@@ -129,13 +129,13 @@ impl History {
             95..=97 => self.change(tally),
             _ => self.reset(tally),
         }
-        self.drop_what_is_new();
+        self.compare_recovery();
     }
 
-    fn let_time_pass(&mut self) {
+    fn advance_time(&mut self) {
         let policy = self.random.up_to(self.policies.len() as u64 - 1) as usize;
         let pace = pace(&self.policies[policy].algorithm);
-        let live = self.open.iter().any(|open| open.law.expires.is_some_and(|expires| expires > self.now.into()));
+        let live = self.open.iter().any(|open| open.model.expires.is_some_and(|expires| expires > self.now.into()));
         let span = match self.random.up_to(15) {
             // Take small steps while a reservation is open, so that most are settled before they expire.
             1..=11 if live => self.random.spread(1 << 20) as i64,
@@ -163,16 +163,16 @@ impl History {
     }
 
     fn cost(&mut self, policy: usize) -> Cost {
-        let most = most_at_once(&self.policies[policy].algorithm);
+        let max = max_burst(&self.policies[policy].algorithm);
         let units = match self.random.up_to(23) {
             0 | 1 => 0,
             2..=7 => 1,
             8 | 9 => self.random.up_to(5),
-            10..=12 => most,
-            13 => most + 1,
-            14..=16 => self.random.up_to(most),
-            17..=19 => most / 2 + self.random.up_to(1),
-            20..=22 => most / 3,
+            10..=12 => max,
+            13 => max + 1,
+            14..=16 => self.random.up_to(max),
+            17..=19 => max / 2 + self.random.up_to(1),
+            20..=22 => max / 3,
             _ => self.random.spread(caps::UNITS),
         };
         Cost::new(units.min(caps::UNITS)).unwrap()
@@ -180,7 +180,7 @@ impl History {
 
     fn check(&mut self, tally: &mut Tally, reserve: bool) {
         let several = self.policies.len() > 1;
-        let mut limits: Vec<Named> = Vec::new();
+        let mut limits: Vec<LimitSpec> = Vec::new();
         for policy in 0..self.policies.len() {
             let leaky = self.kinds[policy] == Kind::LeakyBucket;
             if (several && self.random.one_in(2)) || (reserve && leaky) {
@@ -195,19 +195,19 @@ impl History {
         let is_peek = !reserve && self.random.one_in(6);
         let hour = caps::RESERVATION.0;
         let ttl = self.random.pick(&[1, 1_000, 1_000_000, 60_000_000, hour, hour, hour, hour]);
-        let expires = reserve.then(|| self.t().saturating_add(Span(ttl)));
+        let expires = reserve.then(|| self.t().saturating_add(Micros(ttl)));
         let pace = pace(&self.policies[limits[0].0].algorithm);
         let max_delay = match self.random.up_to(3) {
-            0 => {
-                Some(Span(self.random.pick(&[0, 1, pace, pace * 2, pace * 3, caps::LONGEST_US]).min(caps::LONGEST_US)))
-            }
+            0 => Some(Micros(
+                self.random.pick(&[0, 1, pace, pace * 2, pace * 3, caps::LONGEST_US]).min(caps::LONGEST_US),
+            )),
             _ => None,
         };
-        self.story
+        self.trace
             .push(format!("{} check {limits:?} peek {is_peek} max_delay {max_delay:?} expires {expires:?}", self.now));
 
-        let peeked = self.look(&limits, self.t(), max_delay);
-        let (stamp, t, ttl) = (Stamp(self.stamp), self.t(), reserve.then_some(Span(ttl)));
+        let peeked = self.peek_at(&limits, self.t(), max_delay);
+        let (stamp, t, ttl) = (Stamp(self.stamp), self.t(), reserve.then_some(Micros(ttl)));
         let (receipt, decision) = self.subject.check(&self.policies, stamp, t, &limits, is_peek, max_delay, ttl);
         let untouched = |answer: &LimitAnswer| LimitAnswer { charged: false, mark: None, ..answer.clone() };
         if is_peek {
@@ -219,11 +219,11 @@ impl History {
             assert!(same, "a peek must predict the check's verdict: {a:?} {b:?}");
         }
         self.compare(&limits, &decision, is_peek, max_delay, expires, receipt, tally);
-        self.sit_out(&limits, &decision, max_delay, tally);
+        self.verify_waits(&limits, &decision, max_delay, tally);
     }
 
-    fn look(&self, limits: &[Named], t: Stamp, max_delay: Option<Span>) -> Decision {
-        self.subject.look(&self.policies, t, limits, max_delay)
+    fn peek_at(&self, limits: &[LimitSpec], t: Stamp, max_delay: Option<Micros>) -> Decision {
+        self.subject.peek_at(&self.policies, t, limits, max_delay)
     }
 
     /// Decides the check in the reference model, charges it there, and compares every field with the shard's
@@ -231,10 +231,10 @@ impl History {
     #[allow(clippy::too_many_arguments, reason = "the comparison needs every parameter of the check")]
     fn compare(
         &mut self,
-        limits: &[Named],
+        limits: &[LimitSpec],
         decision: &Decision,
         is_peek: bool,
-        max_delay: Option<Span>,
+        max_delay: Option<Micros>,
         expires: Option<Stamp>,
         receipt: Position,
         tally: &mut Tally,
@@ -244,9 +244,9 @@ impl History {
         let mut verdicts = Vec::new();
         let mut enforced = true;
         for (policy, key, cost) in limits {
-            let law = &mut self.keys[*policy][*key].law;
-            law.pass(now);
-            let (granted, delay) = (law.grants(cost.get(), late), law.delay(cost.get()));
+            let model = &mut self.keys[*policy][*key].model;
+            model.pass(now);
+            let (granted, delay) = (model.grants(cost.get(), late), model.delay(cost.get()));
             let mode = self.policies[*policy].mode;
             enforced &= granted || mode != Mode::Enforce;
             verdicts.push((granted, delay, mode));
@@ -275,13 +275,13 @@ impl History {
             if granted && enforced && !is_peek && (cost > Cost::ZERO || expires.is_some()) {
                 assert!(answer.charged);
                 let held = &mut self.keys[policy][key];
-                let law = held.law.charge(now, self.events, cost.get(), expires.map(|stamp| stamp.0.into()));
+                let model = held.model.charge(now, self.events, cost.get(), expires.map(|stamp| stamp.0.into()));
                 tally.reservations += u64::from(expires.is_some());
-                self.open.push(Open { policy, key, receipt, cost, mark: answer.mark, era: held.era, law });
+                self.open.push(OpenCharge { policy, key, receipt, cost, mark: answer.mark, epoch: held.epoch, model });
             } else {
                 assert!(!answer.charged);
             }
-            self.stands(policy, key, answer);
+            self.compare_status(policy, key, answer);
         }
         assert!(answers.next().is_none());
         assert_eq!(
@@ -295,23 +295,23 @@ impl History {
     }
 
     /// Compares a limit's `limit`, `remaining` and `reset_after` with the reference model.
-    fn stands(&mut self, policy: usize, key: usize, answer: &LimitAnswer) {
+    fn compare_status(&mut self, policy: usize, key: usize, answer: &LimitAnswer) {
         let now = Time::from(self.now);
-        let law = &self.keys[policy][key].law;
-        assert_eq!(law.limit(), answer.limit.into(), "limit differs from the model");
-        assert_eq!(law.remaining(), answer.remaining.into(), "remaining differs from the model");
+        let model = &self.keys[policy][key].model;
+        assert_eq!(model.limit(), answer.limit.into(), "limit differs from the model");
+        assert_eq!(model.remaining(), answer.remaining.into(), "remaining differs from the model");
         let reset = Time::from(answer.reset_after.0);
         assert!(reset >= 0);
         let saturated = answer.reset_after.0 == caps::LONGEST_US;
         assert!(
-            saturated || law.idle_until(now + reset).is_new(),
+            saturated || model.idle_until(now + reset).is_new(),
             "the key must have fully recovered after {reset} us"
         );
         assert!(
-            reset == 0 || !law.idle_until(now + reset - 1).is_new(),
+            reset == 0 || !model.idle_until(now + reset - 1).is_new(),
             "the key must not have fully recovered before {reset} us"
         );
-        assert_eq!(answer.reset_after.0 == 0, law.is_new());
+        assert_eq!(answer.reset_after.0 == 0, model.is_new());
         if reset > 0 && !saturated {
             self.waits.insert(0, answer.reset_after.0);
         }
@@ -320,18 +320,24 @@ impl History {
 
     /// Verifies each `retry_after`: if nothing else happens, both the model and the shard grant the check exactly then
     /// and not earlier.
-    fn sit_out(&mut self, limits: &[Named], decision: &Decision, max_delay: Option<Span>, tally: &mut Tally) {
+    fn verify_waits(
+        &mut self,
+        limits: &[LimitSpec],
+        decision: &Decision,
+        max_delay: Option<Micros>,
+        tally: &mut Tally,
+    ) {
         let late = max_delay.map(|span| Time::from(span.0));
         let now = Time::from(self.now);
-        let mut longest = Some(Span(0));
+        let mut longest = Some(Micros(0));
         for answer in &decision.limits {
             let (policy, key, cost) = limits[usize::from(answer.ordinal)];
             if answer.allowed {
                 assert_eq!(answer.retry_after, None);
                 continue;
             }
-            let law = &self.keys[policy][key].law;
-            let grants = |t: Time| law.idle_until(t).grants(cost.get(), late);
+            let model = &self.keys[policy][key].model;
+            let grants = |t: Time| model.idle_until(t).grants(cost.get(), late);
             let never =
                 !Limiter::new(Rule::from(&self.policies[policy].algorithm)).idle_until(now).grants(cost.get(), late);
             assert_eq!(
@@ -366,13 +372,16 @@ impl History {
             return;
         };
         assert!(
-            !self.look(limits, Stamp(then - 1), max_delay).allowed,
+            !self.peek_at(limits, Stamp(then - 1), max_delay).allowed,
             "the shard must deny until retry_after has elapsed"
         );
-        assert!(self.look(limits, Stamp(then), max_delay).allowed, "the shard must grant once retry_after has elapsed");
+        assert!(
+            self.peek_at(limits, Stamp(then), max_delay).allowed,
+            "the shard must grant once retry_after has elapsed"
+        );
     }
 
-    fn take_open(&mut self) -> Option<Open> {
+    fn take_open(&mut self) -> Option<OpenCharge> {
         if self.open.is_empty() {
             return None;
         }
@@ -385,24 +394,24 @@ impl History {
     fn undo(&mut self, tally: &mut Tally) {
         let Some(open) = self.take_open() else { return };
         let (now, t) = (Time::from(self.now), self.t());
-        self.story.push(format!("{} refund of {:?} {:?}", self.now, open.receipt, open.cost));
+        self.trace.push(format!("{} refund of {:?} {:?}", self.now, open.receipt, open.cost));
         let key = &mut self.keys[open.policy][open.key];
-        key.law.pass(now);
+        key.model.pass(now);
         let undo = open.undo(key);
-        let before = (key.law.remaining(), key.law.is_new());
-        if !undo.gone {
-            key.law.refund(&open.law);
+        let before = (key.model.remaining(), key.model.is_new());
+        if !undo.is_void {
+            key.model.refund(&open.model);
         }
-        let after = (key.law.remaining(), key.law.is_new());
+        let after = (key.model.remaining(), key.model.is_new());
         let changed = self.subject.refund(&self.policies, t, &undo);
         assert!(changed || before == after, "a refund that changed the model must be reported as a change");
         tally.refunds += 1;
         tally.refunds_that_changed += u64::from(changed);
-        self.glance(open.policy, open.key);
+        self.compare_key(open.policy, open.key);
     }
 
     fn settle(&mut self, tally: &mut Tally) {
-        let Some(place) = self.open.iter().rposition(|open| open.law.expires.is_some()) else { return };
+        let Some(place) = self.open.iter().rposition(|open| open.model.expires.is_some()) else { return };
         let open = self.open.remove(place);
         let (now, t) = (Time::from(self.now), self.t());
         let actual = match self.random.up_to(8) {
@@ -416,17 +425,17 @@ impl History {
             _ => self.random.spread(caps::UNITS),
         };
         let actual = Cost::new(actual.min(caps::UNITS)).unwrap();
-        self.story.push(format!("{} settle of {:?} {:?} at {actual:?}", self.now, open.receipt, open.cost));
+        self.trace.push(format!("{} settle of {:?} {:?} at {actual:?}", self.now, open.receipt, open.cost));
         let key = &mut self.keys[open.policy][open.key];
-        key.law.pass(now);
+        key.model.pass(now);
         let undo = open.undo(key);
-        key.law.settle(now, &open.law, actual.get(), undo.gone);
-        let expires = Stamp(open.law.expires.unwrap() as i64);
-        self.subject.settle(&self.policies, t, &undo, Span(expires.0 - undo.at.0), actual);
+        key.model.settle(now, &open.model, actual.get(), undo.is_void);
+        let expires = Stamp(open.model.expires.unwrap() as i64);
+        self.subject.settle(&self.policies, t, &undo, Micros(expires.0 - undo.at.0), actual);
         tally.settlements += 1;
         tally.expiries += u64::from(t >= expires);
         tally.debts += u64::from(actual > open.cost);
-        self.glance(open.policy, open.key);
+        self.compare_key(open.policy, open.key);
     }
 
     fn change(&mut self, tally: &mut Tally) {
@@ -441,65 +450,65 @@ impl History {
             random::changed(&mut self.random, old.algorithm, self.kinds[i])
         };
         assert_eq!(new.validate(), Ok(()), "{new:?}");
-        self.story.push(format!("{} apply {:?}", self.now, new.algorithm));
+        self.trace.push(format!("{} apply {:?}", self.now, new.algorithm));
         tally.changes += 1;
         for key in &mut self.keys[i] {
-            key.law.pass(now);
+            key.model.pass(now);
             if old.algorithm != new.algorithm {
-                key.law = key.law.clone().change(now, Rule::from(&new.algorithm));
+                key.model = key.model.clone().change(now, Rule::from(&new.algorithm));
             }
-            key.era += u64::from(!Rule::from(&old.algorithm).is_same_course_as(&Rule::from(&new.algorithm)));
+            key.epoch += u64::from(!Rule::from(&old.algorithm).preserves_charges_under(&Rule::from(&new.algorithm)));
         }
         self.policies[i] = new;
         self.subject.install(&self.policies, t);
         for key in 0..KEYS {
-            self.glance(i, key);
+            self.compare_key(i, key);
         }
     }
 
     fn reset(&mut self, tally: &mut Tally) {
         let i = self.random.up_to(self.policies.len() as u64 - 1) as usize;
         let place = self.random.up_to(KEYS as u64 - 1) as usize;
-        self.story.push(format!("{} reset of p{i} {place}", self.now));
+        self.trace.push(format!("{} reset of p{i} {place}", self.now));
         tally.resets += 1;
         let key = &mut self.keys[i][place];
-        key.law = Limiter::new(Rule::from(&self.policies[i].algorithm));
-        key.law.pass(self.now.into());
-        key.era += 1;
+        key.model = Limiter::new(Rule::from(&self.policies[i].algorithm));
+        key.model.pass(self.now.into());
+        key.epoch += 1;
         let t = self.t();
         self.subject.reset(&self.policies, t, i, place);
     }
 
     /// Peeks at a key with cost 0 and compares its status with the reference model.
-    fn glance(&mut self, policy: usize, key: usize) {
-        self.keys[policy][key].law.pass(self.now.into());
+    fn compare_key(&mut self, policy: usize, key: usize) {
+        self.keys[policy][key].model.pass(self.now.into());
         if self.policies[policy].mode == Mode::Disabled {
             return;
         }
-        let decision = self.look(&[(policy, key, Cost::ZERO)], self.t(), None);
+        let decision = self.peek_at(&[(policy, key, Cost::ZERO)], self.t(), None);
         assert!(decision.allowed);
-        self.stands(policy, key, &decision.limits[0]);
+        self.compare_status(policy, key, &decision.limits[0]);
     }
 
-    fn drop_what_is_new(&mut self) {
+    fn compare_recovery(&mut self) {
         let t = self.t();
         for policy in 0..self.policies.len() {
             for key in 0..KEYS {
-                let law = &mut self.keys[policy][key].law;
-                law.pass(t.0.into());
-                let (is_new, sweep) = (law.is_new(), self.random.one_in(2));
-                self.subject.is_new(&self.policies, t, policy, key, is_new, sweep);
+                let model = &mut self.keys[policy][key].model;
+                model.pass(t.0.into());
+                let (is_new, sweep) = (model.is_new(), self.random.one_in(2));
+                self.subject.assert_recovery(&self.policies, t, policy, key, is_new, sweep);
             }
         }
     }
 }
 
-impl Open {
+impl OpenCharge {
     /// Builds the refund or settlement target for this charge, marked void if the key `of` has started a new epoch
     /// since.
     fn undo(&self, of: &Key) -> Undo {
-        let (at, gone) = (Stamp(self.law.at as i64), self.era != of.era && !of.law.holds(&self.law));
-        let Open { policy, key, receipt, cost, mark, .. } = *self;
-        Undo { policy, key, receipt, at, cost, mark, gone }
+        let (at, is_void) = (Stamp(self.model.at as i64), self.epoch != of.epoch && !of.model.holds(&self.model));
+        let OpenCharge { policy, key, receipt, cost, mark, .. } = *self;
+        Undo { policy, key, receipt, at, cost, mark, is_void }
     }
 }

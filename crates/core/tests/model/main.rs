@@ -34,8 +34,8 @@ fn run(test: &str, kinds: impl Fn(&mut Random) -> Vec<Kind>, modes: bool) -> Tal
         for _ in 0..EVENTS_PER_HISTORY {
             let step = catch_unwind(AssertUnwindSafe(|| history.step(&mut tally)));
             if let Err(panic) = step {
-                let story = history.story.join("\n  ");
-                eprintln!("history of seed {seed}:\n  {story}");
+                let trace = history.trace.join("\n  ");
+                eprintln!("history of seed {seed}:\n  {trace}");
                 eprintln!("reproduce with: QUORATE_SEED={seed} cargo test -p quorate-core --test it model::{test}");
                 resume_unwind(panic);
             }
@@ -89,13 +89,13 @@ fn several_limits_in_any_mode() {
 
 #[test]
 fn recorded_choices_replay_the_same_history() {
-    let tell = |random| {
+    let run_history = |random| {
         let mut history = History::new(random, &[Kind::TokenBucket, Kind::SlidingLog], true);
         (0..100).for_each(|_| history.step(&mut Tally::default()));
         history
     };
-    let History { random: Random::Seed { told, .. }, story, .. } = tell(Random::new(3)) else {
+    let History { random: Random::Seed { recorded, .. }, trace, .. } = run_history(Random::new(3)) else {
         panic!("the history was created from a seed")
     };
-    assert_eq!(tell(Random::Bytes { bytes: told, at: 0 }).story, story);
+    assert_eq!(run_history(Random::Bytes { bytes: recorded, at: 0 }).trace, trace);
 }

@@ -1,12 +1,12 @@
 //! The system under test in a differential history: a real shard, driven only through log entries.
 
 use quorate_core::{
-    Amendment, Answer, Arc, Charge, Check, Command, Cost, Decision, Fingerprint, Index, Limit, Mode, Policy, PolicySet,
-    PolicyVersion, Position, Shard, ShardId, Span, Stamp, Term,
+    Amendment, Answer, Charge, Check, Command, Cost, Decision, Fingerprint, HashRange, Index, Limit, Micros, Mode,
+    Policy, PolicySet, PolicyVersion, Position, Shard, ShardId, Stamp, Term,
 };
 
 /// One limit of a check: the policy index, the key index and the cost.
-pub type Named = (usize, usize, Cost);
+pub type LimitSpec = (usize, usize, Cost);
 
 /// A charge to refund or settle.
 #[derive(Clone, Copy, Debug)]
@@ -19,27 +19,27 @@ pub struct Undo {
     pub mark: Option<i128>,
     /// Whether the reference model considers the charge void, because of a reset or a change of algorithm, window or
     /// rate.
-    pub gone: bool,
+    pub is_void: bool,
 }
 
-pub struct Whole {
+pub struct Subject {
     shard: Shard,
     index: u64,
     version: u64,
     keys: usize,
 }
 
-fn print(policy: usize, key: usize) -> Fingerprint {
+fn fingerprint(policy: usize, key: usize) -> Fingerprint {
     let mix = |n: u64| (n + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     Fingerprint { table: mix((policy * 100 + key) as u64), ring: mix(key as u64) }
 }
 
-impl Whole {
+impl Subject {
     /// Creates a shard with `policies` installed. The history uses `keys` keys per policy.
     pub fn new(policies: &[Policy], keys: usize) -> Self {
-        let mut whole = Whole { shard: Shard::new(ShardId(1), Arc::WHOLE), index: 0, version: 0, keys };
-        whole.install(policies, Stamp(0));
-        whole
+        let mut subject = Subject { shard: Shard::new(ShardId(1), HashRange::WHOLE), index: 0, version: 0, keys };
+        subject.install(policies, Stamp(0));
+        subject
     }
 
     fn apply(&mut self, stamp: Stamp, command: &Command) -> (Position, Answer) {
@@ -67,14 +67,14 @@ impl Whole {
     }
 
     /// Builds a check. If `split` is set, each limit appears twice with half of its cost, which the shard must merge.
-    fn named(&self, policies: &[Policy], limits: &[Named], apart: bool) -> Check {
+    fn build_check(&self, policies: &[Policy], limits: &[LimitSpec], split: bool) -> Check {
         let mut check = Check::default();
         for (policy, key, cost) in limits {
             let half = Cost::new(cost.get() / 2).unwrap();
             let rest = cost.saturating_sub(half);
-            let parts = if apart { vec![half, rest] } else { vec![*cost] };
+            let parts = if split { vec![half, rest] } else { vec![*cost] };
             for cost in parts {
-                check.limits.push(Limit { policy: policies[*policy].id, key: print(*policy, *key), cost });
+                check.limits.push(Limit { policy: policies[*policy].id, key: fingerprint(*policy, *key), cost });
             }
         }
         check
@@ -87,15 +87,15 @@ impl Whole {
         policies: &[Policy],
         stamp: Stamp,
         t: Stamp,
-        limits: &[Named],
+        limits: &[LimitSpec],
         peek: bool,
-        max_delay: Option<Span>,
-        ttl: Option<Span>,
+        max_delay: Option<Micros>,
+        ttl: Option<Micros>,
     ) -> (Position, Decision) {
         // Use the earlier stamp only if the shard has already reached `t`; otherwise the shard would decide at the
         // wrong time.
         let stamp = if self.shard.stamp() < t { t } else { stamp };
-        let check = Check { peek, max_delay, ..self.named(policies, limits, self.index.is_multiple_of(3)) };
+        let check = Check { peek, max_delay, ..self.build_check(policies, limits, self.index.is_multiple_of(3)) };
         let command = match ttl {
             None => Command::Check(check),
             Some(ttl) => Command::Reserve { check, ttl },
@@ -105,8 +105,8 @@ impl Whole {
     }
 
     /// Evaluates a check at `t` without changing anything. `t` must not be before the shard's time.
-    pub fn look(&self, policies: &[Policy], t: Stamp, limits: &[Named], max_delay: Option<Span>) -> Decision {
-        let check = Check { peek: true, max_delay, ..self.named(policies, limits, false) };
+    pub fn peek_at(&self, policies: &[Policy], t: Stamp, limits: &[LimitSpec], max_delay: Option<Micros>) -> Decision {
+        let check = Check { peek: true, max_delay, ..self.build_check(policies, limits, false) };
         Decision { version: PolicyVersion(0), ..decision(self.shard.evaluate(t, &check)) }
     }
 
@@ -114,12 +114,12 @@ impl Whole {
     pub fn refund(&mut self, policies: &[Policy], t: Stamp, undo: &Undo) -> bool {
         let charges = [charge(policies, undo)].into_iter().collect();
         let (_, answer) = self.apply(t, &Command::Refund { receipt: undo.receipt, at: undo.at, charges });
-        assert!(!undo.gone || answer == Answer::Undone(0), "refunding a void charge must change nothing");
+        assert!(!undo.is_void || answer == Answer::Undone(0), "refunding a void charge must change nothing");
         answer == Answer::Undone(1)
     }
 
     /// Settles a reservation with the `actual` cost.
-    pub fn settle(&mut self, policies: &[Policy], t: Stamp, undo: &Undo, ttl: Span, actual: Cost) {
+    pub fn settle(&mut self, policies: &[Policy], t: Stamp, undo: &Undo, ttl: Micros, actual: Cost) {
         let (charges, actual) = ([charge(policies, undo)].into_iter().collect(), [actual].into_iter().collect());
         let (_, answer) = self.apply(t, &Command::Settle { receipt: undo.receipt, at: undo.at, ttl, charges, actual });
         assert!(matches!(answer, Answer::Undone(_)), "{answer:?}");
@@ -127,19 +127,27 @@ impl Whole {
 
     /// Resets one key.
     pub fn reset(&mut self, policies: &[Policy], t: Stamp, policy: usize, key: usize) {
-        let (policy, key) = (policies[policy].id, print(policy, key));
+        let (policy, key) = (policies[policy].id, fingerprint(policy, key));
         assert_eq!(self.apply(t, &Command::Reset { policy, key }).1, Answer::Done);
     }
 
     /// Asserts that the shard agrees with the reference model on whether the key has fully recovered. If `sweep` is
     /// set, applies a tick. Periodically restores the shard from a snapshot.
-    pub fn is_new(&mut self, policies: &[Policy], t: Stamp, policy: usize, key: usize, is_new: bool, sweep: bool) {
+    pub fn assert_recovery(
+        &mut self,
+        policies: &[Policy],
+        t: Stamp,
+        policy: usize,
+        key: usize,
+        is_recovered: bool,
+        sweep: bool,
+    ) {
         assert!(self.shard.keys() <= (policies.len() * self.keys) as u64);
         if policies[policy].mode != Mode::Disabled {
-            let looked = self.look(policies, t, &[(policy, key, Cost::ZERO)], None);
+            let peeked = self.peek_at(policies, t, &[(policy, key, Cost::ZERO)], None);
             assert_eq!(
-                looked.limits[0].reset_after == Span(0),
-                is_new,
+                peeked.limits[0].reset_after == Micros(0),
+                is_recovered,
                 "recovery of policy {policy}, key {key} at {t:?} differs from the model; shard time {:?}, {:?}",
                 self.shard.stamp(),
                 self.shard.usage()
@@ -155,7 +163,12 @@ impl Whole {
 }
 
 fn charge(policies: &[Policy], undo: &Undo) -> Charge {
-    Charge { policy: policies[undo.policy].id, key: print(undo.policy, undo.key), cost: undo.cost, mark: undo.mark }
+    Charge {
+        policy: policies[undo.policy].id,
+        key: fingerprint(undo.policy, undo.key),
+        cost: undo.cost,
+        mark: undo.mark,
+    }
 }
 
 fn decision(answer: Answer) -> Decision {
