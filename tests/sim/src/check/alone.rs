@@ -27,7 +27,7 @@ pub fn check(ops: &[Op]) -> CheckResult {
             }
             _ => Ok(()),
         };
-        found.map_err(|what| format!("call {number}, {:?}: {what}; outcome: {:?}", op.call, op.outcome))?;
+        found.map_err(|problem| format!("call {number}, {:?}: {problem}; outcome: {:?}", op.call, op.outcome))?;
     }
     check_shares(ops)
 }
@@ -77,7 +77,7 @@ fn check_shares(ops: &[Op]) -> CheckResult {
     all.sort_by_key(|(.., result)| local_position(&result.receipt));
     let mut tables: BTreeMap<Term, (u64, BTreeMap<&str, Limiter>)> = BTreeMap::new();
     for (number, op, verdict, result) in all {
-        let violation = |what: &str| Err(format!("call {number}, {:?}: {what}: {verdict:?}", op.call));
+        let violation = |problem: &str| Err(format!("call {number}, {:?}: {problem}: {verdict:?}", op.call));
         let Some(share) = policies::share(result.limit) else {
             return violation("the reported limit matches no share of the policy");
         };
@@ -144,7 +144,7 @@ mod tests {
 
     /// Returns the receipt of the client's local decision number `index`, made at time `at`.
     fn local_receipt(index: u64, at: i64) -> Receipt {
-        Receipt { shard: LOCAL, term: Term(7), index: Index(index), local_position: 0, stamp: Stamp(at) }
+        Receipt { shard: LOCAL, term: Term(7), index: Index(index), place: 0, stamp: Stamp(at) }
     }
 
     #[test]
@@ -163,9 +163,9 @@ mod tests {
         );
         assert_eq!(run(&[FAIL_OPEN, "log"], DecidedBy::FailOpen, vec![limit_result("log", true, shard)]), Ok(()));
 
-        let assert_violation = |policies: &[&'static str], by, limits, what: &str| {
+        let assert_violation = |policies: &[&'static str], by, limits, problem: &str| {
             let found = run(policies, by, limits).unwrap_err();
-            assert!(found.contains(what), "{found}");
+            assert!(found.contains(problem), "{found}");
         };
         assert_violation(&["log"], DecidedBy::FailOpen, vec![], "fails closed");
         assert_violation(&[FAIL_OPEN], DecidedBy::Local, vec![], "`decided_by` does not match");

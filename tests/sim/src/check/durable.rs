@@ -20,8 +20,8 @@ use crate::environment::damage;
 pub fn check(seen: &Observations, disks: &[(MachineId, &MemoryDisk)], sync: settings::Sync, seed: u64) -> CheckResult {
     let mut surviving = Vec::new();
     for (machine, disk) in disks {
-        let surviving_marks = surviving_marks(disk, seed ^ *machine as u64);
-        surviving.extend(surviving_marks.map_err(|what| format!("if machine {machine} lost power now, {what}"))?);
+        let marks = surviving_marks(disk, seed ^ *machine as u64);
+        surviving.extend(marks.map_err(|problem| format!("if machine {machine} lost power now, {problem}"))?);
     }
     let is_promised = |group: &&GroupId| sync == settings::Sync::Always || **group == GroupId::CONTROL;
     seen.logs.keys().filter(is_promised).try_for_each(|group| has_majority(seen, *group, &surviving))

@@ -48,8 +48,8 @@ pub fn run(
     let is_overloaded = |op: &&Op| matches!(op.outcome, Outcome::Failed { kind: ErrorKind::Overloaded, .. });
     coverage.add(Fault::QueueFull, ops.iter().filter(is_overloaded).count() as u64);
     let report = |checker: &str, found: CheckResult| {
-        if let Err(what) = found {
-            trace.violation(checker, what);
+        if let Err(problem) = found {
+            trace.violation(checker, problem);
         }
     };
     report("never forgotten", never_forgotten::check(ops, &logs, &replays));
@@ -61,7 +61,7 @@ pub fn run(
             report("corrected", corrected::counts(ops, &results.changed_limits));
             report("true waits", results.wrong_wait.map_or(Ok(()), Err));
         }
-        Err(what) => trace.violation("never over", what),
+        Err(problem) => trace.violation("never over", problem),
     }
     report("one policy at a time", one_policy::check(ops, &replays, seen));
     report("all or nothing", all_or_nothing::check(ops, &replays, &key_space));

@@ -30,10 +30,10 @@ pub fn unconverged(seen: &Observations, state: &ControlState) -> Option<String> 
         let last = seen.logs.get(&group).and_then(|log| log.keys().next_back()).copied();
         let machines = nodes.iter().filter_map(|node| machine_of(&state.nodes.get(node)?.address));
         let (mut newest, mut applied, mut policies) = ((0, 0), Vec::new(), Vec::new());
-        for here in machines {
-            applied.push(seen.applied.get(&(group, here)).copied());
-            policies.push(seen.policies.get(&(group, here)).copied().unwrap_or_default());
-            newest = newest.max(seen.reported_leaders.get(&(group, here)).copied().unwrap_or_default());
+        for machine_id in machines {
+            applied.push(seen.applied.get(&(group, machine_id)).copied());
+            policies.push(seen.policies.get(&(group, machine_id)).copied().unwrap_or_default());
+            newest = newest.max(seen.reported_leaders.get(&(group, machine_id)).copied().unwrap_or_default());
         }
         if last.is_none() || applied.iter().any(|applied| *applied != last) {
             return Some(format!(
@@ -101,8 +101,12 @@ mod tests {
     #[test]
     fn client_that_never_connects_is_a_violation() {
         let (history, coverage) = (History::new(Trace::default()), Coverage::default());
-        let wire =
-            SimWire { here: 1, net: Net::new(1, 2, coverage.clone()), nodes: Nodes::default(), dead: Arc::default() };
+        let wire = SimWire {
+            machine_id: 1,
+            net: Net::new(1, 2, coverage.clone()),
+            nodes: Nodes::default(),
+            dead: Arc::default(),
+        };
         runtime(1).block_on(async {
             let app = Application {
                 index: 3,

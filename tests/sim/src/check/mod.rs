@@ -3,12 +3,13 @@
 //! The checkers see the clients' calls ([`History`](crate::workload::history::History)) and what the [`observer`]
 //! recorded about the nodes, but not the nodes' internals. The online checkers run during the simulation:
 //! [`one_leader`], [`log_matching`], [`corruption`], [`durable`], [`members`], and parts of [`bounded`] and
-//! [`digests`]. [`final_checks`] runs the others at the end. [`replay`] and [`whole`] are not checkers; they prepare
-//! the logs for the checkers.
+//! [`digests`]. [`final_checks`] runs the others at the end. [`replay`], [`whole`] and [`capacity`] are helpers,
+//! not checkers.
 
 pub mod all_or_nothing;
 pub mod alone;
 pub mod bounded;
+pub mod capacity;
 pub mod corrected;
 pub mod corruption;
 pub mod digests;
@@ -63,8 +64,8 @@ impl KeySpace {
 
     /// Returns the shard that owns `key`.
     pub fn shard_of(&self, key: Fingerprint) -> Option<ShardId> {
-        let here = |arc: &quorate_core::HashRange| (arc.start..=arc.end_inclusive).contains(&key.ring);
-        self.shards.iter().find(|(_, arc)| here(arc)).map(|(shard, _)| *shard)
+        let contains_key = |range: &quorate_core::HashRange| (range.start..=range.end_inclusive).contains(&key.ring);
+        self.shards.iter().find(|(_, range)| contains_key(range)).map(|(shard, _)| *shard)
     }
 }
 

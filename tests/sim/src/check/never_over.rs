@@ -60,10 +60,10 @@ pub fn check(
                 return Err(format!("calls {other} and {number} have the same receipt: {place:?}"));
             }
         }
-        if let Err(what) = true_waits::check_overall(verdict)
+        if let Err(problem) = true_waits::check_overall(verdict)
             && results.wrong_wait.is_none()
         {
-            results.wrong_wait = Some(format!("call {number}, {:?}: {what}: {verdict:?}", op.call));
+            results.wrong_wait = Some(format!("call {number}, {:?}: {problem}: {verdict:?}", op.call));
         }
     }
     for (shard, replay) in replays {
@@ -114,14 +114,14 @@ impl ModelResults {
         answer: Option<&CallPart<'_>>,
         comparison: Comparison,
     ) -> CheckResult {
-        let describe = |what: String| {
+        let describe = |problem: String| {
             let call = answer.map(|(number, op, part)| format!("; call {number}, {:?}: {part:?}", op.call));
-            format!("{} {:?}: {what}{}", place.0, place.1, call.unwrap_or_default())
+            format!("{} {:?}: {problem}{}", place.0, place.1, call.unwrap_or_default())
         };
-        if let Err(what) = comparison.map_err(describe)?
+        if let Err(problem) = comparison.map_err(describe)?
             && self.wrong_wait.is_none()
         {
-            self.wrong_wait = Some(describe(what));
+            self.wrong_wait = Some(describe(problem));
         }
         Ok(())
     }
@@ -460,9 +460,9 @@ fn compare_limit(
     context: &CheckContext,
 ) -> Comparison {
     let CheckContext { allowed, charged, rolled_back, now, max_delay } = *context;
-    let differs = |what: &str, reference: &dyn std::fmt::Debug| {
+    let differs = |field: &str, reference: &dyn std::fmt::Debug| {
         Err(format!(
-            "wrong {what} of {}: the reference model expects {reference:?}, but the result was {answer:?}",
+            "wrong {field} of {}: the reference model expects {reference:?}, but the result was {answer:?}",
             expected.policy.name
         ))
     };
@@ -489,7 +489,7 @@ fn compare_limit(
     let query = true_waits::WaitQuery { now, cost: expected.cost.get(), max_delay, granted: expected.granted };
     let rule = Rule::from(&expected.policy.algorithm);
     let waits = true_waits::check_limit(reference, rule, answer, &query);
-    Ok(waits.map_err(|what| format!("policy {}: {what}", expected.policy.name)))
+    Ok(waits.map_err(|problem| format!("policy {}: {problem}", expected.policy.name)))
 }
 
 #[cfg(test)]

@@ -73,7 +73,7 @@ impl Observer {
                 self.observations().elected.push(machine);
             }
             Ok(false) => {}
-            Err(what) => self.trace.violation("one leader a term", what),
+            Err(problem) => self.trace.violation("one leader a term", problem),
         }
     }
 
@@ -119,7 +119,7 @@ impl Observer {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let Some(log) = node.log() else { continue };
-            let found = members::runs(&mut self.observations(), log.identity().node, machine, wipes);
+            let found = members::check_identity(&mut self.observations(), log.identity().node, machine, wipes);
             self.report("nodes come and go", found);
             // An unchanged control state has already been checked.
             if let Some(state) = Cluster::state(&*node)
@@ -139,7 +139,7 @@ impl Observer {
                 self.record_compaction(machine, &mut covered, group, (snapshot, purged));
                 let (purges, growth) = bounds.entry(group).or_default();
                 let found = purges.poll(snapshot, purged).and(growth.poll(&replica, marks.len()));
-                let locate = |what: String| format!("the log of {group} on machine {machine}: {what}");
+                let locate = |problem: String| format!("the log of {group} on machine {machine}: {problem}");
                 self.report("bounded", found.map_err(locate));
                 let from = cursors.get(&group).copied().unwrap_or(0);
                 // Skip a log that ends before the applied index. A snapshot was installed over it, so it is about to be
@@ -159,8 +159,8 @@ impl Observer {
     }
 
     fn report(&self, checker: &str, found: CheckResult) {
-        if let Err(what) = found {
-            self.trace.violation(checker, what);
+        if let Err(problem) = found {
+            self.trace.violation(checker, problem);
         }
     }
 
@@ -221,7 +221,7 @@ impl Observer {
                 }
             }
             Ok(false) => {}
-            Err(what) => self.trace.violation("log matching", what),
+            Err(problem) => self.trace.violation("log matching", problem),
         }
     }
 }

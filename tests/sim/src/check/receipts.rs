@@ -18,7 +18,7 @@ pub fn check(ops: &[Op]) -> CheckResult {
     }
     let mut events: BTreeMap<ShardId, Vec<(i64, u8, Event)>> = BTreeMap::new();
     for (number, op) in ops.iter().enumerate() {
-        let (Some(verdict), Some(answered)) = (op.outcome.verdict(), op.ended_at) else { continue };
+        let (Some(verdict), Some(ended_at)) = (op.outcome.verdict(), op.ended_at) else { continue };
         if verdict.remembered {
             continue; // A cached denial was decided before the call; `remembered` checks it.
         }
@@ -26,7 +26,7 @@ pub fn check(ops: &[Op]) -> CheckResult {
             let (position, events) = (receipt.position(), events.entry(receipt.shard).or_default());
             // At equal times, sort starts before returns: the true order is unknown, so the calls count as concurrent.
             events.push((op.started_at, 0, Event::Started(position, number)));
-            events.push((answered, 1, Event::Returned(position, number)));
+            events.push((ended_at, 1, Event::Returned(position, number)));
         }
     }
     for (shard, mut events) in events {
@@ -69,14 +69,14 @@ pub fn unlogged(ops: &[Op], logs: &Logs, key_space: &KeySpace) -> CheckResult {
                 })
             };
             let mut commands = overtaken.flat_map(|batch| &batch.groups).flat_map(|group| &group.commands);
-            let is_shard_correction = |command: &Command| match command {
+            let frees_denied_key = |command: &Command| match command {
                 Command::Refund { charges, .. } | Command::Settle { charges, .. } => {
                     charges.iter().any(|charge| is_denied(charge.key))
                 }
                 Command::Reset { key, .. } => is_denied(*key),
                 _ => false,
             };
-            if let Some((_, command)) = commands.find(|(_, command)| is_shard_correction(command)) {
+            if let Some((_, command)) = commands.find(|(_, command)| frees_denied_key(command)) {
                 return Err(format!(
                     "call {number} was denied without the log at {receipt:?} while {command:?} was in flight"
                 ));

@@ -36,15 +36,15 @@ pub fn check(ops: &[Op]) -> Result<u64, String> {
             ));
         };
         // Calls are indexed in start order, so the calls between these two have indexes between theirs.
-        check_repeat(ops.get(at..number).unwrap_or_default(), op, verdict, first).map_err(|what| {
-            format!("call {number}, {op:?}, returned the cached denial of call {at}, {first:?}, but {what}")
+        check_repeat(ops.get(at..number).unwrap_or_default(), op, verdict, first).map_err(|problem| {
+            format!("call {number}, {op:?}, returned the cached denial of call {at}, {first:?}, but {problem}")
         })?;
     }
     Ok(count)
 }
 
 fn check_repeat(between: &[Op], op: &Op, verdict: &Verdict, first: &Op) -> CheckResult {
-    let violation = |what: &str| Err(what.to_owned());
+    let violation = |problem: &str| Err(problem.to_owned());
     let (Outcome::Decided(denial), Some(received)) = (&first.outcome, first.ended_at) else {
         return violation("the original call has no decision");
     };

@@ -51,7 +51,7 @@ pub fn check(ops: &[Op], logs: &Logs, coverage: &Coverage) -> CheckResult {
         }
     }
     for (number, op) in ops.iter().enumerate() {
-        let (Some(verdict), Some(answered)) = (op.outcome.verdict(), op.ended_at) else { continue };
+        let (Some(verdict), Some(ended_at)) = (op.outcome.verdict(), op.ended_at) else { continue };
         if verdict.remembered {
             continue; // A cached denial was decided before the call; `remembered` checks it.
         }
@@ -59,9 +59,9 @@ pub fn check(ops: &[Op], logs: &Logs, coverage: &Coverage) -> CheckResult {
             let at = receipt.stamp.0 - EPOCH;
             let idle = idle_before_term.get(&(receipt.shard, receipt.term)).copied().unwrap_or(UNOBSERVED_LAG_US);
             let late = if clocks_were_right { slack } else { slack + idle };
-            if at < op.started_at - late || at > answered + slack {
+            if at < op.started_at - late || at > ended_at + slack {
                 return Err(format!(
-                    "call {number} started at {} and returned at {answered}, but its timestamp is {at}; the allowed lag is {late} us",
+                    "call {number} started at {} and returned at {ended_at}, but its timestamp is {at}; the allowed lag is {late} us",
                     op.started_at
                 ));
             }
@@ -99,7 +99,7 @@ mod tests {
         let mut decision = Decision::default();
         decision.receipt = Receipt { shard, term: Term(2), stamp: stamp(started_at - late), ..Receipt::default() };
         let (call, outcome) = (Call::Check(Vec::new()), Outcome::of(&decision));
-        let op = Op { client: 0, started_at: started_at, ended_at: Some(started_at + 1), call, tag: None, outcome };
+        let op = Op { client: 0, started_at, ended_at: Some(started_at + 1), call, tag: None, outcome };
         let log: BTreeMap<u64, Entry> = (1..).zip(entries).collect();
         check(&[op], &[(shard, log)].into(), &coverage)
     }

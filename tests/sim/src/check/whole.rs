@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use quorate_core::{Answer, Digest, Index, Position, Refusal, Shard, ShardId, Term, caps};
 
-use super::{CheckResult, Entry, KeySpace, Logs, bounded};
+use super::{CheckResult, Entry, KeySpace, Logs, capacity};
 
 /// The result of applying a shard's whole log.
 pub struct Whole {
@@ -44,7 +44,7 @@ fn apply(mut shard: Shard, log: &BTreeMap<u64, Entry>) -> Whole {
     for (index, entry) in log {
         if let Some(batch) = &entry.batch {
             let may_be_full = shard.bounds().keys < caps::KEYS;
-            let (fits, evicted) = (may_be_full && bounded::fits(&shard, batch), shard.usage().evicted);
+            let (fits, evicted) = (may_be_full && capacity::fits(&shard, batch), shard.usage().evicted);
             let applied = shard.apply(Term(entry.term), Index(*index), batch, may_be_full);
             let answers = applied.groups.into_iter().flatten();
             whole.answers.extend(answers.map(|answer| (answer.receipt.position(), answer.answer)));
@@ -54,9 +54,9 @@ fn apply(mut shard: Shard, log: &BTreeMap<u64, Entry>) -> Whole {
                         Err("a key was rejected or evicted although the table had capacity for the whole batch"
                             .to_owned())
                     }
-                    false => bounded::within_bounds(&shard),
+                    false => capacity::within_bounds(&shard),
                 };
-                whole.within = found.map_err(|what| format!("{} at index {index}: {what}", shard.id()));
+                whole.within = found.map_err(|problem| format!("{} at index {index}: {problem}", shard.id()));
             }
         }
         whole.digests.insert(*index, shard.digest());

@@ -79,7 +79,7 @@ const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A machine that can run a node.
 pub struct NodeMachine {
-    here: MachineId,
+    machine_id: MachineId,
     /// The machine's role in the cluster.
     pub role: Role,
     /// The node's `join` setting: the member addresses to contact if it is not in a cluster yet.
@@ -117,10 +117,10 @@ pub struct NodeMachine {
 }
 
 impl NodeMachine {
-    /// Creates machine `here` as a spare that has never been started.
-    pub fn new(here: MachineId, seed: u64, shared: Shared) -> NodeMachine {
+    /// Creates machine `machine_id` as a spare that has never been started.
+    pub fn new(machine_id: MachineId, seed: u64, shared: Shared) -> NodeMachine {
         NodeMachine {
-            here,
+            machine_id,
             role: Role::Spare,
             join: String::new(),
             release: COMMANDS_VERSION,
@@ -173,14 +173,14 @@ impl NodeMachine {
         self.boots += 1;
         let seed = self.seed.wrapping_add(self.boots.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let runtime = runtime(seed);
-        self.shared.trace.register_runtime(&runtime, self.here);
+        self.shared.trace.register_runtime(&runtime, self.machine_id);
         let disk = self.disk.mount().expect("the previous process must have released the disk");
         self.disk.set_faults(self.faults());
-        self.shared.net.start(self.here, Some(self.disk.clone()));
-        self.shared.trace.line(format_args!("machine {} starts", self.here));
-        let (shared, here) = (self.shared.clone(), self.here);
+        self.shared.net.start(self.machine_id, Some(self.disk.clone()));
+        self.shared.trace.line(format_args!("machine {} starts", self.machine_id));
+        let (shared, machine_id) = (self.shared.clone(), self.machine_id);
         let peers = Peers {
-            here,
+            machine_id,
             net: shared.net.clone(),
             nodes: shared.nodes.clone(),
             observer: shared.observer.clone(),
@@ -214,8 +214,8 @@ impl NodeMachine {
             let exit_reason = match Node::start(settings, environment).await {
                 Err(why) => Exit::Failed(format!("startup failed: {why}")),
                 Ok(node) => {
-                    shared.nodes.set(here, Some(Arc::clone(&node)));
-                    tokio::spawn(shared.observer.watch(here, wipes, Arc::clone(&node)));
+                    shared.nodes.set(machine_id, Some(Arc::clone(&node)));
+                    tokio::spawn(shared.observer.watch(machine_id, wipes, Arc::clone(&node)));
                     serve(&node).await
                 }
             };
@@ -252,7 +252,7 @@ impl NodeMachine {
     /// snapshots happen in a short run.
     fn settings(&self, plan: &Plan) -> Settings {
         let mut settings = Settings::in_dir("/");
-        settings.advertise = address(self.here);
+        settings.advertise = address(self.machine_id);
         settings.join.clone_from(&self.join);
         settings.log.segment_bytes = 128 << 10;
         (settings.log.sync, settings.log.sync_interval) = (plan.sync, Duration::from_millis(200));
@@ -277,7 +277,7 @@ impl NodeMachine {
     pub fn set_free_space(&mut self, free_bytes: Option<u64>) {
         // Count the previous limit as a fault only if a write hit it, or the log noticed it: the log checks for free
         // space before it writes.
-        let log = self.shared.nodes.get(self.here).and_then(|node| node.log());
+        let log = self.shared.nodes.get(self.machine_id).and_then(|node| node.log());
         if self.disk.take_was_full() || log.is_some_and(|log| log.is_out_of_space()) {
             self.shared.coverage.count(Fault::DiskFull);
         }
@@ -320,18 +320,18 @@ impl NodeMachine {
     /// Kills the node's process. If `power_loss` is set, writes that were not synced are lost or torn.
     pub fn stop(&mut self, power_loss: bool) {
         let Some(running) = self.running.take() else { return };
-        self.shared.net.stop(self.here);
+        self.shared.net.stop(self.machine_id);
         if power_loss {
             self.disk.crash()
         } else {
             self.disk.kill()
         }
-        self.shared.nodes.set(self.here, None);
+        self.shared.nodes.set(self.machine_id, None);
         drop(running);
         self.paused = false;
         self.shared.trace.line(format_args!(
             "machine {} {}",
-            self.here,
+            self.machine_id,
             if power_loss { "loses power" } else { "is killed" }
         ));
     }
@@ -339,8 +339,8 @@ impl NodeMachine {
     /// Pauses the machine: it runs no tasks and receives no messages until it is resumed.
     pub fn pause(&mut self) {
         self.paused = true;
-        self.shared.net.set_paused(self.here, true);
-        self.shared.trace.line(format_args!("machine {} is paused", self.here));
+        self.shared.net.set_paused(self.machine_id, true);
+        self.shared.trace.line(format_args!("machine {} is paused", self.machine_id));
     }
 
     /// Resumes a paused machine and advances its clock by the time that it missed.
@@ -348,8 +348,8 @@ impl NodeMachine {
         if !std::mem::take(&mut self.paused) {
             return;
         }
-        self.shared.net.set_paused(self.here, false);
-        self.shared.trace.line(format_args!("machine {} resumes", self.here));
+        self.shared.net.set_paused(self.machine_id, false);
+        self.shared.trace.line(format_args!("machine {} resumes", self.machine_id));
         if let Some(running) = &self.running {
             let local_now = running.local_now(self.rate);
             running.runtime.block_on(async move {
@@ -385,7 +385,7 @@ impl NodeMachine {
             .or_else(|| damage::inject(&self.disk, &self.old_segments, sync, random));
         if let Some(damage) = &damage {
             self.shared.coverage.add(Fault::FileStale, u64::from(damage.is_stale()));
-            self.shared.trace.line(format_args!("corrupted the disk of machine {}: {damage:?}", self.here));
+            self.shared.trace.line(format_args!("corrupted the disk of machine {}: {damage:?}", self.machine_id));
             self.damage = Some(damage.clone());
         }
         damage.is_some()
@@ -398,7 +398,7 @@ impl NodeMachine {
         let others: Vec<&StoreContents> = self.past_stores.iter().filter(|past| **past != now).collect();
         let Some(earlier) = others.choose(random).copied().cloned() else { return false };
         self.store = earlier.into();
-        self.shared.trace.line(format_args!("the control store of machine {} is rolled back", self.here));
+        self.shared.trace.line(format_args!("the control store of machine {} is rolled back", self.machine_id));
         true
     }
 
@@ -423,7 +423,7 @@ impl NodeMachine {
         self.past_stores.clear();
         self.old_segments.clear();
         self.damage = None;
-        self.shared.trace.line(format_args!("the disk of machine {} is wiped", self.here));
+        self.shared.trace.line(format_args!("the disk of machine {} is wiped", self.machine_id));
     }
 }
 

@@ -33,7 +33,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub struct Peers {
     /// The local machine.
-    pub here: MachineId,
+    pub machine_id: MachineId,
     /// The simulated network.
     pub net: Net,
     /// The running nodes, by machine.
@@ -60,7 +60,7 @@ impl std::fmt::Debug for Links {
 
 impl std::fmt::Debug for Peers {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Peers of machine {}", self.here)
+        write!(f, "Peers of machine {}", self.machine_id)
     }
 }
 
@@ -77,28 +77,28 @@ impl Peers {
         Links { me, directory, peers: self }
     }
 
-    /// Sends `work` to run on machine `there`, in order with earlier calls, and returns the receiver for its result.
-    /// Returns `None` if the machine is down or firewalled.
+    /// Sends `work` to run on machine `destination`, in order with earlier calls, and returns the receiver for its
+    /// result. Returns `None` if the machine is down or firewalled.
     fn send_call<T: Send + 'static>(
         &self,
-        there: MachineId,
+        destination: MachineId,
         work: impl FnOnce(&Nodes) -> Work<T> + Send + 'static,
         copy: impl FnOnce() -> Option<Delivery>,
     ) -> Option<PendingResponse<T>> {
-        if there != self.here && self.net.is_firewalled(there) {
+        if destination != self.machine_id && self.net.is_firewalled(destination) {
             self.coverage.count(Fault::CallsRefused);
             return None;
         }
         let (answer, answered) = oneshot::channel();
-        let delivery = self.delivery(there, work, Some(answer));
-        self.net.send(self.here, there, delivery, copy).then_some(answered)
+        let delivery = self.delivery(destination, work, Some(answer));
+        self.net.send(self.machine_id, destination, delivery, copy).then_some(answered)
     }
 
     /// Returns the delivery that starts `work` on arrival and, if `answer` is set, sends the result back when it is
     /// ready.
     fn delivery<T: Send + 'static>(
         &self,
-        there: MachineId,
+        destination: MachineId,
         work: impl FnOnce(&Nodes) -> Work<T> + Send + 'static,
         answer: Option<oneshot::Sender<Result<T, String>>>,
     ) -> Delivery {
@@ -108,7 +108,7 @@ impl Peers {
             tokio::spawn(async move {
                 let done = work.await;
                 let Some(answer) = answer else { return };
-                peers.net.send(there, peers.here, Box::new(move || _ = answer.send(done)), || None);
+                peers.net.send(destination, peers.machine_id, Box::new(move || _ = answer.send(done)), || None);
             });
         })
     }
@@ -118,12 +118,13 @@ impl Peers {
         address: &str,
         work: impl FnOnce(Arc<Node>) -> Work<T> + Send + 'static,
     ) -> Result<T, String> {
-        let there = machine_of(address).ok_or_else(|| format!("{address}: unknown address"))?;
-        let work = move |nodes: &Nodes| match nodes.get(there) {
+        let destination = machine_of(address).ok_or_else(|| format!("{address}: unknown address"))?;
+        let work = move |nodes: &Nodes| match nodes.get(destination) {
             Some(node) => work(node),
             None => fail("the node is still starting"),
         };
-        let pending = self.send_call(there, work, || None).ok_or_else(|| format!("{address}: connection refused"))?;
+        let pending =
+            self.send_call(destination, work, || None).ok_or_else(|| format!("{address}: connection refused"))?;
         let answer = tokio::time::timeout(JOIN_TIMEOUT, pending).await;
         answer.ok().and_then(Result::ok).ok_or_else(|| format!("{address}: no response"))?
     }
@@ -131,8 +132,8 @@ impl Peers {
 
 impl Links {
     fn machine(&self, node: NodeId) -> Result<MachineId, CallError> {
-        let there = self.directory.address(node).and_then(|address| machine_of(&address));
-        there.ok_or_else(|| CallError::Unreachable { node, problem: "unknown address".to_owned() })
+        let destination = self.directory.address(node).and_then(|address| machine_of(&address));
+        destination.ok_or_else(|| CallError::Unreachable { node, problem: "unknown address".to_owned() })
     }
 }
 
@@ -153,8 +154,8 @@ async fn await_response<T>(
     }
 }
 
-fn handle(nodes: &Nodes, there: MachineId, from: Identity, to: NodeId, call: Call) -> Work<Bytes> {
-    match (nodes.handler(there, Identity { node: to, ..from }), nodes.get(there)) {
+fn handle(nodes: &Nodes, destination: MachineId, from: Identity, to: NodeId, call: Call) -> Work<Bytes> {
+    match (nodes.handler(destination, Identity { node: to, ..from }), nodes.get(destination)) {
         (Ok(handler), _) => handler.handle(call),
         (Err(NO_CLUSTER), Some(node)) => async move {
             node.called_by_member_of(from.cluster).await;
@@ -168,29 +169,30 @@ fn handle(nodes: &Nodes, there: MachineId, from: Identity, to: NodeId, call: Cal
 #[async_trait]
 impl Transport for Links {
     fn call(&self, to: NodeId, call: Call, timeout: Duration) -> BoxFuture<'static, Result<Bytes, CallError>> {
-        let there = match self.machine(to) {
-            Ok(there) => there,
+        let destination = match self.machine(to) {
+            Ok(destination) => destination,
             Err(error) => return ready(Err(error)).boxed(),
         };
         if call.kind == Kind::Append {
-            self.peers.observer.record_append(self.peers.here, call.group, &call.body);
+            self.peers.observer.record_append(self.peers.machine_id, call.group, &call.body);
         }
         let (from, copied) = (self.me, call.clone());
-        let copy = || Some(self.peers.delivery(there, move |nodes| handle(nodes, there, from, to, copied), None));
-        let pending = self.peers.send_call(there, move |nodes| handle(nodes, there, from, to, call), copy);
+        let copy =
+            || Some(self.peers.delivery(destination, move |nodes| handle(nodes, destination, from, to, copied), None));
+        let pending = self.peers.send_call(destination, move |nodes| handle(nodes, destination, from, to, call), copy);
         await_response(to, pending, timeout).boxed()
     }
 
     async fn send_snapshot(&self, to: NodeId, snapshot: SnapshotOut) -> Result<Bytes, CallError> {
-        let there = self.machine(to)?;
+        let destination = self.machine(to)?;
         let SnapshotOut { group, vote, meta, length, blocks } = snapshot;
         let lost = |error: std::io::Error| CallError::Lost { node: to, problem: error.to_string() };
         let blocks: Vec<Bytes> = blocks.try_collect().await.map_err(lost)?;
-        let keys = self.peers.observer.observations().keys.get(&(group, self.peers.here)).copied().unwrap_or(0);
+        let keys = self.peers.observer.observations().keys.get(&(group, self.peers.machine_id)).copied().unwrap_or(0);
         let coverage = self.peers.coverage.clone();
         let expected = Identity { node: to, ..self.me };
         let work = move |nodes: &Nodes| -> Work<Bytes> {
-            let handler = match nodes.handler(there, expected) {
+            let handler = match nodes.handler(destination, expected) {
                 Ok(handler) => handler,
                 Err(problem) => return fail(problem),
             };
@@ -205,7 +207,7 @@ impl Transport for Links {
             };
             installed.map(count).boxed()
         };
-        await_response(to, self.peers.send_call(there, work, || None), SNAPSHOT_TIMEOUT).await
+        await_response(to, self.peers.send_call(destination, work, || None), SNAPSHOT_TIMEOUT).await
     }
 
     async fn fetch_snapshot(
@@ -214,9 +216,9 @@ impl Transport for Links {
         group: GroupId,
         at_least: Index,
     ) -> Result<Option<SnapshotOut>, CallError> {
-        let (there, expected) = (self.machine(from)?, Identity { node: from, ..self.me });
+        let (destination, expected) = (self.machine(from)?, Identity { node: from, ..self.me });
         let work = move |nodes: &Nodes| -> Work<Option<(Bytes, u64, Vec<Bytes>)>> {
-            let handler = match nodes.handler(there, expected) {
+            let handler = match nodes.handler(destination, expected) {
                 Ok(handler) => handler,
                 Err(problem) => return fail(problem),
             };
@@ -228,7 +230,7 @@ impl Transport for Links {
             }
             .boxed()
         };
-        let found = await_response(from, self.peers.send_call(there, work, || None), SNAPSHOT_TIMEOUT).await?;
+        let found = await_response(from, self.peers.send_call(destination, work, || None), SNAPSHOT_TIMEOUT).await?;
         Ok(found.map(|(meta, length, blocks)| {
             let blocks = stream::iter(blocks.into_iter().map(Ok)).boxed();
             SnapshotOut { group, vote: Bytes::new(), meta, length, blocks }

@@ -109,7 +109,7 @@ impl Change {
 /// A node must detect the loss of any log data after which it kept running for this long.
 const DETECTION_AGE: Duration = Duration::from_secs(8);
 
-/// Tracks where a node's log ended at least [`DETECTION_AGE`] ago. The position comes from the disk, not from the log
+/// Tracks where a node's log ended at least `DETECTION_AGE` ago. The position comes from the disk, not from the log
 /// reader: a reader that missed a loss would otherwise excuse its own bug.
 #[derive(Debug, Default)]
 pub struct AgedLogEnd {

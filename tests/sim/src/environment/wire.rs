@@ -26,7 +26,7 @@ const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub struct SimWire {
     /// The client's machine.
-    pub here: MachineId,
+    pub machine_id: MachineId,
     /// The simulated network.
     pub net: Net,
     /// The running nodes, by machine.
@@ -109,7 +109,7 @@ impl SimWire {
         }
         let to = machine_of(address).ok_or_else(|| WireError::new("unknown address"))?;
         let (request_channel, response_channel) =
-            self.net.connect(self.here, to).ok_or_else(|| WireError::new("connection refused"))?;
+            self.net.connect(self.machine_id, to).ok_or_else(|| WireError::new("connection refused"))?;
         let (inbox, incoming) = Inbox::new();
         let broken = inbox.clone();
         let delivery = move || {

@@ -141,30 +141,30 @@ impl Plan {
     pub fn next_action(&self, random: &mut SmallRng, nodes: &[MachineId]) -> Action {
         let mut draw = random.random_range(0..self.weights.iter().sum::<u32>());
         let kind = self.weights.iter().position(|weight| {
-            let here = draw < *weight;
+            let is_chosen = draw < *weight;
             draw = draw.saturating_sub(*weight);
-            here
+            is_chosen
         });
-        let here = nodes[random.random_range(0..nodes.len())];
+        let machine_id = nodes[random.random_range(0..nodes.len())];
         let short = random.random_range(20_000..1_500_000);
         let long = random.random_range(500_000..6_000_000);
         let cut = if random.random_range(0..10) == 0 { long_outage(random) } else { short.max(long / 2) };
         match FaultKind::ALL[kind.unwrap_or(0)] {
             FaultKind::Kill => Action::Kill(draw_victims(random, nodes), short, false),
             FaultKind::PowerLoss => Action::Kill(draw_victims(random, nodes), short, true),
-            FaultKind::Pause => Action::Pause(here, if random.random_range(0..3) == 0 { long } else { short }),
-            FaultKind::CutOneWay => Action::Cut(one_way(random, here, nodes), cut),
-            FaultKind::CutTwoWay => Action::Cut(two_way(random, here, nodes), cut),
-            FaultKind::Flap => Action::Flap(two_way(random, here, nodes)),
-            FaultKind::Firewall => Action::Firewall(here, long_outage(random)),
-            FaultKind::Clock if self.theme == Theme::Clocks => Action::RestartWithWrongClock(here),
-            FaultKind::Clock if self.theme == Theme::Absence => Action::WrongClockWithoutMinority(here),
+            FaultKind::Pause => Action::Pause(machine_id, if random.random_range(0..3) == 0 { long } else { short }),
+            FaultKind::CutOneWay => Action::Cut(one_way(random, machine_id, nodes), cut),
+            FaultKind::CutTwoWay => Action::Cut(two_way(random, machine_id, nodes), cut),
+            FaultKind::Flap => Action::Flap(two_way(random, machine_id, nodes)),
+            FaultKind::Firewall => Action::Firewall(machine_id, long_outage(random)),
+            FaultKind::Clock if self.theme == Theme::Clocks => Action::RestartWithWrongClock(machine_id),
+            FaultKind::Clock if self.theme == Theme::Absence => Action::WrongClockWithoutMinority(machine_id),
             FaultKind::Clock => {
                 let sign: i64 = if random.random_range(0..2) == 0 { 1 } else { -1 };
                 match random.random_range(0..3) {
-                    0 => Action::StepClock(here, sign * HOUR, long * 2),
-                    1 => Action::DriftClock(here, sign * random.random_range(10_000..100_000), long * 2),
-                    _ => Action::DriftClock(here, STOPPED_DRIFT, long * 2),
+                    0 => Action::StepClock(machine_id, sign * HOUR, long * 2),
+                    1 => Action::DriftClock(machine_id, sign * random.random_range(10_000..100_000), long * 2),
+                    _ => Action::DriftClock(machine_id, STOPPED_DRIFT, long * 2),
                 }
             }
             FaultKind::Network => {
@@ -178,21 +178,25 @@ impl Plan {
                 };
                 Action::SetNetwork(profile, long)
             }
-            FaultKind::SlowDisk => Action::SlowDisk(here, Duration::from_millis(random.random_range(10..300)), long),
-            FaultKind::StaleLeader if random.random_range(0..5) == 0 => Action::TransferAndIsolate(here, long / 2),
-            FaultKind::StaleLeader => Action::StaleLeader(here),
-            FaultKind::LateResponses => Action::LateResponses(here),
+            FaultKind::SlowDisk => {
+                Action::SlowDisk(machine_id, Duration::from_millis(random.random_range(10..300)), long)
+            }
+            FaultKind::StaleLeader if random.random_range(0..5) == 0 => {
+                Action::TransferAndIsolate(machine_id, long / 2)
+            }
+            FaultKind::StaleLeader => Action::StaleLeader(machine_id),
+            FaultKind::LateResponses => Action::LateResponses(machine_id),
             FaultKind::Policy => Action::ChangePolicy,
             FaultKind::Nodes => Action::ChangeNodes,
             FaultKind::Placement => Action::ChangePlacement,
             FaultKind::Backup => Action::Backup,
-            FaultKind::FullDisk => Action::LimitDiskSpace(here, random.random_range(0..200_000), long),
+            FaultKind::FullDisk => Action::LimitDiskSpace(machine_id, random.random_range(0..200_000), long),
             FaultKind::FailingDisk => match random.random_range(0..4) {
-                0 => Action::FailReads(here, "log/", long),
-                1 => Action::FailReads(here, "snapshots/", long),
-                _ => Action::FailSync(here, random.random_range(0..40)),
+                0 => Action::FailReads(machine_id, "log/", long),
+                1 => Action::FailReads(machine_id, "snapshots/", long),
+                _ => Action::FailSync(machine_id, random.random_range(0..40)),
             },
-            FaultKind::Corruption => Action::CorruptFile(here, short),
+            FaultKind::Corruption => Action::CorruptFile(machine_id, short),
         }
     }
 }

@@ -104,7 +104,7 @@ pub fn restart_with_wrong_clock(wrong: MachineId, random: &mut SmallRng, nodes: 
     // Prefer a step forward: time that runs ahead is detected at once, but time that lags only after a while.
     let by = if random.random_range(0..4) == 0 { -HOUR } else { HOUR };
     let mut all = vec![(0, Action::StepClock(wrong, by, duration + 500_000))];
-    all.extend(down.into_iter().map(|here| (0, Action::Pause(here, duration))));
+    all.extend(down.into_iter().map(|machine_id| (0, Action::Pause(machine_id, duration))));
     all.push((100_000, Action::Kill(vec![wrong], random.random_range(20_000..60_000), false)));
     all
 }

@@ -5,7 +5,7 @@ use rand::rngs::SmallRng;
 
 use crate::workload::mix::Workload;
 
-/// A category of fault. The plan gives each category a weight, and draws an [`Action`] within the category.
+/// A category of fault. The plan gives each category a weight, and draws an `Action` within the category.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FaultKind {
     Kill,

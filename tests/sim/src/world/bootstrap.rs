@@ -59,7 +59,7 @@ impl World {
             return false;
         }
         let all_joined = |world: &World| {
-            let clusters = (0..nodes).map(|here| world.shared.nodes.get(here).map(|node| node.identify()));
+            let clusters = (0..nodes).map(|machine_id| world.shared.nodes.get(machine_id).map(|node| node.identify()));
             let clusters: Option<Vec<_>> = clusters.collect();
             clusters.is_some_and(|nodes| nodes.iter().all(|node| node.began && node.cluster_id == nodes[0].cluster_id))
         };
@@ -87,11 +87,12 @@ impl World {
             if self.now >= end {
                 return false;
             }
-            for &here in targets {
-                let boot = self.machines[here].boots();
-                if let Some(node) = self.shared.nodes.get(here).filter(|_| requested_in_boot[here] != boot) {
-                    requested_in_boot[here] = boot;
-                    self.machines[here].spawn(request(node, Arc::clone(&done)));
+            for &machine_id in targets {
+                let boot = self.machines[machine_id].boots();
+                if let Some(node) = self.shared.nodes.get(machine_id).filter(|_| requested_in_boot[machine_id] != boot)
+                {
+                    requested_in_boot[machine_id] = boot;
+                    self.machines[machine_id].spawn(request(node, Arc::clone(&done)));
                 }
             }
             self.tick();

@@ -31,7 +31,7 @@ impl World {
             workload: self.plan.workload,
             nodes: NODE_MACHINES,
             wire: SimWire {
-                here: CLIENT_MACHINE,
+                machine_id: CLIENT_MACHINE,
                 net: self.shared.net.clone(),
                 nodes: self.shared.nodes.clone(),
                 dead: Arc::default(),

@@ -125,7 +125,9 @@ impl World {
             trace: trace.clone(),
             coverage,
         };
-        let machines = (0..NODE_MACHINES).map(|here| NodeMachine::new(here, random.random(), shared.clone())).collect();
+        let machines = (0..NODE_MACHINES)
+            .map(|machine_id| NodeMachine::new(machine_id, random.random(), shared.clone()))
+            .collect();
         let clients = runtime(random.random());
         let clients_started = {
             let _inside = clients.enter();
@@ -161,9 +163,9 @@ impl World {
 
     fn run_phases(&mut self) {
         self.shared.net.start(CLIENT_MACHINE, None);
-        for here in 0..self.plan.nodes {
-            self.machines[here].role = Role::Node;
-            self.start(here);
+        for machine_id in 0..self.plan.nodes {
+            self.machines[machine_id].role = Role::Node;
+            self.start(machine_id);
         }
         if !self.bootstrap() {
             return self.violation("it comes back", "cluster bootstrap timed out");
@@ -203,9 +205,9 @@ impl World {
         );
     }
 
-    /// Starts the node on machine `here`.
-    fn start(&mut self, here: MachineId) {
-        self.machines[here].start(&self.plan);
+    /// Starts the node on machine `machine_id`.
+    fn start(&mut self, machine_id: MachineId) {
+        self.machines[machine_id].start(&self.plan);
     }
 
     fn result(&self, seed: u64) -> RunResult {
@@ -223,8 +225,8 @@ impl World {
         }
     }
 
-    fn violation(&self, checker: &str, what: &str) {
-        self.shared.trace.violation(checker, what);
+    fn violation(&self, checker: &str, problem: &str) {
+        self.shared.trace.violation(checker, problem);
     }
 
     /// Returns the cluster's hash secrets, shard ranges and policies, or `None` if no running node has the control
@@ -256,19 +258,19 @@ impl World {
         self.poll_operator();
         let mut order: Vec<MachineId> = (0..=NODE_MACHINES).collect();
         order.shuffle(&mut self.order);
-        for here in order {
-            if here == CLIENT_MACHINE {
+        for machine_id in order {
+            if machine_id == CLIENT_MACHINE {
                 self.clients.block_on(async { tokio::time::sleep(TICK).await });
                 continue;
             }
-            match self.pending_crashes.remove(&here) {
+            match self.pending_crashes.remove(&machine_id) {
                 Some((offset, power_loss)) => {
-                    self.machines[here].run_for(offset);
-                    self.machines[here].stop(power_loss);
+                    self.machines[machine_id].run_for(offset);
+                    self.machines[machine_id].stop(power_loss);
                 }
-                None => self.machines[here].run_for(TICK),
+                None => self.machines[machine_id].run_for(TICK),
             }
-            self.supervise(here);
+            self.supervise(machine_id);
         }
         self.now += TICK.as_micros() as i64;
         self.shared.trace.set_now(self.now);

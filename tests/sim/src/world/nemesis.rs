@@ -38,7 +38,7 @@ impl World {
 
     /// Returns the machines that should run a node, whether they are up or down.
     pub(super) fn node_machines(&self) -> Vec<MachineId> {
-        (0..self.machines.len()).filter(|here| self.machines[*here].role == Role::Node).collect()
+        (0..self.machines.len()).filter(|machine_id| self.machines[*machine_id].role == Role::Node).collect()
     }
 
     /// Draws and injects the plan's next fault as strike `number`.
@@ -48,19 +48,19 @@ impl World {
         }
         let nodes = self.node_machines();
         let mut drawn = self.plan.next_action(&mut self.random, &nodes);
-        if let Action::RestartWithWrongClock(here) = &mut drawn
+        if let Action::RestartWithWrongClock(machine_id) = &mut drawn
             && let Some(same) = nodes.iter().find(|node| self.machines[**node].clock.was_recently_wrong(self.now))
         {
-            *here = *same;
+            *machine_id = *same;
         }
         // At most one wall clock, and only a minority, may be wrong. A corrected clock counts as wrong until the other
         // nodes' samples of it have expired.
-        if let Action::StepClock(here, ..)
-        | Action::DriftClock(here, ..)
-        | Action::RestartWithWrongClock(here)
-        | Action::WrongClockWithoutMinority(here) = drawn
+        if let Action::StepClock(machine_id, ..)
+        | Action::DriftClock(machine_id, ..)
+        | Action::RestartWithWrongClock(machine_id)
+        | Action::WrongClockWithoutMinority(machine_id) = drawn
         {
-            let mut others = self.machines.iter().enumerate().filter(|(other, _)| *other != here);
+            let mut others = self.machines.iter().enumerate().filter(|(other, _)| *other != machine_id);
             if nodes.len() < 3 || others.any(|(_, machine)| machine.clock.was_recently_wrong(self.now)) {
                 drawn = Action::ChangePolicy;
             }
@@ -96,9 +96,9 @@ impl World {
         let coverage = self.shared.coverage.clone();
         let trace = self.shared.trace.clone();
         match action {
-            Action::Start(here) => {
-                if !self.machines[here].is_up() && self.machines[here].role == Role::Node {
-                    self.start(here);
+            Action::Start(machine_id) => {
+                if !self.machines[machine_id].is_up() && self.machines[machine_id].role == Role::Node {
+                    self.start(machine_id);
                 }
             }
             Action::Kill(set, down, power_loss) => self.kill(set, down, power_loss),
@@ -111,21 +111,21 @@ impl World {
                     then.into_iter().for_each(|action| self.schedule(after, action));
                 }
             }
-            Action::TransferAndIsolate(here, duration) => self.transfer_and_isolate(here, duration),
-            Action::LateResponses(here) => {
+            Action::TransferAndIsolate(machine_id, duration) => self.transfer_and_isolate(machine_id, duration),
+            Action::LateResponses(machine_id) => {
                 let nodes = self.node_machines();
-                let actions = scenarios::late_responses(here, &mut self.random, &nodes);
+                let actions = scenarios::late_responses(machine_id, &mut self.random, &nodes);
                 actions.into_iter().for_each(|(after, action)| self.schedule(after, action));
             }
-            Action::TransferLeadership(here) => _ = self.transfer_leaderships(here),
-            Action::Pause(here, duration) => {
-                if self.machines[here].is_up() && !self.machines[here].is_paused() {
+            Action::TransferLeadership(machine_id) => _ = self.transfer_leaderships(machine_id),
+            Action::Pause(machine_id, duration) => {
+                if self.machines[machine_id].is_up() && !self.machines[machine_id].is_paused() {
                     coverage.count(Fault::Paused);
-                    self.machines[here].pause();
-                    self.schedule(duration, Action::Resume(here));
+                    self.machines[machine_id].pause();
+                    self.schedule(duration, Action::Resume(machine_id));
                 }
             }
-            Action::Resume(here) => self.machines[here].resume(),
+            Action::Resume(machine_id) => self.machines[machine_id].resume(),
             Action::Cut(pairs, duration) => self.cut(pairs, duration),
             Action::Heal(pairs) => {
                 trace.line(format_args!("healed {pairs:?}"));
@@ -138,40 +138,44 @@ impl World {
                 let cuts = scenarios::flap(&pairs, &mut self.random);
                 cuts.into_iter().for_each(|(after, cut)| self.schedule(after, cut));
             }
-            Action::Firewall(here, duration) => {
-                trace.line(format_args!("a firewall blocks calls from other nodes to machine {here}"));
-                self.shared.net.set_firewalled(here, true);
-                self.schedule(duration, Action::RemoveFirewall(here));
+            Action::Firewall(machine_id, duration) => {
+                trace.line(format_args!("a firewall blocks calls from other nodes to machine {machine_id}"));
+                self.shared.net.set_firewalled(machine_id, true);
+                self.schedule(duration, Action::RemoveFirewall(machine_id));
             }
-            Action::RemoveFirewall(here) => {
-                trace.line(format_args!("the firewall of machine {here} is removed"));
-                self.shared.net.set_firewalled(here, false);
+            Action::RemoveFirewall(machine_id) => {
+                trace.line(format_args!("the firewall of machine {machine_id} is removed"));
+                self.shared.net.set_firewalled(machine_id, false);
             }
-            Action::StepClock(here, us, duration) => {
+            Action::StepClock(machine_id, us, duration) => {
                 coverage.count(Fault::ClockStepped);
-                trace.line(format_args!("the clock of machine {here} steps by {us} us"));
-                self.machines[here].clock.set(us, self.now);
-                self.schedule(duration, Action::FixClock(here));
+                trace.line(format_args!("the clock of machine {machine_id} steps by {us} us"));
+                self.machines[machine_id].clock.set(us, self.now);
+                self.schedule(duration, Action::FixClock(machine_id));
             }
-            Action::DriftClock(here, drift_ppm, duration) => {
+            Action::DriftClock(machine_id, drift_ppm, duration) => {
                 coverage.count(if drift_ppm == STOPPED_DRIFT { Fault::ClockStopped } else { Fault::ClockDrifted });
-                trace.line(format_args!("the clock of machine {here} gains {drift_ppm} us per second"));
-                self.machines[here].clock.drift(drift_ppm, self.now);
-                self.schedule(duration, Action::FixClock(here));
+                trace.line(format_args!("the clock of machine {machine_id} gains {drift_ppm} us per second"));
+                self.machines[machine_id].clock.drift(drift_ppm, self.now);
+                self.schedule(duration, Action::FixClock(machine_id));
             }
-            Action::FixClock(here) => {
-                trace.line(format_args!("the clock of machine {here} is corrected"));
-                self.machines[here].clock.set(0, self.now);
+            Action::FixClock(machine_id) => {
+                trace.line(format_args!("the clock of machine {machine_id} is corrected"));
+                self.machines[machine_id].clock.set(0, self.now);
             }
-            Action::RestartWithWrongClock(here) => {
+            Action::RestartWithWrongClock(machine_id) => {
                 let nodes = self.node_machines();
-                let actions = scenarios::restart_with_wrong_clock(here, &mut self.random, &nodes);
+                let actions = scenarios::restart_with_wrong_clock(machine_id, &mut self.random, &nodes);
                 actions.into_iter().for_each(|(after, action)| self.schedule(after, action));
             }
-            Action::WrongClockWithoutMinority(here) => {
+            Action::WrongClockWithoutMinority(machine_id) => {
                 let nodes = self.node_machines();
-                let actions =
-                    scenarios::wrong_clock_without_minority(here, &mut self.random, &nodes, self.plan.fault_duration);
+                let actions = scenarios::wrong_clock_without_minority(
+                    machine_id,
+                    &mut self.random,
+                    &nodes,
+                    self.plan.fault_duration,
+                );
                 actions.into_iter().for_each(|action| self.apply_action(action));
             }
             Action::SetNetwork(profile, duration) => {
@@ -181,42 +185,42 @@ impl World {
                     self.schedule(duration, Action::SetNetwork(NetworkProfile::HEALTHY, 0));
                 }
             }
-            Action::SlowDisk(here, max_latency, duration) => {
-                trace.line(format_args!("the disk of machine {here} now has a latency of up to {max_latency:?}"));
-                self.machines[here].set_latency(max_latency);
+            Action::SlowDisk(machine_id, max_latency, duration) => {
+                trace.line(format_args!("the disk of machine {machine_id} now has a latency of up to {max_latency:?}"));
+                self.machines[machine_id].set_latency(max_latency);
                 if duration > 0 {
                     coverage.count(Fault::SlowDisk);
-                    self.schedule(duration, Action::SlowDisk(here, LATENCY.1, 0));
+                    self.schedule(duration, Action::SlowDisk(machine_id, LATENCY.1, 0));
                 }
             }
             Action::ChangePolicy => self.change_policy(),
             Action::ChangeNodes => self.change_nodes(),
             Action::ChangePlacement => self.change_placement(),
             Action::Backup => self.take_backup(),
-            Action::LimitDiskSpace(here, free_bytes, duration) => {
-                trace.line(format_args!("the disk of machine {here} has only {free_bytes} bytes free"));
-                self.machines[here].set_free_space(Some(free_bytes));
-                self.schedule(duration, Action::FreeDiskSpace(here));
+            Action::LimitDiskSpace(machine_id, free_bytes, duration) => {
+                trace.line(format_args!("the disk of machine {machine_id} has only {free_bytes} bytes free"));
+                self.machines[machine_id].set_free_space(Some(free_bytes));
+                self.schedule(duration, Action::FreeDiskSpace(machine_id));
             }
-            Action::FreeDiskSpace(here) => {
-                trace.line(format_args!("the disk of machine {here} has unlimited free space again"));
-                self.machines[here].set_free_space(None);
+            Action::FreeDiskSpace(machine_id) => {
+                trace.line(format_args!("the disk of machine {machine_id} has unlimited free space again"));
+                self.machines[machine_id].set_free_space(None);
             }
-            Action::FailSync(here, after) => self.machines[here].fail_sync(after),
-            Action::FailReads(here, directory, duration) => {
-                trace.line(format_args!("the disk of machine {here} cannot read {directory}"));
-                self.machines[here].set_unreadable(Some(directory));
+            Action::FailSync(machine_id, after) => self.machines[machine_id].fail_sync(after),
+            Action::FailReads(machine_id, directory, duration) => {
+                trace.line(format_args!("the disk of machine {machine_id} cannot read {directory}"));
+                self.machines[machine_id].set_unreadable(Some(directory));
                 // Force a restart: a running node reads little, but a starting node reads all its files.
                 let soon = self.random.random_range(0..duration / 2);
-                self.schedule(soon, Action::Kill(vec![here], 50_000, false));
-                self.schedule(duration, Action::RestoreReads(here));
+                self.schedule(soon, Action::Kill(vec![machine_id], 50_000, false));
+                self.schedule(duration, Action::RestoreReads(machine_id));
             }
-            Action::RestoreReads(here) => {
-                trace.line(format_args!("the disk of machine {here} can read again"));
-                self.machines[here].set_unreadable(None);
+            Action::RestoreReads(machine_id) => {
+                trace.line(format_args!("the disk of machine {machine_id} can read again"));
+                self.machines[machine_id].set_unreadable(None);
             }
-            Action::CorruptFile(here, down) => self.corrupt_file(here, down),
-            Action::LoseDisk(here) => self.lose_disk_if_tolerable(here),
+            Action::CorruptFile(machine_id, down) => self.corrupt_file(machine_id, down),
+            Action::LoseDisk(machine_id) => self.lose_disk_if_tolerable(machine_id),
             Action::CheckDurability => self.check_durability(),
         }
     }
@@ -227,86 +231,87 @@ impl World {
             return;
         }
         self.shared.coverage.count(Fault::DurabilityChecked);
-        let disks: Vec<_> = self.node_machines().into_iter().map(|here| (here, self.machines[here].disk())).collect();
-        if let Err(what) =
+        let disks: Vec<_> =
+            self.node_machines().into_iter().map(|machine_id| (machine_id, self.machines[machine_id].disk())).collect();
+        if let Err(problem) =
             durable::check(&self.shared.observer.observations(), &disks, self.plan.sync, self.random.random())
         {
-            self.shared.trace.violation("durable", what);
+            self.shared.trace.violation("durable", problem);
         }
         self.check_snapshots();
     }
 
     /// Checks each running node's newest snapshots, from which it would restart, against the applied log.
     pub(super) fn check_snapshots(&self) {
-        for here in self.node_machines() {
-            let Some(log) = self.shared.nodes.get(here).and_then(|node| node.log()) else { continue };
-            let (disk, cluster) = (self.machines[here].disk(), log.identity().cluster);
-            if let Err(what) = log_matching::snapshots(&self.shared.observer.observations(), disk, cluster) {
-                self.shared.trace.violation("log matching", format!("machine {here}: {what}"));
+        for machine_id in self.node_machines() {
+            let Some(log) = self.shared.nodes.get(machine_id).and_then(|node| node.log()) else { continue };
+            let (disk, cluster) = (self.machines[machine_id].disk(), log.identity().cluster);
+            if let Err(problem) = log_matching::snapshots(&self.shared.observer.observations(), disk, cluster) {
+                self.shared.trace.violation("log matching", format!("machine {machine_id}: {problem}"));
             }
         }
     }
 
-    /// Makes the node on `here` transfer its leaderships, and blocks all messages from other nodes to it for
+    /// Makes the node on `machine_id` transfer its leaderships, and blocks all messages from other nodes to it for
     /// `duration`.
-    fn transfer_and_isolate(&mut self, here: MachineId, duration: i64) {
-        if self.transfer_leaderships(here) {
+    fn transfer_and_isolate(&mut self, machine_id: MachineId, duration: i64) {
+        if self.transfer_leaderships(machine_id) {
             self.shared.coverage.count(Fault::TransferUnanswered);
-            let others = self.node_machines().into_iter().filter(|other| *other != here);
-            self.cut(others.map(|other| (other, here)).collect(), duration);
+            let others = self.node_machines().into_iter().filter(|other| *other != machine_id);
+            self.cut(others.map(|other| (other, machine_id)).collect(), duration);
         }
     }
 
-    /// Makes the node on `here` transfer each shard that it leads to a random replica. Returns false if no node runs
-    /// there.
-    fn transfer_leaderships(&mut self, here: MachineId) -> bool {
-        let Some((node, state)) = self.shared.nodes.get(here).zip(self.control_state()) else { return false };
+    /// Makes the node on `machine_id` transfer each shard that it leads to a random replica. Returns false if no node
+    /// runs there.
+    fn transfer_leaderships(&mut self, machine_id: MachineId) -> bool {
+        let Some((node, state)) = self.shared.nodes.get(machine_id).zip(self.control_state()) else { return false };
         for shard in &state.shards {
             let targets = shard.replicas.iter().copied().filter(|target| Some(*target) != node.me());
             let Some(target) = targets.choose(&mut self.random) else { continue };
             let (node, group) = (Arc::clone(&node), shard.id.into());
             // The call fails harmlessly for a shard that the node does not lead.
-            self.machines[here].spawn(async move { drop(node.hand_over_to(group, target).await) });
+            self.machines[machine_id].spawn(async move { drop(node.hand_over_to(group, target).await) });
         }
-        self.shared.trace.line(format_args!("machine {here} starts to transfer its leaderships"));
+        self.shared.trace.line(format_args!("machine {machine_id} starts to transfer its leaderships"));
         true
     }
 
     fn kill(&mut self, set: Vec<MachineId>, down: i64, power_loss: bool) {
-        let up: Vec<MachineId> = set.into_iter().filter(|here| self.machines[*here].is_up()).collect();
+        let up: Vec<MachineId> = set.into_iter().filter(|machine_id| self.machines[*machine_id].is_up()).collect();
         if up.len() == self.node_machines().len() {
             self.shared.coverage.count(Fault::AllKilled);
         }
-        for here in up {
-            self.machines[here].resume();
+        for machine_id in up {
+            self.machines[machine_id].resume();
             let offset = Duration::from_micros(self.random.random_range(0..TICK.as_micros() as u64));
             if power_loss && self.random.random_range(0..3) > 0 {
                 // Lose power between two arbitrary disk operations.
                 let changes = self.random.random_range(0..60);
-                self.machines[here].fail_power_after(changes);
+                self.machines[machine_id].fail_power_after(changes);
             } else {
-                self.pending_crashes.insert(here, (offset, power_loss));
+                self.pending_crashes.insert(machine_id, (offset, power_loss));
                 // A database that finds a corrupt page may fall back to an older state.
-                if self.random.random_range(0..10) == 0 && self.machines[here].roll_back_store(&mut self.random) {
+                if self.random.random_range(0..10) == 0 && self.machines[machine_id].roll_back_store(&mut self.random) {
                     self.shared.coverage.count(Fault::ControlStoreRolledBack);
                 }
                 let extra = self.random.random_range(0..=down / 2);
-                self.schedule(down + extra, Action::Start(here));
+                self.schedule(down + extra, Action::Start(machine_id));
             }
             self.shared.coverage.count(if power_loss { Fault::PowerLost } else { Fault::Killed });
         }
     }
 
     /// Stops the machine and corrupts a file, unless a group could not tolerate the loss of that machine's data.
-    fn corrupt_file(&mut self, here: MachineId, down: i64) {
+    fn corrupt_file(&mut self, machine_id: MachineId, down: i64) {
         if !self.control_state().is_some_and(|state| self.can_lose_one(&state)) {
             return;
         }
-        self.machines[here].stop(false);
-        if self.machines[here].corrupt(self.plan.sync, &mut self.random) {
+        self.machines[machine_id].stop(false);
+        if self.machines[machine_id].corrupt(self.plan.sync, &mut self.random) {
             self.shared.coverage.count(Fault::FileCorrupted);
         }
-        self.schedule(down, Action::Start(here));
+        self.schedule(down, Action::Start(machine_id));
     }
 
     fn cut(&mut self, pairs: Vec<(MachineId, MachineId)>, duration: i64) {
@@ -329,12 +334,12 @@ impl World {
 
     fn change_policy(&mut self) {
         let nodes = self.node_machines();
-        let here = nodes[self.random.random_range(0..nodes.len())];
-        let Some(node) = self.shared.nodes.get(here) else { return };
+        let machine_id = nodes[self.random.random_range(0..nodes.len())];
+        let Some(node) = self.shared.nodes.get(machine_id) else { return };
         self.policy_changes += 1;
         let request = policies::apply_request(self.policy_changes);
         let coverage = self.shared.coverage.clone();
-        self.machines[here].spawn(async move {
+        self.machines[machine_id].spawn(async move {
             if Admin::new(node).policy_apply(tonic::Request::new(request)).await.is_ok() {
                 coverage.count(Fault::PolicyChanged);
             }

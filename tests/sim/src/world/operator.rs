@@ -84,24 +84,28 @@ async fn download_backup(node: Arc<Node>) -> Option<Vec<u8>> {
 impl World {
     /// Returns the control state with the highest epoch among the running nodes.
     pub(super) fn control_state(&self) -> Option<Arc<ControlState>> {
-        let states = self.node_machines().into_iter().filter_map(|here| self.shared.nodes.get(here)?.state());
+        let states =
+            self.node_machines().into_iter().filter_map(|machine_id| self.shared.nodes.get(machine_id)?.state());
         states.max_by_key(|state| state.epoch)
     }
 
     /// Returns the members whose machines should still run a node.
     pub(super) fn members(&self, state: &ControlState) -> Vec<(MachineId, NodeId)> {
         let members = state.members().filter_map(|node| Some((machine_of(&node.address)?, node.id)));
-        members.filter(|(here, _)| self.machines[*here].role == Role::Node).collect()
+        members.filter(|(machine_id, _)| self.machines[*machine_id].role == Role::Node).collect()
     }
 
     /// Sends `request` to a random running node. If it succeeds, counts the fault `counts`.
     fn send_request(&mut self, request: Request, counts: Option<Fault>) {
-        let up: Vec<MachineId> =
-            self.node_machines().into_iter().filter(|here| self.shared.nodes.get(*here).is_some()).collect();
-        let Some(&here) = up.choose(&mut self.random) else { return };
-        let Some(node) = self.shared.nodes.get(here) else { return };
+        let up: Vec<MachineId> = self
+            .node_machines()
+            .into_iter()
+            .filter(|machine_id| self.shared.nodes.get(*machine_id).is_some())
+            .collect();
+        let Some(&machine_id) = up.choose(&mut self.random) else { return };
+        let Some(node) = self.shared.nodes.get(machine_id) else { return };
         let (coverage, trace) = (self.shared.coverage.clone(), self.shared.trace.clone());
-        self.machines[here].spawn(async move {
+        self.machines[machine_id].spawn(async move {
             match call_admin(node, request).await {
                 Ok(()) => counts.into_iter().for_each(|fault| coverage.count(fault)),
                 Err(status) => trace.line(format_args!("operator request rejected: {}", status.message())),
@@ -114,7 +118,7 @@ impl World {
         let Some(state) = self.control_state().filter(|_| self.task.is_none()) else { return self.change_placement() };
         let members = self.members(&state);
         let spares: Vec<MachineId> =
-            (0..self.machines.len()).filter(|here| self.machines[*here].role == Role::Spare).collect();
+            (0..self.machines.len()).filter(|machine_id| self.machines[*machine_id].role == Role::Spare).collect();
         // Pick the newest member half of the time: once it is removed, the highest node ID is free but must not be
         // reused.
         let last = members.iter().max_by_key(|(_, node)| *node).filter(|_| self.random.random());
@@ -127,14 +131,14 @@ impl World {
                 self.join(spare, &state);
                 OperatorTask::Add(spare)
             }
-            (3..7, Some((here, node)), _) if can_shrink => OperatorTask::Remove(here, node),
-            (2..8, Some((here, node)), spare) if self.can_lose_one(&state) => {
+            (3..7, Some((machine_id, node)), _) if can_shrink => OperatorTask::Remove(machine_id, node),
+            (2..8, Some((machine_id, node)), spare) if self.can_lose_one(&state) => {
                 // The replacement runs on a spare machine, or on the same machine with a new disk.
-                let replacement = spare.filter(|_| self.random.random()).unwrap_or(here);
-                self.destroy_and_replace((here, node), replacement, &state)
+                let replacement = spare.filter(|_| self.random.random()).unwrap_or(machine_id);
+                self.destroy_and_replace((machine_id, node), replacement, &state)
             }
             _ => {
-                let all: Vec<MachineId> = members.into_iter().map(|(here, _)| here).collect();
+                let all: Vec<MachineId> = members.into_iter().map(|(machine_id, _)| machine_id).collect();
                 let Some(first) = all.last() else { return };
                 let boots = self.machines[*first].boots();
                 // Half of the rolling restarts are upgrades.
@@ -150,14 +154,14 @@ impl World {
         self.task = Some(task);
     }
 
-    /// Starts a node on machine `here`, whose disk is empty, and configures it to join the current members.
-    fn join(&mut self, here: MachineId, state: &ControlState) {
+    /// Starts a node on machine `machine_id`, whose disk is empty, and configures it to join the current members.
+    fn join(&mut self, machine_id: MachineId, state: &ControlState) {
         let members: Vec<&str> =
-            state.members().map(|node| node.address.as_str()).filter(|other| *other != address(here)).collect();
-        self.machines[here].join = members.join(",");
-        self.machines[here].release = self.release;
-        self.machines[here].role = Role::Node;
-        self.start(here);
+            state.members().map(|node| node.address.as_str()).filter(|other| *other != address(machine_id)).collect();
+        self.machines[machine_id].join = members.join(",");
+        self.machines[machine_id].release = self.release;
+        self.machines[machine_id].role = Role::Node;
+        self.start(machine_id);
     }
 
     /// Returns whether the cluster can permanently lose any one machine's data. That requires that every group,
@@ -183,13 +187,13 @@ impl World {
             && !matches!(self.task, Some(OperatorTask::Replace(..) | OperatorTask::CancelRemoval(..)))
     }
 
-    /// Destroys the disk of machine `here`, if the cluster can tolerate that and the operator is idle.
-    pub(super) fn lose_disk_if_tolerable(&mut self, here: MachineId) {
+    /// Destroys the disk of machine `machine_id`, if the cluster can tolerate that and the operator is idle.
+    pub(super) fn lose_disk_if_tolerable(&mut self, machine_id: MachineId) {
         let Some(state) = self.control_state().filter(|state| self.task.is_none() && self.can_lose_one(state)) else {
             return;
         };
-        if let Some(member) = self.members(&state).into_iter().find(|(machine, _)| *machine == here) {
-            let task = self.destroy_and_replace(member, here, &state);
+        if let Some(member) = self.members(&state).into_iter().find(|(machine, _)| *machine == machine_id) {
+            let task = self.destroy_and_replace(member, machine_id, &state);
             self.start_task(task);
         }
     }
@@ -197,36 +201,38 @@ impl World {
     /// Destroys a member's disk and starts its replacement on machine `replacement`.
     fn destroy_and_replace(
         &mut self,
-        (here, node): (MachineId, NodeId),
+        (machine_id, node): (MachineId, NodeId),
         replacement: MachineId,
         state: &ControlState,
     ) -> OperatorTask {
         self.shared.coverage.count(Fault::DiskLost);
-        self.machines[here].stop(true);
-        self.machines[here].wipe();
-        self.machines[here].role = Role::Spare;
+        self.machines[machine_id].stop(true);
+        self.machines[machine_id].wipe();
+        self.machines[machine_id].role = Role::Spare;
         self.join(replacement, state);
         OperatorTask::Replace(node, replacement)
     }
 
     /// Replaces a node that exited because its disk is corrupt, adjusting the current task first.
     fn replace_lost_node(&mut self) {
-        let lost = (0..self.machines.len()).find(|here| self.machines[*here].role == Role::Lost);
-        let Some((here, state)) = lost.zip(self.control_state()) else { return };
+        let lost = (0..self.machines.len()).find(|machine_id| self.machines[*machine_id].role == Role::Lost);
+        let Some((machine_id, state)) = lost.zip(self.control_state()) else { return };
         self.task = match self.task.take() {
             Some(OperatorTask::Restart(..)) => None,
             // The node that was being added is the lost one, so that task can never finish.
-            Some(OperatorTask::Add(added)) if added == here => None,
-            Some(OperatorTask::Remove(here, node)) => Some(OperatorTask::CancelRemoval(here, node)),
+            Some(OperatorTask::Add(added)) if added == machine_id => None,
+            Some(OperatorTask::Remove(machine_id, node)) => Some(OperatorTask::CancelRemoval(machine_id, node)),
             task => task,
         };
         // A node that was still joining gets the same ID again, so it is added instead of replaced.
-        let had_joined = |node: &&NodeInfo| node.address == address(here) && node.standing != MembershipState::Joining;
+        let had_joined =
+            |node: &&NodeInfo| node.address == address(machine_id) && node.standing != MembershipState::Joining;
         let node = state.nodes.values().filter(had_joined).map(|node| node.id).max();
         if self.task.is_none() {
-            self.machines[here].wipe();
-            self.join(here, &state);
-            self.task = Some(node.map_or(OperatorTask::Add(here), |node| OperatorTask::Replace(node, here)));
+            self.machines[machine_id].wipe();
+            self.join(machine_id, &state);
+            self.task =
+                Some(node.map_or(OperatorTask::Add(machine_id), |node| OperatorTask::Replace(node, machine_id)));
             self.shared.trace.line(format_args!("operator task after a lost disk: {:?}", self.task));
         }
     }
@@ -239,11 +245,12 @@ impl World {
         self.replace_lost_node();
         let Some(state) = self.control_state() else { return };
         let Some(task) = self.task.take() else { return };
-        let is_member = |here: MachineId| {
-            state.members().any(|node| node.address == address(here)) && self.shared.nodes.get(here).is_some()
+        let is_member = |machine_id: MachineId| {
+            state.members().any(|node| node.address == address(machine_id))
+                && self.shared.nodes.get(machine_id).is_some()
         };
         let done = match &task {
-            OperatorTask::Add(here) => is_member(*here).then_some(Fault::NodeAdded),
+            OperatorTask::Add(machine_id) => is_member(*machine_id).then_some(Fault::NodeAdded),
             OperatorTask::Remove(_, node) | OperatorTask::CancelRemoval(_, node) if !state.nodes.contains_key(node) => {
                 Some(Fault::NodeRemoved)
             }
@@ -265,10 +272,10 @@ impl World {
             }
             self.shared.trace.line(format_args!("operator task done: {task:?}"));
             self.shared.coverage.count(fault);
-            if let OperatorTask::Remove(here, _) | OperatorTask::CancelRemoval(here, _) = task {
-                self.machines[here].stop(false);
-                self.machines[here].wipe();
-                self.machines[here].role = Role::Spare;
+            if let OperatorTask::Remove(machine_id, _) | OperatorTask::CancelRemoval(machine_id, _) = task {
+                self.machines[machine_id].stop(false);
+                self.machines[machine_id].wipe();
+                self.machines[machine_id].role = Role::Spare;
             }
             return;
         }
@@ -292,14 +299,14 @@ impl World {
                 Request::Remove(v1::NodeRemoveRequest { node: node.0, heir: replacement_id, ..Default::default() })
             }
             OperatorTask::Restart(left, boots) => {
-                let Some(&here) = left.last() else { return task };
-                if self.machines[here].boots() > *boots || self.machines[here].role != Role::Node {
+                let Some(&machine_id) = left.last() else { return task };
+                if self.machines[machine_id].boots() > *boots || self.machines[machine_id].role != Role::Node {
                     let mut left = left.clone();
                     left.pop();
                     let boots = left.last().map_or(0, |next| self.machines[*next].boots());
                     return OperatorTask::Restart(left, boots);
                 }
-                let node = state.members().find(|node| node.address == address(here)).map_or(0, |node| node.id.0);
+                let node = state.members().find(|node| node.address == address(machine_id)).map_or(0, |node| node.id.0);
                 // Force the drain if a group would lose its majority without this node.
                 let is_too_small = state.nodes.len() < 3 || state.replicas < 3;
                 Request::Drain(v1::NodeDrainRequest { node, force: is_too_small })
@@ -308,7 +315,7 @@ impl World {
         };
         if is_due {
             if let (Request::Drain(_), OperatorTask::Restart(left, _)) = (&request, &task) {
-                left.last().into_iter().for_each(|here| self.machines[*here].release = self.release);
+                left.last().into_iter().for_each(|machine_id| self.machines[*machine_id].release = self.release);
             }
             self.last_request_at = self.now;
             self.send_request(request, None);
@@ -318,12 +325,15 @@ impl World {
 
     /// Takes a backup through a random running node and passes it to the observer.
     pub(super) fn take_backup(&mut self) {
-        let up: Vec<MachineId> =
-            self.node_machines().into_iter().filter(|here| self.shared.nodes.get(*here).is_some()).collect();
-        let Some(&here) = up.choose(&mut self.random) else { return };
-        let Some(node) = self.shared.nodes.get(here) else { return };
+        let up: Vec<MachineId> = self
+            .node_machines()
+            .into_iter()
+            .filter(|machine_id| self.shared.nodes.get(*machine_id).is_some())
+            .collect();
+        let Some(&machine_id) = up.choose(&mut self.random) else { return };
+        let Some(node) = self.shared.nodes.get(machine_id) else { return };
         let (coverage, observer, requested_at) = (self.shared.coverage.clone(), self.shared.observer.clone(), self.now);
-        self.machines[here].spawn(async move {
+        self.machines[machine_id].spawn(async move {
             if let Some(bytes) = download_backup(node).await {
                 observer.record_backup(requested_at, &bytes);
                 coverage.count(Fault::BackupTaken);
@@ -348,16 +358,16 @@ impl World {
         } else {
             let request = v1::ShardMoveRequest { shard: shard.id.0, from, to: to.0 };
             self.send_request(Request::Move(request), Some(Fault::ReplicaMoved));
-            if let Some(there) = machine_of(&state.nodes[&to].address).filter(|_| self.random.random()) {
+            if let Some(target) = machine_of(&state.nodes[&to].address).filter(|_| self.random.random()) {
                 // Destroy the target's disk while the replica is moving there.
                 let soon = self.random.random_range(0..300_000);
-                self.schedule(soon, Action::LoseDisk(there));
+                self.schedule(soon, Action::LoseDisk(target));
             } else if let Some(remaining) = shard.replicas.iter().find(|node| node.0 != from)
-                && let Some(there) = machine_of(&state.nodes[remaining].address).filter(|_| self.random.random())
+                && let Some(target) = machine_of(&state.nodes[remaining].address).filter(|_| self.random.random())
             {
                 // Firewall a remaining replica for so long that it learns of the move only from a snapshot.
                 let duration = scenarios::long_outage(&mut self.random);
-                self.apply_action(Action::Firewall(there, duration));
+                self.apply_action(Action::Firewall(target, duration));
             }
         }
     }

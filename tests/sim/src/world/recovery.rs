@@ -27,13 +27,13 @@ impl World {
         self.pending_crashes.clear();
         self.shared.net.heal_all();
         self.shared.net.set_profile(NetworkProfile::HEALTHY);
-        for here in 0..NODE_MACHINES {
-            let machine = &mut self.machines[here];
+        for machine_id in 0..NODE_MACHINES {
+            let machine = &mut self.machines[machine_id];
             machine.clock.set(0, self.now);
             machine.heal_disk();
             machine.resume();
             if !machine.is_up() && machine.role == Role::Node {
-                self.start(here);
+                self.start(machine_id);
             }
         }
     }
@@ -45,7 +45,7 @@ impl World {
         let Some(state) = self.control_state().filter(|state| self.random.random() && self.can_lose_one(state)) else {
             return;
         };
-        let members: Vec<MachineId> = self.members(&state).into_iter().map(|(here, _)| here).collect();
+        let members: Vec<MachineId> = self.members(&state).into_iter().map(|(machine_id, _)| machine_id).collect();
         let Some([victim, via]) = members.sample_array(&mut self.random) else { return };
         self.shared.coverage.count(Fault::NodeKeptDown);
         self.shared.trace.line(format_args!("machine {victim} is kept down"));
@@ -105,7 +105,7 @@ impl World {
     /// Returns a description if all nodes support a newer control command version than the cluster uses.
     fn pending_upgrade(&self) -> Option<String> {
         let nodes: Vec<Arc<Node>> =
-            self.node_machines().into_iter().filter_map(|here| self.shared.nodes.get(here)).collect();
+            self.node_machines().into_iter().filter_map(|machine_id| self.shared.nodes.get(machine_id)).collect();
         let known = nodes.iter().map(|node| node.identify().commands_version).min()?;
         let agreed = nodes.iter().filter_map(|node| node.state()).map(|state| state.cluster_version).min()?;
         (agreed < known)

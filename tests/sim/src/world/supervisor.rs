@@ -16,43 +16,43 @@ use crate::schedule::action::Action;
 
 impl World {
     /// Handles a machine that lost power or whose node exited during this tick, and schedules its restart.
-    pub(super) fn supervise(&mut self, here: MachineId) {
-        if !self.machines[here].is_up() {
+    pub(super) fn supervise(&mut self, machine_id: MachineId) {
+        if !self.machines[machine_id].is_up() {
             return;
         }
-        if self.machines[here].has_lost_power() {
-            self.machines[here].stop(true);
+        if self.machines[machine_id].has_lost_power() {
+            self.machines[machine_id].stop(true);
             let down = self.random.random_range(50_000..3_000_000);
-            self.schedule(down, Action::Start(here));
+            self.schedule(down, Action::Start(machine_id));
             return;
         }
-        match self.machines[here].exit_reason() {
-            None => self.check_damage(here),
+        match self.machines[machine_id].exit_reason() {
+            None => self.check_damage(machine_id),
             Some(Exit::Drained) => {
                 self.shared.coverage.count(Fault::Drained);
-                self.machines[here].stop(false);
+                self.machines[machine_id].stop(false);
                 let down = self.random.random_range(50_000..1_500_000);
-                self.schedule(down, Action::Start(here));
+                self.schedule(down, Action::Start(machine_id));
             }
-            Some(Exit::Failed(why)) => self.handle_failure(here, &why),
+            Some(Exit::Failed(why)) => self.handle_failure(machine_id, &why),
         }
     }
 
     /// Checks a node that runs on a corrupted disk: fatal damage is a violation, and repaired damage is cleared.
-    fn check_damage(&mut self, here: MachineId) {
-        let Some(damage) = &self.machines[here].damage else { return };
-        let Some(node) = self.shared.nodes.get(here).filter(|node| node.log().is_some()) else { return };
-        if let Err(what) = corruption::may_run(here, damage) {
-            self.shared.trace.violation("corruption", what);
+    fn check_damage(&mut self, machine_id: MachineId) {
+        let Some(damage) = &self.machines[machine_id].damage else { return };
+        let Some(node) = self.shared.nodes.get(machine_id).filter(|node| node.log().is_some()) else { return };
+        if let Err(problem) = corruption::may_run(machine_id, damage) {
+            self.shared.trace.violation("corruption", problem);
         } else if corruption::has_recovered(&node) {
-            self.machines[here].damage = None;
+            self.machines[machine_id].damage = None;
         }
     }
 
     /// Handles a node that exited with the error `why`. An exit is a violation unless a disk fault or the node's
     /// removal from the cluster explains it.
-    pub(super) fn handle_failure(&mut self, here: MachineId, why: &str) {
-        let machine = &self.machines[here];
+    pub(super) fn handle_failure(&mut self, machine_id: MachineId, why: &str) {
+        let machine = &self.machines[machine_id];
         let is_fatal = machine.damage.as_ref().map(|damage| damage.is_fatal);
         let is_full_before_init = why.contains("no space left on the disk") && !machine.was_initialized();
         // The nodes that have the snapshot may have been unreachable.
@@ -67,42 +67,45 @@ impl World {
         let restart_delay = self.random.random_range(200_000..2_000_000);
         if let Some((_, fault)) = disk_errors.into_iter().find(|(text, _)| why.contains(*text)) {
             self.shared.coverage.count(fault);
-            self.schedule(restart_delay, Action::Start(here));
+            self.schedule(restart_delay, Action::Start(machine_id));
         } else if is_full_before_init || lacks_snapshot {
-            self.schedule(restart_delay, Action::Start(here));
+            self.schedule(restart_delay, Action::Start(machine_id));
         } else if is_fatal == Some(true) {
             self.shared.coverage.count(Fault::CorruptionDetected);
-            self.machines[here].role = Role::Lost;
-        } else if !self.may_exit(here, why) {
-            return self.shared.trace.violation("it comes back", format!("unexpected exit on machine {here}: {why}"));
+            self.machines[machine_id].role = Role::Lost;
+        } else if !self.may_exit(machine_id, why) {
+            return self
+                .shared
+                .trace
+                .violation("it comes back", format!("unexpected exit on machine {machine_id}: {why}"));
         }
-        self.shared.trace.line(format_args!("the node on machine {here} exited: {why}"));
-        self.machines[here].stop(false);
+        self.shared.trace.line(format_args!("the node on machine {machine_id} exited: {why}"));
+        self.machines[machine_id].stop(false);
     }
 
-    /// Returns whether membership explains the exit of the node on `here`: it was removed, or it is a replacement whose
-    /// join was rejected too early. In the second case, also schedules a restart.
-    pub(super) fn may_exit(&mut self, here: MachineId, why: &str) -> bool {
+    /// Returns whether membership explains the exit of the node on `machine_id`: it was removed, or it is a replacement
+    /// whose join was rejected too early. In the second case, also schedules a restart.
+    pub(super) fn may_exit(&mut self, machine_id: MachineId, why: &str) -> bool {
         // Also use the observed control state: the node that sent the rejection may be down by now.
         let seen = self.shared.observer.observations().agreed.last_key_value().map(|(_, (_, state))| Arc::clone(state));
         let Some(state) = seen.into_iter().chain(self.control_state()).max_by_key(|state| state.epoch) else {
             return false;
         };
-        let id = self.shared.nodes.get(here).map_or(0, |node| node.identify().node_id);
+        let id = self.shared.nodes.get(machine_id).map_or(0, |node| node.identify().node_id);
         if id > 0 {
             return !state.nodes.contains_key(&NodeId(id)) && state.last_node >= NodeId(id);
         }
         if let Some(OperatorTask::Remove(gone, node) | OperatorTask::CancelRemoval(gone, node)) = self.task
-            && gone == here
+            && gone == machine_id
         {
             return !state.nodes.contains_key(&node);
         }
         // The replacement has the address of the lost node, which was still a member when the join request arrived.
-        let is_early_replacement = matches!(self.task, Some(OperatorTask::Replace(lost, replacement)) if replacement == here
-            && why.contains(&format!("{} is {lost}'s address", address(here))));
+        let is_early_replacement = matches!(self.task, Some(OperatorTask::Replace(lost, replacement)) if replacement == machine_id
+            && why.contains(&format!("{} is {lost}'s address", address(machine_id))));
         if is_early_replacement {
             let again = self.random.random_range(500_000..1_500_000);
-            self.schedule(again, Action::Start(here));
+            self.schedule(again, Action::Start(machine_id));
         }
         is_early_replacement
     }
