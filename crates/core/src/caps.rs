@@ -1,16 +1,18 @@
 //! Every maximum of the state machine and of a cluster's shape, with compile-time assertions of how they relate.
 
+use crate::units::{self, Micros};
+
 /// The maximum cost, limit, capacity, queue length, or number of units in a rate: 10^12.
-pub const UNITS: u64 = 1_000_000_000_000;
-/// The largest unit count for which the algorithms stay exact. It exceeds what a cluster accepts so that traces from
+pub const UNITS: u64 = units::MAX_UNITS;
+/// The largest unit count for which the algorithms stay exact: 4 × 10^12. It exceeds what a cluster accepts so that traces from
 /// other systems can be replayed.
-pub const EXACT_UNITS: u64 = 4 * UNITS;
+pub const EXACT_UNITS: u64 = units::MAX_EXACT_UNITS;
 /// The shortest window or period: 1 ms.
 pub const SPAN_MIN_US: i64 = 1_000;
 /// The longest window or period: 366 days.
 pub const SPAN_MAX_US: i64 = 366 * 24 * 3600 * 1_000_000;
 /// The maximum timestamp, and the longest duration that a policy may produce: 2^62 microseconds.
-pub const LONGEST_US: i64 = 1 << 62;
+pub const LONGEST_US: i64 = units::MAX_MICROS;
 /// The maximum limit of a sliding log.
 pub const SLIDING_LOG_LIMIT: u64 = 100_000;
 /// The number of most recent units that a sliding log retains. Older units cannot affect any answer (see
@@ -40,7 +42,7 @@ pub const COMMANDS_PER_DECODED_BATCH: usize = COMMANDS_PER_BATCH + COMMANDS_PER_
 /// The maximum size of an encoded batch, in bytes.
 pub const BATCH_BYTES: usize = 8 << 20;
 /// The maximum time to live of a reservation: one hour.
-pub const RESERVATION: crate::units::Micros = crate::units::Micros(3600 * 1_000_000);
+pub const RESERVATION: Micros = Micros(3600 * 1_000_000);
 /// The maximum number of open reservations on one key.
 pub const HOLDS_PER_KEY: usize = 1024;
 /// The size of a session's window: how many sequence numbers it may use, starting at its lowest unanswered frame.
@@ -50,7 +52,7 @@ pub const SESSIONS: u64 = 10_000;
 /// The default memory budget per shard for the answers that sessions store, in bytes.
 pub const SESSION_BYTES: u64 = 256 << 20;
 /// A session expires after sending no frame for this long, in logical time: one hour.
-pub const SESSION_IDLE: crate::units::Micros = crate::units::Micros(3600 * 1_000_000);
+pub const SESSION_IDLE: Micros = Micros(3600 * 1_000_000);
 /// The default maximum number of keys per shard.
 pub const KEYS: u64 = 20_000_000;
 /// The default memory budget per shard for sliding logs and reservations, in bytes.
@@ -79,3 +81,16 @@ const _: () = assert!(COMMANDS_PER_FRAME * (3 + LIMITS_PER_CHECK) <= MESSAGE_PAR
 const _: () = assert!(EXACT_UNITS < 1 << 42 && SPAN_MAX_US < 1 << 45 && UNITS <= EXACT_UNITS);
 const _: () = assert!(COMMANDS_PER_FRAME <= COMMANDS_PER_BATCH && COMMANDS_PER_BATCH <= COMMANDS_PER_DECODED_BATCH);
 const _: () = assert!(SPAN_MIN_US > 0 && SPAN_MAX_US < LONGEST_US);
+
+// Names from release 0.1.0.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `COMMANDS_PER_DECODED_BATCH`")]
+pub use self::COMMANDS_PER_DECODED_BATCH as COMMANDS_READ;
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `REPLICA_COUNTS_TEXT`")]
+pub use self::REPLICA_COUNTS_TEXT as REPLICA_COUNTS_TOLD;
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `REPORTED_ERRORS`")]
+pub use self::REPORTED_ERRORS as MISTAKES_TOLD;

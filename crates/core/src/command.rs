@@ -5,11 +5,11 @@
 
 use smallvec::SmallVec;
 
-use crate::amendment::Amendment;
 use crate::caps;
 use crate::ids::{PolicyId, Position, Sequence, SessionId};
 use crate::key::Fingerprint;
 use crate::policy::PolicySet;
+use crate::policy::amendment::Amendment;
 use crate::units::{Cost, Micros, Stamp};
 
 /// One limit of a check: a policy, a key and a cost.
@@ -216,3 +216,8 @@ impl Batch {
         self.groups.iter().map(|group| group.commands.len()).sum()
     }
 }
+
+// Names from release 0.1.0.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `CommandGroup`")]
+pub use self::CommandGroup as Group;

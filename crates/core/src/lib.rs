@@ -11,44 +11,38 @@
 //! - A rate is R units per period of P microseconds. Buckets measure time in *1/R microseconds*, which keeps their
 //!   arithmetic in whole numbers.
 
-mod amendment;
 pub mod answer;
 pub mod caps;
-mod check;
 mod codec;
 pub mod command;
+mod compat;
 mod digest;
 pub mod ids;
-mod installed;
 pub mod key;
 mod limit;
-pub mod mistakes;
 #[cfg(feature = "planted")]
 #[doc(hidden)]
 pub mod planted;
 pub mod policy;
-pub mod policy_fields;
-pub mod policy_file;
-mod resets;
 pub mod ring;
-mod session;
 mod shard;
-mod snapshot;
 mod table;
+pub mod text;
 pub mod units;
-pub mod visible;
+mod varint;
 
-pub use amendment::Amendment;
 pub use answer::{Answer, Applied, CommandResult, Decision, LimitAnswer, Receipt, Refusal};
 pub use codec::DecodeError;
 pub use command::{Batch, Bounds, Charge, Check, Command, CommandGroup, FrameId, Limit};
+pub use compat::*;
 pub use digest::Digest;
 pub use ids::{Epoch, GroupId, Index, NodeId, PolicyId, PolicyVersion, Position, Sequence, SessionId, ShardId, Term};
 pub use key::{Fingerprint, RingSecret, TableSecret};
+pub use policy::amendment::Amendment;
 pub use policy::{Algorithm, FieldProblem, Mode, OnFull, OnUnavailable, Policy, PolicyProblems, PolicySet};
 pub use ring::{HashRange, Ring, RingError};
+pub use shard::snapshot::{CapturedState, SnapshotError};
 pub use shard::{Shard, Usage};
-pub use snapshot::{CapturedState, SnapshotError};
 pub use units::{Cost, Micros, Rate, Stamp, UnitsError};
 
 /// Evaluates to whether the named fault from the `planted` module is enabled on this thread.

@@ -4,6 +4,13 @@
 
 use std::fmt;
 
+/// The largest cost that a cluster accepts. Published as `caps::UNITS`.
+pub(crate) const MAX_UNITS: u64 = 1_000_000_000_000;
+/// The largest cost for which the algorithms stay exact. Published as `caps::EXACT_UNITS`.
+pub(crate) const MAX_EXACT_UNITS: u64 = 4 * MAX_UNITS;
+/// The largest timestamp or duration. Published as `caps::LONGEST_US`.
+pub(crate) const MAX_MICROS: i64 = 1 << 62;
+
 /// An error from parsing a duration or a rate.
 ///
 /// ```
@@ -65,7 +72,7 @@ pub struct Rate {
 impl Stamp {
     /// Returns the timestamp `duration` later, capped at 2^62.
     pub fn saturating_add(self, duration: Micros) -> Stamp {
-        Stamp(self.0.saturating_add(duration.0).min(crate::caps::LONGEST_US))
+        Stamp(self.0.saturating_add(duration.0).min(MAX_MICROS))
     }
 }
 
@@ -99,7 +106,7 @@ fn parse_us(text: &str) -> Option<i64> {
     let (scale, tens) = (i128::from(scale), 10_i128.pow(fraction.len() as u32));
     let parts = fraction.parse::<i128>().ok()? * scale;
     let us = whole.parse::<i128>().ok()? * scale + parts / tens;
-    (parts % tens == 0 && us <= i128::from(crate::caps::LONGEST_US)).then_some(us as i64)
+    (parts % tens == 0 && us <= i128::from(MAX_MICROS)).then_some(us as i64)
 }
 
 impl Rate {
@@ -148,7 +155,7 @@ impl std::str::FromStr for Rate {
 
 impl Cost {
     /// The largest cost: 10^12.
-    pub const MAX: Cost = Cost(crate::caps::UNITS);
+    pub const MAX: Cost = Cost(MAX_UNITS);
     /// A cost of one unit.
     pub const ONE: Cost = Cost(1);
     /// A cost of zero. A check with this cost only reports the limit's status.
@@ -156,13 +163,13 @@ impl Cost {
 
     /// Creates a cost. Returns `None` above 10^12.
     pub const fn new(units: u64) -> Option<Cost> {
-        if units <= crate::caps::UNITS { Some(Cost(units)) } else { None }
+        if units <= MAX_UNITS { Some(Cost(units)) } else { None }
     }
 
     /// Creates a cost for replaying a trace, which may be as large as the algorithms handle exactly. Returns `None`
     /// above [`caps::EXACT_UNITS`](crate::caps::EXACT_UNITS). Requests to a cluster use [`Cost::new`].
     pub const fn exact(units: u64) -> Option<Cost> {
-        if units <= crate::caps::EXACT_UNITS { Some(Cost(units)) } else { None }
+        if units <= MAX_EXACT_UNITS { Some(Cost(units)) } else { None }
     }
 
     /// Returns the number of units.
@@ -218,6 +225,11 @@ impl fmt::Display for Rate {
         )
     }
 }
+
+// Names from release 0.1.0.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `Micros`")]
+pub use self::Micros as Span;
 
 #[cfg(test)]
 mod tests {

@@ -4,7 +4,8 @@ use num_bigint::BigInt;
 use num_rational::BigRational;
 use num_traits::Zero;
 
-use crate::{Charge, Time, floor_at_zero, rational};
+use crate::charge::Charge;
+use crate::numbers::{Time, floor_at_zero, rational};
 
 fn min_level() -> BigRational {
     rational(-1_000_000_000_000_i64)

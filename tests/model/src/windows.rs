@@ -4,7 +4,7 @@ use num_bigint::BigInt;
 use num_rational::BigRational;
 use num_traits::Zero;
 
-use crate::{Time, floor_at_zero, rational};
+use crate::numbers::{Time, floor_at_zero, rational};
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct FixedWindow {

@@ -14,10 +14,11 @@
 
 use smallvec::SmallVec;
 
-use super::{DecodeError, Reader, put_int, put_uint, put_wide_int};
+use super::{DecodeError, Reader};
 use crate::answer::{Answer, CommandResult, Decision, LimitAnswer, Receipt, Refusal};
 use crate::ids::{Index, PolicyId, PolicyVersion, SessionId, ShardId, Term};
 use crate::units::{Cost, Micros, Stamp};
+use crate::varint::{put_int, put_uint, put_wide_int};
 
 const ALLOWED: u8 = 1;
 const SHADOW: u8 = 2;
@@ -309,7 +310,7 @@ fn get_limit_answer(from: &mut Reader<'_>) -> Result<LimitAnswer, DecodeError> {
         shadow: flags & SHADOW != 0,
         limit: from.uint()?,
         remaining: from.uint()?,
-        cost: super::batch::get_cost(from)?,
+        cost: super::state::get_cost(from)?,
         reset_after: Micros(from.int()?),
         retry_after: get_duration(from, flags & RETRY != 0)?,
         delay: get_duration(from, flags & DELAY != 0)?,

@@ -13,15 +13,17 @@
 use smallvec::SmallVec;
 
 use super::state::{
-    get_bounds, get_policies, get_policy_set, get_position, put_bounds, put_policies, put_policy_set, put_position,
+    get_bounds, get_cost, get_policies, get_policy_set, get_position, put_bounds, put_policies, put_policy_set,
+    put_position,
 };
-use super::{DecodeError, Reader, put_fixed, put_int, put_part, put_uint, put_wide_int};
-use crate::amendment::Amendment;
+use super::{DecodeError, Reader, put_fixed, put_part};
 use crate::caps;
 use crate::command::{Batch, Charge, Check, Command, CommandGroup, FrameId, Limit};
 use crate::ids::{PolicyId, PolicyVersion, Position, Sequence, SessionId};
 use crate::key::Fingerprint;
+use crate::policy::amendment::Amendment;
 use crate::units::{Cost, Micros, Stamp};
+use crate::varint::{put_int, put_uint, put_wide_int};
 
 const VERSION: u8 = 1;
 
@@ -339,10 +341,6 @@ fn get_key(body: &mut Reader<'_>) -> Result<Fingerprint, DecodeError> {
 
 fn get_policy_id(body: &mut Reader<'_>) -> Result<PolicyId, DecodeError> {
     Ok(PolicyId(body.uint32("a policy ID")?))
-}
-
-pub(super) fn get_cost(body: &mut Reader<'_>) -> Result<Cost, DecodeError> {
-    Cost::new(body.uint()?).ok_or(DecodeError::OutOfBounds("a cost"))
 }
 
 #[cfg(test)]

@@ -10,6 +10,8 @@ pub(crate) mod answer;
 pub(crate) mod batch;
 pub(crate) mod state;
 
+use crate::varint::put_uint;
+
 /// An error from decoding a log entry or other encoded state.
 ///
 /// ```
@@ -151,27 +153,6 @@ impl<'a> Reader<'a> {
     }
 }
 
-pub(crate) fn put_uint(out: &mut Vec<u8>, mut value: u64) {
-    while value >= 0x80 {
-        out.push(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.push(value as u8);
-}
-
-pub(crate) fn put_int(out: &mut Vec<u8>, value: i64) {
-    put_uint(out, (value << 1) as u64 ^ (value >> 63) as u64);
-}
-
-pub(crate) fn put_wide_int(out: &mut Vec<u8>, value: i128) {
-    let mut raw = (value << 1) as u128 ^ (value >> 127) as u128;
-    while raw >= 0x80 {
-        out.push(raw as u8 | 0x80);
-        raw >>= 7;
-    }
-    out.push(raw as u8);
-}
-
 pub(crate) fn put_fixed(out: &mut Vec<u8>, value: u64) {
     out.extend_from_slice(&value.to_le_bytes());
 }
@@ -202,6 +183,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::varint::{put_int, put_wide_int};
 
     proptest! {
         #[test]

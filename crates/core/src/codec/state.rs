@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use super::{DecodeError, Reader, put_fixed, put_int, put_part, put_text, put_uint, put_wide_int};
+use super::{DecodeError, Reader, put_fixed, put_part, put_text};
 use crate::caps;
 use crate::command::Bounds;
 use crate::ids::{Index, PolicyId, PolicyVersion, Position};
@@ -11,6 +11,7 @@ use crate::limit::{HeldBucket, Hold, SlidingLog, State};
 use crate::policy::{Algorithm, Mode, OnFull, OnUnavailable, Policy, PolicySet};
 use crate::table::{Entry, Key};
 use crate::units::{Cost, Micros, Rate, Stamp};
+use crate::varint::{put_int, put_uint, put_wide_int};
 
 pub(crate) fn put_bounds(out: &mut Vec<u8>, bounds: &Bounds) {
     for bound in [bounds.keys, bounds.log_bytes, bounds.sessions, bounds.session_bytes] {
@@ -243,7 +244,7 @@ fn get_held(from: &mut Reader<'_>) -> Result<HeldBucket, DecodeError> {
     }
     let mut holds = Vec::with_capacity(count);
     for _ in 0..count {
-        let (id, cost) = (get_position(from)?, super::batch::get_cost(from)?);
+        let (id, cost) = (get_position(from)?, get_cost(from)?);
         let expires = Stamp(from.int()?);
         if !(0..=caps::LONGEST_US).contains(&expires.0) {
             return Err(DecodeError::OutOfBounds("a reservation's expiry"));
@@ -267,4 +268,8 @@ fn get_window(from: &mut Reader<'_>) -> Result<i64, DecodeError> {
 fn get_bucket_time(from: &mut Reader<'_>) -> Result<i128, DecodeError> {
     let time = from.wide_int()?;
     if time.unsigned_abs() < 1 << 120 { Ok(time) } else { Err(DecodeError::OutOfBounds("a bucket's timestamp")) }
+}
+
+pub(super) fn get_cost(body: &mut Reader<'_>) -> Result<Cost, DecodeError> {
+    Cost::new(body.uint()?).ok_or(DecodeError::OutOfBounds("a cost"))
 }

@@ -3,7 +3,7 @@
 //! Invariant: `used` applies only to the window whose number is stored with it, and counts as 0 in later windows.
 //! `used` exceeds the limit only through debt from a settlement, and saturates at 2^64 - 1.
 
-use super::{LimitStatus, Verdict};
+use super::verdict::{LimitStatus, Verdict};
 use crate::units::{Cost, Micros, Stamp};
 
 /// The parameters of a fixed window: at most `limit` units per `window` microseconds.

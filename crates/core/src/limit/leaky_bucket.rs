@@ -4,7 +4,7 @@
 //! Q (the queue length) wait, so the bucket holds at most Q + 1 units.
 
 use super::pace::Pace;
-use super::{LimitStatus, Verdict};
+use super::verdict::{LimitStatus, Verdict};
 use crate::units::{Cost, Micros, Stamp};
 
 /// The parameters of a leaky bucket. The capacity is the queue length plus 1.

@@ -7,7 +7,7 @@
 //! at 2^64 - 1.
 
 use super::exact::{div_down, div_up, span};
-use super::{LimitStatus, Verdict};
+use super::verdict::{LimitStatus, Verdict};
 use crate::units::{Cost, Micros, Stamp};
 
 /// The parameters of a sliding counter: approximately at most `limit` units in any `window` microseconds.

@@ -10,7 +10,7 @@
 
 use super::exact::span;
 use super::log::SlidingLog;
-use super::{LimitStatus, Verdict};
+use super::verdict::{LimitStatus, Verdict};
 use crate::caps;
 use crate::units::{Cost, Micros, Stamp};
 

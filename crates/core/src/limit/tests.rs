@@ -1,11 +1,11 @@
 //! Example-based tests of reservations: holding units, settlement, expiry and debt.
 
+use super::composite::{LimitToCharge, decide};
 use super::{State, migrate, refund, settle};
-use crate::check::{LimitToCharge, decide};
-use crate::{
-    Algorithm, Answer, Charge, Check, Command, Cost, Decision, Fingerprint, HashRange, Index, Limit, LimitAnswer,
-    Micros, Policy, PolicyId, PolicySet, PolicyVersion, Position, Rate, Shard, ShardId, Stamp, Term,
-};
+use crate::answer::{Decision, LimitAnswer};
+use crate::ids::{Index, Position};
+use crate::policy::{Algorithm, Policy};
+use crate::units::{Cost, Micros, Rate, Stamp};
 
 const SECOND: i64 = 1_000_000;
 const HOUR: i64 = 3_600 * SECOND;
@@ -174,34 +174,4 @@ fn reservations_survive_a_policy_change() {
     assert_eq!((answer.allowed, answer.limit, answer.remaining), (false, 5, 0));
     assert!(key.settle(SECOND, reserved, 1));
     assert_eq!(key.check(SECOND, 0).remaining, 4);
-}
-
-/// Changing a bucket's refill rate voids its earlier charges, but held units have not been charged yet.
-#[test]
-fn held_units_are_released_after_the_refill_rate_changes() {
-    let (policy, key, receipt) = (PolicyId(1), Fingerprint::default(), Position { index: Index(2), place: 0 });
-    let install = |version, a_second| {
-        let refill = Rate { units: a_second, period: Micros(SECOND) };
-        let bucket = Policy::new("p", Algorithm::TokenBucket { capacity: 10, refill });
-        let set = PolicySet { version: PolicyVersion(version), policies: vec![Policy { id: policy, ..bucket }] };
-        Command::Install(set)
-    };
-    let check = |cost| Check { limits: [Limit { policy, key, cost }].into_iter().collect(), ..Check::default() };
-    let charges = || [Charge { policy, key, cost: units(10), mark: None }].into_iter().collect();
-    let (at, ttl, actual) = (Stamp(10), Micros(HOUR), [units(1)].into_iter().collect());
-    let settle = Command::Settle { receipt, at, ttl, charges: charges(), actual };
-    let refund = Command::Refund { receipt, at, charges: charges() };
-    for (correction, remaining) in [(settle, 9), (refund, 10)] {
-        let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
-        let mut apply =
-            |index, stamp, command: &Command| shard.apply_one(Term(1), Index(index), Stamp(stamp), command).answer;
-        assert_eq!(apply(1, 1, &install(1, 1)), Answer::Done);
-        let reserved = apply(2, 10, &Command::Reserve { check: check(units(10)), ttl });
-        assert!(matches!(reserved, Answer::Decision(decision) if decision.allowed));
-        assert_eq!(apply(3, 20, &install(2, 2)), Answer::Done);
-        assert_eq!(apply(4, SECOND, &correction), Answer::Undone(1));
-        assert_eq!(apply(5, SECOND, &correction), Answer::Undone(0), "repeating the correction changes nothing");
-        let looked = apply(6, SECOND, &Command::Check(check(units(0))));
-        assert!(matches!(looked, Answer::Decision(decision) if decision.limits[0].remaining == remaining));
-    }
 }

@@ -12,7 +12,7 @@
 
 use super::exact::scale_down;
 use super::pace::Pace;
-use super::{LimitStatus, Verdict};
+use super::verdict::{LimitStatus, Verdict};
 use crate::caps::UNITS;
 use crate::ids::Position;
 use crate::units::{Cost, Micros, Stamp};

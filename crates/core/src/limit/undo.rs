@@ -4,7 +4,10 @@
 //! (its key was reset, or its algorithm, window or rate changed), because that takes log positions rather than times. A
 //! reservation for which [`is_held`] is true is never void.
 
-use super::{FixedWindow, SlidingCounter, State, leaky_bucket, sliding_log, token_bucket};
+use super::fixed_window::FixedWindow;
+use super::sliding_counter::SlidingCounter;
+use super::sliding_log;
+use super::state::{State, leaky_bucket, token_bucket};
 use crate::ids::Position;
 use crate::policy::{Algorithm, Policy};
 use crate::units::{Cost, Stamp};

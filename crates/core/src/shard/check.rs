@@ -7,27 +7,17 @@ use smallvec::SmallVec;
 
 use super::Shard;
 use super::capacity::Capacity;
+use super::resolved::{ResolvedLimit, ResolvedLimits};
 use crate::answer::{Answer, Decision, Refusal};
 use crate::caps;
-use crate::check::{LimitToCharge, LimitToPeek, decide, peek};
 use crate::codec::answer::invalid;
 use crate::command::Check;
 use crate::ids::Position;
 use crate::limit::State;
+use crate::limit::composite::{LimitToCharge, LimitToPeek, decide, peek};
 use crate::policy::{Algorithm, Mode};
 use crate::table::{Key, Origin};
 use crate::units::{Cost, Micros, Stamp};
-
-/// One limit of a check, with its policy looked up and duplicates merged.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct ResolvedLimit {
-    /// The index of the limit's policy in the installed set.
-    pub(super) at: usize,
-    pub(super) key: Key,
-    pub(super) cost: Cost,
-}
-
-pub(super) type ResolvedLimits = SmallVec<[ResolvedLimit; 2]>;
 
 /// A limit's state, migrated to the current policy.
 struct Loaded {

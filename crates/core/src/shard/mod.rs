@@ -15,15 +15,28 @@
 //! refunds, settlements and resets, `eviction` frees capacity in a full table, and `sweep` drops fully recovered keys.
 //! `installed`, `resets` and `session` hold parts of the state, and `snapshot` saves and restores it.
 
+#[cfg(test)]
+mod amendment_tests;
 mod check;
-mod room;
-mod single;
+mod eviction;
+mod fast_path;
+mod installed;
+mod resets;
+mod resolved;
+mod session;
+pub(crate) mod snapshot;
 mod sweep;
+#[cfg(test)]
+mod tests;
 mod undo;
 
 use std::borrow::Cow;
 use std::sync;
 
+use self::installed::InstalledPolicies;
+use self::resets::Resets;
+use self::session::{Admitted, Sessions, find_in_run};
+use self::sweep::Sweep;
 use crate::answer::{Answer, Applied, CommandResult, Decision, Receipt, Refusal};
 use crate::caps;
 use crate::codec::answer::{RunWriter, invalid};
@@ -31,14 +44,10 @@ use crate::codec::state::{put_bounds, put_policy_set};
 use crate::command::{Batch, Bounds, Check, Command, CommandGroup, FrameId};
 use crate::digest::{Digest, Hash, Part, Sum};
 use crate::ids::{Index, ShardId, Term};
-use crate::installed::{self, InstalledPolicies};
 use crate::policy::PolicySet;
-use crate::resets::Resets;
 use crate::ring::HashRange;
-use crate::session::{Admitted, Sessions, find_in_run};
 use crate::table::Table;
 use crate::units::Stamp;
-pub(crate) use sweep::{Round, Sweep};
 
 /// The complete state of one shard.
 ///
@@ -60,16 +69,16 @@ pub(crate) use sweep::{Round, Sweep};
 /// ```
 #[derive(Debug)]
 pub struct Shard {
-    pub(crate) shard: ShardId,
-    pub(crate) arc: HashRange,
-    pub(crate) stamp: Stamp,
-    pub(crate) bounds: Bounds,
-    pub(crate) installed: InstalledPolicies,
-    pub(crate) table: Table,
-    pub(crate) resets: Resets,
-    pub(crate) sessions: Sessions,
-    pub(crate) sweep: Sweep,
-    pub(crate) evicted: u64,
+    shard: ShardId,
+    arc: HashRange,
+    stamp: Stamp,
+    bounds: Bounds,
+    installed: InstalledPolicies,
+    table: Table,
+    resets: Resets,
+    sessions: Sessions,
+    sweep: Sweep,
+    evicted: u64,
     /// A scratch buffer for encoding a frame's answers. Not replicated state.
     run: Vec<u8>,
     /// The cached hash of the bounds and policies, which rarely change and can be megabytes in size.
@@ -398,102 +407,5 @@ impl Shard {
     pub fn expires_at(&self) -> Option<Stamp> {
         let sessions = self.sessions.expires_at();
         sessions.into_iter().chain(self.sweep.due()).min()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::codec::answer::DECODED_ANSWERS;
-    use crate::ids::{PolicyId, PolicyVersion, Sequence, SessionId};
-    use crate::key::Fingerprint;
-
-    #[test]
-    fn policy_and_bounds_hash_is_cached_until_they_change() {
-        let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
-        let policies = PolicySet { version: PolicyVersion(1), policies: Vec::new() };
-        let changes = [Command::Install(policies), Command::Bounds(Bounds { keys: 7, ..Bounds::default() })];
-        for (command, stays) in changes.into_iter().map(|change| (change, false)).chain([(Command::Tick, true)]) {
-            let before = shard.digest();
-            shard.apply_one(Term(1), Index(1), Stamp(1), &command);
-            assert_eq!(shard.config_hash.get().is_some(), stays);
-            assert!(stays || shard.digest() != before);
-            // Restoring recomputes the digest, so it fails if the cached hash is stale.
-            let mut snapshot = Vec::new();
-            shard.capture().write(&mut snapshot).unwrap();
-            Shard::restore(&mut snapshot.as_slice()).unwrap();
-        }
-    }
-
-    #[test]
-    fn command_with_an_undecodable_stored_answer_is_not_decided_again() {
-        let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
-        shard.apply_one(Term(1), Index(1), Stamp(1), &Command::OpenSession);
-        let mut of_a_newer_kind = Vec::new();
-        RunWriter::begin(&mut of_a_newer_kind, &Receipt::default());
-        of_a_newer_kind.extend([127, 0, 0]);
-        for (sequence, run) in [(1, &[0xff][..]), (2, &of_a_newer_kind[..])] {
-            let frame = FrameId { session: SessionId(1), sequence: Sequence(sequence), lowest_unanswered: Sequence(1) };
-            shard.sessions.record(frame, run, &Bounds::default());
-            let commands = vec![(0, Command::OpenSession), (1, Command::OpenSession)];
-            let batch = Batch { stamp: Stamp(1), groups: vec![CommandGroup { frame: Some(frame), commands }] };
-            let applied = shard.apply(Term(1), Index(1 + sequence), &batch, true);
-            let is_refused = |answer: &CommandResult| answer.answer == Answer::Refused(Refusal::Acknowledged);
-            assert!(applied.groups[0].len() == 2 && applied.groups[0].iter().all(is_refused), "{applied:?}");
-            assert_eq!(shard.usage().sessions, 1);
-        }
-    }
-
-    /// Applies a session-opening `command` in `term` and returns the session ID.
-    fn opened(shard: &mut Shard, term: u64, command: &Command) -> SessionId {
-        match shard.apply_one(Term(term), Index(1), Stamp(1), command).answer {
-            Answer::SessionOpened(session) => session,
-            other => panic!("{other:?}"),
-        }
-    }
-
-    #[test]
-    fn lost_session_id_is_not_reused_in_a_later_term() {
-        let new = || Shard::new(ShardId(1), HashRange::WHOLE);
-        // Simulate a power failure that loses the end of the log, after which the shard continues in a new term.
-        let forgotten = opened(&mut new(), 5, &Command::OpenSession);
-        let mut shard = new();
-        let others = [(); 2].map(|()| opened(&mut shard, 6, &Command::OpenSession));
-        assert_eq!([forgotten, others[0], others[1]].map(|session| session.0), [4_u64 << 32, 5 << 32, (5 << 32) + 1]);
-
-        let frame = FrameId { session: forgotten, sequence: Sequence(1), lowest_unanswered: Sequence(1) };
-        let groups = vec![CommandGroup { frame: Some(frame), commands: vec![(0, Command::Tick)] }];
-        let applied = shard.apply(Term(6), Index(2), &Batch { stamp: Stamp(1), groups }, true);
-        assert_eq!(applied.groups[0][0].answer, Answer::Refused(Refusal::UnknownSession(forgotten)));
-    }
-
-    #[test]
-    fn legacy_open_session_entries_get_consecutive_ids_across_terms() {
-        let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
-        // A log entry in the older encoding, with one `OpenNextSession` command.
-        let entry = [1, 2, 1, 0, 1, 0, 7, 0];
-        for (term, number) in [(5, 1), (6, 2)] {
-            let batch = Batch::decode(&entry).unwrap();
-            assert_eq!(opened(&mut shard, term, &batch.groups[0].commands[0].1), SessionId(number));
-        }
-        assert_eq!(opened(&mut shard, 6, &Command::OpenSession), SessionId(5 << 32));
-    }
-
-    #[test]
-    fn retried_frame_decodes_each_stored_answer_once() {
-        let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
-        let command = |place| (place, Command::Reset { policy: PolicyId(1), key: Fingerprint::default() });
-        let commands: Vec<_> = (0..caps::COMMANDS_PER_FRAME as u32).map(command).collect();
-        let mut apply = |index, frame, commands: &[(u32, Command)]| {
-            let batch = Batch { stamp: Stamp(1), groups: vec![CommandGroup { frame, commands: commands.to_vec() }] };
-            shard.apply(Term(1), Index(index), &batch, true).groups.remove(0)
-        };
-        apply(1, None, &[(0, Command::OpenSession)]);
-        let frame = FrameId { session: SessionId(1), sequence: Sequence(1), lowest_unanswered: Sequence(1) };
-        let (half, rest) = commands.split_at(commands.len() / 2);
-        let first = [apply(2, Some(frame), half), apply(3, Some(frame), rest)].concat();
-        let before = DECODED_ANSWERS.get();
-        assert_eq!(apply(4, Some(frame), &commands), first);
-        assert_eq!(DECODED_ANSWERS.get() - before, commands.len());
     }
 }

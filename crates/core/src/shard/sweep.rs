@@ -9,7 +9,7 @@
 use smallvec::SmallVec;
 
 use super::Shard;
-use super::check::ResolvedLimit;
+use super::resolved::ResolvedLimit;
 use crate::digest::Hash;
 use crate::table::{Entry, Key};
 use crate::units::{Cost, Micros, Stamp};

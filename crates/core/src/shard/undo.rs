@@ -5,7 +5,8 @@
 //! have not been charged yet, so they are never void.
 
 use super::Shard;
-use super::check::{ResolvedLimit, ResolvedLimits};
+use super::resets::Reset;
+use super::resolved::{ResolvedLimit, ResolvedLimits};
 use crate::answer::{Answer, Refusal};
 use crate::codec::answer::invalid;
 use crate::command::Charge;
@@ -13,7 +14,6 @@ use crate::ids::{PolicyId, Position};
 use crate::key::Fingerprint;
 use crate::limit::{self, State};
 use crate::policy::Policy;
-use crate::resets::Reset;
 use crate::table::{Key, Origin};
 use crate::units::{Cost, Micros, Stamp};
 

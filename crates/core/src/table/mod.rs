@@ -8,47 +8,19 @@
 //! - `sum` and `log_bytes` are the totals over all slots.
 //! - `overflow` holds exactly the states that do not fit in their slots.
 
+mod key;
 pub(crate) mod pages;
 mod slot;
 
 use std::borrow::Cow;
 use std::sync::Arc;
 
+pub(crate) use self::key::Key;
 use self::pages::{Pages, Slot};
 use self::slot::Packed;
-use crate::command::{Batch, Charge, Command};
+use crate::command::{Batch, Command};
 use crate::digest::Sum;
-use crate::ids::PolicyId;
-use crate::key::Fingerprint;
 use crate::limit::State;
-
-/// A table key: a fingerprint and a policy. Keys sort by table hash first.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Key {
-    pub(crate) fingerprint: Fingerprint,
-    pub(crate) policy: PolicyId,
-}
-
-impl Key {
-    /// Returns the key that `charge` was made to.
-    pub(crate) fn of(charge: &Charge) -> Key {
-        Key { fingerprint: charge.key, policy: charge.policy }
-    }
-
-    /// Returns the next key in sort order, or the same key if it is the greatest.
-    pub(crate) fn next(self) -> Key {
-        let Key { fingerprint: Fingerprint { table, ring }, policy } = self;
-        let key = |table, ring, policy| Key { fingerprint: Fingerprint { table, ring }, policy: PolicyId(policy) };
-        if let Some(policy) = policy.0.checked_add(1) {
-            return key(table, ring, policy);
-        }
-        match (ring.checked_add(1), table.checked_add(1)) {
-            (Some(ring), _) => key(table, ring, 0),
-            (None, Some(table)) => key(table, 0, 0),
-            (None, None) => self,
-        }
-    }
-}
 
 /// A key's state and the policy generation that it was written under.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -258,14 +230,4 @@ impl Table {
 /// Returns whether a state is too large for a slot.
 fn overflows_slot(state: &State) -> bool {
     matches!(state, State::SlidingLog(_) | State::HeldBucket(_))
-}
-
-/// Returns the bytes that a state counts against the memory budget for logs; never 0 if it is too large for a slot. The
-/// value depends on the contents and not on allocation sizes, or replicas would diverge.
-fn log_bytes(state: &State) -> u64 {
-    match state {
-        State::SlidingLog(log) => 256 + 2 * log.coded_len() as u64,
-        State::HeldBucket(bucket) => 256 + 64 * bucket.holds.len() as u64,
-        _ => 0,
-    }
 }

@@ -10,8 +10,8 @@
 //! Sliding logs and buckets with reservations are stored outside the slot. `number` is then their accounted size and
 //! the two words their digest, so the slot alone is enough to compute the shard's digest.
 
+use super::key::Key;
 use super::pages::Slot;
-use super::{Key, log_bytes};
 use crate::digest::{Hash, Part, hash_slot};
 use crate::ids::PolicyId;
 use crate::key::Fingerprint;
@@ -115,4 +115,14 @@ fn held_digest(bucket: &HeldBucket) -> u128 {
         hash.word(hold.cost.get()).word(hold.expires.0 as u64)
     });
     holds.end()
+}
+
+/// Returns the bytes that a state counts against the memory budget for logs; never 0 if it is too large for a slot. The
+/// value depends on the contents and not on allocation sizes, or replicas would diverge.
+fn log_bytes(state: &State) -> u64 {
+    match state {
+        State::SlidingLog(log) => 256 + 2 * log.coded_len() as u64,
+        State::HeldBucket(bucket) => 256 + 64 * bucket.holds.len() as u64,
+        _ => 0,
+    }
 }

@@ -1,0 +1,65 @@
+//! The difference between two policy sets.
+//!
+//! A set can hold thousands of policies, and every shard logs every policy change, so the leader proposes only the
+//! difference. Applying it yields a complete set, which is validated and installed exactly as if the whole set had been
+//! in the log.
+
+use std::collections::BTreeSet;
+
+use crate::ids::{PolicyId, PolicyVersion};
+use crate::policy::{Policy, PolicySet};
+
+/// The changes that turn one policy set into a newer one.
+///
+/// ```
+/// use quorate_core::{Algorithm, Amendment, Policy, PolicyId, PolicySet, PolicyVersion, Micros};
+/// let policy = |id, limit| {
+///     let algorithm = Algorithm::FixedWindow { limit, window: Micros(1_000_000) };
+///     Policy { id: PolicyId(id), ..Policy::new(format!("policy-{id}"), algorithm) }
+/// };
+/// let old = PolicySet { version: PolicyVersion(1), policies: vec![policy(1, 5), policy(2, 5), policy(3, 5)] };
+/// let new = PolicySet { version: PolicyVersion(2), policies: vec![policy(1, 5), policy(3, 9)] };
+/// let amendment = Amendment::between(&old, &new).unwrap();
+/// assert_eq!(amendment.gone, [PolicyId(2)]);
+/// assert_eq!(amendment.policies, [policy(3, 9)]);
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Amendment {
+    /// The version of the base set. The amendment is ignored if a different version is installed.
+    pub after: PolicyVersion,
+    /// The version of the resulting set.
+    pub version: PolicyVersion,
+    /// The IDs of the removed policies.
+    pub gone: Vec<PolicyId>,
+    /// The added and changed policies.
+    pub policies: Vec<Policy>,
+}
+
+impl Amendment {
+    /// Returns the amendment that turns `old` into `new`, or `None` if its encoding might not be smaller than that of
+    /// `new`.
+    pub fn between(old: &PolicySet, new: &PolicySet) -> Option<Amendment> {
+        let changed: Vec<&Policy> = new.policies.iter().filter(|policy| old.get(policy.id) != Some(*policy)).collect();
+        let gone: Vec<PolicyId> =
+            old.policies.iter().map(|policy| policy.id).filter(|id| new.get(*id).is_none()).collect();
+        // An encoded policy is more than twice as long as an encoded ID.
+        let is_smaller = gone.len() < 2 * (new.policies.len() - changed.len());
+        is_smaller.then(|| {
+            let mut policies: Vec<Policy> = changed.into_iter().cloned().collect();
+            if crate::planted!(AmendmentMissesMode) {
+                policies.retain(|policy| old.get(policy.id).is_none_or(|before| before.algorithm != policy.algorithm));
+            }
+            Amendment { after: old.version, version: new.version, gone, policies }
+        })
+    }
+
+    /// Applies the amendment to its base `set` and returns the complete new set.
+    pub(crate) fn amend(&self, set: &PolicySet) -> PolicySet {
+        let changed = self.policies.iter().map(|policy| policy.id);
+        let replaced: BTreeSet<PolicyId> = self.gone.iter().copied().chain(changed).collect();
+        let stay = set.policies.iter().filter(|policy| !replaced.contains(&policy.id));
+        let mut policies: Vec<Policy> = stay.chain(&self.policies).cloned().collect();
+        policies.sort_by_key(|policy| policy.id);
+        PolicySet { version: self.version, policies }
+    }
+}

@@ -1,0 +1,188 @@
+//! Validation of a policy's values, and warnings about policy changes that discard usage.
+
+use std::fmt;
+
+use super::{Algorithm, OnUnavailable, Policy};
+use crate::caps;
+use crate::units::{Cost, Micros, Rate};
+
+/// A validation error in one field of a policy.
+///
+/// ```
+/// use quorate_core::{Algorithm, Policy, Micros};
+/// let policy = Policy::new("p", Algorithm::FixedWindow { limit: 5, window: Micros(1) });
+/// let problems = policy.validate().unwrap_err();
+/// assert_eq!(problems.0[0].to_string(), "window is 0.001ms; it must be 1ms to 366d");
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FieldProblem {
+    /// The name of the field, as written in a policy file.
+    pub field: &'static str,
+    /// The problem and the allowed values.
+    pub message: String,
+}
+
+/// All validation errors of a policy. The list is never empty.
+///
+/// ```
+/// use quorate_core::{Algorithm, Policy, Micros};
+/// let policy = Policy::new("a b", Algorithm::FixedWindow { limit: 5, window: Micros(1) });
+/// assert_eq!(policy.validate().unwrap_err().0.len(), 2);
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PolicyProblems(pub Vec<FieldProblem>);
+
+impl fmt::Display for FieldProblem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl fmt::Display for PolicyProblems {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (i, problem) in self.0.iter().enumerate() {
+            write!(f, "{}{problem}", if i == 0 { "" } else { "; " })?;
+        }
+        Ok(())
+    }
+}
+
+impl std::error::Error for PolicyProblems {}
+
+impl Policy {
+    /// Checks that every field is within the bounds in `docs/semantics.md`, which rule out overflow. Returns all
+    /// violations.
+    ///
+    /// ```
+    /// use quorate_core::{Algorithm, Policy, Rate, Micros};
+    /// let slow = Rate { units: 1, period: Micros(366 * 86_400_000_000) };
+    /// assert!(Policy::new("p", Algorithm::TokenBucket { capacity: 100_000, refill: slow }).validate().is_ok());
+    /// assert!(Policy::new("p", Algorithm::TokenBucket { capacity: 200_000, refill: slow }).validate().is_err());
+    /// ```
+    pub fn validate(&self) -> Result<(), PolicyProblems> {
+        self.validate_up_to(caps::UNITS)
+    }
+
+    /// Returns a warning for the operator if replacing `old` with this policy discards recorded usage.
+    ///
+    /// ```
+    /// use quorate_core::{Algorithm, Policy, Micros};
+    /// let old = Policy::new("p", Algorithm::FixedWindow { limit: 5, window: Micros(1_000_000) });
+    /// let new = Policy::new("p", Algorithm::SlidingLog { limit: 5, window: Micros(1_000_000) });
+    /// assert!(new.change_warning(&old).is_some());
+    /// assert_eq!(new.change_warning(&new), None);
+    /// let short = Policy::new("p", Algorithm::SlidingLog { limit: 5, window: Micros(1_000) });
+    /// assert!(short.change_warning(&new).is_some() && new.change_warning(&short).is_none());
+    /// ```
+    pub fn change_warning(&self, old: &Policy) -> Option<String> {
+        let (name, from, to) = (&self.name, old.algorithm.name(), self.algorithm.name());
+        if from != to {
+            return Some(format!(
+                "policy {name:?} changes from {from} to {to}: all of its keys are reset, and earlier charges are discarded"
+            ));
+        }
+        match (old.algorithm, self.algorithm) {
+            (Algorithm::SlidingLog { window: long, .. }, Algorithm::SlidingLog { window, .. }) if window < long => {
+                Some(format!(
+                    "policy {name:?} shortens its window from {long} to {window}: older charges are discarded, even if the window is lengthened again"
+                ))
+            }
+            _ => None,
+        }
+    }
+
+    /// Like [`Policy::validate`], but allows limits, capacities, queues and rates up to `units` (at most
+    /// [`caps::EXACT_UNITS`]) instead of 10^12. Used for traces, which may exceed what a cluster accepts.
+    pub fn validate_up_to(&self, units: u64) -> Result<(), PolicyProblems> {
+        let mut problems = Validator { units: units.min(caps::EXACT_UNITS), found: Vec::new() };
+        problems.name(&self.name);
+        match self.algorithm {
+            Algorithm::FixedWindow { limit, window } | Algorithm::SlidingCounter { limit, window } => {
+                problems.count("limit", limit, problems.units);
+                problems.span("window", window);
+            }
+            Algorithm::SlidingLog { limit, window } => {
+                problems.count("limit", limit, caps::SLIDING_LOG_LIMIT);
+                problems.span("window", window);
+            }
+            Algorithm::TokenBucket { capacity, refill } => {
+                problems.count("capacity", capacity, problems.units);
+                problems.rate("refill", refill);
+                problems.drain_time("capacity", capacity, refill, "fill the bucket");
+            }
+            Algorithm::LeakyBucket { queue, rate } => {
+                problems.count("queue", queue, problems.units);
+                problems.rate("rate", rate);
+                problems.drain_time("queue", queue.saturating_add(1), rate, "drain the queue");
+            }
+        }
+        if self.max_cost == Some(Cost::ZERO) {
+            problems.add("max_cost", format!("max_cost is 0; it must be 1 to {}", caps::UNITS));
+        }
+        if let OnUnavailable::Local { share_ppm: Some(share) } = self.on_unavailable
+            && !(1..=1_000_000).contains(&share)
+        {
+            problems.add("share", format!("share is {share} parts per million; it must be 1 to 1000000"));
+        }
+        if self.description.len() > caps::DESCRIPTION_BYTES {
+            let (value, max) = (self.description.len(), caps::DESCRIPTION_BYTES);
+            problems.add("description", format!("description has {value} bytes; the maximum is {max}"));
+        }
+        if problems.found.is_empty() { Ok(()) } else { Err(PolicyProblems(problems.found)) }
+    }
+}
+
+/// Collects the validation errors of one policy.
+struct Validator {
+    units: u64,
+    found: Vec<FieldProblem>,
+}
+
+impl Validator {
+    fn add(&mut self, field: &'static str, message: String) {
+        self.found.push(FieldProblem { field, message });
+    }
+
+    fn name(&mut self, name: &str) {
+        let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte);
+        if name.is_empty() || name.len() > caps::POLICY_NAME_BYTES || !name.bytes().all(allowed) {
+            let shown: String = name.chars().take(caps::POLICY_NAME_BYTES).collect();
+            let max = caps::POLICY_NAME_BYTES;
+            self.add("name", format!("name is {shown:?}; it must be 1 to {max} letters, digits, or any of - _ . /"));
+        }
+    }
+
+    fn count(&mut self, field: &'static str, value: u64, max: u64) {
+        if value > max {
+            self.add(field, format!("{field} is {value}; it must be 0 to {max}"));
+        }
+    }
+
+    fn span(&mut self, field: &'static str, value: Micros) {
+        if !(caps::SPAN_MIN_US..=caps::SPAN_MAX_US).contains(&value.0) {
+            self.add(field, format!("{field} is {value}; it must be 1ms to 366d"));
+        }
+    }
+
+    fn rate(&mut self, field: &'static str, value: Rate) {
+        if value.units == 0 || value.units > self.units {
+            self.add(field, format!("{field} is {} units per period; it must be 1 to {}", value.units, self.units));
+        }
+        if !(caps::SPAN_MIN_US..=caps::SPAN_MAX_US).contains(&value.period.0) {
+            self.add(field, format!("{field} has a period of {}; it must be 1ms to 366d", value.period));
+        }
+    }
+
+    /// Checks that filling or draining the whole bucket takes at most 2^62 microseconds. Skipped if a parameter is
+    /// already invalid.
+    fn drain_time(&mut self, field: &'static str, units: u64, rate: Rate, to: &str) {
+        if !self.found.iter().any(|problem| problem.field != "name") {
+            let (work, speed) = (i128::from(units) * i128::from(rate.period.0), i128::from(rate.units));
+            if work > i128::from(caps::LONGEST_US) * speed {
+                let message =
+                    format!("{field} is too large for {rate}: it would take longer than 2^62 microseconds to {to}");
+                self.add(field, message);
+            }
+        }
+    }
+}

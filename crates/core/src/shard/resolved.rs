@@ -1,0 +1,17 @@
+//! The limits of a command after their policies have been looked up.
+
+use smallvec::SmallVec;
+
+use crate::table::Key;
+use crate::units::Cost;
+
+/// One limit of a check, with its policy looked up and duplicates merged.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ResolvedLimit {
+    /// The index of the limit's policy in the installed set.
+    pub(super) at: usize,
+    pub(super) key: Key,
+    pub(super) cost: Cost,
+}
+
+pub(super) type ResolvedLimits = SmallVec<[ResolvedLimit; 2]>;

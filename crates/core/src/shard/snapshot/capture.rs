@@ -1,0 +1,102 @@
+//! Capturing a shard's state and writing it as a snapshot.
+
+use std::io::{self, Write};
+
+use super::block::{BLOCK_TARGET_BYTES, BlockWriter, MAGIC, VERSION};
+use super::sections::{
+    END, FRAMES, HEAD, KEYS, POLICIES, RESETS, SESSIONS, put_frame, put_head, put_policies, put_session,
+};
+use crate::codec::state::{put_entry, put_key, put_position};
+use crate::digest::{Digest, Sum};
+use crate::shard::Shard;
+use crate::table::{Key, Table};
+use crate::varint::put_int;
+
+/// A point-in-time copy of a shard's state, which can be written as a snapshot while the shard keeps applying entries.
+///
+/// ```
+/// use quorate_core::{HashRange, Shard, ShardId};
+/// let shard = Shard::new(ShardId(1), HashRange::WHOLE);
+/// let mut bytes = vec![];
+/// shard.capture().write(&mut bytes).unwrap();
+/// assert_eq!(Shard::restore(&mut bytes.as_slice()).unwrap().digest(), shard.digest());
+/// ```
+#[derive(Debug)]
+pub struct CapturedState {
+    shard: Shard,
+    digest: Digest,
+}
+
+impl Shard {
+    /// Captures the current state. This takes microseconds and a few thousand reference count updates regardless of the
+    /// state's size, because memory is shared and copied on write.
+    pub fn capture(&self) -> CapturedState {
+        if crate::planted!(SnapshotDropsKey) {
+            let mut shard = self.fork();
+            let first = shard.table.from(Key::default()).next().map(|(key, _)| key);
+            if let Some(key) = first
+                && let Some((origin, _)) = shard.table.take(key)
+            {
+                shard.table.remove(key);
+                shard.installed.uncount_key(key.policy, origin.generation);
+            }
+            let digest = shard.digest();
+            return CapturedState { shard, digest };
+        }
+        CapturedState { shard: self.fork(), digest: self.digest() }
+    }
+}
+
+impl CapturedState {
+    /// Writes the snapshot one block at a time, rehashing every key to verify the digest.
+    ///
+    /// # Errors
+    /// Fails if writing to `to` fails, or if [`Shard::restore`] would reject the output. Also fails if the state in
+    /// memory does not match its digest: memory is then corrupt, and this replica must be rebuilt from the others.
+    pub fn write(&self, to: &mut dyn Write) -> io::Result<()> {
+        to.write_all(&MAGIC)?;
+        to.write_all(&VERSION.to_le_bytes())?;
+        let mut blocks = BlockWriter { to, payload: Vec::with_capacity(BLOCK_TARGET_BYTES + 4096), number: 0 };
+        let shard = &self.shard;
+        put_head(&mut blocks.payload, shard);
+        blocks.flush(HEAD)?;
+        put_policies(&mut blocks.payload, &shard.installed);
+        blocks.flush(POLICIES)?;
+        let mut sum = Sum::default();
+        for (key, entry) in shard.table.from(Key::default()) {
+            sum.add(Table::hash(key, &entry));
+            put_entry(&mut blocks.payload, key, &entry);
+            blocks.flush_if_full(KEYS)?;
+        }
+        blocks.flush(KEYS)?;
+        if sum != shard.table.sum() {
+            let message = "the keys in memory do not match their digest: rebuild this replica from the others";
+            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+        }
+        for (key, reset) in shard.resets.from(Key::default()) {
+            if crate::planted!(SnapshotOmitsResets) {
+                break;
+            }
+            put_key(&mut blocks.payload, key);
+            put_position(&mut blocks.payload, reset.at);
+            put_int(&mut blocks.payload, reset.until.0);
+            blocks.flush_if_full(RESETS)?;
+        }
+        blocks.flush(RESETS)?;
+        let sessions = shard.sessions.sorted();
+        for session in &sessions {
+            put_session(&mut blocks.payload, session);
+            blocks.flush_if_full(SESSIONS)?;
+        }
+        blocks.flush(SESSIONS)?;
+        for session in &sessions {
+            for frame in &session.frames {
+                put_frame(&mut blocks.payload, session.id, frame);
+                blocks.flush_if_full(FRAMES)?;
+            }
+        }
+        blocks.flush(FRAMES)?;
+        blocks.payload.extend_from_slice(&self.digest.0.to_le_bytes());
+        blocks.flush(END)
+    }
+}

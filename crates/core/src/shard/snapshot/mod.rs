@@ -1,0 +1,29 @@
+//! Snapshots: a shard's state as a stream of checksummed blocks.
+//!
+//! ```text
+//! snapshot = "QSNP"  version:u32  block*
+//! block    = length:u32  section:u32  number:u32  crc:u32  payload
+//! ```
+//!
+//! The CRC covers the length, section, number and payload. Blocks are numbered from 0, which detects lost, duplicated
+//! and reordered blocks. A section is the concatenated payloads of all blocks with its number. Readers skip unknown
+//! sections. Known sections must appear in ascending order, because each is validated against the earlier ones; the
+//! head and the policies take one block each.
+//!
+//! The last block holds the digest. The reader recomputes it from the loaded state and fails if the two differ, so a
+//! truncated, corrupt or misassembled snapshot is always an error. Format version 1 used a different digest, so those
+//! snapshots are verified by their checksums alone.
+//!
+//! Sections are written in key and ID order, so equal states produce identical snapshots. Besides the state itself, the
+//! writer and the reader hold only one block and a list of the sessions in memory.
+
+mod block;
+mod capture;
+mod error;
+mod restore;
+mod sections;
+#[cfg(test)]
+mod tests;
+
+pub use capture::CapturedState;
+pub use error::SnapshotError;

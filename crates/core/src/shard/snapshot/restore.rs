@@ -1,0 +1,149 @@
+//! Restoring a shard from a snapshot, with validation of everything that is read.
+
+use std::io::Read;
+
+use super::block::{BlockReader, FIRST_VERSION_WITH_CURRENT_DIGEST};
+use super::error::SnapshotError;
+use super::sections::{
+    END, FRAMES, HEAD, KEYS, POLICIES, RESETS, SESSIONS, get_frame, get_head, get_policies, get_session,
+};
+use crate::codec::state::{get_entry, get_key, get_position};
+use crate::codec::{DecodeError, Reader};
+use crate::digest::Digest;
+use crate::shard::Shard;
+use crate::shard::resets::Reset;
+use crate::shard::session::Session;
+use crate::units::Stamp;
+
+impl Shard {
+    /// Restores a shard from a snapshot written by [`CapturedState::write`](super::CapturedState::write). Reads nothing past the end of the snapshot.
+    ///
+    /// # Errors
+    /// Fails, without loading anything, if the snapshot is invalid in any way. Each [`SnapshotError`] message gives the
+    /// remedy.
+    pub fn restore(from: &mut dyn Read) -> Result<Shard, SnapshotError> {
+        let mut blocks = BlockReader::new(from)?;
+        let mut restorer = Restorer::default();
+        loop {
+            let section = blocks.next()?;
+            let block = blocks.number - 1;
+            let read = restorer.read(section, &mut Reader::new(&blocks.payload));
+            match read.map_err(|source| SnapshotError::Malformed { block, source })? {
+                None => {}
+                Some(stored) => {
+                    return restorer
+                        .finish(Some(stored).filter(|_| blocks.version >= FIRST_VERSION_WITH_CURRENT_DIGEST));
+                }
+            }
+        }
+    }
+}
+
+/// A shard that is being restored from snapshot blocks.
+#[derive(Default)]
+pub(super) struct Restorer {
+    shard: Option<Shard>,
+    sessions: Vec<Session>,
+    /// The lowest section number that may still appear.
+    next_section: u32,
+    /// A description of an inconsistency found so far, if any.
+    pub(super) inconsistency: Option<&'static str>,
+}
+
+impl Restorer {
+    /// Loads one block of `section`. Returns the stored digest if this is the final block.
+    pub(super) fn read(&mut self, section: u32, from: &mut Reader<'_>) -> Result<Option<Digest>, DecodeError> {
+        if (HEAD..=FRAMES).contains(&section) {
+            if section < self.next_section {
+                self.inconsistency = Some("sections out of order");
+                return Ok(None);
+            }
+            self.next_section = if matches!(section, HEAD | POLICIES) { section + 1 } else { section };
+        }
+        if section == HEAD {
+            self.shard = Some(get_head(from)?);
+            return Ok(None);
+        }
+        let Some(shard) = &mut self.shard else {
+            self.inconsistency = Some("the first section is not the head");
+            return Ok(None);
+        };
+        match section {
+            POLICIES => match get_policies(from)? {
+                Some(installed) => shard.installed = installed,
+                None => self.inconsistency = Some("invalid policies"),
+            },
+            KEYS => {
+                while from.left() > 0 {
+                    if !read_key(shard, from)? {
+                        self.inconsistency = Some("invalid keys");
+                    }
+                }
+            }
+            RESETS => {
+                while from.left() > 0 {
+                    let key = get_key(from)?;
+                    let at = get_position(from)?;
+                    shard.resets.put(key, Reset { at, until: Stamp(from.int()?) });
+                }
+            }
+            SESSIONS => {
+                while from.left() > 0 {
+                    self.sessions.push(get_session(from)?);
+                }
+            }
+            FRAMES => {
+                while from.left() > 0 {
+                    let (id, frame) = get_frame(from)?;
+                    match self.sessions.binary_search_by_key(&id, |session| session.id) {
+                        Ok(at) => self.sessions[at].frames.push_back(frame),
+                        Err(_) => self.inconsistency = Some("a frame of an unknown session"),
+                    }
+                }
+            }
+            END => {
+                let (low, high) = (from.fixed()?, from.fixed()?);
+                return Ok(Some(Digest(u128::from(high) << 64 | u128::from(low))));
+            }
+            _ => {}
+        }
+        Ok(None)
+    }
+
+    /// Returns the restored shard, after comparing its digest with `stored` if one is given.
+    fn finish(self, stored: Option<Digest>) -> Result<Shard, SnapshotError> {
+        let mut shard = self.shard.ok_or(SnapshotError::Inconsistent("no head section"))?;
+        if let Some(inconsistency) = self.inconsistency {
+            return Err(SnapshotError::Inconsistent(inconsistency));
+        }
+        for session in self.sessions {
+            if !shard.sessions.restore(session) {
+                return Err(SnapshotError::Inconsistent("invalid sessions"));
+            }
+        }
+        let computed = shard.digest();
+        match stored.filter(|stored| *stored != computed) {
+            None => Ok(shard),
+            Some(stored) => Err(SnapshotError::Digest { said: stored, is: computed }),
+        }
+    }
+}
+
+/// Loads one key and its state. Returns `false` if the key is a duplicate or impossible in this shard.
+fn read_key(shard: &mut Shard, from: &mut Reader<'_>) -> Result<bool, DecodeError> {
+    let (key, entry) = get_entry(from)?;
+    // A key of a deleted policy is valid, because it is swept before that ID can be reused. A key with an ID that was
+    // never installed would not be swept in time, so it is invalid.
+    if shard.table.has(key) || key.policy > shard.installed.highest() {
+        return Ok(false);
+    }
+    if let Some(at) = shard.installed.find(key.policy) {
+        let written_under = shard.installed.algorithm(at, entry.generation);
+        if !written_under.is_some_and(|algorithm| entry.state.is_possible(algorithm, shard.stamp)) {
+            return Ok(false);
+        }
+        shard.installed.count_key(at, entry.generation);
+    }
+    shard.table.put(key, entry.generation, entry.state.into_owned());
+    Ok(true)
+}

@@ -1,0 +1,140 @@
+//! The section numbers of a snapshot, and the encodings of its head, policy, session and frame sections.
+
+use std::sync;
+
+use smallvec::SmallVec;
+
+use crate::caps;
+use crate::codec::state::{
+    get_bounds, get_key, get_policy, get_policy_set, get_position, put_bounds, put_key, put_policy, put_policy_set,
+    put_position,
+};
+use crate::codec::{DecodeError, Reader, put_fixed, put_part};
+use crate::ids::{Index, PolicyId, Sequence, SessionId, ShardId};
+use crate::ring::HashRange;
+use crate::shard::Shard;
+use crate::shard::installed::{InstalledPolicies, PastGeneration, PolicyHistory};
+use crate::shard::session::{Frame, Session, Sessions};
+use crate::shard::sweep::{Round, Sweep};
+use crate::units::Stamp;
+use crate::varint::{put_int, put_uint};
+
+pub(super) const HEAD: u32 = 1;
+pub(super) const POLICIES: u32 = 2;
+pub(super) const KEYS: u32 = 3;
+pub(super) const RESETS: u32 = 4;
+pub(super) const SESSIONS: u32 = 5;
+pub(super) const FRAMES: u32 = 6;
+pub(super) const END: u32 = u32::MAX;
+
+pub(super) fn put_head(out: &mut Vec<u8>, shard: &Shard) {
+    put_uint(out, shard.shard.0.into());
+    put_fixed(out, shard.arc.start);
+    put_fixed(out, shard.arc.end_inclusive);
+    put_int(out, shard.stamp.0);
+    put_part(out, |out| put_bounds(out, &shard.bounds));
+    put_uint(out, shard.sessions.next());
+    put_uint(out, shard.evicted);
+    for round in [&shard.sweep.keys, &shard.sweep.resets] {
+        put_key(out, round.cursor);
+        put_int(out, round.due.0);
+        put_int(out, round.visited_due.0);
+    }
+    put_uint(out, shard.sweep.credit);
+    put_uint(out, shard.sweep.peak_len);
+}
+
+pub(super) fn get_head(from: &mut Reader<'_>) -> Result<Shard, DecodeError> {
+    let id = ShardId(from.uint32("a shard ID")?);
+    let mut shard = Shard::new(id, HashRange { start: from.fixed()?, end_inclusive: from.fixed()? });
+    shard.stamp = Stamp(from.int()?);
+    if !(0..=caps::LONGEST_US).contains(&shard.stamp.0) {
+        return Err(DecodeError::OutOfBounds("a stamp"));
+    }
+    shard.bounds = get_bounds(&mut from.part()?)?;
+    shard.sessions = Sessions::restored(id, get_count(from)?);
+    shard.evicted = get_count(from)?;
+    let mut round = || Ok(Round { cursor: get_key(from)?, due: Stamp(from.int()?), visited_due: Stamp(from.int()?) });
+    let (keys, resets) = (round()?, round()?);
+    shard.sweep = Sweep { keys, resets, credit: from.uint()?, peak_len: from.uint()? };
+    Ok(shard)
+}
+
+pub(super) fn put_policies(out: &mut Vec<u8>, installed: &InstalledPolicies) {
+    put_uint(out, installed.highest().0.into());
+    put_part(out, |out| put_policy_set(out, installed.set()));
+    for history in installed.histories() {
+        put_part(out, |out| {
+            put_uint(out, history.generation);
+            put_position(out, history.void_before);
+            put_uint(out, history.past.len() as u64);
+            for past in &history.past {
+                put_part(out, |out| {
+                    put_int(out, past.until.0);
+                    put_part(out, |out| put_policy(out, &past.policy));
+                });
+            }
+        });
+    }
+}
+
+/// Decodes the installed policies. Key counts start at 0 and are rebuilt as the keys are loaded.
+pub(super) fn get_policies(from: &mut Reader<'_>) -> Result<Option<InstalledPolicies>, DecodeError> {
+    let highest = PolicyId(from.uint32("a policy ID")?);
+    let set = get_policy_set(&mut from.part()?)?;
+    let mut histories = Vec::with_capacity(set.policies.len());
+    for policy in &set.policies {
+        let part = &mut from.part()?;
+        let (generation, void_before) = (get_count(part)?, get_position(part)?);
+        let mut past = std::collections::VecDeque::new();
+        for _ in 0..part.count(4)? {
+            let part = &mut part.part()?;
+            let until = Stamp(part.int()?);
+            past.push_back(PastGeneration { until, policy: get_policy(&mut part.part()?)?, keys: 0 });
+        }
+        histories.push(PolicyHistory { id: policy.id, generation, keys: 0, past, void_before });
+    }
+    Ok(InstalledPolicies::restored(set, histories, highest))
+}
+
+pub(super) fn put_session(out: &mut Vec<u8>, session: &Session) {
+    put_part(out, |out| {
+        put_uint(out, session.id.0);
+        put_uint(out, session.lowest.0);
+        put_uint(out, session.used.0);
+        put_int(out, session.used_at.0);
+    });
+}
+
+pub(super) fn get_session(from: &mut Reader<'_>) -> Result<Session, DecodeError> {
+    let from = &mut from.part()?;
+    let (id, lowest) = (SessionId(from.uint()?), Sequence(from.uint()?));
+    let (used, used_at) = (Index(from.uint()?), Stamp(from.int()?));
+    Ok(Session { id, lowest, used, used_at, frames: Default::default(), lru_index: used })
+}
+
+pub(super) fn put_frame(out: &mut Vec<u8>, session: SessionId, frame: &Frame) {
+    put_uint(out, session.0);
+    put_uint(out, frame.sequence.0);
+    put_uint(out, frame.runs.len() as u64);
+    for run in &frame.runs {
+        put_part(out, |out| out.extend_from_slice(run));
+    }
+}
+
+pub(super) fn get_frame(from: &mut Reader<'_>) -> Result<(SessionId, Frame), DecodeError> {
+    let (session, sequence) = (SessionId(from.uint()?), Sequence(from.uint()?));
+    let count = from.count(1)?;
+    let mut runs = SmallVec::with_capacity(count);
+    for _ in 0..count {
+        let part = from.part()?;
+        runs.push(sync::Arc::from(part.rest()));
+    }
+    Ok((session, Frame { sequence, runs }))
+}
+
+/// Reads a counter, rejecting values so large that further increments could overflow.
+fn get_count(from: &mut Reader<'_>) -> Result<u64, DecodeError> {
+    let count = from.uint()?;
+    if count <= u64::MAX / 2 { Ok(count) } else { Err(DecodeError::OutOfBounds("a count")) }
+}

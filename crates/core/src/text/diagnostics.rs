@@ -1,0 +1,167 @@
+//! Error reporting for parsers of configuration files: line numbers, deduplication, and a cap on the number of errors.
+
+use std::collections::HashSet;
+use std::fmt;
+use std::hash::Hash;
+
+use crate::caps;
+
+/// An index of a text's line breaks, for cheaply converting many byte offsets to line numbers.
+///
+/// ```
+/// use quorate_core::text::diagnostics::Lines;
+/// let lines = Lines::of("one\ntwo\n");
+/// assert_eq!((lines.at(0), lines.at(3), lines.at(4)), (1, 1, 2));
+/// ```
+#[derive(Clone, Debug)]
+pub struct Lines {
+    /// The byte offset of each newline.
+    ends: Vec<usize>,
+}
+
+impl Lines {
+    /// Indexes the lines of `text`.
+    pub fn of(text: &str) -> Lines {
+        let bytes = text.bytes().enumerate();
+        Lines { ends: bytes.filter(|(_, byte)| *byte == b'\n').map(|(at, _)| at).collect() }
+    }
+
+    /// Returns the 1-based number of the line that contains byte offset `place`.
+    pub fn at(&self, place: usize) -> usize {
+        self.ends.partition_point(|end| *end < place) + 1
+    }
+}
+
+/// A collector of errors. It drops duplicates, and only counts the errors beyond [`caps::REPORTED_ERRORS`].
+///
+/// ```
+/// use quorate_core::text::diagnostics::Diagnostics;
+/// let mut errors = Diagnostics::default();
+/// for number in [1, 1, 2] {
+///     errors.add(format!("bad value {number}"));
+/// }
+/// assert_eq!(errors.finish(|_, omitted| format!("and {omitted} more")), ["bad value 1", "bad value 2"]);
+/// ```
+#[derive(Clone, Debug)]
+pub struct Diagnostics<M> {
+    reported: Vec<M>,
+    seen: HashSet<M>,
+    /// The first error beyond the cap, and the number of errors beyond the cap.
+    omitted: Option<(M, usize)>,
+}
+
+impl<M> Default for Diagnostics<M> {
+    fn default() -> Self {
+        Diagnostics { reported: Vec::new(), seen: HashSet::new(), omitted: None }
+    }
+}
+
+impl<M: Clone + Eq + Hash> Diagnostics<M> {
+    /// Records an error, unless an equal one is already in the list.
+    pub fn add(&mut self, error: M) {
+        if self.seen.contains(&error) {
+            return;
+        }
+        match &mut self.omitted {
+            Some((_, omitted)) => *omitted += 1,
+            None if self.reported.len() >= caps::REPORTED_ERRORS => self.omitted = Some((error, 1)),
+            None => {
+                self.seen.insert(error.clone());
+                self.reported.push(error);
+            }
+        }
+    }
+
+    /// Returns whether no error was recorded.
+    pub fn is_empty(&self) -> bool {
+        self.reported.is_empty()
+    }
+
+    /// Returns the errors in the order in which they were added. If the cap was exceeded, appends one summary that
+    /// `rest` builds from the first omitted error and the number of omitted errors.
+    pub fn finish(mut self, rest: impl FnOnce(M, usize) -> M) -> Vec<M> {
+        if let Some((first, omitted)) = self.omitted.take() {
+            self.reported.push(rest(first, omitted));
+        }
+        self.reported
+    }
+}
+
+/// The location of the first byte of a file that is not valid UTF-8.
+///
+/// ```
+/// let error = quorate_core::text::diagnostics::text(b"one\ntwo \xff").unwrap_err();
+/// assert_eq!((error.line, error.to_string().as_str()), (2, "byte 5 of the line is 0xff, which is not UTF-8; save the file as UTF-8"));
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NotText {
+    /// The 1-based line number.
+    pub line: usize,
+    /// The 1-based byte offset within the line.
+    pub place: usize,
+    /// The value of the invalid byte.
+    pub byte: u8,
+}
+
+impl fmt::Display for NotText {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let NotText { place, byte, .. } = self;
+        write!(f, "byte {place} of the line is 0x{byte:02x}, which is not UTF-8; save the file as UTF-8")
+    }
+}
+
+impl std::error::Error for NotText {}
+
+/// Interprets a file's bytes as UTF-8 text.
+///
+/// # Errors
+/// Returns the location of the first byte that is not valid UTF-8.
+pub fn text(bytes: &[u8]) -> Result<&str, NotText> {
+    std::str::from_utf8(bytes).map_err(|error| {
+        let (good, bad) = bytes.split_at(error.valid_up_to());
+        let line = good.iter().filter(|byte| **byte == b'\n').count() + 1;
+        let place = good.iter().rev().take_while(|byte| **byte != b'\n').count() + 1;
+        NotText { line, place, byte: bad.first().copied().unwrap_or_default() }
+    })
+}
+
+// Names from release 0.1.0.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `Diagnostics`")]
+pub use self::Diagnostics as Mistakes;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn newline_belongs_to_the_line_it_ends() {
+        let text = "a\n\nbc\n";
+        let lines = Lines::of(text);
+        let counted = |place: usize| text.bytes().take(place).filter(|byte| *byte == b'\n').count() + 1;
+        for place in 0..=text.len() + 1 {
+            assert_eq!(lines.at(place), counted(place), "{place}");
+        }
+    }
+
+    #[test]
+    fn duplicates_are_dropped_and_errors_beyond_the_cap_are_counted() {
+        let mut errors = Diagnostics::default();
+        for number in (0..caps::REPORTED_ERRORS + 3).chain([0, 1]) {
+            errors.add(number.to_string());
+            errors.add("0".to_owned());
+        }
+        let reported = errors.finish(|first, omitted| format!("{first} and {omitted} in all"));
+        assert_eq!(reported.len(), caps::REPORTED_ERRORS + 1);
+        assert_eq!(reported.last().unwrap(), &format!("{} and 3 in all", caps::REPORTED_ERRORS));
+        assert!(Diagnostics::<u8>::default().reported(|first, _| first).is_empty());
+    }
+
+    #[test]
+    fn invalid_utf8_is_reported_with_line_and_offset() {
+        assert_eq!(text("clé\n".as_bytes()), Ok("clé\n"));
+        assert_eq!(text(b"\xfe"), Err(NotText { line: 1, place: 1, byte: 0xfe }));
+        // A multi-byte character truncated by the end of the input.
+        assert_eq!(text(b"a\n\nb\xc3"), Err(NotText { line: 3, place: 2, byte: 0xc3 }));
+    }
+}

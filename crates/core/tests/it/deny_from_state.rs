@@ -1,0 +1,130 @@
+//! `Shard::deny_from_state` denies only checks that the log would also deny, whatever charges are in flight.
+
+use quorate_core::*;
+use quorate_law::log_generator::{LogGenerator, snapshot};
+
+fn returns_allowance(command: &Command) -> bool {
+    !matches!(
+        command,
+        Command::Check(_) | Command::Reserve { .. } | Command::Tick | Command::OpenSession | Command::CloseSession(_)
+    )
+}
+
+fn limits(command: &Command) -> u64 {
+    match command {
+        Command::Check(check) | Command::Reserve { check, .. } => check.limits.len() as u64,
+        _ => 1,
+    }
+}
+
+/// Runs a random log. Returns the number of checks that `deny_from_state` denied ahead of the log, and the total number
+/// of denials.
+fn run(seed: u64, keys: u64) -> (u64, u64) {
+    let mut generator = LogGenerator::new(seed, keys);
+    let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
+    let (mut denied_early, mut denied) = (0, 0);
+    for _ in 0..150 {
+        let (term, index, batch) = generator.next_entry();
+        let commands =
+            || batch.groups.iter().flat_map(|group| group.commands.iter().map(move |(_, c)| (group.frame, c)));
+        let pending = commands().map(|(_, command)| limits(command)).sum();
+        let stamp = batch.stamp.max(shard.stamp());
+        let early: Vec<Option<Decision>> = commands()
+            .take_while(|(_, command)| !returns_allowance(command))
+            .map(|(frame, command)| match command {
+                Command::Check(check) => shard.deny_from_state(stamp, frame, check, pending),
+                _ => None,
+            })
+            .collect();
+        let applied = shard.apply(term, index, &batch, true);
+        let answers: Vec<&Answer> = applied.groups.iter().flatten().map(|answer| &answer.answer).collect();
+        for (early, answer) in early.iter().zip(&answers) {
+            if let Some(early) = early {
+                assert!(!early.allowed && early.limits.iter().all(|limit| !limit.charged));
+                let granted = matches!(answer, Answer::Decision(decision) if decision.allowed);
+                assert!(
+                    !granted,
+                    "seed {seed}: the check was denied early as {early:?}, but granted by the log at {index}: {answer:?}"
+                );
+                denied_early += 1;
+            }
+        }
+        denied +=
+            answers.iter().filter(|answer| matches!(answer, Answer::Decision(one) if !one.allowed)).count() as u64;
+        generator.learn(&batch, &applied);
+    }
+    assert!(Shard::restore(&mut snapshot(&shard).as_slice()).is_ok());
+    (denied_early, denied)
+}
+
+#[test]
+fn log_never_grants_a_check_denied_from_state() {
+    let (mut denied_early, mut denied) = (0, 0);
+    for seed in 0..400 {
+        let (one, all) = run(seed, 1 + seed % 40);
+        (denied_early, denied) = (denied_early + one, denied + all);
+    }
+    // Guard against a vacuous test: many denials are made early, but not those behind a refund or in a full table.
+    assert!(denied_early * 10 > denied && denied_early < denied, "{denied_early} of {denied} denials were made early");
+}
+
+fn one_second() -> (Shard, Check) {
+    let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
+    let mut policy = Policy::new("p", Algorithm::FixedWindow { limit: 1, window: Micros(1_000_000) });
+    policy.id = PolicyId(1);
+    let limit = Limit { policy: PolicyId(1), key: Fingerprint { table: 7, ring: 7 }, cost: Cost::ONE };
+    let check = Check { limits: [limit].into_iter().collect(), ..Check::default() };
+    let set = PolicySet { version: PolicyVersion(1), policies: vec![policy] };
+    let commands = vec![(0, Command::Install(set)), (1, Command::OpenSession)];
+    apply(&mut shard, 1, None, commands);
+    (shard, check)
+}
+
+fn apply(shard: &mut Shard, index: u64, frame: Option<FrameId>, commands: Vec<(u32, Command)>) {
+    let batch = Batch { stamp: Stamp(5_000_000), groups: vec![CommandGroup { frame, commands }] };
+    shard.apply(Term(1), Index(index), &batch, false);
+}
+
+#[test]
+fn denial_from_state_lasts_until_the_allowance_returns() {
+    let (mut shard, check) = one_second();
+    let at = |stamp, shard: &Shard| shard.deny_from_state(Stamp(stamp), None, &check, 0);
+    assert_eq!(at(5_000_000, &shard), None);
+    apply(&mut shard, 2, None, vec![(0, Command::Check(check.clone()))]);
+    let denial = at(5_400_000, &shard).unwrap();
+    assert_eq!((denial.allowed, denial.retry_after), (false, Some(Micros(600_000))));
+    assert!(at(5_999_999, &shard).is_some());
+    assert_eq!(at(6_000_000, &shard), None);
+    // A stamp earlier than the shard's time is treated as the shard's time.
+    assert_eq!(at(0, &shard).unwrap().retry_after, Some(Micros(1_000_000)));
+    let peek = Check { peek: true, ..check.clone() };
+    assert_eq!(shard.deny_from_state(Stamp(5_400_000), None, &peek, 0), Some(denial));
+}
+
+#[test]
+fn retried_or_invalid_frames_are_not_denied_from_state() {
+    let (mut shard, check) = one_second();
+    let frame = |sequence, lowest| FrameId {
+        session: SessionId(1),
+        sequence: Sequence(sequence),
+        lowest_unanswered: Sequence(lowest),
+    };
+    apply(&mut shard, 2, Some(frame(1, 1)), vec![(0, Command::Check(check.clone()))]);
+    let denied_early = |frame, stamp| shard.deny_from_state(Stamp(stamp), Some(frame), &check, 0).is_some();
+    assert!(denied_early(frame(2, 1), 5_000_000));
+    assert!(!denied_early(frame(1, 1), 5_000_000), "a retried frame may already have been granted");
+    assert!(!denied_early(frame(2, 3), 5_000_000), "the frame is below its own lowest unanswered sequence number");
+    assert!(!denied_early(frame(1 + caps::SESSION_SPAN, 1), 5_000_000), "the frame is beyond the session's window");
+    assert!(!denied_early(FrameId { session: SessionId(9), ..frame(2, 1) }, 5_000_000), "the session does not exist");
+}
+
+#[test]
+fn session_halfway_to_its_idle_timeout_must_use_the_log() {
+    let (shard, mut check) = one_second();
+    // The cost exceeds the limit, so the check is denied at any time.
+    check.limits[0].cost = Cost::new(2).unwrap();
+    let frame = FrameId { session: SessionId(1), sequence: Sequence(1), lowest_unanswered: Sequence(1) };
+    let half = 5_000_000 + caps::SESSION_IDLE.0 / 2;
+    assert!(shard.deny_from_state(Stamp(half - 1), Some(frame), &check, 0).is_some());
+    assert!(shard.deny_from_state(Stamp(half), Some(frame), &check, 0).is_none());
+}

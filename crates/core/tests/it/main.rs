@@ -1,0 +1,12 @@
+//! Integration tests of the shard state machine, built as one binary.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod corruption;
+mod deny_from_state;
+mod eviction;
+mod expiry;
+mod model;
+mod other_limiters;
+mod policy_files;
+mod replicas;

@@ -1,0 +1,98 @@
+//! Compares the algorithms with the reference model over random histories. All results must match exactly.
+//!
+//! A short run is part of every `cargo test`. For a long run, with at least 10^6 events per algorithm, use
+//! `QUORATE_LONG=1 cargo test -p quorate-core --test it model::`. A failure prints its seed and the command to
+//! reproduce it.
+
+#![allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "the tests print their event counts and the command that reproduces a failure"
+)]
+
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+
+use quorate_law::history::{History, Tally};
+use quorate_law::random::{KINDS, Kind, Random};
+
+/// The length of one history: long enough to reach the limit, and short enough to read after a failure.
+const EVENTS_PER_HISTORY: u64 = 250;
+const SHORT: u64 = 20_000;
+const LONG: u64 = 1_000_000;
+
+fn run(test: &str, kinds: impl Fn(&mut Random) -> Vec<Kind>, modes: bool) -> Tally {
+    let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+    let only = number("QUORATE_SEED");
+    let events = if number("QUORATE_LONG").is_some_and(|long| long > 0) { LONG } else { SHORT };
+    let mut tally = Tally::default();
+    let mut seed = only.unwrap_or(1);
+    while tally.events < events {
+        let mut history = History::new(Random::new(seed), &kinds(&mut Random::new(!seed)), modes);
+        for _ in 0..EVENTS_PER_HISTORY {
+            let step = catch_unwind(AssertUnwindSafe(|| history.step(&mut tally)));
+            if let Err(panic) = step {
+                let trace = history.trace.join("\n  ");
+                eprintln!("history of seed {seed}:\n  {trace}");
+                eprintln!("reproduce with: QUORATE_SEED={seed} cargo test -p quorate-core --test it model::{test}");
+                resume_unwind(panic);
+            }
+        }
+        if only.is_some() {
+            return tally;
+        }
+        seed += 1;
+    }
+    println!("{test}: {tally:?}");
+    let share = 100 * tally.denied / tally.asked;
+    assert!(
+        (5..=95).contains(&share),
+        "{share} % of checks were denied: the histories are too one-sided to be a useful test"
+    );
+    assert!(tally.waits > 100 && tally.never > 10 && tally.refunds_that_changed > 100, "{tally:?}");
+    tally
+}
+
+#[test]
+fn fixed_window() {
+    run("fixed_window", |_| vec![Kind::FixedWindow], false);
+}
+
+#[test]
+fn sliding_log() {
+    run("sliding_log", |_| vec![Kind::SlidingLog], false);
+}
+
+#[test]
+fn sliding_counter() {
+    run("sliding_counter", |_| vec![Kind::SlidingCounter], false);
+}
+
+#[test]
+fn token_bucket() {
+    let tally = run("token_bucket", |_| vec![Kind::TokenBucket], false);
+    assert!(std::env::var_os("QUORATE_SEED").is_some() || tally.debts > 50, "{tally:?}");
+}
+
+#[test]
+fn leaky_bucket() {
+    run("leaky_bucket", |_| vec![Kind::LeakyBucket], false);
+}
+
+#[test]
+fn several_limits_in_any_mode() {
+    let kinds = |random: &mut Random| (0..1 + random.up_to(3)).map(|_| random.pick(&KINDS)).collect();
+    run("several_limits_in_any_mode", kinds, true);
+}
+
+#[test]
+fn recorded_choices_replay_the_same_history() {
+    let run_history = |random| {
+        let mut history = History::new(random, &[Kind::TokenBucket, Kind::SlidingLog], true);
+        (0..100).for_each(|_| history.step(&mut Tally::default()));
+        history
+    };
+    let History { random: Random::Seed { recorded, .. }, trace, .. } = run_history(Random::new(3)) else {
+        panic!("the history was created from a seed")
+    };
+    assert_eq!(run_history(Random::Bytes { bytes: recorded, at: 0 }).trace, trace);
+}

@@ -1,0 +1,145 @@
+//! Parsing of policy files. Each invalid `tests/policy_files/*.toml` has its expected errors in the `*.txt` beside it.
+//!
+//! To regenerate the expected errors, run `QUORATE_BLESS=1 cargo test -p quorate-core --test it policy_files::` and
+//! review the diff before committing.
+
+use std::fs;
+use std::path::Path;
+
+use proptest::prelude::*;
+use quorate_core::policy::file;
+use quorate_core::{Algorithm, Cost, Micros, Mode, OnFull, OnUnavailable, Policy, Rate, caps};
+
+#[test]
+fn errors_match_the_golden_files() {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/policy_files");
+    let mut seen = 0;
+    for entry in fs::read_dir(&folder).unwrap() {
+        let path = entry.unwrap().path();
+        if path.extension().is_none_or(|extension| extension != "toml") {
+            continue;
+        }
+        seen += 1;
+        let name = path.file_name().unwrap().to_str().unwrap();
+        let problems = file::parse(&fs::read_to_string(&path).unwrap(), name).unwrap_err();
+        let errors: String = problems.iter().map(|problem| format!("{problem}\n")).collect();
+        let golden = path.with_extension("txt");
+        if std::env::var_os("QUORATE_BLESS").is_some() {
+            fs::write(&golden, &errors).unwrap();
+        }
+        assert_eq!(
+            errors,
+            fs::read_to_string(&golden).unwrap(),
+            "errors for {name} differ; QUORATE_BLESS=1 regenerates the expected text"
+        );
+    }
+    assert_eq!(seen, 3);
+}
+
+fn errors(text: &str) -> Vec<String> {
+    file::parse(text, "p.toml").unwrap_err().iter().map(ToString::to_string).collect()
+}
+
+#[test]
+fn too_many_policies_give_one_error_and_are_not_parsed() {
+    let many = |count: usize| "[[policy]]\nlimit = -1\n".repeat(count);
+    assert_eq!(errors(&many(caps::POLICIES + 1)), ["p.toml:1: the file has 4097 policies; the maximum is 4096"]);
+    assert_eq!(errors(&many(caps::POLICIES)).len(), caps::REPORTED_ERRORS + 1);
+}
+
+#[test]
+fn errors_are_deduplicated_and_capped() {
+    let deep = errors(&"[".repeat(200_000));
+    assert!((1..=2).contains(&deep.len()) && deep[0].starts_with("p.toml:1: invalid TOML: "), "{deep:?}");
+    let wrong: Vec<String> = errors(&"[[policy]]\n".repeat(100));
+    assert_eq!(wrong.len(), caps::REPORTED_ERRORS + 1);
+    assert_eq!(wrong[2], "p.toml:2: the policy has no name");
+    assert_eq!(wrong.last().unwrap(), "p.toml:26: and 150 more errors");
+}
+
+#[test]
+fn parameters_are_checked_even_if_the_algorithm_is_unknown() {
+    let text = "[[policy]]\nname = \"p\"\nalgorithm = \"gcra\"\nqueue = -1\nrate = \"fast\"\nwindow = 3\n";
+    let allowed = "fixed_window, sliding_log, sliding_counter, token_bucket, leaky_bucket";
+    assert_eq!(
+        errors(text),
+        [
+            format!("p.toml:3: policy \"p\": unknown algorithm \"gcra\"; expected one of {allowed}"),
+            "p.toml:4: policy \"p\": queue is -1; expected a non-negative integer".to_owned(),
+            "p.toml:5: policy \"p\": rate is \"fast\"; expected a quoted rate, such as \"100/s\", \"100/10s\" or \"6000/1h\"".to_owned(),
+            "p.toml:6: policy \"p\": window is 3; expected a quoted duration, such as \"250ms\", \"10s\" or \"1h\"".to_owned(),
+        ]
+    );
+}
+
+#[test]
+fn policy_with_too_many_fields_gives_one_error() {
+    let fields: String = (0..10_000).map(|i| format!("f{i} = 1\n")).collect();
+    assert_eq!(errors(&format!("[[policy]]\n{fields}")), ["p.toml:1: the policy has 10000 fields; the maximum is 64"]);
+}
+
+#[test]
+fn control_characters_are_escaped_and_round_trip() {
+    let mut policy = Policy::new("p", Algorithm::FixedWindow { limit: 1, window: Micros(1_000_000) });
+    policy.description = "\u{1b}]0;t\u{7} \"a\\b\" \u{9b}\u{202e}\u{e0041}\r\n\t'''é".into();
+    let text = file::to_toml(std::slice::from_ref(&policy));
+    assert!(text.chars().all(|c| c == '\n' || c == 'é' || (' '..='~').contains(&c)), "{text}");
+    assert_eq!(file::parse(&text, "p.toml"), Ok(vec![policy]), "{text}");
+}
+
+fn durations() -> impl Strategy<Value = Micros> {
+    prop_oneof![
+        (caps::SPAN_MIN_US..=caps::SPAN_MAX_US).prop_map(Micros),
+        prop_oneof![Just("1ms"), Just("250ms"), Just("10s"), Just("5m"), Just("1h"), Just("1d"), Just("366d")]
+            .prop_map(|text| Micros::parse(text).unwrap()),
+    ]
+}
+
+fn algorithms() -> impl Strategy<Value = Algorithm> {
+    let rates = || (1..=caps::UNITS, durations()).prop_map(|(units, period)| Rate { units, period });
+    prop_oneof![
+        (0..=caps::UNITS, durations()).prop_map(|(limit, window)| Algorithm::FixedWindow { limit, window }),
+        (0..=caps::SLIDING_LOG_LIMIT, durations()).prop_map(|(limit, window)| Algorithm::SlidingLog { limit, window }),
+        (0..=caps::UNITS, durations()).prop_map(|(limit, window)| Algorithm::SlidingCounter { limit, window }),
+        (0..=caps::UNITS, rates()).prop_map(|(capacity, refill)| Algorithm::TokenBucket { capacity, refill }),
+        (0..=caps::UNITS, rates()).prop_map(|(queue, rate)| Algorithm::LeakyBucket { queue, rate }),
+    ]
+}
+
+fn policies() -> impl Strategy<Value = Policy> {
+    let modes = prop_oneof![Just(Mode::Enforce), Just(Mode::Shadow), Just(Mode::Disabled)];
+    let unavailable = prop_oneof![
+        Just(OnUnavailable::FailClosed),
+        Just(OnUnavailable::FailOpen),
+        prop::option::of(1..=1_000_000_u32).prop_map(|share_ppm| OnUnavailable::Local { share_ppm }),
+    ];
+    let rest =
+        (prop::option::of(1..=caps::UNITS), prop_oneof![Just(OnFull::Refuse), Just(OnFull::Evict)], "\\PC{0,40}");
+    ("[a-zA-Z0-9._/-]{1,30}", algorithms(), modes, unavailable, rest).prop_map(
+        |(name, algorithm, mode, unavailable, rest)| {
+            let mut policy = Policy::new(name, algorithm);
+            policy.mode = mode;
+            policy.on_unavailable = unavailable;
+            policy.max_cost = rest.0.and_then(Cost::new);
+            policy.on_full = rest.1;
+            policy.description = rest.2;
+            policy
+        },
+    )
+}
+
+proptest! {
+    #[test]
+    fn policies_round_trip_through_toml(policies in prop::collection::vec(policies(), 0..5)) {
+        let mut policies: Vec<Policy> = policies.into_iter().filter(|policy| policy.validate().is_ok()).collect();
+        policies.sort_by(|a, b| a.name.cmp(&b.name));
+        policies.dedup_by(|a, b| a.name == b.name);
+        let text = file::to_toml(&policies);
+        prop_assert_eq!(file::parse(&text, "p.toml"), Ok(policies), "{}", text);
+    }
+
+    #[test]
+    fn arbitrary_text_never_panics_the_parser(text in "([\\[\\]=\"#.,\\-0-9a-z \n]|policy|name|limit|é){0,120}") {
+        let _ = file::parse(&text, "p.toml");
+    }
+}

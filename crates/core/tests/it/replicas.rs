@@ -1,0 +1,142 @@
+//! Determinism: replicas produce the same answers, digests and snapshots whether they replay the log, restore a
+//! snapshot halfway, skip collecting answers, decode the log from bytes, or apply commands one at a time.
+
+use proptest::prelude::*;
+use quorate_core::*;
+use quorate_law::log_generator::{LogGenerator, snapshot};
+
+fn run(seed: u64, batches: u64, keys: u64) {
+    let mut generator = LogGenerator::new(seed, keys);
+    let new = || Shard::new(ShardId(1), HashRange::WHOLE);
+    let (mut leader, mut follower, mut restored) = (new(), new(), new());
+    let half = generator.rng.below(batches);
+    let mut captures = vec![];
+    for at in 0..batches {
+        if at == half {
+            restored = Shard::restore(&mut snapshot(&leader).as_slice()).expect("the leader's snapshot restores");
+            assert_eq!(snapshot(&restored), snapshot(&leader));
+            assert_eq!(restored.usage(), leader.usage());
+        }
+        let (term, index, batch) = generator.next_entry();
+        let mut bytes = vec![];
+        batch.encode(&mut bytes);
+        let decoded = Batch::decode(&bytes).expect("an encoded batch decodes");
+        assert_eq!(decoded, batch);
+
+        let applied = leader.apply(term, index, &batch, true);
+        assert_eq!(follower.apply(term, index, &decoded, false), Applied::default());
+        if at >= half {
+            assert_eq!(restored.apply(term, index, &decoded, true), applied, "batch {at} of seed {seed}");
+        }
+        assert_eq!(leader.digest(), follower.digest(), "batch {at} of seed {seed}");
+        if at % 37 == 0 {
+            // A captured state must not change when the shard applies later entries.
+            captures.push((leader.capture(), snapshot(&leader)));
+            if captures.len() > 2 {
+                let (captured, bytes) = captures.remove(0);
+                let mut later = vec![];
+                captured.write(&mut later).unwrap();
+                assert!(later == bytes, "a captured state changed before batch {at} of seed {seed}");
+            }
+        }
+        generator.learn(&batch, &applied);
+    }
+    // Restoring recomputes the digest from scratch and fails unless it equals the incrementally maintained one.
+    assert_eq!(Shard::restore(&mut snapshot(&follower).as_slice()).unwrap().digest(), leader.digest());
+    assert!(snapshot(&restored) == snapshot(&leader), "snapshots differ at the end of seed {seed}");
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 60, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn replicas_agree(seed: u64, keys in 1_u64..40) {
+        run(seed, 150, keys);
+    }
+
+    #[test]
+    fn apply_one_matches_a_batch_of_one_command(seed: u64, keys in 1_u64..40) {
+        let mut generator = LogGenerator::new(seed, keys);
+        let (mut batched, mut alone) = (Shard::new(ShardId(1), HashRange::WHOLE), Shard::new(ShardId(1), HashRange::WHOLE));
+        let mut index = Index(0);
+        for _ in 0..50 {
+            let (term, _, batch) = generator.next_entry();
+            for (_, command) in batch.groups.iter().flat_map(|group| &group.commands) {
+                index.0 += 1;
+                let commands = vec![(0, command.clone())];
+                let batch = Batch { stamp: batch.stamp, groups: vec![CommandGroup { frame: None, commands }] };
+                let applied = batched.apply(term, index, &batch, true);
+                let answer = alone.apply_one(term, index, batch.stamp, command);
+                assert_eq!(Applied { groups: vec![vec![answer]] }, applied);
+                assert_eq!(alone.digest(), batched.digest(), "{command:?}");
+                generator.learn(&batch, &applied);
+            }
+        }
+    }
+
+    #[test]
+    fn replicas_agree_with_many_keys(seed: u64) {
+        run(seed, 400, 3000);
+    }
+}
+
+/// One replica receives each policy set in full, and the other receives amendments.
+#[test]
+fn amendments_and_full_policy_sets_give_the_same_state() {
+    let (mut sets, mut amendments) = (0, 0);
+    for seed in 0..40 {
+        let mut generator = LogGenerator::new(seed, 1 + seed);
+        let (mut whole, mut amended) =
+            (Shard::new(ShardId(1), HashRange::WHOLE), Shard::new(ShardId(1), HashRange::WHOLE));
+        let mut index = Index(0);
+        for _ in 0..150 {
+            let (term, _, batch) = generator.next_entry();
+            for (_, mut command) in batch.groups.into_iter().flat_map(|group| group.commands) {
+                index.0 += 1;
+                let mut other = command.clone();
+                if let Command::Install(set) = &mut command {
+                    let in_force = whole.policies();
+                    for policy in &mut set.policies {
+                        // Keep most policies unchanged, so that an amendment is worthwhile.
+                        if let Some(old) = in_force.get(policy.id).filter(|_| !generator.rng.one_in(4)) {
+                            *policy = old.clone();
+                        }
+                    }
+                    other = match Amendment::between(in_force, set) {
+                        Some(amendment) => {
+                            amendments += 1;
+                            Command::Amend(amendment)
+                        }
+                        None => {
+                            sets += 1;
+                            Command::Install(set.clone())
+                        }
+                    };
+                }
+                let alone = |command| vec![CommandGroup { frame: None, commands: vec![(0, command)] }];
+                let batch = Batch { stamp: batch.stamp, groups: alone(command) };
+                let mut bytes = vec![];
+                Batch { stamp: batch.stamp, groups: alone(other) }.encode(&mut bytes);
+                let other = Batch::decode(&bytes).expect("an encoded batch decodes");
+
+                let applied = whole.apply(term, index, &batch, true);
+                assert_eq!(amended.apply(term, index, &other, true), applied);
+                assert_eq!(amended.digest(), whole.digest(), "{other:?} of seed {seed}");
+                generator.learn(&batch, &applied);
+            }
+        }
+        assert!(snapshot(&amended) == snapshot(&whole), "snapshots differ at the end of seed {seed}");
+    }
+    assert!(sets >= 40 && amendments > 400, "too few cases covered: {sets} full sets and {amendments} amendments");
+}
+
+/// Fixed seeds whose logs reach rare cases in which replicas could diverge.
+#[test]
+fn replicas_agree_on_regression_seeds() {
+    // A sliding log or held bucket shrinks to fit its slot. It must be put back whether or not a capture shares it.
+    run(1_035_782_034_606_353_087, 150, 14);
+    // A policy ID is reused in the middle of a sweep round. Keys before the cursor must be migrated too.
+    for seed in [12_966_521_274_084_743_852, 9_156_397_075_255_932_934, 7_226_422_760_497_805_166] {
+        run(seed, 400, 3000);
+    }
+}

@@ -1,0 +1,255 @@
+//! Generates random shard logs from a seed, with every kind of command.
+//!
+//! The logs use few keys, short windows and low bounds, so that features interact as often as possible.
+
+#![allow(clippy::unwrap_used, reason = "test support code fails by panicking")]
+
+use std::collections::HashSet;
+
+use quorate_core::*;
+
+/// A small pseudo-random number generator (SplitMix64) that gives the same sequence on every platform.
+pub struct Rng(u64);
+
+impl Rng {
+    /// Creates a generator from a seed.
+    pub fn new(seed: u64) -> Self {
+        Rng(seed ^ 0x5851_f42d_4c95_7f2d)
+    }
+
+    /// Returns the next 64 random bits.
+    pub fn next_u64(&mut self) -> u64 {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut z = self.0;
+        z = (z ^ z >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        z = (z ^ z >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+        z ^ z >> 31
+    }
+
+    /// Returns a random number below `bound`.
+    pub fn below(&mut self, bound: u64) -> u64 {
+        self.next_u64() % bound
+    }
+
+    /// Returns `true` with probability `1 / of`.
+    pub fn one_in(&mut self, of: u64) -> bool {
+        self.below(of) == 0
+    }
+}
+
+/// Returns the fingerprint that generated logs use for key number `key` (from 1) of `policy`.
+pub fn fingerprint(policy: PolicyId, key: u64) -> Fingerprint {
+    Fingerprint { table: key.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(policy.0), ring: key }
+}
+
+/// Generates log entries one at a time. Like a client, it tracks receipts and sessions, so that later entries can refer
+/// to them.
+pub struct LogGenerator {
+    /// The source of randomness. Tests may draw their own choices from it.
+    pub rng: Rng,
+    keys: u64,
+    stamp: i64,
+    version: u64,
+    index: u64,
+    receipts: Vec<(Position, Stamp, Micros, Vec<Charge>)>,
+    sessions: Vec<(SessionId, u64, u64)>,
+    opened: HashSet<SessionId>,
+    sent: Vec<CommandGroup>,
+}
+
+impl LogGenerator {
+    /// Creates a generator that uses `keys` distinct keys per policy.
+    pub fn new(seed: u64, keys: u64) -> Self {
+        LogGenerator {
+            rng: Rng::new(seed),
+            keys,
+            stamp: 1_700_000_000_000_000,
+            version: 0,
+            index: 0,
+            receipts: vec![],
+            sessions: vec![],
+            opened: HashSet::new(),
+            sent: vec![],
+        }
+    }
+
+    fn policy(&mut self, id: u32) -> Policy {
+        let d = &mut self.rng;
+        let window = Micros([1_000, 50_000, 1_000_000, 7_000_000][d.below(4) as usize]);
+        let rate = Rate { units: 1 + d.below(9), period: window };
+        let max = d.below(20);
+        let algorithm = match (u64::from(id) + u64::from(d.one_in(12))) % 5 {
+            0 => Algorithm::FixedWindow { limit: max, window },
+            1 => Algorithm::SlidingLog { limit: max, window },
+            2 => Algorithm::SlidingCounter { limit: max, window },
+            3 => Algorithm::TokenBucket { capacity: max, refill: rate },
+            _ => Algorithm::LeakyBucket { queue: max, rate },
+        };
+        let mut policy = Policy::new(format!("policy-{id}"), algorithm);
+        policy.id = PolicyId(id);
+        policy.mode = [Mode::Enforce, Mode::Enforce, Mode::Enforce, Mode::Shadow, Mode::Disabled][d.below(5) as usize];
+        policy.on_full = if d.one_in(2) { OnFull::Evict } else { OnFull::Refuse };
+        policy.max_cost = if d.one_in(5) { Cost::new(1 + d.below(5)) } else { None };
+        policy
+    }
+
+    fn set(&mut self) -> PolicySet {
+        self.version += self.rng.below(3);
+        let mut policies = Vec::new();
+        for id in 1..=10 {
+            if !self.rng.one_in(9) {
+                policies.push(self.policy(id));
+            }
+        }
+        PolicySet { version: PolicyVersion(self.version), policies }
+    }
+
+    fn limit(&mut self) -> Limit {
+        let policy = PolicyId(1 + self.rng.below(10) as u32);
+        let key = fingerprint(policy, 1 + self.rng.below(self.keys));
+        Limit { policy, key, cost: Cost::new(self.rng.below(4)).unwrap() }
+    }
+
+    fn check(&mut self) -> Check {
+        let count = if self.rng.one_in(4) { 1 + self.rng.below(4) } else { 1 };
+        let limits = (0..count).map(|_| self.limit()).collect();
+        let max_delay = self.rng.one_in(8).then(|| Micros(self.rng.below(100_000) as i64));
+        Check { limits, peek: self.rng.one_in(10), max_delay }
+    }
+
+    fn command(&mut self) -> Command {
+        match self.rng.below(100) {
+            0..60 => Command::Check(self.check()),
+            60..70 => {
+                let ttl = Micros(self.rng.below(2_000_000) as i64);
+                Command::Reserve { check: self.check(), ttl }
+            }
+            70..88 if !self.receipts.is_empty() => {
+                let at = self.rng.below(self.receipts.len() as u64) as usize;
+                let (receipt, at, ttl, charges) = self.receipts.swap_remove(at);
+                if self.rng.one_in(2) {
+                    return Command::Refund { receipt, at, charges: charges.into() };
+                }
+                let actual = charges.iter().map(|_| Cost::new(self.rng.below(6)).unwrap()).collect();
+                Command::Settle { receipt, at, ttl, charges: charges.into(), actual }
+            }
+            88..93 => {
+                let Limit { policy, key, .. } = self.limit();
+                Command::Reset { policy, key }
+            }
+            93..95 => Command::Install(self.set()),
+            95..98 => Command::OpenSession,
+            98 => Command::Bounds(Bounds {
+                keys: self.keys / 2 + self.rng.below(2 * self.keys),
+                log_bytes: 1_000 + self.rng.below(50_000),
+                sessions: 1 + self.rng.below(6),
+                session_bytes: 2_000 + self.rng.below(60_000),
+            }),
+            _ => match self.sessions.last() {
+                Some((session, ..)) if self.rng.one_in(6) => Command::CloseSession(*session),
+                _ => Command::Tick,
+            },
+        }
+    }
+
+    fn group(&mut self) -> CommandGroup {
+        let commands = (0..self.rng.below(6)).map(|place| (place as u32, self.command())).collect();
+        let frame = match self.sessions.is_empty() {
+            false if self.rng.one_in(2) => {
+                let at = self.rng.below(self.sessions.len() as u64) as usize;
+                let (session, next, lowest) = &mut self.sessions[at];
+                *next += 1;
+                *lowest = (*lowest).max(next.saturating_sub(self.rng.below(5)));
+                let (sequence, lowest_unanswered) = (Sequence(*next), Sequence(*lowest));
+                Some(FrameId { session: *session, sequence, lowest_unanswered })
+            }
+            _ => None,
+        };
+        CommandGroup { frame, commands }
+    }
+
+    /// Generates the next log entry.
+    pub fn next_entry(&mut self) -> (Term, Index, Batch) {
+        self.index += 1 + self.rng.below(2);
+        self.stamp += match self.rng.below(12) {
+            0 => -(self.rng.below(10_000) as i64),
+            1 => self.rng.below(5_000_000) as i64,
+            2 if self.rng.one_in(40) => self.rng.below(4_000_000_000) as i64,
+            _ => self.rng.below(20_000) as i64,
+        };
+        let mut groups: Vec<CommandGroup> = (0..1 + self.rng.below(4)).map(|_| self.group()).collect();
+        if self.version == 0 {
+            self.version = 1;
+            let set = self.set();
+            groups.insert(
+                0,
+                CommandGroup { frame: None, commands: vec![(0, Command::Install(set)), (1, Command::OpenSession)] },
+            );
+        }
+        // Sometimes retry an earlier frame, in whole or in part.
+        if self.rng.one_in(3) && !self.sent.is_empty() {
+            let at = self.rng.below(self.sent.len() as u64) as usize;
+            let mut again = self.sent[at].clone();
+            again.commands.retain(|_| !self.rng.one_in(3));
+            groups.push(again);
+        }
+        for group in groups.iter().filter(|group| group.frame.is_some()) {
+            self.sent.push(group.clone());
+        }
+        self.sent.drain(..self.sent.len().saturating_sub(8));
+        (Term(1), Index(self.index), Batch { stamp: Stamp(self.stamp), groups })
+    }
+
+    /// Records the receipts and session IDs in a batch's answers, for use in later refunds, settlements and frames.
+    pub fn learn(&mut self, batch: &Batch, applied: &Applied) {
+        for (group, answers) in batch.groups.iter().zip(&applied.groups) {
+            for ((_, command), answer) in group.commands.iter().zip(answers) {
+                self.learn_one(command, answer);
+            }
+        }
+        self.receipts.drain(..self.receipts.len().saturating_sub(64));
+        self.sessions.drain(..self.sessions.len().saturating_sub(5));
+    }
+
+    fn learn_one(&mut self, command: &Command, answer: &CommandResult) {
+        if let Answer::SessionOpened(session) = answer.answer
+            && !self.opened.contains(&session)
+        {
+            self.opened.insert(session);
+            self.sessions.push((session, 0, 1));
+        }
+        let (check, ttl) = match command {
+            Command::Check(check) => (check, Micros(1_000_000)),
+            Command::Reserve { check, ttl } => (check, *ttl),
+            _ => return,
+        };
+        let Answer::Decision(decision) = &answer.answer else { return };
+        let mut joined: Vec<&Limit> = vec![];
+        for limit in &check.limits {
+            if !joined.iter().any(|known| (known.policy, known.key) == (limit.policy, limit.key)) {
+                joined.push(limit);
+            }
+        }
+        let charges: Vec<Charge> = decision
+            .limits
+            .iter()
+            .filter(|limit| limit.charged)
+            .map(|limit| Charge {
+                policy: limit.policy,
+                key: joined[usize::from(limit.ordinal)].key,
+                cost: limit.cost,
+                mark: limit.mark,
+            })
+            .collect();
+        if !charges.is_empty() {
+            self.receipts.push((answer.receipt.position(), answer.receipt.stamp, ttl, charges));
+        }
+    }
+}
+
+/// Returns the encoded snapshot of `shard`.
+pub fn snapshot(shard: &Shard) -> Vec<u8> {
+    let mut bytes = vec![];
+    shard.capture().write(&mut bytes).expect("writing a snapshot to a Vec succeeds");
+    bytes
+}

@@ -1,0 +1,189 @@
+//! The system under test in a differential history: a real shard, driven only through log entries.
+
+#![allow(clippy::unwrap_used, reason = "test support code fails by panicking")]
+
+use quorate_core::{
+    Amendment, Answer, Charge, Check, Command, Cost, Decision, Fingerprint, HashRange, Index, Limit, Micros, Mode,
+    Policy, PolicySet, PolicyVersion, Position, Shard, ShardId, Stamp, Term,
+};
+
+/// One limit of a check: the policy index, the key index and the cost.
+pub type LimitSpec = (usize, usize, Cost);
+
+/// A charge to refund or settle.
+#[derive(Clone, Copy, Debug)]
+pub struct Undo {
+    /// The index of the charged policy.
+    pub policy: usize,
+    /// The index of the charged key.
+    pub key: usize,
+    /// The log position from the charge's receipt.
+    pub receipt: Position,
+    /// The time of the charge.
+    pub at: Stamp,
+    /// The number of units charged.
+    pub cost: Cost,
+    /// The refund mark of a leaky bucket charge.
+    pub mark: Option<i128>,
+    /// Whether the reference model considers the charge void, because of a reset or a change of algorithm, window or
+    /// rate.
+    pub is_void: bool,
+}
+
+/// A shard under test, with counters for its log index and policy version.
+pub struct Subject {
+    shard: Shard,
+    index: u64,
+    version: u64,
+    keys: usize,
+}
+
+fn fingerprint(policy: usize, key: usize) -> Fingerprint {
+    let mix = |n: u64| (n + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    Fingerprint { table: mix((policy * 100 + key) as u64), ring: mix(key as u64) }
+}
+
+impl Subject {
+    /// Creates a shard with `policies` installed. The history uses `keys` keys per policy.
+    pub fn new(policies: &[Policy], keys: usize) -> Self {
+        let mut subject = Subject { shard: Shard::new(ShardId(1), HashRange::WHOLE), index: 0, version: 0, keys };
+        subject.install(policies, Stamp(0));
+        subject
+    }
+
+    fn apply(&mut self, stamp: Stamp, command: &Command) -> (Position, Answer) {
+        self.index += 1;
+        let place = self.shard.apply_one(Term(1), Index(self.index), stamp, command);
+        (place.receipt.position(), place.answer)
+    }
+
+    /// Installs `policies` at `t`, as an amendment if that is smaller than the full set.
+    pub fn install(&mut self, policies: &[Policy], t: Stamp) {
+        self.version += 1;
+        let set = PolicySet { version: PolicyVersion(self.version), policies: policies.to_vec() };
+        let amendment = Amendment::between(self.shard.policies(), &set);
+        let command = amendment.map_or_else(|| Command::Install(set), Command::Amend);
+        assert_eq!(self.apply(t, &command).1, Answer::Done);
+    }
+
+    /// Replaces the shard with one restored from its snapshot.
+    fn restart(&mut self) {
+        let mut bytes = Vec::new();
+        self.shard.capture().write(&mut bytes).unwrap();
+        let restored = Shard::restore(&mut bytes.as_slice()).unwrap();
+        assert_eq!(restored.digest(), self.shard.digest());
+        self.shard = restored;
+    }
+
+    /// Builds a check. If `split` is set, each limit appears twice with half of its cost, which the shard must merge.
+    fn build_check(&self, policies: &[Policy], limits: &[LimitSpec], split: bool) -> Check {
+        let mut check = Check::default();
+        for (policy, key, cost) in limits {
+            let half = Cost::new(cost.get() / 2).unwrap();
+            let rest = cost.saturating_sub(half);
+            let parts = if split { vec![half, rest] } else { vec![*cost] };
+            for cost in parts {
+                check.limits.push(Limit { policy: policies[*policy].id, key: fingerprint(*policy, *key), cost });
+            }
+        }
+        check
+    }
+
+    /// Applies a check at logical time `t`, or a reservation if `ttl` is given. `stamp` is the clock reading, which may
+    /// be earlier than `t`.
+    #[allow(clippy::too_many_arguments, reason = "the arguments are the parameters of a check and its timing")]
+    pub fn check(
+        &mut self,
+        policies: &[Policy],
+        stamp: Stamp,
+        t: Stamp,
+        limits: &[LimitSpec],
+        peek: bool,
+        max_delay: Option<Micros>,
+        ttl: Option<Micros>,
+    ) -> (Position, Decision) {
+        // Use the earlier stamp only if the shard has already reached `t`; otherwise the shard would decide at the
+        // wrong time.
+        let stamp = if self.shard.stamp() < t { t } else { stamp };
+        let check = Check { peek, max_delay, ..self.build_check(policies, limits, self.index.is_multiple_of(3)) };
+        let command = match ttl {
+            None => Command::Check(check),
+            Some(ttl) => Command::Reserve { check, ttl },
+        };
+        let (position, answer) = self.apply(stamp, &command);
+        (position, Decision { version: PolicyVersion(0), ..decision(answer) })
+    }
+
+    /// Evaluates a check at `t` without changing anything. `t` must not be before the shard's time.
+    pub fn peek_at(&self, policies: &[Policy], t: Stamp, limits: &[LimitSpec], max_delay: Option<Micros>) -> Decision {
+        let check = Check { peek: true, max_delay, ..self.build_check(policies, limits, false) };
+        Decision { version: PolicyVersion(0), ..decision(self.shard.evaluate(t, &check)) }
+    }
+
+    /// Refunds a charge. Returns whether the shard reported a change.
+    pub fn refund(&mut self, policies: &[Policy], t: Stamp, undo: &Undo) -> bool {
+        let charges = [charge(policies, undo)].into_iter().collect();
+        let (_, answer) = self.apply(t, &Command::Refund { receipt: undo.receipt, at: undo.at, charges });
+        assert!(!undo.is_void || answer == Answer::Undone(0), "refunding a void charge must change nothing");
+        answer == Answer::Undone(1)
+    }
+
+    /// Settles a reservation with the `actual` cost.
+    pub fn settle(&mut self, policies: &[Policy], t: Stamp, undo: &Undo, ttl: Micros, actual: Cost) {
+        let (charges, actual) = ([charge(policies, undo)].into_iter().collect(), [actual].into_iter().collect());
+        let (_, answer) = self.apply(t, &Command::Settle { receipt: undo.receipt, at: undo.at, ttl, charges, actual });
+        assert!(matches!(answer, Answer::Undone(_)), "{answer:?}");
+    }
+
+    /// Resets one key.
+    pub fn reset(&mut self, policies: &[Policy], t: Stamp, policy: usize, key: usize) {
+        let (policy, key) = (policies[policy].id, fingerprint(policy, key));
+        assert_eq!(self.apply(t, &Command::Reset { policy, key }).1, Answer::Done);
+    }
+
+    /// Asserts that the shard agrees with the reference model on whether the key has fully recovered. If `sweep` is
+    /// set, applies a tick. Periodically restores the shard from a snapshot.
+    pub fn assert_recovery(
+        &mut self,
+        policies: &[Policy],
+        t: Stamp,
+        policy: usize,
+        key: usize,
+        is_recovered: bool,
+        sweep: bool,
+    ) {
+        assert!(self.shard.keys() <= (policies.len() * self.keys) as u64);
+        if policies[policy].mode != Mode::Disabled {
+            let peeked = self.peek_at(policies, t, &[(policy, key, Cost::ZERO)], None);
+            assert_eq!(
+                peeked.limits[0].reset_after == Micros(0),
+                is_recovered,
+                "recovery of policy {policy}, key {key} at {t:?} differs from the model; shard time {:?}, {:?}",
+                self.shard.stamp(),
+                self.shard.usage()
+            );
+        }
+        if sweep {
+            self.apply(t, &Command::Tick);
+        }
+        if self.index.is_multiple_of(50) {
+            self.restart();
+        }
+    }
+}
+
+fn charge(policies: &[Policy], undo: &Undo) -> Charge {
+    Charge {
+        policy: policies[undo.policy].id,
+        key: fingerprint(undo.policy, undo.key),
+        cost: undo.cost,
+        mark: undo.mark,
+    }
+}
+
+fn decision(answer: Answer) -> Decision {
+    match answer {
+        Answer::Decision(decision) => decision,
+        other => panic!("expected a decision, got {other:?}"),
+    }
+}
