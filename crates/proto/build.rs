@@ -1,6 +1,6 @@
-//! Compiles `/proto/quorate/v1/*.proto` without protoc, and keeps the descriptors for gRPC reflection.
+//! Compiles `/proto/quorate/v1/*.proto` without `protoc`, and saves the descriptors for gRPC reflection.
 //!
-//! It finds them by the link beside it, so that this crate's package has them in it.
+//! The files are read through the `proto` symlink in this directory, so that `cargo package` includes them.
 
 use std::path::PathBuf;
 
@@ -24,14 +24,15 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// What the codec counts of each message: its fields that are messages, with their own shapes, and its lists of texts and blobs.
+/// Generates the `Shaped` impl of every message. A shape lists the fields that the codec counts: nested messages (with
+/// their own shapes) and repeated strings or bytes.
 fn shapes(descriptors: &FileDescriptorSet) -> String {
     let mut code = "use crate::codec::{Shape, Shaped};\nuse crate::v1;\n".to_owned();
     let messages = || descriptors.file.iter().flat_map(|file| &file.message_type);
     for message in messages() {
         let counted = message.field.iter().filter_map(|field| {
             let shape = match field.r#type() {
-                // The entries of a map are messages too, without a name of their own.
+                // Map entries are also messages, but have no top-level type and therefore no shape.
                 Type::Message => messages()
                     .find(|other| field.type_name() == format!(".quorate.v1.{}", other.name()))
                     .map_or("None".to_owned(), |other| format!("Some(<v1::{} as Shaped>::SHAPE)", other.name())),

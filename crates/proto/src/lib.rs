@@ -1,7 +1,9 @@
-//! The wire protocol, generated from `/proto/quorate/v1/*.proto`: messages, services, their descriptors, and the way between
-//! them and the core's types. No logic, but a bound on what is decoded.
+//! Quorate's wire protocol: the messages, services and descriptors generated from `/proto/quorate/v1/*.proto`, and
+//! conversions to and from the types of `quorate_core`. The only other logic is a limit on the size of decoded
+//! messages.
 
 pub mod codec;
+mod compat;
 pub mod convert;
 
 /// Version 1 of the protocol.
@@ -10,17 +12,19 @@ pub mod v1 {
     tonic::include_proto!("quorate.v1");
 }
 
-/// The metadata that says which cluster a call is for, and of which the node is that answers it: 32 hexadecimal digits.
+/// Metadata key whose value is a cluster ID (32 hex digits). On a request it names the cluster that the caller expects;
+/// on a response, the cluster of the responding node.
 pub const CLUSTER: &str = "quorate-cluster";
-/// The metadata of an error that only says that time is over: what was asked is agreed on, and the cluster goes on with it.
+/// Metadata key on a `DEADLINE_EXCEEDED` status. It means that the change was committed and the cluster is still
+/// carrying it out; only the wait timed out.
 pub const AGREED: &str = "quorate-agreed";
-/// The metadata of a client's calls that a node makes, for callers of its own.
+/// Metadata key that marks a client call made by a node on behalf of one of its own callers.
 pub const NODE: &str = "quorate-node";
 
-/// The shape of each message, for the codec.
+/// The generated `Shaped` impls, which the codec uses to count the parts of a message.
 mod shapes {
     include!(concat!(env!("OUT_DIR"), "/shapes.rs"));
 }
 
-/// The encoded descriptors of every file, for gRPC reflection.
+/// The encoded `FileDescriptorSet` of all `.proto` files, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

@@ -1,12 +1,12 @@
-//! What a node tells a scraper: every name and what it means, and the few numbers that are counted for it alone.
+//! The node's Prometheus metrics: their names and help texts, and the counters that exist only for them.
 //!
 //! ```text
-//!  counted meanwhile:   verdicts, once a batch; refusals; how long things took ─┐
-//!  read when asked:     status, policies in force, room on the disk ────────────┴► Reading ─► text, in OpenMetrics' form
+//!  counted continuously:  verdicts (once per batch), refusals, durations ─┐
+//!  read on each scrape:   status, current policies, free disk space ──────┴► Reading ─► OpenMetrics text
 //! ```
 //!
-//! Invariant: no caller names a series. Labels are policies in force, shards that are here, and words of the protocol: there are never more
-//! series than those have maxima, and of what is gone there are none.
+//! Invariant: callers cannot create series. Label values are current policies, shards on this node and protocol
+//! constants, so the number of series is bounded. A removed policy or shard has no series.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -28,44 +28,47 @@ use crate::clock::Wall;
 use crate::disk::Space;
 use crate::locked;
 
-/// What a policy can say to a check.
+/// The values of the `outcome` label: a policy's possible verdicts on a check.
 const OUTCOMES: [&str; 3] = ["allowed", "denied", "shadow_denied"];
 
-/// How often a policy said each of them.
+/// One policy's count for each of the [`OUTCOMES`].
 type Verdicts = [u64; OUTCOMES.len()];
 
-/// How long something took, each time that it was done. Clones are the same.
+/// A histogram of the durations of a repeated operation. Clones share the same buckets.
 #[derive(Clone, Debug)]
-pub struct Durations(Histogram);
+pub struct DurationHistogram(Histogram);
 
-impl Default for Durations {
-    /// Told apart from a quarter of a millisecond to two minutes, in doubles.
+impl Default for DurationHistogram {
+    /// Creates buckets that double in size, from 250 µs to about two minutes.
     fn default() -> Self {
-        Durations(Histogram::new((0..20).map(|nth| 0.000_25 * f64::from(1_u32 << nth))))
+        DurationHistogram(Histogram::new((0..20).map(|nth| 0.000_25 * f64::from(1_u32 << nth))))
     }
 }
 
-impl Durations {
-    /// It was done once more, and took that long.
-    pub fn add(&self, took: Duration) {
-        self.0.observe(took.as_secs_f64());
+impl DurationHistogram {
+    /// Records one duration.
+    pub fn add(&self, duration: Duration) {
+        self.0.observe(duration.as_secs_f64());
     }
 }
 
-/// What is counted of the shards that a node holds, whichever they are.
+/// Counters and histograms shared by all shards of a node.
 #[derive(Debug, Default)]
-pub struct Tally {
-    /// By policy, ascending.
+pub struct ShardMetrics {
+    /// The verdict counts, sorted by policy ID.
     verdicts: Mutex<Vec<(PolicyId, Verdicts)>>,
-    /// From when a batch is proposed until it is applied.
-    pub commits: Durations,
-    /// The writing of snapshots.
-    pub snapshots: Durations,
+    /// The time from proposing a batch until it is applied.
+    pub commits: DurationHistogram,
+    /// The time to write a snapshot.
+    pub snapshots: DurationHistogram,
 }
 
-impl Tally {
-    /// Counts what a leader has decided by applying the entry of that index. What was sent again is answered as it was, and is not counted
-    /// again; nor is a peek that is granted, for it only asks. One that is denied is what a leaky bucket says to a check of several shards.
+impl ShardMetrics {
+    /// Counts the decisions that a leader made by applying the entry at `index`.
+    ///
+    /// Resent commands get their original answers and are not counted again. Allowed peeks are not counted, because
+    /// they grant nothing. Denied peeks are counted, because that is how a leaky bucket denies a check that spans
+    /// several shards.
     pub fn count_applied(&self, index: Index, batch: &Batch, applied: &Applied, in_force: &PolicySet) {
         let commands = batch.groups.iter().flat_map(|group| &group.commands).map(|(_, command)| command);
         let answered = commands.zip(applied.groups.iter().flatten());
@@ -77,7 +80,7 @@ impl Tally {
         self.count(decided.map(|(_, answer)| answer), in_force);
     }
 
-    /// Counts what each policy says in these answers, by itself.
+    /// Counts each policy's own verdict in these answers, regardless of the check's overall decision.
     pub fn count<'a>(&self, answers: impl Iterator<Item = &'a PlaceAnswer>, in_force: &PolicySet) {
         let decisions = answers.filter_map(|answer| match &answer.answer {
             Answer::Decision(decision) => Some(decision),
@@ -85,9 +88,9 @@ impl Tally {
         });
         let (mut verdicts, mut at) = (locked(&self.verdicts), 0);
         for limit in decisions.flat_map(|decision| &decision.limits) {
-            // Most often it is the policy of the check before.
+            // Consecutive checks usually name the same policy, so try the previous index first.
             if verdicts.get(at).is_none_or(|(policy, _)| *policy != limit.policy) {
-                at = find(&mut verdicts, limit.policy, in_force);
+                at = verdict_index(&mut verdicts, limit.policy, in_force);
             }
             let outcome = if limit.allowed { 0 } else { 1 + usize::from(limit.shadow) };
             verdicts[at].1[outcome] += 1;
@@ -95,7 +98,7 @@ impl Tally {
     }
 
     fn by_policy(&self, in_force: &PolicySet) -> Series<ConstCounter<u64>> {
-        // Leaders count meanwhile.
+        // Clone the counts, so that leaders are not blocked while the series are built.
         let verdicts = locked(&self.verdicts).clone();
         let mut series = Vec::new();
         for policy in &in_force.policies {
@@ -109,8 +112,9 @@ impl Tally {
     }
 }
 
-/// The place of a policy's verdicts. Where there are as many as policies can be, those that are in force no more make way.
-fn find(verdicts: &mut Vec<(PolicyId, Verdicts)>, policy: PolicyId, in_force: &PolicySet) -> usize {
+/// Returns the index of `policy` in `verdicts`, inserting it if needed. If the list is at the maximum number of
+/// policies, the entries of removed policies are dropped first.
+fn verdict_index(verdicts: &mut Vec<(PolicyId, Verdicts)>, policy: PolicyId, in_force: &PolicySet) -> usize {
     if let Ok(at) = verdicts.binary_search_by_key(&policy, |(id, _)| *id) {
         return at;
     }
@@ -122,18 +126,18 @@ fn find(verdicts: &mut Vec<(PolicyId, Verdicts)>, policy: PolicyId, in_force: &P
     at
 }
 
-/// How many commands clients got an error for, by its code.
+/// The number of client commands that were answered with an error, by error code.
 #[derive(Debug, Default)]
 pub struct Refusals(Mutex<BTreeMap<i32, u64>>);
 
 impl Refusals {
-    /// So many more got that error.
+    /// Records that `commands` more commands failed with `error`.
     pub fn add(&self, error: &v1::Error, commands: usize) {
         let mut counts = locked(&self.0);
         *counts.entry(error.code).or_default() += commands as u64;
     }
 
-    /// Of every code that there is, how many.
+    /// Returns the count for every error code, including those with a count of zero.
     pub fn counts(&self) -> Vec<(ErrorCode, u64)> {
         let counts = locked(&self.0);
         let codes = (1_i32..).map_while(|code| ErrorCode::try_from(code).ok());
@@ -141,108 +145,124 @@ impl Refusals {
     }
 }
 
-/// A node's numbers as they are when a scraper asks.
+/// The values of a node's metrics at the time of a scrape.
 #[derive(Debug)]
 pub struct Reading {
-    /// What it has refused.
+    /// The number of rejected commands, by error code.
     pub refusals: Vec<(ErrorCode, u64)>,
-    /// None before it is a member of a cluster.
+    /// The remaining values, or `None` if the node is not a cluster member yet.
     pub member: Option<MemberReading>,
 }
 
-/// The same, of what only a member has.
+/// The values of the metrics that only a cluster member has.
 #[derive(Debug)]
 pub struct MemberReading {
-    /// What it says of itself.
+    /// The node's own status.
     pub status: v1::NodeStatus,
-    /// The policies in force, as far as it has heard.
+    /// The latest policy set that the node has received.
     pub policies: Arc<PolicySet>,
-    /// How much room there is on its disk; none before it has looked.
+    /// The size and free space of the data disk, or `None` before the first measurement.
     pub space: Option<Space>,
-    /// What it has counted.
-    pub tally: Arc<Tally>,
-    /// The syncs of its log.
-    pub log_syncs: Durations,
+    /// The counters of the node's shards.
+    pub tally: Arc<ShardMetrics>,
+    /// The durations of the log's fsyncs.
+    pub log_syncs: DurationHistogram,
 }
 
-/// All metrics of a process that began then, and of its node, if it has one by now.
+/// Renders all metrics as OpenMetrics text. `started_at` is the process's start time, and `node` is `None` until the
+/// process has opened its node.
 ///
 /// # Panics
 ///
-/// Never: a text takes whatever is written to it.
-pub fn text(began: Wall, node: Option<&Reading>) -> String {
-    let mut all = Registry::with_prefix("quorate");
-    all.register("build", "The release that runs", Info::new([("version", env!("CARGO_PKG_VERSION"))]));
-    let began = ConstGauge::new(seconds(began.0));
-    all.register_with_unit("process_start_time", "When the process began, as Unix time", Unit::Seconds, began);
+/// Never, because writing to a `String` cannot fail.
+pub fn text(started_at: Wall, node: Option<&Reading>) -> String {
+    let mut registry = Registry::with_prefix("quorate");
+    registry.register("build", "Release of the running node", Info::new([("version", env!("CARGO_PKG_VERSION"))]));
+    let started_at = ConstGauge::new(seconds(started_at.0));
+    registry.register_with_unit(
+        "process_start_time",
+        "Start time of the process since the Unix epoch",
+        Unit::Seconds,
+        started_at,
+    );
     let member = node.and_then(|node| node.member.as_ref());
-    let is_member = "1 if the node is a member of a cluster, 0 while it waits to become one, or for its disk";
-    all.register("member", is_member, ConstGauge::new(i64::from(member.is_some())));
+    let is_member = "1 if the node is a cluster member, 0 while it waits to join a cluster or for disk space";
+    registry.register("member", is_member, ConstGauge::new(i64::from(member.is_some())));
     if let Some(node) = node {
         let refusals =
             node.refusals.iter().map(|(code, count)| (vec![("reason", reason(*code))], ConstCounter::new(*count)));
-        all.register(
+        registry.register(
             "refusals",
-            "Checks and other commands that clients got an error for, each time that they did",
+            "Checks and other commands answered with an error, by reason; each attempt counts",
             Series(refusals.collect()),
         );
     }
     if let Some(member) = member {
-        of_member(&mut all, member);
-        of_shards(&mut all, &member.status);
+        register_member_metrics(&mut registry, member);
+        register_shard_metrics(&mut registry, &member.status);
     }
     let mut text = String::new();
-    encode(&mut text, &all).expect("a text takes whatever is written to it");
+    encode(&mut text, &registry).expect("writing to a String cannot fail");
     text
 }
 
-fn of_member(all: &mut Registry, member: &MemberReading) {
+fn register_member_metrics(registry: &mut Registry, member: &MemberReading) {
     let MemberReading { status, policies, space, tally, log_syncs } = member;
-    all.register(
+    registry.register(
         "decisions",
-        "What each policy said to the checks that this node decided, by itself",
+        "Verdicts of each policy on the checks that this node decided as leader, by outcome",
         tally.by_policy(policies),
     );
-    all.register_with_unit(
+    registry.register_with_unit(
         "commit",
-        "How long a batch of checks took from its proposal until a majority had it and it was applied",
+        "Time from proposing a batch of checks until it is committed and applied",
         Unit::Seconds,
         tally.commits.0.clone(),
     );
-    all.register_with_unit(
+    registry.register_with_unit(
         "log_sync",
-        "How long the log took to write and sync what waited",
+        "Time to write and fsync one batch of Raft log records",
         Unit::Seconds,
         log_syncs.0.clone(),
     );
-    all.register_with_unit(
+    registry.register_with_unit(
         "snapshot",
-        "How long a shard's snapshot took to write",
+        "Time to write a shard's snapshot, including any wait for disk space",
         Unit::Seconds,
         tally.snapshots.0.clone(),
     );
-    all.register_with_unit("log", "What the log takes on disk", Unit::Bytes, gauge(status.log_bytes));
+    registry.register_with_unit("log", "Size of the Raft log on disk", Unit::Bytes, gauge(status.log_bytes));
     if let Some(space) = space {
-        all.register_with_unit(
+        registry.register_with_unit(
             "disk_free",
-            "What is free on the disk of the data directory",
+            "Free space on the disk that holds the data directory",
             Unit::Bytes,
             gauge(space.free),
         );
-        all.register_with_unit("disk_size", "What that disk holds in all", Unit::Bytes, gauge(space.total));
+        registry.register_with_unit(
+            "disk_size",
+            "Size of the disk that holds the data directory",
+            Unit::Bytes,
+            gauge(space.total),
+        );
     }
     let offset = ConstGauge::new(seconds(status.clock_offset_us));
-    all.register_with_unit("clock_offset", "The node's own clock less the cluster's", Unit::Seconds, offset);
-    all.register("policy_version", "The policy set that the node has heard of last", gauge(policies.version.0));
-    let warnings = "What an operator ought to see to on this node; `quorate cluster health` names it";
-    all.register("warnings", warnings, gauge(status.warnings.len() as u64));
-    let control = status.replicas.iter().any(|replica| replica.shard == 0 && leads(status, replica));
-    let is_leader = "1 if this node leads the control group, and a majority answers it";
-    all.register("control_is_leader", is_leader, gauge(control.into()));
+    registry.register_with_unit("clock_offset", "The node's clock minus the cluster clock", Unit::Seconds, offset);
+    registry.register(
+        "policy_version",
+        "Version of the latest policy set that the node has received",
+        gauge(policies.version.0),
+    );
+    let warnings = "Number of problems on this node that need an operator; `quorate cluster health` lists them";
+    registry.register("warnings", warnings, gauge(status.warnings.len() as u64));
+    let control = status.replicas.iter().any(|replica| replica.shard == 0 && leads_with_quorum(status, replica));
+    let is_leader = "1 if this node leads the control group and a quorum responds to it, otherwise 0";
+    registry.register("control_is_leader", is_leader, gauge(control.into()));
 }
 
-/// Whether the node leads that replica's group, and something can be decided there: a leader stays one when all others are gone.
-fn leads(status: &v1::NodeStatus, replica: &v1::ReplicaStatus) -> bool {
+/// Returns whether the node leads the replica's group and has a quorum. Leadership alone is not enough, because a
+/// leader does not step down when it loses all its followers.
+fn leads_with_quorum(status: &v1::NodeStatus, replica: &v1::ReplicaStatus) -> bool {
     let has_majority = |voters: &v1::VoterSet| {
         let lagging = voters.nodes.iter().filter(|node| replica.lagging.contains(node)).count();
         lagging * 2 < voters.nodes.len()
@@ -250,32 +270,36 @@ fn leads(status: &v1::NodeStatus, replica: &v1::ReplicaStatus) -> bool {
     replica.leader == status.id && replica.voters.iter().all(has_majority)
 }
 
-/// Of the replicas that are on this node, by their shards.
-fn of_shards(all: &mut Registry, status: &v1::NodeStatus) {
-    let each = |metric: &dyn Fn(&v1::ReplicaStatus) -> u64| by_shard(status, |replica| gauge(metric(replica)));
-    all.register(
+/// Registers the per-shard metrics of this node's replicas.
+fn register_shard_metrics(registry: &mut Registry, status: &v1::NodeStatus) {
+    let gauges = |metric: &dyn Fn(&v1::ReplicaStatus) -> u64| by_shard(status, |replica| gauge(metric(replica)));
+    registry.register(
         "shard_is_leader",
-        "1 if this node leads the shard, and a majority answers it",
-        each(&|replica| leads(status, replica).into()),
+        "1 if this node leads the shard and a quorum responds to it, otherwise 0",
+        gauges(&|replica| leads_with_quorum(status, replica).into()),
     );
-    all.register("shard_keys", "Keys that the shard holds", each(&|replica| replica.keys));
+    registry.register("shard_keys", "Number of keys in the shard", gauges(&|replica| replica.keys));
     let full = |replica: &v1::ReplicaStatus| replica.keys_percent.max(replica.sliding_logs_percent);
-    all.register(
+    registry.register(
         "shard_full_ratio",
-        "How much the shard holds of the keys, or of the sliding logs and reservations, that it may: whichever is more",
+        "Fraction of the shard's capacity in use, for keys or for sliding logs and reservations, whichever is higher",
         by_shard(status, |replica| ConstGauge::new(f64::from(full(replica)) / 100.0)),
     );
-    all.register(
+    registry.register(
         "shard_evictions",
-        "Keys of enforced policies that were ever thrown out for want of room: each may have been granted its limit anew",
+        "Keys of enforced policies evicted because the shard was full; each may have been granted its limit again",
         by_shard(status, |replica| ConstCounter::new(replica.evicted)),
     );
-    all.register("shard_sessions", "Clients' sessions that the shard knows", each(&|replica| replica.sessions));
-    all.register_with_unit(
+    registry.register(
+        "shard_sessions",
+        "Number of open client sessions in the shard",
+        gauges(&|replica| replica.sessions),
+    );
+    registry.register_with_unit(
         "shard_log",
-        "What the shard's entries take in the log",
+        "Size of the shard's entries in the Raft log",
         Unit::Bytes,
-        each(&|replica| replica.log_bytes),
+        gauges(&|replica| replica.log_bytes),
     );
 }
 
@@ -292,12 +316,12 @@ fn seconds(us: i64) -> f64 {
     us as f64 / 1e6
 }
 
-/// A code as the protocol names it, without what all have in common.
+/// Returns the `reason` label for a code: its protobuf name in lowercase, without the `ERROR_CODE_` prefix.
 fn reason(code: ErrorCode) -> String {
     code.as_str_name().trim_start_matches("ERROR_CODE_").to_lowercase()
 }
 
-/// One metric for each set of labels.
+/// A metric family with a fixed list of series, each a set of labels and a value.
 #[derive(Debug)]
 struct Series<M>(Vec<(Vec<(&'static str, String)>, M)>);
 

@@ -1,4 +1,4 @@
-//! What is counted, on a shard as its leader applies it; and what becomes of it in the text.
+//! Tests of what a shard's leader counts, and of how the metrics are rendered.
 
 use quorate_core::{
     Algorithm, Check, Cost, Decision, Fingerprint, FrameId, Group, Limit, LimitAnswer, Mode, Policy, PolicyVersion,
@@ -7,20 +7,20 @@ use quorate_core::{
 
 use super::*;
 
-/// A shard, and what its leader counts.
-struct Led {
+/// A shard, and the metrics that its leader records.
+struct LeaderShard {
     shard: Shard,
-    tally: Tally,
+    tally: ShardMetrics,
     index: u64,
 }
 
-impl Led {
-    /// It grants one check a minute to each key of each policy.
-    fn with(names: &[(&str, Mode)]) -> Led {
+impl LeaderShard {
+    /// Creates a shard whose policies each allow one check per key and minute.
+    fn with(names: &[(&str, Mode)]) -> LeaderShard {
         let shard = Shard::new(ShardId(1), quorate_core::Arc::WHOLE);
-        let mut led = Led { shard, tally: Tally::default(), index: 0 };
-        led.apply(None, vec![Command::Install(set(names)), Command::OpenSession]);
-        led
+        let mut leader = LeaderShard { shard, tally: ShardMetrics::default(), index: 0 };
+        leader.apply(None, vec![Command::Install(set(names)), Command::OpenSession]);
+        leader
     }
 
     fn apply(&mut self, frame: Option<FrameId>, commands: Vec<Command>) {
@@ -31,9 +31,9 @@ impl Led {
         self.tally.count_applied(Index(self.index), &batch, &applied, self.shard.policies());
     }
 
-    /// A member's reading.
+    /// Renders the metrics of a member that leads this shard.
     fn text(self) -> String {
-        text_of(self.tally, PolicySet::clone(self.shard.policies()))
+        render(self.tally, PolicySet::clone(self.shard.policies()))
     }
 }
 
@@ -51,8 +51,8 @@ fn check(policies: &[u32], peek: bool) -> Command {
     Command::Check(Check { limits, peek, ..Check::default() })
 }
 
-/// What a member tells that has counted this, whatever else it has to tell.
-fn text_of(tally: Tally, policies: PolicySet) -> String {
+/// Renders a member's metrics from the given counters and policies, and a fixed sample status.
+fn render(tally: ShardMetrics, policies: PolicySet) -> String {
     let shard = v1::ReplicaStatus {
         shard: 3,
         leader: 2,
@@ -73,11 +73,11 @@ fn text_of(tally: Tally, policies: PolicySet) -> String {
         warnings: vec!["its disk is slow".to_owned()],
         ..v1::NodeStatus::default()
     };
-    text_with(status, tally, policies)
+    render_with_status(status, tally, policies)
 }
 
-fn text_with(status: v1::NodeStatus, tally: Tally, policies: PolicySet) -> String {
-    let log_syncs = Durations::default();
+fn render_with_status(status: v1::NodeStatus, tally: ShardMetrics, policies: PolicySet) -> String {
+    let log_syncs = DurationHistogram::default();
     log_syncs.add(Duration::from_millis(3));
     let member = MemberReading {
         status,
@@ -93,23 +93,23 @@ fn text_with(status: v1::NodeStatus, tally: Tally, policies: PolicySet) -> Strin
     text(Wall(1_500_000), Some(&Reading { refusals: refusals.counts(), member: Some(member) }))
 }
 
-fn assert_says(text: &str, lines: &[&str]) {
+fn assert_has_lines(text: &str, lines: &[&str]) {
     for line in lines {
-        assert!(text.lines().any(|said| said == *line), "{line} is missing in\n{text}");
+        assert!(text.lines().any(|actual| actual == *line), "{line} is missing in\n{text}");
     }
 }
 
 #[test]
-fn a_decision_counts_once_however_often_it_is_asked_for() {
-    let mut led = Led::with(&[("per-user", Mode::Enforce), ("on-trial", Mode::Shadow)]);
+fn resent_frames_are_counted_once() {
+    let mut leader = LeaderShard::with(&[("per-user", Mode::Enforce), ("on-trial", Mode::Shadow)]);
     let frame = FrameId { session: SessionId(1), sequence: Sequence(1), lowest_unanswered: Sequence(1) };
     let commands = vec![check(&[1, 2], false), check(&[1], false), check(&[2], false), check(&[1], true)];
     for _ in 0..3 {
-        led.apply(Some(frame), commands.clone());
+        leader.apply(Some(frame), commands.clone());
     }
-    led.apply(None, vec![check(&[1], false)]);
-    assert_says(
-        &led.text(),
+    leader.apply(None, vec![check(&[1], false)]);
+    assert_has_lines(
+        &leader.text(),
         &[
             "quorate_decisions_total{policy=\"per-user\",outcome=\"allowed\"} 1",
             "quorate_decisions_total{policy=\"per-user\",outcome=\"denied\"} 3",
@@ -122,13 +122,13 @@ fn a_decision_counts_once_however_often_it_is_asked_for() {
 }
 
 #[test]
-fn a_peek_counts_where_it_is_denied() {
-    let mut led = Led::with(&[("per-user", Mode::Enforce)]);
+fn only_denied_peeks_are_counted() {
+    let mut leader = LeaderShard::with(&[("per-user", Mode::Enforce)]);
     for peek in [true, false, true] {
-        led.apply(None, vec![check(&[1], peek)]);
+        leader.apply(None, vec![check(&[1], peek)]);
     }
-    assert_says(
-        &led.text(),
+    assert_has_lines(
+        &leader.text(),
         &[
             "quorate_decisions_total{policy=\"per-user\",outcome=\"allowed\"} 1",
             "quorate_decisions_total{policy=\"per-user\",outcome=\"denied\"} 1",
@@ -137,10 +137,10 @@ fn a_peek_counts_where_it_is_denied() {
 }
 
 #[test]
-fn a_member_tells_all_that_the_page_of_metrics_lists() {
-    let text = Led::with(&[]).text();
+fn member_exports_every_metric_and_all_are_documented() {
+    let text = LeaderShard::with(&[]).text();
     let version = concat!("quorate_build_info{version=\"", env!("CARGO_PKG_VERSION"), "\"} 1");
-    assert_says(
+    assert_has_lines(
         &text,
         &[
             version,
@@ -173,7 +173,7 @@ fn a_member_tells_all_that_the_page_of_metrics_lists() {
     );
     assert!(text.ends_with("\n# EOF\n"), "{text}");
 
-    // One word a metric, in its table.
+    // Every exported metric must appear in the documentation.
     let page = include_str!("../../../../docs/operations/metrics.md");
     for metric in text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' ')) {
         let name = match metric {
@@ -186,7 +186,7 @@ fn a_member_tells_all_that_the_page_of_metrics_lists() {
 }
 
 #[test]
-fn who_is_answered_by_no_majority_leads_nothing() {
+fn leader_without_a_quorum_is_not_reported_as_leader() {
     type Nodes<'a> = &'a [u64];
     let (three, others): (Nodes<'_>, Nodes<'_>) = (&[1, 2, 3], &[2, 4, 5]);
     let cases: [(&[Nodes<'_>], Nodes<'_>, u8); 6] = [
@@ -195,7 +195,7 @@ fn who_is_answered_by_no_majority_leads_nothing() {
         (&[three], &[1], 1),
         (&[three], &[1, 3], 0),
         (&[&[1, 2]], &[1], 0),
-        // On its way from some replicas to others it needs a majority of both.
+        // During a membership change, a quorum needs a majority of both voter sets.
         (&[three, others], &[4, 5], 0),
     ];
     for (voters, lagging, leads) in cases {
@@ -207,48 +207,48 @@ fn who_is_answered_by_no_majority_leads_nothing() {
             ..v1::ReplicaStatus::default()
         };
         let status = v1::NodeStatus { id: 2, replicas: vec![group(0), group(3)], ..v1::NodeStatus::default() };
-        let text = text_with(status, Tally::default(), PolicySet::default());
+        let text = render_with_status(status, ShardMetrics::default(), PolicySet::default());
         let control = format!("quorate_control_is_leader {leads}");
-        assert_says(&text, &[&control, &format!("quorate_shard_is_leader{{shard=\"3\"}} {leads}")]);
+        assert_has_lines(&text, &[&control, &format!("quorate_shard_is_leader{{shard=\"3\"}} {leads}")]);
     }
 }
 
 #[test]
-fn a_node_that_waits_says_so() {
+fn non_member_exports_no_member_metrics() {
     for node in [None, Some(&Reading { refusals: Refusals::default().counts(), member: None })] {
         let text = text(Wall(0), node);
-        assert_says(&text, &["quorate_member 0"]);
+        assert_has_lines(&text, &["quorate_member 0"]);
         assert!(!text.contains("quorate_log_bytes"), "{text}");
     }
 }
 
 #[test]
-fn a_name_breaks_out_of_no_line() {
-    let tally = Tally::default();
+fn policy_names_are_escaped_in_labels() {
+    let tally = ShardMetrics::default();
     let policies = set(&[("a\"} 9\n\\b", Mode::Enforce)]);
     tally.count([answer(1)].iter(), &policies);
-    assert_says(
-        &text_of(tally, policies),
+    assert_has_lines(
+        &render(tally, policies),
         &["quorate_decisions_total{policy=\"a\\\"} 9\\n\\\\b\",outcome=\"allowed\"} 1"],
     );
 }
 
 #[test]
-fn a_policy_that_is_gone_has_no_series_and_takes_no_room_for_ever() {
-    let tally = Tally::default();
+fn removed_policies_have_no_series_and_their_counters_are_dropped() {
+    let tally = ShardMetrics::default();
     let both = set(&[("gone", Mode::Enforce), ("stays", Mode::Enforce)]);
     tally.count([answer(1), answer(2)].iter(), &both);
-    let left = PolicySet { policies: both.policies[1..].to_vec(), ..both };
+    let remaining = PolicySet { policies: both.policies[1..].to_vec(), ..both };
     for id in 3..3 * caps::POLICIES as u32 {
-        tally.count([answer(id)].iter(), &left);
+        tally.count([answer(id)].iter(), &remaining);
     }
     assert!(locked(&tally.verdicts).len() <= caps::POLICIES);
-    let text = text_of(tally, left);
-    assert_says(&text, &["quorate_decisions_total{policy=\"stays\",outcome=\"allowed\"} 1"]);
+    let text = render(tally, remaining);
+    assert_has_lines(&text, &["quorate_decisions_total{policy=\"stays\",outcome=\"allowed\"} 1"]);
     assert_eq!(text.matches("quorate_decisions_total{").count(), OUTCOMES.len(), "{text}");
 }
 
-/// One that the policy of that number grants.
+/// Returns an answer in which the policy with this ID allows the check.
 fn answer(policy: u32) -> PlaceAnswer {
     let limit = LimitAnswer { policy: PolicyId(policy), allowed: true, ..LimitAnswer::default() };
     let decision = Decision { allowed: true, limits: [limit].into_iter().collect(), ..Decision::default() };

@@ -1,90 +1,108 @@
-//! Denials that need no log: which checks are worth a look, and what becomes of their frames.
+//! Early denials: checks that the leader denies from its applied state, without writing to the log. This module picks
+//! the candidates and removes the denied ones from their frames.
 //!
-//! Only what was never sent before is looked at. Such a denial is in no session's memory; were another copy of its frame on its way,
-//! that could be granted and charged after its caller was told of the denial.
+//! Only frames on their first transmission qualify. An early denial is not stored in any session, so if another copy of
+//! the frame were in flight, that copy could be granted and charged after the caller had seen the denial.
 //!
-//! A check is looked at only if one of its keys was denied of late: so a check that is going to be granted costs nothing here.
+//! A check is a candidate only if one of its keys was denied recently, so checks that will be granted cost almost
+//! nothing here.
 
 use quorate_core::{Answer, Check, Command, Fingerprint, FrameId, Group, PlaceAnswer};
 
-use super::queue::Submission;
+use crate::sequencer::queue::Submission;
 
-/// How many keys are remembered; a power of two.
-const REMEMBERED: usize = 1 << 10;
+/// The number of slots in [`DeniedKeys`]. A power of two.
+const SLOTS: usize = 1 << 10;
 
-/// Keys that were denied of late: some of them, and now and then one that was not.
+/// A direct-mapped cache of recently denied keys. It is only a hint: it can miss a denied key, or contain a key that
+/// was not denied.
 #[derive(Debug)]
-pub(super) struct DeniedKeys(Box<[u64; REMEMBERED]>);
+pub(in crate::sequencer) struct DeniedKeys(Box<[u64; SLOTS]>);
 
 impl Default for DeniedKeys {
     fn default() -> Self {
-        DeniedKeys(Box::new([0; REMEMBERED]))
+        DeniedKeys(Box::new([0; SLOTS]))
     }
 }
 
 impl DeniedKeys {
-    fn place(key: Fingerprint) -> usize {
-        key.table as usize % REMEMBERED
+    fn slot(key: Fingerprint) -> usize {
+        key.table as usize % SLOTS
     }
 
-    /// Remembers the keys of what was denied, in a frame as it was logged and answered.
-    pub(super) fn learn(&mut self, group: &Group, answers: &[PlaceAnswer]) {
+    /// Records the keys of the denied checks in an applied frame.
+    pub(in crate::sequencer) fn record_denials(&mut self, group: &Group, answers: &[PlaceAnswer]) {
         for ((_, command), answer) in group.commands.iter().zip(answers) {
             if let (Command::Check(check), Answer::Decision(decision)) = (command, &answer.answer)
                 && !decision.allowed
             {
-                check.limits.iter().for_each(|limit| self.0[Self::place(limit.key)] = limit.key.table);
+                check.limits.iter().for_each(|limit| self.0[Self::slot(limit.key)] = limit.key.table);
             }
         }
     }
 
-    fn has(&self, check: &Check) -> bool {
-        check.limits.iter().any(|limit| self.0[Self::place(limit.key)] == limit.key.table)
+    fn contains_key_of(&self, check: &Check) -> bool {
+        check.limits.iter().any(|limit| self.0[Self::slot(limit.key)] == limit.key.table)
     }
 
-    /// The checks of a batch that are worth a look.
-    pub(super) fn suspects<'b>(&self, batch: &'b [Submission]) -> Vec<Suspect<'b>> {
-        let mut suspects = Vec::new();
-        let all = quorate_core::planted!(DeniesWhatMayHaveRun);
-        for (at, submission) in batch.iter().enumerate().filter(|(_, submission)| submission.first || all) {
+    /// Returns the checks in `batch` that may qualify for an early denial.
+    pub(in crate::sequencer) fn candidates<'b>(&self, batch: &'b [Submission]) -> Vec<DenialCandidate<'b>> {
+        let mut candidates = Vec::new();
+        for (at, submission) in batch.iter().enumerate().filter(|(_, submission)| is_eligible(submission)) {
             for (nth, (place, command)) in submission.group.commands.iter().enumerate() {
                 if let Command::Check(check) = command
-                    && self.has(check)
+                    && self.contains_key_of(check)
                 {
-                    suspects.push(Suspect { at: (at, nth), frame: submission.group.frame, place: *place, check });
+                    candidates.push(DenialCandidate {
+                        at: (at, nth),
+                        frame: submission.group.frame,
+                        place: *place,
+                        check,
+                    });
                 }
             }
         }
-        suspects
+        candidates
     }
 }
 
-/// A check that may be denied by the state alone.
+/// Returns whether the checks of a submission may be denied early: only on its first transmission.
+fn is_eligible(submission: &Submission) -> bool {
+    if quorate_core::planted!(DeniesWhatMayHaveRun) {
+        return true;
+    }
+    submission.first
+}
+
+/// A check that the leader may be able to deny from its applied state, without the log.
 #[derive(Clone, Copy, Debug)]
-pub struct Suspect<'b> {
-    /// Which submission of the batch, and which command of it.
-    pub(super) at: (usize, usize),
-    /// The frame that it is part of.
+pub struct DenialCandidate<'b> {
+    /// The index of the submission in the batch, and of the command in that submission.
+    pub(in crate::sequencer) at: (usize, usize),
+    /// The session and sequence number of the check's frame, if it has a session.
     pub frame: Option<FrameId>,
-    /// Its place there.
+    /// The check's position in its frame.
     pub place: u32,
-    /// What it asks.
+    /// The check.
     pub check: &'b Check,
 }
 
-/// Takes what was denied out of a batch, and gives its answers to the submissions that it came from. Those of which nothing is
-/// left are answered.
-pub(super) fn take_out(batch: Vec<Submission>, denied: Vec<((usize, usize), PlaceAnswer)>) -> Vec<Submission> {
-    let mut left = Vec::with_capacity(batch.len());
+/// Removes the denied checks from `batch`, and stores their answers in their submissions' reply slots. Submissions with
+/// no commands left are answered at once; the others are returned.
+pub(in crate::sequencer) fn remove_denied(
+    batch: Vec<Submission>,
+    denied: Vec<((usize, usize), PlaceAnswer)>,
+) -> Vec<Submission> {
+    let mut remaining = Vec::with_capacity(batch.len());
     let mut denied = denied.into_iter().peekable();
     for (at, mut submission) in batch.into_iter().enumerate() {
         let mut nth = 0;
         submission.group.commands.retain(|_| {
-            let answer = denied.next_if(|(place, _)| *place == (at, nth));
+            let answer = denied.next_if(|(index, _)| *index == (at, nth));
             nth += 1;
             match answer {
                 Some((_, answer)) => {
-                    submission.reply.know(answer);
+                    submission.reply.add_early_answer(answer);
                     false
                 }
                 None => true,
@@ -93,8 +111,8 @@ pub(super) fn take_out(batch: Vec<Submission>, denied: Vec<((usize, usize), Plac
         if submission.group.commands.is_empty() && nth > 0 {
             submission.reply.reply(Ok(Vec::new()));
         } else {
-            left.push(submission);
+            remaining.push(submission);
         }
     }
-    left
+    remaining
 }

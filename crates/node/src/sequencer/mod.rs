@@ -1,28 +1,34 @@
-//! The only way into a shard's log: one task for each shard that this node leads.
+//! The sequencer: the only path into a shard's log. Each replica has one sequencer task, which is active while this
+//! node leads the shard.
 //!
 //! ```text
-//! submit ─► bounded queue ─► batch: all that waits ─► stamp ─► propose ─► … ─► applied ─► each frame's reply
-//!             │ full, or no room:  │ too late: deadline          a few in flight, in order
-//!             │ overloaded         │
-//!             └ not led: not_leader                              led no more: unknown
+//! submit ─► bounded queue ─► batch of all queued frames ─► stamp ─► propose ─► … ─► applied ─► one reply per frame
+//!             │                │ expired: Deadline                     │ a few batches in flight, in order
+//!             ├ full or over the admission limit: Overloaded           └ leadership lost: Unknown
+//!             └ not the leader: NotLeader
 //! ```
 //!
-//! What waits while earlier batches are in flight goes into the next one together: no timer, no lingering. Under little load a
-//! frame is a batch of its own; under much, batches grow by themselves.
+//! Frames that arrive while earlier batches are in flight go into the next batch together; there is no linger timer.
+//! Under light load each frame is its own batch, and under heavy load batches grow naturally.
 //!
-//! A check whose key was denied a moment ago is first held against the state as it is. Where nothing in flight could change that,
-//! and no other node can be leading, a denial needs no log: it is answered at once, and a flood of them is not even replicated.
+//! A check whose key was denied recently is first evaluated against the applied state. If nothing in flight could
+//! change the result and no other node can be the leader, the check is denied at once, without a log entry. A flood of
+//! denied checks is therefore not replicated.
 //!
-//! Invariants: every frame that is submitted gets exactly one reply (a [`ReplySlot`] that is dropped replies by itself);
-//! nothing is stamped before the cluster's clock is trusted; stamps and batches of one term are proposed in one order; policy
-//! sets, what the shard may hold, and the passing of time while it is idle come into the log here and nowhere else.
+//! Invariants:
+//!
+//! - Every submitted frame gets exactly one reply. A dropped [`ReplySlot`] replies automatically.
+//! - Nothing is stamped until the cluster clock is trusted.
+//! - Within a term, batches are proposed in the order of their stamps.
+//! - Policy sets, capacity bounds, and the ticks that advance an idle shard's time enter the log only here.
 
-mod denials;
+mod admission;
+mod early;
+mod leader;
 mod proposer;
 mod queue;
 mod reply;
-mod room;
-mod term;
+
 #[cfg(test)]
 mod tests;
 
@@ -32,7 +38,7 @@ use quorate_core::{Bounds, NodeId, PolicySet, ShardId};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-pub use denials::Suspect;
+pub use early::denials::DenialCandidate;
 pub use proposer::Proposer;
 pub use queue::{QueueCaps, Submission};
 pub use reply::{Failure, Reply, ReplySlot};
@@ -40,7 +46,7 @@ pub use reply::{Failure, Reply, ReplySlot};
 use crate::clock::ClusterClock;
 use queue::Queue;
 
-/// The way into one shard. Clones share it.
+/// A handle for submitting frames to one shard. Clones share the same queue.
 #[derive(Clone, Debug)]
 pub struct Sequencer {
     shard: ShardId,
@@ -48,8 +54,9 @@ pub struct Sequencer {
 }
 
 impl Sequencer {
-    /// Starts the task that leads the shard's frames into its log whenever this node leads it. It brings in each newer set of
-    /// `policies`, too, and these `bounds` where the shard has others; it ends when the shard's leadership watch does.
+    /// Spawns the task that proposes the shard's frames whenever this node leads it. The task also proposes each newer
+    /// set of `policies`, and `bounds` if they differ from the shard's. It ends when the shard's leadership channel
+    /// closes.
     pub fn start(
         shard: impl Proposer,
         clock: ClusterClock,
@@ -59,20 +66,21 @@ impl Sequencer {
     ) -> (Sequencer, JoinHandle<()>) {
         let queue = Arc::new(Queue::new(shard.leadership().borrow().leader, caps));
         let sequencer = Sequencer { shard: shard.id(), queue: Arc::clone(&queue) };
-        (sequencer, tokio::spawn(term::keep_leading(shard, clock, policies, bounds, queue)))
+        (sequencer, tokio::spawn(leader::run(shard, clock, policies, bounds, queue)))
     }
 
-    /// The shard.
+    /// Returns the shard's ID.
     pub fn shard(&self) -> ShardId {
         self.shard
     }
 
-    /// Takes a frame in. Its reply comes through its slot, at once where it is not taken.
+    /// Queues a frame. The reply arrives through the submission's [`ReplySlot`], immediately if the frame is rejected.
     pub fn submit(&self, submission: Submission) {
         self.queue.push(submission);
     }
 
-    /// Whether frames are taken: this node leads the shard, and may stamp. Else, who leads, as far as it knows.
+    /// Returns `Ok` if the sequencer accepts frames: this node leads the shard and the cluster clock is trusted.
+    /// Otherwise returns the leader, if known.
     pub fn leads(&self) -> Result<(), Option<NodeId>> {
         self.queue.is_open()
     }

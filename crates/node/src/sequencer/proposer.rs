@@ -1,4 +1,4 @@
-//! What the sequencer needs of a shard; a fake one can stand in for it.
+//! The sequencer's interface to a shard, which tests implement with a fake.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -7,30 +7,40 @@ use bytes::Bytes;
 use quorate_core::{Applied, Bounds, PlaceAnswer, PolicySet, ShardId, Stamp, Term};
 use tokio::sync::watch;
 
-use super::denials::Suspect;
+use super::early::denials::DenialCandidate;
 use crate::raft::{Leadership, ProposeError};
 
-/// A shard to propose to.
+/// A shard replica that the sequencer can propose batches to.
 pub trait Proposer: Send + Sync + 'static {
-    /// The answer to come.
+    /// A future that resolves to a proposal's result.
     type Ticket: Future<Output = Result<Applied, ProposeError>> + Send + Unpin + 'static;
 
-    /// Which shard.
+    /// Returns the shard's ID.
     fn id(&self) -> ShardId;
-    /// Follows who leads it; ends when the shard stops.
+    /// Returns a channel with the shard's current leadership. It closes when the replica stops.
     fn leadership(&self) -> watch::Receiver<Leadership>;
-    /// Proposes an encoded batch; proposals are logged in the order in which this returned.
+    /// Proposes an encoded batch. Proposals enter the log in the order in which these calls complete.
     fn propose(&self, batch: Bytes) -> impl Future<Output = Result<Self::Ticket, ProposeError>> + Send;
-    /// The stamp that was applied last.
+    /// Returns the stamp of the last applied batch.
     fn stamp(&self) -> Stamp;
-    /// The policy set that is applied.
+    /// Returns the applied policy set.
     fn policies(&self) -> Arc<PolicySet>;
-    /// The bounds that are applied.
+    /// Returns the applied capacity bounds.
     fn bounds(&self) -> Bounds;
-    /// The answers of those checks that the state alone is sure to deny, at that time: none where this node, which leads in that
-    /// term, is not known to be the only one that can. `coming` limits may yet be charged by what is in flight. The receipts bear
-    /// the term and the last applied index.
-    fn deny(&self, term: Term, stamp: Stamp, coming: u64, suspects: &[Suspect<'_>]) -> Vec<Option<PlaceAnswer>>;
-    /// When something expires, if nothing comes before; none: nothing awaits expiry.
+    /// Returns, for each candidate, a denial if the applied state is certain to deny it at `stamp`, and otherwise
+    /// `None`.
+    ///
+    /// All results are `None` unless this node, as leader in `term`, is known to be the only possible leader.
+    /// `limits_in_flight` is the number of limits that batches in flight may still charge. The receipts carry `term`
+    /// and the last applied index.
+    fn deny(
+        &self,
+        term: Term,
+        stamp: Stamp,
+        limits_in_flight: u64,
+        candidates: &[DenialCandidate<'_>],
+    ) -> Vec<Option<PlaceAnswer>>;
+    /// Returns the time of the next expiry in the shard if no other command comes first, or `None` if nothing can
+    /// expire.
     fn expires_at(&self) -> Option<Stamp>;
 }

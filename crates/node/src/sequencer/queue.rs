@@ -1,10 +1,11 @@
-//! The bounded queue of frames before a shard.
+//! The bounded queue of frames waiting to be proposed to one shard.
 //!
-//! Closed while this node does not lead the shard; then it holds nothing. One lock, held for a few instructions a frame.
+//! While this node does not lead the shard, the queue is closed and empty. It has one lock, which is held only briefly
+//! per frame.
 //!
-//! Nobody fills it for all: what waits from one address may be [`caps::QUEUE_SHARE`] times what is left free, so that something
-//! always is, for whoever asks little (dynamic thresholds: Choudhury and Hahne, 1998). Sessions do not count, as one can name as many as
-//! one likes.
+//! No single client can fill the queue: one address may occupy at most [`caps::QUEUE_SHARE`] times the remaining free
+//! space, so some is always left for light users (dynamic thresholds; Choudhury and Hahne, 1998). The limit is per
+//! address and not per session, because a client can claim any number of sessions.
 
 use std::collections::VecDeque;
 use std::collections::btree_map::{BTreeMap, Entry};
@@ -14,35 +15,35 @@ use std::sync::{Mutex, MutexGuard};
 use quorate_core::{Command, Group, NodeId};
 use tokio::sync::Notify;
 
+use super::admission::{AdmissionLimit, fits_share};
 use super::reply::{Failure, ReplySlot};
-use super::room::Room;
 use crate::caps;
 use crate::clock::Monotonic;
 use crate::locked;
 
-/// How much may wait before a shard.
+/// The capacity of a shard's queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QueueCaps {
-    /// Commands.
+    /// The maximum number of queued commands.
     pub commands: usize,
-    /// Bytes that they take in the log, about.
+    /// The maximum estimated size of the queued commands as log entries, in bytes.
     pub bytes: usize,
 }
 
 /// A frame to be proposed.
 #[derive(Debug)]
 pub struct Submission {
-    /// Its commands.
+    /// The frame's commands.
     pub group: Group,
-    /// The address that it came from, if that is known.
+    /// The sender's address, if known.
     pub from: Option<IpAddr>,
-    /// When it came.
+    /// The time at which the frame arrived.
     pub arrived: Monotonic,
-    /// Later than that it is not proposed.
+    /// The time after which the frame is no longer proposed.
     pub deadline: Monotonic,
-    /// Nothing of it was ever sent before: so nowhere is a copy of it on its way that might yet be granted.
+    /// True if no part of the frame has been sent before, so that no other copy of it can still be granted.
     pub first: bool,
-    /// Where its reply goes.
+    /// The destination of the reply.
     pub reply: ReplySlot,
 }
 
@@ -50,8 +51,8 @@ pub struct Submission {
 pub(super) struct Queue {
     caps: QueueCaps,
     inner: Mutex<Inner>,
-    /// Woken when something comes into an empty queue.
-    pub(super) filled: Notify,
+    /// Notified when a frame is added to the empty queue.
+    pub(super) non_empty: Notify,
 }
 
 #[derive(Debug)]
@@ -60,18 +61,18 @@ struct Inner {
     leader: Option<NodeId>,
     stopped: bool,
     waiting: Waiting,
-    /// Commands that are on their way through the log.
+    /// The number of commands that have been proposed but not yet applied.
     in_flight: usize,
-    room: Room,
+    admission: AdmissionLimit,
 }
 
-/// Frames in the order in which they came.
+/// The queued frames, in arrival order.
 #[derive(Debug, Default)]
 struct Waiting {
     frames: VecDeque<(Submission, Size)>,
     size: Size,
-    /// What each address has of them; one for all whose address is not known.
-    of_sender: BTreeMap<Option<IpAddr>, Size>,
+    /// The total size queued per sender. Senders of unknown address share the `None` entry.
+    by_sender: BTreeMap<Option<IpAddr>, Size>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -81,37 +82,36 @@ struct Size {
 }
 
 impl Inner {
-    fn has_room(&mut self, caps: QueueCaps, submission: &Submission, more: Size) -> bool {
-        let (held, own) = (self.waiting.size, self.waiting.of(submission));
-        fits(held.commands, own.commands, more.commands, caps.commands)
-            && fits(held.bytes, own.bytes, more.bytes, caps.bytes)
-            && self.room.takes(held.commands + self.in_flight, own.commands, more.commands, submission.arrived)
+    /// Returns whether a submission of size `more` is within both the queue's capacity and the admission limit.
+    fn admits(&mut self, caps: QueueCaps, submission: &Submission, more: Size) -> bool {
+        let (held, own) = (self.waiting.size, self.waiting.of_same_sender(submission));
+        let admitted = fits_share(held.commands, own.commands, more.commands, caps.commands)
+            && fits_share(held.bytes, own.bytes, more.bytes, caps.bytes)
+            && self.admission.admits(held.commands + self.in_flight, own.commands, more.commands, submission.arrived);
+        if quorate_core::planted!(QueueOverfilled) {
+            return true;
+        }
+        admitted
     }
 }
 
-/// Whether so much more goes in beside what is held, where it comes from somebody who has `own` of that waiting already.
-pub(super) fn fits(held: usize, own: usize, more: usize, most: usize) -> bool {
-    let free = most.saturating_sub(held);
-    more <= free && own.saturating_add(more) <= free.saturating_mul(caps::QUEUE_SHARE)
-}
-
 impl Waiting {
-    fn of(&self, submission: &Submission) -> Size {
-        self.of_sender.get(&submission.from).copied().unwrap_or_default()
+    fn of_same_sender(&self, submission: &Submission) -> Size {
+        self.by_sender.get(&submission.from).copied().unwrap_or_default()
     }
 
     fn push(&mut self, submission: Submission, size: Size) {
         self.size.add(size);
-        self.of_sender.entry(submission.from).or_default().add(size);
+        self.by_sender.entry(submission.from).or_default().add(size);
         self.frames.push_back((submission, size));
     }
 
     fn pop(&mut self) -> Option<(Submission, Size)> {
         let (submission, size) = self.frames.pop_front()?;
         self.size.sub(size);
-        if let Entry::Occupied(mut own) = self.of_sender.entry(submission.from) {
+        if let Entry::Occupied(mut own) = self.by_sender.entry(submission.from) {
             own.get_mut().sub(size);
-            // Every frame has some.
+            // Every frame has a nonzero size, so 0 bytes means that the sender has no frames left.
             if own.get().bytes == 0 {
                 own.remove();
             }
@@ -141,7 +141,7 @@ impl Size {
     }
 }
 
-/// At least what the command takes in a log entry.
+/// Returns an upper bound on the command's encoded size in a log entry.
 fn command_bytes(command: &Command) -> usize {
     match command {
         Command::Check(check) | Command::Reserve { check, .. } => 32 + 32 * check.limits.len(),
@@ -154,8 +154,9 @@ fn command_bytes(command: &Command) -> usize {
 impl Queue {
     pub(super) fn new(leader: Option<NodeId>, caps: QueueCaps) -> Queue {
         let waiting = Waiting::default();
-        let inner = Inner { open: false, leader, stopped: false, waiting, in_flight: 0, room: Room::new() };
-        Queue { caps, inner: Mutex::new(inner), filled: Notify::new() }
+        let inner =
+            Inner { open: false, leader, stopped: false, waiting, in_flight: 0, admission: AdmissionLimit::new() };
+        Queue { caps, inner: Mutex::new(inner), non_empty: Notify::new() }
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -169,14 +170,14 @@ impl Queue {
             Failure::Stopped
         } else if !inner.open {
             Failure::NotLeader { leader: inner.leader }
-        } else if !inner.has_room(self.caps, &submission, size) && !quorate_core::planted!(QueueOverfilled) {
+        } else if !inner.admits(self.caps, &submission, size) {
             Failure::Overloaded
         } else {
             let was_empty = inner.waiting.frames.is_empty();
             inner.waiting.push(submission, size);
             drop(inner);
             if was_empty {
-                self.filled.notify_one();
+                self.non_empty.notify_one();
             }
             return;
         };
@@ -184,20 +185,20 @@ impl Queue {
         submission.reply.reply(Err(failure));
     }
 
-    /// So many commands are on their way through the log now.
+    /// Sets the number of commands that have been proposed but not yet applied.
     pub(super) fn set_in_flight(&self, commands: usize) {
         self.lock().in_flight = commands;
     }
 
-    /// The oldest batch in flight is answered, for which its callers have waited for that part of their time; so many commands
-    /// are left in flight.
-    pub(super) fn answered(&self, left: usize, waited: Option<f64>, now: Monotonic) {
+    /// Records that the oldest batch in flight has completed, leaving `in_flight` commands in flight. `timeout_used` is
+    /// the average fraction of their timeouts that its callers waited, if the batch gives a sample.
+    pub(super) fn batch_completed(&self, in_flight: usize, timeout_used: Option<f64>, now: Monotonic) {
         let mut inner = self.lock();
         let held = inner.waiting.size.commands + inner.in_flight;
-        if let Some(waited) = waited {
-            inner.room.learn(held, waited, now);
+        if let Some(timeout_used) = timeout_used {
+            inner.admission.adjust(held, timeout_used, now);
         }
-        inner.in_flight = left;
+        inner.in_flight = in_flight;
     }
 
     pub(super) fn is_open(&self) -> Result<(), Option<NodeId>> {
@@ -210,7 +211,7 @@ impl Queue {
         (inner.open, inner.leader, inner.in_flight) = (true, me, 0);
     }
 
-    /// Takes no more frames, and tells those that wait who leads.
+    /// Stops accepting frames, and fails the queued ones with [`Failure::NotLeader`].
     pub(super) fn close(&self, leader: Option<NodeId>) {
         let mut inner = self.lock();
         (inner.open, inner.leader) = (false, leader);
@@ -221,7 +222,7 @@ impl Queue {
         }
     }
 
-    /// Takes no more frames, for good.
+    /// Stops accepting frames permanently, and fails the queued ones with [`Failure::Stopped`].
     pub(super) fn stop(&self) {
         let mut inner = self.lock();
         (inner.open, inner.stopped) = (false, true);
@@ -232,27 +233,27 @@ impl Queue {
         }
     }
 
-    /// Sheds what waits in vain.
-    pub(super) fn shed(&self, now: Monotonic) {
-        let mut late = Vec::new();
+    /// Fails the queued frames whose deadline has passed.
+    pub(super) fn fail_expired(&self, now: Monotonic) {
+        let mut expired = Vec::new();
         let waiting = &mut self.lock().waiting;
         if waiting.frames.iter().any(|(submission, _)| submission.deadline < now) {
             for (submission, size) in std::mem::take(waiting).frames {
                 if submission.deadline < now {
-                    late.push(submission.reply);
+                    expired.push(submission.reply);
                 } else {
                     waiting.push(submission, size);
                 }
             }
         }
-        for reply in late {
+        for reply in expired {
             reply.reply(Err(Failure::Deadline));
         }
     }
 
-    /// All that waits, as far as one batch takes it, in order; what waits in vain is shed.
+    /// Removes and returns as many frames as fit in one batch, in arrival order. Expired frames are failed instead.
     pub(super) fn take_batch(&self, now: Monotonic) -> Vec<Submission> {
-        let (mut batch, mut late, mut size) = (Vec::new(), Vec::new(), Size::default());
+        let (mut batch, mut expired, mut size) = (Vec::new(), Vec::new(), Size::default());
         let mut inner = self.lock();
         while let Some((front, front_size)) = inner.waiting.frames.front() {
             let (in_time, front_size) = (front.deadline >= now, *front_size);
@@ -265,11 +266,11 @@ impl Queue {
                 size.add(front_size);
                 batch.push(submission);
             } else {
-                late.push(submission.reply);
+                expired.push(submission.reply);
             }
         }
         drop(inner);
-        for reply in late {
+        for reply in expired {
             reply.reply(Err(Failure::Deadline));
         }
         batch

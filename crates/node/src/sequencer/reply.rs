@@ -1,23 +1,23 @@
-//! Replies to frames: each gets exactly one.
+//! Replies to frames. Every frame gets exactly one.
 
 use quorate_core::{NodeId, PlaceAnswer, ShardId};
 use tokio::sync::mpsc;
 
-/// Why a whole frame has no answers.
+/// The reason why a whole frame failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// This node does not lead the shard; nothing was proposed.
+    /// This node does not lead the shard. The frame was not proposed.
     NotLeader {
-        /// Who does, if it is known.
+        /// The current leader, if known.
         leader: Option<NodeId>,
     },
-    /// More waits than is answered in time; nothing was proposed.
+    /// More commands are queued than the shard can answer in time. The frame was not proposed.
     Overloaded,
-    /// Its time was over before it was proposed.
+    /// The frame's deadline passed before it could be proposed.
     Deadline,
-    /// It was proposed, and whether it was charged is not known yet.
+    /// The frame was proposed, but it is not yet known whether it was charged.
     Unknown,
-    /// The shard has stopped on this node; nothing was proposed.
+    /// The shard's replica on this node has stopped. The frame was not proposed.
     Stopped,
 }
 
@@ -26,45 +26,46 @@ pub enum Failure {
 pub struct Reply {
     /// The frame's tag.
     pub tag: u64,
-    /// The shard that was asked.
+    /// The shard that the frame was addressed to.
     pub shard: ShardId,
-    /// An answer for each of its commands, or why there is none.
+    /// One answer per command, or the reason why the whole frame failed.
     pub outcome: Result<Vec<PlaceAnswer>, Failure>,
 }
 
-/// Where the reply to one frame goes. Dropped without one, it replies that the frame was not proposed, or, if it was, that its
-/// outcome is unknown.
+/// The destination of one frame's reply. If it is dropped unused, it replies [`Failure::Unknown`] if the frame was
+/// proposed, and [`Failure::Stopped`] otherwise.
 #[derive(Debug)]
 pub struct ReplySlot {
     tag: u64,
     shard: ShardId,
     to: Option<mpsc::UnboundedSender<Reply>>,
     proposed: bool,
-    /// Answers that are known before the others.
-    known: Vec<PlaceAnswer>,
+    /// Early denials, held until the frame's other commands are answered.
+    early_answers: Vec<PlaceAnswer>,
 }
 
 impl ReplySlot {
-    /// A slot for the frame of that tag. Whoever holds the other end bounds how many there are.
+    /// Creates a slot for the frame with this `tag`. The channel is unbounded, so its receiver must limit the number of
+    /// outstanding slots.
     pub fn new(tag: u64, shard: ShardId, to: mpsc::UnboundedSender<Reply>) -> ReplySlot {
-        ReplySlot { tag, shard, to: Some(to), proposed: false, known: Vec::new() }
+        ReplySlot { tag, shard, to: Some(to), proposed: false, early_answers: Vec::new() }
     }
 
     pub(super) fn mark_proposed(&mut self) {
         self.proposed = true;
     }
 
-    /// Keeps an answer for when the others come; where they never do, it is not given either.
-    pub(super) fn know(&mut self, answer: PlaceAnswer) {
-        self.known.push(answer);
+    /// Stores an early answer, to be sent with the frame's other answers. If the frame fails, it is discarded.
+    pub(super) fn add_early_answer(&mut self, answer: PlaceAnswer) {
+        self.early_answers.push(answer);
     }
 
-    /// Gives the reply: the answers, and those that were known before.
+    /// Sends the reply. On success, the stored early answers are merged in by position.
     pub fn reply(mut self, outcome: Result<Vec<PlaceAnswer>, Failure>) {
-        let known = std::mem::take(&mut self.known);
+        let early_answers = std::mem::take(&mut self.early_answers);
         self.send(outcome.map(|mut answers| {
-            if !known.is_empty() {
-                answers.extend(known);
+            if !early_answers.is_empty() {
+                answers.extend(early_answers);
                 answers.sort_by_key(|answer| answer.place);
             }
             answers
@@ -73,7 +74,7 @@ impl ReplySlot {
 
     fn send(&mut self, outcome: Result<Vec<PlaceAnswer>, Failure>) {
         if let Some(to) = self.to.take() {
-            // Whoever asked may have gone away; then nobody waits for it.
+            // A send error means that the client has disconnected and no longer needs the reply.
             let _ = to.send(Reply { tag: self.tag, shard: self.shard, outcome });
         }
     }

@@ -1,112 +1,122 @@
-//! How many commands may wait for a shard and be on their way through its log: as many as are answered in time.
+//! Admission control: limits a shard's queued and in-flight commands to the number that it can answer in time.
 //!
 //! ```text
-//!   commands at once  =  decided a second  ×  seconds until the answer        (Little's law)
+//!   outstanding commands  =  throughput  ×  latency        (Little's law)
 //! ```
 //!
-//! What is decided a second is the machine's; so the number of commands says when answers come. Where they come later than
-//! at [`caps::ROOM_TARGET`] of the time that their callers have, more is taken in than can be answered in time, and what is
-//! answered too late was decided for nobody. Where that goes on for [`caps::ROOM_LATE`], the room is cut to what would have been
-//! answered by then, and grows again while answers come early enough, until nothing has been late or refused for a second: then it
-//! has no bound. What finds no room is refused at once, and its caller may ask elsewhere, or less.
+//! Throughput is fixed by the hardware, so the number of outstanding commands determines the latency. If callers wait
+//! for more than [`caps::ROOM_TARGET`] of their timeouts, the shard is admitting too much, and answers that arrive
+//! after the timeout are wasted work. If that lasts for [`caps::ROOM_LATE`], the limit is cut to the number of commands
+//! that would have met the target. It grows again while answers are on time, and is lifted once nothing has been late
+//! or rejected for a second. Frames over the limit are rejected at once, so that their callers can fall back or slow
+//! down.
 //!
-//! A caller's patience is counted as [`caps::ROOM_PATIENCE`] at least, and as twice what the log takes for a few commands alone: one that
-//! has less would be late, or nearly so, however little were taken in, and is no reason to refuse those who have more.
+//! A caller's timeout counts as at least [`caps::ROOM_PATIENCE`], and at least twice the log's baseline latency. A
+//! caller with a shorter timeout would be late, or nearly so, at any load, and is no reason to reject callers with
+//! longer ones.
 
 use quorate_core::Span;
 
-use super::queue::fits;
 use crate::caps;
 use crate::clock::Monotonic;
 
-/// Boundless until a batch was late.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Room {
-    commands: usize,
-    /// Something was refused for want of it since the last batch.
-    missed: bool,
-    /// When something was last late or refused.
-    wanting: Monotonic,
-    /// Since when everything is late, or since the last cut.
-    late: Option<Monotonic>,
+/// Returns whether `more` units fit into `capacity` beside the `held` ones, for a sender that already has `own` of them
+/// queued. The sender may hold at most [`caps::QUEUE_SHARE`] times the free space.
+pub(super) fn fits_share(held: usize, own: usize, more: usize, capacity: usize) -> bool {
+    let free = capacity.saturating_sub(held);
+    more <= free && own.saturating_add(more) <= free.saturating_mul(caps::QUEUE_SHARE)
 }
 
-impl Room {
-    pub(super) fn new() -> Room {
-        Room { commands: usize::MAX, missed: false, wanting: Monotonic::default(), late: None }
+/// An adaptive limit on a shard's outstanding commands. It is unlimited until batches are late.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct AdmissionLimit {
+    commands: usize,
+    /// True if the limit has rejected a frame since the last batch completed.
+    rejected: bool,
+    /// The last time that a batch was late or a frame was rejected.
+    last_pressure: Monotonic,
+    /// The start of the current run of late batches, or the time of the last cut if that is later.
+    late_since: Option<Monotonic>,
+}
+
+impl AdmissionLimit {
+    pub(super) fn new() -> AdmissionLimit {
+        AdmissionLimit { commands: usize::MAX, rejected: false, last_pressure: Monotonic::default(), late_since: None }
     }
 
-    /// Whether so many more go in beside those that are there, from somebody who has `own` waiting. Where there is none, anything does.
-    pub(super) fn takes(&mut self, held: usize, own: usize, more: usize, now: Monotonic) -> bool {
-        if held == 0 || fits(held, own, more, self.commands) {
+    /// Returns whether `more` commands are admitted in addition to the `held` outstanding ones, from a sender that has
+    /// `own` commands queued. If nothing is outstanding, any frame is admitted.
+    pub(super) fn admits(&mut self, held: usize, own: usize, more: usize, now: Monotonic) -> bool {
+        if held == 0 || fits_share(held, own, more, self.commands) {
             return true;
         }
-        // Nobody waits then who could be late.
-        if now.0.saturating_sub(self.wanting.0) > caps::ROOM_MEMORY.0 {
-            *self = Room::new();
+        // Nothing has been late or rejected recently, so the limit is stale: lift it.
+        if now.0.saturating_sub(self.last_pressure.0) > caps::ROOM_MEMORY.0 {
+            *self = AdmissionLimit::new();
             return true;
         }
-        (self.missed, self.wanting) = (true, now);
+        (self.rejected, self.last_pressure) = (true, now);
         false
     }
 
-    /// A batch was answered when so many commands were there, it included, and its callers had waited for that part of their
-    /// time.
-    pub(super) fn learn(&mut self, held: usize, waited: f64, now: Monotonic) {
-        if waited > caps::ROOM_TARGET {
-            self.wanting = now;
-            if now.0.saturating_sub(self.late.get_or_insert(now).0) >= caps::ROOM_LATE.0 {
-                let fitting = held as f64 * caps::ROOM_TARGET / waited;
-                self.commands = self.commands.min(fitting as usize).max(caps::ROOM_LEAST);
-                self.late = Some(now);
+    /// Adjusts the limit after a batch completes. `held` is the number of outstanding commands including that batch,
+    /// and `timeout_used` is the fraction of their timeouts that its callers waited.
+    pub(super) fn adjust(&mut self, held: usize, timeout_used: f64, now: Monotonic) {
+        if timeout_used > caps::ROOM_TARGET {
+            self.last_pressure = now;
+            if now.0.saturating_sub(self.late_since.get_or_insert(now).0) >= caps::ROOM_LATE.0 {
+                let on_target = held as f64 * caps::ROOM_TARGET / timeout_used;
+                self.commands = self.commands.min(on_target as usize).max(caps::ROOM_LEAST);
+                self.late_since = Some(now);
             }
         } else {
-            self.late = None;
-            if self.missed || waited < caps::ROOM_TARGET / 2.0 {
+            self.late_since = None;
+            if self.rejected || timeout_used < caps::ROOM_TARGET / 2.0 {
                 self.commands = self.commands.saturating_add(self.commands / 8);
             }
         }
-        self.missed = false;
+        self.rejected = false;
     }
 }
 
-/// How much of their time the callers of a batch have waited when it is answered, on average over its commands.
+/// Computes the fraction of their timeouts that a batch's callers have waited, averaged over its commands.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Waited {
+pub(super) struct TimeoutUsage {
     commands: f64,
-    /// When it was put together, and the sum of the parts that were waited for by then.
-    at: Monotonic,
-    parts: f64,
-    /// What the log takes for a few commands.
-    least: Span,
-    /// By how much that sum grows each microsecond.
-    pace: f64,
+    /// The time at which the batch was assembled.
+    assembled_at: Monotonic,
+    /// The sum over all commands of the fraction of the timeout used at `assembled_at`.
+    fraction_sum: f64,
+    /// The log's latency when few commands are in flight.
+    baseline_latency: Span,
+    /// The growth of `fraction_sum` per microsecond.
+    growth_per_us: f64,
 }
 
-impl Waited {
-    /// Of nobody, at that moment, where the log takes so long for a few commands.
-    pub(super) fn at(now: Monotonic, least: Span) -> Waited {
-        Waited { at: now, least, ..Waited::default() }
+impl TimeoutUsage {
+    /// Starts an empty batch, assembled at `now`.
+    pub(super) fn new(now: Monotonic, baseline_latency: Span) -> TimeoutUsage {
+        TimeoutUsage { assembled_at: now, baseline_latency, ..TimeoutUsage::default() }
     }
 
-    /// So many commands came then, and have to be answered by the deadline.
+    /// Adds a frame of `commands` commands, with its arrival time and deadline.
     pub(super) fn add(&mut self, commands: usize, arrived: Monotonic, deadline: Monotonic) {
-        let patience = deadline.0.saturating_sub(arrived.0).max(caps::ROOM_PATIENCE.0).max(2 * self.least.0);
-        let (commands, pace) = (commands as f64, commands as f64 / patience as f64);
+        let timeout = deadline.0.saturating_sub(arrived.0).max(caps::ROOM_PATIENCE.0).max(2 * self.baseline_latency.0);
+        let (commands, growth_per_us) = (commands as f64, commands as f64 / timeout as f64);
         self.commands += commands;
-        self.pace += pace;
-        self.parts += pace * self.at.0.saturating_sub(arrived.0).max(0) as f64;
+        self.growth_per_us += growth_per_us;
+        self.fraction_sum += growth_per_us * self.assembled_at.0.saturating_sub(arrived.0).max(0) as f64;
     }
 
-    /// How long ago it was put together.
-    pub(super) fn since(&self, now: Monotonic) -> Span {
-        Span(now.0.saturating_sub(self.at.0).max(0))
+    /// Returns the time since the batch was assembled.
+    pub(super) fn age(&self, now: Monotonic) -> Span {
+        Span(now.0.saturating_sub(self.assembled_at.0).max(0))
     }
 
-    /// The part by then; none where nobody waits.
-    pub(super) fn by(&self, now: Monotonic) -> Option<f64> {
-        let more = self.pace * self.since(now).0 as f64;
-        (self.commands > 0.0).then(|| (self.parts + more) / self.commands)
+    /// Returns the average fraction of the timeout used at `now`, or `None` if the batch has no client commands.
+    pub(super) fn fraction_at(&self, now: Monotonic) -> Option<f64> {
+        let more = self.growth_per_us * self.age(now).0 as f64;
+        (self.commands > 0.0).then(|| (self.fraction_sum + more) / self.commands)
     }
 }
 
@@ -114,87 +124,91 @@ impl Waited {
 mod tests {
     use super::*;
 
-    /// Answers so many a second, whatever waits: the room after some batches, each of all that it takes.
-    fn settled(a_second: f64, patience: f64) -> Vec<f64> {
-        let (mut room, mut waits, mut now) = (Room::new(), Vec::new(), Monotonic(0));
+    /// Simulates an overloaded shard with fixed throughput, in which each batch is as large as the limit allows.
+    /// Returns the fraction of the timeout that each batch used.
+    fn simulate(throughput: f64, timeout: f64) -> Vec<f64> {
+        let (mut limit, mut fractions, mut now) = (AdmissionLimit::new(), Vec::new(), Monotonic(0));
         for _ in 0..300 {
-            let held = (0..100_000).step_by(10).rev().find(|held| room.takes(1, 0, *held, now)).unwrap_or(0) + 1;
-            let waited = held as f64 / a_second / patience;
-            // Meanwhile others come, ever and again.
-            let answered = now.0 + (waited * patience * 1e6) as i64;
-            while now.0 < answered {
-                let _refused = room.takes(held, 0, 100_000, now);
-                now.0 = answered.min(now.0 + 100_000);
+            let held = (0..100_000).step_by(10).rev().find(|held| limit.admits(1, 0, *held, now)).unwrap_or(0) + 1;
+            let timeout_used = held as f64 / throughput / timeout;
+            // More frames keep arriving while the batch is in flight.
+            let answered_at = now.0 + (timeout_used * timeout * 1e6) as i64;
+            while now.0 < answered_at {
+                let _refused = limit.admits(held, 0, 100_000, now);
+                now.0 = answered_at.min(now.0 + 100_000);
             }
-            room.learn(held, waited, now);
-            waits.push(waited);
+            limit.adjust(held, timeout_used, now);
+            fractions.push(timeout_used);
         }
-        waits
+        fractions
     }
 
     #[test]
-    fn as_much_is_taken_in_as_is_answered_in_time() {
-        for (a_second, patience) in [(2_000.0, 0.5), (20_000.0, 0.05), (1_000_000.0, 0.05), (10_000.0, 5.0)] {
-            let waits = settled(a_second, patience);
-            let late = waits.iter().skip(20).filter(|waited| **waited > 1.0).count();
-            assert_eq!(late, 0, "{a_second} a second, {patience} s: {waits:?}");
-            let mean = waits.iter().skip(20).sum::<f64>() / (waits.len() - 20) as f64;
-            assert!(mean > caps::ROOM_TARGET / 2.0, "no more is refused than has to be: {mean}");
+    fn limit_converges_to_what_is_answered_in_time() {
+        for (throughput, timeout) in [(2_000.0, 0.5), (20_000.0, 0.05), (1_000_000.0, 0.05), (10_000.0, 5.0)] {
+            let fractions = simulate(throughput, timeout);
+            let late = fractions.iter().skip(20).filter(|timeout_used| **timeout_used > 1.0).count();
+            assert_eq!(late, 0, "{throughput} commands/s, timeout {timeout} s: {fractions:?}");
+            let mean = fractions.iter().skip(20).sum::<f64>() / (fractions.len() - 20) as f64;
+            assert!(
+                mean > caps::ROOM_TARGET / 2.0,
+                "the limit is needlessly low: mean fraction of the timeout used is {mean}"
+            );
         }
     }
 
-    /// One that is as small as any at time 0, after batches that were all late.
-    fn late() -> Room {
-        let mut room = Room::new();
-        (-10..=0).for_each(|tenths| room.learn(10, 50.0, Monotonic(tenths * 100_000)));
-        room
+    /// Returns a limit that late batches have driven to its minimum by time 0.
+    fn minimal_limit() -> AdmissionLimit {
+        let mut limit = AdmissionLimit::new();
+        (-10..=0).for_each(|tenths| limit.adjust(10, 50.0, Monotonic(tenths * 100_000)));
+        limit
     }
 
     #[test]
-    fn one_stall_is_no_overload() {
-        let (mut room, mut now) = (Room::new(), Monotonic(0));
-        for waited in [0.1, 5.0, 5.0, 0.1, 5.0, 5.0, 5.0, 0.1, 0.9] {
+    fn short_stalls_do_not_lower_the_limit() {
+        let (mut limit, mut now) = (AdmissionLimit::new(), Monotonic(0));
+        for timeout_used in [0.1, 5.0, 5.0, 0.1, 5.0, 5.0, 5.0, 0.1, 0.9] {
             now.0 += caps::ROOM_LATE.0 / 3;
-            room.learn(1_000, waited, now);
-            assert!(room.takes(1, 0, 1_000_000, now));
+            limit.adjust(1_000, timeout_used, now);
+            assert!(limit.admits(1, 0, 1_000_000, now));
         }
     }
 
     #[test]
-    fn a_shard_that_is_always_late_still_takes_some_in() {
-        let (mut room, now) = (late(), Monotonic(0));
-        assert!(room.takes(1, 0, caps::ROOM_LEAST - 1, now) && !room.takes(1, 0, caps::ROOM_LEAST, now));
-        assert!(room.takes(0, 0, 1_000_000, now), "a frame alone is never too large");
+    fn limit_has_a_minimum_and_recovers() {
+        let (mut limit, now) = (minimal_limit(), Monotonic(0));
+        assert!(limit.admits(1, 0, caps::ROOM_LEAST - 1, now) && !limit.admits(1, 0, caps::ROOM_LEAST, now));
+        assert!(limit.admits(0, 0, 1_000_000, now), "an idle shard admits a frame of any size");
         assert!(
-            room.takes(60, 0, 1, now) && !room.takes(60, 60, 1, now),
-            "something is left for who has nothing waiting"
+            limit.admits(60, 0, 1, now) && !limit.admits(60, 60, 1, now),
+            "the last free capacity is reserved for senders with nothing queued"
         );
-        (0..200).for_each(|_| room.learn(1, 0.01, now));
-        assert!(room.takes(1_000_000, 0, 1_000_000, now), "what was slow once is not held against it for ever");
+        (0..200).for_each(|_| limit.adjust(1, 0.01, now));
+        assert!(limit.admits(1_000_000, 0, 1_000_000, now), "the limit must grow again after fast batches");
     }
 
     #[test]
-    fn a_shard_that_nobody_asked_meanwhile_takes_in_anything() {
-        let (mut room, later) = (late(), Monotonic(caps::ROOM_MEMORY.0));
-        assert!(!room.takes(1, 0, 1_000, later), "this begins the second anew");
-        assert!(!room.takes(1, 0, 1_000, Monotonic(later.0 * 2)));
-        assert!(room.takes(1, 0, 1_000, Monotonic(later.0 * 3 + 1)));
+    fn limit_is_lifted_after_a_second_without_rejections() {
+        let (mut limit, later) = (minimal_limit(), Monotonic(caps::ROOM_MEMORY.0));
+        assert!(!limit.admits(1, 0, 1_000, later), "the limit still applies, and this rejection restarts the timer");
+        assert!(!limit.admits(1, 0, 1_000, Monotonic(later.0 * 2)));
+        assert!(limit.admits(1, 0, 1_000, Monotonic(later.0 * 3 + 1)));
     }
 
     #[test]
-    fn time_is_counted_by_commands() {
+    fn timeout_usage_is_weighted_by_commands() {
         let ms = |ms: i64| Monotonic(ms * 1_000);
-        let mut waited = Waited::at(ms(100), Span(0));
-        assert_eq!(waited.by(ms(200)), None);
-        waited.add(30, ms(80), ms(180));
-        waited.add(10, ms(100), ms(300));
-        let percent = |waited: &Waited, at| waited.by(at).map(|part| (part * 1e4).round() / 1e2);
-        assert_eq!(percent(&waited, ms(100)), Some(20.0 * 0.75));
-        assert_eq!(percent(&waited, ms(150)), Some(70.0 * 0.75 + 25.0 * 0.25));
-        for (least, counted) in [(Span(0), caps::ROOM_PATIENCE), (Span(50_000), Span(100_000))] {
-            let mut hasty = Waited::at(ms(0), least);
-            hasty.add(1, ms(0), ms(1));
-            assert_eq!(percent(&hasty, Monotonic(counted.0)), Some(100.0));
+        let mut usage = TimeoutUsage::new(ms(100), Span(0));
+        assert_eq!(usage.fraction_at(ms(200)), None);
+        usage.add(30, ms(80), ms(180));
+        usage.add(10, ms(100), ms(300));
+        let percent = |usage: &TimeoutUsage, at| usage.fraction_at(at).map(|fraction| (fraction * 1e4).round() / 1e2);
+        assert_eq!(percent(&usage, ms(100)), Some(20.0 * 0.75));
+        assert_eq!(percent(&usage, ms(150)), Some(70.0 * 0.75 + 25.0 * 0.25));
+        for (baseline_latency, counted) in [(Span(0), caps::ROOM_PATIENCE), (Span(50_000), Span(100_000))] {
+            let mut short_timeout = TimeoutUsage::new(ms(0), baseline_latency);
+            short_timeout.add(1, ms(0), ms(1));
+            assert_eq!(percent(&short_timeout, Monotonic(counted.0)), Some(100.0));
         }
     }
 }

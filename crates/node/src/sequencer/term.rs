@@ -1,4 +1,4 @@
-//! The task behind a sequencer: what it does while this node leads, and between.
+//! The sequencer's task: it batches and proposes frames while this node leads the shard, and waits while it does not.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -7,21 +7,24 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use bytes::Bytes;
-use quorate_core::{Amendment, Applied, Batch, Bounds, Command, Group, PolicySet, PolicyVersion, Receipt, Span, Term};
+use quorate_core::{
+    Amendment, Applied, Batch, Bounds, Command, Group, PolicySet, PolicyVersion, Receipt, Span, Stamp, Term,
+};
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep};
 
-use super::denials::{self, DeniedKeys};
+use super::admission::TimeoutUsage;
+use super::early::denials::{self, DeniedKeys};
 use super::proposer::Proposer;
 use super::queue::{Queue, Submission};
 use super::reply::{Failure, ReplySlot};
-use super::room::Waited;
 use crate::caps;
-use crate::clock::{ClusterClock, Monotonic, Stamper};
+use crate::clock::{ClusterClock, Estimate, Monotonic, Stamper};
 use crate::raft::{Leadership, ProposeError};
 
-/// Follows the shard's leadership, and leads its frames into the log whenever it is this node's. Ends with the watch.
-pub(super) async fn keep_leading(
+/// Watches the shard's leadership, and runs a [`LeaderTerm`] whenever this node is the leader. Returns when the
+/// leadership channel closes.
+pub(super) async fn run(
     shard: impl Proposer,
     clock: ClusterClock,
     policies: watch::Receiver<Arc<PolicySet>>,
@@ -32,7 +35,7 @@ pub(super) async fn keep_leading(
     loop {
         let now = *leadership.borrow_and_update();
         if now.is_self {
-            let mut office = Office {
+            let mut leader_term = LeaderTerm {
                 shard: &shard,
                 clock: &clock,
                 queue: &queue,
@@ -42,18 +45,18 @@ pub(super) async fn keep_leading(
                 policies_in_force: PolicyVersion(0),
                 proposed_policies: None,
                 proposed_bounds: false,
-                again: None,
+                retry_at: None,
                 overdue: Box::pin(tokio::time::sleep(caps::OVERDUE_PERIOD)),
                 in_flight: VecDeque::new(),
-                least: Span(0),
+                baseline_latency: Span(0),
                 denied: DeniedKeys::default(),
-                unlogged: 0,
+                early_denials: 0,
             };
-            office.hold(&mut leadership, now).await;
+            leader_term.lead(&mut leadership, now).await;
         } else {
             queue.close(now.leader);
         }
-        // In office it may have changed already; then this returns at once.
+        // If the leadership changed during the term, this returns immediately.
         if leadership.changed().await.is_err() {
             queue.stop();
             return;
@@ -61,113 +64,115 @@ pub(super) async fn keep_leading(
     }
 }
 
-/// One term in which this node leads.
-struct Office<'a, S: Proposer> {
+/// The sequencer's state for one Raft term in which this node leads.
+struct LeaderTerm<'a, S: Proposer> {
     shard: &'a S,
     clock: &'a ClusterClock,
     queue: &'a Queue,
     policies: watch::Receiver<Arc<PolicySet>>,
-    /// What the shard may hold while this node leads it.
+    /// The capacity bounds that apply while this node leads the shard.
     bounds: Bounds,
     term: Term,
-    /// The policy set that was in force when this term last looked.
+    /// The shard's policy version when it was last read in this term.
     policies_in_force: PolicyVersion,
-    /// From which policy set to which it has last proposed to go.
+    /// The old and new versions of the last policy change that was proposed.
     proposed_policies: Option<(PolicyVersion, PolicyVersion)>,
-    /// Whether this term has proposed its bounds, or found them in force.
+    /// True once this term has proposed its bounds, or found them already applied.
     proposed_bounds: bool,
-    /// Raft may refuse a proposal in the middle of a term, while it hears from no majority; policies and bounds that were refused are
-    /// proposed again from then on.
-    again: Option<Instant>,
-    /// When to look whose time is over; put off with every answer of the log, as that costs less than another timer.
+    /// The time at which to propose policies and bounds again after a failed batch. Raft can reject a proposal in the
+    /// middle of a term, while the leader cannot reach a quorum.
+    retry_at: Option<Instant>,
+    /// The timer for checking deadlines. It is reset whenever a batch completes, which is cheaper than creating a new
+    /// timer.
     overdue: Pin<Box<Sleep>>,
     in_flight: VecDeque<InFlight<S::Ticket>>,
-    /// What the log takes however little is in it, as far as that is known.
-    least: Span,
-    /// Keys whose next check may be denied without the log.
+    /// The estimated latency of the log without load, or 0 before the first sample.
+    baseline_latency: Span,
+    /// Recently denied keys, whose next checks are candidates for an early denial.
     denied: DeniedKeys,
-    /// How many denials this term has given without the log: their receipts are told apart by it.
-    unlogged: u32,
+    /// The number of early denials in this term. It makes their receipts distinct.
+    early_denials: u32,
 }
 
-/// A batch on its way through the log.
+/// A batch that has been proposed but not yet applied.
 struct InFlight<T> {
     ticket: T,
     groups: Vec<Group>,
-    /// One for each group of the batch; none where nobody asked, or the asker was told already.
+    /// The deadline and reply slot for each group of the batch. `None` for the leader's own commands, and for frames
+    /// that have already been failed as overdue.
     replies: Vec<Option<(Monotonic, ReplySlot)>>,
-    /// Whether it changes the policies.
-    brings_policies: bool,
-    /// Whether it may give allowance back.
-    gives_back: bool,
-    /// Limits that it may charge.
+    /// True if the batch changes the policies.
+    changes_policies: bool,
+    /// True if the batch may restore allowance, which rules out early denials while it is in flight.
+    may_restore_allowance: bool,
+    /// The number of limits that the batch may charge.
     limits: u64,
-    /// How many commands it has, and how long their callers wait.
+    /// The number of commands in the batch.
     commands: usize,
-    waited: Waited,
-    /// So few were on their way with it that none of them is to blame for how long it takes.
-    few: bool,
+    timeout_usage: TimeoutUsage,
+    /// Few commands were in flight, so this batch's latency is a sample of the log's baseline latency.
+    is_baseline_sample: bool,
 }
 
-/// What the office waits for.
+/// An event that wakes the leader's loop.
 enum Event {
     Leadership,
     Applied(Result<Applied, ProposeError>),
-    Filled,
+    FramesQueued,
     Policies,
-    Idle,
+    TickDue,
     Overdue,
 }
 
-impl<S: Proposer> Office<'_, S> {
-    /// Leads until the term is over.
-    async fn hold(&mut self, leadership: &mut watch::Receiver<Leadership>, now: Leadership) {
+impl<S: Proposer> LeaderTerm<'_, S> {
+    /// Runs the leader's loop until the term ends.
+    async fn lead(&mut self, leadership: &mut watch::Receiver<Leadership>, now: Leadership) {
         tokio::select! {
             () = self.clock.trusted() => {}
-            // The loop around this sees what changed.
-            () = over(leadership, self.term) => return self.leave(leadership),
+            // The caller's loop handles the new leadership.
+            () = term_ended(leadership, self.term) => return self.step_down(leadership),
         }
         let last = self.shard.stamp();
         self.clock.remember(last);
-        let (moment, estimate) = self.clock.read();
-        let mut stamper = Stamper::new(&estimate, moment, last);
+        let (instant, estimate) = self.clock.read();
+        let mut stamper = Stamper::new(&estimate, instant, last);
         self.queue.open(now.leader);
         loop {
             if let Err(error) = self.propose_all(&mut stamper).await {
-                tracing::debug!(shard = %self.shard.id(), term = %self.term, %error, "a batch was not proposed");
+                tracing::debug!(shard = %self.shard.id(), term = %self.term, %error, "failed to propose a batch");
                 break;
             }
             match self.next_event(leadership).await {
                 Event::Leadership => break,
-                Event::Applied(outcome) => self.route(outcome),
-                Event::Overdue => self.tell_overdue(),
-                Event::Filled | Event::Policies => {}
-                Event::Idle => {
+                Event::Applied(outcome) => self.complete_batch(outcome),
+                Event::Overdue => self.fail_overdue(),
+                Event::FramesQueued | Event::Policies => {}
+                Event::TickDue => {
                     if self.propose_tick(&mut stamper).await.is_err() {
                         break;
                     }
                 }
             }
         }
-        self.leave(leadership);
-        if !self.is_over(leadership) {
-            // The group refused, and its watch has yet to say why.
-            over(leadership, self.term).await;
+        self.step_down(leadership);
+        if !self.has_ended(leadership) {
+            // Raft rejected a proposal, but the leadership channel does not show the change yet. Wait until it does.
+            term_ended(leadership, self.term).await;
         }
     }
 
-    fn is_over(&self, leadership: &watch::Receiver<Leadership>) -> bool {
+    fn has_ended(&self, leadership: &watch::Receiver<Leadership>) -> bool {
         let now = *leadership.borrow();
         !now.is_self || now.term != self.term || leadership.has_changed().is_err()
     }
 
     async fn next_event(&mut self, leadership: &watch::Receiver<Leadership>) -> Event {
-        let room = self.in_flight.len() < caps::PROPOSALS_IN_FLIGHT;
+        let can_propose = self.in_flight.len() < caps::PROPOSALS_IN_FLIGHT;
         let idle = self.in_flight.is_empty();
         let (term, queue) = (self.term, self.queue);
         let expires = if idle { self.shard.expires_at() } else { None };
         let clock = self.clock;
-        let again = self.again;
+        let retry_at = self.retry_at;
         let overdue = &mut self.overdue;
         let in_flight = &mut self.in_flight;
         let applied = std::future::poll_fn(|context| match in_flight.front_mut() {
@@ -177,23 +182,23 @@ impl<S: Proposer> Office<'_, S> {
         let policies = &mut self.policies;
         tokio::select! {
             biased;
-            () = over(leadership, term) => Event::Leadership,
+            () = term_ended(leadership, term) => Event::Leadership,
             outcome = applied => Event::Applied(outcome),
             () = overdue.as_mut(), if !idle => Event::Overdue,
-            () = queue.filled.notified(), if room => Event::Filled,
-            Ok(()) = policies.changed(), if room && again.is_none() => Event::Policies,
-            () = until(again), if room && again.is_some() => Event::Policies,
-            () = tick(clock, expires), if expires.is_some() => Event::Idle,
+            () = queue.non_empty.notified(), if can_propose => Event::FramesQueued,
+            Ok(()) = policies.changed(), if can_propose && retry_at.is_none() => Event::Policies,
+            () = sleep_until_some(retry_at), if can_propose && retry_at.is_some() => Event::Policies,
+            () = next_tick(clock, expires), if expires.is_some() => Event::TickDue,
         }
     }
 
-    /// Proposes what waits, as long as there is something and not too much is in flight.
+    /// Proposes batches until the queue is empty or the maximum number of batches is in flight.
     async fn propose_all(&mut self, stamper: &mut Stamper) -> Result<(), ProposeError> {
         while self.in_flight.len() < caps::PROPOSALS_IN_FLIGHT {
-            let own = self.news();
-            if !own.is_empty() {
-                // By itself: on top of a full batch it would make an entry that is too long to be read.
-                self.propose(stamper, own, Vec::new()).await?;
+            let own_commands = self.leader_commands();
+            if !own_commands.is_empty() {
+                // These get a batch of their own: added to a full batch, they would make the entry too long to decode.
+                self.propose(stamper, own_commands, Vec::new()).await?;
                 continue;
             }
             let (now, _) = self.clock.read();
@@ -203,8 +208,9 @@ impl<S: Proposer> Office<'_, S> {
             }
             let batch = self.deny(stamper, taken);
             if batch.is_empty() {
-                // Such checks may come as fast as they are denied, and others wait for what is in flight.
-                self.queue.filled.notify_one();
+                // The whole batch was denied early. Such checks can arrive as fast as they are denied, so return to the
+                // event loop; otherwise the batches in flight would never be answered.
+                self.queue.non_empty.notify_one();
                 tokio::task::yield_now().await;
                 return Ok(());
             }
@@ -213,61 +219,70 @@ impl<S: Proposer> Office<'_, S> {
         Ok(())
     }
 
-    /// Answers what is sure to be denied; what is left has to go through the log.
+    /// Answers the checks that are certain to be denied, and returns the rest, which must go through the log.
     fn deny(&mut self, stamper: &mut Stamper, batch: Vec<Submission>) -> Vec<Submission> {
-        let gives_back = self.in_flight.iter().any(|batch| batch.gives_back);
-        if gives_back {
+        let may_restore_allowance = self.in_flight.iter().any(|batch| batch.may_restore_allowance);
+        if may_restore_allowance {
             return batch;
         }
-        let suspects = self.denied.suspects(&batch);
-        if suspects.is_empty() {
+        let candidates = self.denied.candidates(&batch);
+        if candidates.is_empty() {
             return batch;
         }
         let (now, estimate) = self.clock.read();
-        let coming = self.in_flight.iter().map(|batch| batch.limits).sum();
-        let stamp =
-            if quorate_core::planted!(DeniesAtLastStamp) { self.shard.stamp() } else { stamper.stamp(&estimate, now) };
-        let answers = self.shard.deny(self.term, stamp, coming, &suspects);
+        let limits_in_flight = self.in_flight.iter().map(|batch| batch.limits).sum();
+        let stamp = self.denial_stamp(stamper, &estimate, now);
+        let answers = self.shard.deny(self.term, stamp, limits_in_flight, &candidates);
         let mut denied = Vec::new();
-        for (suspect, answer) in suspects.iter().zip(answers) {
+        for (candidate, answer) in candidates.iter().zip(answers) {
             let Some(mut answer) = answer else { continue };
-            answer.receipt.place = Receipt::UNLOGGED | self.unlogged;
-            self.unlogged = self.unlogged.wrapping_add(1) & !Receipt::UNLOGGED;
-            denied.push((suspect.at, answer));
+            answer.receipt.place = Receipt::UNLOGGED | self.early_denials;
+            self.early_denials = self.early_denials.wrapping_add(1) & !Receipt::UNLOGGED;
+            denied.push((candidate.at, answer));
         }
-        if denied.is_empty() { batch } else { denials::take_out(batch, denied) }
+        if denied.is_empty() { batch } else { denials::remove_denied(batch, denied) }
     }
 
-    /// Lets time pass on an idle shard where something awaits its expiry.
+    /// Returns the logical time at which early denials are evaluated.
+    fn denial_stamp(&self, stamper: &mut Stamper, estimate: &Estimate, now: Monotonic) -> Stamp {
+        if quorate_core::planted!(DeniesAtLastStamp) {
+            return self.shard.stamp();
+        }
+        stamper.stamp(estimate, now)
+    }
+
+    /// Proposes a tick, which advances an idle shard's logical time so that its state can expire.
     async fn propose_tick(&mut self, stamper: &mut Stamper) -> Result<(), ProposeError> {
         self.propose(stamper, vec![Command::Tick], Vec::new()).await
     }
 
-    /// What the log does not have yet of what this node brings into it: its bounds, and the newest policy set.
-    fn news(&mut self) -> Vec<Command> {
-        if self.again.is_some_and(|again| Instant::now() < again) {
+    /// Returns the commands that the leader itself still has to propose: its bounds and the latest policy set.
+    fn leader_commands(&mut self) -> Vec<Command> {
+        if self.retry_at.is_some_and(|retry_at| Instant::now() < retry_at) {
             return Vec::new();
         }
-        self.again = None;
-        let mut news = Vec::new();
+        self.retry_at = None;
+        let mut commands = Vec::new();
         if !std::mem::replace(&mut self.proposed_bounds, true) && self.shard.bounds() != self.bounds {
             let (shard, keys) = (self.shard.id(), self.bounds.keys);
-            tracing::info!(%shard, keys, "the shard may hold what this node's memory allows");
-            news.push(Command::Bounds(self.bounds));
+            tracing::info!(%shard, keys, "setting the shard's capacity from this node's memory budget");
+            commands.push(Command::Bounds(self.bounds));
         }
         let newest = Arc::clone(&self.policies.borrow_and_update());
-        // One change at a time: the next is made for what comes of it.
-        if newest.version > self.policies_in_force && !self.in_flight.iter().any(|batch| batch.brings_policies) {
-            news.extend(self.new_policies(&newest));
+        // Only one policy change is in flight at a time, because each amendment is computed from the result of the
+        // previous one.
+        if newest.version > self.policies_in_force && !self.in_flight.iter().any(|batch| batch.changes_policies) {
+            commands.extend(self.policy_change(&newest));
         }
-        news
+        commands
     }
 
-    /// What brings the newest policy set into force: what is different in it, or all of it where that is less.
+    /// Returns the command that installs `newest`: an amendment with the differences, or the whole set if that is
+    /// smaller.
     ///
-    /// Where an entry of an earlier term brings in another set before it, an amendment comes to nothing, and one of that set is
-    /// proposed. What the shard refused is not proposed again.
-    fn new_policies(&mut self, newest: &PolicySet) -> Option<Command> {
+    /// If an entry from an earlier term installs a different set first, the amendment has no effect, and a new one is
+    /// computed from that set. A change that the shard rejected is not proposed again.
+    fn policy_change(&mut self, newest: &PolicySet) -> Option<Command> {
         let in_force = self.shard.policies();
         self.policies_in_force = in_force.version;
         let step = (in_force.version, newest.version);
@@ -281,51 +296,56 @@ impl<S: Proposer> Office<'_, S> {
     async fn propose(
         &mut self,
         stamper: &mut Stamper,
-        own: Vec<Command>,
+        own_commands: Vec<Command>,
         submissions: Vec<Submission>,
     ) -> Result<(), ProposeError> {
         let mut groups = Vec::with_capacity(submissions.len() + 1);
         let mut replies = Vec::with_capacity(submissions.len() + 1);
-        let brings_policies = own.iter().any(|command| matches!(command, Command::Install(_) | Command::Amend(_)));
-        if !own.is_empty() {
-            groups.push(Group { frame: None, commands: (0..).zip(own).collect() });
+        let changes_policies =
+            own_commands.iter().any(|command| matches!(command, Command::Install(_) | Command::Amend(_)));
+        if !own_commands.is_empty() {
+            groups.push(Group { frame: None, commands: (0..).zip(own_commands).collect() });
             replies.push(None);
         }
         let (now, estimate) = self.clock.read();
-        let mut waited = Waited::at(now, self.least);
+        let mut timeout_usage = TimeoutUsage::new(now, self.baseline_latency);
         for Submission { group, arrived, deadline, reply, .. } in submissions {
-            waited.add(group.commands.len(), arrived, deadline);
+            timeout_usage.add(group.commands.len(), arrived, deadline);
             groups.push(group);
             replies.push(Some((deadline, reply)));
         }
         let batch = Batch { stamp: stamper.stamp(&estimate, now), groups };
-        // A usual command takes 22 bytes, and what stands over those of a frame some 12.
+        // A typical command takes 22 bytes, and a frame's header about 12.
         let mut bytes = Vec::with_capacity(16 + 16 * batch.groups.len() + 22 * batch.commands());
         batch.encode(&mut bytes);
         let count = batch.commands();
-        debug_assert!(count <= quorate_core::caps::COMMANDS_PER_BATCH, "an entry of {count} commands");
+        debug_assert!(
+            count <= quorate_core::caps::COMMANDS_PER_BATCH,
+            "a batch of {count} commands exceeds the maximum"
+        );
         match self.shard.propose(Bytes::from(bytes)).await {
             Ok(ticket) => {
                 for (_, reply) in replies.iter_mut().flatten() {
                     reply.mark_proposed();
                 }
                 let commands = || batch.groups.iter().flat_map(|group| &group.commands).map(|(_, command)| command);
-                let (gives_back, limits) = (commands().any(gives_back), commands().map(limits).sum());
+                let (may_restore_allowance, limits) =
+                    (commands().any(may_restore_allowance), commands().map(limits).sum());
                 let (groups, commands) = (batch.groups, count);
-                let few = self.commands_in_flight() + count <= caps::ROOM_LEAST;
+                let is_baseline_sample = self.commands_in_flight() + count <= caps::ROOM_LEAST;
                 if self.in_flight.is_empty() {
-                    self.put_off();
+                    self.reset_overdue_timer();
                 }
                 self.in_flight.push_back(InFlight {
                     ticket,
                     groups,
                     replies,
-                    brings_policies,
-                    gives_back,
+                    changes_policies,
+                    may_restore_allowance,
                     limits,
                     commands,
-                    waited,
-                    few,
+                    timeout_usage,
+                    is_baseline_sample,
                 });
                 self.queue.set_in_flight(self.commands_in_flight());
                 Ok(())
@@ -339,40 +359,53 @@ impl<S: Proposer> Office<'_, S> {
         }
     }
 
-    /// Gives the answers of the oldest batch in flight to those that asked.
-    fn route(&mut self, outcome: Result<Applied, ProposeError>) {
+    /// Completes the oldest batch in flight: updates admission control and the denied keys, and sends the replies.
+    fn complete_batch(&mut self, outcome: Result<Applied, ProposeError>) {
         let Some(batch) = self.in_flight.pop_front() else { return };
-        self.put_off();
-        if outcome.is_err() && !quorate_core::planted!(PoliciesGivenUp) {
-            (self.proposed_policies, self.proposed_bounds) = (None, false);
-            self.again = Some(Instant::now() + caps::TICK_PERIOD);
+        self.reset_overdue_timer();
+        if outcome.is_err() {
+            self.schedule_retry();
         }
         let (now, _) = self.clock.read();
-        let waited = if outcome.is_ok() { batch.waited.by(now) } else { None };
-        let took = batch.waited.since(now);
-        if waited.is_some() && (batch.few || took < self.least) {
-            self.least = took;
+        let timeout_used = if outcome.is_ok() { batch.timeout_usage.fraction_at(now) } else { None };
+        let latency = batch.timeout_usage.age(now);
+        if timeout_used.is_some() && (batch.is_baseline_sample || latency < self.baseline_latency) {
+            self.baseline_latency = latency;
         }
-        self.queue.answered(self.commands_in_flight(), waited, now);
+        self.queue.batch_completed(self.commands_in_flight(), timeout_used, now);
         if let Ok(applied) = &outcome {
-            batch.groups.iter().zip(&applied.groups).for_each(|(group, answers)| self.denied.learn(group, answers));
+            batch
+                .groups
+                .iter()
+                .zip(&applied.groups)
+                .for_each(|(group, answers)| self.denied.record_denials(group, answers));
         }
-        route(batch.replies, outcome);
+        send_replies(batch.replies, outcome);
+    }
+
+    /// Arranges for the bounds and policies to be proposed again after a delay, in case a failed batch carried them.
+    fn schedule_retry(&mut self) {
+        if quorate_core::planted!(PoliciesGivenUp) {
+            return;
+        }
+        (self.proposed_policies, self.proposed_bounds) = (None, false);
+        self.retry_at = Some(Instant::now() + caps::TICK_PERIOD);
     }
 
     fn commands_in_flight(&self) -> usize {
         self.in_flight.iter().map(|batch| batch.commands).sum()
     }
 
-    fn put_off(&mut self) {
+    fn reset_overdue_timer(&mut self) {
         self.overdue.as_mut().reset(Instant::now() + caps::OVERDUE_PERIOD);
     }
 
-    /// Tells those whose time is over that their frame's outcome is not known, and sheds what still waits.
-    fn tell_overdue(&mut self) {
-        self.put_off();
+    /// Fails the frames whose deadline has passed: those in flight with [`Failure::Unknown`], and queued ones with
+    /// [`Failure::Deadline`].
+    fn fail_overdue(&mut self) {
+        self.reset_overdue_timer();
         let (now, _) = self.clock.read();
-        self.queue.shed(now);
+        self.queue.fail_expired(now);
         for slot in self.in_flight.iter_mut().flat_map(|batch| &mut batch.replies) {
             if let Some((_, reply)) = slot.take_if(|(deadline, _)| *deadline < now) {
                 reply.reply(Err(Failure::Unknown));
@@ -380,46 +413,50 @@ impl<S: Proposer> Office<'_, S> {
         }
     }
 
-    /// The term is over: what is known is told, what was proposed is unknown, what waits is to be asked elsewhere.
-    fn leave(&mut self, leadership: &watch::Receiver<Leadership>) {
+    /// Ends the term. Completed batches get their answers, other batches in flight fail with [`Failure::Unknown`], and
+    /// queued frames fail with [`Failure::NotLeader`].
+    fn step_down(&mut self, leadership: &watch::Receiver<Leadership>) {
         let now = *leadership.borrow();
         self.queue.close(if now.is_self { None } else { now.leader });
         let mut context = std::task::Context::from_waker(std::task::Waker::noop());
         for mut batch in self.in_flight.drain(..) {
             match Pin::new(&mut batch.ticket).poll(&mut context) {
-                Poll::Ready(outcome) => route(batch.replies, outcome),
-                Poll::Pending => route(batch.replies, Err(ProposeError::Unknown)),
+                Poll::Ready(outcome) => send_replies(batch.replies, outcome),
+                Poll::Pending => send_replies(batch.replies, Err(ProposeError::Unknown)),
             }
         }
     }
 }
 
-async fn until(moment: Option<Instant>) {
-    match moment {
-        Some(moment) => tokio::time::sleep_until(moment).await,
+async fn sleep_until_some(instant: Option<Instant>) {
+    match instant {
+        Some(instant) => tokio::time::sleep_until(instant).await,
         None => std::future::pending().await,
     }
 }
 
-/// Returns when the term is over; what changed stays marked as not seen.
-async fn over(leadership: &watch::Receiver<Leadership>, term: Term) {
-    let mut follow = leadership.clone();
-    let _ = follow.wait_for(|now| !now.is_self || now.term != term).await;
+/// Waits until this node no longer leads in `term`. The change stays marked as unseen in `leadership`.
+async fn term_ended(leadership: &watch::Receiver<Leadership>, term: Term) {
+    let mut watcher = leadership.clone();
+    let _ = watcher.wait_for(|now| !now.is_self || now.term != term).await;
 }
 
-/// Whether a command may give allowance back, or change what is denied.
-fn gives_back(command: &Command) -> bool {
+/// Returns whether a command may restore allowance, or otherwise turn a denial into a grant.
+fn may_restore_allowance(command: &Command) -> bool {
+    if quorate_core::planted!(DeniesPastRefund)
+        && matches!(command, Command::Refund { .. } | Command::Settle { .. } | Command::Reset { .. })
+    {
+        return false;
+    }
     match command {
         Command::Check(_) | Command::Reserve { .. } | Command::Tick => false,
         Command::OpenNextSession | Command::OpenSession | Command::CloseSession(_) => false,
-        Command::Refund { .. } | Command::Settle { .. } | Command::Reset { .. } => {
-            !quorate_core::planted!(DeniesPastRefund)
-        }
+        Command::Refund { .. } | Command::Settle { .. } | Command::Reset { .. } => true,
         Command::Install(_) | Command::Amend(_) | Command::Bounds(_) => true,
     }
 }
 
-/// How many limits a command may charge.
+/// Returns the number of limits that a command may charge.
 fn limits(command: &Command) -> u64 {
     match command {
         Command::Check(check) | Command::Reserve { check, .. } => check.limits.len() as u64,
@@ -427,10 +464,10 @@ fn limits(command: &Command) -> u64 {
     }
 }
 
-fn route(replies: Vec<Option<(Monotonic, ReplySlot)>>, outcome: Result<Applied, ProposeError>) {
+fn send_replies(replies: Vec<Option<(Monotonic, ReplySlot)>>, outcome: Result<Applied, ProposeError>) {
     match outcome {
         Ok(applied) => {
-            // A slot that no group is left for replies by itself, that it does not know.
+            // A slot without a matching group is dropped, which replies `Failure::Unknown`.
             for (slot, answers) in replies.into_iter().zip(applied.groups) {
                 if let Some((_, reply)) = slot {
                     reply.reply(Ok(answers));
@@ -453,8 +490,9 @@ fn failure(error: &ProposeError) -> Failure {
     }
 }
 
-/// Returns when it is time for a tick: something has expired, and the last look is a while ago.
-async fn tick(clock: &ClusterClock, expires: Option<quorate_core::Stamp>) {
+/// Sleeps until the next tick is due: at the time `expires`, but no sooner than [`caps::TICK_PERIOD`] and no later than
+/// [`caps::TICK_LONGEST`] from now.
+async fn next_tick(clock: &ClusterClock, expires: Option<Stamp>) {
     let left = expires.map_or(0, |at| at.0.saturating_sub(clock.now().0).max(0) as u64);
     let pause = std::time::Duration::from_micros(left).clamp(caps::TICK_PERIOD, caps::TICK_LONGEST);
     tokio::time::sleep(pause).await;

@@ -1,4 +1,4 @@
-//! The sequencer before a fake shard whose log and leadership the test turns by hand.
+//! Tests of the sequencer against a fake shard, whose commits and leadership each test controls.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -19,13 +19,13 @@ use crate::raft::{Leadership, ProposeError};
 const ME: NodeId = NodeId(1);
 const OTHER: NodeId = NodeId(2);
 const START: i64 = 1_000_000_000;
-const LONG: i64 = 3_600_000_000;
+const LONG_TIMEOUT: i64 = 3_600_000_000;
 
 type Outcome = Result<Applied, ProposeError>;
 
-/// A shard whose proposals are committed when the test says so.
+/// A shard that commits a proposal only when the test calls [`FakeShard::commit`].
 #[derive(Clone)]
-struct Fake(std::sync::Arc<Mutex<Inner>>, watch::Receiver<Leadership>);
+struct FakeShard(std::sync::Arc<Mutex<Inner>>, watch::Receiver<Leadership>);
 
 struct Inner {
     leadership: Option<watch::Sender<Leadership>>,
@@ -35,11 +35,11 @@ struct Inner {
     log: Vec<Batch>,
     refuse: bool,
     lease: bool,
-    /// What happens whenever it is asked for denials.
-    on_denial: Option<Happens>,
+    /// A hook that runs on every call of [`Proposer::deny`].
+    on_deny: Option<DenyHook>,
 }
 
-type Happens = Box<dyn FnMut(&Fake) + Send>;
+type DenyHook = Box<dyn FnMut(&FakeShard) + Send>;
 
 struct Ticket(oneshot::Receiver<Outcome>);
 
@@ -51,7 +51,7 @@ impl Future for Ticket {
     }
 }
 
-impl Proposer for Fake {
+impl Proposer for FakeShard {
     type Ticket = Ticket;
 
     fn id(&self) -> ShardId {
@@ -86,19 +86,25 @@ impl Proposer for Fake {
         *self.inner().state.bounds()
     }
 
-    fn deny(&self, term: Term, stamp: Stamp, coming: u64, suspects: &[Suspect<'_>]) -> Vec<Option<PlaceAnswer>> {
-        let mut on_denial = self.inner().on_denial.take();
-        if let Some(happens) = &mut on_denial {
-            happens(self);
+    fn deny(
+        &self,
+        term: Term,
+        stamp: Stamp,
+        limits_in_flight: u64,
+        candidates: &[DenialCandidate<'_>],
+    ) -> Vec<Option<PlaceAnswer>> {
+        let mut on_deny = self.inner().on_deny.take();
+        if let Some(hook) = &mut on_deny {
+            hook(self);
         }
         let mut inner = self.inner();
-        inner.on_denial = on_denial;
+        inner.on_deny = on_deny;
         let receipt = Receipt { shard: ShardId(1), term, index: Index(inner.index), place: Receipt::UNLOGGED, stamp };
-        let look = |suspect: &Suspect<'_>| {
-            let decision = inner.state.sure_denial(stamp, suspect.frame, suspect.check, coming)?;
-            Some(PlaceAnswer { place: suspect.place, receipt, answer: Answer::Decision(decision) })
+        let evaluate = |candidate: &DenialCandidate<'_>| {
+            let decision = inner.state.sure_denial(stamp, candidate.frame, candidate.check, limits_in_flight)?;
+            Some(PlaceAnswer { place: candidate.place, receipt, answer: Answer::Decision(decision) })
         };
-        suspects.iter().map(|suspect| look(suspect).filter(|_| inner.lease)).collect()
+        candidates.iter().map(|candidate| evaluate(candidate).filter(|_| inner.lease)).collect()
     }
 
     fn expires_at(&self) -> Option<Stamp> {
@@ -106,8 +112,8 @@ impl Proposer for Fake {
     }
 }
 
-impl Fake {
-    fn new() -> Fake {
+impl FakeShard {
+    fn new() -> FakeShard {
         let (sender, receiver) = watch::channel(Leadership::default());
         let inner = Inner {
             leadership: Some(sender),
@@ -117,9 +123,9 @@ impl Fake {
             log: Vec::new(),
             refuse: false,
             lease: true,
-            on_denial: None,
+            on_deny: None,
         };
-        Fake(std::sync::Arc::new(Mutex::new(inner)), receiver)
+        FakeShard(std::sync::Arc::new(Mutex::new(inner)), receiver)
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
@@ -142,22 +148,22 @@ impl Fake {
         true
     }
 
-    /// Has the shard apply what another leader brought in.
-    fn apply_others(&self, command: &Command) {
+    /// Applies a command as if another leader had proposed it.
+    fn apply_foreign(&self, command: &Command) {
         let mut inner = self.inner();
         inner.index += 1;
         let index = Index(inner.index);
         inner.state.apply_one(Term(1), index, Stamp(1), command);
     }
 
-    fn bound_otherwise(&self) {
-        self.apply_others(&Command::Bounds(Bounds { keys: 7, ..Bounds::default() }));
+    fn apply_foreign_bounds(&self) {
+        self.apply_foreign(&Command::Bounds(Bounds { keys: 7, ..Bounds::default() }));
     }
 }
 
-struct Bench {
-    fake: Fake,
-    hand: HandClock,
+struct Harness {
+    fake: FakeShard,
+    time: HandClock,
     sequencer: Sequencer,
     policies: watch::Sender<std::sync::Arc<PolicySet>>,
     to: mpsc::UnboundedSender<Reply>,
@@ -165,38 +171,39 @@ struct Bench {
     task: JoinHandle<()>,
 }
 
-fn bench(caps: QueueCaps) -> Bench {
-    let hand = HandClock::at(Wall(START));
-    let clock = ClusterClock::new(ME, std::sync::Arc::new(hand.clone()));
+fn harness(caps: QueueCaps) -> Harness {
+    let time = HandClock::at(Wall(START));
+    let clock = ClusterClock::new(ME, std::sync::Arc::new(time.clone()));
     clock.set_voters(vec![ME]);
-    bench_with(caps, clock, hand)
+    harness_with(caps, clock, time)
 }
 
-fn bench_with(caps: QueueCaps, clock: ClusterClock, hand: HandClock) -> Bench {
-    let (fake, (policies, follow)) = (Fake::new(), watch::channel(std::sync::Arc::default()));
-    let (sequencer, task) = Sequencer::start(fake.clone(), clock, follow, Bounds::default(), caps);
+fn harness_with(caps: QueueCaps, clock: ClusterClock, time: HandClock) -> Harness {
+    let (fake, (policies, policies_seen)) = (FakeShard::new(), watch::channel(std::sync::Arc::default()));
+    let (sequencer, task) = Sequencer::start(fake.clone(), clock, policies_seen, Bounds::default(), caps);
     let (to, replies) = mpsc::unbounded_channel();
-    Bench { fake, hand, sequencer, policies, to, replies, task }
+    Harness { fake, time, sequencer, policies, to, replies, task }
 }
 
-const WIDE: QueueCaps = QueueCaps { commands: 1_000_000, bytes: 1 << 30 };
+const LARGE_QUEUE: QueueCaps = QueueCaps { commands: 1_000_000, bytes: 1 << 30 };
 
-impl Bench {
-    /// A frame of so many commands, each of which names the tag: a reset of policy 1 answers without any policy set.
-    fn submit(&self, tag: u64, commands: u32, patience: i64) {
-        self.submit_of(None, None, tag, commands, patience);
+impl Harness {
+    /// Submits a frame of `commands` resets whose keys equal `tag`, so that it can be recognized in the log. A reset is
+    /// answered even if the shard has no policies.
+    fn submit(&self, tag: u64, commands: u32, timeout: i64) {
+        self.submit_from(None, None, tag, commands, timeout);
     }
 
-    fn submit_of(&self, from: Option<IpAddr>, frame: Option<FrameId>, tag: u64, commands: u32, patience: i64) {
+    fn submit_from(&self, from: Option<IpAddr>, frame: Option<FrameId>, tag: u64, commands: u32, timeout: i64) {
         let reset = Command::Reset { policy: PolicyId(1), key: Fingerprint { ring: tag, table: tag } };
         let group = Group { frame, commands: (0..commands).map(|place| (place, reset.clone())).collect() };
-        let arrived = self.hand.monotonic();
-        let deadline = Monotonic(arrived.0 + patience);
+        let arrived = self.time.monotonic();
+        let deadline = Monotonic(arrived.0 + timeout);
         let reply = ReplySlot::new(tag, ShardId(1), self.to.clone());
         self.sequencer.submit(Submission { group, from, arrived, deadline, first: true, reply });
     }
 
-    /// Lets the task do all that it can.
+    /// Yields until the sequencer task is idle.
     async fn settle(&self) {
         for _ in 0..64 {
             tokio::task::yield_now().await;
@@ -216,21 +223,21 @@ impl Bench {
         self.fake.inner().waiting.len()
     }
 
-    /// The cluster agrees on these policies.
-    async fn agree(&self, policies: &PolicySet) {
+    /// Publishes a policy set, as if the control group had committed it.
+    async fn publish_policies(&self, policies: &PolicySet) {
         self.policies.send_replace(std::sync::Arc::new(policies.clone()));
         self.settle().await;
     }
 }
 
-/// A set of policies with those ids.
-fn set(version: u64, ids: impl IntoIterator<Item = u32>) -> PolicySet {
+/// Returns a policy set with the given policy IDs.
+fn policy_set(version: u64, ids: impl IntoIterator<Item = u32>) -> PolicySet {
     let algorithm = Algorithm::FixedWindow { limit: 5, window: Span(1_000_000) };
     let policy = |id| Policy { id: PolicyId(id), ..Policy::new(format!("policy-{id}"), algorithm) };
     PolicySet { version: PolicyVersion(version), policies: ids.into_iter().map(policy).collect() }
 }
 
-/// The tags of a batch's frames, in order.
+/// Returns the tags of a batch's frames in order, with 0 for the leader's own commands.
 fn tags(batch: &Batch) -> Vec<u64> {
     let tag = |group: &Group| match &group.commands[0].1 {
         Command::Reset { key, .. } => key.ring,
@@ -240,465 +247,465 @@ fn tags(batch: &Batch) -> Vec<u64> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_frame_is_answered_once_it_is_applied() {
-    let mut bench = bench(WIDE);
-    bench.fake.lead(1, ME);
-    bench.settle().await;
-    bench.submit(7, 2, LONG);
-    bench.settle().await;
-    assert!(bench.fake.commit());
-    let reply = bench.reply().await;
+async fn frame_is_answered_after_it_is_applied() {
+    let mut harness = harness(LARGE_QUEUE);
+    harness.fake.lead(1, ME);
+    harness.settle().await;
+    harness.submit(7, 2, LONG_TIMEOUT);
+    harness.settle().await;
+    assert!(harness.fake.commit());
+    let reply = harness.reply().await;
     let answers = reply.outcome.unwrap();
     assert_eq!((reply.tag, answers.len(), answers[1].place, answers[1].receipt.index), (7, 2, 1, Index(1)));
     assert_eq!(answers[0].receipt.stamp, Stamp(START));
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_waits_while_batches_are_in_flight_goes_together() {
-    let mut bench = bench(WIDE);
-    bench.fake.lead(1, ME);
-    bench.settle().await;
+async fn frames_queued_behind_in_flight_batches_form_one_batch() {
+    let mut harness = harness(LARGE_QUEUE);
+    harness.fake.lead(1, ME);
+    harness.settle().await;
     for tag in 0..20 {
-        bench.submit(tag, 1, LONG);
-        bench.settle().await;
+        harness.submit(tag, 1, LONG_TIMEOUT);
+        harness.settle().await;
     }
-    assert_eq!(bench.waiting(), crate::caps::PROPOSALS_IN_FLIGHT);
+    assert_eq!(harness.waiting(), crate::caps::PROPOSALS_IN_FLIGHT);
     let mut seen = Vec::new();
-    while bench.fake.commit() {
-        bench.settle().await;
+    while harness.fake.commit() {
+        harness.settle().await;
     }
-    for batch in &bench.fake.inner().log {
+    for batch in &harness.fake.inner().log {
         seen.push(tags(batch));
     }
     assert_eq!(seen.concat(), (0..20).collect::<Vec<_>>());
     assert_eq!(seen.len(), crate::caps::PROPOSALS_IN_FLIGHT + 1);
     for tag in 0..20 {
-        assert_eq!(bench.reply().await.tag, tag);
+        assert_eq!(harness.reply().await.tag, tag);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn more_than_is_answered_in_time_is_refused_at_once() {
-    let (mut bench, second) = (bench(WIDE), 1_000_000);
-    bench.fake.lead(1, ME);
-    bench.settle().await;
+async fn frames_over_the_admission_limit_are_rejected_immediately() {
+    let (mut harness, second) = (harness(LARGE_QUEUE), 1_000_000);
+    harness.fake.lead(1, ME);
+    harness.settle().await;
     for _ in 0..2 {
-        bench.submit(1, 1_000, second);
-        bench.settle().await;
-        bench.hand.advance(Span(2 * second));
-        assert!(bench.fake.commit());
-        assert_eq!(bench.reply().await.tag, 1);
+        harness.submit(1, 1_000, second);
+        harness.settle().await;
+        harness.time.advance(Span(2 * second));
+        assert!(harness.fake.commit());
+        assert_eq!(harness.reply().await.tag, 1);
     }
-    // A thousand took two seconds, again and again, so 350 are answered in seven tenths of one.
-    bench.submit(2, 250, second);
-    bench.submit(3, 101, second);
-    assert_eq!(bench.failure().await, (3, Failure::Overloaded));
-    bench.submit(4, 100, second);
-    bench.settle().await;
-    assert!(bench.fake.commit());
-    assert_eq!((bench.reply().await.tag, bench.reply().await.tag), (2, 4));
-    // In time, and something was refused: there is room for more.
-    bench.submit(5, 250, second);
-    bench.submit(6, 101, second);
-    bench.settle().await;
-    assert!(bench.fake.commit());
-    assert_eq!((bench.reply().await.tag, bench.reply().await.tag), (5, 6));
+    // 1,000 commands repeatedly took 2 s, so the limit is 350: the number answered within 70% of the 1 s timeout.
+    harness.submit(2, 250, second);
+    harness.submit(3, 101, second);
+    assert_eq!(harness.failure().await, (3, Failure::Overloaded));
+    harness.submit(4, 100, second);
+    harness.settle().await;
+    assert!(harness.fake.commit());
+    assert_eq!((harness.reply().await.tag, harness.reply().await.tag), (2, 4));
+    // That batch was on time and a frame had been rejected, so the limit has grown.
+    harness.submit(5, 250, second);
+    harness.submit(6, 101, second);
+    harness.settle().await;
+    assert!(harness.fake.commit());
+    assert_eq!((harness.reply().await.tag, harness.reply().await.tag), (5, 6));
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_has_less_time_than_the_log_takes_has_nobody_else_refused() {
-    for (hasty, patient) in [(1, 4), (4, 1)] {
-        let mut bench = bench(WIDE);
-        bench.fake.lead(1, ME);
-        bench.settle().await;
+async fn timeouts_below_the_baseline_latency_do_not_lower_the_limit() {
+    for (short_commands, long_commands) in [(1, 4), (4, 1)] {
+        let mut harness = harness(LARGE_QUEUE);
+        harness.fake.lead(1, ME);
+        harness.settle().await;
         for _ in 0..40 {
-            bench.submit(1, hasty, 10_000);
-            bench.submit(2, patient, 1_000_000);
-            bench.settle().await;
-            // However little is in it.
-            bench.hand.advance(Span(50_000));
-            assert!(bench.fake.commit());
-            assert_eq!((bench.reply().await.tag, bench.reply().await.tag), (1, 2));
+            harness.submit(1, short_commands, 10_000);
+            harness.submit(2, long_commands, 1_000_000);
+            harness.settle().await;
+            // The log takes 50 ms regardless of the batch size.
+            harness.time.advance(Span(50_000));
+            assert!(harness.fake.commit());
+            assert_eq!((harness.reply().await.tag, harness.reply().await.tag), (1, 2));
         }
-        bench.submit(3, 100, LONG);
-        bench.submit(4, 1_000, LONG);
-        bench.settle().await;
-        assert!(bench.fake.commit());
+        harness.submit(3, 100, LONG_TIMEOUT);
+        harness.submit(4, 1_000, LONG_TIMEOUT);
+        harness.settle().await;
+        assert!(harness.fake.commit());
         for tag in [3, 4] {
-            let reply = bench.reply().await;
+            let reply = harness.reply().await;
             assert!(reply.tag == tag && reply.outcome.is_ok(), "{reply:?}");
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_queue_says_so_at_once() {
-    let mut bench = bench(QueueCaps { commands: 5, bytes: 1 << 20 });
-    bench.fake.lead(1, ME);
-    bench.settle().await;
-    bench.submit(1, 3, LONG);
-    bench.submit(2, 3, LONG);
-    bench.submit(3, 2, LONG);
-    assert_eq!(bench.failure().await, (2, Failure::Overloaded));
-    bench.settle().await;
-    assert!(bench.fake.commit());
-    assert_eq!((bench.reply().await.tag, bench.reply().await.tag), (1, 3));
-    // What was taken out makes room.
-    bench.submit(4, 5, LONG);
-    bench.settle().await;
-    assert!(bench.fake.commit());
-    assert!(bench.reply().await.outcome.is_ok());
+async fn full_queue_rejects_immediately() {
+    let mut harness = harness(QueueCaps { commands: 5, bytes: 1 << 20 });
+    harness.fake.lead(1, ME);
+    harness.settle().await;
+    harness.submit(1, 3, LONG_TIMEOUT);
+    harness.submit(2, 3, LONG_TIMEOUT);
+    harness.submit(3, 2, LONG_TIMEOUT);
+    assert_eq!(harness.failure().await, (2, Failure::Overloaded));
+    harness.settle().await;
+    assert!(harness.fake.commit());
+    assert_eq!((harness.reply().await.tag, harness.reply().await.tag), (1, 3));
+    // Dequeuing frames frees their capacity.
+    harness.submit(4, 5, LONG_TIMEOUT);
+    harness.settle().await;
+    assert!(harness.fake.commit());
+    assert!(harness.reply().await.outcome.is_ok());
 
-    let mut bytes = self::bench(QueueCaps { commands: 1_000, bytes: 100 });
+    let mut bytes = self::harness(QueueCaps { commands: 1_000, bytes: 100 });
     bytes.fake.lead(1, ME);
     bytes.settle().await;
-    bytes.submit(1, 10, LONG);
+    bytes.submit(1, 10, LONG_TIMEOUT);
     assert_eq!(bytes.failure().await, (1, Failure::Overloaded));
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_session_fills_the_queue_for_all() {
-    // Of a session of its own: somebody can name as many as he likes.
-    let of = |tag: u64| {
+async fn one_address_cannot_fill_the_queue_with_many_sessions() {
+    // Each frame has a session of its own, since a client can claim any number of them.
+    let frame_id = |tag: u64| {
         let (session, sequence) = (SessionId(tag + 1), Sequence(1));
         Some(FrameId { session, sequence, lowest_unanswered: sequence })
     };
-    let [busy, newcomer]: [Option<IpAddr>; 2] = ["192.0.2.1", "192.0.2.2"].map(|address| address.parse().ok());
-    // Room for ninety frames of ten commands, by their number and by their bytes.
-    for caps in [QueueCaps { commands: 900, ..WIDE }, QueueCaps { bytes: 90 * (32 + 10 * 48), ..WIDE }] {
-        let mut bench = bench(caps);
-        bench.fake.lead(1, ME);
-        bench.settle().await;
-        (0..100).for_each(|tag| bench.submit_of(busy, of(tag), tag, 10, LONG));
+    let [busy, other]: [Option<IpAddr>; 2] = ["192.0.2.1", "192.0.2.2"].map(|address| address.parse().ok());
+    // Capacity for 90 frames of 10 commands, limited first by commands and then by bytes.
+    for caps in [QueueCaps { commands: 900, ..LARGE_QUEUE }, QueueCaps { bytes: 90 * (32 + 10 * 48), ..LARGE_QUEUE }] {
+        let mut harness = harness(caps);
+        harness.fake.lead(1, ME);
+        harness.settle().await;
+        (0..100).for_each(|tag| harness.submit_from(busy, frame_id(tag), tag, 10, LONG_TIMEOUT));
         for tag in 80..100 {
-            assert_eq!(bench.failure().await, (tag, Failure::Overloaded));
+            assert_eq!(harness.failure().await, (tag, Failure::Overloaded));
         }
-        bench.submit_of(newcomer, of(100), 100, 10, LONG);
-        bench.submit_of(busy, of(101), 101, 10, LONG);
-        assert_eq!(bench.failure().await, (101, Failure::Overloaded));
-        bench.settle().await;
-        while bench.fake.commit() {
-            bench.settle().await;
+        harness.submit_from(other, frame_id(100), 100, 10, LONG_TIMEOUT);
+        harness.submit_from(busy, frame_id(101), 101, 10, LONG_TIMEOUT);
+        assert_eq!(harness.failure().await, (101, Failure::Overloaded));
+        harness.settle().await;
+        while harness.fake.commit() {
+            harness.settle().await;
         }
         for tag in (0..80).chain([100]) {
-            let reply = bench.reply().await;
+            let reply = harness.reply().await;
             assert!(reply.tag == tag && reply.outcome.is_ok(), "{reply:?}");
         }
-        // What was answered is not held against it.
-        bench.submit_of(busy, of(102), 102, 800, LONG);
-        bench.settle().await;
-        assert!(bench.fake.commit());
-        assert!(bench.reply().await.outcome.is_ok());
+        // Answered frames no longer count against their sender.
+        harness.submit_from(busy, frame_id(102), 102, 800, LONG_TIMEOUT);
+        harness.settle().await;
+        assert!(harness.fake.commit());
+        assert!(harness.reply().await.outcome.is_ok());
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_nobody_waits_for_is_not_proposed() {
-    let mut bench = bench(WIDE);
-    bench.fake.lead(1, ME);
-    bench.settle().await;
+async fn expired_frames_are_not_proposed() {
+    let mut harness = harness(LARGE_QUEUE);
+    harness.fake.lead(1, ME);
+    harness.settle().await;
     for tag in 0..3 {
-        bench.submit(tag, 1, 1_000);
-        bench.settle().await;
+        harness.submit(tag, 1, 1_000);
+        harness.settle().await;
     }
-    bench.submit(3, 1, 1_000);
-    bench.submit(4, 1, LONG);
-    bench.hand.advance(Span(1_001));
-    assert!(bench.fake.commit());
-    bench.settle().await;
-    assert_eq!(bench.reply().await.tag, 0);
-    assert_eq!(bench.failure().await, (3, Failure::Deadline));
-    // Those that are in flight are told that nobody knows.
-    assert_eq!(bench.failure().await, (1, Failure::Unknown));
-    assert_eq!(bench.failure().await, (2, Failure::Unknown));
-    while bench.fake.commit() {
-        bench.settle().await;
+    harness.submit(3, 1, 1_000);
+    harness.submit(4, 1, LONG_TIMEOUT);
+    harness.time.advance(Span(1_001));
+    assert!(harness.fake.commit());
+    harness.settle().await;
+    assert_eq!(harness.reply().await.tag, 0);
+    assert_eq!(harness.failure().await, (3, Failure::Deadline));
+    // Expired frames that are already in flight fail with an unknown outcome.
+    assert_eq!(harness.failure().await, (1, Failure::Unknown));
+    assert_eq!(harness.failure().await, (2, Failure::Unknown));
+    while harness.fake.commit() {
+        harness.settle().await;
     }
-    assert_eq!(bench.reply().await.tag, 4);
+    assert_eq!(harness.reply().await.tag, 4);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stuck_log_sheds_what_waits_before_it() {
-    let mut bench = bench(WIDE);
-    bench.fake.lead(1, ME);
-    bench.settle().await;
+async fn queued_frames_expire_while_the_log_is_stalled() {
+    let mut harness = harness(LARGE_QUEUE);
+    harness.fake.lead(1, ME);
+    harness.settle().await;
     for tag in 0..4 {
-        bench.submit(tag, 1, if tag == 3 { 1_000 } else { LONG });
-        bench.settle().await;
+        harness.submit(tag, 1, if tag == 3 { 1_000 } else { LONG_TIMEOUT });
+        harness.settle().await;
     }
-    bench.hand.advance(Span(1_001));
-    assert_eq!(bench.failure().await, (3, Failure::Deadline));
+    harness.time.advance(Span(1_001));
+    assert_eq!(harness.failure().await, (3, Failure::Deadline));
 }
 
 #[tokio::test(start_paused = true)]
-async fn lost_leadership_tells_proposed_from_not_proposed() {
-    let mut bench = bench(WIDE);
-    bench.submit(9, 1, LONG);
-    assert_eq!(bench.failure().await, (9, Failure::NotLeader { leader: None }));
-    bench.fake.lead(1, ME);
-    bench.settle().await;
+async fn lost_leadership_fails_proposed_and_queued_frames_differently() {
+    let mut harness = harness(LARGE_QUEUE);
+    harness.submit(9, 1, LONG_TIMEOUT);
+    assert_eq!(harness.failure().await, (9, Failure::NotLeader { leader: None }));
+    harness.fake.lead(1, ME);
+    harness.settle().await;
     for tag in 0..4 {
-        bench.submit(tag, 1, LONG);
-        bench.settle().await;
+        harness.submit(tag, 1, LONG_TIMEOUT);
+        harness.settle().await;
     }
-    // One is committed just before, and its answer is not lost.
-    assert!(bench.fake.commit());
-    bench.fake.lead(2, OTHER);
-    bench.settle().await;
+    // The first frame commits just before the leadership changes, and must still get its answer.
+    assert!(harness.fake.commit());
+    harness.fake.lead(2, OTHER);
+    harness.settle().await;
     let mut failures = BTreeMap::new();
     for _ in 0..4 {
-        let reply = bench.reply().await;
+        let reply = harness.reply().await;
         failures.insert(reply.tag, reply.outcome.err());
     }
     let not_leader = Some(Failure::NotLeader { leader: Some(OTHER) });
     assert_eq!(failures, [(0, None), (1, Some(Failure::Unknown)), (2, Some(Failure::Unknown)), (3, not_leader)].into());
-    bench.submit(5, 1, LONG);
-    assert_eq!(bench.failure().await, (5, Failure::NotLeader { leader: Some(OTHER) }));
+    harness.submit(5, 1, LONG_TIMEOUT);
+    assert_eq!(harness.failure().await, (5, Failure::NotLeader { leader: Some(OTHER) }));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refused_proposal_ends_the_term_until_the_next() {
-    let mut bench = bench(WIDE);
-    bench.fake.lead(1, ME);
-    bench.settle().await;
-    bench.fake.inner().refuse = true;
-    bench.submit(1, 1, LONG);
-    assert_eq!(bench.failure().await, (1, Failure::NotLeader { leader: None }));
-    bench.settle().await;
-    bench.submit(2, 1, LONG);
-    assert_eq!(bench.failure().await, (2, Failure::NotLeader { leader: None }));
-    bench.fake.inner().refuse = false;
-    bench.fake.lead(3, ME);
-    bench.settle().await;
-    bench.submit(3, 1, LONG);
-    bench.settle().await;
-    assert!(bench.fake.commit());
-    assert!(bench.reply().await.outcome.is_ok());
+async fn rejected_proposal_closes_the_queue_until_the_next_term() {
+    let mut harness = harness(LARGE_QUEUE);
+    harness.fake.lead(1, ME);
+    harness.settle().await;
+    harness.fake.inner().refuse = true;
+    harness.submit(1, 1, LONG_TIMEOUT);
+    assert_eq!(harness.failure().await, (1, Failure::NotLeader { leader: None }));
+    harness.settle().await;
+    harness.submit(2, 1, LONG_TIMEOUT);
+    assert_eq!(harness.failure().await, (2, Failure::NotLeader { leader: None }));
+    harness.fake.inner().refuse = false;
+    harness.fake.lead(3, ME);
+    harness.settle().await;
+    harness.submit(3, 1, LONG_TIMEOUT);
+    harness.settle().await;
+    assert!(harness.fake.commit());
+    assert!(harness.reply().await.outcome.is_ok());
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_taken_before_the_clock_is_trusted() {
-    let hand = HandClock::at(Wall(START));
-    let clock = ClusterClock::new(ME, std::sync::Arc::new(hand.clone()));
+async fn frames_are_rejected_until_the_clock_is_trusted() {
+    let time = HandClock::at(Wall(START));
+    let clock = ClusterClock::new(ME, std::sync::Arc::new(time.clone()));
     clock.set_voters(vec![ME, OTHER, NodeId(3)]);
-    let mut bench = bench_with(WIDE, clock.clone(), hand);
-    bench.fake.lead(1, ME);
-    bench.settle().await;
-    bench.submit(1, 1, LONG);
-    assert!(matches!(bench.failure().await, (1, Failure::NotLeader { .. })));
+    let mut harness = harness_with(LARGE_QUEUE, clock.clone(), time);
+    harness.fake.lead(1, ME);
+    harness.settle().await;
+    harness.submit(1, 1, LONG_TIMEOUT);
+    assert!(matches!(harness.failure().await, (1, Failure::NotLeader { .. })));
     clock.set_voters(vec![ME]);
-    bench.settle().await;
-    bench.submit(2, 1, LONG);
-    bench.settle().await;
-    assert_eq!(bench.waiting(), 1);
+    harness.settle().await;
+    harness.submit(2, 1, LONG_TIMEOUT);
+    harness.settle().await;
+    assert_eq!(harness.waiting(), 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_newer_policy_set_is_brought_in_once() {
-    let bench = bench(WIDE);
-    bench.fake.lead(1, ME);
-    bench.settle().await;
-    bench.agree(&set(3, [])).await;
-    bench.policies.send_replace(std::sync::Arc::new(set(3, [])));
-    bench.submit(1, 1, LONG);
-    bench.settle().await;
-    while bench.fake.commit() {
-        bench.settle().await;
+async fn new_policy_set_is_proposed_once() {
+    let harness = harness(LARGE_QUEUE);
+    harness.fake.lead(1, ME);
+    harness.settle().await;
+    harness.publish_policies(&policy_set(3, [])).await;
+    harness.policies.send_replace(std::sync::Arc::new(policy_set(3, [])));
+    harness.submit(1, 1, LONG_TIMEOUT);
+    harness.settle().await;
+    while harness.fake.commit() {
+        harness.settle().await;
     }
-    bench.fake.lead(2, OTHER);
-    bench.settle().await;
-    bench.fake.lead(3, ME);
-    bench.settle().await;
-    let installs = |fake: &Fake| {
+    harness.fake.lead(2, OTHER);
+    harness.settle().await;
+    harness.fake.lead(3, ME);
+    harness.settle().await;
+    let installs = |fake: &FakeShard| {
         let log = &fake.inner().log;
         log.iter().flat_map(|batch| &batch.groups).filter(|g| matches!(g.commands[0].1, Command::Install(_))).count()
     };
-    assert_eq!((installs(&bench.fake), bench.fake.policies().version, bench.waiting()), (1, PolicyVersion(3), 0));
-    bench.agree(&set(4, [])).await;
-    assert!(bench.fake.commit());
-    assert_eq!((installs(&bench.fake), bench.fake.policies().version), (2, PolicyVersion(4)));
+    assert_eq!((installs(&harness.fake), harness.fake.policies().version, harness.waiting()), (1, PolicyVersion(3), 0));
+    harness.publish_policies(&policy_set(4, [])).await;
+    assert!(harness.fake.commit());
+    assert_eq!((installs(&harness.fake), harness.fake.policies().version), (2, PolicyVersion(4)));
 }
 
 #[tokio::test(start_paused = true)]
-async fn policies_are_not_put_on_top_of_a_full_batch() {
+async fn policy_changes_are_not_added_to_a_full_batch() {
     use quorate_core::caps::{COMMANDS_PER_BATCH, COMMANDS_PER_FRAME};
-    let bench = bench(WIDE);
-    bench.fake.lead(1, ME);
-    bench.settle().await;
+    let harness = harness(LARGE_QUEUE);
+    harness.fake.lead(1, ME);
+    harness.settle().await;
     for tag in 0..3 {
-        bench.submit(tag, 1, LONG);
-        bench.settle().await;
+        harness.submit(tag, 1, LONG_TIMEOUT);
+        harness.settle().await;
     }
     for tag in (3..).take(COMMANDS_PER_BATCH / COMMANDS_PER_FRAME) {
-        bench.submit(tag, COMMANDS_PER_FRAME as u32, LONG);
+        harness.submit(tag, COMMANDS_PER_FRAME as u32, LONG_TIMEOUT);
     }
-    bench.agree(&set(1, [1])).await;
-    while bench.fake.commit() {
-        bench.settle().await;
+    harness.publish_policies(&policy_set(1, [1])).await;
+    while harness.fake.commit() {
+        harness.settle().await;
     }
-    let commands: Vec<usize> = bench.fake.inner().log.iter().map(Batch::commands).collect();
+    let commands: Vec<usize> = harness.fake.inner().log.iter().map(Batch::commands).collect();
     assert_eq!(commands, [1, 1, 1, 1, COMMANDS_PER_BATCH]);
-    assert_eq!(bench.fake.policies().version, PolicyVersion(1));
+    assert_eq!(harness.fake.policies().version, PolicyVersion(1));
 }
 
 #[tokio::test(start_paused = true)]
-async fn of_thousands_of_policies_only_those_that_changed_are_brought_in() {
-    let bench = bench(WIDE);
-    bench.fake.lead(1, ME);
-    let mut newest = set(1, 1..=4_000);
-    bench.agree(&newest).await;
-    assert!(bench.fake.commit());
-    bench.settle().await;
+async fn only_changed_policies_are_proposed() {
+    let harness = harness(LARGE_QUEUE);
+    harness.fake.lead(1, ME);
+    let mut newest = policy_set(1, 1..=4_000);
+    harness.publish_policies(&newest).await;
+    assert!(harness.fake.commit());
+    harness.settle().await;
 
     newest.version = PolicyVersion(2);
     newest.policies[1_234].mode = Mode::Shadow;
-    bench.agree(&newest).await;
+    harness.publish_policies(&newest).await;
     newest.version = PolicyVersion(3);
     newest.policies.remove(7);
-    bench.agree(&newest).await;
-    assert_eq!(bench.waiting(), 1, "one after the other");
-    while bench.fake.commit() {
-        bench.settle().await;
+    harness.publish_policies(&newest).await;
+    assert_eq!(harness.waiting(), 1, "only one policy change may be in flight");
+    while harness.fake.commit() {
+        harness.settle().await;
     }
-    assert_eq!(*bench.fake.policies(), newest);
+    assert_eq!(*harness.fake.policies(), newest);
     let encoded = |batch: &Batch| {
         let mut bytes = Vec::new();
         batch.encode(&mut bytes);
         bytes.len()
     };
-    let bytes: Vec<usize> = bench.fake.inner().log.iter().map(encoded).collect();
+    let bytes: Vec<usize> = harness.fake.inner().log.iter().map(encoded).collect();
     assert!(bytes.len() == 3 && bytes[0] > 50_000 && bytes[1..].iter().all(|bytes| *bytes < 100), "{bytes:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn policies_that_were_changed_before_are_amended_as_they_are() {
-    let bench = bench(WIDE);
-    let [old, others, newest] = [set(1, 1..9), set(2, 1..10), set(3, 2..10)];
-    bench.fake.apply_others(&Command::Install(old));
-    bench.fake.lead(2, ME);
-    bench.agree(&newest).await;
-    // The last entry of the term before.
-    bench.fake.apply_others(&Command::Install(others.clone()));
-    assert!(bench.fake.commit());
-    assert_eq!(*bench.fake.policies(), others);
-    bench.settle().await;
-    assert!(bench.fake.commit());
-    assert_eq!(*bench.fake.policies(), newest);
-    bench.settle().await;
-    assert_eq!(bench.waiting(), 0);
+async fn amendment_is_recomputed_if_an_earlier_term_changes_the_policies() {
+    let harness = harness(LARGE_QUEUE);
+    let [old, others, newest] = [policy_set(1, 1..9), policy_set(2, 1..10), policy_set(3, 2..10)];
+    harness.fake.apply_foreign(&Command::Install(old));
+    harness.fake.lead(2, ME);
+    harness.publish_policies(&newest).await;
+    // The last entry of the previous term is applied before the amendment.
+    harness.fake.apply_foreign(&Command::Install(others.clone()));
+    assert!(harness.fake.commit());
+    assert_eq!(*harness.fake.policies(), others);
+    harness.settle().await;
+    assert!(harness.fake.commit());
+    assert_eq!(*harness.fake.policies(), newest);
+    harness.settle().await;
+    assert_eq!(harness.waiting(), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_policy_set_that_the_shard_refuses_is_proposed_once() {
-    let bench = bench(WIDE);
-    bench.fake.lead(1, ME);
-    // Ids ascend.
-    bench.agree(&set(1, [2, 1])).await;
-    assert!(bench.fake.commit());
-    bench.submit(1, 1, LONG);
-    bench.settle().await;
-    assert!(bench.fake.commit());
-    assert_eq!(bench.fake.inner().log.iter().map(tags).collect::<Vec<_>>(), [[0], [1]]);
-    let newest = set(2, [1, 2]);
-    bench.agree(&newest).await;
-    assert!(bench.fake.commit());
-    assert_eq!(*bench.fake.policies(), newest);
+async fn policy_set_rejected_by_the_shard_is_not_proposed_again() {
+    let harness = harness(LARGE_QUEUE);
+    harness.fake.lead(1, ME);
+    // The shard rejects this set, because its IDs are not in ascending order.
+    harness.publish_policies(&policy_set(1, [2, 1])).await;
+    assert!(harness.fake.commit());
+    harness.submit(1, 1, LONG_TIMEOUT);
+    harness.settle().await;
+    assert!(harness.fake.commit());
+    assert_eq!(harness.fake.inner().log.iter().map(tags).collect::<Vec<_>>(), [[0], [1]]);
+    let newest = policy_set(2, [1, 2]);
+    harness.publish_policies(&newest).await;
+    assert!(harness.fake.commit());
+    assert_eq!(*harness.fake.policies(), newest);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_term_begins_with_its_own_bounds_where_the_shard_has_others() {
-    let bench = bench(WIDE);
+async fn new_leader_proposes_its_bounds_only_if_they_differ() {
+    let harness = harness(LARGE_QUEUE);
     let mut term = 0;
     for others in [false, true, false, true] {
         if others {
-            bench.fake.bound_otherwise();
+            harness.fake.apply_foreign_bounds();
         }
         for leader in [OTHER, ME] {
             term += 1;
-            bench.fake.lead(term, leader);
-            bench.settle().await;
+            harness.fake.lead(term, leader);
+            harness.settle().await;
         }
         for tag in 0..2 {
-            bench.submit(tag, 1, LONG);
-            bench.settle().await;
-            while bench.fake.commit() {
-                bench.settle().await;
+            harness.submit(tag, 1, LONG_TIMEOUT);
+            harness.settle().await;
+            while harness.fake.commit() {
+                harness.settle().await;
             }
         }
-        let log = std::mem::take(&mut bench.fake.inner().log);
-        let brings = |batch: &Batch| matches!(batch.groups[0].commands[0].1, Command::Bounds(_));
+        let log = std::mem::take(&mut harness.fake.inner().log);
+        let sets_bounds = |batch: &Batch| matches!(batch.groups[0].commands[0].1, Command::Bounds(_));
         let expected = if others { vec![true, false, false] } else { vec![false; 2] };
-        assert_eq!(log.iter().map(brings).collect::<Vec<_>>(), expected);
-        assert_eq!(bench.fake.bounds(), Bounds::default());
+        assert_eq!(log.iter().map(sets_bounds).collect::<Vec<_>>(), expected);
+        assert_eq!(harness.fake.bounds(), Bounds::default());
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_policy_set_that_was_refused_within_a_term_is_proposed_again() {
-    let bench = bench(WIDE);
-    // With bounds it is the same.
-    bench.fake.bound_otherwise();
-    bench.policies.send_replace(std::sync::Arc::new(set(4, [])));
-    bench.fake.lead(1, ME);
-    bench.settle().await;
+async fn policy_set_rejected_by_raft_is_retried_in_the_same_term() {
+    let harness = harness(LARGE_QUEUE);
+    // Bounds are retried in the same way.
+    harness.fake.apply_foreign_bounds();
+    harness.policies.send_replace(std::sync::Arc::new(policy_set(4, [])));
+    harness.fake.lead(1, ME);
+    harness.settle().await;
     for _ in 0..3 {
-        // As Raft does while it hears from no majority: the term goes on.
-        let (_, _, ticket) = bench.fake.inner().waiting.pop_front().expect("it is proposed");
+        // Reject the proposal without ending the term, as Raft does while it has no quorum.
+        let (_, _, ticket) = harness.fake.inner().waiting.pop_front().expect("the policy set should be proposed");
         ticket.send(Err(ProposeError::NotLeader { leader: None })).unwrap();
-        bench.settle().await;
-        assert!(bench.fake.inner().waiting.is_empty(), "not again at once");
+        harness.settle().await;
+        assert!(harness.fake.inner().waiting.is_empty(), "the retry must be delayed");
         tokio::time::sleep(crate::caps::TICK_PERIOD).await;
-        bench.settle().await;
+        harness.settle().await;
     }
-    assert!(bench.fake.commit());
-    assert_eq!((bench.fake.policies().version, bench.fake.bounds()), (PolicyVersion(4), Bounds::default()));
+    assert!(harness.fake.commit());
+    assert_eq!((harness.fake.policies().version, harness.fake.bounds()), (PolicyVersion(4), Bounds::default()));
     tokio::time::sleep(crate::caps::TICK_PERIOD * 3).await;
-    assert!(!bench.fake.commit(), "and then no more");
+    assert!(!harness.fake.commit(), "retries must stop after a success");
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_idle_shard_ticks_only_while_something_awaits_expiry() {
-    let bench = bench(WIDE);
-    bench.fake.lead(1, ME);
+async fn idle_shard_ticks_only_while_state_can_expire() {
+    let harness = harness(LARGE_QUEUE);
+    harness.fake.lead(1, ME);
     tokio::time::sleep(crate::caps::TICK_LONGEST * 3).await;
-    assert_eq!(bench.waiting(), 0);
-    bench.agree(&set(1, [1])).await;
+    assert_eq!(harness.waiting(), 0);
+    harness.publish_policies(&policy_set(1, [1])).await;
     let limit = Limit { policy: PolicyId(1), key: Fingerprint { ring: 1, table: 1 }, cost: Cost::ONE };
     let check = Command::Check(Check { limits: [limit].into_iter().collect(), ..Check::default() });
     let group = Group { frame: None, commands: vec![(0, check)] };
-    let reply = ReplySlot::new(1, ShardId(1), bench.to.clone());
-    let (from, arrived, deadline) = (None, Monotonic(0), Monotonic(LONG));
-    bench.sequencer.submit(Submission { group, from, arrived, deadline, first: true, reply });
-    bench.settle().await;
-    while bench.fake.commit() {
-        bench.settle().await;
+    let reply = ReplySlot::new(1, ShardId(1), harness.to.clone());
+    let (from, arrived, deadline) = (None, Monotonic(0), Monotonic(LONG_TIMEOUT));
+    harness.sequencer.submit(Submission { group, from, arrived, deadline, first: true, reply });
+    harness.settle().await;
+    while harness.fake.commit() {
+        harness.settle().await;
     }
-    assert_eq!(bench.fake.inner().state.keys(), 1);
-    bench.hand.advance(Span(5_000_000));
+    assert_eq!(harness.fake.inner().state.keys(), 1);
+    harness.time.advance(Span(5_000_000));
     let mut ticks = 0;
-    while bench.fake.expires_at().is_some() {
+    while harness.fake.expires_at().is_some() {
         tokio::time::sleep(crate::caps::TICK_PERIOD).await;
-        ticks += usize::from(bench.fake.commit());
-        assert!(ticks < 100, "still awaits expiry after {ticks} ticks");
+        ticks += usize::from(harness.fake.commit());
+        assert!(ticks < 100, "the key has not expired after {ticks} ticks");
     }
     assert!(ticks > 0);
-    assert_eq!(bench.fake.inner().state.keys(), 0);
+    assert_eq!(harness.fake.inner().state.keys(), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stopped_shard_ends_the_task() {
-    let mut bench = bench(WIDE);
-    bench.fake.lead(1, ME);
-    bench.settle().await;
-    bench.submit(1, 1, LONG);
-    bench.settle().await;
-    let leadership = bench.fake.inner().leadership.take().unwrap();
+async fn task_ends_when_the_shard_stops() {
+    let mut harness = harness(LARGE_QUEUE);
+    harness.fake.lead(1, ME);
+    harness.settle().await;
+    harness.submit(1, 1, LONG_TIMEOUT);
+    harness.settle().await;
+    let leadership = harness.fake.inner().leadership.take().unwrap();
     leadership.send_replace(Leadership::default());
     drop(leadership);
-    (&mut bench.task).await.unwrap();
-    assert_eq!(bench.failure().await, (1, Failure::Unknown));
-    bench.submit(2, 1, LONG);
-    assert_eq!(bench.failure().await, (2, Failure::Stopped));
+    (&mut harness.task).await.unwrap();
+    assert_eq!(harness.failure().await, (1, Failure::Unknown));
+    harness.submit(2, 1, LONG_TIMEOUT);
+    assert_eq!(harness.failure().await, (2, Failure::Stopped));
 }
 
 #[derive(Clone, Debug)]
@@ -714,7 +721,7 @@ enum Step {
 
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        6 => (1..4_u32, prop_oneof![Just(LONG), 0..2_000_i64]).prop_map(|(commands, patience)| Step::Submit(commands, patience)),
+        6 => (1..4_u32, prop_oneof![Just(LONG_TIMEOUT), 0..2_000_i64]).prop_map(|(commands, timeout)| Step::Submit(commands, timeout)),
         4 => Just(Step::Commit),
         1 => any::<bool>().prop_map(Step::Lead),
         1 => (1..1_500_i64).prop_map(Step::Advance),
@@ -725,43 +732,43 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 async fn random_history(steps: Vec<Step>) {
-    let mut bench = bench(QueueCaps { commands: 12, bytes: 1 << 20 });
+    let mut harness = harness(QueueCaps { commands: 12, bytes: 1 << 20 });
     let (mut term, mut tag) = (1, 0);
-    bench.fake.lead(term, ME);
+    harness.fake.lead(term, ME);
     for step in steps {
         match step {
-            Step::Submit(commands, patience) => {
+            Step::Submit(commands, timeout) => {
                 tag += 1;
-                bench.submit(tag, commands, patience);
+                harness.submit(tag, commands, timeout);
             }
-            Step::Commit => _ = bench.fake.commit(),
+            Step::Commit => _ = harness.fake.commit(),
             Step::Lead(me) => {
                 term += 1;
-                bench.fake.lead(term, if me { ME } else { OTHER });
+                harness.fake.lead(term, if me { ME } else { OTHER });
             }
-            Step::Advance(us) => bench.hand.advance(Span(us)),
-            Step::Settle => bench.settle().await,
+            Step::Advance(us) => harness.time.advance(Span(us)),
+            Step::Settle => harness.settle().await,
             Step::Yield => tokio::task::yield_now().await,
             Step::Overdue => tokio::time::sleep(crate::caps::OVERDUE_PERIOD).await,
         }
     }
-    bench.settle().await;
-    while bench.fake.commit() {
-        bench.settle().await;
+    harness.settle().await;
+    while harness.fake.commit() {
+        harness.settle().await;
     }
-    bench.fake.inner().leadership = None;
-    (&mut bench.task).await.unwrap();
+    harness.fake.inner().leadership = None;
+    (&mut harness.task).await.unwrap();
 
-    let mut logged: Vec<u64> = bench.fake.inner().log.iter().flat_map(tags).filter(|&tag| tag > 0).collect();
+    let mut logged: Vec<u64> = harness.fake.inner().log.iter().flat_map(tags).filter(|&tag| tag > 0).collect();
     let in_order = logged.clone();
     logged.sort_unstable();
     assert!(logged.windows(2).all(|pair| pair[0] != pair[1]), "a frame was proposed twice: {in_order:?}");
-    assert_eq!(in_order, logged, "frames overtook one another");
-    let stamps: Vec<Stamp> = bench.fake.inner().log.iter().map(|batch| batch.stamp).collect();
-    assert!(stamps.is_sorted(), "stamps went back: {stamps:?}");
+    assert_eq!(in_order, logged, "frames were logged out of order");
+    let stamps: Vec<Stamp> = harness.fake.inner().log.iter().map(|batch| batch.stamp).collect();
+    assert!(stamps.is_sorted(), "stamps decreased: {stamps:?}");
     let logged: BTreeSet<u64> = logged.into_iter().collect();
     let mut replied = BTreeMap::new();
-    while let Ok(reply) = bench.replies.try_recv() {
+    while let Ok(reply) = harness.replies.try_recv() {
         let was_logged = logged.contains(&reply.tag);
         match &reply.outcome {
             Ok(answers) => assert!(was_logged && !answers.is_empty(), "{reply:?}"),
@@ -776,59 +783,60 @@ async fn random_history(steps: Vec<Step>) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
     #[test]
-    fn no_reply_is_lost_whatever_happens(steps in prop::collection::vec(step(), 1..80)) {
+    fn every_frame_gets_exactly_one_reply_in_random_histories(steps in prop::collection::vec(step(), 1..80)) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
         runtime.block_on(random_history(steps));
     }
 }
 
-/// A bench whose shard grants one check a second to each key, and has granted it to key 7.
-async fn spent() -> Bench {
-    let mut bench = bench(WIDE);
-    bench.fake.lead(1, ME);
-    bench.settle().await;
+/// Returns a harness whose shard allows one check per key and second, and in which key 7 has used its allowance and has
+/// been denied once.
+async fn exhausted_key() -> Harness {
+    let mut harness = harness(LARGE_QUEUE);
+    harness.fake.lead(1, ME);
+    harness.settle().await;
     let mut policy = Policy::new("p", Algorithm::FixedWindow { limit: 1, window: Span(1_000_000) });
     policy.id = PolicyId(1);
-    bench.agree(&PolicySet { version: PolicyVersion(1), policies: vec![policy] }).await;
-    assert!(bench.fake.commit());
+    harness.publish_policies(&PolicySet { version: PolicyVersion(1), policies: vec![policy] }).await;
+    assert!(harness.fake.commit());
     for allowed in [true, false] {
-        bench.ask(1, &[7]);
-        bench.settle().await;
-        assert!(bench.fake.commit(), "nothing was known yet: it is logged");
-        assert_eq!(bench.verdicts().await, [(allowed, true)]);
+        harness.check(1, &[7]);
+        harness.settle().await;
+        assert!(harness.fake.commit(), "the key has not been denied before, so the check must be logged");
+        assert_eq!(harness.verdicts().await, [(allowed, true)]);
     }
-    bench
+    harness
 }
 
-/// A frame of checks of those keys.
-fn checks(tag: u64, keys: &[u64], to: &mpsc::UnboundedSender<Reply>) -> Submission {
+/// Returns a frame with one check for each key.
+fn check_frame(tag: u64, keys: &[u64], to: &mpsc::UnboundedSender<Reply>) -> Submission {
     let check = |key: u64| {
         let key = Fingerprint { ring: key, table: key };
         let limit = Limit { policy: PolicyId(1), key, cost: Cost::ONE };
         Command::Check(Check { limits: [limit].into_iter().collect(), ..Check::default() })
     };
     let group = Group { frame: None, commands: (0..).zip(keys.iter().copied().map(check)).collect() };
-    let (arrived, deadline) = (Monotonic(0), Monotonic(LONG));
+    let (arrived, deadline) = (Monotonic(0), Monotonic(LONG_TIMEOUT));
     let reply = ReplySlot::new(tag, ShardId(1), to.clone());
     Submission { group, from: None, arrived, deadline, first: true, reply }
 }
 
-impl Bench {
-    /// Sends such a frame.
-    fn ask(&self, tag: u64, keys: &[u64]) {
+impl Harness {
+    /// Submits a frame with one check for each key, as a first transmission.
+    fn check(&self, tag: u64, keys: &[u64]) {
         self.send(tag, keys, true);
     }
 
-    /// The same, sent before.
-    fn ask_again(&self, tag: u64, keys: &[u64]) {
+    /// Submits a frame with one check for each key, as a retransmission.
+    fn check_again(&self, tag: u64, keys: &[u64]) {
         self.send(tag, keys, false);
     }
 
     fn send(&self, tag: u64, keys: &[u64], first: bool) {
-        self.sequencer.submit(Submission { first, ..checks(tag, keys, &self.to) });
+        self.sequencer.submit(Submission { first, ..check_frame(tag, keys, &self.to) });
     }
 
-    /// Of each place of the next reply: whether it was allowed, and whether it is in the log.
+    /// Returns `(allowed, logged)` for each check in the next reply.
     async fn verdicts(&mut self) -> Vec<(bool, bool)> {
         let answers = self.reply().await.outcome.unwrap();
         assert!(answers.iter().enumerate().all(|(at, answer)| answer.place as usize == at));
@@ -841,97 +849,97 @@ impl Bench {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_flood_of_denials_writes_nothing_to_the_log() {
-    let mut bench = spent().await;
-    let logged = bench.fake.inner().log.len();
+async fn repeated_denials_write_nothing_to_the_log() {
+    let mut harness = exhausted_key().await;
+    let logged = harness.fake.inner().log.len();
     for round in 0..1_000 {
-        bench.ask(round, &[7, 7, 7]);
-        assert_eq!(bench.verdicts().await, [(false, false); 3]);
+        harness.check(round, &[7, 7, 7]);
+        assert_eq!(harness.verdicts().await, [(false, false); 3]);
     }
-    assert_eq!((bench.waiting(), bench.fake.inner().log.len()), (0, logged));
-    // Until time has brought it back.
-    bench.hand.advance(Span(1_000_000));
-    bench.ask(1, &[7]);
-    bench.settle().await;
-    assert!(bench.fake.commit());
-    assert_eq!(bench.verdicts().await, [(true, true)]);
+    assert_eq!((harness.waiting(), harness.fake.inner().log.len()), (0, logged));
+    // In the next window the key is allowed again, which goes through the log.
+    harness.time.advance(Span(1_000_000));
+    harness.check(1, &[7]);
+    harness.settle().await;
+    assert!(harness.fake.commit());
+    assert_eq!(harness.verdicts().await, [(true, true)]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_flood_of_denials_holds_back_nobody_elses_answer() {
-    let mut bench = spent().await;
-    bench.ask(1, &[8]);
-    bench.settle().await;
-    let (sequencer, to, mut coming) = (bench.sequencer.clone(), bench.to.clone(), 3..100);
-    bench.fake.inner().on_denial = Some(Box::new(move |fake: &Fake| {
+async fn early_denials_do_not_starve_batches_in_flight() {
+    let mut harness = exhausted_key().await;
+    harness.check(1, &[8]);
+    harness.settle().await;
+    let (sequencer, to, mut limits_in_flight) = (harness.sequencer.clone(), harness.to.clone(), 3..100);
+    harness.fake.inner().on_deny = Some(Box::new(move |fake: &FakeShard| {
         fake.commit();
-        if let Some(tag) = coming.next() {
-            sequencer.submit(checks(tag, &[7], &to));
+        if let Some(tag) = limits_in_flight.next() {
+            sequencer.submit(check_frame(tag, &[7], &to));
         }
     }));
-    bench.ask(2, &[7]);
-    let told = [bench.reply().await.tag, bench.reply().await.tag, bench.reply().await.tag];
-    assert_eq!(told, [2, 1, 3]);
+    harness.check(2, &[7]);
+    let replies = [harness.reply().await.tag, harness.reply().await.tag, harness.reply().await.tag];
+    assert_eq!(replies, [2, 1, 3]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn whose_time_is_over_hears_so_among_denials_too() {
-    let mut bench = spent().await;
-    let deadline = Monotonic(bench.hand.monotonic().0 + 1_000);
-    bench.sequencer.submit(Submission { deadline, ..checks(1, &[8], &bench.to) });
-    bench.settle().await;
-    bench.hand.advance(Span(1_001));
+async fn overdue_frames_fail_during_a_stream_of_early_denials() {
+    let mut harness = exhausted_key().await;
+    let deadline = Monotonic(harness.time.monotonic().0 + 1_000);
+    harness.sequencer.submit(Submission { deadline, ..check_frame(1, &[8], &harness.to) });
+    harness.settle().await;
+    harness.time.advance(Span(1_001));
     for tag in 2..12 {
-        bench.ask(tag, &[7]);
+        harness.check(tag, &[7]);
         tokio::time::sleep(crate::caps::OVERDUE_PERIOD / 4).await;
     }
-    let told: Vec<_> = std::iter::from_fn(|| bench.replies.try_recv().ok()).collect();
-    let is_told = |reply: &Reply| reply.tag == 1 && reply.outcome == Err(Failure::Unknown);
-    assert!(told.iter().any(is_told), "{told:?}");
+    let replies: Vec<_> = std::iter::from_fn(|| harness.replies.try_recv().ok()).collect();
+    let is_overdue_reply = |reply: &Reply| reply.tag == 1 && reply.outcome == Err(Failure::Unknown);
+    assert!(replies.iter().any(is_overdue_reply), "{replies:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_frame_is_answered_whole_when_the_log_has_said_the_rest() {
-    let mut bench = spent().await;
-    bench.ask(1, &[7, 8, 7, 9]);
-    bench.settle().await;
-    assert_eq!(bench.replies.try_recv().unwrap_err(), mpsc::error::TryRecvError::Empty);
-    assert_eq!(bench.fake.inner().waiting[0].1.commands(), 2);
-    assert!(bench.fake.commit());
-    assert_eq!(bench.verdicts().await, [(false, false), (true, true), (false, false), (true, true)]);
-    // Where the rest is lost, all of it is.
-    bench.ask(2, &[7, 10]);
-    bench.settle().await;
-    bench.fake.lead(2, OTHER);
-    assert_eq!(bench.failure().await, (2, Failure::Unknown));
+async fn early_denials_are_sent_with_the_rest_of_their_frame() {
+    let mut harness = exhausted_key().await;
+    harness.check(1, &[7, 8, 7, 9]);
+    harness.settle().await;
+    assert_eq!(harness.replies.try_recv().unwrap_err(), mpsc::error::TryRecvError::Empty);
+    assert_eq!(harness.fake.inner().waiting[0].1.commands(), 2);
+    assert!(harness.fake.commit());
+    assert_eq!(harness.verdicts().await, [(false, false), (true, true), (false, false), (true, true)]);
+    // If the logged part has an unknown outcome, so does the whole frame.
+    harness.check(2, &[7, 10]);
+    harness.settle().await;
+    harness.fake.lead(2, OTHER);
+    assert_eq!(harness.failure().await, (2, Failure::Unknown));
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_denied_without_the_log_while_allowance_may_come_back_or_another_may_lead() {
-    let mut bench = spent().await;
+async fn no_early_denial_with_a_reset_in_flight_on_a_retry_or_without_a_lease() {
+    let mut harness = exhausted_key().await;
     let reset = Command::Reset { policy: PolicyId(1), key: Fingerprint { ring: 7, table: 7 } };
     let group = Group { frame: None, commands: vec![(0, reset)] };
-    let reply = ReplySlot::new(1, ShardId(1), bench.to.clone());
-    let (from, arrived, deadline) = (None, Monotonic(0), Monotonic(LONG));
-    bench.sequencer.submit(Submission { group, from, arrived, deadline, first: true, reply });
-    bench.settle().await;
-    bench.ask(2, &[7]);
-    bench.settle().await;
-    assert_eq!(bench.waiting(), 2);
-    while bench.fake.commit() {}
-    assert_eq!(bench.reply().await.outcome.unwrap()[0].answer, Answer::Done);
-    assert_eq!(bench.verdicts().await, [(true, true)]);
+    let reply = ReplySlot::new(1, ShardId(1), harness.to.clone());
+    let (from, arrived, deadline) = (None, Monotonic(0), Monotonic(LONG_TIMEOUT));
+    harness.sequencer.submit(Submission { group, from, arrived, deadline, first: true, reply });
+    harness.settle().await;
+    harness.check(2, &[7]);
+    harness.settle().await;
+    assert_eq!(harness.waiting(), 2);
+    while harness.fake.commit() {}
+    assert_eq!(harness.reply().await.outcome.unwrap()[0].answer, Answer::Done);
+    assert_eq!(harness.verdicts().await, [(true, true)]);
 
-    bench.ask(3, &[7]);
-    assert_eq!(bench.verdicts().await, [(false, false)]);
-    // A copy of it may be on its way elsewhere, or come later.
-    bench.ask_again(4, &[7]);
-    bench.settle().await;
-    assert!(bench.fake.commit());
-    assert_eq!(bench.verdicts().await, [(false, true)]);
-    bench.fake.inner().lease = false;
-    bench.ask(4, &[7]);
-    bench.settle().await;
-    assert!(bench.fake.commit());
-    assert_eq!(bench.verdicts().await, [(false, true)]);
+    harness.check(3, &[7]);
+    assert_eq!(harness.verdicts().await, [(false, false)]);
+    // A retransmission must be logged, because another copy of the frame may still be in flight.
+    harness.check_again(4, &[7]);
+    harness.settle().await;
+    assert!(harness.fake.commit());
+    assert_eq!(harness.verdicts().await, [(false, true)]);
+    harness.fake.inner().lease = false;
+    harness.check(4, &[7]);
+    harness.settle().await;
+    assert!(harness.fake.commit());
+    assert_eq!(harness.verdicts().await, [(false, true)]);
 }

@@ -1,19 +1,19 @@
-//! What is under way to and from strangers: calls that are open, messages that have not come in whole, and answers that are not read.
+//! A memory budget for remote callers. It covers open calls, partially received messages, and unsent responses.
 //!
-//! A message is gathered before it is decoded, and who sends it decides how long that takes; an answer waits until it has been sent, and who
-//! reads it decides how long that takes. So what there is of either counts meanwhile, and so does each call until it is answered: there is room
-//! for so many bytes, [shared out](Shares) by address. Calls of nodes and operators have [room of their own](caps::UNDER_WAY), which clients
-//! cannot fill, however many there are.
+//! A request is buffered until it is complete, and a response until it has been sent. In both cases the remote side
+//! controls how long that takes. These bytes, and a fixed amount per open call, are therefore charged to a budget that
+//! is [limited per address](PerAddressBudget). Calls from nodes and operators use a [reserved budget](caps::UNDER_WAY),
+//! which clients cannot exhaust.
 //!
-//! A call that has one message only waits here until it has nothing more to say, so that nothing decoded waits for a stranger. One with message
-//! after message, either way, keeps the buffer of the longest until it ends, and that counts until then: of a client that follows the topology,
-//! as much as all policies take. So one address has room for some five hundred clients of a cluster with two hundred policies, however long
-//! these are.
+//! A unary request is held here until its body ends, so that a slow sender cannot keep a decoded message in memory. In
+//! a streaming call, tonic keeps a buffer the size of the longest message in each direction, so that size stays charged
+//! until the call ends. For a topology stream, that is the size of all policies. One address thus has budget for about
+//! 500 clients of a cluster with 200 policies of the maximum size.
 //!
 //! ```text
-//!  HTTP/2 ─► bytes of a call ─► here: whole? ─► tonic gathers and decodes ─► the service
-//!    ▲                            └─ not yet: they are taken from the sender's share │
-//!    └─ bytes of the answer ◄── here: taken from the same share until they are sent ◄┘
+//!  HTTP/2 ─► request bytes ─► this layer: complete? ─► tonic decodes ─► the service
+//!    ▲                          └─ not yet: charged to the sender's share    │
+//!    └─ response bytes ◄── this layer: charged to the same share until sent ◄┘
 //! ```
 
 use std::collections::VecDeque;
@@ -33,43 +33,45 @@ use tonic::body::Body;
 use tower::Service;
 
 use super::connections::Caller;
-use super::shares::{Share, Shares};
+use super::shares::{PerAddressBudget, Share};
 use crate::caps;
 use crate::locked;
 
-/// The calls in which the caller sends message after message.
-const STREAMS: [&str; 5] = [
+/// The methods whose requests are streams.
+const STREAMING_PATHS: [&str; 5] = [
     "/quorate.v1.Checks/Frames",
     "/quorate.v1.Peer/Exchange",
     "/quorate.v1.Peer/InstallSnapshot",
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
 ];
-/// The calls in which more waits in the node for whoever reads the answer.
-const BETWEEN_NODES: [&str; 2] = ["/quorate.v1.Peer/Exchange", "/quorate.v1.Peer/FetchSnapshot"];
-/// What nodes and operators call, besides what nodes ask [as clients](NODE); so does who looks whether a node is well. Anybody can.
-const KEPT: [&str; 3] = ["/quorate.v1.Peer/", "/quorate.v1.Admin/", "/grpc.health.v1.Health/Check"];
-/// What a message begins with: whether it is compressed, and its length.
-const HEAD: usize = 5;
-/// What is kept in one piece of a message that is not whole: as much as a frame of HTTP/2 has at most.
-const PIECE: usize = 16 << 10;
+/// The methods between nodes that queue extra response data inside the node, and so have a higher base charge.
+const PEER_PATHS: [&str; 2] = ["/quorate.v1.Peer/Exchange", "/quorate.v1.Peer/FetchSnapshot"];
+/// Path prefixes of the calls from nodes, operators and health checkers, which use the reserved budget. So do client
+/// calls that a node makes, marked with [`NODE`]. None of this is authenticated.
+const RESERVED_PATHS: [&str; 3] = ["/quorate.v1.Peer/", "/quorate.v1.Admin/", "/grpc.health.v1.Health/Check"];
+/// The size of a gRPC message's prefix: a compression flag and a four-byte length.
+const PREFIX_BYTES: usize = 5;
+/// The maximum size of the chunks in which a partial message is buffered. It equals HTTP/2's default maximum frame
+/// size.
+const CHUNK_BYTES: usize = 16 << 10;
 
-/// Counts what is under way to and from the services behind it.
+/// A tower service that charges the requests and responses of the inner service to a memory budget.
 #[derive(Clone, Debug)]
-pub(super) struct Counted<S> {
+pub(super) struct MemoryBudget<S> {
     services: S,
-    common: Shares,
-    kept: Shares,
+    common: PerAddressBudget,
+    reserved: PerAddressBudget,
 }
 
-impl<S> Counted<S> {
-    /// Takes it from those shares: what nodes and operators call from those that are `kept` for them.
-    pub(super) fn new(services: S, common: Shares, kept: Shares) -> Counted<S> {
-        Counted { services, common, kept }
+impl<S> MemoryBudget<S> {
+    /// Wraps `services`. Calls from nodes and operators are charged to `reserved`, and all others to `common`.
+    pub(super) fn new(services: S, common: PerAddressBudget, reserved: PerAddressBudget) -> MemoryBudget<S> {
+        MemoryBudget { services, common, reserved }
     }
 }
 
-impl<S> Service<Request<Body>> for Counted<S>
+impl<S> Service<Request<Body>> for MemoryBudget<S>
 where
     S: Service<Request<Body>, Response = Response<Body>>,
     S::Future: Send + 'static,
@@ -84,122 +86,130 @@ where
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let path = request.uri().path();
-        let least = if BETWEEN_NODES.contains(&path) { caps::PEER_CALL } else { caps::CALL };
-        let is_stream = STREAMS.contains(&path);
-        let is_kept = KEPT.iter().any(|kept| path.starts_with(kept)) || request.headers().contains_key(NODE);
-        let (from, shares) = (sender(request.extensions()), if is_kept { &self.kept } else { &self.common });
-        let mut held = shares.none(from);
-        let has_place = request.extensions().get::<Caller>().is_none_or(|caller| caller.may_call(is_kept));
-        let taken = if has_place { hold(&mut held, least) } else { Err(no_place()) };
+        let min_charge = if PEER_PATHS.contains(&path) { caps::PEER_CALL } else { caps::CALL };
+        let is_stream = STREAMING_PATHS.contains(&path);
+        let is_reserved =
+            RESERVED_PATHS.iter().any(|reserved| path.starts_with(reserved)) || request.headers().contains_key(NODE);
+        let (from, budget) =
+            (remote_address(request.extensions()), if is_reserved { &self.reserved } else { &self.common });
+        let mut share = budget.empty_share(from);
+        let slot_permits = request.extensions().get::<Caller>().is_none_or(|caller| caller.may_call(is_reserved));
+        let taken = if slot_permits { charge(&mut share, min_charge) } else { Err(connection_limit_reached()) };
         if let Err(refused) = taken {
             let caller = request.extensions().get::<Caller>().cloned();
             return async move {
-                // Not before: he loses his place soon after, and is to hear why.
+                // Mark the connection only now that the response is ready: it is closed soon afterward, and the client
+                // must receive the error first.
                 if let Some(caller) = caller {
-                    caller.refuse();
+                    caller.note_rejection();
                 }
                 Ok(refused.into_http())
             }
             .boxed();
         }
-        request.extensions_mut().insert(shares.clone());
-        let call = Arc::new(Mutex::new(Call { held, least, unsent: 0 }));
-        let held = shares.none(from);
-        let answer = self.services.call(request.map(|body| match is_stream {
-            true => Body::new(Many { body, message: Message::default(), longest: 0, held }),
-            false => Body::new(One { body, pieces: VecDeque::new(), come: 0, is_whole: false, held }),
+        request.extensions_mut().insert(budget.clone());
+        let call = Arc::new(Mutex::new(CallCharge { share, min_charge, unsent: 0 }));
+        let share = budget.empty_share(from);
+        let response = self.services.call(request.map(|body| match is_stream {
+            true => Body::new(StreamingBody { body, message: MessageProgress::default(), longest: 0, share }),
+            false => Body::new(UnaryBody { body, chunks: VecDeque::new(), received: 0, is_complete: false, share }),
         }));
-        async move { Ok(answer.await?.map(|body| Body::new(Answer { body, call }))) }.boxed()
+        async move { Ok(response.await?.map(|body| Body::new(ResponseBody { body, call }))) }.boxed()
     }
 }
 
-/// Nothing yet of what the sender of a call may have under way, for its answers; none where nothing is counted.
+/// Returns an empty share of the caller's memory budget, to which a handler can charge pending responses. Returns
+/// `None` if the request did not pass through [`MemoryBudget`].
 pub(super) fn share(call: &Extensions) -> Option<Share> {
-    call.get::<Shares>().map(|shares| shares.none(sender(call)))
+    call.get::<PerAddressBudget>().map(|budget| budget.empty_share(remote_address(call)))
 }
 
-/// The address that a call comes from.
-pub(super) fn sender(call: &Extensions) -> IpAddr {
+/// Returns the address that a request came from, or the unspecified address if it is unknown.
+pub(super) fn remote_address(call: &Extensions) -> IpAddr {
     call.get::<Caller>().map_or(Ipv6Addr::UNSPECIFIED.into(), |caller| caller.address)
 }
 
-/// What a client is told whose connection has a place that is kept for others.
-fn no_place() -> Status {
-    Status::failed_precondition("all places for clients are taken here; ask another node, or raise `connections`")
+/// Returns the error for a client call on a connection slot that is reserved for nodes and operators.
+fn connection_limit_reached() -> Status {
+    Status::failed_precondition(
+        "this node's client connection limit is reached; ask another node, or raise `connections`",
+    )
 }
 
-fn hold(held: &mut Share, bytes: usize) -> Result<(), Status> {
+fn charge(share: &mut Share, bytes: usize) -> Result<(), Status> {
     let refused = || {
         Status::resource_exhausted(
-            "there is no room for more from this address: for calls that are open, messages that are not whole, answers that are not read; do \
-             less at once, or ask another node",
+            "per-address memory budget exhausted by open calls, partial requests and unread responses; reduce concurrency, \
+            or ask another node",
         )
     };
-    held.set(bytes).then_some(()).ok_or_else(refused)
+    share.resize(bytes).then_some(()).ok_or_else(refused)
 }
 
-/// What a call takes until it is answered to the end, and all of the answer has been sent.
+/// The memory charged for one call, until its whole response has been sent.
 #[derive(Debug)]
-struct Call {
-    held: Share,
-    /// What it takes when nothing waits to be sent: tonic keeps the buffer of the longest message until the answer ends.
-    least: usize,
-    /// Bytes of its answer that have not been sent.
+struct CallCharge {
+    share: Share,
+    /// The minimum charge: the base charge, or the size of the longest response message if that is larger, because
+    /// tonic keeps its buffer until the response ends.
+    min_charge: usize,
+    /// The number of response bytes that have not been sent yet.
     unsent: usize,
 }
 
-impl Call {
-    /// So many more bytes are to be sent.
-    fn give(&mut self, bytes: usize) -> Result<(), Status> {
-        self.least = self.least.max(bytes);
-        hold(&mut self.held, self.least.max(self.unsent + bytes))?;
+impl CallCharge {
+    /// Charges `bytes` more bytes of response, or fails if they exceed the budget.
+    fn charge_response(&mut self, bytes: usize) -> Result<(), Status> {
+        self.min_charge = self.min_charge.max(bytes);
+        charge(&mut self.share, self.min_charge.max(self.unsent + bytes))?;
         self.unsent += bytes;
         Ok(())
     }
 
-    /// So many have been sent.
-    fn sent(&mut self, bytes: usize) {
+    /// Releases `bytes` bytes of response that have been sent.
+    fn release_sent(&mut self, bytes: usize) {
         self.unsent -= bytes;
-        self.held.set(self.least.max(self.unsent));
+        self.share.resize(self.min_charge.max(self.unsent));
     }
 }
 
-/// Bytes of an answer, which count until they have been sent, or nobody is left to send them to.
-struct Unsent {
+/// Response bytes that stay charged until they are dropped: after they are sent, or when the connection closes.
+struct UnsentBytes {
     bytes: Bytes,
-    call: Arc<Mutex<Call>>,
+    call: Arc<Mutex<CallCharge>>,
 }
 
-impl AsRef<[u8]> for Unsent {
+impl AsRef<[u8]> for UnsentBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-impl Drop for Unsent {
+impl Drop for UnsentBytes {
     fn drop(&mut self) {
-        locked(&self.call).sent(self.bytes.len());
+        locked(&self.call).release_sent(self.bytes.len());
     }
 }
 
-/// The next bytes of an answer; where there is no room for them, the end of it, which says so.
-fn give(call: &Arc<Mutex<Call>>, bytes: Bytes) -> Result<Frame<Bytes>, Status> {
-    let given = locked(call).give(bytes.len());
-    if let Err(refused) = given {
+/// Returns `bytes` as a charged data frame. If they exceed the budget, returns trailers that end the response with an
+/// error.
+fn charge_response(call: &Arc<Mutex<CallCharge>>, bytes: Bytes) -> Result<Frame<Bytes>, Status> {
+    let charged = locked(call).charge_response(bytes.len());
+    if let Err(refused) = charged {
         let mut end = HeaderMap::new();
         refused.add_header(&mut end)?;
         return Ok(Frame::trailers(end));
     }
-    Ok(Frame::data(Bytes::from_owner(Unsent { bytes, call: Arc::clone(call) })))
+    Ok(Frame::data(Bytes::from_owner(UnsentBytes { bytes, call: Arc::clone(call) })))
 }
 
-/// What a call is answered with, which ends the call.
-struct Answer {
+/// A response body that charges its frames to the call. Dropping it ends the call.
+struct ResponseBody {
     body: Body,
-    call: Arc<Mutex<Call>>,
+    call: Arc<Mutex<CallCharge>>,
 }
 
-impl HttpBody for Answer {
+impl HttpBody for ResponseBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -207,7 +217,7 @@ impl HttpBody for Answer {
         let this = &mut *self;
         let frame = task::ready!(Pin::new(&mut this.body).poll_frame(context)?);
         Poll::Ready(frame.map(|frame| match frame.into_data() {
-            Ok(bytes) => give(&this.call, bytes),
+            Ok(bytes) => charge_response(&this.call, bytes),
             Err(end) => Ok(end),
         }))
     }
@@ -221,62 +231,62 @@ impl HttpBody for Answer {
     }
 }
 
-/// The bytes of a call that has one message.
-struct One {
+/// The body of a unary request. It is buffered in full, and charged, before any of it is passed on.
+struct UnaryBody {
     body: Body,
-    pieces: VecDeque<Vec<u8>>,
-    come: usize,
-    is_whole: bool,
-    held: Share,
+    chunks: VecDeque<Vec<u8>>,
+    received: usize,
+    is_complete: bool,
+    share: Share,
 }
 
-impl One {
-    /// Keeps small frames together: each by itself would take a hundred times what counts.
-    fn keep(&mut self, data: &[u8]) {
-        match self.pieces.back_mut() {
-            Some(last) if last.len() + data.len() <= PIECE => last.extend_from_slice(data),
-            _ => self.pieces.push_back(data.to_vec()),
+impl UnaryBody {
+    /// Buffers `data`, merging small frames. Stored separately, they could take a hundred times the memory that is
+    /// charged for them.
+    fn buffer(&mut self, data: &[u8]) {
+        match self.chunks.back_mut() {
+            Some(last) if last.len() + data.len() <= CHUNK_BYTES => last.extend_from_slice(data),
+            _ => self.chunks.push_back(data.to_vec()),
         }
     }
 }
 
-impl HttpBody for One {
+impl HttpBody for UnaryBody {
     type Data = Bytes;
     type Error = Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
-        while !this.is_whole {
+        while !this.is_complete {
             match task::ready!(Pin::new(&mut this.body).poll_frame(context)?) {
                 Some(frame) => {
-                    // Trailers of a request mean nothing in gRPC.
+                    // gRPC does not use request trailers.
                     let Some(data) = frame.data_ref() else { continue };
-                    this.come += data.len();
-                    if this.come > HEAD + caps::MESSAGE {
-                        let most =
-                            format!("the message is longer than any may be: the limit is {} bytes", caps::MESSAGE);
-                        return Poll::Ready(Some(Err(Status::out_of_range(most))));
+                    this.received += data.len();
+                    if this.received > PREFIX_BYTES + caps::MESSAGE {
+                        let message = format!("the message is too long: the limit is {} bytes", caps::MESSAGE);
+                        return Poll::Ready(Some(Err(Status::out_of_range(message))));
                     }
-                    hold(&mut this.held, this.come)?;
-                    this.keep(data);
+                    charge(&mut this.share, this.received)?;
+                    this.buffer(data);
                 }
-                None => this.is_whole = true,
+                None => this.is_complete = true,
             }
         }
-        Poll::Ready(this.pieces.pop_front().map(|piece| Ok(Frame::data(piece.into()))))
+        Poll::Ready(this.chunks.pop_front().map(|chunk| Ok(Frame::data(chunk.into()))))
     }
 }
 
-/// The bytes of a call that has message after message.
-struct Many {
+/// The body of a streaming request. Frames are passed on at once, and the longest partial message is charged.
+struct StreamingBody {
     body: Body,
-    message: Message,
-    /// What had come of the longest before it was whole: tonic keeps the buffer for the next.
+    message: MessageProgress,
+    /// The largest number of bytes seen of any partial message. tonic keeps a buffer of that size for later messages.
     longest: usize,
-    held: Share,
+    share: Share,
 }
 
-impl HttpBody for Many {
+impl HttpBody for StreamingBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -285,34 +295,34 @@ impl HttpBody for Many {
         let frame = task::ready!(Pin::new(&mut this.body).poll_frame(context)?);
         if let Some(data) = frame.as_ref().and_then(Frame::data_ref) {
             this.message.advance(data);
-            this.longest = this.longest.max(this.message.come);
-            hold(&mut this.held, this.longest)?;
+            this.longest = this.longest.max(this.message.received);
+            charge(&mut this.share, this.longest)?;
         }
         Poll::Ready(frame.map(Ok))
     }
 }
 
-/// How much has come of a message that is not whole.
+/// Tracks how much of the current gRPC message has been received.
 #[derive(Debug, Default)]
-struct Message {
-    /// With its head; none once it is whole.
-    come: usize,
+struct MessageProgress {
+    /// The bytes received, including the prefix. Returns to 0 when the message is complete.
+    received: usize,
     length: u32,
 }
 
-impl Message {
-    /// Goes on by these bytes, to the end of one message and into the next.
+impl MessageProgress {
+    /// Consumes `bytes`, which may cross message boundaries.
     fn advance(&mut self, mut bytes: &[u8]) {
         while let Some((first, rest)) = bytes.split_first() {
-            if self.come < HEAD {
-                // The first byte of the head is shifted out by the four of the length.
-                (self.length, self.come, bytes) = (self.length << 8 | u32::from(*first), self.come + 1, rest);
+            if self.received < PREFIX_BYTES {
+                // The prefix's first byte, the compression flag, is shifted out by the four length bytes.
+                (self.length, self.received, bytes) = (self.length << 8 | u32::from(*first), self.received + 1, rest);
             }
-            if self.come >= HEAD {
-                let missing = HEAD + self.length as usize - self.come;
+            if self.received >= PREFIX_BYTES {
+                let missing = PREFIX_BYTES + self.length as usize - self.received;
                 let taken = missing.min(bytes.len());
                 bytes = &bytes[taken..];
-                self.come = if taken == missing { 0 } else { self.come + taken };
+                self.received = if taken == missing { 0 } else { self.received + taken };
             }
         }
     }
@@ -325,7 +335,7 @@ mod tests {
 
     use super::*;
 
-    /// A body that comes byte by byte, the last one first.
+    /// A body that yields one byte per frame, starting from the end of the vector.
     struct Trickle(Vec<u8>);
 
     impl HttpBody for Trickle {
@@ -338,69 +348,69 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn calls_count_with_what_waits_in_them() {
+    async fn open_calls_are_charged_their_base_size() {
         let open_at_once = async |path: &str| {
-            // Not empty: such an answer has ended.
-            let answer = |_: Request<Body>| ready(Ok::<_, Infallible>(Response::new(Body::new(Trickle(vec![0])))));
-            let room = || Shares::new(4 * caps::PEER_CALL);
-            let mut counted = Counted::new(tower::service_fn(answer), room(), room());
+            // The body must not be empty, or the response would be complete at once.
+            let response = |_: Request<Body>| ready(Ok::<_, Infallible>(Response::new(Body::new(Trickle(vec![0])))));
+            let budget = || PerAddressBudget::new(4 * caps::PEER_CALL);
+            let mut service = MemoryBudget::new(tower::service_fn(response), budget(), budget());
             let mut open = Vec::new();
             loop {
-                let answer = counted.call(Request::post(path).body(Body::empty()).unwrap()).await.unwrap();
-                if answer.headers().contains_key("grpc-status") {
+                let response = service.call(Request::post(path).body(Body::empty()).unwrap()).await.unwrap();
+                if response.headers().contains_key("grpc-status") {
                     return open.len();
                 }
-                open.push(answer);
+                open.push(response);
             }
         };
-        assert_eq!(open_at_once("/quorate.v1.Peer/FetchSnapshot").await, 2, "of one address, which has half");
+        assert_eq!(open_at_once("/quorate.v1.Peer/FetchSnapshot").await, 2, "one address gets half of the budget");
         assert_eq!(open_at_once("/quorate.v1.Checks/Check").await, 2 * caps::PEER_CALL / caps::CALL);
     }
 
     #[tokio::test]
-    async fn clients_fill_no_room_of_nodes_and_operators() {
-        let answer = |_: Request<Body>| ready(Ok::<_, Infallible>(Response::new(Body::empty())));
-        let (taken, kept) = (Shares::new(0), Shares::new(4 * caps::PEER_CALL));
-        let mut counted = Counted::new(tower::service_fn(answer), taken, kept);
-        let mut has_room = async |call: http::request::Builder| {
-            let answer = counted.call(call.body(Body::empty()).unwrap()).await.unwrap();
-            !answer.headers().contains_key("grpc-status")
+    async fn nodes_and_operators_are_served_when_the_client_budget_is_exhausted() {
+        let response = |_: Request<Body>| ready(Ok::<_, Infallible>(Response::new(Body::empty())));
+        let (taken, reserved) = (PerAddressBudget::new(0), PerAddressBudget::new(4 * caps::PEER_CALL));
+        let mut service = MemoryBudget::new(tower::service_fn(response), taken, reserved);
+        let mut is_served = async |call: http::request::Builder| {
+            let response = service.call(call.body(Body::empty()).unwrap()).await.unwrap();
+            !response.headers().contains_key("grpc-status")
         };
         for path in ["/quorate.v1.Checks/Frames", "/quorate.v1.Topology/Watch", "/grpc.health.v1.Health/Watch"] {
-            assert!(!has_room(Request::post(path)).await, "{path}");
-            assert!(has_room(Request::post(path).header(NODE, "true")).await, "{path} of a node");
+            assert!(!is_served(Request::post(path)).await, "{path}");
+            assert!(is_served(Request::post(path).header(NODE, "true")).await, "{path} called by a node");
         }
         for path in ["/quorate.v1.Peer/Exchange", "/quorate.v1.Admin/ClusterStatus", "/grpc.health.v1.Health/Check"] {
-            assert!(has_room(Request::post(path)).await, "{path}");
+            assert!(is_served(Request::post(path)).await, "{path}");
         }
     }
 
     #[tokio::test]
-    async fn small_frames_of_a_message_are_kept_together() {
-        let held = Shares::new(1_000).none(Ipv6Addr::LOCALHOST.into());
+    async fn small_frames_of_a_unary_request_are_merged() {
+        let share = PerAddressBudget::new(1_000).empty_share(Ipv6Addr::LOCALHOST.into());
         let body = Body::new(Trickle((0..200).rev().collect()));
-        let mut one = One { body, pieces: VecDeque::new(), come: 0, is_whole: false, held };
-        let whole = poll_fn(|context| Pin::new(&mut one).poll_frame(context)).await.unwrap().unwrap();
+        let mut unary = UnaryBody { body, chunks: VecDeque::new(), received: 0, is_complete: false, share };
+        let whole = poll_fn(|context| Pin::new(&mut unary).poll_frame(context)).await.unwrap().unwrap();
         assert_eq!(whole.into_data().unwrap(), (0..200).collect::<Vec<u8>>());
-        assert!(poll_fn(|context| Pin::new(&mut one).poll_frame(context)).await.is_none());
+        assert!(poll_fn(|context| Pin::new(&mut unary).poll_frame(context)).await.is_none());
     }
 
     #[test]
-    fn what_is_not_whole_is_known_however_it_is_cut() {
-        let one = |length: u32| [&[1][..], &length.to_be_bytes(), &vec![7; length as usize]].concat();
+    fn partial_message_size_is_tracked_for_any_chunking() {
+        let unary = |length: u32| [&[1][..], &length.to_be_bytes(), &vec![7; length as usize]].concat();
         let lengths = [0, 3, 300, 0, 0, 70_000, 1];
         let (mut stream, mut ends) = (Vec::new(), Vec::new());
         for length in lengths {
-            stream.extend(one(length));
+            stream.extend(unary(length));
             ends.push(stream.len());
         }
-        for piece in [1, 2, 5, 6, 1_000, stream.len()] {
-            let (mut message, mut at) = (Message::default(), 0);
-            for bytes in stream.chunks(piece) {
+        for chunk in [1, 2, 5, 6, 1_000, stream.len()] {
+            let (mut message, mut at) = (MessageProgress::default(), 0);
+            for bytes in stream.chunks(chunk) {
                 message.advance(bytes);
                 at += bytes.len();
-                let begun = ends.iter().rfind(|end| **end <= at).copied().unwrap_or(0);
-                assert_eq!(message.come, at - begun, "after {at} bytes in pieces of {piece}");
+                let message_start = ends.iter().rfind(|end| **end <= at).copied().unwrap_or(0);
+                assert_eq!(message.received, at - message_start, "after {at} bytes in chunks of {chunk}");
             }
         }
     }

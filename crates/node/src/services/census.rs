@@ -1,12 +1,13 @@
-//! How many clients are about: those that follow the topology on any node.
+//! Estimates the number of clients in the whole cluster. If the cluster is unreachable, clients with a local fallback
+//! divide each limit by this number, so the estimate errs on the high side.
 //!
-//! Each has one such stream. The control group's leader adds up what the nodes say of theirs, and tells all of them. Where it cannot hear
-//! a node, or none leads, the sessions speak for those who are not counted: a client opens one on each shard that it asks, a replica knows
-//! them all, and one of a client that crashed stays for a while. The highest of these numbers is taken. Clients are told so that each can
-//! take its share where the cluster cannot be asked: the number errs upwards, so that shares err downwards.
+//! Each client has one topology stream, to any node. The control group's leader sums the nodes' stream counts and sends
+//! the total to every node. That total misses clients if a node is unreachable or there is no leader, so sessions are a
+//! second source: a client opens one on each shard that it uses, every replica knows all of them, and a crashed
+//! client's session lingers for a while. The highest of these numbers is used.
 //!
-//! Invariant: what is told changes seldom. Small numbers are told as they are, large ones in steps of an eighth, rounded up,
-//! so that clients that come and go are no news to all the others.
+//! Invariant: the published number rarely changes. Small numbers are exact, and large ones are rounded up in steps of
+//! at most an eighth, so that each arriving or departing client does not trigger an update to all the others.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,26 +20,26 @@ use tokio::sync::watch;
 use crate::caps;
 use crate::locked;
 
-type Count = Box<dyn Fn() -> u64 + Send + Sync>;
+type SessionCounter = Box<dyn Fn() -> u64 + Send + Sync>;
 
-/// What this node knows of them.
+/// This node's estimate of the number of clients.
 #[derive(Default)]
-pub(super) struct Census {
-    replicas: Mutex<BTreeMap<ShardId, Count>>,
-    /// Of all nodes together, as the control group's leader said last.
-    all: AtomicU64,
-    told: AtomicU64,
+pub(super) struct ClientCount {
+    replicas: Mutex<BTreeMap<ShardId, SessionCounter>>,
+    /// The latest cluster-wide total from the control group's leader.
+    total: AtomicU64,
+    published: AtomicU64,
 }
 
-impl fmt::Debug for Census {
+impl fmt::Debug for ClientCount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Census").field("told", &self.told).finish_non_exhaustive()
+        f.debug_struct("ClientCount").field("published", &self.published).finish_non_exhaustive()
     }
 }
 
-impl Census {
-    pub(super) fn hear(&self, all: u64) {
-        self.all.store(all, Ordering::Relaxed);
+impl ClientCount {
+    pub(super) fn set_total(&self, total: u64) {
+        self.total.store(total, Ordering::Relaxed);
     }
 
     pub(super) fn add(&self, shard: ShardId, sessions: impl Fn() -> u64 + Send + Sync + 'static) {
@@ -49,33 +50,34 @@ impl Census {
         locked(&self.replicas).remove(&shard);
     }
 
-    /// What clients are told.
-    pub(super) fn told(&self) -> u64 {
-        self.told.load(Ordering::Relaxed)
+    /// Returns the number that is published to clients.
+    pub(super) fn published(&self) -> u64 {
+        self.published.load(Ordering::Relaxed)
     }
 
-    /// Counts anew; whether clients have to be told.
+    /// Recomputes the published number, and returns whether it changed.
     fn count(&self) -> bool {
         let replicas = locked(&self.replicas);
         let sessions = replicas.values().map(|sessions| sessions()).max().unwrap_or(0);
-        let now = rounded(sessions.max(self.all.load(Ordering::Relaxed)));
-        self.told.swap(now, Ordering::Relaxed) != now
+        let now = round_up(sessions.max(self.total.load(Ordering::Relaxed)));
+        self.published.swap(now, Ordering::Relaxed) != now
     }
 }
 
-/// Counts now and then, as long as somebody holds the census, and says when the number is another.
-pub(super) async fn keep_counting(census: Weak<Census>, changes: watch::Sender<u64>) {
+/// Recomputes the count periodically, and signals `changes` when it changes. Returns once the count is dropped.
+pub(super) async fn recount_periodically(client_count: Weak<ClientCount>, changes: watch::Sender<u64>) {
     loop {
         tokio::time::sleep(caps::COUNT_CLIENTS).await;
-        let Some(census) = census.upgrade() else { return };
-        if census.count() {
+        let Some(client_count) = client_count.upgrade() else { return };
+        if client_count.count() {
             changes.send_modify(|change| *change += 1);
         }
     }
 }
 
-/// Up to 16 as it is, then up to the next eighth of a power of two.
-fn rounded(count: u64) -> u64 {
+/// Returns `count` itself up to 16. Above that, rounds up to a multiple of an eighth of the largest power of two in
+/// `count`.
+fn round_up(count: u64) -> u64 {
     let step = (count.max(1).ilog2().saturating_sub(3)).min(60);
     match count {
         0..=16 => count,
@@ -90,36 +92,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn large_numbers_are_told_in_steps_and_never_too_low() {
-        let told: Vec<_> = [0, 1, 15, 16, 17, 18, 31, 33, 100, 1000].map(rounded).into();
-        assert_eq!(told, [0, 1, 15, 16, 18, 18, 32, 36, 104, 1024]);
+    fn large_counts_are_rounded_up_by_at_most_an_eighth() {
+        let published: Vec<_> = [0, 1, 15, 16, 17, 18, 31, 33, 100, 1000].map(round_up).into();
+        assert_eq!(published, [0, 1, 15, 16, 18, 18, 32, 36, 104, 1024]);
         for count in 0..20_000_u64 {
-            let told = rounded(count);
-            assert!(told >= count && told * 8 <= count.max(1) * 9 && rounded(told) == told, "{count}: {told}");
+            let published = round_up(count);
+            assert!(
+                published >= count && published * 8 <= count.max(1) * 9 && round_up(published) == published,
+                "{count}: {published}"
+            );
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_highest_number_is_told_and_only_where_it_is_another() {
-        let census = Arc::<Census>::default();
+    async fn highest_count_is_published_only_when_it_changes() {
+        let client_count = Arc::<ClientCount>::default();
         let sessions = Arc::new(AtomicU64::new(3));
         let counted = Arc::clone(&sessions);
-        census.add(ShardId(1), || 2);
-        census.add(ShardId(2), move || counted.load(Ordering::Relaxed));
+        client_count.add(ShardId(1), || 2);
+        client_count.add(ShardId(2), move || counted.load(Ordering::Relaxed));
         let (changes, mut seen) = watch::channel(0);
-        let task = tokio::spawn(keep_counting(Arc::downgrade(&census), changes));
+        let task = tokio::spawn(recount_periodically(Arc::downgrade(&client_count), changes));
         seen.changed().await.unwrap();
-        assert_eq!(census.told(), 3);
+        assert_eq!(client_count.published(), 3);
         seen.mark_unchanged();
         tokio::time::sleep(caps::COUNT_CLIENTS * 3).await;
         assert!(!seen.has_changed().unwrap());
         sessions.store(1, Ordering::Relaxed);
         seen.changed().await.unwrap();
-        assert_eq!(census.told(), 2);
-        census.hear(7);
+        assert_eq!(client_count.published(), 2);
+        client_count.set_total(7);
         seen.changed().await.unwrap();
-        assert_eq!(census.told(), 7);
-        drop(census);
+        assert_eq!(client_count.published(), 7);
+        drop(client_count);
         task.await.unwrap();
     }
 }

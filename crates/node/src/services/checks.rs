@@ -1,5 +1,5 @@
-//! The calls that ask limits: the client's stream of frames, and a plain check for people and other languages. And the one that says that a
-//! denial was wrong.
+//! The `Checks` gRPC service: the frame stream for client libraries, the unary check for tools and other languages, and
+//! false positive reports.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -15,45 +15,48 @@ use tonic::{Request, Response, Status, Streaming};
 use super::arrivals;
 use super::frames::Frames;
 use super::ingress::Ingress;
-use super::patience::waits;
 use super::reports::Reports;
-use super::topology::{Newest, News};
+use super::timeout::caller_timeout;
+use super::topology::{TopologyReceiver, TopologySnapshot};
 use crate::caps;
 use crate::identity::ClusterId;
 
-/// The service.
+/// The `Checks` gRPC service.
 #[derive(Debug)]
 pub struct Checks {
     ingress: Arc<Ingress>,
-    /// This node's own address; plain checks are routed from here as any client's are.
+    /// This node's own address. An internal client connects to it and routes unary checks like any other client.
     address: String,
     client: OnceLock<Result<Client, quorate_client::Error>>,
     reports: Arc<Reports>,
-    newest: Newest,
+    topology: TopologyReceiver,
 }
 
 impl Checks {
-    /// The service behind that ingress, on the node of that address; `newest` says which policies are in force.
-    pub fn new(ingress: Arc<Ingress>, address: String, reports: Arc<Reports>, newest: Newest) -> Checks {
-        Checks { ingress, address, client: OnceLock::new(), reports, newest }
+    /// Creates the service for the node at `address`. Frames go to `ingress`, and `topology` supplies the cluster's ID
+    /// and current policies.
+    pub fn new(ingress: Arc<Ingress>, address: String, reports: Arc<Reports>, topology: TopologyReceiver) -> Checks {
+        Checks { ingress, address, client: OnceLock::new(), reports, topology }
     }
 
-    /// What routes plain checks. It connects by itself: whoever gives up meanwhile holds up nobody else.
+    /// Returns the internal client that routes unary checks. It connects in the background, so a canceled call does not
+    /// delay the others.
     fn client(&self) -> Result<&Client, Status> {
         if !self.ingress.is_open() {
             return Err(Status::failed_precondition(super::NO_CLUSTER));
         }
         let connect = || {
-            // Whoever asks here may reset or change a policy elsewhere, and is to see it at once: nothing is answered from memory.
+            // Disable the denial cache: a caller may reset a key or change a policy through another node, and must see
+            // the effect immediately.
             let builder = Client::builder().of_node().endpoints([&self.address]).remember_denials(Duration::ZERO);
             builder.connect_timeout(caps::UNARY_PATIENCE).connect_lazily()
         };
         self.client.get_or_init(connect).as_ref().map_err(|error| Status::unavailable(error.to_string()))
     }
 
-    /// What this node knows of its cluster.
-    fn news(&self) -> Result<Arc<News>, Status> {
-        self.newest.borrow().clone().ok_or_else(|| Status::failed_precondition(super::NO_CLUSTER))
+    /// Returns the current topology, or fails if this node is in no cluster.
+    fn snapshot(&self) -> Result<Arc<TopologySnapshot>, Status> {
+        self.topology.borrow().clone().ok_or_else(|| Status::failed_precondition(super::NO_CLUSTER))
     }
 }
 
@@ -62,24 +65,28 @@ impl v1::checks_server::Checks for Checks {
     type FramesStream = Pin<Box<dyn Stream<Item = Result<v1::FrameAnswer, Status>> + Send>>;
 
     async fn frames(&self, request: Request<Streaming<v1::Frame>>) -> Result<Response<Self::FramesStream>, Status> {
-        // In no cluster it takes no stream: its caller would take every answer for one of the cluster that it knows.
-        let news = self.news()?;
-        if let Some(cluster) = ClusterId::from_bytes(&news.topology.cluster_id) {
-            super::is_meant(&news.topology.cluster_name, cluster, request.metadata())?;
+        // A node in no cluster rejects the stream, because the client would mistake its answers for those of the
+        // cluster that it knows.
+        let snapshot = self.snapshot()?;
+        if let Some(cluster) = ClusterId::from_bytes(&snapshot.topology.cluster_id) {
+            super::check_cluster_id(&snapshot.topology.cluster_name, cluster, request.metadata())?;
         }
-        // A message that cannot be read ends the input. What was taken before is still answered, then it is told why.
+        // An undecodable message ends the input. Frames that were already accepted are answered, and then the stream
+        // ends with the error.
         let share = arrivals::share(request.extensions());
-        let broken = Arc::new(OnceLock::new());
-        let told = Arc::clone(&broken);
-        let input =
-            request.into_inner().scan((), move |(), frame| ready(frame.map_err(|status| _ = told.set(status)).ok()));
+        let input_error = Arc::new(OnceLock::new());
+        let error_slot = Arc::clone(&input_error);
+        let input = request
+            .into_inner()
+            .scan((), move |(), frame| ready(frame.map_err(|status| _ = error_slot.set(status)).ok()));
         let answers = Frames::new(Arc::clone(&self.ingress), input).within(share).map(Ok);
-        let why = stream::once(ready(broken)).filter_map(|broken| ready(broken.get().cloned().map(Err)));
-        Ok(Response::new(Box::pin(answers.chain(why))))
+        let trailing_error =
+            stream::once(ready(input_error)).filter_map(|input_error| ready(input_error.get().cloned().map(Err)));
+        Ok(Response::new(Box::pin(answers.chain(trailing_error))))
     }
 
     async fn check(&self, request: Request<v1::CheckRequest>) -> Result<Response<v1::CheckResponse>, Status> {
-        let patience = waits(request.metadata()).unwrap_or(caps::UNARY_PATIENCE).min(caps::UNARY_PATIENCE);
+        let timeout = caller_timeout(request.metadata()).unwrap_or(caps::UNARY_PATIENCE).min(caps::UNARY_PATIENCE);
         let request = request.into_inner();
         let client = self.client()?;
         let named = |named: &'_ v1::NamedLimit| named.cost.unwrap_or(1);
@@ -91,13 +98,14 @@ impl v1::checks_server::Checks for Checks {
         if let Some(us) = request.max_delay_us {
             question = question.max_delay(Duration::from_micros(us));
         }
-        // A node speaks for the cluster, and decides nothing by itself: what to do without it is for the caller to say.
-        let asked = client.check_many([question]).deadline(patience).on_unavailable(Fallback::FailClosed);
-        let answered = asked.await;
-        match answered.into_iter().next() {
+        // A node must return only the cluster's decisions, so it never uses a fallback. The caller decides what to do
+        // if the cluster is unavailable.
+        let call = client.check_many([question]).deadline(timeout).on_unavailable(Fallback::FailClosed);
+        let results = call.await;
+        match results.into_iter().next() {
             Some(Ok(decision)) => Ok(Response::new(decision_to_wire(&decision))),
             Some(Err(error)) => Err(status(&error)),
-            None => Err(Status::internal("one question got no answer")),
+            None => Err(Status::internal("the internal client returned no result for the check")),
         }
     }
 
@@ -105,13 +113,13 @@ impl v1::checks_server::Checks for Checks {
         &self,
         request: Request<v1::FalsePositiveReport>,
     ) -> Result<Response<v1::FalsePositiveReported>, Status> {
-        self.reports.take(&request.into_inner(), &self.news()?.policies)?;
+        self.reports.record(&request.into_inner(), &self.snapshot()?.policies)?;
         Ok(Response::new(v1::FalsePositiveReported {}))
     }
 }
 
-fn us(span: Duration) -> u64 {
-    u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
+fn us(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
 fn decision_to_wire(decision: &quorate_client::Decision) -> v1::CheckResponse {
@@ -167,7 +175,7 @@ mod tests {
     use crate::services::ingress::ClusterView;
 
     #[tokio::test]
-    async fn whoever_gives_up_leaves_the_client_to_the_next() {
+    async fn internal_client_survives_a_canceled_call() {
         let ingress = Ingress::new(Arc::new(SystemClock));
         ingress.set_view(ClusterView {
             epoch: Epoch(1),
@@ -178,7 +186,7 @@ mod tests {
         let checks = Checks::new(Arc::new(ingress), "127.0.0.1:1".into(), Arc::default(), watch::channel(None).1);
         let limits = vec![v1::NamedLimit { policy: "per-user".into(), key: "alice".into(), cost: None }];
         let request = Request::new(v1::CheckRequest { limits, ..v1::CheckRequest::default() });
-        assert!(checks.check(request).now_or_never().is_none(), "the cluster is not known yet");
+        assert!(checks.check(request).now_or_never().is_none(), "the check should still be waiting for the topology");
         assert!(checks.client.get().is_some_and(Result::is_ok));
     }
 }

@@ -1,17 +1,18 @@
-//! Who may connect: so many at once, and only those that speak.
+//! Accepts TCP connections, limits their number, and closes those that stay silent.
 //!
-//! A connection costs a file descriptor and memory, and the log needs both. So there is a place for each, of which there are
-//! fewer than the process may have files open. They are [shared out](Shares) by address, so that nobody takes those of all others.
+//! Each connection costs a file descriptor and memory, both of which the log needs too. A connection therefore takes a
+//! *slot*, and there are fewer slots than the process's limit on open files. Slots are [limited per
+//! address](PerAddressBudget), so that one client cannot take all of them.
 //!
-//! However many clients there are, they cut neither the nodes off from each other nor the operator from them: once the common places are
-//! taken, there are [a few more](caps::PLACES_KEPT), for calls of nodes and operators alone. Anybody can make these, so the kept places are
-//! shared out by address as well.
+//! No number of clients may cut nodes off from each other or from the operator. If no common slot is available, a
+//! connection gets one of [a few reserved slots](caps::PLACES_KEPT), which serve only calls from nodes and operators.
+//! Anyone can make such calls, so reserved slots are limited per address too.
 //!
 //! ```text
-//!  connection ─► a common place? ─ none ─► a kept one? ─ none ─► turned away
-//!                 │ HTTP/2 within             │ a call of a node or an operator
-//!                 ▼ PREFACE_PATIENCE          ▼ within KEPT_PATIENCE
-//!                stays                       stays, for such calls; any other is refused, and ends it
+//!  connection ─► common slot? ── no ──► reserved slot? ── no ──► closed
+//!                 │ HTTP/2 preface       │ node or operator call
+//!                 ▼ in time              ▼ in time
+//!                stays open             stays open for such calls; a client call instead is rejected and closes it
 //! ```
 
 use std::io;
@@ -28,101 +29,109 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::transport::server::{Connected, TcpIncoming};
 
-use super::shares::{Share, Shares};
+use super::shares::{PerAddressBudget, Share};
 use crate::disk::real::allow_files;
 use crate::settings::Settings;
 use crate::{caps, memory};
 
-/// How many bytes a client of HTTP/2 begins with (RFC 9113, section 3.4).
-const PREFACE: usize = 24;
+/// The length in bytes of HTTP/2's client connection preface (RFC 9113, section 3.4).
+const PREFACE_BYTES: usize = 24;
 
-/// How many connections there is room for: as many as are set, or fewer where the process may not have that many files open.
-/// Raises that limit as far as it may.
+/// Returns the maximum number of client connections: the `connections` setting, or fewer if the process cannot open
+/// that many files. First raises the process's limit on open files as far as it is allowed to.
 ///
 /// # Errors
-/// There is no room for even [`caps::CONNECTIONS_MIN`]; in words that say what to do.
-pub fn room(settings: &Settings) -> Result<usize, String> {
-    let (files, log, asked) = (allow_files(), files_of_log(settings, memory::of_machine()), settings.connections);
-    let room = room_of(files, log, asked).ok_or_else(|| {
+/// Fails if the limit on open files is too low even for [`caps::CONNECTIONS_MIN`] connections. The message says how to
+/// raise it.
+pub fn connection_limit(settings: &Settings) -> Result<usize, String> {
+    let (files, log_files, asked) =
+        (allow_files(), log_file_count(settings, memory::of_machine()), settings.connections);
+    let limit = limit_for_files(files, log_files, asked).ok_or_else(|| {
         format!(
-            "this process may have {files} files open, and a node needs at least {}; raise the limit (`ulimit -n`, or \
-             LimitNOFILE= of the systemd unit)",
+            "the limit on open files is {files}, but a node needs at least {}; raise the limit (`ulimit -n`, or \
+            LimitNOFILE= in the systemd unit)",
             caps::FILES_KEPT + caps::CONNECTIONS_MIN
         )
     })?;
-    if files < caps::FILES_KEPT + room + log {
+    if files < caps::FILES_KEPT + limit + log_files {
         tracing::warn!(
-            log,
-            room,
+            log = log_files,
+            room = limit,
             files,
-            "full shards can bring the log to more files than this process may have open beside its connections, and then the node ends; raise the limit \
-             (`ulimit -n`, or LimitNOFILE= of the systemd unit), or `log.segment_bytes`"
+            "the limit on open files is too low for the connections plus the log of full shards, so the node may exit as \
+            the shards fill up; raise the limit (`ulimit -n`, or LimitNOFILE= in the systemd unit), or `log.segment_bytes`"
         );
     }
-    if room < asked {
+    if limit < asked {
         tracing::warn!(
             asked,
-            room,
+            room = limit,
             files,
-            "fewer connections than set: the limit on open files leaves no room for more"
+            "accepting fewer connections than configured: the limit on open files is too low"
         );
     }
-    Ok(room)
+    Ok(limit)
 }
 
-/// The same of so many files, of which the log may come to need so many; none: too few.
-fn room_of(files: usize, log: usize, asked: usize) -> Option<usize> {
+/// Returns the connection limit for a process that may open `files` files, of which the log may need `log_files`.
+/// Returns `None` if `files` is too low.
+fn limit_for_files(files: usize, log_files: usize, asked: usize) -> Option<usize> {
     let free = files.checked_sub(caps::FILES_KEPT).filter(|free| *free >= caps::CONNECTIONS_MIN)?;
-    // A quarter is for clients whatever the log may need: that it does once all shards are full, and some never are.
-    Some(free.saturating_sub(log).max(free / 4).max(caps::CONNECTIONS_MIN).min(asked))
+    // Connections always get at least a quarter, because the log needs all of `log_files` only if every shard is full,
+    // which may never happen.
+    Some(free.saturating_sub(log_files).max(free / 4).max(caps::CONNECTIONS_MIN).min(asked))
 }
 
-/// Files of the log once all shards are full, on a machine with so much memory: each segment stays open.
-fn files_of_log(settings: &Settings, machine: u64) -> usize {
-    let (shards, least) = (caps::SHARDS_DEFAULT, settings.snapshot.log_bytes);
-    let state_bytes = settings.memory.state_bytes.unwrap_or_else(|| memory::usual(machine));
-    let full = memory::bounds(state_bytes, shards as usize).keys * caps::KEY_MEMORY;
-    // A snapshot is due when the log has grown by the least or by the size of the state, or up to half of the least later. While it is written,
-    // as much may come again.
-    (u64::from(shards) * (2 * least.max(full) + least) / settings.log.segment_bytes) as usize
+/// Estimates the log's open files (one per segment) when all shards are full, on a machine with `machine_bytes` of
+/// memory.
+fn log_file_count(settings: &Settings, machine_bytes: u64) -> usize {
+    let (shards, min_log_bytes) = (caps::SHARDS_DEFAULT, settings.snapshot.log_bytes);
+    let state_bytes = settings.memory.state_bytes.unwrap_or_else(|| memory::usual(machine_bytes));
+    let full_state_bytes = memory::bounds(state_bytes, shards as usize).keys * caps::KEY_MEMORY;
+    // A snapshot is due once a shard's log has grown by `min_log_bytes` or by the size of its state, whichever is
+    // larger, plus a jitter of up to half of `min_log_bytes`. The log can grow as much again while the snapshot is
+    // written.
+    (u64::from(shards) * (2 * min_log_bytes.max(full_state_bytes) + min_log_bytes) / settings.log.segment_bytes)
+        as usize
 }
 
-/// The connections that are taken in.
+/// A stream of accepted connections, each holding a slot.
 pub(super) struct Connections {
     incoming: TcpIncoming,
-    places: Shares,
-    /// For nodes and operators, once the others are taken.
-    kept: Shares,
-    room: usize,
-    /// Who found no common place since it was last told, and when that was.
-    without: u64,
-    told: Option<Instant>,
-    /// The pause after the system gave none.
-    pause: Option<Pin<Box<Sleep>>>,
+    common: PerAddressBudget,
+    /// The slots for nodes and operators, used when no common slot is available.
+    reserved: PerAddressBudget,
+    limit: usize,
+    /// The number of connections that got no common slot since the last warning.
+    refused: u64,
+    /// The time of the last warning.
+    warned_at: Option<Instant>,
+    /// The backoff after a failed `accept`.
+    backoff: Option<Pin<Box<Sleep>>>,
 }
 
 impl Connections {
-    /// Takes up to `room` connections at once from the listener, and those that are kept for nodes and operators.
-    pub(super) fn new(listener: TcpListener, room: usize) -> Connections {
+    /// Accepts up to `limit` concurrent connections from `listener`, plus the reserved ones for nodes and operators.
+    pub(super) fn new(listener: TcpListener, limit: usize) -> Connections {
         let incoming =
             TcpIncoming::from(listener).with_nodelay(Some(true)).with_keepalive(Some(Duration::from_secs(60)));
-        let (places, kept) = (Shares::new(room), Shares::new(caps::PLACES_KEPT));
-        Connections { incoming, places, kept, room, without: 0, told: None, pause: None }
+        let (common, reserved) = (PerAddressBudget::new(limit), PerAddressBudget::new(caps::PLACES_KEPT));
+        Connections { incoming, common, reserved, limit, refused: 0, warned_at: None, backoff: None }
     }
 
-    /// Somebody from there finds no common place.
-    fn tell(&mut self, from: IpAddr) {
-        self.without += 1;
+    /// Counts a connection from `from` that got no common slot, and logs a rate-limited warning.
+    fn warn_refused(&mut self, from: IpAddr) {
+        self.refused += 1;
         let now = Instant::now();
-        if self.told.is_none_or(|told| now - told >= caps::NO_PLACE_TOLD) {
+        if self.warned_at.is_none_or(|warned_at| now - warned_at >= caps::NO_PLACE_TOLD) {
             tracing::warn!(
-                room = self.room,
-                without = self.without,
+                room = self.limit,
+                without = self.refused,
                 %from,
-                "clients find no place: an address has as many connections as it leaves free; look for a client there that opens too many, or \
-                 raise `connections`"
+                "client connection refused: per-address connection limit reached; look for a client at that address that opens \
+                too many connections, or raise `connections`"
             );
-            (self.without, self.told) = (0, Some(now));
+            (self.refused, self.warned_at) = (0, Some(now));
         }
     }
 }
@@ -132,29 +141,30 @@ impl Stream for Connections {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
-            if let Some(pause) = &mut self.pause {
-                ready!(pause.poll_unpin(cx));
-                self.pause = None;
+            if let Some(backoff) = &mut self.backoff {
+                ready!(backoff.poll_unpin(cx));
+                self.backoff = None;
             }
             match ready!(Pin::new(&mut self.incoming).poll_next(cx)) {
                 None => return Poll::Ready(None),
                 Some(Err(error)) => {
-                    // A client that was gone at once, or the system is short of something: neither ends a server.
-                    tracing::debug!(%error, "a connection could not be accepted");
-                    self.pause = Some(Box::pin(sleep(caps::ACCEPT_PAUSE)));
+                    // The client disconnected at once, or the system is short of resources. Neither is fatal for the
+                    // server.
+                    tracing::debug!(%error, "failed to accept a connection");
+                    self.backoff = Some(Box::pin(sleep(caps::ACCEPT_PAUSE)));
                 }
                 Some(Ok(stream)) => {
-                    // Who has gone already needs no place.
+                    // This fails if the peer has already disconnected.
                     let Ok(from) = stream.peer_addr() else { continue };
-                    let (place, kept) = match self.places.take(from.ip()) {
-                        Some(place) => (Some(place), None),
+                    let (slot, reserved) = match self.common.take(from.ip()) {
+                        Some(slot) => (Some(slot), None),
                         None => {
-                            self.tell(from.ip());
-                            (self.kept.take(from.ip()), Some(Arc::default()))
+                            self.warn_refused(from.ip());
+                            (self.reserved.take(from.ip()), Some(Arc::default()))
                         }
                     };
-                    if let Some(place) = place {
-                        return Poll::Ready(Some(Ok(Connection::new(stream, kept, place))));
+                    if let Some(slot) = slot {
+                        return Poll::Ready(Some(Ok(Connection::new(stream, reserved, slot))));
                     }
                 }
             }
@@ -162,56 +172,59 @@ impl Stream for Connections {
     }
 }
 
-/// Who is at the other end of a connection, as its calls are told.
+/// The remote end of a connection. tonic adds it to the extensions of every request.
 #[derive(Clone, Debug)]
 pub(super) struct Caller {
-    /// Where he calls from.
+    /// The remote address; for IPv6, its /64 network.
     pub(super) address: IpAddr,
-    /// What has come of a place that is kept for nodes and operators, where he has one.
-    pub(super) kept: Option<Arc<Kept>>,
+    /// The state of the connection's reserved slot, or `None` if it has a common slot.
+    pub(super) reserved: Option<Arc<ReservedSlot>>,
 }
 
-/// What has come of a place that is kept for nodes and operators.
+/// Records how a connection in a reserved slot has been used.
 #[derive(Debug, Default)]
-pub(super) struct Kept {
-    /// One of them has made a call.
+pub(super) struct ReservedSlot {
+    /// True once a node or operator call has been made.
     is_used: AtomicBool,
-    /// Another call was refused.
+    /// True once a call has been rejected.
     is_refused: AtomicBool,
 }
 
 impl Caller {
-    /// Whether his place is one for such a call: one of a node or an operator, or not.
-    pub(super) fn may_call(&self, is_theirs: bool) -> bool {
-        let Some(kept) = &self.kept else { return true };
-        if is_theirs {
-            kept.is_used.store(true, Ordering::Relaxed);
+    /// Returns whether the connection's slot permits a call. A reserved slot permits only node and operator calls, and
+    /// such a call lets the connection stay open.
+    pub(super) fn may_call(&self, is_privileged: bool) -> bool {
+        let Some(reserved) = &self.reserved else { return true };
+        if is_privileged {
+            reserved.is_used.store(true, Ordering::Relaxed);
         }
-        is_theirs
+        is_privileged
     }
 
-    /// He is told now that a call is refused. If it is a kept place and he has made no call that it is for, he loses it.
-    pub(super) fn refuse(&self) {
-        if let Some(kept) = &self.kept {
-            kept.is_refused.store(true, Ordering::Relaxed);
+    /// Records that a call is being rejected. A connection in a reserved slot is closed soon afterward, unless it has
+    /// made a node or operator call.
+    pub(super) fn note_rejection(&self) {
+        if let Some(reserved) = &self.reserved {
+            reserved.is_refused.store(true, Ordering::Relaxed);
         }
     }
 }
 
-/// A connection, and the place that it takes for as long as it lasts.
+/// An accepted connection, which holds its slot until it is dropped.
 pub(super) struct Connection {
     stream: TcpStream,
-    /// Until it has said what its place is for: bytes of the preface that have come, and how long to wait for the rest.
-    silent: Option<(usize, Pin<Box<Sleep>>)>,
+    /// The number of bytes received, and the timer that closes the connection. `None` once the connection has sent the
+    /// HTTP/2 preface (common slot) or made a node or operator call (reserved slot).
+    handshake: Option<(usize, Pin<Box<Sleep>>)>,
     caller: Caller,
-    _place: Share,
+    _slot: Share,
 }
 
 impl Connection {
-    fn new(stream: TcpStream, kept: Option<Arc<Kept>>, place: Share) -> Connection {
-        let patience = if kept.is_some() { caps::KEPT_PATIENCE } else { caps::PREFACE_PATIENCE };
-        let caller = Caller { address: place.address(), kept };
-        Connection { stream, silent: Some((0, Box::pin(sleep(patience)))), caller, _place: place }
+    fn new(stream: TcpStream, reserved: Option<Arc<ReservedSlot>>, slot: Share) -> Connection {
+        let timeout = if reserved.is_some() { caps::KEPT_PATIENCE } else { caps::PREFACE_PATIENCE };
+        let caller = Caller { address: slot.address(), reserved };
+        Connection { stream, handshake: Some((0, Box::pin(sleep(timeout)))), caller, _slot: slot }
     }
 }
 
@@ -226,18 +239,26 @@ impl Connected for Connection {
 impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
-        let Some((come, patience)) = &mut this.silent else { return Pin::new(&mut this.stream).poll_read(cx, buffer) };
-        if this.caller.kept.as_ref().map_or(*come >= PREFACE, |kept| kept.is_used.load(Ordering::Relaxed)) {
-            this.silent = None;
+        let Some((received, timeout)) = &mut this.handshake else {
+            return Pin::new(&mut this.stream).poll_read(cx, buffer);
+        };
+        if this
+            .caller
+            .reserved
+            .as_ref()
+            .map_or(*received >= PREFACE_BYTES, |reserved| reserved.is_used.load(Ordering::Relaxed))
+        {
+            this.handshake = None;
             return Pin::new(&mut this.stream).poll_read(cx, buffer);
         }
-        if patience.poll_unpin(cx).is_ready() {
-            let problem = "it has not said in time what its place is for";
+        if timeout.poll_unpin(cx).is_ready() {
+            let problem =
+                "timed out waiting for the HTTP/2 preface or, on a reserved slot, for a node or operator call";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, problem)));
         }
         let before = buffer.filled().len();
         ready!(Pin::new(&mut this.stream).poll_read(cx, buffer))?;
-        *come += buffer.filled().len() - before;
+        *received += buffer.filled().len() - before;
         Poll::Ready(Ok(()))
     }
 }
@@ -250,12 +271,13 @@ impl AsyncWrite for Connection {
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
         ready!(Pin::new(&mut this.stream).poll_flush(cx))?;
-        if let (Some(kept), Some((_, patience))) = (&this.caller.kept, &mut this.silent)
-            && kept.is_refused.load(Ordering::Relaxed)
+        if let (Some(reserved), Some((_, timeout))) = (&this.caller.reserved, &mut this.handshake)
+            && reserved.is_refused.load(Ordering::Relaxed)
         {
-            // Many clients keep their connection all the same, and a node may wait for the place.
-            let soon = patience.deadline().min(Instant::now() + caps::KEPT_REFUSED);
-            patience.as_mut().reset(soon);
+            // Many clients keep the connection open after a rejection, and a node may need the slot, so shorten the
+            // timer.
+            let soon = timeout.deadline().min(Instant::now() + caps::KEPT_REFUSED);
+            timeout.as_mut().reset(soon);
         }
         Poll::Ready(Ok(()))
     }
@@ -284,72 +306,72 @@ mod tests {
 
     use super::*;
 
-    /// With that much room for one address.
-    async fn connections(room: usize) -> (Connections, std::net::SocketAddr) {
+    /// Returns a listener on which one address can get `per_address` common slots.
+    async fn connections(per_address: usize) -> (Connections, std::net::SocketAddr) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        (Connections::new(listener, 2 * room), address)
+        (Connections::new(listener, 2 * per_address), address)
     }
 
     #[tokio::test]
-    async fn who_finds_no_place_is_turned_away_until_one_is_free() {
+    async fn connection_over_the_limit_is_closed_until_a_slot_is_free() {
         let (mut connections, address) = connections(2).await;
         let mut clients = Vec::new();
-        let mut taken = Vec::new();
-        // One address has half of those that are kept, too.
+        let mut accepted = Vec::new();
+        // One address also gets half of the reserved slots.
         for _ in 0..2 + caps::PLACES_KEPT / 2 {
             clients.push(TcpStream::connect(address).await.unwrap());
-            taken.push(connections.next().await.unwrap().unwrap());
+            accepted.push(connections.next().await.unwrap().unwrap());
         }
         let mut more = TcpStream::connect(address).await.unwrap();
-        let turned_away = async { assert_eq!(more.read(&mut [0]).await.unwrap(), 0) };
+        let closed = async { assert_eq!(more.read(&mut [0]).await.unwrap(), 0) };
         tokio::select! {
-            () = turned_away => {}
-            _ = connections.next() => panic!("one place more"),
+            () = closed => {}
+            _ = connections.next() => panic!("a connection over the limit was accepted"),
         }
-        taken.pop();
+        accepted.pop();
         let _another = TcpStream::connect(address).await.unwrap();
         assert!(connections.next().await.unwrap().is_ok());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_says_nothing_loses_its_place() {
+    async fn connection_without_a_preface_times_out() {
         let (mut connections, address) = connections(1).await;
         let mut client = TcpStream::connect(address).await.unwrap();
-        let mut silent = connections.next().await.unwrap().unwrap();
-        client.write_all(&[b'P'; PREFACE - 1]).await.unwrap();
-        let mut read = [0; PREFACE];
-        silent.read_exact(&mut read[..PREFACE - 1]).await.unwrap();
-        let error = silent.read(&mut read).await.unwrap_err();
+        let mut handshake = connections.next().await.unwrap().unwrap();
+        client.write_all(&[b'P'; PREFACE_BYTES - 1]).await.unwrap();
+        let mut read = [0; PREFACE_BYTES];
+        handshake.read_exact(&mut read[..PREFACE_BYTES - 1]).await.unwrap();
+        let error = handshake.read(&mut read).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
-        drop(silent);
+        drop(handshake);
 
         let mut client = TcpStream::connect(address).await.unwrap();
-        let mut speaks = connections.next().await.unwrap().unwrap();
-        client.write_all(&[b'P'; PREFACE]).await.unwrap();
-        speaks.read_exact(&mut read).await.unwrap();
+        let mut active = connections.next().await.unwrap().unwrap();
+        client.write_all(&[b'P'; PREFACE_BYTES]).await.unwrap();
+        active.read_exact(&mut read).await.unwrap();
         let later = async {
             sleep(caps::PREFACE_PATIENCE * 2).await;
             client.write_all(b"!").await.unwrap();
         };
-        let (byte, ()) = tokio::join!(speaks.read_u8(), later);
+        let (byte, ()) = tokio::join!(active.read_u8(), later);
         assert_eq!(byte.unwrap(), b'!');
     }
 
     #[tokio::test(start_paused = true)]
-    async fn kept_places_are_for_calls_of_nodes_and_operators() {
+    async fn reserved_slots_serve_only_nodes_and_operators() {
         let (mut connections, address) = connections(1).await;
-        let (mut ends, mut taken) = (Vec::new(), Vec::new());
+        let (mut ends, mut accepted) = (Vec::new(), Vec::new());
         for _ in 0..3 {
             ends.push(TcpStream::connect(address).await.unwrap());
-            taken.push(connections.next().await.unwrap().unwrap());
+            accepted.push(connections.next().await.unwrap().unwrap());
         }
-        let [first, node, client] = &mut taken[..] else { panic!("three were taken") };
+        let [first, node, client] = &mut accepted[..] else { panic!("expected three connections") };
         assert!(first.connect_info().may_call(false));
         assert!(node.connect_info().may_call(true) && !node.connect_info().may_call(false));
         assert!(!client.connect_info().may_call(false));
-        ends[2].write_all(&[b'P'; PREFACE]).await.unwrap();
-        client.read_exact(&mut [0; PREFACE]).await.unwrap();
+        ends[2].write_all(&[b'P'; PREFACE_BYTES]).await.unwrap();
+        client.read_exact(&mut [0; PREFACE_BYTES]).await.unwrap();
         assert_eq!(client.read(&mut [0]).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
         let later = async {
             sleep(caps::KEPT_PATIENCE * 2).await;
@@ -360,37 +382,41 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_is_refused_a_kept_place_does_not_hold_it_on() {
+    async fn rejected_client_loses_its_reserved_slot_early() {
         let (mut connections, address) = connections(1).await;
         let _first = TcpStream::connect(address).await.unwrap();
         let _common = connections.next().await.unwrap().unwrap();
         let _client = TcpStream::connect(address).await.unwrap();
-        let kept = connections.next().await.unwrap().unwrap();
-        let (begun, caller) = (Instant::now(), kept.connect_info());
-        let (mut calls, mut answers) = tokio::io::split(kept);
+        let reserved = connections.next().await.unwrap().unwrap();
+        let (start, caller) = (Instant::now(), reserved.connect_info());
+        let (mut calls, mut answers) = tokio::io::split(reserved);
         let refused = async {
-            caller.refuse();
+            caller.note_rejection();
             answers.flush().await.unwrap();
         };
         let (ended, ()) = tokio::join!(calls.read_u8(), refused);
         assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::TimedOut);
-        assert!(begun.elapsed() < caps::KEPT_PATIENCE);
+        assert!(start.elapsed() < caps::KEPT_PATIENCE);
     }
 
     #[test]
-    fn connections_leave_room_for_the_files_of_the_log() {
+    fn connection_limit_leaves_file_descriptors_for_the_log() {
         let mut settings = Settings::in_dir("d");
-        let files = |settings: &Settings| files_of_log(settings, 8 << 30);
-        assert_eq!(room_of(65_536, files(&settings), 4_096), Some(4_096));
+        let files = |settings: &Settings| log_file_count(settings, 8 << 30);
+        assert_eq!(limit_for_files(65_536, files(&settings), 4_096), Some(4_096));
         settings.log.segment_bytes = 1 << 20;
-        // Twelve full shards have 3.6 million keys each, of which a snapshot takes 164 MiB. While it is written, as much comes again.
+        // Each of the 12 full shards has 3.6 million keys and a 164 MiB snapshot. The log grows by that much before a
+        // snapshot, and again while it is written.
         assert!(files(&settings) >= 2 * 12 * 164);
-        // Or 64 MiB, where less is in them.
+        // With little state, the minimum of 64 MiB between snapshots applies instead.
         settings.memory.state_bytes = Some(1 << 20);
         let log = files(&settings);
         assert!((2 * 12 * 64..=3 * 12 * 64).contains(&log), "{log}");
-        assert_eq!(room_of(4_096, log, 4_096), Some(4_096 - caps::FILES_KEPT - log));
-        let least = caps::FILES_KEPT + caps::CONNECTIONS_MIN;
-        assert_eq!([least - 1, least].map(|files| room_of(files, log, 4_096)), [None, Some(caps::CONNECTIONS_MIN)]);
+        assert_eq!(limit_for_files(4_096, log, 4_096), Some(4_096 - caps::FILES_KEPT - log));
+        let min_log_bytes = caps::FILES_KEPT + caps::CONNECTIONS_MIN;
+        assert_eq!(
+            [min_log_bytes - 1, min_log_bytes].map(|files| limit_for_files(files, log, 4_096)),
+            [None, Some(caps::CONNECTIONS_MIN)]
+        );
     }
 }

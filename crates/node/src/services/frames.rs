@@ -1,10 +1,15 @@
-//! One client's stream of frames: taken in as they come, answered as they are decided.
+//! One client's frame stream: frames are submitted as they arrive, and answered as they are decided.
 //!
-//! A stream in, a stream out, and no task of its own: whoever polls the answers drives it. Knows nothing of tonic.
+//! [`Frames`] is a stream adapter. It has no task of its own (polling the answers drives it) and does not depend on
+//! tonic.
 //!
-//! Invariants: every frame is answered, whole or by places; at most [`caps::FRAMES_IN_FLIGHT`] frames are unanswered at once:
-//! beyond that no more are read, so that a client that does not read its answers stops itself. What its answers take until they are
-//! read counts in its share, if it has one, and a frame for whose answers there is no room is refused.
+//! Invariants:
+//!
+//! - Every frame is answered, either with one error or per command.
+//! - At most [`caps::FRAMES_IN_FLIGHT`] frames are unanswered. Beyond that no more are read, which applies backpressure
+//!   to a client that does not read its answers.
+//! - If the stream has a share of the memory budget, answers are charged to it until they are read. A frame whose
+//!   answers would exceed the budget is rejected.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -23,7 +28,7 @@ use super::shares::Share;
 use crate::caps;
 use crate::sequencer::{Failure, Reply};
 
-/// The answers to a stream of frames.
+/// The stream of answers to a stream of frames.
 #[derive(Debug)]
 pub struct Frames<S> {
     ingress: Arc<Ingress>,
@@ -32,40 +37,40 @@ pub struct Frames<S> {
     replies: mpsc::UnboundedReceiver<Reply>,
     in_flight: Vec<Unanswered>,
     answers: VecDeque<v1::FrameAnswer>,
-    /// What the answers take that were given and may not have been read.
+    /// The bytes still charged for answers that are ready but that the consumer may not have encoded yet.
     unread: usize,
-    /// What all of that takes together, and what it is taken from.
+    /// The total bytes charged to `share`: for frames in flight, plus `unread`.
     bytes: usize,
     share: Option<Share>,
 }
 
-/// A frame on its way.
+/// A frame that has been submitted and awaits its reply.
 #[derive(Clone, Copy, Debug, Default)]
 struct Unanswered {
     tag: u64,
     commands: usize,
-    /// What its answers will take.
+    /// The bytes charged for the frame's answers.
     bytes: usize,
 }
 
 impl<S: Stream<Item = v1::Frame> + Unpin> Frames<S> {
-    /// The answers to what comes in at `input`. Ends when that has ended and all is answered.
+    /// Creates the stream of answers to `input`. It ends when `input` has ended and every frame is answered.
     pub fn new(ingress: Arc<Ingress>, input: S) -> Frames<S> {
         let (to, replies) = mpsc::unbounded_channel();
         let (in_flight, answers) = (Vec::new(), VecDeque::new());
         Frames { ingress, input: Some(input), to, replies, in_flight, answers, unread: 0, bytes: 0, share: None }
     }
 
-    /// The same, with answers that count in that share until they are read.
-    pub(super) fn within(mut self, share: Option<Share>) -> Frames<S> {
+    /// Charges answers to `share` until they are read.
+    pub(super) fn with_share(mut self, share: Option<Share>) -> Frames<S> {
         self.share = share;
         self
     }
 
     fn answer(&mut self, reply: Reply) {
-        // A client may use a tag twice; then it is all the same which of the two this is.
-        let place = self.in_flight.iter().position(|frame| frame.tag == reply.tag);
-        let frame = place.map(|place| self.in_flight.swap_remove(place)).unwrap_or_default();
+        // If a client reuses a tag, it does not matter which of the frames with that tag is matched.
+        let index = self.in_flight.iter().position(|frame| frame.tag == reply.tag);
+        let frame = index.map(|index| self.in_flight.swap_remove(index)).unwrap_or_default();
         self.unread += frame.bytes;
         match reply.outcome {
             Ok(answers) => {
@@ -79,41 +84,41 @@ impl<S: Stream<Item = v1::Frame> + Unpin> Frames<S> {
             }
             Err(failure) => {
                 let error = self.ingress.failure_to_wire(reply.shard, failure);
-                self.refuse(reply.tag, reply.shard.0, error, frame.commands);
+                self.reject(reply.tag, reply.shard.0, error, frame.commands);
             }
         }
     }
 
-    /// Answers a whole frame of so many commands with an error.
-    fn refuse(&mut self, tag: u64, shard: u32, error: v1::Error, commands: usize) {
+    /// Answers a whole frame of `commands` commands with `error`.
+    fn reject(&mut self, tag: u64, shard: u32, error: v1::Error, commands: usize) {
         self.ingress.refusals().add(&error, commands);
         self.answers.push_back(v1::FrameAnswer { tag, shard, error: Some(error), ..v1::FrameAnswer::default() });
     }
 
-    fn take_in(&mut self, frame: &v1::Frame) {
+    fn submit_frame(&mut self, frame: &v1::Frame) {
         let (tag, shard) = (frame.tag, frame.shard);
         let commands = checks(frame) + frame.operations.len();
         let bytes = (frame.policies.len() + frame.operations.len() * LIMITS_PER_CHECK) * caps::ANSWER;
-        if !self.hold(self.bytes + bytes) {
+        if !self.set_charge(self.bytes + bytes) {
             let error = self.ingress.failure_to_wire(ShardId(shard), Failure::Overloaded);
-            return self.refuse(tag, shard, error, commands);
+            return self.reject(tag, shard, error, commands);
         }
-        match self.ingress.take_in(frame, self.share.as_ref().map(Share::address), &self.to) {
+        match self.ingress.submit(frame, self.share.as_ref().map(Share::address), &self.to) {
             Ok(()) => self.in_flight.push(Unanswered { tag, commands, bytes }),
             Err(error) => {
-                self.hold(self.bytes - bytes);
-                self.refuse(tag, shard, error, commands);
+                self.set_charge(self.bytes - bytes);
+                self.reject(tag, shard, error, commands);
             }
         }
     }
 
-    /// From now on the answers take that much; false, and as before, where there is no room for it.
-    fn hold(&mut self, bytes: usize) -> bool {
-        let is_held = self.share.as_mut().is_none_or(|share| share.set(bytes));
-        if is_held {
+    /// Sets the total charge to `bytes`. Returns false, and changes nothing, if that exceeds the budget.
+    fn set_charge(&mut self, bytes: usize) -> bool {
+        let fits = self.share.as_mut().is_none_or(|share| share.resize(bytes));
+        if fits {
             self.bytes = bytes;
         }
-        is_held
+        fits
     }
 }
 
@@ -126,9 +131,10 @@ impl<S: Stream<Item = v1::Frame> + Unpin> Stream for Frames<S> {
             if let Some(answer) = this.answers.pop_front() {
                 return Poll::Ready(Some(answer));
             }
-            // Who asks for more has encoded what it was given, and counts it from then on.
+            // The consumer is polling again, so it has encoded the previous answers. The server charges the encoded
+            // bytes from here on, so release this stream's charge.
             let unread = std::mem::take(&mut this.unread);
-            this.hold(this.bytes - unread);
+            this.set_charge(this.bytes - unread);
             if !this.in_flight.is_empty()
                 && let Poll::Ready(Some(reply)) = this.replies.poll_recv(context)
             {
@@ -142,7 +148,7 @@ impl<S: Stream<Item = v1::Frame> + Unpin> Stream for Frames<S> {
                 return Poll::Pending;
             }
             match Pin::new(input).poll_next(context) {
-                Poll::Ready(Some(frame)) => this.take_in(&frame),
+                Poll::Ready(Some(frame)) => this.submit_frame(&frame),
                 Poll::Ready(None) => this.input = None,
                 Poll::Pending => return Poll::Pending,
             }

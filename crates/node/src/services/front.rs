@@ -1,13 +1,14 @@
-//! Everything between the network and the shards of a node that is in a cluster, kept in step with what the cluster agrees on.
+//! The registry of a member's shards. It connects them to ingress and to the topology service, and keeps all of these
+//! in sync with the control state.
 //!
 //! ```text
-//! control state ─┬► ingress: secrets, epoch, shards         leadership of each shard ─┐
-//!                ├► sequencers: newer policy sets            sessions of each replica ├► topology for clients
-//!                └► clock: who is to vote                    control state ───────────┘
+//! control state ─┬► ingress: secrets, epoch, shards    leadership of each shard ─┐
+//!                ├► sequencers: new policy sets        sessions of each replica ─┼► topology for clients
+//!                └► clock: the intended voters         control state ────────────┘
 //! ```
 //!
-//! Invariant: one task follows the control state; whoever needs a part of it is told by that task, in this order: ingress
-//! before clients, so that no client knows of a topology that its node does not know of.
+//! Invariant: a single task watches the control state and distributes its parts. It updates ingress before it signals
+//! the topology publisher, so that no client learns of a topology before its node's ingress does.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -17,9 +18,9 @@ use quorate_core::{Bounds, NodeId, PolicySet, ShardId};
 use quorate_proto::v1;
 use tokio::sync::watch;
 
-use super::census::{Census, keep_counting};
-use super::ingress::{ClusterView, Door, Ingress};
-use super::topology::{News, keep_telling};
+use super::client_count::{ClientCount, recount_periodically};
+use super::ingress::{ClusterView, Ingress, ShardHandle};
+use super::topology::{TopologySnapshot, publish_topology};
 use crate::caps;
 use crate::clock::{AskClock, ClusterClock, keep_sampling};
 use crate::control::{ControlState, NodeInfo, ShardInfo};
@@ -27,26 +28,26 @@ use crate::locked;
 use crate::raft::Leadership;
 use crate::sequencer::{Proposer, QueueCaps, Sequencer};
 
-/// What clients are told; none as long as there is nothing to tell.
-pub type TopologySender = watch::Sender<Option<Arc<News>>>;
+/// The sending side of the channel with the current topology. The value is `None` while the node is in no cluster.
+pub type TopologySender = watch::Sender<Option<Arc<TopologySnapshot>>>;
 
 type Leaders = Arc<Mutex<BTreeMap<ShardId, watch::Receiver<Leadership>>>>;
 
-/// The parts between network and shards.
+/// Tracks the shard replicas on this node, and runs a sequencer for each.
 #[derive(Debug)]
-pub struct Front {
+pub struct ShardRegistry {
     ingress: Arc<Ingress>,
     clock: ClusterClock,
     policies: watch::Receiver<Arc<PolicySet>>,
     leaders: Leaders,
-    census: Arc<Census>,
+    client_count: Arc<ClientCount>,
     changes: watch::Sender<u64>,
     queue: QueueCaps,
 }
 
-impl Front {
-    /// Starts to follow the control state, to sample the clocks of the control group's `voters`, and to tell clients. All of it ends with
-    /// `control`.
+impl ShardRegistry {
+    /// Spawns the tasks that watch the control state, sample the clocks of the control group's `voters`, and publish
+    /// the topology to `clients`. The tasks end after `control` closes.
     pub fn start(
         ingress: Arc<Ingress>,
         clock: ClusterClock,
@@ -55,29 +56,43 @@ impl Front {
         ask: Box<AskClock>,
         clients: TopologySender,
         queue_commands: usize,
-    ) -> Front {
+    ) -> ShardRegistry {
         let (policies, policies_seen) = watch::channel(Arc::default());
-        let (coming, coming_seen) = watch::channel(BTreeSet::new());
+        let (incoming_voters, incoming_voters_seen) = watch::channel(BTreeSet::new());
         let (changes, changes_seen) = watch::channel(0);
-        let (leaders, census) = (Leaders::default(), Arc::<Census>::default());
+        let (leaders, client_count) = (Leaders::default(), Arc::<ClientCount>::default());
         let build = {
-            // Weak, or the count would keep alive whom it tells, and be kept alive by them.
-            let (control, leaders, census) = (control.clone(), Arc::clone(&leaders), Arc::downgrade(&census));
+            // A strong reference would form a cycle: the count's task keeps the publisher alive, and the publisher
+            // would keep the count alive.
+            let (control, leaders, client_count) =
+                (control.clone(), Arc::clone(&leaders), Arc::downgrade(&client_count));
             move || {
                 let state = Arc::clone(&control.borrow());
-                state.is_born().then(|| news(&state, &leaders, census.upgrade().map_or(0, |census| census.told())))
+                state.is_born().then(|| {
+                    build_snapshot(
+                        &state,
+                        &leaders,
+                        client_count.upgrade().map_or(0, |client_count| client_count.published()),
+                    )
+                })
             }
         };
-        tokio::spawn(follow(control, Arc::clone(&ingress), policies, coming, changes.clone()));
-        tokio::spawn(keep_sampling(clock.clone(), ask, voters, coming_seen));
-        tokio::spawn(keep_telling(changes_seen, build, clients));
-        tokio::spawn(keep_counting(Arc::downgrade(&census), changes.clone()));
+        tokio::spawn(distribute_control_state(
+            control,
+            Arc::clone(&ingress),
+            policies,
+            incoming_voters,
+            changes.clone(),
+        ));
+        tokio::spawn(keep_sampling(clock.clone(), ask, voters, incoming_voters_seen));
+        tokio::spawn(publish_topology(changes_seen, build, clients));
+        tokio::spawn(recount_periodically(Arc::downgrade(&client_count), changes.clone()));
         let queue = QueueCaps { commands: queue_commands, bytes: caps::QUEUE_BYTES };
-        Front { ingress, clock, policies: policies_seen, leaders, census, changes, queue }
+        ShardRegistry { ingress, clock, policies: policies_seen, leaders, client_count, changes, queue }
     }
 
-    /// Opens the way into a shard of which this node holds a replica, and which may hold so much while this node leads it; `sessions`
-    /// counts those that the replica has.
+    /// Starts accepting frames for a shard that has a replica on this node. `bounds` is the shard's capacity while this
+    /// node leads it, and `sessions` returns the replica's number of sessions.
     pub fn add_shard<S: Proposer + Clone>(
         &self,
         shard: S,
@@ -87,38 +102,38 @@ impl Front {
     ) {
         let (id, leadership) = (shard.id(), shard.leadership());
         locked(&self.leaders).insert(id, leadership.clone());
-        self.census.add(id, sessions);
+        self.client_count.add(id, sessions);
         let (clock, policies) = (self.clock.clone(), self.policies.clone());
         let (sequencer, _) = Sequencer::start(shard.clone(), clock, policies, bounds, self.queue);
         let policies = Box::new(move || shard.policies());
-        self.ingress.add_door(Door { sequencer, arc, policies });
-        tokio::spawn(tell_of(leadership, self.changes.clone()));
+        self.ingress.add_shard(ShardHandle { sequencer, arc, policies });
+        tokio::spawn(signal_leader_changes(leadership, self.changes.clone()));
     }
 
-    /// Closes the way into a shard: its replica here is about to stop.
+    /// Stops accepting frames for a shard whose replica on this node is about to stop.
     pub fn remove_shard(&self, shard: ShardId) {
-        self.ingress.remove_door(shard);
+        self.ingress.remove_shard(shard);
         locked(&self.leaders).remove(&shard);
-        self.census.remove(shard);
+        self.client_count.remove(shard);
     }
 
-    /// So many clients all nodes have together.
-    pub fn hear_of_clients(&self, all: u64) {
-        self.census.hear(all);
+    /// Records the number of clients in the whole cluster.
+    pub fn set_total_clients(&self, total: u64) {
+        self.client_count.set_total(total);
     }
 
-    /// The cluster's clock as it is known here.
+    /// Returns this node's view of the cluster clock.
     pub fn clock(&self) -> &ClusterClock {
         &self.clock
     }
 }
 
-/// Brings what the cluster agrees on to whoever needs it.
-async fn follow(
+/// Passes each new control state on to ingress, the sequencers, the clock sampler and the topology publisher.
+async fn distribute_control_state(
     mut control: watch::Receiver<Arc<ControlState>>,
     ingress: Arc<Ingress>,
     policies: watch::Sender<Arc<PolicySet>>,
-    coming: watch::Sender<BTreeSet<NodeId>>,
+    incoming_voters: watch::Sender<BTreeSet<NodeId>>,
     changes: watch::Sender<u64>,
 ) {
     loop {
@@ -130,8 +145,8 @@ async fn follow(
                 table_secret: state.table_secret(),
                 shards: state.shards.iter().map(|shard| shard.id).collect(),
             });
-            policies.send_if_modified(|set| set_if_other(set, Arc::clone(&state.policies)));
-            coming.send_if_modified(|known| set_if_other(known, state.control_voters()));
+            policies.send_if_modified(|set| set_if_changed(set, Arc::clone(&state.policies)));
+            incoming_voters.send_if_modified(|known| set_if_changed(known, state.control_voters()));
             changes.send_modify(|change| *change += 1);
         }
         if control.changed().await.is_err() {
@@ -140,16 +155,16 @@ async fn follow(
     }
 }
 
-fn set_if_other<T: PartialEq>(place: &mut T, value: T) -> bool {
-    let other = *place != value;
-    if other {
-        *place = value;
+fn set_if_changed<T: PartialEq>(current: &mut T, value: T) -> bool {
+    let changed = *current != value;
+    if changed {
+        *current = value;
     }
-    other
+    changed
 }
 
-/// Counts each change of a shard's leader as a change of the topology.
-async fn tell_of(mut leadership: watch::Receiver<Leadership>, changes: watch::Sender<u64>) {
+/// Signals a topology change whenever the shard's leadership changes.
+async fn signal_leader_changes(mut leadership: watch::Receiver<Leadership>, changes: watch::Sender<u64>) {
     loop {
         changes.send_modify(|change| *change += 1);
         if leadership.changed().await.is_err() {
@@ -158,7 +173,7 @@ async fn tell_of(mut leadership: watch::Receiver<Leadership>, changes: watch::Se
     }
 }
 
-fn news(state: &ControlState, leaders: &Leaders, live_clients: u64) -> News {
+fn build_snapshot(state: &ControlState, leaders: &Leaders, live_clients: u64) -> TopologySnapshot {
     let leaders = locked(leaders);
     let shard = |shard: &ShardInfo| {
         let known = leaders.get(&shard.id).map(|leadership| *leadership.borrow()).unwrap_or_default();
@@ -174,5 +189,5 @@ fn news(state: &ControlState, leaders: &Leaders, live_clients: u64) -> News {
         policies: None,
         live_clients,
     };
-    News { topology, policies: Arc::clone(&state.policies) }
+    TopologySnapshot { topology, policies: Arc::clone(&state.policies) }
 }

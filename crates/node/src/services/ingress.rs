@@ -1,6 +1,6 @@
-//! From a frame on the wire to the shard's sequencer: everything that is checked before, and the keys hashed.
+//! Ingress: decodes and validates a frame, hashes its keys, and submits it to the shard's sequencer.
 //!
-//! Below this nobody sees protobuf or key text. Nothing is logged by frame.
+//! The code behind ingress sees neither protobuf nor the text of keys. Nothing is logged per frame.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -18,98 +18,102 @@ use crate::clock::{Clock, Monotonic};
 use crate::metrics::Refusals;
 use crate::sequencer::{Failure, Reply, ReplySlot, Sequencer, Submission};
 
-/// What ingress needs to know of the cluster.
+/// The part of the control state that ingress needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterView {
-    /// The topology's number.
+    /// The topology's version.
     pub epoch: Epoch,
-    /// Places keys on the ring.
+    /// The hash key that maps keys to the ring.
     pub ring_secret: RingSecret,
-    /// Places keys in tables.
+    /// The hash key that maps keys into a shard's key table.
     pub table_secret: TableSecret,
-    /// The shards that there are.
+    /// The IDs of all shards in the cluster.
     pub shards: BTreeSet<ShardId>,
 }
 
-/// The way into a shard of which this node holds a replica.
-pub struct Door {
-    /// Its sequencer.
+/// Ingress's handle to a shard that has a replica on this node.
+pub struct ShardHandle {
+    /// The shard's sequencer.
     pub sequencer: Sequencer,
-    /// What it owns of the ring.
+    /// The range of the ring that the shard owns.
     pub arc: quorate_core::Arc,
-    /// The policies that it has applied.
+    /// Returns the policy set that the replica has applied.
     pub policies: Box<dyn Fn() -> Arc<PolicySet> + Send + Sync>,
 }
 
-impl fmt::Debug for Door {
+impl fmt::Debug for ShardHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Door").field("sequencer", &self.sequencer).field("arc", &self.arc).finish_non_exhaustive()
+        f.debug_struct("ShardHandle")
+            .field("sequencer", &self.sequencer)
+            .field("arc", &self.arc)
+            .finish_non_exhaustive()
     }
 }
 
-/// Takes frames in.
+/// Validates frames and passes them to the sequencers of this node's shards.
 #[derive(Debug)]
 pub struct Ingress {
     view: ArcSwapOption<ClusterView>,
-    doors: ArcSwap<BTreeMap<ShardId, Arc<Door>>>,
+    handles: ArcSwap<BTreeMap<ShardId, Arc<ShardHandle>>>,
     clock: Arc<dyn Clock>,
     refusals: Refusals,
 }
 
-/// Why a key of a frame is not taken.
-enum Untaken {
-    /// Another shard owns it.
-    Elsewhere,
-    /// Its policy has yet to come to the shard.
-    TooEarly,
+/// The reason why ingress rejects a key in a frame.
+enum KeyRejection {
+    /// Another shard owns the key.
+    WrongShard,
+    /// The shard has not received the key's policy yet.
+    PolicyNotReceived,
 }
 
 impl Ingress {
-    /// An ingress that knows of no cluster yet and takes nothing.
+    /// Creates an ingress that rejects all frames until [`Ingress::set_view`] is called.
     pub fn new(clock: Arc<dyn Clock>) -> Ingress {
-        let (view, doors) = (ArcSwapOption::empty(), ArcSwap::default());
-        Ingress { view, doors, clock, refusals: Refusals::default() }
+        let (view, handles) = (ArcSwapOption::empty(), ArcSwap::default());
+        Ingress { view, handles, clock, refusals: Refusals::default() }
     }
 
-    /// What clients were refused, whole frames and single commands.
+    /// Returns the counts of rejected commands, including those of frames that were rejected whole.
     pub fn refusals(&self) -> &Refusals {
         &self.refusals
     }
 
-    /// From now on this is the cluster.
+    /// Replaces the view of the cluster.
     pub fn set_view(&self, view: ClusterView) {
         self.view.store(Some(Arc::new(view)));
     }
 
-    /// From now on frames for the shard go through that door.
-    pub fn add_door(&self, door: Door) {
-        let door = Arc::new(door);
-        self.doors.rcu(|doors| {
-            let mut doors = BTreeMap::clone(doors);
-            doors.insert(door.sequencer.shard(), Arc::clone(&door));
-            doors
+    /// Starts passing a shard's frames to `handle`.
+    pub fn add_shard(&self, handle: ShardHandle) {
+        let handle = Arc::new(handle);
+        self.handles.rcu(|handles| {
+            let mut handles = BTreeMap::clone(handles);
+            handles.insert(handle.sequencer.shard(), Arc::clone(&handle));
+            handles
         });
     }
 
-    /// From now on no frame goes into that shard here.
-    pub fn remove_door(&self, shard: ShardId) {
-        self.doors.rcu(|doors| {
-            let mut doors = BTreeMap::clone(doors);
-            doors.remove(&shard);
-            doors
+    /// Stops accepting frames for `shard`.
+    pub fn remove_shard(&self, shard: ShardId) {
+        self.handles.rcu(|handles| {
+            let mut handles = BTreeMap::clone(handles);
+            handles.remove(&shard);
+            handles
         });
     }
 
-    /// Whether it knows its cluster.
+    /// Returns whether ingress has a view of the cluster.
     pub fn is_open(&self) -> bool {
         self.view.load().is_some()
     }
 
-    /// Takes a frame in that came `from` there, if that is known; exactly one reply comes out at `to`.
+    /// Validates a frame and submits it to its shard's sequencer. `from` is the sender's address, if known. On success,
+    /// exactly one reply is sent to `to`.
     ///
     /// # Errors
-    /// Where the frame is not taken. Then no reply comes.
-    pub fn take_in(
+    /// Fails if the frame is invalid or cannot be handled by this node now. No reply is sent in that case.
+    pub fn submit(
         &self,
         frame: &v1::Frame,
         from: Option<IpAddr>,
@@ -117,79 +121,86 @@ impl Ingress {
     ) -> Result<(), v1::Error> {
         let view = self.view.load();
         let Some(view) = &*view else {
-            return Err(error(ErrorCode::Unavailable, "this node is in no cluster yet; ask another, or initialise it"));
+            return Err(error(
+                ErrorCode::Unavailable,
+                "this node is in no cluster yet; try another node, or initialize the cluster",
+            ));
         };
-        let told = |error: v1::Error| v1::Error { epoch: view.epoch.0, ..error };
-        let head = unpack_head(frame).map_err(|problem| told(error(ErrorCode::Invalid, problem.to_string())))?;
-        let doors = self.doors.load();
-        let Some(door) = doors.get(&head.shard) else {
-            return Err(told(if view.shards.contains(&head.shard) {
+        let with_epoch = |error: v1::Error| v1::Error { epoch: view.epoch.0, ..error };
+        let head = unpack_head(frame).map_err(|problem| with_epoch(error(ErrorCode::Invalid, problem.to_string())))?;
+        let handles = self.handles.load();
+        let Some(handle) = handles.get(&head.shard) else {
+            return Err(with_epoch(if view.shards.contains(&head.shard) {
                 not_leader(head.shard, None)
             } else {
-                let text = format!("there is no shard {}; fetch the topology", head.shard);
+                let text = format!("there is no shard {}; refresh the topology", head.shard);
                 error(ErrorCode::WrongShard, text)
             }));
         };
-        door.sequencer.leads().map_err(|leader| told(not_leader(head.shard, leader)))?;
-        let has = (door.policies)();
-        // Ids only go up. What the shard has it decides as it has it, and says so: it may be long before it hears of a change.
-        let newest = has.policies.last().map(|policy| policy.id);
-        let is_behind = head.policy_version > has.version;
+        handle.sequencer.leads().map_err(|leader| with_epoch(not_leader(head.shard, leader)))?;
+        let applied = (handle.policies)();
+        // Policy IDs only increase, so only an ID above the shard's highest can be a policy that is still to arrive.
+        // Known policies are evaluated in the shard's version, which the answer reports, because an update may take
+        // long to arrive.
+        let newest = applied.policies.last().map(|policy| policy.id);
+        let is_behind = head.policy_version > applied.version;
         let commands = unpack_frame(frame, |policy: PolicyId, key| {
             if is_behind && Some(policy) > newest {
-                return Err(Untaken::TooEarly);
+                return Err(KeyRejection::PolicyNotReceived);
             }
             let ring = view.ring_secret.hash(key);
-            if !door.arc.contains(ring) {
-                return Err(Untaken::Elsewhere);
+            if !handle.arc.contains(ring) {
+                return Err(KeyRejection::WrongShard);
             }
             Ok(Fingerprint { ring, table: view.table_secret.hash(policy, key) })
         });
         let commands = commands.map_err(|refused| {
-            told(match refused {
+            with_epoch(match refused {
                 UnpackError::Malformed(problem) => error(ErrorCode::Invalid, problem.to_string()),
-                UnpackError::Key { place, error: Untaken::Elsewhere } => {
-                    let text = format!("the key at place {place} is not one of {}'s; fetch the topology", head.shard);
+                UnpackError::Key { place, error: KeyRejection::WrongShard } => {
+                    let text = format!("the key at position {place} does not belong to {}; refresh the topology", head.shard);
                     error(ErrorCode::WrongShard, text)
                 }
-                UnpackError::Key { place, error: Untaken::TooEarly } => {
+                UnpackError::Key { place, error: KeyRejection::PolicyNotReceived } => {
                     let text = format!(
-                        "the shard has the policies of {}, not yet those of {}, and place {place} names a new one; send it again in a moment",
-                        has.version, head.policy_version
+                        "the shard has policy set {} but the frame uses {}, and the command at position {place} names a new policy; retry shortly",
+                        applied.version, head.policy_version
                     );
                     error(ErrorCode::PoliciesBehind, text)
                 }
             })
         })?;
-        let patience = head.budget.map_or(caps::FRAME_PATIENCE, |budget| budget.min(caps::FRAME_PATIENCE));
+        let timeout = head.budget.map_or(caps::FRAME_PATIENCE, |budget| budget.min(caps::FRAME_PATIENCE));
         let arrived = self.clock.monotonic();
-        let deadline = Monotonic(arrived.0.saturating_add(patience.0));
+        let deadline = Monotonic(arrived.0.saturating_add(timeout.0));
         let reply = ReplySlot::new(head.tag, head.shard, to.clone());
         let (first, group) = (head.first || head.frame.is_none(), Group { frame: head.frame, commands });
-        door.sequencer.submit(Submission { group, from, arrived, deadline, first, reply });
+        handle.sequencer.submit(Submission { group, from, arrived, deadline, first, reply });
         Ok(())
     }
 
-    /// A whole frame's failure, as it goes over the wire.
+    /// Converts the failure of a whole frame to its protobuf error.
     pub(super) fn failure_to_wire(&self, shard: ShardId, failure: Failure) -> v1::Error {
         let epoch = self.view.load().as_ref().map_or(0, |view| view.epoch.0);
-        let told = match failure {
+        let error = match failure {
             Failure::NotLeader { leader } => not_leader(shard, leader),
             Failure::Overloaded => error(
                 ErrorCode::Overloaded,
-                "the shard takes no more than it answers in time; nothing was charged: ask less, or later, with growing pauses",
+                "the shard is overloaded; nothing was charged: reduce the load, or retry with backoff",
             ),
             Failure::Deadline => error(
                 ErrorCode::Deadline,
-                "the caller's time was over before it was proposed; nothing was charged: give it more, or ask less",
+                "the deadline passed before the frame was proposed; nothing was charged: raise the deadline, or reduce the load",
             ),
             Failure::Unknown => error(
                 ErrorCode::Unknown,
-                "whether it was charged is not known yet; send the same frame again to learn it",
+                "the frame was proposed and may have been charged; resend the same frame to learn the outcome",
             ),
-            Failure::Stopped => error(ErrorCode::Unavailable, "the node is stopping; nothing was charged: ask another"),
+            Failure::Stopped => {
+                error(ErrorCode::Unavailable, "the node is stopping; nothing was charged: try another node")
+            }
         };
-        v1::Error { epoch, ..told }
+        v1::Error { epoch, ..error }
     }
 }
 
@@ -199,8 +210,8 @@ fn error(code: ErrorCode, message: impl Into<String>) -> v1::Error {
 
 fn not_leader(shard: ShardId, leader: Option<NodeId>) -> v1::Error {
     let message = match leader {
-        Some(leader) => format!("this node does not lead {shard}; ask {leader}"),
-        None => format!("this node does not lead {shard}, and knows of nobody who does; try again in a moment"),
+        Some(leader) => format!("this node does not lead {shard}; the leader is {leader}"),
+        None => format!("this node does not lead {shard} and knows of no leader; retry shortly"),
     };
     v1::Error { leader: leader.map_or(0, |leader| leader.0), ..error(ErrorCode::NotLeader, message) }
 }

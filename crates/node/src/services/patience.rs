@@ -1,18 +1,18 @@
-//! How long a call may take: not longer than its caller waits.
+//! Derives a handler's timeout from its caller's `grpc-timeout`.
 //!
-//! Whoever gives up on a node learns only that it was slow; a node that gives up first can say why.
+//! A caller that times out learns only that the node was slow. If the node times out first, it can say why.
 
 use std::time::Duration;
 
 use tonic::metadata::MetadataMap;
 
-/// At most `most`, and less than the caller waits by what an answer may need on its way.
-pub(super) fn patience(metadata: &MetadataMap, most: Duration) -> Duration {
-    waits(metadata).map_or(most, |waits| (waits - waits / 8).min(most))
+/// Returns 7/8 of the caller's timeout, which leaves time for the response to arrive, but at most `max`.
+pub(super) fn handler_timeout(metadata: &MetadataMap, max: Duration) -> Duration {
+    caller_timeout(metadata).map_or(max, |timeout| (timeout - timeout / 8).min(max))
 }
 
-/// How long the caller says that it waits (`grpc-timeout`): up to eight digits, and a unit.
-pub(super) fn waits(metadata: &MetadataMap) -> Option<Duration> {
+/// Parses the `grpc-timeout` metadata: up to eight digits, followed by a unit.
+pub(super) fn caller_timeout(metadata: &MetadataMap) -> Option<Duration> {
     let text = metadata.get("grpc-timeout")?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -34,28 +34,28 @@ pub(super) fn waits(metadata: &MetadataMap) -> Option<Duration> {
 mod tests {
     use super::*;
 
-    const MOST: Duration = Duration::from_secs(8);
+    const MAX: Duration = Duration::from_secs(8);
 
     fn with(timeout: &'static str) -> Duration {
         let mut metadata = MetadataMap::new();
         metadata.insert("grpc-timeout", timeout.parse().unwrap());
-        patience(&metadata, MOST)
+        handler_timeout(&metadata, MAX)
     }
 
     #[test]
-    fn a_caller_who_waits_briefly_is_answered_before_that() {
+    fn handler_times_out_before_its_caller() {
         assert_eq!(with("2000000u"), Duration::from_millis(1750));
         assert_eq!(
             [with("4S"), with("4000m"), with("99999999n")],
-            [MOST * 7 / 16, MOST * 7 / 16, Duration::from_nanos(87_500_000)]
+            [MAX * 7 / 16, MAX * 7 / 16, Duration::from_nanos(87_500_000)]
         );
-        assert_eq!([with("1M"), with("99999999H"), patience(&MetadataMap::new(), MOST)], [MOST; 3]);
+        assert_eq!([with("1M"), with("99999999H"), handler_timeout(&MetadataMap::new(), MAX)], [MAX; 3]);
     }
 
     #[test]
-    fn what_is_no_span_is_not_looked_at() {
+    fn malformed_timeouts_are_ignored() {
         for text in ["", "S", "1", "-1S", "123456789S", "1s", "1é"] {
-            assert_eq!(with(text), MOST, "{text:?}");
+            assert_eq!(with(text), MAX, "{text:?}");
         }
     }
 }

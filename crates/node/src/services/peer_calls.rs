@@ -1,5 +1,6 @@
-//! What other nodes ask of a node itself, rather than of one of its groups: its clock, its status, to propose a control command,
-//! to bring what it leads elsewhere, and to stop. And what they tell it: how many clients there are.
+//! Handles peer calls that are addressed to the node itself and not to one of its Raft groups: reading its clock or
+//! status, proposing a control command, changing a group's membership or leader, draining the node, and announcing the
+//! number of clients.
 
 use std::sync::Arc;
 
@@ -21,7 +22,7 @@ use crate::control::{COMMANDS_VERSION, Change, ChangeKind, ControlAnswer, Contro
 use crate::raft::ProposeError;
 use crate::services::admin::members::stop;
 
-/// Answers the question of another node. The future only waits.
+/// Handles one call from another node. The returned future resolves to the response body or an error message.
 pub fn answer<C: Cluster>(
     cluster: &Arc<C>,
     clock: &dyn Clock,
@@ -40,17 +41,20 @@ pub fn answer<C: Cluster>(
             async move { Ok(reply_to_wire(cluster.propose(command).await).encode_to_vec().into()) }.boxed()
         }
         Kind::Replicas | Kind::HandOver => {
-            let asked = match v1::GroupReplicas::decode(body) {
-                Ok(asked) => asked,
+            let request = match v1::GroupReplicas::decode(body) {
+                Ok(request) => request,
                 Err(error) => return ready(Err(error.to_string())).boxed(),
             };
-            let (group, nodes) = (GroupId(asked.group), asked.nodes.into_iter().map(NodeId).collect::<Vec<_>>());
+            let (group, nodes) = (GroupId(request.group), request.nodes.into_iter().map(NodeId).collect::<Vec<_>>());
             let cluster = Arc::clone(cluster);
             async move {
                 let done = match (kind, group.shard(), nodes.first()) {
                     (Kind::Replicas, Some(shard), _) => cluster.go_over(shard, &nodes).await?,
-                    (Kind::HandOver, _, Some(heir)) => cluster.hand_over_to(group, *heir).await.map(|()| true)?,
-                    _ => return Err("it names no shard, or no node".to_owned()),
+                    (Kind::HandOver, _, Some(target)) => cluster.hand_over_to(group, *target).await.map(|()| true)?,
+                    _ => return Err(
+                        "invalid request: a membership change needs a shard, and a leadership transfer needs a node"
+                            .to_owned(),
+                    ),
                 };
                 Ok(v1::ControlReply { reply: Some(Reply::Done(done)) }.encode_to_vec().into())
             }
@@ -61,14 +65,17 @@ pub fn answer<C: Cluster>(
             async move { stop(&*cluster, force).await.map(|()| Bytes::new()) }.boxed()
         }
         Kind::Clients => {
-            let told = body.as_ref().try_into().map(|all| cluster.hear_of_clients(u64::from_le_bytes(all)));
-            ready(told.map(|()| Bytes::new()).map_err(|_| "a number has 8 bytes".to_owned())).boxed()
+            let recorded = body.as_ref().try_into().map(|total| cluster.hear_of_clients(u64::from_le_bytes(total)));
+            ready(recorded.map(|()| Bytes::new()).map_err(|_| "invalid client count: expected 8 bytes".to_owned()))
+                .boxed()
         }
-        other => ready(Err(format!("a question of kind {other:?} is for a group, not for a node"))).boxed(),
+        other => {
+            ready(Err(format!("a call of kind {other:?} must be addressed to a Raft group, not to the node"))).boxed()
+        }
     }
 }
 
-/// What became of the policies, as it goes over the wire.
+/// Converts the result of a policy change to its protobuf form.
 pub(super) fn change_to_wire(version: PolicyVersion, changes: &[Change]) -> v1::PolicyApplyResponse {
     let change = |change: &Change| {
         let kind = match change.kind {
@@ -87,7 +94,7 @@ pub(super) fn change_to_wire(version: PolicyVersion, changes: &[Change]) -> v1::
     }
 }
 
-/// The refusal's kind on the wire, and its text.
+/// Returns a refusal's protobuf kind and its message.
 pub(super) fn refusal_to_wire(refusal: &ControlRefusal) -> (RefusalKind, String) {
     let kind = match refusal {
         ControlRefusal::Invalid(_) => RefusalKind::Invalid,
@@ -97,7 +104,8 @@ pub(super) fn refusal_to_wire(refusal: &ControlRefusal) -> (RefusalKind, String)
     (kind, refusal.to_string())
 }
 
-/// What became of a control command, as it goes over the wire; the asker at home reads the same.
+/// Converts the result of a control command to its protobuf form. Local proposals are converted too, so that callers
+/// handle both cases alike.
 pub(super) fn reply_to_wire(answer: Result<ControlAnswer, ProposeError>) -> v1::ControlReply {
     let reply = match answer {
         Ok(ControlAnswer::Done) => Reply::Done(true),

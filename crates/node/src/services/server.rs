@@ -13,16 +13,16 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 use tower::layer::layer_fn;
 
-use super::arrivals::Counted;
+use super::arrivals::MemoryBudget;
 use super::connections::Connections;
-use super::shares::Shares;
+use super::shares::PerAddressBudget;
 use super::{Checks, Topology};
 use crate::caps;
 
-/// The services whose health is told, besides "" for the whole node.
-const NAMES: [&str; 3] = ["quorate.v1.Checks", "quorate.v1.Topology", "quorate.v1.Admin"];
+/// The services that report a health status, in addition to `""` for the whole node.
+const SERVICES: [&str; 3] = ["quorate.v1.Checks", "quorate.v1.Topology", "quorate.v1.Admin"];
 
-/// The node's health, as `grpc.health.v1` tells it. Clones share it.
+/// The node's status in the `grpc.health.v1` service. Clones share the same status.
 #[derive(Clone)]
 pub struct Health(HealthReporter);
 
@@ -39,10 +39,11 @@ impl Default for Health {
 }
 
 impl Health {
-    /// Tells whether the node serves: it is a member of a cluster, and its groups run. The operator's calls always are.
+    /// Sets whether the node is serving, which means that it is a cluster member and its Raft groups are running. The
+    /// admin service is always reported as serving.
     pub async fn set_serving(&self, serving: bool) {
         let status = if serving { ServingStatus::Serving } else { ServingStatus::NotServing };
-        for name in NAMES {
+        for name in SERVICES {
             let always = name == "quorate.v1.Admin";
             self.0.set_service_status(name, if always { ServingStatus::Serving } else { status }).await;
         }
@@ -50,10 +51,10 @@ impl Health {
     }
 }
 
-/// All services of a node, with health and reflection.
+/// Returns the routes of all the node's gRPC services, including health and reflection.
 ///
 /// # Panics
-/// Never: the descriptors are those that the code was generated from.
+/// Never, because the descriptors are the ones that the code was generated from.
 pub fn routes(checks: Checks, topology: Topology, admin: impl Admin, peer: impl Peer, health: &Health) -> Routes {
     let health = tonic_health::server::HealthService::from_health_reporter(health.0.clone());
     let reflection = || {
@@ -61,7 +62,7 @@ pub fn routes(checks: Checks, topology: Topology, admin: impl Admin, peer: impl 
             .register_encoded_file_descriptor_set(quorate_proto::DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
-    const VALID: &str = "the descriptors are those that the code was generated from";
+    const VALID: &str = "the generated descriptors are valid";
     Routes::new(
         ChecksServer::new(checks)
             .max_decoding_message_size(caps::CLIENT_MESSAGE)
@@ -79,24 +80,25 @@ pub fn routes(checks: Checks, topology: Topology, admin: impl Admin, peer: impl 
     .add_service(reflection().build_v1alpha().expect(VALID))
 }
 
-/// Serves up to `room` connections of clients at once on that listener until `stop` resolves; then takes no more calls, and gives those that are
-/// under way [`caps::STOP_GRACE`] to end. Streams that clients keep open end with that.
+/// Serves `routes` on `listener`, with at most `connection_limit` client connections, until `stop` resolves. It then
+/// accepts no new calls, and waits up to [`caps::STOP_GRACE`] for calls in flight. Streams that clients keep open do
+/// not delay it any longer.
 ///
 /// # Errors
-/// Where the server cannot go on.
+/// Fails if the server hits a fatal transport error.
 pub async fn serve(
     listener: TcpListener,
-    room: usize,
+    connection_limit: usize,
     routes: Routes,
     stop: impl Future<Output = ()>,
 ) -> Result<(), tonic::transport::Error> {
     let (stopping, stopped) = tokio::sync::oneshot::channel::<()>();
     let signal = async {
-        // A sender that is gone stops the server, too.
+        // Dropping the sender also stops the server.
         let _ = stopped.await;
     };
-    let common = Shares::new(caps::UNDER_WAY.max(room * caps::CONNECTION_UNDER_WAY));
-    let kept = Shares::new(caps::UNDER_WAY);
+    let common = PerAddressBudget::new(caps::UNDER_WAY.max(connection_limit * caps::CONNECTION_UNDER_WAY));
+    let reserved = PerAddressBudget::new(caps::UNDER_WAY);
     let serving = Server::builder()
         .http2_keepalive_interval(Some(caps::KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(caps::KEEPALIVE_TIMEOUT))
@@ -104,9 +106,9 @@ pub async fn serve(
         .initial_stream_window_size(caps::STREAM_WINDOW)
         .initial_connection_window_size(caps::CONNECTION_WINDOW)
         .http2_max_header_list_size(caps::HEADERS)
-        .layer(layer_fn(move |services| Counted::new(services, common.clone(), kept.clone())))
+        .layer(layer_fn(move |services| MemoryBudget::new(services, common.clone(), reserved.clone())))
         .add_routes(routes)
-        .serve_with_incoming_shutdown(Connections::new(listener, room), signal);
+        .serve_with_incoming_shutdown(Connections::new(listener, connection_limit), signal);
     let mut serving = std::pin::pin!(serving);
     tokio::select! {
         ended = &mut serving => return ended,

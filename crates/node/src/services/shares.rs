@@ -1,8 +1,8 @@
-//! What strangers may take of a node, shared out by the address that they come from.
+//! Divides a limited resource, such as connections or memory, among remote addresses.
 //!
-//! Nobody says who he is before he is served, and all that cannot be chosen freely is the address. So there is one rule: no address
-//! holds more than it leaves free. One alone gets half of all; a second one half of the rest; and whoever comes from elsewhere finds room,
-//! however much somebody tries to take.
+//! Callers are not authenticated, and their address is the only thing that they cannot choose freely. There is one
+//! rule: an address may not hold more than remains free. A single address thus gets at most half, a second one half of
+//! the rest, and so on, so that a greedy client cannot lock out other addresses.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -10,9 +10,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use crate::locked;
 
-/// A number of equal things of which everybody can have some. Clones share them.
+/// A pool of interchangeable units with a limit per address. Clones share the pool.
 #[derive(Clone, Debug)]
-pub(super) struct Shares(Arc<Mutex<State>>);
+pub(super) struct PerAddressBudget(Arc<Mutex<State>>);
 
 #[derive(Debug)]
 struct State {
@@ -20,29 +20,29 @@ struct State {
     held: HashMap<IpAddr, usize>,
 }
 
-/// What somebody has of them, until this is dropped.
+/// The units that one holder has taken from a [`PerAddressBudget`]. They are returned on drop.
 #[derive(Debug)]
 pub(super) struct Share {
-    of: Shares,
+    budget: PerAddressBudget,
     address: IpAddr,
     amount: usize,
 }
 
-impl Shares {
-    /// So many.
-    pub(super) fn new(all: usize) -> Shares {
-        Shares(Arc::new(Mutex::new(State { free: all, held: HashMap::new() })))
+impl PerAddressBudget {
+    /// Creates a pool of `total` units.
+    pub(super) fn new(total: usize) -> PerAddressBudget {
+        PerAddressBudget(Arc::new(Mutex::new(State { free: total, held: HashMap::new() })))
     }
 
-    /// Gives one to an address, if it leaves as many free as it then holds.
+    /// Takes one unit for `address`, unless the address would then hold more units than remain free.
     pub(super) fn take(&self, address: IpAddr) -> Option<Share> {
-        let mut share = self.none(address);
-        share.set(1).then_some(share)
+        let mut share = self.empty_share(address);
+        share.resize(1).then_some(share)
     }
 
-    /// Nothing yet, for an address.
-    pub(super) fn none(&self, address: IpAddr) -> Share {
-        Share { of: self.clone(), address: network(address), amount: 0 }
+    /// Returns a share of zero units for `address`, which can grow with [`Share::resize`].
+    pub(super) fn empty_share(&self, address: IpAddr) -> Share {
+        Share { budget: self.clone(), address: network(address), amount: 0 }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -51,17 +51,18 @@ impl Shares {
 }
 
 impl Share {
-    /// Whose it is.
+    /// Returns the address that the share is charged to; for IPv6, its /64 network.
     pub(super) fn address(&self) -> IpAddr {
         self.address
     }
 
-    /// Makes it so many. Fewer are always given; more only if the address leaves as many free as it then holds.
-    pub(super) fn set(&mut self, amount: usize) -> bool {
+    /// Resizes the share to `amount` units, and returns whether that succeeded. Shrinking always succeeds. Growing
+    /// fails if the address would then hold more units than remain free.
+    pub(super) fn resize(&mut self, amount: usize) -> bool {
         if amount == self.amount {
             return true;
         }
-        let mut state = self.of.lock();
+        let mut state = self.budget.lock();
         let before = state.held.get(&self.address).copied().unwrap_or(0);
         let held = before - self.amount + amount;
         let free = (state.free + self.amount).saturating_sub(amount);
@@ -81,11 +82,12 @@ impl Share {
 
 impl Drop for Share {
     fn drop(&mut self) {
-        self.set(0);
+        self.resize(0);
     }
 }
 
-/// Whose an address is: of IPv6, one machine has all that begin with the same 64 bits.
+/// Returns the address to charge: an IPv4 address itself, or the /64 network of an IPv6 address, because one host
+/// usually controls a whole /64.
 fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
@@ -99,20 +101,20 @@ mod tests {
 
     #[test]
     fn no_address_holds_more_than_it_leaves_free() {
-        let shares = Shares::new(100);
+        let budget = PerAddressBudget::new(100);
         let from = |address: &str| address.parse().unwrap();
-        let take_all = |address| -> Vec<Share> { std::iter::from_fn(|| shares.take(from(address))).collect() };
+        let take_all = |address| -> Vec<Share> { std::iter::from_fn(|| budget.take(from(address))).collect() };
         let first = take_all("192.0.2.1");
         let second = take_all("2001:db8::1");
         assert_eq!((first.len(), second.len()), (50, 25));
-        // Neither has more by another name.
+        // An IPv4-mapped address, or another address in the same /64, counts as the same client.
         assert_eq!(take_all("::ffff:192.0.2.1").len() + take_all("2001:db8::ffff:2").len(), 0);
         assert_eq!(take_all("2001:db8:0:1::1").len(), 12);
         drop((first, second));
-        let mut share = shares.none(from("192.0.2.1"));
-        assert_eq!([50, 51, 49, 50, usize::MAX].map(|amount| share.set(amount)), [true, false, true, true, false]);
+        let mut share = budget.empty_share(from("192.0.2.1"));
+        assert_eq!([50, 51, 49, 50, usize::MAX].map(|amount| share.resize(amount)), [true, false, true, true, false]);
         drop(share);
-        let state = shares.lock();
+        let state = budget.lock();
         assert_eq!((state.free, state.held.len()), (100, 0));
     }
 }

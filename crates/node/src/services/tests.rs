@@ -1,4 +1,4 @@
-//! Ingress and the stream of frames, before a shard that commits by itself.
+//! Tests of ingress and the frame stream, against a fake shard that commits immediately.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -11,35 +11,35 @@ use quorate_proto::v1::{self, ErrorCode};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-use super::shares::Shares;
+use super::shares::PerAddressBudget;
 use super::*;
 use crate::caps;
 use crate::clock::{ClusterClock, HandClock, Wall};
 use crate::raft::{Leadership, ProposeError};
-use crate::sequencer::{Proposer, QueueCaps, Sequencer, Suspect};
+use crate::sequencer::{DenialCandidate, Proposer, QueueCaps, Sequencer};
 
 const ME: NodeId = NodeId(1);
 const SECRET: RingSecret = RingSecret([7; 16]);
 
-/// A shard that applies what is proposed at once; paused, it keeps everything waiting.
+/// A shard that applies proposals immediately, or holds them while it is paused.
 #[derive(Clone)]
-pub(super) struct Instant {
+pub(super) struct InstantShard {
     id: ShardId,
     state: Arc<Mutex<(Shard, u64)>>,
     leadership: watch::Receiver<Leadership>,
     paused: watch::Receiver<bool>,
 }
 
-impl Instant {
-    /// Led by this node, for as long as the sender lives.
-    pub(super) fn new(id: ShardId, arc: quorate_core::Arc) -> (Instant, watch::Sender<Leadership>) {
+impl InstantShard {
+    /// Creates a shard that this node leads for as long as the returned sender lives.
+    pub(super) fn new(id: ShardId, arc: quorate_core::Arc) -> (InstantShard, watch::Sender<Leadership>) {
         let (sender, leadership) = watch::channel(led_by(ME));
         let state = Arc::new(Mutex::new((Shard::new(id, arc), 0)));
-        (Instant { id, state, leadership, paused: watch::channel(false).1 }, sender)
+        (InstantShard { id, state, leadership, paused: watch::channel(false).1 }, sender)
     }
 }
 
-impl Proposer for Instant {
+impl Proposer for InstantShard {
     type Ticket = std::pin::Pin<Box<dyn Future<Output = std::result::Result<Applied, ProposeError>> + Send>>;
 
     fn id(&self) -> ShardId {
@@ -73,7 +73,7 @@ impl Proposer for Instant {
         *self.state.lock().unwrap().0.bounds()
     }
 
-    fn deny(&self, _: Term, _: Stamp, _: u64, suspects: &[Suspect<'_>]) -> Vec<Option<PlaceAnswer>> {
+    fn deny(&self, _: Term, _: Stamp, _: u64, suspects: &[DenialCandidate<'_>]) -> Vec<Option<PlaceAnswer>> {
         vec![None; suspects.len()]
     }
 
@@ -82,7 +82,7 @@ impl Proposer for Instant {
     }
 }
 
-struct Bench {
+struct Harness {
     ingress: Arc<Ingress>,
     leadership: watch::Sender<Leadership>,
     paused: watch::Sender<bool>,
@@ -94,8 +94,8 @@ fn led_by(node: NodeId) -> Leadership {
     Leadership { term: Term(node.0), leader: Some(node), is_self: node == ME }
 }
 
-/// A node that leads shard 1, the lower half of the ring; shard 2 is elsewhere.
-async fn bench() -> Bench {
+/// Returns a node that leads shard 1, the lower half of the ring. Shard 2 has no replica on it.
+async fn harness() -> Harness {
     let clock = Arc::new(HandClock::at(Wall(5_000_000)));
     let cluster = ClusterClock::new(ME, Arc::clone(&clock) as _);
     cluster.set_voters(vec![ME]);
@@ -107,13 +107,13 @@ async fn bench() -> Bench {
     let state = Arc::new(Mutex::new((Shard::new(ShardId(1), arc), 0)));
     let (leadership, watched) = watch::channel(led_by(ME));
     let (paused, pausing) = watch::channel(false);
-    let shard = Instant { id: ShardId(1), state: Arc::clone(&state), leadership: watched, paused: pausing };
+    let shard = InstantShard { id: ShardId(1), state: Arc::clone(&state), leadership: watched, paused: pausing };
     let queue = QueueCaps { commands: 4096, bytes: 1 << 20 };
     let (sequencer, _) = Sequencer::start(shard, cluster, follow, Bounds::default(), queue);
     let ingress = Arc::new(Ingress::new(clock));
     let applied = Arc::clone(&state);
     let applied = Box::new(move || Arc::clone(applied.lock().unwrap().0.policies()));
-    ingress.add_door(Door { sequencer, arc, policies: applied });
+    ingress.add_shard(ShardHandle { sequencer, arc, policies: applied });
     ingress.set_view(ClusterView {
         epoch: Epoch(6),
         ring_secret: SECRET,
@@ -123,10 +123,10 @@ async fn bench() -> Bench {
     while state.lock().unwrap().0.policies().version < PolicyVersion(4) {
         tokio::task::yield_now().await;
     }
-    Bench { ingress, leadership, paused, state, _policies: policies }
+    Harness { ingress, leadership, paused, state, _policies: policies }
 }
 
-/// The first keys that shard 1 owns, or does not.
+/// Returns an endless sequence of keys that shard 1 owns or, if `owned` is false, does not own.
 fn keys(owned: bool) -> impl Iterator<Item = String> {
     let arc = Ring::even(2).arcs()[0].0;
     (0..).map(|i| format!("key-{i}")).filter(move |key| arc.contains(SECRET.hash(key.as_bytes())) == owned)
@@ -145,8 +145,8 @@ fn frame(head: &FrameHead, keys: impl IntoIterator<Item = String>) -> v1::Frame 
     packer.pack(head)
 }
 
-async fn ask(bench: &Bench, frames: Vec<v1::Frame>) -> Vec<v1::FrameAnswer> {
-    Frames::new(Arc::clone(&bench.ingress), stream::iter(frames)).collect().await
+async fn ask(harness: &Harness, frames: Vec<v1::Frame>) -> Vec<v1::FrameAnswer> {
+    Frames::new(Arc::clone(&harness.ingress), stream::iter(frames)).collect().await
 }
 
 fn code(answer: &v1::FrameAnswer) -> ErrorCode {
@@ -154,11 +154,11 @@ fn code(answer: &v1::FrameAnswer) -> ErrorCode {
 }
 
 #[tokio::test(start_paused = true)]
-async fn frames_are_answered_by_places() {
-    let bench = bench().await;
+async fn each_command_of_a_frame_is_answered() {
+    let harness = harness().await;
     let key = keys(true).next().unwrap();
     let frames = vec![frame(&head(1), vec![key.clone(); 2]), frame(&head(2), vec![key; 2])];
-    let answers = ask(&bench, frames).await;
+    let answers = ask(&harness, frames).await;
     let mut allowed = Vec::new();
     for answer in &answers {
         for outcome in unpack_answer(answer).unwrap() {
@@ -172,23 +172,23 @@ async fn frames_are_answered_by_places() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_hostile_frame_is_told_what_is_wrong_and_the_stream_goes_on() {
-    let bench = bench().await;
+async fn invalid_frames_get_specific_errors_and_the_stream_continues() {
+    let harness = harness().await;
     let key = || keys(true).take(1);
     let good = frame(&head(9), key());
     let cases = [
         (frame(&head(1), []), ErrorCode::Invalid, "1 to 1024"),
         (v1::Frame { costs: vec![u64::MAX], ..good.clone() }, ErrorCode::Invalid, "costs[0]"),
         (v1::Frame { keys: Bytes::new(), ..good.clone() }, ErrorCode::Invalid, "keys: 0 bytes"),
-        (v1::Frame { shard: 0, ..good.clone() }, ErrorCode::Invalid, "shard: it is 0"),
-        (v1::Frame { session: 3, ..good.clone() }, ErrorCode::Invalid, "sequence: it is 0"),
+        (v1::Frame { shard: 0, ..good.clone() }, ErrorCode::Invalid, "shard: got 0"),
+        (v1::Frame { session: 3, ..good.clone() }, ErrorCode::Invalid, "sequence: got 0"),
         (frame(&FrameHead { shard: ShardId(2), ..head(1) }, key()), ErrorCode::NotLeader, "does not lead s2"),
         (frame(&FrameHead { shard: ShardId(3), ..head(1) }, key()), ErrorCode::WrongShard, "no shard s3"),
-        (frame(&head(1), key().chain(keys(false).take(1))), ErrorCode::WrongShard, "place 1"),
+        (frame(&head(1), key().chain(keys(false).take(1))), ErrorCode::WrongShard, "position 1"),
         (
             v1::Frame { policy_version: 5, policies: vec![2], ..good.clone() },
             ErrorCode::PoliciesBehind,
-            "not yet those of v5",
+            "but the frame uses v5",
         ),
         (
             frame(&head(1), (0..1025).map(|i| format!("{{{}}}{i}", key().next().unwrap()))),
@@ -197,24 +197,24 @@ async fn each_hostile_frame_is_told_what_is_wrong_and_the_stream_goes_on() {
         ),
     ];
     let frames = cases.iter().map(|(frame, ..)| frame.clone()).chain([good]).collect();
-    let mut answers = ask(&bench, frames).await;
+    let mut answers = ask(&harness, frames).await;
     let last = answers.pop().unwrap();
     assert_eq!((last.tag, code(&last), last.verdicts), (9, ErrorCode::Unspecified, vec![1]));
     assert_eq!(answers.len(), cases.len());
-    for ((_, wanted, text), answer) in cases.iter().zip(&answers) {
+    for ((_, expected, text), answer) in cases.iter().zip(&answers) {
         let error = answer.error.as_ref().unwrap();
-        assert_eq!((error.code(), error.epoch), (*wanted, 6), "{error:?}");
+        assert_eq!((error.code(), error.epoch), (*expected, 6), "{error:?}");
         assert!(error.message.contains(text), "{error:?}");
     }
-    assert_eq!(bench.state.lock().unwrap().0.keys(), 1);
+    assert_eq!(harness.state.lock().unwrap().0.keys(), 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unknown_policy_is_a_refusal_of_its_place() {
-    let bench = bench().await;
+async fn unknown_policy_fails_only_its_own_command() {
+    let harness = harness().await;
     let mut frame = frame(&head(1), keys(true).take(2));
     frame.policies[1] = 77;
-    let answers = ask(&bench, vec![frame]).await;
+    let answers = ask(&harness, vec![frame]).await;
     let outcomes: Vec<_> = answers.iter().flat_map(|answer| unpack_answer(answer).unwrap()).collect();
     let refused = outcomes.iter().find(|outcome| outcome.place == 1).unwrap();
     assert!(matches!(&refused.outcome, Outcome::Error(error) if error.code() == ErrorCode::UnknownPolicy));
@@ -222,38 +222,38 @@ async fn an_unknown_policy_is_a_refusal_of_its_place() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_shard_has_it_decides_though_a_change_has_yet_to_come_to_it() {
-    let bench = bench().await;
+async fn known_policies_are_evaluated_while_the_shard_lags_behind_the_client() {
+    let harness = harness().await;
     let ahead = FrameHead { policy_version: PolicyVersion(5), ..head(1) };
-    let answers = ask(&bench, vec![frame(&ahead, keys(true).take(1))]).await;
+    let answers = ask(&harness, vec![frame(&ahead, keys(true).take(1))]).await;
     assert_eq!((code(&answers[0]), answers[0].policy_version), (ErrorCode::Unspecified, 4));
 }
 
 #[tokio::test(start_paused = true)]
-async fn refusals_are_counted_by_command_and_by_why() {
-    let bench = bench().await;
+async fn refusals_are_counted_per_command_and_error_code() {
+    let harness = harness().await;
     let mut unknown = frame(&head(1), keys(true).take(3));
     unknown.policies[1] = 77;
     let elsewhere = frame(&FrameHead { shard: ShardId(2), ..head(2) }, keys(true).take(5));
-    assert!(!ask(&bench, vec![unknown, elsewhere]).await.is_empty());
-    let counts = bench.ingress.refusals().counts();
+    assert!(!ask(&harness, vec![unknown, elsewhere]).await.is_empty());
+    let counts = harness.ingress.refusals().counts();
     let refused: Vec<_> = counts.into_iter().filter(|(_, count)| *count > 0).collect();
     assert_eq!(refused, [(ErrorCode::UnknownPolicy, 1), (ErrorCode::NotLeader, 5)]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_leads_is_told() {
-    let bench = bench().await;
-    bench.leadership.send_replace(led_by(NodeId(2)));
-    while bench.ingress.take_in(&frame(&head(1), keys(true).take(1)), None, &mpsc::unbounded_channel().0).is_ok() {
+async fn not_leader_error_names_the_leader() {
+    let harness = harness().await;
+    harness.leadership.send_replace(led_by(NodeId(2)));
+    while harness.ingress.submit(&frame(&head(1), keys(true).take(1)), None, &mpsc::unbounded_channel().0).is_ok() {
         tokio::task::yield_now().await;
     }
-    let answers = ask(&bench, vec![frame(&head(1), keys(true).take(1))]).await;
+    let answers = ask(&harness, vec![frame(&head(1), keys(true).take(1))]).await;
     assert_eq!((code(&answers[0]), answers[0].error.as_ref().unwrap().leader), (ErrorCode::NotLeader, 2));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_in_no_cluster_takes_nothing() {
+async fn node_in_no_cluster_rejects_frames() {
     let ingress = Arc::new(Ingress::new(Arc::new(HandClock::default())));
     let frames = stream::iter([frame(&head(3), keys(true).take(1))]);
     let answers: Vec<_> = Frames::new(ingress, frames).collect().await;
@@ -261,49 +261,49 @@ async fn a_node_in_no_cluster_takes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_does_not_read_is_not_read_from() {
-    let bench = bench().await;
-    bench.paused.send_replace(true);
+async fn reading_stops_at_the_limit_of_frames_in_flight() {
+    let harness = harness().await;
+    harness.paused.send_replace(true);
     let (sender, input) = mpsc::unbounded_channel();
     let key = keys(true).next().unwrap();
-    let most = caps::FRAMES_IN_FLIGHT;
-    for tag in 0..most as u64 + 10 {
+    let max = caps::FRAMES_IN_FLIGHT;
+    for tag in 0..max as u64 + 10 {
         sender.send(frame(&head(tag), [key.clone()])).unwrap();
     }
     drop(sender);
     let read = std::cell::Cell::new(0);
     let input = UnboundedReceiverStream::new(input).inspect(|_| read.set(read.get() + 1));
-    let mut frames = Frames::new(Arc::clone(&bench.ingress), input);
-    // A task may do only so much at once, so that it is polled again until nothing more is read.
-    for _ in 0..most {
+    let mut frames = Frames::new(Arc::clone(&harness.ingress), input);
+    // tokio's cooperative budget limits the work per poll, so poll repeatedly until no more frames are read.
+    for _ in 0..max {
         assert!(futures::poll!(frames.next()).is_pending());
         tokio::task::yield_now().await;
     }
-    assert_eq!(read.get(), most);
-    bench.paused.send_replace(false);
+    assert_eq!(read.get(), max);
+    harness.paused.send_replace(false);
     let answers: Vec<_> = frames.collect().await;
-    assert_eq!(answers.len(), most + 10);
+    assert_eq!(answers.len(), max + 10);
     assert!(answers.iter().all(|answer| code(answer) == ErrorCode::Unspecified));
     let allowed = answers.iter().filter(|answer| answer.verdicts == [1]).count();
     assert_eq!(allowed, 3);
 }
 
 #[tokio::test(start_paused = true)]
-async fn answers_take_no_more_than_their_share_until_they_are_read() {
-    let bench = bench().await;
-    bench.paused.send_replace(true);
+async fn answers_are_charged_to_the_memory_budget_until_read() {
+    let harness = harness().await;
+    harness.paused.send_replace(true);
     let key = keys(true).next().unwrap();
-    let (shares, address) = (Shares::new(8 * caps::ANSWER), "192.0.2.1".parse().unwrap());
+    let (budget, address) = (PerAddressBudget::new(8 * caps::ANSWER), "192.0.2.1".parse().unwrap());
     let input = stream::iter((0..9).map(|tag| frame(&head(tag), [key.clone()])));
-    let mut frames = Frames::new(Arc::clone(&bench.ingress), input).within(Some(shares.none(address)));
+    let mut frames = Frames::new(Arc::clone(&harness.ingress), input).with_share(Some(budget.empty_share(address)));
     for _ in 0..5 {
         assert_eq!(code(&frames.next().await.unwrap()), ErrorCode::Overloaded);
     }
-    bench.paused.send_replace(false);
+    harness.paused.send_replace(false);
     for _ in 0..4 {
-        assert!(!shares.none(address).set(4 * caps::ANSWER), "some of it is taken");
+        assert!(!budget.empty_share(address).set(4 * caps::ANSWER), "unread answers must still be charged");
         assert_eq!(code(&frames.next().await.unwrap()), ErrorCode::Unspecified);
     }
     assert!(frames.next().await.is_none());
-    assert!(shares.none(address).set(4 * caps::ANSWER), "all was given back");
+    assert!(budget.empty_share(address).set(4 * caps::ANSWER), "the whole charge must be released at the end");
 }

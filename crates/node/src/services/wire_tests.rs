@@ -1,4 +1,4 @@
-//! The services over a real port, asked by the real client; the shards behind them are played.
+//! Tests of the gRPC services over a real TCP port, with the real client and fake shards.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,14 +14,14 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 use tonic_health::pb::health_check_response::ServingStatus;
 
-use super::admin::tests::played;
-use super::tests::Instant;
+use super::admin::tests::fake_cluster;
+use super::tests::InstantShard;
 use super::*;
 use crate::clock::{AskClock, Clock, ClusterClock, SystemClock};
 use crate::control::{ControlCommand, ControlState, PutPolicies};
 use crate::raft::Leadership;
 
-/// Other nodes are not played.
+/// A stub of the peer service.
 struct NoPeers;
 
 #[tonic::async_trait]
@@ -33,21 +33,21 @@ impl peer_server::Peer for NoPeers {
         &self,
         _: Request<v1::FetchSnapshotRequest>,
     ) -> Result<Response<Self::FetchSnapshotStream>, Status> {
-        Err(Status::unimplemented("not played"))
+        Err(Status::unimplemented("not implemented by the stub"))
     }
 
     async fn exchange(
         &self,
         _: Request<Streaming<v1::PeerRequests>>,
     ) -> Result<Response<Self::ExchangeStream>, Status> {
-        Err(Status::unimplemented("not played"))
+        Err(Status::unimplemented("not implemented by the stub"))
     }
 
     async fn install_snapshot(
         &self,
         _: Request<Streaming<v1::SnapshotPart>>,
     ) -> Result<Response<v1::PeerResponse>, Status> {
-        Err(Status::unimplemented("not played"))
+        Err(Status::unimplemented("not implemented by the stub"))
     }
 
     async fn identify(&self, _: Request<v1::IdentifyRequest>) -> Result<Response<v1::IdentifyResponse>, Status> {
@@ -55,51 +55,52 @@ impl peer_server::Peer for NoPeers {
     }
 
     async fn assign(&self, _: Request<v1::AssignRequest>) -> Result<Response<v1::AssignResponse>, Status> {
-        Err(Status::unimplemented("not played"))
+        Err(Status::unimplemented("not implemented by the stub"))
     }
 
     async fn join(&self, _: Request<v1::JoinRequest>) -> Result<Response<v1::JoinResponse>, Status> {
-        Err(Status::unimplemented("not played"))
+        Err(Status::unimplemented("not implemented by the stub"))
     }
 }
 
-struct Served {
+struct TestServer {
     address: String,
     health: Health,
     ingress: Arc<Ingress>,
-    clients: super::front::TopologySender,
+    clients: super::registry::TopologySender,
     stop: Option<oneshot::Sender<()>>,
     server: tokio::task::JoinHandle<Result<(), tonic::transport::Error>>,
-    /// What the parts follow: they go on for as long as these live.
-    alive: Vec<watch::Sender<Leadership>>,
-    control: Option<(watch::Sender<Arc<ControlState>>, Front)>,
+    /// The shards' leadership senders. Their sequencers stop when these are dropped.
+    leaderships: Vec<watch::Sender<Leadership>>,
+    control: Option<(watch::Sender<Arc<ControlState>>, ShardRegistry)>,
 }
 
-/// A node in no cluster yet.
-async fn served() -> Served {
+/// Starts a server for a node that is in no cluster yet.
+async fn node() -> TestServer {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let ingress = Arc::new(Ingress::new(Arc::new(SystemClock)));
-    let (clients, newest) = watch::channel(None);
+    let (clients, topology_seen) = watch::channel(None);
     let health = Health::default();
     health.set_serving(false).await;
-    let checks = Checks::new(Arc::clone(&ingress), address.clone(), Arc::default(), newest.clone());
+    let checks = Checks::new(Arc::clone(&ingress), address.clone(), Arc::default(), topology_seen.clone());
     let routes = routes(
         checks,
-        Topology::new(newest, Followers::default()),
-        Admin::new(played(Some(NodeId(1)))),
+        Topology::new(topology_seen, Subscribers::default()),
+        Admin::new(fake_cluster(Some(NodeId(1)))),
         NoPeers,
         &health,
     );
     let (stop, stopped) = oneshot::channel();
     let server = tokio::spawn(serve(listener, crate::caps::CONNECTIONS_MIN, routes, stopped.map(drop)));
-    Served { address, health, ingress, clients, stop: Some(stop), server, alive: Vec::new(), control: None }
+    TestServer { address, health, ingress, clients, stop: Some(stop), server, leaderships: Vec::new(), control: None }
 }
 
-impl Served {
-    /// Makes it node 1 of a cluster whose shards it leads, with one policy, and waits until clients are told of it.
+impl TestServer {
+    /// Makes the node member 1 of a cluster with one policy and the leader of all shards, and waits until the topology
+    /// is published.
     async fn join(&mut self) {
-        let mut state = played(None).state.lock().unwrap().clone();
+        let mut state = fake_cluster(None).state.lock().unwrap().clone();
         let window = Algorithm::FixedWindow { limit: 3, window: Span(366 * 86_400_000_000) };
         let put = PutPolicies { policies: vec![Policy::new("per-user", window)], ..PutPolicies::default() };
         state.apply(ControlCommand::PutPolicies(put));
@@ -109,13 +110,13 @@ impl Served {
         let clock = ClusterClock::new(NodeId(1), Arc::new(SystemClock));
         let ask: Box<AskClock> = Box::new(|_| async { Some(SystemClock.wall()) }.boxed());
         let (ingress, clients) = (Arc::clone(&self.ingress), self.clients.clone());
-        let front = Front::start(ingress, clock, follow, move || voters.clone(), ask, clients, 4096);
+        let registry = ShardRegistry::start(ingress, clock, follow, move || voters.clone(), ask, clients, 4096);
         for shard in shards {
-            let (instant, leadership) = Instant::new(shard.id, shard.arc);
-            front.add_shard(instant, shard.arc, Bounds::default(), || 0);
-            self.alive.push(leadership);
+            let (fake, leadership) = InstantShard::new(shard.id, shard.arc);
+            registry.add_shard(fake, shard.arc, Bounds::default(), || 0);
+            self.leaderships.push(leadership);
         }
-        self.control = Some((control, front));
+        self.control = Some((control, registry));
         self.health.set_serving(true).await;
         self.clients.subscribe().wait_for(Option::is_some).await.unwrap();
     }
@@ -125,18 +126,18 @@ impl Served {
     }
 }
 
-async fn health(served: &Served, service: &str) -> ServingStatus {
-    let mut client = tonic_health::pb::health_client::HealthClient::new(served.channel().await);
+async fn health(node: &TestServer, service: &str) -> ServingStatus {
+    let mut client = tonic_health::pb::health_client::HealthClient::new(node.channel().await);
     let request = tonic_health::pb::HealthCheckRequest { service: service.to_owned() };
     client.check(request).await.unwrap().into_inner().status()
 }
 
 #[tokio::test]
-async fn a_client_checks_and_is_denied_over_the_wire() {
-    let mut served = served().await;
-    served.join().await;
+async fn client_checks_are_allowed_and_denied_over_grpc() {
+    let mut node = node().await;
+    node.join().await;
     let client = Client::builder()
-        .endpoints([&served.address])
+        .endpoints([&node.address])
         .deadline(Duration::from_secs(20))
         .connect_timeout(Duration::from_secs(20))
         .connect()
@@ -157,27 +158,27 @@ async fn a_client_checks_and_is_denied_over_the_wire() {
 }
 
 #[tokio::test]
-async fn a_plain_check_is_routed_by_the_node() {
-    let mut served = served().await;
-    let mut checks = v1::checks_client::ChecksClient::new(served.channel().await);
+async fn unary_check_is_routed_by_the_node() {
+    let mut node = node().await;
+    let mut checks = v1::checks_client::ChecksClient::new(node.channel().await);
     let named = |policy: &str, key: &str| v1::NamedLimit { policy: policy.into(), key: key.into(), cost: Some(2) };
-    let asking = |limits: Vec<v1::NamedLimit>| v1::CheckRequest { limits, ..v1::CheckRequest::default() };
-    let refused = checks.check(asking(vec![named("per-user", "alice")])).await.unwrap_err();
+    let request_for = |limits: Vec<v1::NamedLimit>| v1::CheckRequest { limits, ..v1::CheckRequest::default() };
+    let refused = checks.check(request_for(vec![named("per-user", "alice")])).await.unwrap_err();
     assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
-    served.join().await;
-    let first = checks.check(asking(vec![named("per-user", "alice")])).await.unwrap().into_inner();
+    node.join().await;
+    let first = checks.check(request_for(vec![named("per-user", "alice")])).await.unwrap().into_inner();
     assert_eq!((first.allowed, first.limits[0].remaining, first.limits[0].limit), (true, 1, 3));
     assert!(first.receipt.unwrap().index > 0);
-    let second = checks.check(asking(vec![named("per-user", "alice")])).await.unwrap().into_inner();
+    let second = checks.check(request_for(vec![named("per-user", "alice")])).await.unwrap().into_inner();
     assert!(!second.allowed && second.retry_after_us.is_some());
-    assert_eq!(checks.check(asking(vec![])).await.unwrap_err().code(), tonic::Code::InvalidArgument);
-    let unknown = checks.check(asking(vec![named("nobody", "alice")])).await.unwrap_err();
+    assert_eq!(checks.check(request_for(vec![])).await.unwrap_err().code(), tonic::Code::InvalidArgument);
+    let unknown = checks.check(request_for(vec![named("nobody", "alice")])).await.unwrap_err();
     assert_eq!(unknown.code(), tonic::Code::NotFound);
-    // Two of these fall to different shards: charged together, or given back.
+    // These 16 keys span both shards. Either all of them are charged, or the charges are refunded.
     let spread = |first, others| {
         let cost = move |i| Some(if i == 0 { first } else { others });
         let named = |i| v1::NamedLimit { cost: cost(i), ..named("per-user", &format!("user-{i}")) };
-        asking((0..16).map(named).collect())
+        request_for((0..16).map(named).collect())
     };
     assert!(checks.check(spread(2, 2)).await.unwrap().into_inner().allowed);
     let denied = checks.check(spread(2, 1)).await.unwrap().into_inner();
@@ -187,17 +188,17 @@ async fn a_plain_check_is_routed_by_the_node() {
 
 #[tokio::test]
 async fn health_and_reflection_are_served() {
-    let mut served = served().await;
-    assert_eq!(health(&served, "").await, ServingStatus::NotServing);
-    assert_eq!(health(&served, "quorate.v1.Admin").await, ServingStatus::Serving);
-    served.join().await;
-    assert_eq!(health(&served, "").await, ServingStatus::Serving);
-    assert_eq!(health(&served, "quorate.v1.Checks").await, ServingStatus::Serving);
+    let mut node = node().await;
+    assert_eq!(health(&node, "").await, ServingStatus::NotServing);
+    assert_eq!(health(&node, "quorate.v1.Admin").await, ServingStatus::Serving);
+    node.join().await;
+    assert_eq!(health(&node, "").await, ServingStatus::Serving);
+    assert_eq!(health(&node, "quorate.v1.Checks").await, ServingStatus::Serving);
 
     use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
     use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
     let mut client =
-        tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient::new(served.channel().await);
+        tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient::new(node.channel().await);
     let request = tonic_reflection::pb::v1::ServerReflectionRequest {
         host: String::new(),
         message_request: Some(MessageRequest::ListServices(String::new())),
@@ -205,7 +206,7 @@ async fn health_and_reflection_are_served() {
     let mut answers = client.server_reflection_info(futures::stream::iter([request])).await.unwrap().into_inner();
     let Some(MessageResponse::ListServicesResponse(list)) = answers.message().await.unwrap().unwrap().message_response
     else {
-        panic!("not a list");
+        panic!("expected a ListServicesResponse");
     };
     let names: Vec<_> = list.service.iter().map(|service| service.name.as_str()).collect();
     for wanted in ["quorate.v1.Checks", "quorate.v1.Admin", "quorate.v1.Topology", "grpc.health.v1.Health"] {
@@ -214,34 +215,34 @@ async fn health_and_reflection_are_served() {
 }
 
 #[tokio::test]
-async fn it_stops_although_streams_are_open() {
-    let mut served = served().await;
-    served.join().await;
-    let mut topology = v1::topology_client::TopologyClient::new(served.channel().await);
+async fn server_stops_although_streams_are_open() {
+    let mut node = node().await;
+    node.join().await;
+    let mut topology = v1::topology_client::TopologyClient::new(node.channel().await);
     let mut updates = topology.watch(v1::WatchTopologyRequest::default()).await.unwrap().into_inner();
     let first = updates.message().await.unwrap().unwrap();
     assert_eq!((first.nodes.len(), first.shards.len(), first.shards[0].leader), (3, 2, 1));
-    drop(served.stop.take());
-    (&mut served.server).await.unwrap().unwrap();
+    drop(node.stop.take());
+    (&mut node.server).await.unwrap().unwrap();
 }
 
 #[tokio::test]
-async fn that_there_are_no_policies_is_told_and_not_left_out() {
-    let mut served = served().await;
-    served.join().await;
-    let mut topology = v1::topology_client::TopologyClient::new(served.channel().await);
+async fn empty_policy_set_is_sent_explicitly() {
+    let mut node = node().await;
+    node.join().await;
+    let mut topology = v1::topology_client::TopologyClient::new(node.channel().await);
     let mut updates = topology.watch(v1::WatchTopologyRequest::default()).await.unwrap().into_inner();
     let mut next = async || updates.message().await.unwrap().unwrap();
     assert_eq!(next().await.policies.unwrap().policies.len(), 1);
-    served.alive[0].send_replace(Leadership { term: Term(9), leader: Some(NodeId(2)), is_self: false });
+    node.leaderships[0].send_replace(Leadership { term: Term(9), leader: Some(NodeId(2)), is_self: false });
     loop {
         let update = next().await;
-        assert_eq!(update.policies, None, "they are the same");
+        assert_eq!(update.policies, None, "unchanged policies must be omitted");
         if update.shards[0].leader == 2 {
             break;
         }
     }
-    served.control.as_ref().unwrap().0.send_modify(|state| {
+    node.control.as_ref().unwrap().0.send_modify(|state| {
         let put = PutPolicies { remove: vec!["per-user".into()], ..PutPolicies::default() };
         Arc::make_mut(state).apply(ControlCommand::PutPolicies(put));
     });
@@ -249,11 +250,11 @@ async fn that_there_are_no_policies_is_told_and_not_left_out() {
 }
 
 #[tokio::test]
-async fn frames_for_another_cluster_are_refused() {
-    let mut served = served().await;
-    served.join().await;
-    let mut checks = v1::checks_client::ChecksClient::new(served.channel().await);
-    let id = served.clients.borrow().as_ref().unwrap().topology.cluster_id.clone();
+async fn frames_for_another_cluster_are_rejected() {
+    let mut node = node().await;
+    node.join().await;
+    let mut checks = v1::checks_client::ChecksClient::new(node.channel().await);
+    let id = node.clients.borrow().as_ref().unwrap().topology.cluster_id.clone();
     let own: String = id.iter().map(|byte| format!("{byte:02x}")).collect();
     for (cluster, refused) in [(own, None), ("0".repeat(32), Some(tonic::Code::FailedPrecondition))] {
         let mut request = tonic::Request::new(futures::stream::iter([v1::Frame { tag: 1, ..v1::Frame::default() }]));
@@ -264,23 +265,23 @@ async fn frames_for_another_cluster_are_refused() {
 }
 
 #[tokio::test]
-async fn a_node_in_no_cluster_takes_no_stream_of_frames() {
-    let mut served = served().await;
-    let mut checks = v1::checks_client::ChecksClient::new(served.channel().await);
+async fn node_in_no_cluster_rejects_the_frame_stream() {
+    let mut node = node().await;
+    let mut checks = v1::checks_client::ChecksClient::new(node.channel().await);
     let mut refused = async || {
         let frames = futures::stream::iter([v1::Frame { tag: 1, ..v1::Frame::default() }]);
         checks.frames(frames).await.err().map(|status| status.code())
     };
     assert_eq!(refused().await, Some(tonic::Code::FailedPrecondition));
-    served.join().await;
+    node.join().await;
     assert_eq!(refused().await, None);
 }
 
 #[tokio::test]
-async fn a_message_that_is_too_large_ends_the_stream_and_says_why() {
-    let mut served = served().await;
-    served.join().await;
-    let mut checks = v1::checks_client::ChecksClient::new(served.channel().await);
+async fn oversized_message_ends_the_stream_with_out_of_range() {
+    let mut node = node().await;
+    node.join().await;
+    let mut checks = v1::checks_client::ChecksClient::new(node.channel().await);
     let large = v1::Frame { tag: 2, keys: vec![0; crate::caps::CLIENT_MESSAGE + 1].into(), ..v1::Frame::default() };
     let frames = futures::stream::iter([v1::Frame { tag: 1, ..v1::Frame::default() }, large]);
     let mut answers = checks.frames(frames).await.unwrap().into_inner();

@@ -1,13 +1,13 @@
-//! How nodes talk to each other: calls and snapshots, behind a trait that a simulator can stand in for.
+//! Communication between nodes: calls and snapshot transfers, behind traits that the simulator also implements.
 //!
 //! ```text
-//!  raft, control, services ─► Transport::call ─► one stream to that node, what waits in one message ─► Handler::handle
-//!                             Transport::send_snapshot ─► a stream of its own, in blocks ─────────────► Handler::install
-//!                             Transport::fetch_snapshot ◄─ a stream of its own, in blocks ◄──────────── Handler::snapshot
+//!  raft, control, services ─► Transport::call ──────────► one shared stream per peer, batched ─► Handler::handle
+//!                             Transport::send_snapshot ─► a separate stream of blocks ─────────► Handler::install
+//!                             Transport::fetch_snapshot ◄─ a separate stream of blocks ◄──────── Handler::snapshot
 //! ```
 //!
-//! Invariants: calls to one node reach its handler in the order in which [`Transport::call`] was called, as long as the
-//! stream to it holds; when it breaks, every call on it fails and none is sent again. Nothing here decides or retries.
+//! Invariants: while the stream to a node stays up, calls reach that node's handler in the order of the
+//! [`Transport::call`] invocations. If the stream breaks, every call on it fails. The transport never retries a call.
 
 mod directory;
 pub mod tonic;
@@ -23,60 +23,61 @@ use quorate_core::{GroupId, Index, NodeId};
 use quorate_proto::v1::{self, peer_request::Kind};
 use tokio::sync::OwnedSemaphorePermit;
 
-pub use self::tonic::{TonicNewcomers, TonicPeers};
+pub use self::tonic::{TonicJoinTransport, TonicPeers};
 pub use directory::Directory;
 
 use crate::caps;
 
-/// A question to another node.
+/// A request to another node.
 #[derive(Clone, Debug)]
 pub struct Call {
-    /// The group that it is for; [`GroupId::CONTROL`] also where it is for the node itself.
+    /// The Raft group that the call is for. Calls to the node itself use [`GroupId::CONTROL`].
     pub group: GroupId,
-    /// What is asked.
+    /// The type of the request.
     pub kind: Kind,
-    /// In the encoding of its kind.
+    /// The payload. Its encoding depends on `kind`.
     pub body: Bytes,
 }
 
 impl Call {
-    /// Whether it is a heartbeat, as far as its length tells: then it has its effect, whoever waits for the answer.
-    fn is_beat(&self) -> bool {
+    /// Returns whether the call is an append small enough to be treated as a heartbeat. A heartbeat is useful even if
+    /// the caller no longer waits for the response.
+    fn is_heartbeat(&self) -> bool {
         self.kind == Kind::Append && self.body.len() <= caps::LINK_SMALL
     }
 }
 
-/// Why a call has no answer. It may have been handled all the same, except where it was never sent.
+/// The reason why a call failed. Unless the error is `Unreachable`, the call may have been handled anyway.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    /// The node cannot be reached now; nothing was sent.
-    #[error("node {node} cannot be reached: {problem}")]
+    /// The node is unreachable. The call was not sent.
+    #[error("node {node} is unreachable: {problem}")]
     Unreachable {
-        /// The node.
+        /// The node that was called.
         node: NodeId,
-        /// Why.
+        /// The cause.
         problem: String,
     },
-    /// The stream broke, or the answer did not come in time.
-    #[error("node {node} gave no answer: {problem}")]
+    /// The stream broke, or the response did not arrive in time.
+    #[error("no response from node {node}: {problem}")]
     Lost {
-        /// The node.
+        /// The node that was called.
         node: NodeId,
-        /// What happened.
+        /// The cause.
         problem: String,
     },
-    /// The node answered that it could not.
-    #[error("node {node} answered: {problem}")]
+    /// The node responded with an error.
+    #[error("node {node} returned an error: {problem}")]
     Remote {
-        /// The node.
+        /// The node that was called.
         node: NodeId,
-        /// In its words.
+        /// The node's error message.
         problem: String,
     },
 }
 
 impl CallError {
-    /// What went wrong, for where it is clear which node was called.
+    /// Returns the cause without the node's ID, for contexts that already name the node.
     pub fn into_problem(self) -> String {
         match self {
             CallError::Unreachable { problem, .. }
@@ -86,36 +87,38 @@ impl CallError {
     }
 }
 
-/// A snapshot on its way: what it is, and its bytes in blocks.
+/// A snapshot in transfer: its header, and its data as a stream of blocks.
 pub struct SnapshotOut {
-    /// The group.
+    /// The Raft group that the snapshot belongs to.
     pub group: GroupId,
-    /// The sender's vote, encoded; empty where it was asked for.
+    /// The sender's encoded Raft vote. Empty for a fetched snapshot.
     pub vote: Bytes,
-    /// The snapshot's meta, encoded.
+    /// The snapshot's encoded Raft metadata.
     pub meta: Bytes,
-    /// How many bytes follow.
+    /// The total size of the blocks, in bytes.
     pub length: u64,
-    /// The bytes; an error ends it.
+    /// The snapshot's data. An error ends the stream.
     pub blocks: BoxStream<'static, std::io::Result<Bytes>>,
 }
 
-/// Reaches other nodes.
+/// Sends calls and snapshots to the other members of the cluster.
 #[async_trait]
 pub trait Transport: Send + Sync + fmt::Debug {
-    /// Puts the question on the stream to a node, now, and gives back its answer to come.
-    fn call(&self, to: NodeId, call: Call, patience: Duration) -> BoxFuture<'static, Result<Bytes, CallError>>;
+    /// Queues the call on the stream to `to` immediately, and returns a future for the response, which fails after
+    /// `timeout`.
+    fn call(&self, to: NodeId, call: Call, timeout: Duration) -> BoxFuture<'static, Result<Bytes, CallError>>;
 
-    /// Waits until so many bytes more may be on their way to a node. They count until what is returned is dropped; nothing is where there
-    /// is no bound.
+    /// Waits until `bytes` more bytes may be in flight to a node. They count as in flight until the permit is dropped.
+    /// Returns `None` if the transport has no such limit.
     async fn room(&self, _to: NodeId, _bytes: usize) -> Option<OwnedSemaphorePermit> {
         None
     }
 
-    /// Sends a whole snapshot and gives back the answer to it.
+    /// Sends a whole snapshot, and returns the receiver's response.
     async fn send_snapshot(&self, to: NodeId, snapshot: SnapshotOut) -> Result<Bytes, CallError>;
 
-    /// Asks a node for its newest snapshot of a group; none if it has none that covers `at_least`, and is making one.
+    /// Fetches a node's latest snapshot of `group`. Returns `None` if the node has none that covers `at_least`; it then
+    /// starts to create one.
     async fn fetch_snapshot(
         &self,
         from: NodeId,
@@ -124,51 +127,52 @@ pub trait Transport: Send + Sync + fmt::Debug {
     ) -> Result<Option<SnapshotOut>, CallError>;
 }
 
-/// Reaches nodes by their addresses, before they are members of anything.
+/// Calls nodes by address, for bootstrapping and joining a cluster, when one side is not a member yet.
 #[async_trait]
-pub trait Newcomers: Send + Sync + fmt::Debug {
-    /// Asks who listens there.
+pub trait JoinTransport: Send + Sync + fmt::Debug {
+    /// Returns the identity of the node at `address`.
     ///
     /// # Errors
-    /// Nobody answered; in words that name the address.
+    /// Fails if the node does not respond. The message includes the address.
     async fn identify(&self, address: &str) -> Result<v1::IdentifyResponse, String>;
 
-    /// Makes the node that listens there a member. Done twice it is the same as done once.
+    /// Assigns a cluster and a node ID to the node at `address`. Idempotent.
     ///
     /// # Errors
-    /// It did not answer, or is another already; in words that name the address.
+    /// Fails if the node does not respond or already has a different identity. The message includes the address.
     async fn assign(&self, address: &str, request: v1::AssignRequest) -> Result<(), String>;
 
-    /// Asks a member for a place in its cluster. Done twice it is the same as done once.
+    /// Asks the member at `address` to add this node to its cluster. Idempotent.
     ///
     /// # Errors
-    /// It gives none, or did not answer; in words that name the address.
+    /// Fails if the member rejects the request or does not respond. The message includes the address.
     async fn join(&self, address: &str, request: v1::JoinRequest) -> Result<v1::JoinResponse, JoinError>;
 }
 
-/// Why a node was given no place.
+/// The reason why a node could not join a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JoinError {
-    /// Asked again, it would be told the same.
+    /// The request was rejected, and a retry would be rejected too.
     #[error("{0}")]
     Refused(String),
-    /// It had one in that cluster, which has given it up.
+    /// The node was a member of that cluster, but has been removed.
     #[error("{0}")]
     Removed(String),
-    /// Another may know more, or the same one later.
+    /// A temporary failure. Retry later, or through another member.
     #[error("{0}")]
     NotNow(String),
 }
 
-/// Answers other nodes.
+/// Handles calls and snapshot requests from other nodes.
 pub trait Handler: Send + Sync + 'static {
-    /// Takes a question in. What has to keep its order is put in order before this returns; the future only waits.
-    /// An error is told to the caller in words.
+    /// Accepts a call. Work whose order matters must be queued before this returns; the future only waits for the
+    /// result. An error is sent to the caller as text.
     fn handle(&self, call: Call) -> BoxFuture<'static, Result<Bytes, String>>;
 
-    /// Takes a whole snapshot in.
+    /// Installs a snapshot received from another node.
     fn install(&self, snapshot: SnapshotOut) -> BoxFuture<'static, Result<Bytes, String>>;
 
-    /// Gives the newest snapshot of a group, if it covers `at_least`; if not, one is made, and none is given yet.
+    /// Returns the latest snapshot of `group` if it covers `at_least`. Otherwise starts to create one, and returns
+    /// `None`.
     fn snapshot(&self, group: GroupId, at_least: Index) -> BoxFuture<'static, Result<Option<SnapshotOut>, String>>;
 }

@@ -1,19 +1,19 @@
-//! Answers to a frame: packed by the node, unpacked by the client.
+//! Answers to a frame: the node packs them and the client unpacks them.
 //!
-//! One [`v1::FrameAnswer`] carries what one log entry decided under one policy set. Columns that most often hold the same element
-//! throughout are sent with one then. What a decision says of all its limits
-//! together, the longest wait and the longest delay, is not sent: it follows from the limits' own.
+//! One [`v1::FrameAnswer`] carries the results of one log entry under one policy set. Columns that usually hold a
+//! single repeated value are *folded* to one element when they do. A decision's overall `retry_after` and `delay` are
+//! not sent: the client derives them from the per-limit values.
 
 use quorate_core::{
-    Answer, Cost, Decision, Index, LimitAnswer, PlaceAnswer, PolicyId, PolicyVersion, Receipt, SessionId, ShardId,
-    Span, Term, caps,
+    Answer, CommandResult, Cost, Decision, Index, LimitAnswer, Micros, PolicyId, PolicyVersion, Receipt, SessionId,
+    ShardId, Term, caps,
 };
 use smallvec::SmallVec;
 
 use super::Malformed;
-use super::common::{mark_from_wire, mark_to_wire, optional_span, refusal_to_wire, span_plus_one, stamp};
+use super::common::{decode_duration, encode_duration, mark_from_wire, mark_to_wire, refusal_to_wire, stamp};
 use super::frame::{push, push_place};
-use super::unpack::{length, optional_length};
+use super::unpack::{check_length, check_optional_length};
 use crate::v1::{self, place_answer::Answer as Wire};
 
 const ALLOWED: u32 = 1;
@@ -22,51 +22,40 @@ const DEGRADED: u32 = 4;
 const CHARGED: u32 = 2;
 const SHADOW: u32 = 4;
 
-/// What became of one place of a frame.
-///
-/// ```
-/// use quorate_core::{Answer, Receipt};
-/// use quorate_proto::convert::{Outcome, PlaceOutcome};
-/// let outcome = PlaceOutcome { place: 0, receipt: Receipt::default(), outcome: Outcome::Answer(Answer::Done) };
-/// assert_eq!(outcome.place, 0);
-/// ```
+/// The result of one command in a frame.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PlaceOutcome {
-    /// The command's place in the frame.
+    /// The command's position in the frame.
     pub place: u32,
-    /// Where it was decided.
+    /// The command's position in the shard's log.
     pub receipt: Receipt,
-    /// What was decided.
+    /// The answer or error.
     pub outcome: Outcome,
 }
 
-/// An answer, or why there is none.
-///
-/// ```
-/// use quorate_proto::{convert::Outcome, v1};
-/// assert!(matches!(Outcome::Error(v1::Error::default()), Outcome::Error(_)));
-/// ```
+/// The answer to a command, or the error that prevented one.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
-    /// It was decided. The costs of a decision's limits are not sent: they are 0 here, for the asker to fill in.
+    /// The shard executed the command. The costs of a decision's limits are not sent; they are 0 here, and the caller
+    /// fills them in.
     Answer(Answer),
-    /// It was not.
+    /// The shard rejected the command.
     Error(v1::Error),
 }
 
-/// Packs a frame's answers, in order, into as many messages as they have entries and policy sets.
+/// Packs a frame's answers in order, starting a new message whenever the log entry or the policy version changes.
 ///
 /// ```
-/// use quorate_core::{Answer, PlaceAnswer, Receipt, ShardId};
+/// use quorate_core::{Answer, CommandResult, Receipt, ShardId};
 /// use quorate_proto::convert::pack_answers;
-/// let answers = [PlaceAnswer { place: 0, receipt: Receipt::default(), answer: Answer::Done }];
+/// let answers = [CommandResult { place: 0, receipt: Receipt::default(), answer: Answer::Done }];
 /// assert_eq!(pack_answers(7, ShardId(1), &answers)[0].tag, 7);
 /// ```
-pub fn pack_answers(tag: u64, shard: ShardId, answers: &[PlaceAnswer]) -> SmallVec<[v1::FrameAnswer; 1]> {
+pub fn pack_answers(tag: u64, shard: ShardId, answers: &[CommandResult]) -> SmallVec<[v1::FrameAnswer; 1]> {
     let mut packed = SmallVec::new();
     let mut open: Option<Packer> = None;
     for answer in answers {
-        let fits = open.as_mut().is_some_and(|packer| packer.takes(answer));
+        let fits = open.as_mut().is_some_and(|packer| packer.accepts(answer));
         if !fits {
             packed.extend(open.take().map(|packer| packer.out));
         }
@@ -76,7 +65,8 @@ pub fn pack_answers(tag: u64, shard: ShardId, answers: &[PlaceAnswer]) -> SmallV
     packed
 }
 
-/// Adds to a column that has one element as long as all are the same: `len` went before.
+/// Appends to a folded column, which keeps a single element while all values are equal. `len` is the number of values
+/// appended so far.
 fn push_folded<T: Copy + PartialEq>(column: &mut Vec<T>, len: usize, element: T) {
     if let [only] = *column.as_slice()
         && len > 0
@@ -89,20 +79,20 @@ fn push_folded<T: Copy + PartialEq>(column: &mut Vec<T>, len: usize, element: T)
     column.push(element);
 }
 
-/// The element at `at` of a column that [`push_folded`] has filled.
+/// Returns the value at index `at` of a column built by [`push_folded`].
 fn unfold<T: Copy>(column: &[T], at: usize) -> T {
     column[if column.len() == 1 { 0 } else { at }]
 }
 
-/// One message as it is put together.
+/// Builds one [`v1::FrameAnswer`].
 struct Packer {
     out: v1::FrameAnswer,
     decisions: usize,
-    /// The policy set that decided, once there is a decision.
+    /// The policy version of the message's decisions, or `None` until the first decision is added.
     version: Option<PolicyVersion>,
 }
 
-fn version_of(answer: &PlaceAnswer) -> Option<PolicyVersion> {
+fn version_of(answer: &CommandResult) -> Option<PolicyVersion> {
     match &answer.answer {
         Answer::Decision(decision) => Some(decision.version),
         _ => None,
@@ -110,7 +100,7 @@ fn version_of(answer: &PlaceAnswer) -> Option<PolicyVersion> {
 }
 
 impl Packer {
-    fn new(tag: u64, shard: ShardId, first: &PlaceAnswer, most: usize) -> Packer {
+    fn new(tag: u64, shard: ShardId, first: &CommandResult, max: usize) -> Packer {
         let receipt = &first.receipt;
         let out = v1::FrameAnswer {
             tag,
@@ -118,24 +108,25 @@ impl Packer {
             term: receipt.term.0,
             index: receipt.index.0,
             stamp_us: receipt.stamp.0,
-            remaining: Vec::with_capacity(most),
-            reset_after_us: Vec::with_capacity(most),
+            remaining: Vec::with_capacity(max),
+            reset_after_us: Vec::with_capacity(max),
             ..v1::FrameAnswer::default()
         };
         Packer { out, decisions: 0, version: None }
     }
 
-    fn takes(&self, answer: &PlaceAnswer) -> bool {
+    /// Returns whether `answer` has the same log entry and policy version as the answers added so far.
+    fn accepts(&self, answer: &CommandResult) -> bool {
         let (out, receipt) = (&self.out, &answer.receipt);
-        let entry = (out.term, out.index, out.stamp_us) == (receipt.term.0, receipt.index.0, receipt.stamp.0);
-        let one_set = match (self.version, version_of(answer)) {
+        let same_entry = (out.term, out.index, out.stamp_us) == (receipt.term.0, receipt.index.0, receipt.stamp.0);
+        let same_version = match (self.version, version_of(answer)) {
             (Some(ours), Some(theirs)) => ours == theirs,
             _ => true,
         };
-        entry && one_set
+        same_entry && same_version
     }
 
-    fn add(&mut self, answer: &PlaceAnswer) {
+    fn add(&mut self, answer: &CommandResult) {
         let other = match &answer.answer {
             Answer::Decision(decision) => {
                 self.version = Some(decision.version);
@@ -178,30 +169,30 @@ impl Packer {
             push_folded(&mut out.limits, len, limit.limit);
             out.remaining.push(limit.remaining);
             out.reset_after_us.push(limit.reset_after.0.max(0) as u64);
-            push(&mut out.retry_after_us, len, span_plus_one(limit.retry_after), 0);
-            push(&mut out.delays_us, len, span_plus_one(limit.delay), 0);
+            push(&mut out.retry_after_us, len, encode_duration(limit.retry_after), 0);
+            push(&mut out.delays_us, len, encode_duration(limit.delay), 0);
             push(&mut out.marks, len, mark_to_wire(limit.mark), bytes::Bytes::new());
         }
         self.decisions += 1;
     }
 }
 
-/// What became of the places that the message answers. Its `error`, the failure of a whole frame, is for the caller to look
-/// at first.
+/// Unpacks the per-command results of a message. The caller must first check `answer.error`, which reports the failure
+/// of the whole frame.
 ///
 /// # Errors
-/// Where columns do not fit together, or a value is none of the core's.
+/// Fails if the column lengths are inconsistent or a value is out of range.
 ///
 /// ```
-/// use quorate_core::{Answer, PlaceAnswer, Receipt, ShardId};
+/// use quorate_core::{Answer, CommandResult, Receipt, ShardId};
 /// use quorate_proto::convert::{Outcome, pack_answers, unpack_answer};
-/// let answers = [PlaceAnswer { place: 3, receipt: Receipt::default(), answer: Answer::Done }];
+/// let answers = [CommandResult { place: 3, receipt: Receipt::default(), answer: Answer::Done }];
 /// let outcomes = unpack_answer(&pack_answers(7, ShardId(0), &answers)[0]).unwrap();
 /// assert_eq!((outcomes[0].place, &outcomes[0].outcome), (3, &Outcome::Answer(Answer::Done)));
 /// ```
 pub fn unpack_answer(answer: &v1::FrameAnswer) -> Result<Vec<PlaceOutcome>, Malformed> {
     check_columns(answer)?;
-    let entry = Receipt {
+    let entry_receipt = Receipt {
         shard: ShardId(answer.shard),
         term: Term(answer.term),
         index: Index(answer.index),
@@ -217,75 +208,77 @@ pub fn unpack_answer(answer: &v1::FrameAnswer) -> Result<Vec<PlaceOutcome>, Malf
         let decision = unpack_decision(answer, at, limit_at..limit_at + count)?;
         limit_at += count;
         let nth = answer.first_receipt_place.wrapping_add(at as u32);
-        let receipt = Receipt { place: answer.receipt_places.get(at).copied().unwrap_or(nth), ..entry };
+        let receipt = Receipt { place: answer.receipt_places.get(at).copied().unwrap_or(nth), ..entry_receipt };
         out.push(PlaceOutcome { place, receipt, outcome: Outcome::Answer(Answer::Decision(decision)) });
     }
     for (at, other) in answer.others.iter().enumerate() {
-        let outcome = match &other.answer {
-            Some(Wire::Session(session)) => Outcome::Answer(Answer::SessionOpened(SessionId(*session))),
-            Some(Wire::Undone(count)) => {
-                let count = u16::try_from(*count);
-                Outcome::Answer(Answer::Undone(
-                    count.map_err(|_| Malformed::at("others.undone", at, format!("more than {}", u16::MAX)))?,
-                ))
-            }
-            Some(Wire::Done(_)) => Outcome::Answer(Answer::Done),
-            Some(Wire::Error(error)) => Outcome::Error(error.clone()),
-            None => {
-                return Err(Malformed::at("others.answer", at, "it is missing, or of a kind that is not known here"));
-            }
-        };
+        let outcome =
+            match &other.answer {
+                Some(Wire::Session(session)) => Outcome::Answer(Answer::SessionOpened(SessionId(*session))),
+                Some(Wire::Undone(count)) => {
+                    let count = u16::try_from(*count);
+                    Outcome::Answer(Answer::Undone(count.map_err(|_| {
+                        Malformed::at("others.undone", at, format!("exceeds the maximum of {}", u16::MAX))
+                    })?))
+                }
+                Some(Wire::Done(_)) => Outcome::Answer(Answer::Done),
+                Some(Wire::Error(error)) => Outcome::Error(error.clone()),
+                None => {
+                    return Err(Malformed::at("others.answer", at, "missing, or of an unknown kind"));
+                }
+            };
         out.push(PlaceOutcome {
             place: other.place,
-            receipt: Receipt { place: other.receipt_place, ..entry },
+            receipt: Receipt { place: other.receipt_place, ..entry_receipt },
             outcome,
         });
     }
     Ok(out)
 }
 
-/// How many decisions the columns hold.
+/// Returns the number of decisions in the columns.
 fn decisions(answer: &v1::FrameAnswer) -> usize {
     if answer.limit_counts.is_empty() { answer.remaining.len() } else { answer.limit_counts.len() }
 }
 
-/// Whether the columns fit together, and are not longer than any frame's answers.
+/// Checks that the column lengths are consistent, and that there are no more answers than a frame can have commands.
 fn check_columns(answer: &v1::FrameAnswer) -> Result<(), Malformed> {
     let (decisions, limits) = (decisions(answer), answer.remaining.len());
-    let (answers, most) = (decisions + answer.others.len(), caps::COMMANDS_PER_FRAME);
-    if answers > most {
+    let (answers, max) = (decisions + answer.others.len(), caps::COMMANDS_PER_FRAME);
+    if answers > max {
         let column = if answer.limit_counts.is_empty() { "remaining" } else { "limit_counts" };
-        return Err(Malformed::new(column, format!("answers to {answers} places; a frame has at most {most}")));
+        return Err(Malformed::new(column, format!("{answers} answers; a frame has at most {max} commands")));
     }
-    optional_length("places", answer.places.len(), decisions)?;
-    optional_length("receipt_places", answer.receipt_places.len(), decisions)?;
-    folded_length("verdicts", answer.verdicts.len(), decisions)?;
+    check_optional_length("places", answer.places.len(), decisions)?;
+    check_optional_length("receipt_places", answer.receipt_places.len(), decisions)?;
+    check_folded_length("verdicts", answer.verdicts.len(), decisions)?;
     if !answer.limit_counts.is_empty() {
         for (at, &count) in answer.limit_counts.iter().enumerate() {
             if count as usize > caps::LIMITS_PER_CHECK {
-                let most = caps::LIMITS_PER_CHECK;
-                return Err(Malformed::at("limit_counts", at, format!("{count} limits; allowed are 0 to {most}")));
+                let max = caps::LIMITS_PER_CHECK;
+                return Err(Malformed::at("limit_counts", at, format!("{count} limits; expected 0 to {max}")));
             }
         }
         let sum: usize = answer.limit_counts.iter().map(|&count| count as usize).sum();
-        length("remaining", limits, sum)?;
+        check_length("remaining", limits, sum)?;
     }
-    folded_length("policies", answer.policies.len(), limits)?;
-    folded_length("limit_flags", answer.limit_flags.len(), limits)?;
-    folded_length("limits", answer.limits.len(), limits)?;
-    length("reset_after_us", answer.reset_after_us.len(), limits)?;
-    optional_length("ordinals", answer.ordinals.len(), limits)?;
-    optional_length("retry_after_us", answer.retry_after_us.len(), limits)?;
-    optional_length("delays_us", answer.delays_us.len(), limits)?;
-    optional_length("marks", answer.marks.len(), limits)
+    check_folded_length("policies", answer.policies.len(), limits)?;
+    check_folded_length("limit_flags", answer.limit_flags.len(), limits)?;
+    check_folded_length("limits", answer.limits.len(), limits)?;
+    check_length("reset_after_us", answer.reset_after_us.len(), limits)?;
+    check_optional_length("ordinals", answer.ordinals.len(), limits)?;
+    check_optional_length("retry_after_us", answer.retry_after_us.len(), limits)?;
+    check_optional_length("delays_us", answer.delays_us.len(), limits)?;
+    check_optional_length("marks", answer.marks.len(), limits)
 }
 
-/// As [`length`], for a column that may have been cut down to one element.
-fn folded_length(field: &'static str, is: usize, wanted: usize) -> Result<(), Malformed> {
-    if is == 1 && wanted > 0 { Ok(()) } else { length(field, is, wanted) }
+/// Like [`check_length`], but also accepts a column that was folded to one element.
+fn check_folded_length(field: &'static str, actual: usize, expected: usize) -> Result<(), Malformed> {
+    if actual == 1 && expected > 0 { Ok(()) } else { check_length(field, actual, expected) }
 }
 
-/// The decision at `at`, whose limits are those of the range; the columns fit together.
+/// Unpacks decision number `at`, whose limits are at the indexes `limits` of the per-limit columns. The columns must
+/// have passed [`check_columns`].
 fn unpack_decision(answer: &v1::FrameAnswer, at: usize, limits: std::ops::Range<usize>) -> Result<Decision, Malformed> {
     let verdict = unfold(&answer.verdicts, at);
     let mut decision = Decision {
@@ -298,11 +291,11 @@ fn unpack_decision(answer: &v1::FrameAnswer, at: usize, limits: std::ops::Range<
     for at in limits {
         let ordinal = answer.ordinals.get(at).copied().unwrap_or(0);
         let Some(ordinal) = u16::try_from(ordinal).ok().filter(|&nth| usize::from(nth) < caps::LIMITS_PER_CHECK) else {
-            let most = caps::LIMITS_PER_CHECK - 1;
-            return Err(Malformed::at("ordinals", at, format!("{ordinal}; allowed are 0 to {most}")));
+            let max = caps::LIMITS_PER_CHECK - 1;
+            return Err(Malformed::at("ordinals", at, format!("{ordinal} is out of range; expected 0 to {max}")));
         };
         let flags = unfold(&answer.limit_flags, at);
-        let reset_after = optional_span("reset_after_us", at, answer.reset_after_us[at].saturating_add(1))?;
+        let reset_after = decode_duration("reset_after_us", at, answer.reset_after_us[at].saturating_add(1))?;
         let mark = match answer.marks.get(at) {
             Some(mark) => {
                 mark_from_wire(mark).map_err(|problem| Malformed { field: "marks", at: Some(at), ..problem })?
@@ -317,9 +310,9 @@ fn unpack_decision(answer: &v1::FrameAnswer, at: usize, limits: std::ops::Range<
             shadow: flags & SHADOW != 0,
             limit: unfold(&answer.limits, at),
             remaining: answer.remaining[at],
-            retry_after: span("retry_after_us", at, &answer.retry_after_us)?,
+            retry_after: duration_at("retry_after_us", at, &answer.retry_after_us)?,
             reset_after: reset_after.unwrap_or_default(),
-            delay: span("delays_us", at, &answer.delays_us)?,
+            delay: duration_at("delays_us", at, &answer.delays_us)?,
             mark,
             cost: Cost::ZERO,
         });
@@ -334,6 +327,6 @@ fn unpack_decision(answer: &v1::FrameAnswer, at: usize, limits: std::ops::Range<
     Ok(decision)
 }
 
-fn span(field: &'static str, at: usize, column: &[u64]) -> Result<Option<Span>, Malformed> {
-    optional_span(field, at, column.get(at).copied().unwrap_or(0))
+fn duration_at(field: &'static str, at: usize, column: &[u64]) -> Result<Option<Micros>, Malformed> {
+    decode_duration(field, at, column.get(at).copied().unwrap_or(0))
 }

@@ -1,12 +1,12 @@
-//! Receipts, marks, costs and refusals on the wire.
+//! Conversions for receipts, marks, costs, durations and refusals.
 
 use bytes::Bytes;
-use quorate_core::{Cost, Index, Receipt, Refusal, ShardId, Span, Stamp, Term, caps};
+use quorate_core::{Cost, Index, Micros, Receipt, Refusal, ShardId, Stamp, Term, caps};
 
 use super::Malformed;
 use crate::v1;
 
-/// A receipt as it goes over the wire.
+/// Converts a receipt to its protobuf form.
 ///
 /// ```
 /// use quorate_core::Receipt;
@@ -24,13 +24,13 @@ pub fn receipt_to_wire(receipt: &Receipt) -> v1::Receipt {
     }
 }
 
-/// A receipt as it came.
+/// Converts a receipt from its protobuf form.
 ///
 /// # Errors
-/// Where it is missing, or its stamp is no moment.
+/// Fails if the receipt is missing or its stamp is out of range.
 pub fn receipt_from_wire(receipt: Option<&v1::Receipt>) -> Result<Receipt, Malformed> {
     let Some(receipt) = receipt else {
-        return Err(Malformed::new("receipt", "it is missing; send the one that came with the answer"));
+        return Err(Malformed::new("receipt", "missing; send the receipt that came with the decision"));
     };
     Ok(Receipt {
         shard: ShardId(receipt.shard),
@@ -41,7 +41,8 @@ pub fn receipt_from_wire(receipt: Option<&v1::Receipt>) -> Result<Receipt, Malfo
     })
 }
 
-/// A charge's mark: 16 bytes, the lowest first; nothing where there is none.
+/// Encodes a charge's mark (the opaque value that a refund must echo) as 16 little-endian bytes, or as no bytes for
+/// `None`.
 ///
 /// ```
 /// use quorate_proto::convert::{mark_from_wire, mark_to_wire};
@@ -52,21 +53,21 @@ pub fn mark_to_wire(mark: Option<i128>) -> Bytes {
     mark.map_or_else(Bytes::new, |mark| Bytes::copy_from_slice(&mark.to_le_bytes()))
 }
 
-/// A charge's mark as it came.
+/// Decodes a charge's mark. No bytes mean `None`.
 ///
 /// # Errors
-/// Where it is neither 16 bytes nor none.
+/// Fails if the length is neither 16 nor 0.
 pub fn mark_from_wire(mark: &[u8]) -> Result<Option<i128>, Malformed> {
     if mark.is_empty() {
         return Ok(None);
     }
     match mark.try_into() {
         Ok(bytes) => Ok(Some(i128::from_le_bytes(bytes))),
-        Err(_) => Err(Malformed::new("mark", format!("it has {} bytes; allowed are 16 or none", mark.len()))),
+        Err(_) => Err(Malformed::new("mark", format!("{} bytes; expected 16 or 0", mark.len()))),
     }
 }
 
-/// Why a shard decided nothing, as an error of one place.
+/// Converts a shard's refusal of one command to a protobuf error.
 ///
 /// ```
 /// use quorate_core::{PolicyId, Refusal};
@@ -86,34 +87,34 @@ pub fn refusal_to_wire(refusal: &Refusal) -> v1::Error {
     v1::Error { code: code.into(), message: refusal.to_string(), ..v1::Error::default() }
 }
 
-/// A moment: 0 to 2^62.
+/// Validates a timestamp: 0 to 2^62 microseconds.
 pub(super) fn stamp(field: &'static str, us: i64) -> Result<Stamp, Malformed> {
     if (0..=caps::LONGEST_US).contains(&us) {
         Ok(Stamp(us))
     } else {
-        Err(Malformed::new(field, format!("{us} microseconds are no moment; allowed are 0 to 2^62")))
+        Err(Malformed::new(field, format!("timestamp {us} is out of range; expected 0 to 2^62")))
     }
 }
 
-/// A cost: 0 to 10^12.
+/// Validates a cost: 0 to 10^12 units.
 pub(super) fn cost(field: &'static str, at: usize, units: u64) -> Result<Cost, Malformed> {
-    Cost::new(units).ok_or_else(|| Malformed::at(field, at, format!("{units} units; allowed are 0 to {}", Cost::MAX)))
+    Cost::new(units).ok_or_else(|| Malformed::at(field, at, format!("{units} units; expected 0 to {}", Cost::MAX)))
 }
 
-/// A span that is sent plus one, so that 0 says that there is none.
-pub(super) fn optional_span(field: &'static str, at: usize, plus_one: u64) -> Result<Option<Span>, Malformed> {
+/// Decodes an optional duration that is sent as microseconds plus one, with 0 meaning `None`.
+pub(super) fn decode_duration(field: &'static str, at: usize, plus_one: u64) -> Result<Option<Micros>, Malformed> {
     match plus_one {
         0 => Ok(None),
-        _ if plus_one - 1 <= caps::LONGEST_US as u64 => Ok(Some(Span((plus_one - 1) as i64))),
+        _ if plus_one - 1 <= caps::LONGEST_US as u64 => Ok(Some(Micros((plus_one - 1) as i64))),
         _ => Err(Malformed::at(
             field,
             at,
-            format!("{plus_one} (microseconds plus one) is no span; allowed are 0 to 2^62"),
+            format!("{plus_one} (microseconds plus one) is out of range; expected 0 to 2^62"),
         )),
     }
 }
 
-/// The inverse of [`optional_span`].
-pub(super) fn span_plus_one(span: Option<Span>) -> u64 {
+/// Encodes an optional duration; the inverse of [`decode_duration`].
+pub(super) fn encode_duration(span: Option<Micros>) -> u64 {
     span.map_or(0, |span| span.0.max(0) as u64 + 1)
 }

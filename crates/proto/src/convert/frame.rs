@@ -1,15 +1,15 @@
-//! Packing a frame: the client's end.
+//! Packs commands into a frame. Used by the client.
 //!
-//! A column whose elements are all at their default stays empty: the commonest frame, single-limit checks of cost 1, is three
-//! columns and the keys.
+//! A column stays empty if all its elements have the default value. The most common frame, single-limit checks of cost
+//! 1, therefore has only `policies`, `key_lengths` and `keys`.
 
 use bytes::Bytes;
-use quorate_core::{Cost, Epoch, FrameId, PolicyId, PolicyVersion, Receipt, SessionId, ShardId, Span};
+use quorate_core::{Cost, Epoch, FrameId, Micros, PolicyId, PolicyVersion, Receipt, SessionId, ShardId};
 
-use super::common::{mark_to_wire, receipt_to_wire, span_plus_one};
+use super::common::{encode_duration, mark_to_wire, receipt_to_wire};
 use crate::v1::{self, operation::Operation};
 
-/// What stands over a frame's commands.
+/// The header of a frame: the fields that apply to all its commands.
 ///
 /// ```
 /// use quorate_core::ShardId;
@@ -19,62 +19,49 @@ use crate::v1::{self, operation::Operation};
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FrameHead {
-    /// Unique on the stream; every answer carries it.
+    /// An ID that is unique on the stream. Every answer to the frame echoes it.
     pub tag: u64,
-    /// The shard asked.
+    /// The shard that the frame is addressed to.
     pub shard: ShardId,
-    /// The topology that the client routed by.
+    /// The epoch of the topology that the client used for routing.
     pub epoch: Epoch,
-    /// The policy set that its policy ids are from.
+    /// The version of the policy set from which the client took the policy IDs.
     pub policy_version: PolicyVersion,
-    /// Its place in a session; none: a retry may charge again.
+    /// The frame's session and sequence number. If `None`, a retry may charge again.
     pub frame: Option<FrameId>,
-    /// How long the most patient caller in it still waits; none: no bound.
-    pub budget: Option<Span>,
-    /// Nothing of it was ever sent before.
+    /// The longest remaining timeout among the frame's callers, or `None` for no timeout.
+    pub budget: Option<Micros>,
+    /// True if no part of this frame has been sent before.
     pub first: bool,
 }
 
-/// One limit that a check names, with its key in text.
-///
-/// ```
-/// use quorate_core::{Cost, PolicyId};
-/// use quorate_proto::convert::LimitRef;
-/// let limit = LimitRef { policy: PolicyId(1), key: b"alice", cost: Cost::ONE };
-/// assert_eq!(limit.key.len(), 5);
-/// ```
+/// One limit of a check, with a borrowed, unhashed key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LimitRef<'a> {
     /// The policy.
     pub policy: PolicyId,
-    /// The key; at most [`caps::KEY_BYTES`](quorate_core::caps::KEY_BYTES).
+    /// The key, at most [`caps::KEY_BYTES`](quorate_core::caps::KEY_BYTES) long.
     pub key: &'a [u8],
-    /// What is asked.
+    /// The number of units requested.
     pub cost: Cost,
 }
 
-/// One limit of a granted check, with its key in text.
-///
-/// ```
-/// use quorate_core::{Cost, PolicyId};
-/// use quorate_proto::convert::ChargeRef;
-/// let charge = ChargeRef { policy: PolicyId(1), key: b"alice", cost: Cost::ONE, mark: None };
-/// assert!(charge.mark.is_none());
-/// ```
+/// One charge of a granted check, with a borrowed, unhashed key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChargeRef<'a> {
-    /// The policy charged.
+    /// The policy that was charged.
     pub policy: PolicyId,
-    /// The key charged.
+    /// The key that was charged.
     pub key: &'a [u8],
-    /// What was charged.
+    /// The number of units charged.
     pub cost: Cost,
-    /// The mark of the answer, if it had one.
+    /// The mark from the limit's answer, if there was one.
     pub mark: Option<i128>,
 }
 
-/// Packs commands into a frame, one after another. Each has a place of its own, below
-/// [`caps::COMMANDS_PER_FRAME`](quorate_core::caps::COMMANDS_PER_FRAME); the shard executes them in the order of places.
+/// Builds a frame, one command at a time. Each command needs a distinct `place` (its position in the frame) below
+/// [`caps::COMMANDS_PER_FRAME`](quorate_core::caps::COMMANDS_PER_FRAME). The shard executes commands in order of
+/// position.
 ///
 /// ```
 /// use quorate_core::{Cost, PolicyId, ShardId};
@@ -93,7 +80,8 @@ pub struct FramePacker {
     checks: usize,
 }
 
-/// Adds an element to a column that stays empty as long as every element is the default: `len` elements went before.
+/// Appends to a column that stays empty while all values equal `default`. `len` is the number of values appended so
+/// far.
 pub(super) fn push<T: Clone + PartialEq>(column: &mut Vec<T>, len: usize, value: T, default: T) {
     if column.is_empty() {
         if value == default {
@@ -104,7 +92,7 @@ pub(super) fn push<T: Clone + PartialEq>(column: &mut Vec<T>, len: usize, value:
     column.push(value);
 }
 
-/// Adds to the column of places, which stays empty as long as they count up from 0.
+/// Appends to a `places` column, which stays empty while the positions are 0, 1, 2 and so on.
 pub(super) fn push_place(column: &mut Vec<u32>, len: usize, place: u32) {
     if column.is_empty() {
         if place as usize == len {
@@ -115,36 +103,36 @@ pub(super) fn push_place(column: &mut Vec<u32>, len: usize, place: u32) {
     column.push(place);
 }
 
-/// How many checks a frame's columns hold, if they fit together.
+/// Returns the number of checks in a frame, assuming that its column lengths are consistent.
 pub fn checks(frame: &v1::Frame) -> usize {
     if frame.limit_counts.is_empty() { frame.policies.len() } else { frame.limit_counts.len() }
 }
 
 impl FramePacker {
-    /// One with room for so many checks of one limit, and so many bytes of keys.
-    pub fn with_room(checks: usize, key_bytes: usize) -> FramePacker {
+    /// Creates a packer with capacity for `checks` single-limit checks and `key_bytes` bytes of keys.
+    pub fn with_capacity(checks: usize, key_bytes: usize) -> FramePacker {
         let (policies, key_lengths) = (Vec::with_capacity(checks), Vec::with_capacity(checks));
         let frame = v1::Frame { policies, key_lengths, ..v1::Frame::default() };
         FramePacker { frame, keys: Vec::with_capacity(key_bytes), checks: 0 }
     }
 
-    /// How many commands it holds.
+    /// Returns the number of commands added.
     pub fn len(&self) -> usize {
         self.checks + self.frame.operations.len()
     }
 
-    /// Whether it holds none.
+    /// Returns whether no command has been added.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// A check, or a peek, of one or several limits.
-    pub fn check(&mut self, place: u32, limits: &[LimitRef<'_>], peek: bool, max_delay: Option<Span>) {
+    /// Adds a check of one or more limits. If `peek` is set, nothing is charged.
+    pub fn check(&mut self, place: u32, limits: &[LimitRef<'_>], peek: bool, max_delay: Option<Micros>) {
         let (frame, len) = (&mut self.frame, self.checks);
         push_place(&mut frame.places, len, place);
         push(&mut frame.limit_counts, len, limits.len() as u32, 1);
         push(&mut frame.flags, len, u32::from(peek), 0);
-        push(&mut frame.max_delays_us, len, span_plus_one(max_delay), 0);
+        push(&mut frame.max_delays_us, len, encode_duration(max_delay), 0);
         for limit in limits {
             push(&mut frame.costs, frame.policies.len(), limit.cost.get(), 1);
             frame.policies.push(limit.policy.0);
@@ -154,14 +142,14 @@ impl FramePacker {
         self.checks += 1;
     }
 
-    /// Undoes a granted check.
+    /// Adds a refund of a granted check.
     pub fn refund(&mut self, place: u32, receipt: &Receipt, charges: &[ChargeRef<'_>]) {
         let refund = v1::Refund { receipt: Some(receipt_to_wire(receipt)), charges: charges_to_wire(charges) };
         self.operation(place, Operation::Refund(refund));
     }
 
-    /// A check whose charge can be settled until `ttl` has passed.
-    pub fn reserve(&mut self, place: u32, limits: &[LimitRef<'_>], ttl: Span) {
+    /// Adds a reservation: a check whose charge can be settled until `ttl` has passed.
+    pub fn reserve(&mut self, place: u32, limits: &[LimitRef<'_>], ttl: Micros) {
         let limit = |limit: &LimitRef<'_>| v1::Limit {
             policy: limit.policy.0,
             key: Bytes::copy_from_slice(limit.key),
@@ -171,8 +159,9 @@ impl FramePacker {
         self.operation(place, Operation::Reserve(reserve));
     }
 
-    /// Says what a reservation of that `ttl` really used of each charge.
-    pub fn settle(&mut self, place: u32, receipt: &Receipt, ttl: Span, settled: &[(ChargeRef<'_>, Cost)]) {
+    /// Adds the settlement of a reservation that was made with `ttl`. `settled` pairs each charge with the units
+    /// actually used.
+    pub fn settle(&mut self, place: u32, receipt: &Receipt, ttl: Micros, settled: &[(ChargeRef<'_>, Cost)]) {
         let (charges, actual): (Vec<_>, Vec<_>) =
             settled.iter().map(|(charge, actual)| (*charge, actual.get())).unzip();
         let settle = v1::Settle {
@@ -184,17 +173,17 @@ impl FramePacker {
         self.operation(place, Operation::Settle(settle));
     }
 
-    /// Makes a key as good as new.
+    /// Adds a reset, which discards the key's state under the policy.
     pub fn reset(&mut self, place: u32, policy: PolicyId, key: &[u8]) {
         self.operation(place, Operation::Reset(v1::Reset { policy: policy.0, key: Bytes::copy_from_slice(key) }));
     }
 
-    /// Opens a session; in a frame without one.
+    /// Adds a command that opens a session. The frame itself must not belong to a session.
     pub fn open_session(&mut self, place: u32) {
         self.operation(place, Operation::OpenSession(v1::OpenSession {}));
     }
 
-    /// Ends a session; in a frame without one.
+    /// Adds a command that closes a session. The frame itself must not belong to a session.
     pub fn close_session(&mut self, place: u32, session: SessionId) {
         self.operation(place, Operation::CloseSession(v1::CloseSession { session: session.0 }));
     }
@@ -203,7 +192,7 @@ impl FramePacker {
         self.frame.operations.push(v1::Operation { place, operation: Some(operation) });
     }
 
-    /// The frame, under its head.
+    /// Finishes the frame with the header `head`.
     pub fn pack(self, head: &FrameHead) -> v1::Frame {
         let id = head.frame.as_ref();
         v1::Frame {
@@ -214,7 +203,7 @@ impl FramePacker {
             session: id.map_or(0, |id| id.session.0),
             sequence: id.map_or(0, |id| id.sequence.0),
             lowest_unanswered: id.map_or(0, |id| id.lowest_unanswered.0),
-            // A budget that is used up is not the same as none.
+            // On the wire 0 means "no timeout", so an exhausted budget is sent as 1.
             budget_us: head.budget.map_or(0, |budget| budget.0.max(1) as u64),
             keys: Bytes::from(self.keys),
             first: head.first,

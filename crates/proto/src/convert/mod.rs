@@ -1,12 +1,12 @@
-//! Between the wire's messages and the core's types; for the node and for clients alike.
+//! Conversions between protobuf messages and the types of `quorate_core`, used by both the node and the client.
 //!
-//! The wire is columnar: a [`Frame`](crate::v1::Frame) holds one packed array for each property of its checks, and one blob
-//! for all keys. [`FramePacker`] and [`unpack_frame`] are the two ends of a frame, [`pack_answers`] and [`unpack_answer`] those
-//! of its answers.
+//! The wire format is columnar: a [`Frame`](crate::v1::Frame) has one packed array per property of its checks, and one
+//! byte string for all keys. [`FramePacker`] encodes a frame and [`unpack_frame`] decodes it; [`pack_answers`] and
+//! [`unpack_answer`] do the same for its answers.
 //!
-//! Invariants: whatever comes from the wire is either a valid value of the core or a [`Malformed`] that names the field and
-//! the place in it; nothing panics, and nothing is allocated that the message's own length does not justify. No decision is
-//! taken here: which bounds a policy, a session or a shard has beyond those of the types is for others to say.
+//! Invariants: decoding yields either a valid core value or a [`Malformed`] that names the field and index. It never
+//! panics, and allocations are proportional to the message's length. Only the bounds of the types are checked here;
+//! further rules about policies, sessions and shards are enforced elsewhere.
 
 mod answer;
 mod common;
@@ -22,20 +22,20 @@ pub use frame::{ChargeRef, FrameHead, FramePacker, LimitRef, checks};
 pub use policy::{policy_from_wire, policy_set_from_wire, policy_set_to_wire, policy_to_wire};
 pub use unpack::{UnpackError, unpack_frame, unpack_head};
 
-/// A message that means nothing: which field, where in it, and what would be allowed. The same message fails again.
+/// An invalid message: the field, the index within it, and what was expected. Resending the same message fails again.
 ///
 /// ```
 /// use quorate_proto::{convert, v1};
 /// let error = convert::policy_from_wire(&v1::Policy::default()).unwrap_err();
-/// assert_eq!(error.to_string(), "algorithm: it is missing; set one of those that the protocol names");
+/// assert_eq!(error.to_string(), "algorithm: missing; set one field of the `algorithm` oneof");
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct Malformed {
-    /// The field or column.
+    /// The name of the invalid field or column.
     pub field: &'static str,
-    /// The element of it, from 0, if it has several.
+    /// The zero-based index of the invalid element, if the field is repeated.
     pub at: Option<usize>,
-    /// What is wrong with it, and what is allowed.
+    /// A description of the problem and of the accepted values.
     pub problem: String,
 }
 

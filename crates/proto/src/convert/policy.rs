@@ -1,30 +1,30 @@
-//! Policies and policy sets on the wire.
+//! Conversions for policies and policy sets.
 //!
-//! What is read here has every field in its type; whether its values lie inside the law's bounds is for
-//! [`Policy::validate`](quorate_core::Policy::validate).
+//! Decoding only checks that each field fits its type. [`Policy::validate`](quorate_core::Policy::validate) checks that
+//! the values are within the supported ranges.
 
 use quorate_core::{
-    Algorithm, Cost, Mode, OnFull, OnUnavailable, Policy, PolicyId, PolicySet, PolicyVersion, Rate, Span, caps,
+    Algorithm, Cost, Micros, Mode, OnFull, OnUnavailable, Policy, PolicyId, PolicySet, PolicyVersion, Rate, caps,
 };
 
 use super::{Malformed, common};
 use crate::v1::{self, policy::Algorithm as Wire};
 
-/// A policy as it goes over the wire.
+/// Converts a policy to its protobuf form.
 ///
 /// ```
-/// use quorate_core::{Algorithm, Policy, Span};
+/// use quorate_core::{Algorithm, Policy, Micros};
 /// use quorate_proto::convert::{policy_from_wire, policy_to_wire};
-/// let policy = Policy::new("per-user", Algorithm::FixedWindow { limit: 5, window: Span(1_000_000) });
+/// let policy = Policy::new("per-user", Algorithm::FixedWindow { limit: 5, window: Micros(1_000_000) });
 /// assert_eq!(policy_from_wire(&policy_to_wire(&policy)), Ok(policy));
 /// ```
 pub fn policy_to_wire(policy: &Policy) -> v1::Policy {
-    let window = |limit: u64, window: Span| v1::Window { limit, window_us: window.0 };
+    let window = |limit: u64, window: Micros| v1::Window { limit, window_us: window.0 };
     let rate = |rate: Rate| Some(v1::Rate { units: rate.units, period_us: rate.period.0 });
     let algorithm = match policy.algorithm {
-        Algorithm::FixedWindow { limit, window: span } => Wire::FixedWindow(window(limit, span)),
-        Algorithm::SlidingLog { limit, window: span } => Wire::SlidingLog(window(limit, span)),
-        Algorithm::SlidingCounter { limit, window: span } => Wire::SlidingCounter(window(limit, span)),
+        Algorithm::FixedWindow { limit, window: duration } => Wire::FixedWindow(window(limit, duration)),
+        Algorithm::SlidingLog { limit, window: duration } => Wire::SlidingLog(window(limit, duration)),
+        Algorithm::SlidingCounter { limit, window: duration } => Wire::SlidingCounter(window(limit, duration)),
         Algorithm::TokenBucket { capacity, refill } => {
             Wire::TokenBucket(v1::TokenBucket { capacity, refill: rate(refill) })
         }
@@ -57,18 +57,18 @@ pub fn policy_to_wire(policy: &Policy) -> v1::Policy {
     }
 }
 
-/// A policy as it came. Its values may still lie outside the law's bounds.
+/// Converts a policy from its protobuf form. The values are not validated against the supported ranges.
 ///
 /// # Errors
-/// Where something is missing, or is of a kind that this program does not know.
+/// Fails if a required field is missing, an enum value is unknown, or `max_cost` is too large.
 pub fn policy_from_wire(policy: &v1::Policy) -> Result<Policy, Malformed> {
     let algorithm = match &policy.algorithm {
         None => {
-            return Err(Malformed::new("algorithm", "it is missing; set one of those that the protocol names"));
+            return Err(Malformed::new("algorithm", "missing; set one field of the `algorithm` oneof"));
         }
-        Some(Wire::FixedWindow(w)) => Algorithm::FixedWindow { limit: w.limit, window: Span(w.window_us) },
-        Some(Wire::SlidingLog(w)) => Algorithm::SlidingLog { limit: w.limit, window: Span(w.window_us) },
-        Some(Wire::SlidingCounter(w)) => Algorithm::SlidingCounter { limit: w.limit, window: Span(w.window_us) },
+        Some(Wire::FixedWindow(w)) => Algorithm::FixedWindow { limit: w.limit, window: Micros(w.window_us) },
+        Some(Wire::SlidingLog(w)) => Algorithm::SlidingLog { limit: w.limit, window: Micros(w.window_us) },
+        Some(Wire::SlidingCounter(w)) => Algorithm::SlidingCounter { limit: w.limit, window: Micros(w.window_us) },
         Some(Wire::TokenBucket(b)) => {
             Algorithm::TokenBucket { capacity: b.capacity, refill: rate("token_bucket.refill", b.refill.as_ref())? }
         }
@@ -108,16 +108,16 @@ pub fn policy_from_wire(policy: &v1::Policy) -> Result<Policy, Malformed> {
 
 fn rate(field: &'static str, rate: Option<&v1::Rate>) -> Result<Rate, Malformed> {
     match rate {
-        Some(rate) => Ok(Rate { units: rate.units, period: Span(rate.period_us) }),
-        None => Err(Malformed::new(field, "it is missing; set units and period_us")),
+        Some(rate) => Ok(Rate { units: rate.units, period: Micros(rate.period_us) }),
+        None => Err(Malformed::new(field, "missing; set units and period_us")),
     }
 }
 
 fn unknown(field: &'static str, value: i32) -> Malformed {
-    Malformed::new(field, format!("{value} is not known here; use a value of protocol version 1, or a newer program"))
+    Malformed::new(field, format!("unknown enum value {value}; use a value from protocol version 1, or upgrade"))
 }
 
-/// A policy set as it goes over the wire.
+/// Converts a policy set to its protobuf form.
 ///
 /// ```
 /// use quorate_core::PolicySet;
@@ -129,15 +129,15 @@ pub fn policy_set_to_wire(set: &PolicySet) -> v1::PolicySet {
     v1::PolicySet { version: set.version.0, policies: set.policies.iter().map(policy_to_wire).collect() }
 }
 
-/// A policy set as it came; `at` of an error is the policy that it lies in.
+/// Converts a policy set from its protobuf form. If a policy is malformed, the error's `at` is that policy's index.
 ///
 /// # Errors
-/// Where a policy is malformed or has the id 0, ids or names come twice, or there are more than
-/// [`caps::POLICIES`](quorate_core::caps::POLICIES).
+/// Fails if a policy is malformed or has ID 0, if an ID or a name is duplicated, or if there are more than
+/// [`caps::POLICIES`](quorate_core::caps::POLICIES) policies.
 pub fn policy_set_from_wire(set: &v1::PolicySet) -> Result<PolicySet, Malformed> {
     if set.policies.len() > caps::POLICIES {
-        let (is, most) = (set.policies.len(), caps::POLICIES);
-        return Err(Malformed::new("policies", format!("{is} of them; allowed are {most}")));
+        let (count, max) = (set.policies.len(), caps::POLICIES);
+        return Err(Malformed::new("policies", format!("{count} policies; expected at most {max}")));
     }
     let mut policies = Vec::with_capacity(set.policies.len());
     for (at, policy) in set.policies.iter().enumerate() {
@@ -146,12 +146,12 @@ pub fn policy_set_from_wire(set: &v1::PolicySet) -> Result<PolicySet, Malformed>
     policies.sort_by_key(|policy| policy.id);
     let mut names: Vec<&str> = policies.iter().map(|policy| policy.name.as_str()).collect();
     names.sort_unstable();
-    let twice = names.windows(2).any(|pair| pair[0] == pair[1]);
-    if twice || policies.windows(2).any(|pair| pair[0].id == pair[1].id) {
-        return Err(Malformed::new("policies", "two of them have one id or one name; each names one policy"));
+    let has_duplicate_name = names.windows(2).any(|pair| pair[0] == pair[1]);
+    if has_duplicate_name || policies.windows(2).any(|pair| pair[0].id == pair[1].id) {
+        return Err(Malformed::new("policies", "duplicate ID or name; both must be unique"));
     }
     if policies.first().is_some_and(|policy| policy.id == PolicyId(0)) {
-        return Err(Malformed::new("policies", "one has the id 0; a policy in force has an id from 1"));
+        return Err(Malformed::new("policies", "a policy has ID 0; the IDs of installed policies start at 1"));
     }
     Ok(PolicySet { version: PolicyVersion(set.version), policies })
 }

@@ -1,18 +1,19 @@
-//! Unpacking a frame: the node's end.
+//! Unpacks a frame into commands. Used by the node.
 //!
-//! One pass over the columns, straight to commands; keys are hashed on the way by what the caller gives, and are not kept.
+//! Commands are built in one pass over the columns. Each key is hashed by a caller-supplied function; the key's text is
+//! not kept.
 
 use quorate_core::{
-    Charge, Check, Command, Cost, Epoch, Fingerprint, FrameId, Limit, PolicyId, PolicyVersion, Position, Sequence,
-    SessionId, ShardId, Span, Stamp, caps,
+    Charge, Check, Command, Cost, Epoch, Fingerprint, FrameId, Limit, Micros, PolicyId, PolicyVersion, Position,
+    Sequence, SessionId, ShardId, Stamp, caps,
 };
 use smallvec::SmallVec;
 
-use super::common::{cost, mark_from_wire, optional_span, receipt_from_wire};
+use super::common::{cost, decode_duration, mark_from_wire, receipt_from_wire};
 use super::{FrameHead, Malformed};
 use crate::v1::{self, operation::Operation};
 
-/// Why a frame gave no commands.
+/// The reason why a frame could not be unpacked.
 ///
 /// ```
 /// use quorate_proto::{convert::{UnpackError, unpack_frame}, v1};
@@ -21,13 +22,13 @@ use crate::v1::{self, operation::Operation};
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UnpackError<E> {
-    /// It means nothing.
+    /// The frame is malformed.
     Malformed(Malformed),
-    /// The caller did not take a key of the command at that place.
+    /// The caller's hash function rejected a key.
     Key {
-        /// The command's place in the frame.
+        /// The position in the frame of the command that has the key.
         place: u32,
-        /// What the caller said.
+        /// The error that the hash function returned.
         error: E,
     },
 }
@@ -38,13 +39,13 @@ impl<E> From<Malformed> for UnpackError<E> {
     }
 }
 
-/// What stands over a frame's commands.
+/// Decodes the header of a frame.
 ///
 /// # Errors
-/// Where the shard is 0, or a session's numbering is none.
+/// Fails if the shard is 0, or if the frame has a session but invalid sequence numbers.
 pub fn unpack_head(frame: &v1::Frame) -> Result<FrameHead, Malformed> {
     if frame.shard == 0 {
-        return Err(Malformed::new("shard", "it is 0; shards are numbered from 1"));
+        return Err(Malformed::new("shard", "got 0; shards are numbered from 1"));
     }
     let id = FrameId {
         session: SessionId(frame.session),
@@ -53,13 +54,13 @@ pub fn unpack_head(frame: &v1::Frame) -> Result<FrameHead, Malformed> {
     };
     if frame.session != 0 {
         if frame.sequence == 0 {
-            return Err(Malformed::new("sequence", "it is 0; a session's frames are numbered from 1"));
+            return Err(Malformed::new("sequence", "got 0; a session's frames are numbered from 1"));
         }
         if !(1..=frame.sequence).contains(&frame.lowest_unanswered) {
-            let (is, most) = (frame.lowest_unanswered, frame.sequence);
+            let (found, max) = (frame.lowest_unanswered, frame.sequence);
             return Err(Malformed::new(
                 "lowest_unanswered",
-                format!("it is {is}; allowed is 1 to the sequence, {most}"),
+                format!("got {found}; expected 1 to {max} (the frame's sequence)"),
             ));
         }
     }
@@ -70,17 +71,17 @@ pub fn unpack_head(frame: &v1::Frame) -> Result<FrameHead, Malformed> {
         epoch: Epoch(frame.epoch),
         policy_version: PolicyVersion(frame.policy_version),
         frame: (frame.session != 0).then_some(id),
-        budget: (budget != 0).then_some(Span(budget)),
+        budget: (budget != 0).then_some(Micros(budget)),
         first: frame.first,
     })
 }
 
-/// A frame's commands with their places, ascending by place. `hash` gives each key's fingerprint under a policy, or says why
-/// the key is not taken.
+/// Returns a frame's commands with their positions, sorted by position. `hash` returns the fingerprint of a key under a
+/// policy, or an error to reject the key.
 ///
 /// # Errors
-/// Where columns do not fit together, a value is none of the core's, a place comes twice, there is no command or too many, or
-/// `hash` does not take a key.
+/// Fails if the column lengths are inconsistent, a value is out of range, a position is duplicated, the frame has no
+/// commands or too many, or `hash` rejects a key.
 pub fn unpack_frame<E>(
     frame: &v1::Frame,
     mut hash: impl FnMut(PolicyId, &[u8]) -> Result<Fingerprint, E>,
@@ -88,14 +89,14 @@ pub fn unpack_frame<E>(
     let checks = count_checks(frame)?;
     let commands = checks + frame.operations.len();
     if !(1..=caps::COMMANDS_PER_FRAME).contains(&commands) {
-        let most = caps::COMMANDS_PER_FRAME;
-        return Err(Malformed::new("frame", format!("it has {commands} commands; allowed are 1 to {most}")).into());
+        let max = caps::COMMANDS_PER_FRAME;
+        return Err(Malformed::new("frame", format!("{commands} commands; expected 1 to {max}")).into());
     }
     let mut out = Vec::with_capacity(commands);
-    let mut places = Places::default();
+    let mut places = SeenPositions::default();
     unpack_checks(frame, checks, &mut hash, &mut places, &mut out)?;
     for (at, operation) in frame.operations.iter().enumerate() {
-        places.take("operations.place", at, operation.place)?;
+        places.insert("operations.place", at, operation.place)?;
         let hash = |policy, key: &[u8]| {
             key_bytes("key", at, key.len())?;
             hash(policy, key).map_err(|error| UnpackError::Key { place: operation.place, error })
@@ -112,101 +113,104 @@ pub fn unpack_frame<E>(
     Ok(out)
 }
 
-/// The places that were seen.
+/// A bit set of the command positions seen so far, for detecting duplicates.
 #[derive(Default)]
-struct Places([u64; caps::COMMANDS_PER_FRAME / 64]);
+struct SeenPositions([u64; caps::COMMANDS_PER_FRAME / 64]);
 
-impl Places {
-    fn take(&mut self, field: &'static str, at: usize, place: u32) -> Result<(), Malformed> {
+impl SeenPositions {
+    fn insert(&mut self, field: &'static str, at: usize, place: u32) -> Result<(), Malformed> {
         let Some(word) = self.0.get_mut(place as usize / 64) else {
-            let most = caps::COMMANDS_PER_FRAME - 1;
-            return Err(Malformed::at(field, at, format!("place {place}; allowed are 0 to {most}")));
+            let max = caps::COMMANDS_PER_FRAME - 1;
+            return Err(Malformed::at(field, at, format!("position {place} is out of range; expected 0 to {max}")));
         };
         let bit = 1 << (place % 64);
         if *word & bit != 0 {
-            return Err(Malformed::at(field, at, format!("place {place} comes twice; each command has its own")));
+            return Err(Malformed::at(field, at, format!("duplicate position {place}; each command needs its own")));
         }
         *word |= bit;
         Ok(())
     }
 }
 
-/// How many checks the columns hold; they fit together.
+/// Checks that the column lengths are consistent, and returns the number of checks.
 fn count_checks(frame: &v1::Frame) -> Result<usize, Malformed> {
     let limits = frame.policies.len();
-    length("key_lengths", frame.key_lengths.len(), limits)?;
-    optional_length("costs", frame.costs.len(), limits)?;
+    check_length("key_lengths", frame.key_lengths.len(), limits)?;
+    check_optional_length("costs", frame.costs.len(), limits)?;
     let checks = if frame.limit_counts.is_empty() {
         limits
     } else {
         let mut sum = 0_u64;
         for (at, &count) in frame.limit_counts.iter().enumerate() {
             if !(1..=caps::LIMITS_PER_CHECK as u32).contains(&count) {
-                let most = caps::LIMITS_PER_CHECK;
-                return Err(Malformed::at("limit_counts", at, format!("{count} limits; allowed are 1 to {most}")));
+                let max = caps::LIMITS_PER_CHECK;
+                return Err(Malformed::at("limit_counts", at, format!("{count} limits; expected 1 to {max}")));
             }
             sum += u64::from(count);
         }
         if sum != limits as u64 {
-            return Err(Malformed::new("limit_counts", format!("they add up to {sum}, and policies has {limits}")));
+            return Err(Malformed::new(
+                "limit_counts",
+                format!("the counts add up to {sum}, but policies has {limits} elements"),
+            ));
         }
         frame.limit_counts.len()
     };
-    optional_length("places", frame.places.len(), checks)?;
-    optional_length("flags", frame.flags.len(), checks)?;
-    optional_length("max_delays_us", frame.max_delays_us.len(), checks)?;
+    check_optional_length("places", frame.places.len(), checks)?;
+    check_optional_length("flags", frame.flags.len(), checks)?;
+    check_optional_length("max_delays_us", frame.max_delays_us.len(), checks)?;
     let mut bytes = 0_u64;
     for (at, &length) in frame.key_lengths.iter().enumerate() {
         key_bytes("key_lengths", at, length as usize)?;
         bytes += u64::from(length);
     }
     if bytes != frame.keys.len() as u64 {
-        let is = frame.keys.len();
-        return Err(Malformed::new("keys", format!("{is} bytes, and key_lengths add up to {bytes}")));
+        let found = frame.keys.len();
+        return Err(Malformed::new("keys", format!("{found} bytes, but key_lengths add up to {bytes}")));
     }
     Ok(checks)
 }
 
-pub(super) fn length(field: &'static str, is: usize, wanted: usize) -> Result<(), Malformed> {
-    if is == wanted {
+pub(super) fn check_length(field: &'static str, found: usize, expected: usize) -> Result<(), Malformed> {
+    if found == expected {
         Ok(())
     } else {
-        Err(Malformed::new(field, format!("{is} elements; {wanted} belong to the others")))
+        Err(Malformed::new(field, format!("{found} elements; expected {expected} to match the other columns")))
     }
 }
 
-pub(super) fn optional_length(field: &'static str, is: usize, wanted: usize) -> Result<(), Malformed> {
-    if is == 0 { Ok(()) } else { length(field, is, wanted) }
+pub(super) fn check_optional_length(field: &'static str, found: usize, expected: usize) -> Result<(), Malformed> {
+    if found == 0 { Ok(()) } else { check_length(field, found, expected) }
 }
 
 fn key_bytes(field: &'static str, at: usize, bytes: usize) -> Result<(), Malformed> {
     if bytes <= caps::KEY_BYTES {
         return Ok(());
     }
-    Err(Malformed::at(field, at, format!("a key of {bytes} bytes; allowed are {}", caps::KEY_BYTES)))
+    Err(Malformed::at(field, at, format!("key of {bytes} bytes; expected at most {}", caps::KEY_BYTES)))
 }
 
 fn unpack_checks<E>(
     frame: &v1::Frame,
     checks: usize,
     hash: &mut impl FnMut(PolicyId, &[u8]) -> Result<Fingerprint, E>,
-    places: &mut Places,
+    places: &mut SeenPositions,
     out: &mut Vec<(u32, Command)>,
 ) -> Result<(), UnpackError<E>> {
     let (mut keys, mut limit_at) = (&frame.keys[..], 0);
     for at in 0..checks {
         let place = frame.places.get(at).copied().unwrap_or(at as u32);
-        places.take("places", at, place)?;
+        places.insert("places", at, place)?;
         let flags = frame.flags.get(at).copied().unwrap_or(0);
         if flags > 1 {
-            let problem = format!("{flags} has a flag that is not known here; allowed are 0 and 1");
+            let problem = format!("unknown flag in {flags}; expected 0 or 1");
             return Err(Malformed::at("flags", at, problem).into());
         }
-        let max_delay = optional_span("max_delays_us", at, frame.max_delays_us.get(at).copied().unwrap_or(0))?;
+        let max_delay = decode_duration("max_delays_us", at, frame.max_delays_us.get(at).copied().unwrap_or(0))?;
         let count = frame.limit_counts.get(at).copied().unwrap_or(1);
         let mut limits = SmallVec::new();
         for _ in 0..count {
-            // The columns fit together: `count_checks` saw to it.
+            // Indexing cannot panic: `count_checks` has validated the column lengths.
             let (policy, length) = (PolicyId(frame.policies[limit_at]), frame.key_lengths[limit_at] as usize);
             let (key, rest) = keys.split_at(length);
             let cost = match frame.costs.get(limit_at) {
@@ -229,7 +233,7 @@ fn unpack_operation<E>(
     mut hash: impl FnMut(PolicyId, &[u8]) -> Result<Fingerprint, UnpackError<E>>,
 ) -> Result<Command, UnpackError<E>> {
     match &operation.operation {
-        None => Err(Malformed::new("operation", "it is missing, or of a kind that is not known here").into()),
+        None => Err(Malformed::new("operation", "missing, or of an unknown kind").into()),
         Some(Operation::Refund(refund)) => {
             let (receipt, at) = receipt(refund.receipt.as_ref())?;
             Ok(Command::Refund { receipt, at, charges: unpack_charges(&refund.charges, hash)? })
@@ -246,7 +250,7 @@ fn unpack_operation<E>(
         }
         Some(Operation::Settle(settle)) => {
             let (receipt, at) = receipt(settle.receipt.as_ref())?;
-            length("actual", settle.actual.len(), settle.charges.len())?;
+            check_length("actual", settle.actual.len(), settle.charges.len())?;
             let charges = unpack_charges(&settle.charges, hash)?;
             let actual = settle.actual.iter().map(|&units| cost("actual", 0, units)).collect::<Result<_, _>>()?;
             Ok(Command::Settle { receipt, at, ttl: ttl(settle.ttl_us)?, charges, actual })
@@ -256,14 +260,17 @@ fn unpack_operation<E>(
             Ok(Command::Reset { policy, key: hash(policy, &reset.key)? })
         }
         Some(Operation::OpenSession(_)) if in_session => {
-            Err(Malformed::new("open_session", "it is in a session's frame; send it in one without").into())
+            Err(Malformed::new("open_session", "not allowed inside a session; send it in a frame with session 0")
+                .into())
         }
         Some(Operation::OpenSession(_)) => Ok(Command::OpenSession),
         Some(Operation::CloseSession(close)) => {
             if in_session {
-                return Err(
-                    Malformed::new("close_session", "it is in a session's frame; send it in one without").into()
-                );
+                return Err(Malformed::new(
+                    "close_session",
+                    "not allowed inside a session; send it in a frame with session 0",
+                )
+                .into());
             }
             Ok(Command::CloseSession(SessionId(close.session)))
         }
@@ -274,19 +281,19 @@ fn receipt(receipt: Option<&v1::Receipt>) -> Result<(Position, Stamp), Malformed
     receipt_from_wire(receipt).map(|receipt| (receipt.position(), receipt.stamp))
 }
 
-fn ttl(us: i64) -> Result<Span, Malformed> {
-    let most = caps::RESERVATION;
-    if (1..=most.0).contains(&us) {
-        return Ok(Span(us));
+fn ttl(us: i64) -> Result<Micros, Malformed> {
+    let max = caps::RESERVATION;
+    if (1..=max.0).contains(&us) {
+        return Ok(Micros(us));
     }
-    Err(Malformed::new("ttl_us", format!("{us} microseconds; allowed are 1 to {} ({most})", most.0)))
+    Err(Malformed::new("ttl_us", format!("{us} microseconds; expected 1 to {} ({max})", max.0)))
 }
 
 fn limit_count(field: &'static str, count: usize) -> Result<(), Malformed> {
     if (1..=caps::LIMITS_PER_CHECK).contains(&count) {
         return Ok(());
     }
-    Err(Malformed::new(field, format!("{count} limits; allowed are 1 to {}", caps::LIMITS_PER_CHECK)))
+    Err(Malformed::new(field, format!("{count} limits; expected 1 to {}", caps::LIMITS_PER_CHECK)))
 }
 
 fn unpack_charges<E>(

@@ -1,8 +1,8 @@
-//! Changing the policies: from the request to every shard that enforces the new set.
+//! Policy changes: validates a request, commits it in the control group, and waits until every shard enforces it.
 //!
 //! ```text
-//! request ─► checked whole ─► proposed by the control group's leader ─► each shard's leader brings it into its log ─► done
-//!                               here, or asked over the peer stream        asked again and again, for a bounded time
+//! request ─► validate all ─► control group's leader proposes ─► each shard's leader logs the new set ─► done
+//!            policies        (locally, or forwarded to it)      (polled until the deadline)
 //! ```
 
 use std::collections::BTreeMap;
@@ -29,15 +29,19 @@ fn expected(version: u64) -> Option<PolicyVersion> {
     (version > 0).then_some(PolicyVersion(version))
 }
 
-/// Reads the request; all that is wrong with its policies comes back together.
+/// Validates an apply request. The error lists the problems of all invalid policies together.
 pub(super) fn apply_from_wire(request: v1::PolicyApplyRequest, at: Stamp) -> Result<PutPolicies, Status> {
-    let most = quorate_core::caps::POLICIES;
-    if request.policies.len() > most {
-        let is = request.policies.len();
-        return Err(Status::invalid_argument(format!("{is} policies; a cluster has at most {most}")));
+    let max = quorate_core::caps::POLICIES;
+    if request.policies.len() > max {
+        let count = request.policies.len();
+        return Err(Status::invalid_argument(format!(
+            "the request has {count} policies; a cluster can have at most {max}"
+        )));
     }
     if request.policies.is_empty() && !request.prune {
-        return Err(Status::invalid_argument("no policy is given; give at least one, or prune to take all away"));
+        return Err(Status::invalid_argument(
+            "the request has no policies; give at least one, or set prune to remove all policies",
+        ));
     }
     let (mut policies, mut problems) = (Vec::new(), Vec::new());
     for (at, wire) in request.policies.iter().enumerate() {
@@ -55,22 +59,22 @@ pub(super) fn apply_from_wire(request: v1::PolicyApplyRequest, at: Stamp) -> Res
     let more = problems.len().saturating_sub(caps::PROBLEMS_TOLD);
     problems.truncate(caps::PROBLEMS_TOLD);
     if more > 0 {
-        problems.push(format!("and {more} more are wrong"));
+        problems.push(format!("and {more} more invalid policies"));
     }
     Err(Status::invalid_argument(format!("{}; nothing was applied", problems.join("; "))))
 }
 
 pub(super) fn remove_from_wire(request: v1::PolicyRemoveRequest, at: Stamp) -> Result<PutPolicies, Status> {
-    let most = quorate_core::caps::POLICIES;
-    if !(1..=most).contains(&request.names.len()) {
-        let is = request.names.len();
-        return Err(Status::invalid_argument(format!("{is} names; give 1 to {most}")));
+    let max = quorate_core::caps::POLICIES;
+    if !(1..=max).contains(&request.names.len()) {
+        let count = request.names.len();
+        return Err(Status::invalid_argument(format!("the request has {count} policy names; expected 1 to {max}")));
     }
     let expected_version = expected(request.expected_version);
     Ok(PutPolicies { remove: request.names, expected_version, at, ..PutPolicies::default() })
 }
 
-/// What the change would do.
+/// Returns the changes that `put` would make, without making them.
 pub(super) fn preview(state: &ControlState, put: &PutPolicies) -> Result<v1::PolicyApplyResponse, Status> {
     let changes = state.preview(put).map_err(|refusal| {
         let (kind, message) = refusal_to_wire(&refusal);
@@ -87,64 +91,65 @@ fn refused(kind: RefusalKind, message: String) -> Status {
     }
 }
 
-/// Makes the change, within that time; returns once every shard enforces it.
+/// Commits a policy change, and waits until every shard enforces it or the timeout expires.
 pub(super) async fn put_policies(
     cluster: &impl Cluster,
     put: PutPolicies,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<v1::PolicyApplyResponse, Status> {
-    let deadline = Instant::now() + patience;
-    // Done twice it is the same as done once, so that it may be asked again where nobody knows whether it was done.
-    let safe_twice = put.expected_version.is_none() && put.remove.is_empty();
-    let done = match agree(cluster, &ControlCommand::PutPolicies(put), safe_twice, deadline).await? {
+    let deadline = Instant::now() + timeout;
+    // An idempotent change can be retried if the outcome of an attempt is unknown.
+    let idempotent = put.expected_version.is_none() && put.remove.is_empty();
+    let done = match commit_command(cluster, &ControlCommand::PutPolicies(put), idempotent, deadline).await? {
         Reply::Policies(done) => done,
-        _ => return Err(Status::internal("the control group gave the answer to another command")),
+        _ => return Err(Status::internal("the control group's reply does not match the policy command")),
     };
-    until_enforced(cluster, PolicyVersion(done.version), deadline).await?;
+    wait_until_enforced(cluster, PolicyVersion(done.version), deadline).await?;
     Ok(done)
 }
 
-/// Has the control group agree on a command, whoever leads it by then; its answer, if that is no refusal.
-pub(crate) async fn agree(
+/// Commits a command in the control group, retrying across leader changes until `deadline`, and returns the reply. A
+/// refusal becomes an error. An attempt with an unknown outcome is retried only if the command is `idempotent`.
+pub(crate) async fn commit_command(
     cluster: &impl Cluster,
     command: &ControlCommand,
-    safe_twice: bool,
+    idempotent: bool,
     deadline: Instant,
 ) -> Result<Reply, Status> {
-    let mut may_be_done = false;
+    let mut maybe_applied = false;
     loop {
         let (problem, lost) = match propose(cluster, command).await {
-            // Perhaps only because the first try was done.
-            Ok(Reply::Refused(refusal)) if may_be_done => return Err(unknown(&refusal.message)),
+            // The refusal may only be a consequence of an earlier attempt that succeeded.
+            Ok(Reply::Refused(refusal)) if maybe_applied => return Err(unknown_outcome(&refusal.message)),
             Ok(Reply::Refused(refusal)) => return Err(refused(refusal.kind(), refusal.message)),
-            Ok(Reply::NotLeader(_)) => ("its leader has just changed".to_owned(), false),
-            Ok(Reply::Unknown(_)) => ("its leader was lost".to_owned(), true),
+            Ok(Reply::NotLeader(_)) => ("the leader has just changed".to_owned(), false),
+            Ok(Reply::Unknown(_)) => ("the leader was lost before the command was committed".to_owned(), true),
             Ok(reply) => return Ok(reply),
-            Err(Unasked::Unsent(problem)) => (problem, false),
-            Err(Unasked::Lost(problem)) => (problem, true),
+            Err(error) => (error.to_string(), matches!(error, ForwardError::Lost(_))),
         };
-        may_be_done |= lost;
-        let is_over = Instant::now() + caps::ADMIN_RETRY >= deadline;
-        if may_be_done && (is_over || !safe_twice) {
-            return Err(unknown(&format!("the control group: {problem}")));
+        maybe_applied |= lost;
+        let timed_out = Instant::now() + caps::ADMIN_RETRY >= deadline;
+        if maybe_applied && (timed_out || !idempotent) {
+            return Err(unknown_outcome(&format!("control group: {problem}")));
         }
-        if is_over {
-            let text =
-                format!("the control group cannot be asked ({problem}); try again, or look at the cluster's status");
+        if timed_out {
+            let text = format!(
+                "the control group is unavailable ({problem}); nothing was changed; retry, or check the cluster's status"
+            );
             return Err(Status::unavailable(text));
         }
         sleep(caps::ADMIN_RETRY).await;
     }
 }
 
-/// Somebody was asked, and lost before the answer came.
-pub(super) fn unknown(problem: &str) -> Status {
+/// Returns the status for a request that was sent but whose response was lost, so that it may have taken effect.
+pub(super) fn unknown_outcome(problem: &str) -> Status {
     Status::unknown(format!(
-        "whether it was done is not known ({problem}); look at the cluster's status and its policies, then ask again"
+        "the request may or may not have taken effect ({problem}); check the cluster's status and policies before you retry"
     ))
 }
 
-/// It is agreed on, and the cluster goes on with it; only the time to wait for it is over.
+/// Returns the status for a change that was committed and is still being carried out, when the wait for it times out.
 pub(crate) fn unfinished(text: String) -> Status {
     let mut status = Status::deadline_exceeded(text);
     status.metadata_mut().insert(quorate_proto::AGREED, MetadataValue::from_static("true"));
@@ -153,44 +158,45 @@ pub(crate) fn unfinished(text: String) -> Status {
 
 /// Why the control group's leader could not be asked.
 #[derive(Debug)]
-pub(crate) enum Unasked {
+pub(crate) enum ForwardError {
     /// It was not proposed.
-    Unsent(String),
+    NotSent(String),
     /// Whether it was is not known.
     Lost(String),
 }
 
-/// Has the control group's leader propose a command, wherever that is.
-pub(crate) async fn propose(cluster: &impl Cluster, command: &ControlCommand) -> Result<Reply, Unasked> {
+/// Proposes a command once: locally if this node leads the control group, and otherwise by forwarding it to the leader.
+pub(crate) async fn propose(cluster: &impl Cluster, command: &ControlCommand) -> Result<Reply, ForwardError> {
     let leadership = cluster.leadership();
     let reply = if leadership.is_self {
         reply_to_wire(cluster.propose(command.clone()).await)
     } else {
         let Some(leader) = leadership.leader.filter(|leader| Some(*leader) != cluster.me()) else {
-            return Err(Unasked::Unsent("it has no leader that is known here".to_owned()));
+            return Err(ForwardError::NotSent("it has no leader that is known here".to_owned()));
         };
         let answer = cluster.call(leader, Kind::Control, command.encode().into(), caps::FORWARD_PATIENCE).await;
         let body = answer.map_err(|error| match error {
-            CallError::Lost { .. } => Unasked::Lost(error.to_string()),
-            CallError::Unreachable { .. } | CallError::Remote { .. } => Unasked::Unsent(error.to_string()),
+            CallError::Lost { .. } => ForwardError::Lost(error.to_string()),
+            CallError::Unreachable { .. } | CallError::Remote { .. } => ForwardError::NotSent(error.to_string()),
         })?;
-        v1::ControlReply::decode(body).map_err(|error| Unasked::Lost(error.to_string()))?
+        v1::ControlReply::decode(body).map_err(|error| ForwardError::Lost(error.to_string()))?
     };
-    reply.reply.ok_or_else(|| Unasked::Lost("its reply is of a kind that is not known here".to_owned()))
+    reply.reply.ok_or_else(|| ForwardError::Lost("its reply is of a kind that is not known here".to_owned()))
 }
 
-/// Returns once each shard's leader has applied that version.
-async fn until_enforced(cluster: &impl Cluster, version: PolicyVersion, deadline: Instant) -> Result<(), Status> {
-    until_none_lags(cluster, version, deadline).await.map_err(|lagging| {
+/// Waits until every shard's leader has applied policy `version`.
+async fn wait_until_enforced(cluster: &impl Cluster, version: PolicyVersion, deadline: Instant) -> Result<(), Status> {
+    wait_for_shards(cluster, version, deadline).await.map_err(|lagging| {
         unfinished(format!(
-            "the policies are stored as {version}, and these shards do not enforce them yet: {lagging}; they will once they \
-             have a leader: look at the cluster's status, and apply the same again to wait for them"
+            "the policies were committed as {version}, but these shards do not enforce them yet: {lagging}; they will once \
+            they have a leader: check the cluster's status, and apply the same policies again to wait for them"
         ))
     })
 }
 
-/// Returns once each shard has a leader that has applied that policy version; at the deadline, which have not, in words.
-pub(crate) async fn until_none_lags(
+/// Waits until every shard has a leader that has applied policy `version`. At `deadline`, fails with the shards that
+/// still lag.
+pub(crate) async fn wait_for_shards(
     cluster: &impl Cluster,
     version: PolicyVersion,
     deadline: Instant,
@@ -209,17 +215,21 @@ pub(crate) async fn until_none_lags(
             return Ok(());
         }
         if Instant::now() + caps::ADMIN_RETRY >= deadline {
-            let silent = statuses.iter().filter(|(_, status)| status.is_err());
-            let silent: Vec<String> = silent.map(|(node, _)| node.to_string()).collect();
-            let silent =
-                if silent.is_empty() { String::new() } else { format!(" ({} cannot be reached)", silent.join(", ")) };
-            return Err(format!("{}{silent}", lagging.join(", ")));
+            let unreachable = statuses.iter().filter(|(_, status)| status.is_err());
+            let unreachable: Vec<String> = unreachable.map(|(node, _)| node.to_string()).collect();
+            let unreachable = if unreachable.is_empty() {
+                String::new()
+            } else {
+                format!(" ({} cannot be reached)", unreachable.join(", "))
+            };
+            return Err(format!("{}{unreachable}", lagging.join(", ")));
         }
         sleep(caps::ADMIN_RETRY).await;
     }
 }
 
-/// The policy version that each shard's leader has applied: of several that take themselves for it, the latest one's.
+/// Returns the policy version that each shard's leader has applied. If several nodes claim to lead a shard, the one
+/// with the highest term counts.
 fn enforced<'a>(statuses: impl Iterator<Item = &'a v1::NodeStatus>) -> BTreeMap<ShardId, PolicyVersion> {
     let mut leaders: BTreeMap<ShardId, (u64, PolicyVersion)> = BTreeMap::new();
     for status in statuses {

@@ -1,4 +1,4 @@
-//! Nodes that go, and replicas and leaderships that move because an operator says so.
+//! Operator commands that remove or drain nodes, move replicas, and transfer leadership.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,85 +11,85 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::Cluster;
-use super::change::{agree, unknown};
+use super::change::{commit_command, unknown_outcome};
 use super::status::cluster_status;
 use crate::caps;
 use crate::control::command::some_node;
 use crate::control::{ControlCommand, ControlState};
 use crate::transport::CallError;
 
-/// Has a node leave, or stay after all.
+/// Starts the removal of a node, or cancels it if `undo` is set.
 pub(super) async fn remove(
     cluster: &impl Cluster,
     request: v1::NodeRemoveRequest,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<(), Status> {
     let v1::NodeRemoveRequest { node, heir, undo } = request;
     let command = ControlCommand::RemoveNode { node: NodeId(node), heir: some_node(heir), undo };
-    changed(cluster, &command, Instant::now() + patience).await
+    changed(cluster, &command, Instant::now() + timeout).await
 }
 
-/// Moves one replica of a shard.
+/// Starts to move one replica of a shard to another node.
 pub(super) async fn move_shard(
     cluster: &impl Cluster,
     state: &ControlState,
     request: &v1::ShardMoveRequest,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<(), Status> {
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + timeout;
     let (shard, from, to) = (ShardId(request.shard), NodeId(request.from), NodeId(request.to));
     let info = state.shard(shard).ok_or_else(|| Status::not_found(format!("there is no shard {}", request.shard)))?;
-    let returns = info.leaving.contains(&to);
-    if info.moving && !returns {
+    let is_move_back = info.leaving.contains(&to);
+    if info.moving && !is_move_back {
         return Err(Status::failed_precondition(format!(
-            "{shard} is on its way already; wait until that is done, or move it back"
+            "{shard} is already being moved; wait for that move to finish, or move the replica back"
         )));
     }
     let Some(at) = info.replicas.iter().position(|node| *node == from) else {
         return Err(Status::invalid_argument(format!("{from} holds no replica of {shard}")));
     };
     if info.replicas.contains(&to) {
-        return Err(Status::invalid_argument(format!("{to} holds a replica of {shard} already")));
+        return Err(Status::invalid_argument(format!("{to} already holds a replica of {shard}")));
     }
-    // The shard would be on its way until that node is there, and others would have to wait for it.
-    if !returns && let Some(problem) = unreachable(&cluster_status(cluster).await, to) {
-        return Err(Status::failed_precondition(format!("{to} does not answer ({problem}); start it first")));
+    // A move to an unreachable node would stay in progress until the node returns, and would block other moves.
+    if !is_move_back && let Some(problem) = unreachable(&cluster_status(cluster).await, to) {
+        return Err(Status::failed_precondition(format!("{to} is unreachable ({problem}); start it first")));
     }
     let mut replicas = info.replicas.clone();
     replicas[at] = to;
     changed(cluster, &ControlCommand::PlaceShard(shard, replicas), deadline).await
 }
 
-/// Why that node cannot be reached, if it is one of the cluster's and cannot.
+/// Returns why `node` is unreachable, or `None` if it is reachable or not part of the cluster.
 fn unreachable(status: &v1::ClusterStatusResponse, node: NodeId) -> Option<String> {
     status.nodes.iter().find(|one| one.id == node.0 && !one.reachable).map(|one| one.problem.clone())
 }
 
-/// Hands a leadership to another node.
+/// Handles a request to transfer a group's leadership to another voter.
 pub(super) async fn transfer(cluster: &impl Cluster, request: &v1::LeaderTransferRequest) -> Result<(), Status> {
     let (group, to) = (GroupId(request.shard), NodeId(request.to));
     let status = cluster_status(cluster).await;
-    let Some(of_group) = status.control.iter().chain(&status.shards).find(|shard| shard.id == request.shard) else {
+    let Some(group_status) = status.control.iter().chain(&status.shards).find(|shard| shard.id == request.shard) else {
         return Err(Status::not_found(format!("there is no shard {}", request.shard)));
     };
-    let voters = of_group.replicas.iter().filter(|replica| replica.voter).map(|replica| NodeId(replica.node));
+    let voters = group_status.replicas.iter().filter(|replica| replica.voter).map(|replica| NodeId(replica.node));
     let voters: BTreeSet<NodeId> = voters.collect();
     if !voters.contains(&to) {
         let all = voters.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
-        return Err(Status::invalid_argument(format!("{to} does not vote there; these do: {all}")));
+        return Err(Status::invalid_argument(format!("{to} is not a voter of that group; the voters are {all}")));
     }
-    let Some(leader) = some_node(of_group.leader) else {
-        return Err(Status::unavailable("it has no leader now; look at the cluster's status"));
+    let Some(leader) = some_node(group_status.leader) else {
+        return Err(Status::unavailable("the group has no leader; check the cluster's status"));
     };
     if leader == to {
         return Ok(());
     }
-    let done = hand_over(cluster, group, leader, to).await;
-    done.map_err(|problem| Status::aborted(format!("{problem}; look at the cluster's status, then try again")))
+    let done = transfer_leadership(cluster, group, leader, to).await;
+    done.map_err(|problem| Status::aborted(format!("{problem}; check the cluster's status, then retry")))
 }
 
-/// Has whoever leads a group, here or elsewhere, hand the leadership to that node.
-pub(crate) async fn hand_over(
+/// Asks `leader`, which may be this node, to transfer the leadership of `group` to `to`.
+pub(crate) async fn transfer_leadership(
     cluster: &impl Cluster,
     group: GroupId,
     leader: NodeId,
@@ -98,10 +98,11 @@ pub(crate) async fn hand_over(
     if Some(leader) == cluster.me() {
         return cluster.hand_over_to(group, to).await;
     }
-    ask(cluster, leader, Kind::HandOver, group, &[to]).await.map(drop)
+    call_leader(cluster, leader, Kind::HandOver, group, &[to]).await.map(drop)
 }
 
-/// Has whoever leads a shard, here or elsewhere, go over to these replicas; whether it has.
+/// Asks `leader`, which may be this node, to change the shard's membership to `replicas`. Returns whether the change is
+/// complete.
 pub(crate) async fn go_over(
     cluster: &impl Cluster,
     shard: ShardId,
@@ -111,10 +112,10 @@ pub(crate) async fn go_over(
     if Some(leader) == cluster.me() {
         return cluster.go_over(shard, replicas).await;
     }
-    ask(cluster, leader, Kind::Replicas, shard.into(), replicas).await
+    call_leader(cluster, leader, Kind::Replicas, shard.into(), replicas).await
 }
 
-async fn ask(
+async fn call_leader(
     cluster: &impl Cluster,
     leader: NodeId,
     kind: Kind,
@@ -127,7 +128,7 @@ async fn ask(
     Ok(matches!(reply.reply, Some(Reply::Done(true))))
 }
 
-/// Has a node hand over what it leads, and stop.
+/// Asks a node to transfer its leaderships and shut down.
 pub(super) async fn drain(
     cluster: &impl Cluster,
     state: &ControlState,
@@ -135,30 +136,33 @@ pub(super) async fn drain(
 ) -> Result<(), Status> {
     let node = NodeId(request.node);
     if !state.nodes.contains_key(&node) {
-        return Err(Status::not_found(format!("the cluster has no {node}; look at its nodes")));
+        return Err(Status::not_found(format!("the cluster has no {node}; list the nodes to see their IDs")));
     }
     if Some(node) == cluster.me() {
         return stop(cluster, request.force).await.map_err(Status::failed_precondition);
     }
-    let asked = cluster.call(node, Kind::Drain, vec![u8::from(request.force)].into(), 3 * caps::STATUS_PATIENCE).await;
-    asked.map(drop).map_err(|error| match error {
+    let response =
+        cluster.call(node, Kind::Drain, vec![u8::from(request.force)].into(), 3 * caps::STATUS_PATIENCE).await;
+    response.map(drop).map_err(|error| match error {
         CallError::Remote { problem, .. } => Status::failed_precondition(problem),
-        CallError::Lost { .. } => unknown(&error.to_string()),
+        CallError::Lost { .. } => unknown_outcome(&error.to_string()),
         CallError::Unreachable { .. } => Status::unavailable(error.to_string()),
     })
 }
 
-/// Has this node stop, unless a group would be left without a majority. It says so first, and looks then: of two nodes that are asked
-/// at the same time, one at least sees the other.
+/// Shuts this node down, unless `force` is unset and a group would lose its quorum.
+///
+/// The node announces that it is stopping before it checks the quorums. If two nodes are drained concurrently, at least
+/// one therefore sees the other's announcement.
 ///
 /// # Errors
 ///
-/// Which group needs it.
+/// Fails with the group that needs this node for its quorum.
 pub(crate) async fn stop<C: Cluster>(cluster: &C, force: bool) -> Result<(), String> {
-    let mut said = SaidToStop::of(cluster);
+    let mut guard = StoppingGuard::of(cluster);
     if !force
         && let Some(me) = cluster.me()
-        && let Some(group) = needs(&cluster_status(cluster).await, me)
+        && let Some(group) = group_needing(&cluster_status(cluster).await, me)
     {
         let what = group.shard().map_or("the control group".to_owned(), |shard| format!("shard {}", shard.0));
         return Err(format!(
@@ -166,25 +170,26 @@ pub(crate) async fn stop<C: Cluster>(cluster: &C, force: bool) -> Result<(), Str
              first, or force it"
         ));
     }
-    said.stops = true;
+    guard.stops = true;
     cluster.drain();
     Ok(())
 }
 
-/// A node that says that it is about to stop. Where it does not come to that, it takes it back: also where whoever asked has gone meanwhile.
-struct SaidToStop<'a, C: Cluster> {
+/// Announces in this node's status that it is stopping. Dropping the guard withdraws the announcement unless
+/// `confirmed` is set, which also covers a request that is canceled midway.
+struct StoppingGuard<'a, C: Cluster> {
     cluster: &'a C,
     stops: bool,
 }
 
-impl<'a, C: Cluster> SaidToStop<'a, C> {
+impl<'a, C: Cluster> StoppingGuard<'a, C> {
     fn of(cluster: &'a C) -> Self {
         cluster.say_it_stops(true);
-        SaidToStop { cluster, stops: false }
+        StoppingGuard { cluster, stops: false }
     }
 }
 
-impl<C: Cluster> Drop for SaidToStop<'_, C> {
+impl<C: Cluster> Drop for StoppingGuard<'_, C> {
     fn drop(&mut self) {
         if !self.stops {
             self.cluster.say_it_stops(false);
@@ -192,13 +197,17 @@ impl<C: Cluster> Drop for SaidToStop<'_, C> {
     }
 }
 
-/// A group that has no majority without that node.
-fn needs(status: &v1::ClusterStatusResponse, node: NodeId) -> Option<GroupId> {
-    without(status, node).find(|(_, goes_on)| !goes_on).map(|(group, _)| group)
+/// Returns a group that has no quorum without `node`, if there is one.
+fn group_needing(status: &v1::ClusterStatusResponse, node: NodeId) -> Option<GroupId> {
+    quorum_without(status, node).find(|(_, has_quorum)| !has_quorum).map(|(group, _)| group)
 }
 
-/// The groups of which that node has a replica, and whether each has a majority without it.
-pub(crate) fn without(status: &v1::ClusterStatusResponse, node: NodeId) -> impl Iterator<Item = (GroupId, bool)> {
+/// Returns each group that has a replica on `node`, and whether the group has a quorum without it. Voters that lag,
+/// have a problem or are stopping do not count.
+pub(crate) fn quorum_without(
+    status: &v1::ClusterStatusResponse,
+    node: NodeId,
+) -> impl Iterator<Item = (GroupId, bool)> {
     let groups = status.control.iter().chain(&status.shards);
     let held = groups.filter(move |group| group.replicas.iter().any(|replica| replica.node == node.0));
     held.map(move |group| {
@@ -213,8 +222,9 @@ pub(crate) fn without(status: &v1::ClusterStatusResponse, node: NodeId) -> impl 
     })
 }
 
+/// Commits an idempotent membership command. A conflict is reported as `FAILED_PRECONDITION`.
 async fn changed(cluster: &impl Cluster, command: &ControlCommand, deadline: Instant) -> Result<(), Status> {
-    match agree(cluster, command, true, deadline).await {
+    match commit_command(cluster, command, true, deadline).await {
         Ok(_) => Ok(()),
         Err(status) if status.code() == Code::Aborted => Err(Status::failed_precondition(status.message())),
         Err(status) => Err(status),
@@ -226,28 +236,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_needs_who_has_no_other_to_make_a_majority_with() {
+    fn node_is_needed_if_the_other_healthy_voters_are_no_quorum() {
         let replica = |node| v1::ReplicaStatus { node, voter: true, ..Default::default() };
         let group =
             v1::ShardStatus { id: 7, leader: 1, replicas: (1..=3).map(replica).collect(), ..Default::default() };
         let node = |id| v1::NodeStatus { id, reachable: true, ..Default::default() };
-        let well = v1::ClusterStatusResponse {
+        let healthy = v1::ClusterStatusResponse {
             nodes: (1..=4).map(node).collect(),
             shards: vec![group],
             ..v1::ClusterStatusResponse::default()
         };
-        assert_eq!(needs(&well, NodeId(1)), None);
-        let groups = [1, 4].map(|node| without(&well, NodeId(node)).collect::<Vec<_>>());
+        assert_eq!(group_needing(&healthy, NodeId(1)), None);
+        let groups = [1, 4].map(|node| quorum_without(&healthy, NodeId(node)).collect::<Vec<_>>());
         assert_eq!(groups, [vec![(GroupId(7), true)], Vec::new()]);
         let changed = |change: &dyn Fn(&mut v1::ClusterStatusResponse)| {
-            let mut status = well.clone();
+            let mut status = healthy.clone();
             change(&mut status);
-            [1, 2, 4].map(|node| needs(&status, NodeId(node)).is_some())
+            [1, 2, 4].map(|node| group_needing(&status, NodeId(node)).is_some())
         };
-        assert_eq!(changed(&|status| status.nodes[1].stops = true), [true, false, false], "n2 is about to stop");
+        assert_eq!(
+            changed(&|status| status.nodes[1].stops = true),
+            [true, false, false],
+            "a stopping node (n2) must not count toward the quorum"
+        );
         assert_eq!(changed(&|status| status.shards[0].replicas[0].lagging = vec![3]), [true, true, false]);
         assert_eq!(
-            changed(&|status| status.shards[0].replicas[2].problem = "its node is dead".into()),
+            changed(&|status| status.shards[0].replicas[2].problem = "node is unreachable".into()),
             [true, true, false]
         );
     }

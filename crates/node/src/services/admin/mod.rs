@@ -1,7 +1,8 @@
-//! The operator's calls: making a cluster, looking at it, its policies and backups, nodes that go, and replicas and leaderships that move.
+//! The `Admin` gRPC service: cluster bootstrap and status, policies, backups, node removal, replica moves and
+//! leadership transfers.
 //!
-//! Any node answers: what changes the cluster is proposed by the control group's leader, wherever that is; what is asked of
-//! other nodes is asked for a bounded time, and who does not answer is named.
+//! Any node accepts these calls. Changes are forwarded to the control group's leader. Calls to other nodes have a
+//! timeout, and responses name the nodes that were unreachable.
 
 pub(crate) mod change;
 pub(crate) mod members;
@@ -23,93 +24,96 @@ use tonic::{Request, Response, Status};
 
 pub use status::{assemble, cluster_status};
 
-use status::Looks;
+use status::StatusQueries;
 
-use super::arrivals::sender;
-use super::patience::patience;
-use super::shares::Shares;
+use super::arrivals::remote_address;
+use super::shares::PerAddressBudget;
+use super::timeout::handler_timeout;
 use crate::caps;
 use crate::control::parts::record_to_wire;
 use crate::control::{ControlAnswer, ControlCommand, ControlState};
 use crate::raft::{Leadership, ProposeError};
 use crate::transport::{CallError, SnapshotOut};
 
-/// What the operator's calls need of the node that they come to.
+/// The operations that the admin service needs from the node that it runs on.
 #[tonic::async_trait]
 pub trait Cluster: Send + Sync + 'static {
-    /// Which node this is; none while it is in no cluster.
+    /// Returns this node's ID, or `None` if it is in no cluster.
     fn me(&self) -> Option<NodeId>;
-    /// What the cluster has agreed on, as far as it is known here; none before its genesis is.
+    /// Returns this node's copy of the control state, or `None` until it has applied the genesis command.
     fn state(&self) -> Option<Arc<ControlState>>;
-    /// Who leads the control group.
+    /// Returns the control group's leadership.
     fn leadership(&self) -> Leadership;
-    /// Proposes to the control group, if this node leads it.
+    /// Proposes a command to the control group. Fails unless this node is its leader.
     async fn propose(&self, command: ControlCommand) -> Result<ControlAnswer, ProposeError>;
-    /// Asks another node.
+    /// Calls another node, and waits at most `timeout` for the response.
     fn call(
         &self,
         node: NodeId,
         kind: Kind,
         body: Bytes,
-        patience: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, CallError>>;
-    /// A snapshot of a group that holds `at_least`, from that node, this one or another; none if it has none, and is making one.
+    /// Fetches from `node`, which may be this node, a snapshot of `group` that covers the index `at_least`. Returns
+    /// `None` if that node has none yet; it then starts to create one.
     fn snapshot(
         &self,
         node: NodeId,
         group: GroupId,
         at_least: Index,
     ) -> BoxFuture<'static, Result<Option<SnapshotOut>, CallError>>;
-    /// What this node says of itself.
+    /// Returns this node's own status.
     fn status(&self) -> v1::NodeStatus;
-    /// So many clients all nodes have together.
-    fn hear_of_clients(&self, all: u64);
-    /// The cluster's time.
+    /// Records the number of clients in the whole cluster.
+    fn hear_of_clients(&self, total: u64);
+    /// Returns the cluster clock's current time.
     fn now(&self) -> Stamp;
-    /// Has a shard that this node leads go over to these replicas; whether it has.
+    /// Changes the membership of a shard that this node leads to `replicas`. Returns whether the change is complete.
     async fn go_over(&self, shard: ShardId, replicas: &[NodeId]) -> Result<bool, String>;
-    /// Hands the leadership of a group that this node leads to another of its replicas.
+    /// Transfers the leadership of a group that this node leads to its replica on `heir`.
     async fn hand_over_to(&self, group: GroupId, heir: NodeId) -> Result<(), String>;
-    /// Whether this node says that it is about to stop.
+    /// Sets whether this node's status reports that it is stopping.
     fn say_it_stops(&self, stops: bool);
-    /// Has this node hand over what it leads, and stop.
+    /// Starts a graceful shutdown: this node transfers its leaderships and stops.
     fn drain(&self);
-    /// Makes a cluster of nodes that are in none.
+    /// Bootstraps a cluster from nodes that are in none.
     async fn found(&self, request: v1::ClusterInitRequest) -> Result<v1::ClusterInitResponse, Status>;
 }
 
-/// The service.
+/// The `Admin` gRPC service.
 #[derive(Debug)]
 pub struct Admin<C> {
     cluster: Arc<C>,
-    looks: Looks,
-    /// For backups that are under way, by address.
-    places: Shares,
+    status_queries: StatusQueries,
+    /// The slots for backups in progress, limited per client address.
+    backup_slots: PerAddressBudget,
 }
 
 impl<C: Cluster> Admin<C> {
-    /// The service on that node.
+    /// Creates the service for the node behind `cluster`.
     pub fn new(cluster: Arc<C>) -> Admin<C> {
-        Admin { cluster, looks: Looks::default(), places: Shares::new(caps::SAVES) }
+        Admin { cluster, status_queries: StatusQueries::default(), backup_slots: PerAddressBudget::new(caps::SAVES) }
     }
 
-    /// The state of the cluster that the call is for, or what to do to have one.
+    /// Returns the control state. Fails if this node has none yet, or if the request is meant for a different cluster.
     fn state<Q>(&self, request: &Request<Q>) -> Result<Arc<ControlState>, Status> {
         match (self.cluster.state(), self.cluster.me()) {
-            (Some(state), _) => super::is_meant(&state.name, state.cluster(), request.metadata()).map(|()| state),
+            (Some(state), _) => {
+                super::check_cluster_id(&state.name, state.cluster(), request.metadata()).map(|()| state)
+            }
             (None, None) => Err(Status::failed_precondition(super::NO_CLUSTER)),
             (None, Some(_)) => Err(Status::unavailable(super::JOINING)),
         }
     }
 
-    /// How the whole cluster is.
-    async fn look(&self) -> v1::ClusterStatusResponse {
-        self.looks.next(status::cluster_status(&*self.cluster)).await
+    /// Collects the status of the whole cluster, sharing the work with concurrent callers.
+    async fn query_status(&self) -> v1::ClusterStatusResponse {
+        self.status_queries.run(status::cluster_status(&*self.cluster)).await
     }
 
-    /// The answer, with the cluster that gives it.
-    fn answer<A>(&self, answer: A) -> Response<A> {
-        let mut response = Response::new(answer);
+    /// Wraps `message` in a response whose metadata has this cluster's ID.
+    fn respond<A>(&self, message: A) -> Response<A> {
+        let mut response = Response::new(message);
         if let Some(state) = self.cluster.state()
             && let Ok(cluster) = state.cluster().to_string().parse()
         {
@@ -125,7 +129,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         &self,
         request: Request<v1::ClusterInitRequest>,
     ) -> Result<Response<v1::ClusterInitResponse>, Status> {
-        self.cluster.found(request.into_inner()).await.map(|made| self.answer(made))
+        self.cluster.found(request.into_inner()).await.map(|created| self.respond(created))
     }
 
     async fn cluster_status(
@@ -133,9 +137,9 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         request: Request<v1::ClusterStatusRequest>,
     ) -> Result<Response<v1::ClusterStatusResponse>, Status> {
         if let Some(state) = self.cluster.state() {
-            super::is_meant(&state.name, state.cluster(), request.metadata())?;
+            super::check_cluster_id(&state.name, state.cluster(), request.metadata())?;
         }
-        Ok(self.answer(self.look().await))
+        Ok(self.respond(self.query_status().await))
     }
 
     async fn policy_apply(
@@ -143,14 +147,14 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         request: Request<v1::PolicyApplyRequest>,
     ) -> Result<Response<v1::PolicyApplyResponse>, Status> {
         let state = self.state(&request)?;
-        let patience = patience(request.metadata(), caps::ADMIN_PATIENCE);
+        let timeout = handler_timeout(request.metadata(), caps::ADMIN_PATIENCE);
         let request = request.into_inner();
         let dry_run = request.dry_run;
         let put = change::apply_from_wire(request, self.cluster.now())?;
         if dry_run {
-            return change::preview(&state, &put).map(|answer| self.answer(answer));
+            return change::preview(&state, &put).map(|message| self.respond(message));
         }
-        change::put_policies(&*self.cluster, put, patience).await.map(|answer| self.answer(answer))
+        change::put_policies(&*self.cluster, put, timeout).await.map(|message| self.respond(message))
     }
 
     async fn policy_list(
@@ -161,9 +165,9 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         let mut list =
             v1::PolicyListResponse { policies: Some(policy_set_to_wire(&state.policies)), ..Default::default() };
         if request.into_inner().false_positives {
-            (list.false_positives, list.unheard) = status::false_positives(&state, self.look().await);
+            (list.false_positives, list.unheard) = status::false_positives(&state, self.query_status().await);
         }
-        Ok(self.answer(list))
+        Ok(self.respond(list))
     }
 
     async fn policy_get(
@@ -178,7 +182,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
             )));
         };
         let policy = Some(policy_to_wire(policy));
-        Ok(self.answer(v1::PolicyGetResponse { policy, version: state.policies.version.0 }))
+        Ok(self.respond(v1::PolicyGetResponse { policy, version: state.policies.version.0 }))
     }
 
     async fn policy_remove(
@@ -186,9 +190,9 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         request: Request<v1::PolicyRemoveRequest>,
     ) -> Result<Response<v1::PolicyApplyResponse>, Status> {
         self.state(&request)?;
-        let patience = patience(request.metadata(), caps::ADMIN_PATIENCE);
+        let timeout = handler_timeout(request.metadata(), caps::ADMIN_PATIENCE);
         let put = change::remove_from_wire(request.into_inner(), self.cluster.now())?;
-        change::put_policies(&*self.cluster, put, patience).await.map(|answer| self.answer(answer))
+        change::put_policies(&*self.cluster, put, timeout).await.map(|message| self.respond(message))
     }
 
     async fn policy_log(
@@ -196,7 +200,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         request: Request<v1::PolicyLogRequest>,
     ) -> Result<Response<v1::PolicyLogResponse>, Status> {
         let state = self.state(&request)?;
-        Ok(self.answer(v1::PolicyLogResponse { records: state.history.iter().map(record_to_wire).collect() }))
+        Ok(self.respond(v1::PolicyLogResponse { records: state.history.iter().map(record_to_wire).collect() }))
     }
 
     async fn node_remove(
@@ -204,9 +208,9 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         request: Request<v1::NodeRemoveRequest>,
     ) -> Result<Response<v1::NodeRemoveResponse>, Status> {
         self.state(&request)?;
-        let patience = patience(request.metadata(), caps::ADMIN_PATIENCE);
-        members::remove(&*self.cluster, request.into_inner(), patience).await?;
-        Ok(self.answer(v1::NodeRemoveResponse {}))
+        let timeout = handler_timeout(request.metadata(), caps::ADMIN_PATIENCE);
+        members::remove(&*self.cluster, request.into_inner(), timeout).await?;
+        Ok(self.respond(v1::NodeRemoveResponse {}))
     }
 
     async fn node_drain(
@@ -215,7 +219,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
     ) -> Result<Response<v1::NodeDrainResponse>, Status> {
         let state = self.state(&request)?;
         members::drain(&*self.cluster, &state, &request.into_inner()).await?;
-        Ok(self.answer(v1::NodeDrainResponse {}))
+        Ok(self.respond(v1::NodeDrainResponse {}))
     }
 
     async fn shard_move(
@@ -223,9 +227,9 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         request: Request<v1::ShardMoveRequest>,
     ) -> Result<Response<v1::ShardMoveResponse>, Status> {
         let state = self.state(&request)?;
-        let patience = patience(request.metadata(), caps::ADMIN_PATIENCE);
-        members::move_shard(&*self.cluster, &state, &request.into_inner(), patience).await?;
-        Ok(self.answer(v1::ShardMoveResponse {}))
+        let timeout = handler_timeout(request.metadata(), caps::ADMIN_PATIENCE);
+        members::move_shard(&*self.cluster, &state, &request.into_inner(), timeout).await?;
+        Ok(self.respond(v1::ShardMoveResponse {}))
     }
 
     async fn leader_transfer(
@@ -234,24 +238,24 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
     ) -> Result<Response<v1::LeaderTransferResponse>, Status> {
         self.state(&request)?;
         members::transfer(&*self.cluster, &request.into_inner()).await?;
-        Ok(self.answer(v1::LeaderTransferResponse {}))
+        Ok(self.respond(v1::LeaderTransferResponse {}))
     }
 
-    type SnapshotSaveStream = save::Pieces;
+    type SnapshotSaveStream = save::BackupStream;
 
     async fn snapshot_save(
         &self,
         request: Request<v1::SnapshotSaveRequest>,
     ) -> Result<Response<Self::SnapshotSaveStream>, Status> {
         self.state(&request)?;
-        let patience = patience(request.metadata(), caps::SAVE_UNHEARD);
-        let place = self.places.take(sender(request.extensions())).ok_or_else(|| {
-            // Whoever has other endpoints asks those next.
+        let timeout = handler_timeout(request.metadata(), caps::SAVE_UNHEARD);
+        let slot = self.backup_slots.take(remote_address(request.extensions())).ok_or_else(|| {
+            // UNAVAILABLE makes a client with other endpoints try those next.
             Status::unavailable(
-                "this node gives a backup to your address already, or as many as it can at once; wait until one is taken, or ask \
-                 another node",
+                "backup limit reached: this node is already sending a backup to your address, or as many backups as it can; \
+                wait for one to finish, or ask another node",
             )
         })?;
-        Ok(self.answer(save::save(Arc::clone(&self.cluster), patience, place)))
+        Ok(self.respond(save::save(Arc::clone(&self.cluster), timeout, slot)))
     }
 }

@@ -1,13 +1,15 @@
-//! A backup of the whole cluster, made by one node while all go on.
+//! Online backup of the whole cluster, assembled by one node while the cluster keeps serving.
 //!
 //! ```text
 //!  for each shard, then the control group:
-//!    what has a majority of its replicas in their logs? ─► a snapshot that holds that much, from a replica ─► frames ─► caller
+//!    find the longest log in a quorum ─► fetch a snapshot that covers it from a replica ─► backup format ─► caller
 //! ```
 //!
-//! A charge that was answered is in the logs of a majority, so the longest log of any majority holds it: a snapshot that goes at
-//! least as far has every charge that was answered before it was looked. Each group's snapshot is the one that Raft itself uses,
-//! written beside the applying of entries. The control group comes last, so that its policies are not older than any shard's.
+//! Every answered charge is in the logs of a quorum, so the longest log in any quorum contains it. A snapshot that
+//! reaches at least that index therefore has every charge that was answered before the logs were queried.
+//!
+//! The snapshots are the ones that Raft itself uses, which are written while entries continue to be applied. The
+//! control group is saved last, so that its policies are at least as new as those of every shard.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,48 +32,48 @@ use crate::raft::types::SnapshotMeta;
 use crate::services::shares::Share;
 use crate::transport::SnapshotOut;
 
-/// The file, as it goes to whoever asked for it.
-pub(super) type Pieces = BoxStream<'static, Result<v1::SnapshotSaveResponse, Status>>;
+/// The backup file, as a stream of chunks to the caller.
+pub(super) type BackupStream = BoxStream<'static, Result<v1::SnapshotSaveResponse, Status>>;
 
-type Out = mpsc::Sender<Result<v1::SnapshotSaveResponse, Status>>;
+type ChunkSender = mpsc::Sender<Result<v1::SnapshotSaveResponse, Status>>;
 
-/// Why a backup ended early.
-enum Stopped {
-    /// Nobody takes it any more.
-    Untaken,
+/// The reason why a backup ended early.
+enum Aborted {
+    /// The caller dropped the stream.
+    Canceled,
     Failed(Status),
 }
 
-impl From<Status> for Stopped {
-    fn from(status: Status) -> Stopped {
-        Stopped::Failed(status)
+impl From<Status> for Aborted {
+    fn from(status: Status) -> Aborted {
+        Aborted::Failed(status)
     }
 }
 
-/// Begins a backup, which has that place until all of it was taken, or nobody takes it any more. It is made as fast as it is taken;
-/// `patience` is for a group that no majority answers of.
-pub(super) fn save<C: Cluster>(cluster: Arc<C>, patience: Duration, place: Share) -> Pieces {
+/// Starts a backup and returns its stream, which holds `slot` until it is dropped. The backup is produced only as fast
+/// as the caller reads it. `quorum_timeout` limits the wait for a group whose quorum does not respond.
+pub(super) fn save<C: Cluster>(cluster: Arc<C>, quorum_timeout: Duration, slot: Share) -> BackupStream {
     let (out, pieces) = mpsc::channel(caps::SAVE_PIECES);
     tokio::spawn(async move {
         let written = tokio::select! {
             biased;
-            () = out.closed() => Err(Stopped::Untaken),
-            written = write(&*cluster, &out, patience) => written,
+            () = out.closed() => Err(Aborted::Canceled),
+            written = write(&*cluster, &out, quorum_timeout) => written,
         };
         match written {
-            Ok(()) => tracing::info!("a backup was taken"),
-            Err(Stopped::Untaken) => tracing::warn!("whoever asked for a backup has gone"),
-            Err(Stopped::Failed(status)) => {
-                tracing::warn!(problem = status.message(), "no backup could be made");
-                // Or has gone, too.
+            Ok(()) => tracing::info!("backup completed"),
+            Err(Aborted::Canceled) => tracing::warn!("backup canceled: the caller disconnected"),
+            Err(Aborted::Failed(status)) => {
+                tracing::warn!(problem = status.message(), "backup failed");
+                // A send error means that the caller has disconnected too.
                 let _ = out.send(Err(status)).await;
             }
         }
     });
-    unfold((pieces, place), |(mut pieces, place)| async move { Some((pieces.recv().await?, (pieces, place))) }).boxed()
+    unfold((pieces, slot), |(mut pieces, slot)| async move { Some((pieces.recv().await?, (pieces, slot))) }).boxed()
 }
 
-async fn write(cluster: &impl Cluster, out: &Out, patience: Duration) -> Result<(), Stopped> {
+async fn write(cluster: &impl Cluster, out: &ChunkSender, quorum_timeout: Duration) -> Result<(), Aborted> {
     let state = cluster.state().ok_or_else(|| Status::unavailable(crate::services::JOINING))?;
     let head = Head {
         cluster_id: state.cluster_id,
@@ -86,62 +88,68 @@ async fn write(cluster: &impl Cluster, out: &Out, patience: Duration) -> Result<
         groups.rotate_right(1);
     }
     for group in groups {
-        let snapshot = covering(cluster, &state, group, patience).await?;
-        put(&mut writer, out, group, snapshot).await?;
+        let snapshot = covering_snapshot(cluster, &state, group, quorum_timeout).await?;
+        write_group(&mut writer, out, group, snapshot).await?;
     }
     let rest = writer.end().map_err(internal)?;
     send(out, rest).await
 }
 
-/// Adds a group as its snapshot has it, and sends what has gathered.
-async fn put(writer: &mut Writer<Vec<u8>>, out: &Out, group: GroupId, snapshot: SnapshotOut) -> Result<(), Stopped> {
+/// Appends a group's snapshot to the backup, and sends a chunk whenever enough bytes are buffered.
+async fn write_group(
+    writer: &mut Writer<Vec<u8>>,
+    out: &ChunkSender,
+    group: GroupId,
+    snapshot: SnapshotOut,
+) -> Result<(), Aborted> {
     let SnapshotOut { meta, length, mut blocks, .. } = snapshot;
     let meta = SnapshotMeta::decode(meta).map_err(|error| Status::internal(error.to_string()))?;
     let (term, index) = meta.last_log_id.map_or((0, 0), |id| (id.leader_id.term, id.index));
     writer.group(&Group { id: group, term: Term(term), index: Index(index) }).map_err(internal)?;
     let unreadable = |problem: String| {
-        Status::unavailable(format!("the snapshot of group {} cannot be read: {problem}; try again", group.0))
+        Status::unavailable(format!("cannot read the snapshot of group {}: {problem}; retry the backup", group.0))
     };
-    let mut taken = 0;
-    let silent = |_| unreadable(format!("no more of it came within {:?}", caps::SNAPSHOT_SILENCE));
-    while let Some(block) = timeout(caps::SNAPSHOT_SILENCE, blocks.next()).await.map_err(silent)? {
+    let mut received = 0;
+    let timed_out = |_| unreadable(format!("no data received for {:?}", caps::SNAPSHOT_SILENCE));
+    while let Some(block) = timeout(caps::SNAPSHOT_SILENCE, blocks.next()).await.map_err(timed_out)? {
         let block = block.map_err(|error| unreadable(error.to_string()))?;
-        taken += block.len() as u64;
+        received += block.len() as u64;
         writer.data(&block).map_err(internal)?;
         if writer.get_mut().len() >= caps::SAVE_PIECE {
             send(out, std::mem::take(writer.get_mut())).await?;
         }
     }
-    // Another node that cannot read on just ends it.
-    if taken != length {
-        return Err(unreadable(format!("it ended after {taken} of {length} bytes")).into());
+    // After a read error, a remote node simply ends the stream, so the length must be checked.
+    if received != length {
+        return Err(unreadable(format!("the stream ended after {received} of {length} bytes")).into());
     }
     Ok(())
 }
 
 fn internal(error: std::io::Error) -> Status {
-    Status::internal(format!("the backup cannot be put together: {error}"))
+    Status::internal(format!("cannot encode the backup: {error}"))
 }
 
-async fn send(out: &Out, piece: Vec<u8>) -> Result<(), Stopped> {
-    out.send(Ok(v1::SnapshotSaveResponse { piece: piece.into() })).await.map_err(|_| Stopped::Untaken)
+async fn send(out: &ChunkSender, piece: Vec<u8>) -> Result<(), Aborted> {
+    out.send(Ok(v1::SnapshotSaveResponse { piece: piece.into() })).await.map_err(|_| Aborted::Canceled)
 }
 
-/// A snapshot of the group that holds all that was answered before.
-async fn covering(
+/// Returns a snapshot of `group` that contains everything answered before this call. Retries until there is one or a
+/// timeout expires.
+async fn covering_snapshot(
     cluster: &impl Cluster,
     state: &ControlState,
     group: GroupId,
-    patience: Duration,
+    quorum_timeout: Duration,
 ) -> Result<SnapshotOut, Status> {
-    let ends = Instant::now() + caps::SAVE_PATIENCE;
+    let deadline = Instant::now() + caps::SAVE_PATIENCE;
     let mut heard = Instant::now();
     let mut at_least = Index(u64::MAX);
     loop {
-        let problem = match floor(cluster, state, group).await {
+        let problem = match query_quorum(cluster, state, group).await {
             Ok((longest, holders)) => {
-                // Each is enough. The first is what is waited for, as the log grows meanwhile; a later one is less only where entries
-                // were cut off that nobody had committed.
+                // Any sampled index is sufficient, so keep the lowest; otherwise a growing log would be a moving
+                // target. A later sample is lower only if uncommitted entries were truncated.
                 at_least = at_least.min(longest);
                 if quorate_core::planted!(BackupOfOldState) {
                     at_least = Index(0);
@@ -149,7 +157,8 @@ async fn covering(
                 match fetch(cluster, group, at_least, &holders).await {
                     Ok(snapshot) => return Ok(snapshot),
                     Err(problem) => {
-                        // Not before they were asked: what that took is not the majority's silence.
+                        // Restart the quorum timeout only after the fetch, so that time spent fetching does not count
+                        // against it.
                         heard = Instant::now();
                         problem
                     }
@@ -157,9 +166,9 @@ async fn covering(
             }
             Err(problem) => problem,
         };
-        if Instant::now() >= ends.min(heard + patience) {
+        if Instant::now() >= deadline.min(heard + quorum_timeout) {
             return Err(Status::unavailable(format!(
-                "group {} cannot be saved: {problem}; look at the cluster's status, then try again",
+                "cannot back up group {}: {problem}; check the cluster's status, then retry",
                 group.0
             )));
         }
@@ -167,8 +176,13 @@ async fn covering(
     }
 }
 
-/// How far the longest log of a majority of the group goes, and who has it, the leader first.
-async fn floor(cluster: &impl Cluster, state: &ControlState, group: GroupId) -> Result<(Index, Vec<NodeId>), String> {
+/// Queries all nodes, and returns the last index of the longest log in a quorum of `group`, with the voters that
+/// responded (the leader first).
+async fn query_quorum(
+    cluster: &impl Cluster,
+    state: &ControlState,
+    group: GroupId,
+) -> Result<(Index, Vec<NodeId>), String> {
     let statuses = gather(cluster, state, caps::STATUS_PATIENCE).await;
     let heard = statuses.into_iter().flat_map(|(node, status)| {
         let replicas = status.map(|status| status.replicas).unwrap_or_default();
@@ -177,9 +191,12 @@ async fn floor(cluster: &impl Cluster, state: &ControlState, group: GroupId) -> 
     longest(heard.collect())
 }
 
-/// The same, of what its replicas say. Who votes they say themselves: the group may have gone over to others since this node last
-/// heard of it, and a majority of those that were left need not hold what was answered. The newest word that a majority has is that of
-/// the group, as no newer one holds before it.
+/// Computes the result of [`query_quorum`] from the replicas' statuses.
+///
+/// The voters are taken from the replicas, not from this node's control state. The membership may have changed since
+/// this node last heard of it, and a majority of the former voters need not have the answered entries. If a quorum of
+/// the newest reported configuration responds, that configuration is current: a newer one cannot take effect without
+/// such a quorum.
 fn longest(mut heard: Vec<(NodeId, v1::ReplicaStatus)>) -> Result<(Index, Vec<NodeId>), String> {
     heard.retain(|(_, replica)| replica.problem.is_empty());
     let newest = heard.iter().max_by_key(|(_, replica)| (replica.voters_term, replica.voters_index));
@@ -199,6 +216,7 @@ fn longest(mut heard: Vec<(NodeId, v1::ReplicaStatus)>) -> Result<(Index, Vec<No
     Ok((Index(longest), heard.into_iter().map(|(node, _)| node).collect()))
 }
 
+/// Asks each of `holders` in turn for a snapshot that covers `at_least`. Returns the first snapshot, or the last error.
 async fn fetch(
     cluster: &impl Cluster,
     group: GroupId,
@@ -224,7 +242,8 @@ mod tests {
 
     use super::*;
 
-    /// A replica whose log goes up to there, and who votes as it was told by entry `since`.
+    /// Returns the status of a replica whose log ends at `last_index`, and whose voter `sets` come from the entry at
+    /// index `since`.
     fn replica(node: u64, last_index: u64, since: u64, sets: &[&[u64]]) -> (NodeId, v1::ReplicaStatus) {
         let voters = sets.iter().map(|set| v1::VoterSet { nodes: set.to_vec() }).collect();
         let status =
@@ -233,46 +252,48 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_of_those_who_voted_once_is_not_enough() {
-        // The group went over from 1, 2, 3 to 1, 4, 5, which 2 and 3 never heard; 4 and 5 have since decided up to 240.
-        let left = |node| replica(node, 90, 1, &[&[1, 2, 3]]);
+    fn majority_of_former_voters_is_not_a_quorum() {
+        // The voters changed from {1, 2, 3} to {1, 4, 5}, which nodes 2 and 3 never learned. Nodes 4 and 5 have since
+        // appended entries, up to index 240.
+        let removed = |node| replica(node, 90, 1, &[&[1, 2, 3]]);
         let stayed = replica(1, 200, 100, &[&[1, 4, 5]]);
-        let (came, late) = (replica(4, 240, 100, &[&[1, 4, 5]]), replica(5, 230, 100, &[&[1, 4, 5]]));
-        assert!(longest(vec![left(2), left(3), stayed.clone()]).is_err());
-        let (index, holders) = longest(vec![left(2), left(3), stayed, came]).unwrap();
+        let (added, also_added) = (replica(4, 240, 100, &[&[1, 4, 5]]), replica(5, 230, 100, &[&[1, 4, 5]]));
+        assert!(longest(vec![removed(2), removed(3), stayed.clone()]).is_err());
+        let (index, holders) = longest(vec![removed(2), removed(3), stayed, added]).unwrap();
         assert_eq!((index, holders), (Index(240), vec![NodeId(1), NodeId(4)]));
-        assert!(longest(vec![late]).is_err());
+        assert!(longest(vec![also_added]).is_err());
     }
 
     #[tokio::test]
-    async fn a_snapshot_that_another_node_could_not_read_on_is_not_taken_for_whole() {
+    async fn truncated_snapshot_fails_the_backup() {
         let (out, _pieces) = mpsc::channel(1);
         for length in [4, 5] {
             let mut writer = Writer::begin(Vec::new(), &Head::default()).unwrap();
             let blocks = iter(["so", "me"].map(|block| Ok(Bytes::from(block)))).boxed();
             let meta = SnapshotMeta::default().encode();
             let snapshot = SnapshotOut { group: GroupId::CONTROL, vote: Bytes::new(), meta, length, blocks };
-            let is_taken = put(&mut writer, &out, GroupId::CONTROL, snapshot).await.is_ok();
-            assert_eq!(is_taken, length == 4);
+            let succeeded = write_group(&mut writer, &out, GroupId::CONTROL, snapshot).await.is_ok();
+            assert_eq!(succeeded, length == 4);
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_snapshot_that_comes_no_further_is_not_waited_for() {
+    async fn stalled_snapshot_times_out() {
         let (out, _pieces) = mpsc::channel(1);
         let mut writer = Writer::begin(Vec::new(), &Head::default()).unwrap();
         let (meta, blocks) = (SnapshotMeta::default().encode(), pending().boxed());
         let snapshot = SnapshotOut { group: GroupId::CONTROL, vote: Bytes::new(), meta, length: 4, blocks };
-        let put = timeout(2 * caps::SNAPSHOT_SILENCE, put(&mut writer, &out, GroupId::CONTROL, snapshot));
-        assert!(put.await.expect("it has an end").is_err());
+        let write_group =
+            timeout(2 * caps::SNAPSHOT_SILENCE, write_group(&mut writer, &out, GroupId::CONTROL, snapshot));
+        assert!(write_group.await.expect("the stalled read should time out by itself").is_err());
     }
 
     #[test]
-    fn on_the_way_from_one_set_to_another_it_takes_a_majority_of_both() {
+    fn joint_configuration_needs_a_majority_of_both_sets() {
         let sets: &[&[u64]] = &[&[1, 2, 3], &[3, 4, 5]];
-        let on_the_way = |node| replica(node, 100 + node, 90, sets);
-        assert!(longest([1, 2, 3].map(on_the_way).to_vec()).is_err());
-        assert_eq!(longest([2, 3, 4].map(on_the_way).to_vec()).unwrap().0, Index(104));
+        let joint = |node| replica(node, 100 + node, 90, sets);
+        assert!(longest([1, 2, 3].map(joint).to_vec()).is_err());
+        assert_eq!(longest([2, 3, 4].map(joint).to_vec()).unwrap().0, Index(104));
         assert!(longest(Vec::new()).is_err());
     }
 }

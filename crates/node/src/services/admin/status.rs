@@ -1,4 +1,4 @@
-//! What every node says of itself, put together.
+//! Collects the status of every node and assembles the cluster's status.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,60 +15,65 @@ use super::Cluster;
 use crate::caps;
 use crate::control::{ControlState, Standing};
 
-/// Looks at the whole cluster, one at a time, however many want to know: each look asks every node.
+/// Coalesces concurrent requests for the cluster's status. Only one query runs at a time, because each one calls every
+/// node.
 #[derive(Debug, Default)]
-pub(super) struct Looks {
-    begun: AtomicU64,
-    /// The number of the last that came to its end, and what it saw.
+pub(super) struct StatusQueries {
+    started: AtomicU64,
+    /// The sequence number and result of the last completed query.
     last: Mutex<(u64, v1::ClusterStatusResponse)>,
 }
 
-impl Looks {
-    /// What is seen by a look that begins from now on: an older one may have missed what the caller has just changed. All who wait for
-    /// the next one share it, and `look` is taken only for the first of them.
-    pub(super) async fn next(
+impl StatusQueries {
+    /// Returns the result of a query that starts after this call, because an older one might miss a change that the
+    /// caller has just made. Callers that wait for the same query share its result; only the first of them runs its
+    /// `query`.
+    pub(super) async fn run(
         &self,
-        look: impl Future<Output = v1::ClusterStatusResponse>,
+        query: impl Future<Output = v1::ClusterStatusResponse>,
     ) -> v1::ClusterStatusResponse {
-        let begun = self.begun.load(Ordering::SeqCst);
+        let started = self.started.load(Ordering::SeqCst);
         let mut last = self.last.lock().await;
-        if last.0 <= begun {
-            let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
-            *last = (number, look.await);
+        if last.0 <= started {
+            let number = self.started.fetch_add(1, Ordering::SeqCst) + 1;
+            *last = (number, query.await);
         }
         last.1.clone()
     }
 }
 
-/// Asks every node of the cluster, together; who does not answer in time is told with why.
+/// Requests the status of all nodes concurrently. A node that does not respond within the timeout gets an error.
 pub(super) async fn gather(
     cluster: &impl Cluster,
     state: &ControlState,
-    patience: Duration,
+    timeout: Duration,
 ) -> Vec<(NodeId, Result<v1::NodeStatus, String>)> {
     let me = cluster.me();
-    let asked = state.nodes.keys().map(|&node| async move {
+    let requests = state.nodes.keys().map(|&node| async move {
         if Some(node) == me {
             return (node, Ok(cluster.status()));
         }
-        let answer = match cluster.call(node, Kind::Status, Bytes::new(), patience).await {
-            Ok(body) => v1::NodeStatus::decode(body).map_err(|error| format!("its status cannot be read: {error}")),
+        let answer = match cluster.call(node, Kind::Status, Bytes::new(), timeout).await {
+            Ok(body) => {
+                v1::NodeStatus::decode(body).map_err(|error| format!("cannot decode the node's status: {error}"))
+            }
             Err(error) => Err(error.into_problem()),
         };
         (node, answer)
     });
-    join_all(asked).await
+    join_all(requests).await
 }
 
-/// What was reported to the nodes, by policy, and the addresses of those that did not answer.
+/// Returns the false positive counts of the current policies, summed over all nodes, and the addresses of the
+/// unreachable nodes.
 pub(super) fn false_positives(
     state: &ControlState,
     status: v1::ClusterStatusResponse,
 ) -> (HashMap<String, u64>, Vec<String>) {
-    let (mut counts, mut unheard) = (HashMap::new(), Vec::new());
+    let (mut counts, mut unreachable) = (HashMap::new(), Vec::new());
     for node in status.nodes {
         if !node.reachable {
-            unheard.push(node.address);
+            unreachable.push(node.address);
             continue;
         }
         for (policy, count) in node.false_positives {
@@ -77,13 +82,13 @@ pub(super) fn false_positives(
         }
     }
     counts.retain(|name, _| state.policies.policies.iter().any(|policy| policy.name == *name));
-    (counts, unheard)
+    (counts, unreachable)
 }
 
-/// What all nodes say of themselves and their replicas.
+/// Queries every node and returns the status of the whole cluster.
 pub async fn cluster_status(cluster: &impl Cluster) -> v1::ClusterStatusResponse {
     let Some(state) = cluster.state() else {
-        // In no cluster yet, or not told about it yet: what the node itself says is all there is.
+        // This node is in no cluster, or has not received the control state yet, so it can only report on itself.
         let me = v1::NodeStatus { reachable: true, ..cluster.status() };
         return v1::ClusterStatusResponse { nodes: vec![me], ..v1::ClusterStatusResponse::default() };
     };
@@ -91,7 +96,7 @@ pub async fn cluster_status(cluster: &impl Cluster) -> v1::ClusterStatusResponse
     assemble(&state, answers)
 }
 
-/// Puts the nodes' answers together.
+/// Combines the nodes' responses with the control state into the cluster's status.
 pub fn assemble(
     state: &ControlState,
     answers: Vec<(NodeId, Result<v1::NodeStatus, String>)>,
@@ -109,8 +114,8 @@ pub fn assemble(
         })
         .collect();
     let voters = state.control_voters();
-    let here = state.nodes.values().filter(|node| node.standing != Standing::Joining);
-    let control = group_status(0, here.map(|node| (node.id, voters.contains(&node.id))).collect(), &nodes);
+    let members = state.nodes.values().filter(|node| node.standing != Standing::Joining);
+    let control = group_status(0, members.map(|node| (node.id, voters.contains(&node.id))).collect(), &nodes);
     for node in &mut nodes {
         node.leads = shards.iter().filter(|shard| shard.leader == node.id).count() as u32;
     }
@@ -126,20 +131,23 @@ pub fn assemble(
 }
 
 fn node_status(state: &ControlState, node: NodeId, answer: Result<v1::NodeStatus, String>) -> v1::NodeStatus {
-    let known = state.nodes.get(&node);
-    let (address, zone) = known.map(|known| (known.address.clone(), known.zone.clone())).unwrap_or_default();
-    let standing = known.map_or(0, |known| known.standing.to_wire().0);
+    let info = state.nodes.get(&node);
+    let (address, zone) = info.map(|info| (info.address.clone(), info.zone.clone())).unwrap_or_default();
+    let standing = info.map_or(0, |info| info.standing.to_wire().0);
     match answer {
         Ok(status) => v1::NodeStatus { id: node.0, address, zone, standing, reachable: true, ..status },
         Err(problem) => v1::NodeStatus { id: node.0, address, zone, standing, problem, ..v1::NodeStatus::default() },
     }
 }
 
-/// One group's replicas, and its leader as the newest term has it: none where fewer than a majority of
-/// the voters are heard, for then nobody decides anything, whatever is still believed of it. Of those `listed` that nothing was heard of, it says so.
+/// Returns one group's status. `listed` has the nodes to which the control state assigns the group, and whether each
+/// should vote. A listed replica that did not report is included with a `problem`.
 ///
-/// Who votes its leader says, or whoever has the newest word of it: of a group on its way to others, more are listed. Who is listed as a voter
-/// counts only where nobody answers who knows.
+/// The leader is the one of the highest term. It is reported as 0 if no quorum of voters responded, because the group
+/// cannot commit anything then, whatever its replicas believe.
+///
+/// The voters come from the leader, or else from the replica with the newest configuration, because `listed` has extra
+/// nodes while a shard is moving. `listed` is used only if no replica reports any voters.
 fn group_status(shard: u32, listed: Vec<(NodeId, bool)>, nodes: &[v1::NodeStatus]) -> v1::ShardStatus {
     let mut replicas = Vec::new();
     for node in nodes {
@@ -148,19 +156,21 @@ fn group_status(shard: u32, listed: Vec<(NodeId, bool)>, nodes: &[v1::NodeStatus
     }
     let newest = replicas.iter().filter(|replica| replica.leader > 0).max_by_key(|replica| replica.term);
     let (leader, term) = newest.map_or((0, 0), |replica| (replica.leader, replica.term));
-    let heard: BTreeSet<u64> = replicas.iter().map(|replica| replica.node).collect();
-    let told = replicas.iter().filter(|replica| !replica.voters.is_empty());
-    let told = told.max_by_key(|replica| (replica.node == leader, replica.voters_term, replica.voters_index));
-    let to_vote = || listed.iter().filter(|(_, votes)| *votes).map(|(node, _)| node.0).collect();
-    let sets = told.map_or_else(|| vec![v1::VoterSet { nodes: to_vote() }], |replica| replica.voters.clone());
-    let decides = |set: &v1::VoterSet| {
-        let live = set.nodes.iter().filter(|node| heard.contains(*node)).count();
+    let responded: BTreeSet<u64> = replicas.iter().map(|replica| replica.node).collect();
+    let with_voters = replicas.iter().filter(|replica| !replica.voters.is_empty());
+    let with_voters =
+        with_voters.max_by_key(|replica| (replica.node == leader, replica.voters_term, replica.voters_index));
+    let listed_voters = || listed.iter().filter(|(_, votes)| *votes).map(|(node, _)| node.0).collect();
+    let sets =
+        with_voters.map_or_else(|| vec![v1::VoterSet { nodes: listed_voters() }], |replica| replica.voters.clone());
+    let has_majority = |set: &v1::VoterSet| {
+        let live = set.nodes.iter().filter(|node| responded.contains(*node)).count();
         live * 2 > set.nodes.len()
     };
-    let leader = if sets.iter().all(decides) { leader } else { 0 };
-    for (NodeId(node), _) in listed.into_iter().filter(|(node, _)| !heard.contains(&node.0)) {
+    let leader = if sets.iter().all(has_majority) { leader } else { 0 };
+    for (NodeId(node), _) in listed.into_iter().filter(|(node, _)| !responded.contains(&node.0)) {
         let reached = nodes.iter().any(|one| one.id == node && one.reachable);
-        let problem = if reached { "it does not run on its node" } else { "its node does not answer" }.to_owned();
+        let problem = if reached { "replica is not running on its node" } else { "node is unreachable" }.to_owned();
         replicas.push(v1::ReplicaStatus { shard, node, problem, ..v1::ReplicaStatus::default() });
     }
     for replica in &mut replicas {
@@ -176,39 +186,39 @@ mod tests {
     use futures::FutureExt as _;
     use quorate_core::{GroupId, ShardId};
 
-    use super::super::members::without;
+    use super::super::members::quorum_without;
     use super::*;
     use crate::control::ControlCommand;
     use crate::control::state::tests::lived;
 
     #[tokio::test]
-    async fn who_asks_at_the_same_time_shares_a_look_that_is_not_older_than_the_question() {
-        let (looks, taken) = (Looks::default(), Cell::new(0));
+    async fn concurrent_callers_share_a_query_that_starts_after_their_calls() {
+        let (queries, queries_run) = (StatusQueries::default(), Cell::new(0));
         let ask = || {
-            looks.next(async {
-                taken.set(taken.get() + 1);
-                let epoch = taken.get();
+            queries.run(async {
+                queries_run.set(queries_run.get() + 1);
+                let epoch = queries_run.get();
                 tokio::task::yield_now().await;
                 v1::ClusterStatusResponse { epoch, ..Default::default() }
             })
         };
-        // All but the first come when it has begun to look.
-        let told: Vec<u64> = join_all([(); 5].map(|()| ask())).await.iter().map(|status| status.epoch).collect();
-        assert_eq!(told, [1, 2, 2, 2, 2]);
+        // The last four callers arrive while the first query is running, so they share the second.
+        let epochs: Vec<u64> = join_all([(); 5].map(|()| ask())).await.iter().map(|status| status.epoch).collect();
+        assert_eq!(epochs, [1, 2, 2, 2, 2]);
         assert_eq!(ask().await.epoch, 3);
     }
 
     #[tokio::test]
-    async fn a_look_that_nobody_waits_for_any_more_holds_up_no_other() {
-        let looks = Looks::default();
-        let never = looks.next(std::future::pending());
+    async fn canceled_query_does_not_block_the_next() {
+        let queries = StatusQueries::default();
+        let never = queries.run(std::future::pending());
         assert!(never.now_or_never().is_none());
         let status = v1::ClusterStatusResponse { epoch: 7, ..Default::default() };
-        assert_eq!(looks.next(std::future::ready(status.clone())).await, status);
+        assert_eq!(queries.run(std::future::ready(status.clone())).await, status);
     }
 
     #[test]
-    fn of_a_shard_on_its_way_those_count_who_vote() {
+    fn moving_shard_counts_only_its_actual_voters() {
         let mut state = lived();
         for command in [
             ControlCommand::AddNode { address: "node-4:7600".into(), zone: String::new() },
@@ -217,8 +227,9 @@ mod tests {
         ] {
             state.apply(command);
         }
-        // What its leader says of the first shard; the node that it goes to is dead, as others may be.
-        let look = |dead: &[u64], sets: &[&[u64]]| {
+        // Returns the cluster's status if the nodes in `dead` are down and the leader of shard 1 reports the voter
+        // `sets`. Node 4 is the target of the move.
+        let status_with = |dead: &[u64], sets: &[&[u64]]| {
             let voters: Vec<_> = sets.iter().map(|set| v1::VoterSet { nodes: set.to_vec() }).collect();
             let replica = v1::ReplicaStatus { shard: 1, leader: 1, term: 3, ..Default::default() };
             let answer = |node: u64| match (dead.contains(&node), node) {
@@ -233,17 +244,17 @@ mod tests {
             let replicas = status.shards[0].replicas.iter().filter(|replica| replica.voter);
             (status.shards[0].leader, replicas.map(|replica| replica.node).collect::<Vec<_>>())
         };
-        let spared = |status: &v1::ClusterStatusResponse, node| {
-            without(status, NodeId(node)).any(|(group, goes_on)| group == GroupId(1) && goes_on)
+        let has_quorum_without = |status: &v1::ClusterStatusResponse, node| {
+            quorum_without(status, NodeId(node)).any(|(group, has_quorum)| group == GroupId(1) && has_quorum)
         };
-        let one_dead = look(&[4], &[&[1, 2, 3]]);
+        let one_dead = status_with(&[4], &[&[1, 2, 3]]);
         assert_eq!(voters(&one_dead), (1, vec![1, 2, 3]));
-        assert!(spared(&one_dead, 2), "its new node was never needed");
-        let two_dead = look(&[3, 4], &[&[1, 2, 3]]);
+        assert!(has_quorum_without(&one_dead, 2), "node 4 is not a voter yet, so nodes 1 and 3 are a quorum");
+        let two_dead = status_with(&[3, 4], &[&[1, 2, 3]]);
         assert_eq!(voters(&two_dead), (1, vec![1, 2, 3]));
-        assert!(!spared(&two_dead, 2));
-        // Half way, it takes a majority of both.
-        assert_eq!(voters(&look(&[3, 4], &[&[1, 2, 3], &[1, 2, 4]])).0, 1);
-        assert_eq!(voters(&look(&[2, 4], &[&[1, 2, 3], &[1, 2, 4]])).0, 0);
+        assert!(!has_quorum_without(&two_dead, 2));
+        // In a joint configuration, a quorum needs a majority of both sets.
+        assert_eq!(voters(&status_with(&[3, 4], &[&[1, 2, 3], &[1, 2, 4]])).0, 1);
+        assert_eq!(voters(&status_with(&[2, 4], &[&[1, 2, 3], &[1, 2, 4]])).0, 0);
     }
 }

@@ -1,4 +1,4 @@
-//! The operator's calls before a cluster of three nodes that is played.
+//! Tests of the admin service against a fake three-node cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -21,23 +21,23 @@ use crate::services::peer_calls;
 const ME: NodeId = NodeId(1);
 const LEADER: NodeId = NodeId(2);
 
-/// Nodes 1 to 3 and shards 1 and 2, which node 1 and node 3 lead. All nodes share one control state.
-pub(in crate::services) struct Played {
-    born: bool,
+/// A fake cluster with nodes 1 to 3. Node 1 leads shard 1 and node 3 leads shard 2. All nodes share one control state.
+pub(in crate::services) struct FakeCluster {
+    initialized: bool,
     me: Option<NodeId>,
     pub(in crate::services) state: Mutex<ControlState>,
     leadership: watch::Sender<Leadership>,
-    /// The policy version that each shard's leader has applied; follows the control state unless it is held.
-    held: Mutex<BTreeMap<u32, u64>>,
+    /// Overrides of the policy version that a shard reports. Other shards report the control state's version.
+    pinned_versions: Mutex<BTreeMap<u32, u64>>,
     unreachable: Mutex<Vec<NodeId>>,
-    /// They take every question, and answer none.
+    /// Nodes that accept calls but never respond.
     silent: Mutex<Vec<NodeId>>,
-    /// Their disks hang, and with them whoever asks for a snapshot.
+    /// Nodes whose disks hang, so that snapshot requests to them never complete.
     hung: Mutex<Vec<NodeId>>,
-    /// The snapshots that were asked for once, and are there the next time.
-    written: Mutex<BTreeSet<(NodeId, GroupId)>>,
-    /// How many commands are to be done without the asker hearing of it.
-    lose: Mutex<usize>,
+    /// Snapshots that have been requested. The first request finds none, and later ones succeed.
+    requested_snapshots: Mutex<BTreeSet<(NodeId, GroupId)>>,
+    /// The number of upcoming commands that take effect but whose responses are lost.
+    responses_to_lose: Mutex<usize>,
     stops: AtomicBool,
     proposed: Mutex<usize>,
 }
@@ -46,7 +46,7 @@ fn led_by(leader: Option<NodeId>) -> Leadership {
     Leadership { term: Term(1), leader, is_self: leader == Some(ME) }
 }
 
-pub(in crate::services) fn played(leader: Option<NodeId>) -> Arc<Played> {
+pub(in crate::services) fn fake_cluster(leader: Option<NodeId>) -> Arc<FakeCluster> {
     let node = |id| NodeInfo::new(NodeId(id), format!("node-{id}:7600"), String::new());
     let half = u64::MAX / 2;
     let shard = |id, start, end_inclusive| {
@@ -63,31 +63,31 @@ pub(in crate::services) fn played(leader: Option<NodeId>) -> Arc<Played> {
         table_secret: [2; 16],
         replicas: 3,
     }));
-    Arc::new(Played {
-        born: true,
+    Arc::new(FakeCluster {
+        initialized: true,
         me: Some(ME),
         state: Mutex::new(state),
         leadership: watch::Sender::new(led_by(leader)),
-        held: Mutex::default(),
+        pinned_versions: Mutex::default(),
         unreachable: Mutex::default(),
         silent: Mutex::default(),
         hung: Mutex::default(),
-        written: Mutex::default(),
-        lose: Mutex::default(),
+        requested_snapshots: Mutex::default(),
+        responses_to_lose: Mutex::default(),
         stops: AtomicBool::default(),
         proposed: Mutex::default(),
     })
 }
 
-impl Played {
+impl FakeCluster {
     fn status_of(&self, node: NodeId) -> v1::NodeStatus {
         let version = self.state.lock().unwrap().policies.version.0;
-        let held = self.held.lock().unwrap();
+        let pinned_versions = self.pinned_versions.lock().unwrap();
         let replica = |(shard, leader)| v1::ReplicaStatus {
             shard,
             leader,
             term: 4,
-            policy_version: held.get(&shard).copied().unwrap_or(version),
+            policy_version: pinned_versions.get(&shard).copied().unwrap_or(version),
             voters: vec![v1::VoterSet { nodes: vec![1, 2, 3] }],
             ..v1::ReplicaStatus::default()
         };
@@ -102,11 +102,11 @@ impl Played {
     }
 
     fn unless_lost(&self, node: NodeId) -> Result<(), CallError> {
-        let mut lose = self.lose.lock().unwrap();
-        if *lose == 0 {
+        let mut responses_to_lose = self.responses_to_lose.lock().unwrap();
+        if *responses_to_lose == 0 {
             return Ok(());
         }
-        *lose -= 1;
+        *responses_to_lose -= 1;
         Err(CallError::Lost { node, problem: "the stream broke".into() })
     }
 
@@ -126,19 +126,19 @@ impl Played {
                 Ok(peer_calls::reply_to_wire(refused).encode_to_vec().into())
             }
             Kind::Drain => self.unless_lost(node).map(|()| Bytes::new()),
-            _ => Err(CallError::Remote { node, problem: "not played".into() }),
+            _ => Err(CallError::Remote { node, problem: "not implemented by the fake".into() }),
         }
     }
 }
 
 #[tonic::async_trait]
-impl Cluster for Played {
+impl Cluster for FakeCluster {
     fn me(&self) -> Option<NodeId> {
         self.me
     }
 
     fn state(&self) -> Option<Arc<ControlState>> {
-        self.born.then(|| Arc::new(self.state.lock().unwrap().clone()))
+        self.initialized.then(|| Arc::new(self.state.lock().unwrap().clone()))
     }
 
     fn leadership(&self) -> Leadership {
@@ -168,7 +168,7 @@ impl Cluster for Played {
         if self.hung.lock().unwrap().contains(&node) {
             return std::future::pending().boxed();
         }
-        let is_there = !self.written.lock().unwrap().insert((node, group));
+        let is_there = !self.requested_snapshots.lock().unwrap().insert((node, group));
         let meta = crate::raft::messages::Message::encode(&SnapshotMeta::default());
         let blocks = futures::stream::empty().boxed();
         let snapshot = SnapshotOut { group, vote: Bytes::new(), meta, length: 0, blocks };
@@ -184,11 +184,11 @@ impl Cluster for Played {
     }
 
     async fn go_over(&self, _: ShardId, _: &[NodeId]) -> Result<bool, String> {
-        Err("not played".into())
+        Err("not implemented by the fake".into())
     }
 
     async fn hand_over_to(&self, _: GroupId, _: NodeId) -> Result<(), String> {
-        Err("not played".into())
+        Err("not implemented by the fake".into())
     }
 
     fn hear_of_clients(&self, _: u64) {}
@@ -200,11 +200,11 @@ impl Cluster for Played {
     fn drain(&self) {}
 
     async fn found(&self, _: v1::ClusterInitRequest) -> Result<v1::ClusterInitResponse, Status> {
-        Err(Status::unimplemented("not played"))
+        Err(Status::unimplemented("not implemented by the fake"))
     }
 }
 
-/// Gives the next node a place, which it has yet to take up.
+/// Returns a command that adds node 4 in the joining state.
 fn joining() -> ControlCommand {
     ControlCommand::AddNode { address: "node-4:7600".into(), zone: String::new() }
 }
@@ -213,30 +213,30 @@ fn window(name: &str, limit: u64) -> v1::Policy {
     policy_to_wire(&Policy::new(name, Algorithm::FixedWindow { limit, window: Span(1_000_000) }))
 }
 
-fn applying(policies: Vec<v1::Policy>) -> v1::PolicyApplyRequest {
+fn apply_request(policies: Vec<v1::Policy>) -> v1::PolicyApplyRequest {
     v1::PolicyApplyRequest { policies, ..v1::PolicyApplyRequest::default() }
 }
 
-async fn apply(cluster: &Arc<Played>, request: v1::PolicyApplyRequest) -> Result<v1::PolicyApplyResponse, Status> {
+async fn apply(cluster: &Arc<FakeCluster>, request: v1::PolicyApplyRequest) -> Result<v1::PolicyApplyResponse, Status> {
     Admin::new(Arc::clone(cluster)).policy_apply(Request::new(request)).await.map(Response::into_inner)
 }
 
-async fn remove(cluster: &Arc<Played>, names: &[&str]) -> Result<v1::PolicyApplyResponse, Status> {
+async fn remove(cluster: &Arc<FakeCluster>, names: &[&str]) -> Result<v1::PolicyApplyResponse, Status> {
     let names = names.iter().map(|&name| name.to_owned()).collect();
     let request = v1::PolicyRemoveRequest { names, expected_version: 0 };
     Admin::new(Arc::clone(cluster)).policy_remove(Request::new(request)).await.map(Response::into_inner)
 }
 
 #[tokio::test(start_paused = true)]
-async fn policies_are_applied_wherever_the_control_groups_leader_is() {
+async fn policies_are_applied_with_a_local_or_remote_control_leader() {
     for leader in [ME, LEADER] {
-        let cluster = played(Some(leader));
-        let done = apply(&cluster, applying(vec![window("a", 1), window("b", 2)])).await.unwrap();
+        let cluster = fake_cluster(Some(leader));
+        let done = apply(&cluster, apply_request(vec![window("a", 1), window("b", 2)])).await.unwrap();
         assert_eq!((done.version, done.changes.len(), done.warnings.len()), (1, 2, 0));
         let mut changed = window("a", 1);
         let refill = Some(v1::Rate { units: 1, period_us: 1_000_000 });
         changed.algorithm = Some(v1::policy::Algorithm::TokenBucket(v1::TokenBucket { capacity: 5, refill }));
-        let done = apply(&cluster, applying(vec![window("b", 2), changed])).await.unwrap();
+        let done = apply(&cluster, apply_request(vec![window("b", 2), changed])).await.unwrap();
         assert_eq!(done.version, 2);
         assert_eq!(done.changes.iter().map(|change| change.kind).collect::<Vec<_>>(), [0, 2]);
         assert!(done.warnings[0].contains("as good as new"), "{:?}", done.warnings);
@@ -245,41 +245,41 @@ async fn policies_are_applied_wherever_the_control_groups_leader_is() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_mistakes_are_told_at_once_and_nothing_is_applied() {
-    let cluster = played(Some(ME));
+async fn all_invalid_policies_are_reported_and_nothing_is_applied() {
+    let cluster = fake_cluster(Some(ME));
     let nameless = window("", 1);
     let algorithmless = v1::Policy { name: "x".into(), ..v1::Policy::default() };
     let slow = Policy::new("slow", Algorithm::TokenBucket { capacity: 1, refill: Rate { units: 0, period: Span(5) } });
     let refused =
-        apply(&cluster, applying(vec![window("good", 1), nameless, algorithmless, policy_to_wire(&slow)])).await;
+        apply(&cluster, apply_request(vec![window("good", 1), nameless, algorithmless, policy_to_wire(&slow)])).await;
     let status = refused.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);
-    for text in ["policies[1]", "policies[2]", "algorithm: it is missing", "policies[3]", "nothing was applied"] {
+    for text in ["policies[1]", "policies[2]", "algorithm: missing", "policies[3]", "nothing was applied"] {
         assert!(status.message().contains(text), "{text}: {status:?}");
     }
     assert_eq!(*cluster.proposed.lock().unwrap(), 0);
-    let many = apply(&cluster, applying(vec![window("", 1); 50])).await.unwrap_err();
+    let many = apply(&cluster, apply_request(vec![window("", 1); 50])).await.unwrap_err();
     assert!(many.message().contains("and 30 more"), "{many:?}");
-    let none = apply(&cluster, applying(vec![])).await.unwrap_err();
+    let none = apply(&cluster, apply_request(vec![])).await.unwrap_err();
     assert_eq!(none.code(), Code::InvalidArgument);
-    let hordes = apply(&cluster, applying(vec![window("a", 1); 4097])).await.unwrap_err();
-    assert!(hordes.message().contains("at most 4096"), "{hordes:?}");
+    let too_many = apply(&cluster, apply_request(vec![window("a", 1); 4097])).await.unwrap_err();
+    assert!(too_many.message().contains("at most 4096"), "{too_many:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dry_run_changes_nothing() {
-    let cluster = played(Some(ME));
-    let request = v1::PolicyApplyRequest { dry_run: true, ..applying(vec![window("a", 1)]) };
-    let would = apply(&cluster, request).await.unwrap();
-    assert_eq!((would.version, would.changes[0].kind), (0, 1));
+async fn dry_run_changes_nothing() {
+    let cluster = fake_cluster(Some(ME));
+    let request = v1::PolicyApplyRequest { dry_run: true, ..apply_request(vec![window("a", 1)]) };
+    let preview = apply(&cluster, request).await.unwrap();
+    assert_eq!((preview.version, preview.changes[0].kind), (0, 1));
     assert_eq!(*cluster.proposed.lock().unwrap(), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn refusals_keep_their_kind_over_the_way_to_the_leader() {
+async fn refusals_keep_their_status_code_when_forwarded() {
     for leader in [ME, LEADER] {
-        let cluster = played(Some(leader));
-        let request = v1::PolicyApplyRequest { expected_version: 9, ..applying(vec![window("a", 1)]) };
+        let cluster = fake_cluster(Some(leader));
+        let request = v1::PolicyApplyRequest { expected_version: 9, ..apply_request(vec![window("a", 1)]) };
         assert_eq!(apply(&cluster, request).await.unwrap_err().code(), Code::Aborted);
         assert_eq!(remove(&cluster, &["nobody"]).await.unwrap_err().code(), Code::NotFound);
         assert_eq!(remove(&cluster, &[]).await.unwrap_err().code(), Code::InvalidArgument);
@@ -287,62 +287,62 @@ async fn refusals_keep_their_kind_over_the_way_to_the_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn it_returns_once_every_shard_enforces_or_names_those_that_do_not() {
-    let cluster = played(Some(ME));
-    cluster.held.lock().unwrap().extend([(1, 0), (2, 0)]);
+async fn apply_waits_for_all_shards_or_names_the_lagging_ones() {
+    let cluster = fake_cluster(Some(ME));
+    cluster.pinned_versions.lock().unwrap().extend([(1, 0), (2, 0)]);
     let waiting = tokio::spawn({
         let cluster = Arc::clone(&cluster);
-        async move { apply(&cluster, applying(vec![window("a", 1)])).await }
+        async move { apply(&cluster, apply_request(vec![window("a", 1)])).await }
     });
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(!waiting.is_finished());
-    cluster.held.lock().unwrap().clear();
+    cluster.pinned_versions.lock().unwrap().clear();
     assert_eq!(waiting.await.unwrap().unwrap().version, 1);
 
-    cluster.held.lock().unwrap().insert(2, 1);
+    cluster.pinned_versions.lock().unwrap().insert(2, 1);
     cluster.unreachable.lock().unwrap().push(LEADER);
-    let status = apply(&cluster, applying(vec![window("b", 1)])).await.unwrap_err();
+    let status = apply(&cluster, apply_request(vec![window("b", 1)])).await.unwrap_err();
     assert_eq!(status.code(), Code::DeadlineExceeded);
-    assert!(status.message().contains("not enforce them yet: s2 (n2 cannot be reached)"), "{status:?}");
+    assert!(status.message().contains("not enforce them yet: s2 (unreachable: n2)"), "{status:?}");
     assert!(status.metadata().contains_key(quorate_proto::AGREED), "{status:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_may_have_been_done_is_asked_again_only_where_that_is_safe() {
-    let cluster = played(Some(LEADER));
-    *cluster.lose.lock().unwrap() = 1;
-    assert_eq!(apply(&cluster, applying(vec![window("a", 1)])).await.unwrap().version, 1);
+async fn only_idempotent_commands_are_retried_after_a_lost_response() {
+    let cluster = fake_cluster(Some(LEADER));
+    *cluster.responses_to_lose.lock().unwrap() = 1;
+    assert_eq!(apply(&cluster, apply_request(vec![window("a", 1)])).await.unwrap().version, 1);
     assert_eq!(*cluster.proposed.lock().unwrap(), 2);
-    *cluster.lose.lock().unwrap() = 1;
+    *cluster.responses_to_lose.lock().unwrap() = 1;
     let status = remove(&cluster, &["a"]).await.unwrap_err();
     assert_eq!(status.code(), Code::Unknown);
     assert_eq!(*cluster.proposed.lock().unwrap(), 3);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_may_have_been_done_is_not_told_as_undone() {
-    let cluster = played(Some(LEADER));
-    *cluster.lose.lock().unwrap() = 1;
+async fn lost_response_is_reported_as_an_unknown_outcome() {
+    let cluster = fake_cluster(Some(LEADER));
+    *cluster.responses_to_lose.lock().unwrap() = 1;
     let waiting = tokio::spawn({
         let cluster = Arc::clone(&cluster);
-        async move { apply(&cluster, applying(vec![window("a", 1)])).await }
+        async move { apply(&cluster, apply_request(vec![window("a", 1)])).await }
     });
-    // The first try was lost by then, and there is no second.
+    // By now the first attempt's response is lost. Remove the leader, so that no retry can be sent.
     tokio::time::sleep(caps::ADMIN_RETRY / 2).await;
     cluster.leadership.send_replace(led_by(None));
     assert_eq!(waiting.await.unwrap().unwrap_err().code(), Code::Unknown);
     assert_eq!(*cluster.proposed.lock().unwrap(), 1);
 
     let admin = Admin::new(Arc::clone(&cluster));
-    *cluster.lose.lock().unwrap() = 1;
+    *cluster.responses_to_lose.lock().unwrap() = 1;
     let request = v1::NodeDrainRequest { node: LEADER.0, force: false };
     let status = admin.node_drain(Request::new(request)).await.unwrap_err();
     assert_eq!(status.code(), Code::Unknown);
 
-    // The second try hears that there is no such node: the first has removed it.
+    // The first attempt removes the node, so the retry is refused because the node does not exist.
     cluster.state.lock().unwrap().apply(joining());
     cluster.leadership.send_replace(led_by(Some(LEADER)));
-    *cluster.lose.lock().unwrap() = 1;
+    *cluster.responses_to_lose.lock().unwrap() = 1;
     let request = v1::NodeRemoveRequest { node: 4, heir: 0, undo: false };
     let status = admin.node_remove(Request::new(request)).await.unwrap_err();
     assert_eq!(status.code(), Code::Unknown);
@@ -350,34 +350,38 @@ async fn what_may_have_been_done_is_not_told_as_undone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_is_sent_to_who_answers_and_can_be_sent_back() {
-    let cluster = played(Some(ME));
+async fn replica_moves_only_to_a_reachable_node_and_can_move_back() {
+    let cluster = fake_cluster(Some(ME));
     for command in [joining(), ControlCommand::NodeArrived(NodeId(4))] {
         cluster.state.lock().unwrap().apply(command);
     }
     let admin = Admin::new(Arc::clone(&cluster));
-    let sent = async |from, to| {
+    let move_replica = async |from, to| {
         let request = v1::ShardMoveRequest { shard: 1, from, to };
         admin.shard_move(Request::new(request)).await.map(drop).map_err(|status| status.code())
     };
     cluster.unreachable.lock().unwrap().push(NodeId(4));
-    assert_eq!(sent(1, 4).await, Err(Code::FailedPrecondition));
+    assert_eq!(move_replica(1, 4).await, Err(Code::FailedPrecondition));
     assert_eq!(*cluster.proposed.lock().unwrap(), 0);
 
     cluster.unreachable.lock().unwrap().clear();
-    assert_eq!(sent(1, 4).await, Ok(()));
-    // It dies before it has come to hold anything.
+    assert_eq!(move_replica(1, 4).await, Ok(()));
+    // The target node dies before the move completes.
     cluster.unreachable.lock().unwrap().push(NodeId(4));
-    assert_eq!(sent(2, 4).await, Err(Code::FailedPrecondition), "the shard is on its way");
-    assert_eq!(sent(4, 1).await, Ok(()));
+    assert_eq!(
+        move_replica(2, 4).await,
+        Err(Code::FailedPrecondition),
+        "a second move must be rejected while the shard is moving"
+    );
+    assert_eq!(move_replica(4, 1).await, Ok(()));
     let shard = cluster.state.lock().unwrap().shard(ShardId(1)).cloned().unwrap();
     assert_eq!((shard.replicas, shard.leaving), ([1, 2, 3].map(NodeId).to_vec(), vec![NodeId(4)]));
 }
 
-/// As `quorate_client::admin` documents it.
+/// The status codes must match the documentation of `quorate_client::admin`.
 #[tokio::test(start_paused = true)]
-async fn a_shard_and_nodes_that_are_not_there_are_each_refused_in_their_way() {
-    let admin = Admin::new(played(Some(ME)));
+async fn unknown_shards_and_nodes_get_the_documented_status_codes() {
+    let admin = Admin::new(fake_cluster(Some(ME)));
     let moves = [(9, 1, 4, Code::NotFound), (1, 9, 4, Code::InvalidArgument), (1, 1, 9, Code::FailedPrecondition)];
     for (shard, from, to, code) in moves {
         let request = v1::ShardMoveRequest { shard, from, to };
@@ -390,23 +394,23 @@ async fn a_shard_and_nodes_that_are_not_there_are_each_refused_in_their_way() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_stays_where_nobody_waits_for_it_to_stop_any_more() {
-    let cluster = played(Some(ME));
+async fn canceled_drain_withdraws_the_stopping_flag() {
+    let cluster = fake_cluster(Some(ME));
     cluster.silent.lock().unwrap().push(LEADER);
     let asked = tokio::time::timeout(Duration::from_millis(100), members::stop(&*cluster, false)).await;
-    assert!(asked.is_err(), "it looks how the others are");
+    assert!(asked.is_err(), "the drain should still be waiting for the silent node's status");
     assert!(!cluster.status().stops);
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_leader_it_says_so_and_with_a_new_one_it_goes_on() {
-    let cluster = played(None);
-    let status = apply(&cluster, applying(vec![window("a", 1)])).await.unwrap_err();
+async fn apply_fails_without_a_control_leader_and_succeeds_once_there_is_one() {
+    let cluster = fake_cluster(None);
+    let status = apply(&cluster, apply_request(vec![window("a", 1)])).await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable);
     cluster.leadership.send_replace(led_by(Some(NodeId(3))));
     let waiting = tokio::spawn({
         let cluster = Arc::clone(&cluster);
-        async move { apply(&cluster, applying(vec![window("a", 1)])).await }
+        async move { apply(&cluster, apply_request(vec![window("a", 1)])).await }
     });
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(!waiting.is_finished());
@@ -415,20 +419,20 @@ async fn without_a_leader_it_says_so_and_with_a_new_one_it_goes_on() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_waits_briefly_still_hears_why() {
-    let admin = Admin::new(played(None));
-    let mut request = Request::new(applying(vec![window("a", 1)]));
+async fn short_client_timeout_still_gets_a_specific_error() {
+    let admin = Admin::new(fake_cluster(None));
+    let mut request = Request::new(apply_request(vec![window("a", 1)]));
     request.set_timeout(Duration::from_secs(2));
     let answer = tokio::time::timeout(Duration::from_secs(2), admin.policy_apply(request)).await;
-    let status = answer.expect("it is answered before its caller gives up").unwrap_err();
+    let status = answer.expect("the node should respond before the client's timeout").unwrap_err();
     assert_eq!(status.code(), Code::Unavailable);
-    assert!(status.message().contains("it has no leader that is known here"), "{status:?}");
+    assert!(status.message().contains("no leader is known to this node"), "{status:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn policies_are_listed_and_got() {
-    let cluster = played(Some(ME));
-    apply(&cluster, applying(vec![window("a", 1)])).await.unwrap();
+async fn policies_can_be_listed_and_fetched_by_name() {
+    let cluster = fake_cluster(Some(ME));
+    apply(&cluster, apply_request(vec![window("a", 1)])).await.unwrap();
     let admin = Admin::new(cluster);
     let list =
         admin.policy_list(Request::new(v1::PolicyListRequest::default())).await.unwrap().into_inner().policies.unwrap();
@@ -439,10 +443,10 @@ async fn policies_are_listed_and_got() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_has_changed_is_told_with_what_it_was_and_remembered() {
-    let cluster = played(Some(LEADER));
-    apply(&cluster, applying(vec![window("a", 1), window("b", 2)])).await.unwrap();
-    let done = apply(&cluster, applying(vec![window("a", 5), window("b", 2)])).await.unwrap();
+async fn changes_return_the_previous_policies_and_are_logged() {
+    let cluster = fake_cluster(Some(LEADER));
+    apply(&cluster, apply_request(vec![window("a", 1), window("b", 2)])).await.unwrap();
+    let done = apply(&cluster, apply_request(vec![window("a", 5), window("b", 2)])).await.unwrap();
     assert_eq!(done.before, [v1::Policy { id: 1, ..window("a", 1) }]);
     remove(&cluster, &["b"]).await.unwrap();
     let log = Admin::new(cluster).policy_log(Request::new(v1::PolicyLogRequest {})).await.unwrap().into_inner();
@@ -458,8 +462,8 @@ async fn what_has_changed_is_told_with_what_it_was_and_remembered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_status_names_who_does_not_answer() {
-    let cluster = played(Some(ME));
+async fn status_names_unreachable_nodes() {
+    let cluster = fake_cluster(Some(ME));
     cluster.unreachable.lock().unwrap().push(NodeId(3));
     let admin = Admin::new(cluster);
     let status = admin.cluster_status(Request::new(v1::ClusterStatusRequest {})).await.unwrap().into_inner();
@@ -475,13 +479,13 @@ async fn the_status_names_who_does_not_answer() {
         let silent: Vec<_> =
             replicas.iter().filter(|replica| !replica.problem.is_empty()).map(|replica| replica.node).collect();
         assert_eq!(silent, [3], "{replicas:?}");
-        assert_eq!(replicas[2].problem, "its node does not answer");
+        assert_eq!(replicas[2].problem, "node is unreachable");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn where_no_majority_answers_nobody_is_said_to_lead() {
-    let cluster = played(Some(ME));
+async fn status_reports_no_leader_without_a_quorum() {
+    let cluster = fake_cluster(Some(ME));
     cluster.unreachable.lock().unwrap().extend([NodeId(2), NodeId(3)]);
     let status = Admin::new(cluster).cluster_status(Request::new(v1::ClusterStatusRequest {})).await.unwrap();
     let status = status.into_inner();
@@ -491,22 +495,22 @@ async fn where_no_majority_answers_nobody_is_said_to_lead() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_status_names_replicas_that_do_not_run() {
-    let cluster = played(Some(ME));
+async fn status_names_replicas_that_are_not_running() {
+    let cluster = fake_cluster(Some(ME));
     cluster.state.lock().unwrap().shards[1].id = ShardId(7);
     let admin = Admin::new(cluster);
     let status = admin.cluster_status(Request::new(v1::ClusterStatusRequest {})).await.unwrap().into_inner();
     assert!(status.shards[0].replicas.iter().all(|replica| replica.problem.is_empty()));
     let missing = &status.shards[1].replicas;
     assert_eq!((status.shards[1].leader, missing.len()), (0, 3));
-    assert!(missing.iter().all(|replica| replica.problem == "it does not run on its node"), "{missing:?}");
+    assert!(missing.iter().all(|replica| replica.problem == "replica is not running on its node"), "{missing:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_without_a_cluster_says_what_to_do() {
+async fn node_without_cluster_state_rejects_policy_calls_but_reports_its_status() {
     for (me, code) in [(None, Code::FailedPrecondition), (Some(ME), Code::Unavailable)] {
-        let unborn = Played { born: false, me, ..Arc::into_inner(played(None)).unwrap() };
-        let admin = Admin::new(Arc::new(unborn));
+        let uninitialized = FakeCluster { initialized: false, me, ..Arc::into_inner(fake_cluster(None)).unwrap() };
+        let admin = Admin::new(Arc::new(uninitialized));
         assert_eq!(admin.policy_list(Request::new(v1::PolicyListRequest::default())).await.unwrap_err().code(), code);
         let status = admin.cluster_status(Request::new(v1::ClusterStatusRequest {})).await.unwrap().into_inner();
         assert!(status.cluster_id.is_empty() && status.nodes[0].reachable);
@@ -514,11 +518,11 @@ async fn a_node_without_a_cluster_says_what_to_do() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_takes_all_places_for_backups() {
-    let admin = Admin::new(played(Some(ME)));
+async fn concurrent_backups_are_limited_per_address_and_in_total() {
+    let admin = Admin::new(fake_cluster(Some(ME)));
     let save = async |from: &str| {
         let mut request = Request::new(v1::SnapshotSaveRequest {});
-        request.extensions_mut().insert(Caller { address: from.parse().unwrap(), kept: None });
+        request.extensions_mut().insert(Caller { address: from.parse().unwrap(), reserved: None });
         admin.snapshot_save(request).await.map(Response::into_inner)
     };
     let first = save("192.0.2.1").await.unwrap();
@@ -531,22 +535,22 @@ async fn nobody_takes_all_places_for_backups() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_whose_disk_hangs_keeps_nobody_from_a_backup() {
+async fn backup_succeeds_while_one_disk_hangs() {
     for hung in 1..=3 {
-        let cluster = played(Some(ME));
+        let cluster = fake_cluster(Some(ME));
         cluster.hung.lock().unwrap().push(NodeId(hung));
         let mut request = Request::new(v1::SnapshotSaveRequest {});
-        // Less than that node takes.
+        // The client's timeout is shorter than the time spent waiting for the hung node.
         request.set_timeout(caps::SAVE_ASKED / 2);
         let pieces = Admin::new(cluster).snapshot_save(request).await.unwrap().into_inner();
         let taken = tokio::time::timeout(caps::SAVE_PATIENCE, pieces.try_collect::<Vec<_>>()).await;
-        assert!(!taken.expect("it has an end").unwrap().is_empty());
+        assert!(!taken.expect("the backup should finish").unwrap().is_empty());
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn other_nodes_questions_are_answered() {
-    let (cluster, clock) = (played(Some(ME)), HandClock::at(Wall(42)));
+async fn peer_calls_are_answered_and_invalid_ones_rejected() {
+    let (cluster, clock) = (fake_cluster(Some(ME)), HandClock::at(Wall(42)));
     let ask = |kind, body| peer_calls::answer(&cluster, &clock, kind, body);
     let wall = ask(Kind::Clock, Bytes::new()).await.unwrap();
     assert_eq!(crate::clock::clock_from_wire(&wall), Some(Wall(42)));

@@ -1,16 +1,19 @@
-//! One link to one node: what waits goes out in one message, answers are matched by number.
+//! The sending side of the link to one peer. Queued calls are batched into messages, and responses are matched to them
+//! by ID.
 //!
 //! ```text
-//!            ┌──────────── nothing to say ◄─────────────┐
-//!            ▼                                          │ broken: all pending fail as lost
-//!  queue ─► connect ──failed──► fail what waits; pause ─┘
-//!            │ ok
-//!            └─► pump: queue ─► message ─► stream │ stream ─► answers
+//!    ┌───────────────── wait for the next call ◄──────────────────┐
+//!    ▼                                                            │
+//!  queue ─► connect ── failed ──► fail calls during the backoff ──┤
+//!            │ ok                                                 │ stream broke: pending calls fail as `Lost`
+//!            └─► pump: send batches, deliver responses ───────────┘
 //! ```
 //!
-//! During the pause after a failure, calls fail at once instead of piling up. A stream that breaks before anything was answered is a failure,
-//! too: the next one may break as soon. Calls that nobody waits for any more are left out, but for heartbeats: an operator who has given up is
-//! not to see his order carried out later.
+//! During the backoff after a failure, calls fail immediately instead of piling up. A stream that breaks before its
+//! first response also counts as a failure, because the next one may break just as quickly.
+//!
+//! Queued calls whose caller has stopped waiting are dropped, except for heartbeats: an operator's command must not be
+//! carried out after the operator has given up on it.
 
 use std::collections::HashMap;
 
@@ -24,69 +27,69 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::super::{Call, CallError, Directory};
-use super::{client, connect, introduce, words};
+use super::{add_identity, client, connect, status_message};
 use crate::caps;
 use crate::identity::Identity;
 
-/// A call that waits, and where its answer goes.
-pub(super) struct Item {
+/// A queued call, and the channel for its response.
+pub(super) struct QueuedCall {
     pub(super) call: Call,
     pub(super) answer: oneshot::Sender<Result<Bytes, CallError>>,
 }
 
-impl Item {
-    /// Whether it is worth its bytes.
-    fn counts(&self) -> bool {
-        self.call.is_beat() || !self.answer.is_closed()
+impl QueuedCall {
+    /// Returns whether the call is still worth sending: it is a heartbeat, or its caller is still waiting.
+    fn is_wanted(&self) -> bool {
+        self.call.is_heartbeat() || !self.answer.is_closed()
     }
 }
 
-/// Calls that were sent and are not answered.
+/// The response channels of the calls in flight, by request ID.
 type Pending = HashMap<u64, oneshot::Sender<Result<Bytes, CallError>>>;
 
-/// Serves the link until its queue is closed.
-pub(super) async fn run(me: Identity, to: NodeId, directory: Directory, queue: mpsc::Receiver<Item>) {
-    keep(me.node, to, queue, move || open(me, to, directory.clone())).await;
+/// Runs the link until its queue is closed.
+pub(super) async fn run(me: Identity, to: NodeId, directory: Directory, queue: mpsc::Receiver<QueuedCall>) {
+    run_with(me.node, to, queue, move || open(me, to, directory.clone())).await;
 }
 
-/// The same over the streams that `open` opens.
-async fn keep<S, F>(me: NodeId, to: NodeId, mut queue: mpsc::Receiver<Item>, open: impl Fn() -> F)
+/// Like [`run`], but opens each stream with `open`, which tests can replace.
+async fn run_with<S, F>(me: NodeId, to: NodeId, mut queue: mpsc::Receiver<QueuedCall>, open: impl Fn() -> F)
 where
     S: Stream<Item = Result<v1::PeerResponses, Status>> + Unpin,
     F: Future<Output = Result<(mpsc::Sender<v1::PeerRequests>, S), CallError>>,
 {
-    let mut pause = caps::RECONNECT_MIN;
+    let mut backoff = caps::RECONNECT_MIN;
     while let Some(first) = queue.recv().await {
         let error = match open().await {
             Ok((outgoing, incoming)) => {
-                tracing::info!(node = me.0, to = to.0, "linked to another node");
+                tracing::info!(node = me.0, to = to.0, "peer link established");
                 let (mut pending, mut is_answered) = (Pending::new(), false);
                 let incoming = incoming.inspect(|message| is_answered |= message.is_ok());
                 let problem = pump(to, first, &mut queue, outgoing, incoming, &mut pending).await;
-                tracing::warn!(node = me.0, to = to.0, problem, "the link to another node broke");
+                tracing::warn!(node = me.0, to = to.0, problem, "peer link lost");
                 for answer in pending.into_values() {
                     let _ = answer.send(Err(CallError::Lost { node: to, problem: problem.clone() }));
                 }
                 if is_answered {
-                    pause = caps::RECONNECT_MIN;
+                    backoff = caps::RECONNECT_MIN;
                     continue;
                 }
                 CallError::Unreachable { node: to, problem }
             }
             Err(error) => {
-                tracing::debug!(node = me.0, to = to.0, %error, "no link to another node");
+                tracing::debug!(node = me.0, to = to.0, %error, "failed to connect to a peer");
                 let _ = first.answer.send(Err(error.clone()));
                 error
             }
         };
-        refuse_for(pause, &error, &mut queue).await;
-        pause = (pause * 2).min(caps::RECONNECT_MAX);
+        fail_calls_for(backoff, &error, &mut queue).await;
+        backoff = (backoff * 2).min(caps::RECONNECT_MAX);
     }
 }
 
-/// Fails every call that comes within the pause.
-async fn refuse_for(pause: Duration, error: &CallError, queue: &mut mpsc::Receiver<Item>) {
-    let until = Instant::now() + pause;
+/// Fails every queued or arriving call with `error` until `backoff` has passed.
+async fn fail_calls_for(backoff: Duration, error: &CallError, queue: &mut mpsc::Receiver<QueuedCall>) {
+    let until = Instant::now() + backoff;
     while let Ok(Some(item)) = tokio::time::timeout_at(until, queue.recv()).await {
         let _ = item.answer.send(Err(error.clone()));
     }
@@ -100,20 +103,21 @@ async fn open(
     let channel = connect(&directory, to).await?;
     let (outgoing, requests) = mpsc::channel(caps::LINK_MESSAGES);
     let mut request = tonic::Request::new(ReceiverStream::new(requests));
-    introduce(request.metadata_mut(), me, to);
+    add_identity(request.metadata_mut(), me, to);
     let unreachable = |problem: String| CallError::Unreachable { node: to, problem };
     let mut client = client(channel);
     let response = tokio::time::timeout(caps::CONNECT, client.exchange(request)).await;
-    let response = response.map_err(|_| unreachable(format!("it opened no stream within {:?}", caps::CONNECT)))?;
-    let response = response.map_err(|status| unreachable(words(&status)))?;
+    let response =
+        response.map_err(|_| unreachable(format!("the peer did not open the stream within {:?}", caps::CONNECT)))?;
+    let response = response.map_err(|status| unreachable(status_message(&status)))?;
     Ok((outgoing, response.into_inner()))
 }
 
-/// Moves calls and answers until the stream breaks; says what broke it.
+/// Sends calls and delivers responses until the stream breaks. Returns the cause.
 async fn pump(
     to: NodeId,
-    first: Item,
-    queue: &mut mpsc::Receiver<Item>,
+    first: QueuedCall,
+    queue: &mut mpsc::Receiver<QueuedCall>,
     outgoing: mpsc::Sender<v1::PeerRequests>,
     mut incoming: impl Stream<Item = Result<v1::PeerResponses, Status>> + Unpin,
     pending: &mut Pending,
@@ -124,21 +128,21 @@ async fn pump(
         tokio::select! {
             biased;
             message = incoming.next() => match message {
-                Some(Ok(message)) => answer(to, message, pending),
-                Some(Err(status)) => return words(&status),
-                None => return "the other node ended the stream".to_owned(),
+                Some(Ok(message)) => deliver_responses(to, message, pending),
+                Some(Err(status)) => return status_message(&status),
+                None => return "the peer ended the stream".to_owned(),
             },
             permit = outgoing.reserve(), if waiting.is_some() => match permit {
                 Ok(permit) => {
-                    // Whoever has something to say to that node as well may do so first.
+                    // Let other tasks queue their calls to this peer, so that they share the message.
                     tokio::task::yield_now().await;
-                    let first = waiting.take().expect("the branch is taken only while a call waits");
-                    let message = gather(first, queue, pending, &mut next_id);
+                    let first = waiting.take().expect("this branch is enabled only if `waiting` is set");
+                    let message = build_message(first, queue, pending, &mut next_id);
                     if !message.requests.is_empty() {
                         permit.send(message);
                     }
                 }
-                Err(_) => return "the stream to the other node was closed".to_owned(),
+                Err(_) => return "the stream to the peer was closed".to_owned(),
             },
             item = queue.recv(), if waiting.is_none() => match item {
                 Some(item) => waiting = Some(item),
@@ -148,27 +152,33 @@ async fn pump(
     }
 }
 
-/// A message of all that waits, up to what a message may hold.
-fn gather(first: Item, queue: &mut mpsc::Receiver<Item>, pending: &mut Pending, next_id: &mut u64) -> v1::PeerRequests {
+/// Builds a message from `first` and the queued calls, up to the message size limits, and adds the calls to `pending`.
+fn build_message(
+    first: QueuedCall,
+    queue: &mut mpsc::Receiver<QueuedCall>,
+    pending: &mut Pending,
+    next_id: &mut u64,
+) -> v1::PeerRequests {
     let mut requests = Vec::new();
     let mut bytes = 0;
     let mut next = Some(first);
     while let Some(item) = next {
-        if item.counts() {
-            let Item { call, answer } = item;
+        if item.is_wanted() {
+            let QueuedCall { call, answer } = item;
             *next_id += 1;
             bytes += call.body.len();
             pending.insert(*next_id, answer);
             let (group, kind) = (call.group.0, call.kind.into());
             requests.push(v1::PeerRequest { id: *next_id, group, kind, body: call.body });
         }
-        let room = bytes < caps::LINK_MESSAGE_BYTES && requests.len() < caps::LINK_MESSAGE_CALLS;
-        next = if room { queue.try_recv().ok() } else { None };
+        let has_capacity = bytes < caps::LINK_MESSAGE_BYTES && requests.len() < caps::LINK_MESSAGE_CALLS;
+        next = if has_capacity { queue.try_recv().ok() } else { None };
     }
     v1::PeerRequests { requests }
 }
 
-fn answer(from: NodeId, message: v1::PeerResponses, pending: &mut Pending) {
+/// Passes each response in `message` to its waiting caller.
+fn deliver_responses(from: NodeId, message: v1::PeerResponses, pending: &mut Pending) {
     for response in message.responses {
         let Some(answer) = pending.remove(&response.id) else { continue };
         let result = match response.error.is_empty() {
@@ -192,7 +202,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_stream_that_ends_before_it_answers_is_not_opened_again_at_once() {
+    async fn stream_that_ends_before_any_response_triggers_backoff() {
         let (sender, queue) = mpsc::channel(1);
         let opened = Arc::<AtomicUsize>::default();
         let count = Arc::clone(&opened);
@@ -200,22 +210,22 @@ mod tests {
             count.fetch_add(1, Ordering::Relaxed);
             ready(Ok((mpsc::channel(1).0, stream::empty())))
         };
-        tokio::spawn(keep(NodeId(1), NodeId(2), queue, open));
-        // Time passes only once nothing goes on.
+        tokio::spawn(run_with(NodeId(1), NodeId(2), queue, open));
+        // Paused time advances only when all tasks are idle, so all these calls fall within the first backoff.
         for _ in 0..100 {
             let (answer, answered) = oneshot::channel();
             let call = Call { group: GroupId(1), kind: Kind::Append, body: Bytes::new() };
-            assert!(sender.send(Item { call, answer }).await.is_ok());
+            assert!(sender.send(QueuedCall { call, answer }).await.is_ok());
             assert!(!matches!(answered.await, Ok(Ok(_))));
         }
         assert_eq!(opened.load(Ordering::Relaxed), 1);
     }
 
     #[test]
-    fn calls_that_nobody_waits_for_are_left_out() {
+    fn abandoned_calls_are_dropped_except_heartbeats() {
         let (sender, mut queue) = mpsc::channel(8);
         let mut awaited = Vec::new();
-        let asked = [
+        let calls = [
             (Kind::Append, 9_000, false),
             (Kind::Append, 60, false),
             (Kind::Append, 5_000, true),
@@ -223,16 +233,16 @@ mod tests {
             (Kind::Append, 7_000, false),
             (Kind::Drain, 1, true),
         ];
-        for (kind, len, is_awaited) in asked {
+        for (kind, len, is_awaited) in calls {
             let (answer, answered) = oneshot::channel();
             let call = Call { group: GroupId(1), kind, body: vec![0; len].into() };
-            assert!(sender.try_send(Item { call, answer }).is_ok());
+            assert!(sender.try_send(QueuedCall { call, answer }).is_ok());
             awaited.extend(is_awaited.then_some(answered));
         }
         let (first, mut pending, mut next_id) = (queue.try_recv().unwrap(), Pending::new(), 0);
-        let message = gather(first, &mut queue, &mut pending, &mut next_id);
+        let message = build_message(first, &mut queue, &mut pending, &mut next_id);
         let sent: Vec<usize> = message.requests.iter().map(|request| request.body.len()).collect();
-        assert_eq!(sent, [60, 5_000, 1], "a heartbeat has its effect all the same");
+        assert_eq!(sent, [60, 5_000, 1], "only the heartbeat and the awaited calls must be sent");
         assert_eq!(pending.len(), 3);
     }
 }

@@ -1,19 +1,19 @@
-//! Nodes that are in no cluster yet, over a connection of their own.
+//! The gRPC calls for bootstrapping and joining a cluster. Each call opens its own connection.
 
 use async_trait::async_trait;
 use quorate_proto::v1;
 use tonic::{Code, Response, Status};
 
-use super::super::{JoinError, Newcomers};
-use super::{client, dial, words};
+use super::super::{JoinError, JoinTransport};
+use super::{client, dial, status_message};
 use crate::caps;
 
-/// Reaches them over gRPC.
+/// The gRPC implementation of [`JoinTransport`].
 #[derive(Clone, Copy, Debug, Default)]
-pub struct TonicNewcomers;
+pub struct TonicJoinTransport;
 
 #[async_trait]
-impl Newcomers for TonicNewcomers {
+impl JoinTransport for TonicJoinTransport {
     async fn identify(&self, address: &str) -> Result<v1::IdentifyResponse, String> {
         let asked = async {
             client(dial(address).await?).identify(v1::IdentifyRequest {}).await.map_err(|s| told(address, &s))
@@ -30,7 +30,7 @@ impl Newcomers for TonicNewcomers {
     async fn join(&self, address: &str, request: v1::JoinRequest) -> Result<v1::JoinResponse, JoinError> {
         let asked = async {
             let joined = client(dial(address).await.map_err(JoinError::NotNow)?).join(request).await;
-            joined.map(Response::into_inner).map_err(|status| JoinError::told_by(address, &status))
+            joined.map(Response::into_inner).map_err(|status| JoinError::from_status(address, &status))
         };
         let late = |_| JoinError::NotNow(format!("{address} gave no answer within {:?}", caps::ADMIN_PATIENCE));
         tokio::time::timeout(caps::ADMIN_PATIENCE, asked).await.map_err(late)?
@@ -38,8 +38,8 @@ impl Newcomers for TonicNewcomers {
 }
 
 impl JoinError {
-    /// What the member at that address answered where it gave no place.
-    pub fn told_by(address: &str, status: &Status) -> JoinError {
+    /// Classifies the error `status` that the member at `address` returned for a join request.
+    pub fn from_status(address: &str, status: &Status) -> JoinError {
         let problem = told(address, status);
         match status.code() {
             Code::AlreadyExists | Code::InvalidArgument => JoinError::Refused(problem),
@@ -50,7 +50,7 @@ impl JoinError {
 }
 
 fn told(address: &str, status: &Status) -> String {
-    format!("{address}: {}", words(status))
+    format!("{address}: {}", status_message(status))
 }
 
 fn answered<T>(

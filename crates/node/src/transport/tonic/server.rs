@@ -1,9 +1,11 @@
-//! The receiving end: a stream of calls from each peer, handled in the order they came, answered as they are done. They are taken in one by
-//! one, and no more while the peer does not read its answers: it may be anybody.
+//! The receiving side of a peer link. Each peer's calls are dispatched in order, and answered as they complete. Calls
+//! are read one at a time, and not at all while the peer does not read its responses, because the peer is not
+//! authenticated.
 //!
-//! What a group is asked it may be long in answering: a follower whose disk hangs acknowledges nothing, and its leaders go on asking. They
-//! have given each question up by then, and so is its answer: what else the peer wants to know comes over the same stream. But an append that
-//! was given up still waits before its group. What a peer's take there is bounded: beyond that, those that are no heartbeats are thrown away.
+//! A Raft group can be slow to respond: a follower with a hung disk acknowledges nothing, while its leaders keep
+//! sending. Such calls time out here, as they already have at the sender, so that they do not block the peer's other
+//! calls on the same stream. A timed-out append still waits in its group's queue, however. The total size of these is
+//! limited per peer, and beyond the limit all appends except heartbeats are dropped.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,27 +23,27 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{TO, cluster_of, next_part, snapshot_from_wire, text};
+use super::{TO, cluster_of, metadata_value, next_part, snapshot_from_wire};
 use crate::caps;
 use crate::identity::Identity;
 use crate::transport::{Call, Handler};
 
-/// A call's number and its answer to come.
+/// The future response to a call.
 type InFlight = BoxFuture<'static, v1::PeerResponse>;
 
-/// Serves the three streams between members of a cluster. Who may join is served elsewhere.
+/// Serves the three streaming RPCs between cluster members. The bootstrap and join RPCs are served by the node itself.
 pub struct PeerService {
     me: Identity,
     handler: Arc<dyn Handler>,
 }
 
 impl PeerService {
-    /// Answers as that node, through that handler.
+    /// Creates the service for node `me`, which passes calls to `handler`.
     pub fn new(me: Identity, handler: Arc<dyn Handler>) -> Self {
         PeerService { me, handler }
     }
 
-    /// A stream of calls from another node.
+    /// Accepts a peer's stream of calls, and returns the stream of responses.
     pub fn exchange(
         &self,
         request: Request<Streaming<v1::PeerRequests>>,
@@ -52,7 +54,7 @@ impl PeerService {
         Ok(Response::new(ReceiverStream::new(responses)))
     }
 
-    /// A snapshot from another node.
+    /// Receives a snapshot from a peer and installs it.
     pub async fn install_snapshot(
         &self,
         request: Request<Streaming<v1::SnapshotPart>>,
@@ -61,12 +63,12 @@ impl PeerService {
         let mut parts = request.into_inner();
         let first = next_part(&mut parts).await?.unwrap_or_default();
         let snapshot = snapshot_from_wire(first, parts)
-            .ok_or_else(|| Status::invalid_argument("a snapshot begins with its head"))?;
+            .ok_or_else(|| Status::invalid_argument("the snapshot stream does not start with a header"))?;
         let answer = self.handler.install(snapshot).await;
         Ok(Response::new(response(0, answer)))
     }
 
-    /// A snapshot for another node.
+    /// Streams a snapshot to a peer. The stream is empty if no snapshot covers the requested index yet.
     pub async fn fetch_snapshot(
         &self,
         request: Request<v1::FetchSnapshotRequest>,
@@ -74,32 +76,34 @@ impl PeerService {
         self.admit(request.metadata())?;
         let v1::FetchSnapshotRequest { group, at_least } = request.into_inner();
         let snapshot = self.handler.snapshot(GroupId(group), Index(at_least)).await.map_err(Status::unavailable)?;
-        let parts = snapshot.map(|snapshot| super::parts(snapshot).map(Ok).boxed());
+        let parts = snapshot.map(|snapshot| snapshot_to_wire(snapshot).map(Ok).boxed());
         Ok(Response::new(parts.unwrap_or_else(|| stream::empty().boxed())))
     }
 
-    /// Lets a member of this cluster in that means this node.
+    /// Checks that the caller claims to belong to this cluster, and that it meant to call this node.
     fn admit(&self, metadata: &MetadataMap) -> Result<(), Status> {
         if cluster_of(metadata) != self.me.cluster.to_string() {
+            // Released tools match the prefix "this is node " of both messages.
             return Err(Status::permission_denied(format!(
-                "this is {}, and the caller is of cluster {}: one of them has the other's address by mistake",
+                "this is {}, but the caller belongs to cluster {}: an address is misconfigured in one of the two clusters",
                 self.me,
                 cluster_of(metadata)
             )));
         }
-        if text(metadata, TO) != self.me.node.0.to_string() {
+        if metadata_value(metadata, TO) != self.me.node.0.to_string() {
             return Err(Status::permission_denied(format!(
-                "this is {}, and the caller takes it for node {}: its address has moved to another node",
+                "this is {}, but the caller expected node {}: the address now belongs to a different node",
                 self.me,
-                text(metadata, TO)
+                metadata_value(metadata, TO)
             )));
         }
         Ok(())
     }
 }
 
-/// What comes, one by one. It ends with a message that cannot be read, or has more in it than any node says at once.
-fn questions(
+/// Flattens incoming messages into single requests. The stream ends at a message that is undecodable, or that has more
+/// calls than a node ever sends.
+fn flatten_requests(
     incoming: impl Stream<Item = Result<v1::PeerRequests, Status>> + Unpin,
 ) -> impl Stream<Item = v1::PeerRequest> + Unpin {
     let requests = incoming.scan((), |(), message| {
@@ -109,20 +113,20 @@ fn questions(
     requests.flatten()
 }
 
-/// Handles what comes and sends what is done, until the peer goes away.
+/// Dispatches incoming calls and sends their responses, until the peer disconnects.
 async fn serve(
     handler: Arc<dyn Handler>,
     incoming: impl Stream<Item = Result<v1::PeerRequests, Status>> + Unpin,
     outgoing: mpsc::Sender<Result<v1::PeerResponses, Status>>,
 ) {
-    let mut questions = questions(incoming);
+    let mut flatten_requests = flatten_requests(incoming);
     let mut in_flight: FuturesUnordered<InFlight> = FuturesUnordered::new();
-    let given_up = Arc::new(AtomicUsize::new(0));
+    let abandoned_bytes = Arc::new(AtomicUsize::new(0));
     loop {
         tokio::select! {
             biased;
             Some(done) = in_flight.next(), if !in_flight.is_empty() => {
-                // Others may be done by then.
+                // Let other calls complete, so that their responses share the message.
                 tokio::task::yield_now().await;
                 let mut bytes = done.encoded_len();
                 let mut responses = vec![done];
@@ -137,44 +141,47 @@ async fn serve(
                     return;
                 }
             }
-            // One: it may be answered already, and nobody counts what waits here.
-            question = questions.next(), if in_flight.len() < caps::LINK_IN_FLIGHT => match question {
-                Some(question) => in_flight.push(take(&*handler, question, &given_up)),
+            // Read only one call per iteration. Its response may be ready at once, and ready responses are not charged
+            // to any memory budget.
+            request = flatten_requests.next(), if in_flight.len() < caps::LINK_IN_FLIGHT => match request {
+                Some(request) => in_flight.push(dispatch(&*handler, request, &abandoned_bytes)),
                 None => return,
             },
         }
     }
 }
 
-/// Hands a question to whom it is for. `given_up` are the bytes of this peer's appends that still wait there, and that it has given up.
-fn take(handler: &dyn Handler, request: v1::PeerRequest, given_up: &Arc<AtomicUsize>) -> InFlight {
+/// Passes a request to `handler`, and returns its future response. `abandoned_bytes` is the total size of this peer's
+/// appends that have timed out but are still queued.
+fn dispatch(handler: &dyn Handler, request: v1::PeerRequest, abandoned_bytes: &Arc<AtomicUsize>) -> InFlight {
     let (id, bytes) = (request.id, request.body.len());
     let kind = Kind::try_from(request.kind).unwrap_or_default();
     let call = Call { group: GroupId(request.group), kind, body: request.body };
-    let late = move || response(id, Err(format!("the group has not answered within {:?}", caps::APPEND_PATIENCE)));
-    let is_large = kind == Kind::Append && !call.is_beat();
-    if is_large && given_up.load(Ordering::Relaxed) >= caps::APPEND_BYTES as usize {
-        // Told at once, the peer would send it again at once.
-        return sleep(caps::APPEND_PATIENCE).map(move |()| late()).boxed();
+    let timed_out =
+        move || response(id, Err(format!("the Raft group did not respond within {:?}", caps::APPEND_PATIENCE)));
+    let is_large = kind == Kind::Append && !call.is_heartbeat();
+    if is_large && abandoned_bytes.load(Ordering::Relaxed) >= caps::APPEND_BYTES as usize {
+        // Delay the error, because the peer would resend the append as soon as it fails.
+        return sleep(caps::APPEND_PATIENCE).map(move |()| timed_out()).boxed();
     }
     let mut answer = handler.handle(call);
     if !matches!(kind, Kind::Append | Kind::Vote | Kind::PreVote | Kind::TransferLeader) {
         return answer.map(move |answer| response(id, answer)).boxed();
     }
-    let given_up = Arc::clone(given_up);
+    let abandoned_bytes = Arc::clone(abandoned_bytes);
     async move {
         if let Ok(answer) = timeout(caps::APPEND_PATIENCE, &mut answer).await {
             return response(id, answer);
         }
         if is_large {
-            given_up.fetch_add(bytes, Ordering::Relaxed);
+            abandoned_bytes.fetch_add(bytes, Ordering::Relaxed);
             tokio::spawn(async move {
-                // Nobody waits for it any more.
+                // The result is not needed; wait only to release the bytes.
                 let _ = answer.await;
-                given_up.fetch_sub(bytes, Ordering::Relaxed);
+                abandoned_bytes.fetch_sub(bytes, Ordering::Relaxed);
             });
         }
-        late()
+        timed_out()
     }
     .boxed()
 }
@@ -182,7 +189,9 @@ fn take(handler: &dyn Handler, request: v1::PeerRequest, given_up: &Arc<AtomicUs
 fn response(id: u64, answer: Result<Bytes, String>) -> v1::PeerResponse {
     match answer {
         Ok(body) => v1::PeerResponse { id, body, error: String::new() },
-        Err(error) if error.is_empty() => v1::PeerResponse { id, body: Bytes::new(), error: "it failed".to_owned() },
+        Err(error) if error.is_empty() => {
+            v1::PeerResponse { id, body: Bytes::new(), error: "unspecified error".to_owned() }
+        }
         Err(error) => v1::PeerResponse { id, body: Bytes::new(), error },
     }
 }
@@ -192,24 +201,24 @@ mod tests {
     use super::*;
     use crate::transport::SnapshotOut;
 
-    /// A node whose log hangs.
+    /// A handler for a node whose log hangs: appends never complete.
     #[derive(Default)]
-    struct Stuck {
-        /// Bytes of the appends that wait for it.
+    struct HungNode {
+        /// The total size of the appends received.
         waiting: AtomicUsize,
-        /// Bytes of its answers to other calls.
+        /// The total size of the responses produced for other calls.
         answered: Arc<AtomicUsize>,
     }
 
-    /// Bytes of such an answer: as a node tells of itself that has many shards.
-    const ANSWER: usize = 20_000;
+    /// The size of each response, about that of the status of a node with many shards.
+    const RESPONSE_BYTES: usize = 20_000;
 
-    impl Handler for Stuck {
+    impl Handler for HungNode {
         fn handle(&self, call: Call) -> BoxFuture<'static, Result<Bytes, String>> {
             let answered = Arc::clone(&self.answered);
             let answer = move || -> Result<Bytes, String> {
-                answered.fetch_add(ANSWER, Ordering::Relaxed);
-                Ok(vec![0; ANSWER].into())
+                answered.fetch_add(RESPONSE_BYTES, Ordering::Relaxed);
+                Ok(vec![0; RESPONSE_BYTES].into())
             };
             match call.kind {
                 Kind::Append => {
@@ -231,55 +240,56 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn appends_that_are_not_answered_hold_up_nothing_else_for_long() {
+    async fn hung_appends_do_not_block_other_calls_for_long() {
         let ask = |id, kind: Kind| v1::PeerRequest { id, kind: kind.into(), ..v1::PeerRequest::default() };
         let appends: Vec<_> = (1..=caps::LINK_IN_FLIGHT as u64).map(|id| ask(id, Kind::Append)).collect();
         let messages = appends.chunks(caps::LINK_MESSAGE_CALLS).map(<[_]>::to_vec).chain([vec![ask(0, Kind::Status)]]);
         let asked: Vec<_> = messages.map(|requests| Ok(v1::PeerRequests { requests })).collect();
         let incoming = stream::iter(asked).chain(stream::pending());
         let (outgoing, mut answers) = mpsc::channel(caps::LINK_MESSAGES);
-        tokio::spawn(serve(Arc::new(Stuck::default()), incoming, outgoing));
+        tokio::spawn(serve(Arc::new(HungNode::default()), incoming, outgoing));
         let status = async {
             while let Some(Ok(message)) = answers.recv().await {
                 if message.responses.iter().any(|response| response.id == 0 && response.error.is_empty()) {
                     return;
                 }
             }
-            panic!("the stream has ended");
+            panic!("the stream ended before the status response");
         };
-        timeout(2 * caps::APPEND_PATIENCE, status).await.expect("it says how it is");
+        timeout(2 * caps::APPEND_PATIENCE, status).await.expect("the status call should be answered");
     }
 
-    /// Bytes of the answers that are made and not read, to messages of so many questions without an end; and whether that ends the stream.
+    /// Sends endless messages of `at_once` calls each, and reads no responses. Returns the total size of the responses
+    /// produced, and whether the server ended the stream.
     async fn answered_unread(kind: Kind, at_once: usize) -> (usize, bool) {
-        let node = Arc::new(Stuck::default());
+        let node = Arc::new(HungNode::default());
         let ask = v1::PeerRequest { kind: kind.into(), ..v1::PeerRequest::default() };
         let message = v1::PeerRequests { requests: vec![ask; at_once] };
         let incoming = stream::iter(std::iter::repeat_with(move || Ok(message.clone())));
         let (outgoing, _answers) = mpsc::channel(caps::LINK_MESSAGES);
-        // Time passes only once nothing goes on.
+        // Paused time advances only when all tasks are idle, so the timeout fires once the server has stopped reading.
         let served = timeout(caps::APPEND_PATIENCE, serve(node.clone(), incoming, outgoing)).await;
         (node.answered.load(Ordering::Relaxed), served.is_ok())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_reads_no_answers_is_given_few() {
-        // Answered as they are taken in, and all at the same time later.
+    async fn peer_that_reads_no_responses_gets_a_bounded_number() {
+        // `Status` calls complete immediately; `Control` calls complete later, all at once.
         for kind in [Kind::Status, Kind::Control] {
             let (answered, has_ended) = answered_unread(kind, caps::LINK_MESSAGE_CALLS).await;
-            let most = (caps::LINK_MESSAGES + 1) * (caps::SNAPSHOT_BLOCK_BYTES + ANSWER);
-            assert!((1..=most).contains(&answered) && !has_ended, "{kind:?}: {answered} bytes");
+            let max = (caps::LINK_MESSAGES + 1) * (caps::SNAPSHOT_BLOCK_BYTES + RESPONSE_BYTES);
+            assert!((1..=max).contains(&answered) && !has_ended, "{kind:?}: {answered} bytes");
         }
         let too_many = answered_unread(Kind::Status, caps::LINK_MESSAGE_CALLS + 1).await;
-        assert_eq!(too_many, (0, true), "no node says so much at once");
+        assert_eq!(too_many, (0, true), "a message with too many calls must end the stream");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_waits_before_a_node_that_hangs_has_a_bound() {
-        let stuck = Arc::new(Stuck::default());
+    async fn appends_queued_on_a_hung_node_are_bounded() {
+        let hung = Arc::new(HungNode::default());
         let (requests, incoming) = mpsc::channel(1);
         let (outgoing, mut answers) = mpsc::channel(caps::LINK_MESSAGES);
-        tokio::spawn(serve(stuck.clone(), ReceiverStream::new(incoming), outgoing));
+        tokio::spawn(serve(hung.clone(), ReceiverStream::new(incoming), outgoing));
         let mut ask = async |kind: Kind, bytes: usize| {
             let request =
                 v1::PeerRequest { kind: kind.into(), body: vec![0; bytes].into(), ..v1::PeerRequest::default() };
@@ -287,16 +297,20 @@ mod tests {
             let message = answers.recv().await.unwrap().unwrap();
             message.responses[0].error.is_empty()
         };
-        let (large, most) = (1 << 20, caps::APPEND_BYTES as usize);
+        let (large, max) = (1 << 20, caps::APPEND_BYTES as usize);
         let began = tokio::time::Instant::now();
         for _ in 0..20 {
             assert!(!ask(Kind::Append, large).await);
         }
-        assert_eq!(began.elapsed().as_secs(), 20 * caps::APPEND_PATIENCE.as_secs(), "it asks for no more than it did");
-        let waiting = stuck.waiting.load(Ordering::Relaxed);
-        assert!((most..=most + large).contains(&waiting), "{waiting} bytes");
+        assert_eq!(
+            began.elapsed().as_secs(),
+            20 * caps::APPEND_PATIENCE.as_secs(),
+            "dropped appends must fail as slowly as timed-out ones"
+        );
+        let waiting = hung.waiting.load(Ordering::Relaxed);
+        assert!((max..=max + large).contains(&waiting), "{waiting} bytes");
         assert!(!ask(Kind::Append, 100).await);
-        assert_eq!(stuck.waiting.load(Ordering::Relaxed), waiting + 100, "heartbeats reach their group");
-        assert!(ask(Kind::Status, 0).await, "it says how it is");
+        assert_eq!(hung.waiting.load(Ordering::Relaxed), waiting + 100, "heartbeats must still reach their group");
+        assert!(ask(Kind::Status, 0).await, "the status call should be answered");
     }
 }
