@@ -71,7 +71,7 @@ fn canonical(address: &str) -> String {
 /// use quorate_client::address;
 /// assert_eq!(address::endpoints(["a:7600,7601", "b:7600"]).unwrap(), ["a:7600", "a:7601", "b:7600"]);
 /// ```
-pub fn endpoints<S: AsRef<str>>(lists: impl IntoIterator<LimitCharge = S>) -> Result<Vec<String>, Error> {
+pub fn endpoints<S: AsRef<str>>(lists: impl IntoIterator<Item = S>) -> Result<Vec<String>, Error> {
     let mut all: Vec<String> = Vec::new();
     for address in parse_all(lists)? {
         if !all.iter().any(|other| is_same(other, &address)) {
@@ -100,7 +100,7 @@ pub fn endpoints<S: AsRef<str>>(lists: impl IntoIterator<LimitCharge = S>) -> Re
 /// assert_eq!(address::nodes(["a:7600,b:7600"]).unwrap(), ["a:7600", "b:7600"]);
 /// assert!(address::nodes(["a:7600,b:7600,a:7600"]).unwrap_err().to_string().contains("named twice"));
 /// ```
-pub fn nodes<S: AsRef<str>>(lists: impl IntoIterator<LimitCharge = S>) -> Result<Vec<String>, Error> {
+pub fn nodes<S: AsRef<str>>(lists: impl IntoIterator<Item = S>) -> Result<Vec<String>, Error> {
     let all = parse_all(lists)?;
     let twice = all.iter().enumerate().find(|(at, node)| all[..*at].iter().any(|other| is_same(other, node)));
     if let Some((_, node)) = twice {
@@ -118,7 +118,7 @@ pub fn nodes<S: AsRef<str>>(lists: impl IntoIterator<LimitCharge = S>) -> Result
 
 /// Parses every address in lists of the form `host:port,host:port`, keeping order and duplicates. A port on its own
 /// uses the previous host.
-fn parse_all<S: AsRef<str>>(lists: impl IntoIterator<LimitCharge = S>) -> Result<Vec<String>, Error> {
+fn parse_all<S: AsRef<str>>(lists: impl IntoIterator<Item = S>) -> Result<Vec<String>, Error> {
     let mut all: Vec<String> = Vec::new();
     for text in lists {
         for part in text.as_ref().split(',').map(str::trim) {
@@ -133,6 +133,11 @@ fn parse_all<S: AsRef<str>>(lists: impl IntoIterator<LimitCharge = S>) -> Result
     }
     Ok(all)
 }
+
+// Names from release 0.1.0.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `parse`")]
+pub use self::parse as read;
 
 #[cfg(test)]
 mod tests {

@@ -10,14 +10,16 @@ use tokio::time::{Instant, timeout};
 use crate::address;
 use crate::backoff::Jitter;
 use crate::caps;
-use crate::client::{Client, Dispatcher, response_timeout};
-use crate::denial_cache::DenialCache;
+use crate::client::Client;
+use crate::dispatch::{Dispatcher, response_timeout};
 use crate::engine;
 use crate::error::{Error, ErrorKind};
-use crate::fallback::{FallbackOverrides, Fallbacks};
-use crate::in_flight_limit::InFlightLimit;
-use crate::observe;
-use crate::wire::{Grpc, Wire};
+use crate::local::denial_cache::DenialCache;
+use crate::local::fallback::{FallbackOverrides, Fallbacks};
+use crate::local::in_flight::InFlightLimit;
+use crate::telemetry::observe;
+use crate::transport::grpc::Grpc;
+use crate::transport::wire::Wire;
 
 /// Configures and connects a [`Client`]. Created by [`Client::builder`].
 ///
@@ -48,6 +50,13 @@ pub struct ClientBuilder {
     grpc: Grpc,
 }
 
+impl Client {
+    /// Returns a builder for configuring and connecting a client.
+    pub fn builder() -> ClientBuilder {
+        ClientBuilder::default()
+    }
+}
+
 impl Default for ClientBuilder {
     fn default() -> Self {
         ClientBuilder {
@@ -71,7 +80,7 @@ impl ClientBuilder {
     ///
     /// Each string may be a comma-separated [list](crate::address::endpoints), as for the `quorate` tool: `a:7600,7601`
     /// names two nodes on one host.
-    pub fn endpoints<E: Into<String>>(mut self, endpoints: impl IntoIterator<LimitCharge = E>) -> Self {
+    pub fn endpoints<E: Into<String>>(mut self, endpoints: impl IntoIterator<Item = E>) -> Self {
         self.endpoints.extend(endpoints.into_iter().take(caps::ENDPOINTS + 1).map(Into::into));
         self
     }

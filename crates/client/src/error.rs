@@ -6,6 +6,8 @@
 use std::borrow::Cow;
 use std::fmt;
 
+use quorate_core::Answer;
+
 /// The category of an [`Error`], which determines how to handle it.
 ///
 /// # Examples
@@ -165,7 +167,10 @@ impl Error {
 
     /// Sets whether the failed call may have been executed.
     pub(crate) fn charged(mut self, may_have_charged: bool) -> Self {
-        self.0.may_have_charged = may_have_charged && !quorate_core::planted!(ErrorHidesCharge);
+        self.0.may_have_charged = may_have_charged;
+        if quorate_core::planted!(ErrorHidesCharge) {
+            self.0.may_have_charged = false;
+        }
         self
     }
 
@@ -212,6 +217,14 @@ impl fmt::Debug for Error {
             .field("source", &self.0.source)
             .finish()
     }
+}
+
+/// Returns the error for a response whose type does not match its command.
+pub(crate) fn unexpected_response(answer: &Answer) -> Error {
+    let text = format!(
+        "the node sent the wrong type of response ({answer:?}); the call may have been executed; check the node's version"
+    );
+    Error::new(ErrorKind::Protocol, text).charged(true)
 }
 
 #[cfg(test)]

@@ -126,66 +126,65 @@
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod acquire;
+// The modules form layers, and each imports only from later lines:
+//
+//   layer, identity, admin, testing    middleware, the operator API and the fake cluster
+//   builder, client                    the public handle
+//   calls                              the futures that the handle returns
+//   dispatch                           routing, retries, multi-shard checks and automatic refunds
+//   local                              the denial cache, the fallback and the in-flight limit
+//   engine                             the background task that sends frames and follows the topology
+//   queue                              per-shard queues and circuit breakers, between the callers and the engine
+//   telemetry                          metrics and logs
+//   types                              checks, decisions, charges, policies and the topology
+//   transport                          gRPC and the wall clock
+//   address, backoff, caps, error, time
+
 pub mod address;
 pub mod admin;
-mod again;
 mod backoff;
-mod breaker;
 mod builder;
+mod calls;
 mod caps;
-mod charge;
-mod check;
 mod client;
-mod decision;
-mod denials;
+mod compat;
+mod dispatch;
 mod engine;
 mod error;
-mod fallback;
-mod gather;
-mod giveback;
 #[cfg(feature = "tower")]
 pub mod identity;
-mod in_flight_limit;
 #[cfg(feature = "tower")]
 pub mod layer;
-mod observe;
-mod operations;
-mod pack;
+mod local;
 mod queue;
-mod report;
-mod reservation;
-mod routes;
-mod spec;
-mod split;
+mod telemetry;
 #[cfg(feature = "testing")]
 pub mod testing;
-mod throttle;
 mod time;
-mod topology;
-mod wall;
-mod way;
-mod window;
-#[doc(hidden)]
-pub mod wire;
+mod transport;
+mod types;
 
-pub use acquire::Acquire;
 pub use builder::ClientBuilder;
-pub use charge::Charge;
-pub use check::{Check, CheckMany};
+pub use calls::acquire::Acquire;
+pub use calls::check::Check;
+pub use calls::check_many::CheckMany;
+pub use calls::operations::{Refund, Reset};
+pub use calls::reservation::{Reservation, Reserve, Settle};
 pub use client::Client;
-pub use decision::{DecidedBy, Decision, LimitDecision};
+pub use compat::*;
 pub use error::{Error, ErrorKind};
-pub use fallback::Fallback;
-pub use in_flight_limit::{InFlightGuard, InFlightLimit};
-pub use operations::{Refund, Reset};
+pub use local::fallback::Fallback;
+pub use local::in_flight::{InFlightGuard, InFlightLimit};
 pub use quorate_core::{
-    Algorithm, Cost, Epoch, FieldProblem, Index, Mode, NodeId, OnFull, OnUnavailable, Policy, PolicyId, PolicyProblems,
-    PolicySet, PolicyVersion, Position, Rate, Receipt, ShardId, Span, Stamp, Term, UnitsError,
+    Algorithm, Cost, Epoch, FieldProblem, Index, Micros, Mode, NodeId, OnFull, OnUnavailable, Policy, PolicyId,
+    PolicyProblems, PolicySet, PolicyVersion, Position, Rate, Receipt, ShardId, Stamp, Term, UnitsError,
 };
-pub use reservation::{Reservation, Reserve, Settle};
-pub use spec::{CheckSpec, Limit, limit};
-pub use topology::{NodeInfo, ShardInfo, Topology};
+#[doc(hidden)]
+pub use transport::wire;
+pub use types::charge::Charge;
+pub use types::check_spec::{CheckSpec, Limit, limit};
+pub use types::decision::{DecidedBy, Decision, LimitDecision};
+pub use types::topology::{NodeInfo, ShardInfo, Topology};
 
 /// Compiles the examples in the README and the client's Markdown pages as doctests.
 #[cfg(doctest)]

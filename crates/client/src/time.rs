@@ -7,8 +7,9 @@
 //! response, and its clock is never corrected.
 
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
 
-use quorate_core::Stamp;
+use quorate_core::{Micros, Stamp, caps as core_caps};
 use tokio::time::Instant;
 
 /// An estimate of the cluster's clock, as an offset from the time since the client was created.
@@ -43,4 +44,20 @@ impl ClusterTime {
             estimate => Stamp(estimate),
         }
     }
+}
+
+/// Converts `duration` to whole microseconds, rounding down and saturating at the longest duration that the core
+/// supports.
+pub(crate) fn to_micros(duration: Duration) -> Micros {
+    Micros(i64::try_from(duration.as_micros()).unwrap_or(i64::MAX).min(core_caps::LONGEST_US))
+}
+
+/// Converts `micros` to a `Duration`. A negative value becomes zero.
+pub(crate) fn to_duration(micros: Micros) -> Duration {
+    Duration::from_micros(u64::try_from(micros.0).unwrap_or(0))
+}
+
+/// Returns `duration` in nanoseconds, saturating at `u64::MAX`.
+pub(crate) fn nanos(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }

@@ -4,6 +4,12 @@
 //! changes, or a timer fires. Each *pass* handles the pending events and then sends everything that can be sent. The
 //! loop only ever waits for the next event, so no shard, node or caller can block another.
 
+mod cluster_change;
+mod connections;
+mod sender;
+mod stale_topology;
+mod topology_watch;
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -14,32 +20,19 @@ use quorate_proto::v1;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
+use self::cluster_change::ClusterChangeDetector;
+use self::connections::{Connections, Generation};
+use self::sender::{SendContext, ShardSender};
+use self::stale_topology::StaleTopologyDetector;
+use self::topology_watch::{EndpointErrors, SwitchNode, TopologyReport, TopologyWatch};
 use crate::backoff::Jitter;
-use crate::breaker::SlowCallThreshold;
 use crate::caps;
+use crate::queue::breaker::SlowCallThreshold;
+use crate::queue::routes::Routes;
 use crate::queue::{CloseReason, Queue};
-use crate::routes::{CurrentPolicyVersion, Routes};
 use crate::time::ClusterTime;
-use crate::wire::{Wire, WireError};
-
-mod abandoned;
-mod cluster_change;
-mod connections;
-mod flight;
-mod internal_frame;
-mod last_failure;
-mod replies;
-mod sender;
-mod stale_topology;
-mod watch_task;
-
-use cluster_change::ClusterChangeDetector;
-use connections::{Connections, Generation};
-use sender::{SendContext, ShardSender};
-use stale_topology::StaleTopologyDetector;
-use watch_task::{SwitchNode, TopologyReport, TopologyWatch};
-
-pub(crate) use watch_task::EndpointErrors;
+use crate::transport::wire::{Wire, WireError};
+use crate::types::policies::CurrentPolicyVersion;
 
 /// A message to the engine from a stream task or a caller.
 pub(crate) enum Event {
@@ -343,7 +336,7 @@ impl Engine {
             }
             stays
         });
-        self.stale_topology.apply_topology(&routes);
+        self.stale_topology.on_routes(&routes);
         self.policy_version.set(&routes.policies);
         self.routes.store(Some(routes));
         self.changed.send_modify(|changes| *changes += 1);
@@ -360,8 +353,8 @@ impl Engine {
     fn run_pass(&mut self) {
         let now = Instant::now();
         let mut dirty = std::mem::take(&mut self.dirty);
-        let is_stalled = self.next.is_some_and(|next| next <= now);
-        if std::mem::take(&mut self.all_dirty) || is_stalled || self.closing.is_some() {
+        let is_due = self.next.is_some_and(|next| next <= now);
+        if std::mem::take(&mut self.all_dirty) || is_due || self.closing.is_some() {
             self.flush_all(now);
         } else {
             dirty.sort_unstable();

@@ -1,0 +1,279 @@
+//! Reservations: charge an estimate first, and correct it once the actual cost is known.
+
+use std::future::IntoFuture;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use quorate_core::{Cost, caps as core_caps};
+use tokio::time::Instant;
+
+use super::operations::undone;
+use crate::caps;
+use crate::dispatch::Dispatcher;
+use crate::error::Error;
+use crate::local::fallback::{Fallback, FallbackOptions};
+use crate::queue::frame::Operation;
+use crate::telemetry::observe;
+use crate::time::to_micros;
+use crate::types::charge::Charge;
+use crate::types::check_spec::CheckSpec;
+use crate::types::decision::{DecidedBy, Decision};
+
+/// A call that charges an estimated cost, and resolves to a [`Reservation`]. Created by
+/// [`Client::reserve`](crate::Client::reserve) and [`Client::reserve_all`](crate::Client::reserve_all); nothing is sent
+/// until it is awaited.
+///
+/// # Cancellation
+///
+/// If the future is dropped before it resolves, the reserved units are refunded.
+///
+/// # Examples
+///
+/// ```
+/// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+/// use std::time::Duration;
+/// let reservation = client.reserve("llm-tokens", "acme").cost(4_000).ttl(Duration::from_secs(120)).await?;
+/// if reservation.allowed() {
+///     let used = 1_234; // the token count that the model reported
+///     reservation.settle(used).await?;
+/// }
+/// # Ok(()) }
+/// # quorate_client::testing::example(f);
+/// ```
+#[derive(Debug)]
+#[must_use = "a reservation does nothing until it is awaited"]
+pub struct Reserve<'a> {
+    dispatcher: &'a Arc<Dispatcher>,
+    spec: CheckSpec<'a>,
+    ttl: Duration,
+    deadline: Option<Duration>,
+    fallback: Option<Fallback>,
+}
+
+impl<'a> Reserve<'a> {
+    pub(crate) fn new(dispatcher: &'a Arc<Dispatcher>, spec: CheckSpec<'a>) -> Self {
+        Reserve { dispatcher, spec, ttl: caps::RESERVATION_TTL, deadline: None, fallback: None }
+    }
+
+    /// Sets the units to reserve under every limit, from 0 to 10^12. The default is 1.
+    pub fn cost(mut self, units: u64) -> Self {
+        self.spec.limits.iter_mut().for_each(|limit| limit.cost = units);
+        self
+    }
+
+    /// Sets how long the reservation can be settled, from 1 µs to one hour. The default is one minute. After that, the
+    /// full reserved cost stays charged.
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.ttl = ttl;
+        self
+    }
+
+    /// Sets how long to wait for the decision, counted from when the call is awaited. The default is the client's
+    /// [deadline](crate::ClientBuilder::deadline).
+    pub fn deadline(mut self, deadline: Duration) -> Self {
+        self.deadline = Some(deadline);
+        self
+    }
+
+    /// Overrides the fallback for this call. See [`Check::on_unavailable`](crate::Check::on_unavailable).
+    ///
+    /// A reservation that failed open holds nothing, and settling it has no effect. One that was granted from the local
+    /// share is settled locally.
+    pub fn on_unavailable(mut self, fallback: Fallback) -> Self {
+        self.fallback = Some(fallback);
+        self
+    }
+
+    async fn run(mut self) -> Result<Reservation, Error> {
+        let start = observe::start_timer();
+        let deadline = self.dispatcher.deadline_from(Instant::now(), self.deadline);
+        self.spec.validate()?;
+        self.dispatcher.require_single_shard(&self.spec)?;
+        let ttl = to_micros(self.ttl);
+        if ttl.0 < 1 || ttl > core_caps::RESERVATION {
+            let text =
+                format!("a reservation's ttl must be from 1 µs to {}, but is {:?}", core_caps::RESERVATION, self.ttl);
+            return Err(Error::invalid(text));
+        }
+        let (dispatcher, spec) = (self.dispatcher, &mut self.spec);
+        let guard = dispatcher.enter(deadline).await?;
+        let decided = dispatcher.run_refundable(spec, deadline, deadline, Some(ttl)).await;
+        drop(guard);
+        let options = FallbackOptions { fallback: self.fallback, reserve: Some(ttl) };
+        let decision = dispatcher.finish_check(spec, options, start, decided)?;
+        let charge = Charge::from_decision(&decision);
+        Ok(Reservation { dispatcher: Arc::clone(self.dispatcher), decision, charge, ttl: self.ttl })
+    }
+}
+
+impl<'a> IntoFuture for Reserve<'a> {
+    type Output = Result<Reservation, Error>;
+    type IntoFuture = BoxFuture<'a, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        let policy = self.spec.limits.first().map(|limit| limit.policy);
+        observe::call("reserve", policy, self.run())
+    }
+}
+
+/// The result of [`Client::reserve`](crate::Client::reserve): reserved units, or a denial. Look at
+/// [`allowed`](Self::allowed) before doing the work.
+///
+/// Finish it with [`settle`](Self::settle) to correct the charge, or with [`refund`](Self::refund) to return all of it.
+/// Both consume the reservation. If it is dropped without either, the full cost stays charged. Servers drop a request's
+/// handler when the peer disconnects, so do the work and the settlement in a spawned task.
+///
+/// # Examples
+///
+/// ```
+/// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+/// let reservation = client.reserve("llm-tokens", "acme").cost(4_000).await?;
+/// match reservation.decision().retry_after {
+///     _ if reservation.allowed() => drop(reservation.settle(3_000).await?),
+///     wait => println!("denied; retry in {wait:?}"),
+/// }
+/// # Ok(()) }
+/// # quorate_client::testing::example(f);
+/// ```
+#[derive(Debug)]
+#[must_use = "a reservation that is neither settled nor refunded stays charged"]
+pub struct Reservation {
+    dispatcher: Arc<Dispatcher>,
+    decision: Decision,
+    charge: Option<Charge>,
+    ttl: Duration,
+}
+
+impl Reservation {
+    /// Returns whether the reservation was granted.
+    pub fn allowed(&self) -> bool {
+        self.decision.allowed
+    }
+
+    /// Returns the full decision. Its charge belongs to the reservation and cannot be taken out.
+    pub fn decision(&self) -> &Decision {
+        &self.decision
+    }
+
+    /// Corrects the charge of every reserved limit to `actual` units, and resolves to the number of limits that
+    /// changed.
+    ///
+    /// If `actual` is less than the reserved cost, the difference is refunded. If it is more, the difference is charged
+    /// without checking the limit, as far as the shard has memory to record it.
+    ///
+    /// After the reservation's [`ttl`](Reserve::ttl), settling changes nothing and logs a warning. Set the TTL to the
+    /// longest time that the work can take.
+    ///
+    /// # Errors
+    ///
+    /// The future fails with [`Invalid`](crate::ErrorKind::Invalid) if the reservation was denied or `actual` is above
+    /// 10^12. After any other error, the full reserved cost may stay charged.
+    pub fn settle(self, actual: u64) -> Settle {
+        let actual = vec![actual; self.decision.limits.len()];
+        Settle { reservation: self, actual: Some(actual), deadline: None }
+    }
+
+    /// Like [`settle`](Self::settle), with a separate amount for each limit, in the order of the decision's
+    /// [`limits`](Decision::limits). It also fails as invalid if the number of amounts differs from the number of
+    /// limits.
+    pub fn settle_each(self, actual: &[u64]) -> Settle {
+        Settle { reservation: self, actual: Some(actual.to_vec()), deadline: None }
+    }
+
+    /// Returns the full reserved cost, because nothing was used. It does nothing for a denied reservation.
+    pub fn refund(self) -> Settle {
+        Settle { reservation: self, actual: None, deadline: None }
+    }
+}
+
+/// A call that finishes a reservation. Created by [`Reservation::settle`], [`Reservation::settle_each`] and
+/// [`Reservation::refund`]; nothing is sent until it is awaited.
+///
+/// # Examples
+///
+/// ```
+/// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+/// let reservation = client.reserve("llm-tokens", "acme").cost(4_000).await?;
+/// if reservation.allowed() {
+///     reservation.settle(3_000).deadline(std::time::Duration::from_secs(30)).await?;
+/// }
+/// # Ok(()) }
+/// # quorate_client::testing::example(f);
+/// ```
+#[derive(Debug)]
+#[must_use = "a reservation stays charged until its settlement is awaited"]
+pub struct Settle {
+    reservation: Reservation,
+    /// The actual cost of each limit, or `None` for a full refund.
+    actual: Option<Vec<u64>>,
+    deadline: Option<Duration>,
+}
+
+impl Settle {
+    /// Sets how long to wait for the settlement, counted from when it is awaited. The default is three seconds, or the
+    /// client's deadline if that is longer.
+    ///
+    /// A failed settlement cannot be repeated, so background work should allow as much time as an outage may last, up
+    /// to one hour.
+    pub fn deadline(mut self, deadline: Duration) -> Self {
+        self.deadline = Some(deadline);
+        self
+    }
+
+    async fn run(self) -> Result<usize, Error> {
+        let Reservation { dispatcher, decision, charge, ttl: lifetime } = self.reservation;
+        let limits = &decision.limits;
+        let actual = match self.actual {
+            None if charge.is_none() => return Ok(0),
+            None => vec![0; limits.len()],
+            Some(actual) => actual,
+        };
+        if !decision.allowed {
+            return Err(Error::invalid(
+                "the reservation was denied, so there is nothing to settle; look at allowed() first",
+            ));
+        }
+        if decision.decided_by == DecidedBy::FailOpen {
+            return Ok(0);
+        }
+        if actual.len() != limits.len() {
+            let text = format!(
+                "settle_each got {} amounts for {} limits; pass one amount per limit",
+                actual.len(),
+                limits.len()
+            );
+            return Err(Error::invalid(text));
+        }
+        let used = |units: u64| {
+            Cost::new(units)
+                .ok_or_else(|| Error::invalid(format!("the actual cost {units} is above the maximum of {}", Cost::MAX)))
+        };
+        let charged = limits.iter().zip(actual).filter(|(limit, _)| limit.charged);
+        let actual = charged.map(|(_, units)| used(units)).collect::<Result<Vec<_>, _>>()?;
+        let Some(charge) = charge else { return Ok(0) };
+
+        let (deadline, ttl) = (dispatcher.operation_deadline(self.deadline), to_micros(lifetime));
+        let (mut changed, mut is_expired) = (0, false);
+        for part in &charge.parts {
+            let settle = Operation::Settle { part, ttl, actual: &actual };
+            let settled = dispatcher.adjust_charge(part, deadline, settle).await?;
+            is_expired |= settled.receipt.stamp >= part.receipt.stamp.saturating_add(ttl);
+            changed += undone(settled.answer)?;
+        }
+        if is_expired && let Some(limit) = limits.iter().find(|limit| limit.cost > 0) {
+            observe::late_settlement(&dispatcher.late_settlement_log, limit, lifetime);
+        }
+        Ok(changed)
+    }
+}
+
+impl IntoFuture for Settle {
+    /// The number of limits that the settlement changed.
+    type Output = Result<usize, Error>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        observe::call("settle", None, self.run())
+    }
+}

@@ -1,0 +1,66 @@
+//! Runs resets, refunds and settlements.
+//!
+//! Each of them can return units to a key, so each invalidates the key's cached denials, even if it fails or is
+//! canceled.
+
+use quorate_core::CommandResult;
+use tokio::time::Instant;
+
+use super::Dispatcher;
+use super::retry::{RetryState, retry_until_final};
+use crate::calls::operations::Reset;
+use crate::error::Error;
+use crate::local::denial_cache::InvalidateOnDrop;
+use crate::queue::frame::Operation;
+use crate::queue::outcome::Failure;
+use crate::queue::reply::ReplySlot;
+use crate::types::charge::ShardCharge;
+
+impl Dispatcher {
+    /// Resets `key` under `policy`, as if it had never been charged.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+    /// client.reset("per-user", "alice").await?;
+    /// # Ok(()) }
+    /// # quorate_client::testing::example(f);
+    /// ```
+    pub fn reset<'a>(&'a self, policy: &'a str, key: impl Into<String>) -> Reset<'a> {
+        Reset::new(&self.dispatcher, limit(policy, key))
+    }
+
+    /// Refunds or settles the charge of one shard. If another cluster made the charge, nothing is sent, because that
+    /// cluster's state is gone.
+    pub(crate) async fn adjust_charge(
+        &self,
+        part: &ShardCharge,
+        deadline: Instant,
+        operation: Operation<'_, '_>,
+    ) -> Result<CommandResult, Error> {
+        if let Some(answer) = self.fallbacks.undo(&operation, &self.engine.time) {
+            return Ok(answer);
+        }
+        let _invalidate = self.invalidate_on_drop(part.items.iter().map(|item| &*item.key));
+        let key = part.key();
+        retry_until_final(RetryState::for_operation(self, deadline), || {
+            let routes = self.engine.routes.load();
+            let Some(routes) = routes.as_ref() else { return Err(self.no_topology()) };
+            let (slot, outcome) = ReplySlot::single(deadline);
+            if part.cluster != routes.policies.cluster {
+                slot.answer(Ok(Box::new(part.not_undone())));
+                return Ok(outcome);
+            }
+            let queue = routes.queue(routes.shard_of(key)).ok_or_else(|| Failure::Final(Error::closed()))?;
+            queue.operation(&operation, routes.policies.set.version.0, slot);
+            Ok(outcome)
+        })
+        .await
+    }
+
+    /// Returns a guard that invalidates the cached denials of `keys` when it is dropped.
+    fn invalidate_on_drop<'a>(&'a self, keys: impl Iterator<Item = &'a [u8]>) -> InvalidateOnDrop<'a> {
+        InvalidateOnDrop { denial_cache: self.denial_cache.as_ref(), keys: keys.collect() }
+    }
+}

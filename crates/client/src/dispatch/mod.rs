@@ -1,0 +1,264 @@
+//! The [`Dispatcher`], which takes a call from the denial cache through the shard's queue to its result or fallback.
+//!
+//! - `route` finds a check's shard, and `submit` puts the check in that shard's queue.
+//! - `retry` and `route_wait` decide whether and when a failed attempt is repeated.
+//! - `multi_shard` runs a check whose keys belong to several shards.
+//! - `adjust` runs resets, refunds and settlements, and `auto_refund` refunds the charges of canceled calls.
+//!
+//! This code runs in the caller's task, except for background refunds. The engine sends the queued commands.
+
+mod adjust;
+pub(crate) mod auto_refund;
+mod multi_shard;
+mod retry;
+mod route;
+mod route_wait;
+mod submit;
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use quorate_core::{Answer, CommandResult, Micros};
+use smallvec::SmallVec;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+
+use self::auto_refund::{BackgroundRefunds, PendingCheck};
+use self::retry::{RetryState, retry_until_final};
+use self::route_wait::UnknownPolicies;
+use crate::caps;
+use crate::engine::EngineHandle;
+use crate::error::{Error, unexpected_response};
+use crate::local::denial_cache::{CacheMiss, DenialCache};
+use crate::local::fallback::{FallbackOptions, Fallbacks};
+use crate::local::in_flight::{InFlightGuard, InFlightLimit};
+use crate::queue::frame::Operation;
+use crate::queue::outcome::Failure;
+use crate::queue::reply::ReplySlot;
+use crate::telemetry::log_sampler::PolicyLogSamplers;
+use crate::telemetry::observe::{self, StartTime};
+use crate::transport::wire::Wire;
+use crate::types::check_spec::CheckSpec;
+use crate::types::decision::Decision;
+use crate::types::topology::Topology;
+
+/// The state behind a client, shared by all its clones and calls.
+pub(crate) struct Dispatcher {
+    pub(crate) engine: EngineHandle,
+    pub(crate) wire: Arc<dyn Wire>,
+    /// The time that the cluster has to respond to a check that sets no deadline of its own.
+    pub(crate) deadline: Duration,
+    denial_cache: Option<DenialCache>,
+    fallbacks: Fallbacks,
+    pub(crate) in_flight_limit: Option<InFlightLimit>,
+    pub(crate) background_refunds: BackgroundRefunds,
+    denial_log: PolicyLogSamplers,
+    pub(crate) late_settlement_log: PolicyLogSamplers,
+    /// Policy names that were still unknown after a wait for a newer policy set.
+    unknown_policies: Mutex<UnknownPolicies>,
+    /// Until this time, calls wait for the first topology. Afterwards they fail immediately for as long as there is
+    /// none.
+    connect_deadline: Instant,
+}
+
+/// Formats as `Client`, since the dispatcher is not part of the public API.
+impl std::fmt::Debug for Dispatcher {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let topology = self.topology();
+        f.debug_struct("Client").field("cluster", &topology.cluster_name).field("epoch", &topology.epoch).finish()
+    }
+}
+
+impl Dispatcher {
+    /// Creates the dispatcher. Must be called within a tokio runtime.
+    pub(crate) fn new(
+        engine: EngineHandle,
+        wire: Arc<dyn Wire>,
+        deadline: Duration,
+        denial_cache: Option<DenialCache>,
+        fallbacks: Fallbacks,
+        in_flight_limit: Option<InFlightLimit>,
+        connect_deadline: Instant,
+    ) -> Dispatcher {
+        Dispatcher {
+            engine,
+            wire,
+            deadline,
+            denial_cache,
+            fallbacks,
+            in_flight_limit,
+            background_refunds: BackgroundRefunds::new(),
+            denial_log: PolicyLogSamplers::default(),
+            late_settlement_log: PolicyLogSamplers::default(),
+            unknown_policies: Mutex::default(),
+            connect_deadline,
+        }
+    }
+
+    /// Returns the cached denial for a validated check. On a miss, returns the token for
+    /// [`cache_denial`](Self::cache_denial), or `None` if the cache does not apply.
+    #[inline]
+    pub(crate) fn cached_denial(&self, spec: &mut CheckSpec<'_>, now: Instant) -> Result<Decision, Option<CacheMiss>> {
+        let Some(denial_cache) = &self.denial_cache else { return Err(None) };
+        if spec.peek || self.engine.close.is_closed() {
+            return Err(None);
+        }
+        let denial = denial_cache.get(spec, &self.engine.policy_version, now).map_err(Some)?;
+        observe::denial_cache_hit(&denial);
+        Ok(denial)
+    }
+
+    /// Caches `decision` if it is a cacheable denial.
+    pub(crate) fn cache_denial(&self, miss: Option<&CacheMiss>, spec: &CheckSpec<'_>, decision: &Decision) {
+        if let (Some(denial_cache), Some(miss)) = (&self.denial_cache, miss)
+            && !decision.allowed
+        {
+            denial_cache.insert(miss, spec, decision);
+        }
+    }
+
+    /// Runs a validated check on one or several shards, and retries until there is a decision or a final error. If the
+    /// caller has already made an attempt, `failed` is the reason why it was not executed.
+    pub(crate) async fn decide(
+        self: &Arc<Self>,
+        spec: &mut CheckSpec<'_>,
+        deadline: Instant,
+        options: FallbackOptions,
+        failed: Option<Failure>,
+    ) -> Result<Decision, Error> {
+        let mut retry = RetryState::for_check(self, deadline);
+        if let Some(failure) = failed {
+            retry.wait_for_retry(failure).await?;
+        }
+        self.wait_for_topology(deadline).await?;
+        if self.is_multi_shard(spec) {
+            return multi_shard::run(self, spec, retry, deadline, options).await;
+        }
+        let answer = retry_until_final(retry, || self.submit(spec, deadline)).await?;
+        into_decision(&answer, spec)
+    }
+
+    /// Takes a slot under the client's in-flight limit, if it has one.
+    pub(crate) async fn enter(&self, deadline: Instant) -> Result<Option<InFlightGuard>, Error> {
+        let Some(in_flight_limit) = &self.in_flight_limit else { return Ok(None) };
+        match in_flight_limit.try_enter() {
+            Some(guard) => Ok(Some(guard)),
+            None => in_flight_limit.wait(deadline)?.await.map(Some),
+        }
+    }
+
+    /// Finishes a check: applies the fallback if the cluster was unavailable, then logs and counts the result.
+    #[inline]
+    pub(crate) fn finish_check(
+        &self,
+        spec: &mut CheckSpec<'_>,
+        options: FallbackOptions,
+        start: StartTime,
+        result: Result<Decision, Error>,
+    ) -> Result<Decision, Error> {
+        let result = match result {
+            Err(error) => self.fall_back(spec, options, error),
+            decided => decided,
+        };
+        if let Ok(decision) = &result
+            && !(spec.peek || spec.shadow)
+        {
+            observe::denied(&self.denial_log, decision);
+        }
+        observe::check_finished(start, spec, &result);
+        result
+    }
+
+    /// Returns the decision of the `on_unavailable` fallback for a check that failed with `error`, or the error if no
+    /// fallback applies.
+    pub(crate) fn fall_back(
+        &self,
+        spec: &mut CheckSpec<'_>,
+        options: FallbackOptions,
+        error: Error,
+    ) -> Result<Decision, Error> {
+        match self.engine.routes.load().as_ref() {
+            Some(routes) => self.fallbacks.decide(routes, &self.engine.time, spec, options, error),
+            None => self.fallbacks.decide_without_topology(spec, options, error),
+        }
+    }
+
+    /// Resets the keys of `spec`, and invalidates their cached denials.
+    pub(crate) async fn reset(&self, spec: &mut CheckSpec<'_>, deadline: Instant) -> Result<CommandResult, Error> {
+        let keys: SmallVec<[Vec<u8>; 1]> = spec.limits.iter().map(|limit| limit.key.clone().into_bytes()).collect();
+        let _invalidate = self.invalidate_on_drop(keys.iter().map(Vec::as_slice));
+        retry_until_final(RetryState::for_operation(self, deadline), || {
+            self.with_queue(spec, |spec, version, queue| {
+                let (slot, outcome) = ReplySlot::single(deadline);
+                queue.operation(&Operation::Reset(spec), version, slot);
+                Ok(outcome)
+            })
+        })
+        .await
+    }
+
+    /// Returns whether the fallback could allow the check if the cluster does not respond.
+    pub(crate) fn may_allow(&self, spec: &CheckSpec<'_>, options: FallbackOptions) -> bool {
+        let routes = self.engine.routes.load();
+        routes.as_ref().is_some_and(|routes| self.fallbacks.may_allow(&routes.policies, spec, options))
+    }
+
+    /// Runs a validated single-shard check, or a reservation if `ttl` is set. The circuit breaker counts it as timed
+    /// out at `overdue_at`. If the future is dropped, the charge is refunded.
+    pub(crate) async fn run_refundable(
+        self: &Arc<Self>,
+        spec: &mut CheckSpec<'_>,
+        deadline: Instant,
+        overdue_at: Instant,
+        ttl: Option<Micros>,
+    ) -> Result<Decision, Error> {
+        let retry = if spec.always_waits {
+            RetryState::for_operation(self, deadline)
+        } else {
+            RetryState::for_check(self, deadline)
+        };
+        let answer = retry_until_final(retry, || PendingCheck::submit(self, spec, deadline, overdue_at, ttl)).await?;
+        into_decision(&answer, spec)
+    }
+
+    /// Returns the deadline for a refund, settlement or reset that starts now. `custom` is the caller's own deadline, if
+    /// any.
+    pub(crate) fn operation_deadline(&self, custom: Option<Duration>) -> Instant {
+        Instant::now() + custom.map_or(self.deadline.max(caps::OPERATION_TIMEOUT), response_timeout)
+    }
+
+    /// Returns the deadline for a check that starts at `now`. `custom` is the caller's own deadline, if any.
+    pub(crate) fn deadline_from(&self, now: Instant, custom: Option<Duration>) -> Instant {
+        now + custom.map_or(self.deadline, response_timeout)
+    }
+
+    /// Returns the latest topology, which is empty until the first one has arrived.
+    pub(crate) fn topology(&self) -> Arc<Topology> {
+        self.engine.routes.load().as_ref().map(|routes| routes.topology.clone()).unwrap_or_default()
+    }
+
+    /// Waits a bounded time for the background refunds, then shuts the engine down and waits for it.
+    pub(crate) async fn close(&self) {
+        drop(timeout_at(Instant::now() + caps::CLOSE_TIMEOUT, self.background_refunds.wait_until_idle()).await);
+        let (closed, wait) = oneshot::channel();
+        if self.engine.close.send(closed).await.is_ok() {
+            // The sender is dropped without a reply if a clone has already closed the client.
+            drop(wait.await);
+        }
+    }
+}
+
+/// Returns the part of `deadline` that the cluster has to respond in. The rest is a margin for waking the caller in
+/// time.
+pub(crate) fn response_timeout(deadline: Duration) -> Duration {
+    let deadline = deadline.min(caps::DEADLINE_MAX);
+    deadline - caps::WAKEUP_MARGIN.min(deadline / 8)
+}
+
+/// Converts the response to a check or a reservation into a [`Decision`].
+pub(crate) fn into_decision(answer: &CommandResult, spec: &mut CheckSpec<'_>) -> Result<Decision, Error> {
+    match &answer.answer {
+        Answer::Decision(core) => Ok(Decision::new(answer.receipt, core, spec)),
+        other => Err(unexpected_response(other)),
+    }
+}

@@ -1,0 +1,347 @@
+//! A check whose keys belong to several shards: all shards are charged concurrently, and refunded if one denies.
+//!
+//! ```text
+//!         ┌─► shard 1: {a, b} together ─► allowed ─┐                    ┌─ all allowed ─► allowed
+//!  check ─┤                                        ├─► collect results ─┤
+//!         └─► shard 2: {c} ─────────────► denied ──┘                    └─ otherwise ───► refund the charges
+//! ```
+//!
+//! Each shard's part is one atomic command, but the whole check is not atomic. Between a charge and its refund other
+//! checks may be denied because of it, and it remains if the caller's process dies. No limit is ever exceeded.
+//!
+//! A leaky bucket can only release the last slot of its queue, and a slot does not stay last for long. So a shard with
+//! a leaky bucket is first only peeked at, and is charged once no other shard can deny. With two such shards, the first
+//! may have to keep its slot if the second then denies.
+//!
+//! That second round needs time. So if a check has a leaky bucket, an unresponsive shard may delay the others for only
+//! half of the deadline, and its response is collected at the end. A shard whose policies fail closed is awaited in
+//! full, because nothing can be allowed without it.
+//!
+//! If a shard does not respond in time, only its part goes to the fallback (`on_unavailable`). The other shards'
+//! results stand, and a denial by any of them is final. If a shard has moved or is overloaded and there is time to
+//! retry, the whole check is retried.
+//!
+//! Invariant: at every await point, every actual or possible charge is owned by a guard that refunds it when dropped.
+
+use std::sync::Arc;
+
+use quorate_core::{Receipt, ShardId};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::auto_refund::{PendingCheck, RefundGuard};
+use super::retry::RetryState;
+use super::{Dispatcher, into_decision};
+use crate::error::Error;
+use crate::local::fallback::FallbackOptions;
+use crate::queue::outcome::Failure;
+use crate::types::charge::Charge;
+use crate::types::check_spec::{CheckSpec, Limit};
+use crate::types::decision::{DecidedBy, Decision, LimitDecision};
+
+/// Runs a validated check on every shard that it involves, retrying as `retry` allows.
+pub(crate) async fn run(
+    dispatcher: &Arc<Dispatcher>,
+    spec: &mut CheckSpec<'_>,
+    mut retry: RetryState<'_>,
+    deadline: Instant,
+    options: FallbackOptions,
+) -> Result<Decision, Error> {
+    loop {
+        retry.start_attempt();
+        let groups = match dispatcher.by_shard(spec) {
+            Ok(groups) => groups,
+            Err(failure) => {
+                retry.wait_for_retry(failure).await?;
+                continue;
+            }
+        };
+        let results = ShardResults::collect(dispatcher, groups, deadline, options).await;
+        // Refund only once it is certain that the whole check will be retried.
+        if let Some(failure) = results.retryable_failure()
+            && let Ok(pause) = retry.plan_retry(failure.duplicate()).await
+        {
+            if !refund_charges(results.guard, deadline).await.is_empty() {
+                return Err(failure.into_error().charged(true));
+            }
+            if let Some(pause) = pause {
+                sleep(pause).await;
+            }
+        } else {
+            return results.decide(dispatcher, spec, deadline, options).await;
+        }
+    }
+}
+
+/// The part of a check that goes to one shard.
+struct ShardCheck<'a> {
+    spec: CheckSpec<'a>,
+    /// A peek version of `spec`, which is sent first if the part would take a slot in a leaky bucket.
+    peek_spec: Option<CheckSpec<'a>>,
+    /// The queued command, or the reason why it was rejected immediately.
+    pending: Result<PendingCheck, Failure>,
+}
+
+impl<'a> ShardCheck<'a> {
+    /// Queues the part, or its peek if it would take a slot in a leaky bucket.
+    fn send(dispatcher: &Arc<Dispatcher>, mut spec: CheckSpec<'a>, deadline: Instant) -> ShardCheck<'a> {
+        let takes_queue_slot = |limit: &Limit<'_>| limit.cost > 0 && dispatcher.is_leaky_bucket(limit.policy_id());
+        let peek_first = !spec.peek && spec.limits.iter().any(takes_queue_slot);
+        let mut peek_spec = peek_first.then(|| spec.clone().peek());
+        let pending =
+            PendingCheck::submit(dispatcher, peek_spec.as_mut().unwrap_or(&mut spec), deadline, deadline, None);
+        ShardCheck { spec, peek_spec, pending }
+    }
+
+    /// Waits for the result of the queued command.
+    async fn outcome(&mut self) -> Result<Decision, Failure> {
+        let answer = match &mut self.pending {
+            Ok(pending) => pending.await?,
+            Err(failure) => return Err(failure.duplicate()),
+        };
+        let asked = self.peek_spec.as_mut().unwrap_or(&mut self.spec);
+        into_decision(&answer, asked).map_err(Failure::Final)
+    }
+
+    /// Charges a part that was only peeked at. An unanswered peek stays queued meanwhile, so that the circuit breaker
+    /// still counts its timeout.
+    async fn charge_after_peek(
+        &mut self,
+        dispatcher: &Arc<Dispatcher>,
+        deadline: Instant,
+    ) -> Result<Decision, Failure> {
+        dispatcher.run_refundable(&mut self.spec, deadline, deadline, None).await.map_err(Failure::Final)
+    }
+}
+
+/// The results of all shards for one attempt.
+struct ShardResults<'a> {
+    decisions: Vec<Decision>,
+    /// The charges of `decisions`, which are refunded unless the whole check is allowed.
+    guard: RefundGuard,
+    /// The parts that their shard did not decide, with the reason.
+    failed: Vec<(CheckSpec<'a>, Failure)>,
+    /// The parts to finish last: first those whose peek was allowed, with its decision, then those that have no
+    /// response yet.
+    deferred: Vec<(ShardCheck<'a>, Option<Decision>)>,
+    /// Whether a shard may have charged its part without responding in time.
+    may_have_charged: bool,
+}
+
+impl<'a> ShardResults<'a> {
+    async fn collect(
+        dispatcher: &Arc<Dispatcher>,
+        groups: Vec<(ShardId, CheckSpec<'a>)>,
+        deadline: Instant,
+        options: FallbackOptions,
+    ) -> ShardResults<'a> {
+        // Queue all parts before awaiting the first.
+        let parts: Vec<ShardCheck<'_>> =
+            groups.into_iter().map(|(_, group)| ShardCheck::send(dispatcher, group, deadline)).collect();
+        let (decisions, guard) = (Vec::with_capacity(parts.len()), RefundGuard::new(dispatcher, None));
+        let mut results =
+            ShardResults { decisions, guard, failed: Vec::new(), deferred: Vec::new(), may_have_charged: false };
+        let now = Instant::now();
+        let half = now + deadline.saturating_duration_since(now) / 2;
+        let half = parts.iter().any(|part| part.peek_spec.is_some()).then_some(half);
+        for mut part in parts {
+            let outcome = match half.filter(|_| dispatcher.may_allow(&part.spec, options)) {
+                Some(half) => timeout_at(half, part.outcome()).await.ok(),
+                None => Some(part.outcome().await),
+            };
+            match outcome {
+                Some(Ok(peeked)) if part.peek_spec.is_some() && peeked.allowed => {
+                    results.deferred.push((part, Some(peeked)))
+                }
+                Some(outcome) => results.add(part.spec, outcome),
+                None => {
+                    results.may_have_charged |= part.peek_spec.is_none();
+                    results.deferred.push((part, None));
+                }
+            }
+        }
+        results.deferred.sort_by_key(|(_, peeked)| peeked.is_none());
+        results
+    }
+
+    fn add(&mut self, part: CheckSpec<'a>, outcome: Result<Decision, Failure>) {
+        match outcome {
+            Ok(decision) => {
+                self.guard.add(Charge::from_decision(&decision));
+                self.decisions.push(decision);
+            }
+            Err(failure) => {
+                self.may_have_charged |= failure.may_have_charged();
+                self.failed.push((part, failure));
+            }
+        }
+    }
+
+    fn is_denied(&self) -> bool {
+        self.decisions.iter().any(|decision| !decision.allowed)
+    }
+
+    /// Returns a failure that justifies retrying the whole check. Returns `None` if there is none, if a shard has
+    /// already denied the check, or if a part may have been charged.
+    fn retryable_failure(&self) -> Option<Failure> {
+        if self.is_denied() || self.may_have_charged {
+            return None;
+        }
+        self.failed.iter().find_map(|(_, failure)| match failure {
+            Failure::StaleRoute(_) | Failure::Overloaded(_) => Some(failure.duplicate()),
+            Failure::Final(_) => None,
+        })
+    }
+
+    /// Finishes all parts and returns the decision for the whole check. Refunds the charges unless it is allowed.
+    async fn decide(
+        mut self,
+        dispatcher: &Arc<Dispatcher>,
+        spec: &CheckSpec<'_>,
+        deadline: Instant,
+        options: FallbackOptions,
+    ) -> Result<Decision, Error> {
+        if let Err(error) = self.finish_parts(dispatcher, deadline, options).await {
+            let clean = refund_charges(self.guard, deadline).await.is_empty() && !self.may_have_charged;
+            if quorate_core::planted!(SplitErrorHidesPart) {
+                return Err(error);
+            }
+            return Err(if clean { error } else { error.charged(true) });
+        }
+        let mut whole = merge(spec, self.decisions);
+        if whole.allowed {
+            self.guard.keep();
+        } else {
+            let errors = self.failed.into_iter().map(|(_, failure)| failure.into_error());
+            whole.cause = whole.cause.take().into_iter().chain(errors).max_by_key(Error::may_have_charged);
+            whole.mark_refunded(&refund_charges(self.guard, deadline).await);
+        }
+        Ok(whole)
+    }
+
+    /// Finishes every deferred or failed part. Once a part is denied, no more leaky-bucket slots are taken.
+    async fn finish_parts(
+        &mut self,
+        dispatcher: &Arc<Dispatcher>,
+        deadline: Instant,
+        options: FallbackOptions,
+    ) -> Result<(), Error> {
+        self.apply_fallback(dispatcher, options)?;
+        for (mut part, peeked) in std::mem::take(&mut self.deferred) {
+            let mut is_denied = self.is_denied();
+            if quorate_core::planted!(PlaceTakenThoughDenied) {
+                is_denied = false;
+            }
+            let outcome = match peeked {
+                _ if part.peek_spec.is_some() && !is_denied => part.charge_after_peek(dispatcher, deadline).await,
+                Some(peeked) => Ok(peeked),
+                None => part.outcome().await,
+            };
+            self.add(part.spec, outcome);
+            self.apply_fallback(dispatcher, options)?;
+        }
+        Ok(())
+    }
+
+    /// Applies the fallback to the failed parts, unless another part is denied, which makes them irrelevant.
+    fn apply_fallback(&mut self, dispatcher: &Dispatcher, options: FallbackOptions) -> Result<(), Error> {
+        let mut is_denied = self.is_denied();
+        if quorate_core::planted!(DenialOverruled) {
+            is_denied = false;
+        }
+        if is_denied {
+            return Ok(());
+        }
+        for (mut part, failure) in std::mem::take(&mut self.failed) {
+            let decision = dispatcher.fall_back(&mut part, options, failure.into_error())?;
+            self.add(part, Ok(decision));
+        }
+        Ok(())
+    }
+}
+
+/// Refunds the charges in `guard`. Returns the receipts of those not known to be refunded by `deadline`.
+async fn refund_charges(guard: RefundGuard, deadline: Instant) -> Vec<Receipt> {
+    if quorate_core::planted!(DenialKeepsCharge) {
+        guard.keep();
+        return Vec::new();
+    }
+    guard.refund(deadline).await
+}
+
+/// Merges the decisions of the parts into one, with the limits in the order of `spec`.
+fn merge(spec: &CheckSpec<'_>, mut parts: Vec<Decision>) -> Decision {
+    let mut allowed = parts.iter().all(|part| part.allowed);
+    if quorate_core::planted!(DenialOverruled) && parts.iter().any(|part| part.allowed && part.cause.is_some()) {
+        allowed = true;
+    }
+    // If the check is denied, a part that the fallback allowed had no effect, so it does not make the decision
+    // degraded.
+    let decided = |part: &&Decision| allowed || !part.allowed || part.cause.is_none();
+    let degraded = parts.iter().filter(decided).any(|part| part.degraded);
+    // Report the fallback that replaced the cluster, preferring `Local` to `FailOpen`.
+    let fallback_part = parts.iter().filter(decided).filter(|part| part.cause.is_some());
+    let fallback_part = fallback_part.max_by_key(|part| part.decided_by == DecidedBy::Local);
+    let decided_by = fallback_part.map(|part| part.decided_by).unwrap_or_default();
+    let cause = parts.iter_mut().filter_map(|part| part.cause.take()).max_by_key(Error::may_have_charged);
+    let denials = || parts.iter().filter(|part| !part.allowed);
+    // A denial without `retry_after` is permanent, so it counts as the longest wait.
+    let wait = |part: &&Decision| (part.retry_after.is_none(), part.retry_after);
+    let is = |one: &LimitDecision, asked: &Limit<'_>| *one.policy == *asked.policy && one.key == asked.key;
+    let decides = |asked: &Limit<'_>| parts.iter().find(|part| part.limits.iter().any(|one| is(one, asked)));
+    let mut deciding = denials().max_by_key(wait).or(spec.limits.iter().find_map(decides)).or(parts.first());
+    if quorate_core::planted!(FirstWaitTold) {
+        deciding = denials().next().or(deciding);
+    }
+    let mut whole = Decision {
+        allowed,
+        retry_after: deciding.filter(|_| !allowed).and_then(|part| part.retry_after),
+        delay: parts.iter().filter_map(|part| part.delay).max().filter(|_| allowed),
+        decided_by,
+        cause,
+        degraded,
+        policy_version: deciding.map(|part| part.policy_version).unwrap_or_default(),
+        receipt: deciding.map(|part| part.receipt).unwrap_or_default(),
+        ..Decision::default()
+    };
+    let mut limits: Vec<LimitDecision> = parts.into_iter().flat_map(|part| part.limits).collect();
+    for asked in &spec.limits {
+        if let Some(at) = limits.iter().position(|one| is(one, asked)) {
+            whole.limits.push(limits.swap_remove(at));
+        }
+    }
+    whole.summarize_limits();
+    whole
+}
+
+impl Decision {
+    /// Updates a denial after the refund of its allowed parts. `unrefunded` lists the receipts that are not known to be
+    /// refunded.
+    fn mark_refunded(&mut self, unrefunded: &[Receipt]) {
+        for limit in &mut self.limits {
+            limit.delay = None;
+            if limit.charged && !unrefunded.contains(&limit.receipt) {
+                limit.charged = false;
+                limit.remaining = limit.remaining.saturating_add(limit.cost).min(limit.limit);
+            }
+        }
+        // The client refunds any remaining charge itself, so the caller must not.
+        self.charge_taken = true;
+        self.summarize_limits();
+    }
+}
+
+impl Dispatcher {
+    /// Splits `spec` into one spec per shard, ordered by each shard's first limit.
+    fn by_shard<'a>(&self, spec: &mut CheckSpec<'a>) -> Result<Vec<(ShardId, CheckSpec<'a>)>, Failure> {
+        let mut groups: Vec<(ShardId, CheckSpec<'a>)> = Vec::new();
+        for (shard, limit) in self.shards_of(spec)?.into_iter().zip(&spec.limits) {
+            match groups.iter_mut().find(|(other, _)| *other == shard) {
+                Some((_, group)) => group.limits.push(limit.clone()),
+                None => {
+                    groups.push((shard, CheckSpec { limits: smallvec::smallvec![limit.clone()], ..*spec }));
+                }
+            }
+        }
+        Ok(groups)
+    }
+}

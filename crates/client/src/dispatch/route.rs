@@ -1,0 +1,143 @@
+//! Routes a check: resolves its policies and finds the shards that own its keys.
+
+use quorate_core::{Algorithm, Mode, PolicyId, ShardId};
+
+use super::Dispatcher;
+use crate::error::{Error, ErrorKind};
+use crate::queue::Queue;
+use crate::queue::outcome::Failure;
+use crate::queue::routes::Routes;
+use crate::types::check_spec::{CheckSpec, Limit};
+
+const KEYS_SPLIT: &str = "a topology change moved the keys to different shards; nothing was charged: retry the call";
+
+impl Dispatcher {
+    /// Returns whether the keys belong to several shards, so that the check needs several commands.
+    pub(crate) fn is_multi_shard(&self, spec: &CheckSpec<'_>) -> bool {
+        if spec.limits.len() < 2 {
+            return false;
+        }
+        let routes = self.engine.routes.load();
+        routes.as_ref().is_some_and(|routes| limits_on_different_shards(routes, spec).is_some())
+    }
+
+    /// Fails if the keys belong to several shards.
+    pub(crate) fn require_single_shard(&self, spec: &CheckSpec<'_>) -> Result<(), Error> {
+        let routes = self.engine.routes.load();
+        let Some((first, other)) = routes.as_ref().and_then(|routes| limits_on_different_shards(routes, spec)) else {
+            return Ok(());
+        };
+        Err(Error::invalid(format!(
+            "the keys {:?} ({}) and {:?} ({}) belong to different shards, and one command cannot charge both; give them a hash \
+             tag: put their common part in braces, as in {{acme}} and {{acme}}/7",
+            first.key, first.policy, other.key, other.policy
+        )))
+    }
+
+    /// Resolves the policies and returns the shard of each limit.
+    pub(crate) fn shards_of(&self, spec: &mut CheckSpec<'_>) -> Result<Vec<ShardId>, Failure> {
+        let routes = self.engine.routes.load();
+        let Some(routes) = routes.as_ref() else { return Err(self.no_topology()) };
+        resolve(routes, spec)?;
+        Ok(spec.limits.iter().map(|limit| routes.shard_of(limit.key.as_bytes())).collect())
+    }
+
+    /// Returns whether `policy` is a leaky bucket and not disabled, so that an allowed check takes a slot in its queue.
+    pub(crate) fn is_leaky_bucket(&self, policy: PolicyId) -> bool {
+        let routes = self.engine.routes.load();
+        let policy = routes.as_ref().and_then(|routes| routes.policies.set.get(policy));
+        let policy = policy.filter(|policy| policy.mode != Mode::Disabled);
+        policy.is_some_and(|policy| matches!(policy.algorithm, Algorithm::LeakyBucket { .. }))
+    }
+
+    /// Calls `f` with the policy called `name` in the latest policy set, if there is one.
+    #[cfg(feature = "tower")]
+    pub(crate) fn with_policy<T>(&self, name: &str, f: impl FnOnce(&quorate_core::Policy) -> T) -> Option<T> {
+        self.engine.routes.load().as_ref().and_then(|routes| routes.policies.named(name)).map(f)
+    }
+
+    /// Logs a warning if the client has a policy set and `policy` is not in it.
+    #[cfg(feature = "tower")]
+    pub(crate) fn warn_if_policy_unknown(&self, policy: &str) {
+        if self.engine.routes.load().as_ref().is_some_and(|routes| routes.policies.find(policy).is_none()) {
+            tracing::warn!(
+                policy,
+                "a rate-limit layer uses an unknown policy; its requests are rejected until the policy is applied"
+            );
+        }
+    }
+
+    /// Warns about `on_unavailable` overrides that name an unknown policy; they have no effect.
+    pub(crate) fn warn_about_unknown_overrides(&self) {
+        let routes = self.engine.routes.load();
+        let Some(routes) = routes.as_ref() else { return };
+        for policy in self.fallbacks.overridden().filter(|name| routes.policies.find(name).is_none()) {
+            tracing::warn!(
+                policy,
+                "on_unavailable is overridden for an unknown policy; apply the policy, or correct its name"
+            );
+        }
+    }
+}
+
+/// If the keys belong to several shards, returns the first limit and a limit on another shard.
+fn limits_on_different_shards<'q, 'a>(
+    routes: &Routes,
+    spec: &'q CheckSpec<'a>,
+) -> Option<(&'q Limit<'a>, &'q Limit<'a>)> {
+    let [first, others @ ..] = &spec.limits[..] else { return None };
+    if others.is_empty() {
+        return None;
+    }
+    let shard = routes.shard_of(first.key.as_bytes());
+    Some((first, others.iter().find(|limit| routes.shard_of(limit.key.as_bytes()) != shard)?))
+}
+
+/// Resolves the policies of a single-shard check and returns the queue of its shard.
+pub(crate) fn queue_for<'r>(routes: &'r Routes, spec: &mut CheckSpec<'_>) -> Result<&'r Queue, Failure> {
+    resolve(routes, spec)?;
+    let shard = match spec.limits.first() {
+        Some(first) if limits_on_different_shards(routes, spec).is_none() => routes.shard_of(first.key.as_bytes()),
+        Some(_) => return Err(Failure::StaleRoute(Error::new(ErrorKind::Unavailable, KEYS_SPLIT))),
+        None => return Err(Failure::Final(Error::invalid("a check must have at least one limit"))),
+    };
+    let queue = routes.queue(shard).map(|queue| &**queue);
+    queue.ok_or_else(|| {
+        Failure::Final(Error::new(ErrorKind::Protocol, "the topology assigns the key to a shard that it does not list"))
+    })
+}
+
+fn resolve(routes: &Routes, spec: &mut CheckSpec<'_>) -> Result<(), Failure> {
+    spec.resolve(&routes.policies).map_err(|name| Failure::StaleRoute(unknown_policy(routes, &name)))
+}
+
+fn unknown_policy(routes: &Routes, name: &str) -> Error {
+    let names = || routes.policies.set.policies.iter().map(|policy| policy.name.as_str());
+    let near = names().min_by_key(|other| distance(name, other)).filter(|other| distance(name, other) <= 2);
+    let hint = match near {
+        Some(near) => format!("did you mean {near:?}?"),
+        None => "list the existing policies, or apply this one first".to_owned(),
+    };
+    let text = format!("policy {name:?} does not exist in policy set {}; {hint}", routes.policies.set.version);
+    Error::new(ErrorKind::UnknownPolicy, text)
+}
+
+/// Approximates the edit distance: the length of the longer name without the common prefix and suffix. That is enough
+/// to detect a typo.
+fn distance(a: &str, b: &str) -> usize {
+    let prefix = a.bytes().zip(b.bytes()).take_while(|(x, y)| x == y).count();
+    let (a, b) = (&a.as_bytes()[prefix..], &b.as_bytes()[prefix..]);
+    let suffix = a.iter().rev().zip(b.iter().rev()).take_while(|(x, y)| x == y).count();
+    a.len().max(b.len()) - suffix
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn typo_is_closer_than_an_unrelated_name() {
+        assert!(distance("per-user", "per-usr") <= 2 && distance("per-user", "per-user") == 0);
+        assert!(distance("per-user", "tenant") > 2);
+    }
+}

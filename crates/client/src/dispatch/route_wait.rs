@@ -1,0 +1,100 @@
+//! Makes a call wait for newer routes: for the first topology, after a key has moved, or for an unknown policy.
+//!
+//! The wait for an unknown policy is short, and shorter still if the same name was already waited for, so that a
+//! misspelled name does not cost every check its deadline.
+
+use std::collections::HashSet;
+use std::sync::PoisonError;
+
+use tokio::time::{Instant, timeout_at};
+
+use super::Dispatcher;
+use crate::caps;
+use crate::error::{Error, ErrorKind};
+use crate::queue::outcome::Failure;
+
+/// The error message for a call made before the first topology has arrived.
+const NO_TOPOLOGY: &str = "no topology received from any endpoint yet; nothing was charged; check the endpoints";
+
+/// The errors, one per policy name, that outlasted a wait for a policy set newer than `version`.
+#[derive(Default)]
+pub(super) struct UnknownPolicies {
+    version: u64,
+    names: HashSet<String>,
+}
+
+impl Dispatcher {
+    /// Returns the failure for a call made before the first topology has arrived. It is retryable until the connect
+    /// timeout has passed.
+    pub(crate) fn no_topology(&self) -> Failure {
+        if self.engine.close.is_closed() {
+            return Failure::Final(Error::closed());
+        }
+        if Instant::now() >= self.connect_deadline {
+            return Failure::Final(Error::new(ErrorKind::Unavailable, NO_TOPOLOGY.to_owned()));
+        }
+        Failure::StaleRoute(Error::new(ErrorKind::Unavailable, NO_TOPOLOGY.to_owned()))
+    }
+
+    /// Waits for the first topology, if none has arrived yet.
+    pub(super) async fn wait_for_topology(&self, deadline: Instant) -> Result<(), Error> {
+        if self.engine.routes.load().is_some() {
+            return Ok(());
+        }
+        match self.no_topology() {
+            Failure::StaleRoute(error) => self.wait_for_new_routes(0, deadline, error).await,
+            Failure::Final(error) | Failure::Overloaded(error) => Err(error),
+        }
+    }
+
+    /// Returns a counter that increases each time the routes are replaced.
+    pub(crate) fn routes_version(&self) -> u64 {
+        *self.engine.changes.borrow()
+    }
+
+    /// Waits for routes newer than version `seen`, and returns `error` if none arrive by `deadline`. For an unknown
+    /// policy the wait is much shorter, because the name may simply be wrong.
+    pub(crate) async fn wait_for_new_routes(&self, seen: u64, deadline: Instant, error: Error) -> Result<(), Error> {
+        let mut until = deadline;
+        if error.kind() == ErrorKind::UnknownPolicy {
+            let is_repeat = self.has_waited_for(&error);
+            let wait = if is_repeat { caps::UNKNOWN_POLICY_REPEAT_TIMEOUT } else { caps::UNKNOWN_POLICY_TIMEOUT };
+            until = until.min(Instant::now() + wait);
+        }
+        let mut changes = self.engine.changes.clone();
+        match timeout_at(until, changes.wait_for(|changes| *changes > seen)).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(_)) => Err(Error::closed()),
+            Err(_) if self.engine.routes.load().is_none() => {
+                let endpoint_errors = self.engine.endpoint_errors.summary();
+                Err(Error::new(ErrorKind::Unavailable, format!("{NO_TOPOLOGY} ({endpoint_errors})")))
+            }
+            Err(_) => {
+                self.record_unknown_policy(&error);
+                Err(error)
+            }
+        }
+    }
+
+    fn has_waited_for(&self, error: &Error) -> bool {
+        let unknown_policies = self.unknown_policies.lock().unwrap_or_else(PoisonError::into_inner);
+        unknown_policies.version == self.policy_version() && unknown_policies.names.contains(&error.to_string())
+    }
+
+    fn record_unknown_policy(&self, error: &Error) {
+        if error.kind() != ErrorKind::UnknownPolicy {
+            return;
+        }
+        self.engine.report_missing_policy();
+        let version = self.policy_version();
+        let mut unknown_policies = self.unknown_policies.lock().unwrap_or_else(PoisonError::into_inner);
+        if unknown_policies.version != version || unknown_policies.names.len() >= caps::UNKNOWN_POLICY_NAMES {
+            *unknown_policies = UnknownPolicies { version, names: HashSet::new() };
+        }
+        unknown_policies.names.insert(error.to_string());
+    }
+
+    fn policy_version(&self) -> u64 {
+        self.engine.routes.load().as_ref().map_or(0, |routes| routes.policies.set.version.0)
+    }
+}

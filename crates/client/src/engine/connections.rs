@@ -1,0 +1,255 @@
+//! The frame streams to the nodes: at most one per node, opened on demand.
+//!
+//! Invariants:
+//! - A frame is only passed to an open stream, so a frame that [`Connections::send`] did not accept was never seen by a
+//!   node.
+//! - Each stream's send buffer is bounded, and a full one accepts nothing.
+//! - A stream with an outstanding frame is closed after [`caps::SILENT_STREAM_TIMEOUT`] without a response, so that a
+//!   hung node cannot hold frames forever.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures::StreamExt as _;
+use quorate_core::NodeId;
+use quorate_proto::v1;
+use tokio::sync::mpsc;
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, timeout};
+
+use super::Event;
+use crate::backoff::Jitter;
+use crate::caps;
+use crate::transport::wire::{Incoming, Wire, WireError};
+use crate::types::topology::Topology;
+
+/// Distinguishes successive streams to the same node, so that events from an old stream are ignored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Generation(u64);
+
+pub(crate) struct Connections {
+    wire: Arc<dyn Wire>,
+    events: mpsc::Sender<Event>,
+    /// The ID of the cluster that the nodes belong to.
+    cluster: Arc<[u8]>,
+    connections: BTreeMap<NodeId, Connection>,
+    next: u64,
+}
+
+struct Connection {
+    address: String,
+    state: State,
+    failures: u32,
+}
+
+enum State {
+    /// Not connected. Holds the earliest time to reconnect, and the last error.
+    Idle(Instant, WireError),
+    Connecting(Stream),
+    Up(Stream, SilentSince),
+}
+
+struct Stream {
+    generation: Generation,
+    frames: mpsc::Sender<v1::Frame>,
+    task: AbortHandle,
+}
+
+/// The time since which a stream has been waiting for a response without receiving any.
+type SilentSince = Option<Instant>;
+
+/// The current state of the connection to a node.
+pub(crate) enum Reachability {
+    Up(Generation),
+    /// A connection attempt is in progress. An [`Event`] will report its result.
+    Connecting,
+    /// The node is unreachable for now, because of this error.
+    Down(WireError),
+}
+
+impl Drop for Stream {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl Connections {
+    pub(crate) fn new(wire: Arc<dyn Wire>, events: mpsc::Sender<Event>) -> Self {
+        Connections { wire, events, cluster: Arc::default(), connections: BTreeMap::new(), next: 1 }
+    }
+
+    /// Applies a new topology. Returns the streams that were closed because their node changed its address, was
+    /// removed, or belongs to the previous cluster.
+    pub(crate) fn apply_topology(&mut self, topology: &Topology, now: Instant) -> Vec<(NodeId, Generation)> {
+        let mut ended = Vec::new();
+        let is_known = *self.cluster == *topology.cluster_id;
+        if !is_known {
+            self.cluster = topology.cluster_id.as_slice().into();
+        }
+        self.connections.retain(|id, connection| {
+            let stays = is_known && topology.node(*id).is_some_and(|node| node.address == connection.address);
+            if let (false, State::Up(stream, _) | State::Connecting(stream)) = (stays, &connection.state) {
+                ended.push((*id, stream.generation));
+            }
+            stays
+        });
+        for node in &topology.nodes {
+            let idle = || State::Idle(now, WireError::new("not connected yet"));
+            self.connections.entry(node.id).or_insert_with(|| Connection {
+                address: node.address.clone(),
+                state: idle(),
+                failures: 0,
+            });
+        }
+        ended
+    }
+
+    pub(crate) fn address(&self, node: NodeId) -> &str {
+        self.connections.get(&node).map_or("an unknown address", |connection| &connection.address)
+    }
+
+    /// Returns whether a stream to `node` is open.
+    pub(crate) fn is_up(&self, node: NodeId) -> bool {
+        self.connections.get(&node).is_some_and(|connection| matches!(connection.state, State::Up(..)))
+    }
+
+    /// Returns the state of the connection to `node`. Starts connecting if there is no stream and the backoff has
+    /// passed.
+    pub(crate) fn reach(&mut self, node: NodeId, now: Instant) -> Reachability {
+        let Some(connection) = self.connections.get_mut(&node) else {
+            return Reachability::Down(WireError::new("the node is not in the topology"));
+        };
+        match &connection.state {
+            State::Up(stream, _) => return Reachability::Up(stream.generation),
+            State::Connecting(_) => return Reachability::Connecting,
+            State::Idle(until, why) if now < *until => return Reachability::Down(why.clone()),
+            State::Idle(..) => {}
+        }
+        let generation = Generation(self.next);
+        self.next += 1;
+        let (frames, receiver) = mpsc::channel(caps::STREAM_FRAMES);
+        let to = (node, connection.address.clone(), self.cluster.clone());
+        let run = run(self.wire.clone(), to, generation, receiver, self.events.clone());
+        let task = tokio::spawn(run).abort_handle();
+        connection.state = State::Connecting(Stream { generation, frames, task });
+        Reachability::Connecting
+    }
+
+    pub(crate) fn opened(&mut self, node: NodeId, generation: Generation) {
+        let Some(connection) = self.connections.get_mut(&node) else { return };
+        let idle = State::Idle(Instant::now(), WireError::new("closed"));
+        connection.state = match std::mem::replace(&mut connection.state, idle) {
+            State::Connecting(stream) if stream.generation == generation => State::Up(stream, None),
+            other => other,
+        };
+    }
+
+    /// Records that a stream broke, and starts the backoff before reconnecting. Returns false if it was not the node's
+    /// current stream.
+    pub(crate) fn on_broken(
+        &mut self,
+        node: NodeId,
+        generation: Generation,
+        why: WireError,
+        now: Instant,
+        jitter: &mut Jitter,
+    ) -> bool {
+        let Some(connection) = self.connections.get_mut(&node) else { return false };
+        match &connection.state {
+            State::Connecting(stream) | State::Up(stream, _) if stream.generation == generation => {}
+            _ => return false,
+        }
+        connection.failures = connection.failures.saturating_add(1);
+        connection.state = State::Idle(now + jitter.backoff(connection.failures), why);
+        true
+    }
+
+    /// Passes a frame to a stream. Returns false if the stream's buffer is full or `generation` is no longer the open
+    /// stream.
+    pub(crate) fn send(&mut self, node: NodeId, generation: Generation, frame: v1::Frame, now: Instant) -> bool {
+        let Some(Connection { state: State::Up(stream, silent_since), .. }) = self.connections.get_mut(&node) else {
+            return false;
+        };
+        if stream.generation != generation || stream.frames.try_send(frame).is_err() {
+            return false;
+        }
+        silent_since.get_or_insert(now);
+        true
+    }
+
+    /// Records a response on a stream, which resets its silence timer and its backoff.
+    pub(crate) fn on_response(&mut self, node: NodeId, generation: Generation) {
+        let Some(connection) = self.connections.get_mut(&node) else { return };
+        if let State::Up(stream, silent_since) = &mut connection.state
+            && stream.generation == generation
+        {
+            *silent_since = None;
+            connection.failures = 0;
+        }
+    }
+
+    /// Returns the streams that have waited too long for a response.
+    pub(crate) fn silent(&self, now: Instant) -> Vec<(NodeId, Generation)> {
+        let silent = |(id, connection): (&NodeId, &Connection)| match &connection.state {
+            State::Up(stream, Some(since)) if *since + caps::SILENT_STREAM_TIMEOUT <= now => {
+                Some((*id, stream.generation))
+            }
+            _ => None,
+        };
+        self.connections.iter().filter_map(silent).collect()
+    }
+
+    /// Returns the earliest time at which a stream's silence timer expires.
+    pub(crate) fn next_silence(&self) -> Option<Instant> {
+        let until = |connection: &Connection| match &connection.state {
+            State::Up(_, Some(since)) => Some(*since + caps::SILENT_STREAM_TIMEOUT),
+            _ => None,
+        };
+        self.connections.values().filter_map(until).min()
+    }
+}
+
+/// The task of one stream: connects, forwards every response to the engine, and reports when the stream breaks. It is
+/// aborted when the engine drops the [`Stream`].
+async fn run(
+    wire: Arc<dyn Wire>,
+    (node, address, cluster): (NodeId, String, Arc<[u8]>),
+    generation: Generation,
+    frames: mpsc::Receiver<v1::Frame>,
+    events: mpsc::Sender<Event>,
+) {
+    let opened = match timeout(caps::DIAL_TIMEOUT, wire.frames(&address, &cluster, frames)).await {
+        Ok(opened) => opened,
+        Err(_) => Err(WireError::new(format!("no response within {:?}", caps::DIAL_TIMEOUT))),
+    };
+    let why = match opened {
+        Ok(answers) => {
+            if events.send(Event::Opened(node, generation)).await.is_err() {
+                return;
+            }
+            forward_responses(node, generation, answers, &events).await
+        }
+        Err(why) => why,
+    };
+    // Sending fails only if the engine has stopped.
+    drop(events.send(Event::Broken(node, generation, why)).await);
+}
+
+async fn forward_responses(
+    node: NodeId,
+    generation: Generation,
+    mut answers: Incoming<v1::FrameAnswer>,
+    events: &mpsc::Sender<Event>,
+) -> WireError {
+    loop {
+        match answers.next().await {
+            Some(Ok(answer)) => {
+                if events.send(Event::Answer(node, generation, Box::new(answer))).await.is_err() {
+                    return WireError::new("the client was closed");
+                }
+            }
+            Some(Err(why)) => return why,
+            None => return WireError::new("the node closed the stream"),
+        }
+    }
+}

@@ -1,0 +1,463 @@
+//! The sender for one shard: it owns the session and the frames in flight, and resends frames that get no response.
+//!
+//! ```text
+//!  queue ──take──► frame: no number ───session──► numbered ──send──► sent ──responses──► done
+//!                     ▲                              ▲                │
+//!                     │ session unknown,             └── rejected, or the stream broke
+//!                     └ certainly not executed           (then it may have run)
+//! ```
+//!
+//! Invariants:
+//! - A frame keeps its sequence number once it may have been executed, so a resend gets the original responses. It is
+//!   renumbered only if every attempt was rejected. Therefore nothing is charged twice.
+//! - A command whose outcome cannot be determined fails as "may have been charged". It is never submitted as a new
+//!   command.
+//! - `lowest_unanswered` never exceeds the number of a frame of the session that is still awaiting responses.
+//! - At most [`caps::FRAMES_IN_FLIGHT`] frames are in flight, with sequence numbers within [`caps::SESSION_SPAN`] of
+//!   each other.
+//! - A command that no caller waits for is not sent or resent.
+//!
+//! The sender does no I/O and reads no clock. The engine drives it, and passes everything it needs in a
+//! [`SendContext`].
+
+mod abandoned;
+mod in_flight_frame;
+mod internal_frame;
+mod last_failure;
+mod responses;
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_core::{Epoch, NodeId, Sequence, SessionId, ShardId, Term};
+use tokio::time::Instant;
+
+use self::abandoned::AbandonedAttempts;
+use self::in_flight_frame::{Attempt, InFlightFrame};
+use self::internal_frame::InternalFrame;
+use self::last_failure::{LastFailure, breaker_open, deadline_exceeded, outcome_unknown};
+use super::connections::{Connections, Generation, Reachability};
+use crate::backoff::Jitter;
+use crate::caps;
+use crate::error::{Error, ErrorKind};
+use crate::queue::breaker::Breaker;
+use crate::queue::frame::ExpiryHooks;
+use crate::queue::outcome::Failure;
+use crate::queue::{CloseReason, Queue};
+use crate::time::ClusterTime;
+use crate::types::topology::ShardInfo;
+
+/// The engine's state that a sender can use during one pass of the event loop.
+pub(crate) struct SendContext<'a> {
+    pub(crate) now: Instant,
+    pub(crate) epoch: Epoch,
+    /// The circuit breaker counts a slower response than this as late.
+    pub(crate) slow_call_threshold: Duration,
+    pub(crate) connections: &'a mut Connections,
+    pub(crate) jitter: &'a mut Jitter,
+    pub(crate) time: &'a ClusterTime,
+    /// The last tag assigned to an attempt. Tags are unique within this client.
+    pub(crate) tag: &'a mut u64,
+}
+
+impl SendContext<'_> {
+    fn next_tag(&mut self) -> u64 {
+        *self.tag += 1;
+        *self.tag
+    }
+}
+
+pub(crate) struct ShardSender {
+    shard: ShardId,
+    queue: Arc<Queue>,
+    replicas: Vec<NodeId>,
+    /// The leader according to the topology.
+    leader: Option<NodeId>,
+    term: Term,
+    /// The node to send to next.
+    target: Option<NodeId>,
+    session: Option<SessionId>,
+    /// The outstanding session open, session close or probe, if any.
+    internal_frame: Option<InternalFrame>,
+    next_sequence: u64,
+    frames: Vec<InFlightFrame>,
+    abandoned: AbandonedAttempts,
+    /// The number of awaited commands in `frames`, as last reported to the queue.
+    in_flight: usize,
+    /// The end of the current backoff. Nothing is sent before then.
+    backoff_until: Option<Instant>,
+    /// The time at which the sender stops waiting for the connection to `target` and tries another replica.
+    dial_deadline: Option<Instant>,
+    /// The number of consecutive failures, which determines the backoff.
+    failures: u32,
+    /// Whether the sender has followed a leader redirect since the last backoff.
+    redirected: bool,
+    last_failure: Option<LastFailure>,
+    breaker: Breaker,
+    /// Whether the queue may be non-empty, and a lower bound on the first timeout in it.
+    queued: bool,
+    queue_deadline: Option<Instant>,
+}
+
+impl ShardSender {
+    pub(crate) fn new(queue: Arc<Queue>) -> ShardSender {
+        ShardSender {
+            shard: queue.shard,
+            queue,
+            replicas: Vec::new(),
+            leader: None,
+            term: Term(0),
+            target: None,
+            session: None,
+            internal_frame: None,
+            next_sequence: 1,
+            frames: Vec::new(),
+            abandoned: AbandonedAttempts::default(),
+            in_flight: 0,
+            backoff_until: None,
+            dial_deadline: None,
+            failures: 0,
+            redirected: false,
+            last_failure: None,
+            breaker: Breaker::default(),
+            queued: false,
+            queue_deadline: None,
+        }
+    }
+
+    /// Handles the queue's notification that it has new commands.
+    pub(crate) fn on_queued(&mut self) {
+        self.queued = true;
+        self.queue_deadline = self.queue.acknowledge_wakeup();
+    }
+
+    /// Applies the shard's entry in a new topology. Frames sent to a former leader are resent to the new one.
+    pub(crate) fn apply_topology(&mut self, info: &ShardInfo) {
+        self.replicas.clone_from(&info.replicas);
+        if (info.term, info.leader) == (self.term, self.leader) {
+            return;
+        }
+        (self.term, self.leader) = (info.term, info.leader);
+        let Some(leader) = info.leader else { return };
+        self.target = Some(leader);
+        self.backoff_until = None;
+        self.failures = 0;
+        for flight in &mut self.frames {
+            if flight.sent.is_some_and(|sent| sent.node != leader) {
+                flight.mark_lost();
+            }
+        }
+        if self.internal_frame.as_ref().is_some_and(|internal_frame| internal_frame.sent.node != leader) {
+            self.internal_frame = None;
+        }
+    }
+
+    /// Handles a broken stream. The frames sent on it will get no response and may have been executed.
+    pub(crate) fn on_broken(&mut self, node: NodeId, generation: Generation, why: &str, ctx: &mut SendContext<'_>) {
+        self.abandoned.on_broken(node, generation);
+        for flight in &mut self.frames {
+            if flight.sent.is_some_and(|sent| sent.is_on(node, generation)) {
+                flight.mark_lost();
+            }
+        }
+        if self.internal_frame.as_ref().is_some_and(|internal_frame| internal_frame.sent.is_on(node, generation)) {
+            self.internal_frame = None;
+        }
+        if self.target() == Some(node) && self.has_work() {
+            self.on_unreachable(node, why, ctx);
+        }
+    }
+
+    fn on_unreachable(&mut self, node: NodeId, why: &str, ctx: &mut SendContext<'_>) {
+        let text = format!("node {node} at {} is unreachable: {why}", ctx.connections.address(node));
+        self.last_failure = Some(LastFailure::new(ErrorKind::Unavailable, text));
+        self.try_next_replica(node, ctx.connections);
+        self.back_off(ctx);
+    }
+
+    /// Expires overdue commands, sends as many frames as possible, and reports the number of commands in flight to the
+    /// queue.
+    pub(crate) fn flush(&mut self, ctx: &mut SendContext<'_>) {
+        self.send_pending(ctx);
+        let in_flight = self.frames.iter().map(|flight| flight.sealed.awaited()).sum();
+        if std::mem::replace(&mut self.in_flight, in_flight) != in_flight {
+            self.queue.set_in_flight(in_flight);
+        }
+    }
+
+    fn send_pending(&mut self, ctx: &mut SendContext<'_>) {
+        self.expire(ctx);
+        if !self.has_to_send() || self.backoff_until.is_some() {
+            return;
+        }
+        let Some(mut node) = self.target() else {
+            let text = format!("shard {} has no replica in the topology", self.shard);
+            self.last_failure = Some(LastFailure::new(ErrorKind::Unavailable, text));
+            return self.back_off(ctx);
+        };
+        let mut reach = ctx.connections.reach(node, ctx.now);
+        if matches!(reach, Reachability::Connecting) && self.dial_deadline.take_if(|until| *until <= ctx.now).is_some()
+        {
+            let text = format!("node {node} at {} has not accepted the connection yet", ctx.connections.address(node));
+            self.last_failure = Some(LastFailure::new(ErrorKind::Unavailable, text));
+            self.try_next_replica(node, ctx.connections);
+            node = self.target().unwrap_or(node);
+            reach = ctx.connections.reach(node, ctx.now);
+        }
+        match reach {
+            Reachability::Connecting => drop(self.dial_deadline.get_or_insert(ctx.now + caps::DIAL_FAILOVER_TIMEOUT)),
+            Reachability::Down(why) => self.on_unreachable(node, &why.0, ctx),
+            Reachability::Up(generation) => {
+                self.dial_deadline = None;
+                self.send(node, generation, ctx);
+            }
+        }
+    }
+
+    fn send(&mut self, node: NodeId, generation: Generation, ctx: &mut SendContext<'_>) {
+        if self.session.is_none() && self.internal_frame.is_none() && !self.open_session(node, generation, ctx) {
+            return self.on_congested(node, ctx);
+        }
+        // An outstanding request to open a session doubles as the probe.
+        if self.breaker.is_open() && self.internal_frame.is_none() && !self.probe(node, generation, ctx) {
+            return self.on_congested(node, ctx);
+        }
+        let mut at = 0;
+        while at < self.frames.len() || self.take_next() {
+            match self.send_frame(at, node, generation, ctx) {
+                SendResult::Kept => at += 1,
+                SendResult::Dropped => drop(self.frames.remove(at)),
+                SendResult::Congested => return self.on_congested(node, ctx),
+            }
+        }
+    }
+
+    /// Moves the oldest queued frame to `frames`. Returns false if there is none, there is no session, or a limit on
+    /// frames in flight is reached.
+    fn take_next(&mut self) -> bool {
+        let Some(session) = self.session.filter(|_| self.queued && self.frames.len() < caps::FRAMES_IN_FLIGHT) else {
+            return false;
+        };
+        let next = Sequence(self.next_sequence);
+        if next.0 - self.lowest_unanswered(session, next).0 >= caps::SESSION_SPAN {
+            return false;
+        }
+        match self.queue.take() {
+            Some(pack) => {
+                self.frames.push(InFlightFrame::new(pack.seal()));
+                true
+            }
+            None => {
+                self.queued = false;
+                self.queue_deadline = None;
+                false
+            }
+        }
+    }
+
+    fn send_frame(&mut self, at: usize, node: NodeId, generation: Generation, ctx: &mut SendContext<'_>) -> SendResult {
+        let Some(flight) = self.frames.get_mut(at).filter(|flight| flight.sent.is_none()) else {
+            return SendResult::Kept;
+        };
+        let Some((session, sequence)) = flight.number.or_else(|| {
+            let number = (self.session?, Sequence(self.next_sequence));
+            self.next_sequence += 1;
+            Some(number)
+        }) else {
+            return SendResult::Kept;
+        };
+        flight.number = Some((session, sequence));
+        let is_first = flight.is_unsent();
+        let Some(mut frame) = flight.sealed.frame(flight.may_have_run) else { return SendResult::Dropped };
+        frame.tag = ctx.next_tag();
+        frame.shard = self.shard.0;
+        frame.epoch = ctx.epoch.0;
+        frame.session = session.0;
+        frame.sequence = sequence.0;
+        frame.budget_us = flight.sealed.latest().map_or(1, |latest| budget(latest, ctx.now));
+        frame.lowest_unanswered = self.lowest_unanswered(session, sequence).0;
+        frame.first = is_first;
+        let sent = Attempt::new(node, generation, frame.tag, ctx.now);
+        if !ctx.connections.send(node, generation, frame, ctx.now) {
+            return SendResult::Congested;
+        }
+        if let Some(flight) = self.frames.get_mut(at) {
+            flight.start_attempt(sent);
+        }
+        SendResult::Kept
+    }
+
+    fn lowest_unanswered(&self, session: SessionId, own: Sequence) -> Sequence {
+        let of_session = self.frames.iter().filter_map(|flight| flight.number).filter(|(one, _)| *one == session);
+        of_session.map(|(_, sequence)| sequence).min().unwrap_or(own)
+    }
+
+    fn reset_sequence(&mut self) {
+        self.next_sequence = 1;
+    }
+
+    /// Fails commands whose deadline has passed, drops those that no caller waits for, and reports timeouts to the
+    /// circuit breaker.
+    fn expire(&mut self, ctx: &mut SendContext<'_>) {
+        let (now, slow_call_threshold, missed) = (ctx.now, ctx.slow_call_threshold, Cell::new(0));
+        let miss = || missed.set(missed.get() + 1);
+        // A command that times out in the queue counts against the shard only if the shard is what blocks the queue.
+        let is_blocked =
+            self.last_failure.is_some() || self.internal_frame.is_some() || self.frames.len() >= caps::FRAMES_IN_FLIGHT;
+        let miss_in_queue = || missed.set(missed.get() + u32::from(is_blocked));
+        let timeout_error = |charged| deadline_exceeded(self.shard, self.last_failure.as_ref(), charged);
+        // Also sweep the queue after a backoff, to free the space of callers that gave up meanwhile.
+        let backoff_ended = self.backoff_until.take_if(|until| *until <= now).is_some();
+        if backoff_ended || self.queue_deadline.is_some_and(|deadline| deadline <= now) {
+            self.queue_deadline =
+                self.queue.expire(now, ExpiryHooks { missed: &miss_in_queue, error: &|| timeout_error(false) });
+        }
+        if self.frames.iter().any(|flight| flight.earliest.is_some_and(|earliest| earliest <= now)) {
+            for flight in &mut self.frames {
+                let charged = flight.may_have_charged();
+                flight.earliest = flight.sealed.expire(
+                    charged,
+                    now,
+                    ExpiryHooks { missed: &miss, error: &|| timeout_error(charged) },
+                );
+            }
+            let abandoned = &mut self.abandoned;
+            self.frames.retain(|flight| {
+                let is_awaited = flight.sealed.is_awaited();
+                if let Some(sent) = flight.sent.filter(|_| !is_awaited) {
+                    abandoned.add(sent, slow_call_threshold, now);
+                }
+                is_awaited
+            });
+        }
+        if missed.get() > 0 && self.breaker.record_timeouts(missed.get(), slow_call_threshold, now) {
+            self.queue.gate.set_open(breaker_open(self.shard, self.last_failure.as_ref()));
+        }
+        if self.internal_frame.take_if(|internal_frame| internal_frame.until <= now).is_some() && self.breaker.is_open()
+        {
+            self.back_off(ctx);
+        }
+    }
+
+    /// Reports the response to `attempt` to the circuit breaker. Only a timely response counts toward closing it.
+    fn record_response(&mut self, attempt: Attempt, ctx: &mut SendContext<'_>) {
+        let took = ctx.now.saturating_duration_since(attempt.at);
+        if self.breaker.record_response(took, ctx.slow_call_threshold, ctx.now) {
+            if quorate_core::planted!(GateStaysShut) {
+                return self.record_success();
+            }
+            self.queue.gate.set_closed();
+            self.record_success();
+        } else if self.breaker.is_on_trial() {
+            self.backoff_until.get_or_insert(ctx.now + caps::BREAKER_PROBE_INTERVAL);
+        } else if self.breaker.is_open() && self.backoff_until.is_none() {
+            self.back_off(ctx);
+        }
+    }
+
+    /// Returns whether any attempt has stalled. It does not short-circuit, because each stalled attempt must restart
+    /// its timer.
+    pub(crate) fn is_stalled(&mut self, now: Instant) -> bool {
+        let frames = self.frames.iter_mut().filter_map(|flight| flight.sent.as_mut());
+        let sent = frames.chain(self.internal_frame.as_mut().map(|internal_frame| &mut internal_frame.sent));
+        sent.filter_map(|sent| sent.is_stalled(now).then_some(())).count() > 0
+    }
+
+    /// Returns the next time at which the sender has work to do even if no event arrives.
+    pub(crate) fn next_wakeup(&self) -> Option<Instant> {
+        let frames = self.frames.iter().flat_map(|f| [f.earliest, f.sent.map(|sent| sent.stalled_at)]);
+        let internal_frame = self
+            .internal_frame
+            .iter()
+            .flat_map(|internal_frame| [Some(internal_frame.until), Some(internal_frame.sent.stalled_at)]);
+        let again = self.backoff_until.or(self.dial_deadline).filter(|_| self.has_to_send());
+        let rest = [self.queue_deadline, again];
+        frames.chain(internal_frame).chain(rest).flatten().min()
+    }
+
+    fn has_work(&self) -> bool {
+        self.queued || self.internal_frame.is_some() || !self.frames.is_empty() || self.breaker.is_open()
+    }
+
+    fn has_to_send(&self) -> bool {
+        let has_space = self.frames.len() < caps::FRAMES_IN_FLIGHT;
+        (self.breaker.is_open() && self.internal_frame.is_none())
+            || (self.queued && has_space && (self.session.is_some() || self.internal_frame.is_none()))
+            || self.frames.iter().any(|flight| {
+                flight.sent.is_none()
+                    && (flight.number.is_some() || self.session.is_some() || self.internal_frame.is_none())
+            })
+    }
+
+    /// Returns the node to send to: the current target, else the known leader, else the first replica.
+    fn target(&self) -> Option<NodeId> {
+        self.target.or(self.leader).or_else(|| self.replicas.first().copied())
+    }
+
+    /// Moves the target to the next replica after `from`, preferring one that is already connected.
+    fn try_next_replica(&mut self, from: NodeId, connections: &Connections) {
+        let at = self.replicas.iter().position(|node| *node == from).map_or(0, |at| at + 1);
+        let (before, after) = self.replicas.split_at(at);
+        let mut others = after.iter().chain(before).copied().filter(|node| *node != from);
+        let next = others.clone().next();
+        self.target = others.find(|node| connections.is_up(*node)).or(next).or_else(|| self.replicas.first().copied());
+        self.dial_deadline = None;
+    }
+
+    fn back_off(&mut self, ctx: &mut SendContext<'_>) {
+        self.breaker.record_failure();
+        self.failures = self.failures.saturating_add(1);
+        self.redirected = false;
+        self.backoff_until = Some(ctx.now + ctx.jitter.backoff(self.failures));
+    }
+
+    fn on_congested(&mut self, node: NodeId, ctx: &mut SendContext<'_>) {
+        let text =
+            format!("the send buffer of the connection to node {node} at {} is full", ctx.connections.address(node));
+        self.last_failure = Some(LastFailure::new(ErrorKind::Overloaded, text));
+        self.back_off(ctx);
+    }
+
+    /// Closes the queue and fails the commands in it, which were never sent. Frames in flight keep waiting for their
+    /// responses.
+    pub(crate) fn close(&mut self, why: CloseReason) {
+        for pack in self.queue.close(why) {
+            pack.seal().fail(|| why.failure());
+        }
+        // Reset the breaker so that no more probes are sent.
+        self.breaker = Breaker::default();
+        self.queue.gate.set_closed();
+        self.queued = false;
+        self.queue_deadline = None;
+    }
+
+    /// Fails all commands that are still in flight.
+    pub(crate) fn abandon(&mut self, why: CloseReason) {
+        for flight in &mut self.frames {
+            let charged = flight.may_have_charged();
+            flight.sealed.fail(|| match why {
+                CloseReason::Client if charged => Failure::Final(Error::abandoned()),
+                CloseReason::Shard if charged => {
+                    Failure::Final(outcome_unknown(self.shard, "the shard was removed from the topology"))
+                }
+                _ => why.failure(),
+            });
+        }
+        self.frames.clear();
+    }
+}
+
+/// The result of trying to send one frame.
+enum SendResult {
+    /// The frame stays in flight: it was sent, had already been sent, or is waiting for a session.
+    Kept,
+    /// No caller waits for the frame any more, so it can be removed.
+    Dropped,
+    Congested,
+}
+
+/// Returns the time left in microseconds. The minimum is 1, because 0 means "no deadline" on the wire.
+fn budget(until: Instant, now: Instant) -> u64 {
+    u64::try_from(until.saturating_duration_since(now).as_micros()).unwrap_or(u64::MAX).max(1)
+}

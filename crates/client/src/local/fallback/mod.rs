@@ -1,0 +1,227 @@
+//! The fallback: decides a check according to `on_unavailable` if the cluster does not respond in time.
+//!
+//! ```text
+//!  an error whose kind is_unavailable ──► strictest setting of the check's enforced limits
+//!                                          fail_closed ──► the error
+//!                                          local ────────► this client decides on its share          ┐ degraded:
+//!                                          fail_open ────► allowed; nothing checked, nothing charged ┘ counted, logged
+//! ```
+//!
+//! A limit's setting comes from the check, else from the builder's override for the policy, else from the policy. The
+//! settings of shadow and disabled policies never cause a rejection.
+//!
+//! Invariant: the fallback never replaces a response from the cluster.
+
+mod limiter;
+mod share;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use quorate_core::{CommandResult, Micros, Mode, OnUnavailable, Policy, PolicyId, PolicyVersion, Receipt};
+use smallvec::SmallVec;
+use tokio::time::Instant;
+
+use self::limiter::LocalLimiter;
+use crate::backoff::Jitter;
+use crate::caps;
+use crate::error::Error;
+use crate::queue::frame::Operation;
+use crate::queue::routes::Routes;
+use crate::telemetry::log_sampler::PolicyLogSamplers;
+use crate::telemetry::observe;
+use crate::time::ClusterTime;
+use crate::types::check_spec::{CheckSpec, Limit};
+use crate::types::decision::{DecidedBy, Decision};
+use crate::types::policies::Policies;
+
+/// The outcome of a check if the cluster does not respond in time. Setting it on a call overrides the policies'
+/// `on_unavailable`.
+///
+/// The variants are ordered from the most lenient to the strictest.
+///
+/// # Examples
+///
+/// ```
+/// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+/// use quorate_client::Fallback;
+/// // A health check should pass even if the cluster is down.
+/// let decision = client.check("per-user", "probe").on_unavailable(Fallback::FailOpen).await?;
+/// # drop(decision); Ok(()) }
+/// # quorate_client::testing::example(f);
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
+pub enum Fallback {
+    /// Allow the request, and charge nothing.
+    FailOpen,
+    /// Decide in this process, on this client's share of the limit. The share is the one set in the policy or the
+    /// builder, or else an equal part for each live client.
+    Local,
+    /// Return the error instead of a decision.
+    FailClosed,
+}
+
+impl From<OnUnavailable> for Fallback {
+    fn from(setting: OnUnavailable) -> Self {
+        match setting {
+            OnUnavailable::FailOpen => Fallback::FailOpen,
+            OnUnavailable::Local { .. } => Fallback::Local,
+            OnUnavailable::FailClosed => Fallback::FailClosed,
+        }
+    }
+}
+
+/// The options of a call that matter only if the cluster does not respond.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct FallbackOptions {
+    /// The call's own override of `on_unavailable`.
+    pub(crate) fallback: Option<Fallback>,
+    /// The TTL, if the call is a reservation.
+    pub(crate) reserve: Option<Micros>,
+}
+
+/// The builder's `on_unavailable` overrides, by policy name.
+pub(crate) type FallbackOverrides = HashMap<String, OnUnavailable>;
+
+/// Decides the checks that the cluster does not answer.
+#[derive(Debug)]
+pub(crate) struct Fallbacks {
+    overrides: FallbackOverrides,
+    local: LocalLimiter,
+    log: PolicyLogSamplers,
+}
+
+impl Fallbacks {
+    pub(crate) fn new(overrides: FallbackOverrides, mut jitter: Jitter) -> Self {
+        Fallbacks { overrides, local: LocalLimiter::new(&mut jitter), log: PolicyLogSamplers::default() }
+    }
+
+    /// Returns the names of the policies that the builder has overridden.
+    pub(crate) fn overridden(&self) -> impl Iterator<Item = &str> {
+        self.overrides.keys().map(String::as_str)
+    }
+
+    /// Returns whether the fallback could allow `spec`, that is, whether none of its enforced policies fails closed.
+    pub(crate) fn may_allow(&self, policies: &Policies, spec: &CheckSpec<'_>, options: FallbackOptions) -> bool {
+        let enforced = spec.limits.iter().filter_map(|limit| policies.named(limit.policy));
+        let mut enforced = enforced.filter(|policy| policy.mode == Mode::Enforce);
+        enforced.all(|policy| self.fallback(policy, options) != Fallback::FailClosed)
+    }
+
+    /// Applies the fallback to a check that failed with `error`. Returns the error if it is not an availability error,
+    /// or if the check fails closed.
+    pub(crate) fn decide(
+        &self,
+        routes: &Routes,
+        time: &ClusterTime,
+        spec: &mut CheckSpec<'_>,
+        options: FallbackOptions,
+        error: Error,
+    ) -> Result<Decision, Error> {
+        // Resolve the policies again: they may have changed since the check was sent.
+        if !error.kind().is_unavailable() || spec.resolve(&routes.policies).is_err() {
+            return Err(error);
+        }
+        let set = &routes.policies.set;
+        let mut strictest = Fallback::FailOpen;
+        let mut local: SmallVec<[usize; 1]> = SmallVec::new();
+        for (ordinal, limit) in spec.limits.iter().enumerate() {
+            let Some(policy) = set.get(limit.policy_id()).filter(|policy| policy.mode != Mode::Disabled) else {
+                continue;
+            };
+            let setting = self.fallback(policy, options);
+            if policy.mode == Mode::Enforce {
+                strictest = strictest.max(setting);
+                if quorate_core::planted!(LastWishCounts) {
+                    strictest = setting;
+                }
+            }
+            if setting == Fallback::Local {
+                local.push(ordinal);
+            }
+        }
+        let now = Instant::now();
+        let decided = match strictest {
+            Fallback::FailClosed => return Err(error),
+            Fallback::FailOpen => fail_open_decision(set.version),
+            Fallback::Local => {
+                let share_of = |policy: &Policy, clients| share::Share::of(self.on_unavailable(policy), clients);
+                let table = (set, &*routes.topology);
+                let local_part = self.local.decide(table, share_of, time, now, (spec, &local), options.reserve);
+                let (receipt, core) = match local_part {
+                    Ok(decided) => decided,
+                    Err(refusal) => return Err(refusal.charged(error.may_have_charged()).caused_by(error)),
+                };
+                let mut decision = Decision::new(receipt, &core, spec);
+                decision.cap_retry_after(caps::LOCAL_RETRY_AFTER_MAX);
+                Decision { decided_by: DecidedBy::Local, policy_version: set.version, ..decision }
+            }
+        };
+        let local_part = decided.limits.iter().map(|limit| (limit.id, &limit.policy, decided.decided_by));
+        // Limits that failed open are not in the decision. They are the ones whose resolved policy is still in `spec`.
+        let granted = spec.limits.iter().filter_map(|limit| limit.resolved.as_ref());
+        let granted = granted.map(|known| (known.id, &known.name, DecidedBy::FailOpen));
+        for (id, name, by) in local_part.chain(granted) {
+            observe::degraded(name, by, error.kind());
+            self.log_degraded(id, name, by, &error, now);
+        }
+        Ok(Decision { degraded: true, cause: Some(error), ..decided })
+    }
+
+    /// Logs a degraded decision, at most once a second per policy, with the number of them since the last message.
+    fn log_degraded(&self, policy: PolicyId, name: &str, by: DecidedBy, error: &Error, now: Instant) {
+        if let Some(answers) = self.log.sample(policy, now) {
+            let reason = error.kind().as_str();
+            tracing::warn!(policy = name, by = by.as_str(), answers, reason, %error, "degraded: the cluster did not respond in time, so the fallback decided");
+        }
+    }
+
+    /// Like [`decide`](Self::decide), before the first topology has arrived. The policies are unknown, so only
+    /// overrides count, and only `fail_open` can allow the check: an unknown limit has no local share.
+    pub(crate) fn decide_without_topology(
+        &self,
+        spec: &CheckSpec<'_>,
+        options: FallbackOptions,
+        error: Error,
+    ) -> Result<Decision, Error> {
+        let overridden = |name: &str| self.overrides.get(name).map(|setting| Fallback::from(*setting));
+        let setting =
+            |limit: &Limit<'_>| options.fallback.or_else(|| overridden(limit.policy)).unwrap_or(Fallback::FailClosed);
+        if !error.kind().is_unavailable() || spec.limits.iter().any(|limit| setting(limit) != Fallback::FailOpen) {
+            return Err(error);
+        }
+        let (decided, now) = (fail_open_decision(PolicyVersion::default()), Instant::now());
+        for limit in &spec.limits {
+            // Keep metric labels bounded: an arbitrary name from a caller must not become one.
+            let name =
+                if self.overrides.contains_key(limit.policy) { limit.policy.into() } else { Arc::from("unknown") };
+            observe::degraded(&name, decided.decided_by, error.kind());
+            self.log_degraded(PolicyId(0), &name, decided.decided_by, &error, now);
+        }
+        Ok(Decision { degraded: true, cause: Some(error), ..decided })
+    }
+
+    /// Applies a refund or settlement of a local charge. Returns `None` if the cluster made the charge.
+    pub(crate) fn undo(&self, operation: &Operation<'_, '_>, time: &ClusterTime) -> Option<CommandResult> {
+        self.local.undo(operation, time, Instant::now())
+    }
+
+    /// Returns the effective fallback of `policy` for a call with `options`.
+    fn fallback(&self, policy: &Policy, options: FallbackOptions) -> Fallback {
+        options.fallback.unwrap_or_else(|| self.on_unavailable(policy).into())
+    }
+
+    /// Returns the builder's override for `policy`, or else the policy's own setting.
+    fn on_unavailable(&self, policy: &Policy) -> OnUnavailable {
+        self.overrides.get(&policy.name).copied().unwrap_or(policy.on_unavailable)
+    }
+}
+
+/// Returns a decision that allows a request without checking any limit.
+pub(crate) fn fail_open_decision(version: PolicyVersion) -> Decision {
+    let core = quorate_core::Decision { allowed: true, version, ..Default::default() };
+    let mut decision = Decision::new(Receipt::default(), &core, &mut CheckSpec::default());
+    decision.decided_by = DecidedBy::FailOpen;
+    decision
+}

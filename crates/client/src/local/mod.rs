@@ -1,0 +1,6 @@
+//! Decisions that the client makes without the cluster: cached denials, the `on_unavailable` fallback, and the in-
+//! flight limit.
+
+pub(crate) mod denial_cache;
+pub(crate) mod fallback;
+pub(crate) mod in_flight;

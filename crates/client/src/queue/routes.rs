@@ -1,0 +1,220 @@
+//! The routing table: maps a policy name to its ID, and a key to the queue of the shard that owns it.
+//!
+//! Invariants: a [`Routes`] is immutable and only ever replaced by a newer one; an update never moves it back to an
+//! older epoch, policy set or leader term; every shard in it has a queue.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use quorate_core::{Epoch, HashRange, NodeId, Ring, RingSecret, ShardId, Term};
+use quorate_proto::{convert, v1};
+
+use super::Queue;
+use crate::caps;
+use crate::types::policies::{ClusterTag, Policies};
+use crate::types::topology::{NodeInfo, ShardInfo, Topology};
+
+pub(crate) struct Routes {
+    pub(crate) topology: Arc<Topology>,
+    pub(crate) policies: Arc<Policies>,
+    ring: Ring,
+    secret: RingSecret,
+    /// Sorted by shard ID.
+    queues: Vec<(ShardId, Arc<Queue>)>,
+}
+
+impl Routes {
+    /// Returns the shard that owns `key`.
+    pub(crate) fn shard_of(&self, key: &[u8]) -> ShardId {
+        self.ring.shard_of(self.secret.hash(key))
+    }
+
+    /// Returns whether `secret` is the ring secret with which this cluster hashes keys to shards.
+    pub(crate) fn has_secret(&self, secret: &[u8]) -> bool {
+        self.secret.0 == *secret
+    }
+
+    pub(crate) fn queue(&self, shard: ShardId) -> Option<&Arc<Queue>> {
+        let at = self.queues.binary_search_by_key(&shard, |(id, _)| *id).ok()?;
+        Some(&self.queues.get(at)?.1)
+    }
+
+    /// Returns the routes that result from merging a node's `update` into `before`. `queue` creates the queue of each
+    /// new shard. If the update has no policies, the current ones are kept. Fails with a description of the problem if
+    /// the update is unusable.
+    pub(crate) fn updated(
+        before: Option<&Arc<Routes>>,
+        mut update: v1::TopologyUpdate,
+        mut queue: impl FnMut(ShardId) -> Arc<Queue>,
+    ) -> Result<Arc<Routes>, String> {
+        let secret: [u8; 16] =
+            update.ring_secret.as_ref().try_into().map_err(|_| "the topology's ring secret is not 16 bytes long")?;
+        let policies = update.policies.take();
+        let mut topology = to_topology(update)?;
+        if let Some(before) = before {
+            if before.topology.cluster_id != topology.cluster_id {
+                return Err(format!(
+                    "the node belongs to another cluster ({}) than the one this client is connected to ({}); if the latter is still running, correct the endpoints",
+                    topology.cluster_name, before.topology.cluster_name
+                ));
+            }
+            topology = merge(&before.topology, topology);
+        }
+        let known = before.map(|before| &before.policies);
+        let newer = policies.filter(|set| known.is_none_or(|known| set.version > known.set.version.0));
+        let policies = match (newer, known) {
+            (Some(newer), _) => {
+                let set = convert::policy_set_from_wire(&newer);
+                let set = set.map_err(|e| format!("the topology contains an invalid policy: {e}"))?;
+                Arc::new(Policies::new(ClusterTag::of(&topology.cluster_id), set))
+            }
+            (None, Some(known)) => known.clone(),
+            (None, None) => return Err("the first topology has no policy set".to_owned()),
+        };
+        let ranges = topology.shards.iter().map(|s| (HashRange { start: s.first, end_inclusive: s.last }, s.id));
+        let ring =
+            Ring::new(ranges).map_err(|e| format!("the topology's shards do not cover the ring exactly: {e}"))?;
+        let mut queues: Vec<_> = topology
+            .shards
+            .iter()
+            .map(|s| (s.id, before.and_then(|b| b.queue(s.id).cloned()).unwrap_or_else(|| queue(s.id))))
+            .collect();
+        queues.sort_by_key(|(id, _)| *id);
+        Ok(Arc::new(Routes { topology: Arc::new(topology), policies, ring, secret: RingSecret(secret), queues }))
+    }
+}
+
+/// Validates the size of `update` and converts it to the public type.
+fn to_topology(update: v1::TopologyUpdate) -> Result<Topology, String> {
+    if update.shards.is_empty() || update.shards.len() > caps::SHARDS || update.nodes.len() > caps::NODES {
+        return Err(format!(
+            "the topology's size is out of range: {} shards and {} nodes",
+            update.shards.len(),
+            update.nodes.len()
+        ));
+    }
+    let ids: BTreeSet<u32> = update.shards.iter().map(|shard| shard.id).collect();
+    if ids.len() < update.shards.len() {
+        return Err("the topology lists a shard twice".to_owned());
+    }
+    let node = |n: v1::Node| NodeInfo { id: NodeId(n.id), address: n.address, zone: n.zone };
+    let shard = |s: v1::Shard| ShardInfo {
+        id: ShardId(s.id),
+        first: s.first,
+        last: s.last,
+        replicas: s.replicas.into_iter().map(NodeId).collect(),
+        leader: (s.leader != 0).then_some(NodeId(s.leader)),
+        term: Term(s.term),
+    };
+    let mut shards: Vec<_> = update.shards.into_iter().map(shard).collect();
+    shards.sort_by_key(|s| s.first);
+    Ok(Topology {
+        cluster_id: update.cluster_id.to_vec(),
+        cluster_name: update.cluster_name,
+        epoch: Epoch(update.epoch),
+        nodes: update.nodes.into_iter().map(node).collect(),
+        shards,
+        live_clients: update.live_clients,
+    })
+}
+
+/// Returns the topology with the newer epoch, taking each shard's leader from whichever side has the higher term.
+fn merge(before: &Topology, report: Topology) -> Topology {
+    // A node that has just started reports 0 live clients until it learns the count.
+    let live_clients = if report.live_clients > 0 { report.live_clients } else { before.live_clients };
+    let (mut base, other) = if report.epoch >= before.epoch { (report, before) } else { (before.clone(), &report) };
+    for shard in &mut base.shards {
+        let Some(known) = other.shard(shard.id) else { continue };
+        if known.term > shard.term || (known.term == shard.term && shard.leader.is_none()) {
+            (shard.term, shard.leader) = (known.term, known.leader);
+        }
+    }
+    base.live_clients = live_clients;
+    base
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_core::{Algorithm, Micros, Policy, PolicyId, PolicySet, PolicyVersion};
+    use tokio::sync::mpsc;
+
+    use super::*;
+
+    fn topology(epoch: u64, term: u64, leader: Option<u64>) -> Topology {
+        let shard = ShardInfo {
+            id: ShardId(1),
+            first: 0,
+            last: u64::MAX,
+            replicas: vec![NodeId(1), NodeId(2)],
+            leader: leader.map(NodeId),
+            term: Term(term),
+        };
+        Topology { epoch: Epoch(epoch), shards: vec![shard], ..Default::default() }
+    }
+
+    fn merged(before: Topology, report: Topology) -> (u64, u64, Option<u64>) {
+        let after = merge(&before, report);
+        (after.epoch.0, after.shards[0].term.0, after.shards[0].leader.map(|n| n.0))
+    }
+
+    fn reported(before: Option<&Arc<Routes>>, policies: Option<PolicySet>) -> Result<Arc<Routes>, String> {
+        let update = v1::TopologyUpdate {
+            shards: vec![v1::Shard { id: 1, last: u64::MAX, ..Default::default() }],
+            ring_secret: vec![0; 16].into(),
+            policies: policies.as_ref().map(convert::policy_set_to_wire),
+            ..Default::default()
+        };
+        Routes::updated(before, update, |shard| Arc::new(Queue::new(shard, mpsc::unbounded_channel().0)))
+    }
+
+    #[test]
+    fn update_without_policies_keeps_the_current_ones() {
+        let window = Algorithm::FixedWindow { limit: 1, window: Micros(1_000_000) };
+        let policy = Policy { id: PolicyId(1), ..Policy::new("ten", window) };
+        let set = |version, policies| Some(PolicySet { version: PolicyVersion(version), policies });
+        let first = reported(None, set(3, vec![policy])).unwrap();
+        let second = reported(Some(&first), None).unwrap();
+        assert!(second.policies.find("ten").is_some());
+        let third = reported(Some(&second), set(4, vec![])).unwrap();
+        assert!(third.policies.find("ten").is_none(), "an empty policy set replaces the current one");
+        assert!(reported(None, set(0, vec![])).is_ok(), "a new cluster's empty policy set is accepted");
+        let refused = reported(None, None).err().unwrap();
+        assert_eq!(refused, "the first topology has no policy set", "a missing set must not be taken as empty");
+    }
+
+    #[test]
+    fn duplicate_shard_is_rejected() {
+        let shard = |first, last| v1::Shard { id: 1, first, last, ..Default::default() };
+        let shards = vec![shard(0, 9), shard(10, u64::MAX)];
+        assert!(to_topology(v1::TopologyUpdate { shards, ..Default::default() }).is_err());
+    }
+
+    #[test]
+    fn merge_never_goes_back_to_an_older_epoch_or_term() {
+        assert_eq!(
+            merged(topology(1, 2, Some(1)), topology(1, 1, Some(2))),
+            (1, 2, Some(1)),
+            "an older term is ignored"
+        );
+        assert_eq!(
+            merged(topology(1, 2, Some(1)), topology(2, 1, Some(2))),
+            (2, 2, Some(1)),
+            "an older term is ignored even in a newer epoch"
+        );
+        assert_eq!(
+            merged(topology(2, 2, Some(1)), topology(1, 3, Some(2))),
+            (2, 3, Some(2)),
+            "a newer term counts even in an older epoch"
+        );
+        assert_eq!(
+            merged(topology(1, 2, Some(1)), topology(1, 3, None)),
+            (1, 3, None),
+            "a newer term without a leader clears the leader"
+        );
+        assert_eq!(
+            merged(topology(1, 2, Some(1)), topology(1, 2, None)),
+            (1, 2, Some(1)),
+            "the same term without a leader keeps the leader"
+        );
+    }
+}

@@ -1,0 +1,4 @@
+//! Metrics, tracing spans and rate-limited logging.
+
+pub(crate) mod log_sampler;
+pub(crate) mod observe;

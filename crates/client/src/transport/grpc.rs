@@ -1,0 +1,181 @@
+//! The gRPC implementation of [`Wire`], with one connection per node for frames and one for the topology.
+
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::{FutureExt as _, StreamExt as _};
+use quorate_core::Stamp;
+use quorate_proto::v1::checks_client::ChecksClient;
+use quorate_proto::v1::topology_client::TopologyClient;
+use quorate_proto::{CLUSTER, NODE, v1};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::MetadataValue;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Request, Status};
+
+use super::wall;
+use super::wire::{Incoming, ReportError, Wire, WireError};
+use crate::caps;
+
+/// The interval and the timeout of HTTP/2 keepalive pings, which detect a dead peer.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum size of a received message: enough for a topology with 4,096 shards and 4,096 policies.
+const MESSAGE_BYTES: usize = 16 << 20;
+
+/// The transport that connects to nodes over gRPC.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Grpc {
+    /// Whether this client runs inside a node, on behalf of that node's callers.
+    pub(crate) is_node: bool,
+}
+
+impl Grpc {
+    fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        if self.is_node {
+            request.metadata_mut().insert(NODE, MetadataValue::from_static("true"));
+        }
+        request
+    }
+}
+
+/// Opens a connection to the node at `address`.
+pub(crate) async fn channel(address: &str) -> Result<Channel, WireError> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}"))
+        .map_err(|e| WireError::new(error_chain(&e)))?
+        .connect_timeout(caps::DIAL_TIMEOUT)
+        .tcp_nodelay(true)
+        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+        .keep_alive_timeout(KEEPALIVE_INTERVAL)
+        .keep_alive_while_idle(true)
+        .initial_stream_window_size(4 << 20)
+        .initial_connection_window_size(8 << 20);
+    endpoint.connect().await.map_err(|e| WireError::new(error_chain(&e)))
+}
+
+impl Wire for Grpc {
+    fn watch(
+        &self,
+        address: &str,
+        request: v1::WatchTopologyRequest,
+    ) -> BoxFuture<'static, Result<Incoming<v1::TopologyUpdate>, WireError>> {
+        let (address, request) = (address.to_owned(), self.request(request));
+        async move {
+            let mut client = TopologyClient::new(channel(&address).await?).max_decoding_message_size(MESSAGE_BYTES);
+            let updates = client.watch(request).await.map_err(|e| wire_error(&e))?;
+            Ok(updates.into_inner().map(|update| update.map_err(|e| wire_error(&e))).boxed())
+        }
+        .boxed()
+    }
+
+    fn frames(
+        &self,
+        address: &str,
+        cluster: &[u8],
+        frames: mpsc::Receiver<v1::Frame>,
+    ) -> BoxFuture<'static, Result<Incoming<v1::FrameAnswer>, WireError>> {
+        let address = address.to_owned();
+        let mut request = self.request(ReceiverStream::new(frames));
+        let cluster: String = cluster.iter().map(|byte| format!("{byte:02x}")).collect();
+        if let Ok(cluster) = cluster.parse() {
+            request.metadata_mut().insert(CLUSTER, cluster);
+        }
+        async move {
+            let mut client = ChecksClient::new(channel(&address).await?).max_decoding_message_size(MESSAGE_BYTES);
+            let answers = client.frames(request).await.map_err(|e| wire_error(&e))?;
+            Ok(answers.into_inner().map(|answer| answer.map_err(|e| wire_error(&e))).boxed())
+        }
+        .boxed()
+    }
+
+    fn report(&self, address: &str, report: v1::FalsePositiveReport) -> BoxFuture<'static, Result<(), ReportError>> {
+        let address = address.to_owned();
+        async move {
+            let mut client = ChecksClient::new(channel(&address).await?);
+            client.report_false_positive(report).await.map(|_| ()).map_err(|status| report_error(&status))
+        }
+        .boxed()
+    }
+
+    fn wall(&self) -> Stamp {
+        Stamp(i64::try_from(wall::now().as_micros()).unwrap_or(i64::MAX))
+    }
+}
+
+fn report_error(status: &Status) -> ReportError {
+    match connection_error(status) {
+        Some(_) => ReportError::Unknown(wire_error(status)),
+        None if status.code() == tonic::Code::FailedPrecondition => ReportError::NotReached(wire_error(status)),
+        None => ReportError::Refused(wire_error(status)),
+    }
+}
+
+fn wire_error(status: &Status) -> WireError {
+    WireError::new(status_message(status))
+}
+
+/// Returns the text to show for `status`: the connection error if the connection broke, and otherwise the node's
+/// message.
+pub(crate) fn status_message(status: &Status) -> String {
+    match (connection_error(status), status.message()) {
+        (Some(how), _) => how,
+        (None, "") => format!("the node returned status {:?} without a message", status.code()),
+        (None, message) => message.to_owned(),
+    }
+}
+
+/// Returns the connection error behind `status`, if there is one. A status with a source was created by this side, not
+/// sent by the node.
+pub(crate) fn connection_error(status: &Status) -> Option<String> {
+    std::error::Error::source(status).map(error_chain)
+}
+
+/// Formats `error` and its chain of sources without repetition. Tonic's own message is only "transport error", so it is
+/// skipped.
+pub(crate) fn error_chain(error: &(dyn std::error::Error + 'static)) -> String {
+    let mut parts: Vec<String> = Vec::new();
+    let mut next = Some(error);
+    while let Some(error) = next {
+        let part = error.to_string();
+        if part != "transport error" && parts.last().is_none_or(|last| !last.contains(&part)) {
+            parts.push(part);
+        }
+        next = error.source();
+    }
+    if parts.is_empty() { "the connection broke".to_owned() } else { parts.join(": ") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, thiserror::Error)]
+    #[error("{0}")]
+    struct Layer(&'static str, #[source] Option<Box<Layer>>);
+
+    #[test]
+    fn error_chain_lists_each_cause_once() {
+        let reset = || Some(Box::new(Layer("Connection reset by peer (os error 104)", None)));
+        let read = Layer("connection error: Connection reset by peer (os error 104)", reset());
+        assert_eq!(
+            error_chain(&Layer("transport error", Some(Box::new(read)))),
+            "connection error: Connection reset by peer (os error 104)"
+        );
+        let closed = Layer("error sending request", reset());
+        assert_eq!(error_chain(&closed), "error sending request: Connection reset by peer (os error 104)");
+        assert_eq!(error_chain(&Layer("transport error", None)), "the connection broke");
+    }
+
+    #[test]
+    fn node_status_is_distinguished_from_connection_error() {
+        let sent = Status::unavailable("no majority");
+        assert_eq!((connection_error(&sent), status_message(&sent).as_str()), (None, "no majority"));
+        assert_eq!(status_message(&Status::internal("")), "the node returned status Internal without a message");
+        let own = Status::from_error(Box::new(Layer("broken pipe", None)));
+        assert_eq!(
+            (connection_error(&own).as_deref(), status_message(&own).as_str()),
+            (Some("broken pipe"), "broken pipe")
+        );
+    }
+}

@@ -1,0 +1,5 @@
+//! The client's access to the outside world: the transport trait, its gRPC implementation, and the wall clock.
+
+pub(crate) mod grpc;
+pub(crate) mod wall;
+pub mod wire;

@@ -1,0 +1,81 @@
+//! The transport trait through which the client reaches nodes, so that the simulator can run the real client on an
+//! in-memory network.
+//!
+//! Production always uses the gRPC implementation.
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use quorate_core::Stamp;
+use quorate_proto::v1;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+/// A failure to connect to a node, or the reason why a stream broke.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct WireError(pub Arc<str>);
+
+impl WireError {
+    /// Creates an error with the given message.
+    pub fn new(text: impl AsRef<str>) -> Self {
+        WireError(text.as_ref().into())
+    }
+}
+
+/// The reason why a false-positive report was not counted, or may not have been.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum ReportError {
+    /// The report did not reach the node, so it is safe to send to another.
+    #[error("{0}")]
+    NotReached(#[from] WireError),
+    /// The node rejected the report with this message.
+    #[error("{0}")]
+    Refused(WireError),
+    /// The report may or may not have been counted.
+    #[error("{0}")]
+    Unknown(WireError),
+}
+
+/// A stream of messages from a node. It ends with an error if it breaks, and without one if the node closes it.
+pub type Incoming<T> = BoxStream<'static, Result<T, WireError>>;
+
+/// A transport that reaches nodes by address (`host:port`).
+///
+/// An open stream neither loses nor reorders messages. If it breaks, frames that were already passed to it may or may
+/// not have arrived.
+pub trait Wire: Send + Sync + 'static {
+    /// Opens a stream that yields the current topology and every change. An update includes the policies only if they
+    /// are newer than the version in `request`.
+    fn watch(
+        &self,
+        address: &str,
+        request: v1::WatchTopologyRequest,
+    ) -> BoxFuture<'static, Result<Incoming<v1::TopologyUpdate>, WireError>>;
+
+    /// Opens a stream that sends `frames` to the node and yields its responses, until `frames` ends. The node rejects
+    /// the stream unless its cluster has the ID `cluster`, because it would misinterpret another cluster's policy IDs,
+    /// keys and receipts.
+    fn frames(
+        &self,
+        address: &str,
+        cluster: &[u8],
+        frames: mpsc::Receiver<v1::Frame>,
+    ) -> BoxFuture<'static, Result<Incoming<v1::FrameAnswer>, WireError>>;
+
+    /// Sends a false-positive report to the node.
+    fn report(&self, address: &str, report: v1::FalsePositiveReport) -> BoxFuture<'static, Result<(), ReportError>>;
+
+    /// Maps the local time `now` to the clock by which cached denials age. This is the identity, except for a fake
+    /// cluster with a manual clock.
+    fn at(&self, now: Instant) -> Instant {
+        now
+    }
+
+    /// Returns the local wall-clock time, which stands in for the cluster's time until the first response. Returns 0 if
+    /// there is no wall clock.
+    fn wall(&self) -> Stamp {
+        Stamp(0)
+    }
+}

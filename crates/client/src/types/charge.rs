@@ -1,0 +1,168 @@
+//! [`Charge`]: a token for what a check charged. Refunding consumes the token, so nothing is refunded twice.
+
+use quorate_core::{Answer, CommandResult, Cost, PolicyId, Receipt, Stamp};
+use quorate_proto::convert::ChargeRef;
+
+use super::decision::Decision;
+use super::policies::ClusterTag;
+use crate::calls::operations::undone;
+use crate::time::to_micros;
+
+/// The units that an allowed check charged. Pass it to [`Client::refund`](crate::Client::refund) to return them.
+///
+/// A charge is neither `Clone` nor `Copy`, so the compiler rejects a second refund:
+///
+/// ```compile_fail
+/// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+/// let decision = client.check("per-user", "alice").await?;
+/// client.refund(decision).await?;
+/// client.refund(decision).await?; // use of moved value
+/// # Ok(()) }
+/// ```
+#[derive(Debug)]
+#[must_use = "a charge that is not refunded stays charged"]
+pub struct Charge {
+    /// One entry per shard that charged. Empty if nothing was charged.
+    pub(crate) parts: Vec<ShardCharge>,
+}
+
+/// The limits that one shard charged in one command.
+#[derive(Debug)]
+pub(crate) struct ShardCharge {
+    /// The cluster that issued the receipt. Another cluster may have issued an identical one.
+    pub(crate) cluster: ClusterTag,
+    pub(crate) receipt: Receipt,
+    pub(crate) items: Vec<LimitCharge>,
+}
+
+#[derive(Debug)]
+pub(crate) struct LimitCharge {
+    pub(crate) policy: PolicyId,
+    pub(crate) key: Box<[u8]>,
+    pub(crate) cost: Cost,
+    /// Identifies the slot taken in a leaky bucket's queue. `None` for other algorithms.
+    pub(crate) mark: Option<i128>,
+    /// The time at which the limit has fully recovered from this charge, if nothing else is charged meanwhile.
+    pub(crate) recovered_at: Stamp,
+}
+
+impl Charge {
+    /// Returns the receipt of each shard that charged.
+    pub fn receipts(&self) -> impl Iterator<Item = &Receipt> {
+        self.parts.iter().map(|part| &part.receipt)
+    }
+
+    pub(crate) fn from_decision(decision: &Decision) -> Option<Charge> {
+        if decision.charge_taken {
+            return None;
+        }
+        let mut parts: Vec<ShardCharge> = Vec::new();
+        for one in decision.limits.iter().filter(|one| one.charged) {
+            let recovered_at = one.receipt.stamp.saturating_add(to_micros(one.reset_after));
+            let item = LimitCharge {
+                policy: one.id,
+                key: one.key.as_bytes().into(),
+                cost: one.cost(),
+                mark: one.mark,
+                recovered_at,
+            };
+            match parts.iter_mut().find(|part| part.receipt == one.receipt) {
+                Some(part) => part.items.push(item),
+                None => parts.push(ShardCharge { cluster: one.cluster, receipt: one.receipt, items: vec![item] }),
+            }
+        }
+        (!parts.is_empty()).then_some(Charge { parts })
+    }
+}
+
+/// Takes the decision's charge. The result is empty, and refunding it does nothing, if nothing was charged or the
+/// charge was already taken.
+impl From<Decision> for Charge {
+    fn from(decision: Decision) -> Self {
+        Charge::from_decision(&decision).unwrap_or(Charge { parts: Vec::new() })
+    }
+}
+
+impl Decision {
+    /// Takes the charge out of the decision, to keep it for a later [`refund`](crate::Client::refund). Returns `None`
+    /// if nothing was charged or the charge was already taken.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+    /// let mut decision = client.check("per-user", "alice").await?;
+    /// let charge = decision.take_charge();
+    /// assert!(decision.take_charge().is_none());
+    /// if let Some(charge) = charge {
+    ///     client.refund(charge).await?;
+    /// }
+    /// # Ok(()) }
+    /// # quorate_client::testing::example(f);
+    /// ```
+    pub fn take_charge(&mut self) -> Option<Charge> {
+        let charge = Charge::from_decision(self);
+        self.charge_taken = true;
+        charge
+    }
+}
+
+impl ShardCharge {
+    /// Returns the result of a refund that changed nothing.
+    pub(crate) fn not_undone(&self) -> CommandResult {
+        CommandResult { place: 0, receipt: self.receipt, answer: Answer::Undone(0) }
+    }
+
+    /// Returns whether none of this charge remains after `refund`. A limit that the refund did not change has normally
+    /// recovered with time. The exception is a leaky bucket, which keeps a slot with others behind it until the slot
+    /// expires.
+    pub(crate) fn is_undone(&self, refund: &CommandResult) -> bool {
+        let Answer::Undone(undone) = refund.answer else { return false };
+        let may_stay = |item: &LimitCharge| item.mark.is_some() && refund.receipt.stamp < item.recovered_at;
+        usize::from(undone) == self.items.len() || !self.items.iter().any(may_stay)
+    }
+
+    pub(crate) fn charges(&self) -> Vec<ChargeRef<'_>> {
+        self.items
+            .iter()
+            .map(|item| ChargeRef { policy: item.policy, key: &item.key, cost: item.cost, mark: item.mark })
+            .collect()
+    }
+
+    /// Returns one of the charged keys, for routing. All of them belong to the same shard.
+    pub(crate) fn key(&self) -> &[u8] {
+        self.items.first().map_or(&[], |item| &item.key)
+    }
+
+    /// Returns the total length of the keys in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.items.iter().map(|item| item.key.len()).sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leaky_bucket_slot_is_released_by_refund_or_expiry() {
+        let (policy, cost) = (PolicyId(1), Cost::ONE);
+        let item = |mark, recovered_at| LimitCharge {
+            policy,
+            key: Box::default(),
+            cost,
+            mark,
+            recovered_at: Stamp(recovered_at),
+        };
+        let items = vec![item(Some(7), 1_000), item(None, 9_000)];
+        let part = ShardCharge { cluster: ClusterTag::default(), receipt: Receipt::default(), items };
+        let is_undone = |at, answer| {
+            let receipt = Receipt { stamp: Stamp(at), ..Receipt::default() };
+            part.is_undone(&CommandResult { place: 0, receipt, answer })
+        };
+        assert!(is_undone(1, Answer::Undone(2)));
+        assert!(!is_undone(999, Answer::Undone(1)), "the unexpired slot may be the limit that was not refunded");
+        assert!(is_undone(1_000, Answer::Undone(0)), "the slot has expired");
+        assert!(!is_undone(1_000, Answer::Done));
+    }
+}

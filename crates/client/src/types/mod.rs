@@ -1,0 +1,7 @@
+//! The plain data of the client: checks, decisions, charges, policies and the topology. Nothing here does I/O.
+
+pub(crate) mod charge;
+pub(crate) mod check_spec;
+pub(crate) mod decision;
+pub(crate) mod policies;
+pub(crate) mod topology;
