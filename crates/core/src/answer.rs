@@ -11,7 +11,8 @@ use crate::units::{Cost, Micros, Stamp};
 ///
 /// ```
 /// use quorate_core::{LimitAnswer, PolicyId, Micros};
-/// let answer = LimitAnswer { policy: PolicyId(1), allowed: true, limit: 5, remaining: 4, reset_after: Micros(1_000_000), ..Default::default() };
+/// let (policy, reset_after) = (PolicyId(1), Micros(1_000_000));
+/// let answer = LimitAnswer { policy, allowed: true, limit: 5, remaining: 4, reset_after, ..Default::default() };
 /// assert_eq!(answer.retry_after, None);
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

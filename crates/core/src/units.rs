@@ -15,7 +15,10 @@ pub(crate) const MAX_MICROS: i64 = 1 << 62;
 ///
 /// ```
 /// let error = quorate_core::Micros::parse("10 sec").unwrap_err();
-/// assert_eq!(error.to_string(), "\"10 sec\" is not a duration; write a number followed by us, ms, s, m, h or d, such as 250ms or 1h");
+/// assert_eq!(
+///     error.to_string(),
+///     "\"10 sec\" is not a duration; write a number followed by us, ms, s, m, h or d, such as 250ms or 1h"
+/// );
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not a {what}; write {expected}")]

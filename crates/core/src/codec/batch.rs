@@ -47,7 +47,8 @@ impl Batch {
     ///
     /// ```
     /// use quorate_core::{Batch, Command, CommandGroup, Stamp};
-    /// let batch = Batch { stamp: Stamp(5), groups: vec![CommandGroup { frame: None, commands: vec![(0, Command::Tick)] }] };
+    /// let group = CommandGroup { frame: None, commands: vec![(0, Command::Tick)] };
+    /// let batch = Batch { stamp: Stamp(5), groups: vec![group] };
     /// let mut bytes = vec![];
     /// batch.encode(&mut bytes);
     /// assert_eq!(Batch::decode(&bytes), Ok(batch));

@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use smallvec::SmallVec;
 
 use super::Shard;
-use super::capacity::Capacity;
+use super::eviction::Capacity;
 use super::resolved::{ResolvedLimit, ResolvedLimits};
 use crate::answer::{Answer, Decision, Refusal};
 use crate::caps;
@@ -22,7 +22,7 @@ use crate::units::{Cost, Micros, Stamp};
 /// A limit's state, migrated to the current policy.
 struct Loaded {
     state: State,
-    /// Where the state came from, or `None` if the key was not in the table.
+    /// The table entry that the state was taken from, or `None` if the key was not in the table.
     origin: Option<Origin>,
 }
 
@@ -82,7 +82,7 @@ impl Shard {
         let mut asked: SmallVec<[LimitToCharge<'_>; 1]> = (0..)
             .zip(resolved.iter().zip(&mut loaded))
             .map(|(ordinal, (resolved, loaded))| LimitToCharge {
-                policy: self.installed.policy(resolved.at),
+                policy: self.installed.policy(resolved.policy_index),
                 state: &mut loaded.state,
                 cost: resolved.cost,
                 ordinal,
@@ -121,14 +121,14 @@ impl Shard {
             let at = self.installed.find(limit.policy).ok_or(Refusal::UnknownPolicy(limit.policy))?;
             let key = Key { fingerprint: limit.key, policy: limit.policy };
             match resolved.iter_mut().find(|resolved| resolved.key == key) {
-                None => resolved.push(ResolvedLimit { at, key, cost: limit.cost }),
+                None => resolved.push(ResolvedLimit { policy_index: at, key, cost: limit.cost }),
                 Some(resolved) => {
                     resolved.cost = Cost::new(resolved.cost.get() + limit.cost.get()).ok_or(Refusal::CostTooLarge)?;
                 }
             }
         }
         for resolved in &resolved {
-            let policy = self.installed.policy(resolved.at);
+            let policy = self.installed.policy(resolved.policy_index);
             match policy.max_cost {
                 Some(max) if resolved.cost > max && policy.mode == Mode::Enforce => {
                     return Err(Refusal::CostAboveMax { cost: resolved.cost, max });
@@ -145,7 +145,7 @@ impl Shard {
         let held = |key| self.table.get(key).map_or(0, |entry| entry.state.holds(self.stamp));
         let mut skip_mask = 0;
         for (ordinal, resolved) in resolved.iter().enumerate().filter(|(_, resolved)| !self.is_disabled(resolved)) {
-            let policy = self.installed.policy(resolved.at);
+            let policy = self.installed.policy(resolved.policy_index);
             let refusal = match policy.algorithm {
                 Algorithm::LeakyBucket { .. } => Refusal::NotReservable,
                 Algorithm::TokenBucket { .. } if held(resolved.key) >= caps::HOLDS_PER_KEY => {
@@ -162,7 +162,7 @@ impl Shard {
     }
 
     pub(super) fn is_disabled(&self, resolved: &ResolvedLimit) -> bool {
-        self.installed.policy(resolved.at).mode == Mode::Disabled
+        self.installed.policy(resolved.policy_index).mode == Mode::Disabled
     }
 
     /// Evaluates the limits at `t` without charging them.
@@ -171,7 +171,7 @@ impl Shard {
         let peeked: SmallVec<[LimitToPeek<'_>; 1]> = (0..)
             .zip(resolved.iter().zip(&states))
             .map(|(ordinal, (resolved, state))| LimitToPeek {
-                policy: self.installed.policy(resolved.at),
+                policy: self.installed.policy(resolved.policy_index),
                 state,
                 cost: resolved.cost,
                 ordinal,
@@ -185,7 +185,7 @@ impl Shard {
         let entry = if self.is_disabled(resolved) { None } else { self.table.get(resolved.key) };
         match entry {
             None => Cow::Owned(State::NEW),
-            Some(entry) => self.installed.migrated(resolved.at, entry.generation, entry.state),
+            Some(entry) => self.installed.migrated(resolved.policy_index, entry.generation, entry.state),
         }
     }
 
@@ -196,7 +196,7 @@ impl Shard {
         match entry {
             None => Loaded { state: State::NEW, origin: None },
             Some((origin, state)) => Loaded {
-                state: self.installed.migrate_owned(resolved.at, origin.generation, state),
+                state: self.installed.migrate_owned(resolved.policy_index, origin.generation, state),
                 origin: Some(origin),
             },
         }
@@ -205,31 +205,31 @@ impl Shard {
     /// Stores a changed state, or drops the key if it has fully recovered. `origin` describes the entry that the state
     /// was loaded from.
     pub(super) fn store(&mut self, resolved: &ResolvedLimit, state: State, origin: Option<Origin>) {
-        let origin = origin.map(|origin| origin.generation);
-        let recovered_at = state.recovered_at(&self.installed.policy(resolved.at).algorithm);
+        let old_generation = origin.map(|origin| origin.generation);
+        let recovered_at = state.recovered_at(&self.installed.policy(resolved.policy_index).algorithm);
         if recovered_at <= self.stamp {
-            if let Some(origin) = origin {
+            if let Some(old_generation) = old_generation {
                 self.table.remove(resolved.key);
-                self.installed.uncount_key(resolved.key.policy, origin);
+                self.installed.uncount_key(resolved.key.policy, old_generation);
             }
             return;
         }
-        let generation = self.installed.generation(resolved.at);
+        let generation = self.installed.generation(resolved.policy_index);
         self.table.put(resolved.key, generation, state);
-        if origin != Some(generation) {
-            self.installed.count_key(resolved.at, generation);
-            if let Some(origin) = origin {
-                self.installed.uncount_key(resolved.key.policy, origin);
+        if old_generation != Some(generation) {
+            self.installed.count_key(resolved.policy_index, generation);
+            if let Some(old_generation) = old_generation {
+                self.installed.uncount_key(resolved.key.policy, old_generation);
             }
         }
         self.sweep.note(recovered_at);
     }
 
-    /// Returns a loaded state that was not charged to the table. A state that was migrated or moved out of the table
-    /// must be stored again, because the original may be gone and the state may fit in its slot by now.
+    /// Puts back a state that was loaded but not charged. A state that was migrated or moved out of the table must be
+    /// stored again, because the original may be gone and the state may fit in its slot by now.
     pub(super) fn put_back(&mut self, resolved: &ResolvedLimit, state: State, origin: Option<Origin>) {
         let Some(from) = origin else { return };
-        if from.moved_out || from.generation != self.installed.generation(resolved.at) {
+        if from.moved_out || from.generation != self.installed.generation(resolved.policy_index) {
             self.store(resolved, state, origin);
         }
     }

@@ -108,7 +108,7 @@ impl Shard {
     }
 
     fn grows_log(&self, resolved: &ResolvedLimit, reserve: bool) -> bool {
-        match self.installed.policy(resolved.at).algorithm {
+        match self.installed.policy(resolved.policy_index).algorithm {
             Algorithm::SlidingLog { .. } => true,
             Algorithm::TokenBucket { .. } => reserve,
             _ => false,
@@ -173,7 +173,7 @@ impl Shard {
         reserve: bool,
         position: Option<Position>,
     ) -> EvictionPlan {
-        let policy = |at: usize| self.installed.policy(resolved[at].at);
+        let policy = |at: usize| self.installed.policy(resolved[at].policy_index);
         // Give free capacity to enforced policies first, and among those to the ones that refuse rather than evict.
         charged.sort_by_key(|&at| (policy(at).mode != Mode::Enforce, policy(at).on_full == OnFull::Evict));
         let (mut plan, mut pending) = (EvictionPlan::default(), 0);
@@ -239,7 +239,7 @@ impl Shard {
             .take(MAX_SCANNED_KEYS)
             .filter(|(key, _)| resolved.iter().all(|resolved| resolved.key != *key))
             .filter_map(|(key, entry)| {
-                Some((self.eviction_rank(key, entry, self.installed.policy(resolved[at].at))?, key))
+                Some((self.eviction_rank(key, entry, self.installed.policy(resolved[at].policy_index))?, key))
             })
             .take(SAMPLE_SIZE)
             .min();

@@ -9,7 +9,7 @@ use crate::units::Cost;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ResolvedLimit {
     /// The index of the limit's policy in the installed set.
-    pub(super) at: usize,
+    pub(super) policy_index: usize,
     pub(super) key: Key,
     pub(super) cost: Cost,
 }

@@ -185,7 +185,7 @@ impl Shard {
         match self.installed.find(key.policy) {
             Some(at) => {
                 let state = self.installed.migrate_owned(at, generation, state);
-                self.store(&ResolvedLimit { at, key, cost: Cost::ZERO }, state, Some(origin));
+                self.store(&ResolvedLimit { policy_index: at, key, cost: Cost::ZERO }, state, Some(origin));
             }
             None => {
                 self.table.remove(key);

@@ -88,7 +88,11 @@ impl Shard {
 
     /// Returns the limit that `charge` was made to, or `None` if its policy was deleted.
     fn charged_limit(&self, charge: &Charge) -> Option<ResolvedLimit> {
-        Some(ResolvedLimit { at: self.installed.find(charge.policy)?, key: Key::of(charge), cost: charge.cost })
+        Some(ResolvedLimit {
+            policy_index: self.installed.find(charge.policy)?,
+            key: Key::of(charge),
+            cost: charge.cost,
+        })
     }
 
     /// Applies `correction` to the state that `charge` was made to, passing it whether the charge is void. Returns
@@ -100,7 +104,7 @@ impl Shard {
         correction: impl FnOnce(&Policy, &mut State, bool) -> bool,
     ) -> bool {
         let Some(resolved) = self.charged_limit(charge) else { return false };
-        let ResolvedLimit { at, key, .. } = resolved;
+        let ResolvedLimit { policy_index: at, key, .. } = resolved;
         let is_void = self.installed.is_void(at, receipt) || self.resets.is_void(key, receipt);
         let (mut state, origin) = match self.table.take(key) {
             Some((origin, state)) => (self.installed.migrate_owned(at, origin.generation, state), Some(origin)),

@@ -91,7 +91,8 @@ impl<M: Clone + Eq + Hash> Diagnostics<M> {
 ///
 /// ```
 /// let error = quorate_core::text::diagnostics::text(b"one\ntwo \xff").unwrap_err();
-/// assert_eq!((error.line, error.to_string().as_str()), (2, "byte 5 of the line is 0xff, which is not UTF-8; save the file as UTF-8"));
+/// assert_eq!(error.line, 2);
+/// assert_eq!(error.to_string(), "byte 5 of the line is 0xff, which is not UTF-8; save the file as UTF-8");
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotText {

@@ -16,7 +16,8 @@ use crate::shard::session::Session;
 use crate::units::Stamp;
 
 impl Shard {
-    /// Restores a shard from a snapshot written by [`CapturedState::write`](super::CapturedState::write). Reads nothing past the end of the snapshot.
+    /// Restores a shard from a snapshot written by [`CapturedState::write`](super::CapturedState::write). Reads nothing
+    /// past the end of the snapshot.
     ///
     /// # Errors
     /// Fails, without loading anything, if the snapshot is invalid in any way. Each [`SnapshotError`] message gives the

@@ -5,16 +5,14 @@ use super::restore::Restorer;
 use super::sections::{FRAMES, HEAD, KEYS, POLICIES, RESETS, SESSIONS, put_head, put_policies};
 use crate::codec::Reader;
 use crate::codec::state::put_entry;
-use crate::ids::{PolicyId, ShardId};
-use crate::ids::{PolicyVersion, Position};
+use crate::ids::{PolicyId, PolicyVersion, Position, ShardId};
 use crate::limit::State;
 use crate::policy::{Algorithm, Policy, PolicySet};
 use crate::ring::HashRange;
 use crate::shard::Shard;
 use crate::shard::installed::InstalledPolicies;
 use crate::table::Key;
-use crate::units::Micros;
-use crate::units::Stamp;
+use crate::units::{Micros, Stamp};
 
 /// Returns a shard with policy 2 installed and one key that belongs to `policy`.
 fn with_key_of(policy: u32) -> Shard {
