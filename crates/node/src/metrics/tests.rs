@@ -1,11 +1,19 @@
 //! Tests of what a shard's leader counts, and of how the metrics are rendered.
 
-use quorate_core::{
-    Algorithm, Check, Cost, Decision, Fingerprint, FrameId, Group, Limit, LimitAnswer, Mode, Policy, PolicyVersion,
-    Receipt, Sequence, SessionId, Shard, ShardId, Span, Stamp, Term,
-};
+use std::sync::Arc;
+use std::time::Duration;
 
+use quorate_core::{
+    Algorithm, Answer, Batch, Check, Command, CommandGroup, CommandResult, Cost, Decision, Fingerprint, FrameId, Index,
+    Limit, LimitAnswer, Micros, Mode, Policy, PolicyId, PolicySet, PolicyVersion, Receipt, Sequence, SessionId, Shard,
+    ShardId, Stamp, Term, caps,
+};
+use quorate_proto::v1::{self, ErrorCode};
+
+use super::counters::OUTCOMES;
 use super::*;
+use crate::clock::Wall;
+use crate::disk::Space;
 
 /// A shard, and the metrics that its leader records.
 struct LeaderShard {
@@ -17,7 +25,7 @@ struct LeaderShard {
 impl LeaderShard {
     /// Creates a shard whose policies each allow one check per key and minute.
     fn with(names: &[(&str, Mode)]) -> LeaderShard {
-        let shard = Shard::new(ShardId(1), quorate_core::Arc::WHOLE);
+        let shard = Shard::new(ShardId(1), quorate_core::HashRange::WHOLE);
         let mut leader = LeaderShard { shard, tally: ShardMetrics::default(), index: 0 };
         leader.apply(None, vec![Command::Install(set(names)), Command::OpenSession]);
         leader
@@ -25,7 +33,7 @@ impl LeaderShard {
 
     fn apply(&mut self, frame: Option<FrameId>, commands: Vec<Command>) {
         self.index += 1;
-        let group = Group { frame, commands: (0..).zip(commands).collect() };
+        let group = CommandGroup { frame, commands: (0..).zip(commands).collect() };
         let batch = Batch { stamp: Stamp(1), groups: vec![group] };
         let applied = self.shard.apply(Term(1), Index(self.index), &batch, true);
         self.tally.count_applied(Index(self.index), &batch, &applied, self.shard.policies());
@@ -39,7 +47,7 @@ impl LeaderShard {
 
 fn set(names: &[(&str, Mode)]) -> PolicySet {
     let policy = |(id, (name, mode)): (u32, &(&str, Mode))| {
-        let algorithm = Algorithm::FixedWindow { limit: 1, window: Span(60_000_000) };
+        let algorithm = Algorithm::FixedWindow { limit: 1, window: Micros(60_000_000) };
         Policy { id: PolicyId(id), mode: *mode, ..Policy::new(*name, algorithm) }
     };
     PolicySet { version: PolicyVersion(7), policies: (1..).zip(names).map(policy).collect() }
@@ -242,15 +250,15 @@ fn removed_policies_have_no_series_and_their_counters_are_dropped() {
     for id in 3..3 * caps::POLICIES as u32 {
         tally.count([answer(id)].iter(), &remaining);
     }
-    assert!(locked(&tally.verdicts).len() <= caps::POLICIES);
+    assert!(tally.verdicts().len() <= caps::POLICIES);
     let text = render(tally, remaining);
     assert_has_lines(&text, &["quorate_decisions_total{policy=\"stays\",outcome=\"allowed\"} 1"]);
     assert_eq!(text.matches("quorate_decisions_total{").count(), OUTCOMES.len(), "{text}");
 }
 
 /// Returns an answer in which the policy with this ID allows the check.
-fn answer(policy: u32) -> PlaceAnswer {
+fn answer(policy: u32) -> CommandResult {
     let limit = LimitAnswer { policy: PolicyId(policy), allowed: true, ..LimitAnswer::default() };
     let decision = Decision { allowed: true, limits: [limit].into_iter().collect(), ..Decision::default() };
-    PlaceAnswer { place: 0, receipt: Receipt::default(), answer: Answer::Decision(decision) }
+    CommandResult { place: 0, receipt: Receipt::default(), answer: Answer::Decision(decision) }
 }

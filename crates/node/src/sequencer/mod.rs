@@ -85,3 +85,8 @@ impl Sequencer {
         self.queue.is_open()
     }
 }
+
+// Names from release 0.1.0.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `DenialCandidate`")]
+pub use early::denials::DenialCandidate as Suspect;

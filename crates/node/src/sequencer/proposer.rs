@@ -4,7 +4,7 @@ use std::future::Future;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_core::{Applied, Bounds, PlaceAnswer, PolicySet, ShardId, Stamp, Term};
+use quorate_core::{Applied, Bounds, CommandResult, PolicySet, ShardId, Stamp, Term};
 use tokio::sync::watch;
 
 use super::early::denials::DenialCandidate;
@@ -39,7 +39,7 @@ pub trait Proposer: Send + Sync + 'static {
         stamp: Stamp,
         limits_in_flight: u64,
         candidates: &[DenialCandidate<'_>],
-    ) -> Vec<Option<PlaceAnswer>>;
+    ) -> Vec<Option<CommandResult>>;
     /// Returns the time of the next expiry in the shard if no other command comes first, or `None` if nothing can
     /// expire.
     fn expires_at(&self) -> Option<Stamp>;

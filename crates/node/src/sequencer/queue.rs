@@ -3,7 +3,7 @@
 //! While this node does not lead the shard, the queue is closed and empty. It has one lock, which is held only briefly
 //! per frame.
 //!
-//! No single client can fill the queue: one address may occupy at most [`caps::QUEUE_SHARE`] times the remaining free
+//! No single client can fill the queue: one address may occupy at most [`caps::QUEUE_SHARE_FACTOR`] times the remaining free
 //! space, so some is always left for light users (dynamic thresholds; Choudhury and Hahne, 1998). The limit is per
 //! address and not per session, because a client can claim any number of sessions.
 
@@ -12,14 +12,14 @@ use std::collections::btree_map::{BTreeMap, Entry};
 use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard};
 
-use quorate_core::{Command, Group, NodeId};
+use quorate_core::{Command, CommandGroup, NodeId};
 use tokio::sync::Notify;
 
 use super::admission::{AdmissionLimit, fits_share};
 use super::reply::{Failure, ReplySlot};
 use crate::caps;
 use crate::clock::Monotonic;
-use crate::locked;
+use crate::mutex::locked;
 
 /// The capacity of a shard's queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub struct QueueCaps {
 #[derive(Debug)]
 pub struct Submission {
     /// The frame's commands.
-    pub group: Group,
+    pub group: CommandGroup,
     /// The sender's address, if known.
     pub from: Option<IpAddr>,
     /// The time at which the frame arrived.
@@ -121,7 +121,7 @@ impl Waiting {
 }
 
 impl Size {
-    fn of(group: &Group) -> Size {
+    fn of(group: &CommandGroup) -> Size {
         let bytes: usize = group.commands.iter().map(|(_, command)| command_bytes(command)).sum();
         Size { commands: group.commands.len(), bytes: bytes + 32 }
     }

@@ -1,6 +1,6 @@
 //! Replies to frames. Every frame gets exactly one.
 
-use quorate_core::{NodeId, PlaceAnswer, ShardId};
+use quorate_core::{CommandResult, NodeId, ShardId};
 use tokio::sync::mpsc;
 
 /// The reason why a whole frame failed.
@@ -29,7 +29,7 @@ pub struct Reply {
     /// The shard that the frame was addressed to.
     pub shard: ShardId,
     /// One answer per command, or the reason why the whole frame failed.
-    pub outcome: Result<Vec<PlaceAnswer>, Failure>,
+    pub outcome: Result<Vec<CommandResult>, Failure>,
 }
 
 /// The destination of one frame's reply. If it is dropped unused, it replies [`Failure::Unknown`] if the frame was
@@ -41,7 +41,7 @@ pub struct ReplySlot {
     to: Option<mpsc::UnboundedSender<Reply>>,
     proposed: bool,
     /// Early denials, held until the frame's other commands are answered.
-    early_answers: Vec<PlaceAnswer>,
+    early_answers: Vec<CommandResult>,
 }
 
 impl ReplySlot {
@@ -56,12 +56,12 @@ impl ReplySlot {
     }
 
     /// Stores an early answer, to be sent with the frame's other answers. If the frame fails, it is discarded.
-    pub(super) fn add_early_answer(&mut self, answer: PlaceAnswer) {
+    pub(super) fn add_early_answer(&mut self, answer: CommandResult) {
         self.early_answers.push(answer);
     }
 
     /// Sends the reply. On success, the stored early answers are merged in by position.
-    pub fn reply(mut self, outcome: Result<Vec<PlaceAnswer>, Failure>) {
+    pub fn reply(mut self, outcome: Result<Vec<CommandResult>, Failure>) {
         let early_answers = std::mem::take(&mut self.early_answers);
         self.send(outcome.map(|mut answers| {
             if !early_answers.is_empty() {
@@ -72,7 +72,7 @@ impl ReplySlot {
         }));
     }
 
-    fn send(&mut self, outcome: Result<Vec<PlaceAnswer>, Failure>) {
+    fn send(&mut self, outcome: Result<Vec<CommandResult>, Failure>) {
         if let Some(to) = self.to.take() {
             // A send error means that the client has disconnected and no longer needs the reply.
             let _ = to.send(Reply { tag: self.tag, shard: self.shard, outcome });

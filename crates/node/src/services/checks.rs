@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use futures::future::ready;
 use futures::{Stream, StreamExt, stream};
-use quorate_client::{Client, ErrorKind, Fallback, Question, limit};
+use quorate_client::{CheckSpec, Client, ErrorKind, Fallback, limit};
 use quorate_proto::convert::receipt_to_wire;
 use quorate_proto::v1;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::arrivals;
+use super::errors::{NO_CLUSTER, check_cluster_id};
 use super::frames::Frames;
 use super::ingress::Ingress;
 use super::reports::Reports;
@@ -20,6 +20,7 @@ use super::timeout::caller_timeout;
 use super::topology::{TopologyReceiver, TopologySnapshot};
 use crate::caps;
 use crate::identity::ClusterId;
+use crate::server::memory_budget;
 
 /// The `Checks` gRPC service.
 #[derive(Debug)]
@@ -43,20 +44,20 @@ impl Checks {
     /// delay the others.
     fn client(&self) -> Result<&Client, Status> {
         if !self.ingress.is_open() {
-            return Err(Status::failed_precondition(super::NO_CLUSTER));
+            return Err(Status::failed_precondition(NO_CLUSTER));
         }
         let connect = || {
             // Disable the denial cache: a caller may reset a key or change a policy through another node, and must see
             // the effect immediately.
             let builder = Client::builder().of_node().endpoints([&self.address]).remember_denials(Duration::ZERO);
-            builder.connect_timeout(caps::UNARY_PATIENCE).connect_lazily()
+            builder.connect_timeout(caps::UNARY_TIMEOUT).connect_lazily()
         };
         self.client.get_or_init(connect).as_ref().map_err(|error| Status::unavailable(error.to_string()))
     }
 
     /// Returns the current topology, or fails if this node is in no cluster.
     fn snapshot(&self) -> Result<Arc<TopologySnapshot>, Status> {
-        self.topology.borrow().clone().ok_or_else(|| Status::failed_precondition(super::NO_CLUSTER))
+        self.topology.borrow().clone().ok_or_else(|| Status::failed_precondition(NO_CLUSTER))
     }
 }
 
@@ -69,29 +70,29 @@ impl v1::checks_server::Checks for Checks {
         // cluster that it knows.
         let snapshot = self.snapshot()?;
         if let Some(cluster) = ClusterId::from_bytes(&snapshot.topology.cluster_id) {
-            super::check_cluster_id(&snapshot.topology.cluster_name, cluster, request.metadata())?;
+            check_cluster_id(&snapshot.topology.cluster_name, cluster, request.metadata())?;
         }
         // An undecodable message ends the input. Frames that were already accepted are answered, and then the stream
         // ends with the error.
-        let share = arrivals::share(request.extensions());
+        let share = memory_budget::share(request.extensions());
         let input_error = Arc::new(OnceLock::new());
         let error_slot = Arc::clone(&input_error);
         let input = request
             .into_inner()
             .scan((), move |(), frame| ready(frame.map_err(|status| _ = error_slot.set(status)).ok()));
-        let answers = Frames::new(Arc::clone(&self.ingress), input).within(share).map(Ok);
+        let answers = Frames::new(Arc::clone(&self.ingress), input).with_share(share).map(Ok);
         let trailing_error =
             stream::once(ready(input_error)).filter_map(|input_error| ready(input_error.get().cloned().map(Err)));
         Ok(Response::new(Box::pin(answers.chain(trailing_error))))
     }
 
     async fn check(&self, request: Request<v1::CheckRequest>) -> Result<Response<v1::CheckResponse>, Status> {
-        let timeout = caller_timeout(request.metadata()).unwrap_or(caps::UNARY_PATIENCE).min(caps::UNARY_PATIENCE);
+        let timeout = caller_timeout(request.metadata()).unwrap_or(caps::UNARY_TIMEOUT).min(caps::UNARY_TIMEOUT);
         let request = request.into_inner();
         let client = self.client()?;
         let named = |named: &'_ v1::NamedLimit| named.cost.unwrap_or(1);
         let limits = request.limits.iter().map(|one| limit(&one.policy, one.key.as_str()).cost(named(one)));
-        let mut question: Question<'_> = limits.collect();
+        let mut question: CheckSpec<'_> = limits.collect();
         if request.peek {
             question = question.peek();
         }

@@ -24,9 +24,9 @@ use quorate_proto::v1;
 use tokio::sync::mpsc;
 
 use super::ingress::Ingress;
-use super::shares::Share;
 use crate::caps;
 use crate::sequencer::{Failure, Reply};
+use crate::server::per_address::Share;
 
 /// The stream of answers to a stream of frames.
 #[derive(Debug)]
@@ -98,7 +98,7 @@ impl<S: Stream<Item = v1::Frame> + Unpin> Frames<S> {
     fn submit_frame(&mut self, frame: &v1::Frame) {
         let (tag, shard) = (frame.tag, frame.shard);
         let commands = checks(frame) + frame.operations.len();
-        let bytes = (frame.policies.len() + frame.operations.len() * LIMITS_PER_CHECK) * caps::ANSWER;
+        let bytes = (frame.policies.len() + frame.operations.len() * LIMITS_PER_CHECK) * caps::ANSWER_BYTES;
         if !self.set_charge(self.bytes + bytes) {
             let error = self.ingress.failure_to_wire(ShardId(shard), Failure::Overloaded);
             return self.reject(tag, shard, error, commands);

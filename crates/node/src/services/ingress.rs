@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use quorate_core::{Epoch, Fingerprint, Group, NodeId, PolicyId, PolicySet, RingSecret, ShardId, TableSecret};
+use quorate_core::{CommandGroup, Epoch, Fingerprint, NodeId, PolicyId, PolicySet, RingSecret, ShardId, TableSecret};
 use quorate_proto::convert::{UnpackError, unpack_frame, unpack_head};
 use quorate_proto::v1::{self, ErrorCode};
 use tokio::sync::mpsc;
@@ -36,7 +36,7 @@ pub struct ShardHandle {
     /// The shard's sequencer.
     pub sequencer: Sequencer,
     /// The range of the ring that the shard owns.
-    pub arc: quorate_core::Arc,
+    pub arc: quorate_core::HashRange,
     /// Returns the policy set that the replica has applied.
     pub policies: Box<dyn Fn() -> Arc<PolicySet> + Send + Sync>,
 }
@@ -170,11 +170,11 @@ impl Ingress {
                 }
             })
         })?;
-        let timeout = head.budget.map_or(caps::FRAME_PATIENCE, |budget| budget.min(caps::FRAME_PATIENCE));
+        let timeout = head.budget.map_or(caps::FRAME_TIMEOUT, |budget| budget.min(caps::FRAME_TIMEOUT));
         let arrived = self.clock.monotonic();
         let deadline = Monotonic(arrived.0.saturating_add(timeout.0));
         let reply = ReplySlot::new(head.tag, head.shard, to.clone());
-        let (first, group) = (head.first || head.frame.is_none(), Group { frame: head.frame, commands });
+        let (first, group) = (head.first || head.frame.is_none(), CommandGroup { frame: head.frame, commands });
         handle.sequencer.submit(Submission { group, from, arrived, deadline, first, reply });
         Ok(())
     }
@@ -215,3 +215,8 @@ fn not_leader(shard: ShardId, leader: Option<NodeId>) -> v1::Error {
     };
     v1::Error { leader: leader.map_or(0, |leader| leader.0), ..error(ErrorCode::NotLeader, message) }
 }
+
+// Names from release 0.1.0.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `ShardHandle`")]
+pub use self::ShardHandle as Door;

@@ -1,56 +1,76 @@
-//! The node's gRPC services, the server that they stand behind, and the port for scrapers.
+//! The node's gRPC services: checks, topology, administration and health. [`crate::server`] serves them.
 //!
-//! Handlers decode, call, and encode; whatever they lean on comes in from outside. Every refusal says what to do next.
+//! Handlers only decode, call and encode; their dependencies are injected. Every error says what to do next.
 
 pub mod admin;
-mod arrivals;
 pub mod checks;
 mod client_count;
-mod connections;
+mod errors;
 pub mod frames;
-pub mod front;
+mod health;
 pub mod ingress;
-mod patience;
 pub mod peer_calls;
+pub mod registry;
 pub mod reports;
-mod scrapes;
-pub mod server;
-mod shares;
+mod routes;
 #[cfg(test)]
 mod tests;
+mod timeout;
 pub mod topology;
 #[cfg(test)]
 mod wire_tests;
 
-use tonic::Status;
-use tonic::metadata::MetadataMap;
-
-use crate::identity::ClusterId;
-
 pub use admin::{Admin, Cluster};
 pub use checks::Checks;
-pub use connections::room;
+pub use errors::{JOINING, NO_CLUSTER};
 pub use frames::Frames;
-pub use front::ShardRegistry;
+pub use health::Health;
 pub use ingress::{ClusterView, Ingress, ShardHandle};
+pub use registry::ShardRegistry;
 pub use reports::Reports;
-pub use scrapes::serve_metrics;
-pub use server::{Health, routes, serve};
+pub use routes::routes;
 pub use topology::{Subscribers, Topology};
 
-/// What a node in no cluster says to whoever asks more than who it is.
-pub const NO_CLUSTER: &str = "this node is in no cluster yet; `quorate cluster init --nodes …` makes one of new nodes, and one that has lost its data is removed from \
-     its cluster, and started again with --join";
-/// What a node says that is a member and has yet to learn of its cluster.
-pub const JOINING: &str = "this node has yet to hear from its cluster; try again in a moment, or ask another node";
+// Names from release 0.1.0.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `ShardHandle`")]
+pub use ingress::ShardHandle as Door;
+#[doc(hidden)]
+#[deprecated(note = "renamed to `ShardRegistry`")]
+pub use registry::ShardRegistry as Front;
+#[doc(hidden)]
+#[deprecated(note = "renamed to `Subscribers`")]
+pub use topology::Subscribers as Followers;
 
-/// Refuses what is meant for another cluster: its caller looked at that one, and has endpoints of both, or this one took its place.
-fn check_cluster_id(name: &str, cluster: ClusterId, call: &MetadataMap) -> Result<(), Status> {
-    match call.get(quorate_proto::CLUSTER).and_then(|meant| meant.to_str().ok()) {
-        Some(meant) if meant != cluster.to_string() => Err(Status::failed_precondition(format!(
-            "the endpoints are of several clusters: this node is one of cluster {name:?} ({cluster}), and another one is meant ({meant}); name \
-             nodes of one"
-        ))),
-        _ => Ok(()),
-    }
+#[doc(hidden)]
+#[deprecated(note = "renamed to `server::connection_limit`")]
+pub use crate::server::connection_limit as room;
+#[doc(hidden)]
+#[deprecated(note = "renamed to `server::serve`")]
+pub use crate::server::serve;
+#[doc(hidden)]
+#[deprecated(note = "renamed to `server::serve_metrics`")]
+pub use crate::server::serve_metrics as serve_scrapers;
+
+#[doc(hidden)]
+pub mod front {
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `services::ShardRegistry`")]
+    pub use super::registry::ShardRegistry as Front;
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `services::topology::TopologySender`")]
+    pub use super::topology::TopologySender;
+}
+
+#[doc(hidden)]
+pub mod server {
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `services::Health`")]
+    pub use super::health::Health;
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `services::routes`")]
+    pub use super::routes::routes;
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `server::serve`")]
+    pub use crate::server::serve;
 }

@@ -8,13 +8,14 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use quorate_core::{PolicySet, PolicyVersion, visible};
+use quorate_core::text::escape;
+use quorate_core::{PolicySet, PolicyVersion};
 use quorate_proto::v1;
 use tokio::time::Instant;
 use tonic::Status;
 
 use crate::caps;
-use crate::locked;
+use crate::mutex::locked;
 
 /// The false positive reports that this node has received since it started.
 #[derive(Debug, Default)]
@@ -41,8 +42,8 @@ impl Reports {
             let named = report.policies.len();
             return Err(Status::invalid_argument(format!("a report must name 1 to {max} policies, not {named}")));
         }
-        if report.note.len() > caps::REPORT_NOTE {
-            let (length, max) = (report.note.len(), caps::REPORT_NOTE);
+        if report.note.len() > caps::REPORT_NOTE_BYTES {
+            let (length, max) = (report.note.len(), caps::REPORT_NOTE_BYTES);
             return Err(Status::invalid_argument(format!("the note has {length} bytes; the maximum is {max}")));
         }
         let is_known = |name: &String| in_force.policies.iter().any(|policy| policy.name == *name);
@@ -71,7 +72,7 @@ impl Reports {
 impl State {
     /// Logs at most one report per second, so that a flood of reports cannot flood the log.
     fn log(&mut self, report: &v1::FalsePositiveReport, now: Instant) {
-        if self.logged_at.is_some_and(|logged_at| now < logged_at + caps::REPORT_LOG) {
+        if self.logged_at.is_some_and(|logged_at| now < logged_at + caps::REPORT_LOG_INTERVAL) {
             self.unlogged += 1;
             return;
         }
@@ -79,7 +80,7 @@ impl State {
         let receipt = report.receipt.unwrap_or_default();
         tracing::info!(
             policies = report.policies.join(" "),
-            note = %visible::line(&report.note),
+            note = %escape::line(&report.note),
             shard = receipt.shard,
             term = receipt.term,
             index = receipt.index,
@@ -92,7 +93,7 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::{Algorithm, Policy, Span};
+    use quorate_core::{Algorithm, Micros, Policy};
 
     use super::*;
 
@@ -102,7 +103,7 @@ mod tests {
     }
 
     fn in_force(version: u64, names: &[&str]) -> PolicySet {
-        let window = Algorithm::FixedWindow { limit: 1, window: Span(1_000_000) };
+        let window = Algorithm::FixedWindow { limit: 1, window: Micros(1_000_000) };
         let policies = names.iter().map(|name| Policy::new(*name, window)).collect();
         PolicySet { version: PolicyVersion(version), policies }
     }
@@ -136,7 +137,7 @@ mod tests {
     async fn invalid_reports_are_not_counted() {
         let (reports, known) = (Reports::default(), in_force(1, &["a"]));
         let many = vec!["a"; quorate_core::caps::LIMITS_PER_CHECK + 1];
-        let length = v1::FalsePositiveReport { note: "x".repeat(caps::REPORT_NOTE + 1), ..report(&["a"]) };
+        let length = v1::FalsePositiveReport { note: "x".repeat(caps::REPORT_NOTE_BYTES + 1), ..report(&["a"]) };
         let cases = [
             (report(&[]), tonic::Code::InvalidArgument),
             (report(&many), tonic::Code::InvalidArgument),

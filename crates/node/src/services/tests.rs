@@ -11,12 +11,12 @@ use quorate_proto::v1::{self, ErrorCode};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-use super::shares::PerAddressBudget;
 use super::*;
 use crate::caps;
-use crate::clock::{ClusterClock, HandClock, Wall};
+use crate::clock::{ClusterClock, ManualClock, Wall};
 use crate::raft::{Leadership, ProposeError};
 use crate::sequencer::{DenialCandidate, Proposer, QueueCaps, Sequencer};
+use crate::server::per_address::PerAddressBudget;
 
 const ME: NodeId = NodeId(1);
 const SECRET: RingSecret = RingSecret([7; 16]);
@@ -32,7 +32,7 @@ pub(super) struct InstantShard {
 
 impl InstantShard {
     /// Creates a shard that this node leads for as long as the returned sender lives.
-    pub(super) fn new(id: ShardId, arc: quorate_core::Arc) -> (InstantShard, watch::Sender<Leadership>) {
+    pub(super) fn new(id: ShardId, arc: quorate_core::HashRange) -> (InstantShard, watch::Sender<Leadership>) {
         let (sender, leadership) = watch::channel(led_by(ME));
         let state = Arc::new(Mutex::new((Shard::new(id, arc), 0)));
         (InstantShard { id, state, leadership, paused: watch::channel(false).1 }, sender)
@@ -73,7 +73,7 @@ impl Proposer for InstantShard {
         *self.state.lock().unwrap().0.bounds()
     }
 
-    fn deny(&self, _: Term, _: Stamp, _: u64, suspects: &[DenialCandidate<'_>]) -> Vec<Option<PlaceAnswer>> {
+    fn deny(&self, _: Term, _: Stamp, _: u64, suspects: &[DenialCandidate<'_>]) -> Vec<Option<CommandResult>> {
         vec![None; suspects.len()]
     }
 
@@ -96,10 +96,10 @@ fn led_by(node: NodeId) -> Leadership {
 
 /// Returns a node that leads shard 1, the lower half of the ring. Shard 2 has no replica on it.
 async fn harness() -> Harness {
-    let clock = Arc::new(HandClock::at(Wall(5_000_000)));
+    let clock = Arc::new(ManualClock::at(Wall(5_000_000)));
     let cluster = ClusterClock::new(ME, Arc::clone(&clock) as _);
     cluster.set_voters(vec![ME]);
-    let mut policy = Policy::new("p", Algorithm::FixedWindow { limit: 3, window: Span(60_000_000) });
+    let mut policy = Policy::new("p", Algorithm::FixedWindow { limit: 3, window: Micros(60_000_000) });
     policy.id = PolicyId(1);
     let set = PolicySet { version: PolicyVersion(4), policies: vec![policy] };
     let (policies, follow) = watch::channel(Arc::new(set));
@@ -254,7 +254,7 @@ async fn not_leader_error_names_the_leader() {
 
 #[tokio::test(start_paused = true)]
 async fn node_in_no_cluster_rejects_frames() {
-    let ingress = Arc::new(Ingress::new(Arc::new(HandClock::default())));
+    let ingress = Arc::new(Ingress::new(Arc::new(ManualClock::default())));
     let frames = stream::iter([frame(&head(3), keys(true).take(1))]);
     let answers: Vec<_> = Frames::new(ingress, frames).collect().await;
     assert_eq!((answers[0].tag, code(&answers[0])), (3, ErrorCode::Unavailable));
@@ -293,7 +293,7 @@ async fn answers_are_charged_to_the_memory_budget_until_read() {
     let harness = harness().await;
     harness.paused.send_replace(true);
     let key = keys(true).next().unwrap();
-    let (budget, address) = (PerAddressBudget::new(8 * caps::ANSWER), "192.0.2.1".parse().unwrap());
+    let (budget, address) = (PerAddressBudget::new(8 * caps::ANSWER_BYTES), "192.0.2.1".parse().unwrap());
     let input = stream::iter((0..9).map(|tag| frame(&head(tag), [key.clone()])));
     let mut frames = Frames::new(Arc::clone(&harness.ingress), input).with_share(Some(budget.empty_share(address)));
     for _ in 0..5 {
@@ -301,9 +301,9 @@ async fn answers_are_charged_to_the_memory_budget_until_read() {
     }
     harness.paused.send_replace(false);
     for _ in 0..4 {
-        assert!(!budget.empty_share(address).set(4 * caps::ANSWER), "unread answers must still be charged");
+        assert!(!budget.empty_share(address).set(4 * caps::ANSWER_BYTES), "unread answers must still be charged");
         assert_eq!(code(&frames.next().await.unwrap()), ErrorCode::Unspecified);
     }
     assert!(frames.next().await.is_none());
-    assert!(budget.empty_share(address).set(4 * caps::ANSWER), "the whole charge must be released at the end");
+    assert!(budget.empty_share(address).set(4 * caps::ANSWER_BYTES), "the whole charge must be released at the end");
 }

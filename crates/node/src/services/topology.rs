@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
+use super::errors::NO_CLUSTER;
 use crate::caps;
 
 /// The topology and the policies at one point in time, as published to clients.
@@ -45,6 +46,9 @@ impl TopologySnapshot {
         v1::TopologyUpdate { policies, ..self.topology.clone() }
     }
 }
+
+/// The sending side of the channel with the current topology. The value is `None` while the node is in no cluster.
+pub type TopologySender = watch::Sender<Option<Arc<TopologySnapshot>>>;
 
 /// The receiving side of the channel with the current topology. The value is `None` while the node is in no cluster.
 pub type TopologyReceiver = watch::Receiver<Option<Arc<TopologySnapshot>>>;
@@ -83,8 +87,9 @@ impl Subscribers {
         let (mut received_at, subscribed_at) = (self.0.total_received_at.subscribe(), Instant::now());
         async move {
             // This cannot fail, because the waiting stream keeps the sender alive.
-            let _ = received_at.wait_for(|at| at.is_some_and(|at| at >= subscribed_at + caps::CLIENT_COUNTED)).await;
-            sleep(caps::CLIENTS_TOLD).await;
+            let _ =
+                received_at.wait_for(|at| at.is_some_and(|at| at >= subscribed_at + caps::CLIENT_COUNT_MAX_LAG)).await;
+            sleep(caps::CLIENT_COUNT_PROPAGATION_DELAY).await;
         }
         .boxed()
     }
@@ -119,7 +124,7 @@ impl v1::topology_server::Topology for Topology {
 
     async fn watch(&self, request: Request<v1::WatchTopologyRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let (mut topology, client) = (self.topology.clone(), request.into_inner());
-        let snapshot = topology.borrow().clone().ok_or_else(|| Status::failed_precondition(super::NO_CLUSTER))?;
+        let snapshot = topology.borrow().clone().ok_or_else(|| Status::failed_precondition(NO_CLUSTER))?;
         topology.mark_changed();
         let counted =
             (client.counted_by != snapshot.topology.cluster_id).then(|| self.subscribers.wait_until_counted());
@@ -187,9 +192,23 @@ pub async fn publish_topology(
         if changes.changed().await.is_err() {
             return;
         }
-        tokio::time::sleep(caps::TOPOLOGY_PAUSE).await;
+        tokio::time::sleep(caps::TOPOLOGY_DEBOUNCE).await;
     }
 }
+
+// Names from release 0.1.0.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `Subscribers`")]
+pub use self::Subscribers as Followers;
+#[doc(hidden)]
+#[deprecated(note = "renamed to `TopologyReceiver`")]
+pub use self::TopologyReceiver as Newest;
+#[doc(hidden)]
+#[deprecated(note = "renamed to `TopologySnapshot`")]
+pub use self::TopologySnapshot as News;
+#[doc(hidden)]
+#[deprecated(note = "renamed to `publish_topology`")]
+pub use self::publish_topology as keep_telling;
 
 #[cfg(test)]
 mod tests {
@@ -241,7 +260,7 @@ mod tests {
         assert_eq!(topology.borrow_and_update().as_ref().unwrap().topology.epoch, 4);
         // An unchanged snapshot is not published again.
         change.send_replace(9);
-        tokio::time::sleep(caps::TOPOLOGY_PAUSE * 4).await;
+        tokio::time::sleep(caps::TOPOLOGY_DEBOUNCE * 4).await;
         assert!(!topology.has_changed().unwrap());
         drop(change);
         task.await.unwrap();
@@ -264,12 +283,12 @@ mod tests {
         // A total that arrives immediately cannot include the new client. Without a later one, as in an outage, it
         // stays uncounted.
         service.subscribers.note_total_received();
-        assert!(timeout(caps::CLIENT_COUNTED * 100, next_update(false)).await.is_err());
+        assert!(timeout(caps::CLIENT_COUNT_MAX_LAG * 100, next_update(false)).await.is_err());
         let begin = Instant::now();
         service.subscribers.note_total_received();
         assert_eq!(
             (next_update(false).await, begin.elapsed()),
-            ((2, 3), caps::CLIENTS_TOLD),
+            ((2, 3), caps::CLIENT_COUNT_PROPAGATION_DELAY),
             "becoming counted must trigger an update by itself"
         );
         drop(sender);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use quorate_client::{Client, ErrorKind, limit};
-use quorate_core::{Algorithm, Bounds, NodeId, Policy, Span, Term};
+use quorate_core::{Algorithm, Bounds, Micros, NodeId, Policy, Term};
 use quorate_proto::v1::{self, peer_server};
 use tokio::net::TcpListener;
 use tokio::sync::{oneshot, watch};
@@ -17,9 +17,10 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use super::admin::tests::fake_cluster;
 use super::tests::InstantShard;
 use super::*;
-use crate::clock::{AskClock, Clock, ClusterClock, SystemClock};
+use crate::clock::{Clock, ClockQuery, ClusterClock, SystemClock};
 use crate::control::{ControlCommand, ControlState, PutPolicies};
 use crate::raft::Leadership;
+use crate::server::serve;
 
 /// A stub of the peer service.
 struct NoPeers;
@@ -67,7 +68,7 @@ struct TestServer {
     address: String,
     health: Health,
     ingress: Arc<Ingress>,
-    clients: super::registry::TopologySender,
+    clients: super::topology::TopologySender,
     stop: Option<oneshot::Sender<()>>,
     server: tokio::task::JoinHandle<Result<(), tonic::transport::Error>>,
     /// The shards' leadership senders. Their sequencers stop when these are dropped.
@@ -101,14 +102,14 @@ impl TestServer {
     /// is published.
     async fn join(&mut self) {
         let mut state = fake_cluster(None).state.lock().unwrap().clone();
-        let window = Algorithm::FixedWindow { limit: 3, window: Span(366 * 86_400_000_000) };
+        let window = Algorithm::FixedWindow { limit: 3, window: Micros(366 * 86_400_000_000) };
         let put = PutPolicies { policies: vec![Policy::new("per-user", window)], ..PutPolicies::default() };
         state.apply(ControlCommand::PutPolicies(put));
         state.nodes.values_mut().for_each(|node| node.address.clone_from(&self.address));
         let (shards, voters) = (state.shards.clone(), state.control_voters());
         let (control, follow) = watch::channel(Arc::new(state));
         let clock = ClusterClock::new(NodeId(1), Arc::new(SystemClock));
-        let ask: Box<AskClock> = Box::new(|_| async { Some(SystemClock.wall()) }.boxed());
+        let ask: Box<ClockQuery> = Box::new(|_| async { Some(SystemClock.wall()) }.boxed());
         let (ingress, clients) = (Arc::clone(&self.ingress), self.clients.clone());
         let registry = ShardRegistry::start(ingress, clock, follow, move || voters.clone(), ask, clients, 4096);
         for shard in shards {
@@ -282,7 +283,8 @@ async fn oversized_message_ends_the_stream_with_out_of_range() {
     let mut node = node().await;
     node.join().await;
     let mut checks = v1::checks_client::ChecksClient::new(node.channel().await);
-    let large = v1::Frame { tag: 2, keys: vec![0; crate::caps::CLIENT_MESSAGE + 1].into(), ..v1::Frame::default() };
+    let large =
+        v1::Frame { tag: 2, keys: vec![0; crate::caps::CLIENT_MESSAGE_BYTES + 1].into(), ..v1::Frame::default() };
     let frames = futures::stream::iter([v1::Frame { tag: 1, ..v1::Frame::default() }, large]);
     let mut answers = checks.frames(frames).await.unwrap().into_inner();
     let first = answers.message().await.unwrap().unwrap();

@@ -43,7 +43,7 @@ impl Call {
     /// Returns whether the call is an append small enough to be treated as a heartbeat. A heartbeat is useful even if
     /// the caller no longer waits for the response.
     fn is_heartbeat(&self) -> bool {
-        self.kind == Kind::Append && self.body.len() <= caps::LINK_SMALL
+        self.kind == Kind::Append && self.body.len() <= caps::SMALL_APPEND_BYTES
     }
 }
 
@@ -176,3 +176,11 @@ pub trait Handler: Send + Sync + 'static {
     /// `None`.
     fn snapshot(&self, group: GroupId, at_least: Index) -> BoxFuture<'static, Result<Option<SnapshotOut>, String>>;
 }
+
+// Names from release 0.1.0.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `JoinTransport`")]
+pub use self::JoinTransport as Newcomers;
+#[doc(hidden)]
+#[deprecated(note = "renamed to `TonicJoinTransport`")]
+pub use self::tonic::TonicJoinTransport as TonicNewcomers;

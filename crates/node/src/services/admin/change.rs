@@ -6,6 +6,7 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::time::Duration;
 
 use prost::Message;
@@ -18,11 +19,11 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
-use super::Cluster;
+use super::cluster::Cluster;
+use super::replies::{change_to_wire, refusal_to_wire, reply_to_wire};
 use super::status::gather;
 use crate::caps;
 use crate::control::{ControlCommand, ControlState, PutPolicies};
-use crate::services::peer_calls::{change_to_wire, refusal_to_wire, reply_to_wire};
 use crate::transport::CallError;
 
 fn expected(version: u64) -> Option<PolicyVersion> {
@@ -56,8 +57,8 @@ pub(super) fn apply_from_wire(request: v1::PolicyApplyRequest, at: Stamp) -> Res
         let expected_version = expected(request.expected_version);
         return Ok(PutPolicies { policies, prune: request.prune, remove: Vec::new(), expected_version, at });
     }
-    let more = problems.len().saturating_sub(caps::PROBLEMS_TOLD);
-    problems.truncate(caps::PROBLEMS_TOLD);
+    let more = problems.len().saturating_sub(caps::MAX_REPORTED_PROBLEMS);
+    problems.truncate(caps::MAX_REPORTED_PROBLEMS);
     if more > 0 {
         problems.push(format!("and {more} more invalid policies"));
     }
@@ -125,10 +126,10 @@ pub(crate) async fn commit_command(
             Ok(Reply::NotLeader(_)) => ("the leader has just changed".to_owned(), false),
             Ok(Reply::Unknown(_)) => ("the leader was lost before the command was committed".to_owned(), true),
             Ok(reply) => return Ok(reply),
-            Err(error) => (error.to_string(), matches!(error, ForwardError::Lost(_))),
+            Err(error) => (error.to_string(), error.is_outcome_unknown()),
         };
         maybe_applied |= lost;
-        let timed_out = Instant::now() + caps::ADMIN_RETRY >= deadline;
+        let timed_out = Instant::now() + caps::ADMIN_RETRY_DELAY >= deadline;
         if maybe_applied && (timed_out || !idempotent) {
             return Err(unknown_outcome(&format!("control group: {problem}")));
         }
@@ -138,7 +139,7 @@ pub(crate) async fn commit_command(
             );
             return Err(Status::unavailable(text));
         }
-        sleep(caps::ADMIN_RETRY).await;
+        sleep(caps::ADMIN_RETRY_DELAY).await;
     }
 }
 
@@ -156,13 +157,27 @@ pub(crate) fn unfinished(text: String) -> Status {
     status
 }
 
-/// Why the control group's leader could not be asked.
-#[derive(Debug)]
+/// The reason why there is no reply from the control group's leader.
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum ForwardError {
-    /// It was not proposed.
-    NotSent(String),
-    /// Whether it was is not known.
-    Lost(String),
+    #[error("no leader is known to this node")]
+    NoLeader,
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error(transparent)]
+    Decode(#[from] prost::DecodeError),
+    #[error("the leader's reply is of an unknown kind")]
+    UnknownReply,
+}
+
+impl ForwardError {
+    /// Returns whether the leader may have proposed the command despite the error.
+    fn is_outcome_unknown(&self) -> bool {
+        match self {
+            Self::NoLeader | Self::Call(CallError::Unreachable { .. } | CallError::Remote { .. }) => false,
+            Self::Call(CallError::Lost { .. }) | Self::Decode(_) | Self::UnknownReply => true,
+        }
+    }
 }
 
 /// Proposes a command once: locally if this node leads the control group, and otherwise by forwarding it to the leader.
@@ -172,16 +187,12 @@ pub(crate) async fn propose(cluster: &impl Cluster, command: &ControlCommand) ->
         reply_to_wire(cluster.propose(command.clone()).await)
     } else {
         let Some(leader) = leadership.leader.filter(|leader| Some(*leader) != cluster.me()) else {
-            return Err(ForwardError::NotSent("it has no leader that is known here".to_owned()));
+            return Err(ForwardError::NoLeader);
         };
-        let answer = cluster.call(leader, Kind::Control, command.encode().into(), caps::FORWARD_PATIENCE).await;
-        let body = answer.map_err(|error| match error {
-            CallError::Lost { .. } => ForwardError::Lost(error.to_string()),
-            CallError::Unreachable { .. } | CallError::Remote { .. } => ForwardError::NotSent(error.to_string()),
-        })?;
-        v1::ControlReply::decode(body).map_err(|error| ForwardError::Lost(error.to_string()))?
+        let body = cluster.call(leader, Kind::Control, command.encode().into(), caps::FORWARD_TIMEOUT).await?;
+        v1::ControlReply::decode(body)?
     };
-    reply.reply.ok_or_else(|| ForwardError::Lost("its reply is of a kind that is not known here".to_owned()))
+    reply.reply.ok_or(ForwardError::UnknownReply)
 }
 
 /// Waits until every shard's leader has applied policy `version`.
@@ -194,37 +205,50 @@ async fn wait_until_enforced(cluster: &impl Cluster, version: PolicyVersion, dea
     })
 }
 
+/// The shards that had no leader with the expected policy version at the deadline, and the nodes that were unreachable.
+#[derive(Debug, thiserror::Error)]
+pub(crate) struct LaggingShards {
+    shards: Vec<ShardId>,
+    unreachable: Vec<NodeId>,
+}
+
+impl fmt::Display for LaggingShards {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let shards: Vec<String> = self.shards.iter().map(ShardId::to_string).collect();
+        f.write_str(&shards.join(", "))?;
+        if !self.unreachable.is_empty() {
+            let nodes: Vec<String> = self.unreachable.iter().map(NodeId::to_string).collect();
+            write!(f, " (unreachable: {})", nodes.join(", "))?;
+        }
+        Ok(())
+    }
+}
+
 /// Waits until every shard has a leader that has applied policy `version`. At `deadline`, fails with the shards that
 /// still lag.
 pub(crate) async fn wait_for_shards(
     cluster: &impl Cluster,
     version: PolicyVersion,
     deadline: Instant,
-) -> Result<(), String> {
+) -> Result<(), LaggingShards> {
     loop {
         let state = cluster.state();
         let statuses = match &state {
-            Some(state) => gather(cluster, state, caps::STATUS_PATIENCE).await,
+            Some(state) => gather(cluster, state, caps::STATUS_TIMEOUT).await,
             None => Vec::new(),
         };
         let enforced = enforced(statuses.iter().filter_map(|(_, status)| status.as_ref().ok()));
         let lags = |shard: &ShardId| enforced.get(shard).is_none_or(|has| *has < version);
         let shards = state.iter().flat_map(|state| &state.shards).map(|shard| shard.id);
-        let lagging: Vec<String> = shards.filter(lags).map(|shard| shard.to_string()).collect();
+        let lagging: Vec<ShardId> = shards.filter(lags).collect();
         if state.is_some() && lagging.is_empty() {
             return Ok(());
         }
-        if Instant::now() + caps::ADMIN_RETRY >= deadline {
+        if Instant::now() + caps::ADMIN_RETRY_DELAY >= deadline {
             let unreachable = statuses.iter().filter(|(_, status)| status.is_err());
-            let unreachable: Vec<String> = unreachable.map(|(node, _)| node.to_string()).collect();
-            let unreachable = if unreachable.is_empty() {
-                String::new()
-            } else {
-                format!(" ({} cannot be reached)", unreachable.join(", "))
-            };
-            return Err(format!("{}{unreachable}", lagging.join(", ")));
+            return Err(LaggingShards { shards: lagging, unreachable: unreachable.map(|(node, _)| *node).collect() });
         }
-        sleep(caps::ADMIN_RETRY).await;
+        sleep(caps::ADMIN_RETRY_DELAY).await;
     }
 }
 

@@ -10,11 +10,11 @@ use quorate_proto::v1::{self, peer_request::Kind};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::Cluster;
 use super::change::{commit_command, unknown_outcome};
+use super::cluster::Cluster;
 use super::status::cluster_status;
 use crate::caps;
-use crate::control::command::some_node;
+use crate::control::command::node_from_wire;
 use crate::control::{ControlCommand, ControlState};
 use crate::transport::CallError;
 
@@ -25,8 +25,8 @@ pub(super) async fn remove(
     timeout: Duration,
 ) -> Result<(), Status> {
     let v1::NodeRemoveRequest { node, heir, undo } = request;
-    let command = ControlCommand::RemoveNode { node: NodeId(node), heir: some_node(heir), undo };
-    changed(cluster, &command, Instant::now() + timeout).await
+    let command = ControlCommand::RemoveNode { node: NodeId(node), heir: node_from_wire(heir), undo };
+    commit_membership(cluster, &command, Instant::now() + timeout).await
 }
 
 /// Starts to move one replica of a shard to another node.
@@ -57,7 +57,7 @@ pub(super) async fn move_shard(
     }
     let mut replicas = info.replicas.clone();
     replicas[at] = to;
-    changed(cluster, &ControlCommand::PlaceShard(shard, replicas), deadline).await
+    commit_membership(cluster, &ControlCommand::PlaceShard(shard, replicas), deadline).await
 }
 
 /// Returns why `node` is unreachable, or `None` if it is reachable or not part of the cluster.
@@ -78,7 +78,7 @@ pub(super) async fn transfer(cluster: &impl Cluster, request: &v1::LeaderTransfe
         let all = voters.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
         return Err(Status::invalid_argument(format!("{to} is not a voter of that group; the voters are {all}")));
     }
-    let Some(leader) = some_node(group_status.leader) else {
+    let Some(leader) = node_from_wire(group_status.leader) else {
         return Err(Status::unavailable("the group has no leader; check the cluster's status"));
     };
     if leader == to {
@@ -88,29 +88,41 @@ pub(super) async fn transfer(cluster: &impl Cluster, request: &v1::LeaderTransfe
     done.map_err(|problem| Status::aborted(format!("{problem}; check the cluster's status, then retry")))
 }
 
+/// The failure of a request to a group's leader.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LeaderCallError {
+    /// This node is the leader, and the [`Cluster`] method failed with this message.
+    #[error("{0}")]
+    Local(String),
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error(transparent)]
+    Decode(#[from] prost::DecodeError),
+}
+
 /// Asks `leader`, which may be this node, to transfer the leadership of `group` to `to`.
 pub(crate) async fn transfer_leadership(
     cluster: &impl Cluster,
     group: GroupId,
     leader: NodeId,
     to: NodeId,
-) -> Result<(), String> {
+) -> Result<(), LeaderCallError> {
     if Some(leader) == cluster.me() {
-        return cluster.hand_over_to(group, to).await;
+        return cluster.hand_over_to(group, to).await.map_err(LeaderCallError::Local);
     }
     call_leader(cluster, leader, Kind::HandOver, group, &[to]).await.map(drop)
 }
 
 /// Asks `leader`, which may be this node, to change the shard's membership to `replicas`. Returns whether the change is
 /// complete.
-pub(crate) async fn go_over(
+pub(crate) async fn change_membership(
     cluster: &impl Cluster,
     shard: ShardId,
     leader: NodeId,
     replicas: &[NodeId],
-) -> Result<bool, String> {
+) -> Result<bool, LeaderCallError> {
     if Some(leader) == cluster.me() {
-        return cluster.go_over(shard, replicas).await;
+        return cluster.go_over(shard, replicas).await.map_err(LeaderCallError::Local);
     }
     call_leader(cluster, leader, Kind::Replicas, shard.into(), replicas).await
 }
@@ -121,10 +133,10 @@ async fn call_leader(
     kind: Kind,
     group: GroupId,
     nodes: &[NodeId],
-) -> Result<bool, String> {
+) -> Result<bool, LeaderCallError> {
     let body = v1::GroupReplicas { group: group.0, nodes: nodes.iter().map(|node| node.0).collect() }.encode_to_vec();
-    let answer = cluster.call(leader, kind, body.into(), caps::GO_OVER).await.map_err(|error| error.to_string())?;
-    let reply = v1::ControlReply::decode(answer).map_err(|error| error.to_string())?;
+    let answer = cluster.call(leader, kind, body.into(), caps::MEMBERSHIP_CHANGE_TIMEOUT).await?;
+    let reply = v1::ControlReply::decode(answer)?;
     Ok(matches!(reply.reply, Some(Reply::Done(true))))
 }
 
@@ -139,15 +151,31 @@ pub(super) async fn drain(
         return Err(Status::not_found(format!("the cluster has no {node}; list the nodes to see their IDs")));
     }
     if Some(node) == cluster.me() {
-        return stop(cluster, request.force).await.map_err(Status::failed_precondition);
+        return stop(cluster, request.force).await.map_err(|error| Status::failed_precondition(error.to_string()));
     }
     let response =
-        cluster.call(node, Kind::Drain, vec![u8::from(request.force)].into(), 3 * caps::STATUS_PATIENCE).await;
+        cluster.call(node, Kind::Drain, vec![u8::from(request.force)].into(), 3 * caps::STATUS_TIMEOUT).await;
     response.map(drop).map_err(|error| match error {
         CallError::Remote { problem, .. } => Status::failed_precondition(problem),
         CallError::Lost { .. } => unknown_outcome(&error.to_string()),
         CallError::Unreachable { .. } => Status::unavailable(error.to_string()),
     })
+}
+
+/// A drain was rejected because `group` needs `node` for its quorum.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "without {node}, {} would have no quorum of up-to-date replicas and could make no decisions; bring the other nodes \
+     up first, or force the drain",
+    group_name(*.group)
+)]
+pub(crate) struct QuorumLoss {
+    node: NodeId,
+    group: GroupId,
+}
+
+fn group_name(group: GroupId) -> String {
+    group.shard().map_or("the control group".to_owned(), |shard| format!("shard {}", shard.0))
 }
 
 /// Shuts this node down, unless `force` is unset and a group would lose its quorum.
@@ -158,19 +186,15 @@ pub(super) async fn drain(
 /// # Errors
 ///
 /// Fails with the group that needs this node for its quorum.
-pub(crate) async fn stop<C: Cluster>(cluster: &C, force: bool) -> Result<(), String> {
-    let mut guard = StoppingGuard::of(cluster);
+pub(crate) async fn stop<C: Cluster>(cluster: &C, force: bool) -> Result<(), QuorumLoss> {
+    let mut guard = StoppingGuard::announce(cluster);
     if !force
         && let Some(me) = cluster.me()
         && let Some(group) = group_needing(&cluster_status(cluster).await, me)
     {
-        let what = group.shard().map_or("the control group".to_owned(), |shard| format!("shard {}", shard.0));
-        return Err(format!(
-            "without {me}, {what} has no majority that keeps up, and nothing is decided there until it does; bring the other nodes up \
-             first, or force it"
-        ));
+        return Err(QuorumLoss { node: me, group });
     }
-    guard.stops = true;
+    guard.confirmed = true;
     cluster.drain();
     Ok(())
 }
@@ -179,19 +203,19 @@ pub(crate) async fn stop<C: Cluster>(cluster: &C, force: bool) -> Result<(), Str
 /// `confirmed` is set, which also covers a request that is canceled midway.
 struct StoppingGuard<'a, C: Cluster> {
     cluster: &'a C,
-    stops: bool,
+    confirmed: bool,
 }
 
 impl<'a, C: Cluster> StoppingGuard<'a, C> {
-    fn of(cluster: &'a C) -> Self {
+    fn announce(cluster: &'a C) -> Self {
         cluster.say_it_stops(true);
-        StoppingGuard { cluster, stops: false }
+        StoppingGuard { cluster, confirmed: false }
     }
 }
 
 impl<C: Cluster> Drop for StoppingGuard<'_, C> {
     fn drop(&mut self) {
-        if !self.stops {
+        if !self.confirmed {
             self.cluster.say_it_stops(false);
         }
     }
@@ -223,7 +247,7 @@ pub(crate) fn quorum_without(
 }
 
 /// Commits an idempotent membership command. A conflict is reported as `FAILED_PRECONDITION`.
-async fn changed(cluster: &impl Cluster, command: &ControlCommand, deadline: Instant) -> Result<(), Status> {
+async fn commit_membership(cluster: &impl Cluster, command: &ControlCommand, deadline: Instant) -> Result<(), Status> {
     match commit_command(cluster, command, true, deadline).await {
         Ok(_) => Ok(()),
         Err(status) if status.code() == Code::Aborted => Err(Status::failed_precondition(status.message())),
@@ -234,6 +258,8 @@ async fn changed(cluster: &impl Cluster, command: &ControlCommand, deadline: Ins
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::control::state::tests::lived;
+    use crate::services::admin::status::assemble;
 
     #[test]
     fn node_is_needed_if_the_other_healthy_voters_are_no_quorum() {
@@ -264,5 +290,46 @@ mod tests {
             changed(&|status| status.shards[0].replicas[2].problem = "node is unreachable".into()),
             [true, true, false]
         );
+    }
+
+    #[test]
+    fn moving_shard_counts_only_its_actual_voters() {
+        let mut state = lived();
+        for command in [
+            ControlCommand::AddNode { address: "node-4:7600".into(), zone: String::new() },
+            ControlCommand::NodeArrived(NodeId(4)),
+            ControlCommand::PlaceShard(ShardId(1), [1, 2, 4].map(NodeId).to_vec()),
+        ] {
+            state.apply(command);
+        }
+        // Returns the cluster's status if the nodes in `dead` are down and the leader of shard 1 reports the voter
+        // `sets`. Node 4 is the target of the move.
+        let status_with = |dead: &[u64], sets: &[&[u64]]| {
+            let voters: Vec<_> = sets.iter().map(|set| v1::VoterSet { nodes: set.to_vec() }).collect();
+            let replica = v1::ReplicaStatus { shard: 1, leader: 1, term: 3, ..Default::default() };
+            let answer = |node: u64| match (dead.contains(&node), node) {
+                (true, _) => Err("connection refused".to_owned()),
+                (_, 1) => Ok(vec![v1::ReplicaStatus { voters: voters.clone(), ..replica.clone() }]),
+                _ => Ok(vec![replica.clone()]),
+            };
+            let status = |replicas| v1::NodeStatus { replicas, ..Default::default() };
+            assemble(&state, (1..=4).map(|node| (NodeId(node), answer(node).map(status))).collect())
+        };
+        let voters = |status: &v1::ClusterStatusResponse| {
+            let replicas = status.shards[0].replicas.iter().filter(|replica| replica.voter);
+            (status.shards[0].leader, replicas.map(|replica| replica.node).collect::<Vec<_>>())
+        };
+        let has_quorum_without = |status: &v1::ClusterStatusResponse, node| {
+            quorum_without(status, NodeId(node)).any(|(group, has_quorum)| group == GroupId(1) && has_quorum)
+        };
+        let one_dead = status_with(&[4], &[&[1, 2, 3]]);
+        assert_eq!(voters(&one_dead), (1, vec![1, 2, 3]));
+        assert!(has_quorum_without(&one_dead, 2), "node 4 is not a voter yet, so nodes 1 and 3 are a quorum");
+        let two_dead = status_with(&[3, 4], &[&[1, 2, 3]]);
+        assert_eq!(voters(&two_dead), (1, vec![1, 2, 3]));
+        assert!(!has_quorum_without(&two_dead, 2));
+        // In a joint configuration, a quorum needs a majority of both sets.
+        assert_eq!(voters(&status_with(&[3, 4], &[&[1, 2, 3], &[1, 2, 4]])).0, 1);
+        assert_eq!(voters(&status_with(&[2, 4], &[&[1, 2, 3], &[1, 2, 4]])).0, 0);
     }
 }

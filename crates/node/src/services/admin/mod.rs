@@ -5,80 +5,31 @@
 //! timeout, and responses name the nodes that were unreachable.
 
 pub(crate) mod change;
+mod cluster;
 pub(crate) mod members;
+pub(super) mod replies;
 mod save;
 mod status;
 #[cfg(test)]
-pub(in crate::services) mod tests;
+pub(super) mod tests;
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use bytes::Bytes;
-use futures::future::BoxFuture;
-use quorate_core::{GroupId, Index, NodeId, ShardId, Stamp};
 use quorate_proto::convert::{policy_set_to_wire, policy_to_wire};
-use quorate_proto::v1::peer_request::Kind;
 use quorate_proto::v1::{self, admin_server};
 use tonic::{Request, Response, Status};
 
+pub use cluster::Cluster;
+use status::StatusQueries;
 pub use status::{assemble, cluster_status};
 
-use status::StatusQueries;
-
-use super::arrivals::remote_address;
-use super::shares::PerAddressBudget;
+use super::errors::{JOINING, NO_CLUSTER, check_cluster_id};
 use super::timeout::handler_timeout;
 use crate::caps;
+use crate::control::ControlState;
 use crate::control::parts::record_to_wire;
-use crate::control::{ControlAnswer, ControlCommand, ControlState};
-use crate::raft::{Leadership, ProposeError};
-use crate::transport::{CallError, SnapshotOut};
-
-/// The operations that the admin service needs from the node that it runs on.
-#[tonic::async_trait]
-pub trait Cluster: Send + Sync + 'static {
-    /// Returns this node's ID, or `None` if it is in no cluster.
-    fn me(&self) -> Option<NodeId>;
-    /// Returns this node's copy of the control state, or `None` until it has applied the genesis command.
-    fn state(&self) -> Option<Arc<ControlState>>;
-    /// Returns the control group's leadership.
-    fn leadership(&self) -> Leadership;
-    /// Proposes a command to the control group. Fails unless this node is its leader.
-    async fn propose(&self, command: ControlCommand) -> Result<ControlAnswer, ProposeError>;
-    /// Calls another node, and waits at most `timeout` for the response.
-    fn call(
-        &self,
-        node: NodeId,
-        kind: Kind,
-        body: Bytes,
-        timeout: Duration,
-    ) -> BoxFuture<'static, Result<Bytes, CallError>>;
-    /// Fetches from `node`, which may be this node, a snapshot of `group` that covers the index `at_least`. Returns
-    /// `None` if that node has none yet; it then starts to create one.
-    fn snapshot(
-        &self,
-        node: NodeId,
-        group: GroupId,
-        at_least: Index,
-    ) -> BoxFuture<'static, Result<Option<SnapshotOut>, CallError>>;
-    /// Returns this node's own status.
-    fn status(&self) -> v1::NodeStatus;
-    /// Records the number of clients in the whole cluster.
-    fn hear_of_clients(&self, total: u64);
-    /// Returns the cluster clock's current time.
-    fn now(&self) -> Stamp;
-    /// Changes the membership of a shard that this node leads to `replicas`. Returns whether the change is complete.
-    async fn go_over(&self, shard: ShardId, replicas: &[NodeId]) -> Result<bool, String>;
-    /// Transfers the leadership of a group that this node leads to its replica on `heir`.
-    async fn hand_over_to(&self, group: GroupId, heir: NodeId) -> Result<(), String>;
-    /// Sets whether this node's status reports that it is stopping.
-    fn say_it_stops(&self, stops: bool);
-    /// Starts a graceful shutdown: this node transfers its leaderships and stops.
-    fn drain(&self);
-    /// Bootstraps a cluster from nodes that are in none.
-    async fn found(&self, request: v1::ClusterInitRequest) -> Result<v1::ClusterInitResponse, Status>;
-}
+use crate::server::memory_budget::remote_address;
+use crate::server::per_address::PerAddressBudget;
 
 /// The `Admin` gRPC service.
 #[derive(Debug)]
@@ -92,17 +43,19 @@ pub struct Admin<C> {
 impl<C: Cluster> Admin<C> {
     /// Creates the service for the node behind `cluster`.
     pub fn new(cluster: Arc<C>) -> Admin<C> {
-        Admin { cluster, status_queries: StatusQueries::default(), backup_slots: PerAddressBudget::new(caps::SAVES) }
+        Admin {
+            cluster,
+            status_queries: StatusQueries::default(),
+            backup_slots: PerAddressBudget::new(caps::BACKUP_SLOTS),
+        }
     }
 
     /// Returns the control state. Fails if this node has none yet, or if the request is meant for a different cluster.
     fn state<Q>(&self, request: &Request<Q>) -> Result<Arc<ControlState>, Status> {
         match (self.cluster.state(), self.cluster.me()) {
-            (Some(state), _) => {
-                super::check_cluster_id(&state.name, state.cluster(), request.metadata()).map(|()| state)
-            }
-            (None, None) => Err(Status::failed_precondition(super::NO_CLUSTER)),
-            (None, Some(_)) => Err(Status::unavailable(super::JOINING)),
+            (Some(state), _) => check_cluster_id(&state.name, state.cluster(), request.metadata()).map(|()| state),
+            (None, None) => Err(Status::failed_precondition(NO_CLUSTER)),
+            (None, Some(_)) => Err(Status::unavailable(JOINING)),
         }
     }
 
@@ -137,7 +90,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         request: Request<v1::ClusterStatusRequest>,
     ) -> Result<Response<v1::ClusterStatusResponse>, Status> {
         if let Some(state) = self.cluster.state() {
-            super::check_cluster_id(&state.name, state.cluster(), request.metadata())?;
+            check_cluster_id(&state.name, state.cluster(), request.metadata())?;
         }
         Ok(self.respond(self.query_status().await))
     }
@@ -147,7 +100,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         request: Request<v1::PolicyApplyRequest>,
     ) -> Result<Response<v1::PolicyApplyResponse>, Status> {
         let state = self.state(&request)?;
-        let timeout = handler_timeout(request.metadata(), caps::ADMIN_PATIENCE);
+        let timeout = handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
         let request = request.into_inner();
         let dry_run = request.dry_run;
         let put = change::apply_from_wire(request, self.cluster.now())?;
@@ -190,7 +143,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         request: Request<v1::PolicyRemoveRequest>,
     ) -> Result<Response<v1::PolicyApplyResponse>, Status> {
         self.state(&request)?;
-        let timeout = handler_timeout(request.metadata(), caps::ADMIN_PATIENCE);
+        let timeout = handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
         let put = change::remove_from_wire(request.into_inner(), self.cluster.now())?;
         change::put_policies(&*self.cluster, put, timeout).await.map(|message| self.respond(message))
     }
@@ -208,7 +161,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         request: Request<v1::NodeRemoveRequest>,
     ) -> Result<Response<v1::NodeRemoveResponse>, Status> {
         self.state(&request)?;
-        let timeout = handler_timeout(request.metadata(), caps::ADMIN_PATIENCE);
+        let timeout = handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
         members::remove(&*self.cluster, request.into_inner(), timeout).await?;
         Ok(self.respond(v1::NodeRemoveResponse {}))
     }
@@ -227,7 +180,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         request: Request<v1::ShardMoveRequest>,
     ) -> Result<Response<v1::ShardMoveResponse>, Status> {
         let state = self.state(&request)?;
-        let timeout = handler_timeout(request.metadata(), caps::ADMIN_PATIENCE);
+        let timeout = handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
         members::move_shard(&*self.cluster, &state, &request.into_inner(), timeout).await?;
         Ok(self.respond(v1::ShardMoveResponse {}))
     }
@@ -248,7 +201,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         request: Request<v1::SnapshotSaveRequest>,
     ) -> Result<Response<Self::SnapshotSaveStream>, Status> {
         self.state(&request)?;
-        let timeout = handler_timeout(request.metadata(), caps::SAVE_UNHEARD);
+        let timeout = handler_timeout(request.metadata(), caps::BACKUP_QUORUM_TIMEOUT);
         let slot = self.backup_slots.take(remote_address(request.extensions())).ok_or_else(|| {
             // UNAVAILABLE makes a client with other endpoints try those next.
             Status::unavailable(

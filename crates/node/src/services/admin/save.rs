@@ -23,14 +23,15 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
-use super::Cluster;
+use super::cluster::Cluster;
 use super::status::gather;
 use crate::caps;
 use crate::control::ControlState;
 use crate::raft::messages::Message;
 use crate::raft::types::SnapshotMeta;
-use crate::services::shares::Share;
-use crate::transport::SnapshotOut;
+use crate::server::per_address::Share;
+use crate::services::errors::JOINING;
+use crate::transport::{CallError, SnapshotOut};
 
 /// The backup file, as a stream of chunks to the caller.
 pub(super) type BackupStream = BoxStream<'static, Result<v1::SnapshotSaveResponse, Status>>;
@@ -50,10 +51,25 @@ impl From<Status> for Aborted {
     }
 }
 
+/// The reason why one attempt to get a group's snapshot failed.
+#[derive(Debug, thiserror::Error)]
+enum NoSnapshot {
+    #[error("no reachable replica knows the group's voters")]
+    VotersUnknown,
+    #[error("only {responded} of its {voters} voters responded, which is not a quorum")]
+    NoQuorum { responded: usize, voters: usize },
+    #[error("{node} has not yet created a snapshot up to index {at_least}")]
+    NotCreated { node: NodeId, at_least: Index },
+    #[error("{node} did not respond to the snapshot request within {:?}", caps::BACKUP_REPLICA_TIMEOUT)]
+    TimedOut { node: NodeId },
+    #[error(transparent)]
+    Call(CallError),
+}
+
 /// Starts a backup and returns its stream, which holds `slot` until it is dropped. The backup is produced only as fast
 /// as the caller reads it. `quorum_timeout` limits the wait for a group whose quorum does not respond.
 pub(super) fn save<C: Cluster>(cluster: Arc<C>, quorum_timeout: Duration, slot: Share) -> BackupStream {
-    let (out, pieces) = mpsc::channel(caps::SAVE_PIECES);
+    let (out, pieces) = mpsc::channel(caps::BACKUP_BUFFERED_CHUNKS);
     tokio::spawn(async move {
         let written = tokio::select! {
             biased;
@@ -74,7 +90,7 @@ pub(super) fn save<C: Cluster>(cluster: Arc<C>, quorum_timeout: Duration, slot: 
 }
 
 async fn write(cluster: &impl Cluster, out: &ChunkSender, quorum_timeout: Duration) -> Result<(), Aborted> {
-    let state = cluster.state().ok_or_else(|| Status::unavailable(crate::services::JOINING))?;
+    let state = cluster.state().ok_or_else(|| Status::unavailable(JOINING))?;
     let head = Head {
         cluster_id: state.cluster_id,
         cluster_name: state.name.clone(),
@@ -110,12 +126,12 @@ async fn write_group(
         Status::unavailable(format!("cannot read the snapshot of group {}: {problem}; retry the backup", group.0))
     };
     let mut received = 0;
-    let timed_out = |_| unreadable(format!("no data received for {:?}", caps::SNAPSHOT_SILENCE));
-    while let Some(block) = timeout(caps::SNAPSHOT_SILENCE, blocks.next()).await.map_err(timed_out)? {
+    let timed_out = |_| unreadable(format!("no data received for {:?}", caps::SNAPSHOT_BLOCK_TIMEOUT));
+    while let Some(block) = timeout(caps::SNAPSHOT_BLOCK_TIMEOUT, blocks.next()).await.map_err(timed_out)? {
         let block = block.map_err(|error| unreadable(error.to_string()))?;
         received += block.len() as u64;
         writer.data(&block).map_err(internal)?;
-        if writer.get_mut().len() >= caps::SAVE_PIECE {
+        if writer.get_mut().len() >= caps::BACKUP_CHUNK_BYTES {
             send(out, std::mem::take(writer.get_mut())).await?;
         }
     }
@@ -142,8 +158,8 @@ async fn covering_snapshot(
     group: GroupId,
     quorum_timeout: Duration,
 ) -> Result<SnapshotOut, Status> {
-    let deadline = Instant::now() + caps::SAVE_PATIENCE;
-    let mut heard = Instant::now();
+    let deadline = Instant::now() + caps::BACKUP_SNAPSHOT_TIMEOUT;
+    let mut quorum_seen_at = Instant::now();
     let mut at_least = Index(u64::MAX);
     loop {
         let problem = match query_quorum(cluster, state, group).await {
@@ -159,20 +175,20 @@ async fn covering_snapshot(
                     Err(problem) => {
                         // Restart the quorum timeout only after the fetch, so that time spent fetching does not count
                         // against it.
-                        heard = Instant::now();
+                        quorum_seen_at = Instant::now();
                         problem
                     }
                 }
             }
             Err(problem) => problem,
         };
-        if Instant::now() >= deadline.min(heard + quorum_timeout) {
+        if Instant::now() >= deadline.min(quorum_seen_at + quorum_timeout) {
             return Err(Status::unavailable(format!(
                 "cannot back up group {}: {problem}; check the cluster's status, then retry",
                 group.0
             )));
         }
-        sleep(caps::SAVE_RETRY).await;
+        sleep(caps::BACKUP_RETRY_DELAY).await;
     }
 }
 
@@ -182,13 +198,13 @@ async fn query_quorum(
     cluster: &impl Cluster,
     state: &ControlState,
     group: GroupId,
-) -> Result<(Index, Vec<NodeId>), String> {
-    let statuses = gather(cluster, state, caps::STATUS_PATIENCE).await;
-    let heard = statuses.into_iter().flat_map(|(node, status)| {
+) -> Result<(Index, Vec<NodeId>), NoSnapshot> {
+    let statuses = gather(cluster, state, caps::STATUS_TIMEOUT).await;
+    let reported = statuses.into_iter().flat_map(|(node, status)| {
         let replicas = status.map(|status| status.replicas).unwrap_or_default();
         replicas.into_iter().filter(|replica| replica.shard == group.0).map(move |replica| (node, replica))
     });
-    longest(heard.collect())
+    longest(reported.collect())
 }
 
 /// Computes the result of [`query_quorum`] from the replicas' statuses.
@@ -197,23 +213,23 @@ async fn query_quorum(
 /// this node last heard of it, and a majority of the former voters need not have the answered entries. If a quorum of
 /// the newest reported configuration responds, that configuration is current: a newer one cannot take effect without
 /// such a quorum.
-fn longest(mut heard: Vec<(NodeId, v1::ReplicaStatus)>) -> Result<(Index, Vec<NodeId>), String> {
-    heard.retain(|(_, replica)| replica.problem.is_empty());
-    let newest = heard.iter().max_by_key(|(_, replica)| (replica.voters_term, replica.voters_index));
+fn longest(mut reported: Vec<(NodeId, v1::ReplicaStatus)>) -> Result<(Index, Vec<NodeId>), NoSnapshot> {
+    reported.retain(|(_, replica)| replica.problem.is_empty());
+    let newest = reported.iter().max_by_key(|(_, replica)| (replica.voters_term, replica.voters_index));
     let sets = newest.map(|(_, replica)| replica.voters.clone()).unwrap_or_default();
     if sets.is_empty() {
-        return Err("no replica answers that knows who votes".to_owned());
+        return Err(NoSnapshot::VotersUnknown);
     }
     for set in &sets {
-        let answer = heard.iter().filter(|(node, _)| set.nodes.contains(&node.0)).count();
-        if answer * 2 <= set.nodes.len() {
-            return Err(format!("{answer} of its {} replicas answer, and it takes a majority", set.nodes.len()));
+        let responded = reported.iter().filter(|(node, _)| set.nodes.contains(&node.0)).count();
+        if responded * 2 <= set.nodes.len() {
+            return Err(NoSnapshot::NoQuorum { responded, voters: set.nodes.len() });
         }
     }
-    heard.retain(|(node, _)| sets.iter().any(|set| set.nodes.contains(&node.0)));
-    let longest = heard.iter().map(|(_, replica)| replica.last_index).max().unwrap_or(0);
-    heard.sort_by_key(|(node, replica)| (replica.leader != node.0, *node));
-    Ok((Index(longest), heard.into_iter().map(|(node, _)| node).collect()))
+    reported.retain(|(node, _)| sets.iter().any(|set| set.nodes.contains(&node.0)));
+    let longest = reported.iter().map(|(_, replica)| replica.last_index).max().unwrap_or(0);
+    reported.sort_by_key(|(node, replica)| (replica.leader != node.0, *node));
+    Ok((Index(longest), reported.into_iter().map(|(node, _)| node).collect()))
 }
 
 /// Asks each of `holders` in turn for a snapshot that covers `at_least`. Returns the first snapshot, or the last error.
@@ -222,14 +238,14 @@ async fn fetch(
     group: GroupId,
     at_least: Index,
     holders: &[NodeId],
-) -> Result<SnapshotOut, String> {
-    let mut problem = String::new();
+) -> Result<SnapshotOut, NoSnapshot> {
+    let mut problem = NoSnapshot::VotersUnknown;
     for holder in holders {
-        match timeout(caps::SAVE_ASKED, cluster.snapshot(*holder, group, at_least)).await {
+        match timeout(caps::BACKUP_REPLICA_TIMEOUT, cluster.snapshot(*holder, group, at_least)).await {
             Ok(Ok(Some(snapshot))) => return Ok(snapshot),
-            Ok(Ok(None)) => problem = format!("{holder} has not made a snapshot up to {at_least} yet"),
-            Ok(Err(error)) => problem = error.to_string(),
-            Err(_) => problem = format!("{holder} says nothing of its snapshots within {:?}", caps::SAVE_ASKED),
+            Ok(Ok(None)) => problem = NoSnapshot::NotCreated { node: *holder, at_least },
+            Ok(Err(error)) => problem = NoSnapshot::Call(error),
+            Err(_) => problem = NoSnapshot::TimedOut { node: *holder },
         }
     }
     Err(problem)
@@ -284,7 +300,7 @@ mod tests {
         let (meta, blocks) = (SnapshotMeta::default().encode(), pending().boxed());
         let snapshot = SnapshotOut { group: GroupId::CONTROL, vote: Bytes::new(), meta, length: 4, blocks };
         let write_group =
-            timeout(2 * caps::SNAPSHOT_SILENCE, write_group(&mut writer, &out, GroupId::CONTROL, snapshot));
+            timeout(2 * caps::SNAPSHOT_BLOCK_TIMEOUT, write_group(&mut writer, &out, GroupId::CONTROL, snapshot));
         assert!(write_group.await.expect("the stalled read should time out by itself").is_err());
     }
 

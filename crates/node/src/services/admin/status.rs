@@ -11,9 +11,10 @@ use quorate_core::NodeId;
 use quorate_proto::v1::{self, peer_request::Kind};
 use tokio::sync::Mutex;
 
-use super::Cluster;
+use super::cluster::Cluster;
 use crate::caps;
-use crate::control::{ControlState, Standing};
+use crate::control::{ControlState, MembershipState};
+use crate::transport::CallError;
 
 /// Coalesces concurrent requests for the cluster's status. Only one query runs at a time, because each one calls every
 /// node.
@@ -42,22 +43,30 @@ impl StatusQueries {
     }
 }
 
+/// The reason why a node's status is missing.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum StatusError {
+    /// The node's ID is left out of the message, because the status that shows it already names the node.
+    #[error("{}", .0.clone().into_problem())]
+    Call(#[from] CallError),
+    #[error("cannot decode the node's status: {0}")]
+    Decode(#[from] prost::DecodeError),
+}
+
 /// Requests the status of all nodes concurrently. A node that does not respond within the timeout gets an error.
 pub(super) async fn gather(
     cluster: &impl Cluster,
     state: &ControlState,
     timeout: Duration,
-) -> Vec<(NodeId, Result<v1::NodeStatus, String>)> {
+) -> Vec<(NodeId, Result<v1::NodeStatus, StatusError>)> {
     let me = cluster.me();
     let requests = state.nodes.keys().map(|&node| async move {
         if Some(node) == me {
             return (node, Ok(cluster.status()));
         }
         let answer = match cluster.call(node, Kind::Status, Bytes::new(), timeout).await {
-            Ok(body) => {
-                v1::NodeStatus::decode(body).map_err(|error| format!("cannot decode the node's status: {error}"))
-            }
-            Err(error) => Err(error.into_problem()),
+            Ok(body) => v1::NodeStatus::decode(body).map_err(StatusError::Decode),
+            Err(error) => Err(StatusError::Call(error)),
         };
         (node, answer)
     });
@@ -92,8 +101,9 @@ pub async fn cluster_status(cluster: &impl Cluster) -> v1::ClusterStatusResponse
         let me = v1::NodeStatus { reachable: true, ..cluster.status() };
         return v1::ClusterStatusResponse { nodes: vec![me], ..v1::ClusterStatusResponse::default() };
     };
-    let answers = gather(cluster, &state, caps::STATUS_PATIENCE).await;
-    assemble(&state, answers)
+    let answers = gather(cluster, &state, caps::STATUS_TIMEOUT).await;
+    let answers = answers.into_iter().map(|(node, status)| (node, status.map_err(|error| error.to_string())));
+    assemble(&state, answers.collect())
 }
 
 /// Combines the nodes' responses with the control state into the cluster's status.
@@ -114,7 +124,7 @@ pub fn assemble(
         })
         .collect();
     let voters = state.control_voters();
-    let members = state.nodes.values().filter(|node| node.standing != Standing::Joining);
+    let members = state.nodes.values().filter(|node| node.standing != MembershipState::Joining);
     let control = group_status(0, members.map(|node| (node.id, voters.contains(&node.id))).collect(), &nodes);
     for node in &mut nodes {
         node.leads = shards.iter().filter(|shard| shard.leader == node.id).count() as u32;
@@ -184,12 +194,8 @@ mod tests {
     use std::cell::Cell;
 
     use futures::FutureExt as _;
-    use quorate_core::{GroupId, ShardId};
 
-    use super::super::members::quorum_without;
     use super::*;
-    use crate::control::ControlCommand;
-    use crate::control::state::tests::lived;
 
     #[tokio::test]
     async fn concurrent_callers_share_a_query_that_starts_after_their_calls() {
@@ -215,46 +221,5 @@ mod tests {
         assert!(never.now_or_never().is_none());
         let status = v1::ClusterStatusResponse { epoch: 7, ..Default::default() };
         assert_eq!(queries.run(std::future::ready(status.clone())).await, status);
-    }
-
-    #[test]
-    fn moving_shard_counts_only_its_actual_voters() {
-        let mut state = lived();
-        for command in [
-            ControlCommand::AddNode { address: "node-4:7600".into(), zone: String::new() },
-            ControlCommand::NodeArrived(NodeId(4)),
-            ControlCommand::PlaceShard(ShardId(1), [1, 2, 4].map(NodeId).to_vec()),
-        ] {
-            state.apply(command);
-        }
-        // Returns the cluster's status if the nodes in `dead` are down and the leader of shard 1 reports the voter
-        // `sets`. Node 4 is the target of the move.
-        let status_with = |dead: &[u64], sets: &[&[u64]]| {
-            let voters: Vec<_> = sets.iter().map(|set| v1::VoterSet { nodes: set.to_vec() }).collect();
-            let replica = v1::ReplicaStatus { shard: 1, leader: 1, term: 3, ..Default::default() };
-            let answer = |node: u64| match (dead.contains(&node), node) {
-                (true, _) => Err("connection refused".to_owned()),
-                (_, 1) => Ok(vec![v1::ReplicaStatus { voters: voters.clone(), ..replica.clone() }]),
-                _ => Ok(vec![replica.clone()]),
-            };
-            let status = |replicas| v1::NodeStatus { replicas, ..Default::default() };
-            assemble(&state, (1..=4).map(|node| (NodeId(node), answer(node).map(status))).collect())
-        };
-        let voters = |status: &v1::ClusterStatusResponse| {
-            let replicas = status.shards[0].replicas.iter().filter(|replica| replica.voter);
-            (status.shards[0].leader, replicas.map(|replica| replica.node).collect::<Vec<_>>())
-        };
-        let has_quorum_without = |status: &v1::ClusterStatusResponse, node| {
-            quorum_without(status, NodeId(node)).any(|(group, has_quorum)| group == GroupId(1) && has_quorum)
-        };
-        let one_dead = status_with(&[4], &[&[1, 2, 3]]);
-        assert_eq!(voters(&one_dead), (1, vec![1, 2, 3]));
-        assert!(has_quorum_without(&one_dead, 2), "node 4 is not a voter yet, so nodes 1 and 3 are a quorum");
-        let two_dead = status_with(&[3, 4], &[&[1, 2, 3]]);
-        assert_eq!(voters(&two_dead), (1, vec![1, 2, 3]));
-        assert!(!has_quorum_without(&two_dead, 2));
-        // In a joint configuration, a quorum needs a majority of both sets.
-        assert_eq!(voters(&status_with(&[3, 4], &[&[1, 2, 3], &[1, 2, 4]])).0, 1);
-        assert_eq!(voters(&status_with(&[2, 4], &[&[1, 2, 3], &[1, 2, 4]])).0, 0);
     }
 }

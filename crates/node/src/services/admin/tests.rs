@@ -3,20 +3,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use admin_server::Admin as _;
+use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt as _, TryStreamExt as _};
 use prost::Message;
-use quorate_core::{Algorithm, Arc as RingArc, Policy, Rate, ShardId, Span, Term};
+use quorate_core::{Algorithm, GroupId, HashRange, Index, Micros, NodeId, Policy, Rate, ShardId, Stamp, Term};
+use quorate_proto::v1::peer_request::Kind;
 use tokio::sync::watch;
 use tonic::Code;
 
 use super::*;
-use crate::clock::{HandClock, Wall};
-use crate::control::{COMMANDS_VERSION, Genesis, NodeInfo, ShardInfo};
+use crate::clock::{ManualClock, Wall};
+use crate::control::{COMMANDS_VERSION, ControlAnswer, ControlCommand, Genesis, NodeInfo, ShardInfo};
 use crate::raft::types::SnapshotMeta;
-use crate::services::connections::Caller;
+use crate::raft::{Leadership, ProposeError};
+use crate::server::connections::Caller;
 use crate::services::peer_calls;
+use crate::transport::{CallError, SnapshotOut};
 
 const ME: NodeId = NodeId(1);
 const LEADER: NodeId = NodeId(2);
@@ -50,7 +56,7 @@ pub(in crate::services) fn fake_cluster(leader: Option<NodeId>) -> Arc<FakeClust
     let node = |id| NodeInfo::new(NodeId(id), format!("node-{id}:7600"), String::new());
     let half = u64::MAX / 2;
     let shard = |id, start, end_inclusive| {
-        ShardInfo::new(ShardId(id), RingArc { start, end_inclusive }, (1..=3).map(NodeId).collect())
+        ShardInfo::new(ShardId(id), HashRange { start, end_inclusive }, (1..=3).map(NodeId).collect())
     };
     let mut state = ControlState::default();
     state.apply(ControlCommand::Genesis(Genesis {
@@ -119,11 +125,11 @@ impl FakeCluster {
             Kind::Control if node == LEADER => {
                 let answer = Ok(self.apply(ControlCommand::decode(body, COMMANDS_VERSION).unwrap()));
                 self.unless_lost(node)?;
-                Ok(peer_calls::reply_to_wire(answer).encode_to_vec().into())
+                Ok(replies::reply_to_wire(answer).encode_to_vec().into())
             }
             Kind::Control => {
                 let refused = Err(ProposeError::NotLeader { leader: Some(LEADER) });
-                Ok(peer_calls::reply_to_wire(refused).encode_to_vec().into())
+                Ok(replies::reply_to_wire(refused).encode_to_vec().into())
             }
             Kind::Drain => self.unless_lost(node).map(|()| Bytes::new()),
             _ => Err(CallError::Remote { node, problem: "not implemented by the fake".into() }),
@@ -210,7 +216,7 @@ fn joining() -> ControlCommand {
 }
 
 fn window(name: &str, limit: u64) -> v1::Policy {
-    policy_to_wire(&Policy::new(name, Algorithm::FixedWindow { limit, window: Span(1_000_000) }))
+    policy_to_wire(&Policy::new(name, Algorithm::FixedWindow { limit, window: Micros(1_000_000) }))
 }
 
 fn apply_request(policies: Vec<v1::Policy>) -> v1::PolicyApplyRequest {
@@ -249,7 +255,8 @@ async fn all_invalid_policies_are_reported_and_nothing_is_applied() {
     let cluster = fake_cluster(Some(ME));
     let nameless = window("", 1);
     let algorithmless = v1::Policy { name: "x".into(), ..v1::Policy::default() };
-    let slow = Policy::new("slow", Algorithm::TokenBucket { capacity: 1, refill: Rate { units: 0, period: Span(5) } });
+    let slow =
+        Policy::new("slow", Algorithm::TokenBucket { capacity: 1, refill: Rate { units: 0, period: Micros(5) } });
     let refused =
         apply(&cluster, apply_request(vec![window("good", 1), nameless, algorithmless, policy_to_wire(&slow)])).await;
     let status = refused.unwrap_err();
@@ -328,7 +335,7 @@ async fn lost_response_is_reported_as_an_unknown_outcome() {
         async move { apply(&cluster, apply_request(vec![window("a", 1)])).await }
     });
     // By now the first attempt's response is lost. Remove the leader, so that no retry can be sent.
-    tokio::time::sleep(caps::ADMIN_RETRY / 2).await;
+    tokio::time::sleep(caps::ADMIN_RETRY_DELAY / 2).await;
     cluster.leadership.send_replace(led_by(None));
     assert_eq!(waiting.await.unwrap().unwrap_err().code(), Code::Unknown);
     assert_eq!(*cluster.proposed.lock().unwrap(), 1);
@@ -541,16 +548,16 @@ async fn backup_succeeds_while_one_disk_hangs() {
         cluster.hung.lock().unwrap().push(NodeId(hung));
         let mut request = Request::new(v1::SnapshotSaveRequest {});
         // The client's timeout is shorter than the time spent waiting for the hung node.
-        request.set_timeout(caps::SAVE_ASKED / 2);
+        request.set_timeout(caps::BACKUP_REPLICA_TIMEOUT / 2);
         let pieces = Admin::new(cluster).snapshot_save(request).await.unwrap().into_inner();
-        let taken = tokio::time::timeout(caps::SAVE_PATIENCE, pieces.try_collect::<Vec<_>>()).await;
+        let taken = tokio::time::timeout(caps::BACKUP_SNAPSHOT_TIMEOUT, pieces.try_collect::<Vec<_>>()).await;
         assert!(!taken.expect("the backup should finish").unwrap().is_empty());
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn peer_calls_are_answered_and_invalid_ones_rejected() {
-    let (cluster, clock) = (fake_cluster(Some(ME)), HandClock::at(Wall(42)));
+    let (cluster, clock) = (fake_cluster(Some(ME)), ManualClock::at(Wall(42)));
     let ask = |kind, body| peer_calls::answer(&cluster, &clock, kind, body);
     let wall = ask(Kind::Clock, Bytes::new()).await.unwrap();
     assert_eq!(crate::clock::clock_from_wire(&wall), Some(Wall(42)));

@@ -26,10 +26,10 @@ use tokio::time::{Duration, Instant};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::super::{Call, CallError, Directory};
-use super::{add_identity, client, connect, status_message};
+use super::connection::{add_identity, client, connect, status_message};
 use crate::caps;
 use crate::identity::Identity;
+use crate::transport::{Call, CallError, Directory};
 
 /// A queued call, and the channel for its response.
 pub(super) struct QueuedCall {
@@ -58,7 +58,7 @@ where
     S: Stream<Item = Result<v1::PeerResponses, Status>> + Unpin,
     F: Future<Output = Result<(mpsc::Sender<v1::PeerRequests>, S), CallError>>,
 {
-    let mut backoff = caps::RECONNECT_MIN;
+    let mut backoff = caps::RECONNECT_MIN_BACKOFF;
     while let Some(first) = queue.recv().await {
         let error = match open().await {
             Ok((outgoing, incoming)) => {
@@ -71,7 +71,7 @@ where
                     let _ = answer.send(Err(CallError::Lost { node: to, problem: problem.clone() }));
                 }
                 if is_answered {
-                    backoff = caps::RECONNECT_MIN;
+                    backoff = caps::RECONNECT_MIN_BACKOFF;
                     continue;
                 }
                 CallError::Unreachable { node: to, problem }
@@ -83,7 +83,7 @@ where
             }
         };
         fail_calls_for(backoff, &error, &mut queue).await;
-        backoff = (backoff * 2).min(caps::RECONNECT_MAX);
+        backoff = (backoff * 2).min(caps::RECONNECT_MAX_BACKOFF);
     }
 }
 
@@ -106,9 +106,10 @@ async fn open(
     add_identity(request.metadata_mut(), me, to);
     let unreachable = |problem: String| CallError::Unreachable { node: to, problem };
     let mut client = client(channel);
-    let response = tokio::time::timeout(caps::CONNECT, client.exchange(request)).await;
-    let response =
-        response.map_err(|_| unreachable(format!("the peer did not open the stream within {:?}", caps::CONNECT)))?;
+    let response = tokio::time::timeout(caps::PEER_CONNECT_TIMEOUT, client.exchange(request)).await;
+    let response = response.map_err(|_| {
+        unreachable(format!("the peer did not open the stream within {:?}", caps::PEER_CONNECT_TIMEOUT))
+    })?;
     let response = response.map_err(|status| unreachable(status_message(&status)))?;
     Ok((outgoing, response.into_inner()))
 }

@@ -23,7 +23,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{TO, cluster_of, metadata_value, next_part, snapshot_from_wire};
+use super::connection::{TO, cluster_of, metadata_value};
+use super::snapshot::{next_part, snapshot_from_wire, snapshot_to_wire};
 use crate::caps;
 use crate::identity::Identity;
 use crate::transport::{Call, Handler};
@@ -158,11 +159,11 @@ fn dispatch(handler: &dyn Handler, request: v1::PeerRequest, abandoned_bytes: &A
     let kind = Kind::try_from(request.kind).unwrap_or_default();
     let call = Call { group: GroupId(request.group), kind, body: request.body };
     let timed_out =
-        move || response(id, Err(format!("the Raft group did not respond within {:?}", caps::APPEND_PATIENCE)));
+        move || response(id, Err(format!("the Raft group did not respond within {:?}", caps::APPEND_TIMEOUT)));
     let is_large = kind == Kind::Append && !call.is_heartbeat();
     if is_large && abandoned_bytes.load(Ordering::Relaxed) >= caps::APPEND_BYTES as usize {
         // Delay the error, because the peer would resend the append as soon as it fails.
-        return sleep(caps::APPEND_PATIENCE).map(move |()| timed_out()).boxed();
+        return sleep(caps::APPEND_TIMEOUT).map(move |()| timed_out()).boxed();
     }
     let mut answer = handler.handle(call);
     if !matches!(kind, Kind::Append | Kind::Vote | Kind::PreVote | Kind::TransferLeader) {
@@ -170,7 +171,7 @@ fn dispatch(handler: &dyn Handler, request: v1::PeerRequest, abandoned_bytes: &A
     }
     let abandoned_bytes = Arc::clone(abandoned_bytes);
     async move {
-        if let Ok(answer) = timeout(caps::APPEND_PATIENCE, &mut answer).await {
+        if let Ok(answer) = timeout(caps::APPEND_TIMEOUT, &mut answer).await {
             return response(id, answer);
         }
         if is_large {
@@ -256,7 +257,7 @@ mod tests {
             }
             panic!("the stream ended before the status response");
         };
-        timeout(2 * caps::APPEND_PATIENCE, status).await.expect("the status call should be answered");
+        timeout(2 * caps::APPEND_TIMEOUT, status).await.expect("the status call should be answered");
     }
 
     /// Sends endless messages of `at_once` calls each, and reads no responses. Returns the total size of the responses
@@ -268,7 +269,7 @@ mod tests {
         let incoming = stream::iter(std::iter::repeat_with(move || Ok(message.clone())));
         let (outgoing, _answers) = mpsc::channel(caps::LINK_MESSAGES);
         // Paused time advances only when all tasks are idle, so the timeout fires once the server has stopped reading.
-        let served = timeout(caps::APPEND_PATIENCE, serve(node.clone(), incoming, outgoing)).await;
+        let served = timeout(caps::APPEND_TIMEOUT, serve(node.clone(), incoming, outgoing)).await;
         (node.answered.load(Ordering::Relaxed), served.is_ok())
     }
 
@@ -304,7 +305,7 @@ mod tests {
         }
         assert_eq!(
             began.elapsed().as_secs(),
-            20 * caps::APPEND_PATIENCE.as_secs(),
+            20 * caps::APPEND_TIMEOUT.as_secs(),
             "dropped appends must fail as slowly as timed-out ones"
         );
         let waiting = hung.waiting.load(Ordering::Relaxed);

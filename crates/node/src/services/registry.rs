@@ -20,16 +20,13 @@ use tokio::sync::watch;
 
 use super::client_count::{ClientCount, recount_periodically};
 use super::ingress::{ClusterView, Ingress, ShardHandle};
-use super::topology::{TopologySnapshot, publish_topology};
+use super::topology::{TopologySender, TopologySnapshot, publish_topology};
 use crate::caps;
-use crate::clock::{AskClock, ClusterClock, keep_sampling};
+use crate::clock::{ClockQuery, ClusterClock, run_sampler};
 use crate::control::{ControlState, NodeInfo, ShardInfo};
-use crate::locked;
+use crate::mutex::locked;
 use crate::raft::Leadership;
 use crate::sequencer::{Proposer, QueueCaps, Sequencer};
-
-/// The sending side of the channel with the current topology. The value is `None` while the node is in no cluster.
-pub type TopologySender = watch::Sender<Option<Arc<TopologySnapshot>>>;
 
 type Leaders = Arc<Mutex<BTreeMap<ShardId, watch::Receiver<Leadership>>>>;
 
@@ -53,7 +50,7 @@ impl ShardRegistry {
         clock: ClusterClock,
         control: watch::Receiver<Arc<ControlState>>,
         voters: impl Fn() -> BTreeSet<NodeId> + Send + 'static,
-        ask: Box<AskClock>,
+        ask: Box<ClockQuery>,
         clients: TopologySender,
         queue_commands: usize,
     ) -> ShardRegistry {
@@ -68,7 +65,7 @@ impl ShardRegistry {
                 (control.clone(), Arc::clone(&leaders), Arc::downgrade(&client_count));
             move || {
                 let state = Arc::clone(&control.borrow());
-                state.is_born().then(|| {
+                state.is_initialized().then(|| {
                     build_snapshot(
                         &state,
                         &leaders,
@@ -84,7 +81,7 @@ impl ShardRegistry {
             incoming_voters,
             changes.clone(),
         ));
-        tokio::spawn(keep_sampling(clock.clone(), ask, voters, incoming_voters_seen));
+        tokio::spawn(run_sampler(clock.clone(), ask, voters, incoming_voters_seen));
         tokio::spawn(publish_topology(changes_seen, build, clients));
         tokio::spawn(recount_periodically(Arc::downgrade(&client_count), changes.clone()));
         let queue = QueueCaps { commands: queue_commands, bytes: caps::QUEUE_BYTES };
@@ -96,7 +93,7 @@ impl ShardRegistry {
     pub fn add_shard<S: Proposer + Clone>(
         &self,
         shard: S,
-        arc: quorate_core::Arc,
+        arc: quorate_core::HashRange,
         bounds: Bounds,
         sessions: impl Fn() -> u64 + Send + Sync + 'static,
     ) {
@@ -138,7 +135,7 @@ async fn distribute_control_state(
 ) {
     loop {
         let state = Arc::clone(&control.borrow_and_update());
-        if state.is_born() {
+        if state.is_initialized() {
             ingress.set_view(ClusterView {
                 epoch: state.epoch,
                 ring_secret: state.ring_secret(),

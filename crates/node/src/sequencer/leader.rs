@@ -8,7 +8,7 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use quorate_core::{
-    Amendment, Applied, Batch, Bounds, Command, Group, PolicySet, PolicyVersion, Receipt, Span, Stamp, Term,
+    Amendment, Applied, Batch, Bounds, Command, CommandGroup, Micros, PolicySet, PolicyVersion, Receipt, Stamp, Term,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep};
@@ -46,9 +46,9 @@ pub(super) async fn run(
                 proposed_policies: None,
                 proposed_bounds: false,
                 retry_at: None,
-                overdue: Box::pin(tokio::time::sleep(caps::OVERDUE_PERIOD)),
+                overdue: Box::pin(tokio::time::sleep(caps::OVERDUE_CHECK_INTERVAL)),
                 in_flight: VecDeque::new(),
-                baseline_latency: Span(0),
+                baseline_latency: Micros(0),
                 denied: DeniedKeys::default(),
                 early_denials: 0,
             };
@@ -87,7 +87,7 @@ struct LeaderTerm<'a, S: Proposer> {
     overdue: Pin<Box<Sleep>>,
     in_flight: VecDeque<InFlight<S::Ticket>>,
     /// The estimated latency of the log without load, or 0 before the first sample.
-    baseline_latency: Span,
+    baseline_latency: Micros,
     /// Recently denied keys, whose next checks are candidates for an early denial.
     denied: DeniedKeys,
     /// The number of early denials in this term. It makes their receipts distinct.
@@ -97,7 +97,7 @@ struct LeaderTerm<'a, S: Proposer> {
 /// A batch that has been proposed but not yet applied.
 struct InFlight<T> {
     ticket: T,
-    groups: Vec<Group>,
+    groups: Vec<CommandGroup>,
     /// The deadline and reply slot for each group of the batch. `None` for the leader's own commands, and for frames
     /// that have already been failed as overdue.
     replies: Vec<Option<(Monotonic, ReplySlot)>>,
@@ -133,7 +133,7 @@ impl<S: Proposer> LeaderTerm<'_, S> {
             () = term_ended(leadership, self.term) => return self.step_down(leadership),
         }
         let last = self.shard.stamp();
-        self.clock.remember(last);
+        self.clock.observe_stamp(last);
         let (instant, estimate) = self.clock.read();
         let mut stamper = Stamper::new(&estimate, instant, last);
         self.queue.open(now.leader);
@@ -304,7 +304,7 @@ impl<S: Proposer> LeaderTerm<'_, S> {
         let changes_policies =
             own_commands.iter().any(|command| matches!(command, Command::Install(_) | Command::Amend(_)));
         if !own_commands.is_empty() {
-            groups.push(Group { frame: None, commands: (0..).zip(own_commands).collect() });
+            groups.push(CommandGroup { frame: None, commands: (0..).zip(own_commands).collect() });
             replies.push(None);
         }
         let (now, estimate) = self.clock.read();
@@ -332,7 +332,7 @@ impl<S: Proposer> LeaderTerm<'_, S> {
                 let (may_restore_allowance, limits) =
                     (commands().any(may_restore_allowance), commands().map(limits).sum());
                 let (groups, commands) = (batch.groups, count);
-                let is_baseline_sample = self.commands_in_flight() + count <= caps::ROOM_LEAST;
+                let is_baseline_sample = self.commands_in_flight() + count <= caps::ADMISSION_MIN_COMMANDS;
                 if self.in_flight.is_empty() {
                     self.reset_overdue_timer();
                 }
@@ -389,7 +389,7 @@ impl<S: Proposer> LeaderTerm<'_, S> {
             return;
         }
         (self.proposed_policies, self.proposed_bounds) = (None, false);
-        self.retry_at = Some(Instant::now() + caps::TICK_PERIOD);
+        self.retry_at = Some(Instant::now() + caps::TICK_MIN_INTERVAL);
     }
 
     fn commands_in_flight(&self) -> usize {
@@ -397,7 +397,7 @@ impl<S: Proposer> LeaderTerm<'_, S> {
     }
 
     fn reset_overdue_timer(&mut self) {
-        self.overdue.as_mut().reset(Instant::now() + caps::OVERDUE_PERIOD);
+        self.overdue.as_mut().reset(Instant::now() + caps::OVERDUE_CHECK_INTERVAL);
     }
 
     /// Fails the frames whose deadline has passed: those in flight with [`Failure::Unknown`], and queued ones with
@@ -490,10 +490,10 @@ fn failure(error: &ProposeError) -> Failure {
     }
 }
 
-/// Sleeps until the next tick is due: at the time `expires`, but no sooner than [`caps::TICK_PERIOD`] and no later than
-/// [`caps::TICK_LONGEST`] from now.
+/// Sleeps until the next tick is due: at the time `expires`, but no sooner than [`caps::TICK_MIN_INTERVAL`] and no later than
+/// [`caps::TICK_MAX_INTERVAL`] from now.
 async fn next_tick(clock: &ClusterClock, expires: Option<Stamp>) {
     let left = expires.map_or(0, |at| at.0.saturating_sub(clock.now().0).max(0) as u64);
-    let pause = std::time::Duration::from_micros(left).clamp(caps::TICK_PERIOD, caps::TICK_LONGEST);
+    let pause = std::time::Duration::from_micros(left).clamp(caps::TICK_MIN_INTERVAL, caps::TICK_MAX_INTERVAL);
     tokio::time::sleep(pause).await;
 }

@@ -1,8 +1,8 @@
 //! The HTTP server for metrics. It serves only `GET /metrics`.
 //!
 //! A misbehaving client cannot slow down the node or other scrapers. Connections are few and [limited per
-//! address](PerAddressBudget), and each is closed after [`caps::SCRAPE_PATIENCE`]. The text is rendered at most once
-//! per [`caps::SCRAPE_PERIOD`], and all responses share one copy.
+//! address](PerAddressBudget), and each is closed after [`caps::SCRAPE_TIMEOUT`]. The text is rendered at most once
+//! per [`caps::SCRAPE_CACHE_TTL`], and all responses share one copy.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -19,9 +19,9 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::shares::PerAddressBudget;
+use super::per_address::PerAddressBudget;
 use crate::caps;
-use crate::locked;
+use crate::mutex::locked;
 
 /// The content type of OpenMetrics text.
 const OPENMETRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -39,7 +39,7 @@ impl<F: Fn() -> String> Page<F> {
 
     fn text(&self) -> Bytes {
         let mut last = locked(&self.last);
-        let fresh = last.as_ref().filter(|(render, _)| render.elapsed() < caps::SCRAPE_PERIOD);
+        let fresh = last.as_ref().filter(|(render, _)| render.elapsed() < caps::SCRAPE_CACHE_TTL);
         if let Some((_, text)) = fresh {
             return text.clone();
         }
@@ -64,13 +64,13 @@ impl<F: Fn() -> String> Page<F> {
 
 /// Serves the text that `render` returns at `GET /metrics` on `listener`. Runs until the future is dropped.
 pub async fn serve_metrics(listener: TcpListener, render: impl Fn() -> String + Send + Sync + 'static) {
-    let (page, slots) = (Arc::new(Page::new(render)), PerAddressBudget::new(caps::SCRAPERS));
+    let (page, slots) = (Arc::new(Page::new(render)), PerAddressBudget::new(caps::SCRAPE_CONNECTIONS));
     loop {
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::debug!(%error, "failed to accept a metrics connection");
-                sleep(caps::ACCEPT_PAUSE).await;
+                sleep(caps::ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
@@ -82,7 +82,7 @@ pub async fn serve_metrics(listener: TcpListener, render: impl Fn() -> String + 
                 service_fn(move |request: Request<Incoming>| ready(Ok::<_, Infallible>(page.answer(&request))));
             let connection = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(stream), answer);
             // Errors and timeouts are ignored: the scraper can simply retry.
-            let _ = timeout(caps::SCRAPE_PATIENCE, connection).await;
+            let _ = timeout(caps::SCRAPE_TIMEOUT, connection).await;
             drop(slot);
         });
     }
@@ -128,7 +128,7 @@ mod tests {
     async fn one_address_gets_at_most_half_of_the_connections() {
         let address = start_server().await;
         let mut silent = Vec::new();
-        for _ in 0..caps::SCRAPERS / 2 {
+        for _ in 0..caps::SCRAPE_CONNECTIONS / 2 {
             silent.push(TcpStream::connect(address).await.unwrap());
         }
         let mut another = TcpStream::connect(address).await.unwrap();
@@ -147,7 +147,7 @@ mod tests {
         let render = AtomicU64::new(0);
         let page = Page::new(|| render.fetch_add(1, Ordering::Relaxed).to_string());
         assert_eq!([page.text(), page.text()], ["0", "0"]);
-        tokio::time::advance(caps::SCRAPE_PERIOD).await;
+        tokio::time::advance(caps::SCRAPE_CACHE_TTL).await;
         assert_eq!([page.text(), page.text()], ["1", "1"]);
     }
 }

@@ -5,7 +5,7 @@
 //! address](PerAddressBudget), so that one client cannot take all of them.
 //!
 //! No number of clients may cut nodes off from each other or from the operator. If no common slot is available, a
-//! connection gets one of [a few reserved slots](caps::PLACES_KEPT), which serve only calls from nodes and operators.
+//! connection gets one of [a few reserved slots](caps::RESERVED_CONNECTIONS), which serve only calls from nodes and operators.
 //! Anyone can make such calls, so reserved slots are limited per address too.
 //!
 //! ```text
@@ -29,71 +29,11 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::transport::server::{Connected, TcpIncoming};
 
-use super::shares::{PerAddressBudget, Share};
-use crate::disk::real::allow_files;
-use crate::settings::Settings;
-use crate::{caps, memory};
+use super::per_address::{PerAddressBudget, Share};
+use crate::caps;
 
 /// The length in bytes of HTTP/2's client connection preface (RFC 9113, section 3.4).
 const PREFACE_BYTES: usize = 24;
-
-/// Returns the maximum number of client connections: the `connections` setting, or fewer if the process cannot open
-/// that many files. First raises the process's limit on open files as far as it is allowed to.
-///
-/// # Errors
-/// Fails if the limit on open files is too low even for [`caps::CONNECTIONS_MIN`] connections. The message says how to
-/// raise it.
-pub fn connection_limit(settings: &Settings) -> Result<usize, String> {
-    let (files, log_files, asked) =
-        (allow_files(), log_file_count(settings, memory::of_machine()), settings.connections);
-    let limit = limit_for_files(files, log_files, asked).ok_or_else(|| {
-        format!(
-            "the limit on open files is {files}, but a node needs at least {}; raise the limit (`ulimit -n`, or \
-            LimitNOFILE= in the systemd unit)",
-            caps::FILES_KEPT + caps::CONNECTIONS_MIN
-        )
-    })?;
-    if files < caps::FILES_KEPT + limit + log_files {
-        tracing::warn!(
-            log = log_files,
-            room = limit,
-            files,
-            "the limit on open files is too low for the connections plus the log of full shards, so the node may exit as \
-            the shards fill up; raise the limit (`ulimit -n`, or LimitNOFILE= in the systemd unit), or `log.segment_bytes`"
-        );
-    }
-    if limit < asked {
-        tracing::warn!(
-            asked,
-            room = limit,
-            files,
-            "accepting fewer connections than configured: the limit on open files is too low"
-        );
-    }
-    Ok(limit)
-}
-
-/// Returns the connection limit for a process that may open `files` files, of which the log may need `log_files`.
-/// Returns `None` if `files` is too low.
-fn limit_for_files(files: usize, log_files: usize, asked: usize) -> Option<usize> {
-    let free = files.checked_sub(caps::FILES_KEPT).filter(|free| *free >= caps::CONNECTIONS_MIN)?;
-    // Connections always get at least a quarter, because the log needs all of `log_files` only if every shard is full,
-    // which may never happen.
-    Some(free.saturating_sub(log_files).max(free / 4).max(caps::CONNECTIONS_MIN).min(asked))
-}
-
-/// Estimates the log's open files (one per segment) when all shards are full, on a machine with `machine_bytes` of
-/// memory.
-fn log_file_count(settings: &Settings, machine_bytes: u64) -> usize {
-    let (shards, min_log_bytes) = (caps::SHARDS_DEFAULT, settings.snapshot.log_bytes);
-    let state_bytes = settings.memory.state_bytes.unwrap_or_else(|| memory::usual(machine_bytes));
-    let full_state_bytes = memory::bounds(state_bytes, shards as usize).keys * caps::KEY_MEMORY;
-    // A snapshot is due once a shard's log has grown by `min_log_bytes` or by the size of its state, whichever is
-    // larger, plus a jitter of up to half of `min_log_bytes`. The log can grow as much again while the snapshot is
-    // written.
-    (u64::from(shards) * (2 * min_log_bytes.max(full_state_bytes) + min_log_bytes) / settings.log.segment_bytes)
-        as usize
-}
 
 /// A stream of accepted connections, each holding a slot.
 pub(super) struct Connections {
@@ -115,7 +55,7 @@ impl Connections {
     pub(super) fn new(listener: TcpListener, limit: usize) -> Connections {
         let incoming =
             TcpIncoming::from(listener).with_nodelay(Some(true)).with_keepalive(Some(Duration::from_secs(60)));
-        let (common, reserved) = (PerAddressBudget::new(limit), PerAddressBudget::new(caps::PLACES_KEPT));
+        let (common, reserved) = (PerAddressBudget::new(limit), PerAddressBudget::new(caps::RESERVED_CONNECTIONS));
         Connections { incoming, common, reserved, limit, refused: 0, warned_at: None, backoff: None }
     }
 
@@ -123,7 +63,7 @@ impl Connections {
     fn warn_refused(&mut self, from: IpAddr) {
         self.refused += 1;
         let now = Instant::now();
-        if self.warned_at.is_none_or(|warned_at| now - warned_at >= caps::NO_PLACE_TOLD) {
+        if self.warned_at.is_none_or(|warned_at| now - warned_at >= caps::CONNECTION_LIMIT_LOG_INTERVAL) {
             tracing::warn!(
                 room = self.limit,
                 without = self.refused,
@@ -151,7 +91,7 @@ impl Stream for Connections {
                     // The client disconnected at once, or the system is short of resources. Neither is fatal for the
                     // server.
                     tracing::debug!(%error, "failed to accept a connection");
-                    self.backoff = Some(Box::pin(sleep(caps::ACCEPT_PAUSE)));
+                    self.backoff = Some(Box::pin(sleep(caps::ACCEPT_RETRY_DELAY)));
                 }
                 Some(Ok(stream)) => {
                     // This fails if the peer has already disconnected.
@@ -174,16 +114,16 @@ impl Stream for Connections {
 
 /// The remote end of a connection. tonic adds it to the extensions of every request.
 #[derive(Clone, Debug)]
-pub(super) struct Caller {
+pub(crate) struct Caller {
     /// The remote address; for IPv6, its /64 network.
-    pub(super) address: IpAddr,
+    pub(crate) address: IpAddr,
     /// The state of the connection's reserved slot, or `None` if it has a common slot.
-    pub(super) reserved: Option<Arc<ReservedSlot>>,
+    pub(crate) reserved: Option<Arc<ReservedSlot>>,
 }
 
 /// Records how a connection in a reserved slot has been used.
 #[derive(Debug, Default)]
-pub(super) struct ReservedSlot {
+pub(crate) struct ReservedSlot {
     /// True once a node or operator call has been made.
     is_used: AtomicBool,
     /// True once a call has been rejected.
@@ -222,7 +162,7 @@ pub(super) struct Connection {
 
 impl Connection {
     fn new(stream: TcpStream, reserved: Option<Arc<ReservedSlot>>, slot: Share) -> Connection {
-        let timeout = if reserved.is_some() { caps::KEPT_PATIENCE } else { caps::PREFACE_PATIENCE };
+        let timeout = if reserved.is_some() { caps::RESERVED_CONNECTION_TIMEOUT } else { caps::PREFACE_TIMEOUT };
         let caller = Caller { address: slot.address(), reserved };
         Connection { stream, handshake: Some((0, Box::pin(sleep(timeout)))), caller, _slot: slot }
     }
@@ -276,7 +216,7 @@ impl AsyncWrite for Connection {
         {
             // Many clients keep the connection open after a rejection, and a node may need the slot, so shorten the
             // timer.
-            let soon = timeout.deadline().min(Instant::now() + caps::KEPT_REFUSED);
+            let soon = timeout.deadline().min(Instant::now() + caps::RESERVED_REJECTION_GRACE);
             timeout.as_mut().reset(soon);
         }
         Poll::Ready(Ok(()))
@@ -319,7 +259,7 @@ mod tests {
         let mut clients = Vec::new();
         let mut accepted = Vec::new();
         // One address also gets half of the reserved slots.
-        for _ in 0..2 + caps::PLACES_KEPT / 2 {
+        for _ in 0..2 + caps::RESERVED_CONNECTIONS / 2 {
             clients.push(TcpStream::connect(address).await.unwrap());
             accepted.push(connections.next().await.unwrap().unwrap());
         }
@@ -351,7 +291,7 @@ mod tests {
         client.write_all(&[b'P'; PREFACE_BYTES]).await.unwrap();
         active.read_exact(&mut read).await.unwrap();
         let later = async {
-            sleep(caps::PREFACE_PATIENCE * 2).await;
+            sleep(caps::PREFACE_TIMEOUT * 2).await;
             client.write_all(b"!").await.unwrap();
         };
         let (byte, ()) = tokio::join!(active.read_u8(), later);
@@ -374,7 +314,7 @@ mod tests {
         client.read_exact(&mut [0; PREFACE_BYTES]).await.unwrap();
         assert_eq!(client.read(&mut [0]).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
         let later = async {
-            sleep(caps::KEPT_PATIENCE * 2).await;
+            sleep(caps::RESERVED_CONNECTION_TIMEOUT * 2).await;
             ends[1].write_all(b"!").await.unwrap();
         };
         let (byte, ()) = tokio::join!(node.read_u8(), later);
@@ -396,27 +336,6 @@ mod tests {
         };
         let (ended, ()) = tokio::join!(calls.read_u8(), refused);
         assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::TimedOut);
-        assert!(start.elapsed() < caps::KEPT_PATIENCE);
-    }
-
-    #[test]
-    fn connection_limit_leaves_file_descriptors_for_the_log() {
-        let mut settings = Settings::in_dir("d");
-        let files = |settings: &Settings| log_file_count(settings, 8 << 30);
-        assert_eq!(limit_for_files(65_536, files(&settings), 4_096), Some(4_096));
-        settings.log.segment_bytes = 1 << 20;
-        // Each of the 12 full shards has 3.6 million keys and a 164 MiB snapshot. The log grows by that much before a
-        // snapshot, and again while it is written.
-        assert!(files(&settings) >= 2 * 12 * 164);
-        // With little state, the minimum of 64 MiB between snapshots applies instead.
-        settings.memory.state_bytes = Some(1 << 20);
-        let log = files(&settings);
-        assert!((2 * 12 * 64..=3 * 12 * 64).contains(&log), "{log}");
-        assert_eq!(limit_for_files(4_096, log, 4_096), Some(4_096 - caps::FILES_KEPT - log));
-        let min_log_bytes = caps::FILES_KEPT + caps::CONNECTIONS_MIN;
-        assert_eq!(
-            [min_log_bytes - 1, min_log_bytes].map(|files| limit_for_files(files, log, 4_096)),
-            [None, Some(caps::CONNECTIONS_MIN)]
-        );
+        assert!(start.elapsed() < caps::RESERVED_CONNECTION_TIMEOUT);
     }
 }

@@ -8,11 +8,11 @@ use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use crate::locked;
+use crate::mutex::locked;
 
 /// A pool of interchangeable units with a limit per address. Clones share the pool.
 #[derive(Clone, Debug)]
-pub(super) struct PerAddressBudget(Arc<Mutex<State>>);
+pub(crate) struct PerAddressBudget(Arc<Mutex<State>>);
 
 #[derive(Debug)]
 struct State {
@@ -22,7 +22,7 @@ struct State {
 
 /// The units that one holder has taken from a [`PerAddressBudget`]. They are returned on drop.
 #[derive(Debug)]
-pub(super) struct Share {
+pub(crate) struct Share {
     budget: PerAddressBudget,
     address: IpAddr,
     amount: usize,
@@ -30,18 +30,18 @@ pub(super) struct Share {
 
 impl PerAddressBudget {
     /// Creates a pool of `total` units.
-    pub(super) fn new(total: usize) -> PerAddressBudget {
+    pub(crate) fn new(total: usize) -> PerAddressBudget {
         PerAddressBudget(Arc::new(Mutex::new(State { free: total, held: HashMap::new() })))
     }
 
     /// Takes one unit for `address`, unless the address would then hold more units than remain free.
-    pub(super) fn take(&self, address: IpAddr) -> Option<Share> {
+    pub(crate) fn take(&self, address: IpAddr) -> Option<Share> {
         let mut share = self.empty_share(address);
         share.resize(1).then_some(share)
     }
 
     /// Returns a share of zero units for `address`, which can grow with [`Share::resize`].
-    pub(super) fn empty_share(&self, address: IpAddr) -> Share {
+    pub(crate) fn empty_share(&self, address: IpAddr) -> Share {
         Share { budget: self.clone(), address: network(address), amount: 0 }
     }
 
@@ -52,13 +52,13 @@ impl PerAddressBudget {
 
 impl Share {
     /// Returns the address that the share is charged to; for IPv6, its /64 network.
-    pub(super) fn address(&self) -> IpAddr {
+    pub(crate) fn address(&self) -> IpAddr {
         self.address
     }
 
     /// Resizes the share to `amount` units, and returns whether that succeeded. Shrinking always succeeds. Growing
     /// fails if the address would then hold more units than remain free.
-    pub(super) fn resize(&mut self, amount: usize) -> bool {
+    pub(crate) fn resize(&mut self, amount: usize) -> bool {
         if amount == self.amount {
             return true;
         }

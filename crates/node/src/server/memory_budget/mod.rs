@@ -2,7 +2,7 @@
 //!
 //! A request is buffered until it is complete, and a response until it has been sent. In both cases the remote side
 //! controls how long that takes. These bytes, and a fixed amount per open call, are therefore charged to a budget that
-//! is [limited per address](PerAddressBudget). Calls from nodes and operators use a [reserved budget](caps::UNDER_WAY),
+//! is [limited per address](PerAddressBudget). Calls from nodes and operators use a [reserved budget](caps::CALL_BUDGET_BYTES),
 //! which clients cannot exhaust.
 //!
 //! A unary request is held here until its body ends, so that a slow sender cannot keep a decoded message in memory. In
@@ -33,9 +33,9 @@ use tonic::body::Body;
 use tower::Service;
 
 use super::connections::Caller;
-use super::shares::{PerAddressBudget, Share};
+use super::per_address::{PerAddressBudget, Share};
 use crate::caps;
-use crate::locked;
+use crate::mutex::locked;
 
 /// The methods whose requests are streams.
 const STREAMING_PATHS: [&str; 5] = [
@@ -86,7 +86,7 @@ where
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let path = request.uri().path();
-        let min_charge = if PEER_PATHS.contains(&path) { caps::PEER_CALL } else { caps::CALL };
+        let min_charge = if PEER_PATHS.contains(&path) { caps::PEER_CALL_BYTES } else { caps::CALL_BYTES };
         let is_stream = STREAMING_PATHS.contains(&path);
         let is_reserved =
             RESERVED_PATHS.iter().any(|reserved| path.starts_with(reserved)) || request.headers().contains_key(NODE);
@@ -120,12 +120,12 @@ where
 
 /// Returns an empty share of the caller's memory budget, to which a handler can charge pending responses. Returns
 /// `None` if the request did not pass through [`MemoryBudget`].
-pub(super) fn share(call: &Extensions) -> Option<Share> {
+pub(crate) fn share(call: &Extensions) -> Option<Share> {
     call.get::<PerAddressBudget>().map(|budget| budget.empty_share(remote_address(call)))
 }
 
 /// Returns the address that a request came from, or the unspecified address if it is unknown.
-pub(super) fn remote_address(call: &Extensions) -> IpAddr {
+pub(crate) fn remote_address(call: &Extensions) -> IpAddr {
     call.get::<Caller>().map_or(Ipv6Addr::UNSPECIFIED.into(), |caller| caller.address)
 }
 
@@ -263,8 +263,9 @@ impl HttpBody for UnaryBody {
                     // gRPC does not use request trailers.
                     let Some(data) = frame.data_ref() else { continue };
                     this.received += data.len();
-                    if this.received > PREFIX_BYTES + caps::MESSAGE {
-                        let message = format!("the message is too long: the limit is {} bytes", caps::MESSAGE);
+                    if this.received > PREFIX_BYTES + caps::MAX_MESSAGE_BYTES {
+                        let message =
+                            format!("the message is too long: the limit is {} bytes", caps::MAX_MESSAGE_BYTES);
                         return Poll::Ready(Some(Err(Status::out_of_range(message))));
                     }
                     charge(&mut this.share, this.received)?;
@@ -329,89 +330,4 @@ impl MessageProgress {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::convert::Infallible;
-    use std::future::{poll_fn, ready};
-
-    use super::*;
-
-    /// A body that yields one byte per frame, starting from the end of the vector.
-    struct Trickle(Vec<u8>);
-
-    impl HttpBody for Trickle {
-        type Data = Bytes;
-        type Error = Status;
-
-        fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-            Poll::Ready(self.0.pop().map(|byte| Ok(Frame::data(vec![byte].into()))))
-        }
-    }
-
-    #[tokio::test]
-    async fn open_calls_are_charged_their_base_size() {
-        let open_at_once = async |path: &str| {
-            // The body must not be empty, or the response would be complete at once.
-            let response = |_: Request<Body>| ready(Ok::<_, Infallible>(Response::new(Body::new(Trickle(vec![0])))));
-            let budget = || PerAddressBudget::new(4 * caps::PEER_CALL);
-            let mut service = MemoryBudget::new(tower::service_fn(response), budget(), budget());
-            let mut open = Vec::new();
-            loop {
-                let response = service.call(Request::post(path).body(Body::empty()).unwrap()).await.unwrap();
-                if response.headers().contains_key("grpc-status") {
-                    return open.len();
-                }
-                open.push(response);
-            }
-        };
-        assert_eq!(open_at_once("/quorate.v1.Peer/FetchSnapshot").await, 2, "one address gets half of the budget");
-        assert_eq!(open_at_once("/quorate.v1.Checks/Check").await, 2 * caps::PEER_CALL / caps::CALL);
-    }
-
-    #[tokio::test]
-    async fn nodes_and_operators_are_served_when_the_client_budget_is_exhausted() {
-        let response = |_: Request<Body>| ready(Ok::<_, Infallible>(Response::new(Body::empty())));
-        let (taken, reserved) = (PerAddressBudget::new(0), PerAddressBudget::new(4 * caps::PEER_CALL));
-        let mut service = MemoryBudget::new(tower::service_fn(response), taken, reserved);
-        let mut is_served = async |call: http::request::Builder| {
-            let response = service.call(call.body(Body::empty()).unwrap()).await.unwrap();
-            !response.headers().contains_key("grpc-status")
-        };
-        for path in ["/quorate.v1.Checks/Frames", "/quorate.v1.Topology/Watch", "/grpc.health.v1.Health/Watch"] {
-            assert!(!is_served(Request::post(path)).await, "{path}");
-            assert!(is_served(Request::post(path).header(NODE, "true")).await, "{path} called by a node");
-        }
-        for path in ["/quorate.v1.Peer/Exchange", "/quorate.v1.Admin/ClusterStatus", "/grpc.health.v1.Health/Check"] {
-            assert!(is_served(Request::post(path)).await, "{path}");
-        }
-    }
-
-    #[tokio::test]
-    async fn small_frames_of_a_unary_request_are_merged() {
-        let share = PerAddressBudget::new(1_000).empty_share(Ipv6Addr::LOCALHOST.into());
-        let body = Body::new(Trickle((0..200).rev().collect()));
-        let mut unary = UnaryBody { body, chunks: VecDeque::new(), received: 0, is_complete: false, share };
-        let whole = poll_fn(|context| Pin::new(&mut unary).poll_frame(context)).await.unwrap().unwrap();
-        assert_eq!(whole.into_data().unwrap(), (0..200).collect::<Vec<u8>>());
-        assert!(poll_fn(|context| Pin::new(&mut unary).poll_frame(context)).await.is_none());
-    }
-
-    #[test]
-    fn partial_message_size_is_tracked_for_any_chunking() {
-        let unary = |length: u32| [&[1][..], &length.to_be_bytes(), &vec![7; length as usize]].concat();
-        let lengths = [0, 3, 300, 0, 0, 70_000, 1];
-        let (mut stream, mut ends) = (Vec::new(), Vec::new());
-        for length in lengths {
-            stream.extend(unary(length));
-            ends.push(stream.len());
-        }
-        for chunk in [1, 2, 5, 6, 1_000, stream.len()] {
-            let (mut message, mut at) = (MessageProgress::default(), 0);
-            for bytes in stream.chunks(chunk) {
-                message.advance(bytes);
-                at += bytes.len();
-                let message_start = ends.iter().rfind(|end| **end <= at).copied().unwrap_or(0);
-                assert_eq!(message.received, at - message_start, "after {at} bytes in chunks of {chunk}");
-            }
-        }
-    }
-}
+mod tests;

@@ -5,26 +5,26 @@
 //! ```
 //!
 //! Throughput is fixed by the hardware, so the number of outstanding commands determines the latency. If callers wait
-//! for more than [`caps::ROOM_TARGET`] of their timeouts, the shard is admitting too much, and answers that arrive
-//! after the timeout are wasted work. If that lasts for [`caps::ROOM_LATE`], the limit is cut to the number of commands
+//! for more than [`caps::ADMISSION_TARGET_RATIO`] of their timeouts, the shard is admitting too much, and answers that arrive
+//! after the timeout are wasted work. If that lasts for [`caps::ADMISSION_OVERLOAD_WINDOW`], the limit is cut to the number of commands
 //! that would have met the target. It grows again while answers are on time, and is lifted once nothing has been late
 //! or rejected for a second. Frames over the limit are rejected at once, so that their callers can fall back or slow
 //! down.
 //!
-//! A caller's timeout counts as at least [`caps::ROOM_PATIENCE`], and at least twice the log's baseline latency. A
+//! A caller's timeout counts as at least [`caps::ADMISSION_MIN_TIMEOUT`], and at least twice the log's baseline latency. A
 //! caller with a shorter timeout would be late, or nearly so, at any load, and is no reason to reject callers with
 //! longer ones.
 
-use quorate_core::Span;
+use quorate_core::Micros;
 
 use crate::caps;
 use crate::clock::Monotonic;
 
 /// Returns whether `more` units fit into `capacity` beside the `held` ones, for a sender that already has `own` of them
-/// queued. The sender may hold at most [`caps::QUEUE_SHARE`] times the free space.
+/// queued. The sender may hold at most [`caps::QUEUE_SHARE_FACTOR`] times the free space.
 pub(super) fn fits_share(held: usize, own: usize, more: usize, capacity: usize) -> bool {
     let free = capacity.saturating_sub(held);
-    more <= free && own.saturating_add(more) <= free.saturating_mul(caps::QUEUE_SHARE)
+    more <= free && own.saturating_add(more) <= free.saturating_mul(caps::QUEUE_SHARE_FACTOR)
 }
 
 /// An adaptive limit on a shard's outstanding commands. It is unlimited until batches are late.
@@ -51,7 +51,7 @@ impl AdmissionLimit {
             return true;
         }
         // Nothing has been late or rejected recently, so the limit is stale: lift it.
-        if now.0.saturating_sub(self.last_pressure.0) > caps::ROOM_MEMORY.0 {
+        if now.0.saturating_sub(self.last_pressure.0) > caps::ADMISSION_RESET_DELAY.0 {
             *self = AdmissionLimit::new();
             return true;
         }
@@ -62,16 +62,16 @@ impl AdmissionLimit {
     /// Adjusts the limit after a batch completes. `held` is the number of outstanding commands including that batch,
     /// and `timeout_used` is the fraction of their timeouts that its callers waited.
     pub(super) fn adjust(&mut self, held: usize, timeout_used: f64, now: Monotonic) {
-        if timeout_used > caps::ROOM_TARGET {
+        if timeout_used > caps::ADMISSION_TARGET_RATIO {
             self.last_pressure = now;
-            if now.0.saturating_sub(self.late_since.get_or_insert(now).0) >= caps::ROOM_LATE.0 {
-                let on_target = held as f64 * caps::ROOM_TARGET / timeout_used;
-                self.commands = self.commands.min(on_target as usize).max(caps::ROOM_LEAST);
+            if now.0.saturating_sub(self.late_since.get_or_insert(now).0) >= caps::ADMISSION_OVERLOAD_WINDOW.0 {
+                let on_target = held as f64 * caps::ADMISSION_TARGET_RATIO / timeout_used;
+                self.commands = self.commands.min(on_target as usize).max(caps::ADMISSION_MIN_COMMANDS);
                 self.late_since = Some(now);
             }
         } else {
             self.late_since = None;
-            if self.rejected || timeout_used < caps::ROOM_TARGET / 2.0 {
+            if self.rejected || timeout_used < caps::ADMISSION_TARGET_RATIO / 2.0 {
                 self.commands = self.commands.saturating_add(self.commands / 8);
             }
         }
@@ -88,20 +88,21 @@ pub(super) struct TimeoutUsage {
     /// The sum over all commands of the fraction of the timeout used at `assembled_at`.
     fraction_sum: f64,
     /// The log's latency when few commands are in flight.
-    baseline_latency: Span,
+    baseline_latency: Micros,
     /// The growth of `fraction_sum` per microsecond.
     growth_per_us: f64,
 }
 
 impl TimeoutUsage {
     /// Starts an empty batch, assembled at `now`.
-    pub(super) fn new(now: Monotonic, baseline_latency: Span) -> TimeoutUsage {
+    pub(super) fn new(now: Monotonic, baseline_latency: Micros) -> TimeoutUsage {
         TimeoutUsage { assembled_at: now, baseline_latency, ..TimeoutUsage::default() }
     }
 
     /// Adds a frame of `commands` commands, with its arrival time and deadline.
     pub(super) fn add(&mut self, commands: usize, arrived: Monotonic, deadline: Monotonic) {
-        let timeout = deadline.0.saturating_sub(arrived.0).max(caps::ROOM_PATIENCE.0).max(2 * self.baseline_latency.0);
+        let timeout =
+            deadline.0.saturating_sub(arrived.0).max(caps::ADMISSION_MIN_TIMEOUT.0).max(2 * self.baseline_latency.0);
         let (commands, growth_per_us) = (commands as f64, commands as f64 / timeout as f64);
         self.commands += commands;
         self.growth_per_us += growth_per_us;
@@ -109,8 +110,8 @@ impl TimeoutUsage {
     }
 
     /// Returns the time since the batch was assembled.
-    pub(super) fn age(&self, now: Monotonic) -> Span {
-        Span(now.0.saturating_sub(self.assembled_at.0).max(0))
+    pub(super) fn age(&self, now: Monotonic) -> Micros {
+        Micros(now.0.saturating_sub(self.assembled_at.0).max(0))
     }
 
     /// Returns the average fraction of the timeout used at `now`, or `None` if the batch has no client commands.
@@ -151,7 +152,7 @@ mod tests {
             assert_eq!(late, 0, "{throughput} commands/s, timeout {timeout} s: {fractions:?}");
             let mean = fractions.iter().skip(20).sum::<f64>() / (fractions.len() - 20) as f64;
             assert!(
-                mean > caps::ROOM_TARGET / 2.0,
+                mean > caps::ADMISSION_TARGET_RATIO / 2.0,
                 "the limit is needlessly low: mean fraction of the timeout used is {mean}"
             );
         }
@@ -168,7 +169,7 @@ mod tests {
     fn short_stalls_do_not_lower_the_limit() {
         let (mut limit, mut now) = (AdmissionLimit::new(), Monotonic(0));
         for timeout_used in [0.1, 5.0, 5.0, 0.1, 5.0, 5.0, 5.0, 0.1, 0.9] {
-            now.0 += caps::ROOM_LATE.0 / 3;
+            now.0 += caps::ADMISSION_OVERLOAD_WINDOW.0 / 3;
             limit.adjust(1_000, timeout_used, now);
             assert!(limit.admits(1, 0, 1_000_000, now));
         }
@@ -177,7 +178,10 @@ mod tests {
     #[test]
     fn limit_has_a_minimum_and_recovers() {
         let (mut limit, now) = (minimal_limit(), Monotonic(0));
-        assert!(limit.admits(1, 0, caps::ROOM_LEAST - 1, now) && !limit.admits(1, 0, caps::ROOM_LEAST, now));
+        assert!(
+            limit.admits(1, 0, caps::ADMISSION_MIN_COMMANDS - 1, now)
+                && !limit.admits(1, 0, caps::ADMISSION_MIN_COMMANDS, now)
+        );
         assert!(limit.admits(0, 0, 1_000_000, now), "an idle shard admits a frame of any size");
         assert!(
             limit.admits(60, 0, 1, now) && !limit.admits(60, 60, 1, now),
@@ -189,7 +193,7 @@ mod tests {
 
     #[test]
     fn limit_is_lifted_after_a_second_without_rejections() {
-        let (mut limit, later) = (minimal_limit(), Monotonic(caps::ROOM_MEMORY.0));
+        let (mut limit, later) = (minimal_limit(), Monotonic(caps::ADMISSION_RESET_DELAY.0));
         assert!(!limit.admits(1, 0, 1_000, later), "the limit still applies, and this rejection restarts the timer");
         assert!(!limit.admits(1, 0, 1_000, Monotonic(later.0 * 2)));
         assert!(limit.admits(1, 0, 1_000, Monotonic(later.0 * 3 + 1)));
@@ -198,14 +202,15 @@ mod tests {
     #[test]
     fn timeout_usage_is_weighted_by_commands() {
         let ms = |ms: i64| Monotonic(ms * 1_000);
-        let mut usage = TimeoutUsage::new(ms(100), Span(0));
+        let mut usage = TimeoutUsage::new(ms(100), Micros(0));
         assert_eq!(usage.fraction_at(ms(200)), None);
         usage.add(30, ms(80), ms(180));
         usage.add(10, ms(100), ms(300));
         let percent = |usage: &TimeoutUsage, at| usage.fraction_at(at).map(|fraction| (fraction * 1e4).round() / 1e2);
         assert_eq!(percent(&usage, ms(100)), Some(20.0 * 0.75));
         assert_eq!(percent(&usage, ms(150)), Some(70.0 * 0.75 + 25.0 * 0.25));
-        for (baseline_latency, counted) in [(Span(0), caps::ROOM_PATIENCE), (Span(50_000), Span(100_000))] {
+        for (baseline_latency, counted) in [(Micros(0), caps::ADMISSION_MIN_TIMEOUT), (Micros(50_000), Micros(100_000))]
+        {
             let mut short_timeout = TimeoutUsage::new(ms(0), baseline_latency);
             short_timeout.add(1, ms(0), ms(1));
             assert_eq!(percent(&short_timeout, Monotonic(counted.0)), Some(100.0));

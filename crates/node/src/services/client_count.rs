@@ -18,7 +18,7 @@ use quorate_core::ShardId;
 use tokio::sync::watch;
 
 use crate::caps;
-use crate::locked;
+use crate::mutex::locked;
 
 type SessionCounter = Box<dyn Fn() -> u64 + Send + Sync>;
 
@@ -67,7 +67,7 @@ impl ClientCount {
 /// Recomputes the count periodically, and signals `changes` when it changes. Returns once the count is dropped.
 pub(super) async fn recount_periodically(client_count: Weak<ClientCount>, changes: watch::Sender<u64>) {
     loop {
-        tokio::time::sleep(caps::COUNT_CLIENTS).await;
+        tokio::time::sleep(caps::CLIENT_COUNT_INTERVAL).await;
         let Some(client_count) = client_count.upgrade() else { return };
         if client_count.count() {
             changes.send_modify(|change| *change += 1);
@@ -116,7 +116,7 @@ mod tests {
         seen.changed().await.unwrap();
         assert_eq!(client_count.published(), 3);
         seen.mark_unchanged();
-        tokio::time::sleep(caps::COUNT_CLIENTS * 3).await;
+        tokio::time::sleep(caps::CLIENT_COUNT_INTERVAL * 3).await;
         assert!(!seen.has_changed().unwrap());
         sessions.store(1, Ordering::Relaxed);
         seen.changed().await.unwrap();

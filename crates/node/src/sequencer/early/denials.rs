@@ -7,7 +7,7 @@
 //! A check is a candidate only if one of its keys was denied recently, so checks that will be granted cost almost
 //! nothing here.
 
-use quorate_core::{Answer, Check, Command, Fingerprint, FrameId, Group, PlaceAnswer};
+use quorate_core::{Answer, Check, Command, CommandGroup, CommandResult, Fingerprint, FrameId};
 
 use crate::sequencer::queue::Submission;
 
@@ -31,7 +31,7 @@ impl DeniedKeys {
     }
 
     /// Records the keys of the denied checks in an applied frame.
-    pub(in crate::sequencer) fn record_denials(&mut self, group: &Group, answers: &[PlaceAnswer]) {
+    pub(in crate::sequencer) fn record_denials(&mut self, group: &CommandGroup, answers: &[CommandResult]) {
         for ((_, command), answer) in group.commands.iter().zip(answers) {
             if let (Command::Check(check), Answer::Decision(decision)) = (command, &answer.answer)
                 && !decision.allowed
@@ -91,7 +91,7 @@ pub struct DenialCandidate<'b> {
 /// no commands left are answered at once; the others are returned.
 pub(in crate::sequencer) fn remove_denied(
     batch: Vec<Submission>,
-    denied: Vec<((usize, usize), PlaceAnswer)>,
+    denied: Vec<((usize, usize), CommandResult)>,
 ) -> Vec<Submission> {
     let mut remaining = Vec::with_capacity(batch.len());
     let mut denied = denied.into_iter().peekable();

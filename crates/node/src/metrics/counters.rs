@@ -1,0 +1,119 @@
+//! The counters and histograms that the node updates as it works.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use prometheus_client::metrics::histogram::Histogram;
+use quorate_core::{Answer, Applied, Batch, Command, CommandResult, Index, PolicyId, PolicySet, caps};
+use quorate_proto::v1::{self, ErrorCode};
+
+use crate::mutex::locked;
+
+/// The values of the `outcome` label: a policy's possible verdicts on a check.
+pub(super) const OUTCOMES: [&str; 3] = ["allowed", "denied", "shadow_denied"];
+
+/// One policy's count for each of the [`OUTCOMES`].
+type Verdicts = [u64; OUTCOMES.len()];
+
+/// A histogram of the durations of a repeated operation. Clones share the same buckets.
+#[derive(Clone, Debug)]
+pub struct DurationHistogram(pub(super) Histogram);
+
+impl Default for DurationHistogram {
+    /// Creates buckets that double in size, from 250 µs to about two minutes.
+    fn default() -> Self {
+        DurationHistogram(Histogram::new((0..20).map(|nth| 0.000_25 * f64::from(1_u32 << nth))))
+    }
+}
+
+impl DurationHistogram {
+    /// Records one duration.
+    pub fn add(&self, duration: Duration) {
+        self.0.observe(duration.as_secs_f64());
+    }
+}
+
+/// Counters and histograms shared by all shards of a node.
+#[derive(Debug, Default)]
+pub struct ShardMetrics {
+    /// The verdict counts, sorted by policy ID.
+    verdicts: Mutex<Vec<(PolicyId, Verdicts)>>,
+    /// The time from proposing a batch until it is applied.
+    pub commits: DurationHistogram,
+    /// The time to write a snapshot.
+    pub snapshots: DurationHistogram,
+}
+
+impl ShardMetrics {
+    /// Counts the decisions that a leader made by applying the entry at `index`.
+    ///
+    /// Resent commands get their original answers and are not counted again. Allowed peeks are not counted, because
+    /// they grant nothing. Denied peeks are counted, because that is how a leaky bucket denies a check that spans
+    /// several shards.
+    pub fn count_applied(&self, index: Index, batch: &Batch, applied: &Applied, in_force: &PolicySet) {
+        let commands = batch.groups.iter().flat_map(|group| &group.commands).map(|(_, command)| command);
+        let answered = commands.zip(applied.groups.iter().flatten());
+        let decided = answered.filter(|&(command, answer)| {
+            let is_denied = matches!(&answer.answer, Answer::Decision(decision) if !decision.allowed);
+            let is_peek = matches!(command, Command::Check(check) if check.peek);
+            answer.receipt.index == index && (is_denied || !is_peek)
+        });
+        self.count(decided.map(|(_, answer)| answer), in_force);
+    }
+
+    /// Counts each policy's own verdict in these answers, regardless of the check's overall decision.
+    pub fn count<'a>(&self, answers: impl Iterator<Item = &'a CommandResult>, in_force: &PolicySet) {
+        let decisions = answers.filter_map(|answer| match &answer.answer {
+            Answer::Decision(decision) => Some(decision),
+            _ => None,
+        });
+        let (mut verdicts, mut at) = (locked(&self.verdicts), 0);
+        for limit in decisions.flat_map(|decision| &decision.limits) {
+            // Consecutive checks usually name the same policy, so try the previous index first.
+            if verdicts.get(at).is_none_or(|(policy, _)| *policy != limit.policy) {
+                at = verdict_index(&mut verdicts, limit.policy, in_force);
+            }
+            let outcome = if limit.allowed { 0 } else { 1 + usize::from(limit.shadow) };
+            verdicts[at].1[outcome] += 1;
+        }
+    }
+
+    /// Returns a copy of the verdict counts, sorted by policy ID. Leaders can keep counting while the copy is rendered.
+    pub(super) fn verdicts(&self) -> Vec<(PolicyId, Verdicts)> {
+        locked(&self.verdicts).clone()
+    }
+}
+
+/// Returns the index of `policy` in `verdicts`, inserting it if needed. If the list is at the maximum number of
+/// policies, the entries of removed policies are dropped first.
+fn verdict_index(verdicts: &mut Vec<(PolicyId, Verdicts)>, policy: PolicyId, in_force: &PolicySet) -> usize {
+    if let Ok(at) = verdicts.binary_search_by_key(&policy, |(id, _)| *id) {
+        return at;
+    }
+    if verdicts.len() >= caps::POLICIES {
+        verdicts.retain(|(id, _)| in_force.policies.binary_search_by_key(id, |policy| policy.id).is_ok());
+    }
+    let at = verdicts.partition_point(|(id, _)| *id < policy);
+    verdicts.insert(at, (policy, [0; OUTCOMES.len()]));
+    at
+}
+
+/// The number of client commands that were answered with an error, by error code.
+#[derive(Debug, Default)]
+pub struct Refusals(Mutex<BTreeMap<i32, u64>>);
+
+impl Refusals {
+    /// Records that `commands` more commands failed with `error`.
+    pub fn add(&self, error: &v1::Error, commands: usize) {
+        let mut counts = locked(&self.0);
+        *counts.entry(error.code).or_default() += commands as u64;
+    }
+
+    /// Returns the count for every error code, including those with a count of zero.
+    pub fn counts(&self) -> Vec<(ErrorCode, u64)> {
+        let counts = locked(&self.0);
+        let codes = (1_i32..).map_while(|code| ErrorCode::try_from(code).ok());
+        codes.map(|code| (code, counts.get(&i32::from(code)).copied().unwrap_or(0))).collect()
+    }
+}

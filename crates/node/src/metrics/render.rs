@@ -1,0 +1,225 @@
+//! Renders a [`Reading`] as OpenMetrics text. Every metric's name and help text is defined here.
+
+use std::fmt;
+use std::sync::Arc;
+
+use prometheus_client::encoding::text::encode;
+use prometheus_client::encoding::{EncodeMetric, MetricEncoder};
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::metrics::info::Info;
+use prometheus_client::metrics::{MetricType, TypedMetric};
+use prometheus_client::registry::{Registry, Unit};
+use quorate_core::PolicySet;
+use quorate_proto::v1::{self, ErrorCode};
+
+use super::counters::{DurationHistogram, OUTCOMES, ShardMetrics};
+use crate::clock::Wall;
+use crate::disk::Space;
+
+/// The values of a node's metrics at the time of a scrape.
+#[derive(Debug)]
+pub struct Reading {
+    /// The number of rejected commands, by error code.
+    pub refusals: Vec<(ErrorCode, u64)>,
+    /// The remaining values, or `None` if the node is not a cluster member yet.
+    pub member: Option<MemberReading>,
+}
+
+/// The values of the metrics that only a cluster member has.
+#[derive(Debug)]
+pub struct MemberReading {
+    /// The node's own status.
+    pub status: v1::NodeStatus,
+    /// The latest policy set that the node has received.
+    pub policies: Arc<PolicySet>,
+    /// The size and free space of the data disk, or `None` before the first measurement.
+    pub space: Option<Space>,
+    /// The counters of the node's shards.
+    pub tally: Arc<ShardMetrics>,
+    /// The durations of the log's fsyncs.
+    pub log_syncs: DurationHistogram,
+}
+
+/// Renders all metrics as OpenMetrics text. `started_at` is the process's start time, and `node` is `None` until the
+/// process has opened its node.
+///
+/// # Panics
+///
+/// Never, because writing to a `String` cannot fail.
+pub fn text(started_at: Wall, node: Option<&Reading>) -> String {
+    let mut registry = Registry::with_prefix("quorate");
+    registry.register("build", "Release of the running node", Info::new([("version", env!("CARGO_PKG_VERSION"))]));
+    let started_at = ConstGauge::new(seconds(started_at.0));
+    registry.register_with_unit(
+        "process_start_time",
+        "Start time of the process since the Unix epoch",
+        Unit::Seconds,
+        started_at,
+    );
+    let member = node.and_then(|node| node.member.as_ref());
+    let is_member = "1 if the node is a cluster member, 0 while it waits to join a cluster or for disk space";
+    registry.register("member", is_member, ConstGauge::new(i64::from(member.is_some())));
+    if let Some(node) = node {
+        let refusals =
+            node.refusals.iter().map(|(code, count)| (vec![("reason", reason(*code))], ConstCounter::new(*count)));
+        registry.register(
+            "refusals",
+            "Checks and other commands answered with an error, by reason; each attempt counts",
+            Series(refusals.collect()),
+        );
+    }
+    if let Some(member) = member {
+        register_member_metrics(&mut registry, member);
+        register_shard_metrics(&mut registry, &member.status);
+    }
+    let mut text = String::new();
+    encode(&mut text, &registry).expect("writing to a String cannot fail");
+    text
+}
+
+fn register_member_metrics(registry: &mut Registry, member: &MemberReading) {
+    let MemberReading { status, policies, space, tally, log_syncs } = member;
+    registry.register(
+        "decisions",
+        "Verdicts of each policy on the checks that this node decided as leader, by outcome",
+        by_policy(tally, policies),
+    );
+    registry.register_with_unit(
+        "commit",
+        "Time from proposing a batch of checks until it is committed and applied",
+        Unit::Seconds,
+        tally.commits.0.clone(),
+    );
+    registry.register_with_unit(
+        "log_sync",
+        "Time to write and fsync one batch of Raft log records",
+        Unit::Seconds,
+        log_syncs.0.clone(),
+    );
+    registry.register_with_unit(
+        "snapshot",
+        "Time to write a shard's snapshot, including any wait for disk space",
+        Unit::Seconds,
+        tally.snapshots.0.clone(),
+    );
+    registry.register_with_unit("log", "Size of the Raft log on disk", Unit::Bytes, gauge(status.log_bytes));
+    if let Some(space) = space {
+        registry.register_with_unit(
+            "disk_free",
+            "Free space on the disk that holds the data directory",
+            Unit::Bytes,
+            gauge(space.free),
+        );
+        registry.register_with_unit(
+            "disk_size",
+            "Size of the disk that holds the data directory",
+            Unit::Bytes,
+            gauge(space.total),
+        );
+    }
+    let offset = ConstGauge::new(seconds(status.clock_offset_us));
+    registry.register_with_unit("clock_offset", "The node's clock minus the cluster clock", Unit::Seconds, offset);
+    registry.register(
+        "policy_version",
+        "Version of the latest policy set that the node has received",
+        gauge(policies.version.0),
+    );
+    let warnings = "Number of problems on this node that need an operator; `quorate cluster health` lists them";
+    registry.register("warnings", warnings, gauge(status.warnings.len() as u64));
+    let control = status.replicas.iter().any(|replica| replica.shard == 0 && leads_with_quorum(status, replica));
+    let is_leader = "1 if this node leads the control group and a quorum responds to it, otherwise 0";
+    registry.register("control_is_leader", is_leader, gauge(control.into()));
+}
+
+/// Returns whether the node leads the replica's group and has a quorum. Leadership alone is not enough, because a
+/// leader does not step down when it loses all its followers.
+fn leads_with_quorum(status: &v1::NodeStatus, replica: &v1::ReplicaStatus) -> bool {
+    let has_majority = |voters: &v1::VoterSet| {
+        let lagging = voters.nodes.iter().filter(|node| replica.lagging.contains(node)).count();
+        lagging * 2 < voters.nodes.len()
+    };
+    replica.leader == status.id && replica.voters.iter().all(has_majority)
+}
+
+/// Registers the per-shard metrics of this node's replicas.
+fn register_shard_metrics(registry: &mut Registry, status: &v1::NodeStatus) {
+    let gauges = |metric: &dyn Fn(&v1::ReplicaStatus) -> u64| by_shard(status, |replica| gauge(metric(replica)));
+    registry.register(
+        "shard_is_leader",
+        "1 if this node leads the shard and a quorum responds to it, otherwise 0",
+        gauges(&|replica| leads_with_quorum(status, replica).into()),
+    );
+    registry.register("shard_keys", "Number of keys in the shard", gauges(&|replica| replica.keys));
+    let full = |replica: &v1::ReplicaStatus| replica.keys_percent.max(replica.sliding_logs_percent);
+    registry.register(
+        "shard_full_ratio",
+        "Fraction of the shard's capacity in use, for keys or for sliding logs and reservations, whichever is higher",
+        by_shard(status, |replica| ConstGauge::new(f64::from(full(replica)) / 100.0)),
+    );
+    registry.register(
+        "shard_evictions",
+        "Keys of enforced policies evicted because the shard was full; each may have been granted its limit again",
+        by_shard(status, |replica| ConstCounter::new(replica.evicted)),
+    );
+    registry.register(
+        "shard_sessions",
+        "Number of open client sessions in the shard",
+        gauges(&|replica| replica.sessions),
+    );
+    registry.register_with_unit(
+        "shard_log",
+        "Size of the shard's entries in the Raft log",
+        Unit::Bytes,
+        gauges(&|replica| replica.log_bytes),
+    );
+}
+
+/// Returns the verdict counts of the policies in `in_force`, as one series per policy and outcome.
+fn by_policy(metrics: &ShardMetrics, in_force: &PolicySet) -> Series<ConstCounter<u64>> {
+    let verdicts = metrics.verdicts();
+    let mut series = Vec::new();
+    for policy in &in_force.policies {
+        let Ok(at) = verdicts.binary_search_by_key(&policy.id, |(id, _)| *id) else { continue };
+        for (outcome, count) in OUTCOMES.into_iter().zip(verdicts[at].1) {
+            let labels = vec![("policy", policy.name.clone()), ("outcome", outcome.to_owned())];
+            series.push((labels, ConstCounter::new(count)));
+        }
+    }
+    Series(series)
+}
+
+fn by_shard<M>(status: &v1::NodeStatus, metric: impl Fn(&v1::ReplicaStatus) -> M) -> Series<M> {
+    let shards = status.replicas.iter().filter(|replica| replica.shard > 0);
+    Series(shards.map(|replica| (vec![("shard", replica.shard.to_string())], metric(replica))).collect())
+}
+
+fn gauge(value: u64) -> ConstGauge<i64> {
+    ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX))
+}
+
+fn seconds(us: i64) -> f64 {
+    us as f64 / 1e6
+}
+
+/// Returns the `reason` label for a code: its protobuf name in lowercase, without the `ERROR_CODE_` prefix.
+fn reason(code: ErrorCode) -> String {
+    code.as_str_name().trim_start_matches("ERROR_CODE_").to_lowercase()
+}
+
+/// A metric family with a fixed list of series, each a set of labels and a value.
+#[derive(Debug)]
+struct Series<M>(Vec<(Vec<(&'static str, String)>, M)>);
+
+impl<M: EncodeMetric + TypedMetric> EncodeMetric for Series<M> {
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
+        for (labels, metric) in &self.0 {
+            metric.encode(encoder.encode_family(labels)?)?;
+        }
+        Ok(())
+    }
+
+    fn metric_type(&self) -> MetricType {
+        M::TYPE
+    }
+}

@@ -1,0 +1,84 @@
+//! Tests of gaining and losing the leadership, and of stopping.
+
+use std::collections::BTreeMap;
+
+use super::*;
+
+#[tokio::test(start_paused = true)]
+async fn lost_leadership_fails_proposed_and_queued_frames_differently() {
+    let mut harness = harness(LARGE_QUEUE);
+    harness.submit(9, 1, LONG_TIMEOUT);
+    assert_eq!(harness.failure().await, (9, Failure::NotLeader { leader: None }));
+    harness.fake.lead(1, ME);
+    harness.settle().await;
+    for tag in 0..4 {
+        harness.submit(tag, 1, LONG_TIMEOUT);
+        harness.settle().await;
+    }
+    // The first frame commits just before the leadership changes, and must still get its answer.
+    assert!(harness.fake.commit());
+    harness.fake.lead(2, OTHER);
+    harness.settle().await;
+    let mut failures = BTreeMap::new();
+    for _ in 0..4 {
+        let reply = harness.reply().await;
+        failures.insert(reply.tag, reply.outcome.err());
+    }
+    let not_leader = Some(Failure::NotLeader { leader: Some(OTHER) });
+    assert_eq!(failures, [(0, None), (1, Some(Failure::Unknown)), (2, Some(Failure::Unknown)), (3, not_leader)].into());
+    harness.submit(5, 1, LONG_TIMEOUT);
+    assert_eq!(harness.failure().await, (5, Failure::NotLeader { leader: Some(OTHER) }));
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejected_proposal_closes_the_queue_until_the_next_term() {
+    let mut harness = harness(LARGE_QUEUE);
+    harness.fake.lead(1, ME);
+    harness.settle().await;
+    harness.fake.inner().refuse = true;
+    harness.submit(1, 1, LONG_TIMEOUT);
+    assert_eq!(harness.failure().await, (1, Failure::NotLeader { leader: None }));
+    harness.settle().await;
+    harness.submit(2, 1, LONG_TIMEOUT);
+    assert_eq!(harness.failure().await, (2, Failure::NotLeader { leader: None }));
+    harness.fake.inner().refuse = false;
+    harness.fake.lead(3, ME);
+    harness.settle().await;
+    harness.submit(3, 1, LONG_TIMEOUT);
+    harness.settle().await;
+    assert!(harness.fake.commit());
+    assert!(harness.reply().await.outcome.is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn frames_are_rejected_until_the_clock_is_trusted() {
+    let time = ManualClock::at(Wall(START));
+    let clock = ClusterClock::new(ME, std::sync::Arc::new(time.clone()));
+    clock.set_voters(vec![ME, OTHER, NodeId(3)]);
+    let mut harness = harness_with(LARGE_QUEUE, clock.clone(), time);
+    harness.fake.lead(1, ME);
+    harness.settle().await;
+    harness.submit(1, 1, LONG_TIMEOUT);
+    assert!(matches!(harness.failure().await, (1, Failure::NotLeader { .. })));
+    clock.set_voters(vec![ME]);
+    harness.settle().await;
+    harness.submit(2, 1, LONG_TIMEOUT);
+    harness.settle().await;
+    assert_eq!(harness.waiting(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn task_ends_when_the_shard_stops() {
+    let mut harness = harness(LARGE_QUEUE);
+    harness.fake.lead(1, ME);
+    harness.settle().await;
+    harness.submit(1, 1, LONG_TIMEOUT);
+    harness.settle().await;
+    let leadership = harness.fake.inner().leadership.take().unwrap();
+    leadership.send_replace(Leadership::default());
+    drop(leadership);
+    (&mut harness.task).await.unwrap();
+    assert_eq!(harness.failure().await, (1, Failure::Unknown));
+    harness.submit(2, 1, LONG_TIMEOUT);
+    assert_eq!(harness.failure().await, (2, Failure::Stopped));
+}

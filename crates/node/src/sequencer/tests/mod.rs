@@ -1,0 +1,253 @@
+//! Tests of the sequencer against a fake shard, whose commits and leadership each test controls.
+
+mod batching;
+mod early_denials;
+mod leader_commands;
+mod leadership;
+mod overload;
+mod random_histories;
+
+use std::collections::VecDeque;
+use std::future::Future;
+use std::net::IpAddr;
+use std::pin::Pin;
+use std::sync::{Mutex, MutexGuard};
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use quorate_core::*;
+use tokio::sync::{mpsc, oneshot};
+
+use super::*;
+use crate::clock::{Clock as _, ManualClock, Monotonic, Wall};
+use crate::raft::{Leadership, ProposeError};
+
+const ME: NodeId = NodeId(1);
+const OTHER: NodeId = NodeId(2);
+const START: i64 = 1_000_000_000;
+const LONG_TIMEOUT: i64 = 3_600_000_000;
+
+type Outcome = Result<Applied, ProposeError>;
+
+/// A shard that commits a proposal only when the test calls [`FakeShard::commit`].
+#[derive(Clone)]
+struct FakeShard(std::sync::Arc<Mutex<Inner>>, watch::Receiver<Leadership>);
+
+struct Inner {
+    leadership: Option<watch::Sender<Leadership>>,
+    state: Shard,
+    index: u64,
+    waiting: VecDeque<(Term, Batch, oneshot::Sender<Outcome>)>,
+    log: Vec<Batch>,
+    refuse: bool,
+    lease: bool,
+    /// A hook that runs on every call of [`Proposer::deny`].
+    on_deny: Option<DenyHook>,
+}
+
+type DenyHook = Box<dyn FnMut(&FakeShard) + Send>;
+
+struct Ticket(oneshot::Receiver<Outcome>);
+
+impl Future for Ticket {
+    type Output = Outcome;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Outcome> {
+        Pin::new(&mut self.0).poll(context).map(|outcome| outcome.unwrap_or(Err(ProposeError::Unknown)))
+    }
+}
+
+impl Proposer for FakeShard {
+    type Ticket = Ticket;
+
+    fn id(&self) -> ShardId {
+        ShardId(1)
+    }
+
+    fn leadership(&self) -> watch::Receiver<Leadership> {
+        self.1.clone()
+    }
+
+    async fn propose(&self, batch: Bytes) -> Result<Ticket, ProposeError> {
+        tokio::task::yield_now().await;
+        let mut inner = self.inner();
+        let now = *self.1.borrow();
+        if !now.is_self || inner.refuse {
+            return Err(ProposeError::NotLeader { leader: now.leader.filter(|&node| node != ME) });
+        }
+        let (sender, ticket) = oneshot::channel();
+        inner.waiting.push_back((now.term, Batch::decode(&batch).unwrap(), sender));
+        Ok(Ticket(ticket))
+    }
+
+    fn stamp(&self) -> Stamp {
+        self.inner().state.stamp()
+    }
+
+    fn policies(&self) -> std::sync::Arc<PolicySet> {
+        std::sync::Arc::clone(self.inner().state.policies())
+    }
+
+    fn bounds(&self) -> Bounds {
+        *self.inner().state.bounds()
+    }
+
+    fn deny(
+        &self,
+        term: Term,
+        stamp: Stamp,
+        limits_in_flight: u64,
+        candidates: &[DenialCandidate<'_>],
+    ) -> Vec<Option<CommandResult>> {
+        let mut on_deny = self.inner().on_deny.take();
+        if let Some(hook) = &mut on_deny {
+            hook(self);
+        }
+        let mut inner = self.inner();
+        inner.on_deny = on_deny;
+        let receipt = Receipt { shard: ShardId(1), term, index: Index(inner.index), place: Receipt::UNLOGGED, stamp };
+        let evaluate = |candidate: &DenialCandidate<'_>| {
+            let decision = inner.state.deny_from_state(stamp, candidate.frame, candidate.check, limits_in_flight)?;
+            Some(CommandResult { place: candidate.place, receipt, answer: Answer::Decision(decision) })
+        };
+        candidates.iter().map(|candidate| evaluate(candidate).filter(|_| inner.lease)).collect()
+    }
+
+    fn expires_at(&self) -> Option<Stamp> {
+        self.inner().state.expires_at()
+    }
+}
+
+impl FakeShard {
+    fn new() -> FakeShard {
+        let (sender, receiver) = watch::channel(Leadership::default());
+        let inner = Inner {
+            leadership: Some(sender),
+            state: Shard::new(ShardId(1), quorate_core::HashRange::WHOLE),
+            index: 0,
+            waiting: VecDeque::new(),
+            log: Vec::new(),
+            refuse: false,
+            lease: true,
+            on_deny: None,
+        };
+        FakeShard(std::sync::Arc::new(Mutex::new(inner)), receiver)
+    }
+
+    fn inner(&self) -> MutexGuard<'_, Inner> {
+        self.0.lock().unwrap()
+    }
+
+    fn lead(&self, term: u64, leader: NodeId) {
+        let now = Leadership { term: Term(term), leader: Some(leader), is_self: leader == ME };
+        self.inner().leadership.as_ref().unwrap().send_replace(now);
+    }
+
+    fn commit(&self) -> bool {
+        let mut inner = self.inner();
+        let Some((term, batch, ticket)) = inner.waiting.pop_front() else { return false };
+        inner.index += 1;
+        let index = Index(inner.index);
+        let applied = inner.state.apply(term, index, &batch, true);
+        inner.log.push(batch);
+        let _ = ticket.send(Ok(applied));
+        true
+    }
+
+    /// Applies a command as if another leader had proposed it.
+    fn apply_foreign(&self, command: &Command) {
+        let mut inner = self.inner();
+        inner.index += 1;
+        let index = Index(inner.index);
+        inner.state.apply_one(Term(1), index, Stamp(1), command);
+    }
+
+    fn apply_foreign_bounds(&self) {
+        self.apply_foreign(&Command::Bounds(Bounds { keys: 7, ..Bounds::default() }));
+    }
+}
+
+struct Harness {
+    fake: FakeShard,
+    time: ManualClock,
+    sequencer: Sequencer,
+    policies: watch::Sender<std::sync::Arc<PolicySet>>,
+    to: mpsc::UnboundedSender<Reply>,
+    replies: mpsc::UnboundedReceiver<Reply>,
+    task: JoinHandle<()>,
+}
+
+fn harness(caps: QueueCaps) -> Harness {
+    let time = ManualClock::at(Wall(START));
+    let clock = ClusterClock::new(ME, std::sync::Arc::new(time.clone()));
+    clock.set_voters(vec![ME]);
+    harness_with(caps, clock, time)
+}
+
+fn harness_with(caps: QueueCaps, clock: ClusterClock, time: ManualClock) -> Harness {
+    let (fake, (policies, policies_seen)) = (FakeShard::new(), watch::channel(std::sync::Arc::default()));
+    let (sequencer, task) = Sequencer::start(fake.clone(), clock, policies_seen, Bounds::default(), caps);
+    let (to, replies) = mpsc::unbounded_channel();
+    Harness { fake, time, sequencer, policies, to, replies, task }
+}
+
+const LARGE_QUEUE: QueueCaps = QueueCaps { commands: 1_000_000, bytes: 1 << 30 };
+
+impl Harness {
+    /// Submits a frame of `commands` resets whose keys equal `tag`, so that it can be recognized in the log. A reset is
+    /// answered even if the shard has no policies.
+    fn submit(&self, tag: u64, commands: u32, timeout: i64) {
+        self.submit_from(None, None, tag, commands, timeout);
+    }
+
+    fn submit_from(&self, from: Option<IpAddr>, frame: Option<FrameId>, tag: u64, commands: u32, timeout: i64) {
+        let reset = Command::Reset { policy: PolicyId(1), key: Fingerprint { ring: tag, table: tag } };
+        let group = CommandGroup { frame, commands: (0..commands).map(|place| (place, reset.clone())).collect() };
+        let arrived = self.time.monotonic();
+        let deadline = Monotonic(arrived.0 + timeout);
+        let reply = ReplySlot::new(tag, ShardId(1), self.to.clone());
+        self.sequencer.submit(Submission { group, from, arrived, deadline, first: true, reply });
+    }
+
+    /// Yields until the sequencer task is idle.
+    async fn settle(&self) {
+        for _ in 0..64 {
+            tokio::task::yield_now().await;
+        }
+    }
+
+    async fn reply(&mut self) -> Reply {
+        self.replies.recv().await.unwrap()
+    }
+
+    async fn failure(&mut self) -> (u64, Failure) {
+        let reply = self.reply().await;
+        (reply.tag, reply.outcome.unwrap_err())
+    }
+
+    fn waiting(&self) -> usize {
+        self.fake.inner().waiting.len()
+    }
+
+    /// Publishes a policy set, as if the control group had committed it.
+    async fn publish_policies(&self, policies: &PolicySet) {
+        self.policies.send_replace(std::sync::Arc::new(policies.clone()));
+        self.settle().await;
+    }
+}
+
+/// Returns a policy set with the given policy IDs.
+fn policy_set(version: u64, ids: impl IntoIterator<Item = u32>) -> PolicySet {
+    let algorithm = Algorithm::FixedWindow { limit: 5, window: Micros(1_000_000) };
+    let policy = |id| Policy { id: PolicyId(id), ..Policy::new(format!("policy-{id}"), algorithm) };
+    PolicySet { version: PolicyVersion(version), policies: ids.into_iter().map(policy).collect() }
+}
+
+/// Returns the tags of a batch's frames in order, with 0 for the leader's own commands.
+fn tags(batch: &Batch) -> Vec<u64> {
+    let tag = |group: &CommandGroup| match &group.commands[0].1 {
+        Command::Reset { key, .. } => key.ring,
+        _ => 0,
+    };
+    batch.groups.iter().map(tag).collect()
+}

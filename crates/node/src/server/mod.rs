@@ -1,0 +1,21 @@
+//! The node's network servers: the gRPC port and the HTTP port for metrics.
+//!
+//! This module limits the connections and memory that remote callers can use. It does not depend on the handlers in
+//! [`crate::services`].
+//!
+//! ```text
+//!  TCP ─► connections (a slot each) ─► HTTP/2 ─► memory_budget (bytes per call) ─► services
+//! ```
+//!
+//! Both limits are divided among remote addresses by the rule in `per_address`.
+
+pub(crate) mod connections;
+mod file_limit;
+mod grpc;
+pub(crate) mod memory_budget;
+mod metrics_http;
+pub(crate) mod per_address;
+
+pub use file_limit::connection_limit;
+pub use grpc::serve;
+pub use metrics_http::serve_metrics;

@@ -1,0 +1,24 @@
+//! The errors for requests that reach a node outside the cluster that the caller expects.
+
+use tonic::Status;
+use tonic::metadata::MetadataMap;
+
+use crate::identity::ClusterId;
+
+/// The error message of a node that is in no cluster. Released tools match the phrase "in no cluster".
+pub const NO_CLUSTER: &str = "this node is in no cluster yet; create one from new nodes with `quorate cluster init --nodes …`, \
+     or, if this node has lost its data, remove it from its cluster and restart it with --join";
+/// The error message of a member that has not received the cluster's control state yet.
+pub const JOINING: &str = "this node has not received the cluster's state yet; retry shortly, or ask another node";
+
+/// Rejects a request whose metadata names a cluster other than `cluster`. That happens if the caller's endpoints belong
+/// to several clusters, or if this cluster has replaced the one that the caller knew.
+pub(super) fn check_cluster_id(name: &str, cluster: ClusterId, metadata: &MetadataMap) -> Result<(), Status> {
+    match metadata.get(quorate_proto::CLUSTER).and_then(|expected| expected.to_str().ok()) {
+        Some(expected) if expected != cluster.to_string() => Err(Status::failed_precondition(format!(
+            "the endpoints belong to several clusters: this node belongs to cluster {name:?} ({cluster}), but the request \
+             is for cluster {expected}; list the nodes of one cluster only"
+        ))),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,90 @@
+//! Opens gRPC connections to other nodes, and defines the metadata that identifies both ends of a call.
+
+use quorate_core::NodeId;
+use quorate_proto::CLUSTER;
+use quorate_proto::v1::peer_client::PeerClient;
+use tonic::metadata::{AsciiMetadataValue, MetadataMap};
+use tonic::transport::{Channel, Endpoint};
+
+use crate::caps;
+use crate::identity::Identity;
+use crate::transport::{CallError, Directory};
+
+/// The metadata key for the calling node's ID. Only older nodes read it.
+const FROM: &str = "quorate-from";
+/// The metadata key for the node ID that the caller expects the receiver to have.
+pub(super) const TO: &str = "quorate-to";
+
+/// The failure to open a connection to an address.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DialError {
+    #[error("{address}: {source}")]
+    InvalidAddress { address: String, source: tonic::transport::Error },
+    #[error("{address}: {}", error_chain(.source))]
+    Connect { address: String, source: tonic::transport::Error },
+}
+
+/// Opens a new connection to node `to`.
+pub(super) async fn connect(directory: &Directory, to: NodeId) -> Result<Channel, CallError> {
+    let unreachable = |problem: String| CallError::Unreachable { node: to, problem };
+    let address = directory.address(to).ok_or_else(|| unreachable("no address is known for the node".to_owned()))?;
+    dial(&address).await.map_err(|error| unreachable(error.to_string()))
+}
+
+/// Opens a connection to `address`, with the timeouts and window sizes used between nodes.
+pub(super) async fn dial(address: &str) -> Result<Channel, DialError> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}"))
+        .map_err(|source| DialError::InvalidAddress { address: address.to_owned(), source })?;
+    let endpoint = endpoint
+        .tcp_nodelay(true)
+        .connect_timeout(caps::PEER_CONNECT_TIMEOUT)
+        .http2_keep_alive_interval(caps::LINK_PING_INTERVAL)
+        .keep_alive_timeout(caps::LINK_PING_TIMEOUT)
+        .keep_alive_while_idle(true)
+        .initial_stream_window_size(caps::STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(caps::CONNECTION_WINDOW_BYTES);
+    endpoint.connect().await.map_err(|source| DialError::Connect { address: address.to_owned(), source })
+}
+
+/// Returns a client of the peer service on `channel`.
+pub(super) fn client(channel: Channel) -> PeerClient<Channel> {
+    PeerClient::new(channel)
+        .max_decoding_message_size(caps::PEER_MESSAGE_BYTES)
+        .max_encoding_message_size(caps::PEER_MESSAGE_BYTES)
+}
+
+/// Adds the metadata that identifies the cluster, the caller and the intended receiver.
+pub(super) fn add_identity(metadata: &mut MetadataMap, me: Identity, to: NodeId) {
+    let ascii = |value: String| AsciiMetadataValue::try_from(value).expect("digits are ASCII");
+    metadata.insert(CLUSTER, ascii(me.cluster.to_string()));
+    metadata.insert(FROM, ascii(me.node.0.to_string()));
+    metadata.insert(TO, ascii(to.0.to_string()));
+}
+
+/// Returns the cluster ID that the caller claims in its metadata, or an empty string.
+pub(crate) fn cluster_of(metadata: &MetadataMap) -> &str {
+    metadata_value(metadata, CLUSTER)
+}
+
+pub(super) fn metadata_value<'m>(metadata: &'m MetadataMap, name: &str) -> &'m str {
+    metadata.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+}
+
+/// Returns a status's message, or the description of its code if the message is empty.
+pub(super) fn status_message(status: &tonic::Status) -> String {
+    match status.message() {
+        "" => status.code().description().to_owned(),
+        message => message.to_owned(),
+    }
+}
+
+/// Formats an error with all its sources, because tonic's top-level errors are uninformative.
+fn error_chain(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    let mut source = error.source();
+    while let Some(cause) = source {
+        text = format!("{text}: {cause}");
+        source = cause.source();
+    }
+    text
+}

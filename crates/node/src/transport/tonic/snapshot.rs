@@ -1,0 +1,91 @@
+//! Converts snapshots to and from streams of protobuf parts: one header, then data blocks.
+
+use futures::stream::{self, Stream, StreamExt};
+use quorate_core::GroupId;
+use quorate_proto::v1;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::connection::status_message;
+use crate::caps;
+use crate::transport::SnapshotOut;
+
+/// Returns the next part of a snapshot stream, or fails if the sender stalls. Waiting longer is pointless: other
+/// replicas have a snapshot too, and a stalled transfer blocks snapshot writes on this node.
+pub(super) async fn next_part(
+    parts: &mut (impl Stream<Item = Result<v1::SnapshotPart, tonic::Status>> + Unpin),
+) -> Result<Option<v1::SnapshotPart>, tonic::Status> {
+    tokio::time::timeout(caps::SNAPSHOT_BLOCK_TIMEOUT, parts.next()).await.map_err(|_| stalled())?.transpose()
+}
+
+pub(super) fn stalled() -> tonic::Status {
+    tonic::Status::deadline_exceeded(format!("no snapshot data received for {:?}", caps::SNAPSHOT_BLOCK_TIMEOUT))
+}
+
+/// Wraps an incoming snapshot stream. Returns `None` if `first` is not a header.
+pub(super) fn snapshot_from_wire(
+    first: v1::SnapshotPart,
+    parts: impl Stream<Item = Result<v1::SnapshotPart, tonic::Status>> + Send + Unpin + 'static,
+) -> Option<SnapshotOut> {
+    let Some(v1::snapshot_part::Part::Head(head)) = first.part else { return None };
+    let block = |part: Result<v1::SnapshotPart, tonic::Status>| match part {
+        Ok(v1::SnapshotPart { part: Some(v1::snapshot_part::Part::Block(block)) }) => Ok(block),
+        Ok(_) => Err(std::io::Error::other("expected a data block after the snapshot's header")),
+        Err(status) => Err(std::io::Error::other(status_message(&status))),
+    };
+    let parts = stream::unfold(parts, |mut parts| async move {
+        let part = next_part(&mut parts).await.transpose()?;
+        Some((part, parts))
+    });
+    Some(SnapshotOut {
+        group: GroupId(head.group),
+        vote: head.vote,
+        meta: head.meta,
+        length: head.length,
+        blocks: parts.map(block).boxed(),
+    })
+}
+
+/// Converts a snapshot to a stream of protobuf parts. A read error ends the stream early, which the receiver detects
+/// from the length.
+pub(super) fn snapshot_to_wire(snapshot: SnapshotOut) -> ReceiverStream<v1::SnapshotPart> {
+    let SnapshotOut { group, vote, meta, length, mut blocks } = snapshot;
+    let head = v1::SnapshotHead { group: group.0, vote, meta, length };
+    let (sender, receiver) = mpsc::channel(caps::LINK_MESSAGES);
+    let feed = async move {
+        let mut next = Some(v1::snapshot_part::Part::Head(head));
+        while let Some(part) = next {
+            if sender.send(v1::SnapshotPart { part: Some(part) }).await.is_err() {
+                return;
+            }
+            next = match blocks.next().await {
+                Some(Ok(block)) => Some(v1::snapshot_part::Part::Block(block)),
+                Some(Err(error)) => {
+                    tracing::warn!(%error, "snapshot transfer aborted: failed to read the local snapshot");
+                    None
+                }
+                None => None,
+            };
+        }
+    };
+    tokio::spawn(feed);
+    ReceiverStream::new(receiver)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn stalled_snapshot_stream_times_out() {
+        let part = |part| v1::SnapshotPart { part: Some(part) };
+        let head = part(v1::snapshot_part::Part::Head(v1::SnapshotHead::default()));
+        let block = part(v1::snapshot_part::Part::Block(Bytes::from_static(b"some")));
+        let mut blocks = snapshot_from_wire(head, stream::iter([Ok(block)]).chain(stream::pending())).unwrap().blocks;
+        assert_eq!(blocks.next().await.unwrap().unwrap(), "some");
+        let next = tokio::time::timeout(2 * caps::SNAPSHOT_BLOCK_TIMEOUT, blocks.next()).await;
+        assert!(next.expect("the stalled stream should time out by itself").unwrap().is_err());
+    }
+}
