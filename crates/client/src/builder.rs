@@ -160,8 +160,8 @@ impl ClientBuilder {
     /// has passed or this time is up, whichever comes first: see [`Decision::remembered`](crate::Decision::remembered).
     /// This client's own refunds, settlements and resets of a key invalidate the cached denial. Those of other clients
     /// do not, so the units that they return can go unnoticed for up to this long.
-    pub fn remember_denials(mut self, most: Duration) -> Self {
-        self.remember_denials = most;
+    pub fn remember_denials(mut self, ttl: Duration) -> Self {
+        self.remember_denials = ttl;
         self
     }
 

@@ -7,7 +7,7 @@ use quorate_core::{PolicySet, ShardId};
 use crate::calls::acquire::Acquire;
 use crate::calls::check::Check;
 use crate::calls::check_many::CheckMany;
-use crate::calls::operations::Refund;
+use crate::calls::operations::{Refund, Reset};
 use crate::calls::report;
 use crate::calls::reservation::Reserve;
 use crate::dispatch::Dispatcher;
@@ -149,6 +149,20 @@ impl Client {
     /// ```
     pub async fn report_false_positive(&self, decision: &Decision, note: &str) -> Result<(), Error> {
         report::send(&self.dispatcher, decision, note).await
+    }
+
+    /// Resets `key` under `policy`, as if it had never been charged.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+    /// client.reset("per-user", "alice").await?;
+    /// # Ok(()) }
+    /// # quorate_client::testing::example(f);
+    /// ```
+    pub fn reset<'a>(&'a self, policy: &'a str, key: impl Into<String>) -> Reset<'a> {
+        Reset::new(&self.dispatcher, limit(policy, key))
     }
 
     /// Refunds the charge of a [`Decision`], or a [`Charge`] taken from one, and resolves to the number of limits that

@@ -43,11 +43,11 @@ use crate::types::decision::{DecidedBy, Decision};
 /// ```
 /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
 /// use std::time::Duration;
-/// let turn = client.acquire("calls-to-partner", "partner-7").deadline(Duration::from_secs(5)).await?;
-/// if turn.allowed {
+/// let decision = client.acquire("calls-to-partner", "partner-7").deadline(Duration::from_secs(5)).await?;
+/// if decision.allowed {
 ///     // call the partner now
 /// } else {
-///     println!("too busy; it would take {:?}", turn.retry_after);
+///     println!("too busy; it would take {:?}", decision.retry_after);
 /// }
 /// # Ok(()) }
 /// # quorate_client::testing::example(f);
@@ -108,10 +108,7 @@ impl<'a> Acquire<'a> {
                 decision.retry_after = decision.retry_after.or(Some(caps::LOCAL_RETRY_AFTER_MAX));
             }
             let required_wait = self.required_wait(&decision);
-            match decision
-                .retry_after
-                .filter(|_| !left.is_zero() && required_wait.is_some_and(|required_wait| required_wait <= left))
-            {
+            match decision.retry_after.filter(|_| !left.is_zero() && required_wait.is_some_and(|wait| wait <= left)) {
                 Some(wait) => sleep(wait.max(caps::ACQUIRE_MIN_BACKOFF)).await,
                 None => {
                     decision.retry_after = required_wait;

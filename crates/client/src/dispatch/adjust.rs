@@ -4,31 +4,32 @@
 //! canceled.
 
 use quorate_core::CommandResult;
+use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use super::Dispatcher;
 use super::retry::{RetryState, retry_until_final};
-use crate::calls::operations::Reset;
 use crate::error::Error;
 use crate::local::denial_cache::InvalidateOnDrop;
 use crate::queue::frame::Operation;
 use crate::queue::outcome::Failure;
 use crate::queue::reply::ReplySlot;
 use crate::types::charge::ShardCharge;
+use crate::types::check_spec::CheckSpec;
 
 impl Dispatcher {
-    /// Resets `key` under `policy`, as if it had never been charged.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
-    /// client.reset("per-user", "alice").await?;
-    /// # Ok(()) }
-    /// # quorate_client::testing::example(f);
-    /// ```
-    pub fn reset<'a>(&'a self, policy: &'a str, key: impl Into<String>) -> Reset<'a> {
-        Reset::new(&self.dispatcher, limit(policy, key))
+    /// Resets the keys of `spec`, and invalidates their cached denials.
+    pub(crate) async fn reset(&self, spec: &mut CheckSpec<'_>, deadline: Instant) -> Result<CommandResult, Error> {
+        let keys: SmallVec<[Vec<u8>; 1]> = spec.limits.iter().map(|limit| limit.key.clone().into_bytes()).collect();
+        let _invalidate = self.invalidate_on_drop(keys.iter().map(Vec::as_slice));
+        retry_until_final(RetryState::for_operation(self, deadline), || {
+            self.with_queue(spec, |spec, version, queue| {
+                let (slot, outcome) = ReplySlot::single(deadline);
+                queue.operation(&Operation::Reset(spec), version, slot);
+                Ok(outcome)
+            })
+        })
+        .await
     }
 
     /// Refunds or settles the charge of one shard. If another cluster made the charge, nothing is sent, because that

@@ -127,10 +127,10 @@ impl PendingCheck {
         let canceled = Arc::new(AtomicBool::new(false));
         let slot = |deadline| ReplySlot::refundable(deadline, overdue_at, Arc::clone(&canceled));
         let outcome = dispatcher.submit_with_slot(spec, deadline, ttl, slot)?;
-        let limits = |limit: &Limit<'_>| (limit.policy_id(), limit.key.as_bytes().into(), limit.units());
-        let limits = if spec.peek { Vec::new() } else { spec.limits.iter().map(limits).collect() };
-        let known = spec.limits.first().and_then(|limit| limit.resolved.as_ref());
-        let cluster = known.map(|known| known.cluster).unwrap_or_default();
+        let record = |limit: &Limit<'_>| (limit.policy_id(), limit.key.as_bytes().into(), limit.units());
+        let limits = if spec.peek { Vec::new() } else { spec.limits.iter().map(record).collect() };
+        let policy = spec.limits.first().and_then(|limit| limit.resolved.as_ref());
+        let cluster = policy.map(|policy| policy.cluster).unwrap_or_default();
         Ok(PendingCheck { dispatcher: Arc::clone(dispatcher), cluster, limits, canceled, outcome: Some(outcome) })
     }
 }

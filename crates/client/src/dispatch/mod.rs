@@ -19,7 +19,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_core::{Answer, CommandResult, Micros};
-use smallvec::SmallVec;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
@@ -32,9 +31,7 @@ use crate::error::{Error, unexpected_response};
 use crate::local::denial_cache::{CacheMiss, DenialCache};
 use crate::local::fallback::{FallbackOptions, Fallbacks};
 use crate::local::in_flight::{InFlightGuard, InFlightLimit};
-use crate::queue::frame::Operation;
 use crate::queue::outcome::Failure;
-use crate::queue::reply::ReplySlot;
 use crate::telemetry::log_sampler::PolicyLogSamplers;
 use crate::telemetry::observe::{self, StartTime};
 use crate::transport::wire::Wire;
@@ -183,20 +180,6 @@ impl Dispatcher {
         }
     }
 
-    /// Resets the keys of `spec`, and invalidates their cached denials.
-    pub(crate) async fn reset(&self, spec: &mut CheckSpec<'_>, deadline: Instant) -> Result<CommandResult, Error> {
-        let keys: SmallVec<[Vec<u8>; 1]> = spec.limits.iter().map(|limit| limit.key.clone().into_bytes()).collect();
-        let _invalidate = self.invalidate_on_drop(keys.iter().map(Vec::as_slice));
-        retry_until_final(RetryState::for_operation(self, deadline), || {
-            self.with_queue(spec, |spec, version, queue| {
-                let (slot, outcome) = ReplySlot::single(deadline);
-                queue.operation(&Operation::Reset(spec), version, slot);
-                Ok(outcome)
-            })
-        })
-        .await
-    }
-
     /// Returns whether the fallback could allow the check if the cluster does not respond.
     pub(crate) fn may_allow(&self, spec: &CheckSpec<'_>, options: FallbackOptions) -> bool {
         let routes = self.engine.routes.load();
@@ -221,8 +204,7 @@ impl Dispatcher {
         into_decision(&answer, spec)
     }
 
-    /// Returns the deadline for a refund, settlement or reset that starts now. `custom` is the caller's own deadline, if
-    /// any.
+    /// Returns the deadline for a refund, settlement or reset that starts now. `custom` is the caller's own, if any.
     pub(crate) fn operation_deadline(&self, custom: Option<Duration>) -> Instant {
         Instant::now() + custom.map_or(self.deadline.max(caps::OPERATION_TIMEOUT), response_timeout)
     }

@@ -58,13 +58,13 @@ pub(crate) async fn run(
         let results = ShardResults::collect(dispatcher, groups, deadline, options).await;
         // Refund only once it is certain that the whole check will be retried.
         if let Some(failure) = results.retryable_failure()
-            && let Ok(pause) = retry.plan_retry(failure.duplicate()).await
+            && let Ok(backoff) = retry.plan_retry(failure.duplicate()).await
         {
             if !refund_charges(results.guard, deadline).await.is_empty() {
                 return Err(failure.into_error().charged(true));
             }
-            if let Some(pause) = pause {
-                sleep(pause).await;
+            if let Some(backoff) = backoff {
+                sleep(backoff).await;
             }
         } else {
             return results.decide(dispatcher, spec, deadline, options).await;
@@ -98,8 +98,8 @@ impl<'a> ShardCheck<'a> {
             Ok(pending) => pending.await?,
             Err(failure) => return Err(failure.duplicate()),
         };
-        let asked = self.peek_spec.as_mut().unwrap_or(&mut self.spec);
-        into_decision(&answer, asked).map_err(Failure::Final)
+        let wanted = self.peek_spec.as_mut().unwrap_or(&mut self.spec);
+        into_decision(&answer, wanted).map_err(Failure::Final)
     }
 
     /// Charges a part that was only peeked at. An unanswered peek stays queued meanwhile, so that the circuit breaker
@@ -286,8 +286,10 @@ fn merge(spec: &CheckSpec<'_>, mut parts: Vec<Decision>) -> Decision {
     let denials = || parts.iter().filter(|part| !part.allowed);
     // A denial without `retry_after` is permanent, so it counts as the longest wait.
     let wait = |part: &&Decision| (part.retry_after.is_none(), part.retry_after);
-    let is = |one: &LimitDecision, asked: &Limit<'_>| *one.policy == *asked.policy && one.key == asked.key;
-    let decides = |asked: &Limit<'_>| parts.iter().find(|part| part.limits.iter().any(|one| is(one, asked)));
+    let is_same_limit =
+        |decided: &LimitDecision, wanted: &Limit<'_>| *decided.policy == *wanted.policy && decided.key == wanted.key;
+    let decides =
+        |wanted: &Limit<'_>| parts.iter().find(|part| part.limits.iter().any(|decided| is_same_limit(decided, wanted)));
     let mut deciding = denials().max_by_key(wait).or(spec.limits.iter().find_map(decides)).or(parts.first());
     if quorate_core::planted!(FirstWaitTold) {
         deciding = denials().next().or(deciding);
@@ -304,8 +306,8 @@ fn merge(spec: &CheckSpec<'_>, mut parts: Vec<Decision>) -> Decision {
         ..Decision::default()
     };
     let mut limits: Vec<LimitDecision> = parts.into_iter().flat_map(|part| part.limits).collect();
-    for asked in &spec.limits {
-        if let Some(at) = limits.iter().position(|one| is(one, asked)) {
+    for wanted in &spec.limits {
+        if let Some(at) = limits.iter().position(|decided| is_same_limit(decided, wanted)) {
             whole.limits.push(limits.swap_remove(at));
         }
     }

@@ -33,7 +33,7 @@ pub(crate) struct Connections {
     /// The ID of the cluster that the nodes belong to.
     cluster: Arc<[u8]>,
     connections: BTreeMap<NodeId, Connection>,
-    next: u64,
+    next_generation: u64,
 }
 
 struct Connection {
@@ -75,7 +75,7 @@ impl Drop for Stream {
 
 impl Connections {
     pub(crate) fn new(wire: Arc<dyn Wire>, events: mpsc::Sender<Event>) -> Self {
-        Connections { wire, events, cluster: Arc::default(), connections: BTreeMap::new(), next: 1 }
+        Connections { wire, events, cluster: Arc::default(), connections: BTreeMap::new(), next_generation: 1 }
     }
 
     /// Applies a new topology. Returns the streams that were closed because their node changed its address, was
@@ -125,8 +125,8 @@ impl Connections {
             State::Idle(until, why) if now < *until => return Reachability::Down(why.clone()),
             State::Idle(..) => {}
         }
-        let generation = Generation(self.next);
-        self.next += 1;
+        let generation = Generation(self.next_generation);
+        self.next_generation += 1;
         let (frames, receiver) = mpsc::channel(caps::STREAM_FRAMES);
         let to = (node, connection.address.clone(), self.cluster.clone());
         let run = run(self.wire.clone(), to, generation, receiver, self.events.clone());

@@ -82,7 +82,7 @@ pub(crate) struct Engine {
     /// Whether an event since the last pass may affect every shard.
     all_dirty: bool,
     /// A lower bound on the next timer of any sender or stream.
-    next: Option<Instant>,
+    next_timer: Option<Instant>,
     connections: Connections,
     events: mpsc::Receiver<Event>,
     wakeup_tx: mpsc::UnboundedSender<ShardId>,
@@ -115,7 +115,7 @@ pub(crate) fn start(
     let (event, events) = mpsc::channel(caps::EVENTS);
     let (wakeup_tx, wakeup_rx) = mpsc::unbounded_channel();
     let (report, reports) = mpsc::channel(1);
-    let (switch_node, asked) = mpsc::channel(1);
+    let (switch_node, switch_requests) = mpsc::channel(1);
     let (close, closes) = mpsc::channel(1);
     let (changed, changes) = watch::channel(0);
     let routes = Arc::new(ArcSwapOption::empty());
@@ -127,7 +127,7 @@ pub(crate) fn start(
         endpoints: endpoints.clone(),
         routes: routes.clone(),
         reports: report,
-        switch_node: asked,
+        switch_node: switch_requests,
         endpoint_errors: endpoint_errors.clone(),
         jitter: Jitter::seeded(jitter.seed()),
     };
@@ -143,7 +143,7 @@ pub(crate) fn start(
         senders: BTreeMap::new(),
         dirty: Vec::new(),
         all_dirty: false,
-        next: None,
+        next_timer: None,
         connections: Connections::new(wire, event.clone()),
         events,
         wakeup_tx,
@@ -194,13 +194,13 @@ impl Engine {
         let timer = tokio::time::sleep(far);
         tokio::pin!(timer);
         while !self.poll_shutdown() {
-            let wake = self.next.unwrap_or_else(|| Instant::now() + far);
+            let wake = self.next_timer.unwrap_or_else(|| Instant::now() + far);
             if timer.deadline() != wake {
                 timer.as_mut().reset(wake);
             }
             tokio::select! {
                 biased;
-                asked = self.close.recv(), if self.closing.is_none() => self.start_closing(asked),
+                request = self.close.recv(), if self.closing.is_none() => self.start_closing(request),
                 Some(event) = self.events.recv() => self.on_event(event),
                 Some(shard) = self.wakeup_rx.recv() => self.on_queued(shard),
                 Some(report) = self.reports.recv() => self.on_report(report),
@@ -276,8 +276,9 @@ impl Engine {
                 false
             }
         };
-        let taken = if is_replaced { self.switch_cluster(&address, update) } else { self.apply_update(known, update) };
-        if let Err(problem) = taken {
+        let applied =
+            if is_replaced { self.switch_cluster(&address, update) } else { self.apply_update(known, update) };
+        if let Err(problem) = applied {
             // The watch keeps returning to this node, so log each problem only once.
             if self.endpoint_errors.record(&address, &problem) {
                 tracing::warn!(address, problem, "ignoring an unusable topology from this node");
@@ -353,7 +354,7 @@ impl Engine {
     fn run_pass(&mut self) {
         let now = Instant::now();
         let mut dirty = std::mem::take(&mut self.dirty);
-        let is_due = self.next.is_some_and(|next| next <= now);
+        let is_due = self.next_timer.is_some_and(|next| next <= now);
         if std::mem::take(&mut self.all_dirty) || is_due || self.closing.is_some() {
             self.flush_all(now);
         } else {
@@ -366,7 +367,7 @@ impl Engine {
     }
 
     fn flush_shards(&mut self, dirty: &[ShardId], now: Instant) {
-        let mut next = self.next;
+        let mut next = self.next_timer;
         let (senders, mut ctx) = self.senders_and_context(now);
         for shard in dirty {
             if let Some(sender) = senders.get_mut(shard) {
@@ -374,7 +375,7 @@ impl Engine {
                 next = next.into_iter().chain(sender.next_wakeup()).min();
             }
         }
-        self.next =
+        self.next_timer =
             next.into_iter().chain(self.connections.next_silence()).chain(self.stale_topology.next_deadline()).min();
     }
 
@@ -395,7 +396,7 @@ impl Engine {
             drop(self.switch_node.try_send(SwitchNode::Stalled));
         }
         self.for_each_sender(|sender, ctx| sender.flush(ctx));
-        self.next = self.next_wakeup();
+        self.next_timer = self.next_wakeup();
     }
 
     fn next_wakeup(&self) -> Option<Instant> {
@@ -416,7 +417,7 @@ impl Engine {
         let Some(until) = self.closing.as_ref().map(|closing| closing.until) else { return false };
         let mut done = true;
         self.for_each_sender(|sender, ctx| done &= sender.close_session(ctx));
-        self.next = self.next_wakeup();
+        self.next_timer = self.next_wakeup();
         done || until <= Instant::now()
     }
 

@@ -55,8 +55,8 @@ impl StaleTopologyDetector {
     }
 
     fn mark_stale_after(&mut self, timeout: Duration) {
-        let next_deadline = Instant::now() + timeout;
-        self.stale_at = Some(self.stale_at.map_or(next_deadline, |before| before.min(next_deadline)));
+        let at = Instant::now() + timeout;
+        self.stale_at = Some(self.stale_at.map_or(at, |before| before.min(at)));
     }
 
     /// Returns the time at which the known topology will count as stale, if the timer is running.
@@ -66,7 +66,7 @@ impl StaleTopologyDetector {
 
     /// Returns whether the timer has expired, and clears it if so.
     pub(super) fn is_stale(&mut self, now: Instant) -> bool {
-        self.stale_at.take_if(|next_deadline| *next_deadline <= now).is_some()
+        self.stale_at.take_if(|at| *at <= now).is_some()
     }
 
     /// Returns whether the backoff since the last switch has passed, and records a switch if so.

@@ -78,7 +78,7 @@ impl DenialCache {
     /// choosing slots.
     pub(crate) fn new(ttl: Duration, seed: u64, wire: Arc<dyn Wire>) -> Option<DenialCache> {
         let ttl = ttl.min(caps::DENIAL_CACHE_TTL_MAX);
-        (ttl > Duration::ZERO).at_insert(|| DenialCache {
+        (ttl > Duration::ZERO).then(|| DenialCache {
             ttl,
             slots: std::iter::repeat_with(Slot::default).take(caps::DENIAL_CACHE_SLOTS).collect(),
             invalidations: std::iter::repeat_with(AtomicU64::default).take(caps::DENIAL_CACHE_SLOTS).collect(),
@@ -199,11 +199,7 @@ impl CachedDenial {
         let mut counts = self.decision.limits.iter().zip(self.invalidations.iter().zip(&miss.invalidations));
         miss.sent < self.until
             && counts.all(|(limit, (at_insert, now))| limit.allowed || at_insert == now)
-            && self
-                .decision
-                .limits
-                .iter()
-                .all(|limit| policy_version.cached(limit.cluster, self.decision.policy_version))
+            && self.decision.limits.iter().all(|limit| policy_version.is(limit.cluster, self.decision.policy_version))
             && self.max_delay == spec.max_delay
             && !spec.peek
             && self.decision.limits.len() == spec.limits.len()

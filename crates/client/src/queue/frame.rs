@@ -5,7 +5,7 @@
 //! that no caller waits for are omitted from resends.
 
 use quorate_core::{Cost, Micros};
-use quorate_proto::convert::{FrameHead, FramePacker, LimitRef};
+use quorate_proto::convert::{FrameHead, FramePacker, LimitRef, checks};
 use quorate_proto::v1;
 use smallvec::SmallVec;
 use tokio::time::Instant;
@@ -90,23 +90,23 @@ impl FrameBuilder {
     pub(crate) fn check(&mut self, spec: &CheckSpec<'_>, version: u64, slot: ReplySlot) {
         let limits = limit_refs(spec);
         self.bytes += spec.bytes();
-        let place = self.push_slot(version, slot);
-        self.packer.check(place, &limits, spec.peek, spec.max_delay.map(to_micros));
+        let position = self.push_slot(version, slot);
+        self.packer.check(position, &limits, spec.peek, spec.max_delay.map(to_micros));
     }
 
     pub(crate) fn operation(&mut self, operation: &Operation<'_, '_>, version: u64, slot: ReplySlot) {
         self.bytes += operation.bytes();
-        let place = self.push_slot(version, slot);
+        let position = self.push_slot(version, slot);
         match operation {
-            Operation::Refund(part) => self.packer.refund(place, &part.receipt, &part.charges()),
+            Operation::Refund(part) => self.packer.refund(position, &part.receipt, &part.charges()),
             Operation::Settle { part, ttl, actual } => {
                 let settled: Vec<_> = part.charges().into_iter().zip(actual.iter().copied()).collect();
-                self.packer.settle(place, &part.receipt, *ttl, &settled);
+                self.packer.settle(position, &part.receipt, *ttl, &settled);
             }
-            Operation::Reserve { spec, ttl } => self.packer.reserve(place, &limit_refs(spec), *ttl),
+            Operation::Reserve { spec, ttl } => self.packer.reserve(position, &limit_refs(spec), *ttl),
             Operation::Reset(spec) => {
                 for limit in &spec.limits {
-                    self.packer.reset(place, limit.policy_id(), limit.key.as_bytes());
+                    self.packer.reset(position, limit.policy_id(), limit.key.as_bytes());
                 }
             }
         }
@@ -148,7 +148,7 @@ impl SealedFrame {
         match self.awaited {
             0 => None,
             all if all == self.slots.len() => Some(self.frame.clone()),
-            _ => Some(select(&self.frame, |place| self.awaits(place))),
+            _ => Some(select(&self.frame, |position| self.awaits(position))),
         }
     }
 
@@ -161,12 +161,12 @@ impl SealedFrame {
         self.awaited
     }
 
-    pub(crate) fn awaits(&self, place: u32) -> bool {
-        matches!(self.slots.get(place as usize), Some(Some(_)))
+    pub(crate) fn awaits(&self, position: u32) -> bool {
+        matches!(self.slots.get(position as usize), Some(Some(_)))
     }
 
     pub(crate) fn awaited_positions(&self) -> impl Iterator<Item = u32> {
-        (0..self.slots.len() as u32).filter(|place| self.awaits(*place))
+        (0..self.slots.len() as u32).filter(|position| self.awaits(*position))
     }
 
     /// Returns the latest deadline of the awaited commands.
@@ -179,8 +179,8 @@ impl SealedFrame {
         self.slots.iter().flatten().map(ReplySlot::due).min()
     }
 
-    pub(crate) fn answer(&mut self, place: u32, outcome: Outcome) {
-        if let Some(slot) = self.slots.get_mut(place as usize).and_then(Option::take) {
+    pub(crate) fn answer(&mut self, position: u32, outcome: Outcome) {
+        if let Some(slot) = self.slots.get_mut(position as usize).and_then(Option::take) {
             self.awaited -= 1;
             slot.answer(outcome);
         }
@@ -218,8 +218,8 @@ fn expire(
     hooks: ExpiryHooks<'_>,
 ) -> Option<Instant> {
     let mut earliest = None;
-    for place in slots {
-        let Some(slot) = place else { continue };
+    for entry in slots {
+        let Some(slot) = entry else { continue };
         if slot.take_overdue(now) {
             (hooks.on_overdue)();
         }
@@ -230,7 +230,7 @@ fn expire(
             continue;
         }
         *awaited -= 1;
-        if let Some(slot) = place.take()
+        if let Some(slot) = entry.take()
             && is_late
         {
             slot.answer(Err(Failure::Final((hooks.error)())));
@@ -252,13 +252,13 @@ fn select(frame: &v1::Frame, keep: impl Fn(u32) -> bool) -> v1::Frame {
     let mut keys = Vec::new();
     let (mut limit, mut key) = (0, 0);
     for at in 0..checks(frame) {
-        let place = frame.places.get(at).copied().unwrap_or(at as u32);
+        let position = frame.places.get(at).copied().unwrap_or(at as u32);
         let count = frame.limit_counts.get(at).copied().unwrap_or(1);
         let limits = limit..limit + count as usize;
         let lengths = frame.key_lengths.get(limits.clone()).unwrap_or_default();
         let bytes: usize = lengths.iter().map(|length| *length as usize).sum();
-        if keep(place) {
-            out.places.push(place);
+        if keep(position) {
+            out.places.push(position);
             out.limit_counts.push(count);
             copy(&mut out.flags, &frame.flags, at..at + 1);
             copy(&mut out.max_delays_us, &frame.max_delays_us, at..at + 1);

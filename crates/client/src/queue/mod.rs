@@ -186,11 +186,11 @@ impl Queue {
     }
 
     /// Fails commands whose deadline has passed and drops abandoned ones. Returns the next timeout.
-    pub(crate) fn expire(&self, now: Instant, late: ExpiryHooks<'_>) -> Option<Instant> {
+    pub(crate) fn expire(&self, now: Instant, hooks: ExpiryHooks<'_>) -> Option<Instant> {
         let mut inner = self.lock();
         let mut earliest = None;
         inner.frames.retain_mut(|frame| {
-            let next = frame.expire(now, late);
+            let next = frame.expire(now, hooks);
             earliest = [earliest, next].into_iter().flatten().min();
             next.is_some()
         });

@@ -38,17 +38,17 @@ pub(crate) struct ReplySlot {
 
 #[derive(Debug)]
 enum Reply {
-    One(oneshot::Sender<Outcome>),
+    Single(oneshot::Sender<Outcome>),
     /// The flag is set if the caller has canceled, in which case the outcome is needed only to refund the charge.
     Refundable(oneshot::Sender<Outcome>, Arc<AtomicBool>),
-    Many(ResultSlot),
+    Batched(ResultSlot),
 }
 
 impl ReplySlot {
     /// Returns a slot for a single command, and the receiver of its outcome.
     pub(crate) fn single(deadline: Instant) -> (ReplySlot, OutcomeReceiver) {
         let (reply, outcome) = oneshot::channel();
-        (ReplySlot::new(Reply::One(reply), deadline), OutcomeReceiver(outcome))
+        (ReplySlot::new(Reply::Single(reply), deadline), OutcomeReceiver(outcome))
     }
 
     /// Like [`single`](Self::single), for a command that is refunded if the caller sets `canceled`. The circuit breaker
@@ -65,7 +65,7 @@ impl ReplySlot {
 
     /// Returns a slot for one check of a `check_many`.
     pub(crate) fn batched(result_slot: ResultSlot, deadline: Instant) -> ReplySlot {
-        ReplySlot::new(Reply::Many(result_slot), deadline)
+        ReplySlot::new(Reply::Batched(result_slot), deadline)
     }
 
     fn new(reply: Reply, deadline: Instant) -> ReplySlot {
@@ -96,19 +96,19 @@ impl ReplySlot {
     /// Returns whether the outcome is still needed: by the caller, or for a refund if the command `may_have_run`.
     pub(crate) fn is_awaited(&self, may_have_run: bool) -> bool {
         match &self.reply {
-            Reply::One(reply) => !reply.is_closed(),
+            Reply::Single(reply) => !reply.is_closed(),
             Reply::Refundable(reply, canceled) => {
                 !reply.is_closed() && (may_have_run || !canceled.load(Ordering::Relaxed))
             }
-            Reply::Many(result_slot) => result_slot.is_awaited(),
+            Reply::Batched(result_slot) => result_slot.is_awaited(),
         }
     }
 
     pub(crate) fn answer(self, outcome: Outcome) {
         match self.reply {
             // Sending fails if the caller has stopped waiting, and then the outcome is not needed.
-            Reply::One(reply) | Reply::Refundable(reply, _) => drop(reply.send(outcome)),
-            Reply::Many(result_slot) => result_slot.fill(outcome),
+            Reply::Single(reply) | Reply::Refundable(reply, _) => drop(reply.send(outcome)),
+            Reply::Batched(result_slot) => result_slot.fill(outcome),
         }
     }
 }

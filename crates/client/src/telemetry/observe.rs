@@ -148,8 +148,8 @@ mod recorder {
         };
         if decision.allowed && decision.cause.is_some() {
             let granted = spec.limits.iter().filter_map(|limit| limit.resolved.as_ref());
-            let granted = granted.filter(|known| decision.limits.iter().all(|limit| limit.id != known.id));
-            granted.for_each(|known| count(&known.name, "allowed", DecidedBy::FailOpen));
+            let granted = granted.filter(|policy| decision.limits.iter().all(|limit| limit.id != policy.id));
+            granted.for_each(|policy| count(&policy.name, "allowed", DecidedBy::FailOpen));
         }
         for limit in &decision.limits {
             let outcome = match (limit.allowed, limit.shadow || spec.shadow) {
@@ -164,8 +164,8 @@ mod recorder {
 
     fn failed(spec: &CheckSpec<'_>, kind: ErrorKind) {
         // Label only resolved policies, so that unknown names cannot inflate the label set.
-        for known in spec.limits.iter().filter_map(|limit| limit.resolved.as_ref()) {
-            metrics::counter!("quorate_client_errors_total", "policy" => known.name.clone(), "kind" => kind.as_str())
+        for policy in spec.limits.iter().filter_map(|limit| limit.resolved.as_ref()) {
+            metrics::counter!("quorate_client_errors_total", "policy" => policy.name.clone(), "kind" => kind.as_str())
                 .increment(1);
         }
     }

@@ -5,7 +5,6 @@ use quorate_proto::convert::ChargeRef;
 
 use super::decision::Decision;
 use super::policies::ClusterTag;
-use crate::calls::operations::undone;
 use crate::time::to_micros;
 
 /// The units that an allowed check charged. Pass it to [`Client::refund`](crate::Client::refund) to return them.

@@ -10,7 +10,8 @@ use quorate_core::{Epoch, NodeId, ShardId, Term};
 /// ```
 /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
 /// let topology = client.topology();
-/// println!("{} ({}): {} nodes, {} shards", topology.cluster_name, topology.epoch, topology.nodes.len(), topology.shards.len());
+/// let (nodes, shards) = (topology.nodes.len(), topology.shards.len());
+/// println!("{} ({}): {nodes} nodes, {shards} shards", topology.cluster_name, topology.epoch);
 /// # Ok(()) }
 /// # quorate_client::testing::example(f);
 /// ```

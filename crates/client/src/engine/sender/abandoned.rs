@@ -21,10 +21,10 @@ pub(super) struct AbandonedAttempts {
 
 impl AbandonedAttempts {
     /// Adds an attempt. If the set is full it is dropped, because the older attempts will be answered first.
-    pub(super) fn add(&mut self, sent: Attempt, threshold: Duration, now: Instant) {
+    pub(super) fn add(&mut self, attempt: Attempt, threshold: Duration, now: Instant) {
         self.attempts.retain(|one| now <= one.at + threshold);
         if self.attempts.len() < caps::ABANDONED_ATTEMPTS {
-            self.attempts.push(sent);
+            self.attempts.push(attempt);
         }
     }
 

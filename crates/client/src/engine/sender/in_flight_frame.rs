@@ -18,7 +18,7 @@ pub(crate) struct InFlightFrame {
     /// executed.
     pub(crate) number: Option<(SessionId, Sequence)>,
     /// The attempt that is awaiting a response, or `None` if the frame needs to be sent.
-    pub(crate) sent: Option<Attempt>,
+    pub(crate) attempt: Option<Attempt>,
     /// The tags of all attempts, because any of them may still get a response.
     tags: SmallVec<[u64; 2]>,
     /// Whether an earlier attempt may have been executed without being answered in full.
@@ -70,7 +70,7 @@ impl InFlightFrame {
         InFlightFrame {
             sealed,
             number: None,
-            sent: None,
+            attempt: None,
             tags: SmallVec::new(),
             may_have_run: false,
             session_rejected: BTreeSet::new(),
@@ -89,21 +89,21 @@ impl InFlightFrame {
 
     /// Returns whether `tag` belongs to the attempt that is awaiting a response.
     pub(crate) fn awaits(&self, tag: u64) -> bool {
-        self.sent.is_some_and(|sent| sent.tag == tag)
+        self.attempt.is_some_and(|attempt| attempt.tag == tag)
     }
 
-    pub(crate) fn start_attempt(&mut self, sent: Attempt) {
+    pub(crate) fn start_attempt(&mut self, attempt: Attempt) {
         if !self.tags.is_empty() {
             observe::frame_resent();
         }
-        self.tags.push(sent.tag);
+        self.tags.push(attempt.tag);
         self.session_rejected.clear();
-        self.sent = Some(sent);
+        self.attempt = Some(attempt);
     }
 
     /// Records that the node rejected the whole current attempt without executing any of it.
     pub(crate) fn mark_rejected(&mut self) {
-        self.sent = None;
+        self.attempt = None;
     }
 
     /// Records that the commands at `positions` were rejected because the session is unknown. If that now covers every
@@ -118,18 +118,20 @@ impl InFlightFrame {
 
     /// Records that the outcome of the current attempt will never be known, so the frame may have been executed.
     pub(crate) fn mark_lost(&mut self) {
-        self.may_have_run |= self.sent.take().is_some();
+        self.may_have_run |= self.attempt.take().is_some();
     }
 
     /// Returns whether any command that is still awaited may have been executed.
     pub(crate) fn may_have_charged(&self) -> bool {
-        self.may_have_run || self.sent.is_some()
+        self.may_have_run || self.attempt.is_some()
     }
 
     /// Clears the frame's sequence number if it belongs to `lost_session` and the frame was certainly not executed, so
     /// that a new session can send it.
     pub(crate) fn renumber(&mut self, lost_session: SessionId) {
-        if self.sent.is_none() && !self.may_have_run && self.number.is_some_and(|(session, _)| session == lost_session)
+        if self.attempt.is_none()
+            && !self.may_have_run
+            && self.number.is_some_and(|(session, _)| session == lost_session)
         {
             self.number = None;
         }
@@ -152,21 +154,22 @@ mod tests {
     async fn frame_is_renumbered_only_after_every_command_is_rejected() {
         let now = Instant::now();
         let part = ShardCharge { cluster: ClusterTag::default(), receipt: Receipt::default(), items: Vec::new() };
-        let mut pack = FrameBuilder::default();
+        let mut builder = FrameBuilder::default();
         for _ in 0..caps::COMMANDS_PER_FRAME {
             let (slot, _) = ReplySlot::single(now + Duration::from_secs(1));
-            pack.operation(&Operation::Refund(&part), 1, slot);
+            builder.operation(&Operation::Refund(&part), 1, slot);
         }
-        let (mut flight, session) = (InFlightFrame::new(pack.seal()), SessionId(7));
-        flight.number = Some((session, Sequence(1)));
-        flight.start_attempt(Attempt::new(NodeId(1), Generation::default(), 1, now));
+        let (mut frame, session) = (InFlightFrame::new(builder.seal()), SessionId(7));
+        frame.number = Some((session, Sequence(1)));
+        frame.start_attempt(Attempt::new(NodeId(1), Generation::default(), 1, now));
 
-        let (first, second): (Vec<u32>, Vec<u32>) = flight.sealed.awaited_positions().partition(|place| place % 2 == 0);
-        flight.reject_for_session(first);
-        flight.renumber(session);
-        assert!(flight.awaits(1) && flight.number.is_some(), "the remaining commands may still be executed");
-        flight.reject_for_session(second);
-        flight.renumber(session);
-        assert!(!flight.awaits(1) && flight.number.is_none() && !flight.may_have_charged());
+        let (first, second): (Vec<u32>, Vec<u32>) =
+            frame.sealed.awaited_positions().partition(|position| position % 2 == 0);
+        frame.reject_for_session(first);
+        frame.renumber(session);
+        assert!(frame.awaits(1) && frame.number.is_some(), "the remaining commands may still be executed");
+        frame.reject_for_session(second);
+        frame.renumber(session);
+        assert!(!frame.awaits(1) && frame.number.is_none() && !frame.may_have_charged());
     }
 }

@@ -15,7 +15,7 @@ use crate::time::to_micros;
 
 /// An internal frame that is awaiting its response.
 pub(crate) struct InternalFrame {
-    pub(super) sent: Attempt,
+    pub(super) attempt: Attempt,
     pub(super) kind: InternalKind,
     /// The time at which the frame is abandoned, so that a new one can be sent.
     pub(super) until: Instant,
@@ -47,13 +47,13 @@ impl ShardSender {
     /// to wait for.
     pub(crate) fn close_session(&mut self, ctx: &mut SendContext<'_>) -> bool {
         let Some(session) = self.session.filter(|_| self.frames.is_empty()) else { return self.frames.is_empty() };
-        if self.internal_frame.take_if(|internal_frame| internal_frame.kind == InternalKind::Probe).is_none()
+        if self.internal_frame.take_if(|frame| frame.kind == InternalKind::Probe).is_none()
             && self.internal_frame.is_some()
         {
             return false;
         }
         let reached = self.target().map(|node| (node, ctx.connections.reach(node, ctx.now)));
-        let sent = match reached {
+        let is_sent = match reached {
             Some((node, Reachability::Up(generation))) => {
                 self.send_internal(node, generation, InternalKind::Close, ctx, |packer| {
                     packer.close_session(0, session)
@@ -62,7 +62,7 @@ impl ShardSender {
             _ => false,
         };
         // If the session cannot be closed now, it expires on its own.
-        !sent
+        !is_sent
     }
 
     fn send_internal(
@@ -78,10 +78,10 @@ impl ShardSender {
         let budget = Some(to_micros(caps::INTERNAL_FRAME_TIMEOUT));
         let head =
             FrameHead { tag: ctx.next_tag(), shard: self.shard, epoch: ctx.epoch, budget, ..FrameHead::default() };
-        let sent = Attempt::new(node, generation, head.tag, ctx.now);
+        let attempt = Attempt::new(node, generation, head.tag, ctx.now);
         let accepted = ctx.connections.send(node, generation, packer.pack(&head), ctx.now);
         if accepted {
-            self.internal_frame = Some(InternalFrame { sent, kind, until: ctx.now + caps::INTERNAL_FRAME_TIMEOUT });
+            self.internal_frame = Some(InternalFrame { attempt, kind, until: ctx.now + caps::INTERNAL_FRAME_TIMEOUT });
         }
         accepted
     }

@@ -143,12 +143,12 @@ impl ShardSender {
         self.target = Some(leader);
         self.backoff_until = None;
         self.failures = 0;
-        for flight in &mut self.frames {
-            if flight.sent.is_some_and(|sent| sent.node != leader) {
-                flight.mark_lost();
+        for frame in &mut self.frames {
+            if frame.attempt.is_some_and(|attempt| attempt.node != leader) {
+                frame.mark_lost();
             }
         }
-        if self.internal_frame.as_ref().is_some_and(|internal_frame| internal_frame.sent.node != leader) {
+        if self.internal_frame.as_ref().is_some_and(|frame| frame.attempt.node != leader) {
             self.internal_frame = None;
         }
     }
@@ -156,12 +156,12 @@ impl ShardSender {
     /// Handles a broken stream. The frames sent on it will get no response and may have been executed.
     pub(crate) fn on_broken(&mut self, node: NodeId, generation: Generation, why: &str, ctx: &mut SendContext<'_>) {
         self.abandoned.on_broken(node, generation);
-        for flight in &mut self.frames {
-            if flight.sent.is_some_and(|sent| sent.is_on(node, generation)) {
-                flight.mark_lost();
+        for frame in &mut self.frames {
+            if frame.attempt.is_some_and(|attempt| attempt.is_on(node, generation)) {
+                frame.mark_lost();
             }
         }
-        if self.internal_frame.as_ref().is_some_and(|internal_frame| internal_frame.sent.is_on(node, generation)) {
+        if self.internal_frame.as_ref().is_some_and(|frame| frame.attempt.is_on(node, generation)) {
             self.internal_frame = None;
         }
         if self.target() == Some(node) && self.has_work() {
@@ -180,7 +180,7 @@ impl ShardSender {
     /// queue.
     pub(crate) fn flush(&mut self, ctx: &mut SendContext<'_>) {
         self.send_pending(ctx);
-        let in_flight = self.frames.iter().map(|flight| flight.sealed.awaited()).sum();
+        let in_flight = self.frames.iter().map(|frame| frame.sealed.awaited()).sum();
         if std::mem::replace(&mut self.in_flight, in_flight) != in_flight {
             self.queue.set_in_flight(in_flight);
         }
@@ -244,8 +244,8 @@ impl ShardSender {
             return false;
         }
         match self.queue.take() {
-            Some(pack) => {
-                self.frames.push(InFlightFrame::new(pack.seal()));
+            Some(builder) => {
+                self.frames.push(InFlightFrame::new(builder.seal()));
                 true
             }
             None => {
@@ -257,39 +257,39 @@ impl ShardSender {
     }
 
     fn send_frame(&mut self, at: usize, node: NodeId, generation: Generation, ctx: &mut SendContext<'_>) -> SendResult {
-        let Some(flight) = self.frames.get_mut(at).filter(|flight| flight.sent.is_none()) else {
+        let Some(frame) = self.frames.get_mut(at).filter(|frame| frame.attempt.is_none()) else {
             return SendResult::Kept;
         };
-        let Some((session, sequence)) = flight.number.or_else(|| {
+        let Some((session, sequence)) = frame.number.or_else(|| {
             let number = (self.session?, Sequence(self.next_sequence));
             self.next_sequence += 1;
             Some(number)
         }) else {
             return SendResult::Kept;
         };
-        flight.number = Some((session, sequence));
-        let is_first = flight.is_unsent();
-        let Some(mut frame) = flight.sealed.frame(flight.may_have_run) else { return SendResult::Dropped };
-        frame.tag = ctx.next_tag();
-        frame.shard = self.shard.0;
-        frame.epoch = ctx.epoch.0;
-        frame.session = session.0;
-        frame.sequence = sequence.0;
-        frame.budget_us = flight.sealed.latest().map_or(1, |latest| budget(latest, ctx.now));
-        frame.lowest_unanswered = self.lowest_unanswered(session, sequence).0;
-        frame.first = is_first;
-        let sent = Attempt::new(node, generation, frame.tag, ctx.now);
-        if !ctx.connections.send(node, generation, frame, ctx.now) {
+        frame.number = Some((session, sequence));
+        let is_first = frame.is_unsent();
+        let Some(mut message) = frame.sealed.frame(frame.may_have_run) else { return SendResult::Dropped };
+        message.tag = ctx.next_tag();
+        message.shard = self.shard.0;
+        message.epoch = ctx.epoch.0;
+        message.session = session.0;
+        message.sequence = sequence.0;
+        message.budget_us = frame.sealed.latest().map_or(1, |latest| budget(latest, ctx.now));
+        message.lowest_unanswered = self.lowest_unanswered(session, sequence).0;
+        message.first = is_first;
+        let attempt = Attempt::new(node, generation, message.tag, ctx.now);
+        if !ctx.connections.send(node, generation, message, ctx.now) {
             return SendResult::Congested;
         }
-        if let Some(flight) = self.frames.get_mut(at) {
-            flight.start_attempt(sent);
+        if let Some(frame) = self.frames.get_mut(at) {
+            frame.start_attempt(attempt);
         }
         SendResult::Kept
     }
 
     fn lowest_unanswered(&self, session: SessionId, own: Sequence) -> Sequence {
-        let of_session = self.frames.iter().filter_map(|flight| flight.number).filter(|(one, _)| *one == session);
+        let of_session = self.frames.iter().filter_map(|frame| frame.number).filter(|(one, _)| *one == session);
         of_session.map(|(_, sequence)| sequence).min().unwrap_or(own)
     }
 
@@ -300,50 +300,49 @@ impl ShardSender {
     /// Fails commands whose deadline has passed, drops those that no caller waits for, and reports timeouts to the
     /// circuit breaker.
     fn expire(&mut self, ctx: &mut SendContext<'_>) {
-        let (now, slow_call_threshold, missed) = (ctx.now, ctx.slow_call_threshold, Cell::new(0));
-        let miss = || missed.set(missed.get() + 1);
+        let (now, slow_call_threshold, timeouts) = (ctx.now, ctx.slow_call_threshold, Cell::new(0));
+        let count = || timeouts.set(timeouts.get() + 1);
         // A command that times out in the queue counts against the shard only if the shard is what blocks the queue.
         let is_blocked =
             self.last_failure.is_some() || self.internal_frame.is_some() || self.frames.len() >= caps::FRAMES_IN_FLIGHT;
-        let miss_in_queue = || missed.set(missed.get() + u32::from(is_blocked));
+        let count_if_blocked = || timeouts.set(timeouts.get() + u32::from(is_blocked));
         let timeout_error = |charged| deadline_exceeded(self.shard, self.last_failure.as_ref(), charged);
         // Also sweep the queue after a backoff, to free the space of callers that gave up meanwhile.
         let backoff_ended = self.backoff_until.take_if(|until| *until <= now).is_some();
         if backoff_ended || self.queue_deadline.is_some_and(|deadline| deadline <= now) {
             self.queue_deadline =
-                self.queue.expire(now, ExpiryHooks { missed: &miss_in_queue, error: &|| timeout_error(false) });
+                self.queue.expire(now, ExpiryHooks { on_overdue: &count_if_blocked, error: &|| timeout_error(false) });
         }
-        if self.frames.iter().any(|flight| flight.earliest.is_some_and(|earliest| earliest <= now)) {
-            for flight in &mut self.frames {
-                let charged = flight.may_have_charged();
-                flight.earliest = flight.sealed.expire(
+        if self.frames.iter().any(|frame| frame.earliest.is_some_and(|earliest| earliest <= now)) {
+            for frame in &mut self.frames {
+                let charged = frame.may_have_charged();
+                frame.earliest = frame.sealed.expire(
                     charged,
                     now,
-                    ExpiryHooks { missed: &miss, error: &|| timeout_error(charged) },
+                    ExpiryHooks { on_overdue: &count, error: &|| timeout_error(charged) },
                 );
             }
             let abandoned = &mut self.abandoned;
-            self.frames.retain(|flight| {
-                let is_awaited = flight.sealed.is_awaited();
-                if let Some(sent) = flight.sent.filter(|_| !is_awaited) {
-                    abandoned.add(sent, slow_call_threshold, now);
+            self.frames.retain(|frame| {
+                let is_awaited = frame.sealed.is_awaited();
+                if let Some(attempt) = frame.attempt.filter(|_| !is_awaited) {
+                    abandoned.add(attempt, slow_call_threshold, now);
                 }
                 is_awaited
             });
         }
-        if missed.get() > 0 && self.breaker.record_timeouts(missed.get(), slow_call_threshold, now) {
+        if timeouts.get() > 0 && self.breaker.record_timeouts(timeouts.get(), slow_call_threshold, now) {
             self.queue.gate.set_open(breaker_open(self.shard, self.last_failure.as_ref()));
         }
-        if self.internal_frame.take_if(|internal_frame| internal_frame.until <= now).is_some() && self.breaker.is_open()
-        {
+        if self.internal_frame.take_if(|frame| frame.until <= now).is_some() && self.breaker.is_open() {
             self.back_off(ctx);
         }
     }
 
     /// Reports the response to `attempt` to the circuit breaker. Only a timely response counts toward closing it.
     fn record_response(&mut self, attempt: Attempt, ctx: &mut SendContext<'_>) {
-        let took = ctx.now.saturating_duration_since(attempt.at);
-        if self.breaker.record_response(took, ctx.slow_call_threshold, ctx.now) {
+        let latency = ctx.now.saturating_duration_since(attempt.at);
+        if self.breaker.record_response(latency, ctx.slow_call_threshold, ctx.now) {
             if quorate_core::planted!(GateStaysShut) {
                 return self.record_success();
             }
@@ -359,20 +358,18 @@ impl ShardSender {
     /// Returns whether any attempt has stalled. It does not short-circuit, because each stalled attempt must restart
     /// its timer.
     pub(crate) fn is_stalled(&mut self, now: Instant) -> bool {
-        let frames = self.frames.iter_mut().filter_map(|flight| flight.sent.as_mut());
-        let sent = frames.chain(self.internal_frame.as_mut().map(|internal_frame| &mut internal_frame.sent));
-        sent.filter_map(|sent| sent.is_stalled(now).then_some(())).count() > 0
+        let frames = self.frames.iter_mut().filter_map(|frame| frame.attempt.as_mut());
+        let attempts = frames.chain(self.internal_frame.as_mut().map(|frame| &mut frame.attempt));
+        attempts.filter_map(|attempt| attempt.is_stalled(now).then_some(())).count() > 0
     }
 
     /// Returns the next time at which the sender has work to do even if no event arrives.
     pub(crate) fn next_wakeup(&self) -> Option<Instant> {
-        let frames = self.frames.iter().flat_map(|f| [f.earliest, f.sent.map(|sent| sent.stalled_at)]);
-        let internal_frame = self
-            .internal_frame
-            .iter()
-            .flat_map(|internal_frame| [Some(internal_frame.until), Some(internal_frame.sent.stalled_at)]);
-        let again = self.backoff_until.or(self.dial_deadline).filter(|_| self.has_to_send());
-        let rest = [self.queue_deadline, again];
+        let frames = self.frames.iter().flat_map(|f| [f.earliest, f.attempt.map(|attempt| attempt.stalled_at)]);
+        let internal_frame =
+            self.internal_frame.iter().flat_map(|frame| [Some(frame.until), Some(frame.attempt.stalled_at)]);
+        let next_send = self.backoff_until.or(self.dial_deadline).filter(|_| self.has_to_send());
+        let rest = [self.queue_deadline, next_send];
         frames.chain(internal_frame).chain(rest).flatten().min()
     }
 
@@ -384,9 +381,9 @@ impl ShardSender {
         let has_space = self.frames.len() < caps::FRAMES_IN_FLIGHT;
         (self.breaker.is_open() && self.internal_frame.is_none())
             || (self.queued && has_space && (self.session.is_some() || self.internal_frame.is_none()))
-            || self.frames.iter().any(|flight| {
-                flight.sent.is_none()
-                    && (flight.number.is_some() || self.session.is_some() || self.internal_frame.is_none())
+            || self.frames.iter().any(|frame| {
+                frame.attempt.is_none()
+                    && (frame.number.is_some() || self.session.is_some() || self.internal_frame.is_none())
             })
     }
 
@@ -422,8 +419,8 @@ impl ShardSender {
     /// Closes the queue and fails the commands in it, which were never sent. Frames in flight keep waiting for their
     /// responses.
     pub(crate) fn close(&mut self, why: CloseReason) {
-        for pack in self.queue.close(why) {
-            pack.seal().fail(|| why.failure());
+        for builder in self.queue.close(why) {
+            builder.seal().fail(|| why.failure());
         }
         // Reset the breaker so that no more probes are sent.
         self.breaker = Breaker::default();
@@ -434,9 +431,9 @@ impl ShardSender {
 
     /// Fails all commands that are still in flight.
     pub(crate) fn abandon(&mut self, why: CloseReason) {
-        for flight in &mut self.frames {
-            let charged = flight.may_have_charged();
-            flight.sealed.fail(|| match why {
+        for frame in &mut self.frames {
+            let charged = frame.may_have_charged();
+            frame.sealed.fail(|| match why {
                 CloseReason::Client if charged => Failure::Final(Error::abandoned()),
                 CloseReason::Shard if charged => {
                     Failure::Final(outcome_unknown(self.shard, "the shard was removed from the topology"))

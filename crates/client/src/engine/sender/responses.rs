@@ -3,7 +3,7 @@
 
 use quorate_core::{Answer, CommandResult, NodeId, SessionId};
 use quorate_proto::convert::{Outcome, unpack_answer};
-use quorate_proto::v1::ErrorCode;
+use quorate_proto::v1::{self, ErrorCode};
 
 use super::internal_frame::InternalKind;
 use super::last_failure::{LastFailure, outcome_unknown};
@@ -20,15 +20,15 @@ enum Action {
     /// The frame's session does not exist, or no longer belongs to this client.
     NoSession,
     /// Fail the commands.
-    Answer(Failure),
+    Fail(Failure),
 }
 
 impl ShardSender {
     pub(crate) fn on_response(&mut self, node: NodeId, answer: &v1::FrameAnswer, ctx: &mut SendContext<'_>) {
-        if self.internal_frame.as_ref().is_some_and(|internal_frame| internal_frame.sent.tag == answer.tag) {
+        if self.internal_frame.as_ref().is_some_and(|frame| frame.attempt.tag == answer.tag) {
             return self.on_internal_response(node, answer, ctx);
         }
-        let Some(at) = self.frames.iter().position(|flight| flight.is_tagged(answer.tag)) else {
+        let Some(at) = self.frames.iter().position(|frame| frame.is_tagged(answer.tag)) else {
             // All callers of this frame have given up, but the response still counts for the circuit breaker.
             if let Some(attempt) = self.abandoned.take_if_timely(answer.tag, ctx.slow_call_threshold, ctx.now)
                 && answer.error.is_none()
@@ -41,7 +41,7 @@ impl ShardSender {
             Some(error) => self.on_frame_error(at, node, answer.tag, error, ctx),
             None => self.on_results(at, node, answer, ctx),
         }
-        self.frames.retain(|flight| flight.sealed.is_awaited());
+        self.frames.retain(|frame| frame.sealed.is_awaited());
     }
 
     fn on_internal_response(&mut self, node: NodeId, answer: &v1::FrameAnswer, ctx: &mut SendContext<'_>) {
@@ -50,34 +50,34 @@ impl ShardSender {
             self.session = None;
             return;
         }
-        let refused = match &answer.error {
+        let error = match &answer.error {
             Some(error) => Some(error.clone()),
-            None => match unpack_answer(answer).ok().and_then(|mut all| all.pop()).map(|one| one.outcome) {
+            None => match unpack_answer(answer).ok().and_then(|mut all| all.pop()).map(|result| result.outcome) {
                 Some(Outcome::Answer(Answer::SessionOpened(session))) if internal_frame.kind == InternalKind::Open => {
                     self.session_opened(session);
-                    return self.record_response(internal_frame.sent, ctx);
+                    return self.record_response(internal_frame.attempt, ctx);
                 }
                 Some(Outcome::Answer(Answer::Done)) if internal_frame.kind == InternalKind::Probe => {
-                    return self.record_response(internal_frame.sent, ctx);
+                    return self.record_response(internal_frame.attempt, ctx);
                 }
                 Some(Outcome::Error(error)) => Some(error),
                 _ => None,
             },
         };
-        let refused = refused.unwrap_or_else(|| v1::Error {
+        let error = error.unwrap_or_else(|| v1::Error {
             code: ErrorCode::Unavailable.into(),
             message: "wrong type of response to a session request or a probe".to_owned(),
             ..Default::default()
         });
         // The frame carried no caller's command, so it is safe to send again after any error.
-        let kind = match self.classify_error(node, &refused, false, ctx) {
+        let kind = match self.classify_error(node, &error, false, ctx) {
             Action::Resend | Action::ResendMayHaveRun => return,
-            Action::Answer(Failure::Overloaded(error)) => error.kind(),
-            Action::Answer(_) | Action::NoSession => ErrorKind::Unavailable,
+            Action::Fail(Failure::Overloaded(error)) => error.kind(),
+            Action::Fail(_) | Action::NoSession => ErrorKind::Unavailable,
         };
         self.last_failure = Some(LastFailure::new(
             kind,
-            format!("node {node} rejected a session request or a probe: {}", refused.message),
+            format!("node {node} rejected a session request or a probe: {}", error.message),
         ));
         self.back_off(ctx);
     }
@@ -89,30 +89,30 @@ impl ShardSender {
     }
 
     fn on_frame_error(&mut self, at: usize, node: NodeId, tag: u64, error: &v1::Error, ctx: &mut SendContext<'_>) {
-        let Some(flight) = self.frames.get(at).filter(|flight| flight.awaits(tag)) else { return };
-        let may_have_run = flight.may_have_run;
-        let sent = flight.sent;
+        let Some(frame) = self.frames.get(at).filter(|frame| frame.awaits(tag)) else { return };
+        let may_have_run = frame.may_have_run;
+        let attempt = frame.attempt;
         let action = self.classify_error(node, error, may_have_run, ctx);
-        if let (Action::Answer(Failure::Overloaded(_)), Some(sent)) = (&action, sent) {
-            self.queue.on_overload(sent.at, ctx.now);
+        if let (Action::Fail(Failure::Overloaded(_)), Some(attempt)) = (&action, attempt) {
+            self.queue.on_overload(attempt.at, ctx.now);
         }
-        let number = self.frames.get(at).and_then(|flight| flight.number);
-        let Some(flight) = self.frames.get_mut(at) else { return };
+        let number = self.frames.get(at).and_then(|frame| frame.number);
+        let Some(frame) = self.frames.get_mut(at) else { return };
         if quorate_core::planted!(UnknownTakenForRefused) && matches!(action, Action::ResendMayHaveRun) {
-            return flight.mark_rejected();
+            return frame.mark_rejected();
         }
         match action {
-            Action::Resend => flight.mark_rejected(),
-            Action::ResendMayHaveRun => flight.mark_lost(),
+            Action::Resend => frame.mark_rejected(),
+            Action::ResendMayHaveRun => frame.mark_lost(),
             Action::NoSession => {
-                flight.mark_rejected();
+                frame.mark_rejected();
                 if may_have_run {
                     let error = || Failure::Final(outcome_unknown(self.shard, "the session was lost"));
-                    flight.sealed.fail(error);
+                    frame.sealed.fail(error);
                 }
                 self.on_session_lost(number.map(|(session, _)| session));
             }
-            Action::Answer(failure) => flight.sealed.fail(|| failure.duplicate()),
+            Action::Fail(failure) => frame.sealed.fail(|| failure.duplicate()),
         }
     }
 
@@ -124,38 +124,38 @@ impl ShardSender {
                     "node {node} sent a malformed response ({malformed}); the call may have been executed; check the node's version"
                 );
                 let error = || Failure::Final(Error::new(ErrorKind::Protocol, text.clone()).charged(true));
-                if let Some(flight) = self.frames.get_mut(at) {
-                    flight.sealed.fail(error);
+                if let Some(frame) = self.frames.get_mut(at) {
+                    frame.sealed.fail(error);
                 }
                 return;
             }
         };
-        let attempt = self.frames.get(at).and_then(|flight| flight.sent).filter(|sent| sent.tag == answer.tag);
+        let attempt = self.frames.get(at).and_then(|frame| frame.attempt).filter(|attempt| attempt.tag == answer.tag);
         let (mut answered, mut session_rejected) = (0, Vec::new());
-        for one in outcomes {
-            match one.outcome {
+        for result in outcomes {
+            match result.outcome {
                 Outcome::Answer(decided) => {
                     if answered == 0 {
                         // All results in one response have the same timestamp, so the first is enough.
-                        ctx.time.observe(one.receipt.stamp, ctx.now);
+                        ctx.time.observe(result.receipt.stamp, ctx.now);
                     }
                     answered += 1;
-                    let Some(flight) = self.frames.get_mut(at) else { return };
+                    let Some(frame) = self.frames.get_mut(at) else { return };
                     // A denial that was not written to the log is not binding. If the frame has been resent since, the
                     // newer attempt may allow and charge the check, so wait for that response instead.
-                    let mut is_superseded = !one.receipt.is_logged() && !flight.is_last(answer.tag);
+                    let mut is_superseded = !result.receipt.is_logged() && !frame.is_last(answer.tag);
                     if quorate_core::planted!(OvertakenDenialTaken) {
                         is_superseded = false;
                     }
                     if is_superseded {
                         continue;
                     }
-                    let answer = CommandResult { place: one.place, receipt: one.receipt, answer: decided };
-                    flight.sealed.answer(one.place, Ok(Box::new(answer)));
+                    let answer = CommandResult { place: result.place, receipt: result.receipt, answer: decided };
+                    frame.sealed.answer(result.place, Ok(Box::new(answer)));
                 }
                 Outcome::Error(error) => {
-                    let is_session_rejected = self.on_command_error(at, node, answer.tag, one.place, &error, ctx);
-                    session_rejected.extend(is_session_rejected.then_some(one.place));
+                    let is_session_rejected = self.on_command_error(at, node, answer.tag, result.place, &error, ctx);
+                    session_rejected.extend(is_session_rejected.then_some(result.place));
                 }
             }
         }
@@ -178,26 +178,26 @@ impl ShardSender {
         at: usize,
         node: NodeId,
         tag: u64,
-        place: u32,
+        position: u32,
         error: &v1::Error,
         ctx: &mut SendContext<'_>,
     ) -> bool {
-        let Some(flight) = self.frames.get(at) else { return false };
-        let (may_have_run, current, number) = (flight.may_have_run, flight.awaits(tag), flight.number);
-        if !flight.sealed.awaits(place) {
+        let Some(frame) = self.frames.get(at) else { return false };
+        let (may_have_run, current, number) = (frame.may_have_run, frame.awaits(tag), frame.number);
+        if !frame.sealed.awaits(position) {
             return false;
         }
         let action = self.classify_error(node, error, may_have_run, ctx);
-        let Some(flight) = self.frames.get_mut(at) else { return false };
+        let Some(frame) = self.frames.get_mut(at) else { return false };
         match action {
-            Action::Answer(failure) => flight.sealed.answer(place, Err(failure)),
+            Action::Fail(failure) => frame.sealed.answer(position, Err(failure)),
             // The rest of the frame may still be executed, so treat the attempt as lost.
-            Action::Resend | Action::ResendMayHaveRun if current => flight.mark_lost(),
+            Action::Resend | Action::ResendMayHaveRun if current => frame.mark_lost(),
             Action::Resend | Action::ResendMayHaveRun => {}
             Action::NoSession if !current => {} // Wait for the response to the current attempt.
             Action::NoSession if may_have_run => {
                 let error = outcome_unknown(self.shard, "the session was lost");
-                flight.sealed.answer(place, Err(Failure::Final(error)));
+                frame.sealed.answer(position, Err(Failure::Final(error)));
                 self.on_session_lost(number.map(|(session, _)| session));
             }
             Action::NoSession => return true,
@@ -206,9 +206,9 @@ impl ShardSender {
     }
 
     fn on_session_rejections(&mut self, at: usize, positions: Vec<u32>) {
-        let Some(flight) = self.frames.get_mut(at) else { return };
-        flight.reject_for_session(positions);
-        let lost_session = flight.number.map(|(session, _)| session);
+        let Some(frame) = self.frames.get_mut(at) else { return };
+        frame.reject_for_session(positions);
+        let lost_session = frame.number.map(|(session, _)| session);
         self.on_session_lost(lost_session);
     }
 
@@ -219,8 +219,8 @@ impl ShardSender {
         if self.session == Some(lost_session) {
             self.session = None;
         }
-        for flight in &mut self.frames {
-            flight.renumber(lost_session);
+        for frame in &mut self.frames {
+            frame.renumber(lost_session);
         }
     }
 
@@ -241,15 +241,15 @@ impl ShardSender {
         ctx: &mut SendContext<'_>,
     ) -> Action {
         let shard = self.shard;
-        let final_ = |kind| Action::Answer(Failure::Final(Error::new(kind, error.message.clone())));
-        let unknown = |why: &str| Action::Answer(Failure::Final(outcome_unknown(shard, why)));
+        let fail = |kind| Action::Fail(Failure::Final(Error::new(kind, error.message.clone())));
+        let unknown = |why: &str| Action::Fail(Failure::Final(outcome_unknown(shard, why)));
         match error.code() {
             ErrorCode::NotLeader => {
                 self.not_leader(node, NodeId(error.leader), ctx);
                 Action::Resend
             }
             ErrorCode::WrongShard if may_have_run => unknown("the key moved to another shard before the retry"),
-            ErrorCode::WrongShard => Action::Answer(Failure::StaleRoute(Error::new(
+            ErrorCode::WrongShard => Action::Fail(Failure::StaleRoute(Error::new(
                 ErrorKind::Unavailable,
                 format!("the key has moved to another shard, and no newer topology has arrived: {}", error.message),
             ))),
@@ -265,7 +265,7 @@ impl ShardSender {
                     ctx.connections.address(node),
                     error.message
                 );
-                Action::Answer(Failure::Overloaded(Error::new(ErrorKind::Overloaded, text)))
+                Action::Fail(Failure::Overloaded(Error::new(ErrorKind::Overloaded, text)))
             }
             ErrorCode::Deadline => self.retry_later(
                 ctx,
@@ -301,17 +301,17 @@ impl ShardSender {
             // uses the same session, for example after a virtual machine was resumed from an older image.
             ErrorCode::UnknownSession | ErrorCode::Acknowledged => Action::NoSession,
             ErrorCode::UnknownPolicy => {
-                Action::Answer(Failure::StaleRoute(Error::new(ErrorKind::UnknownPolicy, error.message.clone())))
+                Action::Fail(Failure::StaleRoute(Error::new(ErrorKind::UnknownPolicy, error.message.clone())))
             }
-            ErrorCode::Invalid => final_(ErrorKind::Invalid),
-            ErrorCode::CostAboveMax => final_(ErrorKind::CostAboveMax),
-            ErrorCode::TableFull => final_(ErrorKind::TableFull),
+            ErrorCode::Invalid => fail(ErrorKind::Invalid),
+            ErrorCode::CostAboveMax => fail(ErrorKind::CostAboveMax),
+            ErrorCode::TableFull => fail(ErrorKind::TableFull),
             ErrorCode::Unspecified => {
                 let text = format!(
                     "node {node} returned an unknown error code ({}): {}; the call may have been executed; update the client",
                     error.code, error.message
                 );
-                Action::Answer(Failure::Final(Error::new(ErrorKind::Protocol, text).charged(true)))
+                Action::Fail(Failure::Final(Error::new(ErrorKind::Protocol, text).charged(true)))
             }
         }
     }

@@ -27,7 +27,7 @@ use tokio::time::Instant;
 use super::share::{Share, refill_time, scale_policy};
 use crate::backoff::Jitter;
 use crate::caps;
-use crate::error::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind, unexpected_response};
 use crate::queue::frame::Operation;
 use crate::time::{ClusterTime, to_micros};
 use crate::types::charge::LimitCharge;
@@ -96,10 +96,10 @@ impl LocalLimiter {
         (spec, ordinals): (&CheckSpec<'_>, &[usize]),
         reserve: Option<Micros>,
     ) -> Result<(Receipt, Decision), Error> {
-        let limit = |asked: &check_spec::Limit<'_>| Limit {
-            policy: asked.policy_id(),
-            key: self.fingerprint(asked.policy_id(), asked.key.as_bytes()),
-            cost: asked.units(),
+        let limit = |wanted: &check_spec::Limit<'_>| Limit {
+            policy: wanted.policy_id(),
+            key: self.fingerprint(wanted.policy_id(), wanted.key.as_bytes()),
+            cost: wanted.units(),
         };
         let limits: SmallVec<[Limit; 1]> = ordinals.iter().map(|at| limit(&spec.limits[*at])).collect();
         let mut table = self.lock();
@@ -127,7 +127,7 @@ impl LocalLimiter {
                 Ok((receipt, decision))
             }
             Answer::Refused(refusal) => Err(refusal_error(&refusal)),
-            other => Err(crate::client::unexpected_response(&other)),
+            other => Err(unexpected_response(&other)),
         }
     }
 
@@ -165,8 +165,8 @@ impl LocalLimiter {
         let stamp = table.stamp(time, now);
         let answer = table.apply(stamp, &command);
         // If the policy was deleted, so was the charge.
-        let gone = matches!(answer.answer, Answer::Refused(Refusal::UnknownPolicy(_)));
-        Some(if gone { CommandResult { answer: Answer::Undone(0), ..answer } } else { answer })
+        let policy_deleted = matches!(answer.answer, Answer::Refused(Refusal::UnknownPolicy(_)));
+        Some(if policy_deleted { CommandResult { answer: Answer::Undone(0), ..answer } } else { answer })
     }
 
     fn fingerprint(&self, policy: PolicyId, key: &[u8]) -> Fingerprint {

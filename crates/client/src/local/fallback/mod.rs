@@ -161,7 +161,7 @@ impl Fallbacks {
         let local_part = decided.limits.iter().map(|limit| (limit.id, &limit.policy, decided.decided_by));
         // Limits that failed open are not in the decision. They are the ones whose resolved policy is still in `spec`.
         let granted = spec.limits.iter().filter_map(|limit| limit.resolved.as_ref());
-        let granted = granted.map(|known| (known.id, &known.name, DecidedBy::FailOpen));
+        let granted = granted.map(|policy| (policy.id, &policy.name, DecidedBy::FailOpen));
         for (id, name, by) in local_part.chain(granted) {
             observe::degraded(name, by, error.kind());
             self.log_degraded(id, name, by, &error, now);

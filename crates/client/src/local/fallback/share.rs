@@ -80,8 +80,8 @@ fn scale_algorithm(algorithm: Algorithm, share: Share) -> Option<Algorithm> {
             Algorithm::TokenBucket { capacity, refill: share.rate(refill)? }
         }
         Algorithm::LeakyBucket { queue, rate } => {
-            let places = share.units(queue.saturating_add(1));
-            Algorithm::LeakyBucket { queue: places.checked_sub(1)?, rate: share.rate(rate)? }
+            let slots = share.units(queue.saturating_add(1));
+            Algorithm::LeakyBucket { queue: slots.checked_sub(1)?, rate: share.rate(rate)? }
         }
     })
 }

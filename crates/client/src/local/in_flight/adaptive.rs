@@ -70,13 +70,13 @@ mod tests {
     use crate::local::in_flight::InFlightLimit;
 
     /// In each of `rounds` rounds, takes every free slot and holds them all for `held_for`.
-    async fn work(in_flight_limit: &InFlightLimit, held_for: Duration, rounds: usize) {
+    async fn work(limit: &InFlightLimit, held_for: Duration, rounds: usize) {
         for _ in 0..rounds {
             let mut slots = Vec::new();
-            while let Some(guard) = in_flight_limit.try_enter() {
+            while let Some(guard) = limit.try_enter() {
                 slots.push(guard);
             }
-            assert_eq!(in_flight_limit.in_flight(), in_flight_limit.limit());
+            assert_eq!(limit.in_flight(), limit.limit());
             assert!((4..=64).contains(&slots.len()), "{}", slots.len());
             sleep(held_for).await;
         }
@@ -84,15 +84,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn limit_grows_while_work_is_fast_and_shrinks_while_it_is_slow() {
-        let in_flight_limit = InFlightLimit::adaptive(4, 64, 0).unwrap();
-        assert_eq!(in_flight_limit.limit(), 4);
-        work(&in_flight_limit, Duration::from_millis(10), 60).await;
-        assert_eq!((in_flight_limit.limit(), in_flight_limit.in_flight()), (64, 0));
-        work(&in_flight_limit, Duration::from_millis(200), 2).await;
-        assert!(in_flight_limit.limit() < 32, "{}", in_flight_limit.limit());
+        let limit = InFlightLimit::adaptive(4, 64, 0).unwrap();
+        assert_eq!(limit.limit(), 4);
+        work(&limit, Duration::from_millis(10), 60).await;
+        assert_eq!((limit.limit(), limit.in_flight()), (64, 0));
+        work(&limit, Duration::from_millis(200), 2).await;
+        assert!(limit.limit() < 32, "{}", limit.limit());
         let rejected = {
-            let _all: Vec<_> = std::iter::from_fn(|| in_flight_limit.try_enter()).collect();
-            in_flight_limit.enter(Duration::ZERO).await.unwrap_err()
+            let _all: Vec<_> = std::iter::from_fn(|| limit.try_enter()).collect();
+            limit.enter(Duration::ZERO).await.unwrap_err()
         };
         assert_eq!(rejected.kind(), ErrorKind::Ceiling);
     }

@@ -34,13 +34,13 @@ use crate::telemetry::observe;
 /// ```
 /// # async fn f() -> Result<(), quorate_client::Error> {
 /// use std::time::Duration;
-/// use quorate_client::{InFlightLimit, ErrorKind};
-/// let in_flight_limit = InFlightLimit::new(1, 0)?;
-/// let guard = in_flight_limit.enter(Duration::from_millis(10)).await?;
-/// let rejected = in_flight_limit.enter(Duration::from_millis(10)).await.unwrap_err();
+/// use quorate_client::{ErrorKind, InFlightLimit};
+/// let limit = InFlightLimit::new(1, 0)?;
+/// let guard = limit.enter(Duration::from_millis(10)).await?;
+/// let rejected = limit.enter(Duration::from_millis(10)).await.unwrap_err();
 /// assert_eq!(rejected.kind(), ErrorKind::Ceiling);
 /// drop(guard);
-/// assert!(in_flight_limit.enter(Duration::ZERO).await.is_ok());
+/// assert!(limit.enter(Duration::ZERO).await.is_ok());
 /// # Ok(()) }
 /// # tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(f()).unwrap();
 /// ```
@@ -61,11 +61,14 @@ pub struct InFlightLimit {
 ///
 /// ```
 /// use quorate_client::InFlightLimit;
-/// # fn f() -> Result<(), quorate_client::Error> {
-/// let in_flight_limit = InFlightLimit::new(8, 0)?;
-/// assert_eq!(in_flight_limit.in_flight(), 0);
+/// # async fn f() -> Result<(), quorate_client::Error> {
+/// let limit = InFlightLimit::new(8, 0)?;
+/// let guard = limit.enter(std::time::Duration::ZERO).await?;
+/// assert_eq!(limit.in_flight(), 1);
+/// drop(guard);
+/// assert_eq!(limit.in_flight(), 0);
 /// # Ok(()) }
-/// # f().unwrap();
+/// # tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(f()).unwrap();
 /// ```
 #[derive(Debug)]
 #[must_use = "dropping the guard releases its slot immediately"]
@@ -130,17 +133,17 @@ impl InFlightLimit {
     ///
     /// ```
     /// use quorate_client::InFlightLimit;
-    /// let in_flight_limit = InFlightLimit::adaptive(8, 512, 32)?;
-    /// assert_eq!(in_flight_limit.limit(), 8);
+    /// let limit = InFlightLimit::adaptive(8, 512, 32)?;
+    /// assert_eq!(limit.limit(), 8);
     /// # Ok::<(), quorate_client::Error>(())
     /// ```
     #[cfg(feature = "adaptive")]
     pub fn adaptive(min: usize, max: usize, queue: usize) -> Result<InFlightLimit, Error> {
         drop(InFlightLimit::new(max, queue)?);
-        let mut in_flight_limit = InFlightLimit::new(min, queue)?;
-        let (slots, total) = (Arc::clone(&in_flight_limit.slots), Arc::clone(&in_flight_limit.total));
-        in_flight_limit.adaptive = Some(Arc::new(adaptive::Adaptive::new(min, max, slots, total)?));
-        Ok(in_flight_limit)
+        let mut limit = InFlightLimit::new(min, queue)?;
+        let (slots, total) = (Arc::clone(&limit.slots), Arc::clone(&limit.total));
+        limit.adaptive = Some(Arc::new(adaptive::Adaptive::new(min, max, slots, total)?));
+        Ok(limit)
     }
 
     /// Takes a slot. If none is free and the queue has space, waits up to `within` for one.
@@ -186,14 +189,14 @@ impl InFlightLimit {
             observe::rejected_by_in_flight_limit();
             return Err(self.rejected("the wait queue is full"));
         }
-        let in_flight_limit = self.clone();
+        let limit = self.clone();
         let wait = async move {
             let _waiting = waiting;
-            match timeout_at(deadline, Arc::clone(&in_flight_limit.slots).acquire_owned()).await {
-                Ok(Ok(permit)) => Ok(in_flight_limit.guard(permit)),
+            match timeout_at(deadline, Arc::clone(&limit.slots).acquire_owned()).await {
+                Ok(Ok(permit)) => Ok(limit.guard(permit)),
                 _ => {
                     observe::rejected_by_in_flight_limit();
-                    Err(in_flight_limit.rejected("no slot became free before the deadline"))
+                    Err(limit.rejected("no slot became free before the deadline"))
                 }
             }
         };
@@ -218,28 +221,25 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn bounds_both_held_slots_and_waiting_callers() {
-        let in_flight_limit = InFlightLimit::new(2, 1).unwrap();
-        let (first, _second) = (in_flight_limit.enter(SOON).await.unwrap(), in_flight_limit.enter(SOON).await.unwrap());
-        let mut third = Box::pin(in_flight_limit.enter(SOON));
+        let limit = InFlightLimit::new(2, 1).unwrap();
+        let (first, _second) = (limit.enter(SOON).await.unwrap(), limit.enter(SOON).await.unwrap());
+        let mut third = Box::pin(limit.enter(SOON));
         assert!((&mut third).now_or_never().is_none());
-        let fourth = in_flight_limit.enter(SOON).now_or_never().unwrap().unwrap_err();
+        let fourth = limit.enter(SOON).now_or_never().unwrap().unwrap_err();
         assert_eq!((fourth.kind(), fourth.may_have_charged()), (ErrorKind::Ceiling, false));
         assert!(fourth.to_string().contains("2 in flight and 1 waiting"), "{fourth}");
         drop(first);
         let third = third.await.unwrap();
-        assert_eq!(in_flight_limit.in_flight(), 2);
+        assert_eq!(limit.in_flight(), 2);
 
         let before = Instant::now();
-        assert_eq!(in_flight_limit.enter(SOON).await.unwrap_err().kind(), ErrorKind::Ceiling);
+        assert_eq!(limit.enter(SOON).await.unwrap_err().kind(), ErrorKind::Ceiling);
         assert_eq!(before.elapsed(), SOON);
-        let mut canceled = Box::pin(in_flight_limit.enter(SOON));
+        let mut canceled = Box::pin(limit.enter(SOON));
         assert!((&mut canceled).now_or_never().is_none());
         drop(canceled);
         drop(third);
-        assert!(
-            in_flight_limit.enter(SOON).now_or_never().unwrap().is_ok(),
-            "a canceled waiter does not take the freed slot"
-        );
+        assert!(limit.enter(SOON).now_or_never().unwrap().is_ok(), "a canceled waiter does not take the freed slot");
     }
 
     #[test]
