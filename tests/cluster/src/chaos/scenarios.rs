@@ -162,13 +162,13 @@ pub(super) async fn full(trial: &mut Trial, leader: bool) {
     // Keep filling the disk, since log compaction frees space.
     until("the node reports that its log is out of disk space", || async {
         fill(&filler, 0);
-        trial.cluster.log(node).contains("the log waits for room").then_some(())
+        trial.cluster.log(node).contains("the log is waiting for disk space").then_some(())
     })
     .await;
     trial.new_policies().await;
     until("the node reports that its control store is out of disk space", || async {
         fill(&filler, 0);
-        trial.cluster.log(node).contains("the control store waits for room").then_some(())
+        trial.cluster.log(node).contains("the control store is waiting for free disk space").then_some(())
     })
     .await;
     sleep(trial.fault_duration).await;

@@ -2,8 +2,8 @@
 
 use prost::Message as _;
 use quorate_core::{
-    Answer, Cost, Decision, Index, LimitAnswer, PlaceAnswer, PolicyId, PolicyVersion, Receipt, Refusal, SessionId,
-    ShardId, Span, Stamp, Term, caps,
+    Answer, CommandResult, Cost, Decision, Index, LimitAnswer, Micros, PolicyId, PolicyVersion, Receipt, Refusal,
+    SessionId, ShardId, Stamp, Term, caps,
 };
 use quorate_proto::convert::{Outcome, PlaceOutcome, pack_answers, unpack_answer};
 use quorate_proto::v1;
@@ -17,17 +17,17 @@ fn run(bytes: &[u8]) {
     let Ok(outcomes) = unpack_answer(&message) else { return };
     assert!(outcomes.len() <= caps::COMMANDS_PER_FRAME);
     // Only answers are re-encoded: errors carry text that only a node produces.
-    let answers: Vec<PlaceAnswer> = outcomes.iter().filter_map(answer).collect();
+    let answers: Vec<CommandResult> = outcomes.iter().filter_map(answer).collect();
     let again = pack_answers(message.tag, ShardId(message.shard), &answers);
     let unpacked = again.iter().flat_map(|message| unpack_answer(message).expect("a re-encoded answer decodes"));
     let expected: Vec<PlaceOutcome> = outcomes.into_iter().filter(|outcome| answer(outcome).is_some()).collect();
     assert_eq!(unpacked.collect::<Vec<_>>(), expected);
 }
 
-fn answer(outcome: &PlaceOutcome) -> Option<PlaceAnswer> {
+fn answer(outcome: &PlaceOutcome) -> Option<CommandResult> {
     let PlaceOutcome { place, receipt, outcome } = outcome;
     match outcome {
-        Outcome::Answer(answer) => Some(PlaceAnswer { place: *place, receipt: *receipt, answer: answer.clone() }),
+        Outcome::Answer(answer) => Some(CommandResult { place: *place, receipt: *receipt, answer: answer.clone() }),
         Outcome::Error(_) => None,
     }
 }
@@ -39,7 +39,7 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         charged: true,
         limit: 100,
         remaining,
-        reset_after: Span(600_000),
+        reset_after: Micros(600_000),
         cost: Cost::ONE,
         ..LimitAnswer::default()
     };
@@ -51,13 +51,13 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
             ..Decision::default()
         })
     };
-    let denied = LimitAnswer { allowed: false, charged: false, retry_after: Some(Span(7)), ..granted(1, 0) };
-    let paced = LimitAnswer { ordinal: 1, delay: Some(Span(5)), mark: Some(1 << 90), ..granted(2, 3) };
+    let denied = LimitAnswer { allowed: false, charged: false, retry_after: Some(Micros(7)), ..granted(1, 0) };
+    let paced = LimitAnswer { ordinal: 1, delay: Some(Micros(5)), mark: Some(1 << 90), ..granted(2, 3) };
     let packed = |answers: Vec<Answer>| {
         let receipt = Receipt { shard: ShardId(2), term: Term(1), index: Index(70), place: 0, stamp: Stamp(1 << 50) };
         let placed = (0..).zip(answers).map(|(place, answer)| {
             let receipt = Receipt { place: place + 3, ..receipt };
-            PlaceAnswer { place, receipt, answer }
+            CommandResult { place, receipt, answer }
         });
         pack_answers(9, ShardId(2), &placed.collect::<Vec<_>>())[0].encode_to_vec()
     };

@@ -2,8 +2,8 @@
 //! settlements, resets and policy changes, and all observable results are compared after each event.
 
 use super::Target;
-use super::model::history::{History, Tally};
-use super::model::random::{KINDS, Random};
+use quorate_law::history::{History, Tally};
+use quorate_law::random::{KINDS, Random};
 
 pub(super) const TARGET: Target = Target { name: "apply", run, seeds, load: None };
 
@@ -33,7 +33,7 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         let mut tally = Tally::default();
         (0..30).for_each(|_| history.step(&mut tally));
         match history.random {
-            Random::Seed { told, .. } => (name, told),
+            Random::Seed { recorded, .. } => (name, recorded),
             Random::Bytes { .. } => panic!("the generator was created from a seed"),
         }
     };

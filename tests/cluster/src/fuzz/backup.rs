@@ -58,8 +58,8 @@ fn streamed(bytes: &[u8]) -> Option<Contents> {
     let mut reader = Reader::open(bytes).ok()?;
     let (head, mut groups) = (reader.head().clone(), Vec::new());
     while let Some(group) = reader.next_group().ok()? {
-        let place = reader.place();
-        let mut again = Reader::go_on(&bytes[place.offset() as usize..], head.clone(), place);
+        let position = reader.position();
+        let mut again = Reader::resume(&bytes[position.offset() as usize..], head.clone(), position);
         let mut data = Vec::new();
         again.group_data().read_to_end(&mut data).ok()?;
         groups.push((group, data));

@@ -3,7 +3,7 @@
 //!
 //! The first chunk of the input is a state snapshot; the other chunks are log entries.
 
-use quorate_core::{Algorithm, Arc, NodeId, Policy, PolicyVersion, Ring, ShardId, Span, Stamp};
+use quorate_core::{Algorithm, HashRange, Micros, NodeId, Policy, PolicyVersion, Ring, ShardId, Stamp};
 use quorate_node::control::{
     COMMANDS_VERSION, ControlAnswer, ControlCommand, ControlState, Genesis, NodeInfo, PutPolicies, ShardInfo,
 };
@@ -39,7 +39,7 @@ fn assert_round_trip(state: &ControlState) {
 
 fn genesis() -> Genesis {
     let node = |id| NodeInfo::new(NodeId(id), format!("node-{id}:7600"), format!("z{id}"));
-    let shard = |&(arc, id): &(Arc, ShardId)| ShardInfo::new(id, arc, (1..=3).map(NodeId).collect());
+    let shard = |&(arc, id): &(HashRange, ShardId)| ShardInfo::new(id, arc, (1..=3).map(NodeId).collect());
     Genesis {
         version: COMMANDS_VERSION,
         cluster_id: [5; 16],
@@ -53,7 +53,7 @@ fn genesis() -> Genesis {
 }
 
 fn seeds() -> Vec<(&'static str, Vec<u8>)> {
-    let policy = |name: &str, limit| Policy::new(name, Algorithm::FixedWindow { limit, window: Span(1_000_000) });
+    let policy = |name: &str, limit| Policy::new(name, Algorithm::FixedWindow { limit, window: Micros(1_000_000) });
     let put = |policies: Vec<Policy>, prune: bool, remove: Vec<String>| {
         let expected_version = (!prune).then_some(PolicyVersion(1));
         ControlCommand::PutPolicies(PutPolicies { policies, prune, remove, expected_version, at: Stamp(9) })

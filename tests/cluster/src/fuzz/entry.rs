@@ -5,12 +5,13 @@
 //! periodically restored from its own snapshot.
 
 use quorate_core::{
-    Algorithm, Amendment, Applied, Arc, Batch, Check, Command, Cost, Group, Index, Limit, Policy, PolicyId, PolicySet,
-    PolicyVersion, Shard, ShardId, Span, Stamp, Term, caps,
+    Algorithm, Amendment, Applied, Batch, Check, Command, CommandGroup, Cost, HashRange, Index, Limit, Micros, Policy,
+    PolicyId, PolicySet, PolicyVersion, Shard, ShardId, Stamp, Term, caps,
 };
+use quorate_law::log_generator::fingerprint;
 use quorate_proto::convert::{pack_answers, unpack_answer};
 
-use super::model::{batches, print};
+use super::model::batches;
 use super::snapshot::{restored, written};
 use super::{Target, chunks, joined};
 
@@ -19,7 +20,7 @@ pub(super) const TARGET: Target = Target { name: "entry", run, seeds, load: None
 const SHARD: ShardId = ShardId(1);
 
 fn run(bytes: &[u8]) {
-    let new = || Shard::new(SHARD, Arc::WHOLE);
+    let new = || Shard::new(SHARD, HashRange::WHOLE);
     let (mut leader, mut follower) = (new(), new());
     for (index, entry) in (1..).map(Index).zip(chunks(bytes)) {
         let Ok(batch) = Batch::decode(entry) else { continue };
@@ -53,19 +54,19 @@ fn assert_encodable(batch: &Batch, applied: &Applied) {
 /// Returns a log in which an amendment changes one policy and removes another, both with live keys.
 fn amended() -> Vec<Batch> {
     let policy = |id, limit| {
-        let algorithm = Algorithm::FixedWindow { limit, window: Span(1_000_000) };
+        let algorithm = Algorithm::FixedWindow { limit, window: Micros(1_000_000) };
         Policy { id: PolicyId(id), ..Policy::new("window", algorithm) }
     };
     let check = |id| {
         let policy = PolicyId(id);
-        let limit = Limit { policy, key: print(policy, 1), cost: Cost::ONE };
+        let limit = Limit { policy, key: fingerprint(policy, 1), cost: Cost::ONE };
         Command::Check(Check { limits: [limit].into_iter().collect(), ..Check::default() })
     };
     let old = PolicySet { version: PolicyVersion(1), policies: vec![policy(1, 5), policy(2, 5), policy(3, 5)] };
     let new = PolicySet { version: PolicyVersion(2), policies: vec![policy(1, 5), policy(3, 1)] };
     let amendment = Amendment::between(&old, &new).expect("the amendment is smaller than the full policy set");
     let commands = [Command::Install(old), check(2), check(3), Command::Amend(amendment), check(2), check(3)];
-    let groups = |command| vec![Group { frame: None, commands: vec![(0, command)] }];
+    let groups = |command| vec![CommandGroup { frame: None, commands: vec![(0, command)] }];
     commands.map(|command| Batch { stamp: Stamp(1), groups: groups(command) }).into()
 }
 

@@ -5,8 +5,8 @@ use std::cell::RefCell;
 
 use prost::Message as _;
 use quorate_core::{
-    Batch, Charge, Command, Cost, Fingerprint, FrameId, Group, Index, Limit, PolicyId, Position, Receipt, Sequence,
-    SessionId, ShardId, Span, Stamp, caps,
+    Batch, Charge, Command, CommandGroup, Cost, Fingerprint, FrameId, Index, Limit, Micros, PolicyId, Position,
+    Receipt, Sequence, SessionId, ShardId, Stamp, caps,
 };
 use quorate_proto::convert::{ChargeRef, FrameHead, FramePacker, LimitRef, unpack_frame, unpack_head};
 use quorate_proto::v1;
@@ -20,7 +20,7 @@ pub(super) const TARGET: Target = Target { name: "frame", run, seeds, load: None
 struct Texts(RefCell<Vec<Vec<u8>>>);
 
 impl Texts {
-    fn print(&self, key: &[u8]) -> Fingerprint {
+    fn fingerprint(&self, key: &[u8]) -> Fingerprint {
         let mut texts = self.0.borrow_mut();
         let at = texts.iter().position(|text| text == key).unwrap_or_else(|| {
             texts.push(key.to_vec());
@@ -30,7 +30,7 @@ impl Texts {
     }
 
     fn unpack(&self, frame: &v1::Frame) -> Option<Vec<(u32, Command)>> {
-        unpack_frame(frame, |_, key| Ok::<_, ()>(self.print(key))).ok()
+        unpack_frame(frame, |_, key| Ok::<_, ()>(self.fingerprint(key))).ok()
     }
 
     fn pack(&self, head: &FrameHead, commands: &[(u32, Command)]) -> v1::Frame {
@@ -85,7 +85,7 @@ fn run(bytes: &[u8]) {
     assert_eq!(unpack_head(&again).as_ref(), Ok(&head));
     assert_eq!(texts.unpack(&again).as_ref(), Some(&commands));
 
-    let batch = Batch { stamp: Stamp(1), groups: vec![Group { frame: head.frame, commands }] };
+    let batch = Batch { stamp: Stamp(1), groups: vec![CommandGroup { frame: head.frame, commands }] };
     let mut entry = Vec::new();
     batch.encode(&mut entry);
     assert_eq!(Batch::decode(&entry).as_ref(), Ok(&batch), "a valid frame must round-trip through the log encoding");
@@ -104,17 +104,17 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         usual.check(place, &[limit(1, key, Cost::ONE)], false, None);
     });
     let mut checks = FramePacker::default();
-    checks.check(4, &[limit(1, "alice", Cost::ONE), limit(2, "{acme}", Cost::ZERO)], true, Some(Span(5)));
+    checks.check(4, &[limit(1, "alice", Cost::ONE), limit(2, "{acme}", Cost::ZERO)], true, Some(Micros(5)));
     checks.check(2, &[limit(3, "", Cost::MAX)], false, None);
     let mut others = FramePacker::default();
     others.refund(0, &receipt, &[charge]);
-    others.reserve(1, &[limit(1, "alice", Cost::ONE)], Span(1_000_000));
-    others.settle(2, &receipt, Span(1_000_000), &[(charge, Cost::ZERO)]);
+    others.reserve(1, &[limit(1, "alice", Cost::ONE)], Micros(1_000_000));
+    others.settle(2, &receipt, Micros(1_000_000), &[(charge, Cost::ZERO)]);
     others.reset(3, PolicyId(1), b"alice");
     let mut session = FramePacker::default();
     session.open_session(0);
     session.close_session(1, SessionId(3));
-    let without = FrameHead { frame: None, budget: Some(Span(9)), ..head };
+    let without = FrameHead { frame: None, budget: Some(Micros(9)), ..head };
     vec![
         ("usual", usual.pack(&head).encode_to_vec()),
         ("checks", checks.pack(&head).encode_to_vec()),

@@ -7,7 +7,7 @@
 use quorate_core::NodeId;
 use quorate_node::disk::MemoryDisk;
 use quorate_node::identity::{ClusterId, Identity};
-use quorate_node::node::Record;
+use quorate_node::node::MemberFile;
 
 use super::{Target, block_on, crc, disk_with, mounted, put_u32};
 
@@ -26,17 +26,17 @@ fn run(bytes: &[u8]) {
     let Some((record, disk)) = read(&bytes) else { return };
     block_on(async {
         record.save(&mounted(&disk)).await.expect("the disk has no faults");
-        let again = Record::load(&mounted(&disk)).await.expect("a freshly saved member file loads");
+        let again = MemberFile::load(&mounted(&disk)).await.expect("a freshly saved member file loads");
         assert_eq!(again.as_ref(), Some(&record));
     });
     let written = disk.bytes(NAME);
     assert_eq!(read(&written).map(|(again, _)| again), Some(record));
 }
 
-fn read(bytes: &[u8]) -> Option<(Record, MemoryDisk)> {
+fn read(bytes: &[u8]) -> Option<(MemberFile, MemoryDisk)> {
     block_on(async {
         let disk = disk_with("", vec![(NAME.to_owned(), bytes.to_vec())]).await;
-        let record = Record::load(&mounted(&disk)).await.ok()?;
+        let record = MemberFile::load(&mounted(&disk)).await.ok()?;
         Some((record.expect("the member file exists"), disk))
     })
 }
@@ -46,15 +46,15 @@ fn load(bytes: &[u8]) -> Option<String> {
 }
 
 fn seeds() -> Vec<(&'static str, Vec<u8>)> {
-    let first = Record {
+    let first = MemberFile {
         identity: Identity { cluster: ClusterId(0xabcd << 64), node: NodeId(2) },
         cluster_name: "quorate".into(),
         members: vec!["node-1:7600".into(), "node-2:7600".into()],
         ids: vec![],
         began: false,
     };
-    let joined = Record { ids: vec![NodeId(1), NodeId(7)], began: true, ..first.clone() };
-    let saved = |record: Record| {
+    let joined = MemberFile { ids: vec![NodeId(1), NodeId(7)], began: true, ..first.clone() };
+    let saved = |record: MemberFile| {
         block_on(async {
             let disk = MemoryDisk::new(1);
             record.save(&mounted(&disk)).await.expect("the disk has no faults");

@@ -1,34 +1,18 @@
 //! Generates shard logs and shard states from a seed, for use as fuzz seeds.
 
-#![allow(missing_docs, unreachable_pub, dead_code, reason = "they are written for tests, which use all of it")]
-#![allow(clippy::unwrap_used, clippy::too_many_arguments, reason = "the same")]
-
-#[path = "../../../../crates/core/tests/model/history.rs"]
-pub(super) mod history;
-#[path = "../../../../crates/core/tests/history/mod.rs"]
-mod logs;
-#[path = "../../../../crates/core/tests/model/random.rs"]
-pub(super) mod random;
-#[path = "../../../../crates/core/tests/model/subject.rs"]
-mod subject;
-
-use quorate_core::{Arc, Batch, Fingerprint, PolicyId, Shard, ShardId};
+use quorate_core::{Batch, HashRange, Shard, ShardId};
+use quorate_law::log_generator::LogGenerator;
 
 /// Number of distinct keys in a generated log. Keys are numbered from 1.
 pub(super) const KEYS: u64 = 12;
 
-/// Returns the fingerprint that generated logs use for key number `key`.
-pub(super) fn print(policy: PolicyId, key: u64) -> Fingerprint {
-    logs::print(policy, key)
-}
-
 /// Generates a log of `entries` batches, and returns it together with the shard that applied it.
 fn live(seed: u64, entries: usize) -> (Shard, Vec<Batch>) {
-    let (mut history, mut shard) = (logs::History::new(seed, KEYS), Shard::new(ShardId(1), Arc::WHOLE));
+    let (mut generator, mut shard) = (LogGenerator::new(seed, KEYS), Shard::new(ShardId(1), HashRange::WHOLE));
     let entry = |_| {
-        let (term, index, batch) = history.batch();
+        let (term, index, batch) = generator.next_entry();
         let applied = shard.apply(term, index, &batch, true);
-        history.learn(&batch, &applied);
+        generator.learn(&batch, &applied);
         batch
     };
     let batches = (0..entries).map(entry).collect();

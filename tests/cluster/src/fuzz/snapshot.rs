@@ -6,11 +6,12 @@
 //! ```
 
 use quorate_core::{
-    Algorithm, Arc, Batch, Check, Command, Cost, DecodeError, FrameId, Group, Index, Limit, Policy, PolicyId,
-    PolicySet, PolicyVersion, Sequence, SessionId, Shard, ShardId, SnapshotError, Span, Term,
+    Algorithm, Batch, Check, Command, CommandGroup, Cost, DecodeError, FrameId, HashRange, Index, Limit, Micros,
+    Policy, PolicyId, PolicySet, PolicyVersion, Sequence, SessionId, Shard, ShardId, SnapshotError, Term,
 };
+use quorate_law::log_generator::fingerprint;
 
-use super::model::{self, KEYS, shard};
+use super::model::{KEYS, shard};
 use super::{Target, crc, put_u32, u32_at};
 
 pub(super) const TARGET: Target = Target { name: "snapshot", run, seeds, load: Some(load) };
@@ -72,12 +73,13 @@ fn fix_checksums(bytes: &mut [u8]) -> Option<usize> {
 /// policy change, and a jump of one day that expires all state.
 fn follow_up_batches(shard: &Shard) -> Vec<Batch> {
     let policies = shard.policies().policies.iter().map(|policy| policy.id);
-    let limits = policies.chain([PolicyId(1)]).take(12).flat_map(|policy| {
-        (1..=KEYS).map(move |key| Limit { policy, key: model::print(policy, key), cost: Cost::ONE })
-    });
+    let limits = policies
+        .chain([PolicyId(1)])
+        .take(12)
+        .flat_map(|policy| (1..=KEYS).map(move |key| Limit { policy, key: fingerprint(policy, key), cost: Cost::ONE }));
     let check = |limit| Command::Check(Check { limits: [limit].into_iter().collect(), ..Check::default() });
     let checks: Vec<(u32, Command)> = (0..).zip(limits.map(check)).collect();
-    let frame = |(session, sequence)| Group {
+    let frame = |(session, sequence)| CommandGroup {
         frame: Some(FrameId {
             session: SessionId(session),
             sequence: Sequence(sequence),
@@ -86,10 +88,11 @@ fn follow_up_batches(shard: &Shard) -> Vec<Batch> {
         commands: checks[..4].to_vec(),
     };
     let again = (1..5).flat_map(|session| (1..6).map(move |sequence| frame((session, sequence))));
-    let groups = again.chain([Group { frame: None, commands: checks.clone() }]).collect();
+    let groups = again.chain([CommandGroup { frame: None, commands: checks.clone() }]).collect();
     let stamp = shard.stamp();
-    let later = stamp.saturating_add(Span(86_400_000_000));
-    let only = |stamp, command| Batch { stamp, groups: vec![Group { frame: None, commands: vec![(0, command)] }] };
+    let later = stamp.saturating_add(Micros(86_400_000_000));
+    let only =
+        |stamp, command| Batch { stamp, groups: vec![CommandGroup { frame: None, commands: vec![(0, command)] }] };
     let install = only(stamp, Command::Install(next_policies(shard.policies())));
     vec![Batch { stamp, groups }, install, only(later, Command::Tick), only(later, Command::Tick)]
 }
@@ -99,7 +102,7 @@ fn follow_up_batches(shard: &Shard) -> Vec<Batch> {
 fn next_policies(set: &PolicySet) -> PolicySet {
     let changed = set.policies.windows(2).map(|pair| Policy { algorithm: pair[0].algorithm, ..pair[1].clone() });
     let id = PolicyId(set.policies.last().map_or(1, |last| last.id.0.saturating_add(1)));
-    let new = Policy { id, ..Policy::new("new", Algorithm::FixedWindow { limit: 5, window: Span(1_000_000) }) };
+    let new = Policy { id, ..Policy::new("new", Algorithm::FixedWindow { limit: 5, window: Micros(1_000_000) }) };
     PolicySet { version: PolicyVersion(set.version.0.saturating_add(1)), policies: changed.chain([new]).collect() }
 }
 
@@ -118,7 +121,7 @@ fn load(bytes: &[u8]) -> Option<String> {
 }
 
 fn seeds() -> Vec<(&'static str, Vec<u8>)> {
-    let new = Shard::new(ShardId(1), Arc::WHOLE);
+    let new = Shard::new(ShardId(1), HashRange::WHOLE);
     let lived = |seed, entries| written(&shard(seed, entries));
     vec![("new", written(&new)), ("young", lived(1, 3)), ("old", lived(2, 40)), ("older", lived(3, 80))]
 }

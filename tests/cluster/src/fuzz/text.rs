@@ -3,7 +3,9 @@
 //! Parsed policies must round-trip. Diagnostics must be bounded in number and length, and point to existing lines.
 
 use quorate_cli::backtest::trace::{Event, EventKind};
-use quorate_core::{Algorithm, Cost, Mode, OnFull, OnUnavailable, Policy, Rate, Span, caps, mistakes, policy_file};
+use quorate_core::policy::file as policy_file;
+use quorate_core::text::diagnostics;
+use quorate_core::{Algorithm, Cost, Micros, Mode, OnFull, OnUnavailable, Policy, Rate, caps};
 use quorate_node::settings::{self, Sources};
 
 use super::Target;
@@ -15,11 +17,11 @@ const FILE: &str = "a.toml";
 const MAX_DIAGNOSTIC_BYTES: usize = 4096;
 
 fn run(bytes: &[u8]) {
-    let Ok(text) = mistakes::text(bytes) else { return };
+    let Ok(text) = diagnostics::text(bytes) else { return };
     policies(text);
     let file = Some((FILE.to_owned(), text.to_owned()));
     if let Err(problems) = settings::load(&Sources { file, ..Sources::default() }) {
-        assert!((1..=caps::MISTAKES_TOLD + 1).contains(&problems.0.len()));
+        assert!((1..=caps::REPORTED_ERRORS + 1).contains(&problems.0.len()));
         assert!(problems.0.iter().all(|problem| problem.to_string().len() < MAX_DIAGNOSTIC_BYTES), "{problems}");
     }
     text.lines().for_each(event);
@@ -34,7 +36,7 @@ fn policies(text: &str) {
             assert_eq!(policy_file::parse(&written, FILE).as_ref(), Ok(&policies), "{written}");
         }
         Err(problems) => {
-            assert!((1..=caps::MISTAKES_TOLD + 1).contains(&problems.len()));
+            assert!((1..=caps::REPORTED_ERRORS + 1).contains(&problems.len()));
             let lines = text.lines().count() + 1;
             for problem in &problems {
                 assert!((1..=lines).contains(&problem.line), "{problem} of {lines} lines");
@@ -62,8 +64,8 @@ fn event(line: &str) {
 }
 
 fn seeds() -> Vec<(&'static str, Vec<u8>)> {
-    let window = Span(60_000_000);
-    let rate = Rate { units: 100, period: Span(10_000_000) };
+    let window = Micros(60_000_000);
+    let rate = Rate { units: 100, period: Micros(10_000_000) };
     let algorithms = [
         Algorithm::FixedWindow { limit: 5, window },
         Algorithm::SlidingLog { limit: 100, window },

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use prost::Message as _;
-use quorate_client::testing::picture::Picture;
-use quorate_core::{Algorithm, Policy, PolicyId, PolicySet, PolicyVersion, Span};
+use quorate_client::testing::topology_view::TopologyView;
+use quorate_core::{Algorithm, Micros, Policy, PolicyId, PolicySet, PolicyVersion};
 use quorate_proto::{convert, v1};
 
 use super::{Target, chunks, joined};
@@ -13,30 +13,30 @@ use super::{Target, chunks, joined};
 pub(super) const TARGET: Target = Target { name: "topology", run, seeds, load: None };
 
 fn run(bytes: &[u8]) {
-    let mut picture = Picture::default();
+    let mut view = TopologyView::default();
     for report in chunks(bytes) {
         let Ok(report) = v1::TopologyUpdate::decode(report) else { continue };
-        let (before, policies) = (picture.topology(), picture.policies());
-        if picture.hear(report.clone()).is_err() {
+        let (before, policies) = (view.topology(), view.policies());
+        if view.apply(report.clone()).is_err() {
             continue;
         }
-        let now = picture.topology();
+        let now = view.topology();
         let shards: BTreeSet<_> = now.shards.iter().map(|shard| shard.id).collect();
         assert_eq!(shards.len(), now.shards.len(), "each shard has one queue");
-        assert!(["", "alice", "{acme}/7"].iter().all(|key| picture.queue_of(key).is_some()));
+        assert!(["", "alice", "{acme}/7"].iter().all(|key| view.queue_of(key).is_some()));
 
-        assert!(now.epoch >= before.epoch && picture.policies().version >= policies.version);
+        assert!(now.epoch >= before.epoch && view.policies().version >= policies.version);
         for shard in &before.shards {
             assert!(now.shard(shard.id).is_none_or(|now| now.term >= shard.term), "the term of {} decreased", shard.id);
         }
-        let known = (now, picture.policies());
-        assert_eq!(picture.hear(report), Ok(()));
-        assert_eq!((picture.topology(), picture.policies()), known, "a repeated update must change nothing");
+        let known = (now, view.policies());
+        assert_eq!(view.apply(report), Ok(()));
+        assert_eq!((view.topology(), view.policies()), known, "a repeated update must change nothing");
     }
 }
 
 fn seeds() -> Vec<(&'static str, Vec<u8>)> {
-    let window = Algorithm::FixedWindow { limit: 5, window: Span(1_000_000) };
+    let window = Algorithm::FixedWindow { limit: 5, window: Micros(1_000_000) };
     let policy = Policy { id: PolicyId(1), ..Policy::new("per-user", window) };
     let set = convert::policy_set_to_wire(&PolicySet { version: PolicyVersion(1), policies: vec![policy] });
     let half = u64::MAX / 2;

@@ -2,7 +2,7 @@
 
 use quorate_cli::views::cluster::StatusView;
 use quorate_cli::views::health::HealthView;
-use quorate_client::admin::{Admin, ClusterStatus, ReplicaStatus, ShardStatus, Standing};
+use quorate_client::admin::{Admin, ClusterStatus, MembershipState, ReplicaStatus, ShardStatus};
 use quorate_core::NodeId;
 
 use crate::harness::Cluster;
@@ -79,7 +79,7 @@ pub async fn spread(admin: &Admin, cluster: &Cluster, nodes: &[usize]) {
         };
         let level = |counts: Vec<usize>| counts.iter().max().zip(counts.iter().min()).is_some_and(|(a, b)| a - b < 2);
         let is_spread = known == expected
-            && status.nodes.iter().all(|node| node.reachable && node.standing == Standing::Member)
+            && status.nodes.iter().all(|node| node.reachable && node.standing == MembershipState::Member)
             && status.shards.iter().all(|shard| shard.leader.is_some() && shard.moving_to.is_empty())
             && status.shards.iter().all(|shard| shard.replicas.len() == 3)
             && level(status.nodes.iter().map(|node| held(node.id)).collect())
@@ -94,7 +94,8 @@ pub async fn member(admin: &Admin, cluster: &Cluster, node: usize) -> NodeId {
     let address = cluster.endpoints()[node].clone();
     until("the node is a member", || async {
         let status = admin.status().await.ok()?;
-        let there = status.nodes.iter().filter(|node| node.address == address && node.standing == Standing::Member);
+        let there =
+            status.nodes.iter().filter(|node| node.address == address && node.standing == MembershipState::Member);
         there.map(|node| node.id).max()
     })
     .await

@@ -37,7 +37,7 @@ pub fn yearly(name: &str, limit: u64) -> String {
 ///
 /// Panics if the file is invalid or the cluster rejects the policies.
 pub async fn apply(admin: &Admin, file: &str) -> Vec<Policy> {
-    let policies = quorate_core::policy_file::parse(file, "policies.toml").expect("the policy file is valid");
+    let policies = quorate_core::policy::file::parse(file, "policies.toml").expect("the policy file is valid");
     let apply = Apply { policies: policies.clone(), ..Apply::default() };
     admin.policy_apply(apply).await.expect("policies are applied");
     policies

@@ -166,7 +166,7 @@ async fn backup_taken_under_load_restores_into_new_clusters() {
     let damaged = directory.path().join("damaged.backup");
     std::fs::write(&damaged, bytes).expect("a file can be written");
     let refused = restore(&twin, 0, &damaged, "x");
-    assert!(refused.code == 1 && refused.stderr.contains("damaged"), "{refused:?}");
+    assert!(refused.code == 1 && refused.stderr.contains("corrupt"), "{refused:?}");
     assert!(!twin.data_directory(0).join("member").exists());
 }
 

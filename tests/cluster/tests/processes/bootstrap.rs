@@ -49,12 +49,12 @@ async fn node_with_a_wiped_directory_cannot_rejoin_under_its_old_id() {
     listening(&cluster).await;
     let refused = until("the emptied node refuses", || async {
         let refused = init_at(&cluster, 2).await.expect_err("an emptied node was made a member again");
-        refused.contains("holds no place").then_some(refused)
+        refused.contains("is not a member of cluster").then_some(refused)
     })
     .await;
     assert!(refused.contains(&cluster.endpoints()[2]), "{refused}");
     let refused = init_at(&cluster, 0).await.expect_err("init must fail if a member has lost its data");
-    assert!(refused.contains("holds no place"), "{refused}");
+    assert!(refused.contains("is not a member of cluster"), "{refused}");
 
     // An admin client that tries the wiped node first falls over to the other endpoints.
     let emptied_first = cluster.endpoints().into_iter().rev();
@@ -69,7 +69,7 @@ async fn node_with_a_wiped_directory_cannot_rejoin_under_its_old_id() {
     listening(&cluster).await;
     until("the emptied node refuses again", || async {
         let refused = init_at(&cluster, 2).await.expect_err("an emptied node was made a member again");
-        refused.contains("holds no place").then_some(())
+        refused.contains("is not a member of cluster").then_some(())
     })
     .await;
 }
@@ -98,5 +98,5 @@ async fn idle_connections_do_not_stop_a_node() {
     }
     until("another client is served", || Client::builder().endpoints(&endpoints).connect().map(Result::ok)).await;
     assert_eq!(served().await, Some(ErrorKind::UnknownPolicy));
-    assert!(cluster.log(0).contains("clients find no place"), "{}", cluster.log(0));
+    assert!(cluster.log(0).contains("per-address connection limit reached"), "{}", cluster.log(0));
 }

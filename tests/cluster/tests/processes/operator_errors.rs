@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use quorate_client::admin::{Admin, NewCluster, NodeRemoval};
 use quorate_client::{ErrorKind, NodeId};
-use quorate_node::transport::{Newcomers as _, TonicNewcomers};
+use quorate_node::transport::{JoinTransport as _, TonicJoinTransport};
 use quorate_tests::harness::operator::{apply, found, yearly};
 use quorate_tests::harness::tool::run;
 use quorate_tests::harness::{Cluster, command};
@@ -46,7 +46,7 @@ async fn cli_acts_on_the_cluster_that_it_inspected() {
     apply(&admin, &yearly("per-user", 1)).await;
     for _ in 0..8 {
         let health = run("quorate", ["--endpoints", &both, "cluster", "health", "--probe"]);
-        assert_ne!(health.stdout.contains("ANSWER"), health.stdout.contains("elsewhere"), "{health:?}");
+        assert_ne!(health.stdout.contains("RESPONSE"), health.stdout.contains("elsewhere"), "{health:?}");
     }
     // `node drain` prefers to ask other nodes; here the other endpoint is node 1 of a different cluster.
     let result = run("quorate", ["--endpoints", &both, "node", "drain", "n1", "--force", "--yes"]);
@@ -69,7 +69,7 @@ async fn health_reports_an_address_that_leads_to_another_cluster() {
     until("health names the other node and gives the remedy", || async {
         let health = run("quorate", ["--endpoints", &others, "cluster", "health"]).stdout;
         let what_to_do = health.lines().skip_while(|line| !line.contains(&problem)).nth(1);
-        what_to_do.is_some_and(|text| text.contains("find out which of the two belongs there")).then_some(())
+        what_to_do.is_some_and(|text| text.contains("find out which node should have this address")).then_some(())
     })
     .await;
 }
@@ -137,7 +137,7 @@ async fn node_runs_and_stops_although_stderr_is_unwritable() {
     let mut node = command("quorated");
     node.arg("--data-dir").arg(cluster.data_directory(0)).args(["--listen", &endpoint]);
     let mut node = node.stdout(Stdio::null()).stderr(full).spawn().expect("quorated can be started");
-    until("the node answers", || async { TonicNewcomers.identify(&endpoint).await.ok() }).await;
+    until("the node answers", || async { TonicJoinTransport.identify(&endpoint).await.ok() }).await;
     kill_process(Pid::from_child(&node), Signal::TERM).expect("a running process takes signals");
     assert!(node.wait().expect("the node exits").success());
 }

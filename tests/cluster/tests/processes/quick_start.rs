@@ -148,8 +148,10 @@ async fn dev_continues_without_a_corrupt_node_and_can_replace_it() {
     let data = |node: &str| directory.path().join("data").join(node);
     let damage = |node: &str| fs::write(data(node).join("member"), "rotten").expect("a file can be written");
     let mut dev = Dev::start(directory.path(), port);
-    until("the cluster is initialized", || async { dev.printed().contains("A Quorate cluster runs").then_some(()) })
-        .await;
+    until("the cluster is initialized", || async {
+        dev.printed().contains("A Quorate cluster is running").then_some(())
+    })
+    .await;
     dev.signal(Signal::INT);
     assert_eq!(dev.wait(), Some(0), "{}", dev.printed());
 
@@ -160,7 +162,7 @@ async fn dev_continues_without_a_corrupt_node_and_can_replace_it() {
     until("dev runs, names the corrupt node and gives the remedy", || async {
         let printed = dev.printed();
         let wait_for_metric = printed.contains("node n1 ended with code 1: the file \"member\"");
-        let resumed = printed.contains("A Quorate cluster runs; it goes on");
+        let resumed = printed.contains("A Quorate cluster is running; resumed");
         (wait_for_metric && resumed && printed.contains(&format!("node remove {address}`"))).then_some(())
     })
     .await;

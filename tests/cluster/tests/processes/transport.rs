@@ -13,10 +13,10 @@ use flate2::{Compress, Compression, FlushCompress};
 use futures::future::join_all;
 use prost::Message as _;
 use quorate_client::admin::{Admin, Apply, NodeStatus};
-use quorate_client::{Algorithm, Client, ErrorKind, Policy, Span, limit};
+use quorate_client::{Algorithm, Client, ErrorKind, Micros, Policy, limit};
 use quorate_node::caps;
 use quorate_node::identity::ClusterId;
-use quorate_node::transport::{Newcomers as _, TonicNewcomers};
+use quorate_node::transport::{JoinTransport as _, TonicJoinTransport};
 use quorate_proto::v1::peer_request::Kind;
 use quorate_proto::{CLUSTER, v1};
 use quorate_tests::faults::netns::Partition;
@@ -53,7 +53,7 @@ async fn with_canary() -> (Cluster, CanaryClient) {
 async fn with_canary_and_many_policies() -> (Cluster, CanaryClient) {
     let cluster = Cluster::start(1);
     let admin = canary::init_for_canary(&cluster, 1).await;
-    let window = Algorithm::FixedWindow { limit: 1, window: Span(1_000_000) };
+    let window = Algorithm::FixedWindow { limit: 1, window: Micros(1_000_000) };
     let policy = |number: u32| {
         let name = format!("policy-{number}");
         Policy { description: "x".repeat(1_000), ..Policy::new(name, window) }
@@ -128,7 +128,7 @@ async fn client_that_reads_no_responses_gets_backpressure() {
 async fn peer_that_reads_no_responses_gets_backpressure() {
     let (cluster, canary) = with_canary().await;
     // The cluster ID that peer calls need is public: `Identify` returns it to any caller.
-    let node = TonicNewcomers.identify(&cluster.endpoints()[0]).await.expect("the node identifies itself");
+    let node = TonicJoinTransport.identify(&cluster.endpoints()[0]).await.expect("the node identifies itself");
     let its = ClusterId::from_bytes(&node.cluster_id).expect("the node is in a cluster").to_string();
     let headers = [(CLUSTER, its.as_str()), ("quorate-to", "1")];
     // Each status request takes four bytes, and its response takes hundreds.
@@ -432,7 +432,7 @@ async fn silently_dropped_connections_are_detected() {
     cluster.partition(away, Some(Partition::Both));
     until("the node has closed the dead connections", || async { (cluster.connections(away) == 0).then_some(()) })
         .await;
-    let noticed = || async { cluster.log(leader).contains("the link to another node broke").then_some(()) };
+    let noticed = || async { cluster.log(leader).contains("peer link lost").then_some(()) };
     until("the leader logs the broken link", noticed).await;
     canary.wait_for_checks(10).await;
     cluster.partition(away, None);

@@ -21,8 +21,8 @@ use std::time::Duration;
 
 use quorate_node::clock::{Clock, Monotonic, Wall};
 use quorate_node::disk::{Device, Disk, File, Files, Job, Space};
-use quorate_node::node::Parts;
-use quorate_node::process;
+use quorate_node::node::Environment;
+use quorate_node::node::process;
 use quorate_node::settings::{self, SETTINGS, Sources};
 
 pub use crash::{CrashPoint, Stage, WriteKind};
@@ -106,9 +106,13 @@ impl ActiveFaults {
     }
 
     /// Wraps the disk and the clock of a node's environment so that they show the active faults.
-    pub fn of(&self, parts: Parts) -> Parts {
-        let clock = Arc::new(FaultyClock { own: parts.clock, faults: self.clone() });
-        Parts { disk: Disk::new(FaultyDisk { disk: parts.disk, faults: self.clone() }), clock, ..parts }
+    pub fn of(&self, environment: Environment) -> Environment {
+        let clock = Arc::new(FaultyClock { own: environment.clock, faults: self.clone() });
+        Environment {
+            disk: Disk::new(FaultyDisk { disk: environment.disk, faults: self.clone() }),
+            clock,
+            ..environment
+        }
     }
 
     fn lies(&self) -> bool {
@@ -165,12 +169,12 @@ pub fn run(arguments: impl Iterator<Item = String>) -> Result<(), String> {
         (settings.log.segment_bytes, settings.snapshot.log_bytes) = (bytes, bytes);
     }
     listen(faults.clone());
-    process::run(settings, |parts| {
+    process::run(settings, |environment| {
         let disk = match power {
-            Some(seed) => PowerLossDisk::over(parts.disk, faults.clone(), seed),
-            None => parts.disk,
+            Some(seed) => PowerLossDisk::over(environment.disk, faults.clone(), seed),
+            None => environment.disk,
         };
-        faults.of(Parts { disk, ..parts })
+        faults.of(Environment { disk, ..environment })
     })
     .map_err(|failure| failure.to_string())
 }
