@@ -5,15 +5,15 @@
 //! ```
 //!
 //! Throughput is fixed by the hardware, so the number of outstanding commands determines the latency. If callers wait
-//! for more than [`caps::ADMISSION_TARGET_RATIO`] of their timeouts, the shard is admitting too much, and answers that arrive
-//! after the timeout are wasted work. If that lasts for [`caps::ADMISSION_OVERLOAD_WINDOW`], the limit is cut to the number of commands
-//! that would have met the target. It grows again while answers are on time, and is lifted once nothing has been late
-//! or rejected for a second. Frames over the limit are rejected at once, so that their callers can fall back or slow
-//! down.
+//! for more than [`caps::ADMISSION_TARGET_RATIO`] of their timeouts, the shard is admitting too much, and answers that
+//! arrive after the timeout are wasted work. If that lasts for [`caps::ADMISSION_OVERLOAD_WINDOW`], the limit is cut to
+//! the number of commands that would have met the target. It grows again while answers are on time, and is lifted once
+//! nothing has been late or rejected for a second. Frames over the limit are rejected at once, so that their callers
+//! can fall back or slow down.
 //!
-//! A caller's timeout counts as at least [`caps::ADMISSION_MIN_TIMEOUT`], and at least twice the log's baseline latency. A
-//! caller with a shorter timeout would be late, or nearly so, at any load, and is no reason to reject callers with
-//! longer ones.
+//! A caller's timeout counts as at least [`caps::ADMISSION_MIN_TIMEOUT`], and at least twice the log's baseline
+//! latency. A caller with a shorter timeout would be late, or nearly so, at any load, and is no reason to reject
+//! callers with longer ones.
 
 use quorate_core::Micros;
 

@@ -374,11 +374,9 @@ impl<S: Proposer> LeaderTerm<'_, S> {
         }
         self.queue.batch_completed(self.commands_in_flight(), timeout_used, now);
         if let Ok(applied) = &outcome {
-            batch
-                .groups
-                .iter()
-                .zip(&applied.groups)
-                .for_each(|(group, answers)| self.denied.record_denials(group, answers));
+            for (group, answers) in batch.groups.iter().zip(&applied.groups) {
+                self.denied.record_denials(group, answers);
+            }
         }
         send_replies(batch.replies, outcome);
     }
@@ -490,8 +488,8 @@ fn failure(error: &ProposeError) -> Failure {
     }
 }
 
-/// Sleeps until the next tick is due: at the time `expires`, but no sooner than [`caps::TICK_MIN_INTERVAL`] and no later than
-/// [`caps::TICK_MAX_INTERVAL`] from now.
+/// Sleeps until the next tick is due: at the time `expires`, but no sooner than [`caps::TICK_MIN_INTERVAL`] and no
+/// later than [`caps::TICK_MAX_INTERVAL`] from now.
 async fn next_tick(clock: &ClusterClock, expires: Option<Stamp>) {
     let left = expires.map_or(0, |at| at.0.saturating_sub(clock.now().0).max(0) as u64);
     let pause = std::time::Duration::from_micros(left).clamp(caps::TICK_MIN_INTERVAL, caps::TICK_MAX_INTERVAL);

@@ -3,8 +3,8 @@
 //! While this node does not lead the shard, the queue is closed and empty. It has one lock, which is held only briefly
 //! per frame.
 //!
-//! No single client can fill the queue: one address may occupy at most [`caps::QUEUE_SHARE_FACTOR`] times the remaining free
-//! space, so some is always left for light users (dynamic thresholds; Choudhury and Hahne, 1998). The limit is per
+//! No single client can fill the queue: one address may occupy at most [`caps::QUEUE_SHARE_FACTOR`] times the remaining
+//! free space, so some is always left for light users (dynamic thresholds; Choudhury and Hahne, 1998). The limit is per
 //! address and not per session, because a client can claim any number of sessions.
 
 use std::collections::VecDeque;

@@ -5,8 +5,8 @@
 //! address](PerAddressBudget), so that one client cannot take all of them.
 //!
 //! No number of clients may cut nodes off from each other or from the operator. If no common slot is available, a
-//! connection gets one of [a few reserved slots](caps::RESERVED_CONNECTIONS), which serve only calls from nodes and operators.
-//! Anyone can make such calls, so reserved slots are limited per address too.
+//! connection gets one of [a few reserved slots](caps::RESERVED_CONNECTIONS), which serve only calls from nodes and
+//! operators. Anyone can make such calls, so reserved slots are limited per address too.
 //!
 //! ```text
 //!  connection ─► common slot? ── no ──► reserved slot? ── no ──► closed
@@ -68,8 +68,8 @@ impl Connections {
                 room = self.limit,
                 without = self.refused,
                 %from,
-                "client connection refused: per-address connection limit reached; look for a client at that address that opens \
-                too many connections, or raise `connections`"
+                "client connection refused: per-address connection limit reached; look for a client at that address \
+                 that opens too many connections, or raise `connections`"
             );
             (self.refused, self.warned_at) = (0, Some(now));
         }
@@ -182,12 +182,8 @@ impl AsyncRead for Connection {
         let Some((received, timeout)) = &mut this.handshake else {
             return Pin::new(&mut this.stream).poll_read(cx, buffer);
         };
-        if this
-            .caller
-            .reserved
-            .as_ref()
-            .map_or(*received >= PREFACE_BYTES, |reserved| reserved.is_used.load(Ordering::Relaxed))
-        {
+        let reserved = this.caller.reserved.as_ref();
+        if reserved.map_or(*received >= PREFACE_BYTES, |slot| slot.is_used.load(Ordering::Relaxed)) {
             this.handshake = None;
             return Pin::new(&mut this.stream).poll_read(cx, buffer);
         }
@@ -278,13 +274,13 @@ mod tests {
     async fn connection_without_a_preface_times_out() {
         let (mut connections, address) = connections(1).await;
         let mut client = TcpStream::connect(address).await.unwrap();
-        let mut handshake = connections.next().await.unwrap().unwrap();
+        let mut silent = connections.next().await.unwrap().unwrap();
         client.write_all(&[b'P'; PREFACE_BYTES - 1]).await.unwrap();
         let mut read = [0; PREFACE_BYTES];
-        handshake.read_exact(&mut read[..PREFACE_BYTES - 1]).await.unwrap();
-        let error = handshake.read(&mut read).await.unwrap_err();
+        silent.read_exact(&mut read[..PREFACE_BYTES - 1]).await.unwrap();
+        let error = silent.read(&mut read).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
-        drop(handshake);
+        drop(silent);
 
         let mut client = TcpStream::connect(address).await.unwrap();
         let mut active = connections.next().await.unwrap().unwrap();

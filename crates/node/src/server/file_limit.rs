@@ -25,8 +25,9 @@ pub fn connection_limit(settings: &Settings) -> Result<usize, String> {
             log = log_files,
             room = limit,
             files,
-            "the limit on open files is too low for the connections plus the log of full shards, so the node may exit as \
-            the shards fill up; raise the limit (`ulimit -n`, or LimitNOFILE= in the systemd unit), or `log.segment_bytes`"
+            "the limit on open files is too low for the connections plus the log of full shards, so the node may \
+             exit as the shards fill up; raise the limit (`ulimit -n`, or LimitNOFILE= in the systemd unit), or \
+             `log.segment_bytes`"
         );
     }
     if limit < asked {
@@ -80,9 +81,9 @@ mod tests {
         let log = files(&settings);
         assert!((2 * 12 * 64..=3 * 12 * 64).contains(&log), "{log}");
         assert_eq!(limit_for_files(4_096, log, 4_096), Some(4_096 - caps::RESERVED_FILES - log));
-        let min_log_bytes = caps::RESERVED_FILES + caps::CONNECTIONS_MIN;
+        let min_files = caps::RESERVED_FILES + caps::CONNECTIONS_MIN;
         assert_eq!(
-            [min_log_bytes - 1, min_log_bytes].map(|files| limit_for_files(files, log, 4_096)),
+            [min_files - 1, min_files].map(|files| limit_for_files(files, log, 4_096)),
             [None, Some(caps::CONNECTIONS_MIN)]
         );
     }

@@ -49,7 +49,8 @@ impl Checks {
         let connect = || {
             // Disable the denial cache: a caller may reset a key or change a policy through another node, and must see
             // the effect immediately.
-            let builder = Client::builder().of_node().endpoints([&self.address]).remember_denials(Duration::ZERO);
+            let builder =
+                Client::builder().identify_as_node().endpoints([&self.address]).remember_denials(Duration::ZERO);
             builder.connect_timeout(caps::UNARY_TIMEOUT).connect_lazily()
         };
         self.client.get_or_init(connect).as_ref().map_err(|error| Status::unavailable(error.to_string()))
@@ -92,16 +93,16 @@ impl v1::checks_server::Checks for Checks {
         let client = self.client()?;
         let named = |named: &'_ v1::NamedLimit| named.cost.unwrap_or(1);
         let limits = request.limits.iter().map(|one| limit(&one.policy, one.key.as_str()).cost(named(one)));
-        let mut question: CheckSpec<'_> = limits.collect();
+        let mut spec: CheckSpec<'_> = limits.collect();
         if request.peek {
-            question = question.peek();
+            spec = spec.peek();
         }
         if let Some(us) = request.max_delay_us {
-            question = question.max_delay(Duration::from_micros(us));
+            spec = spec.max_delay(Duration::from_micros(us));
         }
         // A node must return only the cluster's decisions, so it never uses a fallback. The caller decides what to do
         // if the cluster is unavailable.
-        let call = client.check_many([question]).deadline(timeout).on_unavailable(Fallback::FailClosed);
+        let call = client.check_many([spec]).deadline(timeout).on_unavailable(Fallback::FailClosed);
         let results = call.await;
         match results.into_iter().next() {
             Some(Ok(decision)) => Ok(Response::new(decision_to_wire(&decision))),

@@ -56,7 +56,7 @@ impl ClientCount {
     }
 
     /// Recomputes the published number, and returns whether it changed.
-    fn count(&self) -> bool {
+    fn recount(&self) -> bool {
         let replicas = locked(&self.replicas);
         let sessions = replicas.values().map(|sessions| sessions()).max().unwrap_or(0);
         let now = round_up(sessions.max(self.total.load(Ordering::Relaxed)));
@@ -69,7 +69,7 @@ pub(super) async fn recount_periodically(client_count: Weak<ClientCount>, change
     loop {
         tokio::time::sleep(caps::CLIENT_COUNT_INTERVAL).await;
         let Some(client_count) = client_count.upgrade() else { return };
-        if client_count.count() {
+        if client_count.recount() {
             changes.send_modify(|change| *change += 1);
         }
     }

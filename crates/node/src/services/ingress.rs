@@ -158,12 +158,14 @@ impl Ingress {
             with_epoch(match refused {
                 UnpackError::Malformed(problem) => error(ErrorCode::Invalid, problem.to_string()),
                 UnpackError::Key { place, error: KeyRejection::WrongShard } => {
-                    let text = format!("the key at position {place} does not belong to {}; refresh the topology", head.shard);
+                    let shard = head.shard;
+                    let text = format!("the key at position {place} does not belong to {shard}; refresh the topology");
                     error(ErrorCode::WrongShard, text)
                 }
                 UnpackError::Key { place, error: KeyRejection::PolicyNotReceived } => {
                     let text = format!(
-                        "the shard has policy set {} but the frame uses {}, and the command at position {place} names a new policy; retry shortly",
+                        "the shard has policy set {} but the frame uses {}, and the command at position {place} names \
+                         a new policy; retry shortly",
                         applied.version, head.policy_version
                     );
                     error(ErrorCode::PoliciesBehind, text)
@@ -190,7 +192,8 @@ impl Ingress {
             ),
             Failure::Deadline => error(
                 ErrorCode::Deadline,
-                "the deadline passed before the frame was proposed; nothing was charged: raise the deadline, or reduce the load",
+                "the deadline passed before the frame was proposed; nothing was charged: raise the deadline, or \
+                 reduce the load",
             ),
             Failure::Unknown => error(
                 ErrorCode::Unknown,

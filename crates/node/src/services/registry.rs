@@ -65,13 +65,8 @@ impl ShardRegistry {
                 (control.clone(), Arc::clone(&leaders), Arc::downgrade(&client_count));
             move || {
                 let state = Arc::clone(&control.borrow());
-                state.is_initialized().then(|| {
-                    build_snapshot(
-                        &state,
-                        &leaders,
-                        client_count.upgrade().map_or(0, |client_count| client_count.published()),
-                    )
-                })
+                let live_clients = client_count.upgrade().map_or(0, |count| count.published());
+                state.is_initialized().then(|| build_snapshot(&state, &leaders, live_clients))
             }
         };
         tokio::spawn(distribute_control_state(

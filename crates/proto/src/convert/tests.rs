@@ -173,10 +173,10 @@ fn answer() -> impl Strategy<Value = Answer> {
 
 proptest! {
     #[test]
-    fn frames_round_trip(command in prop::collection::vec(command(), 1..40), gaps in prop::collection::vec(0..3_u32, 40), dense: bool) {
+    fn frames_round_trip(commands in prop::collection::vec(command(), 1..40), gaps in prop::collection::vec(0..3_u32, 40), dense: bool) {
         let mut packer = FramePacker::default();
         let (mut place, mut expected) = (0, Vec::new());
-        for (command, gap) in command.iter().zip(gaps) {
+        for (command, gap) in commands.iter().zip(gaps) {
             place += if dense { 0 } else { gap };
             expected.push((place, pack_one(&mut packer, place, command)));
             place += 1;

@@ -2,8 +2,8 @@
 //!
 //! A request is buffered until it is complete, and a response until it has been sent. In both cases the remote side
 //! controls how long that takes. These bytes, and a fixed amount per open call, are therefore charged to a budget that
-//! is [limited per address](PerAddressBudget). Calls from nodes and operators use a [reserved budget](caps::CALL_BUDGET_BYTES),
-//! which clients cannot exhaust.
+//! is [limited per address](PerAddressBudget). Calls from nodes and operators use a [reserved
+//! budget](caps::CALL_BUDGET_BYTES), which clients cannot exhaust.
 //!
 //! A unary request is held here until its body ends, so that a slow sender cannot keep a decoded message in memory. In
 //! a streaming call, tonic keeps a buffer the size of the longest message in each direction, so that size stays charged

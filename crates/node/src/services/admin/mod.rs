@@ -205,8 +205,8 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         let slot = self.backup_slots.take(remote_address(request.extensions())).ok_or_else(|| {
             // UNAVAILABLE makes a client with other endpoints try those next.
             Status::unavailable(
-                "backup limit reached: this node is already sending a backup to your address, or as many backups as it can; \
-                wait for one to finish, or ask another node",
+                "backup limit reached: this node is already sending a backup to your address, or as many backups as \
+                 it can; wait for one to finish, or ask another node",
             )
         })?;
         Ok(self.respond(save::save(Arc::clone(&self.cluster), timeout, slot)))
