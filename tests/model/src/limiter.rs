@@ -9,6 +9,14 @@ use crate::numbers::Time;
 use crate::rule::Rule;
 use crate::windows::{FixedWindow, SlidingCounter, SlidingLog};
 
+/// The reference model of one key under one rule.
+///
+/// ```
+/// use quorate_law::{Limiter, Rule};
+/// assert!(Limiter::new(Rule::TokenBucket { capacity: 3, units: 1, period: 9 }).is_new());
+/// ```
+#[derive(Clone, Debug, PartialEq)]
+#[allow(missing_docs, private_interfaces, reason = "each variant wraps one algorithm's private state")]
 pub enum Limiter {
     FixedWindow(FixedWindow),
     SlidingLog(SlidingLog),
