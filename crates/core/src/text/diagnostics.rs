@@ -155,7 +155,7 @@ mod tests {
         let reported = errors.finish(|first, omitted| format!("{first} and {omitted} in all"));
         assert_eq!(reported.len(), caps::REPORTED_ERRORS + 1);
         assert_eq!(reported.last().unwrap(), &format!("{} and 3 in all", caps::REPORTED_ERRORS));
-        assert!(Diagnostics::<u8>::default().reported(|first, _| first).is_empty());
+        assert!(Diagnostics::<u8>::default().finish(|first, _| first).is_empty());
     }
 
     #[test]
