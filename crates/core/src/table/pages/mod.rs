@@ -93,8 +93,8 @@ fn empty_chunk<S: Slot>() -> Arc<Chunk<S>> {
     Arc::new(std::array::from_fn(|_| Page::default()))
 }
 
-/// Maps a hash to its position on the spiral, as a fraction of 2^64. For a hash at fraction `x` this is about `2^x -
-/// 1`, and it is monotonic.
+/// Maps a hash to its position on the spiral, as a fraction of 2^64. For a hash at fraction `x` this is about
+/// `2^x - 1`, and it is monotonic.
 ///
 /// As a result, a range at the end of the spiral holds half as many keys as an equally long range at its start.
 #[inline]
