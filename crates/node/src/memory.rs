@@ -39,8 +39,8 @@ fn limit_of(groups: &str, root: &Path) -> Option<u64> {
             _ => return None,
         };
         // A container may have its own cgroup mounted as the root while `groups` shows the host's full path.
-        let around = Path::new(path.trim_start_matches('/')).ancestors();
-        around.filter_map(|group| fs::read_to_string(root.join(group).join(file)).ok()?.trim().parse().ok()).min()
+        let ancestors = Path::new(path.trim_start_matches('/')).ancestors();
+        ancestors.filter_map(|group| fs::read_to_string(root.join(group).join(file)).ok()?.trim().parse().ok()).min()
     });
     limits.min()
 }

@@ -19,9 +19,9 @@ pub const LOG_REWRITE_BYTES: usize = 1 << 20;
 /// Amount added to each entry's size when deciding whether a snapshot is due. It accounts for the entry's in-memory
 /// index slot and for the cost of scanning the entry at startup.
 pub const LOG_ENTRY_OVERHEAD_BYTES: u64 = 1 << 10;
-/// After being idle for this long, the log appends a record of how far it is synced.
+/// Time without urgent requests after which the log writer does its idle work, such as recording how far it is synced.
 pub const LOG_IDLE_DELAY: Duration = Duration::from_millis(20);
-/// Minimum interval at which the log records its synced position outside the segment files.
+/// Minimum interval between checkpoints, which record the log's synced offset in a separate file.
 pub const LOG_MARK_INTERVAL: Duration = Duration::from_secs(5);
 /// Size of a block in a snapshot file. Each block has its own checksum.
 pub const SNAPSHOT_BLOCK_BYTES: usize = 64 << 10;

@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_moves_in_two_steps() {
+    fn shard_moves_in_two_steps() {
         let mut state = sample_state();
         add(&mut state, "node-4:7600");
         let to = vec![NodeId(4), NodeId(2), NodeId(3)];

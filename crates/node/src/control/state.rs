@@ -434,7 +434,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_history_is_bounded() {
+    fn policy_history_is_bounded() {
         let mut state = sample_state();
         for i in 0..2 * caps::POLICY_HISTORY as u64 {
             let policy = Policy::new("p", Algorithm::FixedWindow { limit: i, window: Micros(1_000_000) });
@@ -468,9 +468,9 @@ pub(crate) mod tests {
 
     #[test]
     fn restore_onto_fewer_nodes_keeps_the_target_replica_count() {
-        let alone =
+        let single_node =
             sample_state().moved("other".into(), vec![NodeInfo::new(NodeId(1), "a:1".into(), String::new())], 3);
-        assert_eq!((alone.replicas, alone.shards[0].replicas.clone()), (3, vec![NodeId(1)]));
+        assert_eq!((single_node.replicas, single_node.shards[0].replicas.clone()), (3, vec![NodeId(1)]));
     }
 
     #[test]

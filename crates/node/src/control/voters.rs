@@ -29,37 +29,37 @@ impl ControlState {
         self.voters_among(|_| true)
     }
 
-    /// Returns the next voter set, given the current voters `now` and the reachability test `answers`.
+    /// Returns the next voter set, given the `current` voters and a test for whether a node is reachable.
     ///
     /// An unreachable node is never promoted. An unreachable voter keeps its vote unless it is leaving, because it may
     /// be back soon.
-    pub fn next_voters(&self, now: &BTreeSet<NodeId>, answers: impl Fn(NodeId) -> bool) -> BTreeSet<NodeId> {
-        let next = self.voters_among(|node| now.contains(&node) || answers(node));
-        let live = next.iter().filter(|node| answers(**node)).count();
+    pub fn next_voters(&self, current: &BTreeSet<NodeId>, is_reachable: impl Fn(NodeId) -> bool) -> BTreeSet<NodeId> {
+        let next = self.voters_among(|node| current.contains(&node) || is_reachable(node));
+        let live = next.iter().filter(|node| is_reachable(**node)).count();
         let stays = |node: &NodeId| self.nodes.get(node).is_some_and(|node| node.standing == MembershipState::Member);
         // If no voter is leaving and the set does not grow, postpone the change until all new voters are reachable.
         // Otherwise the quorum would depend on one more specific node.
-        let can_wait = next.len() <= now.len() && now.iter().all(stays);
-        let enough = if can_wait { next.len() } else { next.len() / 2 + 1 };
-        let fewest = self.control_voters().len().min(caps::DEFAULT_REPLICAS as usize);
-        if live >= enough && next.len() >= fewest { next } else { now.clone() }
+        let can_wait = next.len() <= current.len() && current.iter().all(stays);
+        let required_live = if can_wait { next.len() } else { next.len() / 2 + 1 };
+        let min_voters = self.control_voters().len().min(caps::DEFAULT_REPLICAS as usize);
+        if live >= required_live && next.len() >= min_voters { next } else { current.clone() }
     }
 
     /// Returns the target voter set, considering only the nodes that pass the filter.
     fn voters_among(&self, is_candidate: impl Fn(NodeId) -> bool) -> BTreeSet<NodeId> {
         let members: Vec<&NodeInfo> = self.members().filter(|node| is_candidate(node.id)).collect();
-        let least = self.replicas.max(caps::DEFAULT_REPLICAS) as usize;
-        let missing = least.saturating_sub(members.len());
-        let leave = self.nodes.values().filter(|node| node.is_leaving() && is_candidate(node.id));
+        let replica_target = self.replicas.max(caps::DEFAULT_REPLICAS) as usize;
+        let missing = replica_target.saturating_sub(members.len());
+        let leaving = self.nodes.values().filter(|node| node.is_leaving() && is_candidate(node.id));
         let still_needed: Vec<&NodeInfo> =
-            leave.filter(|node| self.shards_of(node.id).next().is_some()).take(missing).collect();
+            leaving.filter(|node| self.shards_of(node.id).next().is_some()).take(missing).collect();
         let count = match (members.len() + still_needed.len()).min(caps::CONTROL_VOTERS) {
             even if even > 2 && even.is_multiple_of(2) => even - 1,
             count => count,
         };
         let mut voters: Vec<&NodeInfo> = spread(members, count).into_iter().chain(still_needed).take(count).collect();
-        if is_in_one_zone(&voters) && !is_in_one_zone(&voters[..least.min(count)]) {
-            voters.truncate(least);
+        if is_in_one_zone(&voters) && !is_in_one_zone(&voters[..replica_target.min(count)]) {
+            voters.truncate(replica_target);
         }
         voters.into_iter().map(|node| node.id).collect()
     }
@@ -165,10 +165,10 @@ mod tests {
             ("1 2 3 4", "1 2 4", "", "1 2 3"),
             ("1 2 3 4 5 6", "1 2 3 4 5", "2", "1 2 3 4 5"),
         ];
-        for (nodes, now, silent, next) in cases {
-            let silent = ids(silent);
-            let voters = cluster(nodes, 3).next_voters(&ids(now), |node| !silent.contains(&node));
-            assert_eq!(voters, ids(next), "{nodes}: voters {now}, unreachable {silent:?}");
+        for (nodes, current, unreachable, next) in cases {
+            let unreachable = ids(unreachable);
+            let voters = cluster(nodes, 3).next_voters(&ids(current), |node| !unreachable.contains(&node));
+            assert_eq!(voters, ids(next), "{nodes}: voters {current}, unreachable {unreachable:?}");
         }
     }
 
@@ -181,13 +181,14 @@ mod tests {
                 let some = |bits: u32| all.iter().enumerate().filter(move |(at, _)| (bits >> *at) & 1 == 1);
                 let sets: Vec<BTreeSet<NodeId>> =
                     (0..1 << all.len()).map(|bits| some(bits).map(|(_, node)| *node).collect()).collect();
-                for (now, live) in sets.iter().flat_map(|now| sets.iter().map(move |live| (now, live))) {
-                    let answers = |node: NodeId| live.contains(&node);
-                    let next = state.next_voters(now, answers);
-                    let case =
-                        format!("{nodes}, {replicas} replicas: voters {now:?} and reachable {live:?} gave {next:?}");
-                    assert!(next == *now || next.intersection(live).count() * 2 > next.len(), "{case}");
-                    assert_eq!(state.next_voters(&next, answers), next, "{case}");
+                for (current, live) in sets.iter().flat_map(|current| sets.iter().map(move |live| (current, live))) {
+                    let is_reachable = |node: NodeId| live.contains(&node);
+                    let next = state.next_voters(current, is_reachable);
+                    let case = format!(
+                        "{nodes}, {replicas} replicas: voters {current:?} and reachable {live:?} gave {next:?}"
+                    );
+                    assert!(next == *current || next.intersection(live).count() * 2 > next.len(), "{case}");
+                    assert_eq!(state.next_voters(&next, is_reachable), next, "{case}");
                     assert!(live.len() < all.len() || next == state.control_voters(), "{case}");
                 }
             }

@@ -79,7 +79,7 @@ impl Node {
         done.map_err(|error| AssignError::Taken(error.to_string()))
     }
 
-    /// Saves `record` as the node's reservation. Idempotent.
+    /// Saves `member_file` as the node's reservation. Idempotent.
     ///
     /// An existing reservation is replaced only by one for the same nodes with a lower cluster ID, so that exactly one
     /// of two concurrent bootstraps wins.
@@ -109,8 +109,8 @@ impl Node {
         run_to_completion(guard, reserve.boxed()).await
     }
 
-    /// Activates the node's reservation, which must equal `record`. During a bootstrap, the caller must have seen all
-    /// members reserved.
+    /// Activates the node's reservation, which must equal `member_file`. During a bootstrap, the caller must have seen
+    /// all members reserved.
     ///
     /// # Errors
     ///

@@ -58,7 +58,7 @@ pub(super) async fn create_cluster(
     request: v1::ClusterInitRequest,
 ) -> Result<v1::ClusterInitResponse, Status> {
     let deadline = Instant::now() + caps::BOOTSTRAP_TIMEOUT;
-    let asked = request.clone();
+    let requested = request.clone();
     let spec = parse_spec(request).map_err(|error| Status::invalid_argument(error.to_string()))?;
     let own = node.advertise();
     match node.member() {
@@ -72,7 +72,7 @@ pub(super) async fn create_cluster(
         None => {}
     }
     match node.member().filter(|member| member.state().is_initialized()) {
-        None => assemble(node, &spec, deadline).await?,
+        None => initialize_cluster(node, &spec, deadline).await?,
         Some(member) => ensure_no_data_lost(node, &spec, member.identity().cluster).await?,
     }
     wait_until_initialized(node, deadline).await?;
@@ -84,7 +84,7 @@ pub(super) async fn create_cluster(
     })?;
     let Some(member) = node.member() else { return Err(Status::unavailable(crate::services::JOINING)) };
     let state = member.state();
-    ensure_matches_existing(&asked, &state).map_err(|error| Status::already_exists(error.to_string()))?;
+    ensure_matches_existing(&requested, &state).map_err(|error| Status::already_exists(error.to_string()))?;
     let number = |address: &String| {
         member.member_file().members_with_ids().find(|(_, known)| *known == address).map(|(node, _)| node.0)
     };
@@ -108,7 +108,7 @@ async fn ensure_no_data_lost(node: &Node, spec: &ClusterSpec, cluster: ClusterId
 }
 
 /// Activates every node as a member, then commits the genesis command.
-async fn assemble(node: &Node, spec: &ClusterSpec, deadline: Instant) -> Result<(), Status> {
+async fn initialize_cluster(node: &Node, spec: &ClusterSpec, deadline: Instant) -> Result<(), Status> {
     let (candidates, member_files) = loop {
         match activate_all(node, spec).await? {
             Activation::Complete { candidates, member_files } => break (candidates, member_files),
@@ -154,7 +154,7 @@ async fn activate_all(node: &Node, spec: &ClusterSpec) -> Result<Activation, Sta
     }
     let member_files = member_files(node, spec, &candidates)?;
     let own = node.advertise();
-    let (mine, others): (Vec<_>, Vec<_>) =
+    let (local, others): (Vec<_>, Vec<_>) =
         member_files.iter().zip(&member_files[0].members).partition(|(_, at)| **at == own);
     let began = candidates.iter().any(|candidate| candidate.began);
     let assign = async |member_file: &MemberFile, address: &String, begin: bool| {
@@ -171,7 +171,7 @@ async fn activate_all(node: &Node, spec: &ClusterSpec) -> Result<Activation, Sta
                 return Ok(Activation::Displaced(problem));
             }
         }
-        for (member_file, _) in mine {
+        for (member_file, _) in local {
             if let Err(problem) = node.begin(member_file).await {
                 return Ok(Activation::Displaced(problem.to_string()));
             }

@@ -42,7 +42,7 @@ impl Future for Ticket {
 }
 
 impl Replica {
-    /// Creates the handle for `group`, which applies entries to `state`. `tally` receives the shard's metrics.
+    /// Creates the handle for `group`, which applies entries to `state`. `metrics` receives the shard's metrics.
     pub(super) fn new(
         shard: ShardId,
         state: SharedShard,

@@ -78,17 +78,20 @@ pub(crate) fn validate_cluster(nodes: &[String], name: &str, replicas: Option<us
 }
 
 /// Checks that the existing cluster matches the request. A repeated request with different parameters must not succeed.
-pub(super) fn ensure_matches_existing(asked: &v1::ClusterInitRequest, state: &ControlState) -> Result<(), SpecError> {
+pub(super) fn ensure_matches_existing(
+    requested: &v1::ClusterInitRequest,
+    state: &ControlState,
+) -> Result<(), SpecError> {
     let (shards, replicas) = (state.shards.len() as u32, state.replicas);
     let mut differences = Vec::new();
-    if !asked.name.is_empty() && asked.name != state.name {
-        differences.push(format!("is named {}, not {}", state.name, asked.name));
+    if !requested.name.is_empty() && requested.name != state.name {
+        differences.push(format!("is named {}, not {}", state.name, requested.name));
     }
-    if ![0, shards].contains(&asked.shards) {
-        differences.push(format!("has {shards} shards, not {}", asked.shards));
+    if ![0, shards].contains(&requested.shards) {
+        differences.push(format!("has {shards} shards, not {}", requested.shards));
     }
-    if ![0, replicas].contains(&asked.replicas) {
-        differences.push(format!("has {replicas} replicas per shard, not {}", asked.replicas));
+    if ![0, replicas].contains(&requested.replicas) {
+        differences.push(format!("has {replicas} replicas per shard, not {}", requested.replicas));
     }
     if differences.is_empty() {
         return Ok(());

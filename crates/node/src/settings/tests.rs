@@ -208,7 +208,7 @@ fn port_must_be_a_plain_number_in_range() {
 
 /// `deploy/node.toml` must list every setting once with its real default, and must load unmodified.
 #[test]
-fn the_annotated_example_is_complete() {
+fn example_config_lists_every_setting() {
     let example = include_str!("../../../../deploy/node.toml");
     let is_setting = |line: &str| {
         line.split_once(" = ").is_some_and(|(name, _)| name.bytes().all(|b| b.is_ascii_lowercase() || b == b'_'))

@@ -48,7 +48,7 @@ pub(crate) fn command() -> Command {
 }
 
 /// Returns the name and value of each setting that was passed as a flag.
-pub(crate) fn given(matches: &ArgMatches) -> Vec<(&'static str, String)> {
+pub(crate) fn setting_flags(matches: &ArgMatches) -> Vec<(&'static str, String)> {
     let text = |setting: &Setting| matches.get_one::<String>(setting.name).cloned();
     SETTINGS.iter().filter_map(|setting| Some((setting.name, text(setting)?))).collect()
 }

@@ -11,7 +11,7 @@ use quorate_node::node::{self, process};
 use quorate_node::settings::{self, Settings, Sources};
 use rustix::thread::set_name;
 
-use crate::args::given;
+use crate::args::setting_flags;
 use crate::owner;
 use crate::parent::{PARENT, die_with};
 use crate::report::Failure;
@@ -42,7 +42,7 @@ fn read_settings(matches: &ArgMatches) -> Result<Settings, Failure> {
         let name = name.into_string().ok().filter(|name| name.starts_with("QUORATE_"))?;
         Some((name, value.to_string_lossy().into_owned()))
     });
-    settings::load(&Sources { file, env: env.collect(), flags: given(matches) }).map_err(Failure::usage)
+    settings::load(&Sources { file, env: env.collect(), flags: setting_flags(matches) }).map_err(Failure::usage)
 }
 
 fn read_file(path: &Path) -> Result<String, Failure> {

@@ -34,37 +34,37 @@ pub(crate) fn enter(directory: &Path) -> Result<PathBuf, Failure> {
 }
 
 fn become_owner(directory: &Path) -> io::Result<PathBuf> {
-    let whole = std::path::absolute(directory)?;
-    let there = whole.ancestors().find(|path| path.exists()).unwrap_or(&whole);
-    let Some((owned, found)) = non_root_owner(there)? else { return Ok(directory.to_owned()) };
+    let absolute = std::path::absolute(directory)?;
+    let existing = absolute.ancestors().find(|path| path.exists()).unwrap_or(&absolute);
+    let Some((owned, found)) = non_root_owner(existing)? else { return Ok(directory.to_owned()) };
     // systemd puts service state under a path that only root can traverse. Enter the directory first, and use a
     // relative path afterward.
-    std::env::set_current_dir(there)?;
+    std::env::set_current_dir(existing)?;
     set_thread_groups(&[])?;
     set_thread_gid(Gid::from_raw(found.gid()))?;
     set_thread_uid(Uid::from_raw(found.uid()))?;
-    print_notice(format!("working in {} as user {}, who owns {}", there.display(), found.uid(), owned.display()));
-    Ok(Path::new(".").join(whole.strip_prefix(there).map_err(io::Error::other)?))
+    print_notice(format!("working in {} as user {}, who owns {}", existing.display(), found.uid(), owned.display()));
+    Ok(Path::new(".").join(absolute.strip_prefix(existing).map_err(io::Error::other)?))
 }
 
-/// Resolves `there` one component at a time, and returns the first symlink that root does not own, or else the
+/// Resolves `existing` one component at a time, and returns the first symlink that root does not own, or else the
 /// directory itself if root does not own it.
-fn non_root_owner(there: &Path) -> io::Result<Option<(PathBuf, Metadata)>> {
+fn non_root_owner(existing: &Path) -> io::Result<Option<(PathBuf, Metadata)>> {
     // In a user namespace, the host's root appears under a different user ID.
     let root = fs::metadata("/")?.uid();
     let steps = |path: &Path| path.components().rev().map(|step| step.as_os_str().to_owned()).collect::<Vec<_>>();
-    let (mut at, mut ahead) = (PathBuf::from("/"), steps(there));
+    let (mut at, mut remaining) = (PathBuf::from("/"), steps(existing));
     loop {
         let found = fs::symlink_metadata(&at)?;
-        let leads = found.is_symlink() || ahead.is_empty();
-        if leads && ![0, root].contains(&found.uid()) {
+        let decides_owner = found.is_symlink() || remaining.is_empty();
+        if decides_owner && ![0, root].contains(&found.uid()) {
             return Ok(Some((at, found)));
         }
         if found.is_symlink() {
-            ahead.extend(steps(&fs::read_link(&at)?));
+            remaining.extend(steps(&fs::read_link(&at)?));
             at.pop();
         }
-        let Some(step) = ahead.pop() else { return Ok(None) };
+        let Some(step) = remaining.pop() else { return Ok(None) };
         at.push(step);
     }
 }

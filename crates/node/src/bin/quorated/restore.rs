@@ -83,9 +83,9 @@ pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::failed)?;
     let restored = runtime.block_on(async {
         let found = running(&plan.members).await;
-        let others = others_of(&found, &plan.me, me.cluster)?;
+        let others = running_peers(&found, &plan.me, me.cluster)?;
         if !args.yes && !others.is_empty() {
-            ask(&contents, &plan, &others)?;
+            confirm_restore(&contents, &plan, &others)?;
         }
         let disk = RealDisk::open(data_dir).await.map_err(RestoreError::DataDir)?;
         restore(disk, &contents, &plan).await.map_err(RestoreError::Write)
@@ -113,7 +113,11 @@ pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
 /// # Errors
 /// Fails if this node is already running, or if a node of a different cluster runs at a member's address. The new
 /// cluster would lack that member, and the running nodes would reject this one.
-fn others_of<'a>(found: &[(&'a str, ClusterId)], me: &str, cluster: ClusterId) -> Result<Vec<&'a str>, RestoreError> {
+fn running_peers<'a>(
+    found: &[(&'a str, ClusterId)],
+    me: &str,
+    cluster: ClusterId,
+) -> Result<Vec<&'a str>, RestoreError> {
     let of = |this: bool| -> Vec<&'a str> {
         found.iter().filter(|(_, other)| (*other == cluster) == this).map(|(address, _)| *address).collect()
     };
@@ -129,7 +133,7 @@ fn others_of<'a>(found: &[(&'a str, ClusterId)], me: &str, cluster: ClusterId) -
 
 /// Asks for confirmation because other nodes of the new cluster are running. If this node has already run in that
 /// cluster, no backup contains the writes that it acknowledged since.
-fn ask(contents: &Contents, plan: &Plan, others: &[&str]) -> Result<(), ConfirmError> {
+fn confirm_restore(contents: &Contents, plan: &Plan, others: &[&str]) -> Result<(), ConfirmError> {
     print_notice(format!(
         "{} of the {} nodes of this cluster are already running ({}). Continue only if {} has never run in it: \
          otherwise the charges that it acknowledged are lost and may be granted again. If a node has lost its data \
@@ -153,10 +157,10 @@ mod tests {
     #[test]
     fn running_nodes_must_be_other_members_of_the_new_cluster() {
         let (one, two) = (ClusterId(1), ClusterId(2));
-        assert_eq!(others_of(&[("a:1", one), ("c:1", one)], "b:1", one).unwrap(), ["a:1", "c:1"]);
-        let foreign = others_of(&[("a:1", one), ("c:1", two)], "b:1", one).unwrap_err().to_string();
+        assert_eq!(running_peers(&[("a:1", one), ("c:1", one)], "b:1", one).unwrap(), ["a:1", "c:1"]);
+        let foreign = running_peers(&[("a:1", one), ("c:1", two)], "b:1", one).unwrap_err().to_string();
         assert!(foreign.starts_with("c:1: a node of another cluster runs there already"), "{foreign}");
-        let itself = others_of(&[("b:1", one)], "b:1", one).unwrap_err().to_string();
+        let itself = running_peers(&[("b:1", one)], "b:1", one).unwrap_err().to_string();
         assert!(itself.starts_with("b:1 is already running"), "{itself}");
     }
 }

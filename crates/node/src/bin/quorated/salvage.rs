@@ -126,8 +126,12 @@ fn print_summary(salvaged: &Salvaged) {
     let mut out = io::stdout().lock();
     for (group, committed) in &salvaged.groups {
         let what = if group.id.0 == 0 { "control group".to_owned() } else { format!("shard s{}", group.id.0) };
-        let unsure = group.index.0.saturating_sub(committed.0);
-        let _ = writeln!(out, "{what}: up to {}, of which {unsure} entries may not have been committed", group.index.0);
+        let uncommitted = group.index.0.saturating_sub(committed.0);
+        let _ = writeln!(
+            out,
+            "{what}: up to {}, of which {uncommitted} entries may not have been committed",
+            group.index.0
+        );
     }
     for (group, problem) in &salvaged.missing {
         print_notice(format!("shard s{} is not in the backup: {problem}; salvage it from another node", group.0));

@@ -211,7 +211,7 @@ fn stuck_moves_without_a_quorum_do_not_block_other_moves() {
 }
 
 #[test]
-fn replicas_are_spread_over_zones_again() {
+fn replicas_rebalance_across_zones() {
     let zones = |cluster: &ModelCluster| {
         let zone = |node: &NodeId| cluster.state.nodes[node].zone.clone();
         let shards = cluster.state.shards.iter();

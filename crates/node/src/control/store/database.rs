@@ -66,8 +66,8 @@ impl SledControlStore {
 
     /// Reads a stopped node's store without modifying it. Returns `None` if the store is corrupt.
     ///
-    /// sled writes to any database that it opens, so this opens a copy in the new directory `aside`, and removes that
-    /// directory before returning.
+    /// sled writes to any database that it opens, so this opens a copy in the new directory `copy_dir`, and removes
+    /// that directory before returning.
     ///
     /// # Errors
     /// Fails if the copy cannot be created or removed.

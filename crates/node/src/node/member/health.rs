@@ -35,7 +35,7 @@ impl Member {
             replicas,
             warnings: self.warnings(),
             advice: self.advice().chain(time.and_then(|time| self.clock().advice(time))).collect(),
-            stops: self.stops.load(Ordering::Relaxed),
+            stops: self.is_stopping.load(Ordering::Relaxed),
             ..v1::NodeStatus::default()
         }
     }
@@ -53,28 +53,28 @@ impl Member {
 
     /// Sets whether the node's status reports that it is about to stop.
     pub(in crate::node) fn set_stopping(&self, stops: bool) {
-        self.stops.store(stops, Ordering::Relaxed);
+        self.is_stopping.store(stops, Ordering::Relaxed);
     }
 
     /// Returns the problems that make this node unfit, each in the form `problem; remedy`. A node with warnings
     /// receives no new replicas, and its leaderships move to other nodes where possible.
     fn warnings(&self) -> Vec<String> {
         let clock = self.clock().status();
-        let off = clock.own_offset_us;
-        let off = (off.unsigned_abs() > caps::CLOCK_SKEW_THRESHOLD.0.unsigned_abs()).then(|| {
-            format!("its clock is {:.1} s off the cluster's; check its time synchronization", off as f64 / 1e6)
+        let skew = clock.own_offset_us;
+        let skew = (skew.unsigned_abs() > caps::CLOCK_SKEW_THRESHOLD.0.unsigned_abs()).then(|| {
+            format!("its clock is {:.1} s off the cluster's; check its time synchronization", skew as f64 / 1e6)
         });
-        let cut_off = clock.estimate.is_cut_off.then(|| {
+        let isolated = clock.estimate.is_cut_off.then(|| {
             "it cannot reach a majority of the voters in time, so leaderships move to other nodes where possible; \
              check its firewall and DNS, or start the other nodes"
                 .to_owned()
         });
-        let stops = self.stops.load(Ordering::Relaxed).then(|| "it is about to stop".to_owned());
+        let stops = self.is_stopping.load(Ordering::Relaxed).then(|| "it is about to stop".to_owned());
         let is_withholding_votes = self.control.is_withholding_votes()
             || self.replicas().values().any(|replica| replica.group().is_withholding_votes());
-        let starts =
+        let starting =
             is_withholding_votes.then(|| "it has just started and does not vote yet; wait a second".to_owned());
-        locked(&self.disk_guard).warnings().chain(off).chain(cut_off).chain(stops).chain(starts).collect()
+        locked(&self.disk_guard).warnings().chain(skew).chain(isolated).chain(stops).chain(starting).collect()
     }
 
     /// Returns configuration problems, each in the form `problem; remedy`. Unlike warnings, they do not affect
@@ -97,12 +97,12 @@ impl Member {
                 .to_owned()
         });
         let lacks_headroom = memory::lacks_headroom(self.env.memory, self.state_bytes());
-        let short = lacks_headroom.then(|| {
+        let low_memory = lacks_headroom.then(|| {
             "its shards may grow to use nearly all of the machine's memory, which would get the process killed; lower \
              `memory.state_bytes` on all nodes, or give this node more memory"
                 .to_owned()
         });
-        zone.into_iter().chain(memory).chain(short)
+        zone.into_iter().chain(memory).chain(low_memory)
     }
 
     /// Samples the disk periodically, and fails the node if its data directory was emptied. Transfers all leaderships

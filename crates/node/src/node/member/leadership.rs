@@ -73,11 +73,11 @@ impl Member {
             .map_err(MemberError::Raft)
     }
 
-    /// Transfers the leadership of a group that this node leads to `heir`.
+    /// Transfers the leadership of a group that this node leads to `target`.
     ///
     /// # Errors
     ///
-    /// Fails if the group has no replica here, or `heir` is not the leader afterward.
+    /// Fails if the group has no replica here, or `target` is not the leader afterward.
     pub(in crate::node) async fn transfer_leadership_to(
         &self,
         group: GroupId,

@@ -82,7 +82,7 @@ pub(super) struct Member {
     disk_guard: Mutex<DiskGuard>,
     metrics: Arc<ShardMetrics>,
     /// Whether the node is about to stop.
-    stops: AtomicBool,
+    is_stopping: AtomicBool,
     failed: Failed,
 }
 
@@ -166,7 +166,7 @@ impl Member {
             is_current: AtomicBool::new(false),
             disk_guard,
             metrics: Arc::default(),
-            stops: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
             failed,
         });
         member.watch_log();

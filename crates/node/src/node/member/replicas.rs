@@ -52,8 +52,8 @@ impl Member {
         self.stop_replicas().await
     }
 
-    /// Starts a replica of each shard that is assigned to this node and not running. `forgot` is the latest time at
-    /// which any of them can have heard from a leader.
+    /// Starts a replica of each shard that is assigned to this node and not running. `restarted_at` is the latest time
+    /// at which any of them can have heard from a leader.
     pub(super) async fn start_replicas(self: &Arc<Self>, restarted_at: Instant) -> Result<(), MemberError> {
         let state = self.state();
         if !state.is_initialized() {

@@ -35,7 +35,7 @@ enum ListenError {
 
 /// Runs a node until it is asked to stop. Call this at most once per process.
 ///
-/// `parts` receives the real [`Environment`] and may replace some of its components.
+/// `env` receives the real [`Environment`] and may replace some of its components.
 ///
 /// # Errors
 ///

@@ -16,12 +16,12 @@ pub(super) struct Running {
     pub(super) default_port: bool,
     pub(super) endpoints: String,
     /// The shell command that invokes the CLI.
-    pub(super) tool: String,
+    pub(super) cli: String,
 }
 
 /// Returns the shell command that invokes the CLI: its path if it is next to this program and needs no quoting,
 /// otherwise `quorate`.
-pub(super) fn tool() -> String {
+pub(super) fn cli() -> String {
     let beside = std::env::current_exe().ok().map(|program| program.with_file_name("quorate"));
     let Some(path) = beside.filter(|path| path.is_file()) else { return "quorate".to_owned() };
     let here = std::env::current_dir().ok().and_then(|here| Some(path.strip_prefix(here).ok()?.to_owned()));
@@ -49,20 +49,20 @@ fn text(running: &Running) -> String {
         [] => "none".to_string(),
         names => names.join(", "),
     };
-    let tool = if running.default_port {
-        running.tool.clone()
+    let cli = if running.default_port {
+        running.cli.clone()
     } else {
-        format!("{} --endpoints {}", running.tool, running.endpoints)
+        format!("{} --endpoints {}", running.cli, running.endpoints)
     };
     let try_policy =
         running.started.policies.iter().find(|name| *name == "per-user").or(running.started.policies.first());
     let check = match try_policy {
-        Some(policy) => format!("{tool} check {policy} alice --cost 3"),
-        None => format!("{tool} policy apply -f FILE"),
+        Some(policy) => format!("{cli} check {policy} alice --cost 3"),
+        None => format!("{cli} policy apply -f FILE"),
     };
     format!(
-        "A Quorate cluster is running; {began} in {}\n{}\n  policies: {policies}\n\nTry next:\n  {check}\n  {tool} \
-         cluster status\n  {tool} policy ls\n\nEach node's log: {}/nN/quorated.log. Ctrl-C stops the cluster; a \
+        "A Quorate cluster is running; {began} in {}\n{}\n  policies: {policies}\n\nTry next:\n  {check}\n  {cli} \
+         cluster status\n  {cli} policy ls\n\nEach node's log: {}/nN/quorated.log. Ctrl-C stops the cluster; a \
          killed node is restarted.\n",
         running.data_dir,
         nodes.join("\n"),
@@ -82,7 +82,7 @@ mod tests {
             started: Started { is_resumed: false, policies: vec!["login".into(), "per-user".into()] },
             default_port: false,
             endpoints: "127.0.0.1:7700,127.0.0.1:7701".into(),
-            tool: "target/release/quorate".into(),
+            cli: "target/release/quorate".into(),
         };
         assert_eq!(
             text(&running),

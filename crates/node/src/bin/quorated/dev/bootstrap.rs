@@ -50,7 +50,7 @@ pub(super) async fn run(addresses: &[String], is_resumed: bool) -> Result<Starte
     Ok(Started { is_resumed, policies })
 }
 
-/// Polls `is_led` until it returns true. Prints a notice once if that takes long.
+/// Polls `has_leaders` until it returns true. Prints a notice once if that takes long.
 async fn wait_for_leaders(has_leaders: impl AsyncFn() -> Result<bool, DevError>) -> Result<(), DevError> {
     let (started, mut reported) = (Instant::now(), false);
     while !has_leaders().await? {

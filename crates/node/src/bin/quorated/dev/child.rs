@@ -99,14 +99,14 @@ impl Child {
         !matches!(self.state, State::Gone)
     }
 
-    /// Returns advice for the user after the node has failed. `tool` is the command that invokes the CLI.
-    pub(super) fn remedy(&self, tool: &str) -> String {
+    /// Returns advice for the user after the node has failed. `cli` is the command that invokes the CLI.
+    pub(super) fn remedy(&self, cli: &str) -> String {
         let (number, data, others, log) = (self.number, self.data_dir.display(), &self.others, self.log());
         let recovery = if others.is_empty() {
             format!("stop this command, delete {data}, and run the command again to create a new cluster")
         } else {
             format!(
-                "delete {data} and run `{tool} --endpoints {others} node remove {}`: it then rejoins as a new node",
+                "delete {data} and run `{cli} --endpoints {others} node remove {}`: it then rejoins as a new node",
                 self.address
             )
         };

@@ -61,33 +61,33 @@ pub(crate) struct DevArgs {
 pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
     let mut args = DevArgs::from_arg_matches(matches).map_err(Failure::usage)?;
     // Resolve the CLI's path first, because `owner::enter` may change the working directory.
-    let tool = banner::tool();
+    let cli = banner::cli();
     args.data_dir = owner::enter(&args.data_dir)?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|error| Failure::failed(format!("dev: cannot start the async runtime: {error}")))?;
-    runtime.block_on(supervise(args, tool)).map_err(|problem| Failure::failed(format!("dev: {problem}")))
+    runtime.block_on(supervise(args, cli)).map_err(|problem| Failure::failed(format!("dev: {problem}")))
 }
 
 /// The signals that stop the cluster.
-struct Stop {
+struct StopSignals {
     interrupt: Signal,
     terminate: Signal,
     hangup: Signal,
 }
 
-impl Stop {
-    fn listen() -> Result<Stop, DevError> {
+impl StopSignals {
+    fn listen() -> Result<StopSignals, DevError> {
         let listen = |kind| signal(kind).map_err(DevError::Signals);
-        Ok(Stop {
+        Ok(StopSignals {
             interrupt: listen(SignalKind::interrupt())?,
             terminate: listen(SignalKind::terminate())?,
             hangup: listen(SignalKind::hangup())?,
         })
     }
 
-    async fn asked(&mut self) {
+    async fn recv(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
             _ = self.terminate.recv() => {}
@@ -96,16 +96,16 @@ impl Stop {
     }
 }
 
-async fn supervise(args: DevArgs, tool: String) -> Result<(), DevError> {
-    let mut stop = Stop::listen()?;
+async fn supervise(args: DevArgs, cli: String) -> Result<(), DevError> {
+    let mut stop = StopSignals::listen()?;
     let directory = Directory::open(&args.data_dir, args.port, args.nodes)?;
     let (layout, is_resumed) = (directory.layout(), directory.is_resumed());
     layout.ports_are_free()?;
     let start = |number| Child::start(&directory, number, &args.logging_level, is_resumed);
     let mut children: Vec<Child> = (1..=layout.nodes).map(start).collect();
     let ready = tokio::select! {
-        ready = bring_up(&layout, &mut children, is_resumed, &tool) => ready,
-        () = stop.asked() => {
+        ready = bring_up(&layout, &mut children, is_resumed, &cli) => ready,
+        () = stop.recv() => {
             stop_all(&mut children, &mut stop).await;
             return Ok(());
         }
@@ -128,9 +128,9 @@ async fn supervise(args: DevArgs, tool: String) -> Result<(), DevError> {
         started,
         default_port: layout.port(1) == 7600 && layout.nodes == 3,
         endpoints: layout.addresses().join(","),
-        tool: tool.clone(),
+        cli: cli.clone(),
     });
-    watch(&mut children, &mut stop, &tool).await;
+    watch(&mut children, &mut stop, &cli).await;
     print_notice("dev: stopping");
     if stop_all(&mut children, &mut stop).await {
         print_notice("dev: stopped; run the command again to resume the cluster");
@@ -145,7 +145,7 @@ async fn bring_up(
     layout: &Layout,
     children: &mut [Child],
     is_resumed: bool,
-    tool: &str,
+    cli: &str,
 ) -> Result<bootstrap::Started, DevError> {
     let addresses = layout.addresses();
     let mut bootstrap = pin!(bootstrap::run(&addresses, is_resumed));
@@ -157,7 +157,7 @@ async fn bring_up(
         if let Some(problem) = check_failures(children, is_resumed) {
             return Err(problem);
         }
-        report_event(message, &children[child], tool);
+        report_event(message, &children[child], cli);
     }
 }
 
@@ -174,13 +174,13 @@ fn check_failures(children: &[Child], is_resumed: bool) -> Option<DevError> {
 }
 
 /// Restarts children as they exit, until a stop signal arrives.
-async fn watch(children: &mut [Child], stop: &mut Stop, tool: &str) {
+async fn watch(children: &mut [Child], stop: &mut StopSignals, cli: &str) {
     loop {
         let (message, child) = tokio::select! {
-            () = stop.asked() => return,
+            () = stop.recv() => return,
             event = next(children) => event,
         };
-        report_event(message, &children[child], tool);
+        report_event(message, &children[child], cli);
     }
 }
 
@@ -192,22 +192,22 @@ async fn next(children: &mut [Child]) -> (Option<String>, usize) {
 }
 
 /// Prints a child's event, followed by advice if the child has failed.
-fn report_event(message: Option<String>, child: &Child, tool: &str) {
+fn report_event(message: Option<String>, child: &Child, cli: &str) {
     let Some(message) = message else { return };
     print_notice(format!("dev: {message}"));
     if child.failure().is_some() {
-        print_notice(format!("dev: {}", child.remedy(tool)));
+        print_notice(format!("dev: {}", child.remedy(cli)));
     }
 }
 
 /// Asks all children to stop, and kills the remaining ones after a timeout or a second stop signal. Returns whether all
 /// of them stopped gracefully.
-async fn stop_all(children: &mut [Child], stop: &mut Stop) -> bool {
+async fn stop_all(children: &mut [Child], stop: &mut StopSignals) -> bool {
     children.iter().for_each(Child::ask_to_stop);
     let all = futures::future::join_all(children.iter_mut().map(Child::wait_for_exit));
     let in_time = tokio::select! {
         done = tokio::time::timeout(STOP_TIMEOUT, all) => done.is_ok(),
-        () = stop.asked() => false,
+        () = stop.recv() => false,
     };
     for child in children.iter_mut() {
         child.kill().await;

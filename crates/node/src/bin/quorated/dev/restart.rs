@@ -14,8 +14,8 @@ pub(super) struct Restarts {
 }
 
 impl Restarts {
-    /// Records an exit after running for `lived`, and returns the delay before the restart. The delay doubles with each
-    /// consecutive early exit.
+    /// Records an exit after running for `uptime`, and returns the delay before the restart. The delay doubles with
+    /// each consecutive early exit.
     pub(super) fn after(&mut self, uptime: Duration) -> Duration {
         if uptime >= STABLE_UPTIME {
             self.early_exits = 0;
