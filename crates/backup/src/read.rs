@@ -308,9 +308,9 @@ fn read_head(payload: &[u8]) -> Option<Head> {
     };
     let (cluster_name, used) = text(rest)?;
     let (version, more) = text(&rest[used..])?;
-    let is_all = used + more == rest.len();
+    let is_fully_consumed = used + more == rest.len();
     let saved_at_us = i64::from_le_bytes(*saved_at);
-    is_all.then_some(Head { cluster_id: *cluster_id, cluster_name, saved_at_us, version })
+    is_fully_consumed.then_some(Head { cluster_id: *cluster_id, cluster_name, saved_at_us, version })
 }
 
 fn read_group(payload: &[u8]) -> Option<Group> {

@@ -1,8 +1,8 @@
 //! Time sources. Apart from the runtime's timers, nothing else in the node reads a clock.
 //!
 //! ```text
-//! Clock ── local monotonic and wall time ──► Estimator ── median of voters ──► ClusterClock ──► Stamper, per led shard
-//!   system or manual                           pure; fed by the sampling loop                    slews; never goes back
+//! Clock ── monotonic and wall time ──► Estimator ── median of voters ──► ClusterClock ──► Stamper, per led shard
+//!   system or manual                     pure; fed by the sampling loop                     slews; never goes back
 //! ```
 //!
 //! Invariants: a replica never reads a clock to apply an entry; only a leader stamps. Monotonic time includes time

@@ -42,9 +42,9 @@ pub struct Entry {
 /// A persisted Raft vote: the node that this node supports as the leader of a term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ballot {
-    /// The term.
+    /// The term in which the vote was cast.
     pub term: Term,
-    /// The candidate, or the leader.
+    /// The node that was voted for.
     pub node: NodeId,
     /// True if a quorum has granted the vote, which makes `node` the leader.
     pub committed: bool,

@@ -108,7 +108,8 @@ impl GroupState {
         self.bytes
     }
 
-    /// Returns the size of the live entries in `range`, plus a fixed overhead of [`caps::LOG_ENTRY_OVERHEAD_BYTES`] per entry.
+    /// Returns the size of the live entries in `range`, plus a fixed overhead of [`caps::LOG_ENTRY_OVERHEAD_BYTES`] per
+    /// entry.
     pub(crate) fn weight(&self, range: Range<u64>) -> u64 {
         let at = |index: u64| index.saturating_sub(self.marks.first.0).min(self.slots.len() as u64) as usize;
         let slots = self.slots.range(at(range.start.min(range.end))..at(range.end));

@@ -57,12 +57,12 @@ pub(crate) struct Work {
 
 #[derive(Default)]
 pub(crate) struct Queue {
-    inner: Mutex<Inner>,
+    inner: Mutex<QueueState>,
     wake: Notify,
 }
 
 #[derive(Default)]
-pub(crate) struct Inner {
+pub(crate) struct QueueState {
     work: Work,
     /// True if a caller is waiting for a queued request.
     urgent: bool,
@@ -93,7 +93,7 @@ impl Request {
     }
 }
 
-impl Inner {
+impl QueueState {
     /// Fails if the log has failed or is closed.
     pub(crate) fn ensure_open(&self) -> Result<(), LogError> {
         match &self.failed {
@@ -107,23 +107,23 @@ impl Inner {
 impl Queue {
     /// Locks the queue. Callers hold the lock while they update a group's memory and push the request, so that both
     /// happen in the same order.
-    pub(crate) fn lock(&self) -> MutexGuard<'_, Inner> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, QueueState> {
         locked(&self.inner)
     }
 
-    pub(crate) fn push(&self, mut inner: MutexGuard<'_, Inner>, request: Request) {
+    pub(crate) fn push(&self, mut inner: MutexGuard<'_, QueueState>, request: Request) {
         let urgent = request.urgent();
         inner.truncations += u64::from(request.is_truncation());
         inner.work.requests.push(request);
         self.wake_up(inner, urgent);
     }
 
-    pub(crate) fn commit(&self, mut inner: MutexGuard<'_, Inner>, group: GroupId, upto: EntryId) {
+    pub(crate) fn commit(&self, mut inner: MutexGuard<'_, QueueState>, group: GroupId, upto: EntryId) {
         inner.work.committed.insert(group, upto);
         self.wake_up(inner, false);
     }
 
-    fn wake_up(&self, mut inner: MutexGuard<'_, Inner>, urgent: bool) {
+    fn wake_up(&self, mut inner: MutexGuard<'_, QueueState>, urgent: bool) {
         let wake = if urgent { !std::mem::replace(&mut inner.urgent, true) } else { !inner.armed && !inner.urgent };
         drop(inner);
         if wake {

@@ -22,8 +22,8 @@ impl Shared {
         for (_, location) in &locations {
             if let std::collections::btree_map::Entry::Vacant(vacant) = files.entry(location.segment) {
                 let file = self.segments.file(location.segment);
-                let gone = || LogError::Invalid { group, what: "these entries were purged".into() };
-                vacant.insert(file.ok_or_else(gone)?);
+                let purged_error = || LogError::Invalid { group, what: "these entries were purged".into() };
+                vacant.insert(file.ok_or_else(purged_error)?);
             }
         }
         let read = self.disk.run(move |_| {

@@ -128,7 +128,7 @@ impl Marks {
 /// # Errors
 /// Returns the reason if the bytes are not a valid record.
 pub(crate) fn decode(bytes: &[u8], segment: SegmentId, offset: u32) -> Result<DecodedRecord<'_>, &'static str> {
-    let header: &[u8; HEADER_BYTES] = bytes.first_chunk().ok_or("the segment ends within a record")?;
+    let header: &[u8; HEADER_BYTES] = bytes.first_chunk().ok_or("record truncated by the end of the segment")?;
     let payload_len = u32_at(header, 4) as usize;
     let [kind, flag, zeros @ ..] = [header[32], header[33], header[34], header[35]];
     if kind == 0 && payload_len == 0 {
@@ -138,7 +138,7 @@ pub(crate) fn decode(bytes: &[u8], segment: SegmentId, offset: u32) -> Result<De
         return Err("invalid record header or unknown record kind");
     }
     let len = record_len(payload_len);
-    let whole = bytes.get(..len).ok_or("the segment ends within a record")?;
+    let whole = bytes.get(..len).ok_or("record truncated by the end of the segment")?;
     if checksum(segment, offset, &whole[4..]) != u32_at(header, 0) {
         return Err("record checksum mismatch");
     }

@@ -3,8 +3,8 @@
 //! ```text
 //!   ├── batch ──┼── batch ──┼── batch ──┤ zeros …
 //!               ▲           ▲
-//!               │           └ the records of the third batch say: synced up to here
-//!               └ those of the second say: synced up to here
+//!               │           └ the third batch records: synced up to here
+//!               └ the second batch records: synced up to here
 //! ```
 //!
 //! A batch is written only after the previous one is synced, and each record stores the synced offset. So if a valid

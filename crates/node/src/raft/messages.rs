@@ -88,7 +88,7 @@ impl Message for bool {
         match u8::read(from)? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(MessageError::Malformed("a flag that is neither 0 nor 1")),
+            _ => Err(MessageError::Malformed("a boolean is neither 0 nor 1")),
         }
     }
 }
@@ -131,7 +131,7 @@ impl<T: Message> Message for Vec<T> {
         let count = u64::read(from)?;
         // Every item takes at least one byte, so a larger count is invalid.
         if count > from.len() as u64 {
-            return Err(MessageError::Malformed("more items than bytes"));
+            return Err(MessageError::Malformed("an item count exceeds the remaining input"));
         }
         (0..count).map(|_| T::read(from)).collect()
     }
@@ -357,8 +357,8 @@ mod tests {
             let entry = Entry { log_id: log_id(3, 7), payload };
             let mut bytes = BytesMut::new();
             entry.put(&mut bytes);
-            let place = b"\x03\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0";
-            assert_eq!(bytes.to_vec(), [&place[..], &carried.concat()].concat());
+            let log_id_bytes = b"\x03\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0";
+            assert_eq!(bytes.to_vec(), [&log_id_bytes[..], &carried.concat()].concat());
             assert_eq!(Entry::read(&mut bytes.freeze()), Ok(entry));
         }
     }

@@ -49,8 +49,8 @@ fn one_wrong_clock_of_three_changes_nothing() {
 
         let mut own = estimator(3, wrong);
         sample_at(&mut own, 0, &[Some(3), Some(-3)]);
-        assert!(error_at(&mut own, 0, wrong).abs() <= 3, "the own clock is wrong by {wrong}");
-        assert!(error_at(&mut own, 1, -wrong).abs() <= 3, "the own clock jumps to {wrong}");
+        assert!(error_at(&mut own, 0, wrong).abs() <= 3, "the local clock is wrong by {wrong}");
+        assert!(error_at(&mut own, 1, -wrong).abs() <= 3, "the local clock jumps to {wrong}");
     }
 }
 

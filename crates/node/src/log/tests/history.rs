@@ -257,9 +257,13 @@ async fn until_power_fails(power_after: u64, capacity: Option<u64>) -> (bool, u3
     }
     let survived = !memory.is_dead();
     memory.crash();
-    let log = open(&memory).await.unwrap_or_else(|error| panic!("power after {power_after}: {error}"));
+    let log =
+        open(&memory).await.unwrap_or_else(|error| panic!("power failure after {power_after} operations: {error}"));
     let next = log.group(GROUP).marks().next().map_or(0, |next| next.0);
-    assert!((upto..=upto + 5).contains(&next), "power after {power_after}: {upto} acknowledged, {next} recovered");
+    assert!(
+        (upto..=upto + 5).contains(&next),
+        "power failure after {power_after} operations: {upto} acknowledged, {next} recovered"
+    );
     let entries = all(&log.group(GROUP)).await;
     assert!(entries.iter().all(|found| *found == entry(1, found.id.index.0, 40)));
     (survived, waited)

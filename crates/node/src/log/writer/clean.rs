@@ -135,7 +135,11 @@ impl Writer {
                 files.sync_dir(DIR)
             });
             unlink.await.map_err(LogError::disk("unlinking a segment"))?;
-            tracing::info!(node = shared.identity.node.0, segment = segment.0, "purged a segment of the log");
+            tracing::info!(
+                node = shared.identity.node.0,
+                segment = segment.0,
+                "deleted a log segment that has no live entries"
+            );
             Ok(())
         }));
         Ok(())

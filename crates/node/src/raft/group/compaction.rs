@@ -15,10 +15,10 @@ where
     M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotHandle>,
 {
     /// Compacts the log until the group stops. Checks every `period`, and takes a snapshot once the log has grown by
-    /// `threshold()` bytes since the last one; each entry counts `caps::LOG_ENTRY_OVERHEAD_BYTES` in addition to its size. Purges
-    /// only the entries covered by the second-newest snapshot. The log thus stays within about twice the threshold, and
-    /// a follower that receives a snapshot can still get the entries after it. If the disk is full and this group pins
-    /// the oldest segment, it takes a snapshot and purges up to it without waiting.
+    /// `threshold()` bytes since the last one; each entry counts `caps::LOG_ENTRY_OVERHEAD_BYTES` in addition to its
+    /// size. Purges only the entries covered by the second-newest snapshot. The log thus stays within about twice the
+    /// threshold, and a follower that receives a snapshot can still get the entries after it. If the disk is full and
+    /// this group pins the oldest segment, it takes a snapshot and purges up to it without waiting.
     ///
     /// Only applied entries count toward the threshold, because a snapshot covers no others. They keep counting until a
     /// snapshot covers them, because a snapshot request is ignored while another snapshot is being written.
@@ -29,17 +29,17 @@ where
             let index = |id: &Option<LogId>| id.as_ref().map(LogId::index);
             (index(&metrics.snapshot), index(&metrics.purged), index(&metrics.last_applied))
         };
-        let ((mut last, ..), mut before_last, mut asked) = (marks(), None, 0);
-        let (mut counted, mut grown) = (last, 0);
+        let ((mut last, ..), mut previous, mut purge_requested) = (marks(), None, 0);
+        let (mut counted_upto, mut growth) = (last, 0);
         loop {
             tokio::time::sleep(period).await;
             let (now, purged, applied) = marks();
             if now > last {
-                (before_last, last) = (last, now);
-                (counted, grown) = (now, 0);
+                (previous, last) = (last, now);
+                (counted_upto, growth) = (now, 0);
             }
             let blocks_reclamation = self.log.blocks_reclamation();
-            let covered = if blocks_reclamation { last } else { before_last };
+            let covered = if blocks_reclamation { last } else { previous };
             let mut due = covered.filter(|upto| purged < Some(*upto));
             if quorate_core::planted!(LogKept) {
                 due = None;
@@ -48,19 +48,19 @@ where
                 // A leader postpones purging entries that it is about to replicate. If it then loses leadership,
                 // openraft forgets the postponed purge until it is asked for a higher index, so each retry asks for one
                 // more.
-                asked = upto.max(asked + 1).min(last.unwrap_or(upto));
-                if self.raft.trigger().purge_log(asked).await.is_err() {
+                purge_requested = upto.max(purge_requested + 1).min(last.unwrap_or(upto));
+                if self.raft.trigger().purge_log(purge_requested).await.is_err() {
                     return;
                 }
             }
             if quorate_core::planted!(NeverCompacted) {
                 continue;
             }
-            grown += self.log.weight(counted.next_index()..applied.next_index());
-            counted = counted.max(applied);
+            growth += self.log.weight(counted_upto.next_index()..applied.next_index());
+            counted_upto = counted_upto.max(applied);
             // On a full disk no more entries may arrive until space is freed, so any newly applied entry justifies a
             // snapshot.
-            let is_due = if blocks_reclamation { applied > last } else { grown >= threshold() };
+            let is_due = if blocks_reclamation { applied > last } else { growth >= threshold() };
             if is_due && self.raft.trigger().snapshot().await.is_err() {
                 return;
             }

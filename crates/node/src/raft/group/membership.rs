@@ -87,9 +87,9 @@ where
             (membership.get_joint_config().clone(), known, committed)
         };
         let votes = |node: &NodeId| configs.iter().any(|config| config.contains(node));
-        let settled = configs.len() == 1 && configs[0] == *voters;
+        let has_target_voters = configs.len() == 1 && configs[0] == *voters;
         let all: BTreeSet<NodeId> = voters.union(learners).copied().collect();
-        if settled && known == all {
+        if has_target_voters && known == all {
             // Until the membership is committed, a quorum may still need the departing voters.
             return Ok(committed);
         }
@@ -113,7 +113,7 @@ where
         {
             return Err(format!("{lagging} has not caught up with the leader yet"));
         }
-        let change = if settled {
+        let change = if has_target_voters {
             ChangeMembers::RemoveNodes(known.difference(&all).copied().collect())
         } else {
             ChangeMembers::ReplaceAllVoters(voters.clone())

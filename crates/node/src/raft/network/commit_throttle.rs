@@ -11,10 +11,10 @@ use crate::raft::types::{LogId, TypeConfig};
 /// Each advance makes the follower apply entries. That costs a committed mark in its log, a command to its state
 /// machine task, a new entry stream, and a turn of its group's task for the result: the same for one small batch as for
 /// ten. In Raft, a stale commit index is safe and only delays the follower. So appends repeat the previous commit
-/// index, except at every [`caps::COMMIT_UPDATE_ENTRIES`]th entry. Those entries carry the newest commit index for every
-/// follower, so that all followers stop at the same indexes, where their digests can be compared. The first append of a
-/// stream also carries the newest index. Every heartbeat is a stream of its own, so when writes stop, the next
-/// heartbeat brings a follower up to date.
+/// index, except at every [`caps::COMMIT_UPDATE_ENTRIES`]th entry. Those entries carry the newest commit index for
+/// every follower, so that all followers stop at the same indexes, where their digests can be compared. The first
+/// append of a stream also carries the newest index. Every heartbeat is a stream of its own, so when writes stop, the
+/// next heartbeat brings a follower up to date.
 ///
 /// The cost is that followers apply in bursts, and a new leader has that much more to apply first. No caller waits for
 /// a shard's followers: the leader sends the responses and reports which policies are in force. The control group is

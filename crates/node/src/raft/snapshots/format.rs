@@ -94,7 +94,7 @@ pub(super) struct BlockWriter {
 }
 
 impl BlockWriter {
-    pub(super) fn begin(file: Box<dyn File>, header: &Header) -> io::Result<Self> {
+    pub(super) fn start(file: Box<dyn File>, header: &Header) -> io::Result<Self> {
         let header = header.bytes();
         file.write_at(0, &header)?;
         Ok(BlockWriter {

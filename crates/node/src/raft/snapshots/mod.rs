@@ -176,7 +176,7 @@ impl SnapshotFiles {
         mut chunks: BoxStream<'static, io::Result<Bytes>>,
     ) -> io::Result<()> {
         let this = self.clone();
-        let mut writer = self.disk.run(move |files| this.begin(files, &header, length)).await?;
+        let mut writer = self.disk.run(move |files| this.create_temp(files, &header, length)).await?;
         let mut received = 0;
         while let Some(chunk) = chunks.next().await {
             let chunk = chunk?;
@@ -209,7 +209,7 @@ impl SnapshotFiles {
         let _one = self.shared.writing.lock().await;
         let (this, header) = (self.clone(), self.header(&meta));
         let written = self.disk.run_in_background(move |files| {
-            let written = this.begin(files, &header, length).and_then(|mut writer| {
+            let written = this.create_temp(files, &header, length).and_then(|mut writer| {
                 write(&mut writer)?;
                 writer.finish()?.sync()
             });
@@ -299,7 +299,7 @@ impl SnapshotFiles {
     }
 
     /// Creates the temporary file, provided that the disk has space for `length` bytes of content.
-    fn begin(&self, files: &dyn Files, header: &Header, length: u64) -> io::Result<BlockWriter> {
+    fn create_temp(&self, files: &dyn Files, header: &Header, length: u64) -> io::Result<BlockWriter> {
         let _held = self.lock_names()?;
         let temp_path = self.temp_path();
         // Remove the leftover of an interrupted write.
@@ -308,7 +308,7 @@ impl SnapshotFiles {
         ensure_free_space(files, length.saturating_add(length / 64))?;
         files.make_dir(DIR)?;
         files.sync_dir("")?;
-        BlockWriter::begin(files.create(&temp_path)?, header)
+        BlockWriter::start(files.create(&temp_path)?, header)
     }
 
     /// Removes the temporary file of a snapshot that will not be finished.

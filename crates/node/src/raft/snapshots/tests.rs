@@ -175,16 +175,16 @@ async fn snapshot_in_progress_is_discarded_on_close() {
     let directory = tempfile::tempdir().unwrap();
     let files = files(&directory).await;
     write(&files, 1, content(10)).await;
-    let (begun, has_begun) = tokio::sync::oneshot::channel();
+    let (started, has_started) = tokio::sync::oneshot::channel();
     let (resume, resumed) = std::sync::mpsc::channel();
     let write_slowly = move |to: &mut dyn Write| {
-        begun.send(()).unwrap();
+        started.send(()).unwrap();
         resumed.recv().unwrap();
         to.write_all(b"of a group that has gone another way")
     };
     let writer = files.clone();
     let written = tokio::spawn(async move { writer.create(meta(2), write_slowly).await });
-    has_begun.await.unwrap();
+    has_started.await.unwrap();
 
     files.close().await.unwrap();
     // The restarted replica has its own handle, and writes a snapshot while the old write is still blocked.
