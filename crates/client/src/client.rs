@@ -53,6 +53,18 @@ impl Client {
     /// *hash tag* in `{braces}`, only the tag determines the key's shard. The [cost](Check::cost) is 1 unless set.
     ///
     /// A denial is not an error: look at [`Decision::allowed`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+    /// let decision = client.check("per-user", "alice").cost(3).await?;
+    /// if !decision.allowed {
+    ///     println!("too many requests; retry in {:?}", decision.retry_after);
+    /// }
+    /// # Ok(()) }
+    /// # quorate_client::testing::example(f);
+    /// ```
     pub fn check<'a>(&'a self, policy: &'a str, key: impl Into<String>) -> Check<'a> {
         Check::new(&self.dispatcher, limit(policy, key).into())
     }
@@ -176,8 +188,8 @@ impl Client {
     /// ```
     /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
     /// let decision = client.check("per-user", "alice").await?;
-    /// let given_back = client.refund(decision).await?;
-    /// assert!(given_back <= 1);
+    /// let changed = client.refund(decision).await?;
+    /// assert!(changed <= 1);
     /// # Ok(()) }
     /// # quorate_client::testing::example(f);
     /// ```

@@ -65,6 +65,8 @@ impl PolicyLogSamplers {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]
