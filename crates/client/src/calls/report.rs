@@ -72,10 +72,11 @@ mod tests {
     use crate::client::Client;
     use crate::error::ErrorKind;
     use crate::testing::FakeCluster;
+    use crate::types::decision::Decision;
 
     const POLICY: &str = "[[policy]]\nname = \"one\"\nalgorithm = \"fixed_window\"\nlimit = 1\nwindow = \"1h\"\n";
 
-    async fn denied(client: &Client) -> crate::Decision {
+    async fn denied(client: &Client) -> Decision {
         assert!(client.check("one", "alice").await.unwrap().allowed);
         let decision = client.check("one", "alice").await.unwrap();
         assert!(!decision.allowed);
