@@ -3,7 +3,6 @@
 use std::str::FromStr;
 
 use clap::Args;
-use quorate_client::limit;
 use quorate_core::Micros;
 
 use crate::connect;
@@ -72,8 +71,8 @@ impl FromStr for LimitArg {
 pub async fn run(global: &Global, args: CheckArgs, peek: bool) -> Outcome {
     let first = LimitArg { policy: args.policy, key: args.key, cost: args.cost };
     let limits: Vec<LimitArg> = std::iter::once(first).chain(args.also).collect();
-    let spec = limits.iter().map(|one| limit(&one.policy, one.key.as_str()).cost(one.cost)).collect();
-    let view = connect::check(global, spec, args.max_delay, peek).await?;
+    let limits: Vec<_> = limits.iter().map(|limit| (limit.policy.as_str(), limit.key.as_str(), limit.cost)).collect();
+    let view = connect::check(global, &limits, args.max_delay, peek).await?;
     show(global.output, &view)?;
     Ok(if view.allowed { Code::Ok } else { Code::Denied })
 }

@@ -16,14 +16,14 @@ pub(super) fn validated(mut spec: CheckSpec<'_>) -> Result<CheckSpec<'_>, Failur
     Ok(spec)
 }
 
-/// Sends one check, which may have several limits, and returns the decision.
+/// Sends one check of `limits`, each given as (policy, key, cost), and returns the decision.
 pub(crate) async fn check(
     global: &Global,
-    spec: CheckSpec<'_>,
+    limits: &[(&str, &str, u64)],
     max_delay: Option<Micros>,
     peek: bool,
 ) -> Result<CheckView, Failure> {
-    let mut spec = validated(spec)?;
+    let mut spec = validated(limits.iter().map(|&(policy, key, cost)| limit(policy, key).cost(cost)).collect())?;
     let client = client(global).await?;
     if peek {
         spec = spec.peek();
