@@ -60,7 +60,7 @@ struct Ack {
 impl TermAcks {
     /// Returns the newest acknowledgment of `follower` in `term`, if any.
     fn of(&self, term: Term, follower: NodeId) -> Option<&Ack> {
-        self.latest.iter().filter(|_| self.term == term).find(|latest| latest.follower == follower)
+        self.latest.iter().filter(|_| self.term == term).find(|ack| ack.follower == follower)
     }
 }
 
@@ -96,11 +96,11 @@ impl LeaderLease {
         } else if term < acks.term {
             return;
         }
-        let latest = Ack { follower: follower, sent, vote_timeout };
-        match acks.latest.iter_mut().find(|latest| latest.follower == follower) {
+        let ack = Ack { follower, sent, vote_timeout };
+        match acks.latest.iter_mut().find(|ack| ack.follower == follower) {
             Some(newest) if newest.sent > sent => {}
-            Some(newest) => *newest = latest,
-            None => acks.latest.push(latest),
+            Some(newest) => *newest = ack,
+            None => acks.latest.push(ack),
         }
     }
 
@@ -133,8 +133,7 @@ impl LeaderLease {
         let now = self.now();
         // Use the shortest known timeout, because a follower that reported a longer one may since have restarted with
         // the shorter one.
-        let shortest =
-            acks.latest.iter().filter_map(|latest| latest.vote_timeout).fold(self.0.vote_timeout, Micros::min);
+        let shortest = acks.latest.iter().filter_map(|ack| ack.vote_timeout).fold(self.0.vote_timeout, Micros::min);
         let is_fresh = |voter: &NodeId| {
             let reported = acks.of(term, *voter).filter(|newest| newest.vote_timeout.is_some());
             if quorate_core::planted!(LeaseNeverEnds) {
