@@ -301,9 +301,9 @@ async fn answers_are_charged_to_the_memory_budget_until_read() {
     }
     harness.paused.send_replace(false);
     for _ in 0..4 {
-        assert!(!budget.empty_share(address).set(4 * caps::ANSWER_BYTES), "unread answers must still be charged");
+        assert!(!budget.empty_share(address).resize(4 * caps::ANSWER_BYTES), "unread answers must still be charged");
         assert_eq!(code(&frames.next().await.unwrap()), ErrorCode::Unspecified);
     }
     assert!(frames.next().await.is_none());
-    assert!(budget.empty_share(address).set(4 * caps::ANSWER_BYTES), "the whole charge must be released at the end");
+    assert!(budget.empty_share(address).resize(4 * caps::ANSWER_BYTES), "the whole charge must be released at the end");
 }

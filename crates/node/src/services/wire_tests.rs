@@ -98,7 +98,7 @@ async fn node() -> TestServer {
 }
 
 impl TestServer {
-    /// Makes the node member 1 of a cluster with one policy and the leader of all shards, and waits until the topology
+    /// Makes this node the leader of all shards, as node 1 of a cluster with one policy, and waits until the topology
     /// is published.
     async fn join(&mut self) {
         let mut state = fake_cluster(None).state.lock().unwrap().clone();
@@ -149,8 +149,8 @@ async fn client_checks_are_allowed_and_denied_over_grpc() {
         allowed.push(client.check("per-user", "alice").await.unwrap().allowed);
     }
     assert_eq!(allowed, [true, true, true, false]);
-    let questions = (0..500).map(|i| limit("per-user", format!("user-{i}")));
-    let decisions = client.check_many(questions.collect::<Vec<_>>()).await;
+    let specs = (0..500).map(|i| limit("per-user", format!("user-{i}")));
+    let decisions = client.check_many(specs.collect::<Vec<_>>()).await;
     assert!(decisions.iter().all(|decision| decision.as_ref().unwrap().allowed));
     assert!(client.peek("per-user", "bob").await.unwrap().allowed);
     client.reset("per-user", "alice").await.unwrap();

@@ -258,7 +258,7 @@ async fn commit_membership(cluster: &impl Cluster, command: &ControlCommand, dea
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::state::tests::lived;
+    use crate::control::state::tests::sample_state;
     use crate::services::admin::status::assemble;
 
     #[test]
@@ -294,7 +294,7 @@ mod tests {
 
     #[test]
     fn moving_shard_counts_only_its_actual_voters() {
-        let mut state = lived();
+        let mut state = sample_state();
         for command in [
             ControlCommand::AddNode { address: "node-4:7600".into(), zone: String::new() },
             ControlCommand::NodeArrived(NodeId(4)),

@@ -69,7 +69,7 @@ enum NoSnapshot {
 /// Starts a backup and returns its stream, which holds `slot` until it is dropped. The backup is produced only as fast
 /// as the caller reads it. `quorum_timeout` limits the wait for a group whose quorum does not respond.
 pub(super) fn save<C: Cluster>(cluster: Arc<C>, quorum_timeout: Duration, slot: Share) -> BackupStream {
-    let (out, pieces) = mpsc::channel(caps::BACKUP_BUFFERED_CHUNKS);
+    let (out, chunks) = mpsc::channel(caps::BACKUP_BUFFERED_CHUNKS);
     tokio::spawn(async move {
         let written = tokio::select! {
             biased;
@@ -86,7 +86,7 @@ pub(super) fn save<C: Cluster>(cluster: Arc<C>, quorum_timeout: Duration, slot: 
             }
         }
     });
-    unfold((pieces, slot), |(mut pieces, slot)| async move { Some((pieces.recv().await?, (pieces, slot))) }).boxed()
+    unfold((chunks, slot), |(mut chunks, slot)| async move { Some((chunks.recv().await?, (chunks, slot))) }).boxed()
 }
 
 async fn write(cluster: &impl Cluster, out: &ChunkSender, quorum_timeout: Duration) -> Result<(), Aborted> {

@@ -245,7 +245,7 @@ async fn policies_are_applied_with_a_local_or_remote_control_leader() {
         let done = apply(&cluster, apply_request(vec![window("b", 2), changed])).await.unwrap();
         assert_eq!(done.version, 2);
         assert_eq!(done.changes.iter().map(|change| change.kind).collect::<Vec<_>>(), [0, 2]);
-        assert!(done.warnings[0].contains("as good as new"), "{:?}", done.warnings);
+        assert!(done.warnings[0].contains("all of its keys are reset"), "{:?}", done.warnings);
         assert_eq!(remove(&cluster, &["a"]).await.unwrap().version, 3);
     }
 }
@@ -549,8 +549,8 @@ async fn backup_succeeds_while_one_disk_hangs() {
         let mut request = Request::new(v1::SnapshotSaveRequest {});
         // The client's timeout is shorter than the time spent waiting for the hung node.
         request.set_timeout(caps::BACKUP_REPLICA_TIMEOUT / 2);
-        let pieces = Admin::new(cluster).snapshot_save(request).await.unwrap().into_inner();
-        let taken = tokio::time::timeout(caps::BACKUP_SNAPSHOT_TIMEOUT, pieces.try_collect::<Vec<_>>()).await;
+        let chunks = Admin::new(cluster).snapshot_save(request).await.unwrap().into_inner();
+        let taken = tokio::time::timeout(caps::BACKUP_SNAPSHOT_TIMEOUT, chunks.try_collect::<Vec<_>>()).await;
         assert!(!taken.expect("the backup should finish").unwrap().is_empty());
     }
 }
