@@ -378,3 +378,6 @@ pub use self::transport::SNAPSHOT_BLOCK_TIMEOUT as SNAPSHOT_SILENCE;
 #[doc(hidden)]
 #[deprecated(note = "renamed to `SNAPSHOT_TRANSFER_TIMEOUT`")]
 pub use self::transport::SNAPSHOT_TRANSFER_TIMEOUT as SNAPSHOT_TRANSFER;
+#[doc(hidden)]
+#[deprecated(note = "renamed to `REPLICA_COUNTS_TEXT`")]
+pub use quorate_core::caps::REPLICA_COUNTS_TEXT as REPLICA_COUNTS_TOLD;

@@ -10,7 +10,7 @@ use quorate_core::{Epoch, HashRange, NodeId, Policy, PolicyVersion, ShardId, Sta
 use quorate_proto::convert::{policy_from_wire, policy_to_wire};
 use quorate_proto::v1::{self, control_command::Command};
 
-use super::state::{MembershipState, NodeInfo, ShardInfo};
+use super::topology::{MembershipState, NodeInfo, ShardInfo};
 
 /// The newest command version that this build supports.
 pub const COMMANDS_VERSION: u32 = 2;

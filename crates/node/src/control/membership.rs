@@ -13,7 +13,9 @@ use std::collections::BTreeSet;
 use quorate_core::{NodeId, ShardId};
 
 use super::command::ControlCommand;
-use super::state::{ControlAnswer, ControlRefusal, ControlState, MembershipState, NodeInfo};
+use super::refusal::ControlRefusal;
+use super::state::{ControlAnswer, ControlState};
+use super::topology::{MembershipState, NodeInfo, ShardInfo};
 use crate::caps;
 
 type Answer = Result<ControlAnswer, ControlRefusal>;
@@ -142,7 +144,7 @@ impl ControlState {
         self.nodes.get_mut(&node).ok_or_else(none)
     }
 
-    fn shard_mut(&mut self, shard: ShardId) -> Result<&mut super::state::ShardInfo, ControlRefusal> {
+    fn shard_mut(&mut self, shard: ShardId) -> Result<&mut ShardInfo, ControlRefusal> {
         let none = || ControlRefusal::NotFound(format!("the cluster has no {shard}; list the shards to see their IDs"));
         self.shards.iter_mut().find(|info| info.id == shard).ok_or_else(none)
     }

@@ -12,8 +12,10 @@ mod membership;
 pub mod parts;
 pub mod placement;
 pub mod policies;
+mod refusal;
 pub mod state;
 pub mod store;
+mod topology;
 mod voters;
 
 pub use command::{COMMANDS_VERSION, ControlCommand, Genesis, PutPolicies};

@@ -15,7 +15,8 @@ use quorate_proto::v1;
 
 use super::command::to_16_bytes;
 use super::policies::PolicyRecord;
-use super::state::{ControlState, NodeInfo, ShardInfo};
+use super::state::ControlState;
+use super::topology::{NodeInfo, ShardInfo};
 
 /// The encoded parts of a control state, by name.
 pub type Parts = BTreeMap<String, Bytes>;

@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, HashMap};
 use quorate_core::{Policy, PolicyId, PolicySet, PolicyVersion, Stamp, caps};
 
 use super::command::PutPolicies;
-use super::state::ControlRefusal;
+use super::refusal::ControlRefusal;
 use crate::caps::POLICY_RECORD_NAMES;
 
 /// The effect of a change on one policy.

@@ -20,7 +20,8 @@ use std::collections::BTreeSet;
 
 use quorate_core::NodeId;
 
-use super::state::{ControlState, MembershipState, NodeInfo, spread};
+use super::state::ControlState;
+use super::topology::{MembershipState, NodeInfo, spread};
 use crate::caps;
 
 impl ControlState {
@@ -74,7 +75,7 @@ fn is_in_one_zone(nodes: &[&NodeInfo]) -> bool {
 mod tests {
     use quorate_core::{HashRange, ShardId};
 
-    use super::super::state::ShardInfo;
+    use super::super::topology::ShardInfo;
     use super::*;
 
     /// Builds a state from a list of nodes: `1` is a member, `2b` is a member in zone b, `3-` is leaving, and `4.` is

@@ -88,8 +88,8 @@ async fn ensure_reachable(node: &Node, address: &String, cluster: ClusterId) -> 
     })?;
     if found.began && found.cluster == Some(cluster) {
         return Err(Status::already_exists(format!(
-            "{address} is the address of a running member of this cluster: set the joining node's `advertise` to its \
-             own address"
+            "{address} is the address of a running member of this cluster: set `advertise` on the joining node to \
+             its own address"
         )));
     }
     Ok(())

@@ -18,8 +18,9 @@ use quorate_core::NodeId;
 use quorate_proto::v1;
 use tokio::time::sleep;
 
+use super::Node;
+use super::failure::Failure;
 use super::member_file::MemberFile;
-use super::{Failure, Node};
 use crate::caps;
 use crate::identity::{ClusterId, Identity};
 use crate::transport::JoinError;

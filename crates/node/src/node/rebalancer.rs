@@ -98,8 +98,8 @@ async fn broadcast_client_count(node: Arc<Node>, all: u64) {
     let (Some(me), Some(state)) = (node.me(), node.state()) else { return };
     node.hear_of_clients(all);
     let others = state.nodes.keys().filter(|other| **other != me);
-    let calls = others
-        .map(|other| node.call(*other, Kind::ClientCounter, all.to_le_bytes().to_vec().into(), caps::STATUS_TIMEOUT));
+    let calls =
+        others.map(|other| node.call(*other, Kind::Clients, all.to_le_bytes().to_vec().into(), caps::STATUS_TIMEOUT));
     join_all(calls).await;
 }
 

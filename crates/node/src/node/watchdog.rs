@@ -19,9 +19,10 @@ use quorate_proto::v1;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
+use super::Node;
+use super::failure::Failure;
 use super::join::confirm_identity;
 use super::member::Member;
-use super::{Failure, Node};
 use crate::caps;
 use crate::identity::ClusterId;
 use crate::services::admin::cluster_status;

@@ -268,10 +268,11 @@ fn settings_page_matches_the_table() {
     };
     let rows: String = SETTINGS.iter().map(row).collect();
     let page = format!(
-        "# Node settings\n\nSettings come from flags, environment variables, the `--config` file and \
-        defaults, in that order of precedence.\n[deploy/node.toml](../deploy/node.toml) is an annotated file to \
-        start from. A node with unknown or invalid settings does\nnot start, and reports all of them at once, each \
-        with its source.\n\n| setting | default | allowed | meaning |\n|---|---|---|---|\n{rows}"
+        "# Node settings\n\n\
+         Settings come from flags, environment variables, the `--config` file and defaults, in that order of\n\
+         precedence. [deploy/node.toml](../deploy/node.toml) is an annotated file to start from. A node with unknown\n\
+         or invalid settings does not start, and reports all of them at once, each with its source.\n\n\
+         | setting | default | allowed | meaning |\n|---|---|---|---|\n{rows}"
     );
     let file = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../docs/settings.md");
     if std::env::var_os("BLESS").is_some() {

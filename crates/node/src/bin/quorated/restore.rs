@@ -93,8 +93,9 @@ pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
     let Restored { identity, shards } = restored.map_err(failed)?;
     let of = contents.control();
     let text = format!(
-        "{} is now {}, at {}: {} of {} shards, {} policies (set {}).\nRestore the other nodes with the same files, \
-         --members, --token, --zones, --name and --replicas, then start all nodes with their usual settings.\n",
+        "{} is now {}, at {}: {} of {} shards, {} policies (set {}).\n\
+         Restore the other nodes with the same files, --members, --token, --zones, --name and --replicas, then start \
+         all nodes with their usual settings.\n",
         args.data_dir.display(),
         identity,
         plan.me,

@@ -22,7 +22,8 @@ use quorate_core::{NodeId, ShardId};
 use quorate_proto::v1;
 
 use super::command::{ControlCommand, node_from_wire};
-use super::state::{ControlState, MembershipState, NodeInfo, ShardInfo};
+use super::state::ControlState;
+use super::topology::{MembershipState, NodeInfo, ShardInfo};
 use crate::caps;
 
 /// An action for the control group's leader to execute.

@@ -54,7 +54,7 @@ impl ModelCluster {
             commands_version: COMMANDS_VERSION,
             replicas: held(node.id).filter(|_| is_healthy(node.id)).map(replica).collect(),
             warnings: self.with_warnings.get(&node.id).map(|_| "its disk is slow".to_owned()).into_iter().collect(),
-            remedy: self.with_advice.get(&node.id).map(|_| "its zone setting differs".to_owned()).into_iter().collect(),
+            advice: self.with_advice.get(&node.id).map(|_| "its zone setting differs".to_owned()).into_iter().collect(),
             ..Default::default()
         };
         let shard = |shard: &ShardInfo| {

@@ -3,7 +3,6 @@
 use quorate_core::NodeId;
 
 use super::error::MemberError;
-use super::identity::ensure_not_removed;
 use crate::control::ControlState;
 use crate::node::member_file::MemberFile;
 

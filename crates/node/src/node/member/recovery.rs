@@ -120,7 +120,12 @@ pub(super) async fn fetch_lost_snapshot(
                         }
                         Err(error) if is_out_of_space(&error) => {
                             if !std::mem::replace(&mut reported, true) {
-                                tracing::error!(node = me.0, group = group.0, %error, "waiting for free disk space to store the fetched snapshot");
+                                tracing::error!(
+                                    node = me.0,
+                                    group = group.0,
+                                    %error,
+                                    "waiting for free disk space to store the fetched snapshot"
+                                );
                             }
                             // Time spent waiting for disk space does not count toward the timeout.
                             deadline = Instant::now() + caps::SNAPSHOT_FETCH_TIMEOUT;

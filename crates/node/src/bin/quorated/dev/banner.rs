@@ -44,7 +44,7 @@ fn text(running: &Running) -> String {
             None => format!("  n{number}  127.0.0.1:{port}  not running"),
         })
         .collect();
-    let began = if running.started.is_resumed { "resumed" } else { "created" };
+    let origin = if running.started.is_resumed { "resumed" } else { "created" };
     let policies = match &running.started.policies[..] {
         [] => "none".to_string(),
         names => names.join(", "),
@@ -61,9 +61,9 @@ fn text(running: &Running) -> String {
         None => format!("{cli} policy apply -f FILE"),
     };
     format!(
-        "A Quorate cluster is running; {began} in {}\n{}\n  policies: {policies}\n\nTry next:\n  {check}\n  {cli} \
-         cluster status\n  {cli} policy ls\n\nEach node's log: {}/nN/quorated.log. Ctrl-C stops the cluster; a \
-         killed node is restarted.\n",
+        "A Quorate cluster is running; {origin} in {}\n{}\n  policies: {policies}\n\n\
+         Try next:\n  {check}\n  {cli} cluster status\n  {cli} policy ls\n\n\
+         Each node's log: {}/nN/quorated.log. Ctrl-C stops the cluster; a killed node is restarted.\n",
         running.data_dir,
         nodes.join("\n"),
         running.data_dir,
@@ -88,7 +88,7 @@ mod tests {
             text(&running),
             "A Quorate cluster is running; created in /home/me/quorate-dev
   n1  127.0.0.1:7700  pid 11
-  n2  127.0.0.1:7701  does not run
+  n2  127.0.0.1:7701  not running
   policies: login, per-user
 
 Try next:
