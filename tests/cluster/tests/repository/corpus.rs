@@ -1,6 +1,6 @@
 //! Replays the fuzz corpus, one archive per target in `tests/fuzz/corpus`, on stable Rust and without a fuzzer.
 //!
-//! `QUORATE_BLESS=1 cargo test -p quorate-tests --test stored_data` rewrites the seeds in the archives, and `just fuzz`
+//! `QUORATE_BLESS=1 cargo test -p quorate-tests --test repository` rewrites the seeds in the archives, and `just fuzz`
 //! adds the inputs that the fuzzer finds.
 
 use std::collections::{BTreeMap, BTreeSet};

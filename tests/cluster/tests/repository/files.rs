@@ -1,0 +1,26 @@
+//! Lists the repository's files.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// Returns the root of the repository.
+pub(crate) fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize().expect("the repository exists")
+}
+
+/// Returns the files under `directory` that have `extension`, skipping hidden directories and build output.
+pub(crate) fn with_extension(directory: &Path, extension: &str) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(directory).expect("the directory can be listed") {
+        let entry = entry.expect("the directory can be listed");
+        let (path, name) = (entry.path(), entry.file_name());
+        if entry.file_type().expect("the entry exists").is_dir() {
+            if name != "target" && name != "quorate-dev" && !name.to_string_lossy().starts_with('.') {
+                files.extend(with_extension(&path, extension));
+            }
+        } else if path.extension().is_some_and(|found| found == extension) {
+            files.push(path);
+        }
+    }
+    files
+}
