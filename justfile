@@ -1,85 +1,83 @@
-# The daily acts. `just verify` reads and never writes; `just fix` writes.
+# Common tasks. `just --list` shows them.
 
-# A three-node cluster on this machine.
+# Runs a three-node cluster on this machine.
 run *args:
     cargo run --release --bin quorated -- dev {{args}}
 
-# All tests.
+# Runs all tests.
 test *args:
     cargo test --workspace {{args}}
 
-# What CI checks after the tests.
+# Runs CI's static checks.
 verify:
-    .ci/run format clippy docs deny
+    .ci/run format clippy docs semver deny
 
-# The client with each of its features by itself, and with none.
+# Checks the client with each of its features alone.
 features:
     .ci/run features
 
-# Formats and applies what clippy can.
+# Applies clippy's fixes and formats the code.
 fix:
     cargo clippy --workspace --all-targets --fix --allow-dirty
     cargo fmt --all
 
-# Load on a cluster.
+# Puts load on a running cluster.
 bench *args:
-    cargo run --release --bin quorate -- bench {{args}}
+    cargo run --profile dist --bin quorate -- bench {{args}}
 
-# Time of a check in the core, beside other limiters in one process; `QUORATE_LONG=1` also for ten million keys.
+# Times the state machine against other in-process limiters; `QUORATE_LONG=1` adds ten million keys.
 bench-core *args:
     cargo bench --package quorate-bench --bench checks -- {{args}}
 
-# Instructions of a check in the core, counted by callgrind: needs valgrind and gungraun-runner, and says so.
+# Counts the state machine's instructions per check. Needs valgrind and gungraun-runner.
 bench-instructions *args:
     cargo bench --package quorate-bench --bench instructions -- {{args}}
 
-# Memory of ten million keys in the core, and what is given back once they have expired.
+# Measures the memory of ten million keys, before and after they expire.
 bench-memory *args:
     cargo bench --package quorate-bench --bench memory -- {{args}}
 
-# Quorate on three processes beside Redis, throttlecrab-server and bare gRPC, by turns; see `just bench-peers --help`.
+# Compares three nodes with Redis, throttlecrab-server and bare gRPC; see `just bench-peers --help`.
 bench-peers *args: (bench-cluster "peers" args)
 
-# What three nodes with 12 shards cost that nobody asks.
+# Measures the CPU use of three idle nodes with 12 shards.
 bench-idle *args: (bench-cluster "idle" args)
 
-# How soon shards have another leader after theirs was killed, under load: 200 of them.
+# Measures 200 shard failovers under load.
 bench-failover *args: (bench-cluster "failover" args)
 
-# What callers notice while a snapshot of ten million keys is written.
+# Measures latency while a snapshot of ten million keys is written.
 bench-snapshot *args: (bench-cluster "snapshot" args)
 
-# Ten times the load that the cluster can carry, for a minute; its disks are slowed down.
+# Offers ten times the peak load for a minute, on slowed disks.
 bench-overload *args: (bench-cluster "overload" args)
 
 [private]
 bench-cluster what *args:
-    cargo build --release --package quorate-node --bin quorated --package quorate-peers --bin bench-cluster
-    cargo run --release --package quorate-peers --bin bench-cluster -- {{what}} {{args}}
+    cargo build --profile dist --package quorate-node --bin quorated --package quorate-peers --bin bench-cluster
+    target/dist/bench-cluster {{what}} {{args}}
 
-# The long forms of the property tests: a million events an algorithm.
+# Runs the long form of the property tests: a million events per algorithm.
 long:
     QUORATE_LONG=1 cargo test --release --package quorate-core -- --include-ignored
 
-# Nodes that die in the middle of every kind of write, and all that lose power at once, again and again: for an hour or two.
+# Runs the long form of the crash and power-loss tests, for about an hour.
 deaths:
-    QUORATE_LONG=1 cargo test --package quorate-tests --test deaths --test power
+    QUORATE_LONG=1 cargo test --package quorate-tests --test processes -- crashes:: power_loss::
 
-# Whole clusters in one thread on virtual time: planted faults and 10,000 seeds, or the story of one; see `just sim --help`.
+# Runs the simulator: all planted faults and 10,000 seeds by default; see `just sim --help`.
 sim *args="--planted --seeds 10000":
     cargo sim {{args}}
 
-# What happens to a cluster in a year, on real processes with addresses of their own, as a table: all of it, or `just chaos [SEED] [WORD…]`.
-# Needs Debian's iproute2 and nftables, and says so; touches nothing of this machine's network.
+# Runs fault scenarios on real processes in private network namespaces: `just chaos [SEED] [WORD…]`. Needs iproute2 and nftables.
 chaos *args:
-    cargo build --profile trial --package quorate-node --package quorate-tests --bins
-    target/trial/chaos {{args}}
+    cargo build --release --package quorate-node --package quorate-tests --bins
+    target/release/chaos {{args}}
 
-# What an outage costs the requests of a service, and how soon it is over: three processes killed, paused and slowed down.
+# Measures request latency and recovery time during cluster outages.
 outage:
     cargo bench --package quorate-tests --bench outage
 
-# Bytes that nobody chose, into one decoder, the core or `all` of them, for a minute or as long as you say; `just fuzz` lists them. Needs a
-# nightly compiler and `cargo install cargo-fuzz --locked`. What it finds worth keeping goes into the corpus.
+# Fuzzes one target, or `all`; without arguments, lists the targets. See tests/fuzz/README.md.
 fuzz target="" seconds="60":
     tests/fuzz/run {{target}} {{seconds}}
