@@ -5,6 +5,7 @@
 pub mod codec;
 mod compat;
 pub mod convert;
+pub mod problem;
 
 /// Version 1 of the protocol.
 #[allow(missing_docs, clippy::all, unreachable_pub)]

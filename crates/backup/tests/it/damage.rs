@@ -104,4 +104,9 @@ fn newer_format_version_is_reported() {
     let mut bytes = written(b"state");
     bytes[8] = 2;
     assert!(matches!(read(&bytes), Err(BackupError::Version(2))));
+    let message = read(&bytes).unwrap_err().to_string();
+    assert!(
+        message.contains("newer version") && message.contains("corrupt"),
+        "a flipped bit looks the same: {message}"
+    );
 }

@@ -19,6 +19,7 @@ pub(super) fn nearly_full_shards(status: &StatusView) -> impl Iterator<Item = Pr
             keys => format!("; keys evicted so far, which may have had their usage reset: {}", count(keys)),
         };
         Some(Problem::new(
+            "shard_nearly_full",
             format!("{}: {up_to}{highest} % of {resource} used{evicted}", group_names(&full)),
             format!("{remedy}; a full shard follows each policy's `on_full` setting"),
         ))

@@ -16,7 +16,8 @@ pub(super) fn leaderless(status: &StatusView, down: &BTreeSet<u64>) -> Vec<Probl
         status.groups().filter(|group| group.leader == 0).partition(|group| has_quorum(group, down));
     let report = |groups: Vec<&ShardView>, remedy: &str| {
         let has = if groups.len() == 1 { "has" } else { "have" };
-        (!groups.is_empty()).then(|| Problem::new(format!("{} {has} no leader", group_names(&groups)), remedy))
+        (!groups.is_empty())
+            .then(|| Problem::new("no_leader", format!("{} {has} no leader", group_names(&groups)), remedy))
     };
     let electing = report(
         with_quorum,
@@ -39,6 +40,7 @@ pub(super) fn faulty_replicas(group: &ShardView, down: &BTreeSet<u64>) -> Vec<Pr
     let failed = group.replicas.iter().filter(has_failed).map(|replica| {
         let node = format!("n{}", replica.node);
         Problem::new(
+            "replica_failed",
             format!("{} on node {node}: {}", group.title(), replica.problem),
             format!(
                 "check the log of {node} and restart it; if the problem persists, rebuild the replica: {}",
@@ -48,6 +50,7 @@ pub(super) fn faulty_replicas(group: &ShardView, down: &BTreeSet<u64>) -> Vec<Pr
     });
     let diverged = diverged_pair(group).map(|(a, b)| {
         Problem::new(
+            "replicas_diverged",
             format!("{}: nodes n{} and n{} have diverged at index {}", group.title(), a.node, b.node, a.applied_index),
             format!(
                 "this is a bug, please report it; rebuild the replica that differs from the rest on a node that has no \
@@ -83,6 +86,7 @@ pub(super) fn lagging(status: &StatusView, down: &BTreeSet<u64>) -> impl Iterato
     by_nodes.into_iter().map(|(nodes, groups)| {
         let is = if nodes.len() == 1 { "is" } else { "are" };
         Problem::new(
+            "replica_lagging",
             format!("{}: {} {is} lagging behind the leader", group_names(&groups), node_names(&nodes)),
             "wait, and do not stop any other node meanwhile; if the lag persists, check the disk and the network \
              between the nodes",
@@ -119,6 +123,7 @@ pub(super) fn under_replicated(status: &StatusView, down: &BTreeSet<u64>) -> Vec
         let no_quorum = if shortage.has_quorum_after(0) { "" } else { "; unavailable without a quorum" };
         let up = total - missing.len();
         Problem::new(
+            "under_replicated",
             format!("{}: {up} of {total} replicas are up{which}{no_quorum}", group_names(&groups)),
             shortage.remedy(status),
         )

@@ -1,26 +1,56 @@
-//! All code that depends on the wording of a node's messages.
+//! Reads the problems that nodes report, by their codes.
 //!
-//! Nodes of release 0.1.0 describe their problems only as text. These patterns must keep matching what they send.
+//! Nodes of release 0.1.0 send only text. The fallbacks for them are the only code that depends on a node's wording.
+
+use quorate_client::admin::{NodeProblem, UnreachableCause};
 
 use crate::views::cluster::NodeView;
 
-/// Returns true if the error from contacting a member says that the process at its address belongs to no cluster,
-/// which means that the member has lost its data.
-pub(super) fn has_lost_its_data(node: &NodeView) -> bool {
-    node.problem.contains("in no cluster")
+/// A warning or a piece of advice from a node.
+pub(super) struct Reported<'a> {
+    pub(super) code: &'a str,
+    pub(super) summary: &'a str,
+    pub(super) remedy: Option<&'a str>,
 }
 
-/// Returns true if the error from contacting a member came from a different node, of this cluster or of another.
-pub(super) fn is_wrong_node(node: &NodeView) -> bool {
-    node.problem.starts_with("this is node ")
+/// Returns the reason why `node`, which is unreachable, did not respond.
+pub(super) fn unreachable_cause(node: &NodeView) -> UnreachableCause {
+    match node.unreachable_cause {
+        Some(cause) => cause,
+        None if node.problem.contains("in no cluster") => UnreachableCause::DataLost,
+        None if node.problem.starts_with("this is node ") => UnreachableCause::WrongNode,
+        None => UnreachableCause::Other,
+    }
 }
 
-/// Splits a node's warning or advice at the first `"; "` into the problem and, if there is one, the remedy.
-pub(super) fn split_remedy(message: &str) -> (&str, Option<&str>) {
-    message.split_once("; ").map_or((message, None), |(problem, remedy)| (problem, Some(remedy)))
+/// Returns the node's warnings.
+pub(super) fn warnings(node: &NodeView) -> Vec<Reported<'_>> {
+    read(&node.warning_details, &node.warnings)
+}
+
+/// Returns the node's advice.
+pub(super) fn advice(node: &NodeView) -> Vec<Reported<'_>> {
+    read(&node.advice_details, &node.advice)
 }
 
 /// Returns the node's first warning without its remedy. The cluster moves no replicas to a node that has a warning.
 pub(crate) fn first_warning(node: &NodeView) -> Option<&str> {
-    node.warnings.first().map(|warning| split_remedy(warning).0)
+    warnings(node).first().map(|warning| warning.summary)
+}
+
+/// Uses `details` if there is one for each of `texts`. Otherwise splits each text at its first `"; "`.
+fn read<'a>(details: &'a [NodeProblem], texts: &'a [String]) -> Vec<Reported<'a>> {
+    let from_details = |problem: &'a NodeProblem| {
+        let remedy = Some(problem.remedy.as_str()).filter(|remedy| !remedy.is_empty());
+        Reported { code: &problem.code, summary: &problem.summary, remedy }
+    };
+    let from_text = |text: &'a String| {
+        let (summary, remedy) =
+            text.split_once("; ").map_or((&**text, None), |(summary, remedy)| (summary, Some(remedy)));
+        Reported { code: "unclassified", summary, remedy }
+    };
+    match details.len() == texts.len() {
+        true => details.iter().map(from_details).collect(),
+        false => texts.iter().map(from_text).collect(),
+    }
 }

@@ -1,8 +1,8 @@
 //! Problems of individual nodes.
 
-use quorate_client::admin::MembershipState;
+use quorate_client::admin::{MembershipState, UnreachableCause};
 
-use super::node_messages::{has_lost_its_data, is_wrong_node, split_remedy};
+use super::node_messages::{Reported, unreachable_cause, warnings};
 use super::quorum::has_quorum;
 use super::removal::removal_blocker;
 use super::wording::replica_count;
@@ -17,9 +17,10 @@ pub(super) fn outside_cluster(node: &NodeView) -> Problem {
             "if it belonged to one, its data is gone: query the other nodes, and do not initialize a new cluster with \
              it. To create a new cluster: quorate cluster init --nodes {address},…"
         );
-        return Problem::new(format!("node {address} is in no cluster yet"), remedy);
+        return Problem::new("not_in_cluster", format!("node {address} is in no cluster yet"), remedy);
     }
     Problem::new(
+        "no_cluster_state",
         format!("node {} has not heard from its cluster yet", node.name()),
         "retry in a moment, or query another node",
     )
@@ -37,19 +38,26 @@ pub(super) fn node_problems(status: &StatusView, node: &NodeView) -> Vec<Problem
     };
     let state = match node.standing {
         // A leaving node may well be down. It is a problem only if its replicas cannot move.
-        MembershipState::Leaving => removal_blocker(status, id).map(|Problem { problem, what_to_do }| {
+        MembershipState::Leaving => removal_blocker(status, id).map(|Problem { problem, what_to_do, .. }| {
             let replicas = replica_count(node.replicas);
-            Problem::new(format!("node {name} is leaving but still holds {replicas}: {problem}"), what_to_do)
+            Problem::new(
+                "removal_blocked",
+                format!("node {name} is leaving but still holds {replicas}: {problem}"),
+                what_to_do,
+            )
         }),
         MembershipState::Joining if !node.reachable => Some(Problem::new(
+            "join_unfinished",
             format!("node {name} was admitted but has not finished joining{cause}"),
             format!("restart it with the same options and data directory, or remove it: quorate node remove n{id}"),
         )),
-        _ if !node.reachable && has_lost_its_data(node) => Some(Problem::new(
+        _ if !node.reachable && unreachable_cause(node) == UnreachableCause::DataLost => Some(Problem::new(
+            "data_lost",
             format!("node {name} has lost its data{cause}"),
             format!("remove it from the cluster: quorate node remove n{id} --no-wait; then start it with --join"),
         )),
-        _ if !node.reachable && is_wrong_node(node) => Some(Problem::new(
+        _ if !node.reachable && unreachable_cause(node) == UnreachableCause::WrongNode => Some(Problem::new(
+            "wrong_node",
             format!("a different node responds at the address of {name}{cause}"),
             format!(
                 "find out which node should have this address: one was started with the other's address, or a host \
@@ -58,25 +66,28 @@ pub(super) fn node_problems(status: &StatusView, node: &NodeView) -> Vec<Problem
             ),
         )),
         _ if !node.reachable => Some(Problem::new(
+            "unreachable",
             format!("node {name} is unreachable{cause}"),
             format!("restart it or fix its network; {}", if_lost()),
         )),
-        _ if !node.problem.is_empty() => {
-            Some(Problem::new(format!("node {name} has a problem{cause}"), "check its log and restart it"))
-        }
+        _ if !node.problem.is_empty() => Some(Problem::new(
+            "node_failed",
+            format!("node {name} has a problem{cause}"),
+            "check its log and restart it",
+        )),
         _ => None,
     };
-    state.into_iter().chain(reported_problems(node, &node.warnings)).collect()
+    state.into_iter().chain(reported_problems(node, warnings(node))).collect()
 }
 
-/// Converts `messages`, which are the warnings or the advice of `node`, to problems.
+/// Converts `reported`, which are the warnings or the advice of `node`, to problems.
 pub(super) fn reported_problems<'a>(
     node: &NodeView,
-    messages: &'a [String],
+    reported: Vec<Reported<'a>>,
 ) -> impl Iterator<Item = Problem> + use<'a> {
     let name = node.name();
-    messages.iter().map(move |message| {
-        let (problem, remedy) = split_remedy(message);
-        Problem::new(format!("node {name}: {problem}"), remedy.unwrap_or("check the node's machine and log"))
+    reported.into_iter().map(move |one| {
+        let remedy = one.remedy.unwrap_or("check the node's machine and log");
+        Problem::new(one.code, format!("node {name}: {}", one.summary), remedy)
     })
 }

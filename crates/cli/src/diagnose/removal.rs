@@ -16,12 +16,14 @@ pub(crate) fn removal_blocker(status: &StatusView, node: u64) -> Option<Problem>
     }
     if status.control.as_ref().is_some_and(|control| control.leader == 0) {
         return Some(Problem::new(
+            "removal_blocked",
             "the control group has no leader, so it cannot approve replica moves",
             "bring back a majority of its replicas",
         ));
     }
     if shards.iter().all(|shard| shard.leader == 0) {
         return Some(Problem::new(
+            "removal_blocked",
             "its shards have no leader and cannot move without one",
             "bring back the other nodes that hold them",
         ));
@@ -44,7 +46,7 @@ fn stalled_move(status: &StatusView, node: u64, shards: &[&ShardView]) -> Option
         true => format!("start n{to}, or start another node with --join"),
         false => format!("start n{to}; if it is permanently lost, remove it too: quorate node remove n{to}"),
     };
-    Some(Problem::new(problem, remedy))
+    Some(Problem::new("removal_blocked", problem, remedy))
 }
 
 /// Returns a problem if none of `shards`, which are on `node`, is moving and no other node is ready to receive one.
@@ -63,22 +65,29 @@ fn no_destination(status: &StatusView, node: u64, shards: &[&ShardView]) -> Opti
     }
     Some(match candidates.first() {
         Some(candidate) if candidate.standing == MembershipState::Joining => Problem::new(
+            "removal_blocked",
             format!("n{} could receive the replicas but has not finished joining", candidate.id),
             "wait a moment; if it is not running, start it",
         ),
         Some(candidate) => match first_warning(candidate) {
             Some(warning) => Problem::new(
+                "removal_blocked",
                 format!("n{} cannot receive replicas while it has a warning ({warning})", candidate.id),
                 "resolve the warning, or start another node with --join",
             ),
             None => Problem::new(
+                "removal_blocked",
                 format!("n{} could receive the replicas but is unreachable", candidate.id),
                 "start it, or start another node with --join",
             ),
         },
         None => {
             let which = if shards.len() == 1 { "this shard" } else { "these shards" };
-            Problem::new(format!("every other node already has a replica of {which}"), "start another node with --join")
+            Problem::new(
+                "removal_blocked",
+                format!("every other node already has a replica of {which}"),
+                "start another node with --join",
+            )
         }
     })
 }

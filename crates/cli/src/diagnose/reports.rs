@@ -3,6 +3,7 @@
 use quorate_client::admin::{ClusterStatus, MembershipState};
 
 use super::capacity::nearly_full_shards;
+use super::node_messages::advice;
 use super::nodes::reported_problems;
 use super::problems::problems;
 use super::removal::removal_blocker;
@@ -42,7 +43,7 @@ impl From<ClusterStatus> for StatusView {
 impl From<&StatusView> for HealthView {
     fn from(status: &StatusView) -> Self {
         let problems = problems(status);
-        let node_advice = status.nodes.iter().flat_map(|node| reported_problems(node, &node.advice));
+        let node_advice = status.nodes.iter().flat_map(|node| reported_problems(node, advice(node)));
         let advice = node_advice.chain(nearly_full_shards(status)).collect();
         HealthView { healthy: problems.is_empty(), problems, advice, probes: Vec::new() }
     }
@@ -55,6 +56,7 @@ impl HealthView {
         let unresponsive: Vec<&ShardView> = status.shards.iter().filter(failed).collect();
         if !unresponsive.is_empty() {
             self.problems.push(Problem::new(
+                "probe_failed",
                 format!("{} did not respond to a probe in time", group_names(&unresponsive)),
                 "check the leaders' logs and disks, and the network between the nodes",
             ));

@@ -7,7 +7,7 @@ use super::problems::problems;
 use super::{group_names, groups_needing, removal_blocker};
 use crate::output::View as _;
 use crate::views::fixtures::{kill, missing, set_standing, status, view};
-use crate::views::health::{HealthView, ProbeView};
+use crate::views::health::{HealthView, ProbeView, Problem};
 
 fn check(status: v1::ClusterStatusResponse, lines: &str) {
     assert_eq!(HealthView::from(&view(status)).table(), lines);
@@ -318,4 +318,44 @@ fn groups_that_would_lose_quorum_without_a_node() {
     kill(&mut last, 2);
     kill(&mut last, 3);
     assert_eq!(names(&last, 1), "the control group and shards 1, 2");
+}
+
+/// Returns the first problem of a cluster whose node 3 is down, as `edit` describes it.
+fn problem_of_dead_node(edit: impl FnOnce(&mut v1::NodeStatus)) -> Problem {
+    let mut status = status(3, &[&[1, 2, 3]]);
+    kill(&mut status, 3);
+    edit(status.nodes.iter_mut().find(|node| node.id == 3).unwrap());
+    problems(&view(status)).swap_remove(0)
+}
+
+#[test]
+fn diagnosis_follows_the_code_and_matches_text_only_without_one() {
+    for (code, text, expected) in [
+        ("data_lost", "reworded", "data_lost"),
+        ("wrong_node", "reworded", "wrong_node"),
+        ("unreachable", "this is node 1, which is in no cluster", "unreachable"),
+        ("added_later", "it is in no cluster", "unreachable"),
+        // The texts of release 0.1.0.
+        ("", "it is in no cluster: its data directory was emptied, or is another's", "data_lost"),
+        ("", "this is node 1 of cluster 07, and the caller is of cluster ab01", "wrong_node"),
+        ("", "connection refused", "unreachable"),
+    ] {
+        let problem = problem_of_dead_node(|node| (node.problem_code, node.problem) = (code.into(), text.into()));
+        assert_eq!(problem.code, expected, "code {code:?}, text {text:?}");
+    }
+}
+
+#[test]
+fn warning_is_split_at_a_semicolon_only_if_it_has_no_details() {
+    let warning = v1::NodeProblem::new("disk_slow", "slow; very slow", "replace it");
+    let diagnose = |details: Vec<v1::NodeProblem>| {
+        let mut status = status(3, &[&[1, 2, 3]]);
+        let node = status.nodes.iter_mut().find(|node| node.id == 3).unwrap();
+        (node.warnings, node.warning_details) = (vec![warning.to_string()], details);
+        problems(&view(status))
+    };
+    let structured = Problem::new("disk_slow", "node n3 (127.0.0.1:7602): slow; very slow", "replace it");
+    assert_eq!(diagnose(vec![warning.clone()]), [structured]);
+    let parsed = Problem::new("unclassified", "node n3 (127.0.0.1:7602): slow", "very slow; replace it");
+    assert_eq!(diagnose(vec![]), [parsed]);
 }

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use quorate_client::admin::{CreatedCluster, MembershipState, NodeStatus, ReplicaStatus, ShardStatus};
+use quorate_client::admin::{
+    CreatedCluster, MembershipState, NodeProblem, NodeStatus, ReplicaStatus, ShardStatus, UnreachableCause,
+};
 use quorate_core::text::escape;
 use serde::{Serialize, Serializer};
 
@@ -103,6 +105,15 @@ pub struct NodeView {
     /// True if the node is shutting down and transferring its leaderships.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub stops: bool,
+    /// The cause behind `problem`, unless a node of release 0.1.0 reported it.
+    #[serde(skip)]
+    pub unreachable_cause: Option<UnreachableCause>,
+    /// The entries of `warnings` with their codes. Incomplete if a node of release 0.1.0 reported them.
+    #[serde(skip)]
+    pub warning_details: Vec<NodeProblem>,
+    /// The entries of `advice` with their codes, like `warning_details`.
+    #[serde(skip)]
+    pub advice_details: Vec<NodeProblem>,
 }
 
 fn serialize_membership<S: Serializer>(standing: &MembershipState, to: S) -> Result<S::Ok, S::Error> {
@@ -233,6 +244,9 @@ impl From<&NodeStatus> for NodeView {
             warnings: node.warnings.clone(),
             advice: node.advice.clone(),
             stops: node.stops,
+            unreachable_cause: node.unreachable_cause,
+            warning_details: node.warning_details.clone(),
+            advice_details: node.advice_details.clone(),
         }
     }
 }

@@ -43,11 +43,13 @@ pub struct Problem {
     pub problem: String,
     /// The steps that the operator should take.
     pub what_to_do: String,
+    /// A stable identifier for programs, such as `no_leader`. `docs/cli.md` lists the codes.
+    pub code: String,
 }
 
 impl Problem {
-    pub(crate) fn new(problem: impl Into<String>, what_to_do: impl Into<String>) -> Problem {
-        Problem { problem: problem.into(), what_to_do: what_to_do.into() }
+    pub(crate) fn new(code: &str, problem: impl Into<String>, what_to_do: impl Into<String>) -> Problem {
+        Problem { problem: problem.into(), what_to_do: what_to_do.into(), code: code.to_owned() }
     }
 }
 

@@ -14,6 +14,7 @@ mod init;
 mod nodes;
 mod pin;
 mod policies;
+mod problem;
 mod status;
 
 pub use backup::Backup;
@@ -21,6 +22,7 @@ pub use init::{CreatedCluster, NewCluster};
 pub use nodes::NodeRemoval;
 pub use pin::ClusterPin;
 pub use policies::{Applied, Apply, Change, PolicyRecord, PolicyReports};
+pub use problem::{NodeProblem, UnreachableCause};
 pub use status::{ClusterStatus, MembershipState, NodeStatus, ReplicaStatus, ShardStatus};
 
 /// A client for creating and operating a cluster.

@@ -12,11 +12,8 @@ use tonic::{Request, Response, Status};
 
 use super::Admin;
 use super::call::{Idempotency, hedge_delay};
+use super::problem::{NodeProblem, UnreachableCause};
 use crate::error::Error;
-
-/// The warning for a running node that is on the minority side of a network partition.
-const PARTITION_WARNING: &str =
-    "the node is running but cannot reach a majority of the cluster; repair the network between the nodes";
 
 /// The cluster's status.
 ///
@@ -91,6 +88,13 @@ pub struct NodeStatus {
     pub advice: Vec<String>,
     /// Whether the node is shutting down and transferring its leaderships.
     pub stops: bool,
+    /// The cause behind `problem`. `None` if the node is reachable, or if a node of release 0.1.0 answered the request.
+    pub unreachable_cause: Option<UnreachableCause>,
+    /// The entries of `warnings` with their codes. Shorter than `warnings` if a node of release 0.1.0 sent or relayed
+    /// them.
+    pub warning_details: Vec<NodeProblem>,
+    /// The entries of `advice` with their codes, like `warning_details`.
+    pub advice_details: Vec<NodeProblem>,
 }
 
 /// A node's membership state in its cluster.
@@ -268,10 +272,13 @@ impl ClusterStatus {
         if live * 2 > voters().count() { BTreeSet::new() } else { reachable }
     }
 
-    /// Adds the partition warning to each of the given nodes.
+    /// Adds a warning to each of the given nodes, which are on the minority side of a network partition.
     fn with_partition_warnings(mut self, partitioned_nodes: &BTreeSet<NodeId>) -> Self {
         for node in self.nodes.iter_mut().filter(|node| partitioned_nodes.contains(&node.id)) {
-            node.warnings.push(PARTITION_WARNING.to_owned());
+            let summary = "the node is running but cannot reach a majority of the cluster";
+            let warning = v1::NodeProblem::new("partitioned", summary, "repair the network between the nodes");
+            node.warnings.push(warning.to_string());
+            node.warning_details.push(NodeProblem::from_proto(warning));
         }
         self
     }
@@ -320,6 +327,9 @@ impl NodeStatus {
             warnings: status.warnings,
             advice: status.advice,
             stops: status.stops,
+            unreachable_cause: UnreachableCause::from_code(&status.problem_code),
+            warning_details: status.warning_details.into_iter().map(NodeProblem::from_proto).collect(),
+            advice_details: status.advice_details.into_iter().map(NodeProblem::from_proto).collect(),
         }
     }
 }

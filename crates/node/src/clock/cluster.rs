@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use quorate_core::{Micros, NodeId, Stamp};
+use quorate_proto::v1::NodeProblem;
 use tokio::sync::watch;
 
 use super::{Clock, Estimate, Estimator, Monotonic, Sample, Wall};
@@ -68,18 +69,23 @@ impl ClusterClock {
     /// Returns a warning for the operator if `last`, the latest stamp of a shard that this node leads, is far ahead of
     /// the cluster clock.
     pub fn advice(&self, last: Stamp) -> Option<String> {
+        self.time_ahead_problem(last).map(|problem| problem.to_string())
+    }
+
+    /// Like [`advice`](Self::advice), in structured form.
+    pub(crate) fn time_ahead_problem(&self, last: Stamp) -> Option<NodeProblem> {
         const MINUTE: i64 = 60_000_000;
         const DAY: i64 = 24 * 60 * MINUTE;
         let (now, estimate) = self.read();
         let ahead = last.0.saturating_sub(estimate.at(now).0);
         let unit = if ahead < DAY { MINUTE } else { DAY };
         (estimate.trusted && ahead > caps::TIME_AHEAD_THRESHOLD.0).then(|| {
-            format!(
+            let summary = format!(
                 "the time of shards that this node leads is {} ahead of the cluster clock because the clocks once ran \
-                 ahead, so their limits refill more slowly for at least twice that long; if that is too long, create a \
-                 new cluster with the same policies",
+                 ahead, so their limits refill more slowly for at least twice that long",
                 Micros(ahead / unit * unit)
-            )
+            );
+            NodeProblem::new("time_ahead", summary, "if that is too long, create a new cluster with the same policies")
         })
     }
 

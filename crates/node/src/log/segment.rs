@@ -202,6 +202,7 @@ mod tests {
         newer[8] = 2;
         let refused = SegmentHeader::decode(&newer, SegmentId(9), Some(identity)).unwrap_err();
         assert!(refused.to_string().contains("format 2"), "{refused}");
+        assert!(refused.to_string().contains("the file is corrupt"), "a flipped bit looks the same: {refused}");
         for bit in 0..HEADER_BYTES * 8 {
             let mut bytes = bytes.clone();
             bytes[bit / 8] ^= 1 << (bit % 8);

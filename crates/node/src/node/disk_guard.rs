@@ -8,6 +8,8 @@
 
 use std::time::Duration;
 
+use quorate_proto::v1::NodeProblem;
+
 use crate::caps;
 use crate::disk::Space;
 
@@ -64,22 +66,22 @@ impl DiskGuard {
         !self.is_nearly_full
     }
 
-    /// Returns the operator warnings for the disk, each in the form `problem; remedy`.
-    pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
+    /// Returns the operator warnings for the disk.
+    pub(super) fn warnings(&self) -> impl Iterator<Item = NodeProblem> {
         let short = self.space.filter(|_| self.is_nearly_full).map(|space| {
-            format!(
-                "its disk is nearly full ({} of {} MiB free), so leaderships move to other nodes where possible; free \
-                 disk space before log writes stall",
+            let summary = format!(
+                "its disk is nearly full ({} of {} MiB free), so leaderships move to other nodes where possible",
                 space.free >> 20,
                 space.total >> 20
-            )
+            );
+            NodeProblem::new("disk_nearly_full", summary, "free disk space before log writes stall")
         });
         let slow = self.slow.map(|slow| {
-            format!(
-                "its disk took {:.1} s for a sync, so leaderships move to other nodes where possible; check what else \
-                 uses the disk, or replace it",
+            let summary = format!(
+                "its disk took {:.1} s for a sync, so leaderships move to other nodes where possible",
                 slow.as_secs_f64()
-            )
+            );
+            NodeProblem::new("disk_slow", summary, "check what else uses the disk, or replace it")
         });
         short.into_iter().chain(slow)
     }
@@ -111,7 +113,7 @@ mod tests {
         small.record_sample(Space { free: 11 * MIB, total: 100 * MIB }, 0, FAST);
         assert!(small.has_space(), "a small disk reserves only a tenth of its size");
         small.record_sample(Space { free: 9 * MIB, total: 100 * MIB }, 0, FAST);
-        assert!(small.warnings().next().unwrap().contains("9 of 100 MiB free"));
+        assert!(small.warnings().next().unwrap().summary.contains("9 of 100 MiB free"));
     }
 
     #[test]
@@ -143,7 +145,7 @@ mod tests {
             "occasional slow syncs must not cause a warning"
         );
         assert_eq!([SLOW, SLOW].map(&mut record_sample), [const { None }; 2]);
-        assert!(record_sample(SLOW).unwrap().contains("1.0 s for a sync"));
+        assert!(record_sample(SLOW).unwrap().summary.contains("1.0 s for a sync"));
         for _ in 0..31 {
             assert!(record_sample(FAST).is_some());
         }

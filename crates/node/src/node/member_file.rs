@@ -241,6 +241,14 @@ mod tests {
     }
 
     #[test]
+    fn unknown_version_names_both_a_newer_program_and_damage() {
+        let mut bytes = member_file().encode();
+        bytes[8] ^= 2;
+        let message = MemberFile::decode(&bytes).unwrap_err().to_string();
+        assert!(message.contains("newer quorated") && message.contains("damaged"), "{message}");
+    }
+
+    #[test]
     fn any_flipped_bit_or_truncation_is_detected() {
         let bytes = member_file().encode();
         assert_eq!(MemberFile::decode(&bytes).unwrap(), member_file());

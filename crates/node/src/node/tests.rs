@@ -325,7 +325,11 @@ async fn leaders_stay_and_fail_over_when_all_disks_are_nearly_full() {
         machine.disk.alter_faults(|faults| faults.capacity = Some(used + used / 20));
     }
     let status = |machine: &Machine| net.node(machine).status();
-    let reports_it = |machine: &Machine| status(machine).warnings.iter().any(|warning| warning.contains("nearly full"));
+    let reports_it = |machine: &Machine| {
+        let status = status(machine);
+        status.warnings.iter().any(|warning| warning.contains("nearly full"))
+            && status.warning_details.iter().any(|warning| warning.code == "disk_nearly_full")
+    };
     until("every node warns that its disk is nearly full", || machines.iter().all(&reports_it)).await;
     // Each node transfers its leaderships once; wait for that to finish.
     tokio::time::sleep(Duration::from_secs(10)).await;

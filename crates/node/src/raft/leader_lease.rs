@@ -15,7 +15,7 @@
 //! before a lease that it granted under the longer one has expired.
 //!
 //! The lease uses a clock that keeps running while the machine is suspended, unless a hypervisor stops that clock too
-//! (`docs/adr/0008` describes the consequences). Two events could break the lease. First, a follower forgets it on
+//! (`docs/adr/0008-denials-without-the-log.md` describes the consequences). Two events could break the lease. First, a follower forgets it on
 //! restart, so a starting node neither votes nor starts elections for one vote timeout (see [`super::dispatch`] and
 //! [`super::group`]). Second, votes are granted immediately during a leadership transfer, so the leader revokes its
 //! lease first.

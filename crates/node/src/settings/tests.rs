@@ -257,7 +257,7 @@ fn systemd_unit_allows_lowering_thread_priority() {
     assert!(forbidden.peek().is_some() && forbidden.all(|calls| !calls.contains("@resources")));
 }
 
-/// `docs/settings.md` is generated from the table. Regenerate it with `BLESS=1 cargo test -p quorate-node --lib
+/// `docs/settings.md` is generated from the table. Regenerate it with `QUORATE_BLESS=1 cargo test -p quorate-node --lib
 /// settings`.
 #[test]
 fn settings_page_matches_the_table() {
@@ -275,7 +275,7 @@ fn settings_page_matches_the_table() {
          | setting | default | allowed | meaning |\n|---|---|---|---|\n{rows}"
     );
     let file = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../docs/settings.md");
-    if std::env::var_os("BLESS").is_some() {
+    if std::env::var_os("QUORATE_BLESS").is_some() {
         std::fs::write(&file, &page).unwrap();
     }
     assert_eq!(std::fs::read_to_string(&file).unwrap_or_default(), page);

@@ -47,7 +47,7 @@ impl Call {
     }
 }
 
-/// The reason why a call failed. Unless the error is `Unreachable`, the call may have been handled anyway.
+/// The reason why a call failed. Unless the error is `Unreachable` or `WrongPeer`, it may have been handled anyway.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// The node is unreachable. The call was not sent.
@@ -56,6 +56,16 @@ pub enum CallError {
         /// The node that was called.
         node: NodeId,
         /// The cause.
+        problem: String,
+    },
+    /// The process at the node's address is not that node. The call was not sent.
+    #[error("node {node} is unreachable: {problem}")]
+    WrongPeer {
+        /// The node that was called.
+        node: NodeId,
+        /// True if the process is a different member of some cluster, and false if it is in no cluster.
+        is_member: bool,
+        /// The process's error message.
         problem: String,
     },
     /// The stream broke, or the response did not arrive in time.
@@ -81,6 +91,7 @@ impl CallError {
     pub fn into_problem(self) -> String {
         match self {
             CallError::Unreachable { problem, .. }
+            | CallError::WrongPeer { problem, .. }
             | CallError::Lost { problem, .. }
             | CallError::Remote { problem, .. } => problem,
         }

@@ -9,7 +9,7 @@ use quorate_client::admin::NodeRemoval;
 use tokio::time::{Instant, sleep};
 
 use super::catalog::SEGMENT_BYTES;
-use super::probe::DriftProbe;
+use super::drift_probe::DriftProbe;
 use super::trial::Trial;
 use crate::faults::faulty_node::Fault;
 use crate::faults::netns::Partition;

@@ -11,9 +11,9 @@ use std::process::{Child, Command, Stdio};
 
 use rustix::process::{Pid, Signal};
 
+use crate::faults::faulty_node::Fault;
 use crate::faults::netns::{self, Namespace, Partition};
 use crate::faults::proxy::Proxy;
-use crate::faulty::Fault;
 use crate::harness::binaries::{binary, without_quorate_env};
 use crate::random::SeededRng;
 use crate::wait::until;

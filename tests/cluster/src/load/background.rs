@@ -216,3 +216,25 @@ pub async fn verify_limits(client: &Client, checks: &[Check]) -> Result<(), Stri
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use quorate_client::testing::FakeCluster;
+
+    use super::*;
+    use crate::harness::operator::yearly;
+
+    /// A load that keeps sending to a slow cluster would make the process tests depend on the machine's speed.
+    #[tokio::test]
+    async fn closed_loop_caller_has_one_check_in_flight() {
+        let cluster = FakeCluster::from_toml(&yearly(POLICY, LIMIT)).expect("the policy is valid");
+        let client = cluster.connect().await.expect("the fake cluster is reachable");
+        let load = Load::closed_loop(&client, 1);
+        load.answers(2).await;
+        cluster.set_unavailable(true);
+        load.answers(3).await;
+        let checks = load.end().await;
+        assert!(checks.iter().any(|check| matches!(check.said, CheckResult::Failed(..))));
+        assert!(checks.windows(2).all(|pair| pair[0].asked + pair[0].took <= pair[1].asked), "{checks:?}");
+    }
+}

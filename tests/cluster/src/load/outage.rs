@@ -165,7 +165,7 @@ impl Run {
         .await;
 
         let started = Instant::now();
-        let load = Load::begin(&client, &POLICIES, config.pace).expect("the header name is valid");
+        let load = Load::start(&client, &POLICIES, config.pace).expect("the header name is valid");
         let mut run = RunState { config, load: &load, counted, phases: Vec::new(), shards: 0 };
         run.healthy().await;
         for outage in Outage::ALL {

@@ -8,10 +8,10 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use quorate_client::admin::{Admin, NewCluster, NodeRemoval};
+use quorate_client::admin::{Admin, NewCluster, NodeRemoval, NodeStatus, UnreachableCause};
 use quorate_client::{ErrorKind, NodeId};
 use quorate_node::transport::{JoinTransport as _, TonicJoinTransport};
-use quorate_tests::harness::operator::{apply, found, yearly};
+use quorate_tests::harness::operator::{apply, init_cluster, yearly};
 use quorate_tests::harness::tool::run;
 use quorate_tests::harness::{Cluster, command};
 use quorate_tests::load::canary;
@@ -63,13 +63,19 @@ async fn health_reports_an_address_that_leads_to_another_cluster() {
     fs::remove_dir_all(cluster.data_directory(2)).expect("the data directory can be removed");
     cluster.restart(2);
     let address = cluster.endpoints()[2].clone();
-    found(vec![address.clone()], Some(1)).await;
+    init_cluster(vec![address.clone()], Some(1)).await;
     (0..2).for_each(|node| cluster.restart(node));
     let (others, problem) = (cluster.endpoints()[..2].join(","), format!("({address}): this is node "));
     until("health names the other node and gives the remedy", || async {
         let health = run("quorate", ["--endpoints", &others, "cluster", "health"]).stdout;
         let what_to_do = health.lines().skip_while(|line| !line.contains(&problem)).nth(1);
         what_to_do.is_some_and(|text| text.contains("find out which node should have this address")).then_some(())
+    })
+    .await;
+    let admin = Admin::new([others]).expect("the endpoints are valid");
+    until("the status has the code of the problem", || async {
+        let status = admin.status().await.ok()?;
+        status.nodes.iter().any(|node| node.unreachable_cause == Some(UnreachableCause::WrongNode)).then_some(())
     })
     .await;
 }
@@ -117,7 +123,11 @@ async fn wiped_member_refuses_to_start_a_second_cluster() {
     cluster.restart(2);
     until("the status reports the wiped node", || async {
         let status = admin.status().await.ok()?;
-        status.nodes.iter().any(|node| node.problem.contains("in no cluster")).then_some(())
+        // Released tools match the text, and current ones the cause.
+        let is_wiped = |node: &NodeStatus| {
+            node.problem.contains("in no cluster") && node.unreachable_cause == Some(UnreachableCause::DataLost)
+        };
+        status.nodes.iter().any(is_wiped).then_some(())
     })
     .await;
     let new = NewCluster { nodes: cluster.endpoints()[2..].to_vec(), shards: Some(1), ..NewCluster::default() };

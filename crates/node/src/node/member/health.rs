@@ -1,14 +1,13 @@
 //! A member's status, metrics, warnings and advice, and the task that monitors its disk.
 //!
-//! Every warning and piece of advice has the form `problem; remedy`, except the notice that the node is about to stop.
-//! Released tools split the text at the first `"; "`. The disk's warnings are built by
-//! [`DiskGuard`](crate::node::disk_guard::DiskGuard).
+//! Warnings and advice have a code and a remedy, and are also sent as text for released tools. `docs/cli.md` lists the
+//! codes. The disk's warnings are built by [`DiskGuard`](crate::node::disk_guard::DiskGuard).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use quorate_core::Stamp;
-use quorate_proto::v1;
+use quorate_proto::v1::{self, NodeProblem};
 
 use super::Member;
 use crate::disk::Files;
@@ -28,13 +27,17 @@ impl Member {
         let me = self.identity().node.0;
         let led = replicas.iter().filter(|replica| replica.leader == me);
         let time = led.map(|replica| Stamp(replica.stamp_us)).max();
+        let warnings = self.warnings();
+        let advice: Vec<_> = self.advice().chain(time.and_then(|time| self.clock().time_ahead_problem(time))).collect();
         v1::NodeStatus {
             id: me,
             clock_offset_us: self.clock().status().own_offset_us,
             log_bytes: self.log.usage().bytes,
             replicas,
-            warnings: self.warnings(),
-            advice: self.advice().chain(time.and_then(|time| self.clock().advice(time))).collect(),
+            warnings: warnings.iter().map(ToString::to_string).collect(),
+            advice: advice.iter().map(ToString::to_string).collect(),
+            warning_details: warnings,
+            advice_details: advice,
             stops: self.is_stopping.load(Ordering::Relaxed),
             ..v1::NodeStatus::default()
         }
@@ -56,51 +59,59 @@ impl Member {
         self.is_stopping.store(stops, Ordering::Relaxed);
     }
 
-    /// Returns the problems that make this node unfit, each in the form `problem; remedy`. A node with warnings
-    /// receives no new replicas, and its leaderships move to other nodes where possible.
-    fn warnings(&self) -> Vec<String> {
+    /// Returns the problems that make this node unfit. A node with warnings receives no new replicas, and its
+    /// leaderships move to other nodes where possible.
+    fn warnings(&self) -> Vec<NodeProblem> {
         let clock = self.clock().status();
         let skew = clock.own_offset_us;
         let skew = (skew.unsigned_abs() > caps::CLOCK_SKEW_THRESHOLD.0.unsigned_abs()).then(|| {
-            format!("its clock is {:.1} s off the cluster's; check its time synchronization", skew as f64 / 1e6)
+            let summary = format!("its clock is {:.1} s off the cluster's", skew as f64 / 1e6);
+            NodeProblem::new("clock_skew", summary, "check its time synchronization")
         });
         let isolated = clock.estimate.is_cut_off.then(|| {
-            "it cannot reach a majority of the voters in time, so leaderships move to other nodes where possible; \
-             check its firewall and DNS, or start the other nodes"
-                .to_owned()
+            NodeProblem::new(
+                "isolated",
+                "it cannot reach a majority of the voters in time, so leaderships move to other nodes where possible",
+                "check its firewall and DNS, or start the other nodes",
+            )
         });
-        let stops = self.is_stopping.load(Ordering::Relaxed).then(|| "it is about to stop".to_owned());
+        let stops =
+            self.is_stopping.load(Ordering::Relaxed).then(|| NodeProblem::new("stopping", "it is about to stop", ""));
         let is_withholding_votes = self.control.is_withholding_votes()
             || self.replicas().values().any(|replica| replica.group().is_withholding_votes());
-        let starting =
-            is_withholding_votes.then(|| "it has just started and does not vote yet; wait a second".to_owned());
+        let starting = is_withholding_votes
+            .then(|| NodeProblem::new("starting", "it has just started and does not vote yet", "wait a second"));
         locked(&self.disk_guard).warnings().chain(skew).chain(isolated).chain(stops).chain(starting).collect()
     }
 
-    /// Returns configuration problems, each in the form `problem; remedy`. Unlike warnings, they do not affect
-    /// placement.
-    fn advice(&self) -> impl Iterator<Item = String> {
+    /// Returns configuration problems. Unlike warnings, they do not affect placement.
+    fn advice(&self) -> impl Iterator<Item = NodeProblem> {
         let (state, set) = (self.state(), &self.settings.zone);
         let known = state.nodes.get(&self.identity().node).map(|node| &node.zone);
         let zone = known.filter(|known| !set.is_empty() && set != *known).map(|known| {
-            format!(
-                "its `zone` is set to {set:?}, but the cluster recorded {known:?} when it joined; restore the old \
-                setting, or replace the node with one that joins in the new zone"
+            NodeProblem::new(
+                "zone_mismatch",
+                format!("its `zone` is set to {set:?}, but the cluster recorded {known:?} when it joined"),
+                "restore the old setting, or replace the node with one that joins in the new zone",
             )
         });
         let own = self.bounds();
         // Once a shard has applied an entry, its bounds come from a leader's memory budget.
         let has_foreign_bounds = |replica: &Replica| replica.stamp() > Stamp(0) && replica.bounds() != own;
         let memory = self.replicas().values().any(has_foreign_bounds).then(|| {
-            "its shards' capacity was set by a node with a different memory budget; set `memory.state_bytes` to the \
-             same value on all nodes"
-                .to_owned()
+            NodeProblem::new(
+                "memory_mismatch",
+                "its shards' capacity was set by a node with a different memory budget",
+                "set `memory.state_bytes` to the same value on all nodes",
+            )
         });
         let lacks_headroom = memory::lacks_headroom(self.env.memory, self.state_bytes());
         let low_memory = lacks_headroom.then(|| {
-            "its shards may grow to use nearly all of the machine's memory, which would get the process killed; lower \
-             `memory.state_bytes` on all nodes, or give this node more memory"
-                .to_owned()
+            NodeProblem::new(
+                "memory_low",
+                "its shards may grow to use nearly all of the machine's memory, which would get the process killed",
+                "lower `memory.state_bytes` on all nodes, or give this node more memory",
+            )
         });
         zone.into_iter().chain(memory).chain(low_memory)
     }

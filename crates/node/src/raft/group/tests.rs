@@ -492,3 +492,17 @@ async fn stopped_group_writes_no_snapshot() {
     group.shutdown().await;
     assert!(files.create(meta, |_| Ok(())).await.is_err());
 }
+
+#[test]
+fn group_whose_task_vanishes_is_reported_as_failed() {
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    let start_one = || async { start(&FakeNetwork::default(), 1, &MemoryDisk::new(1)).await };
+    // Dropping the runtime ends the Raft task without a final state, exactly as a panic does.
+    let vanished = runtime().block_on(start_one());
+    runtime().block_on(async {
+        assert!(vanished.stopped().await.is_some_and(|problem| problem.contains("panicked")));
+        let orderly = start_one().await;
+        orderly.shutdown().await;
+        assert_eq!(orderly.stopped().await, None);
+    });
+}

@@ -232,7 +232,7 @@ impl NetSnapshot<TypeConfig> for Peer {
 
 fn unreachable(error: CallError) -> RpcError {
     match error {
-        CallError::Unreachable { .. } => RPCError::Unreachable(Unreachable::new(&error)),
+        CallError::Unreachable { .. } | CallError::WrongPeer { .. } => RPCError::Unreachable(Unreachable::new(&error)),
         CallError::Lost { .. } | CallError::Remote { .. } => RPCError::Network(NetworkError::new(&error)),
     }
 }

@@ -174,7 +174,10 @@ impl ForwardError {
     /// Returns whether the leader may have proposed the command despite the error.
     fn is_outcome_unknown(&self) -> bool {
         match self {
-            Self::NoLeader | Self::Call(CallError::Unreachable { .. } | CallError::Remote { .. }) => false,
+            Self::NoLeader
+            | Self::Call(CallError::Unreachable { .. } | CallError::WrongPeer { .. } | CallError::Remote { .. }) => {
+                false
+            }
             Self::Call(CallError::Lost { .. }) | Self::Decode(_) | Self::UnknownReply => true,
         }
     }

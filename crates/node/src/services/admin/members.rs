@@ -158,7 +158,7 @@ pub(super) async fn drain(
     response.map(drop).map_err(|error| match error {
         CallError::Remote { problem, .. } => Status::failed_precondition(problem),
         CallError::Lost { .. } => unknown_outcome(&error.to_string()),
-        CallError::Unreachable { .. } => Status::unavailable(error.to_string()),
+        CallError::Unreachable { .. } | CallError::WrongPeer { .. } => Status::unavailable(error.to_string()),
     })
 }
 

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use prost::Message;
 use quorate_core::NodeId;
+use quorate_proto::problem;
 use quorate_proto::v1::{self, peer_request::Kind};
 use tokio::sync::Mutex;
 
@@ -51,6 +52,17 @@ pub(super) enum StatusError {
     Call(#[from] CallError),
     #[error("cannot decode the node's status: {0}")]
     Decode(#[from] prost::DecodeError),
+}
+
+impl StatusError {
+    /// Returns the code for `NodeStatus.problem_code`.
+    fn code(&self) -> &'static str {
+        match self {
+            StatusError::Call(CallError::WrongPeer { is_member: true, .. }) => problem::WRONG_NODE,
+            StatusError::Call(CallError::WrongPeer { is_member: false, .. }) => problem::DATA_LOST,
+            _ => problem::UNREACHABLE,
+        }
+    }
 }
 
 /// Requests the status of all nodes concurrently. A node that does not respond within the timeout gets an error.
@@ -102,8 +114,7 @@ pub async fn cluster_status(cluster: &impl Cluster) -> v1::ClusterStatusResponse
         return v1::ClusterStatusResponse { nodes: vec![me], ..v1::ClusterStatusResponse::default() };
     };
     let answers = gather(cluster, &state, caps::STATUS_TIMEOUT).await;
-    let answers = answers.into_iter().map(|(node, status)| (node, status.map_err(|error| error.to_string())));
-    assemble(&state, answers.collect())
+    combine(&state, answers, StatusError::code)
 }
 
 /// Combines the nodes' responses with the control state into the cluster's status.
@@ -111,8 +122,18 @@ pub fn assemble(
     state: &ControlState,
     answers: Vec<(NodeId, Result<v1::NodeStatus, String>)>,
 ) -> v1::ClusterStatusResponse {
+    // A text error has no known code.
+    combine(state, answers, |_| "")
+}
+
+/// Like [`assemble`], for errors whose problem code `code` returns.
+fn combine<E: ToString>(
+    state: &ControlState,
+    answers: Vec<(NodeId, Result<v1::NodeStatus, E>)>,
+    code: fn(&E) -> &'static str,
+) -> v1::ClusterStatusResponse {
     let mut nodes: Vec<v1::NodeStatus> =
-        answers.into_iter().map(|(node, answer)| node_status(state, node, answer)).collect();
+        answers.into_iter().map(|(node, answer)| node_status(state, node, answer, code)).collect();
     let shards: Vec<v1::ShardStatus> = state
         .shards
         .iter()
@@ -140,13 +161,26 @@ pub fn assemble(
     }
 }
 
-fn node_status(state: &ControlState, node: NodeId, answer: Result<v1::NodeStatus, String>) -> v1::NodeStatus {
+fn node_status<E: ToString>(
+    state: &ControlState,
+    node: NodeId,
+    answer: Result<v1::NodeStatus, E>,
+    code: fn(&E) -> &'static str,
+) -> v1::NodeStatus {
     let info = state.nodes.get(&node);
     let (address, zone) = info.map(|info| (info.address.clone(), info.zone.clone())).unwrap_or_default();
     let standing = info.map_or(0, |info| info.standing.to_wire().0);
     match answer {
         Ok(status) => v1::NodeStatus { id: node.0, address, zone, standing, reachable: true, ..status },
-        Err(problem) => v1::NodeStatus { id: node.0, address, zone, standing, problem, ..v1::NodeStatus::default() },
+        Err(error) => v1::NodeStatus {
+            id: node.0,
+            address,
+            zone,
+            standing,
+            problem: error.to_string(),
+            problem_code: code(&error).to_owned(),
+            ..v1::NodeStatus::default()
+        },
     }
 }
 

@@ -24,7 +24,7 @@ use quorate_proto::v1;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Duration, Instant};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 use super::connection::{add_identity, client, connect, status_message};
 use crate::caps;
@@ -110,7 +110,15 @@ async fn open(
     let response = response.map_err(|_| {
         unreachable(format!("the peer did not open the stream within {:?}", caps::PEER_CONNECT_TIMEOUT))
     })?;
-    let response = response.map_err(|status| unreachable(status_message(&status)))?;
+    let response = response.map_err(|status| {
+        // Peers of every release reject a stream with these codes: see `PeerService::admit` and `node::peer`.
+        let wrong_peer = |is_member| CallError::WrongPeer { node: to, is_member, problem: status_message(&status) };
+        match status.code() {
+            Code::PermissionDenied => wrong_peer(true),
+            Code::FailedPrecondition => wrong_peer(false),
+            _ => unreachable(status_message(&status)),
+        }
+    })?;
     Ok((outgoing, response.into_inner()))
 }
 
