@@ -1,6 +1,6 @@
 //! End-to-end tests of the commands that need no cluster.
 //!
-//! Each `.txt` file in `tests/golden` records one command with its exit code, standard output and standard error.
+//! Each `.txt` file in `tests/golden` records some commands with their exit codes, standard output and standard error.
 //! Regenerate them with `QUORATE_BLESS=1 cargo test -p quorate-cli --test it golden`.
 
 use std::path::PathBuf;
@@ -8,12 +8,15 @@ use std::process::{Command, Stdio};
 
 use quorate_core::text::escape;
 
-/// Runs `quorate` in `tests/golden` and compares the result with the golden file `{name}.txt`.
-fn check(name: &str, args: &[&str]) {
-    let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
+fn golden_folder() -> PathBuf {
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden")
+}
+
+/// Runs `quorate` in `tests/golden`, and returns the command line, the exit code and the output as text.
+fn transcript(args: &[&str]) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_quorate"))
         .args(args)
-        .current_dir(&folder)
+        .current_dir(golden_folder())
         .env_clear()
         .env("COLUMNS", "100")
         .stdin(Stdio::null())
@@ -21,14 +24,19 @@ fn check(name: &str, args: &[&str]) {
         .expect("quorate should start");
     let words: Vec<String> =
         args.iter().map(|arg| if arg.contains(' ') { format!("'{arg}'") } else { escape::line(arg).into() }).collect();
-    let shown = format!(
+    format!(
         "$ quorate {}\nexit {}\n---- stdout\n{}---- stderr\n{}",
         words.join(" "),
         output.status.code().expect("quorate should not be killed by a signal"),
         String::from_utf8_lossy(&output.stdout),
         String::from_utf8_lossy(&output.stderr),
-    );
-    let file = folder.join(format!("{name}.txt"));
+    )
+}
+
+/// Runs `quorate` with each of `commands`, and compares the results with the golden file `{name}.txt`.
+fn check(name: &str, commands: &[&[&str]]) {
+    let shown = commands.iter().map(|args| transcript(args)).collect::<Vec<_>>().join("\n");
+    let file = golden_folder().join(format!("{name}.txt"));
     if std::env::var_os("QUORATE_BLESS").is_some() {
         std::fs::write(&file, &shown).expect("the golden file should be writable");
     }
@@ -42,45 +50,50 @@ fn check(name: &str, args: &[&str]) {
 
 #[test]
 fn help_texts_match() {
-    check("help", &["--help"]);
-    let commands = [
-        "check",
-        "peek",
-        "reset",
-        "policy",
-        "cluster",
-        "node",
-        "shard",
-        "snapshot",
-        "backtest",
-        "bench",
-        "completions",
-    ];
-    for command in commands {
-        check(&format!("help-{command}"), &[command, "--help"]);
-    }
-    check("help-policy-apply", &["policy", "apply", "--help"]);
-    check("help-cluster-init", &["cluster", "init", "--help"]);
-    check("help-node-remove", &["node", "remove", "--help"]);
+    check(
+        "help",
+        &[
+            &["--help"],
+            &["check", "--help"],
+            &["peek", "--help"],
+            &["reset", "--help"],
+            &["policy", "--help"],
+            &["cluster", "--help"],
+            &["node", "--help"],
+            &["shard", "--help"],
+            &["snapshot", "--help"],
+            &["backtest", "--help"],
+            &["bench", "--help"],
+            &["completions", "--help"],
+            &["policy", "apply", "--help"],
+            &["cluster", "init", "--help"],
+            &["node", "remove", "--help"],
+        ],
+    );
 }
 
 #[test]
 fn usage_errors_match() {
-    check("usage-no-command", &[]);
-    check("usage-unknown-command", &["chekc", "a", "b"]);
-    check("usage-cost", &["check", "per-user", "alice", "--cost", "many"]);
-    check("usage-also", &["check", "per-user", "alice", "--also", "login"]);
-    check("usage-timeout", &["check", "per-user", "alice", "--timeout", "0s"]);
-    check("usage-max-delay", &["check", "per-user", "alice", "--max-delay", "fast"]);
-    check("usage-endpoints", &["cluster", "status", "--endpoints", "localhost"]);
-    check("usage-jsonl", &["-o", "jsonl", "version"]);
-    check("usage-replicas", &["cluster", "init", "--nodes", "a:1,b:1", "--replicas", "3"]);
-    check("usage-nodes-twice", &["cluster", "init", "--nodes", "a:1,b:1,a:1"]);
-    check("usage-node", &["node", "info", "three"]);
-    check("usage-shard", &["cluster", "transfer-leader", "--shard", "0", "--to", "n1"]);
-    check("usage-wait", &["shard", "move", "7", "--from", "n1", "--to", "n4", "--no-wait", "--wait", "1m"]);
-    check("usage-terminal", &["check", "p", "k", "--cost", "\u{1b}[31m1\u{7}\u{202e}"]);
-    check("usage-bench", &["bench", "--policy", "p", "--callers", "0"]);
+    check(
+        "usage",
+        &[
+            &[],
+            &["chekc", "a", "b"],
+            &["check", "per-user", "alice", "--cost", "many"],
+            &["check", "per-user", "alice", "--also", "login"],
+            &["check", "per-user", "alice", "--timeout", "0s"],
+            &["check", "per-user", "alice", "--max-delay", "fast"],
+            &["cluster", "status", "--endpoints", "localhost"],
+            &["-o", "jsonl", "version"],
+            &["cluster", "init", "--nodes", "a:1,b:1", "--replicas", "3"],
+            &["cluster", "init", "--nodes", "a:1,b:1,a:1"],
+            &["node", "info", "three"],
+            &["cluster", "transfer-leader", "--shard", "0", "--to", "n1"],
+            &["shard", "move", "7", "--from", "n1", "--to", "n4", "--no-wait", "--wait", "1m"],
+            &["check", "p", "k", "--cost", "\u{1b}[31m1\u{7}\u{202e}"],
+            &["bench", "--policy", "p", "--callers", "0"],
+        ],
+    );
 }
 
 /// Runs `quorate` with `QUORATE_ENDPOINTS` set to a closed port. Returns the exit code and standard error.
@@ -136,54 +149,67 @@ fn cluster_init_ignores_endpoints_from_the_environment() {
 
 #[test]
 fn snapshot_save_names_the_missing_directory() {
-    let text = "quorate: nowhere/backup: there is no directory nowhere; make it first, or name another\n".to_owned();
+    let text =
+        "quorate: nowhere/backup: there is no directory nowhere; create it first, or choose another path\n".to_owned();
     assert_eq!(run_for_stderr(&["snapshot", "save", "nowhere/backup"]), (Some(1), text));
 }
 
 #[test]
 fn version_output_matches() {
-    check("version", &["version"]);
-    check("version-json", &["version", "-o", "json"]);
+    check("version", &[&["version"], &["version", "-o", "json"]]);
 }
 
 #[test]
 fn policy_validation_output_matches() {
-    check("validate-good", &["policy", "validate", "-f", "../../../../deploy/starter-policies.toml"]);
-    check("validate-good-json", &["policy", "validate", "-f", "one.toml", "-o", "json"]);
-    check("validate-bad", &["policy", "validate", "-f", "bad.toml"]);
-    check("validate-empty", &["policy", "validate", "-f", "-"]);
-    check("validate-terminal", &["policy", "validate", "-f", "terminal.toml"]);
-    check("validate-not-utf8", &["policy", "validate", "-f", "latin1.toml"]);
-    check("validate-missing", &["policy", "validate", "-f", "nowhere.toml"]);
-    check("apply-empty", &["policy", "apply", "--prune", "-f", "-"]);
-    check("apply-bad", &["policy", "apply", "-f", "bad.toml"]);
+    check(
+        "validate",
+        &[
+            &["policy", "validate", "-f", "../../../../deploy/starter-policies.toml"],
+            &["policy", "validate", "-f", "one.toml", "-o", "json"],
+            &["policy", "validate", "-f", "bad.toml"],
+            &["policy", "validate", "-f", "-"],
+            &["policy", "validate", "-f", "terminal.toml"],
+            &["policy", "validate", "-f", "latin1.toml"],
+            &["policy", "validate", "-f", "nowhere.toml"],
+            &["policy", "apply", "--prune", "-f", "-"],
+            &["policy", "apply", "-f", "bad.toml"],
+        ],
+    );
 }
 
 #[test]
 fn backtest_output_matches() {
-    for format in ["table", "json", "jsonl"] {
-        let args = ["backtest", "--policies", "one.toml", "--trace", "trace.jsonl", "--output", format];
-        check(&format!("backtest-{format}"), &args);
-    }
-    check("backtest-bad", &["backtest", "--policies", "one.toml", "--trace", "one.toml"]);
+    let backtest = |format| ["backtest", "--policies", "one.toml", "--trace", "trace.jsonl", "--output", format];
+    let invalid = ["backtest", "--policies", "one.toml", "--trace", "one.toml"];
+    check("backtest", &[&backtest("table"), &backtest("json"), &backtest("jsonl"), &invalid]);
 }
 
 #[test]
 fn unreachable_cluster_errors_match() {
     // Ports 1 and 2 are privileged and unused, so connections to them are refused.
-    check("unreachable", &["cluster", "status", "--endpoints", "127.0.0.1:1"]);
-    check("unreachable-check", &["check", "per-user", "alice", "--endpoints", "127.0.0.1:1"]);
-    check("unreachable-policy", &["policy", "ls", "--endpoints", "127.0.0.1:1,2"]);
-    check("unreachable-init", &["cluster", "init", "--nodes", "127.0.0.1:1"]);
+    check(
+        "unreachable",
+        &[
+            &["cluster", "status", "--endpoints", "127.0.0.1:1"],
+            &["check", "per-user", "alice", "--endpoints", "127.0.0.1:1"],
+            &["policy", "ls", "--endpoints", "127.0.0.1:1,2"],
+            &["cluster", "init", "--nodes", "127.0.0.1:1"],
+        ],
+    );
 }
 
 /// Without `--yes` and without a terminal, these commands fail before they contact a node.
 #[test]
 fn confirmation_requires_a_terminal_or_yes() {
-    check("unasked-remove", &["node", "remove", "n3", "--endpoints", "127.0.0.1:1"]);
-    check("unasked-replace", &["node", "replace", "n3", "--with", "d:7600", "--endpoints", "127.0.0.1:1"]);
-    check("unasked-drain", &["node", "drain", "n3", "--force", "--endpoints", "127.0.0.1:1"]);
-    check("unreachable-remove", &["node", "remove", "n3", "--yes", "--endpoints", "127.0.0.1:1"]);
+    check(
+        "confirmation",
+        &[
+            &["node", "remove", "n3", "--endpoints", "127.0.0.1:1"],
+            &["node", "replace", "n3", "--with", "d:7600", "--endpoints", "127.0.0.1:1"],
+            &["node", "drain", "n3", "--force", "--endpoints", "127.0.0.1:1"],
+            &["node", "remove", "n3", "--yes", "--endpoints", "127.0.0.1:1"],
+        ],
+    );
 }
 
 /// The reader of the output may exit early, as in `quorate … | head`.
