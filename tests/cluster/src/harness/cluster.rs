@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::future::ready;
 use std::io::Write as _;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::chown;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
@@ -15,6 +15,7 @@ use crate::faults::faulty_node::Fault;
 use crate::faults::netns::{self, Namespace, Partition};
 use crate::faults::proxy::Proxy;
 use crate::harness::binaries::{binary, without_quorate_env};
+use crate::harness::ports::three_ports;
 use crate::random::SeededRng;
 use crate::wait::until;
 
@@ -77,7 +78,7 @@ impl Cluster {
 
     /// Chooses loopback ports for `nodes` nodes, without starting them or creating their data directories.
     pub fn planned(nodes: usize) -> Cluster {
-        Self::of(free_ports(nodes).iter().map(|held| Node::here(port(held), Route::Direct)).collect())
+        Self::of((0..nodes).map(|_| Node::here(three_ports(), Route::Direct)).collect())
     }
 
     /// Like [`planned`](Self::planned), with each node in its own network namespace. Call [`netns::enter`] first.
@@ -152,9 +153,8 @@ impl Cluster {
     ///
     /// Panics if a proxy cannot be started.
     pub async fn proxied(nodes: usize) -> Cluster {
-        // Hold the nodes' ports until the proxies are bound, so that no proxy takes one of them.
-        let (held, mut proxied) = (free_ports(nodes), Vec::new());
-        for port in held.iter().map(port) {
+        let mut proxied = Vec::new();
+        for port in (0..nodes).map(|_| three_ports()) {
             proxied.push(Node::here(port, Route::Proxy(Proxy::to(port).await.expect("a proxy can be started"))));
         }
         Self::of(proxied)
@@ -460,13 +460,4 @@ pub fn service_user() -> u32 {
     const SERVICE: u32 = 61_234;
     let me = rustix::process::geteuid();
     if me.is_root() { SERVICE } else { me.as_raw() }
-}
-
-/// Binds `count` free loopback ports. Holding the listeners guarantees that the ports differ.
-fn free_ports(count: usize) -> Vec<TcpListener> {
-    (0..count).map(|_| TcpListener::bind("127.0.0.1:0").expect("the system has a free port")).collect()
-}
-
-fn port(held: &TcpListener) -> u16 {
-    held.local_addr().expect("a bound listener has an address").port()
 }

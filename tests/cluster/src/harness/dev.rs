@@ -1,10 +1,8 @@
 //! Runs `quorated dev` the way the README tells a new user to.
 
 use std::fs::{self, File};
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
 
 use rustix::process::{Pid, Signal};
 
@@ -109,17 +107,4 @@ impl Drop for Dev {
             process.wait().ok();
         }
     }
-}
-
-/// Returns the first of three consecutive free ports that no other test in this process was given.
-///
-/// # Panics
-///
-/// Panics if there is no such range.
-pub fn three_ports() -> u16 {
-    static STEP: AtomicU16 = AtomicU16::new(0);
-    let free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
-    let base = (std::process::id() % 1_000) as u16 * 12;
-    let mut candidates = (0..2_000).map(|_| 20_000 + (base + 3 * STEP.fetch_add(1, Ordering::Relaxed)) % 12_000);
-    candidates.find(|port| (0..3).all(|node| free(port + node))).expect("three free ports in a row")
 }

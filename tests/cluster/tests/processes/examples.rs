@@ -11,7 +11,8 @@ use std::path::Path;
 use std::process::{Child, Stdio};
 
 use futures::stream::{self, StreamExt as _};
-use quorate_tests::harness::dev::{Dev, three_ports};
+use quorate_tests::harness::dev::Dev;
+use quorate_tests::harness::ports::three_ports;
 use quorate_tests::harness::tool::{end, run};
 use quorate_tests::harness::{Cluster, command};
 use quorate_tests::wait::until;

@@ -1,12 +1,13 @@
 //! The `/metrics` endpoint of a real node, from startup on.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use quorate_client::Client;
 use quorate_tests::faults::faulty_node::Fault;
 use quorate_tests::harness::Cluster;
 use quorate_tests::harness::operator::{apply, init_cluster, yearly};
+use quorate_tests::harness::ports::three_ports;
 use quorate_tests::harness::tool::run;
 use quorate_tests::wait::until;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -14,9 +15,7 @@ use tokio::net::TcpStream;
 
 /// Returns a one-node cluster that has not been started, and the address of its metrics endpoint.
 fn planned() -> (Cluster, SocketAddr) {
-    // Hold this port until the node's port is chosen, so that the two differ.
-    let held = TcpListener::bind("127.0.0.1:0").expect("the system has a free port");
-    let address = held.local_addr().expect("a bound listener has an address");
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, three_ports()));
     (Cluster::planned(1).with_flags(&["--metrics-listen", &address.to_string()]), address)
 }
 
@@ -65,7 +64,7 @@ async fn node_reports_decisions_per_policy() {
     let directory = directory.path().to_str().expect("the path is UTF-8");
     let own = ["--data-dir", directory, "--listen", "127.0.0.1:0", "--advertise", "127.0.0.1:1"];
     let ended = run("quorated", own.into_iter().chain(["--metrics-listen", &address.to_string()]));
-    assert!(ended.code == 1 && ended.stderr.contains("set another `metrics.listen`"), "{ended:?}");
+    assert!(ended.code == 1 && ended.stderr.contains("change `metrics.listen`"), "{ended:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

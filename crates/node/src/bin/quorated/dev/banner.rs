@@ -96,7 +96,7 @@ Try next:
   target/release/quorate --endpoints 127.0.0.1:7700,127.0.0.1:7701 cluster status
   target/release/quorate --endpoints 127.0.0.1:7700,127.0.0.1:7701 policy ls
 
-Each node's log: /home/me/quorate-dev/nN/quorated.log. Ctrl-C stops the cluster; kill a node, and it is started again.
+Each node's log: /home/me/quorate-dev/nN/quorated.log. Ctrl-C stops the cluster; a killed node is restarted.
 "
         );
     }

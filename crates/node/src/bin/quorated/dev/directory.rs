@@ -27,7 +27,14 @@ pub(super) struct Directory {
     root: PathBuf,
     layout: Layout,
     recorded: bool,
-    _lock: File,
+    lock: File,
+}
+
+impl Drop for Directory {
+    fn drop(&mut self) {
+        // Closing the file is not enough: a child process shares the lock between its fork and its exec.
+        let _ = self.lock.unlock();
+    }
 }
 
 impl Layout {
@@ -104,7 +111,7 @@ impl Directory {
             recorded = None;
         }
         let layout = Layout::choose(recorded, port, nodes).map_err(at)?;
-        Ok(Directory { root, layout, recorded: recorded.is_some(), _lock: lock })
+        Ok(Directory { root, layout, recorded: recorded.is_some(), lock })
     }
 
     /// Returns the cluster's layout.
