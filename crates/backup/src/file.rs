@@ -43,7 +43,9 @@ impl AtomicFile {
         let file = builder.tempfile_in(directory(name)).map_err(|error| {
             let (kind, at) = (error.kind(), directory(name).display());
             let what = match kind {
-                io::ErrorKind::NotFound => format!("there is no directory {at}; make it first, or name another"),
+                io::ErrorKind::NotFound => {
+                    format!("there is no directory {at}; create it first, or choose another path")
+                }
                 _ => format!("cannot create a file in {at}: {kind}"),
             };
             io::Error::new(kind, what)
@@ -98,7 +100,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let missing = directory.path().join("backups");
         let error = AtomicFile::create(&missing.join("cluster")).unwrap_err();
-        let expected = format!("there is no directory {}; make it first, or name another", missing.display());
+        let expected = format!("there is no directory {}; create it first, or choose another path", missing.display());
         assert_eq!((error.kind(), error.to_string()), (io::ErrorKind::NotFound, expected));
     }
 

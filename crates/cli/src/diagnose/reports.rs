@@ -57,7 +57,7 @@ impl HealthView {
         if !unresponsive.is_empty() {
             self.problems.push(Problem::new(
                 "probe_failed",
-                format!("{} did not respond to a probe in time", group_names(&unresponsive)),
+                format!("{} failed the probe, a zero-cost check", group_names(&unresponsive)),
                 "check the leaders' logs and disks, and the network between the nodes",
             ));
             self.healthy = false;

@@ -30,7 +30,7 @@ fn probe_finds_an_unresponsive_shard() {
     assert_eq!(
         unresponsive.table(),
         "\
-shard 2 did not respond to a probe in time
+shard 2 failed the probe, a zero-cost check
   → check the leaders' logs and disks, and the network between the nodes
 
 SHARD  RESPONSE

@@ -153,7 +153,7 @@ impl<'a> CheckMany<'a> {
     }
 }
 
-/// The way in which one check of a batch gets its result.
+/// The route of one check in a `check_many` call: answered locally, or sent to one shard or to several.
 enum Plan {
     /// The result is already known: the check is invalid, or its denial was cached.
     Done(Result<Decision, Error>),

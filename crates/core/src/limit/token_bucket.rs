@@ -195,7 +195,7 @@ impl TokenBucket {
 }
 
 impl HeldBucket {
-    /// Inserts a hold, keeping the holds sorted.
+    /// Records the units that a reservation holds. Keeps the holds ordered by expiry, then by log position.
     pub(super) fn hold(&mut self, hold: Hold) {
         let place = self.holds.partition_point(|other| (other.expires, other.id) <= (hold.expires, hold.id));
         self.holds.insert(place, hold);

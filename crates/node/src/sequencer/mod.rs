@@ -2,7 +2,7 @@
 //! node leads the shard.
 //!
 //! ```text
-//! submit ─► bounded queue ─► batch of all queued frames ─► stamp ─► propose ─► … ─► applied ─► one reply per frame
+//! submit ─► bounded queue ─► batch, up to its size caps ─► stamp ─► propose ─► … ─► applied ─► one reply per frame
 //!             │                │ expired: Deadline                     │ a few batches in flight, in order
 //!             ├ full or over the admission limit: Overloaded           └ leadership lost: Unknown
 //!             └ not the leader: NotLeader

@@ -58,16 +58,6 @@ pub enum CallError {
         /// The cause.
         problem: String,
     },
-    /// The process at the node's address is not that node. The call was not sent.
-    #[error("node {node} is unreachable: {problem}")]
-    WrongPeer {
-        /// The node that was called.
-        node: NodeId,
-        /// True if the process is a different member of some cluster, and false if it is in no cluster.
-        is_member: bool,
-        /// The process's error message.
-        problem: String,
-    },
     /// The stream broke, or the response did not arrive in time.
     #[error("no response from node {node}: {problem}")]
     Lost {
@@ -82,6 +72,16 @@ pub enum CallError {
         /// The node that was called.
         node: NodeId,
         /// The node's error message.
+        problem: String,
+    },
+    /// The process at the node's address is not that node. The call was not sent.
+    #[error("node {node} is unreachable: {problem}")]
+    WrongPeer {
+        /// The node that was called.
+        node: NodeId,
+        /// True if the process is a different member of some cluster, and false if it is in no cluster.
+        is_member: bool,
+        /// The process's error message.
         problem: String,
     },
 }

@@ -52,7 +52,9 @@ pub(in crate::node) enum MemberError {
     SnapshotMeta(#[source] Box<dyn Error + Send + Sync>),
     #[error("this node has no replica of {0}")]
     NoReplica(ShardId),
-    #[error("this node's control state assigns {0} to different replicas than the request")]
+    #[error(
+        "cannot change the replicas of {0}: the request differs from the placement that this node knows; one is outdated"
+    )]
     PlacementSuperseded(ShardId),
     #[error("{target} did not take over the leadership of {group}; the leader is {leader}")]
     TransferFailed { group: GroupId, leader: NodeId, target: NodeId },
