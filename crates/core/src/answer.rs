@@ -111,8 +111,9 @@ pub enum Refusal {
     CostTooLarge,
     /// The shard has no capacity for the charge, and no key can be evicted to free some.
     #[error(
-        "the shard has reached its memory budget for keys, or for sliding logs and reservations: give the nodes more memory \
-         (memory.state_bytes), use sliding_counter, which keeps no log, or set on_full = \"evict\", which may exceed limits"
+        "the shard has reached its memory budget for keys, or for sliding logs, reservations and overrides: give the \
+         nodes more memory (memory.state_bytes), use sliding_counter, which keeps no log, or set on_full = \"evict\", \
+         which may exceed limits"
     )]
     TableFull,
     /// The session has expired or was never opened. If the frame was sent before, its outcome is unknown.
@@ -144,7 +145,8 @@ pub enum Refusal {
 pub enum Answer {
     /// The result of a check, a peek or a reservation.
     Decision(Decision),
-    /// The result of a refund or a settlement: the number of limits that it changed.
+    /// The result of a refund or a settlement, and of some [operations](crate::Operation): the number of limits that it
+    /// changed.
     Undone(u16),
     /// The ID of a newly opened session.
     SessionOpened(SessionId),

@@ -24,6 +24,16 @@ pub const KEY_BYTES: usize = 1024;
 pub const POLICY_NAME_BYTES: usize = 128;
 /// The maximum length of a policy description, in bytes.
 pub const DESCRIPTION_BYTES: usize = 1024;
+/// The maximum length of an override's reason, in bytes.
+pub const REASON_BYTES: usize = 256;
+/// The maximum length of a time zone's name, in bytes.
+pub const TIMEZONE_BYTES: usize = 64;
+/// The maximum size of a time zone's encoded rules, in bytes.
+pub const ZONE_RULES_BYTES: usize = 4096;
+/// The maximum number of overrides per shard, and in one policy file.
+pub const OVERRIDES: u64 = 250_000;
+/// The maximum number of overrides that one page of a listing examines.
+pub const OVERRIDES_PER_PAGE: usize = 4096;
 /// The maximum number of fields parsed in one policy definition. A valid policy has far fewer.
 pub const POLICY_FIELDS: usize = 64;
 /// The maximum number of errors reported for one file. Further errors are only counted.
@@ -59,7 +69,7 @@ pub const SESSION_BYTES: u64 = 256 << 20;
 pub const SESSION_IDLE: Micros = Micros(3600 * 1_000_000);
 /// The default maximum number of keys per shard.
 pub const KEYS: u64 = 20_000_000;
-/// The default memory budget per shard for sliding logs and reservations, in bytes.
+/// The default memory budget per shard for sliding logs, reservations, permits, overrides and blocks, in bytes.
 pub const LOG_BYTES: u64 = 256 << 20;
 
 /// The maximum number of uncommitted changes of keys and sessions that a leader follows per shard. Beyond it, checks

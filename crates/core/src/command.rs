@@ -142,8 +142,8 @@ pub enum Command {
 pub struct Bounds {
     /// The maximum number of keys in the table, including reset records.
     pub keys: u64,
-    /// The memory budget for sliding logs and token buckets with reservations, in bytes. One check's charges may
-    /// overshoot it.
+    /// The memory budget for sliding logs, reservations, permits, overrides and blocks, in bytes. One check's charges
+    /// may overshoot it.
     pub log_bytes: u64,
     /// The maximum number of sessions.
     pub sessions: u64,

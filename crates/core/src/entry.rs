@@ -11,6 +11,7 @@
 use std::fmt;
 
 use crate::command::{Batch, CommandGroup};
+use crate::operation::{Item, Operation};
 use crate::policy::amendment::PolicyChange;
 use crate::units::Stamp;
 
@@ -28,7 +29,7 @@ pub struct ShardVersion(u32);
 impl ShardVersion {
     /// The version of release 0.1.0, at which every shard starts.
     pub const FIRST: ShardVersion = ShardVersion(2);
-    /// The first version with policy options and the escrow.
+    /// The first version with policy options, the escrow and operations.
     pub const ESCROW: ShardVersion = ShardVersion(3);
     /// The newest version that this build supports.
     pub const NEWEST: ShardVersion = ShardVersion(3);
@@ -56,7 +57,7 @@ impl fmt::Display for ShardVersion {
     }
 }
 
-/// One command group of a [`LogEntry::Escrowed`], with the time at which it is applied.
+/// One command group of a [`LogEntry::Escrowed`] or [`LogEntry::Steps`], with the time at which it is applied.
 ///
 /// ```
 /// use quorate_core::{Command, CommandGroup, Stamp, Step};
@@ -73,12 +74,30 @@ pub struct Step {
     /// Whether the leader has already granted the group's checks. They are then charged even if their session is gone
     /// or the table is full.
     pub early: bool,
+    /// The operations of the group's frame, each with its index in the frame. An early step has none.
+    pub operations: Vec<(u32, Operation)>,
 }
 
 impl Step {
     /// Creates a step.
     pub fn new(stamp: Stamp, group: CommandGroup, early: bool) -> Step {
-        Step { stamp, group, early }
+        Step { stamp, group, early, operations: Vec::new() }
+    }
+
+    /// Returns the step with these operations.
+    pub fn with_operations(self, operations: Vec<(u32, Operation)>) -> Step {
+        Step { operations, ..self }
+    }
+
+    /// Returns the commands and the operations, merged by their indexes. They are executed and answered in this order.
+    pub fn items(&self) -> impl Iterator<Item = (u32, Item<'_>)> {
+        let (mut commands, mut operations) = (self.group.commands.iter().peekable(), self.operations.iter().peekable());
+        std::iter::from_fn(move || {
+            match operations.next_if(|(place, _)| commands.peek().is_none_or(|(next, _)| place < next)) {
+                Some((place, operation)) => Some((*place, Item::Operation(operation))),
+                None => commands.next().map(|(place, command)| (*place, Item::Command(command))),
+            }
+        })
     }
 }
 
@@ -130,6 +149,11 @@ pub enum LogEntry {
         /// The time of the charge. The leader chooses one that is later than every early grant.
         stamp: Stamp,
     },
+    /// Commands and operations that are applied while the escrow is closed.
+    Steps {
+        /// The command groups, in the order in which they are applied.
+        steps: Vec<Step>,
+    },
 }
 
 impl LogEntry {
@@ -141,7 +165,16 @@ impl LogEntry {
             | LogEntry::OpenEscrow { .. }
             | LogEntry::Escrowed { .. }
             | LogEntry::CloseEscrow { .. }
-            | LogEntry::Forfeit { .. } => ShardVersion::ESCROW,
+            | LogEntry::Forfeit { .. }
+            | LogEntry::Steps { .. } => ShardVersion::ESCROW,
+        }
+    }
+
+    /// Returns the steps of a [`LogEntry::Escrowed`] or a [`LogEntry::Steps`]. Other entries have none.
+    pub fn steps(&self) -> &[Step] {
+        match self {
+            LogEntry::Escrowed { steps, .. } | LogEntry::Steps { steps } => steps,
+            _ => &[],
         }
     }
 

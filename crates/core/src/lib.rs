@@ -21,10 +21,12 @@ mod entry;
 pub mod ids;
 pub mod key;
 mod limit;
+mod operation;
 #[cfg(feature = "planted")]
 #[doc(hidden)]
 pub mod planted;
 pub mod policy;
+pub mod reasons;
 pub mod ring;
 mod shard;
 mod table;
@@ -41,11 +43,13 @@ pub use digest::Digest;
 pub use entry::{LogEntry, ShardVersion, Step};
 pub use ids::{Epoch, GroupId, Index, NodeId, PolicyId, PolicyVersion, Position, Sequence, SessionId, ShardId, Term};
 pub use key::{Fingerprint, RingSecret, TableSecret};
+pub use operation::{Item, Operation};
 pub use policy::amendment::{Amendment, PolicyChange};
 pub use policy::{Algorithm, FieldProblem, Mode, OnFull, OnUnavailable, Policy, PolicyProblems, PolicySet};
-pub use policy::{PolicyCatalog, PolicyOptions, PolicySpec, Portion};
+pub use policy::{Calendar, Override, Period, PolicyCatalog, PolicyOptions, PolicySpec, Portion};
 pub use ring::{HashRange, Ring, RingError};
 pub use shard::escrow::OpenEscrow;
+pub use shard::inspect::{KeyStatus, OverrideCursor, OverridePage};
 pub use shard::lookahead::{Foresight, Lookahead, WaitReason};
 pub use shard::snapshot::{CapturedState, SnapshotError, label_snapshot_for_backup};
 pub use shard::{Shard, Usage};

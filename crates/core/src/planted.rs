@@ -231,6 +231,18 @@ faults! {
     EarlyGrantAfterClose,
     /// The client keeps spending a lease after its end. Breaks "Never over".
     LeaseSpentAfterEnd,
+    /// An override stays in force after its end. Breaks "Never over".
+    OverrideOutlivesEnd,
+    /// A charge remains refundable after an override changed its key's window or rate. Breaks "Never over".
+    OverrideKeepsRefunds,
+    /// A denial that would start a block is answered without the log, so no block starts.
+    BlockNotLogged,
+    /// Releasing a permit that no longer counts releases another one. Breaks "Never over".
+    ReleaseIgnoresIdentity,
+    /// A check is granted early although an uncommitted override or adjustment changes its key. Breaks "Never over".
+    EarlyGrantPastOverride,
+    /// A snapshot omits the blocks of its keys. Breaks "It comes back".
+    SnapshotOmitsBlocks,
 }
 
 impl Planted {

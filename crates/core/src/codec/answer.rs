@@ -362,6 +362,8 @@ fn get_refusal(from: &mut Reader<'_>) -> Result<Refusal, DecodeError> {
 /// The reasons for [`Refusal::Invalid`]. Sessions store a reason as its index in `ALL`, so that order must never
 /// change.
 pub(crate) mod invalid {
+    use crate::reasons;
+
     pub(crate) const NO_LIMITS: &str = "the check has no limits; add at least one";
     pub(crate) const TOO_MANY_LIMITS: &str = "the check has more than 16 limits; split it into several checks";
     pub(crate) const TTL: &str = "a reservation's ttl must be greater than 0 and at most one hour";
@@ -371,7 +373,25 @@ pub(crate) mod invalid {
     pub(crate) const POLICIES: &str = "a policy set must list valid policies in ascending order of ID";
     const OTHER: &str = "the command is not valid";
 
-    const ALL: [&str; 8] = [OTHER, NO_LIMITS, TOO_MANY_LIMITS, TTL, HOLDS, PEEK, ACTUAL, POLICIES];
+    const ALL: [&str; 17] = [
+        OTHER,
+        NO_LIMITS,
+        TOO_MANY_LIMITS,
+        TTL,
+        HOLDS,
+        PEEK,
+        ACTUAL,
+        POLICIES,
+        reasons::NO_CALLER_LIMIT,
+        reasons::CALLER_LIMIT_RANGE,
+        reasons::CALLER_LIMIT_COUNT,
+        reasons::NOT_ADJUSTABLE,
+        reasons::ADJUSTMENT_RANGE,
+        reasons::LOG_OVERFLOW,
+        reasons::OVERRIDE,
+        reasons::TOO_MANY_OVERRIDES,
+        reasons::LEASE_OVERRIDDEN,
+    ];
 
     pub(super) fn number(why: &str) -> u64 {
         ALL.iter().position(|&known| known == why).unwrap_or(0) as u64

@@ -255,7 +255,7 @@ fn get_command(kind: u64, body: &mut Reader<'_>) -> Result<Command, DecodeError>
     })
 }
 
-fn put_check(out: &mut Vec<u8>, check: &Check) {
+pub(super) fn put_check(out: &mut Vec<u8>, check: &Check) {
     let flag = |set: bool, flag: u8| if set { flag } else { 0 };
     let single = check.limits.len() == 1;
     out.push(flag(check.peek, PEEK) | flag(check.max_delay.is_some(), MAX_DELAY) | flag(single, SINGLE));
@@ -272,7 +272,7 @@ fn put_check(out: &mut Vec<u8>, check: &Check) {
     }
 }
 
-fn get_check(body: &mut Reader<'_>) -> Result<Check, DecodeError> {
+pub(super) fn get_check(body: &mut Reader<'_>) -> Result<Check, DecodeError> {
     let flags = body.flags(PEEK | MAX_DELAY | SINGLE, "a check's flags")?;
     let max_delay = if flags & MAX_DELAY != 0 { Some(Micros(body.int()?)) } else { None };
     let count = if flags & SINGLE != 0 { 1 } else { body.count(MIN_LIMIT_BYTES)? };
@@ -283,7 +283,7 @@ fn get_check(body: &mut Reader<'_>) -> Result<Check, DecodeError> {
     Ok(Check { limits, peek: flags & PEEK != 0, max_delay })
 }
 
-fn put_charges(out: &mut Vec<u8>, charges: &[Charge]) {
+pub(super) fn put_charges(out: &mut Vec<u8>, charges: &[Charge]) {
     put_uint(out, charges.len() as u64);
     for charge in charges {
         put_uint(out, charge.policy.0.into());
@@ -299,7 +299,7 @@ fn put_charges(out: &mut Vec<u8>, charges: &[Charge]) {
     }
 }
 
-fn get_charges(body: &mut Reader<'_>) -> Result<SmallVec<[Charge; 1]>, DecodeError> {
+pub(super) fn get_charges(body: &mut Reader<'_>) -> Result<SmallVec<[Charge; 1]>, DecodeError> {
     let count = body.count(MIN_LIMIT_BYTES + 1)?;
     let mut charges = SmallVec::with_capacity(count);
     for _ in 0..count {
@@ -340,16 +340,16 @@ fn get_receipt(body: &mut Reader<'_>) -> Result<(Position, Stamp), DecodeError> 
     Ok((get_position(body)?, Stamp(body.int()?)))
 }
 
-fn put_key(out: &mut Vec<u8>, key: Fingerprint) {
+pub(super) fn put_key(out: &mut Vec<u8>, key: Fingerprint) {
     put_fixed(out, key.table);
     put_fixed(out, key.ring);
 }
 
-fn get_key(body: &mut Reader<'_>) -> Result<Fingerprint, DecodeError> {
+pub(super) fn get_key(body: &mut Reader<'_>) -> Result<Fingerprint, DecodeError> {
     Ok(Fingerprint { table: body.fixed()?, ring: body.fixed()? })
 }
 
-fn get_policy_id(body: &mut Reader<'_>) -> Result<PolicyId, DecodeError> {
+pub(super) fn get_policy_id(body: &mut Reader<'_>) -> Result<PolicyId, DecodeError> {
     Ok(PolicyId(body.uint32("a policy ID")?))
 }
 

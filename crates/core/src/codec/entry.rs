@@ -9,7 +9,8 @@
 //!       | version:uint  kind=4  sequence:uint  steps:uint  step*
 //!       | version:uint  kind=5  sequence:uint                   close the escrow
 //!       | version:uint  kind=6  stamp:int                       forfeit
-//! step  = (stamp - the previous step's):int  early:byte  group
+//!       | version:uint  kind=7  steps:uint  step*               steps outside the escrow
+//! step  = (stamp - the previous step's):int  flags:byte  group  [operations]
 //! ```
 //!
 //! Release 0.1.0 refuses every entry that does not start with 1. From version 3 on, an entry is decoded strictly: an
@@ -17,6 +18,7 @@
 //! does not know them stops instead of diverging.
 
 use super::batch::{FIRST_FORMAT, get_batch, get_group, put_batch, put_group};
+use super::operation::{get_operations, put_operations};
 use super::options::{get_change, put_change};
 use super::{DecodeError, Reader};
 use crate::caps;
@@ -32,6 +34,11 @@ const OPEN_ESCROW: u64 = 3;
 const ESCROWED: u64 = 4;
 const CLOSE_ESCROW: u64 = 5;
 const FORFEIT: u64 = 6;
+const STEPS: u64 = 7;
+
+/// The flags of a step.
+const EARLY: u8 = 1;
+const OPERATIONS: u8 = 2;
 
 const MIN_STEP_BYTES: usize = 4;
 
@@ -102,6 +109,10 @@ impl LogEntry {
                 put_header(out, self.version(), FORFEIT);
                 put_int(out, stamp.0);
             }
+            LogEntry::Steps { steps } => {
+                put_header(out, self.version(), STEPS);
+                put_steps(out, steps);
+            }
         }
     }
 
@@ -128,6 +139,7 @@ impl LogEntry {
             }
             CLOSE_ESCROW => LogEntry::CloseEscrow { sequence: reader.uint()? },
             FORFEIT => LogEntry::Forfeit { stamp: Stamp(reader.int()?) },
+            STEPS => LogEntry::Steps { steps: get_steps(&mut reader).map_err(unknown)? },
             kind => return Err(EntryError::Unknown(format!("entry kind {kind}"))),
         };
         reader.end().map_err(unknown)?;
@@ -157,8 +169,12 @@ fn put_steps(out: &mut Vec<u8>, steps: &[Step]) {
     for step in steps {
         put_int(out, step.stamp.0.wrapping_sub(before));
         before = step.stamp.0;
-        out.push(step.early.into());
+        let has_operations = !step.operations.is_empty();
+        out.push(if step.early { EARLY } else { 0 } | if has_operations { OPERATIONS } else { 0 });
         put_group(out, &step.group);
+        if has_operations {
+            put_operations(out, &step.operations);
+        }
     }
 }
 
@@ -171,8 +187,12 @@ fn get_steps(reader: &mut Reader<'_>) -> Result<Vec<Step>, DecodeError> {
     let (mut stamp, mut commands_left) = (0_i64, caps::COMMANDS_PER_DECODED_BATCH);
     for _ in 0..count {
         stamp = stamp.wrapping_add(reader.int()?);
-        let early = reader.flags(1, "a step's flags")? == 1;
-        steps.push(Step::new(Stamp(stamp), get_group(reader, &mut commands_left)?, early));
+        let flags = reader.flags(EARLY | OPERATIONS, "a step's flags")?;
+        let mut step = Step::new(Stamp(stamp), get_group(reader, &mut commands_left)?, flags & EARLY != 0);
+        if flags & OPERATIONS != 0 {
+            step.operations = get_operations(reader, &mut commands_left)?;
+        }
+        steps.push(step);
     }
     Ok(steps)
 }

@@ -9,6 +9,8 @@
 pub(crate) mod answer;
 pub(crate) mod batch;
 pub(crate) mod entry;
+mod extended_state;
+mod operation;
 pub(crate) mod options;
 pub(crate) mod state;
 
@@ -168,6 +170,14 @@ impl<'a> Reader<'a> {
         if self.is_strict && flags & !known != 0 { Err(DecodeError::OutOfBounds(what)) } else { Ok(flags) }
     }
 
+    /// Decodes the output of [`put_optional`].
+    pub(crate) fn optional<T>(
+        &mut self,
+        value: impl FnOnce(&mut Reader<'a>) -> Result<T, DecodeError>,
+    ) -> Result<Option<T>, DecodeError> {
+        (self.flags(1, "an optional value's flag")? == 1).then(|| value(self)).transpose()
+    }
+
     /// Decodes a length-prefixed record with `fields`, and [ends](Self::end_record) it.
     pub(crate) fn record<T>(
         &mut self,
@@ -198,6 +208,14 @@ pub(crate) fn put_fixed(out: &mut Vec<u8>, value: u64) {
 pub(crate) fn put_text(out: &mut Vec<u8>, text: &str) {
     put_uint(out, text.len() as u64);
     out.extend_from_slice(text.as_bytes());
+}
+
+/// Appends whether there is a value, and then the value.
+pub(crate) fn put_optional<T>(out: &mut Vec<u8>, value: Option<T>, put: impl FnOnce(&mut Vec<u8>, T)) {
+    out.push(value.is_some().into());
+    if let Some(value) = value {
+        put(out, value);
+    }
 }
 
 /// Appends the output of `body` as a length-prefixed record. A record shorter than 128 bytes is written in place,

@@ -1,23 +1,30 @@
 //! The encodings of policy options, and of a change to policies that have them. Both exist from version 3 on.
 //!
 //! ```text
-//! change  = 0  set  list  |  1  amendment  list
-//! list    = count:uint  (policy:uint  part(options))*
-//! options = flags:byte  [escrow:portion]  [lease:portion]
-//! portion = 0 units:uint  |  1 ppm:uint
+//! change   = 0  set  list  |  1  amendment  list
+//! list     = count:uint  (policy:uint  part(options))*
+//! options  = flags:byte  [escrow:portion]  [lease:portion]  [calendar]  [block for:int]
+//! portion  = 0 units:uint  |  1 ppm:uint
+//! calendar = period:byte  starts on:byte  timezone:text  part(rules)
 //! ```
 
 use super::batch::{get_amendment, put_amendment};
 use super::state::{get_policy_set, put_policy_set};
-use super::{DecodeError, Reader, put_part};
+use super::{DecodeError, Reader, put_part, put_text};
 use crate::caps;
 use crate::ids::PolicyId;
 use crate::policy::amendment::PolicyChange;
-use crate::policy::{PolicyCatalog, PolicyOptions, Portion};
-use crate::varint::put_uint;
+use crate::policy::{Calendar, Period, PolicyCatalog, PolicyOptions, Portion};
+use crate::units::Micros;
+use crate::varint::{put_int, put_uint};
 
 const ESCROW: u8 = 1;
 const LEASE: u8 = 2;
+const CALENDAR: u8 = 4;
+const CALLER_LIMIT: u8 = 8;
+const BLOCK_FOR: u8 = 16;
+const CONCURRENCY: u8 = 32;
+const UNTRACKED: u8 = 64;
 
 pub(super) fn put_change(out: &mut Vec<u8>, change: &PolicyChange) {
     match change {
@@ -61,9 +68,18 @@ pub(crate) fn get_options_list(from: &mut Reader<'_>) -> Result<Vec<(PolicyId, P
     (0..count).map(|_| Ok((PolicyId(from.uint32("a policy ID")?), from.record(get_options)?))).collect()
 }
 
-fn put_options(out: &mut Vec<u8>, options: &PolicyOptions) {
-    let PolicyOptions { escrow, lease } = *options;
-    out.push(escrow.map_or(0, |_| ESCROW) | lease.map_or(0, |_| LEASE));
+pub(crate) fn put_options(out: &mut Vec<u8>, options: &PolicyOptions) {
+    let PolicyOptions { escrow, lease, ref calendar, caller_limit, block_for, concurrency, untracked } = *options;
+    let flags = [
+        (ESCROW, escrow.is_some()),
+        (LEASE, lease.is_some()),
+        (CALENDAR, calendar.is_some()),
+        (CALLER_LIMIT, caller_limit),
+        (BLOCK_FOR, block_for.is_some()),
+        (CONCURRENCY, concurrency),
+        (UNTRACKED, untracked),
+    ];
+    out.push(flags.iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag).sum());
     for portion in [escrow, lease].into_iter().flatten() {
         let (kind, value) = match portion {
             Portion::Units(units) => (0, units),
@@ -72,12 +88,50 @@ fn put_options(out: &mut Vec<u8>, options: &PolicyOptions) {
         out.push(kind);
         put_uint(out, value);
     }
+    if let Some(calendar) = calendar {
+        put_calendar(out, calendar);
+    }
+    if let Some(span) = block_for {
+        put_int(out, span.0);
+    }
 }
 
-fn get_options(from: &mut Reader<'_>) -> Result<PolicyOptions, DecodeError> {
-    let flags = from.flags(ESCROW | LEASE, "a policy's options")?;
-    let mut portion = |flag: u8| (flags & flag != 0).then(|| get_portion(from)).transpose();
-    Ok(PolicyOptions { escrow: portion(ESCROW)?, lease: portion(LEASE)? })
+pub(crate) fn get_options(from: &mut Reader<'_>) -> Result<PolicyOptions, DecodeError> {
+    let known = ESCROW | LEASE | CALENDAR | CALLER_LIMIT | BLOCK_FOR | CONCURRENCY | UNTRACKED;
+    let flags = from.flags(known, "a policy's options")?;
+    let has = |flag: u8| flags & flag != 0;
+    Ok(PolicyOptions {
+        escrow: has(ESCROW).then(|| get_portion(from)).transpose()?,
+        lease: has(LEASE).then(|| get_portion(from)).transpose()?,
+        calendar: has(CALENDAR).then(|| get_calendar(from)).transpose()?,
+        caller_limit: has(CALLER_LIMIT),
+        block_for: has(BLOCK_FOR).then(|| from.int().map(Micros)).transpose()?,
+        concurrency: has(CONCURRENCY),
+        untracked: has(UNTRACKED),
+    })
+}
+
+fn put_calendar(out: &mut Vec<u8>, calendar: &Calendar) {
+    out.extend(match calendar.period() {
+        Period::Day => [0, 0],
+        Period::Week { starts_on } => [1, starts_on],
+        Period::Month { starts_on } => [2, starts_on],
+        Period::Year => [3, 0],
+    });
+    put_text(out, calendar.timezone());
+    put_part(out, |out| out.extend_from_slice(calendar.rules()));
+}
+
+fn get_calendar(from: &mut Reader<'_>) -> Result<Calendar, DecodeError> {
+    let period = match (from.byte()?, from.byte()?) {
+        (0, 0) => Period::Day,
+        (1, starts_on) => Period::Week { starts_on },
+        (2, starts_on) => Period::Month { starts_on },
+        (3, 0) => Period::Year,
+        _ => return Err(DecodeError::OutOfBounds("a calendar's period")),
+    };
+    let (timezone, rules) = (from.text("a time zone's name")?, from.part()?.rest());
+    Calendar::with_rules(period, timezone, rules).map_err(|_| DecodeError::OutOfBounds("a calendar"))
 }
 
 fn get_portion(from: &mut Reader<'_>) -> Result<Portion, DecodeError> {

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use super::extended_state::{get_annotated, get_calendar, get_permits, put_annotated, put_permits};
 use super::{DecodeError, Reader, put_fixed, put_part, put_text};
 use crate::caps;
 use crate::command::Bounds;
@@ -12,6 +13,11 @@ use crate::policy::{Algorithm, Mode, OnFull, OnUnavailable, Policy, PolicySet};
 use crate::table::{Entry, Key};
 use crate::units::{Cost, Micros, Rate, Stamp};
 use crate::varint::{put_int, put_uint, put_wide_int};
+
+/// The kinds of the states that need shard version 3.
+const CALENDAR: u8 = 6;
+const PERMITS: u8 = 7;
+pub(super) const ANNOTATED: u8 = 8;
 
 pub(crate) fn put_bounds(out: &mut Vec<u8>, bounds: &Bounds) {
     for bound in [bounds.keys, bounds.log_bytes, bounds.sessions, bounds.session_bytes] {
@@ -195,6 +201,19 @@ pub(crate) fn put_state(out: &mut Vec<u8>, state: &State) {
                 put_int(out, hold.expires.0);
             }
         }
+        State::Calendar { end, used } => {
+            out.push(CALENDAR);
+            put_int(out, end.0);
+            put_uint(out, *used);
+        }
+        State::Permits(permits) => {
+            out.push(PERMITS);
+            put_permits(out, permits);
+        }
+        State::Annotated(annotated) => {
+            out.push(ANNOTATED);
+            put_annotated(out, annotated);
+        }
     }
 }
 
@@ -212,6 +231,9 @@ pub(crate) fn get_state(from: &mut Reader<'_>) -> Result<State, DecodeError> {
         3 => State::LeakyBucket { next: get_bucket_time(from)? },
         4 => State::SlidingLog(Box::new(get_log(from)?)),
         5 => State::HeldBucket(Box::new(get_held(from)?)),
+        CALENDAR => get_calendar(from)?,
+        PERMITS => State::Permits(Box::new(get_permits(from)?)),
+        ANNOTATED => State::Annotated(Box::new(get_annotated(from)?)),
         other => return Err(DecodeError::Version(other.into())),
     })
 }

@@ -2,24 +2,25 @@
 //!
 //! A check takes two passes. The first collects every limit's verdict and changes nothing. The second charges the
 //! limits if the check is granted, and fills in each limit's resulting status. A shadow-mode policy gets a verdict but
-//! cannot deny the check. A disabled policy is not evaluated.
+//! cannot deny the check. A disabled policy is not evaluated, and neither is an unlimited key.
 //!
 //! Invariant: a state is modified only if its answer has `charged` set.
 
 use smallvec::SmallVec;
 
 use super::state::State;
+use super::terms::Terms;
 use super::verdict::Verdict;
 use crate::answer::{Decision, LimitAnswer};
 use crate::ids::Position;
-use crate::policy::{Mode, Policy};
+use crate::policy::Mode;
 use crate::units::{Cost, Micros, Stamp};
 
 /// One limit of a check that may be charged. The caller has merged duplicates (same policy and key).
 #[derive(Debug)]
 pub(crate) struct LimitToCharge<'a> {
-    pub(crate) policy: &'a Policy,
-    /// The key's state under `policy`.
+    pub(crate) terms: Terms<'a>,
+    /// The key's state under the policy.
     pub(crate) state: &'a mut State,
     pub(crate) cost: Cost,
     /// The index of the limit within the check, copied to the answer.
@@ -31,8 +32,8 @@ pub(crate) struct LimitToCharge<'a> {
 /// One limit of a read-only check.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LimitToPeek<'a> {
-    pub(crate) policy: &'a Policy,
-    /// The key's state under `policy`.
+    pub(crate) terms: Terms<'a>,
+    /// The key's state under the policy.
     pub(crate) state: &'a State,
     pub(crate) cost: Cost,
     /// The index of the limit within the check, copied to the answer.
@@ -41,32 +42,33 @@ pub(crate) struct LimitToPeek<'a> {
 
 /// Decides a check and, if it is granted, charges every limit that is not skipped.
 ///
-/// `reserve` holds a reservation's receipt and expiry; the charges can be settled until that expiry. The caller must
-/// reject reservations on leaky buckets, must pass a `t` no earlier than any time the states have seen, and must fill
-/// in the decision's `version` and `degraded`.
+/// `position` is the check's receipt, and a reservation has the time at which it `expires`. The caller must reject
+/// reservations on leaky buckets, must pass a `t` no earlier than any time the states have seen, must start the blocks
+/// that a denial earns, and must fill in the decision's `version` and `degraded`.
 pub(crate) fn decide(
     limits: &mut [LimitToCharge<'_>],
     t: Stamp,
     max_delay: Option<Micros>,
-    reserve: Option<(Position, Stamp)>,
+    position: Position,
+    expires: Option<Stamp>,
 ) -> Decision {
     let mut decision = Decision::default();
     for limit in limits.iter() {
-        push_verdict(&mut decision.limits, limit.policy, limit.state, limit.cost, limit.ordinal, t, max_delay);
+        push_verdict(&mut decision.limits, &limit.terms, limit.state, limit.cost, limit.ordinal, t, max_delay);
     }
     combine_verdicts(&mut decision, limits.len());
     let mut answers = decision.limits.iter_mut();
-    for limit in limits.iter_mut().filter(|limit| limit.policy.mode != Mode::Disabled) {
+    for limit in limits.iter_mut().filter(|limit| !limit.terms.is_disabled(limit.state)) {
         let Some(answer) = answers.next() else { break };
-        let is_chargeable = !limit.is_skipped && (limit.cost > Cost::ZERO || reserve.is_some());
+        let is_chargeable = !limit.is_skipped && (limit.cost > Cost::ZERO || expires.is_some());
         answer.charged = decision.allowed && answer.allowed && is_chargeable;
         if crate::planted!(ShadowChargedAlone) && answer.shadow {
             answer.charged = answer.allowed && is_chargeable;
         }
         if answer.charged {
-            answer.mark = limit.state.charge(&limit.policy.algorithm, t, limit.cost, reserve);
+            answer.mark = limit.terms.charge(limit.state, t, limit.cost, position, expires);
         }
-        fill_status(answer, limit.policy, limit.state, t);
+        fill_status(answer, &limit.terms, limit.state, t);
     }
     decision
 }
@@ -75,12 +77,12 @@ pub(crate) fn decide(
 pub(crate) fn peek(limits: &[LimitToPeek<'_>], t: Stamp, max_delay: Option<Micros>) -> Decision {
     let mut decision = Decision::default();
     for limit in limits {
-        push_verdict(&mut decision.limits, limit.policy, limit.state, limit.cost, limit.ordinal, t, max_delay);
+        push_verdict(&mut decision.limits, &limit.terms, limit.state, limit.cost, limit.ordinal, t, max_delay);
     }
     combine_verdicts(&mut decision, limits.len());
-    let asked = limits.iter().filter(|limit| limit.policy.mode != Mode::Disabled);
+    let asked = limits.iter().filter(|limit| !limit.terms.is_disabled(limit.state));
     for (answer, limit) in decision.limits.iter_mut().zip(asked) {
-        fill_status(answer, limit.policy, limit.state, t);
+        fill_status(answer, &limit.terms, limit.state, t);
     }
     decision
 }
@@ -88,21 +90,22 @@ pub(crate) fn peek(limits: &[LimitToPeek<'_>], t: Stamp, max_delay: Option<Micro
 /// Appends the limit's verdict to `answers`, unless its policy is disabled.
 fn push_verdict(
     answers: &mut SmallVec<[LimitAnswer; 1]>,
-    policy: &Policy,
+    terms: &Terms<'_>,
     state: &State,
     cost: Cost,
     ordinal: u16,
     t: Stamp,
     max_delay: Option<Micros>,
 ) {
-    if policy.mode == Mode::Disabled {
+    if terms.is_disabled(state) {
         return;
     }
+    let policy = terms.policy;
     let Verdict { allowed, retry_after, delay } = match policy.max_cost {
         // Only shadow-mode policies get here, and they report "never granted". For an enforced policy the shard has
         // already refused the whole check.
         Some(max) if cost > max => Verdict { allowed: false, retry_after: None, delay: None },
-        _ => state.verdict(&policy.algorithm, t, cost, max_delay),
+        _ => terms.verdict(state, t, cost, max_delay),
     };
     let shadow = policy.mode == Mode::Shadow;
     answers.push(LimitAnswer {
@@ -119,24 +122,32 @@ fn push_verdict(
 
 /// Derives the overall decision from the per-limit verdicts. `asked` is the number of limits, including disabled ones.
 fn combine_verdicts(decision: &mut Decision, asked: usize) {
-    let denied = |answer: &&LimitAnswer| !answer.allowed && !answer.shadow;
-    decision.allowed = !decision.limits.iter().any(|answer| denied(&answer));
+    decision.allowed = !decision.limits.iter().any(denies);
     if decision.allowed {
         decision.delay = decision.limits.iter().filter_map(|answer| answer.delay).max();
         decision.shadow_denied = asked == 1 && decision.limits.iter().any(|answer| !answer.allowed);
         return;
     }
-    // Report the longest wait among the denying limits, or `None` if one of them would never grant the check.
-    let waits = decision.limits.iter().filter(denied).map(|answer| answer.retry_after);
-    decision.retry_after = waits.reduce(|longest, wait| Some(longest?.max(wait?))).flatten();
+    decision.retry_after = longest_wait(&decision.limits);
     for answer in &mut decision.limits {
         answer.delay = None;
     }
 }
 
+fn denies(answer: &LimitAnswer) -> bool {
+    !answer.allowed && !answer.shadow
+}
+
+/// Returns the longest wait among the limits that deny, or `None` if one of them would never grant the check.
+#[inline]
+pub(crate) fn longest_wait(answers: &[LimitAnswer]) -> Option<Micros> {
+    let waits = answers.iter().filter(|answer| denies(answer)).map(|answer| answer.retry_after);
+    waits.reduce(|longest, wait| Some(longest?.max(wait?))).flatten()
+}
+
 /// Copies the limit's status after the decision (limit, remaining, reset time) into `answer`.
-fn fill_status(answer: &mut LimitAnswer, policy: &Policy, state: &State, t: Stamp) {
-    let status = state.status(&policy.algorithm, t);
+fn fill_status(answer: &mut LimitAnswer, terms: &Terms<'_>, state: &State, t: Stamp) {
+    let status = terms.status(state, t);
     answer.limit = status.limit;
     answer.remaining = status.remaining;
     answer.reset_after = status.reset_after;

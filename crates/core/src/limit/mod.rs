@@ -13,7 +13,12 @@
 //! Each algorithm has its own file, and `state` dispatches to them. `composite` decides a check of several limits, and
 //! `undo` refunds and settles. `pace` is the arithmetic shared by both buckets, `log` stores sliding logs, and `exact`
 //! does all rounding.
+//!
+//! Three layers add the policy options on top. `rule` dispatches to calendar windows and permits, `annotated` wraps a
+//! key's usage with its override and block, and `terms` combines both with the caller's limit for one check.
 
+mod annotated;
+mod calendar_window;
 pub(crate) mod composite;
 mod exact;
 mod fixed_window;
@@ -21,17 +26,23 @@ mod forfeit;
 mod leaky_bucket;
 mod log;
 mod pace;
+mod permits;
+mod rule;
 mod sliding_counter;
 mod sliding_log;
 mod state;
+mod terms;
 #[cfg(test)]
 mod tests;
 mod token_bucket;
 mod undo;
 mod verdict;
 
-pub(crate) use forfeit::forfeit;
+pub(crate) use annotated::{Annotated, HashedOverride, VoidBefore};
 pub(crate) use log::SlidingLog;
-pub(crate) use state::{SingleOutcome, State, migrate};
+pub(crate) use permits::Permits;
+pub(crate) use rule::{AdjustError, Reservation, Rule};
+pub(crate) use state::{SingleOutcome, State};
+pub(crate) use terms::Terms;
 pub(crate) use token_bucket::{HeldBucket, Hold};
-pub(crate) use undo::{charge_overrun, is_held, refund, settle};
+pub(crate) use undo::is_held;

@@ -111,6 +111,12 @@ impl SlidingCounter {
         }
     }
 
+    /// Takes up to `units` from the current window's count, and the rest from the previous window's.
+    pub(super) fn give_back(self, state: Counts, t: Stamp, units: u64) -> Counts {
+        let Counts { window, prev, curr } = self.at(state, t);
+        Counts { window, prev: prev.saturating_sub(units.saturating_sub(curr)), curr: curr.saturating_sub(units) }
+    }
+
     /// Returns the time in microseconds at which the key has fully recovered, or 0 if both counts are 0.
     pub(super) fn recovered_at_us(self, state: Counts) -> i128 {
         let mut windows = match state {

@@ -23,7 +23,7 @@ pub(super) struct Rule {
 
 impl Rule {
     /// Returns the start of the window that ends at `t`. Only later entries count.
-    fn cutoff(self, t: Stamp) -> Stamp {
+    pub(super) fn cutoff(self, t: Stamp) -> Stamp {
         Stamp(t.0 - self.window)
     }
 
@@ -56,6 +56,15 @@ impl Rule {
     /// refunded.
     pub(super) fn refund(self, log: &mut SlidingLog, t: Stamp, at: Stamp, units: u64) -> bool {
         at > self.cutoff(t) && log.take(at, units)
+    }
+
+    /// Takes up to `units` from the newest entries that are still in the window.
+    pub(super) fn give_back(self, log: &mut SlidingLog, t: Stamp, units: u64) {
+        log.prune(self.cutoff(t));
+        let target = log.sum_after(self.cutoff(t)).saturating_sub(units.into());
+        while let excess @ 1.. = log.sum_after(self.cutoff(t)) - target {
+            log.take(log.newest(), excess as u64);
+        }
     }
 
     /// Returns the time in microseconds at which the key has fully recovered, or 0 if the log is empty.

@@ -1,16 +1,18 @@
 //! The state of one key under one policy, and the dispatch of each operation to the policy's algorithm.
 
+use super::annotated::Annotated;
 use super::fixed_window::{FixedWindow, WindowUsage};
 use super::leaky_bucket::LeakyBucket;
 use super::log::SlidingLog;
 use super::pace::Pace;
+use super::permits::Permits;
 use super::sliding_counter::{Counts, SlidingCounter};
 use super::sliding_log;
 use super::token_bucket::{BucketView, HeldBucket, Hold, TokenBucket};
 use super::verdict::{LimitStatus, Verdict};
 use crate::caps::LONGEST_US;
 use crate::ids::Position;
-use crate::policy::{Algorithm, Policy};
+use crate::policy::Algorithm;
 use crate::units::{Cost, Micros, Rate, Stamp};
 
 /// The stored state of one key under one policy.
@@ -42,10 +44,22 @@ pub(crate) enum State {
         /// The time at which all queued work is done, in 1/R microseconds.
         next: i128,
     },
+    /// The state of a fixed window that follows a calendar.
+    Calendar {
+        /// The end of the window.
+        end: Stamp,
+        /// The units used in that window.
+        used: u64,
+    },
     /// The state of a sliding log.
     SlidingLog(Box<SlidingLog>),
     /// The state of a token bucket with open reservations.
     HeldBucket(Box<HeldBucket>),
+    /// The state of a concurrency limit.
+    Permits(Box<Permits>),
+    /// One of the other states, with an override or a block. The methods that evaluate or charge take its
+    /// [`usage`](State::usage) instead.
+    Annotated(Box<Annotated>),
 }
 
 /// The result of evaluating and charging a single limit in one step.
@@ -83,6 +97,17 @@ impl State {
         }
     }
 
+    /// Returns whether the state is too large for a table slot.
+    #[inline]
+    pub(crate) fn is_boxed(&self) -> bool {
+        matches!(self, State::SlidingLog(_) | State::HeldBucket(_) | State::Permits(_) | State::Annotated(_))
+    }
+
+    /// Returns whether the state needs shard version 3.
+    pub(crate) fn is_extended(&self) -> bool {
+        matches!(self, State::Calendar { .. } | State::Permits(_) | State::Annotated(_))
+    }
+
     /// Returns whether the key has fully recovered at `t`, so that dropping its state would change no answer.
     pub(crate) fn is_recovered(&self, algorithm: &Algorithm, t: Stamp) -> bool {
         self.recovered_at(algorithm) <= t
@@ -115,6 +140,20 @@ impl State {
             (&Algorithm::LeakyBucket { queue, rate }, State::LeakyBucket { next }) => {
                 leaky_bucket(queue, rate).0.microsecond(*next)
             }
+            _ => self.extended_recovered_at_us(algorithm),
+        }
+    }
+
+    #[inline(never)]
+    fn extended_recovered_at_us(&self, algorithm: &Algorithm) -> i128 {
+        match (algorithm, self) {
+            (Algorithm::FixedWindow { .. }, State::Calendar { end, used: 1.. }) => end.0.into(),
+            (&Algorithm::SlidingLog { limit, window }, State::Permits(permits)) => {
+                sliding_log::Rule { limit, window: window.0 }.recovered_at_us(permits.log())
+            }
+            (_, State::Annotated(annotated)) => {
+                annotated.usage.recovered_at(&annotated.algorithm(algorithm)).max(annotated.blocked_until).0.into()
+            }
             _ => 0,
         }
     }
@@ -128,13 +167,15 @@ impl State {
                 *number <= t.0 / window.0
             }
             (Algorithm::SlidingLog { .. }, State::SlidingLog(log)) => log.newest() <= t,
+            (_, State::Permits(permits)) => permits.log().newest() <= t,
+            (_, State::Annotated(annotated)) => annotated.usage.is_possible(&annotated.algorithm(algorithm), t),
             _ => true,
         }
     }
 
     /// Returns the number of unexpired reservations at `t`.
     pub(crate) fn holds(&self, t: Stamp) -> usize {
-        match self {
+        match self.usage() {
             State::HeldBucket(bucket) => bucket.holds.iter().filter(|hold| hold.expires > t).count(),
             _ => 0,
         }
@@ -352,19 +393,19 @@ impl From<Counts> for State {
     }
 }
 
-/// Converts `state` from policy `old` to policy `new`, which takes effect at `t`.
+/// Converts `state` from the algorithm `old` to `new`, which takes effect at `t`.
 ///
 /// The state is first advanced to `t` under `old`. If the key has fully recovered by then, or the algorithm changes,
 /// the result is an empty state. Otherwise each algorithm carries over the usage, so that a raised or lowered limit
 /// takes effect immediately.
-pub(crate) fn migrate(old: &Policy, new: &Policy, state: State, t: Stamp) -> State {
-    if old.algorithm == new.algorithm {
+pub(super) fn migrate(old: &Algorithm, new: &Algorithm, state: State, t: Stamp) -> State {
+    if old == new {
         return state;
     }
-    if state.is_recovered(&old.algorithm, t) {
-        return State::new(&new.algorithm);
+    if state.is_recovered(old, t) {
+        return State::new(new);
     }
-    match (&old.algorithm, &new.algorithm, state) {
+    match (old, new, state) {
         (
             &Algorithm::FixedWindow { limit, window },
             &Algorithm::FixedWindow { limit: new_limit, window: new_window },
@@ -406,6 +447,6 @@ pub(crate) fn migrate(old: &Policy, new: &Policy, state: State, t: Stamp) -> Sta
             let (old, new) = (leaky_bucket(queue, rate).0, leaky_bucket(new_queue, new_rate).0);
             State::LeakyBucket { next: old.same_moment(new, next) }
         }
-        _ => State::new(&new.algorithm),
+        _ => State::new(new),
     }
 }

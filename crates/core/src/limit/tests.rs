@@ -1,7 +1,9 @@
 //! Example-based tests of reservations: holding units, settlement, expiry and debt.
 
 use super::composite::{LimitToCharge, decide};
-use super::{State, migrate, refund, settle};
+use super::state::migrate;
+use super::undo::{refund, settle};
+use super::{State, Terms};
 use crate::answer::{Decision, LimitAnswer};
 use crate::ids::{Index, Position};
 use crate::policy::{Algorithm, Policy};
@@ -30,13 +32,14 @@ impl Key {
 
     fn ask(&mut self, t: i64, cost: u64, hold: Option<(Position, Stamp)>) -> LimitAnswer {
         let asked = LimitToCharge {
-            policy: &self.policy,
+            terms: Terms { policy: &self.policy, options: None, caller_limit: None },
             state: &mut self.state,
             cost: units(cost),
             ordinal: 0,
             is_skipped: false,
         };
-        let Decision { limits, .. } = decide(&mut [asked], Stamp(t), None, hold);
+        let (position, expires) = hold.unzip();
+        let Decision { limits, .. } = decide(&mut [asked], Stamp(t), None, position.unwrap_or_default(), expires);
         limits[0].clone()
     }
 
@@ -52,7 +55,7 @@ impl Key {
     }
 
     fn settle(&mut self, t: i64, (receipt, at, expires, cost): Reserved, actual: u64) -> bool {
-        settle(&self.policy, &mut self.state, Stamp(t), receipt, at, expires, cost, units(actual))
+        settle(&self.policy.algorithm, &mut self.state, Stamp(t), receipt, at, expires, cost, units(actual))
     }
 }
 
@@ -113,7 +116,7 @@ fn expired_reservation_is_charged_in_full_at_its_expiry() {
 fn refunding_a_reservation_settles_it_at_zero() {
     let mut key = bucket();
     let (receipt, at, _, cost) = key.reserve(0, 6, HOUR);
-    assert!(refund(&key.policy, &mut key.state, Stamp(SECOND), receipt, at, cost, None));
+    assert!(refund(&key.policy.algorithm, &mut key.state, Stamp(SECOND), receipt, at, cost, None));
     assert_eq!(key.check(SECOND, 0).remaining, 10);
 }
 
@@ -167,7 +170,7 @@ fn reservations_survive_a_policy_change() {
     let reserved = key.reserve(0, 6, HOUR);
     let mut smaller = key.policy.clone();
     smaller.algorithm = Algorithm::TokenBucket { capacity: 5, refill: Rate { units: 1, period: Micros(2 * SECOND) } };
-    key.state = migrate(&key.policy, &smaller, key.state, Stamp(SECOND));
+    key.state = migrate(&key.policy.algorithm, &smaller.algorithm, key.state, Stamp(SECOND));
     key.policy = smaller;
     // Six units are held of a capacity of five, so the bucket's maximum level is negative until they are settled.
     let answer = key.check(SECOND, 1);

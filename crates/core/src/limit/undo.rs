@@ -9,7 +9,7 @@ use super::sliding_counter::SlidingCounter;
 use super::sliding_log;
 use super::state::{State, leaky_bucket, token_bucket};
 use crate::ids::Position;
-use crate::policy::{Algorithm, Policy};
+use crate::policy::Algorithm;
 use crate::units::{Cost, Stamp};
 
 /// Refunds the charge of `cost` made at `at` by the check with this `receipt`. Returns whether the state changed.
@@ -17,7 +17,7 @@ use crate::units::{Cost, Stamp};
 /// `mark` is the charge's [`LimitAnswer::mark`](crate::LimitAnswer::mark): a leaky bucket refunds only the last charge
 /// in its queue. Refunding an open reservation settles it with an actual cost of 0.
 pub(crate) fn refund(
-    policy: &Policy,
+    algorithm: &Algorithm,
     state: &mut State,
     t: Stamp,
     receipt: Position,
@@ -25,9 +25,11 @@ pub(crate) fn refund(
     cost: Cost,
     mark: Option<i128>,
 ) -> bool {
-    match policy.algorithm {
-        Algorithm::TokenBucket { .. } if is_held(state, t, receipt) => release(policy, state, t, receipt, Cost::ZERO),
-        _ => return_units(policy, state, t, at, cost, mark),
+    match *algorithm {
+        Algorithm::TokenBucket { .. } if is_held(state, t, receipt) => {
+            release(algorithm, state, t, receipt, Cost::ZERO)
+        }
+        _ => return_units(algorithm, state, t, at, cost, mark),
     }
 }
 
@@ -42,7 +44,7 @@ pub(crate) fn refund(
     reason = "the caller has these fields of the charge and the settlement as separate values"
 )]
 pub(crate) fn settle(
-    policy: &Policy,
+    algorithm: &Algorithm,
     state: &mut State,
     t: Stamp,
     receipt: Position,
@@ -51,21 +53,21 @@ pub(crate) fn settle(
     cost: Cost,
     actual: Cost,
 ) -> bool {
-    let in_time = t < expires && !matches!(policy.algorithm, Algorithm::LeakyBucket { .. });
-    match policy.algorithm {
+    let in_time = t < expires && !matches!(algorithm, Algorithm::LeakyBucket { .. });
+    match *algorithm {
         Algorithm::TokenBucket { .. } if in_time && is_held(state, t, receipt) => {
-            release(policy, state, t, receipt, actual)
+            release(algorithm, state, t, receipt, actual)
         }
-        Algorithm::TokenBucket { .. } => charge_overrun(policy, state, t, expires, cost, actual),
-        _ if in_time && actual < cost => return_units(policy, state, t, at, cost.saturating_sub(actual), None),
-        _ => charge_overrun(policy, state, t, expires, cost, actual),
+        Algorithm::TokenBucket { .. } => charge_overrun(algorithm, state, t, expires, cost, actual),
+        _ if in_time && actual < cost => return_units(algorithm, state, t, at, cost.saturating_sub(actual), None),
+        _ => charge_overrun(algorithm, state, t, expires, cost, actual),
     }
 }
 
 /// Charges the part of `actual` that exceeds the reserved `cost`, at `t` and unconditionally. This is all that a
 /// settlement does if its charge was voided by a reset or a policy change. Returns whether the state changed.
 pub(crate) fn charge_overrun(
-    policy: &Policy,
+    algorithm: &Algorithm,
     state: &mut State,
     t: Stamp,
     expires: Stamp,
@@ -73,7 +75,7 @@ pub(crate) fn charge_overrun(
     actual: Cost,
 ) -> bool {
     let over = actual.saturating_sub(cost);
-    match policy.algorithm {
+    match *algorithm {
         _ if t >= expires || over == Cost::ZERO => return false,
         Algorithm::LeakyBucket { .. } => return false,
         Algorithm::TokenBucket { capacity, refill } => {
@@ -83,18 +85,18 @@ pub(crate) fn charge_overrun(
             state.set_bucket(full_at, live);
         }
         _ => {
-            state.charge(&policy.algorithm, t, over, None);
+            state.charge(algorithm, t, over, None);
         }
     }
     true
 }
 
-fn return_units(policy: &Policy, state: &mut State, t: Stamp, at: Stamp, cost: Cost, mark: Option<i128>) -> bool {
+fn return_units(algorithm: &Algorithm, state: &mut State, t: Stamp, at: Stamp, cost: Cost, mark: Option<i128>) -> bool {
     if cost == Cost::ZERO {
         return false;
     }
     let units = cost.get();
-    let after = match policy.algorithm {
+    let after = match *algorithm {
         Algorithm::FixedWindow { limit, window } => {
             FixedWindow { limit, window: window.0 }.refund(state.used(), t, at, units).into()
         }
@@ -133,8 +135,8 @@ pub(crate) fn is_held(state: &State, t: Stamp, receipt: Position) -> bool {
 }
 
 /// Removes an open hold from a token bucket at `t` and charges `actual` in its place.
-fn release(policy: &Policy, state: &mut State, t: Stamp, receipt: Position, actual: Cost) -> bool {
-    let Algorithm::TokenBucket { capacity, refill } = policy.algorithm else { return false };
+fn release(algorithm: &Algorithm, state: &mut State, t: Stamp, receipt: Position, actual: Cost) -> bool {
+    let Algorithm::TokenBucket { capacity, refill } = *algorithm else { return false };
     let rule = token_bucket(capacity, refill);
     // The order matters: charge the expired holds, remove this hold, then charge its actual cost.
     let view = state.view(rule, t);

@@ -1,14 +1,16 @@
 //! Builds a policy from untyped name-value fields, as found in a policy file or a trace, and reports all errors at
 //! once.
 //!
-//! Only this module knows the field names and which algorithm takes which. The caller parses the source format (TOML or
-//! JSON) and tracks line numbers. Range checks are left to [`Policy::validate`], so that files and the wire protocol
-//! reject the same values.
+//! This module knows the field names and which algorithm takes which. The caller parses the source format (TOML or
+//! JSON), passes a boolean as the text `true` or `false`, and tracks line numbers. Range checks are left to
+//! [`Policy::validate`], so that files and the wire protocol reject the same values.
 
 use crate::caps::{POLICY_FIELDS, SPAN_MIN_US, UNITS};
+use crate::policy::option_fields::{OPTIONS, expected};
+pub use crate::policy::override_fields::read_override;
 pub use crate::policy::values::FieldValue;
 use crate::policy::values::{Given, Rejection};
-use crate::policy::{Algorithm, FieldProblem, Mode, OnFull, OnUnavailable, Policy, PolicyOptions, PolicySpec, suggest};
+use crate::policy::{Algorithm, FieldProblem, Mode, OnFull, OnUnavailable, Policy, PolicySpec, suggest};
 use crate::text::word;
 use crate::units::{Cost, Micros, Rate};
 
@@ -45,7 +47,8 @@ pub struct Mistake {
     pub message: String,
 }
 
-const ALGORITHMS: [&str; 5] = ["fixed_window", "sliding_log", "sliding_counter", "token_bucket", "leaky_bucket"];
+const ALGORITHMS: [&str; 6] =
+    ["fixed_window", "sliding_log", "sliding_counter", "token_bucket", "leaky_bucket", "concurrency"];
 /// Other common names of the algorithms.
 const ALIASES: [(&str, &str); 3] = [
     ("fixed_window_counter", "fixed_window"),
@@ -54,8 +57,6 @@ const ALIASES: [(&str, &str); 3] = [
 ];
 const COMMON: [&str; 8] =
     ["name", "algorithm", "mode", "max_cost", "on_unavailable", "share", "on_full", "description"];
-/// The fields of [`PolicyOptions`].
-const OPTIONS: [&str; 2] = ["escrow", "lease"];
 
 /// The type that a caller reads policies into.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -67,17 +68,25 @@ pub(super) enum Target {
     },
 }
 
+impl Target {
+    /// Returns the algorithms that error messages offer.
+    fn algorithms(self) -> &'static [&'static str] {
+        if self == Target::Spec { &ALGORITHMS } else { &ALGORITHMS[..5] }
+    }
+}
+
 /// Returns the names of the two fields that `algorithm` requires.
 fn required_fields(algorithm: &str) -> [&'static str; 2] {
     match algorithm {
         "token_bucket" => ["capacity", "refill"],
         "leaky_bucket" => ["queue", "rate"],
+        "concurrency" => ["limit", "ttl"],
         _ => ["limit", "window"],
     }
 }
 
 /// Builds a policy from `fields` and validates it with [`Policy::validate_up_to`] and `units`. Returns all errors on
-/// failure. The policy's ID is 0, because the cluster assigns IDs. `escrow` and `lease` are errors: use [`read_spec`].
+/// failure. The policy's ID is 0, because the cluster assigns IDs. Options are errors: use [`read_spec`].
 ///
 /// ```
 /// use quorate_core::policy::fields::{read, Field, FieldValue};
@@ -107,13 +116,14 @@ pub(super) fn read_with_literals(
     units: u64,
     target: Target,
 ) -> Result<PolicySpec, Vec<Mistake>> {
-    if fields.len() > POLICY_FIELDS {
-        let message = format!("the policy has {} fields; the maximum is {POLICY_FIELDS}", fields.len());
-        return Err(vec![Mistake { field: None, missing: false, message }]);
-    }
-    let mut reader = Reader { fields, literals, target, misnamed: Vec::new(), mistakes: Vec::new() };
+    let mut reader = Reader::new("policy", fields, literals, target)?;
     reader.reject_unknown_fields();
-    let policy = PolicySpec::new(reader.policy(), reader.options());
+    let mut policy = PolicySpec::new(reader.policy(), reader.options());
+    if let (Some(calendar), Algorithm::FixedWindow { window, .. }) =
+        (&policy.options.calendar, &mut policy.policy.algorithm)
+    {
+        *window = calendar.period().nominal_window();
+    }
     if let Err(problems) = policy.validate_up_to(units) {
         for FieldProblem { field, message } in problems.0 {
             reader.add(field, message);
@@ -122,17 +132,18 @@ pub(super) fn read_with_literals(
     if reader.mistakes.is_empty() { Ok(policy) } else { Err(reader.mistakes) }
 }
 
-struct Reader<'a> {
+/// Converts the fields of one policy or override, and collects the errors.
+pub(super) struct Reader<'a> {
     fields: &'a [Field<'a>],
     literals: &'a [&'a str],
-    target: Target,
+    pub(super) target: Target,
     /// The fields that were probably given under a wrong name. Their absence is not a second error.
-    misnamed: Vec<&'static str>,
-    mistakes: Vec<Mistake>,
+    pub(super) misnamed: Vec<&'static str>,
+    pub(super) mistakes: Vec<Mistake>,
 }
 
 /// Formats the error for an unknown name, with a spelling suggestion and the list of valid names.
-fn unknown(what: &str, name: &str, known: &[&str], suggestion: Option<&str>) -> String {
+pub(super) fn unknown(what: &str, name: &str, known: &[&str], suggestion: Option<&str>) -> String {
     let shown: String = name.chars().take(64).collect();
     let allowed = known.join(", ");
     match suggestion {
@@ -142,17 +153,39 @@ fn unknown(what: &str, name: &str, known: &[&str], suggestion: Option<&str>) -> 
 }
 
 impl<'a> Reader<'a> {
-    fn add(&mut self, field: &str, message: String) {
+    /// Creates a reader for the fields of a `noun`. Fails if there are too many.
+    pub(super) fn new(
+        noun: &str,
+        fields: &'a [Field<'a>],
+        literals: &'a [&'a str],
+        target: Target,
+    ) -> Result<Self, Vec<Mistake>> {
+        if fields.len() > POLICY_FIELDS {
+            let message = format!("the {noun} has {} fields; the maximum is {POLICY_FIELDS}", fields.len());
+            return Err(vec![Mistake { field: None, missing: false, message }]);
+        }
+        Ok(Reader { fields, literals, target, misnamed: Vec::new(), mistakes: Vec::new() })
+    }
+
+    /// Records an error if the field at index `at` has the name of an earlier one.
+    pub(super) fn reject_repetition(&mut self, at: usize) {
+        let name = self.fields[at].name;
+        if self.fields[..at].iter().any(|earlier| earlier.name == name) {
+            self.mistakes.push(Mistake { field: Some(at), missing: false, message: format!("{name} is given twice") });
+        }
+    }
+
+    pub(super) fn add(&mut self, field: &str, message: String) {
         let field = self.fields.iter().position(|given| given.name == field);
         self.mistakes.push(Mistake { field, missing: false, message });
     }
 
-    fn value(&self, name: &str) -> Option<FieldValue<'a>> {
+    pub(super) fn value(&self, name: &str) -> Option<FieldValue<'a>> {
         self.fields.iter().find(|field| field.name == name).map(|field| field.value)
     }
 
     /// Returns the name of the algorithm, if the field is present and valid.
-    fn algorithm(&self) -> Option<&'static str> {
+    pub(super) fn algorithm(&self) -> Option<&'static str> {
         match self.value("algorithm") {
             Some(FieldValue::Text(text)) => {
                 let mut names = ALGORITHMS.into_iter().map(|name| (name, name)).chain(ALIASES);
@@ -170,24 +203,22 @@ impl<'a> Reader<'a> {
         let options = OPTIONS.iter().filter(|_| self.target == Target::Spec);
         let known: Vec<&'static str> = COMMON.iter().chain(own).chain(options).copied().collect();
         for (i, field) in self.fields.iter().enumerate() {
-            if self.fields[..i].iter().any(|earlier| earlier.name == field.name) {
-                self.mistakes.push(Mistake {
-                    field: Some(i),
-                    missing: false,
-                    message: format!("{} is given twice", field.name),
-                });
-            }
-            if known.contains(&field.name) || OPTIONS.contains(&field.name) {
+            self.reject_repetition(i);
+            let may_be_own = self.algorithm().is_none() && field.name == "ttl";
+            if known.contains(&field.name) || OPTIONS.contains(&field.name) || may_be_own {
                 continue;
             }
             let owners: Vec<&str> =
-                ALGORITHMS.into_iter().filter(|a| required_fields(a).contains(&field.name)).collect();
+                self.target.algorithms().iter().copied().filter(|a| required_fields(a).contains(&field.name)).collect();
             let message = match self.algorithm().filter(|_| !owners.is_empty()) {
                 Some(algorithm) => {
                     let [a, b] = required_fields(algorithm);
                     self.misnamed.push(if required_fields(owners[0])[0] == field.name { a } else { b });
                     let owners = owners.join(", ");
                     format!("{} belongs to {owners}; a {algorithm} takes {a} and {b}", field.name)
+                }
+                None if field.name == "override" || field.name == "overrides" => {
+                    "write each override as an [[override]] table that names its policy and key".to_owned()
                 }
                 None => {
                     let meant = suggest::field(field.name, &known);
@@ -220,19 +251,6 @@ impl<'a> Reader<'a> {
         policy
     }
 
-    fn options(&mut self) -> PolicyOptions {
-        let [escrow, lease] = OPTIONS.map(|name| {
-            let portion = self.field(name, false, Given::portion).filter(|portion| !portion.is_zero())?;
-            let Target::Policy { instead } = self.target else { return Some(portion) };
-            self.add(
-                name,
-                format!("{name} would be lost, because a `Policy` cannot hold it; call `{instead}` instead"),
-            );
-            None
-        });
-        PolicyOptions { escrow, lease }
-    }
-
     fn read_algorithm(&mut self) -> Option<Algorithm> {
         let text = self.text("algorithm", true);
         let Some(known) = self.algorithm() else {
@@ -243,8 +261,8 @@ impl<'a> Reader<'a> {
                     self.add("algorithm", message.into());
                 }
                 Some(text) => {
-                    let meant = suggest::keyword(text, &ALGORITHMS);
-                    self.add("algorithm", unknown("algorithm", text, &ALGORITHMS, meant));
+                    let meant = suggest::keyword(text, self.target.algorithms());
+                    self.add("algorithm", unknown("algorithm", text, self.target.algorithms(), meant));
                 }
                 None => {}
             }
@@ -256,7 +274,7 @@ impl<'a> Reader<'a> {
         Some(match known {
             "token_bucket" => Algorithm::TokenBucket { capacity: count, refill: self.rate(second) },
             "leaky_bucket" => Algorithm::LeakyBucket { queue: count, rate: self.rate(second) },
-            "sliding_log" => Algorithm::SlidingLog { limit: count, window: self.span(second) },
+            "sliding_log" | "concurrency" => Algorithm::SlidingLog { limit: count, window: self.span(second) },
             "sliding_counter" => Algorithm::SlidingCounter { limit: count, window: self.span(second) },
             _ => Algorithm::FixedWindow { limit: count, window: self.span(second) },
         })
@@ -303,7 +321,9 @@ impl<'a> Reader<'a> {
         }
         let message = match (name, self.algorithm()) {
             ("name", _) => "the policy has no name".to_owned(),
-            ("algorithm", _) => format!("the policy has no algorithm; expected one of {}", ALGORITHMS.join(", ")),
+            ("algorithm", _) => {
+                format!("the policy has no algorithm; expected one of {}", self.target.algorithms().join(", "))
+            }
             (name, algorithm) => {
                 let algorithm = algorithm.unwrap_or("policy");
                 let [a, b] = required_fields(algorithm);
@@ -315,7 +335,12 @@ impl<'a> Reader<'a> {
 
     /// Converts the field's value with `read`. Records an error if the conversion fails, or if the field is `needed`
     /// and absent.
-    fn field<T>(&mut self, name: &str, needed: bool, read: impl Fn(Given<'a>) -> Result<T, Rejection>) -> Option<T> {
+    pub(super) fn field<T>(
+        &mut self,
+        name: &str,
+        needed: bool,
+        read: impl Fn(Given<'a>) -> Result<T, Rejection>,
+    ) -> Option<T> {
         let Some(at) = self.fields.iter().position(|field| field.name == name) else {
             if needed {
                 self.missing(name);
@@ -326,7 +351,7 @@ impl<'a> Reader<'a> {
         read(given).map_err(|Rejection(reason)| self.add(name, format!("{name} is {given}; {reason}"))).ok()
     }
 
-    fn text(&mut self, name: &str, needed: bool) -> Option<&'a str> {
+    pub(super) fn text(&mut self, name: &str, needed: bool) -> Option<&'a str> {
         self.field(name, needed, Given::text)
     }
 
@@ -335,7 +360,9 @@ impl<'a> Reader<'a> {
     }
 
     fn span(&mut self, name: &str) -> Micros {
-        self.field(name, true, Given::window).unwrap_or(Micros(1_000_000))
+        let has_calendar = self.value("calendar").is_some() || self.misnamed.contains(&"calendar");
+        let read = if name == "window" { Given::window } else { Given::duration };
+        self.field(name, !has_calendar, read).unwrap_or(Micros(1_000_000))
     }
 
     fn rate(&mut self, name: &str) -> Rate {
@@ -347,11 +374,8 @@ impl<'a> Reader<'a> {
         self.field(name, false, |given| {
             let text = given.text().unwrap_or_default();
             let choice = choices.iter().find(|choice| word::matches(text, choice.0));
-            choice.map(|choice| choice.1).ok_or_else(|| {
-                let names: Vec<&str> = choices.iter().map(|choice| choice.0).collect();
-                let suggestion = suggest::keyword(text, &names).map(|name| format!("; did you mean {name}?"));
-                Rejection(format!("expected one of {}{}", names.join(", "), suggestion.unwrap_or_default()))
-            })
+            let names = || choices.iter().map(|choice| choice.0).collect::<Vec<_>>();
+            choice.map(|choice| choice.1).ok_or_else(|| expected(text, &names()))
         })
     }
 }

@@ -1,19 +1,29 @@
 //! Parsing and writing of TOML policy files.
 //!
-//! A file is a list of `[[policy]]` tables. The parser reports all errors at once, each with its file and line, the
-//! allowed values, and a spelling suggestion if there is one. It never skips or guesses anything.
+//! A file is a list of `[[policy]]` and `[[override]]` tables. The parser reports all errors at once, each with its
+//! file and line, the allowed values, and a spelling suggestion if there is one. It never skips or guesses anything.
 
 use std::collections::{HashMap, HashSet};
-use std::fmt::{self, Write as _};
 
 use toml::Spanned;
 use toml::de::{DeArray, DeTable, DeValue};
 
 use crate::caps;
-use crate::policy::fields::{self, Field, FieldValue, Target};
-use crate::policy::{Algorithm, Mode, OnFull, OnUnavailable, Policy, PolicyOptions, PolicySpec, Portion, values};
+use crate::policy::fields::{self, Field, FieldValue, Mistake, Target};
+pub use crate::policy::override_fields::OverrideSpec;
+pub use crate::policy::write::{specs_to_toml, to_toml};
+use crate::policy::{Policy, PolicySpec, override_fields};
 use crate::text::diagnostics::{Diagnostics, Lines, syntax_advice};
-use crate::text::escape;
+
+/// The contents of a policy file.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PolicyFile {
+    /// The policies, in the order of the file.
+    pub policies: Vec<PolicySpec>,
+    /// The overrides, in the order of the file. Their policies need not be in the same file.
+    pub overrides: Vec<OverrideSpec>,
+}
 
 /// One error in a policy file.
 ///
@@ -36,7 +46,7 @@ pub struct Problem {
 /// Parses a policy file. On failure, returns the distinct errors sorted by line: at most [`caps::REPORTED_ERRORS`],
 /// followed by one that counts the rest. `file_name` is used only in the errors.
 ///
-/// A [`Policy`] cannot hold `escrow` or `lease`, so they are errors here. [`parse_specs`] reads them.
+/// A [`Policy`] cannot hold options or overrides, so they are errors here. [`parse_file`] reads them.
 ///
 /// ```
 /// let text = "[[policy]]\nname = \"per-user\"\nalgorithm = \"token_bucket\"\ncapacity = 200\nrefill = \"100/m\"\n";
@@ -44,8 +54,8 @@ pub struct Problem {
 /// assert_eq!(policies[0].name, "per-user");
 /// ```
 pub fn parse(text: &str, file_name: &str) -> Result<Vec<Policy>, Vec<Problem>> {
-    let specs = parse_into(Target::Policy { instead: "policy::file::parse_specs" }, text, file_name)?;
-    Ok(specs.into_iter().map(|spec| spec.policy).collect())
+    let file = parse_into(Target::Policy { instead: "policy::file::parse_specs" }, false, text, file_name)?;
+    Ok(file.policies.into_iter().map(|spec| spec.policy).collect())
 }
 
 /// Like [`parse`], and also reads each policy's options.
@@ -58,10 +68,21 @@ pub fn parse(text: &str, file_name: &str) -> Result<Vec<Policy>, Vec<Problem>> {
 /// assert_eq!(policy::file::specs_to_toml(&specs), text);
 /// ```
 pub fn parse_specs(text: &str, file_name: &str) -> Result<Vec<PolicySpec>, Vec<Problem>> {
-    parse_into(Target::Spec, text, file_name)
+    Ok(parse_into(Target::Spec, false, text, file_name)?.policies)
 }
 
-fn parse_into(target: Target, text: &str, file_name: &str) -> Result<Vec<PolicySpec>, Vec<Problem>> {
+/// Like [`parse_specs`], and also reads overrides. Those of the file's own policies are validated against them.
+///
+/// ```
+/// let text = "[[override]]\npolicy = \"api\"\nkey = \"acme\"\nlimit = 1000\n";
+/// let file = quorate_core::policy::file::parse_file(text, "overrides.toml").unwrap();
+/// assert_eq!(file.overrides[0].value.limit, Some(1_000));
+/// ```
+pub fn parse_file(text: &str, file_name: &str) -> Result<PolicyFile, Vec<Problem>> {
+    parse_into(Target::Spec, true, text, file_name)
+}
+
+fn parse_into(target: Target, takes_overrides: bool, text: &str, file_name: &str) -> Result<PolicyFile, Vec<Problem>> {
     let (table, syntax) = DeTable::parse_recoverable(text);
     let mut file = File {
         target,
@@ -82,8 +103,9 @@ fn parse_into(target: Target, text: &str, file_name: &str) -> Result<Vec<PolicyS
     }
     file.syntax_error_lines = syntax_error_lines;
     let policies = file.policies(table.get_ref());
+    let overrides = file.overrides(table.get_ref(), takes_overrides, &policies);
     if file.problems.is_empty() {
-        return Ok(policies);
+        return Ok(PolicyFile { policies, overrides });
     }
     let more = |first: Problem, more| Problem { message: format!("and {more} more errors"), ..first };
     let mut problems = file.problems.finish(more);
@@ -129,9 +151,11 @@ impl File<'_> {
                         "write [[policy]] with double brackets, because policies form an array of tables".into(),
                     );
                 }
+                _ if key.get_ref() == "override" => {}
                 _ => {
                     let shown: String = key.get_ref().chars().take(64).collect();
                     let hint = match value.get_ref() {
+                        _ if shown.to_ascii_lowercase().starts_with("over") => "did you mean [[override]]?",
                         DeValue::Array(_) | DeValue::Table(_) => "did you mean [[policy]]?",
                         _ => "put a policy's fields below its [[policy]] header",
                     };
@@ -143,11 +167,79 @@ impl File<'_> {
     }
 
     fn policy(&mut self, value: &Spanned<DeValue<'_>>) -> Option<PolicySpec> {
+        let target = self.target;
+        self.read_table(value, "policy", "name", |fields, literals| {
+            fields::read_with_literals(fields, literals, caps::UNITS, target)
+        })
+    }
+
+    fn overrides(&mut self, table: &DeTable<'_>, is_allowed: bool, policies: &[PolicySpec]) -> Vec<OverrideSpec> {
+        let Some((key, value)) = table.iter().find(|(key, _)| key.get_ref() == "override") else { return Vec::new() };
+        let problem = match value.get_ref() {
+            _ if !is_allowed => {
+                "overrides would be lost here; read the file with `policy::file::parse_file`".to_owned()
+            }
+            DeValue::Array(array) if array.len() as u64 > caps::OVERRIDES => {
+                format!("the file has {} overrides; the maximum is {}", array.len(), caps::OVERRIDES)
+            }
+            DeValue::Array(array) => {
+                let policies = policies.iter().map(|policy| (policy.name.as_str(), policy)).collect();
+                let overrides: Vec<_> = array.iter().filter_map(|value| self.one_override(value, &policies)).collect();
+                self.reject_duplicate_overrides(&overrides);
+                return overrides;
+            }
+            _ => "write [[override]] with double brackets, because overrides form an array of tables".to_owned(),
+        };
+        self.add(key.span().start, problem);
+        Vec::new()
+    }
+
+    fn one_override(
+        &mut self,
+        value: &Spanned<DeValue<'_>>,
+        policies: &HashMap<&str, &PolicySpec>,
+    ) -> Option<OverrideSpec> {
+        let line = self.lines.at(value.span().start);
+        self.read_table(value, "override", "key", |fields, literals| {
+            let spec = override_fields::read_with_literals(fields, literals)?;
+            let mistake = |field: &str, message| Mistake {
+                field: fields.iter().position(|given| given.name == field),
+                missing: false,
+                message,
+            };
+            match policies.get(spec.policy.as_str()).map(|policy| spec.value.validate(policy, &policy.options)) {
+                Some(Err(problems)) => Err(problems.0.into_iter().map(|it| mistake(it.field, it.message)).collect()),
+                None if spec.value.is_empty() => {
+                    Err(vec![mistake("key", "the override sets nothing; give it a number, or unlimited = true".into())])
+                }
+                _ => Ok(OverrideSpec { line, ..spec }),
+            }
+        })
+    }
+
+    fn reject_duplicate_overrides(&mut self, overrides: &[OverrideSpec]) {
+        let mut first = HashMap::new();
+        for OverrideSpec { policy, value, line } in overrides {
+            let first = *first.entry((policy, &value.key)).or_insert((line, value));
+            if !std::ptr::eq(first.1, value) {
+                let message = format!("this key already has an override of {policy:?} on line {}; merge them", first.0);
+                self.problems.add(Problem { file: self.file_name.to_owned(), line: *line, message });
+            }
+        }
+    }
+
+    /// Converts the fields of a `noun`'s table with `read`, and records its errors. The field `label` names the table
+    /// in them.
+    fn read_table<T>(
+        &mut self,
+        value: &Spanned<DeValue<'_>>,
+        noun: &str,
+        label: &str,
+        read: impl FnOnce(&[Field<'_>], &[&str]) -> Result<T, Vec<Mistake>>,
+    ) -> Option<T> {
         let DeValue::Table(table) = value.get_ref() else {
-            self.add(
-                value.span().start,
-                "each policy must be a table: write [[policy]] with the policy's fields below it".into(),
-            );
+            let message = format!("each {noun} must be a table: write [[{noun}]] with the {noun}'s fields below it");
+            self.add(value.span().start, message);
             return None;
         };
         let offsets: Vec<usize> = table.iter().map(|(key, _)| key.span().start).collect();
@@ -158,19 +250,21 @@ impl File<'_> {
             .zip(&literals)
             .map(|((key, value), literal)| field(key.get_ref(), value.get_ref(), literal))
             .collect();
-        let mistakes = match fields::read_with_literals(&fields, &literals, caps::UNITS, self.target) {
-            Ok(policy) => return Some(policy),
+        let mistakes = match read(&fields, &literals) {
+            Ok(value) => return Some(value),
             Err(mistakes) => mistakes,
         };
-        let name = fields.iter().find_map(|field| match (field.name, field.value) {
-            ("name", FieldValue::Text(name)) => Some(name.chars().take(caps::POLICY_NAME_BYTES).collect::<String>()),
+        let name = fields.iter().find_map(|field| match field.value {
+            FieldValue::Text(name) if field.name == label => {
+                Some(name.chars().take(caps::POLICY_NAME_BYTES).collect::<String>())
+            }
             _ => None,
         });
         // If the file has syntax errors, do not report missing fields: they may be on a line that could not be parsed.
         let has_syntax_errors = !self.syntax_error_lines.is_empty();
         for mistake in mistakes.into_iter().filter(|mistake| !(has_syntax_errors && mistake.missing)) {
             let at = mistake.field.map_or(value.span().start, |i| offsets[i]);
-            let of = name.as_ref().map(|name| format!("policy {name:?}: ")).unwrap_or_default();
+            let of = name.as_ref().map(|name| format!("{noun} {name:?}: ")).unwrap_or_default();
             self.add(at, format!("{of}{}", mistake.message));
         }
         None
@@ -204,90 +298,16 @@ fn field<'a>(name: &'a str, value: &'a DeValue<'_>, literal: &'a str) -> Field<'
             Ok(number) => FieldValue::Float(number),
             Err(_) => FieldValue::Other("an unparsable number"),
         },
+        DeValue::Boolean(_) if ["caller_limit", "track_keys", "unlimited"].contains(&name) => FieldValue::Text(literal),
         DeValue::Boolean(_) => FieldValue::Other("a boolean"),
         // TOML reads an unquoted 00:01:00 as a time of day.
-        DeValue::Datetime(time) if name == "window" && time.date.is_none() => FieldValue::Text(literal),
+        DeValue::Datetime(time) if ["window", "ttl", "block_for"].contains(&name) && time.date.is_none() => {
+            FieldValue::Text(literal)
+        }
+        DeValue::Datetime(_) if name == "until" => FieldValue::Text(literal),
         DeValue::Datetime(_) => FieldValue::Other("a date"),
         DeValue::Array(_) => FieldValue::Other("a list"),
         DeValue::Table(_) => FieldValue::Other("a table"),
     };
     Field { name, value }
-}
-
-/// Formats policies as a file that [`parse`] reads back to the same policies, except for their IDs. Settings at their
-/// default are omitted.
-///
-/// ```
-/// use quorate_core::{policy, Algorithm, Policy, Micros};
-/// let policy = Policy::new("p", Algorithm::FixedWindow { limit: 5, window: Micros(60_000_000) });
-/// let text = policy::file::to_toml(&[policy.clone()]);
-/// assert_eq!(text, "[[policy]]\nname = \"p\"\nalgorithm = \"fixed_window\"\nlimit = 5\nwindow = \"1m\"\n");
-/// assert_eq!(policy::file::parse(&text, "p.toml"), Ok(vec![policy]));
-/// ```
-pub fn to_toml(policies: &[Policy]) -> String {
-    let blocks: Vec<String> = policies.iter().map(|policy| block(policy, PolicyOptions::NONE)).collect();
-    blocks.join("\n")
-}
-
-/// Like [`to_toml`], with each policy's options. [`parse_specs`] reads the result.
-pub fn specs_to_toml(specs: &[PolicySpec]) -> String {
-    let blocks: Vec<String> = specs.iter().map(|spec| block(&spec.policy, &spec.options)).collect();
-    blocks.join("\n")
-}
-
-fn block(policy: &Policy, options: &PolicyOptions) -> String {
-    let mut out = String::from("[[policy]]\n");
-    let mut line = |name: &str, value: &dyn fmt::Display| {
-        writeln!(out, "{name} = {value}").expect("writing to a string cannot fail");
-    };
-    let quoted = |text: &str| format!("\"{}\"", escape::line(&text.replace('\\', "\\\\").replace('"', "\\\"")));
-    line("name", &quoted(&policy.name));
-    line("algorithm", &quoted(policy.algorithm.name()));
-    match policy.algorithm {
-        Algorithm::FixedWindow { limit, window }
-        | Algorithm::SlidingLog { limit, window }
-        | Algorithm::SlidingCounter { limit, window } => {
-            line("limit", &limit);
-            line("window", &quoted(&window.to_string()));
-        }
-        Algorithm::TokenBucket { capacity, refill } => {
-            line("capacity", &capacity);
-            line("refill", &quoted(&refill.to_string()));
-        }
-        Algorithm::LeakyBucket { queue, rate } => {
-            line("queue", &queue);
-            line("rate", &quoted(&rate.to_string()));
-        }
-    }
-    for (name, portion) in options.fields() {
-        match portion {
-            Portion::Units(units) => line(name, &units),
-            Portion::Ppm(_) => line(name, &quoted(&portion.to_string())),
-        }
-    }
-    match policy.mode {
-        Mode::Enforce => {}
-        Mode::Shadow => line("mode", &quoted("shadow")),
-        Mode::Disabled => line("mode", &quoted("disabled")),
-    }
-    if let Some(max_cost) = policy.max_cost {
-        line("max_cost", &max_cost);
-    }
-    match policy.on_unavailable {
-        OnUnavailable::FailClosed => {}
-        OnUnavailable::FailOpen => line("on_unavailable", &quoted("fail_open")),
-        OnUnavailable::Local { share_ppm } => {
-            line("on_unavailable", &quoted("local"));
-            if let Some(ppm) = share_ppm {
-                line("share", &values::show_share(ppm));
-            }
-        }
-    }
-    if policy.on_full == OnFull::Evict {
-        line("on_full", &quoted("evict"));
-    }
-    if !policy.description.is_empty() {
-        line("description", &quoted(&policy.description));
-    }
-    out
 }

@@ -4,14 +4,21 @@
 //! rejected when it is applied, never later.
 
 pub(crate) mod amendment;
+mod calendar;
 pub mod fields;
 pub mod file;
+mod option_fields;
 mod options;
+mod override_fields;
+mod overrides;
 mod suggest;
 mod validate;
 mod values;
+mod write;
 
+pub use calendar::{Calendar, Period};
 pub use options::{PolicyCatalog, PolicyOptions, PolicySpec, Portion};
+pub use overrides::Override;
 pub use validate::{FieldProblem, PolicyProblems};
 
 use crate::ids::{PolicyId, PolicyVersion};

@@ -5,8 +5,10 @@ use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use super::{Algorithm, Policy, PolicySet};
+use super::calendar::WEEKDAYS;
+use super::{Algorithm, Calendar, Period, Policy, PolicySet};
 use crate::ids::PolicyId;
+use crate::units::{Micros, Stamp};
 
 /// A part of a policy's limit: a number of units, or a fraction of the limit.
 ///
@@ -62,18 +64,60 @@ pub struct PolicyOptions {
     pub escrow: Option<Portion>,
     /// The most units of one key that one client may hold and spend locally.
     pub lease: Option<Portion>,
+    /// The calendar that a fixed window follows instead of its `window`.
+    pub calendar: Option<Calendar>,
+    /// Whether a check may bring its own limit.
+    pub caller_limit: bool,
+    /// The time for which a key is locked out after a denial.
+    pub block_for: Option<Micros>,
+    /// Whether a sliding log is a concurrency limit: its grants are permits, and its window is their time to live.
+    pub concurrency: bool,
+    /// Whether nodes leave the policy's keys out of their tracking of the busiest keys.
+    pub untracked: bool,
 }
 
 impl PolicyOptions {
     /// The options that set nothing.
-    pub const NONE: &'static PolicyOptions = &PolicyOptions { escrow: None, lease: None };
+    pub const NONE: &'static PolicyOptions = &PolicyOptions {
+        escrow: None,
+        lease: None,
+        calendar: None,
+        caller_limit: false,
+        block_for: None,
+        concurrency: false,
+        untracked: false,
+    };
 
     /// Returns whether no option is set.
     pub fn is_empty(&self) -> bool {
         self == Self::NONE
     }
 
-    /// Returns the options that are set, each with its name in a policy file.
+    /// Returns the options that are set, except `concurrency`, each with its name and value in a policy file.
+    pub fn settings(&self) -> Vec<(&'static str, String)> {
+        let mut settings = Vec::new();
+        if let Some(calendar) = &self.calendar {
+            settings.push(("calendar", calendar.period().name().to_owned()));
+            settings.push(("timezone", calendar.timezone().to_owned()));
+            settings.extend(match calendar.period() {
+                Period::Week { starts_on } => Some(("starts_on", WEEKDAYS[usize::from(starts_on) - 1].to_owned())),
+                Period::Month { starts_on } => Some(("starts_on", starts_on.to_string())),
+                Period::Day | Period::Year => None,
+            });
+        }
+        settings.extend(self.fields().map(|(name, portion)| (name, portion.to_string())));
+        settings.extend(self.caller_limit.then(|| ("caller_limit", "true".to_owned())));
+        settings.extend(self.block_for.map(|span| ("block_for", span.to_string())));
+        settings.extend(self.untracked.then(|| ("track_keys", "false".to_owned())));
+        settings
+    }
+
+    /// Returns the name in a policy file of `algorithm` under these options.
+    pub(crate) fn algorithm_name(&self, algorithm: &Algorithm) -> &'static str {
+        if self.concurrency { "concurrency" } else { algorithm.name() }
+    }
+
+    /// Returns `escrow` and `lease` if they are set, each with its name in a policy file.
     pub fn fields(&self) -> impl Iterator<Item = (&'static str, Portion)> + use<> {
         [("escrow", self.escrow), ("lease", self.lease)]
             .into_iter()
@@ -123,6 +167,20 @@ impl PolicySpec {
     /// Combines a policy with its options.
     pub fn new(policy: Policy, options: PolicyOptions) -> Self {
         PolicySpec { policy, options }
+    }
+
+    /// Returns the algorithm's name as written in a policy file. Unlike [`Algorithm::name`], it can be `concurrency`.
+    pub fn algorithm_name(&self) -> &'static str {
+        self.options.algorithm_name(&self.algorithm)
+    }
+
+    /// Returns the end of the fixed window that contains `t`, or `None` for another algorithm.
+    pub fn next_reset(&self, t: Stamp) -> Option<Stamp> {
+        let Algorithm::FixedWindow { window, .. } = self.algorithm else { return None };
+        match &self.options.calendar {
+            Some(calendar) => Some(calendar.next_reset(t)),
+            None => Some(Stamp(t.0.checked_add(window.0 - t.0.checked_rem_euclid(window.0)?)?)),
+        }
     }
 }
 

@@ -44,6 +44,19 @@ pub(super) fn keyword<'a>(text: &str, candidates: &[&'a str]) -> Option<&'a str>
     candidates.iter().copied().find(is_synonym).or_else(|| candidates.iter().copied().find(is_misspelled))
 }
 
+/// Returns the time zone that `text` is a slight misspelling of, or whose city it names.
+pub(super) fn timezone<'a>(text: &str, zones: &'a [String]) -> Option<&'a str> {
+    let letters = |text: &str| word::significant(text).take(COMPARED_CHARS).collect::<String>();
+    let city = |name: &str| letters(name.rsplit('/').next().unwrap_or(name));
+    let (typed, typed_city) = (letters(text), city(text));
+    // `Etc/GMT+2` is two hours behind UTC, the opposite of what `GMT+2` means, so it is never suggested.
+    let distances = zones.iter().filter(|zone| !zone.contains("GMT")).map(|zone| {
+        let distance = |a: &str, b: &str| strsim::damerau_levenshtein(a, b);
+        (distance(&typed_city, &city(zone)), distance(&typed, &letters(zone)), zone.as_str())
+    });
+    distances.min().filter(|(steps, ..)| *steps <= typed_city.len() / 6).map(|(.., zone)| zone)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -81,9 +81,7 @@ impl Policy {
     pub fn change_warning(&self, old: &Policy) -> Option<String> {
         let (name, from, to) = (&self.name, old.algorithm.name(), self.algorithm.name());
         if from != to {
-            return Some(format!(
-                "policy {name:?} changes from {from} to {to}: all of its keys are reset, and earlier charges are discarded"
-            ));
+            return Some(algorithm_warning(name, from, to));
         }
         match (old.algorithm, self.algorithm) {
             (Algorithm::SlidingLog { window: long, .. }, Algorithm::SlidingLog { window, .. }) if window < long => {
@@ -136,7 +134,48 @@ impl Policy {
     }
 }
 
+fn algorithm_warning(name: &str, from: &str, to: &str) -> String {
+    format!("policy {name:?} changes from {from} to {to}: all of its keys are reset, and earlier charges are discarded")
+}
+
 impl PolicySpec {
+    /// Returns warnings for the operator about the effects of replacing `old` with this policy that may surprise them.
+    /// They include that of [`Policy::change_warning`].
+    ///
+    /// ```
+    /// use quorate_core::{Algorithm, Micros, Policy, PolicySpec, Rate};
+    /// let refill = Rate { units: 1, period: Micros(1_000_000) };
+    /// let bucket = |capacity| PolicySpec::from(Policy::new("p", Algorithm::TokenBucket { capacity, refill }));
+    /// assert!(bucket(1_000).change_warnings(&bucket(100))[0].contains("fill up at the refill rate"));
+    /// assert!(bucket(100).change_warnings(&bucket(1_000)).is_empty());
+    /// ```
+    pub fn change_warnings(&self, old: &PolicySpec) -> Vec<String> {
+        let (name, from, to) = (&self.name, old.algorithm_name(), self.algorithm_name());
+        if from != to {
+            return vec![format!("{}; so are its overrides", algorithm_warning(name, from, to))];
+        }
+        let warning = match (old.algorithm, self.algorithm) {
+            (Algorithm::TokenBucket { capacity: small, .. }, Algorithm::TokenBucket { capacity, refill })
+                if small < capacity =>
+            {
+                Some(format!(
+                    "policy {name:?} raises its capacity from {small} to {capacity}, which adds no tokens: buckets \
+                     that are not full keep their level, and fill up at the refill rate ({refill})"
+                ))
+            }
+            (Algorithm::SlidingLog { window: before, .. }, Algorithm::SlidingLog { window, .. })
+                if self.options.concurrency && before != window =>
+            {
+                Some(format!(
+                    "policy {name:?} changes its ttl from {before} to {window}: releasing a permit that was taken \
+                     before does nothing, so it counts until it expires"
+                ))
+            }
+            _ => self.change_warning(old),
+        };
+        warning.into_iter().collect()
+    }
+
     /// Like [`Policy::validate`], and also checks that the options are in range and suit the algorithm.
     ///
     /// ```
@@ -154,6 +193,9 @@ impl PolicySpec {
     /// Like [`Policy::validate_up_to`], and also checks the options.
     pub fn validate_up_to(&self, units: u64) -> Result<(), PolicyProblems> {
         let mut found = self.policy.validate_up_to(units).err().map_or_else(Vec::new, |problems| problems.0);
+        for problem in found.iter_mut().filter(|problem| self.options.concurrency && problem.field == "window") {
+            *problem = FieldProblem { field: "ttl", message: problem.message.replacen("window", "ttl", 1) };
+        }
         found.extend(self.options.problems(&self.algorithm));
         if found.is_empty() { Ok(()) } else { Err(PolicyProblems(found)) }
     }
@@ -162,31 +204,49 @@ impl PolicySpec {
 impl PolicyOptions {
     /// Returns whether every option is in range and allowed for `algorithm`.
     pub fn is_valid_for(&self, algorithm: &Algorithm) -> bool {
-        self.problems(algorithm).next().is_none()
+        self.problems(algorithm).is_empty()
     }
 
-    fn problems(&self, algorithm: &Algorithm) -> impl Iterator<Item = FieldProblem> {
-        self.fields().filter_map(move |(field, portion)| {
-            let unsuitable = |allowed: &str| {
-                format!("{field} does not work with a {}; remove it, or use a {allowed}", algorithm.name())
+    fn problems(&self, algorithm: &Algorithm) -> Vec<FieldProblem> {
+        const WINDOWS: [&str; 3] = ["fixed_window", "sliding_counter", "sliding_log"];
+        const WINDOWS_AND_BUCKET: [&str; 4] = ["token_bucket", "fixed_window", "sliding_counter", "sliding_log"];
+        let mut problems = Validator { units: caps::UNITS, found: Vec::new() };
+        if self.concurrency && !matches!(algorithm, Algorithm::SlidingLog { .. }) {
+            problems.add("algorithm", format!("concurrency is based on a sliding_log, not a {}", algorithm.name()));
+        }
+        let name = self.algorithm_name(algorithm);
+        for (field, _) in self.settings() {
+            let allowed: &[&str] = match field {
+                "escrow" | "block_for" => &WINDOWS_AND_BUCKET,
+                "lease" => &WINDOWS_AND_BUCKET[..3],
+                "caller_limit" => &WINDOWS,
+                "calendar" => &WINDOWS[..1],
+                _ => continue,
             };
-            let message = match (field, algorithm, portion) {
-                ("escrow", Algorithm::LeakyBucket { .. }, _) => {
-                    unsuitable("token_bucket, fixed_window, sliding_counter or sliding_log")
+            if let Some((last, others)) = allowed.split_last().filter(|_| !allowed.contains(&name)) {
+                let others = if others.is_empty() { String::new() } else { format!("{} or ", others.join(", ")) };
+                let noun = if self.concurrency { " limit" } else { "" };
+                let remedy = format!("remove it, or use a {others}{last}");
+                problems.add(field, format!("{field} does not work with a {name}{noun}; {remedy}"));
+                continue;
+            }
+            match (field, self.fields().find(|(name, _)| *name == field)) {
+                (_, Some((_, Portion::Units(units)))) => problems.count(field, units, caps::UNITS),
+                (_, Some((_, portion @ Portion::Ppm(ppm)))) if !PORTION_PPM.contains(&ppm) => {
+                    problems.add(field, format!("{field} is {portion}; a percentage must be 1% to 100%"));
                 }
-                ("lease", Algorithm::LeakyBucket { .. } | Algorithm::SlidingLog { .. }, _) => {
-                    unsuitable("token_bucket, fixed_window or sliding_counter")
+                ("caller_limit" | "block_for", _) => {
+                    for (other, _) in self.fields() {
+                        problems.add(field, format!("{field} does not work together with {other}; remove one of them"));
+                    }
                 }
-                (_, _, Portion::Units(units)) if units > caps::UNITS => {
-                    format!("{field} is {units}; it must be 0 to {}", caps::UNITS)
-                }
-                (_, _, Portion::Ppm(ppm)) if !PORTION_PPM.contains(&ppm) => {
-                    format!("{field} is {portion}; a percentage must be 1% to 100%")
-                }
-                _ => return None,
-            };
-            Some(FieldProblem { field, message })
-        })
+                _ => {}
+            }
+        }
+        if let Some(span) = self.block_for {
+            problems.span("block_for", span);
+        }
+        problems.found
     }
 }
 

@@ -1,4 +1,4 @@
-//! Converts the untyped value of one policy field to a count, a window, a rate, a share or a portion.
+//! Converts the untyped value of one policy field to a count, a duration, a rate, a time, a share or a portion.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use crate::policy::Portion;
 use crate::policy::validate::PORTION_PPM;
 use crate::text::decimal::Cause;
 use crate::text::{number, rate, time, word};
-use crate::units::{Micros, Rate};
+use crate::units::{Micros, Rate, Stamp};
 
 /// Maximum number of characters of a value that an error quotes.
 const QUOTED_CHARS: usize = 64;
@@ -67,11 +67,31 @@ impl<'a> Given<'a> {
         })
     }
 
+    pub(super) fn boolean(self) -> Result<bool, Rejection> {
+        self.text().ok().and_then(word::parse_bool).ok_or_else(|| Rejection("expected true or false".into()))
+    }
+
+    /// Converts a date and time with an offset from UTC.
+    pub(super) fn time(self) -> Result<Stamp, Rejection> {
+        let time = self.text().ok().and_then(|text| text.trim().parse::<jiff::Timestamp>().ok());
+        let reason = "expected a date, a time and an offset from UTC, such as 2027-01-31T00:00:00Z";
+        time.map(|time| Stamp(time.as_microsecond())).ok_or_else(|| Rejection(reason.into()))
+    }
+
     pub(super) fn window(self) -> Result<Micros, Rejection> {
+        if self.text().is_ok_and(|text| word::is_any(text, &["forever", "never", "lifetime", "infinite"])) {
+            return Err(Rejection(LIFETIME_ADVICE.into()));
+        }
+        self.duration().map_err(|Rejection(reason)| {
+            Rejection(match ["month", "year"].iter().find(|unit| reason.starts_with(&format!("a {unit} has"))) {
+                Some(unit) => format!("{reason}, or give a fixed_window calendar = \"{unit}\" instead of a window"),
+                None => reason,
+            })
+        })
+    }
+
+    pub(super) fn duration(self) -> Result<Micros, Rejection> {
         let reason = match self.value {
-            FieldValue::Text(text) if word::is_any(text, &["forever", "never", "lifetime", "infinite"]) => {
-                LIFETIME_ADVICE.into()
-            }
             FieldValue::Text(text) => match time::duration(text) {
                 Ok(window) => return Ok(window),
                 Err(Cause::TooLarge) => "it must be 1ms to 366d".into(),

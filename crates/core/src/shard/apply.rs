@@ -16,9 +16,11 @@ use crate::caps;
 use crate::codec::answer::{RunWriter, invalid};
 use crate::codec::entry::EntryError;
 use crate::command::{Batch, Command, CommandGroup, FrameId};
-use crate::entry::LogEntry;
+use crate::entry::{LogEntry, ShardVersion};
 use crate::ids::{Index, Term};
+use crate::operation::{Item, Operation};
 use crate::policy::PolicyCatalog;
+use crate::reasons;
 use crate::units::Stamp;
 
 /// The result of an entry that has no effect, and of an upgrade.
@@ -27,7 +29,7 @@ const NO_ANSWERS: Applied = Applied { groups: Vec::new() };
 impl Shard {
     /// Applies the next entry of the shard's log.
     ///
-    /// If `want_answers` is set, a batch has one list of answers per group, an escrowed entry one per step, and any
+    /// If `want_answers` is set, a batch has one list of answers per group, an entry of steps one per step, and any
     /// other entry a single answer. An upgrade has none, and neither has an entry that the escrow makes the shard
     /// ignore (see [`LogEntry`]).
     ///
@@ -53,6 +55,7 @@ impl Shard {
             LogEntry::Escrowed { sequence, steps } if expected == Some((term, *sequence)) => {
                 return Ok(self.apply_steps(term, index, steps, want_answers));
             }
+            LogEntry::Steps { steps } if !is_open => return Ok(self.apply_steps(term, index, steps, want_answers)),
             LogEntry::Policies { stamp, change } if !is_open => {
                 self.apply_single(term, index, *stamp, |shard, receipt, _| {
                     change.apply_to(shard.catalog()).map_or(Answer::Done, |catalog| shard.install(catalog, receipt))
@@ -99,12 +102,23 @@ impl Shard {
     /// Applies an entry that holds one command outside any session. Equivalent to [`apply`](Self::apply), without
     /// building a batch. While the escrow is open, the command is refused.
     pub fn apply_one(&mut self, term: Term, index: Index, stamp: Stamp, command: &Command) -> CommandResult {
-        if self.escrow.is_open() {
-            let receipt = Receipt { shard: self.shard, term, index, place: 0, stamp: self.stamp };
-            let answer = Answer::Refused(Refusal::Invalid("the escrow is open; close or forfeit it first"));
-            return CommandResult { place: 0, receipt, answer };
-        }
-        self.apply_single(term, index, stamp, |shard, receipt, _| shard.execute(command, receipt))
+        self.apply_item(term, index, stamp, Item::Command(command))
+    }
+
+    /// Like [`apply_one`](Self::apply_one), for an operation. Below shard version 3, the operation is refused.
+    pub fn apply_operation(&mut self, term: Term, index: Index, stamp: Stamp, operation: &Operation) -> CommandResult {
+        self.apply_item(term, index, stamp, Item::Operation(operation))
+    }
+
+    #[inline]
+    fn apply_item(&mut self, term: Term, index: Index, stamp: Stamp, item: Item<'_>) -> CommandResult {
+        let reason = match item {
+            _ if self.escrow.is_open() => "the escrow is open; close or forfeit it first",
+            Item::Operation(_) if self.version < ShardVersion::ESCROW => reasons::NEEDS_UPGRADE,
+            _ => return self.apply_single(term, index, stamp, |shard, receipt, _| shard.execute_item(item, receipt)),
+        };
+        let receipt = Receipt { shard: self.shard, term, index, place: 0, stamp: self.stamp };
+        CommandResult { place: 0, receipt, answer: Answer::Refused(Refusal::Invalid(reason)) }
     }
 
     /// Applies an entry that consists of one `action`, which gets the entry's receipt and the shard's previous time.
@@ -142,23 +156,36 @@ impl Shard {
         receipt: &mut Receipt,
         answers: &mut Option<Vec<CommandResult>>,
     ) {
-        match group.frame {
-            None => self.apply_without_session(group, receipt, answers),
-            Some(frame) => self.apply_frame(frame, group, receipt, answers),
+        let items = group.commands.iter().map(|(place, command)| (*place, Item::Command(command)));
+        self.apply_items(group.frame, items, receipt, answers);
+    }
+
+    /// Applies the commands and operations of one frame, or of a group outside any session.
+    #[inline]
+    pub(super) fn apply_items<'a>(
+        &mut self,
+        frame: Option<FrameId>,
+        items: impl Iterator<Item = (u32, Item<'a>)>,
+        receipt: &mut Receipt,
+        answers: &mut Option<Vec<CommandResult>>,
+    ) {
+        match frame {
+            None => self.apply_without_session(items, receipt, answers),
+            Some(frame) => self.apply_frame(frame, items, receipt, answers),
         }
     }
 
     /// Applies a group of commands that belongs to no session.
-    fn apply_without_session(
+    fn apply_without_session<'a>(
         &mut self,
-        group: &CommandGroup,
+        items: impl Iterator<Item = (u32, Item<'a>)>,
         receipt: &mut Receipt,
         answers: &mut Option<Vec<CommandResult>>,
     ) {
-        for (place, command) in &group.commands {
-            let answer = self.execute(command, receipt);
+        for (place, item) in items {
+            let answer = self.execute_item(item, receipt);
             if let Some(answers) = answers {
-                answers.push(CommandResult { place: *place, receipt: *receipt, answer });
+                answers.push(CommandResult { place, receipt: *receipt, answer });
             }
             receipt.place += 1;
         }
@@ -166,10 +193,10 @@ impl Shard {
 
     /// Applies a session's frame. Commands decided earlier get their stored answers; the others are decided and
     /// recorded.
-    fn apply_frame(
+    fn apply_frame<'a>(
         &mut self,
         frame: FrameId,
-        group: &CommandGroup,
+        items: impl Iterator<Item = (u32, Item<'a>)>,
         receipt: &mut Receipt,
         answers: &mut Option<Vec<CommandResult>>,
     ) {
@@ -180,28 +207,28 @@ impl Shard {
         let empty = bytes.len();
         // Command indexes normally ascend. A lower index may repeat a command that this same group has just decided.
         let mut fresh_from = 0;
-        for (place, command) in &group.commands {
-            let seen = *place < fresh_from;
+        for (place, item) in items {
+            let seen = place < fresh_from;
             fresh_from = fresh_from.max(place.saturating_add(1));
-            if let (Command::Check(check), Admitted::Fresh, false) = (command, &admitted, seen)
+            if let (Item::Command(Command::Check(check)), Admitted::Fresh, false) = (item, &admitted, seen)
                 && let Some(limit) = self.check_fast_path(check)
             {
                 let version = self.policies().version;
-                run.add_single(&mut bytes, *place, receipt.place, &limit, version);
+                run.add_single(&mut bytes, place, receipt.place, &limit, version);
                 if let Some(answers) = answers {
                     let answer = Answer::Decision(Decision::single(limit, version));
-                    answers.push(CommandResult { place: *place, receipt: *receipt, answer });
+                    answers.push(CommandResult { place, receipt: *receipt, answer });
                 }
                 receipt.place += 1;
                 continue;
             }
             let known = match &admitted {
                 Admitted::Refused(refusal) => Err(refusal.clone()),
-                Admitted::Retry(recorded) => Ok(recorded.get(*place).cloned()),
+                Admitted::Retry(recorded) => Ok(recorded.get(place).cloned()),
                 Admitted::Fresh => Ok(None),
             };
             let mut known = match known {
-                Ok(None) if seen => find_in_run(self.shard, &bytes, *place),
+                Ok(None) if seen => find_in_run(self.shard, &bytes, place),
                 known => known,
             };
             if crate::planted!(RetryNewReceipt)
@@ -209,12 +236,12 @@ impl Shard {
             {
                 known.receipt = *receipt;
             }
-            let here = |answer| CommandResult { place: *place, receipt: *receipt, answer };
+            let here = |answer| CommandResult { place, receipt: *receipt, answer };
             let answer = match known {
                 Ok(Some(known)) => known,
                 Ok(None) => {
-                    let answer = self.execute(command, receipt);
-                    run.add(&mut bytes, *place, receipt.place, &answer);
+                    let answer = self.execute_item(item, receipt);
+                    run.add(&mut bytes, place, receipt.place, &answer);
                     here(answer)
                 }
                 Err(refusal) => here(Answer::Refused(refusal)),
@@ -230,14 +257,26 @@ impl Shard {
         self.run = bytes;
     }
 
+    #[inline]
+    fn execute_item(&mut self, item: Item<'_>, receipt: &Receipt) -> Answer {
+        match item {
+            Item::Command(command) => self.execute(command, receipt),
+            Item::Operation(operation) => self.operate(operation, receipt.position()),
+        }
+    }
+
     pub(super) fn execute(&mut self, command: &Command, receipt: &Receipt) -> Answer {
         match command {
             Command::Tick => Answer::Done,
             Command::Check(check) => self.check(check, receipt.position()),
             Command::Reserve { check, ttl } => self.reserve(check, *ttl, receipt.position()),
             Command::Refund { receipt: of, at, charges } => self.refund(*of, *at, charges),
-            Command::Settle { receipt: of, at, ttl, charges, actual } => self.settle(*of, *at, *ttl, charges, actual),
-            Command::Reset { policy, key } => self.reset(*policy, *key, receipt.position()),
+            Command::Settle { receipt: of, at, ttl, charges, actual } => {
+                self.settle(*of, *at, *ttl, charges, actual, receipt.position())
+            }
+            Command::Reset { policy, key } => {
+                self.reset(*policy, *key, receipt.position()).map_or_else(Answer::Refused, |_| Answer::Done)
+            }
             Command::Install(set) => self.install(set.clone().into(), receipt),
             Command::Amend(amendment) if amendment.after != self.policies().version => Answer::Done,
             Command::Amend(amendment) => self.install(amendment.amend(self.policies()).into(), receipt),

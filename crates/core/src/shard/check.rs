@@ -9,15 +9,15 @@ use super::Shard;
 use super::eviction::Capacity;
 use super::resolved::{ResolvedLimit, ResolvedLimits};
 use crate::answer::{Answer, Decision, Refusal};
-use crate::caps;
 use crate::codec::answer::invalid;
 use crate::command::Check;
 use crate::ids::Position;
-use crate::limit::State;
 use crate::limit::composite::{LimitToCharge, LimitToPeek, decide, peek};
+use crate::limit::{State, Terms};
 use crate::policy::{Algorithm, Mode};
 use crate::table::{Key, Origin};
 use crate::units::{Cost, Micros, Stamp};
+use crate::{caps, reasons};
 
 /// A limit's state, migrated to the current policy.
 pub(super) struct Loaded {
@@ -38,7 +38,7 @@ impl Shard {
     pub(super) fn check(&mut self, check: &Check, position: Position) -> Answer {
         match self.check_fast_path(check) {
             Some(limit) => Answer::Decision(Decision::single(limit, self.policies().version)),
-            None => answer(self.try_check(check, position, Purpose::Check)),
+            None => answer(self.try_check(check, &[], position, Purpose::Check)),
         }
     }
 
@@ -47,12 +47,27 @@ impl Shard {
     pub(super) fn check_granted_early(&mut self, check: &Check, position: Position) -> Answer {
         match self.check_fast_path(check) {
             Some(limit) => Answer::Decision(Decision::single(limit, self.policies().version)),
-            None => answer(self.try_check(check, position, Purpose::EarlyGrant)),
+            None => answer(self.try_check(check, &[], position, Purpose::EarlyGrant)),
         }
     }
 
     pub(super) fn reserve(&mut self, check: &Check, ttl: Micros, position: Position) -> Answer {
-        answer(self.try_reserve(check, ttl, position))
+        answer(self.try_reserve(check, &[], ttl, position))
+    }
+
+    /// Decides a check, or a reservation if it has a `ttl`, with the limits that its caller brought.
+    pub(super) fn check_with_limits(
+        &mut self,
+        check: &Check,
+        limits: &[Option<u64>],
+        ttl: Option<Micros>,
+        position: Position,
+    ) -> Result<Decision, Refusal> {
+        match ttl {
+            _ if limits.len() != check.limits.len() => Err(Refusal::Invalid(reasons::CALLER_LIMIT_COUNT)),
+            Some(ttl) => self.try_reserve(check, limits, ttl, position),
+            None => self.try_check(check, limits, position, Purpose::Check),
+        }
     }
 
     /// Evaluates a check as a peek at `stamp` (or at the shard's time, if later), without logging or changing anything.
@@ -60,26 +75,42 @@ impl Shard {
     /// Time only restores allowance, so a denial holds for any check at that time unless a command that returns
     /// allowance is in flight ahead of it.
     pub fn evaluate(&self, stamp: Stamp, check: &Check) -> Answer {
-        answer(self.resolve(check).map(|resolved| self.peek(&resolved, stamp.max(self.stamp), check.max_delay)))
+        let t = self.time_at(stamp);
+        answer(self.resolve(check, t).map(|resolved| self.peek(&resolved, t, check.max_delay)))
     }
 
-    fn try_reserve(&mut self, check: &Check, ttl: Micros, position: Position) -> Result<Decision, Refusal> {
+    fn try_reserve(
+        &mut self,
+        check: &Check,
+        caller_limits: &[Option<u64>],
+        ttl: Micros,
+        position: Position,
+    ) -> Result<Decision, Refusal> {
         if check.peek {
             return Err(Refusal::Invalid(invalid::PEEK));
         }
         if ttl.0 <= 0 || ttl > caps::RESERVATION {
             return Err(Refusal::Invalid(invalid::TTL));
         }
-        self.try_check(check, position, Purpose::Reservation { expires: self.stamp.saturating_add(ttl) })
+        self.try_check(check, caller_limits, position, Purpose::Reservation { expires: self.stamp.saturating_add(ttl) })
     }
 
-    fn try_check(&mut self, check: &Check, position: Position, purpose: Purpose) -> Result<Decision, Refusal> {
+    fn try_check(
+        &mut self,
+        check: &Check,
+        caller_limits: &[Option<u64>],
+        position: Position,
+        purpose: Purpose,
+    ) -> Result<Decision, Refusal> {
         let (expires, is_bounded) = match purpose {
             Purpose::Check => (None, true),
             Purpose::EarlyGrant => (None, false),
             Purpose::Reservation { expires } => (Some(expires), true),
         };
-        let resolved = self.resolve(check)?;
+        let mut resolved = self.resolve(check, self.stamp)?;
+        if !caller_limits.is_empty() {
+            self.add_caller_limits(&mut resolved, check, caller_limits)?;
+        }
         let cannot_hold = if expires.is_some() { self.check_reservable(&resolved)? } else { 0 };
         if check.peek {
             return Ok(self.peek(&resolved, self.stamp, check.max_delay));
@@ -89,30 +120,30 @@ impl Shard {
         } else {
             Capacity::Enough
         };
-        if let Capacity::NotNeeded(denied) = capacity {
+        if let Capacity::NotNeeded(mut denied) = capacity {
+            self.start_blocks(&resolved, &mut denied);
             return Ok(denied);
         }
         let is_skipped = |ordinal: usize| capacity.skips(ordinal) || cannot_hold & 1 << ordinal != 0;
-        let mut loaded: SmallVec<[Loaded; 1]> = SmallVec::new();
+        let mut loaded: SmallVec<[Loaded; 2]> = SmallVec::new();
         for (ordinal, resolved) in resolved.iter().enumerate() {
             // A skipped or disabled limit gets a copy of its state, which is never stored.
             loaded.push(match is_skipped(ordinal) || self.is_disabled(resolved) {
-                true => Loaded { state: self.view_state(resolved).into_owned(), origin: None },
+                true => Loaded { state: self.view_state(resolved, self.stamp).into_owned(), origin: None },
                 false => self.load(resolved),
             });
         }
-        let mut asked: SmallVec<[LimitToCharge<'_>; 1]> = (0..)
-            .zip(resolved.iter().zip(&mut loaded))
-            .map(|(ordinal, (resolved, loaded))| LimitToCharge {
-                policy: self.installed.policy(resolved.policy_index),
+        let mut asked: SmallVec<[LimitToCharge<'_>; 2]> = SmallVec::new();
+        for (ordinal, (resolved, loaded)) in resolved.iter().zip(&mut loaded).enumerate() {
+            asked.push(LimitToCharge {
+                terms: self.terms(resolved),
                 state: &mut loaded.state,
                 cost: resolved.cost,
-                ordinal,
-                is_skipped: is_skipped(usize::from(ordinal)),
-            })
-            .collect();
-        let hold = expires.map(|expires| (position, expires));
-        let mut decision = decide(&mut asked, self.stamp, check.max_delay, hold);
+                ordinal: ordinal as u16,
+                is_skipped: is_skipped(ordinal),
+            });
+        }
+        let mut decision = decide(&mut asked, self.stamp, check.max_delay, position, expires);
         drop(asked);
         decision.version = self.policies().version;
         if crate::planted!(OldVersionTold) {
@@ -127,11 +158,14 @@ impl Shard {
             }
         }
         decision.degraded = capacity.is_degraded() || cannot_hold != 0;
+        if !decision.allowed {
+            self.start_blocks(&resolved, &mut decision);
+        }
         Ok(decision)
     }
 
-    /// Validates a check and resolves its limits, merging duplicates by adding their costs.
-    pub(super) fn resolve(&self, check: &Check) -> Result<ResolvedLimits, Refusal> {
+    /// Validates a check at `t` and resolves its limits, merging duplicates by adding their costs.
+    pub(super) fn resolve(&self, check: &Check, t: Stamp) -> Result<ResolvedLimits, Refusal> {
         if check.limits.is_empty() {
             return Err(Refusal::Invalid(invalid::NO_LIMITS));
         }
@@ -143,7 +177,7 @@ impl Shard {
             let at = self.installed.find(limit.policy).ok_or(Refusal::UnknownPolicy(limit.policy))?;
             let key = Key { fingerprint: limit.key, policy: limit.policy };
             match resolved.iter_mut().find(|resolved| resolved.key == key) {
-                None => resolved.push(ResolvedLimit { policy_index: at, key, cost: limit.cost }),
+                None => resolved.push(ResolvedLimit::new(at, key, limit.cost)),
                 Some(resolved) => {
                     resolved.cost = Cost::new(resolved.cost.get() + limit.cost.get()).ok_or(Refusal::CostTooLarge)?;
                 }
@@ -152,13 +186,37 @@ impl Shard {
         for resolved in &resolved {
             let policy = self.installed.policy(resolved.policy_index);
             match policy.max_cost {
-                Some(max) if resolved.cost > max && policy.mode == Mode::Enforce => {
+                Some(max) if resolved.cost > max && policy.mode == Mode::Enforce && !self.is_unlimited(resolved, t) => {
                     return Err(Refusal::CostAboveMax { cost: resolved.cost, max });
                 }
                 _ => {}
             }
         }
         Ok(resolved)
+    }
+
+    /// Validates the limits that a caller brought, one for each of the check's, and adds them to the resolved limits.
+    fn add_caller_limits(
+        &self,
+        resolved: &mut [ResolvedLimit],
+        check: &Check,
+        caller_limits: &[Option<u64>],
+    ) -> Result<(), Refusal> {
+        for resolved in resolved {
+            let own = check.limits.iter().zip(caller_limits);
+            let own = own.filter(|(limit, _)| Key { fingerprint: limit.key, policy: limit.policy } == resolved.key);
+            let given = own.filter_map(|(_, given)| *given);
+            let Some(largest) = given.clone().max() else { continue };
+            if !self.catalog().options(resolved.key.policy).caller_limit {
+                return Err(Refusal::Invalid(reasons::NO_CALLER_LIMIT));
+            }
+            let is_log = matches!(self.installed.policy(resolved.policy_index).algorithm, Algorithm::SlidingLog { .. });
+            if largest > if is_log { caps::SLIDING_LOG_LIMIT } else { caps::UNITS } {
+                return Err(Refusal::Invalid(reasons::CALLER_LIMIT_RANGE));
+            }
+            resolved.caller_limit = given.min();
+        }
+        Ok(())
     }
 
     /// Refuses a reservation that one of its enforced limits cannot hold. Shadow-mode limits never refuse: those that
@@ -175,6 +233,9 @@ impl Shard {
                 }
                 _ => continue,
             };
+            if self.is_unlimited(resolved, self.stamp) {
+                continue;
+            }
             if policy.mode != Mode::Shadow {
                 return Err(refusal);
             }
@@ -187,13 +248,25 @@ impl Shard {
         self.installed.policy(resolved.policy_index).mode == Mode::Disabled
     }
 
+    #[cold]
+    fn is_unlimited(&self, resolved: &ResolvedLimit, t: Stamp) -> bool {
+        self.override_at(resolved.key, t).is_some_and(|value| value.unlimited)
+    }
+
+    #[inline]
+    pub(super) fn terms(&self, resolved: &ResolvedLimit) -> Terms<'_> {
+        let ResolvedLimit { policy_index: at, caller_limit, .. } = *resolved;
+        Terms { policy: self.installed.policy(at), options: self.installed.options(at), caller_limit }
+    }
+
     /// Evaluates the limits at `t` without charging them.
     pub(super) fn peek(&self, resolved: &[ResolvedLimit], t: Stamp, max_delay: Option<Micros>) -> Decision {
-        let states: SmallVec<[Cow<'_, State>; 1]> = resolved.iter().map(|resolved| self.view_state(resolved)).collect();
+        let states: SmallVec<[Cow<'_, State>; 1]> =
+            resolved.iter().map(|resolved| self.view_state(resolved, t)).collect();
         let peeked: SmallVec<[LimitToPeek<'_>; 1]> = (0..)
             .zip(resolved.iter().zip(&states))
             .map(|(ordinal, (resolved, state))| LimitToPeek {
-                policy: self.installed.policy(resolved.policy_index),
+                terms: self.terms(resolved),
                 state,
                 cost: resolved.cost,
                 ordinal,
@@ -202,14 +275,17 @@ impl Shard {
         Decision { version: self.policies().version, ..peek(&peeked, t, max_delay) }
     }
 
-    /// Returns a read-only view of a limit's state after all policy changes and forfeits.
-    pub(super) fn view_state(&self, resolved: &ResolvedLimit) -> Cow<'_, State> {
-        if self.is_disabled(resolved) {
-            return Cow::Owned(State::NEW);
-        }
+    /// Returns a read-only view of the state that decides a limit at `t`.
+    pub(super) fn view_state(&self, resolved: &ResolvedLimit, t: Stamp) -> Cow<'_, State> {
+        if self.is_disabled(resolved) { Cow::Owned(State::NEW) } else { self.stored_state(resolved, t) }
+    }
+
+    /// Returns a read-only view of a limit's state at `t`, after all policy changes and forfeits.
+    #[inline]
+    pub(super) fn stored_state(&self, resolved: &ResolvedLimit, t: Stamp) -> Cow<'_, State> {
         match self.table.get(resolved.key) {
             None => Cow::Borrowed(self.installed.default_state(resolved.policy_index).at(self.stamp)),
-            Some(entry) => self.installed.migrated(resolved.policy_index, entry.generation, entry.state),
+            Some(entry) => self.installed.migrated(resolved.policy_index, entry.generation, entry.state, t),
         }
     }
 
@@ -222,7 +298,7 @@ impl Shard {
                 Loaded { state: default.at(self.stamp).clone(), origin: None }
             }
             Some((origin, state)) => Loaded {
-                state: self.installed.migrate_owned(resolved.policy_index, origin.generation, state),
+                state: self.installed.migrate_owned(resolved.policy_index, origin.generation, state, self.stamp),
                 origin: Some(origin),
             },
         }
@@ -230,7 +306,10 @@ impl Shard {
 
     /// Stores a changed state, or drops the key if it equals the policy's default. `origin` describes the entry that
     /// the state was loaded from.
-    pub(super) fn store(&mut self, resolved: &ResolvedLimit, state: State, origin: Option<Origin>) {
+    pub(super) fn store(&mut self, resolved: &ResolvedLimit, mut state: State, origin: Option<Origin>) {
+        if state.annotations().is_some() {
+            state = state.tidy(&self.installed.policy(resolved.policy_index).algorithm, self.stamp);
+        }
         let old_generation = origin.map(|origin| origin.generation);
         let droppable_at = self.installed.droppable_at(resolved.policy_index, &state);
         if droppable_at <= self.stamp {
@@ -261,7 +340,7 @@ impl Shard {
     }
 }
 
-fn answer(decided: Result<Decision, Refusal>) -> Answer {
+pub(super) fn answer(decided: Result<Decision, Refusal>) -> Answer {
     match decided {
         Ok(decision) => Answer::Decision(decision),
         Err(refusal) => Answer::Refused(refusal),

@@ -95,7 +95,7 @@ impl Shard {
         Some(OpenEscrow { term, next_sequence, horizon: self.stamp.saturating_add(caps::ESCROW_HORIZON) })
     }
 
-    /// Applies the steps of the entry that the open escrow expects, each at its own stamp.
+    /// Applies the steps of an entry, each at its own stamp. An open escrow must expect the entry.
     pub(super) fn apply_steps(&mut self, term: Term, index: Index, steps: &[Step], want_answers: bool) -> Applied {
         if let Some((_, sequence)) = &mut self.escrow.expected {
             *sequence += 1;
@@ -103,11 +103,12 @@ impl Shard {
         let (before, mut receipt) = self.begin(term, index, steps.first().map_or(self.stamp, |step| step.stamp));
         self.table.prefetch(steps.iter().map(|step| &step.group));
         let mut groups = Vec::with_capacity(if want_answers { steps.len() } else { 0 });
-        for Step { stamp, group, early } in steps {
+        for step @ Step { stamp, group, early, operations } in steps {
             self.advance(*stamp);
             receipt.stamp = self.stamp;
             let mut answers = want_answers.then(|| Vec::with_capacity(group.commands.len()));
             match early {
+                _ if !operations.is_empty() => self.apply_items(group.frame, step.items(), &mut receipt, &mut answers),
                 true => self.apply_early(group, &mut receipt, &mut answers),
                 false => self.apply_group(group, &mut receipt, &mut answers),
             }

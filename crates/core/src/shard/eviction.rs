@@ -9,6 +9,8 @@
 //! The sample starts at a hash of the log position and proceeds in key order over the keys whose eviction would help,
 //! so all replicas evict the same key.
 //!
+//! A key with an override is never evicted, because the override would go with it.
+//!
 //! An unenforced policy never refuses a check and never evicts. It uses the capacity that enforced policies leave, and
 //! its charge is skipped if there is none.
 //!
@@ -262,7 +264,10 @@ impl Shard {
         if is_enforced && !(evicts(incoming) && evicts(policy)) {
             return None;
         }
-        let state = self.installed.migrated(at, entry.generation, entry.state);
+        let state = self.installed.migrated(at, entry.generation, entry.state, self.stamp);
+        if state.overridden().is_some() {
+            return None;
+        }
         (!is_enforced || state.holds(self.stamp) == 0).then(|| (is_enforced, state.recovered_at(&policy.algorithm)))
     }
 }

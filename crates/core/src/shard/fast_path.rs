@@ -1,8 +1,8 @@
 //! The fast path for the common check: one enforced limit whose state fits in its table slot.
 //!
 //! Nearly all checks are of this kind, and every replica decides each of them. This path omits the work needed only for
-//! multiple limits, reservations, full tables and policy changes. All other checks take the general path in
-//! [`check`](super::check). Both paths give the same results, which the tests against the reference model verify.
+//! multiple limits, reservations, full tables, policy changes, options and overrides. All other checks take the general
+//! path in [`check`](super::check). Both paths give the same results, which the tests against the model verify.
 
 use super::Shard;
 use crate::answer::LimitAnswer;
@@ -27,6 +27,9 @@ impl Shard {
         let at = self.installed.find(limit.policy)?;
         let (policy, generation) = (self.installed.policy(at), self.installed.generation(at));
         if policy.mode != Mode::Enforce || policy.max_cost.is_some_and(|max| limit.cost > max) {
+            return None;
+        }
+        if self.installed.options(at).is_some() {
             return None;
         }
         let key = Key { fingerprint: limit.key, policy: limit.policy };

@@ -10,20 +10,19 @@
 //!
 //! Invariants:
 //! - A past generation is kept while any key of that or an older generation exists.
-//! - The generation advances only at a forfeit, or if the algorithm or its parameters change. A new mode, description
-//!   or option affects no state.
+//! - The generation advances only at a forfeit, or if the algorithm, its parameters or its calendar change. A new
+//!   mode, description or other option affects no state.
 
 use std::borrow::Cow;
-use std::collections::VecDeque;
 use std::sync;
 
 use super::default_state::DefaultState;
+use super::history::{PastGeneration, PolicyHistory, StateOptions, state_options};
 use crate::caps;
-use crate::codec::state::put_state;
-use crate::digest::{Hash, Part};
+use crate::digest::Hash;
 use crate::ids::{PolicyId, Position};
-use crate::limit::{State, forfeit, migrate};
-use crate::policy::{Algorithm, Mode, Policy, PolicyCatalog, PolicyOptions, PolicySet};
+use crate::limit::{Rule, State};
+use crate::policy::{Algorithm, Mode, Override, Policy, PolicyCatalog, PolicyOptions, PolicySet};
 use crate::units::Stamp;
 
 /// The maximum number of generations of one policy that can have keys. A key stores only 8 bits of its generation.
@@ -31,58 +30,6 @@ pub(crate) const MAX_GENERATIONS: usize = 250;
 /// The maximum number of past generations across all policies, not counting those that one entry adds. The cap lets a
 /// snapshot store them in one block.
 pub(crate) const MAX_PAST_GENERATIONS: usize = 16 * caps::POLICIES;
-
-/// A replaced generation of a policy, kept until its keys have been migrated.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct PastGeneration {
-    pub(crate) policy: Policy,
-    /// The time at which this generation was replaced.
-    pub(crate) until: Stamp,
-    /// The escrow that was forfeited at `until`, or 0 if a policy change ended this generation.
-    pub(crate) forfeited: u64,
-    /// The number of keys whose state still belongs to this generation.
-    pub(crate) keys: u64,
-}
-
-impl PastGeneration {
-    fn is_valid(&self) -> bool {
-        is_within_bounds(&self.policy) && (0..=caps::LONGEST_US).contains(&self.until.0)
-    }
-}
-
-/// The generation history and key counts of one installed policy.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct PolicyHistory {
-    pub(crate) id: PolicyId,
-    /// The current generation: the number of forfeits and of changes to the algorithm or its parameters.
-    pub(crate) generation: u64,
-    /// The number of keys whose state belongs to the current generation.
-    pub(crate) keys: u64,
-    /// The past generations, oldest first. The last one was replaced by the current policy.
-    pub(crate) past: VecDeque<PastGeneration>,
-    /// Charges before this log position are void (not refundable), because the algorithm, window or rate changed here.
-    pub(crate) void_before: Position,
-    /// The state of the keys that are not in the table.
-    pub(crate) default: DefaultState,
-}
-
-impl PolicyHistory {
-    /// Returns whether a forfeit has left anything here.
-    pub(crate) fn has_forfeits(&self) -> bool {
-        self.default.stored().is_some() || self.past.iter().any(|past| past.forfeited > 0)
-    }
-
-    /// Ends the current generation, that of `policy`, at `t`.
-    fn end_generation(&mut self, policy: &Policy, t: Stamp, forfeited: u64) {
-        // If the policy has no keys, nothing needs migrating, so the generation advances without a past record.
-        if keys(self) > 0 {
-            let policy = Policy { description: String::new(), ..policy.clone() };
-            self.past.push_back(PastGeneration { policy, until: t, forfeited, keys: self.keys });
-        }
-        self.generation += 1;
-        self.keys = 0;
-    }
-}
 
 /// The installed policy set, with the generation history of each policy.
 #[derive(Clone, Debug)]
@@ -121,7 +68,21 @@ impl InstalledPolicies {
     pub(crate) fn restore_options(&mut self, options: Vec<(PolicyId, PolicyOptions)>) -> bool {
         let count = options.len();
         self.catalog = PolicyCatalog::new(self.set().clone(), options);
+        for history in &mut self.histories {
+            history.options = state_options(self.catalog.options(history.id));
+        }
         self.catalog.all_options().len() == count && is_valid(&self.catalog)
+    }
+
+    /// Adds the options of each of a policy's past generations from a snapshot. Returns `false` if they do not fit.
+    pub(crate) fn restore_past_options(&mut self, id: PolicyId, options: Vec<StateOptions>) -> bool {
+        let Some(at) = self.find(id) else { return false };
+        let past = &mut self.histories[at].past;
+        past.len() == options.len()
+            && past.iter_mut().zip(options).all(|(past, options)| {
+                past.options = options;
+                past.options.as_ref().is_none_or(|options| options.is_valid_for(&past.policy.algorithm))
+            })
     }
 
     /// Adds a policy's default state, and the units forfeited at the end of each past generation, from a snapshot taken
@@ -135,7 +96,8 @@ impl InstalledPolicies {
     ) -> bool {
         let Some(at) = self.find(id) else { return false };
         let (algorithm, default) = (self.policy(at).algorithm, default.unwrap_or(State::NEW));
-        let is_possible = default.is_possible(&algorithm, t) && !matches!(default, State::HeldBucket(_));
+        let is_possible = default.is_possible(&algorithm, t)
+            && !matches!(default, State::HeldBucket(_) | State::Permits(_) | State::Annotated(_));
         let history = &mut self.histories[at];
         history.default = DefaultState::new(default, &algorithm);
         history.past.iter_mut().zip(forfeited).for_each(|(past, units)| past.forfeited = *units);
@@ -168,6 +130,16 @@ impl InstalledPolicies {
         &self.catalog.policies[at]
     }
 
+    /// Returns the policy's options, or `None` if it has no calendar, permits or `block_for`.
+    #[inline]
+    pub(crate) fn options(&self, at: usize) -> Option<&PolicyOptions> {
+        self.histories[at].options.as_deref()
+    }
+
+    fn rule(&self, at: usize) -> Rule<'_> {
+        Rule::new(&self.policy(at).algorithm, self.options(at))
+    }
+
     /// Returns the policy's escrow per key in units, or 0 if it has none.
     pub(crate) fn escrow_units(&self, at: usize) -> u64 {
         let policy = self.policy(at);
@@ -180,10 +152,14 @@ impl InstalledPolicies {
         &self.histories[at].default
     }
 
-    /// Returns the time from which an idle key with this `state` of the current generation can be dropped.
+    /// Returns the time from which an idle key with this `state` of the current generation can be dropped, or loses
+    /// an annotation.
     #[inline]
     pub(crate) fn droppable_at(&self, at: usize, state: &State) -> Stamp {
-        self.default_state(at).droppable_at(state, &self.policy(at).algorithm)
+        match state.annotations() {
+            Some(annotated) => annotated.due,
+            None => self.default_state(at).droppable_at(state, &self.policy(at).algorithm),
+        }
     }
 
     /// Returns the low 8 bits of the policy's current generation, which is what a key stores.
@@ -200,32 +176,65 @@ impl InstalledPolicies {
         }
     }
 
-    /// Returns whether the charge with this receipt is void, because the policy's algorithm, window or rate changed
-    /// after it.
-    pub(crate) fn is_void(&self, at: usize, receipt: Position) -> bool {
-        receipt < self.histories[at].void_before
+    /// Returns whether the policy has had its current algorithm ever since `generation`.
+    pub(crate) fn keeps_algorithm_since(&self, at: usize, generation: u8) -> bool {
+        self.histories[at].since(generation).all(|past| past.rule().has_same_algorithm(&self.rule(at)))
     }
 
-    /// Returns a read-only view of `state` migrated to the current policy. Copies the state only if it needs migrating.
-    pub(crate) fn migrated<'a>(&self, at: usize, generation: u8, state: Cow<'a, State>) -> Cow<'a, State> {
-        if generation == self.generation(at) {
+    /// Returns whether a charge to the key with `state` is void, because the key's algorithm, window or rate changed
+    /// after it.
+    pub(crate) fn is_void(&self, at: usize, state: &State, receipt: Position, charged_at: Stamp) -> bool {
+        match state.annotations().and_then(|annotated| annotated.void) {
+            Some(void) => receipt < void.position || charged_at < void.stamp,
+            None => receipt < self.histories[at].void_before,
+        }
+    }
+
+    /// Sets, replaces or removes the override in a `state` of the current generation, for the command at `position`.
+    pub(crate) fn set_override(
+        &self,
+        at: usize,
+        state: &mut State,
+        value: Option<sync::Arc<Override>>,
+        t: Stamp,
+        position: Position,
+    ) {
+        state.set_override(self.rule(at), value, t, position, self.histories[at].void_before);
+    }
+
+    /// Returns a read-only view of `state` migrated to the current policy and to time `t`. Copies the state only if it
+    /// needs migrating.
+    #[inline]
+    pub(crate) fn migrated<'a>(&self, at: usize, generation: u8, state: Cow<'a, State>, t: Stamp) -> Cow<'a, State> {
+        if self.is_current(at, generation, &state, t) {
             return state;
         }
-        Cow::Owned(self.migrate_owned(at, generation, state.into_owned()))
+        Cow::Owned(self.catch_up(at, generation, state.into_owned(), t))
     }
 
-    /// Migrates `state` from `generation` to the current policy, through every generation in between.
-    pub(crate) fn migrate_owned(&self, at: usize, generation: u8, mut state: State) -> State {
-        let history = &self.histories[at];
-        let behind = (history.generation as u8).wrapping_sub(generation) as usize;
-        let missed = history.past.len().saturating_sub(behind);
-        for (older, past) in history.past.iter().enumerate().skip(missed) {
-            let newer = history.past.get(older + 1).map_or(self.policy(at), |past| &past.policy);
-            if past.forfeited > 0 {
-                forfeit(&past.policy.algorithm, &mut state, past.until, past.forfeited);
+    /// Migrates `state` from `generation` to the current policy and to time `t`.
+    #[inline]
+    pub(crate) fn migrate_owned(&self, at: usize, generation: u8, state: State, t: Stamp) -> State {
+        if self.is_current(at, generation, &state, t) { state } else { self.catch_up(at, generation, state, t) }
+    }
+
+    #[inline]
+    fn is_current(&self, at: usize, generation: u8, state: &State, t: Stamp) -> bool {
+        generation == self.generation(at) && state.override_end().is_none_or(|end| t < end)
+    }
+
+    /// Applies what a state has missed by `t`, in order: forfeits, policy changes, and the end of its override.
+    fn catch_up(&self, at: usize, generation: u8, mut state: State, t: Stamp) -> State {
+        let missed = self.histories[at].since(generation);
+        let successors = missed.clone().skip(1).map(PastGeneration::rule).chain([self.rule(at)]);
+        for (past, newer) in missed.zip(successors) {
+            state.end_override(past.rule(), past.until);
+            if past.forfeited > 0 && !state.is_unlimited() {
+                state.rule(past.rule()).forfeit(state.usage_mut(), past.until, past.forfeited);
             }
-            state = migrate(&past.policy, newer, state, past.until);
+            state = state.change_policy(past.rule(), newer, past.until);
         }
+        state.end_override(self.rule(at), t);
         state
     }
 
@@ -252,6 +261,13 @@ impl InstalledPolicies {
     pub(crate) fn uncount_current_keys(&mut self, at: usize, keys: u64) {
         let history = &mut self.histories[at];
         history.keys = history.keys.saturating_sub(keys);
+    }
+
+    /// Subtracts `keys` from the key count of one generation, and keeps that generation even if it has none left.
+    pub(crate) fn subtract_keys(&mut self, policy: PolicyId, generation: u8, keys: u64) {
+        if let Some(count) = self.find(policy).and_then(|at| self.count(at, generation)) {
+            *count = count.saturating_sub(keys);
+        }
     }
 
     fn count(&mut self, at: usize, generation: u8) -> Option<&mut u64> {
@@ -294,28 +310,20 @@ impl InstalledPolicies {
         let mut old = std::mem::take(&mut self.histories).into_iter().zip(&self.catalog.policies).peekable();
         for policy in &set.policies {
             while let Some((history, _)) = old.next_if(|(history, _)| history.id < policy.id) {
-                affects_keys |= keys(&history) > 0;
+                affects_keys |= history.has_keys();
             }
             let kept = old.next_if(|(history, _)| history.id == policy.id);
+            let options = state_options(set.options(policy.id));
             histories.push(match kept {
-                None => PolicyHistory {
-                    id: policy.id,
-                    generation: 0,
-                    keys: 0,
-                    past: VecDeque::new(),
-                    void_before: position,
-                    default: DefaultState::NEW,
-                },
-                Some((history, before)) if before.algorithm == policy.algorithm => history,
+                None => PolicyHistory { options, ..PolicyHistory::new(policy.id, position) },
                 Some((mut history, before)) => {
-                    affects_keys |= keys(&history) > 0;
-                    start_generation(&mut history, before, policy, position, t);
+                    affects_keys |= history.change(before, policy, options, position, t);
                     history
                 }
             });
         }
         for (history, _) in old {
-            affects_keys |= keys(&history) > 0;
+            affects_keys |= history.has_keys();
         }
         self.histories = histories;
         self.highest = self.highest.max(set.policies.last().map_or(PolicyId(0), |policy| policy.id));
@@ -332,26 +340,16 @@ impl InstalledPolicies {
                 continue;
             }
             let history = &mut self.histories[at];
-            affects_keys |= keys(history) > 0;
+            affects_keys |= history.has_keys();
             history.end_generation(policy, t, escrow);
             if crate::planted!(ForfeitSkipsNewKeys) {
                 continue;
             }
             let mut default = history.default.at(t).clone();
-            forfeit(&policy.algorithm, &mut default, t, escrow);
+            Rule::new(&policy.algorithm, history.options.as_deref()).forfeit(&mut default, t, escrow);
             history.default = DefaultState::new(default, &policy.algorithm);
         }
         affects_keys
-    }
-
-    /// Returns a hash for each policy that a forfeit has left anything in. [`hash`](Self::hash) covers none of it.
-    pub(crate) fn forfeit_hashes(&self) -> impl Iterator<Item = u128> {
-        self.histories.iter().filter(|history| history.has_forfeits()).map(|history| {
-            let mut default = Vec::new();
-            put_state(&mut default, history.default.stored().unwrap_or(&State::NEW));
-            let hash = Hash::of(Part::Forfeits).word(history.id.0.into()).bytes(&default);
-            history.past.iter().fold(hash, |hash, past| hash.word(past.forfeited)).end()
-        })
     }
 
     /// Mixes the generation histories into `hash`. The caller hashes the policy set itself from its encoding.
@@ -369,44 +367,13 @@ impl InstalledPolicies {
     }
 }
 
-fn keys(history: &PolicyHistory) -> u64 {
-    history.keys + history.past.iter().map(|past| past.keys).sum::<u64>()
-}
-
-fn start_generation(history: &mut PolicyHistory, before: &Policy, after: &Policy, position: Position, t: Stamp) {
-    history.end_generation(before, t, 0);
-    history.default = DefaultState::new(migrate(before, after, history.default.at(t).clone(), t), &after.algorithm);
-    if crate::planted!(OldPaceRefunded) {
-        return;
-    }
-    if !keeps_charges_refundable(&before.algorithm, &after.algorithm) {
-        history.void_before = position;
-    }
-}
-
-/// Returns whether the algorithm and its window or rate are unchanged, so that earlier charges remain refundable.
-fn keeps_charges_refundable(before: &Algorithm, after: &Algorithm) -> bool {
-    match (*before, *after) {
-        (Algorithm::FixedWindow { window: a, .. }, Algorithm::FixedWindow { window: b, .. })
-        | (Algorithm::SlidingLog { window: a, .. }, Algorithm::SlidingLog { window: b, .. })
-        | (Algorithm::SlidingCounter { window: a, .. }, Algorithm::SlidingCounter { window: b, .. }) => a == b,
-        (Algorithm::TokenBucket { refill: a, .. }, Algorithm::TokenBucket { refill: b, .. })
-        | (Algorithm::LeakyBucket { rate: a, .. }, Algorithm::LeakyBucket { rate: b, .. }) => a == b,
-        _ => false,
-    }
-}
-
 /// Returns whether `set` can be installed: it is within the policy cap, its IDs ascend, and every policy is within the
 /// bounds of exact arithmetic and suits its options.
 pub(crate) fn is_valid(set: &PolicyCatalog) -> bool {
     set.policies.len() <= caps::POLICIES
         && set.policies.is_sorted_by(|a, b| a.id < b.id)
-        && set.policies.iter().all(is_within_bounds)
+        && set.policies.iter().all(|policy| policy.validate_up_to(caps::EXACT_UNITS).is_ok())
         && set.policies.iter().all(|policy| set.options(policy.id).is_valid_for(&policy.algorithm))
-}
-
-fn is_within_bounds(policy: &Policy) -> bool {
-    policy.validate_up_to(caps::EXACT_UNITS).is_ok()
 }
 
 #[cfg(test)]

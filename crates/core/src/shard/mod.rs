@@ -7,18 +7,23 @@
 //! `apply` runs the commands of an entry, and `escrow` orders the entries with early grants and forfeits lost ones.
 //! `check` evaluates and charges checks, and `fast_path` does so for the common single-limit case. `undo` handles
 //! refunds, settlements and resets, `eviction` frees capacity in a full table, and `sweep` drops fully recovered keys.
+//! `operations` executes the commands of version 3, `blocking` locks keys out, and `inspect` describes keys.
 //! `installed`, `resets` and `session` hold parts of the state, and `snapshot` saves and restores it.
 
 #[cfg(test)]
 mod amendment_tests;
 mod apply;
+mod blocking;
 mod check;
 mod default_state;
 pub(crate) mod escrow;
 mod eviction;
 mod fast_path;
+mod history;
+pub(crate) mod inspect;
 mod installed;
 pub(crate) mod lookahead;
+mod operations;
 mod resets;
 mod resolved;
 mod session;
@@ -31,11 +36,13 @@ mod undo;
 use std::sync;
 
 use self::escrow::Escrow;
+use self::history::PolicyHistory;
 use self::installed::InstalledPolicies;
 use self::resets::Resets;
 use self::session::Sessions;
 use self::sweep::Sweep;
-use crate::answer::{Answer, Decision};
+use crate::answer::Decision;
+use crate::caps;
 use crate::codec::options::put_options_list;
 use crate::codec::state::{put_bounds, put_policy_set};
 use crate::command::{Bounds, Check, FrameId};
@@ -79,6 +86,8 @@ pub struct Shard {
     sweep: Sweep,
     escrow: Escrow,
     evicted: u64,
+    /// Whether the sweep also advances with logical time. Not replicated state: only an offline replay turns it off.
+    sweeps_by_time: bool,
     /// A scratch buffer for encoding a frame's answers. Not replicated state.
     run: Vec<u8>,
     /// The cached hash of the bounds and policies, which rarely change and can be megabytes in size.
@@ -97,7 +106,7 @@ pub struct Usage {
     pub keys: u64,
     /// The number of reset records. They count against the bound on keys.
     pub resets: u64,
-    /// The bytes used by sliding logs and token buckets with reservations.
+    /// The bytes used by sliding logs, reservations, permits, overrides and blocks.
     pub log_bytes: u64,
     /// The number of open sessions.
     pub sessions: u64,
@@ -124,6 +133,7 @@ impl Shard {
             sweep: Sweep::default(),
             escrow: Escrow::default(),
             evicted: 0,
+            sweeps_by_time: true,
             run: Vec::new(),
             config_hash: sync::OnceLock::new(),
         }
@@ -161,6 +171,18 @@ impl Shard {
     /// Returns the shard's logical time: the latest stamp applied.
     pub fn stamp(&self) -> Stamp {
         self.stamp
+    }
+
+    /// Returns the time at which a command with `stamp` would be applied.
+    fn time_at(&self, stamp: Stamp) -> Stamp {
+        Stamp(stamp.0.min(caps::LONGEST_US)).max(self.stamp)
+    }
+
+    /// Makes the sweep advance only with the number of commands, not with logical time. This speeds up the replay of a
+    /// trace that covers a long time, and changes no answer while the shard is within its bounds. A replica must never
+    /// call it, because its digest would differ from the others'.
+    pub fn sweep_by_commands_only(&mut self) {
+        self.sweeps_by_time = false;
     }
 
     /// Returns the installed policy set.
@@ -206,25 +228,26 @@ impl Shard {
             put_options_list(&mut bytes, self.catalog().all_options());
             sum.add(Hash::of(Part::Options).bytes(&bytes).end());
         }
-        self.installed.forfeit_hashes().for_each(|hash| sum.add(hash));
+        self.installed.histories().iter().flat_map(PolicyHistory::extra_hashes).for_each(|hash| sum.add(hash));
         if self.escrow != Escrow::default() {
             sum.add(self.escrow.hash(Hash::of(Part::Escrow)).end());
         }
         Digest(sum.0)
     }
 
-    /// Returns the digest of the state that release 0.1.0 knows. Snapshots store this one, so that it can verify them.
+    /// Returns the digest of the keys and of the other state that release 0.1.0 knows. Snapshots store this one,
+    /// without the keys that it cannot read, so that it can verify them.
     fn contents_digest(&self) -> Digest {
         let mut sum = Sum::default();
         for part in [self.table.sum(), self.resets.sum(), self.sessions.sum()] {
             sum.add(part.0);
         }
-        sum.add(self.head_hash());
+        sum.add(self.head_hash(&self.installed));
         Digest(sum.0)
     }
 
-    /// Returns the hash of the contents other than keys, reset records and sessions.
-    fn head_hash(&self) -> u128 {
+    /// Returns the hash of the contents other than keys, reset records and sessions, with the key counts of `installed`.
+    fn head_hash(&self, installed: &InstalledPolicies) -> u128 {
         let config = self.config_hash.get_or_init(|| {
             let mut bytes = Vec::new();
             put_bounds(&mut bytes, &self.bounds);
@@ -234,7 +257,7 @@ impl Shard {
         let hash = config.word(self.stamp.0 as u64);
         let hash = hash.word(self.shard.0.into()).word(self.arc.start).word(self.arc.end_inclusive);
         let hash = hash.word(self.sessions.next()).word(self.evicted);
-        self.sweep.hash(self.installed.hash(hash)).end()
+        self.sweep.hash(installed.hash(hash)).end()
     }
 
     /// Returns a denial of a check or peek if the current state alone proves it, so that it need not go through the
@@ -246,7 +269,7 @@ impl Shard {
     ///
     /// A check in a session's `frame` is denied only if the session has never seen that frame. `pending` is the number
     /// of limits that in-flight commands may still charge; if those could evict a key from a full table, this returns
-    /// `None`.
+    /// `None`. It also does if the denial would start a block.
     pub fn deny_from_state(
         &self,
         stamp: Stamp,
@@ -254,14 +277,16 @@ impl Shard {
         check: &Check,
         pending: u64,
     ) -> Option<Decision> {
-        let stamp = stamp.max(self.stamp);
+        let stamp = self.time_at(stamp);
         if self.may_evict(pending) || frame.is_some_and(|frame| !self.sessions.can_skip_log(frame, stamp)) {
             return None;
         }
-        match self.evaluate(stamp, check) {
-            Answer::Decision(decision) if !decision.allowed => Some(decision),
-            _ => None,
-        }
+        let resolved = self.resolve(check, stamp).ok()?;
+        let decision = self.peek(&resolved, stamp, check.max_delay);
+        let starts_block = |answer| self.block_started_by(&resolved, answer, stamp).is_some();
+        let is_final = !decision.allowed
+            && (check.peek || crate::planted!(BlockNotLogged) || !decision.limits.iter().any(starts_block));
+        is_final.then_some(decision)
     }
 
     /// Returns a lower bound on the next logical time at which a key, reset record or session expires, or `None` if

@@ -12,6 +12,15 @@ pub(super) struct ResolvedLimit {
     pub(super) policy_index: usize,
     pub(super) key: Key,
     pub(super) cost: Cost,
+    /// The limit that the caller brought.
+    pub(super) caller_limit: Option<u64>,
+}
+
+impl ResolvedLimit {
+    #[inline]
+    pub(super) fn new(policy_index: usize, key: Key, cost: Cost) -> Self {
+        ResolvedLimit { policy_index, key, cost, caller_limit: None }
+    }
 }
 
 pub(super) type ResolvedLimits = SmallVec<[ResolvedLimit; 2]>;

@@ -1,5 +1,5 @@
 //! The sweep, which drops expired reset records and the keys that equal their policy's default state. Unless there was
-//! a recent forfeit, those are the fully recovered keys.
+//! a recent forfeit, those are the fully recovered keys. It also drops the overrides and blocks that have ended.
 //!
 //! The sweep cycles through the table in key order. It visits a few keys per applied command and more as logical time
 //! passes (one round per [`ROUND_DURATION`], as long as entries arrive), so no single entry is delayed much. It pauses
@@ -101,7 +101,7 @@ impl Shard {
         if self.stamp < self.sweep.keys.due.min(self.sweep.resets.due) {
             return;
         }
-        let elapsed = (self.stamp.0 - before.0).clamp(0, ROUND_DURATION.0) as u64;
+        let elapsed = if self.sweeps_by_time { (self.stamp.0 - before.0).clamp(0, ROUND_DURATION.0) as u64 } else { 0 };
         self.sweep.peak_len = self.sweep.peak_len.max(self.table.len() + self.resets.len());
         let earned =
             KEYS_PER_COMMAND * commands + self.sweep.peak_len.saturating_mul(elapsed) / ROUND_DURATION.0 as u64 + 1;
@@ -133,10 +133,14 @@ impl Shard {
         let mut visited_due = NEVER;
         // The number of dropped keys per policy. Nearly all keys belong to a few policies.
         let mut dropped: SmallVec<[(usize, u64); 4]> = SmallVec::new();
-        let (seen, last) = self.table.remove_where(self.sweep.keys.cursor, count as usize, |key, generation, state| {
-            let at = installed.find(key.policy).filter(|at| installed.generation(*at) == generation);
-            let (Some(at), Some(state)) = (at, state) else {
-                slow_path_keys.push(key);
+        let (seen, last) = self.table.remove_where(self.sweep.keys.cursor, count as usize, |key, slot| {
+            let at = installed.find(key.policy).filter(|at| installed.generation(*at) == slot.generation());
+            let (Some(at), Some(state)) = (at, slot.state()) else {
+                if at.is_some() && slot.due() > now {
+                    visited_due = visited_due.min(slot.due());
+                } else {
+                    slow_path_keys.push(key);
+                }
                 return false;
             };
             let due = installed.droppable_at(at, &state);
@@ -185,8 +189,8 @@ impl Shard {
         let generation = origin.generation;
         match self.installed.find(key.policy) {
             Some(at) => {
-                let state = self.installed.migrate_owned(at, generation, state);
-                self.store(&ResolvedLimit { policy_index: at, key, cost: Cost::ZERO }, state, Some(origin));
+                let state = self.installed.migrate_owned(at, generation, state, self.stamp);
+                self.store(&ResolvedLimit::new(at, key, Cost::ZERO), state, Some(origin));
             }
             None => {
                 self.table.remove(key);

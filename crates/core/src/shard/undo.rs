@@ -1,6 +1,6 @@
 //! Refunds, settlements and resets.
 //!
-//! A charge is void if its key was reset, or its policy's algorithm, window or rate changed, after it was made.
+//! A charge is void if its key was reset, or its effective algorithm, window or rate changed, after it was made.
 //! Refunding a void charge does nothing, and settling it charges only the overrun. Units that a reservation still holds
 //! have not been charged yet, so they are never void. An early grant that a forfeit replaced was never charged, and
 //! cannot be corrected at all.
@@ -15,8 +15,7 @@ use crate::codec::answer::invalid;
 use crate::command::Charge;
 use crate::ids::{PolicyId, Position};
 use crate::key::Fingerprint;
-use crate::limit::{self, State};
-use crate::policy::Policy;
+use crate::limit::{self, Annotated, Reservation, Rule, State};
 use crate::table::Key;
 use crate::units::{Cost, Micros, Stamp};
 
@@ -31,8 +30,8 @@ impl Shard {
             if !self.can_return_units(charge) {
                 continue;
             }
-            let changed = self.correct(charge, receipt, |policy, state, is_void| {
-                !is_void && limit::refund(policy, state, t, receipt, at, charge.cost, charge.mark)
+            let changed = self.correct(charge, receipt, at, |rule, state, is_void| {
+                !is_void && rule.refund(state, t, receipt, at, charge)
             });
             undone += u16::from(changed);
         }
@@ -46,6 +45,7 @@ impl Shard {
         ttl: Micros,
         charges: &[Charge],
         actual: &[Cost],
+        position: Position,
     ) -> Answer {
         if charges.len() != actual.len() {
             return Answer::Refused(Refusal::Invalid(invalid::ACTUAL));
@@ -64,9 +64,9 @@ impl Shard {
             if actual < charge.cost && !self.can_return_units(charge) {
                 continue;
             }
-            let changed = self.correct(charge, receipt, |policy, state, is_void| match is_void {
-                false => limit::settle(policy, state, t, receipt, at, expires, charge.cost, actual),
-                true => limit::charge_overrun(policy, state, t, expires, charge.cost, actual),
+            let changed = self.correct(charge, receipt, at, |rule, state, is_void| match is_void {
+                false => rule.settle(state, t, Reservation { receipt, at, expires }, charge, actual, position),
+                true => rule.charge_overrun(state, t, expires, charge.cost, actual, position),
             });
             undone += u16::from(changed);
         }
@@ -77,29 +77,35 @@ impl Shard {
         Answer::Undone(undone)
     }
 
-    pub(super) fn reset(&mut self, policy: PolicyId, fingerprint: Fingerprint, position: Position) -> Answer {
-        let Some(at) = self.installed.find(policy) else {
-            return Answer::Refused(Refusal::UnknownPolicy(policy));
-        };
-        let key = Key { fingerprint, policy };
+    /// Discards a key's usage and lifts its block, but keeps its override. Returns whether it had either of the two.
+    pub(super) fn reset(&mut self, policy: PolicyId, key: Fingerprint, position: Position) -> Result<bool, Refusal> {
+        let resolved = self.resolve_key(policy, key)?;
+        let ResolvedLimit { policy_index: at, key, .. } = resolved;
         if !self.has_capacity_for_reset(at, key) {
-            return Answer::Refused(Refusal::TableFull);
+            return Err(Refusal::TableFull);
         }
-        let resolved = ResolvedLimit { policy_index: at, key, cost: Cost::ZERO };
-        let Loaded { state, origin } = self.load(&resolved);
-        self.store(&resolved, State::NEW, origin);
-        let until = state.recovered_at(&self.installed.policy(at).algorithm);
+        let Loaded { mut state, origin } = self.load(&resolved);
+        let recovered_at = state.recovered_at(&self.installed.policy(at).algorithm);
+        let mut until = recovered_at;
+        *state.usage_mut() = State::NEW;
+        if let State::Annotated(annotated) = &mut state {
+            until = until.max(std::mem::take(&mut annotated.refundable_until));
+            annotated.blocked_until = Stamp(0);
+        }
+        self.store(&resolved, state, origin);
         if until > self.stamp {
             self.resets.put(key, Reset { at: position, until });
             self.sweep.note_reset(until);
         }
-        Answer::Done
+        Ok(recovered_at > self.stamp)
     }
 
-    /// Returns whether a reset fits in the table. Its record normally takes the place of the key. But until the
-    /// policy's default has recovered from a forfeit, the key must be stored too.
+    /// Returns whether a reset fits in the table. Its record normally takes the place of the key. But the key must be
+    /// stored too if it keeps an annotation, or until the policy's default has recovered from a forfeit.
     fn has_capacity_for_reset(&mut self, at: usize, key: Key) -> bool {
-        if self.installed.droppable_at(at, &State::NEW) <= self.stamp {
+        let stays = |annotated: &Annotated| annotated.overridden.is_some() || annotated.void.is_some();
+        let keeps_annotation = self.table.get(key).is_some_and(|entry| entry.state.annotations().is_some_and(stays));
+        if !keeps_annotation && self.installed.droppable_at(at, &State::NEW) <= self.stamp {
             return true;
         }
         let fits = |shard: &Shard| {
@@ -128,31 +134,30 @@ impl Shard {
 
     /// Returns the limit that `charge` was made to, or `None` if its policy was deleted.
     fn charged_limit(&self, charge: &Charge) -> Option<ResolvedLimit> {
-        Some(ResolvedLimit {
-            policy_index: self.installed.find(charge.policy)?,
-            key: Key::of(charge),
-            cost: charge.cost,
-        })
+        Some(ResolvedLimit::new(self.installed.find(charge.policy)?, Key::of(charge), charge.cost))
     }
 
-    /// Applies `correction` to the state that `charge` was made to, passing it whether the charge is void. Returns
-    /// whether the state changed.
+    /// Applies `correction` to the usage that `charge` was made to at `charged_at`, passing it the key's rule and
+    /// whether the charge is void. Returns whether the state changed.
     fn correct(
         &mut self,
         charge: &Charge,
         receipt: Position,
-        correction: impl FnOnce(&Policy, &mut State, bool) -> bool,
+        charged_at: Stamp,
+        correction: impl FnOnce(Rule<'_>, &mut State, bool) -> bool,
     ) -> bool {
         let Some(resolved) = self.charged_limit(charge) else { return false };
         let ResolvedLimit { policy_index: at, key, .. } = resolved;
-        let is_void = self.installed.is_void(at, receipt) || self.resets.is_void(key, receipt);
         let Loaded { mut state, origin } = self.load(&resolved);
-        if state == State::NEW {
+        let is_void = self.installed.is_void(at, &state, receipt, charged_at) || self.resets.is_void(key, receipt);
+        let rule = self.terms(&resolved).rule(&state);
+        let usage = state.usage_mut();
+        if *usage == State::NEW {
             // A correction reports a change if the state's kind changes, so give it the algorithm's kind first.
-            state = State::new(&self.installed.policy(at).algorithm);
+            *usage = State::new(&rule.algorithm);
         }
-        let is_void = is_void && !limit::is_held(&state, self.stamp, receipt);
-        let changed = correction(self.installed.policy(at), &mut state, is_void);
+        let is_void = is_void && !limit::is_held(usage, self.stamp, receipt);
+        let changed = correction(rule, usage, is_void);
         if changed {
             self.store(&resolved, state, origin);
         } else {

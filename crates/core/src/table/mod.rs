@@ -1,12 +1,13 @@
 //! A shard's key table, which maps (fingerprint, policy) to the state of that key under that policy.
 //!
 //! Iteration is always in key order, which is the order of table hashes; the memory layout is never observable. `pages`
-//! is the ordered map and `slot` the packed entry stored in it. A key takes about 48 bytes. Sliding logs and
-//! reservations take extra memory, which is accounted separately.
+//! is the ordered map and `slot` the packed entry stored in it. A key takes about 48 bytes. Sliding logs,
+//! reservations, permits and annotations take extra memory, which is accounted separately.
 //!
 //! Invariants:
 //! - `sum` and `log_bytes` are the totals over all slots.
 //! - `overflow` holds exactly the states that do not fit in their slots.
+//! - `overridden` holds exactly the keys whose stored state has an override.
 
 mod key;
 pub(crate) mod pages;
@@ -57,13 +58,25 @@ impl Slot for OverflowSlot {
     }
 }
 
+impl Slot for Key {
+    fn key(&self) -> Key {
+        *self
+    }
+
+    fn unused() -> Self {
+        Key::default()
+    }
+}
+
 /// The states of all keys of a shard that have not been swept. Cloning is cheap and copy-on-write: a clone does not see
 /// later changes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Table {
     slots: Pages<Packed>,
-    /// The states that do not fit in their slots: sliding logs and token buckets with reservations.
+    /// The states that do not fit in their slots.
     overflow: Pages<OverflowSlot>,
+    /// An index for listing and counting overrides.
+    overridden: Pages<Key>,
     log_bytes: u64,
     sum: Sum,
 }
@@ -73,7 +86,7 @@ impl Table {
         self.slots.len()
     }
 
-    /// Returns the accounted bytes of all sliding logs and token buckets with reservations.
+    /// Returns the accounted bytes of all states that do not fit in their slots.
     pub(crate) fn log_bytes(&self) -> u64 {
         self.log_bytes
     }
@@ -81,6 +94,16 @@ impl Table {
     /// Returns the accounted bytes of one key's sliding log or reservations.
     pub(crate) fn log_bytes_of(&self, key: Key) -> u64 {
         self.slots.get(key).map_or(0, Packed::log_bytes)
+    }
+
+    /// Returns the number of stored states with an override.
+    pub(crate) fn overrides(&self) -> u64 {
+        self.overridden.len()
+    }
+
+    /// Iterates in key order, starting at `key`, over the keys whose stored state has an override.
+    pub(crate) fn overridden_from(&self, key: Key) -> impl Iterator<Item = Key> {
+        self.overridden.from(key).copied()
     }
 
     pub(crate) fn sum(&self) -> Sum {
@@ -110,7 +133,7 @@ impl Table {
             None => {
                 let overflow = self.overflow.get(slot.key()).and_then(|overflow| overflow.state.as_deref());
                 let state = overflow.expect("a state too large for its slot is in the overflow map");
-                debug_assert!(overflows_slot(state), "a state that was taken was not put back");
+                debug_assert!(state.is_boxed(), "a state that was taken was not put back");
                 Cow::Borrowed(state)
             }
         };
@@ -144,7 +167,7 @@ impl Table {
     #[inline]
     pub(crate) fn put_fitting(&mut self, key: Key, generation: u8, state: &State) {
         let slot = Packed::new(key, generation, state);
-        debug_assert!(!overflows_slot(state));
+        debug_assert!(!state.is_boxed());
         self.sum.add(slot.hash());
         if let Some(before) = self.slots.put(slot) {
             self.sum.remove(before.hash());
@@ -161,10 +184,22 @@ impl Table {
             self.sum.remove(before.hash());
             self.log_bytes -= before.log_bytes();
         }
-        if overflows_slot(&state) {
+        if slot.may_be_annotated() || before.is_some_and(|before| before.may_be_annotated()) {
+            self.index_override(key, state.overridden().is_some());
+        }
+        if state.is_boxed() {
             self.put_overflow(key, state);
         } else if before.is_some_and(|before| before.log_bytes() > 0) {
             self.overflow.remove(key);
+        }
+    }
+
+    #[inline(never)]
+    fn index_override(&mut self, key: Key, has_override: bool) {
+        if !has_override {
+            self.overridden.remove(key);
+        } else if self.overridden.get(key).is_none() {
+            self.overridden.put(key);
         }
     }
 
@@ -187,6 +222,9 @@ impl Table {
             self.log_bytes -= slot.log_bytes();
             self.overflow.remove(key);
         }
+        if slot.may_be_annotated() {
+            self.index_override(key, false);
+        }
         Some(slot.generation())
     }
 
@@ -197,13 +235,12 @@ impl Table {
         &mut self,
         from: Key,
         max: usize,
-        mut should_remove: impl FnMut(Key, u8, Option<State>) -> bool,
+        mut should_remove: impl FnMut(Key, &Packed) -> bool,
     ) -> (usize, Key) {
         let sum = &mut self.sum;
         self.slots.remove_where(from, max, |slot| {
-            let state = slot.state();
-            debug_assert!(state.is_some() || slot.log_bytes() > 0);
-            let should_remove = should_remove(slot.key(), slot.generation(), state);
+            let should_remove = should_remove(slot.key(), slot);
+            debug_assert!(!should_remove || slot.log_bytes() == 0);
             if should_remove {
                 sum.remove(slot.hash());
             }
@@ -225,9 +262,4 @@ impl Table {
     pub(crate) fn hash(key: Key, entry: &Entry<'_>) -> u128 {
         Packed::new(key, entry.generation, &entry.state).hash()
     }
-}
-
-/// Returns whether a state is too large for a slot.
-fn overflows_slot(state: &State) -> bool {
-    matches!(state, State::SlidingLog(_) | State::HeldBucket(_))
 }

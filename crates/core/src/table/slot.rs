@@ -8,14 +8,19 @@
 //! words are `prev` and `curr`. For a bucket they are its 128-bit time, low half first.
 //!
 //! Sliding logs and buckets with reservations are stored outside the slot. `number` is then their accounted size and
-//! the two words their digest, so the slot alone is enough to compute the shard's digest.
+//! the two words their digest, so the slot alone is enough to compute the shard's digest. The size is never 0, and
+//! depends on the contents and not on allocations, or replicas would diverge.
+//!
+//! So are permits and annotated states, but their digest takes only the first word. The second is the time before which
+//! the sweep has nothing to do for them. A calendar window has the units used and the window's end in the two words.
 
 use super::key::Key;
 use super::pages::Slot;
 use crate::digest::{Hash, Part, hash_slot};
 use crate::ids::PolicyId;
 use crate::key::Fingerprint;
-use crate::limit::{HeldBucket, State};
+use crate::limit::{Annotated, HeldBucket, State};
+use crate::units::Stamp;
 
 /// The width of the `number` field, which takes the low bits of `head`.
 const NUMBER_BITS: u32 = 53;
@@ -27,6 +32,8 @@ const TOKEN_BUCKET: u64 = 2;
 const LEAKY_BUCKET: u64 = 3;
 const SLIDING_LOG: u64 = 4;
 const HELD_BUCKET: u64 = 5;
+const PERMITS_OR_ANNOTATED: u64 = 6;
+const CALENDAR: u64 = 7;
 
 /// A key and its packed state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -55,16 +62,9 @@ impl Slot for Packed {
 
 impl Packed {
     /// Packs a state. For a state too large for a slot, packs its accounted size and digest instead.
+    #[inline]
     pub(crate) fn new(key: Key, generation: u8, state: &State) -> Packed {
-        let halves = |wide: i128| (wide as u64, (wide >> 64) as u64);
-        let (kind, number, (low, high)) = match state {
-            State::FixedWindow { window, used } => (FIXED_WINDOW, *window as u64, (*used, 0)),
-            State::SlidingCounter { window, prev, curr } => (SLIDING_COUNTER, *window as u64, (*prev, *curr)),
-            State::TokenBucket { full_at } => (TOKEN_BUCKET, 0, halves(*full_at)),
-            State::LeakyBucket { next } => (LEAKY_BUCKET, 0, halves(*next)),
-            State::SlidingLog(log) => (SLIDING_LOG, log_bytes(state), halves(log.digest() as i128)),
-            State::HeldBucket(bucket) => (HELD_BUCKET, log_bytes(state), halves(held_digest(bucket) as i128)),
-        };
+        let (kind, number, (low, high)) = words(state);
         // A window number is below 2^53, because stamps are at most 2^62 and a window lasts at least 1,000
         // microseconds.
         debug_assert!(number >> NUMBER_BITS == 0);
@@ -86,13 +86,25 @@ impl Packed {
             SLIDING_COUNTER => State::SlidingCounter { window, prev: self.low, curr: self.high },
             TOKEN_BUCKET => State::TokenBucket { full_at: wide },
             LEAKY_BUCKET => State::LeakyBucket { next: wide },
+            CALENDAR => State::Calendar { end: Stamp(self.high as i64), used: self.low },
             _ => return None,
         })
     }
 
     /// Returns the bytes that the state counts against the memory budget for logs.
     pub(crate) fn log_bytes(&self) -> u64 {
-        if self.head >> KIND_SHIFT >= SLIDING_LOG { self.number() } else { 0 }
+        if (SLIDING_LOG..CALENDAR).contains(&(self.head >> KIND_SHIFT)) { self.number() } else { 0 }
+    }
+
+    /// Returns whether the state may be annotated.
+    #[inline]
+    pub(crate) fn may_be_annotated(&self) -> bool {
+        self.head >> KIND_SHIFT == PERMITS_OR_ANNOTATED
+    }
+
+    /// Returns a time before which the sweep need not look at a state that is stored outside the slot.
+    pub(crate) fn due(&self) -> Stamp {
+        Stamp(if self.may_be_annotated() { self.high as i64 } else { 0 })
     }
 
     fn number(&self) -> u64 {
@@ -108,6 +120,45 @@ impl Packed {
     }
 }
 
+/// Returns the kind, the number and the two words of a state's slot.
+#[inline]
+fn words(state: &State) -> (u64, u64, (u64, u64)) {
+    match state {
+        State::FixedWindow { window, used } => (FIXED_WINDOW, *window as u64, (*used, 0)),
+        State::SlidingCounter { window, prev, curr } => (SLIDING_COUNTER, *window as u64, (*prev, *curr)),
+        State::TokenBucket { full_at } => (TOKEN_BUCKET, 0, halves(*full_at as u128)),
+        State::LeakyBucket { next } => (LEAKY_BUCKET, 0, halves(*next as u128)),
+        State::Calendar { end, used } => (CALENDAR, 0, (*used, end.0 as u64)),
+        State::SlidingLog(log) => (SLIDING_LOG, 256 + 2 * log.coded_len() as u64, halves(log.digest())),
+        State::HeldBucket(bucket) => (HELD_BUCKET, 256 + 64 * bucket.holds.len() as u64, halves(held_digest(bucket))),
+        State::Permits(permits) => {
+            (PERMITS_OR_ANNOTATED, 896 + 128 * permits.len() as u64, (permits.digest() as u64, 0))
+        }
+        State::Annotated(annotated) => {
+            let (bytes, digest) = annotated_size_and_digest(annotated);
+            (PERMITS_OR_ANNOTATED, bytes, (digest, annotated.due.0 as u64))
+        }
+    }
+}
+
+fn halves(wide: u128) -> (u64, u64) {
+    (wide as u64, (wide >> 64) as u64)
+}
+
+#[inline(never)]
+fn annotated_size_and_digest(annotated: &Annotated) -> (u64, u64) {
+    let Annotated { usage, overridden, blocked_until, void, refundable_until, due: _ } = annotated;
+    let (kind, number, (low, high)) = words(usage);
+    let (override_low, override_high) = halves(overridden.as_ref().map_or(0, |overridden| overridden.hash));
+    let void = void.map_or([u64::MAX; 4], |void| {
+        [void.position.index.0, void.position.place.into(), void.stamp.0 as u64, void.keep_until.0 as u64]
+    });
+    let all = [kind, number, low, high, override_low, override_high, blocked_until.0 as u64, refundable_until.0 as u64];
+    let digest = all.into_iter().chain(void).fold(Hash::of(Part::Annotations), Hash::word).end();
+    let override_bytes = annotated.value().map_or(0, |value| 224 + value.key.len() + value.reason.len());
+    (256 + override_bytes as u64 + if usage.is_boxed() { number } else { 0 }, digest as u64)
+}
+
 fn held_digest(bucket: &HeldBucket) -> u128 {
     let hash = Hash::of(Part::Holds).word(bucket.full_at as u64).word((bucket.full_at >> 64) as u64);
     let holds = bucket.holds.iter().fold(hash, |hash, hold| {
@@ -115,14 +166,4 @@ fn held_digest(bucket: &HeldBucket) -> u128 {
         hash.word(hold.cost.get()).word(hold.expires.0 as u64)
     });
     holds.end()
-}
-
-/// Returns the bytes that a state counts against the memory budget for logs; never 0 if it is too large for a slot. The
-/// value depends on the contents and not on allocation sizes, or replicas would diverge.
-fn log_bytes(state: &State) -> u64 {
-    match state {
-        State::SlidingLog(log) => 256 + 2 * log.coded_len() as u64,
-        State::HeldBucket(bucket) => 256 + 64 * bucket.holds.len() as u64,
-        _ => 0,
-    }
 }

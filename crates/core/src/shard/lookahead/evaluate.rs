@@ -5,9 +5,10 @@ use std::borrow::Cow;
 use smallvec::SmallVec;
 
 use super::WaitReason;
-use crate::answer::Decision;
+use crate::answer::{Decision, LimitAnswer};
 use crate::caps;
 use crate::command::Check;
+use crate::ids::Position;
 use crate::limit::composite::{LimitToCharge, LimitToPeek, decide, peek};
 use crate::limit::{Hold, State};
 use crate::shard::Shard;
@@ -37,6 +38,8 @@ pub(super) fn heap_bytes(state: &State) -> usize {
     match state {
         State::SlidingLog(log) => size_of_val(&**log) + 2 * log.coded_len(),
         State::HeldBucket(bucket) => size_of_val(&**bucket) + bucket.holds.len() * size_of::<Hold>(),
+        State::Permits(permits) => size_of_val(&**permits) + 128 * permits.len(),
+        State::Annotated(annotated) => size_of_val(&**annotated) + heap_bytes(&annotated.usage),
         _ => 0,
     }
 }
@@ -49,7 +52,7 @@ pub(super) fn escrow(shard: &Shard, limit: &ResolvedLimit) -> u64 {
 impl ResolvedCheck {
     /// Resolves `check`, or returns `None` if the shard will refuse it.
     pub(super) fn new(shard: &Shard, check: &Check, t: Stamp) -> Option<Self> {
-        let limits = shard.resolve(check).ok()?;
+        let limits = shard.resolve(check, t).ok()?;
         let has_escrow = limits.iter().all(|limit| escrow(shard, limit) > 0 || shard.is_disabled(limit));
         Some(ResolvedCheck { limits, is_peek: check.peek, has_escrow, max_delay: check.max_delay, t })
     }
@@ -58,14 +61,17 @@ impl ResolvedCheck {
     /// other states. The caller must fill in the decision's `version`.
     ///
     /// Fails, charging nothing, for a grant that the overlay does not follow. It follows no policy without escrow,
-    /// whose denials must not depend on charges that a crash can lose.
+    /// whose denials must not depend on charges that a crash can lose. Also fails for a denial that starts a
+    /// block, and for a key whose override has an end, which would shrink the forfeit.
     pub(super) fn evaluate(
         &self,
         shard: &Shard,
         loaded: &mut [Loaded<'_>],
         other_bytes: usize,
     ) -> Result<Decision, WaitReason> {
-        let policy = |limit: &ResolvedLimit| shard.installed.policy(limit.policy_index);
+        if loaded.iter().any(|loaded| loaded.state.override_end().is_some()) {
+            return Err(WaitReason::NoEscrow);
+        }
         let bytes: usize = loaded.iter().map(|loaded| heap_bytes(&loaded.state)).sum();
         let is_too_large = bytes > 0 && other_bytes + bytes > caps::LOOKAHEAD_LOG_BYTES;
         // Charging copies a sliding log out of the shard, which a denial does not need.
@@ -74,13 +80,20 @@ impl ResolvedCheck {
             let peeked: SmallVec<[LimitToPeek<'_>; 4]> = (0..)
                 .zip(self.limits.iter().zip(&*loaded))
                 .map(|(ordinal, (limit, loaded))| LimitToPeek {
-                    policy: policy(limit),
+                    terms: shard.terms(limit),
                     state: &loaded.state,
                     cost: limit.cost,
                     ordinal,
                 })
                 .collect();
+            let starts_block = |answer: &LimitAnswer| {
+                let limit = &peeked[usize::from(answer.ordinal)];
+                limit.terms.block_after(answer).is_some() && limit.state.blocked_until(self.t).is_none()
+            };
             match peek(&peeked, self.t, self.max_delay) {
+                decision if !self.is_peek && decision.limits.iter().any(starts_block) => {
+                    return Err(WaitReason::NoEscrow);
+                }
                 decision if !decision.allowed => return Ok(decision),
                 _ if !self.has_escrow => return Err(WaitReason::NoEscrow),
                 decision if self.is_peek => return Ok(decision),
@@ -91,13 +104,13 @@ impl ResolvedCheck {
         let mut asked: SmallVec<[LimitToCharge<'_>; 4]> = (0..)
             .zip(self.limits.iter().zip(loaded))
             .map(|(ordinal, (limit, loaded))| LimitToCharge {
-                policy: policy(limit),
+                terms: shard.terms(limit),
                 state: loaded.state.to_mut(),
                 cost: limit.cost,
                 ordinal,
                 is_skipped: false,
             })
             .collect();
-        Ok(decide(&mut asked, self.t, self.max_delay, None))
+        Ok(decide(&mut asked, self.t, self.max_delay, Position::default(), None))
     }
 }

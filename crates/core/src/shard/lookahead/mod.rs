@@ -14,7 +14,7 @@
 //! Invariants:
 //! - An early answer equals the one that the shard gives if it applies all groups in the order in which they were seen.
 //! - The uncommitted early grants of a key add up to at most its escrow.
-//! - No early answer depends on an uncommitted command that returns allowance.
+//! - No early answer depends on an uncommitted command that returns allowance, or on an override with an end.
 
 mod evaluate;
 mod foresight;
@@ -31,6 +31,7 @@ use super::Shard;
 use crate::answer::{Answer, Decision};
 use crate::caps;
 use crate::command::{Command, CommandGroup};
+use crate::entry::Step;
 use crate::table::Key;
 use crate::units::Stamp;
 
@@ -75,22 +76,53 @@ impl Lookahead {
         may_answer: bool,
     ) -> Foresight {
         self.is_open |= may_answer;
-        let is_current = self.catch_up(shard) && (self.all_unknown_through..sequence).contains(&self.applied);
-        let t = Stamp(stamp.0.min(caps::LONGEST_US)).max(self.stamp).max(shard.stamp);
+        let at @ At { t, is_current, .. } = self.locate(shard, sequence, stamp);
         let growth = Growth::of(shard, group, is_current);
-        if self.overlay.len() + self.pending.sessions() + 2 * growth.keys as usize > caps::LOOKAHEAD_CHANGES {
+        if !self.can_follow(growth) {
             self.all_unknown_through = sequence;
             self.pending.grow(sequence, growth);
             self.stamp = t;
             return Foresight::Wait(WaitReason::Capacity);
         }
-        let foresight = self.foresee(At { shard, sequence, t, is_current }, group, growth, may_answer);
+        let foresight = self.foresee(at, group, growth, may_answer);
         if matches!(foresight, Foresight::Wait(_)) || !group.commands.is_empty() {
             self.pending.grow(sequence, growth);
             self.pending.use_sessions(sequence, group);
             self.stamp = t;
         }
         foresight
+    }
+
+    /// Looks at the next step of the log in place of [`step`](Self::step), if it has operations. Such a step always
+    /// waits for its commit, and its keys are unknown until then. Returns the reason to report.
+    pub fn step_with_operations(&mut self, shard: &Shard, sequence: u64, step: &Step) -> WaitReason {
+        let at = self.locate(shard, sequence, step.stamp);
+        let growth = Growth::of(shard, &step.group, at.is_current).with_operations(&step.operations);
+        self.pending.grow(sequence, growth);
+        self.stamp = at.t;
+        if !self.can_follow(growth) {
+            self.all_unknown_through = sequence;
+            return WaitReason::Capacity;
+        }
+        self.pending.use_sessions(sequence, &step.group);
+        step.group.commands.iter().for_each(|(_, command)| self.mark_unknown(at, command));
+        if !crate::planted!(EarlyGrantPastOverride) {
+            for (policy, fingerprint) in step.operations.iter().flat_map(|(_, operation)| operation.keys()) {
+                self.overlay.mark_unknown(sequence, Key { fingerprint, policy });
+            }
+        }
+        WaitReason::NoEscrow
+    }
+
+    /// Catches up with `shard`, and returns the place of a group with `stamp` in the entry `sequence`.
+    fn locate<'a>(&mut self, shard: &'a Shard, sequence: u64, stamp: Stamp) -> At<'a> {
+        let is_current = self.catch_up(shard) && (self.all_unknown_through..sequence).contains(&self.applied);
+        At { shard, sequence, t: shard.time_at(stamp).max(self.stamp), is_current }
+    }
+
+    /// Returns whether the lookahead has capacity for the keys of a group with this growth.
+    fn can_follow(&self, growth: Growth) -> bool {
+        self.overlay.len() + self.pending.sessions() + 2 * growth.keys as usize <= caps::LOOKAHEAD_CHANGES
     }
 
     /// Forgets the entries up to `sequence`, which the shard has applied.
@@ -110,7 +142,10 @@ impl Lookahead {
             let Some(check) = ResolvedCheck::new(shard, check, shard.stamp) else { return false };
             let mut charges = check.limits.iter().filter(|limit| !check.is_peek && !shard.is_disabled(limit));
             may_charge |= charges.clone().any(|limit| limit.cost.get() > 0);
-            check.has_escrow && charges.all(|limit| limit.cost.get() <= escrow(shard, limit))
+            let has_end = |key| shard.override_at(key, shard.stamp).is_some_and(|value| value.until.is_some());
+            check.has_escrow
+                && charges.all(|limit| limit.cost.get() <= escrow(shard, limit))
+                && (shard.override_count() == 0 || !check.limits.iter().any(|limit| has_end(limit.key)))
         };
         shard.catalog().has_options() && group.commands.iter().all(is_covered) && may_charge
     }

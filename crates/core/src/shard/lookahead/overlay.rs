@@ -22,7 +22,7 @@ use super::evaluate::{Loaded, ResolvedCheck, heap_bytes};
 use crate::answer::Decision;
 use crate::command::Charge;
 use crate::ids::Position;
-use crate::limit::{self, State};
+use crate::limit::State;
 use crate::shard::Shard;
 use crate::shard::resolved::ResolvedLimit;
 use crate::table::Key;
@@ -122,7 +122,7 @@ impl Overlay {
                 self.bytes -= heap_bytes(&state);
                 Loaded { state: Cow::Owned(state), was_tracked: true }
             }
-            None => Loaded { state: shard.view_state(limit), was_tracked: false },
+            None => Loaded { state: shard.view_state(limit, shard.stamp), was_tracked: false },
         }
     }
 
@@ -224,8 +224,9 @@ impl Overlay {
     ) {
         let Some(policy_index) = shard.installed.find(charge.policy) else { return };
         let key = Key::of(charge);
-        let mut state = self.load(shard, &ResolvedLimit { policy_index, key, cost: charge.cost }).state.into_owned();
-        limit::refund(shard.installed.policy(policy_index), &mut state, t, receipt, at.min(t), charge.cost, None);
+        let limit = ResolvedLimit::new(policy_index, key, charge.cost);
+        let mut state = self.load(shard, &limit).state.into_owned();
+        shard.terms(&limit).rule(&state).refund(state.usage_mut(), t, receipt, at.min(t), charge);
         self.store(key, state);
         self.touch(sequence, key, 0);
     }

@@ -6,6 +6,7 @@ use foldhash::fast::FixedState;
 
 use crate::command::{Command, CommandGroup, FrameId, Limit};
 use crate::ids::{Sequence, SessionId};
+use crate::operation::Operation;
 use crate::policy::Algorithm;
 use crate::shard::Shard;
 use crate::shard::eviction::MAX_LOG_GROWTH_BYTES;
@@ -25,10 +26,14 @@ pub(super) struct Growth {
 }
 
 impl Growth {
-    /// Returns the growth of `group`. Unless `knows_policies` is set, any limit may be a sliding log.
+    /// Returns the growth of `group`. Unless `knows_policies` is set, any limit may be a sliding log or start a
+    /// block.
     pub(super) fn of(shard: &Shard, group: &CommandGroup, knows_policies: bool) -> Growth {
         let may_be_log = |limit: &&Limit| {
-            let is_log = |at| matches!(shard.installed.policy(at).algorithm, Algorithm::SlidingLog { .. });
+            let is_log = |at| {
+                matches!(shard.installed.policy(at).algorithm, Algorithm::SlidingLog { .. })
+                    || shard.installed.options(at).is_some()
+            };
             !knows_policies || shard.installed.find(limit.policy).is_some_and(is_log)
         };
         let (mut keys, mut logs, mut sessions) = (0, 0, 0);
@@ -47,6 +52,14 @@ impl Growth {
         }
         let stored = 1 + group.commands.len() as u64 + keys + 2 * sessions;
         Growth { keys, log_bytes: logs * MAX_LOG_GROWTH_BYTES, sessions, session_bytes: stored * MAX_STORED_BYTES }
+    }
+
+    /// Adds the growth of `operations`. Each of their keys counts twice: a reset may store a state beside its record,
+    /// and an override with its text is larger than a charge.
+    pub(super) fn with_operations(self, operations: &[(u32, Operation)]) -> Growth {
+        let keys = 2 * operations.iter().map(|(_, operation)| operation.keys().count() as u64).sum::<u64>();
+        let session_bytes = (operations.len() as u64 + keys) * MAX_STORED_BYTES;
+        self.plus(Growth { keys, log_bytes: keys * MAX_LOG_GROWTH_BYTES, sessions: 0, session_bytes })
     }
 
     fn plus(self, other: Growth) -> Growth {

@@ -4,6 +4,7 @@ use std::io::{self, Write};
 
 use super::block::{BLOCK_TARGET_BYTES, BlockWriter, MAGIC};
 use super::escrow;
+use super::extended::{self, ExtendedKeys};
 use super::sections::{
     END, FRAMES, HEAD, KEYS, POLICIES, RESETS, SESSIONS, VERSION, put_frame, put_head, put_policies, put_session,
 };
@@ -65,9 +66,13 @@ impl CapturedState {
         blocks.flush(HEAD)?;
         put_policies(&mut blocks.payload, &shard.installed);
         blocks.flush(POLICIES)?;
-        let mut sum = Sum::default();
+        let (mut sum, mut extended) = (Sum::default(), ExtendedKeys::default());
         for (key, entry) in shard.table.from(Key::default()) {
             sum.add(Table::hash(key, &entry));
+            if entry.state.is_extended() {
+                extended.add(key, &entry);
+                continue;
+            }
             put_entry(&mut blocks.payload, key, &entry);
             blocks.flush_if_full(KEYS)?;
         }
@@ -104,8 +109,9 @@ impl CapturedState {
             put_uint(&mut blocks.payload, shard.version.get().into());
             blocks.flush(VERSION)?;
             escrow::write(&mut blocks, shard)?;
+            extended::write(&mut blocks, shard, &extended)?;
         }
-        blocks.payload.extend_from_slice(&self.digest.0.to_le_bytes());
+        blocks.payload.extend_from_slice(&extended.subtract_from(self.digest, shard).0.to_le_bytes());
         blocks.flush(END)
     }
 }

@@ -18,7 +18,7 @@ use crate::entry::ShardVersion;
 use crate::ids::{PolicyId, Term};
 use crate::shard::Shard;
 use crate::shard::escrow::Escrow;
-use crate::shard::installed::PolicyHistory;
+use crate::shard::history::PolicyHistory;
 use crate::units::Stamp;
 use crate::varint::{put_int, put_uint};
 

@@ -5,9 +5,10 @@ use std::io::Read;
 use super::block::{BlockReader, FIRST_STRICT_VERSION, FIRST_VERSION_WITH_CURRENT_DIGEST};
 use super::error::SnapshotError;
 use super::escrow;
+use super::extended::{ExtendedKeys, read_past_options};
 use super::sections::{
-    END, ESCROW, FRAMES, HEAD, KEYS, OPTIONS, POLICIES, RESETS, SESSIONS, VERSION, get_frame, get_head, get_policies,
-    get_session,
+    END, ESCROW, EXTENDED_KEYS, FRAMES, HEAD, KEYS, OPTIONS, PAST_OPTIONS, POLICIES, RESETS, SESSIONS, VERSION,
+    get_frame, get_head, get_policies, get_session,
 };
 use crate::codec::state::{get_entry, get_key, get_position};
 use crate::codec::{DecodeError, Reader};
@@ -46,6 +47,7 @@ impl Shard {
 pub(super) struct Restorer {
     shard: Option<Shard>,
     sessions: Vec<Session>,
+    extended: ExtendedKeys,
     /// The lowest section number that may still appear.
     next_section: u32,
     /// A description of an inconsistency found so far, if any.
@@ -55,7 +57,7 @@ pub(super) struct Restorer {
 impl Restorer {
     /// Loads one block of `section`. Returns the stored digest if this is the final block.
     pub(super) fn read(&mut self, section: u32, from: &mut Reader<'_>) -> Result<Option<Digest>, DecodeError> {
-        if (HEAD..=ESCROW).contains(&section) {
+        if (HEAD..=EXTENDED_KEYS).contains(&section) {
             if section < self.next_section {
                 self.inconsistency = Some("sections out of order");
                 return Ok(None);
@@ -79,7 +81,7 @@ impl Restorer {
             },
             KEYS => {
                 while from.left() > 0 {
-                    if !read_key(shard, from)? {
+                    if !read_key(shard, from, None)? {
                         self.inconsistency = Some("invalid keys");
                     }
                 }
@@ -115,6 +117,18 @@ impl Restorer {
                     self.inconsistency = Some("invalid policy options or escrow");
                 }
             }
+            PAST_OPTIONS | EXTENDED_KEYS => {
+                let from = &mut Reader::strict(from.take(from.left())?);
+                while from.left() > 0 {
+                    let fits = match section {
+                        PAST_OPTIONS => read_past_options(shard, from)?,
+                        _ => read_key(shard, from, Some(&mut self.extended))?,
+                    };
+                    if !fits || shard.version < ShardVersion::ESCROW {
+                        self.inconsistency = Some("invalid calendar windows, permits or overrides");
+                    }
+                }
+            }
             END => {
                 let (low, high) = (from.fixed()?, from.fixed()?);
                 from.end_record()?;
@@ -141,7 +155,7 @@ impl Restorer {
                 return Err(SnapshotError::Inconsistent("invalid sessions"));
             }
         }
-        let computed = shard.contents_digest();
+        let computed = self.extended.subtract_from(shard.contents_digest(), &shard);
         if format >= FIRST_VERSION_WITH_CURRENT_DIGEST && stored != computed {
             return Err(SnapshotError::Digest { said: stored, is: computed });
         }
@@ -149,12 +163,18 @@ impl Restorer {
     }
 }
 
-/// Loads one key and its state. Returns `false` if the key is a duplicate or impossible in this shard.
-fn read_key(shard: &mut Shard, from: &mut Reader<'_>) -> Result<bool, DecodeError> {
+/// Loads one key and its state. Returns `false` if the key is a duplicate or impossible in this shard. The state
+/// must be extended exactly if it is to be added to `extended`.
+fn read_key(
+    shard: &mut Shard,
+    from: &mut Reader<'_>,
+    extended: Option<&mut ExtendedKeys>,
+) -> Result<bool, DecodeError> {
     let (key, entry) = get_entry(from)?;
     // A key of a deleted policy is valid, because it is swept before that ID can be reused. A key with an ID that was
     // never installed would not be swept in time, so it is invalid.
-    if shard.table.has(key) || key.policy > shard.installed.highest() {
+    if shard.table.has(key) || key.policy > shard.installed.highest() || entry.state.is_extended() != extended.is_some()
+    {
         return Ok(false);
     }
     if let Some(at) = shard.installed.find(key.policy) {
@@ -163,6 +183,9 @@ fn read_key(shard: &mut Shard, from: &mut Reader<'_>) -> Result<bool, DecodeErro
             return Ok(false);
         }
         shard.installed.count_key(at, entry.generation);
+    }
+    if let Some(extended) = extended {
+        extended.add(key, &entry);
     }
     shard.table.put(key, entry.generation, entry.state.into_owned());
     Ok(true)

@@ -13,8 +13,8 @@ use crate::codec::{DecodeError, Reader, put_fixed, put_part};
 use crate::ids::{Index, PolicyId, Sequence, SessionId, ShardId};
 use crate::ring::HashRange;
 use crate::shard::Shard;
-use crate::shard::default_state::DefaultState;
-use crate::shard::installed::{InstalledPolicies, PastGeneration, PolicyHistory};
+use crate::shard::history::{PastGeneration, PolicyHistory};
+use crate::shard::installed::InstalledPolicies;
 use crate::shard::session::{Frame, Session, Sessions};
 use crate::shard::sweep::{Round, Sweep};
 use crate::units::Stamp;
@@ -30,6 +30,8 @@ pub(super) const VERSION: u32 = 7;
 pub(super) const OPTIONS: u32 = 8;
 pub(super) const FORFEITS: u32 = 9;
 pub(super) const ESCROW: u32 = 10;
+pub(super) const PAST_OPTIONS: u32 = 11;
+pub(super) const EXTENDED_KEYS: u32 = 12;
 pub(super) const END: u32 = u32::MAX;
 
 pub(super) fn put_head(out: &mut Vec<u8>, shard: &Shard) {
@@ -94,17 +96,10 @@ pub(super) fn get_policies(from: &mut Reader<'_>) -> Result<Option<InstalledPoli
         let mut past = std::collections::VecDeque::new();
         for _ in 0..part.count(4)? {
             let (until, policy) = part.record(|part| Ok((Stamp(part.int()?), part.record(get_policy)?)))?;
-            past.push_back(PastGeneration { until, policy, forfeited: 0, keys: 0 });
+            past.push_back(PastGeneration { until, policy, options: None, forfeited: 0, keys: 0 });
         }
         part.end_record()?;
-        histories.push(PolicyHistory {
-            id: policy.id,
-            generation,
-            keys: 0,
-            past,
-            void_before,
-            default: DefaultState::NEW,
-        });
+        histories.push(PolicyHistory { generation, past, ..PolicyHistory::new(policy.id, void_before) });
     }
     Ok(InstalledPolicies::restored(set, histories, highest))
 }

@@ -1,0 +1,83 @@
+//! The encodings of the states that need shard version 3.
+//!
+//! ```text
+//! calendar  = end:int  used:uint
+//! permits   = count:uint  (receipt  (time - the previous one):uint  units:uint)*
+//! annotated = state  override?  void?  blocked until:int  refundable until:int  due:int
+//! void      = position  stamp:int  keep until:int
+//! ```
+
+use std::sync::Arc;
+
+use super::operation::{get_override, put_override};
+use super::state::{ANNOTATED, get_position, get_state, put_position, put_state};
+use super::{DecodeError, Reader, put_optional};
+use crate::caps;
+use crate::limit::{Annotated, HashedOverride, Permits, State, VoidBefore};
+use crate::units::Stamp;
+use crate::varint::{put_int, put_uint};
+
+/// Reads a time. The end of a window can lie beyond the last stamp.
+fn get_time(from: &mut Reader<'_>) -> Result<Stamp, DecodeError> {
+    let (time, max) = (from.int()?, caps::LONGEST_US + 2 * caps::SPAN_MAX_US);
+    if (0..=max).contains(&time) { Ok(Stamp(time)) } else { Err(DecodeError::OutOfBounds("a key's timestamp")) }
+}
+
+pub(super) fn get_calendar(from: &mut Reader<'_>) -> Result<State, DecodeError> {
+    Ok(State::Calendar { end: get_time(from)?, used: from.uint()? })
+}
+
+pub(super) fn put_permits(out: &mut Vec<u8>, permits: &Permits) {
+    put_uint(out, permits.len() as u64);
+    let mut before = 0;
+    for (receipt, at, units) in permits.iter() {
+        put_position(out, receipt);
+        put_uint(out, (at.0 - before) as u64);
+        put_uint(out, units);
+        before = at.0;
+    }
+}
+
+pub(super) fn get_permits(from: &mut Reader<'_>) -> Result<Permits, DecodeError> {
+    let (mut permits, mut at) = (Permits::default(), 0_i64);
+    for _ in 0..from.count(4)? {
+        let receipt = get_position(from)?;
+        let time = at.checked_add_unsigned(from.uint()?).filter(|at| *at <= caps::LONGEST_US);
+        at = time.ok_or(DecodeError::OutOfBounds("a permit's timestamp"))?;
+        permits.add(receipt, Stamp(at), from.uint()?);
+    }
+    Ok(permits)
+}
+
+pub(super) fn put_annotated(out: &mut Vec<u8>, annotated: &Annotated) {
+    put_state(out, &annotated.usage);
+    put_optional(out, annotated.value(), put_override);
+    put_optional(out, annotated.void, |out, void| {
+        put_position(out, void.position);
+        put_int(out, void.stamp.0);
+        put_int(out, void.keep_until.0);
+    });
+    put_int(out, if crate::planted!(SnapshotOmitsBlocks) { 0 } else { annotated.blocked_until.0 });
+    put_int(out, annotated.refundable_until.0);
+    put_int(out, annotated.due.0);
+}
+
+pub(super) fn get_annotated(from: &mut Reader<'_>) -> Result<Annotated, DecodeError> {
+    if from.peek() == Some(&[ANNOTATED]) {
+        return Err(DecodeError::OutOfBounds("the nesting of a key's state"));
+    }
+    let (usage, value) = (get_state(from)?, from.optional(get_override)?);
+    if value.as_ref().is_some_and(|value| !value.is_within_bounds()) {
+        return Err(DecodeError::OutOfBounds("an override"));
+    }
+    Ok(Annotated {
+        usage,
+        overridden: value.map(|value| HashedOverride::new(Arc::new(value))),
+        void: from.optional(|from| {
+            Ok(VoidBefore { position: get_position(from)?, stamp: get_time(from)?, keep_until: get_time(from)? })
+        })?,
+        blocked_until: get_time(from)?,
+        refundable_until: get_time(from)?,
+        due: Stamp(from.int()?),
+    })
+}

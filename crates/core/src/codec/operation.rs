@@ -1,0 +1,153 @@
+//! The encoding of the operations of a step.
+//!
+//! ```text
+//! operations = count:uint  (place:uint  kind:uint  part(body))*
+//! override   = key:text  reason:text  unlimited:byte  limit?  window?  capacity?  refill?  queue?  rate?  until?
+//! value?     = 0  |  1 value
+//! ```
+
+use std::sync::Arc;
+
+use super::batch::{get_charges, get_check, get_key, get_policy_id, put_charges, put_check, put_key};
+use super::state::{get_position, put_position};
+use super::{DecodeError, Reader, put_optional, put_part, put_text};
+use crate::ids::PolicyId;
+use crate::key::Fingerprint;
+use crate::operation::Operation;
+use crate::policy::Override;
+use crate::units::{Micros, Rate, Stamp};
+use crate::varint::{put_int, put_uint};
+
+const CHECK: u64 = 0;
+const LEASE: u64 = 1;
+const ADJUST: u64 = 2;
+const RENEW: u64 = 3;
+const RESET: u64 = 4;
+const SET_OVERRIDE: u64 = 5;
+const REMOVE_OVERRIDE: u64 = 6;
+
+const MIN_OPERATION_BYTES: usize = 6;
+
+pub(super) fn put_operations(out: &mut Vec<u8>, operations: &[(u32, Operation)]) {
+    put_uint(out, operations.len() as u64);
+    for (place, operation) in operations {
+        put_uint(out, (*place).into());
+        put_uint(out, kind(operation));
+        put_part(out, |out| put_operation(out, operation));
+    }
+}
+
+pub(super) fn get_operations(
+    from: &mut Reader<'_>,
+    commands_left: &mut usize,
+) -> Result<Vec<(u32, Operation)>, DecodeError> {
+    let count = from.count(MIN_OPERATION_BYTES)?;
+    *commands_left = commands_left.checked_sub(count).ok_or(DecodeError::OutOfBounds("the number of commands"))?;
+    let operation = |_| {
+        let (place, kind) = (from.uint32("a command index")?, from.uint()?);
+        Ok((place, from.record(|body| get_operation(kind, body))?))
+    };
+    (0..count).map(operation).collect()
+}
+
+fn kind(operation: &Operation) -> u64 {
+    match operation {
+        Operation::Check { .. } => CHECK,
+        Operation::Lease { .. } => LEASE,
+        Operation::Adjust { .. } => ADJUST,
+        Operation::Renew { .. } => RENEW,
+        Operation::Reset { .. } => RESET,
+        Operation::SetOverride { .. } => SET_OVERRIDE,
+        Operation::RemoveOverride { .. } => REMOVE_OVERRIDE,
+    }
+}
+
+fn put_operation(out: &mut Vec<u8>, operation: &Operation) {
+    match operation {
+        Operation::Check { check, limits, ttl } => {
+            put_check(out, check);
+            put_uint(out, limits.len() as u64);
+            limits.iter().for_each(|limit| put_optional(out, *limit, put_uint));
+            put_optional(out, ttl.map(|ttl| ttl.0), put_int);
+        }
+        Operation::Lease { check, ttl } => {
+            put_check(out, check);
+            put_int(out, ttl.0);
+        }
+        Operation::Adjust { policy, key, units } => {
+            put_target(out, *policy, *key);
+            put_int(out, *units);
+        }
+        Operation::Renew { receipt, charges } => {
+            put_position(out, *receipt);
+            put_charges(out, charges);
+        }
+        Operation::Reset { policy, key } | Operation::RemoveOverride { policy, key } => put_target(out, *policy, *key),
+        Operation::SetOverride { policy, key, value, top_up } => {
+            put_target(out, *policy, *key);
+            put_override(out, value);
+            out.push((*top_up).into());
+        }
+    }
+}
+
+fn get_operation(kind: u64, body: &mut Reader<'_>) -> Result<Operation, DecodeError> {
+    Ok(match kind {
+        CHECK => Operation::Check {
+            check: get_check(body)?,
+            limits: (0..body.count(1)?).map(|_| body.optional(Reader::uint)).collect::<Result<_, _>>()?,
+            ttl: body.optional(Reader::int)?.map(Micros),
+        },
+        LEASE => Operation::Lease { check: get_check(body)?, ttl: Micros(body.int()?) },
+        ADJUST => Operation::Adjust { policy: get_policy_id(body)?, key: get_key(body)?, units: body.int()? },
+        RENEW => Operation::Renew { receipt: get_position(body)?, charges: get_charges(body)?.into_vec() },
+        RESET => Operation::Reset { policy: get_policy_id(body)?, key: get_key(body)? },
+        SET_OVERRIDE => Operation::SetOverride {
+            policy: get_policy_id(body)?,
+            key: get_key(body)?,
+            value: Arc::new(get_override(body)?),
+            top_up: body.flags(1, "an override's flags")? == 1,
+        },
+        REMOVE_OVERRIDE => Operation::RemoveOverride { policy: get_policy_id(body)?, key: get_key(body)? },
+        _ => return Err(DecodeError::OutOfBounds("an operation's kind")),
+    })
+}
+
+fn put_target(out: &mut Vec<u8>, policy: PolicyId, key: Fingerprint) {
+    put_uint(out, policy.0.into());
+    put_key(out, key);
+}
+
+pub(super) fn put_override(out: &mut Vec<u8>, value: &Override) {
+    let put_rate = |out: &mut Vec<u8>, rate: Rate| {
+        put_uint(out, rate.units);
+        put_int(out, rate.period.0);
+    };
+    let Override { key, limit, window, capacity, refill, queue, rate, unlimited, until, reason } = value;
+    put_text(out, key);
+    put_text(out, reason);
+    out.push((*unlimited).into());
+    put_optional(out, *limit, put_uint);
+    put_optional(out, window.map(|window| window.0), put_int);
+    put_optional(out, *capacity, put_uint);
+    put_optional(out, *refill, put_rate);
+    put_optional(out, *queue, put_uint);
+    put_optional(out, *rate, put_rate);
+    put_optional(out, until.map(|until| until.0), put_int);
+}
+
+pub(super) fn get_override(from: &mut Reader<'_>) -> Result<Override, DecodeError> {
+    let get_rate = |from: &mut Reader<'_>| Ok(Rate { units: from.uint()?, period: Micros(from.int()?) });
+    Ok(Override {
+        key: from.text("an override's key")?.to_owned(),
+        reason: from.text("an override's reason")?.to_owned(),
+        unlimited: from.flags(1, "an override's flags")? == 1,
+        limit: from.optional(Reader::uint)?,
+        window: from.optional(Reader::int)?.map(Micros),
+        capacity: from.optional(Reader::uint)?,
+        refill: from.optional(get_rate)?,
+        queue: from.optional(Reader::uint)?,
+        rate: from.optional(get_rate)?,
+        until: from.optional(Reader::int)?.map(Stamp),
+    })
+}

@@ -1,0 +1,237 @@
+//! The facts about one key besides its usage: an override, a block, and which of its charges can be refunded.
+//!
+//! They wrap the key's usage in the table. A key without them therefore pays nothing for them, and they are migrated,
+//! swept, bounded and copied on write like any state.
+//!
+//! An override ends lazily, as a policy changes: whoever reads the key first applies the end at its exact time.
+
+use std::sync::Arc;
+
+use super::rule::Rule;
+use super::state::State;
+use crate::caps;
+use crate::digest::{Hash, Part};
+use crate::ids::Position;
+use crate::policy::{Algorithm, Override};
+use crate::units::Stamp;
+
+/// A key's usage with its annotations.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Annotated {
+    /// The usage under the key's effective numbers. Never annotated itself.
+    pub(crate) usage: State,
+    pub(crate) overridden: Option<HashedOverride>,
+    /// The end of the key's block, or 0.
+    pub(crate) blocked_until: Stamp,
+    /// The key's own boundary of void charges, which replaces the policy's.
+    pub(crate) void: Option<VoidBefore>,
+    /// The time until which charges can be refunded although the usage no longer shows them, or 0. A reset must be
+    /// recorded that long.
+    pub(crate) refundable_until: Stamp,
+    /// The time from which [`State::tidy`] has something to drop, as of its last call.
+    pub(crate) due: Stamp,
+}
+
+/// An override with its hash, so that a charge need not hash its text again.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct HashedOverride {
+    pub(crate) value: Arc<Override>,
+    pub(crate) hash: u128,
+}
+
+/// The point at which a key's effective window or rate last changed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct VoidBefore {
+    /// Charges before this log position are void.
+    pub(crate) position: Position,
+    /// Charges before this time are void. The end of an override has no log position.
+    pub(crate) stamp: Stamp,
+    /// The time after which no earlier charge can be refunded anyway. Applies once the key has no override.
+    pub(crate) keep_until: Stamp,
+}
+
+impl HashedOverride {
+    pub(crate) fn new(value: Arc<Override>) -> Self {
+        let Override { key, limit, window, capacity, refill, queue, rate, unlimited, until, reason } = &*value;
+        let rates = [refill, rate]
+            .into_iter()
+            .flat_map(|rate| [rate.map(|rate| rate.units), rate.map(|rate| rate.period.0 as u64)]);
+        let times = [window.map(|window| window.0 as u64), until.map(|until| until.0 as u64)];
+        let numbers = [*limit, *capacity, *queue].into_iter().chain(times).chain(rates);
+        let hash = Hash::of(Part::Override).bytes(key.as_bytes()).bytes(reason.as_bytes()).word((*unlimited).into());
+        let hash = numbers.fold(hash, |hash, number| hash.word(number.unwrap_or(u64::MAX))).end();
+        HashedOverride { value, hash }
+    }
+}
+
+impl Annotated {
+    pub(crate) fn value(&self) -> Option<&Override> {
+        self.overridden.as_ref().map(|overridden| &*overridden.value)
+    }
+
+    /// Returns the key's effective numbers under a policy with `algorithm`.
+    pub(super) fn algorithm(&self, algorithm: &Algorithm) -> Algorithm {
+        self.value().map_or(*algorithm, |value| value.apply_to(algorithm))
+    }
+
+    /// Replaces the override at `t` under the policy's rule `base`, and migrates the usage. If the key's window or rate
+    /// changes, the charges before `void` become void.
+    fn change_override(&mut self, base: Rule<'_>, value: Option<HashedOverride>, t: Stamp, void: VoidBefore) {
+        let old = base.overridden(self.value());
+        self.overridden = value;
+        let new = base.overridden(self.value());
+        if old.has_same_pace(&new) || crate::planted!(OverrideKeepsRefunds) {
+            // A lower capacity makes a bucket forget charges.
+            if new.size() < old.size() && matches!(new.algorithm, Algorithm::TokenBucket { .. }) {
+                self.refundable_until = self.refundable_until.max(self.usage.recovered_at(&old.algorithm));
+            }
+        } else {
+            self.void = Some(void);
+        }
+        self.usage = old.migrate(&new, std::mem::replace(&mut self.usage, State::NEW), t);
+        if let Some(void) = &mut self.void {
+            let span = new.refundable_for(old.size().max(new.size())).max(caps::RESERVATION);
+            void.keep_until = void.keep_until.max(t.saturating_add(span));
+        }
+    }
+}
+
+impl State {
+    #[inline]
+    pub(crate) fn annotations(&self) -> Option<&Annotated> {
+        match self {
+            State::Annotated(annotated) => Some(annotated),
+            _ => None,
+        }
+    }
+
+    /// Returns the annotations, adding empty ones if there are none.
+    pub(crate) fn annotate(&mut self) -> &mut Annotated {
+        if self.annotations().is_none() {
+            let (usage, none) = (std::mem::replace(self, State::NEW), Stamp(0));
+            *self = State::Annotated(Box::new(Annotated {
+                usage,
+                overridden: None,
+                blocked_until: none,
+                void: None,
+                refundable_until: none,
+                due: none,
+            }));
+        }
+        match self {
+            State::Annotated(annotated) => annotated,
+            _ => unreachable!("the state was just annotated"),
+        }
+    }
+
+    /// Returns the state without its annotations.
+    #[inline]
+    pub(crate) fn usage(&self) -> &State {
+        self.annotations().map_or(self, |annotated| &annotated.usage)
+    }
+
+    #[inline]
+    pub(crate) fn usage_mut(&mut self) -> &mut State {
+        match self {
+            State::Annotated(annotated) => &mut annotated.usage,
+            state => state,
+        }
+    }
+
+    #[inline]
+    pub(crate) fn overridden(&self) -> Option<&Arc<Override>> {
+        Some(&self.annotations()?.overridden.as_ref()?.value)
+    }
+
+    #[inline]
+    pub(crate) fn is_unlimited(&self) -> bool {
+        self.overridden().is_some_and(|value| value.unlimited)
+    }
+
+    /// Returns the end of the key's override, if it has one that ends.
+    #[inline]
+    pub(crate) fn override_end(&self) -> Option<Stamp> {
+        self.overridden()?.until
+    }
+
+    /// Returns the end of the key's block, if one is in force at `t`.
+    pub(crate) fn blocked_until(&self, t: Stamp) -> Option<Stamp> {
+        self.annotations().map(|annotated| annotated.blocked_until).filter(|until| *until > t)
+    }
+
+    /// Returns the key's rule under the policy's rule `base`.
+    pub(crate) fn rule<'a>(&self, base: Rule<'a>) -> Rule<'a> {
+        base.overridden(self.annotations().and_then(Annotated::value))
+    }
+
+    /// Sets, replaces or removes the key's override, for the command at `position`. `policy_void` is the policy's
+    /// boundary of void charges.
+    pub(crate) fn set_override(
+        &mut self,
+        base: Rule<'_>,
+        value: Option<Arc<Override>>,
+        t: Stamp,
+        position: Position,
+        policy_void: Position,
+    ) {
+        let annotated = self.annotate();
+        if value.as_ref().is_some_and(|value| value.sets_pace()) {
+            // From now on, a change of the policy's window or rate does not affect this key.
+            annotated.void.get_or_insert(VoidBefore { position: policy_void, ..VoidBefore::default() });
+        }
+        annotated.change_override(
+            base,
+            value.map(HashedOverride::new),
+            t,
+            VoidBefore { position, ..Default::default() },
+        );
+    }
+
+    /// Removes the key's override if it has ended by `t`.
+    pub(crate) fn end_override(&mut self, base: Rule<'_>, t: Stamp) {
+        if let Some(end) = self.override_end().filter(|end| *end <= t && !crate::planted!(OverrideOutlivesEnd)) {
+            self.annotate().change_override(base, None, end, VoidBefore { stamp: end, ..VoidBefore::default() });
+        }
+    }
+
+    /// Converts the state from a policy's rule `old` to its rule `new`, which takes effect at `t`.
+    pub(crate) fn change_policy(self, old: Rule<'_>, new: Rule<'_>, t: Stamp) -> State {
+        let State::Annotated(mut annotated) = self else { return old.migrate(&new, self, t) };
+        if !old.has_same_algorithm(&new) {
+            return State::NEW;
+        }
+        let (old, new) = (old.overridden(annotated.value()), new.overridden(annotated.value()));
+        if !old.has_same_pace(&new) {
+            annotated.void = None;
+        }
+        annotated.usage = old.migrate(&new, annotated.usage, t);
+        State::Annotated(annotated)
+    }
+
+    /// Drops the annotations that have run out by `t`, and returns the bare usage if none is left. An override that has
+    /// ended must already be removed.
+    pub(crate) fn tidy(self, algorithm: &Algorithm, t: Stamp) -> State {
+        let State::Annotated(mut annotated) = self else { return self };
+        let has_override = annotated.overridden.is_some();
+        annotated.void.take_if(|void| !has_override && void.keep_until <= t);
+        let void_until = annotated.void.filter(|_| !has_override).map(|void| void.keep_until);
+        let mut due = void_until.into_iter().chain(annotated.value().and_then(|value| value.until)).min();
+        for until in [&mut annotated.blocked_until, &mut annotated.refundable_until] {
+            if *until <= t {
+                *until = Stamp(0);
+            } else {
+                due = Some(due.map_or(*until, |due| due.min(*until)));
+            }
+        }
+        if due.is_none() && !has_override {
+            return annotated.usage;
+        }
+        annotated.due = due.unwrap_or(Stamp(i64::MAX));
+        match annotated.usage.recovered_at(&annotated.algorithm(algorithm)) {
+            recovered_at if recovered_at <= t => annotated.usage = State::NEW,
+            recovered_at if annotated.usage.is_boxed() => annotated.due = annotated.due.min(recovered_at),
+            _ => {}
+        }
+        State::Annotated(annotated)
+    }
+}

@@ -1,0 +1,97 @@
+//! Reads the fields of a policy that become its [`PolicyOptions`].
+
+use super::calendar::WEEKDAYS;
+use super::fields::{Reader, Target};
+use super::values::{Given, Rejection};
+use super::{Calendar, Period, PolicyOptions, suggest};
+use crate::text::word;
+
+/// The names of the fields.
+pub(super) const OPTIONS: [&str; 8] =
+    ["escrow", "lease", "calendar", "timezone", "starts_on", "caller_limit", "block_for", "track_keys"];
+
+impl Reader<'_> {
+    /// Reads the options. Whether they suit the algorithm is left to validation.
+    pub(super) fn options(&mut self) -> PolicyOptions {
+        let [escrow, lease] = ["escrow", "lease"]
+            .map(|name| self.field(name, false, Given::portion).filter(|portion| !portion.is_zero()));
+        let options = PolicyOptions {
+            escrow,
+            lease,
+            calendar: self.calendar(),
+            caller_limit: self.field("caller_limit", false, Given::boolean).unwrap_or(false),
+            block_for: self.field("block_for", false, Given::duration).filter(|span| span.0 != 0),
+            concurrency: self.algorithm() == Some("concurrency"),
+            untracked: self.field("track_keys", false, Given::boolean) == Some(false),
+        };
+        let Target::Policy { instead } = self.target else { return options };
+        let lost = format!("would be lost, because a `Policy` cannot hold it; call `{instead}` instead");
+        for (name, _) in options.settings().into_iter().filter(|(name, _)| !["timezone", "starts_on"].contains(name)) {
+            self.add(name, format!("{name} {lost}"));
+        }
+        if options.concurrency {
+            self.add("algorithm", format!("concurrency {lost}"));
+        }
+        PolicyOptions::default()
+    }
+
+    fn calendar(&mut self) -> Option<Calendar> {
+        if self.value("calendar").is_none() {
+            for name in ["timezone", "starts_on"] {
+                if self.value(name).is_some() && !self.misnamed.contains(&"calendar") {
+                    let remedy = format!("write calendar = \"day\", \"week\", \"month\" or \"year\", or remove {name}");
+                    self.add(
+                        name,
+                        format!("{name} needs a fixed_window with a calendar instead of a window; {remedy}"),
+                    );
+                }
+            }
+            return None;
+        }
+        if self.value("window").is_some() && self.algorithm() == Some("fixed_window") {
+            self.add("window", "window and calendar both set the window; remove one of them".into());
+        }
+        let timezone = self.text("timezone", false).unwrap_or("UTC");
+        let period = match self.field("calendar", false, period)? {
+            Period::Week { .. } => Period::Week { starts_on: self.field("starts_on", false, weekday).unwrap_or(1) },
+            Period::Month { .. } => Period::Month { starts_on: self.field("starts_on", false, month_day).unwrap_or(1) },
+            period => {
+                if self.value("starts_on").is_some() {
+                    self.add("starts_on", format!("starts_on is for a week or a month, not a {}", period.name()));
+                }
+                period
+            }
+        };
+        Calendar::new(period, timezone).map_err(|problem| self.add(problem.field, problem.message)).ok()
+    }
+}
+
+fn period(given: Given<'_>) -> Result<Period, Rejection> {
+    let periods = [
+        (Period::Day, "daily"),
+        (Period::Week { starts_on: 1 }, "weekly"),
+        (Period::Month { starts_on: 1 }, "monthly"),
+        (Period::Year, "yearly"),
+    ];
+    let text = given.text().unwrap_or_default();
+    let found =
+        periods.iter().find(|(period, adverb)| word::matches(text, period.name()) || word::matches(text, adverb));
+    found.map(|(period, _)| *period).ok_or_else(|| expected(text, &periods.map(|(period, _)| period.name())))
+}
+
+fn weekday(given: Given<'_>) -> Result<u8, Rejection> {
+    let text = given.text().unwrap_or_default();
+    let found = (1..).zip(WEEKDAYS).find(|(_, name)| word::matches(text, name) || word::matches(text, &name[..3]));
+    found.map(|(number, _)| number).ok_or_else(|| expected(text, &WEEKDAYS))
+}
+
+fn month_day(given: Given<'_>) -> Result<u8, Rejection> {
+    let day = given.count().ok().filter(|day| (1..=31).contains(day));
+    day.map(|day| day as u8).ok_or_else(|| Rejection("expected a day of the month, 1 to 31 (31 is the last)".into()))
+}
+
+/// Returns the rejection of a `text` that is none of `names`.
+pub(super) fn expected(text: &str, names: &[&str]) -> Rejection {
+    let suggestion = suggest::keyword(text, names).map(|name| format!("; did you mean {name}?"));
+    Rejection(format!("expected one of {}{}", names.join(", "), suggestion.unwrap_or_default()))
+}

@@ -1,0 +1,28 @@
+//! The texts of [`Refusal::Invalid`](crate::Refusal::Invalid) for [operations](crate::Operation). Compare a refusal
+//! with these constants, because their wording may change.
+
+/// A check brings a limit for a policy without `caller_limit`.
+pub const NO_CALLER_LIMIT: &str =
+    "the policy does not take a limit from the caller; set caller_limit = true in the policy, or leave the limit out";
+/// A caller's limit is above what the algorithm allows.
+pub const CALLER_LIMIT_RANGE: &str = "a caller's limit must be at most 10^12, or 100000 for a sliding_log";
+/// The list of callers' limits is not as long as the check's list of limits.
+pub const CALLER_LIMIT_COUNT: &str = "a check with callers' limits must have one entry for each of its limits";
+/// The policy's algorithm cannot be adjusted.
+pub const NOT_ADJUSTABLE: &str =
+    "a leaky_bucket or a concurrency limit cannot be adjusted; reset the key, or give it an override";
+/// An adjustment is larger than the largest cost.
+pub const ADJUSTMENT_RANGE: &str = "an adjustment must be -10^12 to 10^12 units";
+/// An adjustment would take a sliding log beyond what it retains.
+pub const LOG_OVERFLOW: &str =
+    "the adjustment would take the sliding_log above 200000 units; adjust by less, or use a sliding_counter";
+/// An override fails [`Override::validate`](crate::Override::validate) under the installed policy.
+pub const OVERRIDE: &str =
+    "the override does not suit the policy; set only numbers that its algorithm has, within the bounds of a policy";
+/// The shard has [`caps::OVERRIDES`](crate::caps::OVERRIDES) overrides.
+pub const TOO_MANY_OVERRIDES: &str =
+    "the shard has the maximum of 250000 overrides; remove some, or use a policy for each plan or caller_limit";
+/// A lease is requested for a key with an override.
+pub const LEASE_OVERRIDDEN: &str = "a key with an override cannot be leased; send ordinary checks";
+/// The shard's version has no operations.
+pub const NEEDS_UPGRADE: &str = "the operation needs cluster version 3; run `quorate cluster upgrade`";

@@ -1,0 +1,126 @@
+//! Read-only views for operators: the status of one key, and the list of overrides.
+
+use std::sync::Arc;
+
+use super::Shard;
+use crate::caps;
+use crate::ids::PolicyId;
+use crate::key::Fingerprint;
+use crate::policy::{Algorithm, Override};
+use crate::table::Key;
+use crate::units::{Micros, Stamp};
+
+/// The status of one key under one policy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KeyStatus {
+    /// The policy.
+    pub policy: PolicyId,
+    /// The key's effective numbers: the policy's, changed by the override.
+    pub algorithm: Algorithm,
+    /// Whether the key has usage that still counts, or is blocked.
+    pub has_state: bool,
+    /// The maximum number of unit-cost requests that the key could be granted at once if it were idle.
+    pub limit: u64,
+    /// The number of unit-cost requests that would be granted now.
+    pub remaining: u64,
+    /// The time until the key has fully recovered, if no further requests arrive.
+    pub reset_after: Micros,
+    /// The end of the block that is in force.
+    pub blocked_until: Option<Stamp>,
+    /// The override that is in force.
+    pub overridden: Option<Arc<Override>>,
+}
+
+/// One page of a shard's overrides.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct OverridePage {
+    /// The overrides with their policies. There may be few or none even if more pages follow.
+    pub overrides: Vec<(PolicyId, Arc<Override>)>,
+    /// The start of the next page, or `None` if this is the last.
+    pub next: Option<OverrideCursor>,
+}
+
+/// A position in the list of a shard's overrides, valid on every replica. The default is the start.
+///
+/// ```
+/// use quorate_core::OverrideCursor;
+/// let start = OverrideCursor::default();
+/// assert_eq!(OverrideCursor::from_bytes(&start.to_bytes()), Some(start));
+/// ```
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct OverrideCursor(Key);
+
+impl OverrideCursor {
+    /// Encodes the cursor.
+    pub fn to_bytes(self) -> [u8; 20] {
+        let (Key { fingerprint, policy }, mut bytes) = (self.0, [0; 20]);
+        bytes[..8].copy_from_slice(&fingerprint.table.to_le_bytes());
+        bytes[8..16].copy_from_slice(&fingerprint.ring.to_le_bytes());
+        bytes[16..].copy_from_slice(&policy.0.to_le_bytes());
+        bytes
+    }
+
+    /// Decodes the output of [`to_bytes`](Self::to_bytes). Returns `None` if the length is wrong.
+    pub fn from_bytes(bytes: &[u8]) -> Option<OverrideCursor> {
+        let ([table, ring], policy) = bytes.as_chunks::<8>() else { return None };
+        let fingerprint = Fingerprint { table: u64::from_le_bytes(*table), ring: u64::from_le_bytes(*ring) };
+        Some(OverrideCursor(Key { fingerprint, policy: PolicyId(u32::from_le_bytes(policy.try_into().ok()?)) }))
+    }
+}
+
+impl Shard {
+    /// Returns the status of a key at `stamp` (or at the shard's time, if later), whatever the policy's mode. Returns
+    /// `None` if the policy is not installed.
+    pub fn key_status(&self, stamp: Stamp, policy: PolicyId, key: Fingerprint) -> Option<KeyStatus> {
+        let (resolved, t) = (self.resolve_key(policy, key).ok()?, self.time_at(stamp));
+        let (terms, state) = (self.terms(&resolved), self.stored_state(&resolved, t));
+        let status = terms.status(&state, t);
+        Some(KeyStatus {
+            policy,
+            algorithm: terms.rule(&state).algorithm,
+            has_state: !state.is_recovered(&terms.policy.algorithm, t),
+            limit: status.limit,
+            remaining: status.remaining,
+            reset_after: status.reset_after,
+            blocked_until: state.blocked_until(t),
+            overridden: state.overridden().cloned(),
+        })
+    }
+
+    /// Returns the [status](Self::key_status) of one key under each policy for which it has state or an override.
+    /// `fingerprint` gives the key's fingerprint under a policy.
+    pub fn explain(&self, stamp: Stamp, fingerprint: impl Fn(PolicyId) -> Fingerprint) -> Vec<KeyStatus> {
+        let policies = self.policies().policies.iter();
+        let statuses = policies.filter_map(|policy| self.key_status(stamp, policy.id, fingerprint(policy.id)));
+        statuses.filter(|status| status.has_state || status.overridden.is_some()).collect()
+    }
+
+    /// Lists the overrides that are in force at `stamp`, of one policy or of all, in the order of their fingerprints.
+    /// Returns at most `max`, and examines at most [`caps::OVERRIDES_PER_PAGE`].
+    pub fn overrides(&self, stamp: Stamp, policy: Option<PolicyId>, from: OverrideCursor, max: usize) -> OverridePage {
+        let (t, mut overrides) = (self.time_at(stamp), Vec::new());
+        for (examined, key) in self.table.overridden_from(from.0).enumerate() {
+            if overrides.len() >= max.max(1) || examined >= caps::OVERRIDES_PER_PAGE {
+                return OverridePage { overrides, next: Some(OverrideCursor(key)) };
+            }
+            if policy.is_none_or(|policy| policy == key.policy) {
+                overrides.extend(self.override_at(key, t).map(|value| (key.policy, value)));
+            }
+        }
+        OverridePage { overrides, next: None }
+    }
+
+    /// Returns the number of overrides, including those that are gone but have not been swept yet.
+    pub fn override_count(&self) -> u64 {
+        self.table.overrides()
+    }
+
+    /// Returns the override of `key` that is in force at `t`, without migrating the key's usage.
+    pub(super) fn override_at(&self, key: Key, t: Stamp) -> Option<Arc<Override>> {
+        let (at, entry) = (self.installed.find(key.policy)?, self.table.get(key)?);
+        let value = entry.state.overridden().filter(|value| value.until.is_none_or(|until| t < until))?;
+        self.installed.keeps_algorithm_since(at, entry.generation).then(|| value.clone())
+    }
+}

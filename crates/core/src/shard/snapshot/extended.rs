@@ -1,0 +1,81 @@
+//! The snapshot sections for the states that release 0.1.0 cannot read: calendar windows, permits and annotations. Each
+//! is left out if it would be empty.
+//!
+//! ```text
+//! past options  = (policy:uint  count:uint  options?*)*      one `options?` per past generation
+//! extended keys = entry*                                     as in the section of the other keys
+//! ```
+//!
+//! The stored digest leaves these keys out, so that release 0.1.0 can verify a backup from the sections that it knows.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+use super::block::BlockWriter;
+use super::sections::{EXTENDED_KEYS, PAST_OPTIONS};
+use crate::codec::options::{get_options, put_options};
+use crate::codec::state::put_entry;
+use crate::codec::{DecodeError, Reader, put_optional};
+use crate::digest::{Digest, Sum};
+use crate::ids::PolicyId;
+use crate::shard::Shard;
+use crate::table::{Entry, Key, Table};
+use crate::varint::put_uint;
+
+/// What a shard's extended keys contribute to its digest.
+#[derive(Default)]
+pub(super) struct ExtendedKeys {
+    sum: Sum,
+    /// The number of keys of each policy and generation.
+    counts: BTreeMap<(PolicyId, u8), u64>,
+}
+
+impl ExtendedKeys {
+    pub(super) fn add(&mut self, key: Key, entry: &Entry<'_>) {
+        self.sum.add(Table::hash(key, entry));
+        *self.counts.entry((key.policy, entry.generation)).or_default() += 1;
+    }
+
+    /// Removes the keys' contribution from `digest`, the contents digest of `shard`.
+    pub(super) fn subtract_from(&self, digest: Digest, shard: &Shard) -> Digest {
+        if self.counts.is_empty() {
+            return digest;
+        }
+        let mut installed = shard.installed.clone();
+        for (&(policy, generation), &keys) in &self.counts {
+            installed.subtract_keys(policy, generation, keys);
+        }
+        let mut sum = Sum(digest.0);
+        sum.remove(self.sum.0);
+        sum.remove(shard.head_hash(&shard.installed));
+        sum.add(shard.head_hash(&installed));
+        Digest(sum.0)
+    }
+}
+
+pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard, keys: &ExtendedKeys) -> io::Result<()> {
+    for history in shard.installed.histories().iter().filter(|history| history.has_past_options()) {
+        put_uint(&mut blocks.payload, history.id.0.into());
+        put_uint(&mut blocks.payload, history.past.len() as u64);
+        for past in &history.past {
+            put_optional(&mut blocks.payload, past.options.as_deref(), put_options);
+        }
+        blocks.flush_if_full(PAST_OPTIONS)?;
+    }
+    blocks.flush(PAST_OPTIONS)?;
+    if !keys.counts.is_empty() {
+        for (key, entry) in shard.table.from(Key::default()).filter(|(_, entry)| entry.state.is_extended()) {
+            put_entry(&mut blocks.payload, key, &entry);
+            blocks.flush_if_full(EXTENDED_KEYS)?;
+        }
+    }
+    blocks.flush(EXTENDED_KEYS)
+}
+
+/// Loads the options of one policy's past generations. Returns `false` if they do not fit the policy.
+pub(super) fn read_past_options(shard: &mut Shard, from: &mut Reader<'_>) -> Result<bool, DecodeError> {
+    let policy = PolicyId(from.uint32("a policy ID")?);
+    let options = (0..from.count(1)?).map(|_| Ok(from.optional(get_options)?.map(Arc::new)));
+    Ok(shard.installed.restore_past_options(policy, options.collect::<Result<_, DecodeError>>()?))
+}
