@@ -6,10 +6,10 @@ use prost::Message as _;
 use prost_types::FileDescriptorSet;
 use prost_types::field_descriptor_proto::{Label, Type};
 
-const FILES: [&str; 6] = ["common", "checks", "topology", "admin", "control", "peer"];
+const FILES: [&str; 9] = ["common", "checks", "topology", "admin", "control", "peer", "security", "keys", "keys_peer"];
 
 /// The requests in which an unknown field is an error, because ignoring it would store less than the caller asked for.
-const STRICT: [&str; 1] = ["PolicyApplyRequest"];
+const STRICT: [&str; 4] = ["PolicyApplyRequest", "PolicyCommitRequest", "TokenCreateRequest", "OverrideSetRequest"];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("proto");

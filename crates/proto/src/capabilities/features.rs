@@ -28,15 +28,53 @@ pub const FEATURES: &[Feature] = &[
         "escrow",
         3,
         |policy| wire_options(policy).is_some_and(|options| options.escrow.is_some()),
-        |policy| remove_option(policy, |options| &mut options.escrow),
+        |policy| remove_option(policy, |options| options.escrow = None),
     ),
     Feature::option(
         "lease",
         3,
         |policy| wire_options(policy).is_some_and(|options| options.lease.is_some()),
-        |policy| remove_option(policy, |options| &mut options.lease),
+        |policy| remove_option(policy, |options| options.lease = None),
+    ),
+    Feature::option(
+        "untracked",
+        3,
+        |policy| wire_options(policy).is_some_and(|options| options.untracked),
+        |policy| remove_option(policy, |options| options.untracked = false),
+    ),
+    // Windows that are aligned to the epoch would start again in the middle of a calendar's.
+    Feature::new(
+        "calendar",
+        "calendar",
+        3,
+        |policy| wire_options(policy).is_some_and(|options| options.calendar.is_some()),
+        allow_nothing_per_window,
+    ),
+    Feature::new(
+        "block_for",
+        "block_for",
+        3,
+        |policy| wire_options(policy).is_some_and(|options| options.block_for_us != 0),
+        allow_nothing_per_window,
+    ),
+    // A caller that cannot bring a limit is held to the policy's.
+    Feature::new(
+        "caller_limit",
+        "caller_limit",
+        3,
+        |policy| wire_options(policy).is_some_and(|options| options.caller_limit),
+        |policy| remove_option(policy, |options| options.caller_limit = false),
+    ),
+    // A plain sliding log is a concurrency limit whose permits are never released.
+    Feature::new(
+        "concurrency",
+        "concurrency",
+        3,
+        |policy| wire_options(policy).is_some_and(|options| options.concurrency),
+        |policy| remove_option(policy, |options| options.concurrency = false),
     ),
     Feature::unknown("an unknown algorithm", has_unknown_algorithm, allow_nothing),
+    Feature::unknown("an unknown calendar", has_unknown_calendar, allow_nothing),
     Feature::unknown(
         "an unknown mode",
         |policy| v1::Mode::try_from(policy.mode).is_err(),
@@ -66,7 +104,7 @@ impl Feature {
         Feature { name, capability: Some(capability), cluster_version, needs_stand_in: true, used_by, remove }
     }
 
-    /// Describes a feature that changes where a check is decided, but not the limit. A caller that lacks the capability
+    /// Describes a feature that leaves the limit as it is. A caller that lacks the capability
     /// `name` gets the same policy without it.
     const fn option(
         name: &'static str,
@@ -97,7 +135,32 @@ fn has_unknown_algorithm(policy: &v1::Policy) -> bool {
     }
 }
 
+fn has_unknown_calendar(policy: &v1::Policy) -> bool {
+    let calendar = wire_options(policy).and_then(|options| options.calendar);
+    calendar.is_some_and(|calendar| v1::calendar::Period::try_from(calendar.period).is_err())
+}
+
 /// Sets a limit of 0. The window is the longest one, because rate limit headers pair it with the leader's real limit.
 fn allow_nothing(policy: &mut v1::Policy) {
-    policy.algorithm = Some(Algorithm::FixedWindow(v1::Window { limit: 0, window_us: caps::SPAN_MAX_US }));
+    set_empty_window(policy, caps::SPAN_MAX_US);
+}
+
+/// Sets a limit of 0, but keeps the window that rate limit headers show. A bucket's is the time that it takes to fill.
+fn allow_nothing_per_window(policy: &mut v1::Policy) {
+    let window_us = match plain_algorithm(policy) {
+        Some(Algorithm::FixedWindow(window) | Algorithm::SlidingLog(window) | Algorithm::SlidingCounter(window)) => {
+            window.window_us
+        }
+        Some(Algorithm::TokenBucket(v1::TokenBucket { capacity, refill: Some(refill) })) => {
+            let work = u128::from(capacity) * u128::from(refill.period_us.unsigned_abs());
+            i64::try_from(work.div_ceil(u128::from(refill.units.max(1)))).unwrap_or(i64::MAX)
+        }
+        _ => caps::SPAN_MAX_US,
+    };
+    set_empty_window(policy, window_us.clamp(caps::SPAN_MIN_US, caps::SPAN_MAX_US));
+}
+
+fn set_empty_window(policy: &mut v1::Policy, window_us: i64) {
+    policy.algorithm = Some(Algorithm::FixedWindow(v1::Window { limit: 0, window_us }));
+    policy.time_zone = None;
 }

@@ -26,8 +26,8 @@ pub const HEADER: &str = "quorate-capabilities";
 /// The capabilities of this build, as the value of [`HEADER`].
 ///
 /// - `stand-ins`: if the caller cannot read a policy, it keeps using the others and leaves that one to the leader.
-/// - `escrow`, `lease`: the caller reads this option of a policy, and sends it back when it changes the policy.
-pub const CURRENT: &str = "stand-ins,escrow,lease";
+/// - Each of the others: the caller reads this option of a policy, and sends it back when it changes the policy.
+pub const CURRENT: &str = "stand-ins,escrow,lease,untracked,calendar,block_for,caller_limit,concurrency";
 
 /// A name that one call adds to [`HEADER`] if its types cannot hold a policy's options. It withdraws the capabilities
 /// for all options.
@@ -68,7 +68,7 @@ impl Capabilities {
         let known = |name: &str| CURRENT.split(',').find(|known| known.eq_ignore_ascii_case(name.trim()));
         let mut names: Vec<_> = announced.iter().copied().filter_map(known).collect();
         if announced.iter().any(|name| name.trim().eq_ignore_ascii_case(WITHOUT_OPTIONS)) {
-            let is_option = |name| FEATURES.iter().any(|row| !row.needs_stand_in && row.capability == Some(name));
+            let is_option = |name| FEATURES.iter().any(|row| row.capability == Some(name));
             names.retain(|name| !is_option(*name));
         }
         names.sort_unstable();

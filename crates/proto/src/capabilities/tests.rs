@@ -2,14 +2,15 @@
 
 use prost::Message as _;
 use quorate_core::{
-    Algorithm, Answer, CommandResult, Cost, Decision, LimitAnswer, Micros, OnUnavailable, Policy, PolicyId, PolicySpec,
-    Portion, Receipt, Refusal, SessionId, ShardId,
+    Algorithm, Answer, Calendar, CommandResult, Cost, Decision, LimitAnswer, Micros, OnUnavailable, Period, Policy,
+    PolicyId, PolicyOptions, PolicySpec, Portion, Rate, Receipt, Refusal, SessionId, ShardId,
 };
 
 use super::*;
 use crate::codec::Shaped as _;
 use crate::convert::{
-    pack_answers, policy_from_wire, policy_set_from_wire, policy_to_wire, spec_from_wire, spec_to_wire,
+    pack_answers, policy_from_wire, policy_set_from_wire, policy_to_wire, resolve_time_zone, spec_from_wire,
+    spec_to_wire,
 };
 
 /// Treats `max_cost` as a feature that needs the capability `stand-ins`.
@@ -150,6 +151,63 @@ fn options_without_an_algorithm_or_amount_are_malformed() {
     }
 }
 
+fn spec(algorithm: Algorithm, set: impl FnOnce(&mut PolicyOptions)) -> PolicySpec {
+    let on_unavailable = OnUnavailable::Local { share_ppm: None };
+    let mut spec = PolicySpec::from(Policy { id: PolicyId(1), on_unavailable, ..Policy::new("p", algorithm) });
+    set(&mut spec.options);
+    spec
+}
+
+fn monthly(timezone: &str) -> PolicySpec {
+    let period = Period::Month { starts_on: 15 };
+    let algorithm = Algorithm::FixedWindow { limit: 5, window: period.nominal_window() };
+    spec(algorithm, |options| options.calendar = Some(Calendar::new(period, timezone).unwrap()))
+}
+
+#[test]
+fn options_that_change_the_limit_get_stand_ins_that_allow_no_more() {
+    let (second, month) = (Micros(1_000_000), Period::Month { starts_on: 1 }.nominal_window());
+    let nothing = |window| Algorithm::FixedWindow { limit: 0, window };
+    let log = Algorithm::SlidingLog { limit: 5, window: second };
+    let bucket = Algorithm::TokenBucket { capacity: 6, refill: Rate { units: 2, period: second } };
+    for (name, real, stand_in) in [
+        ("calendar", monthly("Europe/Paris"), nothing(month)),
+        ("block_for", spec(log, |options| options.block_for = Some(second)), nothing(second)),
+        ("block_for", spec(bucket, |options| options.block_for = Some(second)), nothing(Micros(3_000_000))),
+        ("caller_limit", spec(log, |options| options.caller_limit = true), log),
+        ("concurrency", spec(log, |options| options.concurrency = true), log),
+    ] {
+        let wire = spec_to_wire(&real);
+        assert_eq!(spec_from_wire(&announcing(&[name]).adapt(wire.clone())), Ok(real), "{name}");
+        for caller in [announcing(&[]), announcing(&[CURRENT, WITHOUT_OPTIONS])] {
+            assert_eq!(caller.missing_for(&wire).map(|feature| feature.name), Some(name));
+            let expected =
+                Policy { id: PolicyId(1), description: STAND_IN_PREFIX.into(), ..Policy::new("p", stand_in) };
+            assert_eq!(caller.adapt(wire.clone()), policy_to_wire(&expected), "{name}");
+        }
+    }
+    let untracked = spec(log, |options| options.untracked = true);
+    assert_eq!(spec_from_wire(&spec_to_wire(&untracked)).as_ref(), Ok(&untracked));
+    assert_eq!(announcing(&[]).adapt(spec_to_wire(&untracked)), policy_to_wire(&untracked));
+}
+
+#[test]
+fn time_zone_is_looked_up_only_on_request() {
+    let named = |name: &str| {
+        let time_zone = Some(v1::TimeZone { name: name.into(), ..Default::default() });
+        v1::Policy { time_zone, ..spec_to_wire(&monthly("UTC")) }
+    };
+    for (mut wire, zone) in [(named("Asia/Tokyo"), "Asia/Tokyo"), (v1::Policy { time_zone: None, ..named("") }, "UTC")]
+    {
+        assert_eq!(spec_from_wire(&wire).unwrap_err().field, "time_zone.rules");
+        resolve_time_zone(&mut wire).unwrap();
+        assert_eq!(spec_from_wire(&wire), Ok(monthly(zone)));
+    }
+    assert!(resolve_time_zone(&mut named("Mars/Olympus")).unwrap_err().problem.contains("Mars/Olympus"));
+    let without_calendar = v1::Policy { time_zone: named("UTC").time_zone, ..local(1) };
+    assert_eq!(spec_from_wire(&without_calendar).unwrap_err().field, "time_zone");
+}
+
 fn values_of<E: TryFrom<i32>>() -> Vec<i32> {
     (0..1000).filter(|value| E::try_from(*value).is_ok()).collect()
 }
@@ -157,8 +215,10 @@ fn values_of<E: TryFrom<i32>>() -> Vec<i32> {
 /// If you extend these lists, add a row to `FEATURES`.
 #[test]
 fn every_field_and_value_of_a_policy_is_released_or_a_feature() {
-    assert_eq!(v1::Policy::SHAPE.numbers, [1, 2, 3, 4, 5, 6, 7, 14, 8, 9, 10, 11, 12, 13]);
-    assert_eq!(v1::AlgorithmWithOptions::SHAPE.numbers, [3, 4, 5, 6, 7, 1, 2]);
+    assert_eq!(v1::Policy::SHAPE.numbers, [1, 2, 3, 4, 5, 6, 7, 14, 8, 9, 10, 11, 12, 13, 15]);
+    assert_eq!(v1::AlgorithmWithOptions::SHAPE.numbers, [3, 4, 5, 6, 7, 1, 2, 8, 9, 10, 11, 12]);
+    assert_eq!([v1::Calendar::SHAPE.numbers, v1::TimeZone::SHAPE.numbers], [[1, 2]; 2]);
+    assert_eq!(values_of::<v1::calendar::Period>(), [0, 1, 2, 3, 4]);
     assert_eq!(v1::Portion::SHAPE.numbers, [1, 2]);
     for shape in [v1::Window::SHAPE, v1::TokenBucket::SHAPE, v1::LeakyBucket::SHAPE, v1::Rate::SHAPE] {
         assert_eq!(shape.numbers, [1, 2]);
@@ -171,7 +231,8 @@ fn every_field_and_value_of_a_policy_is_released_or_a_feature() {
 /// Anything else in an answer needs a capability, and must be translated for callers without it.
 #[test]
 fn answers_use_only_the_codes_kinds_and_marks_of_the_release() {
-    assert_eq!(values_of::<v1::ErrorCode>(), Vec::from_iter(0..=14));
+    // Only callers with credentials, which the release cannot send, get code 15.
+    assert_eq!(values_of::<v1::ErrorCode>(), Vec::from_iter(0..=15));
     assert_eq!(v1::PlaceAnswer::SHAPE.numbers, [1, 2, 3, 4, 5, 6]);
 
     let limit = |mark| LimitAnswer {

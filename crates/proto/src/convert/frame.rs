@@ -9,6 +9,11 @@ use quorate_core::{Cost, Epoch, FrameId, Micros, PolicyId, PolicyVersion, Receip
 use super::common::{encode_duration, mark_to_wire, receipt_to_wire};
 use crate::v1::{self, operation::Operation};
 
+/// The bit of `Frame.flags` that marks a peek.
+pub(super) const PEEK: u32 = 1;
+/// The bit of `Frame.flags` that marks a check with elements in `Frame.caller_limits`.
+pub(super) const HAS_CALLER_LIMITS: u32 = 2;
+
 /// The header of a frame: the fields that apply to all its commands.
 ///
 /// ```
@@ -128,11 +133,31 @@ impl FramePacker {
 
     /// Adds a check of one or more limits. If `peek` is set, nothing is charged.
     pub fn check(&mut self, place: u32, limits: &[LimitRef<'_>], peek: bool, max_delay: Option<Micros>) {
+        self.check_with_limits(place, limits, &[], peek, max_delay);
+    }
+
+    /// Like [`check`](Self::check), with the limit that the caller brings, if any, for each element of `limits`.
+    pub fn check_with_limits(
+        &mut self,
+        place: u32,
+        limits: &[LimitRef<'_>],
+        caller_limits: &[Option<u64>],
+        peek: bool,
+        max_delay: Option<Micros>,
+    ) {
         let (frame, len) = (&mut self.frame, self.checks);
+        let has_limits = caller_limits.iter().any(Option::is_some);
+        let flags = if peek { PEEK } else { 0 } | if has_limits { HAS_CALLER_LIMITS } else { 0 };
         push_place(&mut frame.places, len, place);
         push(&mut frame.limit_counts, len, limits.len() as u32, 1);
-        push(&mut frame.flags, len, u32::from(peek), 0);
+        push(&mut frame.flags, len, flags, 0);
         push(&mut frame.max_delays_us, len, encode_duration(max_delay), 0);
+        if has_limits || !frame.caller_limits.is_empty() {
+            let plus_one =
+                |at| caller_limits.get(at).copied().flatten().map_or(0, |units: u64| units.saturating_add(1));
+            frame.caller_limits.resize(frame.policies.len(), 0);
+            frame.caller_limits.extend((0..limits.len()).map(plus_one));
+        }
         for limit in limits {
             push(&mut frame.costs, frame.policies.len(), limit.cost.get(), 1);
             frame.policies.push(limit.policy.0);
@@ -150,13 +175,37 @@ impl FramePacker {
 
     /// Adds a reservation: a check whose charge can be settled until `ttl` has passed.
     pub fn reserve(&mut self, place: u32, limits: &[LimitRef<'_>], ttl: Micros) {
-        let limit = |limit: &LimitRef<'_>| v1::Limit {
-            policy: limit.policy.0,
-            key: Bytes::copy_from_slice(limit.key),
-            cost: limit.cost.get(),
-        };
-        let reserve = v1::Reserve { limits: limits.iter().map(limit).collect(), ttl_us: ttl.0 };
-        self.operation(place, Operation::Reserve(reserve));
+        self.reserve_with_limits(place, limits, &[], ttl);
+    }
+
+    /// Like [`reserve`](Self::reserve), with the limit that the caller brings, if any, for each element of `limits`.
+    pub fn reserve_with_limits(
+        &mut self,
+        place: u32,
+        limits: &[LimitRef<'_>],
+        caller_limits: &[Option<u64>],
+        ttl: Micros,
+    ) {
+        let has_limits = caller_limits.iter().any(Option::is_some);
+        let kind = if has_limits { Operation::ReserveWithLimits } else { Operation::Reserve };
+        self.operation(place, kind(reserve_to_wire(limits, caller_limits, ttl)));
+    }
+
+    /// Adds a reservation that the client will spend as a lease. The shard refuses it for a key with an override.
+    pub fn lease(&mut self, place: u32, limits: &[LimitRef<'_>], ttl: Micros) {
+        self.operation(place, Operation::Reserve(v1::Reserve { lease: true, ..reserve_to_wire(limits, &[], ttl) }));
+    }
+
+    /// Adds an adjustment, which charges `units` without asking, or gives them back if they are negative.
+    pub fn adjust(&mut self, place: u32, policy: PolicyId, key: &[u8], units: i64) {
+        let adjust = v1::Adjust { policy: policy.0, key: Bytes::copy_from_slice(key), units };
+        self.operation(place, Operation::Adjust(adjust));
+    }
+
+    /// Adds the renewal of permits that the check with `receipt` took.
+    pub fn renew(&mut self, place: u32, receipt: &Receipt, charges: &[ChargeRef<'_>]) {
+        let renew = v1::Refund { receipt: Some(receipt_to_wire(receipt)), charges: charges_to_wire(charges) };
+        self.operation(place, Operation::Renew(renew));
     }
 
     /// Adds the settlement of a reservation that was made with `ttl`. `settled` pairs each charge with the units
@@ -175,7 +224,14 @@ impl FramePacker {
 
     /// Adds a reset, which discards the key's state under the policy.
     pub fn reset(&mut self, place: u32, policy: PolicyId, key: &[u8]) {
-        self.operation(place, Operation::Reset(v1::Reset { policy: policy.0, key: Bytes::copy_from_slice(key) }));
+        let reset = v1::Reset { policy: policy.0, key: Bytes::copy_from_slice(key), report: false };
+        self.operation(place, Operation::Reset(reset));
+    }
+
+    /// Like [`reset`](Self::reset), but from cluster version 3 on the answer says whether the key had state.
+    pub fn reset_and_report(&mut self, place: u32, policy: PolicyId, key: &[u8]) {
+        let reset = v1::Reset { policy: policy.0, key: Bytes::copy_from_slice(key), report: true };
+        self.operation(place, Operation::Reset(reset));
     }
 
     /// Adds a command that opens a session. The frame itself must not belong to a session.
@@ -210,6 +266,16 @@ impl FramePacker {
             ..self.frame
         }
     }
+}
+
+fn reserve_to_wire(limits: &[LimitRef<'_>], caller_limits: &[Option<u64>], ttl: Micros) -> v1::Reserve {
+    let limit = |(at, limit): (usize, &LimitRef<'_>)| v1::Limit {
+        policy: limit.policy.0,
+        key: Bytes::copy_from_slice(limit.key),
+        cost: limit.cost.get(),
+        caller_limit: caller_limits.get(at).copied().flatten(),
+    };
+    v1::Reserve { limits: limits.iter().enumerate().map(limit).collect(), ttl_us: ttl.0, lease: false }
 }
 
 fn charges_to_wire(charges: &[ChargeRef<'_>]) -> Vec<v1::Charge> {

@@ -1,7 +1,7 @@
 //! Conversions between protobuf messages and the types of `quorate_core`, used by both the node and the client.
 //!
 //! The wire format is columnar: a [`Frame`](crate::v1::Frame) has one packed array per property of its checks, and one
-//! byte string for all keys. [`FramePacker`] encodes a frame and [`unpack_frame`] decodes it; [`pack_answers`] and
+//! byte string for all keys. [`FramePacker`] encodes a frame and [`unpack_items`] decodes it; [`pack_answers`] and
 //! [`unpack_answer`] do the same for its answers.
 //!
 //! Invariants: decoding yields either a valid core value or a [`Malformed`] that names the field and index. It never
@@ -9,22 +9,30 @@
 //! further rules about policies, sessions and shards are enforced elsewhere.
 
 mod answer;
+mod calendar;
 mod common;
 mod control;
 mod frame;
+mod kinds;
+#[cfg(test)]
+mod operation_tests;
 pub(crate) mod options;
+mod overrides;
 mod policy;
 #[cfg(test)]
 mod tests;
 mod unpack;
 
 pub use answer::{Outcome, PlaceOutcome, decisions, pack_answers, unpack_answer};
+pub use calendar::resolve_time_zone;
 pub use common::{mark_from_wire, mark_to_wire, receipt_from_wire, receipt_to_wire, refusal_to_wire};
 pub use control::stored_cluster_version;
 pub use frame::{ChargeRef, FrameHead, FramePacker, LimitRef, checks};
+pub use kinds::{CommandKind, FrameCommand, frame_commands, operation_kind};
 pub use options::{catalog_from_wire, catalog_to_wire, spec_from_wire, spec_to_wire};
+pub use overrides::{override_from_wire, override_to_wire};
 pub use policy::{policy_from_wire, policy_set_from_wire, policy_set_to_wire, policy_to_wire};
-pub use unpack::{UnpackError, unpack_frame, unpack_head};
+pub use unpack::{UnpackError, Unpacked, unpack_frame, unpack_head, unpack_items};
 
 /// An invalid message: the field, the index within it, and what was expected. Resending the same message fails again.
 ///

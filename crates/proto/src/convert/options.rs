@@ -3,9 +3,10 @@
 //! Options travel inside the `algorithm` oneof, as [`v1::AlgorithmWithOptions`]. A policy without options never uses
 //! that form, so it has the bytes of release 0.1.0.
 
-use quorate_core::{PolicyCatalog, PolicyOptions, PolicySpec, Portion};
+use quorate_core::{Micros, PolicyCatalog, PolicyOptions, PolicySpec, Portion};
 
 use super::Malformed;
+use super::calendar::{calendar_from_wire, calendar_to_wire, time_zone_to_wire};
 use super::policy::{policy_from_wire, policy_set_from_wire, policy_to_wire};
 use crate::v1;
 use crate::v1::algorithm_with_options::Algorithm as Inner;
@@ -28,7 +29,7 @@ pub fn spec_to_wire(spec: &PolicySpec) -> v1::Policy {
 /// Converts a policy with its options from protobuf. The values are not validated against the supported ranges.
 ///
 /// # Errors
-/// Fails like [`policy_from_wire`], and if an option has no amount.
+/// Fails like [`policy_from_wire`], and if an option is incomplete.
 pub fn spec_from_wire(policy: &v1::Policy) -> Result<PolicySpec, Malformed> {
     Ok(PolicySpec::new(policy_from_wire(&without_options(policy))?, options_from_wire(policy)?))
 }
@@ -43,7 +44,7 @@ pub fn catalog_to_wire(catalog: &PolicyCatalog) -> v1::PolicySet {
 /// Converts a policy set with its options from protobuf.
 ///
 /// # Errors
-/// Fails like [`policy_set_from_wire`], and if an option has no amount.
+/// Fails like [`policy_set_from_wire`], and if an option is incomplete.
 pub fn catalog_from_wire(set: &v1::PolicySet) -> Result<PolicyCatalog, Malformed> {
     let plain = v1::PolicySet { version: set.version, policies: set.policies.iter().map(without_options).collect() };
     let plain = policy_set_from_wire(&plain)?;
@@ -74,13 +75,10 @@ pub(crate) fn plain_algorithm(policy: &v1::Policy) -> Option<Outer> {
     })
 }
 
-/// Removes the option that `field` selects. If none is left, the policy gets the plain form.
-pub(crate) fn remove_option(
-    policy: &mut v1::Policy,
-    field: fn(&mut v1::AlgorithmWithOptions) -> &mut Option<v1::Portion>,
-) {
+/// Removes the option that `clear` resets. If none is left, the policy gets the plain form.
+pub(crate) fn remove_option(policy: &mut v1::Policy, clear: fn(&mut v1::AlgorithmWithOptions)) {
     let Some(Outer::WithOptions(options)) = &mut policy.algorithm else { return };
-    *field(options) = None;
+    clear(options);
     if *options == (v1::AlgorithmWithOptions { algorithm: options.algorithm, ..Default::default() }) {
         policy.algorithm = plain_algorithm(policy);
     }
@@ -91,7 +89,17 @@ fn without_options(policy: &v1::Policy) -> v1::Policy {
 }
 
 fn with_options(policy: v1::Policy, options: &PolicyOptions) -> v1::Policy {
-    if options.fields().next().is_none() {
+    let wire = v1::AlgorithmWithOptions {
+        algorithm: None,
+        escrow: portion_to_wire(options.escrow),
+        lease: portion_to_wire(options.lease),
+        calendar: options.calendar.as_ref().map(calendar_to_wire),
+        caller_limit: options.caller_limit,
+        block_for_us: options.block_for.map_or(0, |span| span.0),
+        concurrency: options.concurrency,
+        untracked: options.untracked,
+    };
+    if wire == v1::AlgorithmWithOptions::default() {
         return policy;
     }
     let algorithm = policy.algorithm.and_then(|algorithm| match algorithm {
@@ -102,8 +110,8 @@ fn with_options(policy: v1::Policy, options: &PolicyOptions) -> v1::Policy {
         Outer::LeakyBucket(bucket) => Some(Inner::LeakyBucket(bucket)),
         Outer::WithOptions(options) => options.algorithm,
     });
-    let [escrow, lease] = [options.escrow, options.lease].map(portion_to_wire);
-    v1::Policy { algorithm: Some(Outer::WithOptions(v1::AlgorithmWithOptions { algorithm, escrow, lease })), ..policy }
+    let algorithm = Some(Outer::WithOptions(v1::AlgorithmWithOptions { algorithm, ..wire }));
+    v1::Policy { algorithm, time_zone: options.calendar.as_ref().map(time_zone_to_wire), ..policy }
 }
 
 fn options_from_wire(policy: &v1::Policy) -> Result<PolicyOptions, Malformed> {
@@ -111,7 +119,12 @@ fn options_from_wire(policy: &v1::Policy) -> Result<PolicyOptions, Malformed> {
     if let Some(wire) = wire_options(policy) {
         options.escrow = portion_from_wire("with_options.escrow", wire.escrow)?;
         options.lease = portion_from_wire("with_options.lease", wire.lease)?;
+        options.caller_limit = wire.caller_limit;
+        options.block_for = (wire.block_for_us != 0).then_some(Micros(wire.block_for_us));
+        options.concurrency = wire.concurrency;
+        options.untracked = wire.untracked;
     }
+    options.calendar = calendar_from_wire(policy)?;
     Ok(options)
 }
 

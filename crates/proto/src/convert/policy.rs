@@ -54,6 +54,7 @@ pub fn policy_to_wire(policy: &Policy) -> v1::Policy {
         share_ppm,
         on_full: on_full.into(),
         description: policy.description.clone(),
+        time_zone: None,
     }
 }
 

@@ -223,10 +223,11 @@ proptest! {
             policies: short(4),
             key_lengths: short(5),
             costs: columns[6].clone(),
+            caller_limits: columns[7].clone(),
             keys: keys.into(),
             ..v1::Frame::default()
         };
-        let _ = unpack(&frame);
+        let _ = (unpack(&frame), frame_commands(&frame).count());
         let answer = v1::FrameAnswer {
             places: short(0),
             limit_counts: short(1),
@@ -274,7 +275,7 @@ fn malformed_frames_get_specific_errors() {
         (|f| f.places = vec![3, 3], "places[1]: duplicate position 3; each command needs its own"),
         (|f| f.places = vec![3, 1024], "places[1]: position 1024 is out of range; expected 0 to 1023"),
         (|f| f.places = vec![3, u32::MAX], "places[1]: position 4294967295 is out of range; expected 0 to 1023"),
-        (|f| f.flags = vec![0, 2], "flags[1]: unknown flag in 2; expected 0 or 1"),
+        (|f| f.flags = vec![0, 4], "flags[1]: unknown flag in 4; expected 0 to 3"),
         (|f| f.limit_counts = vec![0, 2], "limit_counts[0]: 0 limits; expected 1 to 16"),
         (|f| f.limit_counts = vec![17], "limit_counts[0]: 17 limits; expected 1 to 16"),
         (|f| f.limit_counts = vec![1, 1, 1], "limit_counts: the counts add up to 3, but policies has 2 elements"),
@@ -329,7 +330,10 @@ fn malformed_operations_get_specific_errors() {
         (settle(vec![], 1), "actual[0]: 0 elements; expected 1 to match the other columns"),
         (settle(vec![1], 0), "ttl_us[0]: 0 microseconds; expected 1 to 3600000000 (1h)"),
         (settle(vec![1], i64::MAX), "ttl_us[0]: 9223372036854775807 microseconds; expected 1 to 3600000000 (1h)"),
-        (O::Reset(v1::Reset { policy: 1, key: long.into() }), "key[0]: key of 1025 bytes; expected at most 1024"),
+        (
+            O::Reset(v1::Reset { policy: 1, key: long.into(), report: false }),
+            "key[0]: key of 1025 bytes; expected at most 1024",
+        ),
         (O::Reserve(v1::Reserve::default()), "limits[0]: 0 limits; expected 1 to 16"),
     ];
     for (operation, expected) in cases {

@@ -1,0 +1,117 @@
+//! Tests of the frame operations that need shard version 3.
+
+use quorate_core::{
+    Charge, Check, Command, Cost, Fingerprint, Index, Limit, Micros, Operation, PolicyId, Receipt, ShardId, caps,
+};
+
+use super::*;
+use crate::v1::{self, operation::Operation as Wire};
+
+const TTL: Micros = Micros(1_000);
+const KEY: Fingerprint = Fingerprint { ring: 1, table: 2 };
+
+fn limits(policies: &[u32]) -> Vec<LimitRef<'static>> {
+    policies.iter().map(|policy| LimitRef { policy: PolicyId(*policy), key: b"k", cost: Cost::ONE }).collect()
+}
+
+fn check(policies: &[u32], peek: bool) -> Check {
+    let limits = policies.iter().map(|policy| Limit { policy: PolicyId(*policy), key: KEY, cost: Cost::ONE });
+    Check { limits: limits.collect(), peek, max_delay: None }
+}
+
+fn frame(add: impl FnOnce(&mut FramePacker)) -> v1::Frame {
+    let mut packer = FramePacker::default();
+    add(&mut packer);
+    packer.pack(&FrameHead { shard: ShardId(1), ..FrameHead::default() })
+}
+
+fn unpack(frame: &v1::Frame) -> Result<Unpacked, UnpackError<()>> {
+    unpack_items(frame, |_, _| Ok(KEY))
+}
+
+fn receipt() -> Receipt {
+    Receipt { index: Index(9), place: 4, ..Receipt::default() }
+}
+
+fn mixed() -> v1::Frame {
+    frame(|packer| {
+        packer.adjust(7, PolicyId(7), b"k", -3);
+        packer.check(0, &limits(&[1]), false, None);
+        packer.check_with_limits(1, &limits(&[2, 3]), &[None, Some(0)], true, None);
+        packer.check_with_limits(2, &limits(&[1]), &[None], false, None);
+        packer.reserve_with_limits(3, &limits(&[4]), &[Some(8)], TTL);
+        packer.lease(4, &limits(&[5]), TTL);
+        packer.renew(5, &receipt(), &[ChargeRef { policy: PolicyId(6), key: b"k", cost: Cost::ONE, mark: None }]);
+        packer.reset_and_report(6, PolicyId(1), b"k");
+    })
+}
+
+#[test]
+fn operations_round_trip_beside_commands() {
+    let unpacked = unpack(&mixed()).unwrap();
+    assert_eq!(unpacked.commands, [0, 2].map(|place| (place, Command::Check(check(&[1], false)))));
+    let charges = vec![Charge { policy: PolicyId(6), key: KEY, cost: Cost::ONE, mark: None }];
+    let expected = [
+        (1, Operation::Check { check: check(&[2, 3], true), limits: vec![None, Some(0)], ttl: None }),
+        (3, Operation::Check { check: check(&[4], false), limits: vec![Some(8)], ttl: Some(TTL) }),
+        (4, Operation::Lease { check: check(&[5], false), ttl: TTL }),
+        (5, Operation::Renew { receipt: receipt().position(), charges }),
+        (6, Operation::Reset { policy: PolicyId(1), key: KEY }),
+        (7, Operation::Adjust { policy: PolicyId(7), key: KEY, units: -3 }),
+    ];
+    assert_eq!(unpacked.operations, expected);
+}
+
+#[test]
+fn descriptions_name_each_kind_and_the_policies_in_the_order_of_hashing() {
+    use CommandKind::{Check, GiveBack, Peek, Renew, Reserve, Reset};
+    let (frame, mut hashed) = (mixed(), Vec::new());
+    let kinds: Vec<_> = frame_commands(&frame).map(|command| (command.place, command.kind)).collect();
+    assert_eq!(
+        kinds,
+        [(0, Check), (1, Peek), (2, Check), (7, GiveBack), (3, Reserve), (4, Reserve), (5, Renew), (6, Reset)]
+    );
+    let hash = |policy, _: &[u8]| {
+        hashed.push(policy);
+        Ok::<_, ()>(KEY)
+    };
+    unpack_items(&frame, hash).unwrap();
+    assert_eq!(frame_commands(&frame).flat_map(|command| command.policies).collect::<Vec<_>>(), hashed);
+}
+
+#[test]
+fn only_leases_and_resets_have_a_plain_form() {
+    let plain = |frame: &v1::Frame| unpack_frame(frame, |_, _| Ok::<_, ()>(KEY));
+    let frame = frame(|packer| {
+        packer.lease(0, &limits(&[1]), TTL);
+        packer.check(1, &limits(&[1]), false, None);
+        packer.reset_and_report(2, PolicyId(1), b"k");
+    });
+    let expected = vec![
+        (0, Command::Reserve { check: check(&[1], false), ttl: TTL }),
+        (1, Command::Check(check(&[1], false))),
+        (2, Command::Reset { policy: PolicyId(1), key: KEY }),
+    ];
+    assert_eq!(plain(&frame), Ok(expected));
+    assert!(plain(&mixed()).is_err());
+}
+
+/// Release 0.1.0 ignores unknown fields, but rejects flags above 1 and unknown kinds of operations.
+#[test]
+fn callers_limit_travels_only_where_a_released_node_rejects_it() {
+    let valid = frame(|packer| packer.check_with_limits(0, &limits(&[1]), &[Some(5)], false, None));
+    assert_eq!((&valid.flags[..], &valid.caller_limits[..]), (&[2][..], &[6][..]));
+    let mut reserve = frame(|packer| packer.reserve_with_limits(0, &limits(&[1]), &[Some(5)], TTL));
+    let Some(Wire::ReserveWithLimits(inner)) = reserve.operations[0].operation.take() else { panic!("{reserve:?}") };
+    reserve.operations[0].operation = Some(Wire::Reserve(inner));
+    for (frame, field) in [
+        (v1::Frame { flags: vec![], ..valid.clone() }, "flags"),
+        (v1::Frame { caller_limits: vec![], ..valid.clone() }, "flags"),
+        (v1::Frame { caller_limits: vec![6, 6], ..valid.clone() }, "caller_limits"),
+        (v1::Frame { caller_limits: vec![caps::UNITS + 2], ..valid }, "caller_limits"),
+        (reserve, "limits.caller_limit"),
+        (frame(|packer| packer.adjust(0, PolicyId(1), b"k", i64::MIN)), "adjust.units"),
+    ] {
+        assert!(matches!(unpack(&frame), Err(UnpackError::Malformed(problem)) if problem.field == field), "{frame:?}");
+    }
+}
