@@ -1,1 +1,31 @@
-//! Certificates, identities and TLS configuration, shared by the node, the client and the command-line tool.
+//! Certificates, identities and TLS configuration for the Quorate rate limiter. The node, the client and the
+//! command-line tool share this crate, so they accept the same files and report the same errors.
+//!
+//! - [`Tls`] loads PEM files, builds rustls configurations from them, and reloads them when they change.
+//! - [`Identity`] is the name and the [`Role`] that a certificate states.
+//! - [`HandshakeError`] names the cause of a failed handshake.
+//! - `issue`, behind the feature of that name, creates a certificate authority (CA) and issues certificates.
+//!
+//! Times are seconds since the Unix epoch.
+
+mod caps;
+mod certificate;
+mod config;
+mod error;
+mod handshake;
+mod identity;
+#[cfg(feature = "issue")]
+pub mod issue;
+mod pem;
+mod reload;
+#[cfg(test)]
+mod tests;
+mod time;
+
+pub use certificate::{CertificateInfo, inspect};
+pub use error::Error;
+pub use handshake::{Cause, HandshakeError};
+pub use identity::{Identity, IdentityError, Role, UnknownRole};
+pub use reload::Tls;
+pub use time::{format_time, now};
+pub use {rustls, tokio_rustls};

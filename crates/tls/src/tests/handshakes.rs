@@ -1,0 +1,71 @@
+//! Handshakes succeed with the right identity, or fail with the right cause on both sides.
+
+use tokio::io::AsyncWriteExt as _;
+use tokio_rustls::TlsAcceptor;
+
+use super::{HOST, Pki, assert_fails, handshake};
+use crate::{Cause, HandshakeError, Role};
+
+#[tokio::test]
+async fn client_certificate_is_optional_and_every_host_is_accepted() {
+    let pki = Pki::new();
+    for host in [HOST, "A.test", "127.0.0.1", "[::1]"] {
+        let (client, server) = handshake(&pki.anonymous(), &pki.node(), host).await;
+        assert!(client.is_ok() && matches!(server, Ok(None)), "{host}: {client:?} {server:?}");
+    }
+    let viewer = pki.presenting(pki.authority.client("eve", Role::Viewer).unwrap());
+    let identity = handshake(&viewer, &pki.node(), HOST).await.1.unwrap().unwrap();
+    assert_eq!((identity.name.as_str(), identity.role), ("eve", Role::Viewer));
+}
+
+#[tokio::test]
+async fn rejected_certificates_are_classified_on_both_sides() {
+    let (pki, other, expired, early) = (Pki::new(), Pki::new(), Pki::new(), Pki::new());
+    expired.valid_between(Role::Node, -200, -100).replace(expired.dir(), "node").unwrap();
+    early.valid_between(Role::Node, 1_000, 2_000).replace(early.dir(), "node").unwrap();
+    let foreign = pki.presenting(other.authority.client("eve", Role::Admin).unwrap());
+    let old = pki.presenting(pki.valid_between(Role::Admin, -200, -100));
+    for (client, server, host, causes, text) in [
+        (other.anonymous(), &pki, HOST, [Cause::UnknownCa; 2], "unknown CA: this caller does not trust"),
+        (foreign, &pki, HOST, [Cause::UnknownCa; 2], "unknown CA: the node does not trust"),
+        (old, &pki, HOST, [Cause::Expired; 2], "expired certificate: the node rejected"),
+        (expired.anonymous(), &expired, HOST, [Cause::Expired; 2], "the node's certificate expired at 2"),
+        (early.anonymous(), &early, HOST, [Cause::NotYetValid, Cause::Expired], "is not valid before 2"),
+        (
+            pki.anonymous(),
+            &pki,
+            "b.test",
+            [Cause::WrongHost, Cause::BadCertificate],
+            "wrong host name: the node's certificate is valid for [a.test, 127.0.0.1, ",
+        ),
+    ] {
+        let (client, server) = handshake(&client, &server.node(), host).await;
+        assert_fails(client.clone(), text);
+        let errors = [client.unwrap_err(), server.unwrap_err()];
+        assert_eq!(errors.each_ref().map(HandshakeError::cause), causes, "{errors:?}");
+        assert!(errors.iter().all(HandshakeError::is_refusal));
+    }
+}
+
+#[tokio::test]
+async fn plaintext_is_a_refusal_and_a_cut_handshake_is_not() {
+    let pki = Pki::new();
+    for (reply, cause) in [
+        (&b"\0\0\0\x04\0\0\0\0\0"[..], Cause::TlsToPlaintext),
+        (b"HTTP/1.1 400 Bad Request\r\n\r\n", Cause::TlsToPlaintext),
+        (b"", Cause::Interrupted),
+        (b"\x16\x03\x03\x01\x00\x02", Cause::Interrupted),
+        // The alert `internal_error`.
+        (b"\x15\x03\x03\x00\x02\x02\x50", Cause::Interrupted),
+    ] {
+        let (near, mut far) = tokio::io::duplex(1 << 16);
+        far.write_all(reply).await.unwrap();
+        far.shutdown().await.unwrap();
+        let error = pki.anonymous().connect(HOST, near).await.unwrap_err();
+        assert_eq!((error.cause(), error.is_refusal()), (cause, cause != Cause::Interrupted), "{error}");
+    }
+    let (mut near, far) = tokio::io::duplex(1 << 16);
+    near.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
+    let error = TlsAcceptor::from(pki.node().server_config().unwrap()).accept(far).await.unwrap_err();
+    assert_eq!(HandshakeError::from_server_io(&error).cause(), Cause::PlaintextToTls);
+}
