@@ -119,6 +119,10 @@ impl TokenBucket {
         }
     }
 
+    pub fn give_back(&mut self, units: u64) {
+        self.level = Some((self.level() + rational(units)).min(self.max_level()));
+    }
+
     pub fn inherit(&mut self, old: TokenBucket) {
         let level = old.level();
         self.held = old.held;

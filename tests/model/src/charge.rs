@@ -26,4 +26,6 @@ pub struct Charge {
     pub expires: Option<Time>,
     /// For a leaky bucket, the time at which its queue drains right after this charge.
     pub left_next: Option<BigRational>,
+    /// The number of times that the [`Key`](crate::Key) had voided its charges when this one was made.
+    pub epoch: u64,
 }

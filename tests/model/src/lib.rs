@@ -16,21 +16,28 @@
 //! assert!(!key.grants(1, None) && key.idle_until(120).grants(1, None));
 //! ```
 //!
+//! A [`Key`] adds what outlasts a rule: policy changes, an override, a block, and which charges are void.
+//!
 //! [`history`] runs random events through a shard and the model and compares them, with choices from [`random`] and the
 //! shard wrapped by [`subject`]. [`log_generator`] generates random shard logs for tests that need no model.
 
 mod buckets;
+mod calendar;
 mod charge;
 pub mod history;
+mod key;
 mod limiter;
 pub mod log_generator;
 mod numbers;
+mod permits;
 pub mod random;
 mod rule;
 pub mod subject;
 mod windows;
 
+pub use calendar::{Calendar, ZONES};
 pub use charge::Charge;
+pub use key::Key;
 pub use limiter::Limiter;
 pub use numbers::Time;
 pub use rule::Rule;

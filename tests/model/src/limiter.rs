@@ -1,4 +1,4 @@
-//! The model of one key, which dispatches each operation to the key's algorithm.
+//! The usage of one key, which dispatches each operation to the key's algorithm.
 
 use num_bigint::BigInt;
 use num_traits::Zero;
@@ -6,8 +6,9 @@ use num_traits::Zero;
 use crate::buckets::{LeakyBucket, TokenBucket};
 use crate::charge::Charge;
 use crate::numbers::Time;
+use crate::permits::Concurrency;
 use crate::rule::Rule;
-use crate::windows::{FixedWindow, SlidingCounter, SlidingLog};
+use crate::windows::{FixedWindow, SlidingCounter, SlidingLog, Windows};
 
 /// The reference model of one key under one rule.
 ///
@@ -23,6 +24,7 @@ pub enum Limiter {
     SlidingCounter(SlidingCounter),
     TokenBucket(TokenBucket),
     LeakyBucket(LeakyBucket),
+    Concurrency(Concurrency),
 }
 
 macro_rules! each {
@@ -33,6 +35,7 @@ macro_rules! each {
             Limiter::SlidingCounter($model) => $do,
             Limiter::TokenBucket($model) => $do,
             Limiter::LeakyBucket($model) => $do,
+            Limiter::Concurrency($model) => $do,
         }
     };
 }
@@ -41,7 +44,13 @@ impl Limiter {
     /// Creates the model of a key that was never charged.
     pub fn new(rule: Rule) -> Limiter {
         match rule {
-            Rule::FixedWindow { limit, window } => Limiter::FixedWindow(FixedWindow::new(limit, window)),
+            Rule::FixedWindow { limit, window } => {
+                Limiter::FixedWindow(FixedWindow::new(limit, Windows::Aligned(window)))
+            }
+            Rule::Calendar { limit, calendar } => {
+                Limiter::FixedWindow(FixedWindow::new(limit, Windows::Calendar(calendar)))
+            }
+            Rule::Concurrency { limit, ttl } => Limiter::Concurrency(Concurrency::new(limit, ttl)),
             Rule::SlidingLog { limit, window } => Limiter::SlidingLog(SlidingLog::new(limit, window)),
             Rule::SlidingCounter { limit, window } => Limiter::SlidingCounter(SlidingCounter::new(limit, window)),
             Rule::TokenBucket { capacity, units, period } => {
@@ -101,26 +110,27 @@ impl Limiter {
 
     /// Charges `cost` unconditionally. With `expires`, the charge is a reservation.
     pub fn charge(&mut self, now: Time, id: u64, cost: u64, expires: Option<Time>) -> Charge {
-        let mut charge = Charge { id, at: now, cost, expires, left_next: None };
+        let mut charge = Charge { id, at: now, cost, expires, left_next: None, epoch: 0 };
         match self {
             Limiter::TokenBucket(model) => model.charge(&charge),
             Limiter::LeakyBucket(model) => charge.left_next = model.charge(cost),
             Limiter::FixedWindow(model) => model.charge(cost),
             Limiter::SlidingLog(model) => model.charge(cost),
             Limiter::SlidingCounter(model) => model.charge(cost),
+            Limiter::Concurrency(model) => model.charge(Some(id), cost),
         }
         charge
     }
 
-    /// Charges a forfeit: the smaller of `escrow` and the free allowance, rounded up. Returns the units charged. A
-    /// leaky bucket has no escrow.
+    /// Charges a forfeit: the smaller of `escrow` and the free allowance, rounded up. Returns the units charged. Leaky
+    /// buckets and concurrency limits have no escrow.
     pub fn forfeit(&mut self, now: Time, escrow: u64) -> u64 {
         let free = match self {
             Limiter::FixedWindow(model) => model.free(),
             Limiter::SlidingLog(model) => model.free(),
             Limiter::SlidingCounter(model) => model.free(),
             Limiter::TokenBucket(model) => model.level(),
-            Limiter::LeakyBucket(_) => return 0,
+            Limiter::LeakyBucket(_) | Limiter::Concurrency(_) => return 0,
         };
         let units = u64::try_from(free.ceil().to_integer().min(escrow.into())).unwrap_or(0);
         if units > 0 {
@@ -143,6 +153,42 @@ impl Limiter {
             Limiter::SlidingCounter(model) => model.refund(charge.at, charge.cost),
             Limiter::TokenBucket(model) => model.refund(charge),
             Limiter::LeakyBucket(model) => model.refund(charge),
+            Limiter::Concurrency(model) => model.release(charge.id, charge.cost),
+        }
+    }
+
+    /// Moves the permit of `charge` to the current time. Returns whether there is such a permit that still counts.
+    pub fn renew(&mut self, charge: &Charge) -> bool {
+        match self {
+            Limiter::Concurrency(model) => model.renew(charge.id),
+            _ => false,
+        }
+    }
+
+    /// Records `units` of usage, or gives them back if they are negative. Returns `false` if that is refused.
+    pub fn adjust(&mut self, units: i64) -> bool {
+        let (gives_back, units) = (units < 0, units.unsigned_abs());
+        match self {
+            Limiter::FixedWindow(model) if gives_back => model.give_back(units),
+            Limiter::FixedWindow(model) => model.charge(units),
+            Limiter::SlidingCounter(model) if gives_back => model.give_back(units),
+            Limiter::SlidingCounter(model) => model.charge(units),
+            Limiter::SlidingLog(model) if gives_back => model.give_back(units),
+            Limiter::SlidingLog(model) if model.can_add(units) => model.charge(units),
+            Limiter::TokenBucket(model) if gives_back => model.give_back(units),
+            Limiter::TokenBucket(model) => model.charge_debt(units),
+            Limiter::SlidingLog(_) | Limiter::LeakyBucket(_) | Limiter::Concurrency(_) => return false,
+        }
+        true
+    }
+
+    /// Replaces the limit of a window algorithm, and keeps its usage as it is.
+    pub(crate) fn set_limit(&mut self, limit: u64) {
+        match self {
+            Limiter::FixedWindow(model) => model.limit = limit,
+            Limiter::SlidingLog(model) => model.limit = limit,
+            Limiter::SlidingCounter(model) => model.limit = limit,
+            _ => panic!("only a window algorithm takes a caller's limit"),
         }
     }
 
@@ -161,6 +207,10 @@ impl Limiter {
             Limiter::TokenBucket(model) => model.settle(charge, actual),
             // A leaky bucket cannot be reserved, but the policy may have changed to one since the reservation.
             Limiter::LeakyBucket(_) => {}
+            Limiter::Concurrency(model) => {
+                model.release(charge.id, less);
+                model.charge(None, more);
+            }
             Limiter::FixedWindow(model) => {
                 model.refund(charge.at, less);
                 model.charge(more);
@@ -189,6 +239,7 @@ impl Limiter {
             (Limiter::SlidingCounter(old), Limiter::SlidingCounter(new)) => new.inherit(&old),
             (Limiter::TokenBucket(old), Limiter::TokenBucket(new)) => new.inherit(old),
             (Limiter::LeakyBucket(old), Limiter::LeakyBucket(new)) => new.inherit(&old),
+            (Limiter::Concurrency(old), Limiter::Concurrency(new)) => new.inherit(old),
             _ => {}
         }
         new

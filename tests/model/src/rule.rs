@@ -1,7 +1,8 @@
 //! The model's description of an algorithm and its parameters.
 
-use quorate_core::Algorithm;
+use quorate_core::{Algorithm, Override, PolicyOptions, Rate};
 
+use crate::calendar::Calendar;
 use crate::numbers::Time;
 
 /// An algorithm with its parameters. Rates are `units` per `period`.
@@ -11,13 +12,15 @@ use crate::numbers::Time;
 /// assert_eq!(Limiter::new(Rule::LeakyBucket { queue: 4, units: 1, period: 9 }).limit(), 5.into());
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the variants and fields mirror quorate_core::Algorithm")]
+#[allow(missing_docs, reason = "the variants and fields mirror the fields of a policy")]
 pub enum Rule {
     FixedWindow { limit: u64, window: Time },
     SlidingLog { limit: u64, window: Time },
     SlidingCounter { limit: u64, window: Time },
     TokenBucket { capacity: u64, units: u64, period: Time },
     LeakyBucket { queue: u64, units: u64, period: Time },
+    Calendar { limit: u64, calendar: Calendar },
+    Concurrency { limit: u64, ttl: Time },
 }
 
 impl From<&Algorithm> for Rule {
@@ -38,17 +41,65 @@ impl From<&Algorithm> for Rule {
 }
 
 impl Rule {
+    /// Returns the rule of a policy with this algorithm and these options.
+    pub fn of(algorithm: &Algorithm, options: &PolicyOptions) -> Rule {
+        match (Rule::from(algorithm), &options.calendar) {
+            (Rule::FixedWindow { limit, .. }, Some(calendar)) => Rule::Calendar { limit, calendar: calendar.into() },
+            (Rule::SlidingLog { limit, window }, _) if options.concurrency => Rule::Concurrency { limit, ttl: window },
+            (rule, _) => rule,
+        }
+    }
+
+    /// Returns this rule with the numbers that `value` sets. A `window` replaces a calendar.
+    pub fn overridden(self, value: &Override) -> Rule {
+        let limit_or = |limit| value.limit.unwrap_or(limit);
+        let window_or = |window| value.window.map_or(window, |window| Time::from(window.0));
+        let rate_or = |rate: Option<Rate>, own| rate.map_or(own, |rate| (rate.units, Time::from(rate.period.0)));
+        match self {
+            Rule::FixedWindow { limit, window } => {
+                Rule::FixedWindow { limit: limit_or(limit), window: window_or(window) }
+            }
+            Rule::SlidingLog { limit, window } => {
+                Rule::SlidingLog { limit: limit_or(limit), window: window_or(window) }
+            }
+            Rule::SlidingCounter { limit, window } => {
+                Rule::SlidingCounter { limit: limit_or(limit), window: window_or(window) }
+            }
+            Rule::TokenBucket { capacity, units, period } => {
+                let (units, period) = rate_or(value.refill, (units, period));
+                Rule::TokenBucket { capacity: value.capacity.unwrap_or(capacity), units, period }
+            }
+            Rule::LeakyBucket { queue, units, period } => {
+                let (units, period) = rate_or(value.rate, (units, period));
+                Rule::LeakyBucket { queue: value.queue.unwrap_or(queue), units, period }
+            }
+            Rule::Calendar { limit, calendar } => match value.window {
+                Some(window) => Rule::FixedWindow { limit: limit_or(limit), window: window.0.into() },
+                None => Rule::Calendar { limit: limit_or(limit), calendar },
+            },
+            Rule::Concurrency { limit, ttl } => Rule::Concurrency { limit: limit_or(limit), ttl },
+        }
+    }
+
+    /// Returns whether both rules have the same algorithm. A calendar is a fixed window.
+    pub fn has_algorithm_of(&self, other: &Rule) -> bool {
+        let is_fixed = |rule: &Rule| matches!(rule, Rule::FixedWindow { .. } | Rule::Calendar { .. });
+        std::mem::discriminant(self) == std::mem::discriminant(other) || (is_fixed(self) && is_fixed(other))
+    }
+
     /// Returns whether charges made under this rule stay refundable under `other`: the algorithm and its window or rate
     /// are equal.
     pub fn preserves_charges_under(&self, other: &Rule) -> bool {
         match (self, other) {
             (Rule::FixedWindow { window: a, .. }, Rule::FixedWindow { window: b, .. })
+            | (Rule::Concurrency { ttl: a, .. }, Rule::Concurrency { ttl: b, .. })
             | (Rule::SlidingLog { window: a, .. }, Rule::SlidingLog { window: b, .. })
             | (Rule::SlidingCounter { window: a, .. }, Rule::SlidingCounter { window: b, .. }) => a == b,
             (Rule::TokenBucket { units: a, period: b, .. }, Rule::TokenBucket { units: c, period: d, .. })
             | (Rule::LeakyBucket { units: a, period: b, .. }, Rule::LeakyBucket { units: c, period: d, .. }) => {
                 (a, b) == (c, d)
             }
+            (Rule::Calendar { calendar: a, .. }, Rule::Calendar { calendar: b, .. }) => a == b,
             _ => false,
         }
     }

@@ -3,13 +3,13 @@
 #![allow(clippy::unwrap_used, reason = "test support code fails by panicking")]
 
 use quorate_core::{
-    Amendment, Answer, Charge, Check, Command, Cost, Decision, Fingerprint, HashRange, Index, Limit, LogEntry, Micros,
-    Mode, Policy, PolicyCatalog, PolicyChange, PolicyOptions, PolicySet, PolicyVersion, Portion, Position, Shard,
-    ShardId, ShardVersion, Stamp, Term,
+    Amendment, Answer, Charge, Check, Command, CommandGroup, Cost, Decision, Fingerprint, HashRange, Index, KeyStatus,
+    Limit, LogEntry, Micros, Operation, Policy, PolicyCatalog, PolicyChange, PolicyOptions, PolicySet, PolicyVersion,
+    Position, Shard, ShardId, ShardVersion, Stamp, Step, Term,
 };
 
-/// One limit of a check: the policy index, the key index and the cost.
-pub type LimitSpec = (usize, usize, Cost);
+/// One limit of a check: the policy index, the key index, the cost, and the limit that the caller brings.
+pub type LimitSpec = (usize, usize, Cost, Option<u64>);
 
 /// A charge to refund or settle.
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +39,8 @@ pub struct Subject {
     keys: usize,
 }
 
-fn fingerprint(policy: usize, key: usize) -> Fingerprint {
+/// Returns the fingerprint of a key, given the indexes of its policy and of the key.
+pub fn fingerprint(policy: usize, key: usize) -> Fingerprint {
     let mix = |n: u64| (n + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     Fingerprint { table: mix((policy * 100 + key) as u64), ring: mix(key as u64) }
 }
@@ -64,7 +65,22 @@ impl Subject {
         applied.groups.into_iter().flatten().map(|result| result.answer).collect()
     }
 
-    /// Upgrades the shard to the version that has the escrow.
+    /// Applies `operation` at `stamp`, in an entry that has been encoded and decoded.
+    pub fn operate(&mut self, stamp: Stamp, operation: Operation) -> (Position, Answer) {
+        let step = Step::new(stamp, CommandGroup { frame: None, commands: Vec::new() }, false);
+        let entry = LogEntry::Steps { steps: vec![step.with_operations(vec![(0, operation)])] };
+        let mut bytes = Vec::new();
+        entry.encode(&mut bytes);
+        let answer = self.apply_entry(&LogEntry::decode(&bytes).unwrap()).remove(0);
+        (Position { index: Index(self.index), place: 0 }, answer)
+    }
+
+    /// Returns the status of a key at `t`, whatever its mode.
+    pub fn status(&self, policies: &[Policy], t: Stamp, policy: usize, key: usize) -> KeyStatus {
+        self.shard.key_status(t, policies[policy].id, fingerprint(policy, key)).unwrap()
+    }
+
+    /// Upgrades the shard to the version that has policy options and operations.
     pub fn upgrade(&mut self) {
         self.apply_entry(&LogEntry::Upgrade(ShardVersion::ESCROW));
     }
@@ -76,17 +92,13 @@ impl Subject {
         }
     }
 
-    /// Installs `policies` at `t`, as an amendment if that is smaller than the full set. `escrows` is empty, or has an
-    /// item for each policy.
-    pub fn install(&mut self, policies: &[Policy], escrows: &[Option<Portion>], t: Stamp) {
+    /// Installs `policies` at `t`, as an amendment if that is smaller than the full set. Once the shard is upgraded,
+    /// `options` must have an item for each policy.
+    pub fn install(&mut self, policies: &[Policy], options: &[PolicyOptions], t: Stamp) {
         self.version += 1;
         let set = PolicySet { version: PolicyVersion(self.version), policies: policies.to_vec() };
-        if !escrows.is_empty() {
-            let options = policies.iter().zip(escrows).map(|(policy, escrow)| {
-                let mut options = PolicyOptions::default();
-                options.escrow = *escrow;
-                (policy.id, if options.is_valid_for(&policy.algorithm) { options } else { PolicyOptions::default() })
-            });
+        if self.shard.version() >= ShardVersion::ESCROW {
+            let options = policies.iter().map(|policy| policy.id).zip(options.iter().cloned());
             let catalog = PolicyCatalog::new(set, options);
             let change = PolicyChange::between(self.shard.catalog(), &catalog);
             assert_eq!(self.apply_entry(&LogEntry::Policies { stamp: t, change }), [Answer::Done]);
@@ -109,7 +121,7 @@ impl Subject {
     /// Builds a check. If `split` is set, each limit appears twice with half of its cost, which the shard must merge.
     fn build_check(&self, policies: &[Policy], limits: &[LimitSpec], split: bool) -> Check {
         let mut check = Check::default();
-        for (policy, key, cost) in limits {
+        for (policy, key, cost, _) in limits {
             let half = Cost::new(cost.get() / 2).unwrap();
             let rest = cost.saturating_sub(half);
             let parts = if split { vec![half, rest] } else { vec![*cost] };
@@ -136,16 +148,20 @@ impl Subject {
         // Use the earlier stamp only if the shard has already reached `t`; otherwise the shard would decide at the
         // wrong time.
         let stamp = if self.shard.stamp() < t { t } else { stamp };
-        let check = Check { peek, max_delay, ..self.build_check(policies, limits, self.index.is_multiple_of(3)) };
-        let command = match ttl {
-            None => Command::Check(check),
-            Some(ttl) => Command::Reserve { check, ttl },
+        let split = self.index.is_multiple_of(3);
+        let check = Check { peek, max_delay, ..self.build_check(policies, limits, split) };
+        let (position, answer) = match ttl {
+            _ if limits.iter().any(|limit| limit.3.is_some()) => {
+                let limits = limits.iter().flat_map(|limit| vec![limit.3; 1 + usize::from(split)]).collect();
+                self.operate(stamp, Operation::Check { check, limits, ttl })
+            }
+            None => self.apply(stamp, &Command::Check(check)),
+            Some(ttl) => self.apply(stamp, &Command::Reserve { check, ttl }),
         };
-        let (position, answer) = self.apply(stamp, &command);
         (position, Decision { version: PolicyVersion(0), ..decision(answer) })
     }
 
-    /// Evaluates a check at `t` without changing anything. `t` must not be before the shard's time.
+    /// Evaluates a check at `t` without changing anything, and without callers' limits. `t` must not be before the shard's time.
     pub fn peek_at(&self, policies: &[Policy], t: Stamp, limits: &[LimitSpec], max_delay: Option<Micros>) -> Decision {
         let check = Check { peek: true, max_delay, ..self.build_check(policies, limits, false) };
         Decision { version: PolicyVersion(0), ..decision(self.shard.evaluate(t, &check)) }
@@ -157,6 +173,15 @@ impl Subject {
         let (_, answer) = self.apply(t, &Command::Refund { receipt: undo.receipt, at: undo.at, charges });
         assert!(!undo.is_void || answer == Answer::Undone(0), "refunding a void charge must change nothing");
         answer == Answer::Undone(1)
+    }
+
+    /// Renews a permit. Returns whether the shard reported that it did.
+    pub fn renew(&mut self, policies: &[Policy], t: Stamp, undo: &Undo) -> bool {
+        let renew = Operation::Renew { receipt: undo.receipt, charges: vec![charge(policies, undo)] };
+        match self.operate(t, renew).1 {
+            Answer::Undone(renewed @ 0..=1) => renewed == 1,
+            other => panic!("expected the number of renewed permits, got {other:?}"),
+        }
     }
 
     /// Settles a reservation with the `actual` cost.
@@ -184,10 +209,10 @@ impl Subject {
         sweep: bool,
     ) {
         assert!(self.shard.keys() <= (policies.len() * self.keys) as u64);
-        if policies[policy].mode != Mode::Disabled {
-            let peeked = self.peek_at(policies, t, &[(policy, key, Cost::ZERO)], None);
+        // A disabled policy and an unlimited key report nothing.
+        if let Some(peeked) = self.peek_at(policies, t, &[(policy, key, Cost::ZERO, None)], None).limits.first() {
             assert_eq!(
-                peeked.limits[0].reset_after == Micros(0),
+                peeked.reset_after == Micros(0),
                 is_recovered,
                 "recovery of policy {policy}, key {key} at {t:?} differs from the model; shard time {:?}, {:?}",
                 self.shard.stamp(),

@@ -4,25 +4,45 @@ use num_bigint::BigInt;
 use num_rational::BigRational;
 use num_traits::Zero;
 
+use crate::calendar::Calendar;
 use crate::numbers::{Time, floor_at_zero, rational};
+
+/// The most that an adjustment may take the sum of a sliding log to.
+const ADJUSTED_LOG_MAX: u64 = 200_000;
+
+/// The way in which time is divided into fixed windows.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Windows {
+    Aligned(Time),
+    Calendar(Calendar),
+}
+
+impl Windows {
+    fn end_after(&self, t: Time) -> Time {
+        match self {
+            Windows::Aligned(window) => (t / window + 1) * window,
+            Windows::Calendar(calendar) => calendar.end_after(t),
+        }
+    }
+}
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct FixedWindow {
-    limit: u64,
-    window: Time,
-    k: Time,
+    pub(crate) limit: u64,
+    windows: Windows,
+    /// The end of the current window.
+    end: Time,
     used: u128,
 }
 
 impl FixedWindow {
-    pub fn new(limit: u64, window: Time) -> Self {
-        FixedWindow { limit, window, k: 0, used: 0 }
+    pub fn new(limit: u64, windows: Windows) -> Self {
+        FixedWindow { limit, windows, end: windows.end_after(0), used: 0 }
     }
 
     pub fn pass(&mut self, t: Time) {
-        let k = t / self.window;
-        if k != self.k {
-            self.k = k;
+        if t >= self.end {
+            self.end = self.windows.end_after(t);
             self.used = 0;
         }
     }
@@ -52,9 +72,13 @@ impl FixedWindow {
     }
 
     pub fn refund(&mut self, at: Time, units: u64) {
-        if at / self.window == self.k {
-            self.used -= u128::from(units);
+        if self.windows.end_after(at) == self.end {
+            self.give_back(units);
         }
+    }
+
+    pub fn give_back(&mut self, units: u64) {
+        self.used = self.used.saturating_sub(units.into());
     }
 
     pub fn inherit(&mut self, old: &FixedWindow) {
@@ -64,7 +88,7 @@ impl FixedWindow {
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct SlidingLog {
-    limit: u64,
+    pub(crate) limit: u64,
     window: Time,
     now: Time,
     granted: Vec<(Time, u64)>,
@@ -120,6 +144,19 @@ impl SlidingLog {
         self.granted.retain(|entry| entry.1 > 0);
     }
 
+    pub fn can_add(&self, units: u64) -> bool {
+        units == 0 || self.sum() + units <= ADJUSTED_LOG_MAX
+    }
+
+    pub fn give_back(&mut self, mut units: u64) {
+        for entry in self.granted.iter_mut().rev() {
+            let part = units.min(entry.1);
+            entry.1 -= part;
+            units -= part;
+        }
+        self.granted.retain(|entry| entry.1 > 0);
+    }
+
     pub fn inherit(&mut self, old: SlidingLog) {
         self.granted = old.granted;
         self.pass(self.now);
@@ -128,7 +165,7 @@ impl SlidingLog {
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct SlidingCounter {
-    limit: u64,
+    pub(crate) limit: u64,
     window: Time,
     now: Time,
     k: Time,
@@ -183,10 +220,16 @@ impl SlidingCounter {
 
     pub fn refund(&mut self, at: Time, units: u64) {
         match self.k - at / self.window {
-            0 => self.curr -= u128::from(units),
-            1 => self.prev -= u128::from(units),
+            0 => self.curr = self.curr.saturating_sub(units.into()),
+            1 => self.prev = self.prev.saturating_sub(units.into()),
             _ => {}
         }
+    }
+
+    pub fn give_back(&mut self, units: u64) {
+        let from_curr = self.curr.min(units.into());
+        self.curr -= from_curr;
+        self.prev = self.prev.saturating_sub(u128::from(units) - from_curr);
     }
 
     pub fn inherit(&mut self, old: &SlidingCounter) {

@@ -12,8 +12,10 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
+use quorate_core::{Period, Stamp};
 use quorate_law::history::{History, Tally};
 use quorate_law::random::{KINDS, Kind, Random};
+use quorate_law::{Calendar, ZONES};
 
 /// The length of one history: long enough to reach the limit, and short enough to read after a failure.
 const EVENTS_PER_HISTORY: u64 = 250;
@@ -104,6 +106,74 @@ fn forfeits_of_several_limits_in_any_mode() {
         let kinds: Vec<Kind> = (0..2 + random.up_to(2)).map(|_| random.pick(&KINDS)).collect();
         History::new(Random::new(seed), &kinds, true).with_escrow()
     });
+}
+
+/// Runs histories with options and operations under one algorithm. Returns `None` if only one seed was run.
+fn run_operations(test: &str, kind: Kind) -> Option<Tally> {
+    let tally = run_histories(test, |seed| {
+        let history = History::new(Random::new(seed), &[kind], false).with_operations();
+        if seed % 4 == 0 { history.with_escrow() } else { history }
+    });
+    let tally = std::env::var_os("QUORATE_SEED").is_none().then_some(tally)?;
+    assert!(tally.overrides > 500 && tally.overrides_ended > 50, "{tally:?}");
+    Some(tally)
+}
+
+#[test]
+fn operations_on_fixed_windows_and_calendars() {
+    let Some(tally) = run_operations("operations_on_fixed_windows_and_calendars", Kind::FixedWindow) else { return };
+    assert!(tally.calendar_resets > 100 && tally.callers_limits > 500 && tally.blocks > 100, "{tally:?}");
+}
+
+#[test]
+fn operations_on_sliding_logs_and_permits() {
+    let Some(tally) = run_operations("operations_on_sliding_logs_and_permits", Kind::SlidingLog) else { return };
+    assert!(tally.renewals > 100 && tally.adjustments > 500 && tally.blocks > 50, "{tally:?}");
+}
+
+#[test]
+fn operations_on_sliding_counters() {
+    let Some(tally) = run_operations("operations_on_sliding_counters", Kind::SlidingCounter) else { return };
+    assert!(tally.adjustments > 500 && tally.callers_limits > 500 && tally.blocks > 100, "{tally:?}");
+}
+
+#[test]
+fn operations_on_token_buckets() {
+    let Some(tally) = run_operations("operations_on_token_buckets", Kind::TokenBucket) else { return };
+    assert!(tally.adjustments > 500 && tally.blocks > 100, "{tally:?}");
+}
+
+#[test]
+fn operations_on_leaky_buckets() {
+    run_operations("operations_on_leaky_buckets", Kind::LeakyBucket);
+}
+
+#[test]
+fn operations_on_several_limits_in_any_mode() {
+    run_histories("operations_on_several_limits_in_any_mode", |seed| {
+        let random = &mut Random::new(!seed);
+        let kinds: Vec<Kind> = (0..2 + random.up_to(1)).map(|_| random.pick(&KINDS)).collect();
+        let history = History::new(Random::new(seed), &kinds, true).with_operations();
+        if seed % 3 == 0 { history.with_escrow() } else { history }
+    });
+}
+
+#[test]
+fn consecutive_calendar_windows_match_the_time_zone_database() {
+    const YEAR_US: i64 = 365 * 86_400_000_000;
+    let periods = [Period::Day, Period::Week { starts_on: 7 }, Period::Month { starts_on: 30 }, Period::Year];
+    for (zone, period) in ZONES.into_iter().flat_map(|zone| periods.map(|period| (zone, period))) {
+        let (model, calendar) = (Calendar { period, zone }, quorate_core::Calendar::new(period, zone).unwrap());
+        // The years 2011, 2027 and 2100.
+        for start in [41, 57, 130].map(|years| years * YEAR_US) {
+            let mut t = start;
+            while t < start + YEAR_US * 11 / 10 {
+                let end = i64::try_from(model.end_after(t.into())).unwrap();
+                assert_eq!([t, end - 1].map(|t| calendar.next_reset(Stamp(t))), [Stamp(end); 2], "{model:?} at {t}");
+                t = end;
+            }
+        }
+    }
 }
 
 #[test]

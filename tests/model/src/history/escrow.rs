@@ -6,14 +6,16 @@
 use quorate_core::{Mode, Portion, caps};
 
 use super::{History, KEYS, Tally, max_burst};
-use crate::numbers::Time;
 
 impl History {
     /// Gives the policies an escrow, and adds forfeits to the history's events.
     pub fn with_escrow(mut self) -> Self {
         self.subject.upgrade();
-        self.escrows = (0..self.policies.len()).map(|policy| self.random_escrow(policy)).collect();
-        self.subject.install(&self.policies, &self.escrows, self.t());
+        self.has_escrow = true;
+        for policy in 0..self.policies.len() {
+            self.options[policy].escrow = self.random_escrow(policy);
+            self.install(policy);
+        }
         self
     }
 
@@ -36,31 +38,28 @@ impl History {
             return self.forfeit(tally);
         }
         let policy = self.random.up_to(self.policies.len() as u64 - 1) as usize;
-        self.escrows[policy] = self.random_escrow(policy);
+        self.options[policy].escrow = self.random_escrow(policy);
         if self.policies.len() > 1 {
             self.policies[policy].mode =
                 self.random.pick(&[Mode::Enforce, Mode::Enforce, Mode::Shadow, Mode::Disabled]);
             self.trace.push(format!("{} mode of p{policy} {:?}", self.now, self.policies[policy].mode));
         }
-        self.subject.install(&self.policies, &self.escrows, self.t());
+        self.install(policy);
     }
 
     fn forfeit(&mut self, tally: &mut Tally) {
         self.trace.push(format!("{} forfeit", self.now));
         tally.forfeits += 1;
         self.subject.forfeit(self.t());
-        let now = Time::from(self.now);
         for at in 0..self.policies.len() {
             let policy = &self.policies[at];
-            let escrow = match self.escrows[at].filter(|_| policy.mode != Mode::Disabled) {
+            let escrow = match self.options[at].escrow.filter(|_| policy.mode != Mode::Disabled) {
                 Some(Portion::Units(units)) => units,
                 Some(Portion::Ppm(ppm)) => (max_burst(&policy.algorithm) * u64::from(ppm)).div_ceil(1_000_000),
                 _ => 0,
             };
             for key in 0..=KEYS {
-                let model = &mut self.keys[at][key].model;
-                model.pass(now);
-                model.forfeit(now, escrow);
+                self.keys[at][key].forfeit(escrow);
                 self.compare_key(at, key);
             }
         }

@@ -7,21 +7,23 @@
 
 #![allow(clippy::unwrap_used, reason = "test support code fails by panicking")]
 
+mod checks;
 mod escrow;
+mod operations;
+mod options;
 
-use quorate_core::{
-    Algorithm, Cost, Decision, LimitAnswer, Micros, Mode, Policy, PolicyId, Portion, Position, Stamp, caps,
-};
+use quorate_core::{Algorithm, Cost, Micros, Mode, Policy, PolicyId, PolicyOptions, Position, Stamp, caps};
 
 use crate::charge::Charge;
-use crate::limiter::Limiter;
-use crate::numbers::Time;
+use crate::key::Key;
 use crate::random::{self, KINDS, Kind, Random};
 use crate::rule::Rule;
-use crate::subject::{LimitSpec, Subject, Undo};
+use crate::subject::{Subject, Undo};
 
 /// The number of keys per policy that events choose from. One more key is only observed, so the shard never stores it.
 const KEYS: usize = 2;
+/// The time beyond which a history with operations does not go. At the very end of time, nothing that has an end lasts.
+const LATEST_WITH_OPERATIONS: i64 = caps::LONGEST_US - (1 << 59);
 
 /// Event counts across histories. Tests use them to confirm that the histories cover enough cases.
 #[derive(Debug, Default)]
@@ -54,6 +56,20 @@ pub struct Tally {
     pub debts: u64,
     /// Forfeits.
     pub forfeits: u64,
+    /// Overrides set or removed.
+    pub overrides: u64,
+    /// Overrides that ended while their key had usage.
+    pub overrides_ended: u64,
+    /// Checks in which the caller brought a limit.
+    pub callers_limits: u64,
+    /// Adjustments that were not refused.
+    pub adjustments: u64,
+    /// Blocks started.
+    pub blocks: u64,
+    /// Permits renewed.
+    pub renewals: u64,
+    /// Calendar windows that ended while their key had usage.
+    pub calendar_resets: u64,
 }
 
 /// A charge that can still be refunded or settled.
@@ -63,16 +79,9 @@ struct OpenCharge {
     receipt: Position,
     cost: Cost,
     mark: Option<i128>,
-    /// The key's epoch when the charge was made. A reset, or a change of algorithm, window or rate, starts a new epoch.
-    epoch: u64,
-    /// Whether the policy's limit has been lowered since.
+    /// Whether the key's limit may have been lowered since.
     is_limit_lowered: bool,
     model: Charge,
-}
-
-struct Key {
-    model: Limiter,
-    epoch: u64,
 }
 
 /// A random sequence of events, applied to both a shard and the reference model.
@@ -82,8 +91,11 @@ pub struct History {
     pub random: Random,
     kinds: Vec<Kind>,
     policies: Vec<Policy>,
-    /// The escrow of each policy. Empty in a history without forfeits.
-    escrows: Vec<Option<Portion>>,
+    options: Vec<PolicyOptions>,
+    /// Whether policies get an escrow, and the events include forfeits.
+    has_escrow: bool,
+    /// Whether policies get the other options, and the events include overrides, adjustments and renewals.
+    has_operations: bool,
     keys: Vec<Vec<Key>>,
     now: i64,
     /// The stamp for the next entry: equal to `now`, or earlier if the clock has stepped back.
@@ -132,7 +144,7 @@ impl History {
             assert_eq!(policy.validate(), Ok(()), "{policy:?}");
             policies.push(policy);
         }
-        let key = |policy: &Policy| Key { model: Limiter::new(Rule::from(&policy.algorithm)), epoch: 0 };
+        let key = |policy: &Policy| Key::new(Rule::from(&policy.algorithm));
         let keys = policies.iter().map(|policy| (0..=KEYS).map(|_| key(policy)).collect()).collect();
         let now = match random.up_to(9) {
             0 => 0,
@@ -141,9 +153,22 @@ impl History {
             _ => 1_790_000_000_000_000 + random.up_to(1 << 40) as i64,
         };
         let trace = policies.iter().map(|policy| format!("{policy:?}")).collect();
-        let (kinds, escrows, open, waits) = (kinds.to_vec(), Vec::new(), Vec::new(), Vec::new());
-        let subject = Subject::new(&policies, KEYS);
-        History { subject, random, kinds, policies, escrows, keys, now, stamp: now, events: 0, open, waits, trace }
+        History {
+            subject: Subject::new(&policies, KEYS),
+            random,
+            kinds: kinds.to_vec(),
+            options: vec![PolicyOptions::default(); policies.len()],
+            policies,
+            has_escrow: false,
+            has_operations: false,
+            keys,
+            now,
+            stamp: now,
+            events: 0,
+            open: Vec::new(),
+            waits: Vec::new(),
+            trace,
+        }
     }
 
     /// Runs one random event. Panics if the shard and the reference model disagree.
@@ -151,8 +176,10 @@ impl History {
         self.events += 1;
         tally.events += 1;
         self.advance_time();
+        self.advance_keys(tally);
         match self.random.up_to(99) {
-            0..=11 if !self.escrows.is_empty() => self.escrow_event(tally),
+            0..=11 if self.has_escrow => self.escrow_event(tally),
+            12..=35 if self.has_operations => self.operation(tally),
             0..=69 => self.check(tally, false),
             70..=79 => self.undo(tally),
             80..=89 => self.check(tally, true),
@@ -186,232 +213,22 @@ impl History {
             // Step the clock backward. The shard's time must not follow.
             _ => -(self.random.spread(1 << 42) as i64),
         };
+        let span = if self.has_operations && span > LATEST_WITH_OPERATIONS - self.now { 0 } else { span };
         self.stamp = self.now.saturating_add(span).clamp(0, caps::LONGEST_US);
         self.now = self.now.max(self.stamp);
     }
 
+    fn advance_keys(&mut self, tally: &mut Tally) {
+        for key in self.keys.iter_mut().flatten() {
+            let (was_used, had_override) = (!key.is_new(), key.overridden().is_some());
+            key.pass(self.now.into());
+            tally.overrides_ended += u64::from(was_used && had_override && key.overridden().is_none());
+            tally.calendar_resets += u64::from(was_used && key.is_new() && matches!(key.rule(), Rule::Calendar { .. }));
+        }
+    }
+
     fn t(&self) -> Stamp {
         Stamp(self.now)
-    }
-
-    fn cost(&mut self, policy: usize) -> Cost {
-        let max = max_burst(&self.policies[policy].algorithm);
-        let units = match self.random.up_to(23) {
-            0 | 1 => 0,
-            2..=7 => 1,
-            8 | 9 => self.random.up_to(5),
-            10..=12 => max,
-            13 => max + 1,
-            14..=16 => self.random.up_to(max),
-            17..=19 => max / 2 + self.random.up_to(1),
-            20..=22 => max / 3,
-            _ => self.random.spread(caps::UNITS),
-        };
-        Cost::new(units.min(caps::UNITS)).unwrap()
-    }
-
-    fn check(&mut self, tally: &mut Tally, reserve: bool) {
-        let several = self.policies.len() > 1;
-        let mut limits: Vec<LimitSpec> = Vec::new();
-        for policy in 0..self.policies.len() {
-            let leaky = self.kinds[policy] == Kind::LeakyBucket;
-            if (several && self.random.one_in(2)) || (reserve && leaky) {
-                continue;
-            }
-            let key = self.random.up_to(KEYS as u64 - 1) as usize;
-            limits.push((policy, key, self.cost(policy)));
-        }
-        if limits.is_empty() {
-            return;
-        }
-        let is_peek = !reserve && self.random.one_in(6);
-        let hour = caps::RESERVATION.0;
-        let ttl = self.random.pick(&[1, 1_000, 1_000_000, 60_000_000, hour, hour, hour, hour]);
-        let expires = reserve.then(|| self.t().saturating_add(Micros(ttl)));
-        let pace = pace(&self.policies[limits[0].0].algorithm);
-        let max_delay = match self.random.up_to(3) {
-            0 => Some(Micros(
-                self.random.pick(&[0, 1, pace, pace * 2, pace * 3, caps::LONGEST_US]).min(caps::LONGEST_US),
-            )),
-            _ => None,
-        };
-        self.trace
-            .push(format!("{} check {limits:?} peek {is_peek} max_delay {max_delay:?} expires {expires:?}", self.now));
-
-        let peeked = self.peek_at(&limits, self.t(), max_delay);
-        let (stamp, t, ttl) = (Stamp(self.stamp), self.t(), reserve.then_some(Micros(ttl)));
-        let (receipt, decision) = self.subject.check(&self.policies, stamp, t, &limits, is_peek, max_delay, ttl);
-        let untouched = |answer: &LimitAnswer| LimitAnswer { charged: false, mark: None, ..answer.clone() };
-        if is_peek {
-            assert_eq!(peeked, decision, "a logged peek must match Shard::evaluate");
-        }
-        for (a, b) in peeked.limits.iter().zip(&decision.limits) {
-            let (a, b) = (untouched(a), untouched(b));
-            let same = (a.allowed, a.limit, a.retry_after, a.delay) == (b.allowed, b.limit, b.retry_after, b.delay);
-            assert!(same, "a peek must predict the check's verdict: {a:?} {b:?}");
-        }
-        self.compare(&limits, &decision, is_peek, max_delay, expires, receipt, tally);
-        self.verify_waits(&limits, &decision, max_delay, tally);
-    }
-
-    fn peek_at(&self, limits: &[LimitSpec], t: Stamp, max_delay: Option<Micros>) -> Decision {
-        self.subject.peek_at(&self.policies, t, limits, max_delay)
-    }
-
-    /// Decides the check in the reference model, charges it there, and compares every field with the shard's
-    /// `decision`.
-    #[allow(clippy::too_many_arguments, reason = "the comparison needs every parameter of the check")]
-    fn compare(
-        &mut self,
-        limits: &[LimitSpec],
-        decision: &Decision,
-        is_peek: bool,
-        max_delay: Option<Micros>,
-        expires: Option<Stamp>,
-        receipt: Position,
-        tally: &mut Tally,
-    ) {
-        let now = Time::from(self.now);
-        let late = max_delay.map(|span| Time::from(span.0));
-        let mut verdicts = Vec::new();
-        let mut enforced = true;
-        for (policy, key, cost) in limits {
-            let model = &mut self.keys[*policy][*key].model;
-            model.pass(now);
-            let (granted, delay) = (model.grants(cost.get(), late), model.delay(cost.get()));
-            let mode = self.policies[*policy].mode;
-            enforced &= granted || mode != Mode::Enforce;
-            verdicts.push((granted, delay, mode));
-        }
-        assert_eq!(decision.allowed, enforced, "the overall verdict differs from the model");
-        let alone = limits.len() == 1 && verdicts[0].2 == Mode::Shadow;
-        assert_eq!(decision.shadow_denied, alone && !verdicts[0].0);
-
-        let mut answers = decision.limits.iter();
-        let mut longest_delay = None;
-        for ((i, limit), (granted, delay, mode)) in limits.iter().enumerate().zip(verdicts) {
-            if mode == Mode::Disabled {
-                continue;
-            }
-            let answer = answers.next().expect("every limit that is not disabled has an answer");
-            let (policy, key, cost) = (limit.0, limit.1, limit.2);
-            assert_eq!(usize::from(answer.ordinal), i);
-            assert_eq!(answer.allowed, granted, "the limit's verdict differs from the model");
-            let delay = delay.filter(|_| granted && enforced).map(|delay| i64::try_from(delay).unwrap());
-            assert_eq!(answer.delay.map(|span| span.0), delay, "the limit's delay differs from the model");
-            longest_delay = longest_delay.max(delay);
-            if mode == Mode::Enforce {
-                tally.asked += u64::from(cost > Cost::ZERO);
-                tally.denied += u64::from(!granted);
-            }
-            if granted && enforced && !is_peek && (cost > Cost::ZERO || expires.is_some()) {
-                assert!(answer.charged);
-                let held = &mut self.keys[policy][key];
-                let model = held.model.charge(now, self.events, cost.get(), expires.map(|stamp| stamp.0.into()));
-                tally.reservations += u64::from(expires.is_some());
-                let (mark, epoch) = (answer.mark, held.epoch);
-                self.open.push(OpenCharge { policy, key, receipt, cost, mark, epoch, is_limit_lowered: false, model });
-            } else {
-                assert!(!answer.charged);
-            }
-            self.compare_status(policy, key, answer);
-        }
-        assert!(answers.next().is_none());
-        assert_eq!(
-            decision.delay.map(|span| span.0),
-            longest_delay,
-            "the decision's delay must be the longest delay of its limits"
-        );
-        if self.open.len() > 64 {
-            self.open.drain(..32);
-        }
-    }
-
-    /// Compares a limit's `limit`, `remaining` and `reset_after` with the reference model.
-    fn compare_status(&mut self, policy: usize, key: usize, answer: &LimitAnswer) {
-        let now = Time::from(self.now);
-        let model = &self.keys[policy][key].model;
-        assert_eq!(model.limit(), answer.limit.into(), "limit differs from the model");
-        assert_eq!(model.remaining(), answer.remaining.into(), "remaining differs from the model");
-        let reset = Time::from(answer.reset_after.0);
-        assert!(reset >= 0);
-        let saturated = answer.reset_after.0 == caps::LONGEST_US;
-        assert!(
-            saturated || model.idle_until(now + reset).is_new(),
-            "the key must have fully recovered after {reset} us"
-        );
-        assert!(
-            reset == 0 || !model.idle_until(now + reset - 1).is_new(),
-            "the key must not have fully recovered before {reset} us"
-        );
-        assert_eq!(answer.reset_after.0 == 0, model.is_new());
-        if reset > 0 && !saturated {
-            self.waits.insert(0, answer.reset_after.0);
-        }
-        self.waits.truncate(4);
-    }
-
-    /// Verifies each `retry_after`: if nothing else happens, both the model and the shard grant the check exactly then
-    /// and not earlier.
-    fn verify_waits(
-        &mut self,
-        limits: &[LimitSpec],
-        decision: &Decision,
-        max_delay: Option<Micros>,
-        tally: &mut Tally,
-    ) {
-        let late = max_delay.map(|span| Time::from(span.0));
-        let now = Time::from(self.now);
-        let mut longest = Some(Micros(0));
-        for answer in &decision.limits {
-            let (policy, key, cost) = limits[usize::from(answer.ordinal)];
-            if answer.allowed {
-                assert_eq!(answer.retry_after, None);
-                continue;
-            }
-            let model = &self.keys[policy][key].model;
-            let grants = |t: Time| model.idle_until(t).grants(cost.get(), late);
-            let never =
-                !Limiter::new(Rule::from(&self.policies[policy].algorithm)).idle_until(now).grants(cost.get(), late);
-            assert_eq!(
-                answer.retry_after.is_none(),
-                never,
-                "retry_after must be None exactly if the cost can never be granted"
-            );
-            if let Some(wait) = answer.retry_after {
-                tally.waits += 1;
-                assert!(wait.0 > 0);
-                assert!(!grants(now + Time::from(wait.0) - 1), "the model must deny one microsecond before {wait:?}");
-                assert!(
-                    wait.0 == caps::LONGEST_US || grants(now + Time::from(wait.0)),
-                    "the model must grant after {wait:?}"
-                );
-                self.waits.insert(0, wait.0);
-            } else {
-                tally.never += 1;
-            }
-            if self.policies[policy].mode == Mode::Enforce {
-                longest = longest.and_then(|longest| Some(longest.max(answer.retry_after?)));
-            }
-        }
-        self.waits.truncate(4);
-        if decision.allowed {
-            assert_eq!(decision.retry_after, None);
-            return;
-        }
-        assert_eq!(decision.retry_after, longest, "retry_after must be the longest wait of the denying limits");
-        let Some(then) = longest.and_then(|wait| self.now.checked_add(wait.0)).filter(|then| *then <= caps::LONGEST_US)
-        else {
-            return;
-        };
-        assert!(
-            !self.peek_at(limits, Stamp(then - 1), max_delay).allowed,
-            "the shard must deny until retry_after has elapsed"
-        );
-        assert!(
-            self.peek_at(limits, Stamp(then), max_delay).allowed,
-            "the shard must grant once retry_after has elapsed"
-        );
     }
 
     fn take_open(&mut self) -> Option<OpenCharge> {
@@ -426,18 +243,19 @@ impl History {
 
     fn undo(&mut self, tally: &mut Tally) {
         let Some(open) = self.take_open() else { return };
-        let (now, t) = (Time::from(self.now), self.t());
+        let t = self.t();
         self.trace.push(format!("{} refund of {:?} {:?}", self.now, open.receipt, open.cost));
         let key = &mut self.keys[open.policy][open.key];
-        key.model.pass(now);
         let undo = open.undo(key);
-        let before = (key.model.remaining(), key.model.is_new());
-        if !undo.is_void {
-            key.model.refund(&open.model);
-        }
-        let after = (key.model.remaining(), key.model.is_new());
+        let before = (key.remaining(), key.is_new());
+        key.refund(&open.model);
+        let after = (key.remaining(), key.is_new());
         let changed = self.subject.refund(&self.policies, t, &undo);
         assert!(changed || before == after, "a refund that changed the model must be reported as a change");
+        if matches!(key.rule(), Rule::Concurrency { .. }) {
+            assert!(!self.subject.refund(&self.policies, t, &undo), "a second release must change nothing");
+            assert!(undo.is_void || !self.subject.renew(&self.policies, t, &undo), "a released permit was renewed");
+        }
         tally.refunds += 1;
         tally.refunds_that_changed += u64::from(changed);
         self.compare_key(open.policy, open.key);
@@ -446,7 +264,7 @@ impl History {
     fn settle(&mut self, tally: &mut Tally) {
         let Some(place) = self.open.iter().rposition(|open| open.model.expires.is_some()) else { return };
         let open = self.open.remove(place);
-        let (now, t) = (Time::from(self.now), self.t());
+        let t = self.t();
         let actual = match self.random.up_to(8) {
             0 => 0,
             1 | 2 => open.cost.get() / 2,
@@ -457,12 +275,13 @@ impl History {
             6 | 7 => caps::UNITS,
             _ => self.random.spread(caps::UNITS),
         };
-        let actual = Cost::new(actual.min(caps::UNITS)).unwrap();
+        // A shard does not keep all of a sliding log's debt, which would show once an adjustment gives units back.
+        let is_adjusted_log = self.has_operations && self.kinds[open.policy] == Kind::SlidingLog;
+        let actual = Cost::new(actual.min(if is_adjusted_log { open.cost.get() + 3 } else { caps::UNITS })).unwrap();
         self.trace.push(format!("{} settle of {:?} {:?} at {actual:?}", self.now, open.receipt, open.cost));
         let key = &mut self.keys[open.policy][open.key];
-        key.model.pass(now);
         let undo = open.undo(key);
-        key.model.settle(now, &open.model, actual.get(), undo.is_void);
+        key.settle(&open.model, actual.get());
         let expires = Stamp(open.model.expires.unwrap() as i64);
         self.subject.settle(&self.policies, t, &undo, Micros(expires.0 - undo.at.0), actual);
         tally.settlements += 1;
@@ -473,7 +292,6 @@ impl History {
 
     fn change(&mut self, tally: &mut Tally) {
         let i = self.random.up_to(self.policies.len() as u64 - 1) as usize;
-        let (now, t) = (Time::from(self.now), self.t());
         let old = self.policies[i].clone();
         let mut new = old.clone();
         new.algorithm = if self.random.one_in(6) && self.policies.len() > 1 {
@@ -485,21 +303,14 @@ impl History {
         assert_eq!(new.validate(), Ok(()), "{new:?}");
         self.trace.push(format!("{} apply {:?}", self.now, new.algorithm));
         tally.changes += 1;
-        for key in &mut self.keys[i] {
-            key.model.pass(now);
-            if old.algorithm != new.algorithm {
-                key.model = key.model.clone().change(now, Rule::from(&new.algorithm));
-            }
-            key.epoch += u64::from(!Rule::from(&old.algorithm).preserves_charges_under(&Rule::from(&new.algorithm)));
-        }
         for open in self.open.iter_mut().filter(|open| open.policy == i) {
             open.is_limit_lowered |= max_burst(&new.algorithm) < max_burst(&old.algorithm);
         }
         self.policies[i] = new;
-        self.subject.install(&self.policies, &self.escrows, t);
-        for key in 0..=KEYS {
-            self.compare_key(i, key);
+        if self.has_operations && self.random.one_in(2) {
+            self.draw_options(i);
         }
+        self.install(i);
     }
 
     fn reset(&mut self, tally: &mut Tally) {
@@ -507,36 +318,35 @@ impl History {
         let place = self.random.up_to(KEYS as u64 - 1) as usize;
         self.trace.push(format!("{} reset of p{i} {place}", self.now));
         tally.resets += 1;
-        let key = &mut self.keys[i][place];
-        key.model = Limiter::new(Rule::from(&self.policies[i].algorithm));
-        key.model.pass(self.now.into());
-        key.epoch += 1;
-        if !self.escrows.is_empty() && self.kinds[i] == Kind::TokenBucket {
-            // `docs/semantics.md` lets such a charge stay refundable after a reset, which a forfeit often makes visible.
+        let had_state = !self.keys[i][place].is_new();
+        self.keys[i][place].reset();
+        if (self.has_escrow || self.has_operations) && self.kinds[i] == Kind::TokenBucket {
+            // `docs/semantics.md` lets such a charge stay refundable after a reset, which these histories make visible.
             self.open.retain(|open| (open.policy, open.key) != (i, place) || !open.is_limit_lowered);
         }
-        let t = self.t();
-        self.subject.reset(&self.policies, t, i, place);
+        if self.has_operations && self.random.one_in(2) {
+            return self.reset_with_report(i, place, had_state);
+        }
+        self.subject.reset(&self.policies, self.t(), i, place);
     }
 
     /// Peeks at a key with cost 0 and compares its status with the reference model.
     fn compare_key(&mut self, policy: usize, key: usize) {
-        self.keys[policy][key].model.pass(self.now.into());
-        if self.policies[policy].mode == Mode::Disabled {
-            return;
-        }
-        let decision = self.peek_at(&[(policy, key, Cost::ZERO)], self.t(), None);
+        self.keys[policy][key].pass(self.now.into());
+        self.compare_explanation(policy, key);
+        let decision = self.peek_at(&[(policy, key, Cost::ZERO, None)], self.t(), None);
         assert!(decision.allowed);
-        self.compare_status(policy, key, &decision.limits[0]);
+        if self.keys[policy][key].mode(self.policies[policy].mode) == Mode::Disabled {
+            return assert!(decision.limits.is_empty(), "a disabled policy or an unlimited key must not be reported");
+        }
+        self.compare_status(policy, key, None, &decision.limits[0]);
     }
 
     fn compare_recovery(&mut self) {
         let t = self.t();
         for policy in 0..self.policies.len() {
             for key in 0..KEYS {
-                let model = &mut self.keys[policy][key].model;
-                model.pass(t.0.into());
-                let (is_new, sweep) = (model.is_new(), self.random.one_in(2));
+                let (is_new, sweep) = (self.keys[policy][key].is_new(), self.random.one_in(2));
                 self.subject.assert_recovery(&self.policies, t, policy, key, is_new, sweep);
             }
         }
@@ -544,10 +354,9 @@ impl History {
 }
 
 impl OpenCharge {
-    /// Builds the refund or settlement target for this charge, marked void if the key `of` has started a new epoch
-    /// since.
+    /// Builds the refund or settlement target for this charge, which is void if the key `of` says so.
     fn undo(&self, of: &Key) -> Undo {
-        let (at, is_void) = (Stamp(self.model.at as i64), self.epoch != of.epoch && !of.model.holds(&self.model));
+        let (at, is_void) = (Stamp(self.model.at as i64), of.is_void(&self.model));
         let OpenCharge { policy, key, receipt, cost, mark, .. } = *self;
         Undo { policy, key, receipt, at, cost, mark, is_void }
     }

@@ -1,0 +1,166 @@
+//! The operations of a history: overrides, adjustments, renewals, and resets that report what they cleared.
+
+use std::sync::Arc;
+
+use quorate_core::{
+    Algorithm, Answer, Check, Cost, Limit, LimitAnswer, Micros, Operation, Override, Policy, Refusal, Stamp, caps,
+    reasons,
+};
+
+use super::{History, KEYS, Tally, pace};
+use crate::numbers::Time;
+use crate::random::{self, Kind};
+use crate::subject::fingerprint;
+
+impl History {
+    /// Runs one random operation.
+    pub(super) fn operation(&mut self, tally: &mut Tally) {
+        let policy = self.random.up_to(self.policies.len() as u64 - 1) as usize;
+        let key = self.random.up_to(KEYS as u64 - 1) as usize;
+        match self.random.up_to(15) {
+            0..=3 => {
+                tally.overrides += 1;
+                self.set_override(policy, key);
+            }
+            4 | 5 => {
+                tally.overrides += 1;
+                self.remove_override(policy, key);
+            }
+            6 => self.refused_checks(policy, key),
+            7 => self.renew(tally),
+            8 => self.adjust(policy, key, tally),
+            _ if self.options[policy].concurrency => self.renew(tally),
+            _ => self.adjust(policy, key, tally),
+        }
+        self.compare_key(policy, key);
+    }
+
+    fn operate(&mut self, operation: Operation) -> Answer {
+        self.trace.push(format!("{} {operation:?}", self.now));
+        self.subject.operate(self.t(), operation).1
+    }
+
+    /// Draws an override that sets some of the policy's numbers, or is unlimited.
+    fn random_override(&mut self, policy: usize, key: usize) -> Override {
+        let (own, mut value) = (self.policies[policy].algorithm, Override::new(format!("key {key}")));
+        let fields = if self.options[policy].concurrency { 0 } else { self.random.up_to(2) };
+        let (amount, pace_too) = (fields != 1, fields != 0);
+        match random::changed(&mut self.random, own, self.kinds[policy]) {
+            Algorithm::FixedWindow { limit, window }
+            | Algorithm::SlidingLog { limit, window }
+            | Algorithm::SlidingCounter { limit, window } => {
+                (value.limit, value.window) = (amount.then_some(limit), pace_too.then_some(window));
+            }
+            Algorithm::TokenBucket { capacity, refill } => {
+                (value.capacity, value.refill) = (amount.then_some(capacity), pace_too.then_some(refill));
+            }
+            Algorithm::LeakyBucket { queue, rate } => {
+                (value.queue, value.rate) = (amount.then_some(queue), pace_too.then_some(rate));
+            }
+        }
+        if self.random.one_in(8) || Policy::new("p", value.apply_to(&own)).validate().is_err() {
+            value = Override::new(value.key);
+            value.unlimited = true;
+        }
+        if !self.random.one_in(3) {
+            let lasts = self.random.spread(3 * pace(&own) as u64) as i64;
+            value.until = Some(Stamp(self.now.saturating_add(lasts).min(caps::LONGEST_US)));
+            self.waits.insert(0, lasts);
+        }
+        value
+    }
+
+    fn set_override(&mut self, policy: usize, key: usize) {
+        let value = self.random_override(policy, key);
+        let top_up = self.random.one_in(2) && value.until != Some(self.t());
+        self.note_other_limit(policy, key);
+        self.keys[policy][key].set_override(Some(value.clone()), top_up);
+        let (id, value) = (self.policies[policy].id, Arc::new(value));
+        let answer = self.operate(Operation::SetOverride { policy: id, key: fingerprint(policy, key), value, top_up });
+        let Answer::Decision(decision) = answer else { panic!("a valid override was answered with {answer:?}") };
+        decision.limits.iter().for_each(|answer| self.compare_status(policy, key, None, answer));
+    }
+
+    pub(super) fn remove_override(&mut self, policy: usize, key: usize) {
+        let had_one = self.keys[policy][key].overridden().is_some();
+        self.note_other_limit(policy, key);
+        self.keys[policy][key].set_override(None, false);
+        let remove = Operation::RemoveOverride { policy: self.policies[policy].id, key: fingerprint(policy, key) };
+        assert_eq!(self.operate(remove), Answer::Undone(had_one.into()));
+    }
+
+    fn note_other_limit(&mut self, policy: usize, key: usize) {
+        let of_key = self.open.iter_mut().filter(|open| (open.policy, open.key) == (policy, key));
+        of_key.for_each(|open| open.is_limit_lowered = true);
+    }
+
+    fn adjust(&mut self, policy: usize, key: usize, tally: &mut Tally) {
+        let max = self.keys[policy][key].limit().try_into().unwrap();
+        let units = self.cost(max).get() as i64 * self.random.pick(&[1, -1]);
+        let is_applied = self.keys[policy][key].adjust(units);
+        let adjust = Operation::Adjust { policy: self.policies[policy].id, key: fingerprint(policy, key), units };
+        let answer = self.operate(adjust);
+        if !is_applied {
+            let is_log = self.kinds[policy] == Kind::SlidingLog && !self.options[policy].concurrency;
+            return assert_refused(&answer, if is_log { reasons::LOG_OVERFLOW } else { reasons::NOT_ADJUSTABLE });
+        }
+        tally.adjustments += 1;
+        let Answer::Decision(decision) = answer else { panic!("a valid adjustment was answered with {answer:?}") };
+        self.compare_status(policy, key, None, &decision.limits[0]);
+    }
+
+    /// Renews any charge, whether or not it is a permit that still counts.
+    fn renew(&mut self, tally: &mut Tally) {
+        let Some(open) = self.take_open() else { return };
+        self.trace.push(format!("{} renewal of {:?}", self.now, open.receipt));
+        let (t, (policy, key)) = (self.t(), (open.policy, open.key));
+        let model = &mut self.keys[policy][key];
+        let is_renewed = model.renew(&open.model);
+        assert_eq!(self.subject.renew(&self.policies, t, &open.undo(model)), is_renewed, "the renewal differs");
+        tally.renewals += u64::from(is_renewed);
+        self.open.push(open);
+        self.compare_key(policy, key);
+    }
+
+    /// Sends the checks that the policy or the key's override rules out.
+    fn refused_checks(&mut self, policy: usize, key: usize) {
+        let limit = Limit { policy: self.policies[policy].id, key: fingerprint(policy, key), cost: Cost::ONE };
+        let check = Check { limits: [limit].into_iter().collect(), ..Check::default() };
+        if !self.options[policy].caller_limit {
+            let answer = self.operate(Operation::Check { check: check.clone(), limits: vec![Some(1)], ttl: None });
+            assert_refused(&answer, reasons::NO_CALLER_LIMIT);
+        }
+        if self.keys[policy][key].overridden().is_some() && self.kinds[policy] != Kind::LeakyBucket {
+            assert_refused(&self.operate(Operation::Lease { check, ttl: Micros(1_000) }), reasons::LEASE_OVERRIDDEN);
+        }
+    }
+
+    pub(super) fn reset_with_report(&mut self, policy: usize, key: usize, had_state: bool) {
+        let reset = Operation::Reset { policy: self.policies[policy].id, key: fingerprint(policy, key) };
+        assert_eq!(self.operate(reset), Answer::Undone(had_state.into()));
+    }
+
+    /// Compares what `explain` would show of a key with the model. This also observes keys that no check reports.
+    pub(super) fn compare_explanation(&mut self, policy: usize, key: usize) {
+        let (status, model) = (self.subject.status(&self.policies, self.t(), policy, key), &self.keys[policy][key]);
+        assert_eq!(status.overridden.as_deref(), model.overridden(), "the override differs from the model");
+        // A block ends at the latest time that a shard can represent.
+        let blocked_until = model.blocked_until().map(|until| until.min(caps::LONGEST_US.into()));
+        assert_eq!(status.blocked_until.map(|until| Time::from(until.0.min(caps::LONGEST_US))), blocked_until);
+        assert_eq!(status.has_state, !model.is_new(), "has_state differs from the model");
+        let (limit, remaining, reset_after) = (status.limit, status.remaining, status.reset_after);
+        self.compare_status(
+            policy,
+            key,
+            None,
+            &LimitAnswer { limit, remaining, reset_after, ..LimitAnswer::default() },
+        );
+    }
+}
+
+fn assert_refused(answer: &Answer, reason: &str) {
+    assert!(
+        matches!(answer, Answer::Refused(Refusal::Invalid(text)) if *text == reason),
+        "{answer:?} is not {reason:?}"
+    );
+}

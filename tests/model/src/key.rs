@@ -1,0 +1,222 @@
+//! The model of one key under one policy: its usage, its override and its block.
+//!
+//! Every change takes effect at once: an override ends at its very microsecond, and a policy change converts the usage
+//! when it is made. The implementation does both lazily.
+
+use num_bigint::BigInt;
+use quorate_core::{Mode, Override};
+
+use crate::charge::Charge;
+use crate::limiter::Limiter;
+use crate::numbers::Time;
+use crate::rule::Rule;
+
+/// The reference model of one key under one policy. It acts at the time that [`pass`](Self::pass) last gave it.
+///
+/// ```
+/// use quorate_core::{Override, Stamp};
+/// use quorate_law::{Key, Rule};
+/// let (mut key, mut raised) = (Key::new(Rule::FixedWindow { limit: 1, window: 60 }), Override::new("acme"));
+/// (raised.limit, raised.until) = (Some(5), Some(Stamp(10)));
+/// key.set_override(Some(raised), false);
+/// key.pass(9);
+/// assert!(key.grants(5, None));
+/// key.pass(10);
+/// assert!(!key.grants(2, None));
+/// ```
+#[derive(Clone, Debug, PartialEq)]
+pub struct Key {
+    now: Time,
+    /// The rule of the policy.
+    policy: Rule,
+    overridden: Option<Override>,
+    /// The usage, under the effective rule.
+    usage: Limiter,
+    /// The end of the block in force.
+    blocked_until: Option<Time>,
+    /// The number of resets, and of changes of the effective algorithm, window or rate.
+    epoch: u64,
+}
+
+impl Key {
+    /// Creates the model of a key that was never used, under a policy with this rule.
+    pub fn new(policy: Rule) -> Key {
+        Key { now: 0, policy, overridden: None, usage: Limiter::new(policy), blocked_until: None, epoch: 0 }
+    }
+
+    /// Advances the key's time to `t`.
+    pub fn pass(&mut self, t: Time) {
+        if let Some(until) = self.override_end().filter(|until| *until <= t) {
+            self.idle(until);
+            self.change(|key| key.overridden = None);
+        }
+        self.idle(t);
+    }
+
+    fn idle(&mut self, t: Time) {
+        self.now = t;
+        self.usage.pass(t);
+        self.blocked_until.take_if(|until| *until <= t);
+    }
+
+    /// Returns a copy of the key at `t` if its numbers stay as they are, which is what reported waits assume.
+    pub fn forecast(&self, t: Time) -> Key {
+        let mut later = self.clone();
+        later.idle(t);
+        later
+    }
+
+    /// Returns a copy of the key as a check sees it that brings this limit. An override's limit wins.
+    pub fn with_limit(&self, callers: Option<u64>) -> Key {
+        let mut seen = self.clone();
+        if let Some(limit) = callers.filter(|_| self.overridden.as_ref().is_none_or(|value| value.limit.is_none())) {
+            seen.usage.set_limit(limit);
+        }
+        seen
+    }
+
+    /// Returns the effective rule.
+    pub fn rule(&self) -> Rule {
+        self.overridden.as_ref().map_or(self.policy, |value| self.policy.overridden(value))
+    }
+
+    /// Returns the effective mode under a policy in mode `policy`.
+    pub fn mode(&self, policy: Mode) -> Mode {
+        if self.overridden.as_ref().is_some_and(|value| value.unlimited) { Mode::Disabled } else { policy }
+    }
+
+    /// Returns the override in force.
+    pub fn overridden(&self) -> Option<&Override> {
+        self.overridden.as_ref()
+    }
+
+    /// Returns the end of the override in force, if it has one.
+    pub fn override_end(&self) -> Option<Time> {
+        self.overridden.as_ref()?.until.map(|until| until.0.into())
+    }
+
+    /// Returns the end of the block in force.
+    pub fn blocked_until(&self) -> Option<Time> {
+        self.blocked_until
+    }
+
+    /// Returns whether `cost` would be granted now. A leaky bucket also requires the delay to be at most `max_delay`.
+    pub fn grants(&self, cost: u64, max_delay: Option<Time>) -> bool {
+        (cost == 0 || self.blocked_until.is_none()) && self.usage.grants(cost, max_delay)
+    }
+
+    /// Returns whether `cost` would be granted after a long enough wait.
+    pub fn can_ever_grant(&self, cost: u64) -> bool {
+        self.limit() >= cost.into()
+    }
+
+    /// Returns the maximum number of unit-cost requests that an idle key could be granted at once.
+    pub fn limit(&self) -> BigInt {
+        self.usage.limit()
+    }
+
+    /// Returns the number of unit-cost requests that would be granted now.
+    pub fn remaining(&self) -> BigInt {
+        if self.blocked_until.is_some() { 0.into() } else { self.usage.remaining() }
+    }
+
+    /// Returns whether the key has neither usage nor a block.
+    pub fn is_new(&self) -> bool {
+        self.blocked_until.is_none() && self.usage.is_new()
+    }
+
+    /// Returns the queueing delay of a request granted now, rounded up. `None` unless this is a leaky bucket.
+    pub fn delay(&self, cost: u64) -> Option<BigInt> {
+        self.usage.delay(cost)
+    }
+
+    /// Charges `cost` unconditionally. With `expires`, the charge is a reservation. `id` must be unique for the key.
+    pub fn charge(&mut self, id: u64, cost: u64, expires: Option<Time>) -> Charge {
+        Charge { epoch: self.epoch, ..self.usage.charge(self.now, id, cost, expires) }
+    }
+
+    /// Records a check of `cost` with the caller's `limit`, which is enforced and not a peek, under a policy with
+    /// `block_for`. Returns whether that starts a block.
+    pub fn block_if_denied(&mut self, cost: u64, limit: Option<u64>, block_for: Time) -> bool {
+        let seen = self.with_limit(limit);
+        let starts = self.blocked_until.is_none() && !seen.grants(cost, None) && seen.can_ever_grant(cost);
+        if starts {
+            self.blocked_until = Some(self.now + block_for);
+        }
+        starts
+    }
+
+    /// Charges a forfeit of at most `escrow` units, unless the key is unlimited.
+    pub fn forfeit(&mut self, escrow: u64) {
+        if self.mode(Mode::Enforce) != Mode::Disabled {
+            self.usage.forfeit(self.now, escrow);
+        }
+    }
+
+    /// Returns whether refunding `charge` must do nothing, because of a reset or a change of the effective algorithm,
+    /// window or rate.
+    pub fn is_void(&self, charge: &Charge) -> bool {
+        charge.epoch != self.epoch && !self.usage.holds(charge)
+    }
+
+    /// Refunds `charge`, or releases its permit.
+    pub fn refund(&mut self, charge: &Charge) {
+        if !self.is_void(charge) {
+            self.usage.refund(charge);
+        }
+    }
+
+    /// Settles a reservation with its `actual` cost.
+    pub fn settle(&mut self, charge: &Charge, actual: u64) {
+        self.usage.settle(self.now, charge, actual, self.is_void(charge));
+    }
+
+    /// Moves the permit of `charge` to the current time. Returns whether there is such a permit that still counts.
+    pub fn renew(&mut self, charge: &Charge) -> bool {
+        self.usage.renew(charge)
+    }
+
+    /// Records `units` of usage, or gives them back if they are negative. Returns `false` if that is refused.
+    pub fn adjust(&mut self, units: i64) -> bool {
+        self.usage.adjust(units)
+    }
+
+    /// Clears the usage and the block, and keeps the override.
+    pub fn reset(&mut self) {
+        (self.usage, self.blocked_until) = (Limiter::new(self.rule()).idle_until(self.now), None);
+        self.epoch += 1;
+    }
+
+    /// Puts the key under a new version of its policy.
+    pub fn change_policy(&mut self, policy: Rule) {
+        if !policy.has_algorithm_of(&self.policy) {
+            (self.policy, self.overridden) = (policy, None);
+            return self.reset();
+        }
+        self.change(|key| key.policy = policy);
+    }
+
+    /// Replaces or removes the override. With `top_up`, a token bucket whose capacity grows also gets the difference.
+    pub fn set_override(&mut self, value: Option<Override>, top_up: bool) {
+        let (before, now) = (self.rule(), self.now);
+        let value = value.filter(|value| value.until.is_none_or(|until| Time::from(until.0) > now));
+        self.change(|key| key.overridden = value);
+        if let (Rule::TokenBucket { capacity: old, .. }, Rule::TokenBucket { capacity: new, .. }) =
+            (before, self.rule())
+            && top_up
+        {
+            self.usage.adjust(-(new.saturating_sub(old) as i64));
+        }
+    }
+
+    /// Calls `change`, and converts the usage if that changed the effective rule.
+    fn change(&mut self, change: impl FnOnce(&mut Key)) {
+        let before = self.rule();
+        change(self);
+        let after = self.rule();
+        if after != before {
+            self.usage = self.usage.clone().change(self.now, after);
+            self.epoch += u64::from(!before.preserves_charges_under(&after));
+        }
+    }
+}
