@@ -4,7 +4,9 @@
 use crate::caps;
 use crate::error::Error;
 
-/// Parses an endpoint such as `127.0.0.1:7600`, `[::1]:7600` or `http://node-1.example:7600/`, and returns its
+const HTTPS: &str = "https://";
+
+/// Parses an endpoint such as `127.0.0.1:7600`, `[::1]:7600` or `https://node-1.example:7600/`, and returns its
 /// `host:port`.
 ///
 /// # Errors
@@ -20,10 +22,8 @@ pub fn parse(endpoint: &str) -> Result<String, Error> {
         let shown: String = endpoint.chars().take(caps::ADDRESS_QUOTED_CHARS).collect();
         Error::invalid(format!("{shown:?} is not a valid endpoint: {why}; write host:port, such as 127.0.0.1:7600"))
     };
-    if endpoint.starts_with("https://") {
-        return Err(invalid("TLS is not supported"));
-    }
-    let address = endpoint.strip_prefix("http://").unwrap_or(endpoint).trim_end_matches('/');
+    let address = ["http://", HTTPS].into_iter().find_map(|scheme| endpoint.strip_prefix(scheme)).unwrap_or(endpoint);
+    let address = address.trim_end_matches('/');
     let (host, port) = address.rsplit_once(':').ok_or_else(|| invalid("the port is missing"))?;
     let digits = port.bytes().all(|byte| byte.is_ascii_digit());
     if !digits || !port.parse::<u16>().is_ok_and(|port| port > 0) {
@@ -35,6 +35,15 @@ pub fn parse(endpoint: &str) -> Result<String, Error> {
         return Err(invalid("the host is not a host name or an IP address"));
     }
     Ok(address.to_owned())
+}
+
+/// Returns whether any address in a comma-separated `list` starts with `https://`. All nodes are then reached over TLS.
+///
+/// ```
+/// assert!(quorate_client::address::is_https("https://a:7600,7601"));
+/// ```
+pub fn is_https(list: &str) -> bool {
+    list.split(',').any(|endpoint| endpoint.trim().starts_with(HTTPS))
 }
 
 /// Returns whether two addresses differ only in spelling, like `Node-1:7600` and `node-1:07600`, or two forms of one IP
@@ -160,7 +169,7 @@ mod tests {
             "localhost:70000",
             "localhost:7600\n",
             ":7600",
-            "https://a:1",
+            "ftp://a:1",
             "a b:1",
             "::1:7600",
             "a/b:1",
@@ -187,7 +196,7 @@ mod tests {
 
     #[test]
     fn endpoints_are_deduplicated_and_bounded() {
-        assert_eq!(endpoints(["a:1", "http://a:1", "A:01", "a:2,1"]).unwrap(), ["a:1", "a:2"]);
+        assert_eq!(endpoints(["a:1", "http://a:1", "https://a:1", "A:01", "a:2,1"]).unwrap(), ["a:1", "a:2"]);
         assert!(endpoints([""; 0]).is_err());
         assert!(endpoints((0..65).map(|i| format!("a{i}:1"))).is_err());
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::OnUnavailable;
+use quorate_tls::Tls;
 use rand::TryRng as _;
 use tokio::time::{Instant, timeout};
 
@@ -19,6 +20,7 @@ use crate::local::fallback::{FallbackOverrides, Fallbacks};
 use crate::local::in_flight::InFlightLimit;
 use crate::telemetry::observe;
 use crate::transport::grpc::{Grpc, STILL_RESOLVING};
+use crate::transport::token::Token;
 use crate::transport::wire::Wire;
 
 /// Configures and connects a [`Client`]. Created by [`Client::builder`].
@@ -81,9 +83,53 @@ impl ClientBuilder {
     /// client can start while one of them is down. They are dialed concurrently, at most 100 ms apart.
     ///
     /// Each string may be a comma-separated [list](crate::address::endpoints), as for the `quorate` tool: `a:7600,7601`
-    /// names two nodes on one host.
+    /// names two nodes on one host. If one starts with `https://`, the client uses [TLS](Self::tls), and by default
+    /// trusts the system's CAs.
     pub fn endpoints<E: Into<String>>(mut self, endpoints: impl IntoIterator<Item = E>) -> Self {
         self.endpoints.extend(endpoints.into_iter().take(caps::ENDPOINTS + 1).map(Into::into));
+        self.grpc.credentials.is_https = self.endpoints.iter().any(|list| address::is_https(list));
+        self
+    }
+
+    /// Connects to every node over TLS, whatever the scheme of the endpoints. `tls` has the CAs to trust, and may have
+    /// a client certificate. If it was loaded from files, the client follows their changes.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn f() -> Result<(), Box<dyn std::error::Error>> {
+    /// use quorate_client::{Client, Tls, Token};
+    /// let client = Client::builder()
+    ///     .endpoints(["a.internal:7600", "b.internal:7600", "c.internal:7600"])
+    ///     .tls(Tls::from_ca_file("/etc/quorate/ca.crt")?)
+    ///     .token(Token::from_file("/run/secrets/quorate-token")?)
+    ///     .connect()
+    ///     .await?;
+    /// # drop(client); Ok(()) }
+    /// ```
+    pub fn tls(mut self, tls: Tls) -> Self {
+        (self.grpc.credentials.tls, self.grpc.credentials.may_fall_back) = (Some(tls), false);
+        self
+    }
+
+    /// Like [`tls`](Self::tls), but uses plaintext with a node that does not speak TLS. For the client inside a node
+    /// whose cluster is migrating.
+    #[doc(hidden)]
+    pub fn tls_or_plaintext(mut self, tls: Tls) -> Self {
+        (self.grpc.credentials.tls, self.grpc.credentials.may_fall_back) = (Some(tls), true);
+        self
+    }
+
+    /// Authenticates with a bearer token: a string, or a [`Token`] that can be rotated. It requires TLS, and takes
+    /// precedence over a client certificate.
+    pub fn token(mut self, token: impl Into<Token>) -> Self {
+        self.grpc.credentials.token = Some(token.into());
+        self
+    }
+
+    /// Sets whether the token may be sent without TLS, for example to a proxy on the same host. The default is false.
+    pub fn allow_plaintext_token(mut self, allow: bool) -> Self {
+        self.grpc.credentials.allows_plaintext_token = allow;
         self
     }
 
@@ -194,11 +240,14 @@ impl ClientBuilder {
     ///
     /// # Errors
     ///
-    /// - [`ErrorKind::Invalid`] if an endpoint is malformed or a setting is out of range.
+    /// - [`ErrorKind::Invalid`] if an endpoint or the token is malformed, a setting is out of range, or there is a
+    ///   token and no TLS.
+    /// - [`ErrorKind::Forbidden`] if the nodes refuse this client, or it cannot verify them. It is returned as soon as
+    ///   every endpoint has been tried, unless only a minority has failed the TLS handshake.
     /// - [`ErrorKind::Unavailable`] if no node sent a topology within the [`connect_timeout`](Self::connect_timeout).
     ///   The message lists the error of each node.
     pub async fn connect(self) -> Result<Client, Error> {
-        let grpc = Arc::new(self.grpc);
+        let grpc = Arc::new(self.grpc.clone());
         self.connect_over(grpc, seed()).await
     }
 
@@ -211,7 +260,7 @@ impl ClientBuilder {
     /// [`connect_timeout`](Self::connect_timeout) has passed, they stop waiting. The client does not know the policies'
     /// own `on_unavailable` settings yet, so a check is allowed only if the check itself or
     /// [`on_unavailable`](Self::on_unavailable) specifies `fail_open` for all of its policies. Otherwise it fails with
-    /// [`ErrorKind::Unavailable`].
+    /// [`ErrorKind::Unavailable`]. While the nodes refuse this client, every call fails with [`ErrorKind::Forbidden`].
     ///
     /// # Errors
     ///
@@ -229,7 +278,7 @@ impl ClientBuilder {
     /// # drop(client); Ok(()) }
     /// ```
     pub fn connect_lazily(self) -> Result<Client, Error> {
-        let grpc = Arc::new(self.grpc);
+        let grpc = Arc::new(self.grpc.clone());
         self.connect_lazily_over(grpc, seed())
     }
 
@@ -249,11 +298,14 @@ impl ClientBuilder {
         let (endpoints, within) = (self.endpoints.clone(), self.connect_timeout);
         let client = self.connect_lazily_over(wire, seed)?;
         let engine = &client.dispatcher.engine;
-        let mut changes = engine.changes.clone();
-        match timeout(within, changes.wait_for(|changes| *changes > 0)).await.map(|known| known.is_ok()) {
-            Ok(true) => {
+        match timeout(within, engine.routes_after(0)).await {
+            Ok(Ok(())) => {
                 client.dispatcher.warn_about_unknown_overrides();
                 Ok(client)
+            }
+            _ if engine.endpoint_errors.has_refusal() => {
+                let text = format!("cannot connect to the cluster: {}", engine.endpoint_errors.summary());
+                Err(Error::new(ErrorKind::Forbidden, text))
             }
             _ => {
                 let addresses = address::endpoints(&endpoints)?;
@@ -271,6 +323,7 @@ impl ClientBuilder {
         let deadline = response_timeout(self.deadline);
         let in_flight_limit = self.max_in_flight.map(|calls| InFlightLimit::new(calls, self.queue)).transpose()?;
         validate_overrides(&self.overrides)?;
+        self.grpc.credentials.validate()?;
         observe::describe();
         let fallbacks = Fallbacks::new(self.overrides, Jitter::seeded(!seed));
         let denial_cache = DenialCache::new(self.remember_denials, seed, Arc::clone(&wire));

@@ -92,6 +92,12 @@ pub(crate) const WINDOW_RESET_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const DENIAL_CACHE_TTL: Duration = Duration::from_secs(1);
 /// Upper bound on the configured lifetime of a cached denial.
 pub(crate) const DENIAL_CACHE_TTL_MAX: Duration = Duration::from_secs(3600);
+/// Slots for the locked-out keys that the local fallback keeps denying. A key's hash selects the slot.
+pub(crate) const LOCAL_LOCKOUTS: usize = 8 * 1024;
+/// How long the local fallback denies a key after the cluster has reported a limit of 0 for it.
+pub(crate) const LOCAL_ZERO_LIMIT_TTL: Duration = Duration::from_secs(600);
+/// A permit is renewed after its `ttl` divided by this, which leaves the rest of the `ttl` for a failover.
+pub(crate) const PERMIT_RENEWAL_DIVISOR: u32 = 3;
 /// Default deadline of an `acquire`.
 pub(crate) const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum time that an `acquire` gives the cluster to respond, since its last attempt may start right at its deadline.
@@ -125,6 +131,16 @@ pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const DIAL_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 /// Timeout of a TCP handshake. It allows for one retransmission, which the kernel sends after a second.
 pub(crate) const TCP_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of a TLS handshake.
+pub(crate) const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Maximum length of a token.
+pub(crate) const TOKEN_BYTES: usize = 4 << 10;
+/// How often a client looks for a new token or new certificates.
+pub(crate) const CREDENTIALS_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a stream with the previous credentials is read for its remaining responses.
+pub(crate) const ROTATION_DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// Added to the backoff before a node that refused this client is dialed again.
+pub(crate) const REFUSED_REDIAL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long one endpoint is dialed before the next is dialed too, unless the caller's timeout is too close.
 pub(crate) const DIAL_STAGGER_DELAY: Duration = Duration::from_millis(100);
 /// A topology stream that lasts this long resets the stagger delay, which grows while switching nodes does not help.
@@ -151,6 +167,8 @@ pub(crate) const ADMIN_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const ADMIN_HEDGE_DELAY: Duration = Duration::from_millis(1500);
 /// Rounds over all endpoints after which an admin call gives up if no node has responded.
 pub(crate) const ADMIN_ROUNDS: u32 = 3;
+/// Maximum overrides in one admin call. More are split into several calls.
+pub(crate) const OVERRIDES_PER_CALL: usize = 1_000;
 /// Maximum bytes of an admin message.
 pub(crate) const ADMIN_BYTES: usize = 64 << 20;
 /// How long `close` waits for background refunds, and then again for frames in flight.

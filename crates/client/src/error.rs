@@ -4,6 +4,7 @@
 //! it says whether something may have been charged anyway.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::fmt;
 
 use quorate_core::Answer;
@@ -30,7 +31,9 @@ pub enum ErrorKind {
     NotFound,
     /// The admin call conflicts with the cluster's current state. Read the state and try again.
     Conflict,
-    /// The caller is not permitted to make this call.
+    /// The caller is refused: a certificate or token was rejected, the two sides disagree about using TLS, or the
+    /// caller's role does not permit the call. The message names the cause. This is not an outage, so no fallback
+    /// applies. A client recovers by itself once its credentials are valid.
     Forbidden,
     /// The shard's key table is full. An operator has to add capacity.
     TableFull,
@@ -156,6 +159,12 @@ impl Error {
         Self::new(ErrorKind::Closed, "the client was closed; create a new client")
     }
 
+    /// Returns the error for a call of a client that the cluster refuses.
+    pub(crate) fn refused(why: &str, may_have_charged: bool) -> Self {
+        let effect = if may_have_charged { "the call may have been charged or applied" } else { "nothing was charged" };
+        Self::new(ErrorKind::Forbidden, format!("{why}; {effect}")).charged(may_have_charged)
+    }
+
     /// Returns the error for a call that was pending when the client was closed or its runtime shut down.
     pub(crate) fn abandoned() -> Self {
         Self::new(
@@ -217,6 +226,18 @@ impl fmt::Debug for Error {
             .field("source", &self.0.source)
             .finish()
     }
+}
+
+/// Lists the error of each address. If several have the same `problem; remedy`, only the last states the remedy.
+pub(crate) fn summarize<'a>(errors: impl DoubleEndedIterator<Item = (&'a String, &'a String)>) -> String {
+    let mut seen = BTreeSet::new();
+    let mut lines = Vec::new();
+    for (address, error) in errors.rev() {
+        let repeated = error.split_once("; ").filter(|_| !seen.insert(error));
+        lines.push(format!("{address}: {}", repeated.map_or(error.as_str(), |(problem, _)| problem)));
+    }
+    lines.reverse();
+    lines.join("; ")
 }
 
 /// Returns the error for a response whose type does not match its command.

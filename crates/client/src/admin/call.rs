@@ -28,6 +28,7 @@ use crate::caps;
 use crate::error::{Error, ErrorKind};
 use crate::transport::dial;
 use crate::transport::grpc::{self, connection_error, responsive_channel, status_message};
+use crate::transport::wire::WireError;
 
 impl Admin {
     /// Tries the endpoints in rounds until one succeeds, a failure is not retryable, or the deadline expires.
@@ -69,10 +70,14 @@ impl Admin {
         call: impl AsyncFn(C, tonic::Request<Q>) -> Result<Response<A>, Status>,
     ) -> Result<(&str, A), Error> {
         let deadline = Instant::now() + self.deadline;
+        // If a token's provider hangs, the call fails at its deadline below.
+        let _ = timeout_at(deadline, self.credentials.refresh()).await;
+        self.credentials.validate()?;
         let mut jitter = Jitter::seeded(rand::rngs::SysRng.try_next_u64().unwrap_or_default());
         let mut failures = Failures::new(idempotency, self.deadline);
         let (request, call) = (&request, &call);
-        let mut dials = Dials::new(&self.cluster, dial::stagger(self.deadline, self.endpoints.len()));
+        let mut dials =
+            Dials::new(&self.cluster, &self.credentials, dial::stagger(self.deadline, self.endpoints.len()));
         for round in 1_u32.. {
             // Another node may succeed where this one cannot: it may have left the cluster, or run an older release.
             let mut node_specific_error = None;
@@ -99,7 +104,7 @@ impl Admin {
                     }
                     dialed = next_dial, if may_send => match dialed {
                         None => break,
-                        Some((address, Err(why))) => (address, Err(AttemptError::Unreachable(why.to_string()))),
+                        Some((address, Err(why))) => (address, Err(AttemptError::Unreachable(why))),
                         Some((address, Ok(channel))) => {
                             asked.push(async move { (address, self.send(address, client(channel), deadline, request, call).await) });
                             hedge_at = Instant::now() + hedge_delay(deadline, dials.remaining());
@@ -109,7 +114,7 @@ impl Admin {
                 };
                 match answer {
                     Ok(answer) => return Ok((address, answer)),
-                    Err(AttemptError::Unreachable(why)) => failures.record(address, ErrorKind::Unavailable, why),
+                    Err(AttemptError::Unreachable(why)) => failures.record_unreachable(address, why),
                     Err(AttemptError::ConnectionLost(status)) => failures.record_lost_connection(address, status)?,
                     Err(AttemptError::Timeout { sent }) => return Err(failures.into_timeout_error(address, sent)),
                     Err(AttemptError::Status(status)) if status.code() == Code::Unavailable => {
@@ -157,8 +162,8 @@ impl Admin {
         call: &impl AsyncFn(AdminClient<Channel>, tonic::Request<Q>) -> Result<Response<A>, Status>,
     ) -> Result<A, AttemptError> {
         self.cluster.unresponsive().insert(address.to_owned());
-        let channel = match timeout_at(deadline, responsive_channel(address)).await {
-            Ok(connected) => connected.map_err(|why| AttemptError::Unreachable(why.to_string()))?,
+        let channel = match timeout_at(deadline, responsive_channel(address, &self.credentials)).await {
+            Ok(connected) => connected.map_err(AttemptError::Unreachable)?,
             Err(_) => return Err(AttemptError::Timeout { sent: false }),
         };
         self.send(address, admin_client(channel), deadline, request, call).await
@@ -174,6 +179,7 @@ impl Admin {
         call: &impl AsyncFn(C, tonic::Request<Q>) -> Result<Response<A>, Status>,
     ) -> Result<A, AttemptError> {
         let mut request = grpc::request(request.clone());
+        self.credentials.authorize(&mut request).map_err(AttemptError::Unreachable)?;
         request.set_timeout(deadline.saturating_duration_since(Instant::now()));
         if let Some(cluster) = self.cluster.id().and_then(|cluster| cluster.parse().ok()) {
             request.metadata_mut().insert(CLUSTER, cluster);
@@ -207,7 +213,7 @@ pub(super) fn hedge_delay(deadline: Instant, more: usize) -> Duration {
 /// The reason why a single attempt failed.
 pub(super) enum AttemptError {
     /// The connection failed, so the request was not sent.
-    Unreachable(String),
+    Unreachable(WireError),
     /// The connection broke after the request was sent.
     ConnectionLost(Status),
     /// The deadline expired.

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep_until};
 use tonic::transport::Channel;
 
 use super::pin::ClusterPin;
+use crate::transport::credentials::Credentials;
 use crate::transport::grpc::responsive_channel;
 use crate::transport::wire::WireError;
 
@@ -20,6 +21,7 @@ type Dialed<'a> = (&'a str, Result<Channel, WireError>);
 
 pub(super) struct Dials<'a> {
     pin: &'a ClusterPin,
+    credentials: &'a Credentials,
     queued: VecDeque<&'a str>,
     running: FuturesUnordered<BoxFuture<'a, Dialed<'a>>>,
     /// The addresses of the dials in `running`.
@@ -30,9 +32,9 @@ pub(super) struct Dials<'a> {
 }
 
 impl<'a> Dials<'a> {
-    pub(super) fn new(pin: &'a ClusterPin, stagger: Duration) -> Self {
+    pub(super) fn new(pin: &'a ClusterPin, credentials: &'a Credentials, stagger: Duration) -> Self {
         let (queued, running, pending) = Default::default();
-        Dials { pin, queued, running, pending, stagger, next_start: Instant::now() }
+        Dials { pin, credentials, queued, running, pending, stagger, next_start: Instant::now() }
     }
 
     /// Queues `endpoints` for a new round, except those whose dial from an earlier round is still pending.
@@ -70,7 +72,8 @@ impl<'a> Dials<'a> {
             let address = self.queued.pop_front()?;
             self.pin.unresponsive().insert(address.to_owned());
             self.pending.insert(address);
-            self.running.push(async move { (address, responsive_channel(address).await) }.boxed());
+            let credentials = self.credentials;
+            self.running.push(async move { (address, responsive_channel(address, credentials).await) }.boxed());
             self.next_start = Instant::now() + self.stagger;
         }
         None

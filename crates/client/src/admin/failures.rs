@@ -9,9 +9,9 @@ use std::time::Duration;
 use quorate_proto::AGREED;
 use tonic::{Code, Status};
 
-use crate::error::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind, summarize};
 use crate::transport::grpc::{Grpc, STILL_RESOLVING, status_message};
-use crate::transport::wire::Wire as _;
+use crate::transport::wire::{Wire as _, WireError};
 
 /// The effect of executing a call twice, which determines whether it may be hedged or retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,15 +31,26 @@ pub(super) struct Failures {
     last: BTreeMap<String, (ErrorKind, String)>,
     /// An earlier attempt may have taken effect even though it failed.
     maybe_applied: bool,
+    /// The nodes whose last failure was a failed TLS handshake, and the reasons.
+    refusals: BTreeMap<String, WireError>,
 }
 
 impl Failures {
     pub(super) fn new(idempotency: Idempotency, deadline: Duration) -> Failures {
-        Failures { idempotency, deadline, last: BTreeMap::new(), maybe_applied: false }
+        Failures { idempotency, deadline, last: BTreeMap::new(), maybe_applied: false, refusals: BTreeMap::new() }
     }
 
     pub(super) fn record(&mut self, address: &str, kind: ErrorKind, why: String) {
         self.last.insert(address.to_owned(), (kind, why));
+        self.refusals.remove(address);
+    }
+
+    /// Records that no connection to `address` could be opened.
+    pub(super) fn record_unreachable(&mut self, address: &str, why: WireError) {
+        self.record(address, ErrorKind::Unavailable, why.to_string());
+        if why.is_refusal() {
+            self.refusals.insert(address.to_owned(), why);
+        }
     }
 
     /// Records that the deadline expired while waiting for `address`, unless that node has failed before.
@@ -110,6 +121,11 @@ impl Failures {
     pub(super) fn into_error(self) -> Error {
         let (deadline, tried) = (self.deadline, self.text());
         let done = if self.maybe_applied { "; it may have been done" } else { "" };
+        if let Some(refusal) = self.refusals.values().next().filter(|_| !self.any_node_responded()) {
+            let tried = summarize(self.last.iter().map(|(address, (_, why))| (address, why)));
+            let text = format!("cannot connect to the cluster: {tried}{done}");
+            return Error::new(ErrorKind::Forbidden, text).charged(self.maybe_applied).caused_by(refusal.clone());
+        }
         let (kind, text) = if self.any_node_responded() {
             let remedy = "try again, or check the cluster status";
             (

@@ -5,30 +5,44 @@
 
 use std::time::Duration;
 
+use quorate_tls::Tls;
+
 use crate::error::Error;
+use crate::transport::credentials::Credentials;
+use crate::transport::token::Token;
 use crate::{address, caps};
 
+mod audit;
 mod backup;
 mod call;
 mod dials;
 mod failures;
+mod history;
 mod init;
+mod keys;
 mod nodes;
 mod pin;
 mod policies;
 mod problem;
 mod specs;
 mod status;
+mod tokens;
 mod upgrade;
 
+pub use audit::{AuditEntry, AuditQuery};
 pub use backup::Backup;
+pub use history::{PolicyEdit, PolicyRevision};
 pub use init::{CreatedCluster, NewCluster};
+pub use keys::*;
 pub use nodes::NodeRemoval;
 pub use pin::ClusterPin;
 pub use policies::{Applied, Apply, Change, PolicyRecord, PolicyReports};
 pub use problem::{NodeProblem, UnreachableCause};
 pub use specs::ApplySpecs;
-pub use status::{ClusterStatus, MembershipState, NodeStatus, ReplicaStatus, ShardStatus};
+pub use status::{
+    AuthMode, ClusterStatus, InsecureCaller, MembershipState, NodeStatus, ReplicaStatus, SecurityStatus, ShardStatus,
+};
+pub use tokens::{CreatedToken, NewToken, TokenInfo};
 pub use upgrade::ClusterUpgrade;
 
 /// A client for creating and operating a cluster.
@@ -50,18 +64,46 @@ pub struct Admin {
     endpoints: Vec<String>,
     deadline: Duration,
     cluster: ClusterPin,
+    credentials: Credentials,
 }
 
 impl Admin {
     /// Creates an admin client from endpoints in [`host:port` form](address::endpoints). One responsive endpoint is
-    /// enough.
+    /// enough. If one starts with `https://`, the client uses TLS, and by default trusts the system's CAs.
     ///
     /// # Errors
     /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if an endpoint is malformed.
     pub fn new<E: Into<String>>(endpoints: impl IntoIterator<Item = E>) -> Result<Admin, Error> {
-        let endpoints: Vec<_> = endpoints.into_iter().take(caps::ENDPOINTS + 1).map(Into::into).collect();
-        let cluster = ClusterPin::default();
-        Ok(Admin { endpoints: address::endpoints(&endpoints)?, deadline: caps::ADMIN_TIMEOUT, cluster })
+        let endpoints: Vec<String> = endpoints.into_iter().take(caps::ENDPOINTS + 1).map(Into::into).collect();
+        let (cluster, mut credentials) = (ClusterPin::default(), Credentials::default());
+        credentials.is_https = endpoints.iter().any(|list| address::is_https(list));
+        Ok(Admin { endpoints: address::endpoints(&endpoints)?, deadline: caps::ADMIN_TIMEOUT, cluster, credentials })
+    }
+
+    /// Connects over TLS, like [`ClientBuilder::tls`](crate::ClientBuilder::tls). Each call reads the files again.
+    ///
+    /// ```no_run
+    /// use quorate_client::{Tls, admin::Admin};
+    /// let tls = Tls::from_ca_file("certs/ca.crt")?.with_identity_files("certs/admin.crt", "certs/admin.key")?;
+    /// let admin = Admin::new(["a.internal:7600"])?.tls(tls);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn tls(mut self, tls: Tls) -> Self {
+        self.credentials.tls = Some(tls);
+        self
+    }
+
+    /// Authenticates with a bearer token. Without TLS, calls then fail with
+    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid).
+    pub fn token(mut self, token: impl Into<Token>) -> Self {
+        self.credentials.token = Some(token.into());
+        self
+    }
+
+    /// Sets whether the token may be sent without TLS, for example to a proxy on the same host. The default is false.
+    pub fn allow_plaintext_token(mut self, allow: bool) -> Self {
+        self.credentials.allows_plaintext_token = allow;
+        self
     }
 
     /// Shares the given pin, so that this client talks to the same cluster as the pin's other users.

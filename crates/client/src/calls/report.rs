@@ -20,10 +20,17 @@ pub(crate) async fn send(dispatcher: &Dispatcher, decision: &Decision, note: &st
     let topology = dispatcher.topology();
     let deliver = async {
         let mut problem = "no topology received yet".to_owned();
+        let mut is_refused = false;
         for address in addresses(&topology, decision) {
             match dispatcher.wire.report(address, report.clone()).await {
                 Ok(()) => return Ok(()),
-                Err(ReportError::NotReached(why)) => problem = format!("{address}: {why}"),
+                Err(ReportError::NotReached(why)) => {
+                    is_refused = why.is_refusal();
+                    problem = format!("{address}: {why}");
+                }
+                Err(ReportError::Refused(why)) if why.is_refusal() => {
+                    return Err(Error::new(ErrorKind::Forbidden, why.to_string()));
+                }
                 Err(ReportError::Refused(why)) => return Err(Error::invalid(why.to_string())),
                 Err(ReportError::Unknown(why)) => {
                     let text = format!("{address}: {why}; the false-positive report may or may not have been counted");
@@ -32,7 +39,7 @@ pub(crate) async fn send(dispatcher: &Dispatcher, decision: &Decision, note: &st
             }
         }
         Err(Error::new(
-            ErrorKind::Unavailable,
+            if is_refused { ErrorKind::Forbidden } else { ErrorKind::Unavailable },
             format!("the false-positive report could not be delivered to any node; last error: {problem}"),
         ))
     };

@@ -31,7 +31,11 @@ impl Dispatcher {
         if self.engine.close.is_closed() {
             return Failure::Final(Error::closed());
         }
-        if Instant::now() >= self.connect_deadline {
+        let (errors, is_late) = (&self.engine.endpoint_errors, Instant::now() >= self.connect_deadline);
+        if errors.is_refused() || (is_late && errors.suggests_refusal()) {
+            return Failure::Final(errors.refusal_error());
+        }
+        if is_late {
             return Failure::Final(Error::new(ErrorKind::Unavailable, NO_TOPOLOGY.to_owned()));
         }
         Failure::StaleRoute(Error::new(ErrorKind::Unavailable, NO_TOPOLOGY.to_owned()))
@@ -62,11 +66,13 @@ impl Dispatcher {
             let wait = if is_repeat { caps::UNKNOWN_POLICY_REPEAT_TIMEOUT } else { caps::UNKNOWN_POLICY_TIMEOUT };
             until = until.min(Instant::now() + wait);
         }
-        let mut changes = self.engine.changes.clone();
-        match timeout_at(until, changes.wait_for(|changes| *changes > seen)).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) => Err(Error::closed()),
+        // Boxed, because this rare wait would otherwise enlarge the future of every call.
+        match timeout_at(until, Box::pin(self.engine.routes_after(seen))).await {
+            Ok(result) => result,
             Err(_) if self.engine.routes.load().is_none() => {
+                if self.engine.endpoint_errors.suggests_refusal() {
+                    return Err(self.engine.endpoint_errors.refusal_error());
+                }
                 let endpoint_errors = self.engine.endpoint_errors.summary();
                 Err(Error::new(ErrorKind::Unavailable, format!("{NO_TOPOLOGY} ({endpoint_errors})")))
             }

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_proto::v1;
 use tokio::time::Instant;
 
-use super::topology_watch::EndpointErrors;
+use super::endpoint_errors::EndpointErrors;
 use crate::caps;
 use crate::queue::routes::Routes;
 

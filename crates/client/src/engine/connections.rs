@@ -6,6 +6,8 @@
 //! - Each stream's send buffer is bounded, and a full one accepts nothing.
 //! - A stream with an outstanding frame is closed after [`caps::SILENT_STREAM_TIMEOUT`] without a response, so that a
 //!   hung node cannot hold frames forever. The timeout grows for a node that keeps exceeding it.
+//! - Only an attempt to open a stream counts as refused. If a node ends an open stream, the client may have newer
+//!   credentials. A refusing node is dialed again in the background, so the client recovers without a caller's help.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +25,7 @@ use super::wake_flag::WakeFlag;
 use crate::backoff::Jitter;
 use crate::caps;
 use crate::transport::grpc::STILL_RESOLVING;
-use crate::transport::wire::{FrameStream, Wire, WireError};
+use crate::transport::wire::{FrameStream, Refusal, Wire, WireError};
 use crate::types::topology::Topology;
 
 /// Distinguishes successive streams to the same node, so that events from an old stream are ignored.
@@ -37,6 +39,8 @@ pub(crate) struct Connections {
     /// The ID of the cluster that the nodes belong to.
     cluster: Arc<[u8]>,
     connections: BTreeMap<NodeId, Connection>,
+    /// The nodes that refused the latest attempt that has ended, and their reasons.
+    refusals: BTreeMap<NodeId, WireError>,
     next_generation: u64,
 }
 
@@ -115,6 +119,7 @@ impl Connections {
             events,
             cluster: Arc::default(),
             connections: BTreeMap::new(),
+            refusals: BTreeMap::new(),
             next_generation: 1,
         }
     }
@@ -132,6 +137,7 @@ impl Connections {
             ended.extend(connection.generation().filter(|_| !stays).map(|generation| (*id, generation)));
             stays
         });
+        self.refusals.retain(|node, _| self.connections.contains_key(node));
         for node in &topology.nodes {
             let idle = || State::Idle(now, WireError::new("not connected yet"));
             self.connections.entry(node.id).or_insert_with(|| Connection {
@@ -179,7 +185,55 @@ impl Connections {
             && connection.generation() == Some(generation)
         {
             connection.state = State::Up(Stream { generation, frames, woken: WakeFlag::default() }, None);
+            if self.refusals.remove(&node).is_some() {
+                // The credentials have probably become valid for the other nodes too.
+                self.dial_all(Instant::now(), true);
+            }
         }
+    }
+
+    /// Returns why this client is refused by the shard that has `leader` and sends to `target`, if it is.
+    ///
+    /// The leader's denial is the cluster's verdict on the credentials. Any other refusal may be one node's fault, and
+    /// is an outage unless most nodes agree.
+    pub(crate) fn refusal(&self, leader: Option<NodeId>, target: Option<NodeId>) -> Option<String> {
+        let first = self.refusals.first_key_value()?;
+        let (node, why) = match leader.and_then(|leader| self.refusals.get_key_value(&leader)) {
+            Some(denial) if denial.1.refusal() == Some(Refusal::Denied) => denial,
+            _ if 2 * self.refusals.len() <= self.connections.len() => return None,
+            Some(refusal) => refusal,
+            None if leader.or(target).is_some_and(|node| self.is_up(node)) => return None,
+            None => first,
+        };
+        Some(format!("node {node} at {}: {why}", self.address(*node)))
+    }
+
+    /// Starts connecting to every node that has no stream, once its backoff has passed or if it `skips_backoff`.
+    fn dial_all(&mut self, now: Instant, skips_backoff: bool) {
+        for node in self.connections.keys().copied().collect::<Vec<_>>() {
+            if let Some(Connection { state: State::Idle(until, _), .. }) = self.connections.get_mut(&node)
+                && skips_backoff
+            {
+                *until = now;
+            }
+            self.reach(node, now);
+        }
+    }
+
+    /// Dials the refusing nodes whose backoff has passed.
+    pub(crate) fn redial_refusing(&mut self, now: Instant) {
+        for node in self.refusals.keys().copied().collect::<Vec<_>>() {
+            self.reach(node, now);
+        }
+    }
+
+    /// Returns the earliest time at which a refusing node is dialed again.
+    pub(crate) fn next_redial(&self) -> Option<Instant> {
+        let idle_until = |node| match self.connections.get(node)?.state {
+            State::Idle(until, _) => Some(until),
+            _ => None,
+        };
+        self.refusals.keys().filter_map(idle_until).min()
     }
 
     /// Drives the open streams: writes the frames that were passed to them, and appends their responses to `received`.
@@ -215,7 +269,18 @@ impl Connections {
             connection.silence_timeout = (2 * connection.silence_timeout).min(caps::SILENT_STREAM_TIMEOUT_MAX);
         }
         connection.failures = connection.failures.saturating_add(1);
-        connection.state = State::Idle(now + jitter.backoff(connection.failures), why);
+        let until = now + jitter.backoff(connection.failures);
+        if !why.is_refusal() || matches!(connection.state, State::Up(..)) {
+            connection.state = State::Idle(until, why);
+            self.refusals.remove(&node);
+            return true;
+        }
+        connection.state = State::Idle(until + caps::REFUSED_REDIAL_INTERVAL, why.clone());
+        if self.refusals.insert(node, why.clone()).is_none() {
+            tracing::warn!(%node, address = self.address(node), %why, "cannot open a connection to this node");
+        }
+        // Find out whether the other nodes refuse too.
+        self.dial_all(now, false);
         true
     }
 

@@ -9,6 +9,7 @@
 
 mod cluster_change;
 mod connections;
+mod endpoint_errors;
 mod event_loop;
 mod sender;
 mod stale_topology;
@@ -27,12 +28,14 @@ use tokio::time::Instant;
 
 use self::cluster_change::ClusterChangeDetector;
 use self::connections::{Connections, Generation, Received};
+use self::endpoint_errors::EndpointErrors;
 use self::sender::{SendContext, ShardSender};
 use self::stale_topology::StaleTopologyDetector;
-use self::topology_watch::{EndpointErrors, SwitchNode, TopologyReport, TopologyWatch};
+use self::topology_watch::{SwitchNode, TopologyReport, TopologyWatch};
 use self::wake_flag::WakeFlag;
 use crate::backoff::Jitter;
 use crate::caps;
+use crate::error::Error;
 use crate::queue::breaker::SlowCallThreshold;
 use crate::queue::routes::Routes;
 use crate::queue::{CloseReason, Queue};
@@ -67,6 +70,17 @@ pub(crate) struct EngineHandle {
 }
 
 impl EngineHandle {
+    /// Waits for routes newer than version `seen`. Fails if the engine stops, or if this client is refused before it
+    /// has any routes.
+    pub(crate) async fn routes_after(&self, seen: u64) -> Result<(), Error> {
+        let (mut changes, has_routes) = (self.changes.clone(), self.routes.load().is_some());
+        tokio::select! {
+            biased;
+            changed = changes.wait_for(|changes| *changes > seen) => changed.map(drop).map_err(|_| Error::closed()),
+            () = self.endpoint_errors.refused(), if !has_routes => Err(self.endpoint_errors.refusal_error()),
+        }
+    }
+
     /// Reports that a caller waited for an unknown policy that did not arrive. The engine may then switch to a node
     /// that has it.
     pub(crate) fn report_missing_policy(&self) {
@@ -136,7 +150,7 @@ pub(crate) fn start(
     let (changed, changes) = watch::channel(0);
     let routes = Arc::new(ArcSwapOption::empty());
     let policy_version = Arc::new(CurrentPolicyVersion::default());
-    let endpoint_errors = Arc::new(EndpointErrors::default());
+    let endpoint_errors = Arc::new(EndpointErrors::new(endpoints.len()));
     let time = Arc::new(ClusterTime::new(wire.wall()));
     let watch = TopologyWatch {
         wire: wire.clone(),
@@ -346,6 +360,7 @@ impl Engine {
                 WireError::new(format!("no response for {:?} or longer", caps::SILENT_STREAM_TIMEOUT)),
             );
         }
+        self.connections.redial_refusing(now);
         let mut overdue = self.stale_topology.is_stale(now);
         for sender in self.senders.values_mut() {
             overdue |= sender.is_stalled(now);
@@ -361,7 +376,8 @@ impl Engine {
     fn next_wakeup(&self) -> Option<Instant> {
         let closing = self.closing.as_ref().map(|closing| closing.until);
         let senders = self.senders.values().filter_map(ShardSender::next_wakeup);
-        senders.chain(self.connections.next_silence()).chain(self.stale_topology.next_deadline()).chain(closing).min()
+        let connections = self.connections.next_silence().into_iter().chain(self.connections.next_redial());
+        senders.chain(connections).chain(self.stale_topology.next_deadline()).chain(closing).min()
     }
 
     fn start_closing(&mut self, closed: Option<oneshot::Sender<()>>) {

@@ -6,8 +6,8 @@
 //! Nodes are dialed concurrently, a short delay apart, and the first that sends a topology wins. The delay doubles with
 //! each quick switch, so that a node that is fast but stale, or of another cluster, cannot keep beating the others.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
@@ -17,6 +17,7 @@ use quorate_proto::v1;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::endpoint_errors::EndpointErrors;
 use crate::backoff::Jitter;
 use crate::caps;
 use crate::queue::routes::Routes;
@@ -29,43 +30,6 @@ const STREAM_CLOSED: &str = "the node closed the topology stream";
 pub(crate) struct TopologyReport {
     pub(crate) address: String,
     pub(crate) update: v1::TopologyUpdate,
-}
-
-/// The last error of each address that failed to deliver a usable topology.
-#[derive(Debug, Default)]
-pub(crate) struct EndpointErrors(Mutex<BTreeMap<String, String>>);
-
-impl EndpointErrors {
-    /// Records `problem` for `address`. Returns whether it differs from the previous error of that address.
-    pub(crate) fn record(&self, address: &str, problem: &str) -> bool {
-        let before = self.lock().insert(address.to_owned(), problem.to_owned());
-        before.is_none_or(|before| before != problem)
-    }
-
-    pub(crate) fn has(&self, address: &str) -> bool {
-        self.lock().contains_key(address)
-    }
-
-    pub(crate) fn clear(&self) {
-        self.lock().clear();
-    }
-
-    /// Lists the error of each address. If several have the same `problem; remedy`, only the last states the remedy.
-    pub(crate) fn summary(&self) -> String {
-        let all = self.lock();
-        let mut seen = BTreeSet::new();
-        let mut lines = Vec::new();
-        for (address, error) in all.iter().rev() {
-            let repeated = error.split_once("; ").filter(|_| !seen.insert(error));
-            lines.push(format!("{address}: {}", repeated.map_or(error.as_str(), |(problem, _)| problem)));
-        }
-        lines.reverse();
-        lines.join("; ")
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// The engine's reason for asking the watch to switch to another node.
@@ -165,6 +129,7 @@ impl TopologyWatch {
                 biased;
                 Some((at, address, result)) = attempts.next() => match result {
                     Ok(opened) => {
+                        self.endpoint_errors.forget_refusals();
                         rotation.at = at + 1;
                         return Some((address, opened));
                     }
@@ -172,6 +137,10 @@ impl TopologyWatch {
                         self.record_failure(&address, &why);
                         pending.remove(&address);
                         self.back_off(rotation);
+                        // Once every endpoint has been tried, a refused client need not hurry.
+                        if why.is_refusal() && self.endpoint_errors.is_refused() {
+                            rotation.next_dial += caps::REFUSED_REDIAL_INTERVAL;
+                        }
                         may_dial = true;
                     }
                 },
@@ -264,20 +233,6 @@ impl TopologyWatch {
 
     fn record_failure(&self, address: &str, why: &WireError) {
         tracing::debug!(address, %why, "received no topology from this node; trying the next");
-        self.endpoint_errors.record(address, &why.0);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn summary_states_a_shared_remedy_once() {
-        let errors = EndpointErrors::default();
-        for (address, error) in [("a:1", "empty; fill it"), ("b:1", "empty; fill it"), ("c:1", "full; drain it")] {
-            errors.record(address, error);
-        }
-        assert_eq!(errors.summary(), "a:1: empty; b:1: empty; fill it; c:1: full; drain it");
+        self.endpoint_errors.record_failure(address, why);
     }
 }

@@ -1,8 +1,7 @@
-//! Opens TCP connections to nodes, and detects the first response on them.
+//! Opens connections to nodes, in plaintext or over TLS.
 
 use std::io;
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -11,14 +10,14 @@ use futures::future::BoxFuture;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, Join, ReadBuf};
-use tokio::net::TcpStream;
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use quorate_tls::{Cause, HandshakeError, Tls};
 use tokio::sync::oneshot;
 use tonic::codegen::{Service, StdError};
-use tonic::transport::Uri;
+use tonic::transport::{Channel, Endpoint, Uri};
 
+use super::connection::{Chain, Connection, FirstResponse, Stream};
 use super::resolve::{Resolver, SYSTEM};
+use super::wire::{Refusal, WireError, error_chain};
 use crate::caps;
 
 /// A connector for `Endpoint::connect_with_connector` that resolves names like the client does.
@@ -26,7 +25,15 @@ use crate::caps;
 /// Do not set `Endpoint::connect_timeout` with it, because that timeout would include the name lookup.
 pub struct Connector {
     tcp: HttpConnector<Resolver>,
-    responded: Option<oneshot::Sender<()>>,
+    tls: Option<Tls>,
+    may_fall_back: bool,
+    responded: Option<oneshot::Sender<FirstResponse>>,
+}
+
+/// A channel on whose connection the node may not have responded yet.
+pub(super) struct Dialed {
+    pub(super) channel: Channel,
+    first_response: oneshot::Receiver<FirstResponse>,
 }
 
 impl Connector {
@@ -39,24 +46,89 @@ impl Connector {
         let mut tcp = HttpConnector::new_with_resolver(resolver);
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(timeout));
-        Connector { tcp, responded: None }
+        Connector { tcp, tls: None, may_fall_back: false, responded: None }
     }
 
-    /// Returns a receiver that resolves when the next connection receives its first bytes, and fails if it closes
-    /// first. An HTTP/2 server sends its settings unprompted, so this tells a live node from a hung one before any
-    /// request is sent.
-    pub(super) fn first_response(&mut self) -> oneshot::Receiver<()> {
+    /// Connects over TLS. The endpoint's scheme stays `http`.
+    pub fn tls(self, tls: Tls) -> Connector {
+        Connector { tls: Some(tls), may_fall_back: false, ..self }
+    }
+
+    /// Connects over TLS, or in plaintext if the port does not speak TLS. A rejected certificate is still an error.
+    /// Anyone on the path can force plaintext, so use this only while a cluster migrates.
+    pub fn tls_or_plaintext(self, tls: Tls) -> Connector {
+        Connector { may_fall_back: true, ..self.tls(tls) }
+    }
+
+    /// Opens a channel to `endpoint`. With TLS it also waits for the node's first response, because that is when a
+    /// rejected client certificate shows.
+    ///
+    /// # Errors
+    /// Fails if the node cannot be reached, or either side rejects the other.
+    pub async fn open(self, endpoint: Endpoint) -> Result<Channel, WireError> {
+        Ok(self.open_peer(endpoint).await?.0)
+    }
+
+    /// Like [`open`](Self::open), and also returns the node's certificates, unless the connection is in plaintext.
+    ///
+    /// # Errors
+    /// Fails like [`open`](Self::open).
+    pub async fn open_peer(self, endpoint: Endpoint) -> Result<(Channel, Chain), WireError> {
+        let has_tls = self.tls.is_some();
+        let dialed = self.dial(endpoint).await?;
+        if has_tls { dialed.responded().await } else { Ok((dialed.channel, None)) }
+    }
+
+    pub(super) async fn dial(mut self, mut endpoint: Endpoint) -> Result<Dialed, WireError> {
+        if self.tls.is_some() && !self.may_fall_back {
+            // A proxy may check the scheme of each request.
+            let origin = endpoint.uri().authority().and_then(|authority| format!("https://{authority}").parse().ok());
+            endpoint = origin.into_iter().fold(endpoint, Endpoint::origin);
+        }
+        let mut first_response = self.first_response();
+        match endpoint.connect_with_connector(self).await {
+            Ok(channel) => Ok(Dialed { channel, first_response }),
+            Err(error) => Err(failure(&mut first_response).unwrap_or_else(|| WireError::new(error_chain(&error)))),
+        }
+    }
+
+    /// Opens a connection to the node at `address` that carries no HTTP/2. The caller bounds the wait, because the name
+    /// lookup has no timeout.
+    pub(super) async fn connect(mut self, address: &str) -> Result<Connection, StdError> {
+        let uri = format!("http://{address}").parse()?;
+        Ok(self.call(uri).await?.into_inner())
+    }
+
+    /// Returns a receiver for the first response on the next connection. It fails if the connection closes first.
+    fn first_response(&mut self) -> oneshot::Receiver<FirstResponse> {
         let (sender, receiver) = oneshot::channel();
         self.responded = Some(sender);
         receiver
     }
 }
 
-/// Opens a plain TCP connection to the node at `address`. The caller bounds the wait, because the name lookup has no
-/// timeout.
-pub(super) async fn connect(address: &str) -> Result<TcpStream, StdError> {
-    let uri = format!("http://{address}").parse()?;
-    Ok(Connector::new(caps::TCP_CONNECT_TIMEOUT).tcp.call(uri).await?.into_inner())
+impl Dialed {
+    /// Waits until the node has responded on the connection.
+    pub(super) async fn responded(self) -> Result<(Channel, Chain), WireError> {
+        match self.first_response.await {
+            Ok(Ok(chain)) => Ok((self.channel, chain)),
+            Ok(Err(error)) => Err(handshake_error(&error)),
+            Err(_) => Err(WireError::new("the connection was accepted, but nothing responded on it")),
+        }
+    }
+
+    /// Returns the failed handshake, if that is why a call on the channel has failed.
+    pub(super) fn failure(mut self) -> Option<WireError> {
+        failure(&mut self.first_response)
+    }
+}
+
+fn failure(first_response: &mut oneshot::Receiver<FirstResponse>) -> Option<WireError> {
+    first_response.try_recv().ok()?.err().as_ref().map(handshake_error)
+}
+
+fn handshake_error(error: &HandshakeError) -> WireError {
+    if error.is_refusal() { WireError::refused(Refusal::Handshake, error) } else { WireError::new(error.to_string()) }
 }
 
 impl std::fmt::Debug for Connector {
@@ -66,7 +138,7 @@ impl std::fmt::Debug for Connector {
 }
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<Join<Reader, OwnedWriteHalf>>;
+    type Response = TokioIo<Connection>;
     type Error = StdError;
     type Future = BoxFuture<'static, Result<Self::Response, StdError>>;
 
@@ -75,10 +147,28 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let (connecting, responded) = (self.tcp.call(uri), self.responded.take());
+        let (mut tcp, responded) = (self.tcp.clone(), self.responded.take());
+        let (tls, may_fall_back) = (self.tls.clone(), self.may_fall_back);
         async move {
-            let (half, writer) = connecting.await?.into_inner().into_split();
-            Ok(TokioIo::new(tokio::io::join(Reader { half, responded }, writer)))
+            let socket = tcp.call(uri.clone()).await?.into_inner();
+            let Some(tls) = tls else {
+                return Ok(TokioIo::new(Connection { stream: Stream::Plain(socket), responded }));
+            };
+            let handshake = tls.connect(uri.host().unwrap_or_default(), socket);
+            let silent = |_| format!("no response to the TLS handshake within {:?}", caps::TLS_HANDSHAKE_TIMEOUT);
+            let stream = match tokio::time::timeout(caps::TLS_HANDSHAKE_TIMEOUT, handshake).await.map_err(silent)? {
+                Ok(stream) => Stream::Tls(Box::new(stream)),
+                // A plaintext server may reset the connection before its own first bytes can be read.
+                Err(error) if may_fall_back && matches!(error.cause(), Cause::TlsToPlaintext | Cause::Interrupted) => {
+                    Stream::Plain(tcp.call(uri).await?.into_inner())
+                }
+                Err(error) => {
+                    // The receiver is gone if nobody waits for the first response.
+                    drop(responded.map(|responded| responded.send(Err(error.clone()))));
+                    return Err(error.into());
+                }
+            };
+            Ok(TokioIo::new(Connection { stream, responded }))
         }
         .boxed()
     }
@@ -96,25 +186,6 @@ impl Service<Name> for Resolver {
     fn call(&mut self, name: Name) -> Self::Future {
         let resolver = self.clone();
         async move { resolver.resolve(name.as_str()).await.map(Vec::into_iter) }.boxed()
-    }
-}
-
-/// The reading half of a connection, which signals its first bytes.
-#[derive(Debug)]
-pub struct Reader {
-    half: OwnedReadHalf,
-    responded: Option<oneshot::Sender<()>>,
-}
-
-impl AsyncRead for Reader {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let before = buf.filled().len();
-        let polled = Pin::new(&mut self.half).poll_read(cx, buf);
-        if let Some(responded) = self.responded.take_if(|_| buf.filled().len() > before) {
-            // The receiver is gone if nobody waits for the first response.
-            let _ = responded.send(());
-        }
-        polled
     }
 }
 
@@ -151,9 +222,9 @@ mod tests {
         let mut connection = connecting.await.unwrap().into_inner();
         let (mut accepted, _) = listener.accept().await.unwrap();
         assert!(connection.read_u8().now_or_never().is_none());
-        assert_eq!(responded.try_recv(), Err(oneshot::error::TryRecvError::Empty));
+        assert_eq!(responded.try_recv().unwrap_err(), oneshot::error::TryRecvError::Empty);
         accepted.write_u8(7).await.unwrap();
-        assert_eq!((connection.read_u8().await.unwrap(), responded.try_recv()), (7, Ok(())));
+        assert_eq!((connection.read_u8().await.unwrap(), responded.try_recv().unwrap().unwrap()), (7, None));
     }
 
     #[test]

@@ -10,17 +10,19 @@ use quorate_proto::framing::{self, Framed};
 use quorate_proto::v1::checks_client::ChecksClient;
 use quorate_proto::v1::topology_client::TopologyClient;
 use quorate_proto::{CLUSTER, NODE, capabilities, v1};
-use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 
-use super::dial::{self, Connector};
+use super::connection::Connection;
+use super::credentials::{Credentials, Version};
+use super::dial::Dialed;
+use super::rotate::RotatingStream;
 use super::upgrade::UpgradingStream;
-use super::wire::{ChannelStream, FrameStream, Incoming, ReportError, Wire, WireError};
+use super::wire::{ChannelStream, FrameStream, Incoming, Refusal, ReportError, Wire, WireError};
 use super::{resolve, wall};
 use crate::caps;
 
@@ -32,51 +34,84 @@ pub(crate) const STILL_RESOLVING: &str = "the name lookup has not finished";
 const MESSAGE_BYTES: usize = 16 << 20;
 
 /// The transport that connects to nodes over gRPC.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Grpc {
     /// Whether this client runs inside a node, on behalf of that node's callers.
     pub(crate) is_node: bool,
     /// Whether frames stay on gRPC even if a node offers the framing.
     pub(crate) grpc_only: bool,
+    pub(crate) credentials: Credentials,
 }
 
 impl Grpc {
-    fn request<T>(&self, message: T) -> Request<T> {
+    fn request<T>(&self, message: T) -> Result<Request<T>, WireError> {
         let mut request = request(message);
         if self.is_node {
             request.metadata_mut().insert(NODE, MetadataValue::from_static("true"));
         }
-        request
+        self.credentials.authorize(&mut request)?;
+        Ok(request)
     }
 
-    /// Creates the request that opens a frame stream to a node of `cluster`.
-    fn frames_request<T>(&self, cluster: &[u8], frames: T) -> Request<T> {
-        let mut request = self.request(frames);
+    /// Calls `Checks/Frames` on a node of `cluster`. Returns the responses and, if the node offers the framing, the
+    /// call's metadata.
+    async fn call_frames(
+        &self,
+        address: &str,
+        cluster: &[u8],
+        frames: mpsc::Receiver<v1::Frame>,
+    ) -> Result<(Incoming<v1::FrameAnswer>, Option<MetadataMap>), WireError> {
+        let mut request = self.request(ReceiverStream::new(frames))?;
         let cluster: String = cluster.iter().map(|byte| format!("{byte:02x}")).collect();
         if let Ok(cluster) = cluster.parse() {
             request.metadata_mut().insert(CLUSTER, cluster);
         }
-        request
+        let (metadata, dialed) = (request.metadata().clone(), dial(address, &self.credentials).await?);
+        let mut client = ChecksClient::new(dialed.channel.clone()).max_decoding_message_size(MESSAGE_BYTES);
+        let response = client.frames(request).await.map_err(|e| call_error(dialed, &e))?;
+        let offer = response.metadata().get(framing::OFFER).and_then(|offer| offer.to_str().ok());
+        let is_offered = offer.is_some_and(|offer| offer.split(',').any(|version| version.trim() == framing::VERSION));
+        let answers = response.into_inner().map(|answer| answer.map_err(|e| wire_error(&e))).boxed();
+        Ok((answers, is_offered.then_some(metadata)))
+    }
+
+    /// Opens a frame stream with the latest credentials, and returns it with their version.
+    async fn open_once(&self, address: &str, cluster: &[u8]) -> Result<(Box<dyn FrameStream>, Version), WireError> {
+        self.credentials.refresh().await;
+        let (version, (frames, receiver)) = (self.credentials.version(), mpsc::channel(caps::STREAM_FRAMES));
+        let (answers, offer) = self.call_frames(address, cluster, receiver).await?;
+        let grpc = ChannelStream { frames, answers };
+        let Some(metadata) = offer.filter(|_| !self.grpc_only) else { return Ok((Box::new(grpc), version)) };
+        let framed = dial_framed(address.to_owned(), self.credentials.clone(), metadata).boxed();
+        Ok((Box::new(UpgradingStream::new(grpc, framed)), version))
+    }
+
+    /// Waits until the credentials differ from `known` and the node accepts them, and returns a stream that uses them.
+    async fn reopen(&self, address: &str, cluster: &[u8], known: Version) -> (Box<dyn FrameStream>, Version) {
+        let mut has_warned = false;
+        loop {
+            self.credentials.changed(known).await;
+            match timeout(caps::DIAL_TIMEOUT_MAX, self.open_once(address, cluster)).await {
+                Ok(Ok(opened)) => return opened,
+                Ok(Err(why)) if why.is_refusal() && !std::mem::replace(&mut has_warned, true) => {
+                    tracing::warn!(address, %why, "this node refuses the new credentials; keeping the old connection");
+                }
+                Ok(Err(_)) | Err(_) => {}
+            }
+        }
     }
 }
 
-/// Calls `Checks/Frames`. Returns the responses, and whether the node offers the framing.
-async fn call_frames(
-    address: &str,
-    request: Request<ReceiverStream<v1::Frame>>,
-) -> Result<(Incoming<v1::FrameAnswer>, bool), WireError> {
-    let mut client = ChecksClient::new(channel(address).await?).max_decoding_message_size(MESSAGE_BYTES);
-    let response = client.frames(request).await.map_err(|e| wire_error(&e))?;
-    let offer = response.metadata().get(framing::OFFER).and_then(|offer| offer.to_str().ok());
-    let is_offered = offer.is_some_and(|offer| offer.split(',').any(|version| version.trim() == framing::VERSION));
-    Ok((response.into_inner().map(|answer| answer.map_err(|e| wire_error(&e))).boxed(), is_offered))
-}
-
 /// Opens a framed connection to the node at `address`, with the `metadata` of a call of `Checks/Frames`.
-async fn dial_framed(address: String, metadata: MetadataMap) -> Result<Framed<TcpStream>, WireError> {
+async fn dial_framed(
+    address: String,
+    credentials: Credentials,
+    metadata: MetadataMap,
+) -> Result<Framed<Connection>, WireError> {
     let dial = async {
-        let tcp = dial::connect(&address).await.map_err(|e| WireError::new(error_chain(&*e)))?;
-        let mut framed = Framed::new(tcp, MESSAGE_BYTES, KEEPALIVE_INTERVAL);
+        let connecting = credentials.connector()?.connect(&address);
+        let connection = connecting.await.map_err(|e| WireError::new(error_chain(&*e)))?;
+        let mut framed = Framed::new(connection, MESSAGE_BYTES, KEEPALIVE_INTERVAL);
         framed.request(&metadata.into_headers()).await.map_err(|e| WireError::new(e.to_string()))?;
         Ok(framed)
     };
@@ -91,22 +126,14 @@ pub(crate) fn request<T>(message: T) -> Request<T> {
     request
 }
 
+/// Like [`dial`], but also waits until the node has responded on the connection. The kernel accepts connections for a
+/// hung process, and a request that was sent to it could not be sent to another node safely.
+pub(crate) async fn responsive_channel(address: &str, credentials: &Credentials) -> Result<Channel, WireError> {
+    Ok(dial(address, credentials).await?.responded().await?.0)
+}
+
 /// Opens a connection to the node at `address`. The caller bounds the wait, because the name lookup has no timeout.
-async fn channel(address: &str) -> Result<Channel, WireError> {
-    channel_over(address, Connector::new(caps::TCP_CONNECT_TIMEOUT)).await
-}
-
-/// Like [`channel`], but also waits until the node has responded on the connection. The kernel accepts connections for
-/// a hung process, and a request that was sent to it could not be sent to another node safely.
-pub(crate) async fn responsive_channel(address: &str) -> Result<Channel, WireError> {
-    let mut connector = Connector::new(caps::TCP_CONNECT_TIMEOUT);
-    let responded = connector.first_response();
-    let channel = channel_over(address, connector).await?;
-    responded.await.map_err(|_| WireError::new("the connection was accepted, but nothing responded on it"))?;
-    Ok(channel)
-}
-
-async fn channel_over(address: &str, connector: Connector) -> Result<Channel, WireError> {
+async fn dial(address: &str, credentials: &Credentials) -> Result<Dialed, WireError> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|e| WireError::new(error_chain(&e)))?
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
@@ -114,7 +141,7 @@ async fn channel_over(address: &str, connector: Connector) -> Result<Channel, Wi
         .keep_alive_while_idle(true)
         .initial_stream_window_size(4 << 20)
         .initial_connection_window_size(8 << 20);
-    endpoint.connect_with_connector(connector).await.map_err(|e| WireError::new(error_chain(&e)))
+    Box::pin(credentials.connector()?.dial(endpoint)).await
 }
 
 impl Wire for Grpc {
@@ -123,10 +150,12 @@ impl Wire for Grpc {
         address: &str,
         request: v1::WatchTopologyRequest,
     ) -> BoxFuture<'static, Result<Incoming<v1::TopologyUpdate>, WireError>> {
-        let (address, request) = (address.to_owned(), self.request(request));
+        let (grpc, address) = (self.clone(), address.to_owned());
         async move {
-            let mut client = TopologyClient::new(channel(&address).await?).max_decoding_message_size(MESSAGE_BYTES);
-            let updates = client.watch(request).await.map_err(|e| wire_error(&e))?;
+            grpc.credentials.refresh().await;
+            let (request, dialed) = (grpc.request(request)?, dial(&address, &grpc.credentials).await?);
+            let mut client = TopologyClient::new(dialed.channel.clone()).max_decoding_message_size(MESSAGE_BYTES);
+            let updates = client.watch(request).await.map_err(|e| call_error(dialed, &e))?;
             Ok(updates.into_inner().map(|update| update.map_err(|e| wire_error(&e))).boxed())
         }
         .boxed()
@@ -138,29 +167,37 @@ impl Wire for Grpc {
         cluster: &[u8],
         frames: mpsc::Receiver<v1::Frame>,
     ) -> BoxFuture<'static, Result<Incoming<v1::FrameAnswer>, WireError>> {
-        let (address, request) = (address.to_owned(), self.frames_request(cluster, ReceiverStream::new(frames)));
-        async move { Ok(call_frames(&address, request).await?.0) }.boxed()
+        let (grpc, address, cluster) = (self.clone(), address.to_owned(), cluster.to_owned());
+        async move {
+            grpc.credentials.refresh().await;
+            Ok(grpc.call_frames(&address, &cluster, frames).await?.0)
+        }
+        .boxed()
     }
 
     fn open(&self, address: &str, cluster: &[u8]) -> BoxFuture<'static, Result<Box<dyn FrameStream>, WireError>> {
-        let (frames, receiver) = mpsc::channel(caps::STREAM_FRAMES);
-        let (address, request) = (address.to_owned(), self.frames_request(cluster, ReceiverStream::new(receiver)));
-        let (metadata, grpc_only) = (request.metadata().clone(), self.grpc_only);
+        let (grpc, address, cluster) = (self.clone(), address.to_owned(), cluster.to_owned());
         async move {
-            let (answers, is_offered) = call_frames(&address, request).await?;
-            let grpc = ChannelStream { frames, answers };
-            if grpc_only || !is_offered {
-                return Ok(Box::new(grpc) as _);
+            let (first, version) = grpc.open_once(&address, &cluster).await?;
+            if !grpc.credentials.can_change() {
+                return Ok(first);
             }
-            Ok(Box::new(UpgradingStream::new(grpc, dial_framed(address, metadata).boxed())) as _)
+            let successors = futures::stream::unfold((grpc, address, cluster, version), |state| async move {
+                let (grpc, address, cluster, known) = state;
+                let (stream, version) = grpc.reopen(&address, &cluster, known).await;
+                Some((stream, (grpc, address, cluster, version)))
+            });
+            Ok(Box::new(RotatingStream::new(first, successors.boxed())) as _)
         }
         .boxed()
     }
 
     fn report(&self, address: &str, report: v1::FalsePositiveReport) -> BoxFuture<'static, Result<(), ReportError>> {
-        let (address, report) = (address.to_owned(), request(report));
+        let (credentials, address, mut report) = (self.credentials.clone(), address.to_owned(), request(report));
         async move {
-            let dialed = timeout(caps::TCP_CONNECT_TIMEOUT, responsive_channel(&address)).await;
+            credentials.refresh().await;
+            credentials.authorize(&mut report).map_err(ReportError::Refused)?;
+            let dialed = timeout(caps::TCP_CONNECT_TIMEOUT, responsive_channel(&address, &credentials)).await;
             let silent = |_| WireError::new(format!("no response within {:?}", caps::TCP_CONNECT_TIMEOUT));
             let mut client = ChecksClient::new(dialed.map_err(silent)??);
             client.report_false_positive(report).await.map(|_| ()).map_err(|status| report_error(&status))
@@ -184,13 +221,23 @@ impl Wire for Grpc {
 fn report_error(status: &Status) -> ReportError {
     match connection_error(status) {
         Some(_) => ReportError::Unknown(wire_error(status)),
-        None if status.code() == tonic::Code::FailedPrecondition => ReportError::NotReached(wire_error(status)),
+        None if status.code() == Code::FailedPrecondition => ReportError::NotReached(wire_error(status)),
         None => ReportError::Refused(wire_error(status)),
     }
 }
 
+/// Returns the error of the first call on a connection.
+fn call_error(dialed: Dialed, status: &Status) -> WireError {
+    dialed.failure().unwrap_or_else(|| wire_error(status))
+}
+
 fn wire_error(status: &Status) -> WireError {
-    WireError::new(status_message(status))
+    match status.code() {
+        Code::Unauthenticated | Code::PermissionDenied if connection_error(status).is_none() => {
+            WireError::refused(Refusal::Denied, status_message(status))
+        }
+        _ => WireError::new(status_message(status)),
+    }
 }
 
 /// Returns the text to show for `status`: the connection error if the connection broke, and otherwise the node's

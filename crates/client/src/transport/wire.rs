@@ -3,6 +3,7 @@
 //!
 //! Production always uses the gRPC implementation.
 
+use std::fmt;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -25,10 +26,45 @@ use crate::caps;
 #[error("{0}")]
 pub struct WireError(pub Arc<str>);
 
+/// The way in which a node refused this client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Refusal {
+    /// One side rejected the other in the TLS handshake. The node's own certificate or settings may be at fault.
+    Handshake,
+    /// The node rejected the credentials, or their role.
+    Denied,
+}
+
+impl Refusal {
+    const ALL: [Refusal; 2] = [Refusal::Handshake, Refusal::Denied];
+
+    /// Returns the start of the message. It carries the kind, because [`WireError`] cannot get another field.
+    fn prefix(self) -> &'static str {
+        match self {
+            Refusal::Handshake => "TLS handshake failed: ",
+            Refusal::Denied => "access refused: ",
+        }
+    }
+}
+
 impl WireError {
-    /// Creates an error with the given message.
+    /// Creates an error with the given message. It is never a refusal, even if it quotes one.
     pub fn new(text: impl AsRef<str>) -> Self {
-        WireError(text.as_ref().into())
+        let error = WireError(text.as_ref().into());
+        if error.is_refusal() { WireError(format!("the node reports: {error}").into()) } else { error }
+    }
+
+    pub(crate) fn refused(refusal: Refusal, why: impl fmt::Display) -> Self {
+        WireError(format!("{}{why}", refusal.prefix()).into())
+    }
+
+    pub(crate) fn refusal(&self) -> Option<Refusal> {
+        Refusal::ALL.into_iter().find(|refusal| self.0.starts_with(refusal.prefix()))
+    }
+
+    /// Returns whether a certificate or token was rejected, or the sides disagree about using TLS.
+    pub fn is_refusal(&self) -> bool {
+        self.refusal().is_some()
     }
 }
 

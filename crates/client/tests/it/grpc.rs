@@ -18,14 +18,14 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_stream::wrappers::TcpListenerStream;
-use tonic::service::InterceptorLayer;
+use tonic::service::{Interceptor, InterceptorLayer};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::fake::{self, Fake};
 
 /// A fake node that is served over gRPC.
 #[derive(Clone)]
-struct Node {
+pub(crate) struct Node {
     fake: Fake,
     id: u64,
     /// Notified when a `policy_remove` call arrives.
@@ -222,6 +222,15 @@ async fn serve(fake: &Fake, id: u64) -> (String, oneshot::Sender<()>) {
 
 /// Like `serve`, but also returns the node, so that tests can inspect and configure it.
 async fn serve_node(fake: &Fake, id: u64) -> (String, oneshot::Sender<()>, Node) {
+    serve_behind(fake, id, Ok).await
+}
+
+/// Like `serve_node`, with an interceptor that sees every call first.
+pub(crate) async fn serve_behind(
+    fake: &Fake,
+    id: u64,
+    interceptor: impl Interceptor + Clone + Send + Sync + 'static,
+) -> (String, oneshot::Sender<()>, Node) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     fake.set_address(id, address.clone());
@@ -235,6 +244,7 @@ async fn serve_node(fake: &Fake, id: u64) -> (String, oneshot::Sender<()>, Node)
         status: Arc::default(),
     };
     let server = tonic::transport::Server::builder()
+        .layer(InterceptorLayer::new(interceptor))
         .layer(InterceptorLayer::new(require_capabilities))
         .add_service(TopologyServer::new(node.clone()))
         .add_service(ChecksServer::new(node.clone()))

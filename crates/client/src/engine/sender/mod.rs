@@ -25,6 +25,7 @@ mod backoff;
 mod in_flight_frame;
 mod internal_frame;
 mod last_failure;
+mod refusal;
 mod responses;
 
 use std::cell::Cell;
@@ -192,6 +193,9 @@ impl ShardSender {
     }
 
     fn send_pending(&mut self, ctx: &mut SendContext<'_>) {
+        if self.fail_if_refused(ctx) {
+            return;
+        }
         self.expire(ctx);
         if !self.has_to_send() || self.backoff_until.is_some() {
             return;
