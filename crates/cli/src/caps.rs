@@ -10,6 +10,10 @@ pub(crate) const EXTRA_ENDPOINTS: usize = 16;
 pub(crate) const PROBE_KEYS: u32 = 1 << 17;
 /// Maximum length of a trace line. The largest valid check is far shorter.
 pub(crate) const TRACE_LINE_BYTES: u64 = 1 << 20;
+/// Maximum size of the file of contexts: room for about 3,000.
+pub(crate) const CONTEXTS_FILE_BYTES: u64 = 1 << 20;
+/// Maximum length of a context's name.
+pub(crate) const CONTEXT_NAME_BYTES: usize = 128;
 
 /// How much of a backup's control state is searched for the cluster version, which is stored at its start.
 pub(crate) const CONTROL_HEAD_BYTES: u64 = 64 << 10;

@@ -4,8 +4,10 @@ use std::str::FromStr;
 
 use quorate_client::{Error, address};
 
+const HTTPS: &str = "https://";
+
 /// The nodes to contact. Dials start a short delay apart and overlap, so any of the nodes may answer. Never empty;
-/// duplicates are dropped.
+/// duplicates are dropped. If one has the scheme `https://`, all keep it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoints(pub(crate) Vec<String>);
 
@@ -21,8 +23,25 @@ impl FromStr for Endpoints {
     /// assert_eq!(read("a:7600,7601"), read("a:7600,a:7601"));
     /// ```
     fn from_str(text: &str) -> Result<Self, Error> {
-        address::endpoints([text]).map(Endpoints)
+        address::endpoints([text]).map(|addresses| Endpoints(with_scheme(addresses, text)))
     }
+}
+
+impl Endpoints {
+    /// Returns the `host:port` of each node.
+    pub(crate) fn addresses(&self) -> Vec<String> {
+        self.0.iter().map(|endpoint| endpoint.trim_start_matches(HTTPS).to_owned()).collect()
+    }
+
+    pub(crate) fn is_https(&self) -> bool {
+        self.0.iter().any(|endpoint| address::is_https(endpoint))
+    }
+}
+
+/// Puts `https://` before each of the `addresses` if the `list` that they were parsed from has it.
+fn with_scheme(addresses: Vec<String>, list: &str) -> Vec<String> {
+    let scheme = if address::is_https(list) { HTTPS } else { "" };
+    addresses.into_iter().map(|address| format!("{scheme}{address}")).collect()
 }
 
 impl FromStr for Nodes {
@@ -33,6 +52,6 @@ impl FromStr for Nodes {
     /// assert_eq!(twice.unwrap_err().to_string(), "node a:7600 is named twice; name each node once");
     /// ```
     fn from_str(text: &str) -> Result<Self, Error> {
-        address::nodes([text]).map(Nodes)
+        address::nodes([text]).map(|addresses| Nodes(with_scheme(addresses, text)))
     }
 }

@@ -18,7 +18,7 @@ pub enum Code {
     Usage = 2,
     /// No endpoint responded in time.
     Unreachable = 3,
-    /// The cluster does not permit this caller to perform the operation.
+    /// A certificate or token was refused, the sides disagree about TLS, or the role does not permit the operation.
     NotPermitted = 4,
     /// A node responded, but the shard or the control group has no leader.
     NoLeader = 5,
@@ -42,7 +42,7 @@ Exit codes:
   1  failure without a more specific code
   2  invalid usage
   3  unreachable: no endpoint responded in time
-  4  not permitted
+  4  not permitted: TLS failed, or the credentials or their role were refused
   5  no leader: the shard or the control group currently has no leader
   6  not found: no such policy or node
   7  conflict: a concurrent change, a node of another cluster, or a shard would lose its quorum

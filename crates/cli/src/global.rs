@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use quorate_client::admin::ClusterPin;
 
+use crate::credentials::Credentials;
 use crate::duration;
 use crate::endpoints::Endpoints;
 use crate::output::Format;
@@ -12,7 +13,7 @@ use crate::output::Format;
 /// Options that every command accepts.
 #[derive(Clone, Debug, Args)]
 pub struct Global {
-    /// The nodes to contact, if `--endpoints` or `QUORATE_ENDPOINTS` is set.
+    /// The nodes to contact, if `--endpoints`, `QUORATE_ENDPOINTS` or a context names them.
     #[arg(
         long,
         global = true,
@@ -53,6 +54,9 @@ pub struct Global {
         default_value_t
     )]
     pub output: Format,
+    /// The certificates and the token.
+    #[command(flatten)]
+    pub(crate) credentials: Credentials,
     /// Pins all admin calls of one command to the first cluster that responds.
     #[arg(skip)]
     pub(crate) cluster: ClusterPin,
@@ -68,6 +72,6 @@ impl Global {
     /// Returns the `host:port` of each node to contact. Defaults to the addresses of `quorated dev`.
     pub fn nodes(&self) -> Vec<String> {
         let default = || DEFAULT_ENDPOINTS.parse().expect("the default endpoints are valid");
-        self.endpoints.clone().unwrap_or_else(default).0
+        self.endpoints.clone().unwrap_or_else(default).addresses()
     }
 }

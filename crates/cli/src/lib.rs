@@ -12,6 +12,7 @@ pub mod commands;
 mod compat;
 mod connect;
 mod consent;
+mod credentials;
 mod diagnose;
 mod duration;
 pub mod endpoints;

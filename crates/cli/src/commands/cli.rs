@@ -3,7 +3,10 @@
 use clap::parser::ValueSource;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
-use super::{backtest, bench, check, cluster, completions, node, policy, reset, shard, snapshot};
+use super::{
+    adjust, audit, backtest, bench, cert, check, cluster, completions, context, explain, keys, node, overrides, permit,
+    policy, reset, shard, snapshot, token,
+};
 use crate::exit;
 use crate::global::Global;
 use crate::output::note;
@@ -44,35 +47,68 @@ impl Cli {
 
 /// The subcommands of `quorate`.
 #[derive(Debug, Subcommand)]
-#[expect(clippy::large_enum_variant, reason = "a process holds one value, and boxing would change the public type")]
 pub enum Command {
     /// Check a rate limit, and charge it if the request is allowed
+    #[command(display_order = 1)]
     Check(check::CheckArgs),
     /// Check a rate limit without charging it
+    #[command(display_order = 2)]
     Peek(check::CheckArgs),
     /// Clear a key's usage under a policy
+    #[command(display_order = 5)]
     Reset(reset::ResetArgs),
     /// List, apply, validate and remove policies
-    #[command(subcommand)]
+    #[command(subcommand, display_order = 9)]
     Policy(policy::PolicyCommand),
     /// Initialize a cluster, check its health and transfer leadership
-    #[command(subcommand)]
+    #[command(subcommand, display_order = 10)]
     Cluster(cluster::ClusterCommand),
     /// List, inspect, drain, remove and replace nodes
-    #[command(subcommand)]
+    #[command(subcommand, display_order = 11)]
     Node(node::NodeCommand),
     /// List shards and move their replicas between nodes
-    #[command(subcommand)]
+    #[command(subcommand, display_order = 12)]
     Shard(shard::ShardCommand),
     /// Back up a cluster to a file, or inspect a backup
-    #[command(subcommand)]
+    #[command(subcommand, display_order = 13)]
     Snapshot(snapshot::SnapshotCommand),
-    /// Replay a recorded trace against policies, offline
+    /// Replay access logs or a trace against policies, offline
+    #[command(display_order = 18)]
     Backtest(backtest::BacktestArgs),
     /// Benchmark a cluster or a rate-limited HTTP service
+    #[command(display_order = 19)]
     Bench(bench::BenchArgs),
     /// Print a shell completion script
+    #[command(display_order = 20)]
     Completions(completions::CompletionsArgs),
     /// Print the version
+    #[command(display_order = 21)]
     Version,
+    /// Record a key's usage after the fact, or give usage back
+    #[command(display_order = 4)]
+    Adjust(adjust::AdjustArgs),
+    /// Run a command while holding a concurrency permit
+    #[command(display_order = 3)]
+    Permit(permit::PermitArgs),
+    /// Give single keys other numbers than their policy has
+    #[command(subcommand, display_order = 8)]
+    Override(overrides::OverrideCommand),
+    /// Find the keys with the most checks or denials
+    #[command(subcommand, display_order = 7)]
+    Keys(keys::KeysCommand),
+    /// Show why a key is allowed or denied
+    #[command(display_order = 6)]
+    Explain(explain::ExplainArgs),
+    /// Create a CA, and issue or inspect certificates
+    #[command(subcommand, display_order = 14)]
+    Cert(cert::CertCommand),
+    /// Create, list and revoke tokens
+    #[command(subcommand, display_order = 15)]
+    Token(token::TokenCommand),
+    /// Show who changed what, and when
+    #[command(display_order = 16)]
+    Audit(audit::AuditArgs),
+    /// Save endpoints and credentials under a name, and switch between them
+    #[command(subcommand, display_order = 17)]
+    Context(context::ContextCommand),
 }

@@ -1,21 +1,31 @@
 //! The subcommands of `quorate`, one module each, and the dispatch to them.
 
+pub mod adjust;
+pub mod audit;
 pub mod backtest;
 pub mod bench;
+pub mod cert;
 pub mod check;
 pub(crate) mod cli;
 pub mod cluster;
 pub mod completions;
+pub mod context;
+pub mod explain;
+pub mod keys;
 pub mod node;
+pub mod overrides;
+pub mod permit;
 pub mod policy;
 pub mod reset;
 mod runtime;
 pub mod shard;
 pub mod snapshot;
+pub mod token;
 pub mod version;
 
 use self::cli::{Cli, Command};
 use self::runtime::block_on;
+use crate::credentials::Environment;
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
 use crate::output::Format;
@@ -25,9 +35,12 @@ use crate::output::Format;
 /// # Errors
 /// Returns the command's failure, with its message and exit code.
 pub fn run(cli: Cli) -> Outcome {
-    let Cli { global, command } = cli;
+    let Cli { mut global, command } = cli;
     if global.output == Format::Jsonl && !matches!(command, Command::Backtest(_)) {
         return Err(Failure::usage("only backtest supports --output jsonl; use table or json"));
+    }
+    if !matches!(command, Command::Context(_)) {
+        global.credentials.resolve(Environment::read(), &mut global.endpoints);
     }
     let target_given = match &command {
         Command::Cluster(cluster::ClusterCommand::Init(_)) => true,
@@ -38,6 +51,9 @@ pub fn run(cli: Cli) -> Outcome {
         if failure.code == Code::Unreachable && !target_given {
             failure.message +=
                 "\nstart a local cluster with `quorated dev`, or use --endpoints to connect to another cluster";
+        }
+        if let Some(hint) = global.credentials.hint().filter(|_| failure.code == Code::NotPermitted) {
+            failure.message += &format!("\n{hint}");
         }
         failure
     })
@@ -57,5 +73,14 @@ fn dispatch(global: &Global, command: Command) -> Outcome {
         Command::Bench(args) => bench::run(global, args),
         Command::Completions(args) => completions::run(args),
         Command::Version => version::run(global),
+        Command::Adjust(args) => block_on(adjust::run(global, args)),
+        Command::Permit(args) => block_on(permit::run(global, args)),
+        Command::Override(command) => block_on(overrides::run(global, command)),
+        Command::Keys(command) => block_on(keys::run(global, command)),
+        Command::Explain(args) => block_on(explain::run(global, args)),
+        Command::Cert(command) => cert::run(global, command),
+        Command::Token(command) => block_on(token::run(global, command)),
+        Command::Audit(args) => block_on(audit::run(global, args)),
+        Command::Context(command) => context::run(global, command),
     }
 }

@@ -16,7 +16,8 @@ use crate::views::cluster::{NodeView, StatusView};
 pub(super) async fn client(global: &Global) -> Result<Client, Failure> {
     // Every call sets its own deadline. A deadline longer than the client's default also makes the call wait through an
     // open circuit breaker. The denial cache is off so that a benchmark measures the cluster.
-    let builder = Client::builder().endpoints(global.nodes()).connect_timeout(global.timeout);
+    let builder =
+        global.credentials.client(Client::builder().endpoints(global.nodes()).connect_timeout(global.timeout))?;
     tokio::select! {
         biased;
         connected = builder.remember_denials(Duration::ZERO).connect() => Ok(connected?),
@@ -31,7 +32,7 @@ pub(crate) fn admin(global: &Global) -> Result<Admin, Failure> {
 
 /// Returns an admin client for `nodes`.
 pub(super) fn admin_at(global: &Global, nodes: Vec<String>) -> Result<Admin, Failure> {
-    Ok(Admin::new(nodes)?.deadline(global.timeout).within(&global.cluster))
+    global.credentials.admin(Admin::new(nodes)?.deadline(global.timeout).within(&global.cluster))
 }
 
 /// Returns `global` with its endpoints rotated by one, so that a retry after a stale read starts at another node.

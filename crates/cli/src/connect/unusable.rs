@@ -2,10 +2,11 @@
 //!
 //! The client waits for nodes to start and for a cluster to be initialized, which suits a service but not an operator.
 
+use std::error::Error as _;
 use std::time::Duration;
 
 use quorate_client::admin::Admin;
-use quorate_client::wire::lookup;
+use quorate_client::wire::{WireError, lookup};
 use quorate_core::NodeId;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -21,17 +22,19 @@ const DIAGNOSIS_DELAY: Duration = Duration::from_millis(100);
 enum Unusable {
     /// The name lookup or the connection failed with this error.
     Unreachable(String),
+    /// The TLS handshake failed with this message.
+    Refused(String),
     NoCluster,
 }
 
-/// Returns the failure to report if every endpoint is unreachable or in no cluster, and `None` if one may be usable.
-/// It can wait indefinitely for a silent endpoint, so run it alongside the client's `connect`.
+/// Returns the failure to report if every endpoint is unreachable, refuses TLS or is in no cluster, and `None` if one
+/// may be usable. It can wait indefinitely for a silent endpoint, so run it alongside the client's `connect`.
 pub(super) async fn no_usable_node(global: &Global) -> Option<Failure> {
     sleep(DIAGNOSIS_DELAY.min(global.timeout / 4)).await;
     let mut tasks = JoinSet::new();
     for (at, node) in global.nodes().into_iter().enumerate() {
-        let timeout = global.timeout;
-        tasks.spawn(async move { examine(&node, timeout).await.map(|why| (at, node, why)) });
+        let admin = global.credentials.admin(Admin::new([&node]).ok()?.deadline(global.timeout)).ok()?;
+        tasks.spawn(async move { examine(&node, admin).await.map(|why| (at, node, why)) });
     }
     let mut found = Vec::new();
     while let Some(examined) = tasks.join_next().await {
@@ -41,11 +44,15 @@ pub(super) async fn no_usable_node(global: &Global) -> Option<Failure> {
     Some(failure(found.into_iter().map(|(_, node, why)| (node, why))))
 }
 
-async fn examine(node: &str, timeout: Duration) -> Option<Unusable> {
+async fn examine(node: &str, admin: Admin) -> Option<Unusable> {
     if let Err(error) = async { TcpStream::connect(&*lookup(node).await?).await }.await {
         return Some(Unusable::Unreachable(error.to_string()));
     }
-    let status = Admin::new([node]).ok()?.deadline(timeout).status().await.ok()?;
+    let status = match admin.status().await {
+        Ok(status) => status,
+        // Any other error, such as that of a role which may not read the status, says nothing about checks.
+        Err(error) => return Some(Unusable::Refused(error.source()?.downcast_ref::<WireError>()?.to_string())),
+    };
     // A member that is still waiting for the cluster's state reports no cluster either, but it has an ID.
     let is_new = status.cluster_id.is_empty() && status.nodes.iter().all(|node| node.id == NodeId(0));
     is_new.then_some(Unusable::NoCluster)
@@ -56,6 +63,9 @@ fn failure(nodes: impl Iterator<Item = (String, Unusable)>) -> Failure {
     for (node, why) in nodes {
         match why {
             Unusable::Unreachable(error) => unreachable.push(format!("{node}: {error}")),
+            Unusable::Refused(error) => {
+                return Failure::new(Code::NotPermitted, format!("cannot connect to the cluster: {node}: {error}"));
+            }
             Unusable::NoCluster => new.push(node),
         }
     }

@@ -1,16 +1,24 @@
 //! The output of each command, as plain data rendered by pure functions, so that it can be tested without a cluster.
 
+pub(crate) mod audit;
 pub mod bench;
 pub mod bench_url;
+pub(crate) mod cert;
 pub mod check;
 pub mod cluster;
+pub(crate) mod context;
+pub(crate) mod explain;
 #[cfg(test)]
 pub(crate) mod fixtures;
 pub mod health;
+pub(crate) mod keys;
 pub mod node;
+pub(crate) mod overrides;
 pub mod policy;
+pub mod security;
 pub mod shard;
 pub mod snapshot;
+pub(crate) mod token;
 pub(crate) mod upgrade;
 
 /// Returns `text`, or `-` for an empty table cell.

@@ -28,9 +28,15 @@ fn transcript(args: &[&str]) -> String {
         "$ quorate {}\nexit {}\n---- stdout\n{}---- stderr\n{}",
         words.join(" "),
         output.status.code().expect("quorate should not be killed by a signal"),
-        String::from_utf8_lossy(&output.stdout),
+        without_reset_times(&String::from_utf8_lossy(&output.stdout)),
         String::from_utf8_lossy(&output.stderr),
     )
+}
+
+/// Removes the times of next resets, which depend on the clock.
+fn without_reset_times(text: &str) -> String {
+    let masked = |line: &str| Some(format!("{} next reset at …\n", line.split_once(" next reset at ")?.0));
+    text.split_inclusive('\n').map(|line| masked(line).unwrap_or_else(|| line.to_owned())).collect()
 }
 
 /// Runs `quorate` with each of `commands`, and compares the results with the golden file `{name}.txt`.
@@ -66,9 +72,22 @@ fn help_texts_match() {
             &["bench", "--help"],
             &["completions", "--help"],
             &["policy", "apply", "--help"],
+            &["policy", "get", "--help"],
+            &["policy", "diff", "--help"],
+            &["policy", "rollback", "--help"],
             &["cluster", "init", "--help"],
             &["cluster", "upgrade", "--help"],
             &["node", "remove", "--help"],
+            &["adjust", "--help"],
+            &["permit", "--help"],
+            &["override", "set", "--help"],
+            &["keys", "top", "--help"],
+            &["explain", "--help"],
+            &["cert", "--help"],
+            &["cert", "client", "--help"],
+            &["token", "create", "--help"],
+            &["audit", "--help"],
+            &["context", "--help"],
         ],
     );
 }
@@ -95,6 +114,13 @@ fn usage_errors_match() {
             &["shard", "move", "7", "--from", "n1", "--to", "n4", "--no-wait", "--wait", "1m"],
             &["check", "p", "k", "--cost", "\u{1b}[31m1\u{7}\u{202e}"],
             &["bench", "--policy", "p", "--callers", "0"],
+            &["cert", "node", "a"],
+            &["cert", "node", "a", "--host", "a.internal:7600"],
+            &["cert", "client", "a", "--role", "node"],
+            &["policy", "ls", "--tls-cert", "admin.crt"],
+            &["policy", "ls", "--tls-ca", "one.toml"],
+            &["policy", "ls", "--token", "a", "--token-file", "b"],
+            &["policy", "ls", "--context", "nowhere"],
         ],
     );
 }
@@ -169,6 +195,7 @@ fn policy_validation_output_matches() {
         &[
             &["policy", "validate", "-f", "../../../../deploy/starter-policies.toml"],
             &["policy", "validate", "-f", "one.toml", "-o", "json"],
+            &["policy", "validate", "-f", "business.toml"],
             &["policy", "validate", "-f", "bad.toml"],
             &["policy", "validate", "-f", "-"],
             &["policy", "validate", "-f", "terminal.toml"],
@@ -185,7 +212,8 @@ fn backtest_output_matches() {
     let backtest = |format| ["backtest", "--policies", "one.toml", "--trace", "trace.jsonl", "--output", format];
     let invalid = ["backtest", "--policies", "one.toml", "--trace", "one.toml"];
     let suspect = ["backtest", "--policies", "one.toml", "--trace", "milliseconds.jsonl", "--output", "json"];
-    check("backtest", &[&backtest("table"), &backtest("json"), &backtest("jsonl"), &invalid, &suspect]);
+    let log = ["backtest", "--policies", "one.toml", "--log", "access.log", "--key", "ip"];
+    check("backtest", &[&backtest("table"), &backtest("json"), &backtest("jsonl"), &invalid, &suspect, &log]);
 }
 
 #[test]
@@ -222,6 +250,7 @@ fn confirmation_requires_a_terminal_or_yes() {
 fn closed_pipe_is_not_an_error() {
     let mut child = Command::new(env!("CARGO_BIN_EXE_quorate"))
         .args(["completions", "bash"])
+        .env_clear()
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
@@ -236,6 +265,7 @@ fn every_shell_has_completions() {
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
         let output = Command::new(env!("CARGO_BIN_EXE_quorate"))
             .args(["completions", shell])
+            .env_clear()
             .output()
             .expect("quorate should start");
         assert!(output.status.success() && String::from_utf8_lossy(&output.stdout).contains("backtest"), "{shell}");

@@ -3,5 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod backtest;
+mod backtest_logs;
+mod credentials;
 mod golden;
 mod vectors;

@@ -1,0 +1,139 @@
+//! `quorate cert`: a small certificate authority in a directory. It needs no cluster.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::builder::{PossibleValuesParser, TypedValueParser as _};
+use clap::{Args, Subcommand};
+use quorate_tls::Role;
+use quorate_tls::issue::{self, Authority, Request};
+
+use crate::exit::{Code, Failure, Outcome};
+use crate::global::Global;
+use crate::output::{note, show};
+use crate::views::cert::{CertificateView, CertificatesView};
+
+/// The subcommands of `quorate cert`.
+#[derive(Debug, Subcommand)]
+#[non_exhaustive]
+pub enum CertCommand {
+    /// Create a CA and an admin's certificate: ca.crt, ca.key, admin.crt and admin.key
+    Init {
+        /// Directory to create them in
+        #[arg(long, value_name = "DIR", default_value = DEFAULT_DIRECTORY)]
+        dir: PathBuf,
+        /// Lifetime of the CA; the admin's certificate lasts at most a year
+        #[arg(long, value_name = "DURATION", default_value = "3650d", value_parser = parse_lifetime)]
+        valid_for: Duration,
+    },
+    /// Issue a node's certificate: NAME.crt and NAME.key
+    Node {
+        /// The options that nodes and clients share.
+        #[command(flatten)]
+        common: IssueArgs,
+        /// DNS name or IP address by which the node is reached; repeat it for each
+        #[arg(long, value_name = "HOST", required = true, value_delimiter = ',')]
+        host: Vec<String>,
+    },
+    /// Issue the certificate of a service or a person: NAME.crt and NAME.key
+    Client {
+        /// The options that nodes and clients share.
+        #[command(flatten)]
+        common: IssueArgs,
+        /// The calls that the holder may make
+        #[arg(long, value_parser = PossibleValuesParser::new(Role::CALLERS.map(Role::as_str)).try_map(parse_role))]
+        role: Role,
+        /// Restrict the role client to policies that match, such as 'shop-*'; repeat it for each pattern
+        #[arg(long, value_name = "PATTERN", value_delimiter = ',')]
+        policy: Vec<String>,
+    },
+    /// Show the name, role, hosts and expiry of certificates
+    Inspect {
+        /// PEM files
+        #[arg(required = true, value_name = "FILE")]
+        files: Vec<PathBuf>,
+    },
+}
+
+/// The arguments of the commands that issue one certificate.
+#[derive(Debug, Args)]
+pub struct IssueArgs {
+    /// Name in the certificate, and of its files
+    name: String,
+    /// Directory that holds ca.crt and ca.key, and gets the new files
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_DIRECTORY)]
+    dir: PathBuf,
+    /// Lifetime of the certificate; it ends with the CA's at the latest
+    #[arg(long, value_name = "DURATION", default_value = "365d", value_parser = parse_lifetime)]
+    valid_for: Duration,
+    /// Replace existing files of this name; the old certificate stays valid until it expires
+    #[arg(long)]
+    force: bool,
+}
+
+const DEFAULT_DIRECTORY: &str = "certs";
+
+fn parse_role(text: String) -> Result<Role, quorate_tls::UnknownRole> {
+    text.parse()
+}
+
+/// Parses a duration. Days are read here, because the durations of policies have a lower maximum.
+fn parse_lifetime(text: &str) -> Result<Duration, String> {
+    match text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok()).filter(|days| *days > 0) {
+        Some(days) => Ok(Duration::from_secs(u64::from(days) * 86_400)),
+        None => crate::duration::parse_nonzero(text),
+    }
+}
+
+/// Runs `quorate cert`.
+///
+/// # Errors
+/// Fails if an argument is invalid, a file exists already, or a file cannot be read or written.
+pub fn run(global: &Global, command: CertCommand) -> Outcome {
+    let files = match command {
+        CertCommand::Init { dir, valid_for } => {
+            issue::init_valid_for(&dir, valid_for).map_err(Failure::failed)?;
+            note(&format!(
+                "created ca.crt, ca.key, admin.crt and admin.key in {}; keep ca.key off the nodes: it can issue any role",
+                dir.display()
+            ));
+            vec![dir.join("ca.crt"), dir.join("admin.crt")]
+        }
+        CertCommand::Node { common, host } => {
+            let mut request = Request::new(&common.name, Role::Node);
+            request.hosts = host;
+            vec![write(&common, request)?]
+        }
+        CertCommand::Client { common, role, policy } => {
+            let mut request = Request::new(&common.name, role);
+            request.policies = policy;
+            vec![write(&common, request)?]
+        }
+        CertCommand::Inspect { files } => files,
+    };
+    let mut certificates = Vec::new();
+    for file in &files {
+        certificates.extend(describe(file)?);
+    }
+    show(global.output, &CertificatesView { certificates })?;
+    Ok(Code::Ok)
+}
+
+/// Issues a certificate, and returns its path.
+fn write(IssueArgs { name, dir, valid_for, force }: &IssueArgs, request: Request) -> Result<PathBuf, Failure> {
+    request.validate().map_err(Failure::usage)?;
+    let [certificate, key] = ["crt", "key"].map(|extension| dir.join(format!("{name}.{extension}")));
+    if let Some(existing) = [&certificate, &key].into_iter().find(|path| !force && path.exists()) {
+        let existing = existing.display();
+        return Err(Failure::failed(format!("{existing} exists already; pass --force to replace it")));
+    }
+    let pair = Authority::load(dir).and_then(|ca| ca.issue(&request.valid_for(*valid_for))).map_err(Failure::failed)?;
+    if *force { pair.replace(dir, name) } else { pair.write(dir, name) }.map_err(Failure::failed)?;
+    note(&format!("created {} and {}", certificate.display(), key.display()));
+    Ok(certificate)
+}
+
+fn describe(file: &Path) -> Result<impl Iterator<Item = CertificateView>, Failure> {
+    let found = quorate_tls::inspect(file).map_err(Failure::failed)?;
+    Ok(found.into_iter().map(move |info| CertificateView::new(file, info, quorate_tls::now())))
+}
