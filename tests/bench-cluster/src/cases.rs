@@ -11,6 +11,8 @@ pub(crate) const CAPACITY: u64 = 1_000_000;
 /// Token bucket refill rate. It is slow enough that no bucket refills completely and expires during a run.
 pub(crate) const REFILL_PER_MINUTE: u64 = 100;
 
+/// The capacity under Zipf keys, which not even the busiest key exhausts.
+const ZIPF_CAPACITY: u64 = 100_000_000;
 /// Checks per `check_many` call, and per timed series of local decisions.
 const BATCH_CHECKS: usize = 128;
 /// Commands per write in the pipelined Redis-protocol cases.
@@ -33,6 +35,10 @@ pub(crate) enum Load {
     Granted,
     /// Many keys, all granted, with an escrow of 1%.
     Escrowed,
+    /// Many keys in a Zipf distribution, all granted. The nodes track the busiest, as they do by default.
+    Tracked,
+    /// The same keys, under a policy with `track_keys = false`.
+    Untracked,
     /// One exhausted key.
     Denied,
     /// One exhausted key, checked by a client without a denial cache.
@@ -48,6 +54,8 @@ impl Load {
         let (name, capacity, units, seconds) = match self {
             Load::Granted => ("plenty", CAPACITY, REFILL_PER_MINUTE, 60),
             Load::Escrowed => ("escrowed", CAPACITY, REFILL_PER_MINUTE, 60),
+            Load::Tracked => ("tracked", ZIPF_CAPACITY, REFILL_PER_MINUTE, 60),
+            Load::Untracked => ("untracked", ZIPF_CAPACITY, REFILL_PER_MINUTE, 60),
             Load::Denied | Load::DeniedUncached => ("flooded", 1, 1, 3_600),
             Load::Leased => ("leased", LEASED_LIMIT, LEASED_LIMIT, 1),
             Load::LeasedScarce => ("scarce", SCARCE_LIMIT.into(), SCARCE_LIMIT.into(), 1),
@@ -56,11 +64,16 @@ impl Load {
         let mut spec = PolicySpec::from(Policy::new(name, Algorithm::TokenBucket { capacity, refill }));
         spec.options.escrow = (self == Load::Escrowed).then_some(Portion::Ppm(10_000));
         spec.options.lease = matches!(self, Load::Leased | Load::LeasedScarce).then_some(Portion::Ppm(50_000));
+        spec.options.untracked = self == Load::Untracked;
         spec
     }
 
     pub(crate) fn has_one_key(self) -> bool {
-        !matches!(self, Load::Granted | Load::Escrowed)
+        !matches!(self, Load::Granted | Load::Escrowed) && !self.has_zipf_keys()
+    }
+
+    pub(crate) fn has_zipf_keys(self) -> bool {
+        matches!(self, Load::Tracked | Load::Untracked)
     }
 
     /// Adjusts the run's timing to this load. The scarce key has no warm-up, so that its bucket is full at the start
@@ -134,6 +147,15 @@ pub(crate) const ESCROW_1000_PER_S: Case = escrowed("quorate escrow, 50 clients,
 pub(crate) const ESCROW_10000_PER_S: Case = escrowed("quorate escrow, 50 clients, 10,000/s", CHECK_10000_PER_S);
 pub(crate) const ESCROW_64: Case = escrowed("quorate escrow, 64 callers", CHECK_64);
 pub(crate) const ESCROW_1: Case = escrowed("quorate escrow, one caller", CHECK_1);
+pub(crate) const TLS_50_CLIENTS: Case = escrowed("quorate escrow, 50 clients, TLS and token", CHECK_50_CLIENTS);
+pub(crate) const TRACKED_50_CLIENTS: Case =
+    Case { name: "quorate Zipf keys, tracked, 50 clients", load: Load::Tracked, ..CHECK_50_CLIENTS };
+pub(crate) const UNTRACKED_50_CLIENTS: Case =
+    Case { name: "quorate Zipf keys, untracked, 50 clients", load: Load::Untracked, ..CHECK_50_CLIENTS };
+pub(crate) const TRACKED_1024: Case =
+    Case { name: "quorate Zipf keys, tracked, 1024 callers", load: Load::Tracked, ..CHECK_1024 };
+pub(crate) const UNTRACKED_1024: Case =
+    Case { name: "quorate Zipf keys, untracked, 1024 callers", load: Load::Untracked, ..CHECK_1024 };
 pub(crate) const REMEMBERED_DENIAL: Case = local("quorate remembered denial, 128 in a row", Load::Denied);
 pub(crate) const LEASED_KEY: Case = local("quorate leased key, 128 in a row", Load::Leased);
 pub(crate) const LEASED_SCARCE_KEY: Case =

@@ -21,6 +21,7 @@ pub(crate) struct Setup {
     /// Number of shards, or `None` for the default.
     pub(crate) shards: Option<u32>,
     pub(crate) keys: KeySequence,
+    pub(crate) zipf_keys: KeySequence,
     pub(crate) times: Timing,
 }
 
@@ -31,6 +32,12 @@ pub(crate) enum Contender {
     Quorate,
     /// Three Quorate nodes on disk, under a policy with escrow.
     QuorateEscrow,
+    /// The same, with TLS on every link and a token for the clients.
+    QuorateTls,
+    /// Three Quorate nodes on disk, under Zipf keys that they track.
+    QuorateTracked,
+    /// The same, with `track_keys = false`.
+    QuorateUntracked,
     /// Three Quorate nodes on disk, under policies with leases.
     QuorateLease,
     /// Three Quorate nodes with their data on tmpfs.
@@ -49,8 +56,9 @@ pub(crate) enum Contender {
 
 impl Contender {
     /// All contenders, in the order of a round. Those that are compared run close together.
-    pub(crate) const ALL: [Contender; 9] = [
+    pub(crate) const ALL: [Contender; 12] = [
         Contender::Echo,
+        Contender::QuorateTls,
         Contender::QuorateEscrow,
         Contender::Redis,
         Contender::Quorate,
@@ -59,6 +67,8 @@ impl Contender {
         Contender::Throttlecrab,
         Contender::QuorateLease,
         Contender::QuorateTmpfs,
+        Contender::QuorateTracked,
+        Contender::QuorateUntracked,
     ];
 
     /// Returns the cases that run against this contender.
@@ -80,6 +90,9 @@ impl Contender {
             Contender::QuorateEscrow => {
                 &[ESCROW_1, ESCROW_1000_PER_S, ESCROW_10000_PER_S, ESCROW_50_CLIENTS, ESCROW_64]
             }
+            Contender::QuorateTls => &[TLS_50_CLIENTS],
+            Contender::QuorateTracked => &[TRACKED_50_CLIENTS, TRACKED_1024],
+            Contender::QuorateUntracked => &[UNTRACKED_50_CLIENTS, UNTRACKED_1024],
             Contender::QuorateLease => &[REMEMBERED_DENIAL, LEASED_KEY, LEASED_SCARCE_KEY],
             Contender::QuorateTmpfs => &[CHECK_1_TMPFS],
             Contender::Redis => &[REDIS, REDIS_PIPELINED],
@@ -94,6 +107,9 @@ impl Contender {
         match self {
             Contender::Quorate => "quorate",
             Contender::QuorateEscrow => "quorate-escrow",
+            Contender::QuorateTls => "quorate-tls",
+            Contender::QuorateTracked => "quorate-tracked",
+            Contender::QuorateUntracked => "quorate-untracked",
             Contender::QuorateLease => "quorate-lease",
             Contender::QuorateTmpfs => "quorate-tmpfs",
             Contender::Redis => "redis",
@@ -107,9 +123,7 @@ impl Contender {
     /// Returns installation advice if the contender's server binary is missing.
     pub(crate) fn missing(self, setup: &Setup) -> Option<String> {
         match self {
-            Contender::Quorate | Contender::QuorateEscrow | Contender::QuorateLease | Contender::QuorateTmpfs
-                if !setup.quorated.exists() =>
-            {
+            _ if self.name().starts_with("quorate") && !setup.quorated.exists() => {
                 Some(format!("{} not found: build it, or pass its path with --quorated", setup.quorated.display()))
             }
             Contender::Redis | Contender::RedisFsync | Contender::RedisReplicas if !is_installed("redis-server") => {
@@ -134,9 +148,13 @@ impl Contender {
         let servers = Servers::under(if self == Contender::QuorateTmpfs { &setup.tmpfs } else { &setup.disk })?;
         let mut round = Round { servers, setup, results: Vec::new() };
         match self {
-            Contender::Quorate | Contender::QuorateEscrow | Contender::QuorateLease | Contender::QuorateTmpfs => {
-                round.quorate(cases).await?;
-            }
+            Contender::Quorate
+            | Contender::QuorateEscrow
+            | Contender::QuorateTls
+            | Contender::QuorateTracked
+            | Contender::QuorateUntracked
+            | Contender::QuorateLease
+            | Contender::QuorateTmpfs => round.quorate(cases, self == Contender::QuorateTls).await?,
             Contender::Redis => round.redis(redis::Durability::Memory, cases).await?,
             Contender::RedisFsync => round.redis(redis::Durability::Disk, cases).await?,
             Contender::RedisReplicas => round.redis(redis::Durability::Replicas, cases).await?,
@@ -165,11 +183,12 @@ struct Round<'a> {
 }
 
 impl Round<'_> {
-    async fn quorate(&mut self, cases: &[Case]) -> Result<(), String> {
+    async fn quorate(&mut self, cases: &[Case], is_secure: bool) -> Result<(), String> {
         let loads = cases.iter().map(|case| case.load);
-        let addresses = quorate::start(&mut self.servers, &self.setup.quorated, self.setup.shards, loads).await?;
+        let Setup { quorated, shards, .. } = self.setup;
+        let (builder, addresses) = quorate::start(&mut self.servers, quorated, *shards, is_secure, loads).await?;
         for &case in cases {
-            let clients = quorate::clients(&addresses, case).await?;
+            let clients = quorate::clients(&builder, &addresses, case).await?;
             self.measure(case, quorate::QuorateCaller::of(&clients, case)).await?;
             futures::future::join_all(clients.into_iter().map(|client| async move { client.close().await })).await;
         }
@@ -186,7 +205,8 @@ impl Round<'_> {
     }
 
     async fn measure<C: Caller>(&mut self, case: Case, callers: Vec<C>) -> Result<(), String> {
-        let keys = if case.load.has_one_key() { KeySequence::one() } else { self.setup.keys.clone() };
+        let many = if case.load.has_zipf_keys() { &self.setup.zipf_keys } else { &self.setup.keys };
+        let keys = if case.load.has_one_key() { KeySequence::one() } else { many.clone() };
         let times = case.load.timing(self.setup.times);
         let measured = measure(callers, case, &keys, times, &self.servers.pids()).await;
         let measured = measured.map_err(|problem| format!("{}: {problem}", case.name))?;

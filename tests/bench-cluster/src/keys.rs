@@ -15,6 +15,12 @@ impl KeySequence {
         KeySequence((1..=SEQUENCE_LENGTH as u64).map(|draw| format!("user:{:08}", mix(draw) % keys)).collect())
     }
 
+    /// Draws the sequence from `keys` distinct keys by Zipf's law: the key of rank n has a share of about 1/n.
+    pub(crate) fn zipf(keys: u64) -> KeySequence {
+        let rank = |draw| (keys as f64 + 1.0).powf((mix(draw) >> 11) as f64 / (1_u64 << 53) as f64) as u64;
+        KeySequence((1..=SEQUENCE_LENGTH as u64).map(|draw| format!("user:{:08}", rank(draw))).collect())
+    }
+
     /// Returns a sequence that repeats a single key.
     pub(crate) fn one() -> KeySequence {
         KeySequence(std::iter::repeat_n("user:flooded".to_owned(), SEQUENCE_LENGTH).collect())

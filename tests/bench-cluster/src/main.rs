@@ -156,6 +156,7 @@ fn run(args: Peers) -> Result<(), String> {
         quorated: quorated(args.quorated.as_deref())?,
         shards: args.shards,
         keys: keys::KeySequence::drawn(args.keys),
+        zipf_keys: keys::KeySequence::zipf(args.keys),
         times: Timing { warm: measured / 5, measured },
     };
     let contenders = if args.only.is_empty() { Contender::ALL.to_vec() } else { args.only.clone() };

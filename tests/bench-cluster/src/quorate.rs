@@ -5,8 +5,9 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use quorate_client::admin::{Admin, ApplySpecs, NewCluster};
-use quorate_client::{Client, ClientBuilder, limit};
+use quorate_client::admin::{Admin, ApplySpecs, NewCluster, NewToken};
+use quorate_client::{Client, ClientBuilder, Role, Tls, limit};
+use quorate_tls::issue;
 use tokio::time::Instant;
 
 use crate::cases::{Case, Load};
@@ -34,12 +35,18 @@ impl<'a> Nodes<'a> {
 
     /// Starts the nodes and initializes a cluster without policies. Returns an admin client and the nodes' addresses.
     pub(crate) async fn start(&self, servers: &mut Servers) -> Result<(Admin, Vec<String>), String> {
+        self.start_with(servers, None).await
+    }
+
+    /// Like [`start`](Self::start), with an admin client that uses `tls`.
+    async fn start_with(&self, servers: &mut Servers, tls: Option<Tls>) -> Result<(Admin, Vec<String>), String> {
         let ports = free_ports(self.count)?;
         let addresses: Vec<String> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
         for port in ports {
             servers.start(self.command(servers, port), port).await?;
         }
         let admin = Admin::new(addresses.clone()).map_err(client_error)?.deadline(START_TIMEOUT);
+        let admin = tls.into_iter().fold(admin, Admin::tls);
         initialize(&admin, NewCluster { nodes: addresses.clone(), shards: self.shards, ..NewCluster::default() })
             .await?;
         Ok((admin, addresses))
@@ -59,32 +66,61 @@ pub(crate) fn client_error(error: quorate_client::Error) -> String {
     format!("quorate: {error}")
 }
 
-/// Starts a three-node cluster with the policies of `loads`. Returns the nodes' addresses once every shard is deciding
-/// checks.
+/// Starts a three-node cluster with the policies of `loads`. Once every shard is deciding checks, returns a builder
+/// with the credentials for its clients, and the nodes' addresses.
 pub(crate) async fn start(
     servers: &mut Servers,
     quorated: &Path,
     shards: Option<u32>,
+    is_secure: bool,
     loads: impl Iterator<Item = Load>,
-) -> Result<Vec<String>, String> {
-    let (admin, addresses) = Nodes { shards, ..Nodes::with_defaults(quorated) }.start(servers).await?;
+) -> Result<(ClientBuilder, Vec<String>), String> {
+    let certificates = is_secure.then(|| Certificates::create(&servers.directory().join("certs")));
+    let certificates = certificates.transpose().map_err(|error| error.to_string())?;
+    let arguments = certificates.as_ref().map_or(&[][..], |certificates| &certificates.node_arguments);
+    let tls = certificates.as_ref().map(|certificates| certificates.admin.clone());
+    let nodes = Nodes { shards, arguments, ..Nodes::with_defaults(quorated) };
+    let (admin, addresses) = nodes.start_with(servers, tls).await?;
+    // Use a long deadline, because the other contenders' clients have no timeout at all.
+    let mut builder = Client::builder().deadline(START_TIMEOUT);
+    if let Some(certificates) = certificates {
+        let created = admin.token_create(NewToken::new("bench", Role::Client)).await.map_err(client_error)?;
+        builder = builder.tls(certificates.anonymous).token(created.token);
+    }
     let policies = loads.map(Load::policy).map(|spec| (spec.name.clone(), spec));
     let policies: BTreeMap<_, _> = policies.collect();
     admin.policy_apply_specs(ApplySpecs::new(policies.values().cloned().collect())).await.map_err(client_error)?;
-    let client = connect(Client::builder().deadline(START_TIMEOUT), &addresses).await?;
+    let client = connect(builder.clone(), &addresses).await?;
     for name in policies.keys() {
         wait_until_ready(&client, name).await?;
     }
     client.close().await;
-    Ok(addresses)
+    Ok((builder, addresses))
+}
+
+/// The certificates of a cluster that requires TLS. Its nodes share one, because they share their host.
+struct Certificates {
+    node_arguments: Vec<String>,
+    admin: Tls,
+    anonymous: Tls,
+}
+
+impl Certificates {
+    fn create(dir: &Path) -> Result<Certificates, quorate_tls::Error> {
+        issue::init(dir)?.node("node", &["127.0.0.1"])?.write(dir, "node")?;
+        let flags = [("--tls-ca", "ca.crt"), ("--tls-cert", "node.crt"), ("--tls-key", "node.key")];
+        let node_arguments = flags.map(|(flag, file)| format!("{flag}={}", dir.join(file).display())).into();
+        let anonymous = Tls::from_ca_file(dir.join("ca.crt"))?;
+        let admin = anonymous.clone().with_identity_files(dir.join("admin.crt"), dir.join("admin.key"))?;
+        Ok(Certificates { node_arguments, admin, anonymous })
+    }
 }
 
 /// Connects the clients of `case`. Each has its own connections, as if it ran in its own process.
-pub(crate) async fn clients(addresses: &[String], case: Case) -> Result<Vec<Client>, String> {
+pub(crate) async fn clients(builder: &ClientBuilder, addresses: &[String], case: Case) -> Result<Vec<Client>, String> {
     let mut clients = Vec::with_capacity(case.clients);
     for _ in 0..case.clients {
-        // Use a long deadline, because the other contenders' clients have no timeout at all.
-        let mut builder = Client::builder().deadline(START_TIMEOUT);
+        let mut builder = builder.clone();
         if case.load == Load::DeniedUncached {
             builder = builder.remember_denials(Duration::ZERO);
         }

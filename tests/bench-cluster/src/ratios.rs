@@ -9,6 +9,7 @@ type Figure = fn(&Measured) -> f64;
 
 const RATE: Figure = |measured| measured.per_second;
 const CPU: Figure = Measured::all_us;
+const SERVER_CPU: Figure = |measured| measured.servers_us;
 const P50: Figure = |measured| measured.p50_us;
 /// The grants as a fraction of all that the scarce key's bucket held and gained during the measurement.
 const SHARE_OF_LIMIT: Figure =
@@ -79,6 +80,15 @@ pub(crate) const RATIOS: &[Ratio] = &[
     ratio("CPU per decision, leased key / remembered denial", CPU, LEASED_KEY, REMEMBERED_DENIAL).at_most(1.5),
     figure("share of the limit granted to 16 clients that ask for twice as much", SHARE_OF_LIMIT, LEASED_SCARCE_KEY)
         .at_least(0.95),
+    ratio("CPU per decision, TLS and token / plaintext, escrow at 50 clients", CPU, TLS_50_CLIENTS, ESCROW_50_CLIENTS)
+        .at_most(1.15),
+    ratio(
+        "nodes' CPU per decision, tracked / untracked at 50 clients",
+        SERVER_CPU,
+        TRACKED_50_CLIENTS,
+        UNTRACKED_50_CLIENTS,
+    ),
+    ratio("nodes' CPU per decision, tracked / untracked at 1,024 callers", SERVER_CPU, TRACKED_1024, UNTRACKED_1024),
     ratio(
         "CPU per decision, check() at 1,024 callers / redis lua, fsync, WAIT 1, pipelined by 16",
         CPU,
