@@ -3,7 +3,7 @@
 use std::io::{self, Read as _};
 use std::path::Path;
 
-use quorate_core::policy::file::{self as policy_file, Problem};
+use quorate_core::policy::file::{self as policy_file, PolicyFile, Problem};
 use quorate_core::text::{diagnostics, escape};
 use quorate_core::{Algorithm, Cost, Policy, PolicySpec};
 
@@ -45,20 +45,28 @@ pub fn name(file: &Path) -> String {
     if file.as_os_str() == "-" { "standard input".into() } else { file.display().to_string() }
 }
 
-/// Like [`read_specs`], for a file without `escrow` or `lease`.
+/// Like [`read_specs`], for a file whose policies have no options, such as `escrow` or `calendar`.
 ///
 /// # Errors
-/// Also fails if a policy has one of these options.
+/// Also fails if a policy has an option.
 pub fn read(file: &Path) -> Result<Vec<Policy>, PolicyFileError> {
     read_with(policy_file::parse, file)
+}
+
+/// Like [`read_file`], for a file without overrides.
+///
+/// # Errors
+/// Also fails if the file has an override.
+pub fn read_specs(file: &Path) -> Result<Vec<PolicySpec>, PolicyFileError> {
+    read_with(policy_file::parse_specs, file)
 }
 
 /// Reads and parses a policy file. The path `-` means standard input.
 ///
 /// # Errors
 /// Fails if the file is unreadable, too large or invalid. Parse errors include their line numbers.
-pub fn read_specs(file: &Path) -> Result<Vec<PolicySpec>, PolicyFileError> {
-    read_with(policy_file::parse_specs, file)
+pub fn read_file(file: &Path) -> Result<PolicyFile, PolicyFileError> {
+    read_with(policy_file::parse_file, file)
 }
 
 fn read_with<T>(parse: fn(&str, &str) -> Result<T, Vec<Problem>>, file: &Path) -> Result<T, PolicyFileError> {

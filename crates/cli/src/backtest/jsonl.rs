@@ -1,10 +1,11 @@
-//! The output of `--output jsonl`: one JSON line for each event of the trace.
+//! The output of `--output jsonl`: one JSON line for each event of a trace, or for each request and policy of a log.
 
 use quorate_client::ErrorKind;
-use quorate_core::LimitAnswer;
+use quorate_core::{Decision, LimitAnswer};
 use serde::Serialize;
 
 use super::replay::{CheckOutcome, RefusedLimit};
+use super::sort::Record;
 
 #[derive(Serialize)]
 struct LimitLine<'a> {
@@ -35,9 +36,13 @@ struct CheckLine<'a> {
 
 fn limit_line<'a>(outcome: &'a CheckOutcome, answer: &LimitAnswer) -> LimitLine<'a> {
     let limit = &outcome.limits[usize::from(answer.ordinal)];
+    answer_line(&limit.policy, &limit.key, answer)
+}
+
+fn answer_line<'a>(policy: &'a str, key: &'a str, answer: &LimitAnswer) -> LimitLine<'a> {
     LimitLine {
-        policy: &limit.policy,
-        key: &limit.key,
+        policy,
+        key,
         allowed: answer.allowed,
         limit: answer.limit,
         remaining: answer.remaining,
@@ -87,7 +92,7 @@ pub(super) fn refused(limits: &[RefusedLimit], list: bool) -> serde_json::Result
     serde_json::to_string(&Refused { policy, key, allowed: false, refused: ErrorKind::CostAboveMax.as_str() })
 }
 
-/// Formats the result of an `apply` or `forfeit` event.
+/// Formats the result of an `apply`, `override` or `forfeit` event.
 pub(super) fn applied(warning: Option<&String>) -> serde_json::Result<String> {
     #[derive(Serialize)]
     struct Applied<'a> {
@@ -105,4 +110,47 @@ pub(super) fn refunded(refunded: bool) -> serde_json::Result<String> {
         refunded: bool,
     }
     serde_json::to_string(&Refunded { refunded })
+}
+
+/// Formats the result of a `renew` event.
+pub(super) fn renewed(renewed: bool) -> serde_json::Result<String> {
+    serde_json::to_string(&serde_json::json!({ "renewed": renewed }))
+}
+
+/// Formats the result of an `adjust` event.
+pub(super) fn adjusted(answer: &LimitAnswer) -> serde_json::Result<String> {
+    #[derive(Serialize)]
+    struct Adjusted {
+        limit: u64,
+        remaining: u64,
+        reset_after_us: i64,
+    }
+    let (limit, remaining) = (answer.limit, answer.remaining);
+    serde_json::to_string(&Adjusted { limit, remaining, reset_after_us: answer.reset_after.0 })
+}
+
+/// Formats the result of a log's request under one policy. `decision` is `None` for a cost above `max_cost`.
+pub(super) fn request(policy: &str, request: &Record<'_>, decision: Option<&Decision>) -> serde_json::Result<String> {
+    #[derive(Serialize)]
+    struct Timed<T> {
+        at_us: u64,
+        #[serde(flatten)]
+        result: T,
+    }
+    #[derive(Serialize)]
+    struct Undecided<'a> {
+        policy: &'a str,
+        key: &'a str,
+        allowed: bool,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        refused: Option<&'static str>,
+    }
+    let (at_us, key) = (request.order, request.key);
+    if let Some((decision, answer)) = decision.and_then(|decision| Some((decision, decision.limits.first()?))) {
+        let (allowed, shadow_denied) = (decision.allowed, decision.shadow_denied);
+        let result = LimitLine { allowed, shadow_denied, ..answer_line(policy, key, answer) };
+        return serde_json::to_string(&Timed { at_us, result });
+    }
+    let refused = decision.is_none().then_some(ErrorKind::CostAboveMax.as_str());
+    serde_json::to_string(&Timed { at_us, result: Undecided { policy, key, allowed: refused.is_none(), refused } })
 }

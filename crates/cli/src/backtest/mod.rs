@@ -1,34 +1,43 @@
-//! `quorate backtest`: replays a trace of checks against a policy file, offline.
+//! `quorate backtest`: replays access logs or a trace of checks against a policy file, offline.
 //!
-//! The trace runs through the same state machine as a real shard, so the results match a cluster's to the microsecond.
-//! No cluster is contacted. An invalid line stops the run with its file and line number, because skipping it would
-//! silently distort the totals. A check above a policy's `max_cost` is valid input, and is counted as refused.
+//! Both run through the same state machine as a real shard, so the results match a cluster's to the microsecond. No
+//! cluster is contacted. Memory follows the number of live keys: whatever grows with the number of lines goes to
+//! temporary files.
 
-mod json;
+mod caps;
+mod denials;
+mod error;
 mod jsonl;
+mod ledger;
 mod lines;
+pub(crate) mod log;
+mod log_run;
+mod progress;
 mod replay;
+mod report;
+mod series;
+mod sizing;
+mod sort;
+mod source;
+mod spool;
 mod summary;
 mod timeline;
 pub mod trace;
+mod trace_run;
 
-use std::collections::HashMap;
-use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Write};
+use std::io::{BufWriter, Write};
 use std::path::PathBuf;
 
-use quorate_core::text::escape;
-use quorate_core::{Algorithm, PolicySpec, Stamp};
+use quorate_core::Stamp;
+use quorate_core::policy::file::PolicyFile;
 
-use lines::{LineError, Lines};
-use replay::{CheckOutcome, CheckResult, Granted, Replay};
-use summary::Summary;
-use timeline::Timeline;
-use trace::{Event, EventKind};
-
-use crate::caps::LISTED_ITEMS;
+pub use self::error::BacktestError;
+pub(crate) use self::error::RunError;
+use self::progress::Progress;
+use self::replay::Replay;
+use self::report::ReportFile;
 use crate::output::{Format, note};
-use crate::policies::{self, PolicyFileError};
+use crate::policies;
 
 /// The input files and output format of a backtest.
 ///
@@ -45,41 +54,6 @@ pub struct BacktestArgs {
     pub trace: PathBuf,
     /// The output format. [`Format::Jsonl`] prints each event's result; the others print a summary per policy.
     pub output: Format,
-}
-
-/// An error that stopped a backtest.
-///
-/// ```
-/// use quorate_cli::backtest::BacktestError;
-/// let error = BacktestError::Trace { file: "trace.jsonl".into(), line: 3, message: "invalid JSON".into() };
-/// assert_eq!(error.to_string(), "trace.jsonl:3: invalid JSON");
-/// ```
-#[derive(Debug, thiserror::Error)]
-pub enum BacktestError {
-    /// The trace file could not be read.
-    #[error("{} cannot be read: {source}", escape::line(&file.to_string_lossy()))]
-    Read {
-        /// The path of the trace.
-        file: PathBuf,
-        /// The underlying I/O error.
-        source: io::Error,
-    },
-    /// The policy file is unreadable or invalid.
-    #[error(transparent)]
-    Policies(#[from] PolicyFileError),
-    /// A line of the trace is invalid, or the shard rejected its event.
-    #[error("{}:{line}: {message}", escape::line(&file.to_string_lossy()))]
-    Trace {
-        /// The path of the trace.
-        file: PathBuf,
-        /// The line number, starting at 1.
-        line: usize,
-        /// A description of the problem and of the valid values.
-        message: String,
-    },
-    /// The results could not be written.
-    #[error("cannot write the backtest results: {0}")]
-    Write(#[source] io::Error),
 }
 
 /// Replays the trace and writes the results to `out` in the requested format. Warnings, such as about lines that are
@@ -116,130 +90,99 @@ pub fn run(args: &BacktestArgs, out: &mut impl Write) -> Result<(), BacktestErro
 /// # Errors
 /// Fails in the same cases as [`run`].
 pub fn run_with_warnings(args: &BacktestArgs, out: &mut impl Write) -> Result<Vec<String>, BacktestError> {
-    let policies = policies::read_specs(&args.policies)?;
-    let rejected = |message| BacktestError::Trace { file: args.policies.clone(), line: 1, message };
-    let mut backtest = Backtest {
-        replay: Replay::new(policies).map_err(rejected)?,
-        summary: Summary::default(),
-        timeline: Timeline::default(),
-        granted: HashMap::new(),
-        policy_warnings: Vec::new(),
-    };
-    let mut out = BufWriter::new(out);
-    let done = backtest.run(args, &mut out);
-    out.flush().map_err(BacktestError::Write)?;
-    done.map(|()| backtest.timeline.warnings().chain(backtest.policy_warnings).collect())
+    let BacktestArgs { policies, trace, output } = args.clone();
+    let job = Job { policies, input: Input::Trace(trace), output, report: None, shows_progress: false };
+    Ok(job.run(out)?.warnings)
 }
 
-struct Backtest {
-    replay: Replay,
-    summary: Summary,
-    timeline: Timeline,
-    /// Charges by zero-based trace line. An entry becomes `None` when its charge is refunded.
-    granted: HashMap<usize, Option<Granted>>,
-    /// Warnings about the first few policy changes whose effect is easy to misjudge.
-    policy_warnings: Vec<String>,
+/// A backtest with all the options of the command.
+#[derive(Debug)]
+pub(crate) struct Job {
+    pub(crate) policies: PathBuf,
+    pub(crate) input: Input,
+    pub(crate) output: Format,
+    /// The path of the HTML report to write.
+    pub(crate) report: Option<PathBuf>,
+    pub(crate) shows_progress: bool,
 }
 
-impl Backtest {
-    fn run(&mut self, args: &BacktestArgs, out: &mut impl Write) -> Result<(), BacktestError> {
-        let invalid = |line: usize, message| BacktestError::Trace { file: args.trace.clone(), line: line + 1, message };
-        let unreadable = |line, error| match error {
-            LineError::Io(source) => BacktestError::Read { file: args.trace.clone(), source },
-            other => invalid(line, other.to_string()),
+#[derive(Debug)]
+pub(crate) enum Input {
+    Trace(PathBuf),
+    Logs {
+        files: Vec<PathBuf>,
+        selection: log::Selection,
+        /// The names of the policies to run. If empty, all run.
+        policies: Vec<String>,
+    },
+}
+
+/// The lines that a finished backtest has for standard error.
+#[derive(Debug)]
+pub(crate) struct Messages {
+    /// The part of a log's summary that the JSON formats have no place for.
+    pub(crate) notes: Vec<String>,
+    pub(crate) warnings: Vec<String>,
+}
+
+impl Job {
+    /// Runs the backtest, and writes its results to `out`.
+    pub(crate) fn run(&self, out: &mut impl Write) -> Result<Messages, RunError> {
+        let file = self.read_policies()?;
+        let replay = self.install(&file)?;
+        // Fail now rather than after a long run.
+        let report = self.report.as_deref().map(ReportFile::create).transpose()?;
+        let (mut out, mut progress) = (BufWriter::new(out), Progress::new(self.shows_progress));
+        let lines = (self.output == Format::Jsonl).then_some(&mut out);
+        let results = match &self.input {
+            Input::Trace(trace) => trace_run::run(replay, trace, report.is_some(), lines, &mut progress),
+            Input::Logs { files, selection, .. } => log_run::run(replay, files, selection, lines, &mut progress),
         };
-        let file = File::open(&args.trace).map_err(LineError::Io);
-        let mut lines = file.map(BufReader::new).and_then(Lines::new).map_err(|error| unreadable(0, error))?;
-        for line in 0.. {
-            let Some(text) = lines.next_line().map_err(|error| unreadable(line, error))? else { break };
-            if text.is_empty() {
-                continue;
-            }
-            let answer = Event::parse(text).and_then(|event| self.step(line, event, args.output));
-            let answer = answer.map_err(|message| invalid(line, message))?;
-            if args.output == Format::Jsonl {
-                writeln!(out, "{answer}").map_err(BacktestError::Write)?;
-            }
+        progress.clear();
+        out.flush().map_err(RunError::write)?;
+        let results = results?;
+        if let Some(report) = report {
+            let sizes = sizing::measure(&results, &file.overrides, &mut progress)?;
+            progress.clear();
+            report.write(&report::page(&policies::name(&self.policies), &results, &sizes))?;
         }
-        let written = match args.output {
+        let written = match self.output {
             Format::Jsonl => Ok(()),
-            Format::Table => self.summary.write_table(&self.replay, &self.timeline, out),
-            Format::Json => self.summary.write_json(&self.replay, out),
+            Format::Table => results.write_table(&mut out),
+            Format::Json => results.write_json(&mut out),
         };
-        written.map_err(BacktestError::Write)
+        written.and_then(|()| out.flush()).map_err(RunError::write)?;
+        let needs_notes = self.output != Format::Table && matches!(self.input, Input::Logs { .. });
+        Ok(Messages { notes: if needs_notes { results.notes() } else { Vec::new() }, warnings: results.warnings })
     }
 
-    /// Runs the event on the zero-based `line` and returns its result as JSON. A check returns an empty string unless
-    /// `output` is [`Format::Jsonl`].
-    fn step(&mut self, line: usize, event: Event, output: Format) -> Result<String, String> {
-        self.timeline.add(line + 1, event.at);
-        match event.kind {
-            EventKind::Check { limits, list, peek, max_delay } => {
-                match self.replay.check(event.at, limits, peek, max_delay)? {
-                    CheckResult::Decided(outcome) => self.record_check(line, *outcome, list, peek, output),
-                    CheckResult::Refused(limits) if output == Format::Jsonl => {
-                        jsonl::refused(&limits, list).map_err(serialization_error)
-                    }
-                    CheckResult::Refused(limits) => {
-                        if !peek {
-                            self.summary.add_refused(&limits);
-                        }
-                        Ok(String::new())
-                    }
-                }
-            }
-            EventKind::Refund { line: target } if target >= line => Err(format!(
-                "refund must refer to an earlier line, but line {line} refers to line {target} (counting from 0)"
-            )),
-            EventKind::Refund { line: target } => {
-                let charge = self.granted.get_mut(&target).map(Option::take);
-                // Only a repeated refund reports false. Refunding a line that charged nothing is a successful no-op.
-                let refunded = !matches!(charge, Some(None));
-                self.replay.refund(event.at, charge.flatten())?;
-                jsonl::refunded(refunded).map_err(serialization_error)
-            }
-            EventKind::Apply(policy) => self.apply(line, event.at, (*policy).into()),
-            EventKind::ApplySpec(spec) => self.apply(line, event.at, *spec),
-            EventKind::Forfeit => {
-                self.replay.forfeit(event.at)?;
-                jsonl::applied(None).map_err(serialization_error)
-            }
+    /// Returns the policies to run, with their overrides.
+    fn read_policies(&self) -> Result<PolicyFile, RunError> {
+        let mut file = policies::read_file(&self.policies).map_err(BacktestError::from)?;
+        let Input::Logs { policies: names, .. } = &self.input else { return Ok(file) };
+        if file.policies.is_empty() {
+            return Err(RunError::Log {
+                place: policies::name(&self.policies),
+                message: "there are no policies".into(),
+            });
         }
+        if let Some(name) = names.iter().find(|name| !file.policies.iter().any(|policy| policy.name == **name)) {
+            let known = file.policies.iter().map(|spec| &spec.policy);
+            return Err(RunError::UnknownPolicy(replay::unknown_policy(name, known)));
+        }
+        if !names.is_empty() {
+            file.policies.retain(|policy| names.contains(&policy.name));
+            file.overrides.retain(|spec| names.contains(&spec.policy));
+        }
+        Ok(file)
     }
 
-    fn apply(&mut self, line: usize, at: Stamp, policy: PolicySpec) -> Result<String, String> {
-        if let Some(Algorithm::TokenBucket { capacity, .. }) = self.replay.find(&policy.name).map(|old| old.algorithm)
-            && let Some(warning) = policies::raised_capacity_warning(capacity, &policy)
-            && self.policy_warnings.len() < LISTED_ITEMS
-        {
-            self.policy_warnings.push(format!("line {}: {warning}", line + 1));
+    fn install(&self, file: &PolicyFile) -> Result<Replay, BacktestError> {
+        let rejected = |line, message| BacktestError::Trace { file: self.policies.clone(), line, message };
+        let mut replay = Replay::new(file.policies.clone()).map_err(|message| rejected(1, message))?;
+        for spec in &file.overrides {
+            replay.set_override(Stamp(0), spec).map_err(|message| rejected(spec.line, message))?;
         }
-        let warnings = self.replay.install(at, vec![policy])?;
-        jsonl::applied(warnings.first()).map_err(serialization_error)
+        Ok(replay)
     }
-
-    /// Stores the check's charges for later refunds, and either formats its result or adds it to the summary.
-    fn record_check(
-        &mut self,
-        line: usize,
-        mut outcome: CheckOutcome,
-        list: bool,
-        peek: bool,
-        output: Format,
-    ) -> Result<String, String> {
-        if let Some(granted) = outcome.granted.take() {
-            self.granted.insert(line, Some(granted));
-        }
-        if output == Format::Jsonl {
-            return jsonl::line(&outcome, list).map_err(serialization_error);
-        }
-        if !peek {
-            self.summary.add(&outcome);
-        }
-        Ok(String::new())
-    }
-}
-
-fn serialization_error(error: serde_json::Error) -> String {
-    format!("cannot serialize the result: {error}")
 }

@@ -1,16 +1,20 @@
-//! Applies a trace's events to an in-memory shard, one log entry per command.
+//! Applies a trace's events or a log's requests to an in-memory shard, one log entry per command.
 //!
 //! The shard's results are passed on unchanged, and log indexes count the commands applied. The hashing secrets are
-//! fixed because an offline replay has no attacker who could exploit collisions. Key text is not stored.
+//! fixed because an offline replay has no attacker who could exploit collisions.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
+use quorate_core::policy::file::OverrideSpec;
 use quorate_core::{
-    Answer, Bounds, Charge, Check, Command, Cost, Decision, Fingerprint, HashRange, Index, Limit, LogEntry, Micros,
-    Mode, Policy, PolicyCatalog, PolicyChange, PolicyId, PolicyOptions, PolicySet, PolicySpec, Position, Receipt,
-    Refusal, RingSecret, Shard, ShardId, ShardVersion, Stamp, TableSecret, Term,
+    Answer, Bounds, Charge, Check, Command, Cost, Decision, Fingerprint, HashRange, Index, Limit, LimitAnswer,
+    LogEntry, Micros, Mode, Operation, Policy, PolicyCatalog, PolicyChange, PolicyId, PolicyOptions, PolicySet,
+    PolicySpec, Position, Receipt, Refusal, RingSecret, Shard, ShardId, ShardVersion, Stamp, TableSecret, Term,
 };
 
+use super::caps::LISTED_NAMES;
+use super::sort::Record;
 use super::trace::NamedLimit;
 
 const RING: RingSecret = RingSecret(*b"a backtest: ring");
@@ -27,12 +31,12 @@ pub(super) struct Replay {
     index_by_name: HashMap<String, usize>,
 }
 
-/// The data needed to refund a granted check.
-#[derive(Debug)]
+/// The data needed to refund or renew a granted check.
+#[derive(Debug, PartialEq, Eq)]
 pub(super) struct Granted {
-    receipt: Position,
-    at: Stamp,
-    charges: Vec<Charge>,
+    pub(super) receipt: Position,
+    pub(super) at: Stamp,
+    pub(super) charges: Vec<Charge>,
 }
 
 /// The result of a valid check.
@@ -64,8 +68,9 @@ pub(super) struct CheckOutcome {
 impl Replay {
     /// Creates a shard with `policies` installed.
     pub(super) fn new(policies: Vec<PolicySpec>) -> Result<Replay, String> {
-        let (shard, set, index_by_name) =
+        let (mut shard, set, index_by_name) =
             (Shard::new(ShardId(1), HashRange::WHOLE), PolicySet::default(), HashMap::new());
+        shard.sweep_by_commands_only();
         let mut replay = Replay { shard, last_index: 0, set, options: HashMap::new(), index_by_name };
         replay.apply_entry(&LogEntry::Upgrade(ShardVersion::NEWEST))?;
         // Lift the shard's capacity limits: only the machine's memory bounds a backtest.
@@ -80,8 +85,32 @@ impl Replay {
         &self.set.policies
     }
 
+    /// Returns the installed policies with their options.
+    pub(super) fn specs(&self) -> Vec<PolicySpec> {
+        self.set.policies.iter().map(|policy| PolicySpec::new(policy.clone(), self.options(policy).clone())).collect()
+    }
+
+    fn options(&self, policy: &Policy) -> &PolicyOptions {
+        self.options.get(&policy.id).unwrap_or(PolicyOptions::NONE)
+    }
+
+    /// Returns the index of the policy `name` in [`policies`](Self::policies).
+    pub(super) fn index_of(&self, name: &str) -> Option<usize> {
+        self.index_by_name.get(name).copied()
+    }
+
     pub(super) fn find(&self, name: &str) -> Option<&Policy> {
-        self.index_by_name.get(name).map(|position| &self.set.policies[*position])
+        self.index_of(name).map(|index| &self.set.policies[index])
+    }
+
+    /// Like [`find`](Self::find), with an error that lists the policies.
+    fn get(&self, name: &str) -> Result<&Policy, String> {
+        self.find(name).ok_or_else(|| unknown_policy(name, self.set.policies.iter()))
+    }
+
+    /// Returns the time of the latest event, in microseconds.
+    pub(super) fn now(&self) -> u64 {
+        self.shard.stamp().0.unsigned_abs()
     }
 
     /// Applies `command` as the shard's next log entry.
@@ -89,6 +118,21 @@ impl Replay {
         self.last_index += 1;
         let result = self.shard.apply_one(Term(1), Index(self.last_index), at, command);
         (result.receipt, result.answer)
+    }
+
+    /// Like [`submit`](Self::submit), for an operation.
+    fn submit_operation(&mut self, at: Stamp, operation: &Operation) -> (Receipt, Answer) {
+        self.last_index += 1;
+        let result = self.shard.apply_operation(Term(1), Index(self.last_index), at, operation);
+        (result.receipt, result.answer)
+    }
+
+    /// Applies an operation. A rejection becomes an error message.
+    fn operate(&mut self, at: Stamp, operation: &Operation) -> Result<Answer, String> {
+        match self.submit_operation(at, operation) {
+            (_, Answer::Refused(refusal)) => Err(refusal.to_string()),
+            (_, answer) => Ok(answer),
+        }
     }
 
     /// Applies a command that has no result. A rejection becomes an error message.
@@ -125,7 +169,11 @@ impl Replay {
                 Some(position) => {
                     let old = &mut self.set.policies[*position];
                     policy.id = old.id;
-                    warnings.extend(policy.change_warning(old));
+                    let was_concurrency = self.options.get(&old.id).is_some_and(|options| options.concurrency);
+                    warnings.extend(policy.change_warning(old).or_else(|| {
+                        (was_concurrency != options.concurrency)
+                            .then(|| format!("policy {} changes its algorithm: all of its keys are reset", old.name))
+                    }));
                     self.options.insert(policy.id, options);
                     *old = policy;
                 }
@@ -147,28 +195,68 @@ impl Replay {
         Ok(warnings)
     }
 
-    /// Runs a check. Fails if a policy is unknown or the check is invalid.
+    /// Sets or replaces a key's override, or removes it if `spec` sets nothing. No tokens are added.
+    pub(super) fn set_override(&mut self, at: Stamp, spec: &OverrideSpec) -> Result<(), String> {
+        let target = self.get(&spec.policy)?;
+        let (policy, key) = (target.id, fingerprint(target.id, &spec.value.key));
+        if spec.value.is_empty() {
+            return self.operate(at, &Operation::RemoveOverride { policy, key }).map(drop);
+        }
+        spec.value.validate(target, self.options(target)).map_err(|problems| problems.to_string())?;
+        let value = Arc::new(spec.value.clone());
+        self.operate(at, &Operation::SetOverride { policy, key, value, top_up: false }).map(drop)
+    }
+
+    /// Records `units` of usage, or gives them back if negative. Returns the key's state afterwards.
+    pub(super) fn adjust(&mut self, at: Stamp, policy: &str, key: &str, units: i64) -> Result<LimitAnswer, String> {
+        let policy = self.get(policy)?.id;
+        match self.operate(at, &Operation::Adjust { policy, key: fingerprint(policy, key), units })? {
+            Answer::Decision(decision) => decision.limits.into_iter().next(),
+            _ => None,
+        }
+        .ok_or_else(|| "the shard returned no result for the adjustment".into())
+    }
+
+    /// Renews the permits of a check. Returns false if none of them still counts.
+    pub(super) fn renew(&mut self, at: Stamp, granted: Option<Granted>) -> Result<bool, String> {
+        let Some(Granted { receipt, charges, .. }) = granted else {
+            return self.apply(at, &Command::Tick).map(|()| false);
+        };
+        Ok(matches!(self.operate(at, &Operation::Renew { receipt, charges })?, Answer::Undone(1..)))
+    }
+
+    /// Checks one request against the policy with the index `policy`, without allocating. Returns `None` if the cost is
+    /// above the policy's `max_cost`.
+    pub(super) fn check_request(&mut self, policy: usize, request: &Record<'_>) -> Result<Option<Decision>, String> {
+        let (policy, cost) = (self.set.policies[policy].id, Cost::exact(request.value).unwrap_or(Cost::MAX));
+        let limits = [Limit { policy, key: fingerprint(policy, request.key), cost }].into();
+        let command = Command::Check(Check { limits, peek: false, max_delay: None });
+        decision(self.submit(Stamp(request.order as i64), &command).1)
+    }
+
+    /// Runs a check. `caller_limits` is empty, or has the caller's limit for each of `named`. Fails if a policy is
+    /// unknown or the check is invalid.
     pub(super) fn check(
         &mut self,
         at: Stamp,
         named: Vec<NamedLimit>,
+        caller_limits: Vec<Option<u64>>,
         peek: bool,
         max_delay: Option<Micros>,
     ) -> Result<CheckResult, String> {
         let limits = named.iter().map(|limit| self.limit(limit)).collect::<Result<_, _>>()?;
-        let (receipt, answer) = self.submit(at, &Command::Check(Check { limits, peek, max_delay }));
-        let limits = merge_duplicates(named);
-        let decision = match answer {
-            Answer::Decision(decision) => decision,
-            Answer::Refused(Refusal::CostAboveMax { .. }) => return Ok(CheckResult::Refused(self.refused(limits))),
-            Answer::Refused(refusal) => return Err(refusal.to_string()),
-            _ => return Err("the shard returned no decision for the check".into()),
+        let check = Check { limits, peek, max_delay };
+        let (receipt, answer) = match caller_limits.is_empty() {
+            true => self.submit(at, &Command::Check(check)),
+            false => self.submit_operation(at, &Operation::Check { check, limits: caller_limits, ttl: None }),
         };
+        let limits = merge_duplicates(named);
+        let Some(decision) = decision(answer)? else { return Ok(CheckResult::Refused(self.refused(limits))) };
         let charged = decision.limits.iter().filter(|answer| answer.charged);
         let charges: Vec<Charge> = charged
             .map(|answer| {
                 let limit = &limits[usize::from(answer.ordinal)];
-                let key = Fingerprint::new(&RING, &TABLE, answer.policy, limit.key.as_bytes());
+                let key = fingerprint(answer.policy, &limit.key);
                 Charge { policy: answer.policy, key, cost: answer.cost, mark: answer.mark }
             })
             .collect();
@@ -188,13 +276,8 @@ impl Replay {
     }
 
     fn limit(&self, named: &NamedLimit) -> Result<Limit, String> {
-        let Some(policy) = self.find(&named.policy) else {
-            let names: Vec<&str> = self.set.policies.iter().map(|policy| policy.name.as_str()).take(20).collect();
-            let name: String = named.policy.chars().take(128).collect();
-            return Err(format!("unknown policy {name:?}; known policies: {}", names.join(", ")));
-        };
-        let key = Fingerprint::new(&RING, &TABLE, policy.id, named.key.as_bytes());
-        Ok(Limit { policy: policy.id, key, cost: named.cost })
+        let policy = self.get(&named.policy)?.id;
+        Ok(Limit { policy, key: fingerprint(policy, &named.key), cost: named.cost })
     }
 
     /// Refunds the part of a charge that has not expired. If `granted` is `None`, only advances time to `at`.
@@ -206,6 +289,27 @@ impl Replay {
         });
         self.apply(at, &command)
     }
+}
+
+fn fingerprint(policy: PolicyId, key: &str) -> Fingerprint {
+    Fingerprint::new(&RING, &TABLE, policy, key.as_bytes())
+}
+
+/// Returns the decision of a check, or `None` if its cost is above a `max_cost`.
+fn decision(answer: Answer) -> Result<Option<Decision>, String> {
+    match answer {
+        Answer::Decision(decision) => Ok(Some(decision)),
+        Answer::Refused(Refusal::CostAboveMax { .. }) => Ok(None),
+        Answer::Refused(refusal) => Err(refusal.to_string()),
+        _ => Err("the shard returned no decision for the check".into()),
+    }
+}
+
+/// Returns the message for a policy `name` that is not among `known`.
+pub(super) fn unknown_policy<'a>(name: &str, known: impl Iterator<Item = &'a Policy>) -> String {
+    let names: Vec<&str> = known.map(|policy| policy.name.as_str()).take(LISTED_NAMES).collect();
+    let name: String = name.chars().take(128).collect();
+    format!("unknown policy {name:?}; known policies: {}", names.join(", "))
 }
 
 /// Merges limits with the same policy and key as the shard does: the first keeps its position and the costs add up.

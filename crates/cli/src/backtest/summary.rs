@@ -1,39 +1,118 @@
 //! Per-policy totals of a backtest, printed as a table or as JSON.
 
-use std::collections::{BTreeMap, HashMap};
 use std::io::{self, Write};
 
 use comfy_table::{Cell, CellAlignment, Table, presets};
 use quorate_core::text::escape;
-use quorate_core::{Mode, Policy};
+use quorate_core::{Mode, PolicySpec};
 use serde::Serialize;
 
-use super::replay::{CheckOutcome, RefusedLimit, Replay};
-use super::timeline::Timeline;
+use super::denials::{Denials, DeniedKeys};
+use super::log::Skipped;
+use super::series::Series;
+use super::sort::Sorted;
+use super::spool::SpoolError;
+use crate::human::count;
 
 /// Number of most-denied keys listed for each policy.
 const KEYS_SHOWN: usize = 5;
 
-/// Check counts by policy name.
-#[derive(Debug, Default)]
-pub(super) struct Summary {
-    policies: BTreeMap<String, Counts>,
+/// The result of a check, as one of its policies sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Granted,
+    /// This policy alone would deny the check, even if it is in shadow mode.
+    Denied,
+    /// The cost is above this policy's `max_cost`.
+    Refused,
+    /// Only another limit of the same check denied or refused it.
+    DeniedElsewhere,
 }
 
-#[derive(Debug, Default)]
-struct Counts {
-    asked: u64,
-    granted: u64,
-    denied: u64,
-    refused: u64,
-    denied_elsewhere: u64,
-    denied_keys: HashMap<String, u64>,
+/// The number of checks with each [`Verdict`].
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Counts {
+    pub(super) granted: u64,
+    pub(super) denied: u64,
+    pub(super) refused: u64,
+    pub(super) denied_elsewhere: u64,
 }
 
-/// The totals of one policy. A check counts as `denied` if this policy alone would deny it, even in shadow mode, as
-/// `refused` if its cost is above this policy's `max_cost`, and as `denied_elsewhere` if only another limit of the same
-/// check denied or refused it.
-#[derive(Default, Serialize)]
+impl Counts {
+    pub(super) fn asked(&self) -> u64 {
+        self.granted + self.denied + self.refused + self.denied_elsewhere
+    }
+}
+
+/// The running totals, by policy index. Peeks are not counted.
+#[derive(Debug, Default)]
+pub(super) struct Tally {
+    counts: Vec<Counts>,
+    denials: Denials,
+    series: Series,
+}
+
+impl Tally {
+    /// Counts a check at the time `at`, which must not be before that of an earlier call.
+    pub(super) fn add(&mut self, policy: usize, key: &str, at: u64, verdict: Verdict) -> Result<(), SpoolError> {
+        if self.counts.len() <= policy {
+            self.counts.resize(policy + 1, Counts::default());
+        }
+        let counts = &mut self.counts[policy];
+        match verdict {
+            Verdict::Granted => {
+                counts.granted += 1;
+                self.series.add(policy, at, true);
+            }
+            Verdict::Denied => {
+                counts.denied += 1;
+                self.series.add(policy, at, false);
+                self.denials.add(policy, key)?;
+            }
+            Verdict::Refused => counts.refused += 1,
+            Verdict::DeniedElsewhere => counts.denied_elsewhere += 1,
+        }
+        Ok(())
+    }
+
+    /// Returns the results with the totals of `specs`. The caller describes the input.
+    pub(super) fn finish(mut self, specs: Vec<PolicySpec>) -> Result<Results, SpoolError> {
+        self.counts.resize(specs.len(), Counts::default());
+        let totals = self.counts.into_iter().zip(self.denials.finish(specs.len())?);
+        let policies = specs.into_iter().zip(totals).map(|(spec, (counts, keys))| PolicyResult { spec, counts, keys });
+        Ok(Results { policies: policies.collect(), series: self.series, ..Results::default() })
+    }
+}
+
+/// The results of a backtest.
+#[derive(Debug, Default)]
+pub(super) struct Results {
+    pub(super) policies: Vec<PolicyResult>,
+    pub(super) series: Series,
+    /// The names of the input files.
+    pub(super) files: Vec<String>,
+    pub(super) is_trace: bool,
+    /// The formats of the logs.
+    pub(super) formats: Vec<String>,
+    /// The number of events or requests, and the time that they cover.
+    pub(super) span: String,
+    pub(super) forfeits: u64,
+    pub(super) skipped: Skipped,
+    pub(super) warnings: Vec<String>,
+    /// The requests in order of time. A trace's are kept only for a report.
+    pub(super) requests: Sorted,
+}
+
+#[derive(Debug)]
+pub(super) struct PolicyResult {
+    /// The policy as it was at the end.
+    pub(super) spec: PolicySpec,
+    pub(super) counts: Counts,
+    pub(super) keys: DeniedKeys,
+}
+
+/// The totals of one policy, under the names of the JSON output.
+#[derive(Serialize)]
 struct Row<'a> {
     policy: &'a str,
     mode: &'static str,
@@ -43,7 +122,7 @@ struct Row<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     refused: Option<u64>,
     denied_elsewhere: u64,
-    keys_denied: usize,
+    keys_denied: u64,
     most_denied: Vec<Denied<'a>>,
 }
 
@@ -53,83 +132,67 @@ struct Denied<'a> {
     denied: u64,
 }
 
-impl Summary {
-    /// Counts a check. The caller must not pass peeks.
-    pub(super) fn add(&mut self, outcome: &CheckOutcome) {
-        for answer in &outcome.decision.limits {
-            let limit = &outcome.limits[usize::from(answer.ordinal)];
-            if !self.policies.contains_key(&limit.policy) {
-                self.policies.insert(limit.policy.clone(), Counts::default());
-            }
-            let Some(counts) = self.policies.get_mut(&limit.policy) else { continue };
-            counts.asked += 1;
-            if !answer.allowed {
-                counts.denied += 1;
-                *counts.denied_keys.entry(limit.key.clone()).or_default() += 1;
-            } else if outcome.decision.allowed {
-                counts.granted += 1;
-            } else {
-                counts.denied_elsewhere += 1;
-            }
+impl PolicyResult {
+    fn row(&self) -> Row<'_> {
+        let Counts { granted, denied, refused, denied_elsewhere } = self.counts;
+        let most_denied = self.keys.top.iter().take(KEYS_SHOWN).map(|(key, denied)| Denied { key, denied: *denied });
+        Row {
+            policy: &self.spec.name,
+            mode: match self.spec.mode {
+                Mode::Enforce => "enforce",
+                Mode::Shadow => "shadow",
+                Mode::Disabled => "disabled",
+            },
+            asked: self.counts.asked(),
+            granted,
+            denied,
+            refused: (refused > 0).then_some(refused),
+            denied_elsewhere,
+            keys_denied: self.keys.distinct,
+            most_denied: most_denied.collect(),
         }
     }
+}
 
-    /// Counts a check that is above a `max_cost`. The caller must not pass peeks.
-    pub(super) fn add_refused(&mut self, limits: &[RefusedLimit]) {
-        for RefusedLimit { limit, above_max_cost } in limits {
-            let counts = self.policies.entry(limit.policy.clone()).or_default();
-            counts.asked += 1;
-            if *above_max_cost {
-                counts.refused += 1;
-            } else {
-                counts.denied_elsewhere += 1;
-            }
-        }
+impl Results {
+    fn rows(&self) -> Vec<Row<'_>> {
+        self.policies.iter().map(PolicyResult::row).collect()
     }
 
-    fn rows<'a>(&'a self, replay: &'a Replay) -> Vec<Row<'a>> {
-        replay.policies().iter().map(|policy| self.row(policy)).collect()
-    }
-
-    fn row<'a>(&'a self, policy: &'a Policy) -> Row<'a> {
-        let mode = match policy.mode {
-            Mode::Enforce => "enforce",
-            Mode::Shadow => "shadow",
-            Mode::Disabled => "disabled",
+    /// Returns the lines that describe the input: its formats, its span, its forfeits and its skipped lines.
+    pub(super) fn notes(&self) -> Vec<String> {
+        let formats = self.formats.iter().map(|format| format!("format: {format}"));
+        let forfeits = match self.forfeits {
+            0 => String::new(),
+            1 => ", with 1 forfeit".into(),
+            more => format!(", with {} forfeits", count(more)),
         };
-        let mut row = Row { policy: &policy.name, mode, ..Row::default() };
-        if let Some(counts) = self.policies.get(&policy.name) {
-            row.asked = counts.asked;
-            row.granted = counts.granted;
-            row.denied = counts.denied;
-            row.refused = (counts.refused > 0).then_some(counts.refused);
-            row.denied_elsewhere = counts.denied_elsewhere;
-            row.keys_denied = counts.denied_keys.len();
-            row.most_denied = counts.denied_keys.iter().map(|(key, denied)| Denied { key, denied: *denied }).collect();
-            row.most_denied.sort_by(|a, b| b.denied.cmp(&a.denied).then(a.key.cmp(b.key)));
-            row.most_denied.truncate(KEYS_SHOWN);
-        }
-        row
+        let skipped = self.skipped.by_reason().into_iter().map(ToString::to_string);
+        formats.chain([format!("{}{forfeits}", self.span)]).chain(skipped).collect()
     }
 
-    /// Writes one JSON object: `{"policies": [...]}`.
-    pub(super) fn write_json(&self, replay: &Replay, out: &mut impl Write) -> io::Result<()> {
+    /// Writes one JSON object: `{"policies": [...]}`, with `forfeits` if there were any.
+    pub(super) fn write_json(&self, out: &mut impl Write) -> io::Result<()> {
         #[derive(Serialize)]
         struct Policies<'a> {
             policies: Vec<Row<'a>>,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            forfeits: Option<u64>,
         }
-        serde_json::to_writer(&mut *out, &Policies { policies: self.rows(replay) })?;
+        let forfeits = (self.forfeits > 0).then_some(self.forfeits);
+        serde_json::to_writer(&mut *out, &Policies { policies: self.rows(), forfeits })?;
         writeln!(out)
     }
 
-    /// Writes a human-readable table, and the time that the trace covers. The column `refused` appears only if a check
-    /// was refused.
-    pub(super) fn write_table(&self, replay: &Replay, timeline: &Timeline, out: &mut impl Write) -> io::Result<()> {
-        let rows = self.rows(replay);
+    /// Writes a human-readable table, and the notes. The column `refused` appears only if a check was refused, and
+    /// `denied elsewhere` only for a trace, since a log's policies run independently.
+    pub(super) fn write_table(&self, out: &mut impl Write) -> io::Result<()> {
+        let rows = self.rows();
         let any_refused = rows.iter().any(|row| row.refused.is_some());
         let mut header = vec!["policy", "mode", "checks", "granted", "denied"];
         header.extend(any_refused.then_some("refused"));
-        header.extend(["denied elsewhere", "keys denied", "most denied"]);
+        header.extend(self.is_trace.then_some("denied elsewhere"));
+        header.extend(["keys denied", "most denied"]);
         let mut table = Table::new();
         table.load_preset(presets::UTF8_HORIZONTAL_ONLY).set_header(header);
         for row in rows {
@@ -139,10 +202,11 @@ impl Summary {
             let mut cells = vec![Cell::new(row.policy), Cell::new(row.mode)];
             cells.extend([row.asked, row.granted, row.denied].map(count));
             cells.extend(any_refused.then(|| count(row.refused.unwrap_or(0))));
-            cells.extend([count(row.denied_elsewhere), count(row.keys_denied as u64), Cell::new(most.join("\n"))]);
+            cells.extend(self.is_trace.then(|| count(row.denied_elsewhere)));
+            cells.extend([count(row.keys_denied), Cell::new(most.join("\n"))]);
             table.add_row(cells);
         }
-        writeln!(out, "{table}\n{}", timeline.description())?;
+        writeln!(out, "{table}\n{}", self.notes().join("\n"))?;
         if any_refused {
             writeln!(out, "a refused check costs more than the policy's max_cost; a cluster answers it with an error")?;
         }

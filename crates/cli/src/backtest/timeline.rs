@@ -39,13 +39,13 @@ impl Timeline {
         self.events += 1;
     }
 
-    /// Describes the number of events and the time that they cover.
-    pub(super) fn description(&self) -> String {
+    /// Describes the number of events and the time that they cover. `noun` is the word for one event.
+    pub(super) fn description(&self, noun: &str) -> String {
         let (from, to, span) = (time(self.earliest), time(self.latest), duration(self.latest.abs_diff(self.earliest)));
         match self.events {
-            0 => "0 events".to_owned(),
-            1 => format!("1 event at {from}"),
-            events => format!("{} events in {span}, from {from} to {to}", count(events)),
+            0 => format!("0 {noun}s"),
+            1 => format!("1 {noun} at {from}"),
+            events => format!("{} {noun}s in {span}, from {from} to {to}", count(events)),
         }
     }
 

@@ -1,20 +1,36 @@
 //! `quorate backtest`: the command-line front end of [`crate::backtest`].
 
-use std::io::ErrorKind;
+use std::io::{ErrorKind, IsTerminal as _};
 use std::path::PathBuf;
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 
-use crate::backtest::{self, BacktestError};
+use crate::backtest::log::{DateOrder, Selection, TimeUnit};
+use crate::backtest::{BacktestError, Input, Job, RunError};
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
+use crate::output::{Format, note};
+
+const LOG_HEADING: &str = "Options for --log";
 
 /// Arguments of `backtest`.
 #[derive(Debug, Args)]
-#[command(after_help = r#"The trace has one JSON event per line:
-  {"at_us": 0, "policy": "per-user", "key": "alice", "cost": 2}     check (optional: "peek", "max_delay_us")
+#[command(group = ArgGroup::new("input").args(["log", "trace"]).required(true))]
+#[command(after_help = r#"Example:
+  quorate backtest --policies policies.toml --log access.log --key ip --report report.html
+
+A log is a common or combined log, an Envoy or AWS load balancer log, JSON lines, or CSV or TSV with a header
+row, and may be compressed with gzip. Field names match in any letter case. The standard formats have ip, user,
+host, method, path, status, bytes, user_agent and more. Requests are sorted by time, and a time without a zone
+is UTC. Each policy checks every request on its own.
+
+A trace has one JSON event per line:
+  {"at_us": 0, "policy": "per-user", "key": "alice", "cost": 2}     check (optional: "peek", "limit", "max_delay_us")
   {"at_us": 0, "limits": [{"policy": …, "key": …, "cost": …}, …]}   check of several limits
   {"at_us": 0, "refund": 17}                                        refund the check on line 17, counting from 0
+  {"at_us": 0, "renew": 17}                                         renew the permit that line 17 took
+  {"at_us": 0, "adjust": {"policy": …, "key": …, "units": -5}}      record usage, or give it back
+  {"at_us": 0, "override": {"policy": …, "key": …, "limit": 50}}    set an override (optional: "until_us")
   {"at_us": 0, "apply": {"name": …, "algorithm": …, …}}             add or replace a policy
   {"at_us": 0, "forfeit": true}                                     charge every key its escrow, as after a crash
 
@@ -23,25 +39,77 @@ to it, with a warning. A check above a policy's max_cost is counted as refused. 
 applied policies can be up to 4000000000000, the bound for exact arithmetic; a cluster accepts only a
 quarter of that. Refunding a charge a second time has no effect and reports false.
 
-Prints a summary per policy. With --output jsonl, prints the result of every event instead."#)]
+Prints a summary per policy. With --output jsonl, prints the result of every request or event instead."#)]
 pub struct BacktestArgs {
-    /// Policy file in effect at the start of the trace
+    /// Policy file to test
     #[arg(long, value_name = "FILE")]
     policies: PathBuf,
-    /// Trace file, with one JSON event per line
+    /// Access log or export, or - for standard input; repeatable
+    #[arg(long, value_name = "FILE", num_args = 1.., requires = "key")]
+    log: Vec<PathBuf>,
+    /// Trace file with one JSON event per line, or - for standard input
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["key", "cost", "time", "policy", "date_order", "time_unit"])]
+    trace: Option<PathBuf>,
+    /// Also write an HTML page with charts, the keys most affected, and suggested limits
     #[arg(long, value_name = "FILE")]
-    trace: PathBuf,
+    report: Option<PathBuf>,
+    /// Field that holds the key, such as ip; if repeated, the values are joined by |
+    #[arg(long, value_name = "FIELD", help_heading = LOG_HEADING)]
+    key: Vec<String>,
+    /// Field that holds the cost [default: each request costs 1]
+    #[arg(long, value_name = "FIELD", help_heading = LOG_HEADING)]
+    cost: Option<String>,
+    /// Field that holds the time; repeat it for separate date and time fields [default: detected]
+    #[arg(long, value_name = "FIELD", help_heading = LOG_HEADING)]
+    time: Vec<String>,
+    /// Policy to run; repeatable [default: all]
+    #[arg(long, value_name = "NAME", value_delimiter = ',', help_heading = LOG_HEADING)]
+    policy: Vec<String>,
+    /// Order of day and month in dates such as 02/03/2026 [default: detected]
+    #[arg(long, value_name = "ORDER", ignore_case = true, help_heading = LOG_HEADING)]
+    date_order: Option<DateOrder>,
+    /// Unit of times that are numbers [default: detected for Unix times]
+    #[arg(long, value_name = "UNIT", ignore_case = true, help_heading = LOG_HEADING)]
+    time_unit: Option<TimeUnit>,
 }
 
-/// Replays the trace and prints the results.
+/// Replays the logs or the trace, and prints the results.
 ///
 /// # Errors
-/// Fails if a file is unreadable or invalid.
+/// Fails if a file is unreadable, invalid or ambiguous.
 pub fn run(global: &Global, args: BacktestArgs) -> Outcome {
-    let args = backtest::BacktestArgs { policies: args.policies, trace: args.trace, output: global.output };
-    match backtest::run(&args, &mut std::io::stdout().lock()) {
-        Ok(()) => Ok(Code::Ok),
-        Err(BacktestError::Write(error)) if error.kind() == ErrorKind::BrokenPipe => Ok(Code::Ok),
+    check_paths(&args)?;
+    let BacktestArgs { policies, log, trace, report, key, cost, time, policy, date_order, time_unit } = args;
+    let selection = Selection { key, time, cost, date_order, time_unit };
+    let input = trace.map_or(Input::Logs { files: log, selection, policies: policy }, Input::Trace);
+    // A bar would mix with the results that scroll by.
+    let shows_progress = !(global.output == Format::Jsonl && std::io::stdout().is_terminal());
+    match (Job { policies, input, output: global.output, report, shows_progress }).run(&mut std::io::stdout().lock()) {
+        Ok(messages) => {
+            messages.notes.iter().for_each(|line| note(&format!("quorate: {line}")));
+            messages.warnings.iter().for_each(|line| note(&format!("quorate: warning: {line}")));
+            Ok(Code::Ok)
+        }
+        Err(RunError::Backtest(BacktestError::Write(error))) if error.kind() == ErrorKind::BrokenPipe => Ok(Code::Ok),
+        Err(error @ RunError::UnknownPolicy(_)) => Err(Failure::new(Code::NotFound, error)),
         Err(error) => Err(Failure::failed(error)),
+    }
+}
+
+/// Fails if standard input is named twice, or if the report would replace an input.
+fn check_paths(args: &BacktestArgs) -> Result<(), Failure> {
+    let inputs = || args.log.iter().chain(&args.trace).chain([&args.policies]);
+    if inputs().filter(|path| path.as_os_str() == "-").count() > 1 {
+        return Err(Failure::usage("only one file can be -, since standard input can be read only once"));
+    }
+    let Some(report) = &args.report else { return Ok(()) };
+    if report.as_os_str() == "-" {
+        return Err(Failure::usage("--report needs a file, since standard output has the summary"));
+    }
+    match report.canonicalize() {
+        Ok(report) if inputs().any(|input| input.canonicalize().is_ok_and(|input| input == report)) => {
+            Err(Failure::usage("--report names one of the input files; choose another path"))
+        }
+        _ => Ok(()),
     }
 }

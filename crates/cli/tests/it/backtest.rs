@@ -311,3 +311,33 @@ fn raised_capacity_leaves_used_buckets_at_their_level_and_produces_a_warning() {
     assert!(lines[2].contains(r#""remaining":99,"#) && lines[3].contains(r#""remaining":1000,"#), "{out}");
     assert!(warnings.unwrap()[0].starts_with("line 2: the capacity of policy p rises from 100 to 1,000, but"));
 }
+
+#[test]
+fn summary_counts_forfeits() {
+    let trace = b"{\"at_us\": 0, \"forfeit\": true}\n{\"at_us\": 0, \"forfeit\": true}\n";
+    assert!(backtest(POLICIES, trace, Format::Table).0.ends_with(" UTC, with 2 forfeits\n"));
+    assert!(backtest(POLICIES, trace, Format::Json).0.ends_with("],\"forfeits\":2}\n"));
+}
+
+#[test]
+fn overrides_of_the_policy_file_apply_until_they_end() {
+    let overrides = "[[override]]\npolicy = 'user'\nkey = 'k'\nunlimited = true\nuntil = 1970-01-01T00:00:01Z\n";
+    let trace = checks_at(&[0, 0, 0, 1_000_000, 1_000_000, 1_000_000]);
+    let (summary, _) = backtest(&format!("{POLICIES}{overrides}"), &trace, Format::Json);
+    assert!(summary.contains(r#""asked":6,"granted":5,"denied":1,"#), "{summary}");
+    let (_, error) = backtest(&format!("{POLICIES}{}", overrides.replace("user", "usr")), &trace, Format::Json);
+    assert_eq!(error.unwrap(), "p.toml:14: unknown policy \"usr\"; known policies: user, tenant");
+}
+
+#[test]
+fn event_that_its_policy_does_not_support_is_reported_with_its_line() {
+    for (event, expected) in [
+        (r#""policy": "user", "key": "k", "limit": 5"#, "caller_limit"),
+        (r#""override": {"policy": "user", "key": "k", "capacity": 5}"#, "has no capacity to override"),
+        (r#""adjust": {"policy": "usr", "key": "k", "units": -5}"#, "unknown policy \"usr\""),
+        (r#""renew": 0"#, "renew must refer to an earlier line"),
+    ] {
+        let error = backtest(POLICIES, format!("{{\"at_us\": 0, {event}}}").as_bytes(), Format::Jsonl).1.unwrap();
+        assert!(error.starts_with("t.jsonl:1: ") && error.contains(expected), "{event}: {error}");
+    }
+}

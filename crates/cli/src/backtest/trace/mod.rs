@@ -7,13 +7,16 @@
 //! Exports from databases and data frames write integers as whole floats or as strings, absent fields as `null`,
 //! booleans as strings or as 0 and 1, and numeric IDs as numbers. All of these are accepted.
 
-use quorate_core::policy::fields::{self as policy_fields, Field, FieldValue};
-use quorate_core::text::number::{parse_cost, parse_whole};
-use quorate_core::text::word::parse_bool;
-use quorate_core::{Cost, Micros, Policy, PolicySpec, Stamp, caps};
-use serde_json::{Map, Value};
+mod json;
+mod values;
 
-use super::json;
+use quorate_core::policy::fields::{self as policy_fields, Field, FieldValue, Mistake};
+use quorate_core::policy::file::OverrideSpec;
+use quorate_core::text::number::parse_cost;
+use quorate_core::{Cost, Micros, Policy, PolicySpec, Stamp, caps};
+use serde_json::Value;
+
+use self::values::{Fields, boolean, integer_field, reject_unknown_fields, shown, type_name};
 
 /// One event of a trace.
 ///
@@ -60,6 +63,35 @@ pub enum EventKind {
     ApplySpec(Box<PolicySpec>),
     /// Charges every key its policy's escrow, as a new leader does after a crash.
     Forfeit,
+    /// Like `Check`, for a check in which the caller brings a limit.
+    CheckWithLimits {
+        /// The limits, in the order given.
+        limits: Vec<NamedLimit>,
+        /// The caller's limit for each of `limits`.
+        caller_limits: Vec<Option<u64>>,
+        /// True if the limits were given as a `limits` array.
+        list: bool,
+        /// True if the check must not charge anything.
+        peek: bool,
+        /// The longest leaky-bucket delay that the caller accepts.
+        max_delay: Option<Micros>,
+    },
+    /// Replaces a key's override. An override that sets nothing removes it.
+    Override(Box<OverrideSpec>),
+    /// Records usage after the fact, or gives it back.
+    Adjust {
+        /// The policy's name.
+        policy: String,
+        /// The key.
+        key: String,
+        /// The units to charge. A negative number gives units back.
+        units: i64,
+    },
+    /// Renews the permit that the check on an earlier line took.
+    Renew {
+        /// The zero-based line number of the check.
+        line: usize,
+    },
 }
 
 /// A limit identified by policy name and key text.
@@ -79,8 +111,6 @@ pub struct NamedLimit {
     pub cost: Cost,
 }
 
-type Fields = Map<String, Value>;
-
 /// The lowest `at_us` that may have a fraction, in 1973. Below it, a fraction suggests seconds or milliseconds.
 const FRACTIONAL_TIME_MIN_US: f64 = 1e14;
 
@@ -94,10 +124,13 @@ impl Event {
         };
         let at = read_time(&fields)?;
         let kind = if fields.contains_key("refund") {
-            reject_unknown_fields(&fields, &["at_us", "refund"])?;
-            EventKind::Refund {
-                line: integer_field(&fields, "refund", u64::from(u32::MAX))?.unwrap_or_default() as usize,
-            }
+            EventKind::Refund { line: read_line_number(&fields, "refund")? }
+        } else if fields.contains_key("renew") {
+            EventKind::Renew { line: read_line_number(&fields, "renew")? }
+        } else if fields.contains_key("override") {
+            EventKind::Override(Box::new(read_override(object(&fields, "override")?)?))
+        } else if fields.contains_key("adjust") {
+            read_adjustment(object(&fields, "adjust")?)?
         } else if let Some(policy) = fields.get("apply") {
             reject_unknown_fields(&fields, &["at_us", "apply"])?;
             match read_policy(policy)? {
@@ -161,24 +194,80 @@ fn read_time(fields: &Fields) -> Result<Stamp, String> {
     }
 }
 
+/// Reads an event whose only field, `name`, refers to a line.
+fn read_line_number(fields: &Fields, name: &str) -> Result<usize, String> {
+    reject_unknown_fields(fields, &["at_us", name])?;
+    Ok(integer_field(fields, name, u64::from(u32::MAX))?.unwrap_or_default() as usize)
+}
+
+/// Returns the content of an event whose only field, `name`, is an object.
+fn object<'a>(fields: &'a Fields, name: &str) -> Result<&'a Fields, String> {
+    reject_unknown_fields(fields, &["at_us", name])?;
+    match fields.get(name).unwrap_or(&Value::Null) {
+        Value::Object(fields) => Ok(fields),
+        other => Err(format!("{name} is {}; expected an object with policy and key", type_name(other))),
+    }
+}
+
+fn read_override(fields: &Fields) -> Result<OverrideSpec, String> {
+    let (policy, key) = read_target(fields, |name| format!("the override has no {name}"))?;
+    let until = integer_field(fields, "until_us", caps::LONGEST_US as u64)?;
+    // A trace's key may be empty or a number, which a policy file's may not, so it bypasses the file's rules.
+    let target = [("policy", policy.as_str()), ("key", "key")];
+    let target = target.into_iter().map(|(name, text)| Field { name, value: FieldValue::Text(text) });
+    let others = fields.iter().filter(|(name, _)| !["policy", "key", "until_us"].contains(&name.as_str()));
+    let all: Vec<Field<'_>> =
+        target.chain(others.map(|(name, value)| Field { name, value: field_value(value) })).collect();
+    let mut spec = policy_fields::read_override(&all).map_err(|mistakes| joined("override", mistakes))?;
+    if spec.value.is_empty() && until.is_some() {
+        return Err("the override has an end but sets nothing; add a number, or remove until_us to end it now".into());
+    }
+    (spec.value.key, spec.value.until) = (key, until.map(|us| Stamp(us as i64)).or(spec.value.until));
+    Ok(spec)
+}
+
+fn read_adjustment(fields: &Fields) -> Result<EventKind, String> {
+    reject_unknown_fields(fields, &["policy", "key", "units"])?;
+    let (policy, key) = read_target(fields, |name| format!("the adjustment has no {name}"))?;
+    let value = fields.get("units").ok_or("the adjustment has no units")?;
+    let units = match value {
+        Value::String(text) => match text.trim().strip_prefix('-') {
+            Some(digits) => parse_cost(digits).ok().map(|units| -(units as f64)),
+            None => parse_cost(text).ok().map(|units| units as f64),
+        },
+        _ => value.as_f64(),
+    };
+    match units.filter(|units| units.fract() == 0.0 && units.abs() <= caps::UNITS as f64) {
+        Some(units) => Ok(EventKind::Adjust { policy, key, units: units as i64 }),
+        None => Err(format!("units is {}; expected an integer from -{1} to {1}", shown(value), caps::UNITS)),
+    }
+}
+
 fn read_check(fields: &Fields) -> Result<EventKind, String> {
+    let mut caller_limits = Vec::new();
+    let mut read = |place: usize, fields: &Fields| {
+        if let Some(limit) = integer_field(fields, "limit", caps::UNITS)? {
+            caller_limits.resize(place, None);
+            caller_limits.push(Some(limit));
+        }
+        read_limit(fields)
+    };
     let (limits, list) = match fields.get("limits") {
         None => {
-            reject_unknown_fields(fields, &["at_us", "policy", "key", "cost", "peek", "max_delay_us"])?;
-            (vec![read_limit(fields)?], false)
+            reject_unknown_fields(fields, &["at_us", "policy", "key", "cost", "limit", "peek", "max_delay_us"])?;
+            (vec![read(0, fields)?], false)
         }
         Some(Value::Array(limits)) => {
             reject_unknown_fields(fields, &["at_us", "limits", "peek", "max_delay_us"])?;
             if limits.is_empty() || limits.len() > caps::LIMITS_PER_CHECK {
                 return Err(format!("limits has {} entries; expected 1 to {}", limits.len(), caps::LIMITS_PER_CHECK));
             }
-            let limits = limits.iter().map(|limit| match limit {
-                Value::Object(fields) => {
-                    reject_unknown_fields(fields, &["policy", "key", "cost"]).and_then(|()| read_limit(fields))
-                }
+            let limits = limits.iter().enumerate().map(|(place, limit)| match limit {
+                Value::Object(fields) => reject_unknown_fields(fields, &["policy", "key", "cost", "limit"])
+                    .and_then(|()| read(place, fields)),
                 other => Err(format!("a limit is {}; expected an object with policy, key and cost", type_name(other))),
             });
-            (limits.collect::<Result<_, _>>()?, true)
+            (limits.collect::<Result<Vec<_>, _>>()?, true)
         }
         Some(other) => return Err(format!("limits is {}; expected an array", type_name(other))),
     };
@@ -187,23 +276,36 @@ fn read_check(fields: &Fields) -> Result<EventKind, String> {
         Some(peek) => boolean(peek).ok_or_else(|| format!("peek is {}; expected true or false", shown(peek)))?,
     };
     let max_delay = integer_field(fields, "max_delay_us", caps::LONGEST_US as u64)?.map(|us| Micros(us as i64));
-    Ok(EventKind::Check { limits, list, peek, max_delay })
+    if caller_limits.is_empty() {
+        return Ok(EventKind::Check { limits, list, peek, max_delay });
+    }
+    caller_limits.resize(limits.len(), None);
+    Ok(EventKind::CheckWithLimits { limits, caller_limits, list, peek, max_delay })
 }
 
-fn read_limit(fields: &Fields) -> Result<NamedLimit, String> {
+/// Returns the fields `policy` and `key`. `missing` gives the message for one that is absent.
+fn read_target(fields: &Fields, missing: impl Fn(&str) -> String) -> Result<(String, String), String> {
     let text = |name: &str| match fields.get(name) {
         Some(Value::String(text)) => Ok(text.clone()),
         // A float could have lost digits, or stand for several different texts.
         Some(Value::Number(number)) if !number.is_f64() => Ok(number.to_string()),
         Some(other) => Err(format!("{name} is {}; expected a string or an integer", shown(other))),
-        None => Err(format!(
-            "the check has no {name}; an event needs either policy and key, or one of limits, refund, apply and forfeit"
-        )),
+        None => Err(missing(name)),
     };
     let (policy, key) = (text("policy")?, text("key")?);
     if key.len() > caps::KEY_BYTES {
         return Err(format!("the key has {} bytes; the maximum is {}", key.len(), caps::KEY_BYTES));
     }
+    Ok((policy, key))
+}
+
+fn read_limit(fields: &Fields) -> Result<NamedLimit, String> {
+    let (policy, key) = read_target(fields, |name| {
+        format!(
+            "the check has no {name}; an event needs either policy and key, or one of limits, refund, renew, adjust, \
+             override, apply and forfeit"
+        )
+    })?;
     let cost = integer_field(fields, "cost", caps::EXACT_UNITS).map_err(|error| {
         match fields.get("cost").and_then(Value::as_f64).is_some_and(|number| number.fract() != 0.0) {
             true => format!("{error}; costs are whole units: count in cents or thousandths"),
@@ -219,15 +321,18 @@ fn read_policy(value: &Value) -> Result<PolicySpec, String> {
         return Err(format!("apply is {}; expected an object with the policy's fields", type_name(value)));
     };
     let fields: Vec<Field<'_>> = fields.iter().map(|(name, value)| Field { name, value: field_value(value) }).collect();
-    policy_fields::read_spec(&fields, caps::EXACT_UNITS).map_err(|mistakes| {
-        let messages: Vec<String> = mistakes.into_iter().map(|mistake| mistake.message).collect();
-        format!("apply: {}", messages.join("; "))
-    })
+    policy_fields::read_spec(&fields, caps::EXACT_UNITS).map_err(|mistakes| joined("apply", mistakes))
+}
+
+fn joined(event: &str, mistakes: Vec<Mistake>) -> String {
+    let messages: Vec<String> = mistakes.into_iter().map(|mistake| mistake.message).collect();
+    format!("{event}: {}", messages.join("; "))
 }
 
 fn field_value(value: &Value) -> FieldValue<'_> {
     match value {
         Value::String(text) => FieldValue::Text(text),
+        Value::Bool(flag) => FieldValue::Text(if *flag { "true" } else { "false" }),
         Value::Number(number) => match number.as_i128() {
             Some(number) => FieldValue::Integer(number),
             None => number.as_f64().map_or(FieldValue::Other("a number with too many digits"), FieldValue::Float),
@@ -236,136 +341,5 @@ fn field_value(value: &Value) -> FieldValue<'_> {
     }
 }
 
-/// Returns the field `name` as an integer from 0 to `max`, or `None` if the field is absent.
-fn integer_field(fields: &Fields, name: &str, max: u64) -> Result<Option<u64>, String> {
-    let Some(value) = fields.get(name) else { return Ok(None) };
-    let invalid = |reason: &str| format!("{name} is {}; {reason}", shown(value));
-    let parse = if name == "cost" { parse_cost } else { parse_whole };
-    let number = match value {
-        Value::String(text) if text.trim().is_empty() => return Err(invalid("it is empty; write a number")),
-        Value::String(text) => Some(parse(text).map_err(|error| invalid(error.reason()))?),
-        _ => whole_number(value),
-    };
-    match number.filter(|number| *number <= max) {
-        Some(number) => Ok(Some(number)),
-        None => Err(invalid(&format!("expected an integer from 0 to {max}"))),
-    }
-}
-
-/// Returns the value of an integer or of a whole float.
-fn whole_number(value: &Value) -> Option<u64> {
-    // The cast saturates, which leaves a huge float above every field's maximum.
-    value.as_u64().or_else(|| value.as_f64().filter(|n| *n >= 0.0 && n.fract() == 0.0).map(|n| n as u64))
-}
-
-/// Returns the value of a boolean, of the number 0 or 1, or of a string such as `TRUE`.
-fn boolean(value: &Value) -> Option<bool> {
-    match value {
-        Value::Bool(flag) => Some(*flag),
-        Value::String(text) => parse_bool(text),
-        _ => whole_number(value).filter(|number| *number <= 1).map(|number| number == 1),
-    }
-}
-
-/// Fails if `fields` has a field that is not in `known`. Ignoring it would hide a typo.
-fn reject_unknown_fields(fields: &Fields, known: &[&str]) -> Result<(), String> {
-    match fields.keys().find(|name| !known.contains(&name.as_str())) {
-        Some(name) => {
-            let shown: String = name.chars().take(64).collect();
-            Err(format!("unknown field {shown:?} for this kind of event; expected one of {}", known.join(", ")))
-        }
-        None => Ok(()),
-    }
-}
-
-/// Formats a number or the start of a string for an error message, and names the type of any other value.
-fn shown(value: &Value) -> String {
-    match value {
-        Value::String(text) => format!("{:?}", text.chars().take(64).collect::<String>()),
-        Value::Number(number) => number.to_string(),
-        other => type_name(other).into(),
-    }
-}
-
-/// Names the JSON type of `value`, for error messages.
-fn type_name(value: &Value) -> &'static str {
-    match value {
-        Value::Null => "null",
-        Value::Bool(_) => "a boolean",
-        Value::Number(_) => "a number",
-        Value::String(_) => "a string",
-        Value::Array(_) => "an array",
-        Value::Object(_) => "an object",
-    }
-}
-
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn exported_booleans_are_accepted() {
-        let event = |peek: &str| Event::parse(&format!(r#"{{"at_us": 1, "policy": "p", "key": "k", "peek": {peek}}}"#));
-        for (text, expected) in [("\"TRUE\"", true), ("1", true), ("1.0", true), ("\"False\"", false), ("0", false)] {
-            assert!(matches!(event(text).unwrap().kind, EventKind::Check { peek, .. } if peek == expected), "{text}");
-        }
-    }
-
-    #[test]
-    fn invalid_event_error_says_what_is_expected() {
-        for (line, expected) in [
-            ("", "invalid JSON"),
-            ("[]", "the line is an array; expected a JSON object"),
-            ("{}", "the event has no at_us"),
-            (r#"{"at_us": -1}"#, "at_us is -1; expected an integer from 0 to 4611686018427387904"),
-            (r#"{"at_us": 1.5}"#, "at_us is 1.5; expected"),
-            (r#"{"at_us": 99999999999999999999}"#, "at_us is "),
-            (r#"{"at_us": 1}"#, "the check has no policy; an event needs"),
-            (r#"{"at_us": 1, "policy": "p"}"#, "the check has no key"),
-            (r#"{"at_us": 1, "policy": "p", "key": 7.5}"#, "key is 7.5; expected a string or an integer"),
-            (r#"{"at_us": 1, "policy": "p", "key": null}"#, "the check has no key"),
-            (r#"{"at_us": 1, "policy": "p", "key": "k", "cost": 2.5}"#, "costs are whole units: count in cents"),
-            (r#"{"at_us": 1, "policy": "p", "key": "k", "cost": "0.5"}"#, "costs are whole units: count in cents"),
-            (r#"{"at_us": 1, "policy": "p", "key": "k", "cost": 1e300}"#, "expected an integer from 0 to"),
-            (r#"{"at_us": 1772452800.25}"#, "the time in microseconds since 1970"),
-            (
-                r#"{"at_us": "2026-03-02T12:00:00Z"}"#,
-                "00Z\"; dates are not supported; give the time in microseconds since 1970",
-            ),
-            (r#"{"at_us": 1, "policy": "p", "key": "k", "cost": "1.000"}"#, "cost is \"1.000\"; its point could mark"),
-            (r#"{"at_us": 1, "policy": "p", "key": "k", "cost": ""}"#, "cost is \"\"; it is empty"),
-            (r#"{"at_us": 1, "policy": "p", "key": "k", "cost": "5e12"}"#, "cost is \"5e12\"; expected an integer"),
-            (r#"{"at_us": 1, "policy": "p", "key": "k", "peek": "maybe"}"#, "peek is \"maybe\"; expected true"),
-            (r#"[{"at_us": 1}]"#, "convert an array with `jq -c '.[]'`"),
-            ("[", "convert an array with `jq -c '.[]'`"),
-            ("{}\r{}", "not with CR alone"),
-            ("# exported today", "no comments or headers"),
-            (r#"{"at_us": NaN}"#, "NaN and Infinity are not JSON numbers"),
-            ("{", "convert it with `jq -c .`"),
-            (r#"{"at_us": 1, "policy": "p", "key": "k", "costs": 7}"#, "unknown field \"costs\""),
-            (r#"{"at_us": 1, "policy": "p", "key": "k", "cost": -1}"#, "cost is -1; expected an integer from 0 to"),
-            (r#"{"at_us": 1, "policy": "p", "key": "k", "peek": 2}"#, "peek is 2; expected true or false"),
-            (r#"{"at_us": 1, "limits": []}"#, "limits has 0 entries; expected 1 to 16"),
-            (r#"{"at_us": 1, "limits": [1]}"#, "a limit is a number"),
-            (r#"{"at_us": 1, "limits": [{"policy": "p", "key": "k", "peek": true}]}"#, "unknown field \"peek\""),
-            (r#"{"at_us": 1, "refund": "x"}"#, "refund is \"x\"; write it in digits"),
-            (r#"{"at_us": 1, "at_us": 2, "policy": "p", "key": "k"}"#, "duplicate field \"at_us\""),
-            (r#"{"at_us": 1, "limits": [{"policy": "p", "key": "k", "key": "k"}]}"#, "duplicate field \"key\""),
-            (
-                r#"{"at_us": 1, "policy": "p", "key": "k", "cost": 4000000000001}"#,
-                "cost is 4000000000001; expected an integer from 0 to 4000000000000",
-            ),
-            (r#"{"at_us": 1, "apply": {"name": "p"}}"#, "apply: the policy has no algorithm"),
-            (r#"{"at_us": 1, "forfeit": false}"#, "forfeit must be true; remove the line"),
-            (r#"{"at_us": 1, "forfeit": true, "key": "k"}"#, "unknown field \"key\""),
-            (r#"{"at_us": 1, "apply": []}"#, "apply is an array"),
-        ] {
-            let error = Event::parse(line).unwrap_err();
-            assert!(error.contains(expected), "{line}: {error}");
-        }
-        let deep = "[".repeat(100_000);
-        assert!(Event::parse(&deep).unwrap_err().contains("invalid JSON"));
-        let long = format!(r#"{{"at_us": 1, "policy": "p", "key": "{}"}}"#, "k".repeat(1025));
-        assert!(Event::parse(&long).unwrap_err().contains("the key has 1025 bytes"));
-    }
-}
+mod tests;

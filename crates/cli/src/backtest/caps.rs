@@ -1,0 +1,28 @@
+//! The size limits of a backtest, which keep its memory independent of the length of its input.
+
+/// Maximum size of the records that are sorted in memory at once.
+pub(super) const SORT_RUN_BYTES: usize = 32 << 20;
+/// Size of the read buffer of each sorted run while the runs are merged.
+pub(super) const MERGE_BUFFER_BYTES: usize = 64 << 10;
+/// Maximum number of bytes that a spool keeps in memory before it writes them to its temporary file.
+pub(super) const SPOOL_BYTES: usize = 4 << 20;
+/// Maximum size of the per-key denial counts in memory. Counts beyond it go to a temporary file.
+pub(super) const DENIED_KEY_BYTES: usize = 32 << 20;
+/// Maximum length of a log line, and of a CSV record that spans several lines.
+pub(super) const LOG_LINE_BYTES: usize = 1 << 20;
+/// Maximum number of lines from which a log's format and fields are detected.
+pub(super) const SAMPLE_LINES: usize = 200;
+/// Maximum total size of those lines.
+pub(super) const SAMPLE_BYTES: usize = 4 << 20;
+/// Maximum number of fields that detection considers.
+pub(super) const SAMPLE_FIELDS: usize = 1024;
+/// Maximum number of field or policy names in one message.
+pub(super) const LISTED_NAMES: usize = 40;
+/// Maximum number of characters that a message quotes from the input.
+pub(super) const QUOTED_CHARS: usize = 80;
+/// Maximum number of bars in a chart.
+pub(super) const CHART_BARS: usize = 180;
+/// Number of most-denied keys that are kept for each policy.
+pub(super) const TOP_KEYS: usize = 15;
+/// Number of slots in the filter with which the search for a limit skips keys that stay below it.
+pub(super) const PEAK_SLOTS: usize = 1 << 20;

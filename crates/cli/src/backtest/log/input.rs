@@ -1,0 +1,156 @@
+//! Splits a log into lines of text, however it was compressed or encoded.
+//!
+//! gzip is unpacked, UTF-16 is converted, and a line that is not UTF-8 is read as Windows-1252, in which spreadsheets
+//! save CSV. Lines may end with LF, CRLF or CR. The first lines can be inspected before they are read.
+
+use std::collections::VecDeque;
+use std::io::{self, BufRead as _, BufReader, Cursor, Read};
+
+use encoding_rs_io::DecodeReaderBytes;
+use flate2::read::MultiGzDecoder;
+
+use crate::backtest::caps::{LOG_LINE_BYTES, SAMPLE_BYTES, SAMPLE_LINES};
+
+/// The size of the read buffer, and of the start of a file from which its encoding and line ending are detected.
+const BUFFER_BYTES: usize = 64 << 10;
+
+/// The first bytes of files that are no logs, each with a description and a remedy.
+const UNSUPPORTED: [(&[u8], &str); 6] = [
+    (b"\x28\xb5\x2f\xfd", "it is compressed with zstd; pipe `zstd -dc` into `--log -`"),
+    (b"\xfd7zXZ\0", "it is compressed with xz; pipe `xz -dc` into `--log -`"),
+    (b"BZh91AY", "it is compressed with bzip2; pipe `bzip2 -dc` into `--log -`"),
+    (b"PK\x03\x04", "it is a zip archive or a spreadsheet's workbook; unpack it, or save it as CSV"),
+    (b"\xd0\xcf\x11\xe0", "it is an Excel workbook; save it as CSV"),
+    (b"PAR1", "it is a Parquet file; export it as CSV or JSON lines"),
+];
+
+/// The characters of Windows-1252 from 0x80 to 0x9f. All others are as in Unicode.
+const WINDOWS_1252: &str = "€\u{81}‚ƒ„…†‡ˆ‰Š‹Œ\u{8d}Ž\u{8f}\u{90}‘’“”•–—˜™š›œ\u{9d}žŸ";
+
+/// A line without its ending.
+#[derive(Debug, Default)]
+pub(super) struct Line {
+    /// The line number, starting at 1.
+    pub(super) number: u64,
+    /// The text. Empty if the line is too long.
+    pub(super) text: String,
+    pub(super) too_long: bool,
+}
+
+pub(super) struct Lines {
+    input: BufReader<Box<dyn Read>>,
+    ending: u8,
+    bytes: Vec<u8>,
+    lines_read: u64,
+    /// The lines that were read for [`sample`](Self::sample) and not yet returned.
+    ahead: VecDeque<Line>,
+}
+
+impl Lines {
+    pub(super) fn new(input: impl Read + 'static) -> io::Result<Lines> {
+        let (mut head, mut input) = peek(Box::new(input))?;
+        if head.starts_with(&[0x1f, 0x8b]) {
+            (head, input) = peek(Box::new(Gzip(MultiGzDecoder::new(input))))?;
+        }
+        if let Some((_, cause)) = UNSUPPORTED.iter().find(|(start, _)| head.starts_with(start)) {
+            return Err(io::Error::other(*cause));
+        }
+        if head.get(257..262) == Some(b"ustar") && head.contains(&0) {
+            return Err(io::Error::other("it is a tar archive; unpack it, and name each log with --log"));
+        }
+        // A log starts with ASCII, which has zero bytes in UTF-16 only. The decoder needs a byte-order mark.
+        let missing_mark: Option<&'static [u8]> = match head[..] {
+            [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => Some(&[]),
+            [1..=0x7f, 0, _, 0, ..] => Some(&[0xff, 0xfe]),
+            [0, 1..=0x7f, 0, ..] => Some(&[0xfe, 0xff]),
+            _ => None,
+        };
+        if let Some(mark) = missing_mark {
+            (head, input) = peek(Box::new(DecodeReaderBytes::new(mark.chain(input))))?;
+        }
+        // A file whose lines end with CR can still have a line feed inside a cell.
+        let count = |ending| head.iter().filter(|byte| **byte == ending).count();
+        let ending = if count(b'\r') > 2 * count(b'\n') { b'\r' } else { b'\n' };
+        let input = BufReader::with_capacity(BUFFER_BYTES, input);
+        Ok(Lines { input, ending, bytes: Vec::new(), lines_read: 0, ahead: VecDeque::new() })
+    }
+
+    /// Returns the first lines that are not blank. They remain to be read.
+    pub(super) fn sample(&mut self) -> io::Result<&[Line]> {
+        let mut bytes = 0;
+        while self.ahead.len() < SAMPLE_LINES && bytes < SAMPLE_BYTES {
+            let mut line = Line::default();
+            if !self.read(&mut line)? {
+                break;
+            }
+            bytes += line.text.len();
+            self.ahead.push_back(line);
+        }
+        Ok(self.ahead.make_contiguous())
+    }
+
+    /// Replaces `line` by the next line that is not blank. Returns false at the end of the log.
+    pub(super) fn next_into(&mut self, line: &mut Line) -> io::Result<bool> {
+        match self.ahead.pop_front() {
+            Some(next) => *line = next,
+            None => return self.read(line),
+        }
+        Ok(true)
+    }
+
+    fn read(&mut self, line: &mut Line) -> io::Result<bool> {
+        line.text.clear();
+        loop {
+            self.bytes.clear();
+            let length = self.input.by_ref().take(LOG_LINE_BYTES as u64).read_until(self.ending, &mut self.bytes)?;
+            if length == 0 {
+                return Ok(false);
+            }
+            self.lines_read += 1;
+            line.number = self.lines_read;
+            line.too_long = length == LOG_LINE_BYTES && self.bytes.last() != Some(&self.ending);
+            if line.too_long {
+                self.input.skip_until(self.ending)?;
+                return Ok(true);
+            }
+            // Concatenated files leave byte-order marks, and a log that was truncated in place starts with zeros.
+            let mut bytes = self.bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&self.bytes);
+            while let [0 | b'\n' | b'\r', rest @ ..] | [rest @ .., b'\n' | b'\r' | 0x1a] = bytes {
+                bytes = rest;
+            }
+            if !bytes.trim_ascii().is_empty() {
+                match str::from_utf8(bytes) {
+                    Ok(text) => line.text.push_str(text),
+                    Err(_) => line.text.extend(bytes.iter().map(|byte| windows_1252(*byte))),
+                }
+                return Ok(true);
+            }
+        }
+    }
+}
+
+fn windows_1252(byte: u8) -> char {
+    let special = byte.checked_sub(0x80).and_then(|index| WINDOWS_1252.chars().nth(index.into()));
+    special.unwrap_or(char::from(byte))
+}
+
+/// Returns the first bytes of `input`, and a reader that still has them.
+fn peek(mut input: Box<dyn Read>) -> io::Result<(Vec<u8>, Box<dyn Read>)> {
+    let mut head = Vec::new();
+    input.by_ref().take(BUFFER_BYTES as u64).read_to_end(&mut head)?;
+    Ok((head.clone(), Box::new(Cursor::new(head).chain(input))))
+}
+
+/// A gzip decoder whose errors say that they are about gzip.
+struct Gzip(MultiGzDecoder<Box<dyn Read>>);
+
+impl Read for Gzip {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.read(buffer).map_err(|error| match error.kind() {
+            io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidInput | io::ErrorKind::InvalidData => {
+                io::Error::other(format!("its gzip data is truncated or damaged ({error})"))
+            }
+            _ => error,
+        })
+    }
+}

@@ -1,0 +1,287 @@
+//! Turns the fields of a log's lines into requests: a time, a key and a cost.
+//!
+//! A line with a missing or invalid value is skipped and counted. A value with two plausible meanings stops the run,
+//! because a guess would change the results without a sign.
+
+use clap::ValueEnum;
+use quorate_core::caps::{KEY_BYTES, UNITS};
+use quorate_core::text::number::parse_cost;
+
+use super::epoch::{Number, TimeUnit};
+use super::names::quoted;
+use super::skipped::{Reason, Skipped};
+use super::time::{self, TimeError};
+use crate::backtest::error::RunError;
+use crate::backtest::progress::Progress;
+use crate::backtest::sort::{Record, Sorter};
+
+/// The order of the day and the month in a date such as `02/03/2026`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum DateOrder {
+    Dmy,
+    Mdy,
+}
+
+/// The fields to read from a log, and how to read its times.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Selection {
+    /// The fields whose values, joined by `|`, are the key.
+    pub(crate) key: Vec<String>,
+    /// The fields whose values, joined by a space, are the time. If empty, they are detected.
+    pub(crate) time: Vec<String>,
+    pub(crate) cost: Option<String>,
+    pub(crate) date_order: Option<DateOrder>,
+    pub(crate) time_unit: Option<TimeUnit>,
+}
+
+/// The collector of one file's requests. A format fills `values` and calls [`add`](Self::add) for each line.
+pub(super) struct Requests<'a> {
+    pub(super) file: &'a str,
+    /// The selection, which a format completes with the time fields before it reads a line.
+    pub(super) selection: Selection,
+    /// The text of each of [`names`](Self::names) in the current line. Empty if the line lacks the field.
+    pub(super) values: Vec<String>,
+    /// True if a comma in a number may be a decimal comma.
+    pub(super) has_decimal_comma: bool,
+    /// The number of requests found.
+    pub(super) found: u64,
+    sorter: &'a mut Sorter,
+    skipped: &'a mut Skipped,
+    progress: &'a mut Progress,
+    position: &'a dyn Fn() -> u64,
+    key: String,
+    time: String,
+    has_read_a_number: bool,
+    /// The line whose date settled the order of day and month.
+    order_line: Option<u64>,
+    undecided: Option<Undecided>,
+}
+
+/// The requests whose dates have two readings, from before the order of day and month is known.
+struct Undecided {
+    day_first: Sorter,
+    month_first: Sorter,
+    first_line: u64,
+    first_text: String,
+}
+
+/// The reason why a line gives no request.
+enum Problem {
+    Skip(Reason),
+    Stop(String),
+}
+
+impl<'a> Requests<'a> {
+    /// Creates a collector. `position` returns the number of bytes read from the file.
+    pub(super) fn new(
+        file: &'a str,
+        selection: Selection,
+        (sorter, skipped): (&'a mut Sorter, &'a mut Skipped),
+        (progress, position): (&'a mut Progress, &'a dyn Fn() -> u64),
+    ) -> Requests<'a> {
+        Requests {
+            file,
+            selection,
+            values: Vec::new(),
+            has_decimal_comma: false,
+            found: 0,
+            sorter,
+            skipped,
+            progress,
+            position,
+            key: String::new(),
+            time: String::new(),
+            has_read_a_number: false,
+            order_line: None,
+            undecided: None,
+        }
+    }
+
+    /// Returns the names of the selected fields: those of the key, then of the time, then of the cost.
+    pub(super) fn names(&mut self) -> Vec<String> {
+        let Selection { key, time, cost, .. } = &self.selection;
+        let names: Vec<String> = key.iter().chain(time).chain(cost).cloned().collect();
+        self.values.resize(names.len(), String::new());
+        names
+    }
+
+    /// Returns an error about the whole file.
+    pub(super) fn error(&self, message: impl ToString) -> RunError {
+        RunError::Log { place: self.file.into(), message: message.to_string() }
+    }
+
+    pub(super) fn error_at(&self, line: u64, message: String) -> RunError {
+        RunError::Log { place: format!("{}:{line}", self.file), message }
+    }
+
+    pub(super) fn skip(&mut self, line: u64, reason: Reason, text: &str) {
+        self.progress.step(|_| (self.position)());
+        self.skipped.add(reason, self.file, line, text);
+    }
+
+    /// Adds the request that `values` describe, or counts the line as skipped.
+    pub(super) fn add(&mut self, line: u64) -> Result<(), RunError> {
+        self.progress.step(|_| (self.position)());
+        let (day_first, month_first, value) = match self.read(line) {
+            Ok(request) => request,
+            Err(Problem::Stop(message)) => return Err(self.error_at(line, message)),
+            Err(Problem::Skip(reason)) => {
+                let text = match reason {
+                    Reason::InvalidTime => &self.time,
+                    Reason::LongKey => &self.key,
+                    Reason::InvalidCost => self.values.last().map_or("", String::as_str),
+                    _ => "",
+                };
+                self.skipped.add(reason, self.file, line, text);
+                return Ok(());
+            }
+        };
+        self.found += 1;
+        let record = Record { order: day_first, value, policy: None, key: &self.key };
+        if day_first == month_first {
+            return Ok(self.sorter.push(record)?);
+        }
+        let undecided = self.undecided.get_or_insert_with(|| Undecided {
+            day_first: Sorter::default(),
+            month_first: Sorter::default(),
+            first_line: line,
+            first_text: quoted(&self.time),
+        });
+        undecided.day_first.push(record)?;
+        Ok(undecided.month_first.push(Record { order: month_first, ..record })?)
+    }
+
+    /// Ends the file. Fails if none of its dates has settled the order of day and month, although it matters.
+    pub(super) fn finish(&mut self) -> Result<(), RunError> {
+        let Some(Undecided { day_first, month_first, first_line, first_text }) = self.undecided.take() else {
+            return Ok(());
+        };
+        let chosen = match self.selection.date_order {
+            Some(DateOrder::Dmy) => day_first.finish()?,
+            Some(DateOrder::Mdy) => month_first.finish()?,
+            None => {
+                let message = format!(
+                    "the date in {first_text} is ambiguous: it could start with the day or with the month; add \
+                     --date-order dmy or --date-order mdy"
+                );
+                return Err(self.error_at(first_line, message));
+            }
+        };
+        let mut reader = chosen.reader()?;
+        while let Some(record) = reader.next_record()? {
+            self.sorter.push(record)?;
+        }
+        Ok(())
+    }
+
+    /// Sets `key` and `time`. Returns the time if the day comes first, the time if the month does, and the cost.
+    fn read(&mut self, line: u64) -> Result<(u64, u64, u64), Problem> {
+        let (key, rest) = self.values.split_at(self.selection.key.len());
+        if !join(&rest[..self.selection.time.len()], ' ', &mut self.time) {
+            return Err(Problem::Skip(Reason::NoTime));
+        }
+        let has_key = join(key, '|', &mut self.key);
+        let (day_first, month_first) = self.read_time(line)?;
+        if !has_key {
+            return Err(Problem::Skip(Reason::NoKey));
+        }
+        if self.key.len() > KEY_BYTES {
+            return Err(Problem::Skip(Reason::LongKey));
+        }
+        Ok((day_first, month_first, self.read_cost()?))
+    }
+
+    fn read_time(&mut self, line: u64) -> Result<(u64, u64), Problem> {
+        if let Some(number) = Number::parse(&self.time) {
+            return self.read_number(number).map(|at| (at, at));
+        }
+        let stop = |why: &str| Problem::Stop(format!("the time {} {why}", quoted(&self.time)));
+        let moment = time::parse(&self.time).map_err(|error| match error {
+            // Among valid times, one without its date or year is only damaged.
+            TimeError::NoDate | TimeError::NoYear if self.found > 0 => Problem::Skip(Reason::InvalidTime),
+            TimeError::Invalid => Problem::Skip(Reason::InvalidTime),
+            TimeError::NoDate => stop("has no date; if another field holds it, use --time DATE --time TIME"),
+            TimeError::NoYear => stop("has no year; export the log with full dates"),
+            TimeError::UnclearZone => stop("has an ambiguous time zone; export it with an offset, such as +01:00"),
+            TimeError::UnclearLocalTime => {
+                stop("is ambiguous, because the clocks change then; export it with an offset")
+            }
+        })?;
+        let (at, order) = match (moment.day_first, moment.month_first, self.selection.date_order) {
+            (Some(day_first), Some(month_first), None) => return Ok((day_first, month_first)),
+            (Some(at), _, Some(DateOrder::Dmy)) | (_, Some(at), Some(DateOrder::Mdy)) => return Ok((at, at)),
+            (Some(at), None, None) => (at, DateOrder::Dmy),
+            (None, Some(at), None) => (at, DateOrder::Mdy),
+            _ => {
+                let source = self.order_line.map_or("--date-order".to_owned(), |line| format!("line {line}"));
+                return Err(stop(&format!("has its day and month in the other order than {source}")));
+            }
+        };
+        (self.selection.date_order, self.order_line) = (Some(order), Some(line));
+        Ok((at, at))
+    }
+
+    fn read_number(&mut self, number: Number) -> Result<u64, Problem> {
+        let stop = |why: &str| Err(Problem::Stop(format!("the time {} {why}", quoted(&self.time))));
+        if number.is_abbreviated {
+            return stop("has lost digits in a spreadsheet; format the column as a whole number and save it again");
+        }
+        let compact_date = || time::parse(&self.time).ok().filter(|_| self.time.len() == 14)?.day_first;
+        let at = match self.selection.time_unit {
+            Some(unit) => number.in_unit(unit),
+            None => number.as_unix_time().or_else(compact_date),
+        };
+        // The first number decides whether the times count from 1970. A later one that does not is only invalid.
+        if at.is_none() && self.selection.time_unit.is_none() && !self.has_read_a_number && self.found == 0 {
+            self.selection.time_unit = self.selection.time.last().and_then(|name| TimeUnit::in_name(name));
+            if self.selection.time_unit.is_some() {
+                return self.read_number(number);
+            }
+            return stop(
+                "is no Unix time from 1990 to 2100, so its unit is ambiguous; add --time-unit s, ms, us, ns or \
+                 spreadsheet (days since 1900)",
+            );
+        }
+        self.has_read_a_number = true;
+        at.ok_or(Problem::Skip(Reason::InvalidTime))
+    }
+
+    fn read_cost(&self) -> Result<u64, Problem> {
+        let Some(text) = self.values.last().filter(|_| self.selection.cost.is_some()) else { return Ok(1) };
+        let has_digits_only = |c: char| c.is_ascii_digit() || ['.', ','].contains(&c);
+        let cost = match text.parse::<u64>() {
+            Ok(cost) => cost,
+            Err(_) if is_absent(text) => return Err(Problem::Skip(Reason::NoCost)),
+            Err(_) => {
+                let is_decimal = text.contains(['.', ',']) && text.trim().chars().all(has_digits_only);
+                let stop = |why: &str| Problem::Stop(format!("the cost {} is not usable: {why}", quoted(text)));
+                match text.split_once(',').filter(|_| is_decimal && self.has_decimal_comma) {
+                    Some((_, decimals)) if decimals.len() == 3 => {
+                        return Err(stop("its comma could mark thousands or decimals; save it without separators"));
+                    }
+                    Some((whole, decimals)) if decimals.bytes().all(|digit| digit == b'0') => parse_cost(whole),
+                    _ => parse_cost(text),
+                }
+                .map_err(|error| if is_decimal { stop(error.reason()) } else { Problem::Skip(Reason::InvalidCost) })?
+            }
+        };
+        if cost <= UNITS { Ok(cost) } else { Err(Problem::Skip(Reason::InvalidCost)) }
+    }
+}
+
+/// Returns whether a field has no value. Servers write `-` then.
+fn is_absent(value: &str) -> bool {
+    matches!(value, "" | "-")
+}
+
+/// Replaces `out` by the joined `parts`. Returns false if one of them is absent.
+fn join(parts: &[String], separator: char, out: &mut String) -> bool {
+    out.clear();
+    for part in parts {
+        if !out.is_empty() {
+            out.push(separator);
+        }
+        out.push_str(part);
+    }
+    !parts.iter().any(|part| is_absent(part))
+}

@@ -1,0 +1,91 @@
+//! Replays the requests of logs in order of time.
+//!
+//! Each policy checks every request on its own, so one policy's denials do not affect another's results.
+
+use std::io::Write;
+use std::path::PathBuf;
+
+use quorate_core::{Algorithm, Mode, PolicySpec, Stamp};
+
+use super::error::RunError;
+use super::jsonl;
+use super::log::{self, Logs, Selection};
+use super::progress::Progress;
+use super::replay::Replay;
+use super::summary::{Results, Tally, Verdict};
+use super::timeline::Timeline;
+use crate::caps::LISTED_ITEMS;
+use crate::policies;
+
+const SECOND_US: u64 = 1_000_000;
+/// The precisions that a log's times may have, coarsest first, in microseconds and in words.
+const PRECISIONS: [(u64, &str); 3] =
+    [(86_400 * SECOND_US, "days"), (60 * SECOND_US, "minutes"), (SECOND_US, "seconds")];
+
+/// Replays the logs `files`. Writes the result of each request under each policy to `out`, if given.
+pub(super) fn run(
+    mut replay: Replay,
+    files: &[PathBuf],
+    selection: &Selection,
+    mut out: Option<&mut impl Write>,
+    progress: &mut Progress,
+) -> Result<Results, RunError> {
+    let Logs { requests, skipped, formats } = log::read(files, selection, progress)?;
+    let specs = replay.specs();
+    let enabled: Vec<usize> = (0..specs.len()).filter(|index| specs[*index].mode != Mode::Disabled).collect();
+    let (mut tally, mut timeline, mut precisions) = (Tally::default(), Timeline::default(), &PRECISIONS[..]);
+    progress.start("replaying", Some(requests.records()));
+    let mut reader = requests.reader()?;
+    while let Some(request) = reader.next_record()? {
+        progress.step(|done| done);
+        timeline.add(0, Stamp(request.order as i64));
+        while precisions.first().is_some_and(|(us, _)| !request.order.is_multiple_of(*us)) {
+            precisions = &precisions[1..];
+        }
+        for &policy in &enabled {
+            let decision = replay.check_request(policy, &request).map_err(RunError::Replay)?;
+            let verdict = match &decision {
+                None => Verdict::Refused,
+                Some(decision) if decision.allowed && !decision.shadow_denied => Verdict::Granted,
+                Some(_) => Verdict::Denied,
+            };
+            tally.add(policy, request.key, request.order, verdict)?;
+            if let Some(out) = &mut out {
+                let line = jsonl::request(&specs[policy].name, &request, decision.as_ref());
+                line.map_err(Into::into).and_then(|line| writeln!(out, "{line}")).map_err(RunError::write)?;
+            }
+        }
+    }
+    drop(replay);
+    let warnings = match requests.records() {
+        0 => vec!["the log has no requests, so every total is 0".to_owned()],
+        _ => specs.iter().filter_map(|spec| warning(spec, precisions.first())).take(LISTED_ITEMS).collect(),
+    };
+    let files = files.iter().map(|file| policies::name(file)).collect();
+    let span = timeline.description("request");
+    Ok(Results { files, formats, span, skipped, warnings, requests, ..tally.finish(specs)? })
+}
+
+/// Returns a warning if a log whose times have the given precision cannot show what the policy would do.
+fn warning(spec: &PolicySpec, precision: Option<&(u64, &str)>) -> Option<String> {
+    let name = &spec.name;
+    if spec.mode == Mode::Disabled {
+        return Some(format!("policy {name} is disabled, so it checks nothing; set its mode to shadow to backtest it"));
+    }
+    if spec.options.concurrency {
+        return Some(format!("a log does not say when requests end, so policy {name} holds each permit for its ttl"));
+    }
+    // The time in which a key regains all of its allowance.
+    let recovery_us = match spec.algorithm {
+        Algorithm::FixedWindow { window, .. }
+        | Algorithm::SlidingLog { window, .. }
+        | Algorithm::SlidingCounter { window, .. } => window.0 as f64,
+        Algorithm::TokenBucket { capacity, refill } => capacity as f64 * refill.period.0 as f64 / refill.units as f64,
+        Algorithm::LeakyBucket { queue, rate } => (queue + 1) as f64 * rate.period.0 as f64 / rate.units as f64,
+    };
+    let (_, unit) = precision.filter(|(us, _)| recovery_us > 0.0 && recovery_us < *us as f64)?;
+    Some(format!(
+        "the log's times are whole {unit}, which is too coarse for policy {name}: requests that were spread out count \
+         as simultaneous, so it may deny too many"
+    ))
+}

@@ -1,0 +1,232 @@
+//! Replays a trace, in the order of its lines.
+//!
+//! An invalid line stops the run with its file and line number, because skipping it would silently distort the totals.
+//! A check above a policy's `max_cost` is valid input, and is counted as refused.
+
+use std::io::{BufReader, Write};
+use std::path::{Path, PathBuf};
+
+use quorate_core::{Algorithm, Micros, Mode, PolicySpec, Stamp};
+
+use super::error::{BacktestError, RunError};
+use super::jsonl;
+use super::ledger::{Entry, Ledger};
+use super::lines::{LineError, Lines};
+use super::progress::Progress;
+use super::replay::{CheckResult, RefusedLimit, Replay};
+use super::sort::{Record, Sorter};
+use super::source::Source;
+use super::spool::SpoolError;
+use super::summary::{Results, Tally, Verdict};
+use super::timeline::Timeline;
+use super::trace::{Event, EventKind, NamedLimit};
+use crate::caps::LISTED_ITEMS;
+use crate::policies;
+
+/// The advice for a file whose first line is not an event.
+const LOG_ADVICE: &str = "; to replay an access log or an export, use --log instead of --trace";
+
+/// Replays the trace at `path`. Writes the result of each event to `out`, if given.
+pub(super) fn run(
+    replay: Replay,
+    path: &Path,
+    keeps_requests: bool,
+    mut out: Option<&mut impl Write>,
+    progress: &mut Progress,
+) -> Result<Results, RunError> {
+    let name = policies::name(path);
+    let invalid = |line: usize, message| BacktestError::Trace { file: PathBuf::from(&name), line: line + 1, message };
+    let unreadable = |line, error| match error {
+        LineError::Io(source) => BacktestError::Read { file: PathBuf::from(&name), source },
+        other => invalid(line, other.to_string()),
+    };
+    let source = Source::open(path).map_err(|error| unreadable(0, error.into()))?;
+    let position = source.position.clone();
+    progress.start(&format!("replaying {name}"), source.size);
+    let mut lines = Lines::new(BufReader::new(source)).map_err(|error| unreadable(0, error))?;
+    let mut run = Run {
+        replay,
+        tally: Tally::default(),
+        ledger: Ledger::default(),
+        requests: keeps_requests.then(Sorter::default),
+        formats_checks: out.is_some(),
+        forfeits: 0,
+        policy_warnings: Vec::new(),
+    };
+    let (mut timeline, mut advice) = (Timeline::default(), LOG_ADVICE);
+    for line in 0.. {
+        let Some(text) = lines.next_line().map_err(|error| unreadable(line, error))? else { break };
+        progress.step(|_| position.get());
+        if text.is_empty() {
+            continue;
+        }
+        let event = Event::parse(text).map_err(|message| invalid(line, message + advice))?;
+        advice = "";
+        timeline.add(line + 1, event.at);
+        let answer = run.step(line, event).map_err(|error| match error {
+            StepError::Invalid(message) => RunError::from(invalid(line, message)),
+            StepError::Spool(error) => error.into(),
+        })?;
+        if let Some(out) = &mut out {
+            writeln!(out, "{answer}").map_err(RunError::write)?;
+        }
+    }
+    Ok(Results {
+        files: vec![name],
+        is_trace: true,
+        span: timeline.description("event"),
+        forfeits: run.forfeits,
+        warnings: timeline.warnings().chain(run.policy_warnings).collect(),
+        requests: run.requests.unwrap_or_default().finish()?,
+        ..run.tally.finish(run.replay.specs())?
+    })
+}
+
+enum StepError {
+    Invalid(String),
+    Spool(SpoolError),
+}
+
+impl From<String> for StepError {
+    fn from(message: String) -> Self {
+        StepError::Invalid(message)
+    }
+}
+
+impl From<SpoolError> for StepError {
+    fn from(error: SpoolError) -> Self {
+        StepError::Spool(error)
+    }
+}
+
+impl From<serde_json::Error> for StepError {
+    fn from(error: serde_json::Error) -> Self {
+        StepError::Invalid(format!("cannot serialize the result: {error}"))
+    }
+}
+
+struct Run {
+    replay: Replay,
+    tally: Tally,
+    ledger: Ledger,
+    /// The limits of all checks, if a report needs them.
+    requests: Option<Sorter>,
+    /// True if the results of checks are printed.
+    formats_checks: bool,
+    forfeits: u64,
+    /// Warnings about the first few policy changes whose effect is easy to misjudge.
+    policy_warnings: Vec<String>,
+}
+
+/// The options of a check.
+#[derive(Clone, Copy)]
+struct CheckOptions {
+    list: bool,
+    peek: bool,
+    max_delay: Option<Micros>,
+}
+
+impl Run {
+    /// Runs the event on the zero-based `line` and returns its result as JSON. A check returns an empty string unless
+    /// the results of checks are printed.
+    fn step(&mut self, line: usize, Event { at, kind }: Event) -> Result<String, StepError> {
+        let earlier = |event: &str, target: usize| match target < line {
+            true => Ok(target),
+            false => Err(format!(
+                "{event} must refer to an earlier line, but line {line} refers to line {target} (counting from 0)"
+            )),
+        };
+        match kind {
+            EventKind::Check { limits, list, peek, max_delay } => {
+                self.check(line, at, limits, Vec::new(), CheckOptions { list, peek, max_delay })
+            }
+            EventKind::CheckWithLimits { limits, caller_limits, list, peek, max_delay } => {
+                self.check(line, at, limits, caller_limits, CheckOptions { list, peek, max_delay })
+            }
+            EventKind::Refund { line: target } => {
+                let entry = self.ledger.take(earlier("refund", target)?)?;
+                // Only a repeated refund reports false. Refunding a line that charged nothing is a successful no-op.
+                let refunded = entry != Entry::Refunded;
+                self.replay.refund(at, entry.granted())?;
+                Ok(jsonl::refunded(refunded)?)
+            }
+            EventKind::Renew { line: target } => {
+                let entry = self.ledger.get(earlier("renew", target)?)?;
+                Ok(jsonl::renewed(self.replay.renew(at, entry.granted())?)?)
+            }
+            EventKind::Adjust { policy, key, units } => {
+                Ok(jsonl::adjusted(&self.replay.adjust(at, &policy, &key, units)?)?)
+            }
+            EventKind::Override(spec) => {
+                self.replay.set_override(at, &spec)?;
+                Ok(jsonl::applied(None)?)
+            }
+            EventKind::Apply(policy) => self.apply(line, at, (*policy).into()),
+            EventKind::ApplySpec(spec) => self.apply(line, at, *spec),
+            EventKind::Forfeit => {
+                self.replay.forfeit(at)?;
+                self.forfeits += 1;
+                Ok(jsonl::applied(None)?)
+            }
+        }
+    }
+
+    fn apply(&mut self, line: usize, at: Stamp, policy: PolicySpec) -> Result<String, StepError> {
+        if let Some(Algorithm::TokenBucket { capacity, .. }) = self.replay.find(&policy.name).map(|old| old.algorithm)
+            && let Some(warning) = policies::raised_capacity_warning(capacity, &policy)
+            && self.policy_warnings.len() < LISTED_ITEMS
+        {
+            self.policy_warnings.push(format!("line {}: {warning}", line + 1));
+        }
+        let warnings = self.replay.install(at, vec![policy])?;
+        Ok(jsonl::applied(warnings.first())?)
+    }
+
+    /// Runs a check, counts it, and stores its charges for later refunds.
+    fn check(
+        &mut self,
+        line: usize,
+        at: Stamp,
+        limits: Vec<NamedLimit>,
+        caller_limits: Vec<Option<u64>>,
+        CheckOptions { list, peek, max_delay }: CheckOptions,
+    ) -> Result<String, StepError> {
+        match self.replay.check(at, limits, caller_limits, peek, max_delay)? {
+            CheckResult::Decided(outcome) => {
+                if let Some(granted) = &outcome.granted {
+                    self.ledger.insert(line, granted)?;
+                }
+                for (ordinal, limit) in (0..).zip(&outcome.limits).filter(|_| !peek) {
+                    // An unlimited key has no answer.
+                    let answer = outcome.decision.limits.iter().find(|answer| answer.ordinal == ordinal);
+                    let verdict = match (answer.is_none_or(|answer| answer.allowed), outcome.decision.allowed) {
+                        (false, _) => Verdict::Denied,
+                        (true, true) => Verdict::Granted,
+                        (true, false) => Verdict::DeniedElsewhere,
+                    };
+                    self.count(limit, verdict)?;
+                }
+                Ok(if self.formats_checks { jsonl::line(&outcome, list)? } else { String::new() })
+            }
+            CheckResult::Refused(limits) => {
+                for RefusedLimit { limit, above_max_cost } in limits.iter().filter(|_| !peek) {
+                    self.count(limit, if *above_max_cost { Verdict::Refused } else { Verdict::DeniedElsewhere })?;
+                }
+                Ok(if self.formats_checks { jsonl::refused(&limits, list)? } else { String::new() })
+            }
+        }
+    }
+
+    /// Counts one limit of a check, unless its policy is disabled.
+    fn count(&mut self, limit: &NamedLimit, verdict: Verdict) -> Result<(), SpoolError> {
+        let policy = self.replay.index_of(&limit.policy);
+        let Some(index) = policy.filter(|index| self.replay.policies()[*index].mode != Mode::Disabled) else {
+            return Ok(());
+        };
+        let now = self.replay.now();
+        if let Some(requests) = &mut self.requests {
+            requests.push(Record { order: now, value: limit.cost.get(), policy, key: &limit.key })?;
+        }
+        self.tally.add(index, &limit.key, now, verdict)
+    }
+}
