@@ -4,7 +4,8 @@
 //! |---|---|
 //! | [`node`] | assembles all other modules into a node; start here |
 //! | [`server`], [`services`], [`metrics`] | connections, gRPC handlers and metrics |
-//! | [`sequencer`] | batches and stamps each shard's commands, and proposes them |
+//! | [`tls`], `auth` | the node's certificates; principals and their rights |
+//! | [`sequencer`], `hot_keys` | batches and stamps each shard's commands, and proposes them; tracks busy keys |
 //! | [`raft`], [`transport`] | Raft groups, snapshots, and the links between nodes |
 //! | [`control`] | the control group's state: nodes, shards and policies |
 //! | [`log`], [`disk`], [`backup`] | the write-ahead log, file access, restore and salvage |
@@ -13,12 +14,14 @@
 //! | [`platform`] | calls that differ between Linux and other systems |
 //! | [`testing`] | test doubles |
 
+mod auth;
 pub mod backup;
 pub mod caps;
 pub mod clock;
 mod compat;
 pub mod control;
 pub mod disk;
+mod hot_keys;
 pub mod identity;
 pub mod log;
 pub mod memory;
@@ -33,6 +36,7 @@ pub mod server;
 pub mod services;
 pub mod settings;
 pub mod testing;
+pub mod tls;
 pub mod transport;
 
 pub use compat::*;

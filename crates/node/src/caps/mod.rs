@@ -3,11 +3,13 @@
 //! All constants are re-exported here. Compile-time assertions next to them check the relations that they must satisfy.
 
 mod admin;
+mod auth;
 mod bootstrap;
 mod clock;
 mod compat;
 mod control;
 mod disk;
+mod keys;
 mod log;
 mod memory;
 mod placement;
@@ -15,16 +17,19 @@ mod raft;
 mod sequencer;
 mod server;
 mod services;
+mod tls;
 mod transport;
 
 pub use quorate_core::caps::{CLUSTER_NAME_BYTES, NODES, REPLICA_COUNTS, REPLICA_COUNTS_TEXT, SHARDS};
 
 pub use self::admin::*;
+pub use self::auth::*;
 pub use self::bootstrap::*;
 pub use self::clock::*;
 pub use self::compat::*;
 pub use self::control::*;
 pub use self::disk::*;
+pub use self::keys::*;
 pub use self::log::*;
 pub use self::memory::*;
 pub use self::placement::*;
@@ -32,4 +37,5 @@ pub use self::raft::*;
 pub use self::sequencer::*;
 pub use self::server::*;
 pub use self::services::*;
+pub use self::tls::*;
 pub use self::transport::*;

@@ -4,7 +4,7 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::{FileExt, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Mutex, Once};
 use std::time::Instant;
@@ -91,7 +91,7 @@ impl Directory {
             let lock = fs::File::open(&path).map_err(|e| explain_missing_lock(e, &root, &path))?;
             lock.try_lock().map(|()| lock)
         } else {
-            fs::create_dir_all(&root).map_err(|e| with_context(e, "create", &root))?;
+            create_private_dir(&root).map_err(|e| with_context(e, "create", &root))?;
             acquire_lock(&path)
         };
         let lock = held.map_err(|e| match e {
@@ -123,6 +123,11 @@ impl Directory {
     fn writable(&self) -> io::Result<()> {
         if self.read_only { Err(io::Error::from(io::ErrorKind::ReadOnlyFilesystem)) } else { Ok(()) }
     }
+}
+
+/// Creates a directory and its missing parents, accessible to their owner only.
+fn create_private_dir(path: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
 /// Opens or creates a lock file, locks it until the returned file is closed, and records this process's ID in it for
@@ -181,7 +186,7 @@ impl Files for Directory {
     fn create(&self, path: &str) -> io::Result<Box<dyn File>> {
         self.writable()?;
         let path = self.path(path)?;
-        let file = fs::OpenOptions::new().read(true).write(true).create_new(true).open(&path);
+        let file = fs::OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path);
         file.map(RealFile::boxed).map_err(|e| with_context(e, "create", &path))
     }
 
@@ -217,7 +222,7 @@ impl Files for Directory {
     fn make_dir(&self, dir: &str) -> io::Result<()> {
         self.writable()?;
         let path = self.path(dir)?;
-        fs::create_dir_all(&path).map_err(|e| with_context(e, "create", &path))
+        create_private_dir(&path).map_err(|e| with_context(e, "create", &path))
     }
 
     fn sync_dir(&self, dir: &str) -> io::Result<()> {

@@ -63,7 +63,7 @@ impl Cluster for Node {
     }
 
     fn status(&self) -> v1::NodeStatus {
-        v1::NodeStatus {
+        let mut status = v1::NodeStatus {
             address: self.advertise(),
             zone: self.settings.zone.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -74,7 +74,9 @@ impl Cluster for Node {
             uptime_us: self.env.clock.monotonic().since(self.started).0 as u64,
             false_positives: self.reports.counts().into_iter().collect(),
             ..self.member().map(|member| member.status()).unwrap_or_default()
-        }
+        };
+        self.report_security(&mut status);
+        status
     }
 
     fn now(&self) -> Stamp {

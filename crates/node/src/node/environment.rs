@@ -12,7 +12,8 @@ use crate::disk::{Disk, RealDisk};
 use crate::identity::Identity;
 use crate::memory;
 use crate::random::{Random, SystemRandom};
-use crate::transport::{Directory, JoinTransport, TonicJoinTransport, TonicPeers, Transport};
+use crate::tls::NodeTls;
+use crate::transport::{Directory, JoinTransport, TlsJoinTransport, TonicJoinTransport, TonicPeers, Transport};
 
 /// A function that opens the control database.
 pub type OpenStore = dyn Fn() -> BoxFuture<'static, Result<Arc<dyn ControlStore>, StoreError>> + Send + Sync;
@@ -71,5 +72,15 @@ impl Environment {
             memory: memory::available_bytes(),
             commands_version: COMMANDS_VERSION,
         })
+    }
+
+    /// Replaces both transports with gRPC ones that connect to other nodes as `tls` says.
+    #[must_use]
+    pub fn with_tls(self, tls: NodeTls) -> Environment {
+        Environment {
+            newcomers: Arc::new(TlsJoinTransport::new(tls.clone())),
+            transport: Arc::new(move |me, directory| Arc::new(TonicPeers::new(me, directory).with_tls(tls.clone()))),
+            ..self
+        }
     }
 }

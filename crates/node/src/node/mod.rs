@@ -18,6 +18,7 @@
 //! | `upgrade` | the control leader's check before it raises the cluster version |
 //! | `rebalancer` | moving replicas and leaderships |
 //! | `watchdog`, `disk_guard` | detecting removal, unreachability, duplicates and disk problems |
+//! | `serving` | the gRPC services, TLS and authorization on the node's port |
 //! | `peer`, `admin` | the node's side of the peer and admin services |
 //! | `failure` | fatal errors |
 
@@ -35,25 +36,26 @@ mod peer;
 pub mod process;
 mod rebalancer;
 mod replica;
+mod serving;
 pub(crate) mod spec;
 mod upgrade;
 mod watchdog;
 
 use std::future::Future;
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use futures::future::{BoxFuture, FutureExt, ready};
 use quorate_proto::v1;
-use quorate_proto::v1::versions_server::VersionsServer;
+use quorate_proto::v1::peer_request::Kind;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::Instant;
 use tonic::Status;
-use tonic::service::Routes;
 
 use self::failure::Failed;
 use self::member::{Member, MemberError};
-use self::peer::Peers;
+use crate::auth::Gate;
 use crate::caps;
 use crate::clock::Monotonic;
 use crate::disk::{Disk, Files, ignore_not_found};
@@ -64,8 +66,9 @@ use crate::raft::dispatch::NodeCalls;
 use crate::raft::snapshots;
 use crate::services::ingress::Ingress;
 use crate::services::topology::{TopologyReceiver, TopologySender};
-use crate::services::{Admin, Checks, Health, Reports, Subscribers, Topology, peer_calls, routes};
+use crate::services::{Health, Reports, Subscribers, peer_calls};
 use crate::settings::Settings;
+use crate::tls::NodeTls;
 use crate::transport::Handler;
 
 pub use self::assignment::AssignError;
@@ -82,6 +85,10 @@ pub struct Node {
     clients: TopologySender,
     subscribers: Subscribers,
     health: Health,
+    /// The status in `health`, for the readiness probe.
+    is_serving: AtomicBool,
+    tls: NodeTls,
+    gate: Gate,
     member: OnceLock<Arc<Member>>,
     /// The node's assignment while it is reserved but not yet activated.
     reservation: watch::Sender<Option<MemberFile>>,
@@ -114,17 +121,31 @@ impl Node {
     /// Fails if the disk or its contents are unusable, or the node was removed from its cluster. The message includes a
     /// remedy.
     pub async fn start(settings: Settings, env: Environment) -> Result<Arc<Node>, Failure> {
-        Node::start_boxed(settings, env).await
+        Node::start_boxed(settings, env, NodeTls::default()).await
+    }
+
+    /// Like [`start`](Self::start), for a node that [serves](Self::serve) with `tls`. To dial other nodes with it too,
+    /// pass an environment from [`Environment::with_tls`].
+    ///
+    /// # Errors
+    ///
+    /// Fails in the same cases as [`start`](Self::start).
+    pub async fn start_with_tls(settings: Settings, env: Environment, tls: NodeTls) -> Result<Arc<Node>, Failure> {
+        Node::start_boxed(settings, env, tls).await
     }
 
     /// Boxes the startup. An `async fn` is compiled in each crate that awaits it, together with every task that it
     /// spawns, which here is the whole node.
     #[inline(never)]
-    fn start_boxed(settings: Settings, env: Environment) -> BoxFuture<'static, Result<Arc<Node>, Failure>> {
-        Box::pin(Node::open(settings, env))
+    fn start_boxed(
+        settings: Settings,
+        env: Environment,
+        tls: NodeTls,
+    ) -> BoxFuture<'static, Result<Arc<Node>, Failure>> {
+        Box::pin(Node::open(settings, env, tls))
     }
 
-    async fn open(settings: Settings, env: Environment) -> Result<Arc<Node>, Failure> {
+    async fn open(settings: Settings, env: Environment, tls: NodeTls) -> Result<Arc<Node>, Failure> {
         clean_and_sync_directories(&env.disk).await.map_err(|error| error.to_string())?;
         let member_file = MemberFile::load(&env.disk).await.map_err(|error| error.to_string())?;
         let node = Arc::new_cyclic(|me| Node {
@@ -132,6 +153,9 @@ impl Node {
             clients: watch::channel(None).0,
             subscribers: Subscribers::default(),
             health: Health::default(),
+            is_serving: AtomicBool::new(false),
+            gate: serving::gate(me, &tls),
+            tls,
             member: OnceLock::new(),
             reservation: watch::channel(None).0,
             misdirected: watch::channel(None).0,
@@ -148,7 +172,7 @@ impl Node {
             settings,
             env,
         });
-        node.health.set_serving(false).await;
+        node.set_serving(false).await;
         let join = node.settings.join.split(',').filter(|address| !address.is_empty());
         let join: Vec<String> = join.map(str::to_owned).collect();
         if member_file.as_ref().is_none_or(|member_file| !member_file.began) {
@@ -176,18 +200,6 @@ impl Node {
             None => tracing::info!(address = node.advertise(), "this node is in no cluster yet"),
         }
         Ok(node)
-    }
-
-    /// Returns the node's gRPC services, ready to be served.
-    pub fn routes(&self) -> Routes {
-        let newest = self.clients.subscribe();
-        let checks = Checks::new(Arc::clone(&self.ingress), self.advertise(), Arc::clone(&self.reports), newest);
-        let topology = Topology::new(self.clients.subscribe(), self.subscribers.clone());
-        // The caller's reference keeps the `Arc` alive, so the upgrade cannot fail.
-        let node = self.me.upgrade().expect("a node is always inside its Arc");
-        let versions =
-            VersionsServer::new(Admin::new(Arc::clone(&node))).max_decoding_message_size(caps::ADMIN_MESSAGE_BYTES);
-        routes(checks, topology, Admin::new(Arc::clone(&node)), Peers::new(node), &self.health).add_service(versions)
     }
 
     /// Returns the entry point for clients' frames.
@@ -256,6 +268,16 @@ impl Node {
         admission::admit(self, request).await
     }
 
+    /// Returns whether the node is a member, runs its shards and is not stopping.
+    pub fn is_serving(&self) -> bool {
+        self.is_serving.load(Ordering::Relaxed)
+    }
+
+    async fn set_serving(&self, is_serving: bool) {
+        self.is_serving.store(is_serving, Ordering::Relaxed);
+        self.health.set_serving(is_serving).await;
+    }
+
     fn fail(&self, why: impl Into<Failure>) {
         failure::fail(&self.failed, why);
     }
@@ -263,7 +285,7 @@ impl Node {
     /// Reports the node as not serving and transfers all its leaderships. The node keeps answering calls until
     /// [`shutdown`](Self::shutdown).
     pub async fn transfer_leaderships(&self) {
-        self.health.set_serving(false).await;
+        self.set_serving(false).await;
         if let Some(member) = self.member() {
             member.prepare_to_stop().await;
         }
@@ -336,7 +358,7 @@ impl Node {
         tokio::spawn(watchdog::detect_duplicate_node(self.me.clone()));
         let _ = self.member.set(member);
         self.reservation.send_replace(None);
-        self.health.set_serving(true).await;
+        self.set_serving(true).await;
         tokio::spawn(rebalancer::run(self.me.clone()));
         tracing::info!(node = identity.node.0, cluster = %identity.cluster, "this node is a member of a cluster");
         Ok(())
@@ -348,7 +370,10 @@ impl Node {
         Box::new(move |kind, body| match node.upgrade() {
             Some(node) => {
                 node.peer_called.notify_one();
-                peer_calls::answer(&node, &*node.env.clock, kind, body)
+                match kind {
+                    Kind::Keys => node.keys().answer(body),
+                    _ => peer_calls::answer(&node, &*node.env.clock, kind, body),
+                }
             }
             None => ready(Err("the node is stopping".to_owned())).boxed(),
         })

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures::stream::BoxStream;
+use quorate_core::NodeId;
 use quorate_proto::v1;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
@@ -10,6 +11,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::Node;
 use super::assignment::AssignError;
+use crate::auth::{Access, Action};
 use crate::identity::ClusterId;
 use crate::transport::tonic::{PeerService, cluster_of};
 
@@ -79,6 +81,12 @@ impl v1::peer_server::Peer for Peers {
     }
 
     async fn join(&self, request: Request<v1::JoinRequest>) -> Result<Response<v1::JoinResponse>, Status> {
-        self.node.admit(request.into_inner()).await.map(Response::new)
+        let (access, request) = (Access::of(request.extensions()), request.into_inner());
+        let new_address = (request.node_id == 0).then(|| request.address.clone());
+        let admitted = self.node.admit(request).await?;
+        if let Some(address) = new_address {
+            access.audit(Action::NodeJoin, &NodeId(admitted.node_id).to_string(), b"", &address);
+        }
+        Ok(Response::new(admitted))
     }
 }

@@ -85,6 +85,7 @@ impl Replica {
             keys_percent: percent(usage.keys + usage.resets, bounds.keys),
             sliding_logs_percent: percent(usage.log_bytes, bounds.log_bytes),
             evicted: usage.evicted,
+            overrides: state.override_count(),
             sessions: usage.sessions,
             policy_version: state.policies().version.0,
             stamp_us: state.stamp().0,

@@ -1,4 +1,4 @@
-//! Accepts TCP connections, limits their number, and closes those that stay silent.
+//! Accepts TCP connections and limits their number.
 //!
 //! Each connection costs a file descriptor and memory, both of which the log needs too. A connection therefore takes a
 //! *slot*, and there are fewer slots than the process's limit on open files. Slots are [limited per
@@ -6,7 +6,8 @@
 //!
 //! No number of clients may cut nodes off from each other or from the operator. If no common slot is available, a
 //! connection gets one of [a few reserved slots](caps::RESERVED_CONNECTIONS), which serve only calls from nodes and
-//! operators. Anyone can make such calls, so reserved slots are limited per address too.
+//! operators. If authentication is required, such a call needs a node's or an operator's credentials. Anyone can hold a
+//! reserved slot until its timeout, so these slots are limited per address too.
 //!
 //! ```text
 //!  connection ─► common slot? ── no ──► reserved slot? ── no ──► closed
@@ -15,8 +16,7 @@
 //!                stays open             stays open for such calls; a client call instead is rejected and closes it
 //! ```
 
-use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,18 +24,22 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::{FutureExt as _, Stream};
-use quorate_proto::framing;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
+use quorate_tls::{Identity, IdentityError};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, Sleep, sleep};
-use tonic::transport::server::{Connected, TcpIncoming};
+use tonic::transport::server::TcpIncoming;
 
 use super::per_address::{PerAddressBudget, Share};
 use crate::caps;
 
-/// The length in bytes of HTTP/2's client connection preface (RFC 9113, section 3.4).
-const PREFACE_BYTES: usize = 24;
-const _: () = assert!(framing::PREFACE.len() == PREFACE_BYTES);
+/// An accepted connection from which nothing has been read.
+pub(super) struct Accepted {
+    pub(super) stream: TcpStream,
+    pub(super) caller: Caller,
+    pub(super) slot: Share,
+    /// The time by which the connection must have sent its preface, or on a reserved slot, a node or operator call.
+    pub(super) deadline: Instant,
+}
 
 /// A stream of accepted connections, each holding a slot.
 pub(super) struct Connections {
@@ -79,7 +83,7 @@ impl Connections {
 }
 
 impl Stream for Connections {
-    type Item = io::Result<Connection>;
+    type Item = Accepted;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
@@ -105,9 +109,12 @@ impl Stream for Connections {
                             (self.reserved.take(from.ip()), Some(Arc::default()))
                         }
                     };
-                    if let Some(slot) = slot {
-                        return Poll::Ready(Some(Ok(Connection::new(stream, reserved, slot))));
-                    }
+                    let Some(slot) = slot else { continue };
+                    let timeout =
+                        if reserved.is_some() { caps::RESERVED_CONNECTION_TIMEOUT } else { caps::PREFACE_TIMEOUT };
+                    let caller =
+                        Caller { address: slot.address(), remote: from, is_tls: false, certificate: None, reserved };
+                    return Poll::Ready(Some(Accepted { stream, caller, slot, deadline: Instant::now() + timeout }));
                 }
             }
         }
@@ -119,6 +126,13 @@ impl Stream for Connections {
 pub(crate) struct Caller {
     /// The remote address; for IPv6, its /64 network.
     pub(crate) address: IpAddr,
+    /// The exact remote address.
+    pub(crate) remote: SocketAddr,
+    /// True if the connection uses TLS.
+    pub(crate) is_tls: bool,
+    /// The identity in the caller's verified certificate, or the reason why it names none. `None` if the caller
+    /// presented no certificate.
+    pub(crate) certificate: Option<Arc<Result<Identity, IdentityError>>>,
     /// The state of the connection's reserved slot, or `None` if it has a common slot.
     pub(crate) reserved: Option<Arc<ReservedSlot>>,
 }
@@ -127,12 +141,19 @@ pub(crate) struct Caller {
 #[derive(Debug, Default)]
 pub(crate) struct ReservedSlot {
     /// True once a node or operator call has been made.
-    is_used: AtomicBool,
+    pub(super) is_used: AtomicBool,
     /// True once a call has been rejected.
-    is_refused: AtomicBool,
+    pub(super) is_refused: AtomicBool,
 }
 
 impl Caller {
+    /// Returns a caller on loopback with a common slot.
+    #[cfg(test)]
+    pub(crate) fn for_test(is_tls: bool, certificate: Option<Identity>) -> Caller {
+        let remote = SocketAddr::from(([127, 0, 0, 1], 1));
+        Caller { address: remote.ip(), remote, is_tls, certificate: certificate.map(Ok).map(Arc::new), reserved: None }
+    }
+
     /// Returns whether the connection's slot permits a call. A reserved slot permits only node and operator calls, and
     /// such a call lets the connection stay open.
     pub(super) fn may_call(&self, is_privileged: bool) -> bool {
@@ -152,111 +173,23 @@ impl Caller {
     }
 }
 
-/// An accepted connection, which holds its slot until it is dropped.
-pub(super) struct Connection {
-    stream: TcpStream,
-    /// The number of bytes received, and the timer that closes the connection. `None` once the connection has sent the
-    /// preface (common slot) or made a node or operator call (reserved slot).
-    handshake: Option<(usize, Pin<Box<Sleep>>)>,
-    /// The byte that [`Connection::is_framed`] has read, until it is read again.
-    first_byte: Option<u8>,
-    caller: Caller,
-    _slot: Share,
-}
-
-impl Connection {
-    fn new(stream: TcpStream, reserved: Option<Arc<ReservedSlot>>, slot: Share) -> Connection {
-        let timeout = if reserved.is_some() { caps::RESERVED_CONNECTION_TIMEOUT } else { caps::PREFACE_TIMEOUT };
-        let caller = Caller { address: slot.address(), reserved };
-        Connection { stream, handshake: Some((0, Box::pin(sleep(timeout)))), first_byte: None, caller, _slot: slot }
-    }
-
-    /// Waits for the first byte, and returns whether it is that of the framing's preface. The byte is not consumed.
-    pub(super) async fn is_framed(&mut self) -> io::Result<bool> {
-        self.first_byte = Some(self.read_u8().await?);
-        Ok(self.first_byte == Some(framing::PREFACE[0]))
-    }
-}
-
-impl Connected for Connection {
-    type ConnectInfo = Caller;
-
-    fn connect_info(&self) -> Caller {
-        self.caller.clone()
-    }
-}
-
-impl AsyncRead for Connection {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let this = &mut *self;
-        if let Some(byte) = this.first_byte.take_if(|_| buffer.remaining() > 0) {
-            buffer.put_slice(&[byte]);
-            return Poll::Ready(Ok(()));
-        }
-        let Some((received, timeout)) = &mut this.handshake else {
-            return Pin::new(&mut this.stream).poll_read(cx, buffer);
-        };
-        let reserved = this.caller.reserved.as_ref();
-        if reserved.map_or(*received >= PREFACE_BYTES, |slot| slot.is_used.load(Ordering::Relaxed)) {
-            this.handshake = None;
-            return Pin::new(&mut this.stream).poll_read(cx, buffer);
-        }
-        if timeout.poll_unpin(cx).is_ready() {
-            let problem = "timed out waiting for the preface or, on a reserved slot, for a node or operator call";
-            return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, problem)));
-        }
-        let before = buffer.filled().len();
-        ready!(Pin::new(&mut this.stream).poll_read(cx, buffer))?;
-        *received += buffer.filled().len() - before;
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl AsyncWrite for Connection {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let this = &mut *self;
-        ready!(Pin::new(&mut this.stream).poll_flush(cx))?;
-        if let (Some(reserved), Some((_, timeout))) = (&this.caller.reserved, &mut this.handshake)
-            && reserved.is_refused.load(Ordering::Relaxed)
-        {
-            // Many clients keep the connection open after a rejection, and a node may need the slot, so shorten the
-            // timer.
-            let soon = timeout.deadline().min(Instant::now() + caps::RESERVED_REJECTION_GRACE);
-            timeout.as_mut().reset(soon);
-        }
-        Poll::Ready(Ok(()))
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bytes: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, bytes)
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::io;
+
     use futures::StreamExt as _;
-    use tokio::io::AsyncWriteExt as _;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tonic::transport::server::Connected as _;
 
     use super::*;
+    use crate::server::connection::{Connection, PREFACE_BYTES};
+
+    async fn accept(connections: &mut Connections) -> Connection {
+        connections.next().await.unwrap().into()
+    }
 
     /// Returns a listener on which one address can get `per_address` common slots.
-    async fn connections(per_address: usize) -> (Connections, std::net::SocketAddr) {
+    async fn connections(per_address: usize) -> (Connections, SocketAddr) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         (Connections::new(listener, 2 * per_address), address)
@@ -270,7 +203,7 @@ mod tests {
         // One address also gets half of the reserved slots.
         for _ in 0..2 + caps::RESERVED_CONNECTIONS / 2 {
             clients.push(TcpStream::connect(address).await.unwrap());
-            accepted.push(connections.next().await.unwrap().unwrap());
+            accepted.push(accept(&mut connections).await);
         }
         let mut more = TcpStream::connect(address).await.unwrap();
         let closed = async { assert_eq!(more.read(&mut [0]).await.unwrap(), 0) };
@@ -280,14 +213,14 @@ mod tests {
         }
         accepted.pop();
         let _another = TcpStream::connect(address).await.unwrap();
-        assert!(connections.next().await.unwrap().is_ok());
+        assert!(connections.next().await.is_some());
     }
 
     #[tokio::test(start_paused = true)]
     async fn connection_without_a_preface_times_out() {
         let (mut connections, address) = connections(1).await;
         let mut client = TcpStream::connect(address).await.unwrap();
-        let mut silent = connections.next().await.unwrap().unwrap();
+        let mut silent = accept(&mut connections).await;
         client.write_all(&[b'P'; PREFACE_BYTES - 1]).await.unwrap();
         let mut read = [0; PREFACE_BYTES];
         silent.read_exact(&mut read[..PREFACE_BYTES - 1]).await.unwrap();
@@ -296,7 +229,7 @@ mod tests {
         drop(silent);
 
         let mut client = TcpStream::connect(address).await.unwrap();
-        let mut active = connections.next().await.unwrap().unwrap();
+        let mut active = accept(&mut connections).await;
         client.write_all(&[b'P'; PREFACE_BYTES]).await.unwrap();
         active.read_exact(&mut read).await.unwrap();
         let later = async {
@@ -313,7 +246,7 @@ mod tests {
         let (mut ends, mut accepted) = (Vec::new(), Vec::new());
         for _ in 0..3 {
             ends.push(TcpStream::connect(address).await.unwrap());
-            accepted.push(connections.next().await.unwrap().unwrap());
+            accepted.push(accept(&mut connections).await);
         }
         let [first, node, client] = &mut accepted[..] else { panic!("expected three connections") };
         assert!(first.connect_info().may_call(false));
@@ -334,9 +267,9 @@ mod tests {
     async fn rejected_client_loses_its_reserved_slot_early() {
         let (mut connections, address) = connections(1).await;
         let _first = TcpStream::connect(address).await.unwrap();
-        let _common = connections.next().await.unwrap().unwrap();
+        let _common = accept(&mut connections).await;
         let _client = TcpStream::connect(address).await.unwrap();
-        let reserved = connections.next().await.unwrap().unwrap();
+        let reserved = accept(&mut connections).await;
         let (start, caller) = (Instant::now(), reserved.connect_info());
         let (mut calls, mut answers) = tokio::io::split(reserved);
         let refused = async {

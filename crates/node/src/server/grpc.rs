@@ -1,53 +1,141 @@
-//! The gRPC server: one port for clients, operators and other nodes, with its HTTP/2 limits and graceful shutdown.
-//! Connections that begin with the framing's preface go to [`framed`] instead.
+//! The server on the node's one port for clients, operators and other nodes: the task of each connection, the HTTP/2
+//! limits and the graceful shutdown. Connections that begin with the framing's preface go to [`framed`].
 
+use std::convert::Infallible;
 use std::future::{Future, ready};
-use std::io;
+use std::pin::pin;
+use std::sync::Arc;
 
-use futures::{Stream, StreamExt as _, TryFutureExt as _};
+use futures::future::BoxFuture;
+use futures::{FutureExt as _, StreamExt as _, stream};
+use quorate_tls::Tls;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tonic::Status;
 use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::transport::server::Connected as _;
-use tower::layer::layer_fn;
 
-use super::connections::{Connection, Connections};
+use super::authorizer::{Authorized, Authorizer};
+use super::connection::Connection;
+use super::connections::{Accepted, Connections};
 use super::framed;
+use super::handshake::Handshakes;
 use super::memory_budget::MemoryBudget;
 use super::per_address::PerAddressBudget;
 use crate::caps;
+use crate::tls::NodeTls;
 
 /// Serves `routes` on `listener`, with at most `connection_limit` client connections, until `stop` resolves. It then
 /// accepts no new calls, and waits up to [`caps::STOP_GRACE`] for calls in flight. Streams that clients keep open do
 /// not delay it any longer.
 ///
+/// It serves plaintext, and authenticates nobody. [`Node::serve`](crate::node::Node::serve) adds TLS and roles.
+///
 /// # Errors
-/// Fails if the server hits a fatal transport error.
+/// Never fails: an error ends only the connection on which it occurs.
 pub async fn serve(
     listener: TcpListener,
     connection_limit: usize,
     routes: Routes,
     stop: impl Future<Output = ()>,
 ) -> Result<(), tonic::transport::Error> {
-    let (stopping, stopped) = tokio::sync::oneshot::channel::<()>();
-    let signal = async {
-        // Dropping the sender also stops the server.
-        let _ = stopped.await;
-    };
-    let common =
-        PerAddressBudget::new(caps::CALL_BUDGET_BYTES.max(connection_limit * caps::CALL_BUDGET_BYTES_PER_CONNECTION));
-    let reserved = PerAddressBudget::new(caps::CALL_BUDGET_BYTES);
-    // Each framed connection holds a receiver while it is open.
-    let (framed_connections, open) = watch::channel(());
-    let services = MemoryBudget::new(routes.clone().prepare(), common.clone(), reserved.clone());
-    let http2 = divert_framed(Connections::new(listener, connection_limit), move |connection| {
-        let (caller, services, open) = (connection.connect_info(), services.clone(), open.clone());
-        tokio::spawn(async move {
-            framed::serve(connection, caller, services).await;
-            drop(open);
-        });
+    serve_with(listener, connection_limit, routes, NodeTls::default(), None, stop).await;
+    Ok(())
+}
+
+/// Like [`serve`], with the node's certificates, and with every call passing through `authorizer`.
+pub(crate) async fn serve_with(
+    listener: TcpListener,
+    connection_limit: usize,
+    routes: Routes,
+    tls: NodeTls,
+    authorizer: Option<Arc<dyn Authorizer>>,
+    stop: impl Future<Output = ()>,
+) {
+    let port = Arc::new(Port::new(connection_limit, routes, tls, authorizer));
+    // Each connection holds a receiver while it is open.
+    let stopping = watch::Sender::new(false);
+    let accepting = Connections::new(listener, connection_limit).for_each(|accepted| {
+        Arc::clone(&port).spawn(accepted, stopping.subscribe());
+        ready(())
     });
+    tokio::select! {
+        () = accepting => {}
+        () = stop => {}
+    }
+    stopping.send_replace(true);
+    let _ = timeout(caps::STOP_GRACE, stopping.closed()).await;
+}
+
+/// The state that the connections of one listener share.
+struct Port {
+    tls: NodeTls,
+    handshakes: Handshakes,
+    services: MemoryBudget<Authorized>,
+}
+
+impl Port {
+    fn new(connection_limit: usize, routes: Routes, tls: NodeTls, authorizer: Option<Arc<dyn Authorizer>>) -> Port {
+        let common = caps::CALL_BUDGET_BYTES.max(connection_limit * caps::CALL_BUDGET_BYTES_PER_CONNECTION);
+        let (common, reserved) = (PerAddressBudget::new(common), PerAddressBudget::new(caps::CALL_BUDGET_BYTES));
+        let is_tls_required = tls.is_auth_required();
+        let privileges = authorizer.clone().filter(|_| is_tls_required);
+        let services = Authorized { services: routes.prepare(), authorizer, is_tls_required };
+        let services = MemoryBudget::new(services, common, reserved).with_privileges_from(privileges);
+        Port { handshakes: Handshakes::new(tls.clone()), tls, services }
+    }
+
+    /// Serves a connection on a task of its own, so that a slow caller delays no other.
+    fn spawn(self: Arc<Self>, accepted: Accepted, stopping: watch::Receiver<bool>) {
+        tokio::spawn(async move { self.serve(accepted, stopping).await });
+    }
+
+    async fn serve(&self, accepted: Accepted, mut stopping: watch::Receiver<bool>) {
+        let opening = async {
+            let (mut connection, chain) = self.handshakes.negotiate(accepted).await?;
+            Some((connection.is_framed().await.ok()?, connection, chain))
+        };
+        let opened = tokio::select! {
+            opened = opening => opened,
+            _ = stopping.wait_for(|stopping| *stopping) => None,
+        };
+        let Some((is_framed, connection, chain)) = opened else { return };
+        let caller = connection.connect_info();
+        let _counted = self.tls.count_connection(caller.is_tls);
+        let (tls, is_refused) = (self.tls.clone(), self.tls.is_auth_required() && !caller.is_tls);
+        let from = caller.remote;
+        let ended = async move {
+            if is_refused {
+                sleep(caps::REFUSED_CONNECTION_LIFETIME).await;
+                return Status::unauthenticated("this node requires TLS");
+            }
+            tls.distrusted(chain, Tls::trusts_client).await;
+            let reason = "the client certificate has expired, or its CA is no longer trusted";
+            tracing::info!(%from, "closing a connection: {reason}");
+            Status::unauthenticated(reason)
+        };
+        if is_framed {
+            framed::serve(connection, caller, self.services.clone(), ended.boxed()).boxed().await;
+        } else {
+            serve_http2(connection, self.services.clone(), ended.boxed(), stopping).boxed().await;
+        }
+    }
+}
+
+/// Serves gRPC on one connection. When `ended` resolves or the node stops, the caller gets a `GOAWAY`, which moves its
+/// new calls to another connection. The remaining ones are cut off after [`caps::CONNECTION_END_GRACE`].
+async fn serve_http2(
+    mut connection: Connection,
+    services: MemoryBudget<Authorized>,
+    ended: BoxFuture<'static, Status>,
+    mut stopping: watch::Receiver<bool>,
+) {
+    // tonic can only shut down a whole server gracefully, so each connection has its own.
+    let mut handle = connection.handle();
+    let (go_away, going_away) = tokio::sync::oneshot::channel::<()>();
+    let incoming = stream::once(ready(Ok::<_, Infallible>(connection))).chain(stream::pending());
     let serving = Server::builder()
         .http2_keepalive_interval(Some(caps::KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(caps::KEEPALIVE_TIMEOUT))
@@ -55,43 +143,14 @@ pub async fn serve(
         .initial_stream_window_size(caps::STREAM_WINDOW_BYTES)
         .initial_connection_window_size(caps::CONNECTION_WINDOW_BYTES)
         .http2_max_header_list_size(caps::HEADER_BYTES)
-        .layer(layer_fn(move |services| MemoryBudget::new(services, common.clone(), reserved.clone())))
-        .add_routes(routes)
-        .serve_with_incoming_shutdown(http2, signal)
-        .and_then(async |()| {
-            framed_connections.closed().await;
-            Ok(())
-        });
-    let mut serving = std::pin::pin!(serving);
+        .serve_with_incoming_shutdown(services, incoming, going_away.map(drop));
+    let mut serving = pin!(serving);
     tokio::select! {
-        ended = &mut serving => return ended,
-        () = stop => drop(stopping),
+        _ = &mut serving => return,
+        () = handle.closed() => return,
+        _ = ended => {}
+        _ = stopping.wait_for(|stopping| *stopping) => {}
     }
-    match tokio::time::timeout(caps::STOP_GRACE, serving).await {
-        Ok(ended) => ended,
-        Err(_) => Ok(()),
-    }
-}
-
-/// Passes the framed connections to `on_framed`, and yields the others. A connection that sends nothing delays no
-/// other.
-fn divert_framed(
-    connections: Connections,
-    on_framed: impl Fn(Connection),
-) -> impl Stream<Item = io::Result<Connection>> {
-    let classify = async |accepted: io::Result<Connection>| {
-        let mut connection = accepted.ok()?;
-        Some((connection.is_framed().await.ok()?, connection))
-    };
-    // The connections' slots bound their number.
-    connections.map(classify).buffer_unordered(usize::MAX).filter_map(move |classified| {
-        ready(match classified {
-            Some((true, connection)) => {
-                on_framed(connection);
-                None
-            }
-            Some((false, connection)) => Some(Ok(connection)),
-            None => None,
-        })
-    })
+    drop(go_away);
+    let _ = timeout(caps::CONNECTION_END_GRACE, serving).await;
 }

@@ -1,4 +1,10 @@
-//! The HTTP server for metrics. It serves only `GET /metrics`, in the format that the `Accept` header asks for.
+//! The HTTP server for metrics and health probes, which need no credentials.
+//!
+//! | `GET` | Response |
+//! |---|---|
+//! | `/metrics` | the metrics, in the format that the `Accept` header asks for |
+//! | `/livez`, `/healthz` | 200 while the process runs |
+//! | `/readyz` | 200 while the node's gRPC health status is `SERVING`, otherwise 503 |
 //!
 //! A misbehaving client cannot slow down the node or other scrapers. Connections are few and [limited per
 //! address](PerAddressBudget), and each is closed after [`caps::SCRAPE_TIMEOUT`]. The text is rendered at most once
@@ -54,14 +60,21 @@ impl<F: Fn() -> String> Page<F> {
         }
     }
 
-    fn answer<B>(&self, request: &Request<B>) -> Response<Full<Bytes>> {
-        let is_metrics_request = request.method() == Method::GET && request.uri().path() == "/metrics";
-        let (status, kind, text) = if is_metrics_request {
-            let accept = request.headers().get_all(ACCEPT).iter().filter_map(|header| header.to_str().ok());
-            let format = Format::negotiate(accept);
-            (StatusCode::OK, format.content_type(), self.text(format))
-        } else {
-            (StatusCode::NOT_FOUND, "text/plain", Bytes::from_static(b"not found: only GET /metrics is served\n"))
+    fn answer<B>(&self, request: &Request<B>, is_ready: Option<bool>) -> Response<Full<Bytes>> {
+        let plain = |status, text: &'static str| (status, "text/plain", Bytes::from(text));
+        let path = if request.method() == Method::GET { request.uri().path() } else { "" };
+        let (status, kind, text) = match (path, is_ready) {
+            ("/metrics", _) => {
+                let accept = request.headers().get_all(ACCEPT).iter().filter_map(|header| header.to_str().ok());
+                let format = Format::negotiate(accept);
+                (StatusCode::OK, format.content_type(), self.text(format))
+            }
+            ("/livez" | "/healthz", _) | ("/readyz", Some(true)) => plain(StatusCode::OK, "ok\n"),
+            ("/readyz", Some(false)) => plain(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "not ready: the node is starting, stopping or not a cluster member\n",
+            ),
+            _ => plain(StatusCode::NOT_FOUND, "not found: only GET /metrics, /livez and /readyz are served\n"),
         };
         let mut response = Response::new(Full::new(text));
         *response.status_mut() = status;
@@ -74,6 +87,15 @@ impl<F: Fn() -> String> Page<F> {
 /// Serves the OpenMetrics text that `render` returns at `GET /metrics` on `listener`, converted to the Prometheus text
 /// format unless the scraper asks for OpenMetrics. Runs until the future is dropped.
 pub async fn serve_metrics(listener: TcpListener, render: impl Fn() -> String + Send + Sync + 'static) {
+    serve_metrics_and_probes(listener, render, || None).await;
+}
+
+/// Like [`serve_metrics`], and also answers `GET /readyz` if `is_ready` returns a value.
+pub(crate) async fn serve_metrics_and_probes(
+    listener: TcpListener,
+    render: impl Fn() -> String + Send + Sync + 'static,
+    is_ready: impl Fn() -> Option<bool> + Clone + Send + 'static,
+) {
     let (page, slots) = (Arc::new(Page::new(render)), PerAddressBudget::new(caps::SCRAPE_CONNECTIONS));
     loop {
         let (stream, from) = match listener.accept().await {
@@ -86,10 +108,11 @@ pub async fn serve_metrics(listener: TcpListener, render: impl Fn() -> String + 
         };
         // If no slot is available, close the connection at once.
         let Some(slot) = slots.take(from.ip()) else { continue };
-        let page = Arc::clone(&page);
+        let (page, is_ready) = (Arc::clone(&page), is_ready.clone());
         tokio::spawn(async move {
-            let answer =
-                service_fn(move |request: Request<Incoming>| ready(Ok::<_, Infallible>(page.answer(&request))));
+            let answer = service_fn(move |request: Request<Incoming>| {
+                ready(Ok::<_, Infallible>(page.answer(&request, is_ready())))
+            });
             let connection = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(stream), answer);
             // Errors and timeouts are ignored: the scraper can simply retry.
             let _ = timeout(caps::SCRAPE_TIMEOUT, connection).await;

@@ -4,20 +4,25 @@
 //! [`crate::services`].
 //!
 //! ```text
-//!  TCP ─► connections (a slot each) ─┬► HTTP/2 ─┬► memory_budget (bytes per call) ─► services
-//!                                    └► framed ─┘
+//!  TCP ─► connections ─► handshake ─┬► HTTP/2 ─┬► memory_budget ─► authorizer ─► services
+//!         (a slot each)  (if TLS)   └► framed ─┘  (bytes per call)
 //! ```
 //!
 //! Both limits are divided among remote addresses by the rule in `per_address`.
 
+pub(crate) mod authorizer;
+mod connection;
 pub(crate) mod connections;
 mod file_limit;
 pub(crate) mod framed;
 mod grpc;
+mod handshake;
 pub(crate) mod memory_budget;
 mod metrics_http;
 pub(crate) mod per_address;
 
 pub use file_limit::connection_limit;
 pub use grpc::serve;
+pub(crate) use grpc::serve_with;
 pub use metrics_http::serve_metrics;
+pub(crate) use metrics_http::serve_metrics_and_probes;

@@ -1,8 +1,8 @@
 //! Divides a limited resource, such as connections or memory, among remote addresses.
 //!
-//! Callers are not authenticated, and their address is the only thing that they cannot choose freely. There is one
-//! rule: an address may not hold more than remains free. A single address thus gets at most half, a second one half of
-//! the rest, and so on, so that a greedy client cannot lock out other addresses.
+//! Callers use these resources before they are authenticated, when their address is the only thing that they cannot
+//! choose freely. There is one rule: an address may not hold more than remains free. A single address thus gets at most
+//! half, a second one half of the rest, and so on, so that a greedy client cannot lock out other addresses.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};

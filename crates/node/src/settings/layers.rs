@@ -11,7 +11,7 @@ use toml::de::{DeString, DeTable, DeValue};
 use crate::settings::problem::{Problem, Problems, Source, nearest};
 use crate::settings::table::{SETTINGS, Setting, Value, is_loopback};
 use crate::settings::value::Rejection;
-use crate::settings::{Settings, is_advertisable};
+use crate::settings::{Auth, Config, Settings, is_advertisable};
 
 /// The raw inputs that settings are loaded from.
 #[derive(Clone, Debug, Default)]
@@ -41,11 +41,16 @@ const QUOTED_CHARS: usize = 80;
 
 /// `QUORATE_*` variables that are not settings: the argument parser or the `quorate` CLI reads them.
 const OTHER_VARIABLES: [&str; 3] = ["QUORATE_CONFIG", "QUORATE_ENDPOINTS", "QUORATE_TIMEOUT"];
+/// Prefixes of the clients' variables for credentials and contexts, which a node ignores.
+const CLIENT_PREFIXES: [&str; 4] = ["QUORATE_TLS_", "QUORATE_TOKEN", "QUORATE_CONTEXT", "QUORATE_CLI_"];
+/// The settings that name the node's PEM files.
+const TLS_FILES: [&str; 3] = ["tls.ca", "tls.cert", "tls.key"];
 
 /// Loads and validates the settings from all sources.
 ///
 /// # Errors
-/// Returns every unknown name and invalid value, each with its source.
+/// Returns every unknown name and invalid value, each with its source. TLS settings are rejected too, because
+/// [`Settings`] cannot hold them: use [`load_with_given`].
 ///
 /// ```
 /// use quorate_node::settings::{Sources, load};
@@ -54,23 +59,30 @@ const OTHER_VARIABLES: [&str; 3] = ["QUORATE_CONFIG", "QUORATE_ENDPOINTS", "QUOR
 /// assert_eq!(problems.to_string(), "node.toml:2: threds is not a setting; threads was probably meant");
 /// ```
 pub fn load(sources: &Sources) -> Result<Settings, Problems> {
-    load_with_given(sources).map(|(settings, _)| settings)
+    let (config, given) = load_with_given(sources)?;
+    // Dropping the certificates would start a plaintext node that its operator believes to be protected.
+    match given.into_iter().find(|given| TLS_FILES.contains(&given.name)) {
+        Some(Given { name, source, .. }) => {
+            Err(Problems(vec![Problem { source, message: format!("{name} is not supported by this program") }]))
+        }
+        None => Ok(config.settings),
+    }
 }
 
-/// Like [`load`], but also returns the settings that were given, in the order of [`SETTINGS`].
+/// Like [`load`], but returns the whole [`Config`], and the settings that were given in the order of [`SETTINGS`].
 ///
 /// # Errors
-/// Fails in the same cases as [`load`].
-pub fn load_with_given(sources: &Sources) -> Result<(Settings, Vec<Given>), Problems> {
+/// Returns every unknown name and invalid value, each with its source.
+pub fn load_with_given(sources: &Sources) -> Result<(Config, Vec<Given>), Problems> {
     let mut layers = Layers {
         file_text: sources.file.as_ref().map_or("", |(_, text)| text),
         syntax_errors: HashSet::new(),
-        settings: Settings::in_dir(""),
+        config: Settings::in_dir("").into(),
         from: BTreeMap::new(),
         values: BTreeMap::new(),
         problems: Diagnostics::default(),
     };
-    layers.settings.advertise.clear();
+    layers.config.settings.advertise.clear();
     if let Some((name, text)) = &sources.file {
         layers.file(name, text);
     }
@@ -88,7 +100,7 @@ pub fn load_with_given(sources: &Sources) -> Result<(Settings, Vec<Given>), Prob
         let given = |&Setting { name, .. }: &Setting| {
             Some(Given { name, value: layers.values.remove(name)?, source: layers.from.remove(name)? })
         };
-        return Ok((layers.settings, SETTINGS.iter().filter_map(given).collect()));
+        return Ok((layers.config, SETTINGS.iter().filter_map(given).collect()));
     }
     let rest = |first: Problem, more| Problem { message: format!("and {more} more errors"), ..first };
     Err(Problems(layers.problems.finish(rest)))
@@ -102,7 +114,7 @@ struct Layers<'a> {
     file_text: &'a str,
     /// The lines with TOML syntax errors. No other error is reported for them, because their parsed content is a guess.
     syntax_errors: HashSet<Source>,
-    settings: Settings,
+    config: Config,
     /// The source of each setting that was given, even if its value was invalid.
     from: BTreeMap<&'static str, Source>,
     /// The canonical form of each valid value that was given.
@@ -207,7 +219,8 @@ impl Layers<'_> {
         let mut ours: Vec<_> = env.iter().filter(|(name, _)| name.starts_with("QUORATE_")).collect();
         ours.sort();
         for (name, value) in ours {
-            if OTHER_VARIABLES.contains(&name.as_str()) || is_service_link(name) {
+            let is_for_clients = CLIENT_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+            if is_for_clients || OTHER_VARIABLES.contains(&name.as_str()) || is_service_link(name) {
                 continue;
             }
             let source = Source::Env(name.clone());
@@ -235,7 +248,7 @@ impl Layers<'_> {
         match value {
             Ok(value) => {
                 self.values.insert(setting.name, value.canonical());
-                setting.set(&mut self.settings, value);
+                setting.set(&mut self.config, value);
             }
             Err(rejection) => {
                 let message = format!("{} cannot be {}; {}", setting.name, shown(text), rejection.explain(setting));
@@ -265,8 +278,9 @@ impl Layers<'_> {
                 the settings file";
             self.problem(Source::Default, message.into());
         }
+        self.security();
         self.addresses();
-        let raft = &self.settings.raft;
+        let raft = &self.config.settings.raft;
         let (heartbeat, least, most) =
             (raft.heartbeat.as_millis(), raft.election_min.as_millis(), raft.election_max.as_millis());
         if heartbeat * 3 > least {
@@ -285,33 +299,63 @@ impl Layers<'_> {
         }
     }
 
+    fn has_certificates(&self) -> bool {
+        TLS_FILES.iter().any(|name| self.from.contains_key(name))
+    }
+
+    fn security(&mut self) {
+        if !self.has_certificates() {
+            if self.config.security.auth == Auth::Required {
+                let message = "auth is required, but the node has no certificates; set tls.ca, tls.cert and tls.key";
+                self.problem(self.source(&["auth"]), message.into());
+            }
+            return;
+        }
+        for setting in TLS_FILES.into_iter().filter_map(find) {
+            if !self.from.contains_key(setting.name) {
+                let (name, flag, env) = (setting.name, setting.flag(), setting.env());
+                let message = format!(
+                    "{name} is not set, and TLS needs all of tls.ca, tls.cert and tls.key; specify it with --{flag}, \
+                    {env} or the settings file"
+                );
+                self.problem(self.source(&TLS_FILES), message);
+            }
+        }
+        if !self.from.contains_key("auth") {
+            self.config.security.auth = Auth::Required;
+        }
+    }
+
     fn addresses(&mut self) {
-        let listen = self.settings.listen.to_string();
+        let is_remote_allowed = self.config.settings.insecure || self.has_certificates();
+        let listen = self.config.settings.listen.to_string();
         let advertised = self.from.contains_key("advertise");
-        if self.settings.advertise.is_empty() {
-            self.settings.advertise = listen.clone();
+        if self.config.settings.advertise.is_empty() {
+            self.config.settings.advertise = listen.clone();
         }
         let open = |name: &str, address: &str| {
             format!(
-                "{name} is {address}, which is not loopback: traffic would be unencrypted and unauthenticated; to \
-                allow that, pass --insecure (insecure = true)"
+                "{name} is {address}, which is not loopback: traffic would be unencrypted and unauthenticated; set \
+                tls.ca, tls.cert and tls.key, or pass --insecure (insecure = true)"
             )
         };
-        if let Some(metrics) = self.settings.metrics.listen.filter(|metrics| overlap(*metrics, self.settings.listen)) {
+        if let Some(metrics) =
+            self.config.settings.metrics.listen.filter(|metrics| overlap(*metrics, self.config.settings.listen))
+        {
             let message = format!("metrics.listen is {metrics}, but listen uses that port; choose another port");
             self.problem(self.source(&["metrics.listen"]), message);
         }
-        let metrics = self.settings.metrics.listen.filter(|metrics| !metrics.ip().is_loopback());
-        if let (Some(metrics), false) = (metrics, self.settings.insecure) {
+        let metrics = self.config.settings.metrics.listen.filter(|metrics| !metrics.ip().is_loopback());
+        if let (Some(metrics), false) = (metrics, is_remote_allowed) {
             let source = self.source(&["metrics.listen"]);
             self.problem(source, open("metrics.listen", &metrics.to_string()));
         }
-        if !self.settings.insecure && !is_loopback(&listen) {
+        if !is_remote_allowed && !is_loopback(&listen) {
             let source = self.source(&["listen"]);
             self.problem(source, open("listen", &listen));
-        } else if !self.settings.insecure && advertised && !is_loopback(&self.settings.advertise) {
+        } else if !is_remote_allowed && advertised && !is_loopback(&self.config.settings.advertise) {
             let source = self.source(&["advertise"]);
-            let message = open("advertise", &self.settings.advertise);
+            let message = open("advertise", &self.config.settings.advertise);
             self.problem(source, message);
         } else if !advertised && !is_advertisable(&listen) {
             let source = self.source(&["listen"]);

@@ -10,6 +10,7 @@
 
 mod layers;
 mod problem;
+mod security;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -21,10 +22,30 @@ use std::time::Duration;
 
 pub use layers::{Given, Sources, load, load_with_given};
 pub use problem::{Problem, Problems, Source};
+pub use security::{Auth, SecuritySettings, TlsFiles};
 pub(crate) use table::is_zone;
 pub use table::{Kind, SETTINGS, Setting, is_advertisable};
 
-/// All settings of a node.
+/// All settings of a node. New settings go here, because programs construct [`Settings`] by naming its fields.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Config {
+    /// The settings for addresses, storage, timing and resources.
+    pub settings: Settings,
+    /// The settings for TLS and authentication.
+    pub security: SecuritySettings,
+    /// Whether the sampled log of denials includes the key.
+    pub log_denied_keys: bool,
+}
+
+impl From<Settings> for Config {
+    /// Adds the defaults, which include no TLS.
+    fn from(settings: Settings) -> Config {
+        Config { settings, security: SecuritySettings::default(), log_denied_keys: false }
+    }
+}
+
+/// A node's settings for addresses, storage, timing and resources.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// The directory that holds this node's state. It must not be shared with another node.
@@ -38,7 +59,7 @@ pub struct Settings {
     /// Comma-separated `host:port` addresses of the members of a cluster to join, used if the node is in no cluster. If
     /// empty, the node waits for `quorate cluster init`.
     pub join: String,
-    /// Whether to allow non-loopback addresses although traffic is unencrypted.
+    /// Whether to allow non-loopback addresses without certificates.
     pub insecure: bool,
     /// The number of async runtime threads. With 1, the runtime uses only the main thread.
     pub threads: usize,
@@ -149,10 +170,11 @@ impl Settings {
     /// assert_eq!(settings.advertise, "127.0.0.1:7600");
     /// ```
     pub fn in_dir(data_dir: impl Into<PathBuf>) -> Settings {
-        let mut settings = Settings::blank();
+        let mut config = Config::from(Settings::blank());
         for setting in SETTINGS.iter().filter(|setting| !setting.default.is_empty()) {
-            setting.set(&mut settings, setting.parse_text(setting.default).expect("every default is valid"));
+            setting.set(&mut config, setting.parse_text(setting.default).expect("every default is valid"));
         }
+        let mut settings = config.settings;
         settings.data_dir = data_dir.into();
         settings.advertise = settings.listen.to_string();
         settings

@@ -1,4 +1,4 @@
-//! The table of all settings. A new setting needs a field in [`Settings`], a row here and a paragraph in
+//! The table of all settings. A new setting needs a field in [`Config`], a row here and a paragraph in
 //! `deploy/node.toml`. A test checks that they agree.
 
 use std::net::{IpAddr, SocketAddr};
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_core::text::escape;
 
-use crate::settings::{LogFormat, Settings, Sync};
+use crate::settings::{Auth, Config, LogFormat, Sync};
 
 /// The definition of one setting.
 #[derive(Debug)]
@@ -20,7 +20,7 @@ pub struct Setting {
     pub default: &'static str,
     /// The help text, shown by `--help` and in `docs/settings.md`.
     pub meaning: &'static str,
-    set: fn(&mut Settings, Value),
+    set: fn(&mut Config, Value),
 }
 
 /// The type and range of a setting's values.
@@ -53,15 +53,16 @@ pub const SETTINGS: &[Setting] = &[
         kind: Kind::Text("a path", |text| !text.is_empty()),
         default: "",
         meaning: "The directory for this node's state. It permanently belongs to one node of one cluster.",
-        set: |settings, value| settings.data_dir = PathBuf::from(value.text()),
+        set: |config, value| config.settings.data_dir = PathBuf::from(value.text()),
     },
     Setting {
         name: "listen",
         kind: Kind::Text("an IP address and a port, such as 127.0.0.1:7600", |text| text.parse::<SocketAddr>().is_ok()),
         default: "127.0.0.1:7600",
-        meaning: "The address to listen on for clients and other nodes. A non-loopback address needs `insecure`.",
-        set: |settings, value| {
-            settings.listen = value.text().parse().expect("the value was validated as a socket address")
+        meaning: "The address to listen on for clients and other nodes. A non-loopback address needs certificates \
+            or `insecure`.",
+        set: |config, value| {
+            config.settings.listen = value.text().parse().expect("the value was validated as a socket address")
         },
     },
     Setting {
@@ -69,14 +70,14 @@ pub const SETTINGS: &[Setting] = &[
         kind: Kind::Text("a host and a port, such as node-1.example.com:7600", is_advertisable),
         default: "",
         meaning: "The address others use to reach this node; defaults to `listen`.",
-        set: |settings, value| settings.advertise = value.text(),
+        set: |config, value| config.settings.advertise = value.text(),
     },
     Setting {
         name: "zone",
         kind: Kind::Text("at most 64 letters, digits, - _ and .", is_zone),
         default: "",
         meaning: "The node's zone; a shard's replicas are spread over zones. Fixed once the node becomes a member.",
-        set: |settings, value| settings.zone = value.text(),
+        set: |config, value| config.settings.zone = value.text(),
     },
     Setting {
         name: "join",
@@ -84,14 +85,26 @@ pub const SETTINGS: &[Setting] = &[
         default: "",
         meaning: "Members of a running cluster to join. A node with an empty data directory joins through them and \
             gets a new ID. Ignored once the node is a member.",
-        set: |settings, value| settings.join = value.text(),
+        set: |config, value| config.settings.join = value.text(),
     },
     Setting {
         name: "insecure",
         kind: Kind::Bool,
         default: "false",
-        meaning: "Allow non-loopback addresses, although traffic is unencrypted and unauthenticated.",
-        set: |settings, value| settings.insecure = value.bool(),
+        meaning: "Allow non-loopback addresses without certificates, although traffic is then unencrypted and \
+            unauthenticated.",
+        set: |config, value| config.settings.insecure = value.bool(),
+    },
+    Setting {
+        name: "auth",
+        kind: Kind::Word(&["required", "optional"]),
+        default: "",
+        meaning: "Whether callers must use TLS and authenticate. `optional` also serves plaintext and callers without \
+            credentials, with all rights; use it only during a migration. Defaults to `required` if the node has \
+            certificates.",
+        set: |config, value| {
+            config.security.auth = if value.text() == "optional" { Auth::Optional } else { Auth::Required }
+        },
     },
     Setting {
         name: "threads",
@@ -99,7 +112,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "1",
         meaning: "Threads that serve calls and Raft; the log and the control database have their own. One thread uses \
             the least CPU per check; more give more throughput.",
-        set: |settings, value| settings.threads = value.whole() as usize,
+        set: |config, value| config.settings.threads = value.whole() as usize,
     },
     Setting {
         name: "connections",
@@ -108,7 +121,30 @@ pub const SETTINGS: &[Setting] = &[
         meaning: "Maximum concurrent connections. One address may hold at most as many as remain free. At the limit, \
             clients are refused, but nodes and operators can still connect. Set it to at least 1.5 times the number \
             of client processes.",
-        set: |settings, value| settings.connections = value.whole() as usize,
+        set: |config, value| config.settings.connections = value.whole() as usize,
+    },
+    Setting {
+        name: "tls.ca",
+        kind: Kind::Text("a path", |text| !text.is_empty()),
+        default: "",
+        meaning: "The PEM file of the certificate authorities that the node trusts. The node reloads its three TLS \
+            files when they change, and on SIGHUP.",
+        set: |config, value| config.security.tls.get_or_insert_default().ca = value.text().into(),
+    },
+    Setting {
+        name: "tls.cert",
+        kind: Kind::Text("a path", |text| !text.is_empty()),
+        default: "",
+        meaning: "The PEM file of this node's certificate, followed by any intermediate certificates. It must be a \
+            node certificate that covers the host in `advertise`.",
+        set: |config, value| config.security.tls.get_or_insert_default().cert = value.text().into(),
+    },
+    Setting {
+        name: "tls.key",
+        kind: Kind::Text("a path", |text| !text.is_empty()),
+        default: "",
+        meaning: "The PEM file of the certificate's private key.",
+        set: |config, value| config.security.tls.get_or_insert_default().key = value.text().into(),
     },
     Setting {
         name: "memory.state_bytes",
@@ -117,7 +153,7 @@ pub const SETTINGS: &[Setting] = &[
         meaning: "Memory budget in bytes for this node's shard state: keys, sliding logs, reservations and cached \
             responses. It determines each shard's capacity. Use the same value on all nodes. Defaults to about half \
             of the machine's or container's memory.",
-        set: |settings, value| settings.memory.state_bytes = Some(value.whole()),
+        set: |config, value| config.settings.memory.state_bytes = Some(value.whole()),
     },
     Setting {
         name: "log.sync",
@@ -126,8 +162,8 @@ pub const SETTINGS: &[Setting] = &[
         meaning: "When to sync the log to disk: `always` before acknowledging, or at an `interval`. With `interval`, \
             the last interval's decisions are lost if all nodes that have them lose power. Killing a process loses \
             nothing, and votes are always synced.",
-        set: |settings, value| {
-            settings.log.sync = if value.text() == "interval" { Sync::Interval } else { Sync::Always }
+        set: |config, value| {
+            config.settings.log.sync = if value.text() == "interval" { Sync::Interval } else { Sync::Always }
         },
     },
     Setting {
@@ -135,7 +171,7 @@ pub const SETTINGS: &[Setting] = &[
         kind: Kind::Whole(1, 10_000),
         default: "10",
         meaning: "Milliseconds between log syncs if `log.sync` is `interval`.",
-        set: |settings, value| settings.log.sync_interval = Duration::from_millis(value.whole()),
+        set: |config, value| config.settings.log.sync_interval = Duration::from_millis(value.whole()),
     },
     Setting {
         name: "log.segment_bytes",
@@ -143,7 +179,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "16777216",
         meaning: "Size of one log file in bytes. Each file is preallocated and is deleted as a whole. A restarting \
             node reads the newest file before it rejoins.",
-        set: |settings, value| settings.log.segment_bytes = value.whole(),
+        set: |config, value| config.settings.log.segment_bytes = value.whole(),
     },
     Setting {
         name: "snapshot.log_bytes",
@@ -151,14 +187,14 @@ pub const SETTINGS: &[Setting] = &[
         default: "67108864",
         meaning: "A shard takes a snapshot when its log has grown by this many bytes, or by the size of its state \
             (about 48 bytes per key) if that is larger. Each entry counts 1 KiB extra for its in-memory index.",
-        set: |settings, value| settings.snapshot.log_bytes = value.whole(),
+        set: |config, value| config.settings.snapshot.log_bytes = value.whole(),
     },
     Setting {
         name: "raft.heartbeat_ms",
         kind: Kind::Whole(10, 10_000),
         default: "100",
         meaning: "Milliseconds between an idle leader's heartbeats; at most a third of `raft.election_min_ms`.",
-        set: |settings, value| settings.raft.heartbeat = Duration::from_millis(value.whole()),
+        set: |config, value| config.settings.raft.heartbeat = Duration::from_millis(value.whole()),
     },
     Setting {
         name: "raft.election_min_ms",
@@ -166,7 +202,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "300",
         meaning: "Minimum wait in milliseconds before a node starts an election. The wait begins once the leader has \
             been silent for `raft.election_max_ms`. It is skipped if the leader's address is unreachable.",
-        set: |settings, value| settings.raft.election_min = Duration::from_millis(value.whole()),
+        set: |config, value| config.settings.raft.election_min = Duration::from_millis(value.whole()),
     },
     Setting {
         name: "raft.election_max_ms",
@@ -174,7 +210,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "700",
         meaning: "Maximum of that wait; each node picks a random value in between. Also, no node votes within this \
             time of hearing from a leader.",
-        set: |settings, value| settings.raft.election_max = Duration::from_millis(value.whole()),
+        set: |config, value| config.settings.raft.election_max = Duration::from_millis(value.whole()),
     },
     Setting {
         name: "checks.queue",
@@ -182,23 +218,24 @@ pub const SETTINGS: &[Setting] = &[
         kind: Kind::Whole(quorate_core::caps::COMMANDS_PER_FRAME as u64, 1 << 20),
         default: "16384",
         meaning: "Maximum commands queued per shard. Further checks fail at once with `overloaded`.",
-        set: |settings, value| settings.checks.queue = value.whole() as usize,
+        set: |config, value| config.settings.checks.queue = value.whole() as usize,
     },
     Setting {
         name: "metrics.listen",
         kind: Kind::Text("an IP address and a port, such as 127.0.0.1:7680", |text| text.parse::<SocketAddr>().is_ok()),
         default: "",
-        meaning: "The address that serves `GET /metrics` in OpenMetrics (Prometheus) format; disabled unless set. A \
-            non-loopback address needs `insecure`.",
-        set: |settings, value| settings.metrics.listen = value.text().parse().ok(),
+        meaning: "The address that serves `GET /metrics` in OpenMetrics (Prometheus) format, and the probes `/livez` \
+            and `/readyz`, in plaintext and without credentials; disabled unless set. A non-loopback address needs \
+            certificates or `insecure`.",
+        set: |config, value| config.settings.metrics.listen = value.text().parse().ok(),
     },
     Setting {
         name: "logging.format",
         kind: Kind::Word(&["text", "json"]),
         default: "text",
         meaning: "Format of the log on standard error: lines of text, or one JSON object per line.",
-        set: |settings, value| {
-            settings.logging.format = if value.text() == "json" { LogFormat::Json } else { LogFormat::Text }
+        set: |config, value| {
+            config.settings.logging.format = if value.text() == "json" { LogFormat::Json } else { LogFormat::Text }
         },
     },
     Setting {
@@ -209,14 +246,23 @@ pub const SETTINGS: &[Setting] = &[
         ),
         default: "info",
         meaning: "Which events to log.",
-        set: |settings, value| settings.logging.level = value.text(),
+        set: |config, value| config.settings.logging.level = value.text(),
+    },
+    Setting {
+        name: "logging.denied_keys",
+        kind: Kind::Bool,
+        default: "false",
+        meaning: "Include the key in the sampled log of denials. Keys may be personal data.",
+        set: |config, value| config.log_denied_keys = value.bool(),
     },
 ];
 
 impl Setting {
     /// Returns the name of the setting's environment variable.
     pub fn env(&self) -> String {
-        format!("QUORATE_{}", self.name.replace('.', "_").to_uppercase())
+        // `QUORATE_TLS_*` belong to the clients, and are often exported in the shell that starts a node.
+        let prefix = if self.name.starts_with("tls.") { "QUORATE_NODE" } else { "QUORATE" };
+        format!("{prefix}_{}", self.name.replace('.', "_").to_uppercase())
     }
 
     /// Returns the name of the setting's flag, without leading dashes.
@@ -235,9 +281,9 @@ impl Setting {
         }
     }
 
-    /// Stores a validated value in `settings`.
-    pub(super) fn set(&self, settings: &mut Settings, value: Value) {
-        (self.set)(settings, value);
+    /// Stores a validated value in `config`.
+    pub(super) fn set(&self, config: &mut Config, value: Value) {
+        (self.set)(config, value);
     }
 }
 

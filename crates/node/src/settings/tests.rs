@@ -238,7 +238,7 @@ fn non_loopback_address_requires_insecure() {
     assert_eq!(
         message,
         "node.toml:2: listen is 0.0.0.0:7600, which is not loopback: traffic would be unencrypted and \
-        unauthenticated; to allow that, pass --insecure (insecure = true)"
+        unauthenticated; set tls.ca, tls.cert and tls.key, or pass --insecure (insecure = true)"
     );
     let message = problems("data_dir = \"d\"\n", &[("QUORATE_ADVERTISE", "node-1:7600")], &[]);
     assert!(message.starts_with("QUORATE_ADVERTISE: advertise is node-1:7600, which is not loopback"), "{message}");
@@ -251,6 +251,42 @@ fn non_loopback_address_requires_insecure() {
     for loopback in ["127.0.0.2:1", "[::1]:7600"] {
         load(&sources("data_dir = \"d\"", &[("QUORATE_LISTEN", loopback)], &[])).unwrap();
     }
+}
+
+#[test]
+fn certificates_require_authentication_and_need_no_insecure() {
+    let file = "data_dir = 'd'\nlisten = '0.0.0.0:1'\nadvertise = 'a:1'\nmetrics.listen = '0.0.0.0:2'\ntls.ca = 'ca'";
+    let security =
+        |flags| load_with_given(&sources(file, &[("QUORATE_NODE_TLS_CERT", "my cert ")], flags)).unwrap().0.security;
+    assert_eq!(security(&[("tls.key", "key")]), SecuritySettings::new("ca", "my cert ", "key", Auth::Required));
+    assert_eq!(security(&[("tls.key", "key"), ("auth", "Optional")]).auth, Auth::Optional);
+}
+
+#[test]
+fn client_variables_are_ignored() {
+    let names = ["TLS_CA", "TLS_CERT", "TLS_KEY", "TOKEN", "TOKEN_FILE", "CONTEXT"];
+    let env = names.map(|name| (format!("QUORATE_{name}"), "x".to_owned())).to_vec();
+    let (config, _) = load_with_given(&Sources { env, ..sources("data_dir = 'd'", &[], &[]) }).unwrap();
+    assert_eq!(config, Config::from(Settings::in_dir("d")));
+}
+
+#[test]
+fn incomplete_security_settings_are_rejected() {
+    assert_eq!(
+        problems("data_dir = 'd'", &[("QUORATE_TLS_KEY", "key")], &[("tls.ca", "ca"), ("tls.cert", "cert")]),
+        "--tls-ca: tls.key is not set, and TLS needs all of tls.ca, tls.cert and tls.key; specify it with --tls-key, \
+        QUORATE_NODE_TLS_KEY or the settings file"
+    );
+    assert_eq!(
+        problems("data_dir = 'd'\nauth = 'required'", &[], &[]),
+        "node.toml:2: auth is required, but the node has no certificates; set tls.ca, tls.cert and tls.key"
+    );
+}
+
+#[test]
+fn certificates_are_never_dropped_silently() {
+    let message = problems("data_dir = 'd'\n[tls]\nca = 'a'\ncert = 'b'\nkey = 'c'", &[], &[]);
+    assert_eq!(message, "node.toml:3: tls.ca is not supported by this program");
 }
 
 #[test]

@@ -115,7 +115,7 @@ impl Setting {
     fn canonical_text(&self, text: &str) -> String {
         match self.name {
             // Spaces are significant in a path.
-            "data_dir" => text.into(),
+            "data_dir" | "tls.ca" | "tls.cert" | "tls.key" => text.into(),
             "logging.level" if word::matches(text, "warning") => "warn".into(),
             _ if self.is_list() => address_list(text),
             _ => text.trim().into(),

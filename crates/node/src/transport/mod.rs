@@ -23,7 +23,7 @@ use quorate_core::{GroupId, Index, NodeId};
 use quorate_proto::v1::{self, peer_request::Kind};
 use tokio::sync::OwnedSemaphorePermit;
 
-pub use self::tonic::{TonicJoinTransport, TonicPeers};
+pub use self::tonic::{Probe, TlsJoinTransport, TonicJoinTransport, TonicPeers};
 pub use directory::Directory;
 
 use crate::caps;

@@ -16,6 +16,7 @@ const LONG_ABOUT: &str = "A node of the replicated rate limiter Quorate.
 
 Without a command, runs a node until SIGTERM or SIGINT. Settings come from flags, QUORATE_* environment variables,
 the --config file and defaults, in that order of precedence. `quorated dev` runs a whole cluster on this machine.
+SIGHUP reloads the TLS files. The clients' QUORATE_TLS_* and QUORATE_TOKEN* variables are ignored.
 A SIZE is in bytes or has a unit, as in 4GiB. A DURATION is in milliseconds or has a unit, as in 1.5s.
 
 Exit codes: 0 success, 1 failure, 2 invalid usage or settings, 3 the node was removed from its cluster.";
@@ -40,7 +41,7 @@ pub(crate) fn command() -> Command {
     let check_config = Arg::new(CHECK_CONFIG)
         .long(CHECK_CONFIG)
         .action(ArgAction::SetTrue)
-        .help("Validate and print the given settings, then exit without opening the data directory or a port");
+        .help("Validate the settings and TLS files, print the given settings, and exit without opening the data directory or a port");
     Command::new("quorated")
         .version(env!("CARGO_PKG_VERSION"))
         .long_version(format!("{}\nsupports cluster versions up to {COMMANDS_VERSION}", env!("CARGO_PKG_VERSION")))
@@ -79,6 +80,7 @@ fn flag(setting: &'static Setting) -> Arg {
         Kind::Whole(..) => arg.value_name("NUMBER"),
         Kind::Word(_) => arg.value_name("WORD"),
         Kind::Text(..) if setting.name == "data_dir" => arg.value_name("DIR"),
+        Kind::Text(..) if setting.name.starts_with("tls.") => arg.value_name("FILE"),
         Kind::Text(..) => arg.value_name("TEXT"),
     }
 }

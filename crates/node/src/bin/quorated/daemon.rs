@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use clap::ArgMatches;
 use quorate_core::text::{diagnostics, escape};
 use quorate_node::node::{self, process};
-use quorate_node::settings::{self, Given, Settings, Sources};
+use quorate_node::settings::{self, Config, Given, Settings, Sources};
+use quorate_node::tls::NodeTls;
 use quorate_node::{caps, memory};
 
 use crate::args::{CHECK_CONFIG, setting_flags};
@@ -17,17 +18,19 @@ use crate::report::{Failure, print_notice};
 
 /// Runs a node with the settings from the command line, the environment and the settings file.
 pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
-    let (mut settings, given) = read_settings(matches)?;
+    let (mut config, given) = read_settings(matches)?;
+    // Read the files before switching users, because the key may be readable only by root.
+    let tls = NodeTls::load(&config.security, &config.settings.advertise).map_err(Failure::usage)?;
     if matches.get_flag(CHECK_CONFIG) {
-        report_valid(&settings, &given);
+        report_valid(&config.settings, &given);
         return Ok(());
     }
-    settings.data_dir = owner::enter(&settings.data_dir)?;
+    config.settings.data_dir = owner::enter(&config.settings.data_dir)?;
     if let Some(parent) = matches.get_one::<i32>(PARENT) {
         // This must come after `owner::enter`, because changing the user clears the parent-death signal.
         die_with(*parent)?;
     }
-    process::run(settings, |parts| parts).map_err(|failure| match failure {
+    process::run_with_tls(config, tls, |parts| parts).map_err(|failure| match failure {
         node::Failure::Removed(why) => Failure::removed(why),
         node::Failure::Failed(why) => Failure::failed(why),
     })
@@ -47,7 +50,7 @@ fn report_valid(settings: &Settings, given: &[Given]) {
     }
 }
 
-fn read_settings(matches: &ArgMatches) -> Result<(Settings, Vec<Given>), Failure> {
+fn read_settings(matches: &ArgMatches) -> Result<(Config, Vec<Given>), Failure> {
     let file = match matches.get_one::<PathBuf>("config") {
         None => None,
         Some(path) => Some((path.display().to_string(), read_file(path)?)),

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use clap::{ArgMatches, Args, FromArgMatches as _, ValueEnum};
 use quorate_core::text::number::whole_in;
-use quorate_core::{Command, CommandGroup, GroupId, LogEntry, Step};
+use quorate_core::{Command, CommandGroup, GroupId, LogEntry, Operation, Step};
 use quorate_node::disk::RealDisk;
 use quorate_node::log::dump::{LogDump, Payload, decode_payload};
 use quorate_node::log::{Entry, EntryId, Marks};
@@ -149,7 +149,7 @@ fn summary(decoded: Result<&Payload, &String>, bytes: usize) -> String {
         Ok(Payload::Control(_)) => format!("control command, {bytes} bytes"),
         Ok(Payload::Shard(LogEntry::Upgrade(version))) => format!("upgrade to version {version}"),
         Ok(Payload::Shard(LogEntry::Batch(_, batch))) => {
-            format!("batch at {}: {}, {bytes} bytes", batch.stamp.0, kinds(batch.groups.iter()))
+            format!("batch at {}: {}, {bytes} bytes", batch.stamp.0, count(batch.groups.iter().flat_map(group_kinds)))
         }
         Ok(Payload::Shard(LogEntry::Policies { stamp, change })) => {
             format!("policies of version {} at {}, {bytes} bytes", change.version().0, stamp.0)
@@ -157,8 +157,11 @@ fn summary(decoded: Result<&Payload, &String>, bytes: usize) -> String {
         Ok(Payload::Shard(LogEntry::OpenEscrow { stamp })) => format!("open escrow at {}", stamp.0),
         Ok(Payload::Shard(LogEntry::Escrowed { sequence, steps })) => {
             let early = steps.iter().filter(|step| step.early).count();
-            let kinds = kinds(steps.iter().map(|step| &step.group));
+            let kinds = count(steps.iter().flat_map(step_kinds));
             format!("escrowed {sequence}, {early} of {} steps early: {kinds}, {bytes} bytes", steps.len())
+        }
+        Ok(Payload::Shard(LogEntry::Steps { steps })) => {
+            format!("{} steps: {}, {bytes} bytes", steps.len(), count(steps.iter().flat_map(step_kinds)))
         }
         Ok(Payload::Shard(LogEntry::CloseEscrow { sequence })) => format!("close escrow {sequence}"),
         Ok(Payload::Shard(LogEntry::Forfeit { stamp })) => format!("forfeit at {}", stamp.0),
@@ -189,6 +192,9 @@ fn detail(decoded: Result<&Payload, &String>) -> Value {
         Ok(Payload::Shard(LogEntry::Escrowed { sequence, steps })) => {
             json!({ "kind": "escrowed", "sequence": sequence, "steps": steps.iter().map(step_detail).collect::<Vec<_>>() })
         }
+        Ok(Payload::Shard(LogEntry::Steps { steps })) => {
+            json!({ "kind": "steps", "steps": steps.iter().map(step_detail).collect::<Vec<_>>() })
+        }
         Ok(Payload::Shard(LogEntry::CloseEscrow { sequence })) => {
             json!({ "kind": "close_escrow", "sequence": sequence })
         }
@@ -199,7 +205,11 @@ fn detail(decoded: Result<&Payload, &String>) -> Value {
 }
 
 fn step_detail(step: &Step) -> Value {
-    json!({ "stamp_us": step.stamp.0, "early": step.early, "group": group_detail(&step.group) })
+    let operations = step.operations.iter().map(|(place, operation)| {
+        json!({ "place": place, "kind": operation_kind(operation), "operation": format!("{operation:?}") })
+    });
+    let (group, operations) = (group_detail(&step.group), operations.collect::<Vec<_>>());
+    json!({ "stamp_us": step.stamp.0, "early": step.early, "group": group, "operations": operations })
 }
 
 fn group_detail(group: &CommandGroup) -> Value {
@@ -213,13 +223,34 @@ fn group_detail(group: &CommandGroup) -> Value {
     json!({ "frame": frame, "commands": commands.collect::<Vec<_>>() })
 }
 
-/// Lists how many commands of each kind the groups have.
-fn kinds<'a>(groups: impl Iterator<Item = &'a CommandGroup>) -> String {
-    let mut kinds: BTreeMap<&str, usize> = BTreeMap::new();
-    for (_, command) in groups.flat_map(|group| &group.commands) {
-        *kinds.entry(kind(command)).or_default() += 1;
+/// Lists how often each kind occurs.
+fn count(kinds: impl Iterator<Item = &'static str>) -> String {
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    kinds.for_each(|kind| *counts.entry(kind).or_default() += 1);
+    counts.iter().map(|(kind, count)| format!("{count} {kind}")).collect::<Vec<_>>().join(", ")
+}
+
+fn group_kinds(group: &CommandGroup) -> impl Iterator<Item = &'static str> {
+    group.commands.iter().map(|(_, command)| kind(command))
+}
+
+fn step_kinds(step: &Step) -> impl Iterator<Item = &'static str> {
+    group_kinds(&step.group).chain(step.operations.iter().map(|(_, operation)| operation_kind(operation)))
+}
+
+fn operation_kind(operation: &Operation) -> &'static str {
+    match operation {
+        Operation::Check { ttl: Some(_), .. } => "reserve",
+        Operation::Check { check, .. } if check.peek => "peek",
+        Operation::Check { .. } => "check",
+        Operation::Lease { .. } => "lease",
+        Operation::Adjust { .. } => "adjust",
+        Operation::Renew { .. } => "renew",
+        Operation::Reset { .. } => "reset",
+        Operation::SetOverride { .. } => "set_override",
+        Operation::RemoveOverride { .. } => "remove_override",
+        _ => "other",
     }
-    kinds.iter().map(|(kind, count)| format!("{count} {kind}")).collect::<Vec<_>>().join(", ")
 }
 
 fn kind(command: &Command) -> &'static str {
@@ -246,7 +277,9 @@ fn hex(bytes: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use quorate_core::{Batch, Check, Index, PolicyCatalog, PolicyChange, ShardVersion, Stamp, Term};
+    use quorate_core::{
+        Batch, Check, Fingerprint, Index, PolicyCatalog, PolicyChange, PolicyId, ShardVersion, Stamp, Term,
+    };
     use quorate_node::log::EntryKind;
 
     use super::*;
@@ -300,6 +333,15 @@ mod tests {
             assert_eq!(line(Format::Text, &entry), format!("  2.9  {text}"));
             assert!(line(Format::Jsonl, &entry).contains(json), "{}", line(Format::Jsonl, &entry));
         }
+    }
+
+    #[test]
+    fn operations_are_printed_with_the_commands() {
+        let reset = Operation::Reset { policy: PolicyId(1), key: Fingerprint::default() };
+        let step = Step::new(Stamp(5), CommandGroup { frame: None, commands: vec![(0, Command::Tick)] }, false);
+        let payload = Payload::Shard(LogEntry::Steps { steps: vec![step.with_operations(vec![(1, reset)])] });
+        assert_eq!(summary(Ok(&payload), 9), "1 steps: 1 reset, 1 tick, 9 bytes");
+        assert_eq!(detail(Ok(&payload))["steps"][0]["operations"][0]["kind"], "reset");
     }
 
     #[test]

@@ -12,7 +12,7 @@ use quorate_node::identity::ClusterId;
 
 use crate::confirm::{ConfirmError, confirm};
 use crate::owner;
-use crate::probe::running;
+use crate::probe::{ProbeArgs, Unidentified, running};
 use crate::report::{Failure, print_notice};
 
 /// The arguments of `quorated restore`.
@@ -45,6 +45,8 @@ pub(crate) struct RestoreArgs {
     /// Skip the confirmation prompt shown if other nodes of the new cluster are already running
     #[arg(long)]
     yes: bool,
+    #[command(flatten)]
+    probe: ProbeArgs,
 }
 
 /// Parses an item of a list, which may have spaces around its commas.
@@ -63,6 +65,8 @@ enum RestoreError {
     OtherCluster { addresses: Vec<String> },
     #[error("{0} is already running as a node of this cluster; there is nothing to restore")]
     AlreadyRunning(String),
+    #[error(transparent)]
+    Unidentified(#[from] Unidentified),
     #[error(transparent)]
     Unconfirmed(#[from] ConfirmError),
     #[error(transparent)]
@@ -85,11 +89,12 @@ pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
         token: args.token,
     };
     let me = planned(&contents, &plan).map_err(|problem| Failure::usage(format!("restore: {problem}")))?;
-    // Switch users only after opening the backup files, which may be readable only by root.
+    let transport = args.probe.transport().map_err(|problem| Failure::usage(format!("restore: {problem}")))?;
+    // Switch users only after opening the files, which may be readable only by root.
     let data_dir = owner::enter(&args.data_dir)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::failed)?;
     let restored = runtime.block_on(async {
-        let found = running(&plan.members).await;
+        let found = running(&transport, &plan.members).await?;
         let others = running_peers(&found, &plan.me, me.cluster)?;
         if !args.yes && !others.is_empty() {
             confirm_restore(&contents, &plan, &others)?;

@@ -13,9 +13,11 @@ use quorate_node::control::SledControlStore;
 use quorate_node::control::parts::Parts;
 use quorate_node::disk::RealDisk;
 use quorate_node::node::CONTROL_DIR;
+use quorate_node::tls::TlsError;
+use quorate_node::transport::TlsJoinTransport;
 
 use crate::confirm::{ConfirmError, confirm};
-use crate::probe::running;
+use crate::probe::{ProbeArgs, Unidentified, running};
 use crate::report::{Failure, print_notice};
 
 /// The arguments of `quorated salvage`.
@@ -30,6 +32,8 @@ pub(crate) struct SalvageArgs {
     /// Skip the confirmation prompt
     #[arg(long)]
     yes: bool,
+    #[command(flatten)]
+    probe: ProbeArgs,
 }
 
 /// An error that ends `quorated salvage`.
@@ -48,6 +52,10 @@ enum SalvageError {
         Restart this node, or check `quorate cluster status`. If neither this node nor any other stopped node can \
         start, stop the running nodes and salvage each", reachable.len(), reachable.join(", "))]
     ClusterAlive { reachable: Vec<String>, total: usize },
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    #[error(transparent)]
+    Unidentified(#[from] Unidentified),
     #[error(transparent)]
     Unconfirmed(#[from] ConfirmError),
 }
@@ -72,7 +80,7 @@ async fn salvage(args: &SalvageArgs) -> Result<(), SalvageError> {
     drop(AtomicFile::create(&args.file).map_err(output_error)?);
     let disk = RealDisk::open_read_only(&args.data_dir).await.map_err(SalvageError::DataDir)?;
     let found = Salvage::open(disk, control_store(args).await).await.map_err(SalvageError::Backup)?;
-    refuse_if_alive(&found).await?;
+    refuse_if_alive(&found, &args.probe.transport()?).await?;
     print_notice(format!(
         "this is {} ({}). The backup will lack decisions that other nodes made but did not replicate to this node. If \
          the old cluster is still running somewhere, a cluster restored from this backup grants in addition to it.",
@@ -110,9 +118,9 @@ async fn control_store(args: &SalvageArgs) -> Parts {
 }
 
 /// Fails if a majority of the cluster is reachable, or would be if this node were started.
-async fn refuse_if_alive(found: &Salvage) -> Result<(), SalvageError> {
+async fn refuse_if_alive(found: &Salvage, transport: &TlsJoinTransport) -> Result<(), SalvageError> {
     let (others, lost) = (found.others(), found.identity().cluster);
-    let alive = running(&others).await.into_iter().filter(|(_, cluster)| *cluster == lost);
+    let alive = running(transport, &others).await?.into_iter().filter(|(_, cluster)| *cluster == lost);
     let alive: Vec<String> = alive.map(|(address, _)| address.to_owned()).collect();
     let all = others.len() + 1;
     if !alive.is_empty() && (alive.len() + 1) * 2 > all {
@@ -146,7 +154,12 @@ mod tests {
     async fn unusable_output_path_fails_before_reading_or_prompting() {
         let directory = tempfile::tempdir().unwrap();
         let salvaged = async |file: &Path| {
-            let args = SalvageArgs { file: file.to_owned(), data_dir: directory.path().join("none"), yes: false };
+            let args = SalvageArgs {
+                file: file.to_owned(),
+                data_dir: directory.path().join("none"),
+                yes: false,
+                probe: ProbeArgs::default(),
+            };
             salvage(&args).await.unwrap_err().to_string()
         };
         let missing = directory.path().join("backups");

@@ -5,7 +5,10 @@
 //!  serving ─┬─ SIGTERM, SIGINT, drain ─► transfer leaderships ─► finish open calls ─► sync the log ─► Ok
 //!           └─ failure ────────────────► transfer leaderships (best effort) ────────────────────────► Err
 //! ```
+//!
+//! SIGHUP reloads the TLS files.
 
+mod certificates;
 mod logging;
 
 use std::io::ErrorKind;
@@ -21,8 +24,10 @@ use self::logging::ShutdownFilter;
 use super::Node;
 use super::environment::Environment;
 use super::failure::Failure;
+use crate::clock::Wall;
 use crate::raft::runtime::align_timers;
-use crate::settings::Settings;
+use crate::settings::{Config, Settings};
+use crate::tls::NodeTls;
 use crate::{caps, memory, metrics, server};
 
 /// An error from binding a listener.
@@ -43,14 +48,25 @@ enum ListenError {
 /// Returns the cause and a remedy if the node cannot start, fails, is removed from its cluster, or does not stop in
 /// time.
 pub fn run(settings: Settings, env: impl FnOnce(Environment) -> Environment) -> Result<(), Failure> {
-    run_boxed(settings, Box::new(env))
+    run_boxed(settings.into(), NodeTls::default(), Box::new(env))
+}
+
+/// Like [`run`], with all settings. `tls` comes from [`NodeTls::load`] for `config`; the caller loads it, so that it can
+/// drop its privileges afterward.
+///
+/// # Errors
+///
+/// Fails in the same cases as [`run`].
+pub fn run_with_tls(config: Config, tls: NodeTls, env: impl FnOnce(Environment) -> Environment) -> Result<(), Failure> {
+    run_boxed(config, tls, Box::new(env))
 }
 
 /// A function that may replace components of the real [`Environment`].
 type Customize<'a> = Box<dyn FnOnce(Environment) -> Environment + 'a>;
 
 /// Does the work of [`run`]. It is not generic, so that the calling crate does not compile the whole node again.
-fn run_boxed(settings: Settings, env: Customize<'_>) -> Result<(), Failure> {
+fn run_boxed(config: Config, tls: NodeTls, env: Customize<'_>) -> Result<(), Failure> {
+    let settings = &config.settings;
     let log_filter = logging::init(&settings.logging);
     align_timers(settings.raft.heartbeat.mul_f64(caps::TIMER_TICK_PER_HEARTBEAT));
     let mut builder = match settings.threads {
@@ -59,7 +75,7 @@ fn run_boxed(settings: Settings, env: Customize<'_>) -> Result<(), Failure> {
     };
     let runtime = builder.worker_threads(settings.threads).enable_all().build();
     let runtime = runtime.map_err(|error| format!("cannot start the async runtime: {error}"))?;
-    let done = runtime.block_on(serve(settings, env, &log_filter));
+    let done = runtime.block_on(serve(config, tls, env, &log_filter));
     // After a failure or an abandoned startup, the groups end with the runtime.
     log_filter.activate();
     // Any remaining tasks have no responses left to send, so do not wait long for them.
@@ -67,9 +83,16 @@ fn run_boxed(settings: Settings, env: Customize<'_>) -> Result<(), Failure> {
     done
 }
 
-async fn serve(settings: Settings, customize: Customize<'_>, log_filter: &ShutdownFilter) -> Result<(), Failure> {
+async fn serve(
+    config: Config,
+    tls: NodeTls,
+    customize: Customize<'_>,
+    log_filter: &ShutdownFilter,
+) -> Result<(), Failure> {
+    let settings = config.settings;
     let listen = |kind| signal(kind).map_err(|error| format!("cannot listen for signals: {error}"));
     let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
+    certificates::start_reloading(&tls, listen(SignalKind::hangup())?);
     let stop_signal = async move {
         tokio::select! {
             _ = terminate.recv() => {}
@@ -83,14 +106,11 @@ async fn serve(settings: Settings, customize: Customize<'_>, log_filter: &Shutdo
         Some(address) => Some(listen_on("metrics.listen", address).await.map_err(|error| error.to_string())?),
         None => None,
     };
-    let env = customize(Environment::real(&settings.data_dir).await.map_err(|error| error.to_string())?);
+    let env = Environment::real(&settings.data_dir).await.map_err(|error| error.to_string())?;
+    let env = customize(env.with_tls(tls.clone()));
     let metrics_node = Arc::new(OnceLock::<Weak<Node>>::new());
     if let Some(metrics_listener) = metrics_listener {
-        let (began, metrics_node) = (env.clock.wall(), Arc::clone(&metrics_node));
-        tokio::spawn(server::serve_metrics(metrics_listener, move || {
-            let node = metrics_node.get().and_then(Weak::upgrade);
-            metrics::text(began, node.map(|node| node.reading()).as_ref())
-        }));
+        spawn_metrics(metrics_listener, env.clock.wall(), Arc::clone(&metrics_node));
     }
     tracing::info!(
         listen = %settings.listen,
@@ -101,7 +121,7 @@ async fn serve(settings: Settings, customize: Customize<'_>, log_filter: &Shutdo
     memory::warn_of_shortfall(&settings, env.memory);
     tokio::spawn(memory::release_freed());
     let node = tokio::select! {
-        node = Node::start(settings, env) => node?,
+        node = Node::start_with_tls(settings, env, tls) => node?,
         // Startup can wait indefinitely for free disk space. No request has been answered yet, so it is safe to
         // abandon.
         () = &mut stop_signal => {
@@ -109,20 +129,20 @@ async fn serve(settings: Settings, customize: Customize<'_>, log_filter: &Shutdo
             return Ok(());
         }
     };
+    node.ingress().log_denied_keys(config.log_denied_keys);
     let _ = metrics_node.set(Arc::downgrade(&node));
     let (stop, stopped) = oneshot::channel::<()>();
     let stopped = async move {
         // Dropping the sender also stops the server.
         let _ = stopped.await;
     };
-    let mut server_task = tokio::spawn(server::serve(listener, connection_limit, node.routes(), stopped));
+    let mut server_task = tokio::spawn(node.serve(listener, connection_limit, stopped));
     let failed = tokio::select! {
         () = &mut stop_signal => None,
         () = node.drained() => None,
         why = node.failed() => Some(why),
         ended = &mut server_task => Some(match ended {
-            Ok(Ok(())) => "the gRPC server stopped unexpectedly".into(),
-            Ok(Err(error)) => format!("the gRPC server failed: {error}").into(),
+            Ok(()) => "the gRPC server stopped unexpectedly".into(),
             Err(error) => format!("the gRPC server failed: {error}").into(),
         }),
     };
@@ -147,6 +167,18 @@ async fn serve(settings: Settings, customize: Customize<'_>, log_filter: &Shutdo
     tokio::time::timeout(timeout, stopping).await.map_err(|_| {
         Failure::Failed(format!("the node did not stop within {timeout:?}; no acknowledged decision is lost"))
     })
+}
+
+/// Serves the metrics and the probes of a process that `began` then. `node` is set once it has started.
+fn spawn_metrics(listener: TcpListener, began: Wall, node: Arc<OnceLock<Weak<Node>>>) {
+    let node = move || node.get().and_then(Weak::upgrade);
+    let for_probes = node.clone();
+    let render = move || match node() {
+        Some(node) => metrics::text_with(began, Some(&node.reading()), &node.security_reading()),
+        None => metrics::text(began, None),
+    };
+    let is_ready = move || Some(for_probes().is_some_and(|node| node.is_serving()));
+    tokio::spawn(server::serve_metrics_and_probes(listener, render, is_ready));
 }
 
 /// Binds `address`. `setting` names the setting that it came from, for error messages.

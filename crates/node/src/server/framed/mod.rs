@@ -18,6 +18,8 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use http::{Extensions, HeaderMap, Method, Request, Response, Uri};
 use quorate_proto::framing::{Framed, FramingError};
 use quorate_proto::v1;
@@ -37,11 +39,16 @@ pub(crate) trait FrameHandler: Send {
     /// Returns whether another frame may be submitted.
     fn has_space(&self) -> bool;
 
-    /// Starts handling `frame`.
-    fn submit(&mut self, frame: &v1::Frame);
+    /// Starts handling `frame`, which it may modify.
+    fn submit(&mut self, frame: &mut v1::Frame);
 
     /// Returns the next answer, or `None` if every submitted frame has been answered.
     fn poll_answer(&mut self, cx: &mut Context<'_>) -> Poll<Option<v1::FrameAnswer>>;
+
+    /// Resolves when the caller has lost the right to send frames. The connection is then closed with this reason.
+    fn poll_refusal(&mut self, _: &mut Context<'_>) -> Poll<Status> {
+        Poll::Pending
+    }
 }
 
 /// A response extension with which a service accepts a framed connection.
@@ -53,15 +60,16 @@ pub(crate) struct Upgrade {
     pub(crate) handler: Arc<dyn Fn(Share) -> Box<dyn FrameHandler> + Send + Sync>,
 }
 
-/// Serves the framed connection `io` until it ends.
-pub(super) async fn serve<T, S>(io: T, caller: Caller, services: S)
+/// Serves the framed connection `io` until it ends. If `ended` resolves first, it reads no more frames, answers the
+/// accepted ones, and closes the connection with that reason.
+pub(super) async fn serve<T, S>(io: T, caller: Caller, services: S, ended: BoxFuture<'static, Status>)
 where
     T: AsyncRead + AsyncWrite + Unpin,
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
 {
     let mut framed = Framed::new(io, caps::CLIENT_MESSAGE_BYTES, caps::KEEPALIVE_INTERVAL);
     let from = caller.address;
-    let reason = match accept(&mut framed, caller, services).await {
+    let reason = match accept(&mut framed, caller, services, ended).await {
         Ok(mut connection) => match poll_fn(|cx| connection.poll(&mut framed, cx)).await {
             Ok(()) => return,
             Err(reason) => reason,
@@ -84,7 +92,12 @@ enum CloseReason {
 }
 
 /// Performs the node's side of the handshake.
-async fn accept<T, S>(framed: &mut Framed<T>, caller: Caller, services: S) -> Result<OpenConnection, CloseReason>
+async fn accept<T, S>(
+    framed: &mut Framed<T>,
+    caller: Caller,
+    services: S,
+    ended: BoxFuture<'static, Status>,
+) -> Result<OpenConnection, CloseReason>
 where
     T: AsyncRead + AsyncWrite + Unpin,
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
@@ -104,7 +117,7 @@ where
         return Err(refusal.unwrap_or_else(|| Status::unimplemented("this server accepts only gRPC")).into());
     };
     framed.send_headers(&HeaderMap::new());
-    Ok(OpenConnection { handler: (upgrade.handler)(answers), buffers, input_end: None, _call: call })
+    Ok(OpenConnection { handler: (upgrade.handler)(answers), buffers, ended, input_end: None, _call: call })
 }
 
 /// The state of a connection after its handshake.
@@ -112,8 +125,10 @@ struct OpenConnection {
     handler: Box<dyn FrameHandler>,
     /// The charge for the connection's buffers.
     buffers: Share,
-    /// How the client's side ended, once it has. The frames that were accepted before are still answered.
-    input_end: Option<Result<(), FramingError>>,
+    /// Resolves when the connection's certificate is no longer accepted.
+    ended: BoxFuture<'static, Status>,
+    /// The reason why no more frames are read, once there is one. The frames that were accepted before are still answered.
+    input_end: Option<Result<(), CloseReason>>,
     /// The body of the handshake's response, which holds the charge for an open call.
     _call: Body,
 }
@@ -127,17 +142,32 @@ impl OpenConnection {
         loop {
             let input = self.poll_frames(framed, cx);
             let answers = self.poll_answers(framed, cx);
+            self.poll_refusals(cx);
             memory_budget::charge(&mut self.buffers, framed.buffer_bytes())?;
             ready!(framed.poll_flush(cx))?;
             if answers == Poll::Ready(Answers::AllQueued)
                 && let Some(end) = self.input_end.take()
             {
-                return Poll::Ready(Ok(end?));
+                return Poll::Ready(end);
             }
             let may_read = input.is_ready() && self.input_end.is_none() && self.handler.has_space();
             if !may_read && answers != Poll::Ready(Answers::BufferFull) {
                 return Poll::Pending;
             }
+        }
+    }
+
+    /// Ends the input if the caller's certificate or token is no longer accepted.
+    fn poll_refusals(&mut self, cx: &mut Context<'_>) {
+        if self.input_end.is_some() {
+            return;
+        }
+        let refusal = match self.ended.poll_unpin(cx) {
+            Poll::Pending => self.handler.poll_refusal(cx),
+            ended => ended,
+        };
+        if let Poll::Ready(refusal) = refusal {
+            self.input_end = Some(Err(refusal.into()));
         }
     }
 
@@ -152,8 +182,8 @@ impl OpenConnection {
                 break;
             }
             match ready!(framed.poll_receive(cx)) {
-                Ok(Some(frame)) => self.handler.submit(&frame),
-                end => self.input_end = Some(end.map(drop)),
+                Ok(Some(mut frame)) => self.handler.submit(&mut frame),
+                end => self.input_end = Some(end.map(drop).map_err(CloseReason::from)),
             }
         }
         Poll::Ready(())

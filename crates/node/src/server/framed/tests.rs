@@ -29,7 +29,7 @@ impl FrameHandler for Echo {
         self.0.len() < caps::FRAMES_IN_FLIGHT
     }
 
-    fn submit(&mut self, frame: &v1::Frame) {
+    fn submit(&mut self, frame: &mut v1::Frame) {
         self.0.push_back(frame.tag);
     }
 
@@ -74,6 +74,11 @@ struct Server {
 impl Server {
     /// Serves one connection, and returns the client's end of it.
     fn start() -> (Server, DuplexStream) {
+        Server::until(std::future::pending().boxed())
+    }
+
+    /// Like [`start`](Self::start), for a connection whose certificate is accepted until `ended` resolves.
+    fn until(ended: BoxFuture<'static, Status>) -> (Server, DuplexStream) {
         let accept = async |request: Request<Body>| {
             let mut response = Response::new(Body::empty());
             let handler = Arc::new(|_| Box::new(Echo::default()) as _);
@@ -83,8 +88,8 @@ impl Server {
         let budget = PerAddressBudget::new(BUDGET_BYTES);
         let services = MemoryBudget::new(tower::service_fn(accept), budget.clone(), PerAddressBudget::new(0));
         let ((client, node), calls) = (duplex(PIPE_BYTES), Arc::default());
-        let caller = Caller { address: ADDRESS, reserved: None };
-        let task = tokio::spawn(serve(Counted(node, Arc::clone(&calls)), caller, services));
+        let caller = Caller { address: ADDRESS, ..Caller::for_test(false, None) };
+        let task = tokio::spawn(serve(Counted(node, Arc::clone(&calls)), caller, services, ended));
         (Server { task, budget, calls }, client)
     }
 
@@ -153,6 +158,17 @@ async fn silent_client_is_disconnected_and_its_charge_released() {
     assert!(start.elapsed() - silent_since <= 3 * caps::KEEPALIVE_INTERVAL);
     assert!(next_tag(&mut client).await.unwrap_err().starts_with("keepalive timed out"));
     assert!(server.holds_less_than(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_connection_is_closed_with_the_reason_when_its_certificate_ends() {
+    let (lifetime, start) = (Duration::from_secs(1), Instant::now());
+    let (_server, client) = Server::until(sleep(lifetime).map(|()| Status::unauthenticated("expired")).boxed());
+    let mut client = Framed::new(client, 1024, Duration::from_secs(3600));
+    client.request(&HeaderMap::new()).await.unwrap();
+    client.send(&frame(1, 0));
+    assert_eq!(next_tag(&mut client).await, Ok(1));
+    assert_eq!((next_tag(&mut client).await, start.elapsed()), (Err("expired".to_owned()), lifetime));
 }
 
 #[tokio::test(start_paused = true)]

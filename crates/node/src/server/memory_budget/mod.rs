@@ -32,6 +32,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::Service;
 
+use super::authorizer::Authorizer;
 use super::connections::Caller;
 use super::per_address::{PerAddressBudget, Share};
 use crate::caps;
@@ -50,9 +51,15 @@ const STREAMING_PATHS: [&str; 5] = [
 /// The methods between nodes that queue extra response data inside the node, and so have a higher base charge.
 const PEER_PATHS: [&str; 2] = ["/quorate.v1.Peer/Exchange", "/quorate.v1.Peer/FetchSnapshot"];
 /// Path prefixes of the calls from nodes, operators and health checkers, which use the reserved budget. So do client
-/// calls that a node makes, marked with [`NODE`]. None of this is authenticated.
-const RESERVED_PATHS: [&str; 4] =
-    ["/quorate.v1.Peer/", "/quorate.v1.Admin/", "/quorate.v1.Versions/", "/grpc.health.v1.Health/Check"];
+/// calls that a node makes, marked with [`NODE`].
+const RESERVED_PATHS: [&str; 6] = [
+    "/quorate.v1.Peer/",
+    "/quorate.v1.Admin/",
+    "/quorate.v1.Versions/",
+    "/quorate.v1.Security/",
+    "/quorate.v1.PolicyHistory/",
+    "/grpc.health.v1.Health/Check",
+];
 /// The size of a gRPC message's prefix: a compression flag and a four-byte length.
 const PREFIX_BYTES: usize = 5;
 /// The maximum size of the chunks in which a partial message is buffered. It equals HTTP/2's default maximum frame
@@ -60,17 +67,24 @@ const PREFIX_BYTES: usize = 5;
 const CHUNK_BYTES: usize = 16 << 10;
 
 /// A tower service that charges the requests and responses of the inner service to a memory budget.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(super) struct MemoryBudget<S> {
     services: S,
     common: PerAddressBudget,
     reserved: PerAddressBudget,
+    /// Decides who may use the reserved budget and slots. If `None`, anyone who claims them may.
+    privileges: Option<Arc<dyn Authorizer>>,
 }
 
 impl<S> MemoryBudget<S> {
     /// Wraps `services`. Calls from nodes and operators are charged to `reserved`, and all others to `common`.
     pub(super) fn new(services: S, common: PerAddressBudget, reserved: PerAddressBudget) -> MemoryBudget<S> {
-        MemoryBudget { services, common, reserved }
+        MemoryBudget { services, common, reserved, privileges: None }
+    }
+
+    /// Grants reserved capacity only to the callers that `authorizer` finds privileged.
+    pub(super) fn with_privileges_from(self, authorizer: Option<Arc<dyn Authorizer>>) -> MemoryBudget<S> {
+        MemoryBudget { privileges: authorizer, ..self }
     }
 }
 
@@ -91,8 +105,9 @@ where
         let path = request.uri().path();
         let min_charge = if PEER_PATHS.contains(&path) { caps::PEER_CALL_BYTES } else { caps::CALL_BYTES };
         let is_stream = STREAMING_PATHS.contains(&path);
-        let is_reserved =
+        let claims_reserved =
             RESERVED_PATHS.iter().any(|reserved| path.starts_with(reserved)) || request.headers().contains_key(NODE);
+        let is_reserved = claims_reserved && self.privileges.as_ref().is_none_or(|only| only.is_privileged(&request));
         let (from, budget) =
             (remote_address(request.extensions()), if is_reserved { &self.reserved } else { &self.common });
         let mut share = budget.empty_share(from);

@@ -1,6 +1,6 @@
 //! Opens gRPC connections to other nodes, and defines the metadata that identifies both ends of a call.
 
-use quorate_client::wire::error_chain;
+use quorate_client::wire::{WireError, error_chain};
 use quorate_core::NodeId;
 use quorate_proto::CLUSTER;
 use quorate_proto::v1::peer_client::PeerClient;
@@ -9,6 +9,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::caps;
 use crate::identity::Identity;
+use crate::tls::{Chain, NodeTls};
 use crate::transport::{CallError, Directory};
 
 /// The metadata key for the calling node's ID. Only older nodes read it.
@@ -23,6 +24,8 @@ pub(super) enum DialError {
     InvalidAddress { address: String, source: tonic::transport::Error },
     #[error("{address}: {}", error_chain(.source))]
     Connect { address: String, source: tonic::transport::Error },
+    #[error("{address}: {source}")]
+    Tls { address: String, source: WireError },
 }
 
 impl DialError {
@@ -31,20 +34,26 @@ impl DialError {
         let problem = match &self {
             DialError::InvalidAddress { .. } => self.to_string(),
             DialError::Connect { source, .. } => error_chain(source),
+            DialError::Tls { source, .. } => source.to_string(),
         };
         CallError::Unreachable { node, problem }
     }
 }
 
-/// Opens a new connection to node `to`.
-pub(super) async fn connect(directory: &Directory, to: NodeId) -> Result<Channel, CallError> {
+/// Opens a new connection to node `to`, as [`dial`] does.
+pub(super) async fn connect(
+    directory: &Directory,
+    to: NodeId,
+    tls: &NodeTls,
+) -> Result<(Channel, Option<Chain>), CallError> {
     let unknown = || CallError::Unreachable { node: to, problem: "no address is known for the node".to_owned() };
     let address = directory.address(to).ok_or_else(unknown)?;
-    dial(&address).await.map_err(|error| error.unreachable(to))
+    dial(&address, tls).await.map_err(|error| error.unreachable(to))
 }
 
-/// Opens a connection to `address`, with the timeouts and window sizes used between nodes.
-pub(super) async fn dial(address: &str) -> Result<Channel, DialError> {
+/// Opens a connection to `address`, with the timeouts and window sizes used between nodes. Also returns the peer's
+/// certificates if the connection uses TLS.
+pub(super) async fn dial(address: &str, tls: &NodeTls) -> Result<(Channel, Option<Chain>), DialError> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|source| DialError::InvalidAddress { address: address.to_owned(), source })?;
     let endpoint = endpoint
@@ -54,9 +63,15 @@ pub(super) async fn dial(address: &str) -> Result<Channel, DialError> {
         .initial_stream_window_size(caps::STREAM_WINDOW_BYTES)
         .initial_connection_window_size(caps::CONNECTION_WINDOW_BYTES);
     // The connector's timeout excludes name resolution, which may take longer.
-    let connector = quorate_client::wire::Connector::new(caps::PEER_CONNECT_TIMEOUT);
+    let connector = tls.connector(caps::PEER_CONNECT_TIMEOUT);
+    if tls.is_enabled() {
+        let connected = connector.open_peer(endpoint).await;
+        return connected.map_err(|source| DialError::Tls { address: address.to_owned(), source });
+    }
     let connected = endpoint.connect_with_connector(connector).await;
-    connected.map_err(|source| DialError::Connect { address: address.to_owned(), source })
+    connected
+        .map(|channel| (channel, None))
+        .map_err(|source| DialError::Connect { address: address.to_owned(), source })
 }
 
 /// Returns a client of the peer service on `channel`.
@@ -102,7 +117,7 @@ mod tests {
         socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
         let address = socket.local_addr().unwrap().to_string();
         let refused = std::io::Error::from(rustix::io::Errno::CONNREFUSED);
-        let error = dial(&address).await.unwrap_err();
+        let error = dial(&address, &NodeTls::default()).await.unwrap_err();
         assert_eq!(error.to_string(), format!("{address}: tcp connect error: {refused}"));
         assert_eq!(error.unreachable(NodeId(3)).into_problem(), format!("tcp connect error: {refused}"));
     }

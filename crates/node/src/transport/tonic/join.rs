@@ -10,27 +10,79 @@ use tonic::{Code, Response, Status};
 
 use super::connection::{DialError, client, dial, status_message};
 use crate::caps;
+use crate::tls::NodeTls;
 use crate::transport::{JoinError, JoinTransport};
 
-/// The gRPC implementation of [`JoinTransport`].
+/// The gRPC implementation of [`JoinTransport`], in plaintext.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TonicJoinTransport;
 
 #[async_trait]
 impl JoinTransport for TonicJoinTransport {
     async fn identify(&self, address: &str) -> Result<v1::IdentifyResponse, String> {
+        TlsJoinTransport::default().identify(address).await
+    }
+
+    async fn assign(&self, address: &str, request: v1::AssignRequest) -> Result<(), String> {
+        TlsJoinTransport::default().assign(address, request).await
+    }
+
+    async fn join(&self, address: &str, request: v1::JoinRequest) -> Result<v1::JoinResponse, JoinError> {
+        TlsJoinTransport::default().join(address, request).await
+    }
+}
+
+/// The gRPC implementation of [`JoinTransport`], with the node's certificates if it has any.
+#[derive(Clone, Debug, Default)]
+pub struct TlsJoinTransport(NodeTls);
+
+/// The result of looking for a node at an address.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum Probe {
+    /// A node identified itself.
+    Identified(v1::IdentifyResponse),
+    /// A process runs there, but it and the caller do not accept each other's credentials. Holds the reason.
+    Refused(String),
+    /// Nothing responded.
+    Silent,
+}
+
+impl TlsJoinTransport {
+    /// Creates a transport that connects as `tls` says.
+    pub fn new(tls: NodeTls) -> Self {
+        TlsJoinTransport(tls)
+    }
+
+    /// Like [`JoinTransport::identify`], but tells a refusal from the absence of a node.
+    pub async fn probe(&self, address: &str) -> Probe {
+        match self.call_identify(address).await {
+            Ok(response) => Probe::Identified(response),
+            Err(error) if error.is_refusal() => Probe::Refused(error.to_string()),
+            Err(_) => Probe::Silent,
+        }
+    }
+
+    async fn call_identify(&self, address: &str) -> Result<v1::IdentifyResponse, RpcError> {
         let identify = |mut peer: PeerClient<Channel>| async move { peer.identify(v1::IdentifyRequest {}).await };
-        call(address, caps::JOIN_TIMEOUT, identify).await.map_err(|error| error.to_string())
+        call(&self.0, address, caps::JOIN_TIMEOUT, identify).await
+    }
+}
+
+#[async_trait]
+impl JoinTransport for TlsJoinTransport {
+    async fn identify(&self, address: &str) -> Result<v1::IdentifyResponse, String> {
+        self.call_identify(address).await.map_err(|error| error.to_string())
     }
 
     async fn assign(&self, address: &str, request: v1::AssignRequest) -> Result<(), String> {
         let assign = |mut peer: PeerClient<Channel>| async move { peer.assign(request).await };
-        call(address, caps::JOIN_TIMEOUT, assign).await.map(|_| ()).map_err(|error| error.to_string())
+        call(&self.0, address, caps::JOIN_TIMEOUT, assign).await.map(|_| ()).map_err(|error| error.to_string())
     }
 
     async fn join(&self, address: &str, request: v1::JoinRequest) -> Result<v1::JoinResponse, JoinError> {
         let join = |mut peer: PeerClient<Channel>| async move { peer.join(request).await };
-        call(address, caps::ADMIN_TIMEOUT, join).await.map_err(|error| match error {
+        call(&self.0, address, caps::ADMIN_TIMEOUT, join).await.map_err(|error| match error {
             RpcError::Status { status, .. } => JoinError::from_status(address, &status),
             RpcError::Dial(_) | RpcError::TimedOut { .. } => JoinError::NotNow(error.to_string()),
         })
@@ -64,17 +116,32 @@ enum RpcError {
     TimedOut { address: String, timeout: Duration },
 }
 
+impl RpcError {
+    fn is_refusal(&self) -> bool {
+        match self {
+            RpcError::Dial(DialError::Tls { source, .. }) => source.is_refusal(),
+            RpcError::Status { status, .. } => matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied),
+            RpcError::Dial(_) | RpcError::TimedOut { .. } => false,
+        }
+    }
+}
+
 fn describe(address: &str, status: &Status) -> String {
     format!("{address}: {}", status_message(status))
 }
 
 /// Connects to `address` and makes the call `rpc`. `timeout` covers both steps.
-async fn call<T, F>(address: &str, timeout: Duration, rpc: impl FnOnce(PeerClient<Channel>) -> F) -> Result<T, RpcError>
+async fn call<T, F>(
+    tls: &NodeTls,
+    address: &str,
+    timeout: Duration,
+    rpc: impl FnOnce(PeerClient<Channel>) -> F,
+) -> Result<T, RpcError>
 where
     F: Future<Output = Result<Response<T>, Status>>,
 {
     let attempt = async {
-        let response = rpc(client(dial(address).await?)).await;
+        let response = rpc(client(dial(address, tls).await?.0)).await;
         response.map(Response::into_inner).map_err(|status| RpcError::Status { address: address.to_owned(), status })
     };
     let result = tokio::time::timeout(timeout, attempt).await;

@@ -18,18 +18,23 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use futures::{Stream, StreamExt};
+use futures::stream::{self, BoxStream};
+use futures::{FutureExt as _, Stream, StreamExt};
 use quorate_core::NodeId;
 use quorate_proto::v1;
+use quorate_tls::Tls;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Duration, Instant};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Status};
 
 use super::connection::{add_identity, client, connect, status_message};
 use crate::caps;
 use crate::identity::Identity;
+use crate::tls::NodeTls;
 use crate::transport::{Call, CallError, Directory};
+
+const STREAM_ENDED: &str = "the peer ended the stream";
 
 /// A queued call, and the channel for its response.
 pub(super) struct QueuedCall {
@@ -48,8 +53,14 @@ impl QueuedCall {
 type Pending = HashMap<u64, oneshot::Sender<Result<Bytes, CallError>>>;
 
 /// Runs the link until its queue is closed.
-pub(super) async fn run(me: Identity, to: NodeId, directory: Directory, queue: mpsc::Receiver<QueuedCall>) {
-    run_with(me.node, to, queue, move || open(me, to, directory.clone())).await;
+pub(super) async fn run(
+    me: Identity,
+    to: NodeId,
+    directory: Directory,
+    tls: NodeTls,
+    queue: mpsc::Receiver<QueuedCall>,
+) {
+    run_with(me.node, to, queue, move || open(me, to, directory.clone(), tls.clone())).await;
 }
 
 /// Like [`run`], but opens each stream with `open`, which tests can replace.
@@ -99,8 +110,9 @@ async fn open(
     me: Identity,
     to: NodeId,
     directory: Directory,
-) -> Result<(mpsc::Sender<v1::PeerRequests>, Streaming<v1::PeerResponses>), CallError> {
-    let channel = connect(&directory, to).await?;
+    tls: NodeTls,
+) -> Result<(mpsc::Sender<v1::PeerRequests>, BoxStream<'static, Result<v1::PeerResponses, Status>>), CallError> {
+    let (channel, chain) = connect(&directory, to, &tls).await?;
     let (outgoing, requests) = mpsc::channel(caps::LINK_MESSAGES);
     let mut request = tonic::Request::new(ReceiverStream::new(requests));
     add_identity(request.metadata_mut(), me, to);
@@ -117,12 +129,18 @@ async fn open(
         // Peers of every release reject a stream with these codes: see `PeerService::admit` and `node::peer`.
         let wrong_peer = |is_member| CallError::WrongPeer { node: to, is_member, problem: status_message(&status) };
         match status.code() {
-            Code::PermissionDenied => wrong_peer(true),
+            // Other messages with this code come from the check of this node's role.
+            Code::PermissionDenied if status.message().starts_with("this is node ") => wrong_peer(true),
             Code::FailedPrecondition => wrong_peer(false),
             _ => unreachable(status_message(&status)),
         }
     })?;
-    Ok((outgoing, response.into_inner()))
+    let end = |problem: &str| Err(Status::unavailable(problem));
+    let responses = response.into_inner().chain(stream::iter([end(STREAM_ENDED)]));
+    let distrusted = tls.distrusted(chain, Tls::trusts_server).boxed();
+    let after_distrust = stream::iter([end("the peer's certificate has expired, or its CA is no longer trusted")]);
+    // `pump` stops at the first error, so it sees the second one only if the certificate ends the stream.
+    Ok((outgoing, responses.take_until(distrusted).chain(after_distrust).boxed()))
 }
 
 /// Sends calls and delivers responses until the stream breaks. Returns the cause.
@@ -142,7 +160,7 @@ async fn pump(
             message = incoming.next() => match message {
                 Some(Ok(message)) => deliver_responses(to, message, pending),
                 Some(Err(status)) => return status_message(&status),
-                None => return "the peer ended the stream".to_owned(),
+                None => return STREAM_ENDED.to_owned(),
             },
             permit = outgoing.reserve(), if waiting.is_some() => match permit {
                 Ok(permit) => {
@@ -207,7 +225,6 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use futures::future::ready;
-    use futures::stream;
     use quorate_core::GroupId;
     use quorate_proto::v1::peer_request::Kind;
 

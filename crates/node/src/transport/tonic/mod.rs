@@ -27,15 +27,17 @@ use super::{Call, CallError, Directory, SnapshotOut, Transport};
 use crate::caps;
 use crate::identity::Identity;
 use crate::mutex::locked;
+use crate::tls::NodeTls;
 
 pub(crate) use connection::cluster_of;
-pub use join::TonicJoinTransport;
+pub use join::{Probe, TlsJoinTransport, TonicJoinTransport};
 pub use server::PeerService;
 
 /// The gRPC [`Transport`]: one node's links to all its peers.
 pub struct TonicPeers {
     me: Identity,
     directory: Directory,
+    tls: NodeTls,
     links: Mutex<BTreeMap<NodeId, Link>>,
 }
 
@@ -57,7 +59,13 @@ impl TonicPeers {
     /// Creates the transport of node `me`, which looks up its peers in `directory`. Connections are opened on first
     /// use.
     pub fn new(me: Identity, directory: Directory) -> Self {
-        TonicPeers { me, directory, links: Mutex::default() }
+        TonicPeers { me, directory, tls: NodeTls::default(), links: Mutex::default() }
+    }
+
+    /// Connects with the node's certificates.
+    #[must_use]
+    pub fn with_tls(self, tls: NodeTls) -> Self {
+        TonicPeers { tls, ..self }
     }
 
     /// Returns the link to `to`, and starts it on first use.
@@ -65,7 +73,7 @@ impl TonicPeers {
         let mut links = locked(&self.links);
         let link = links.entry(to).or_insert_with(|| {
             let (queue, receiver) = mpsc::channel(caps::LINK_QUEUE_CALLS);
-            tokio::spawn(link::run(self.me, to, self.directory.clone(), receiver));
+            tokio::spawn(link::run(self.me, to, self.directory.clone(), self.tls.clone(), receiver));
             Link { queue, append_bytes: Arc::new(Semaphore::new(caps::APPEND_BYTES as usize)) }
         });
         link.clone()
@@ -100,7 +108,7 @@ impl Transport for TonicPeers {
     }
 
     async fn send_snapshot(&self, to: NodeId, snapshot: SnapshotOut) -> Result<Bytes, CallError> {
-        let channel = connect(&self.directory, to).await?;
+        let (channel, _) = connect(&self.directory, to, &self.tls).await?;
         let mut request = tonic::Request::new(snapshot_to_wire(snapshot));
         add_identity(request.metadata_mut(), self.me, to);
         let lost = |problem: String| CallError::Lost { node: to, problem };
@@ -122,7 +130,7 @@ impl Transport for TonicPeers {
         group: GroupId,
         at_least: Index,
     ) -> Result<Option<SnapshotOut>, CallError> {
-        let channel = connect(&self.directory, from).await?;
+        let (channel, _) = connect(&self.directory, from, &self.tls).await?;
         let mut request = tonic::Request::new(v1::FetchSnapshotRequest { group: group.0, at_least: at_least.0 });
         add_identity(request.metadata_mut(), self.me, from);
         let lost = |status: tonic::Status| CallError::Remote { node: from, problem: status_message(&status) };

@@ -1,6 +1,6 @@
 //! The receiving side of a peer link. Each peer's calls are dispatched in order, and answered as they complete. Calls
-//! are read one at a time, and not at all while the peer does not read its responses, because the peer is not
-//! authenticated.
+//! are read one at a time, and not at all while the peer does not read its responses, because the peer may not
+//! be authenticated.
 //!
 //! A Raft group can be slow to respond: a follower with a hung disk acknowledges nothing, while its leaders keep
 //! sending. Such calls time out here, as they already have at the sender, so that they do not block the peer's other

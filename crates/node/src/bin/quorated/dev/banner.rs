@@ -17,6 +17,8 @@ pub(super) struct Running {
     pub(super) endpoints: String,
     /// The shell command that invokes the CLI.
     pub(super) cli: String,
+    /// The shell commands that set the admin's credentials. Empty without TLS.
+    pub(super) exports: Vec<String>,
 }
 
 /// Returns the shell command that invokes the CLI: its path if it is next to this program and needs no quoting,
@@ -60,9 +62,16 @@ fn text(running: &Running) -> String {
         Some(policy) => format!("{cli} check {policy} alice --cost 3"),
         None => format!("{cli} policy apply -f FILE"),
     };
+    let (credentials, token) = match &running.exports[..] {
+        [] => Default::default(),
+        exports => (
+            format!("It requires TLS and authentication. To act as its admin:\n  {}\n\n", exports.join("\n  ")),
+            format!("  {cli} token create my-service --role client\n"),
+        ),
+    };
     format!(
         "A Quorate cluster is running; {origin} in {}\n{}\n  policies: {policies}\n\n\
-         Try next:\n  {check}\n  {cli} cluster status\n  {cli} policy ls\n\n\
+         {credentials}Try next:\n  {check}\n  {cli} cluster status\n  {cli} policy ls\n{token}\n\
          Each node's log: {}/nN/quorated.log. Ctrl-C stops the cluster; a killed node is restarted.\n",
         running.data_dir,
         nodes.join("\n"),
@@ -83,6 +92,7 @@ mod tests {
             default_port: false,
             endpoints: "127.0.0.1:7700,127.0.0.1:7701".into(),
             cli: "target/release/quorate".into(),
+            exports: Vec::new(),
         };
         assert_eq!(
             text(&running),

@@ -11,6 +11,7 @@ use quorate_client::admin::{Admin, ApplySpecs, NewCluster};
 use quorate_client::{Error, ErrorKind};
 use quorate_core::policy::file as policy_file;
 use quorate_core::{PolicySpec, PolicyVersion, ShardVersion};
+use quorate_tls::Tls;
 use tokio::time::Instant;
 
 use crate::dev::error::{AdminCallError, DevError};
@@ -36,9 +37,10 @@ pub(super) struct Started {
 }
 
 /// Initializes a new cluster on `addresses`, or waits for an existing one to elect its leaders.
-pub(super) async fn run(addresses: &[String], is_resumed: bool) -> Result<Started, DevError> {
+pub(super) async fn run(addresses: &[String], is_resumed: bool, tls: Option<Tls>) -> Result<Started, DevError> {
     let asked = if is_resumed { addresses.len() } else { 1 };
     let admin = Admin::new(addresses.iter().take(asked).cloned()).map_err(DevError::Client)?.deadline(CALL_TIMEOUT);
+    let admin = tls.into_iter().fold(admin, Admin::tls);
     if is_resumed {
         wait_for_leaders(async || has_leaders(&admin).await).await?;
     } else {

@@ -9,6 +9,7 @@ use quorate_node::{memory, platform};
 use tokio::process::Command;
 use tokio::time::Instant;
 
+use crate::dev::certificates::Certificates;
 use crate::dev::directory::Directory;
 use crate::dev::restart::{Restarts, STABLE_UPTIME};
 use crate::parent::PARENT;
@@ -29,6 +30,8 @@ pub(super) struct Child {
     others: String,
     data_dir: PathBuf,
     logging_level: String,
+    /// The flags that name the TLS files, if any.
+    tls_flags: Vec<(&'static str, PathBuf)>,
     /// The node's `memory.state_bytes`: its share of the machine's memory.
     state_bytes: u64,
     /// Whether to pass `--join`, so that the node rejoins if its data directory is empty.
@@ -47,7 +50,13 @@ enum State {
 
 impl Child {
     /// Starts a node with a fresh log file. If the cluster already exists, the node is started with `--join`.
-    pub(super) fn start(directory: &Directory, number: u8, logging_level: &str, cluster_exists: bool) -> Child {
+    pub(super) fn start(
+        directory: &Directory,
+        number: u8,
+        logging_level: &str,
+        cluster_exists: bool,
+        certificates: Option<&Certificates>,
+    ) -> Child {
         let layout = directory.layout();
         let mut others = layout.addresses();
         let address = others.remove(usize::from(number) - 1);
@@ -57,6 +66,7 @@ impl Child {
             others: others.join(","),
             data_dir: directory.of_node(number),
             logging_level: logging_level.into(),
+            tls_flags: certificates.map(|certificates| certificates.flags(number)).unwrap_or_default(),
             state_bytes: memory::default_state_bytes(memory::available_bytes()) / u64::from(layout.nodes),
             joins: cluster_exists,
             restarts: Restarts::default(),
@@ -138,6 +148,9 @@ impl Child {
             .stderr(Stdio::from(log))
             .process_group(0)
             .kill_on_drop(true);
+        for (flag, file) in &self.tls_flags {
+            command.arg(flag).arg(file);
+        }
         if self.joins && !self.others.is_empty() {
             command.args(["--join", &self.others]);
         }
@@ -307,6 +320,7 @@ mod tests {
             others: String::new(),
             data_dir: PathBuf::from(format!("/nowhere/n{number}")),
             logging_level: String::new(),
+            tls_flags: Vec::new(),
             state_bytes: 0,
             joins: true,
             restarts: Restarts::default(),

@@ -13,6 +13,8 @@ pub(super) enum DevError {
     Directory { path: PathBuf, source: DirectoryError },
     #[error("{}: cannot write the file: {source}", path.display())]
     WriteLayout { path: PathBuf, source: io::Error },
+    #[error("cannot set up TLS: {0}")]
+    Certificates(#[from] quorate_tls::Error),
     #[error("port {0} is taken by another process; stop that process, or choose other ports with --port")]
     PortInUse(u16),
     #[error("cannot listen on port {port}: {source}; choose other ports with --port")]

@@ -17,6 +17,7 @@
 
 mod banner;
 mod bootstrap;
+mod certificates;
 mod child;
 mod directory;
 mod error;
@@ -28,8 +29,10 @@ use std::time::Duration;
 
 use clap::{ArgMatches, Args, FromArgMatches as _};
 use quorate_core::text::number::whole_in;
+use quorate_tls::Tls;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+use crate::dev::certificates::Certificates;
 use crate::dev::child::Child;
 use crate::dev::directory::{Directory, Layout};
 use crate::dev::error::DevError;
@@ -56,6 +59,9 @@ pub(crate) struct DevArgs {
     /// The nodes' log level: error, warn, info, debug, trace, or filter directives
     #[arg(long, value_name = "TEXT", default_value = "info")]
     logging_level: String,
+    /// Create certificates in DIR/certs, and require TLS and authentication
+    #[arg(long)]
+    tls: bool,
 }
 
 /// Runs the cluster until a stop signal arrives.
@@ -102,10 +108,18 @@ async fn supervise(args: DevArgs, cli: String) -> Result<(), DevError> {
     let directory = Directory::open(&args.data_dir, args.port, args.nodes)?;
     let (layout, is_resumed) = (directory.layout(), directory.is_resumed());
     layout.ports_are_free()?;
-    let start = |number| Child::start(&directory, number, &args.logging_level, is_resumed);
+    let certificates = Certificates::in_root(directory.root());
+    if args.tls {
+        certificates.issue(layout.nodes)?;
+    } else if certificates.exist() {
+        print_notice("dev: this cluster has used TLS, but now runs without it; pass --tls to turn it on");
+    }
+    let certificates = args.tls.then_some(certificates);
+    let admin = certificates.as_ref().map(Certificates::admin).transpose()?;
+    let start = |number| Child::start(&directory, number, &args.logging_level, is_resumed, certificates.as_ref());
     let mut children: Vec<Child> = (1..=layout.nodes).map(start).collect();
     let ready = tokio::select! {
-        ready = bring_up(&layout, &mut children, is_resumed, &cli) => ready,
+        ready = bring_up(&layout, &mut children, is_resumed, admin, &cli) => ready,
         () = stop.recv() => {
             stop_all(&mut children, &mut stop).await;
             return Ok(());
@@ -130,6 +144,7 @@ async fn supervise(args: DevArgs, cli: String) -> Result<(), DevError> {
         default_port: layout.port(1) == 7600 && layout.nodes == 3,
         endpoints: layout.addresses().join(","),
         cli: cli.clone(),
+        exports: certificates.iter().flat_map(Certificates::exports).collect(),
     });
     watch(&mut children, &mut stop, &cli).await;
     print_notice("dev: stopping");
@@ -146,10 +161,11 @@ async fn bring_up(
     layout: &Layout,
     children: &mut [Child],
     is_resumed: bool,
+    tls: Option<Tls>,
     cli: &str,
 ) -> Result<bootstrap::Started, DevError> {
     let addresses = layout.addresses();
-    let mut bootstrap = pin!(bootstrap::run(&addresses, is_resumed));
+    let mut bootstrap = pin!(bootstrap::run(&addresses, is_resumed, tls));
     loop {
         let (message, child) = tokio::select! {
             started = &mut bootstrap => return started,

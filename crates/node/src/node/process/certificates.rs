@@ -1,0 +1,49 @@
+//! Keeps a running node's certificates current: it reloads them when their files change, and on SIGHUP.
+
+use quorate_tls::{Tls, format_time};
+use tokio::signal::unix::Signal;
+
+use crate::tls::NodeTls;
+
+/// Logs the state of the certificates, and starts the tasks that reload them.
+pub(super) fn start_reloading(tls: &NodeTls, hangups: Signal) {
+    if let Some(certificates) = tls.certificates() {
+        log_state(tls);
+        tokio::spawn(certificates.clone().watch());
+    }
+    tokio::spawn(reload_on_hangup(tls.certificates().cloned(), hangups));
+}
+
+fn log_state(tls: &NodeTls) {
+    let Some(reading) = tls.reading() else { return };
+    let expires = format_time(reading.certificate_expiry);
+    tracing::info!(expires, "TLS is enabled");
+    if !(reading.certificate_start..=reading.certificate_expiry).contains(&quorate_tls::now()) {
+        tracing::warn!(
+            "this node's certificate is valid only from {} to {expires}, so others will refuse it; check the clock, or \
+             replace `tls.cert` and `tls.key`, which needs no restart",
+            format_time(reading.certificate_start)
+        );
+    }
+    if !tls.is_auth_required() {
+        tracing::warn!(
+            "`auth` is optional, so callers without credentials have all rights; remove that setting once `quorate \
+             cluster health` reports no such callers"
+        );
+    }
+}
+
+async fn reload_on_hangup(certificates: Option<Tls>, mut hangups: Signal) {
+    while hangups.recv().await.is_some() {
+        match &certificates {
+            Some(certificates) => {
+                certificates.refresh().await;
+                match certificates.reload_error() {
+                    Some(error) => tracing::warn!(%error, "received SIGHUP, but a TLS file is unusable"),
+                    None => tracing::info!("received SIGHUP; the TLS files in use are current"),
+                }
+            }
+            None => tracing::info!("received SIGHUP, but there are no TLS files to reload; settings need a restart"),
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! Connects a node to its port: the gRPC services, TLS, and the gate through which every call passes.
+
+use std::future::Future;
+use std::sync::{Arc, Weak};
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use quorate_core::Stamp;
+use quorate_proto::v1;
+use quorate_proto::v1::keys_server::KeysServer;
+use quorate_proto::v1::versions_server::VersionsServer;
+use tokio::net::TcpListener;
+use tonic::service::Routes;
+
+use super::Node;
+use super::peer::Peers;
+use crate::auth::{AuthMode, Gate};
+use crate::metrics::SecurityReading;
+use crate::services::admin::{self, Cluster};
+use crate::services::{Admin, Checks, Keys, Topology, routes};
+use crate::tls::NodeTls;
+use crate::{caps, server};
+
+/// Creates the gate of `node`, which may still be under construction.
+pub(super) fn gate(node: &Weak<Node>, tls: &NodeTls) -> Gate {
+    let mode = match (tls.is_enabled(), tls.is_auth_required()) {
+        (false, _) => AuthMode::Off,
+        (true, false) => AuthMode::Optional,
+        (true, true) => AuthMode::Required,
+    };
+    let (for_state, for_time) = (node.clone(), node.clone());
+    Gate::new(
+        mode,
+        move || for_state.upgrade()?.state(),
+        move || for_time.upgrade().map_or(Stamp(0), |node| node.now()),
+    )
+}
+
+impl Node {
+    /// Serves the node on `listener` like [`server::serve`], with TLS and with every call authorized.
+    pub fn serve(
+        &self,
+        listener: TcpListener,
+        connection_limit: usize,
+        stop: impl Future<Output = ()> + Send + 'static,
+    ) -> BoxFuture<'static, ()> {
+        self.serve_boxed(listener, connection_limit, stop.boxed())
+    }
+
+    /// Does the work of [`serve`](Self::serve). It is not generic, so that the calling crate does not compile the server.
+    fn serve_boxed(&self, listener: TcpListener, limit: usize, stop: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
+        tokio::spawn(admin::write_audit_log(self.me.clone(), self.gate.clone()));
+        let gate = Arc::new(self.gate.clone());
+        server::serve_with(listener, limit, self.routes(), self.tls.clone(), Some(gate), stop).boxed()
+    }
+
+    /// Returns the node's gRPC services. They authenticate nobody: [`serve`](Self::serve) does that.
+    pub fn routes(&self) -> Routes {
+        let newest = self.clients.subscribe();
+        let checks = Checks::new(Arc::clone(&self.ingress), self.advertise(), Arc::clone(&self.reports), newest)
+            .with_tls(self.tls.clone());
+        let topology = Topology::new(self.clients.subscribe(), self.subscribers.clone());
+        let node = self.shared();
+        let versions =
+            VersionsServer::new(Admin::new(Arc::clone(&node))).max_decoding_message_size(caps::ADMIN_MESSAGE_BYTES);
+        let keys = KeysServer::new(self.keys()).max_decoding_message_size(caps::ADMIN_MESSAGE_BYTES);
+        let all = routes(checks, topology, Admin::new(Arc::clone(&node)), Peers::new(Arc::clone(&node)), &self.health);
+        admin::add_services(all.add_service(versions).add_service(keys), &node, Arc::clone(&self.env.random))
+    }
+
+    /// Returns the service for operations on single keys.
+    pub fn keys(&self) -> Keys<Node> {
+        Keys::new(self.shared(), Arc::clone(&self.ingress))
+    }
+
+    /// Returns the node's TLS state.
+    pub fn tls(&self) -> &NodeTls {
+        &self.tls
+    }
+
+    /// Collects the metrics of certificates, connections and refused calls.
+    pub fn security_reading(&self) -> SecurityReading {
+        SecurityReading { tls: self.tls.reading(), access: self.gate.counts() }
+    }
+
+    /// Adds the state of TLS and authentication to the node's `status`.
+    pub(super) fn report_security(&self, status: &mut v1::NodeStatus) {
+        self.gate.report(status);
+        if let (Some(security), Some(tls)) = (&mut status.security, self.tls.reading()) {
+            security.certificate_start = tls.certificate_start;
+            security.certificate_expiry = tls.certificate_expiry;
+            security.ca_expiry = tls.ca_expiry;
+            security.reload_error = tls.reload_error.unwrap_or_default();
+            security.plaintext_connections = tls.plaintext_connections;
+        }
+    }
+
+    fn shared(&self) -> Arc<Node> {
+        // The caller's reference keeps the `Arc` alive, so the upgrade cannot fail.
+        self.me.upgrade().expect("a node is always inside its Arc")
+    }
+}
