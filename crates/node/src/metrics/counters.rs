@@ -2,10 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use prometheus_client::metrics::histogram::Histogram;
-use quorate_core::{Answer, Applied, Batch, Command, CommandResult, Index, PolicyId, PolicySet, Step, caps};
+use quorate_core::{
+    Answer, Applied, Batch, Command, CommandResult, Index, Item, Operation, PolicyId, PolicySet, Step, caps,
+};
 use quorate_proto::v1::{self, ErrorCode};
 
 use super::escrow::EscrowMetrics;
@@ -13,6 +16,9 @@ use crate::mutex::locked;
 
 /// The values of the `outcome` label: a policy's possible verdicts on a check.
 pub(super) const OUTCOMES: [&str; 3] = ["allowed", "denied", "shadow_denied"];
+
+/// The values of the `kind` label: the changes to a key that are not decisions, refunds or settlements.
+pub(super) const OPERATIONS: [&str; 6] = ["charge", "give_back", "reset", "renew", "override_set", "override_remove"];
 
 /// One policy's count for each of the [`OUTCOMES`].
 type Verdicts = [u64; OUTCOMES.len()];
@@ -40,6 +46,8 @@ impl DurationHistogram {
 pub struct ShardMetrics {
     /// The verdict counts, sorted by policy ID.
     verdicts: Mutex<Vec<(PolicyId, Verdicts)>>,
+    /// The count for each of the [`OPERATIONS`].
+    operations: [AtomicU64; OPERATIONS.len()],
     /// The time from proposing a batch until it is applied.
     pub commits: DurationHistogram,
     /// The time to write a snapshot.
@@ -54,31 +62,48 @@ impl ShardMetrics {
     /// they grant nothing. Denied peeks are counted, because that is how a leaky bucket denies a check that spans
     /// several shards.
     pub fn count_applied(&self, index: Index, batch: &Batch, applied: &Applied, in_force: &PolicySet) {
-        let commands = batch.groups.iter().flat_map(|group| &group.commands).map(|(_, command)| command);
+        let commands = batch.groups.iter().flat_map(|group| &group.commands).map(|(_, command)| Item::Command(command));
         self.count_decided(index, commands.zip(applied.groups.iter().flatten()), in_force);
     }
 
-    /// Like [`count_applied`](Self::count_applied), for the steps of an escrow. Early steps were counted when they were
+    /// Like [`count_applied`](Self::count_applied), for an entry of steps. Early steps were counted when they were
     /// answered.
     pub(crate) fn count_steps(&self, index: Index, steps: &[Step], applied: &Applied, in_force: &PolicySet) {
+        if steps.is_empty() {
+            return;
+        }
         let waited = steps.iter().zip(&applied.groups).filter(|(step, _)| !step.early);
-        let answered =
-            waited.flat_map(|(step, answers)| step.group.commands.iter().map(|(_, command)| command).zip(answers));
+        let answered = waited.flat_map(|(step, answers)| step.items().map(|(_, item)| item).zip(answers));
         self.count_decided(index, answered, in_force);
     }
 
     fn count_decided<'a>(
         &self,
         index: Index,
-        answered: impl Iterator<Item = (&'a Command, &'a CommandResult)>,
+        answered: impl Iterator<Item = (Item<'a>, &'a CommandResult)>,
         in_force: &PolicySet,
     ) {
-        let decided = answered.filter(|&(command, answer)| {
-            let is_denied = matches!(&answer.answer, Answer::Decision(decision) if !decision.allowed);
-            let is_peek = matches!(command, Command::Check(check) if check.peek);
-            answer.receipt.index == index && (is_denied || !is_peek)
+        let decided = answered.filter(|(_, answer)| answer.receipt.index == index).filter(|&(item, answer)| {
+            if let Some(kind) = operation_index(item) {
+                let was_applied = !matches!(answer.answer, Answer::Refused(_));
+                self.operations[kind].fetch_add(was_applied.into(), Ordering::Relaxed);
+                return false;
+            }
+            match item {
+                Item::Command(Command::Check(check)) | Item::Operation(Operation::Check { check, .. })
+                    if check.peek =>
+                {
+                    matches!(&answer.answer, Answer::Decision(decision) if !decision.allowed)
+                }
+                _ => true,
+            }
         });
         self.count(decided.map(|(_, answer)| answer), in_force);
+    }
+
+    /// Returns the count for each of the [`OPERATIONS`].
+    pub(super) fn operations(&self) -> [u64; OPERATIONS.len()] {
+        self.operations.each_ref().map(|count| count.load(Ordering::Relaxed))
     }
 
     /// Counts each policy's own verdict in these answers, regardless of the check's overall decision.
@@ -101,6 +126,18 @@ impl ShardMetrics {
     /// Returns a copy of the verdict counts, sorted by policy ID. Leaders can keep counting while the copy is rendered.
     pub(crate) fn verdicts(&self) -> Vec<(PolicyId, Verdicts)> {
         locked(&self.verdicts).clone()
+    }
+}
+
+/// Returns the index in [`OPERATIONS`] of the item's kind, if it has one.
+fn operation_index(item: Item<'_>) -> Option<usize> {
+    match item {
+        Item::Operation(Operation::Adjust { units, .. }) => Some(usize::from(*units < 0)),
+        Item::Command(Command::Reset { .. }) | Item::Operation(Operation::Reset { .. }) => Some(2),
+        Item::Operation(Operation::Renew { .. }) => Some(3),
+        Item::Operation(Operation::SetOverride { .. }) => Some(4),
+        Item::Operation(Operation::RemoveOverride { .. }) => Some(5),
+        _ => None,
     }
 }
 

@@ -12,13 +12,15 @@ mod counters;
 mod escrow;
 mod format;
 mod render;
+mod security;
 #[cfg(test)]
 mod tests;
 
 pub use counters::{DurationHistogram, Refusals, ShardMetrics};
 pub(crate) use escrow::Wait;
 pub(crate) use format::{Format, to_prometheus};
-pub use render::{MemberReading, Reading, text};
+pub use render::{MemberReading, Reading, text, text_with};
+pub use security::{AccessCounts, SecurityReading};
 
 // Names from release 0.1.0.
 #[doc(hidden)]

@@ -1,4 +1,4 @@
-//! Renders a [`Reading`] as OpenMetrics text. Every metric's name and help text is defined here.
+//! Renders a [`Reading`] as OpenMetrics text. Every metric's name and help text is defined here or in `security`.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,8 +13,9 @@ use prometheus_client::registry::{Registry, Unit};
 use quorate_core::PolicySet;
 use quorate_proto::v1::{self, ErrorCode};
 
-use super::counters::{DurationHistogram, OUTCOMES, ShardMetrics};
+use super::counters::{DurationHistogram, OPERATIONS, OUTCOMES, ShardMetrics};
 use super::escrow::EscrowMetrics;
+use super::security::{self, SecurityReading};
 use crate::clock::Wall;
 use crate::disk::Space;
 
@@ -49,6 +50,15 @@ pub struct MemberReading {
 ///
 /// Never, because writing to a `String` cannot fail.
 pub fn text(started_at: Wall, node: Option<&Reading>) -> String {
+    text_with(started_at, node, &SecurityReading::default())
+}
+
+/// Like [`text`], with the metrics of TLS and access control.
+///
+/// # Panics
+///
+/// Never, because writing to a `String` cannot fail.
+pub fn text_with(started_at: Wall, node: Option<&Reading>, security: &SecurityReading) -> String {
     let mut registry = Registry::with_prefix("quorate");
     registry.register("build", "Release of the running node", Info::new([("version", env!("CARGO_PKG_VERSION"))]));
     let started_at = ConstGauge::new(seconds(started_at.0));
@@ -70,6 +80,7 @@ pub fn text(started_at: Wall, node: Option<&Reading>) -> String {
             Series(refusals.collect()),
         );
     }
+    security::register(&mut registry, security);
     if let Some(member) = member {
         register_member_metrics(&mut registry, member);
         register_escrow_metrics(&mut registry, &member.tally.escrow);
@@ -86,6 +97,11 @@ fn register_member_metrics(registry: &mut Registry, member: &MemberReading) {
         "decisions",
         "Verdicts of each policy on the checks that this node decided as leader, by outcome",
         by_policy(tally, policies),
+    );
+    registry.register(
+        "key_changes",
+        "Adjustments, resets, renewals and changes of overrides that this node applied as leader, by kind",
+        Series::by("kind", OPERATIONS.into_iter().zip(tally.operations()), ConstCounter::new),
     );
     registry.register_with_unit(
         "commit",
@@ -182,6 +198,7 @@ fn register_shard_metrics(registry: &mut Registry, status: &v1::NodeStatus) {
         gauges(&|replica| leads_with_quorum(status, replica).into()),
     );
     registry.register("shard_keys", "Number of keys in the shard", gauges(&|replica| replica.keys));
+    registry.register("shard_overrides", "Number of overrides in the shard", gauges(&|replica| replica.overrides));
     let full = |replica: &v1::ReplicaStatus| replica.keys_percent.max(replica.sliding_logs_percent);
     registry.register(
         "shard_full_ratio",
@@ -225,7 +242,7 @@ fn by_shard<M>(status: &v1::NodeStatus, metric: impl Fn(&v1::ReplicaStatus) -> M
     Series(shards.map(|replica| (vec![("shard", replica.shard.to_string())], metric(replica))).collect())
 }
 
-fn gauge(value: u64) -> ConstGauge<i64> {
+pub(super) fn gauge(value: u64) -> ConstGauge<i64> {
     ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX))
 }
 
@@ -240,7 +257,18 @@ fn reason(code: ErrorCode) -> String {
 
 /// A metric family with a fixed list of series, each a set of labels and a value.
 #[derive(Debug)]
-struct Series<M>(Vec<(Vec<(&'static str, String)>, M)>);
+pub(super) struct Series<M>(Vec<(Vec<(&'static str, String)>, M)>);
+
+impl<M> Series<M> {
+    /// Creates one series for each value of a single label.
+    pub(super) fn by(
+        label: &'static str,
+        counts: impl IntoIterator<Item = (&'static str, u64)>,
+        metric: impl Fn(u64) -> M,
+    ) -> Series<M> {
+        Series(counts.into_iter().map(|(value, count)| (vec![(label, value.to_owned())], metric(count))).collect())
+    }
+}
 
 impl<M: EncodeMetric + TypedMetric> EncodeMetric for Series<M> {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {

@@ -68,6 +68,7 @@ fn render(tally: ShardMetrics, policies: PolicySet) -> String {
         keys_percent: 10,
         sliding_logs_percent: 90,
         evicted: 5,
+        overrides: 8,
         sessions: 6,
         log_bytes: 7_000,
         ..v1::ReplicaStatus::default()
@@ -121,6 +122,44 @@ fn steps_are_counted_unless_they_were_answered_early() {
     let applied = apply(4, LogEntry::Escrowed { sequence: 1, steps: steps.clone() });
     leader.tally.count_steps(Index(4), &steps, &applied, leader.shard.policies());
     assert_eq!(leader.tally.verdicts(), [(PolicyId(2), [1, 0, 0])]);
+}
+
+#[test]
+fn operations_are_counted_by_kind_and_only_checks_as_decisions() {
+    use quorate_core::{Fingerprint, LogEntry, Operation, ShardVersion, Step};
+    let mut leader = LeaderShard::with(&[("api", Mode::Enforce)]);
+    let adjust = |policy, units| Operation::Adjust { policy: PolicyId(policy), key: Fingerprint::default(), units };
+    let group = CommandGroup { frame: None, commands: vec![(1, check(&[1], false))] };
+    let operations = vec![(0, adjust(1, -1)), (2, adjust(1, 1)), (3, adjust(1, 1)), (4, adjust(9, 1))];
+    let entry = LogEntry::Steps { steps: vec![Step::new(Stamp(2), group, false).with_operations(operations)] };
+    leader.shard.apply_entry(Term(1), Index(2), &LogEntry::Upgrade(ShardVersion::ESCROW), true).unwrap();
+    let applied = leader.shard.apply_entry(Term(1), Index(3), &entry, true).unwrap();
+    leader.tally.count_steps(Index(3), entry.steps(), &applied, leader.shard.policies());
+    let expected = [
+        "quorate_decisions_total{policy=\"api\",outcome=\"allowed\"} 1",
+        "quorate_key_changes_total{kind=\"charge\"} 2",
+        "quorate_key_changes_total{kind=\"give_back\"} 1",
+        "quorate_key_changes_total{kind=\"override_set\"} 0",
+    ];
+    assert_has_lines(&leader.text(), &expected);
+}
+
+#[test]
+fn only_a_node_with_certificates_exports_security_metrics() {
+    let tls =
+        crate::tls::TlsReading { certificate_expiry: 90, ca_expiry: 99, tls_connections: 4, ..Default::default() };
+    let security =
+        SecurityReading { tls: Some(tls), access: AccessCounts { anonymous: 2, forbidden: 3, ..Default::default() } };
+    let expected = [
+        "quorate_tls_certificate_expiry_timestamp_seconds 90",
+        "quorate_tls_ca_expiry_timestamp_seconds 99",
+        "quorate_tls_reload_failed 0",
+        "quorate_connections{transport=\"tls\"} 4",
+        "quorate_insecure_calls_total{reason=\"anonymous\"} 2",
+        "quorate_refused_calls_total{reason=\"forbidden\"} 3",
+    ];
+    assert_has_lines(&text_with(Wall(0), None, &security), &expected);
+    assert!(!text(Wall(0), None).contains("tls"));
 }
 
 #[test]
@@ -210,6 +249,7 @@ fn member_exports_every_metric_in_both_formats() {
             "quorate_shard_keys{shard=\"3\"} 40",
             "quorate_shard_full_ratio{shard=\"3\"} 0.9",
             "quorate_shard_evictions_total{shard=\"3\"} 5",
+            "quorate_shard_overrides{shard=\"3\"} 8",
             "quorate_shard_sessions{shard=\"3\"} 6",
             "quorate_shard_log_bytes{shard=\"3\"} 7000",
         ],

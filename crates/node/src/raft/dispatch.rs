@@ -104,7 +104,8 @@ impl Handler for Dispatch {
             | Kind::Replicas
             | Kind::HandOver
             | Kind::Drain
-            | Kind::Clients => (self.node)(call.kind, call.body),
+            | Kind::Clients
+            | Kind::Keys => (self.node)(call.kind, call.body),
             Kind::Unspecified => failed(DispatchError::UnknownKind),
         }
     }

@@ -172,8 +172,7 @@ impl ShardMachine {
             drop(state);
             match &entry {
                 LogEntry::Batch(_, batch) => self.metrics.count_applied(index, batch, &applied, &in_force),
-                LogEntry::Escrowed { steps, .. } => self.metrics.count_steps(index, steps, &applied, &in_force),
-                _ => {}
+                entry => self.metrics.count_steps(index, entry.steps(), &applied, &in_force),
             }
         }
         Ok(applied)

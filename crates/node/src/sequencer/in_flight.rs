@@ -3,9 +3,10 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use quorate_core::{Applied, Command, CommandGroup, LogEntry, Micros};
+use quorate_core::{Applied, Command, CommandGroup, LogEntry, Micros, Stamp, Step};
 
 use super::admission::TimeoutUsage;
+use super::queue::QueuedFrame;
 use super::reply::{Failure, ReplySlot};
 use crate::caps;
 use crate::clock::Monotonic;
@@ -54,12 +55,21 @@ impl Contents {
         }
     }
 
-    /// Adds the entry's next group, whose answers go to `reply`.
-    pub(super) fn add_waiting(&mut self, group: &CommandGroup, deadline: Monotonic, mut reply: ReplySlot) {
+    /// Adds a frame that waits for the entry as its next group. Returns the step for it.
+    pub(super) fn add_waiting(&mut self, frame: QueuedFrame, stamp: Stamp) -> Step {
+        let commands = frame.commands();
+        let QueuedFrame { group, operations, arrived, deadline, mut reply, .. } = frame;
         reply.mark_proposed();
         self.waiters.push(Waiter { group: self.groups, deadline, reply });
-        self.waiting_commands += group.commands.len();
-        self.add(group);
+        self.waiting_commands += commands;
+        self.timeout_usage.add(commands, arrived, deadline);
+        self.add(&group);
+        for (_, operation) in &operations {
+            self.commands += 1;
+            self.limits += operation.keys().count() as u64;
+            self.may_restore_allowance |= operation.may_restore_allowance();
+        }
+        Step::new(stamp, group, false).with_operations(operations)
     }
 
     /// Fails the waiting frames whose deadline has passed. Their commands stay in the entry.
@@ -88,9 +98,9 @@ pub(super) struct InFlight {
 impl InFlight {
     /// Returns the index and the commands of each group that a frame waits for.
     pub(super) fn awaited_groups(&self) -> impl Iterator<Item = (usize, &CommandGroup)> {
-        let group = |at: usize| match &self.entry {
-            LogEntry::Escrowed { steps, .. } => steps.get(at).map(|step| &step.group),
-            entry => entry.batch()?.groups.get(at),
+        let group = |at: usize| match self.entry.batch() {
+            Some(batch) => batch.groups.get(at),
+            None => self.entry.steps().get(at).map(|step| &step.group),
         };
         self.contents.waiters.iter().filter_map(move |waiter| Some((waiter.group, group(waiter.group)?)))
     }

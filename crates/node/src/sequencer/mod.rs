@@ -21,6 +21,8 @@
 //! While the shard's escrow is open, checks of policies with escrow are also granted at once, and logged within 100 ms.
 //! See `early::escrow`.
 //!
+//! A frame with operations, such as an adjustment or a check that brings its own limit, always waits for its commit.
+//!
 //! `term` decides what to propose and never waits; `leader` is the task that drives it.
 //!
 //! Invariants:
@@ -40,6 +42,7 @@ mod leader;
 mod own_entries;
 mod proposer;
 mod queue;
+mod reader;
 mod reply;
 mod term;
 mod version;
@@ -49,7 +52,10 @@ mod tests;
 
 use std::sync::Arc;
 
-use quorate_core::{Bounds, NodeId, PolicyCatalog, PolicySet, ShardId};
+use quorate_core::{
+    Answer, Bounds, CommandResult, NodeId, Operation, PolicyCatalog, PolicySet, Receipt, Refusal, ShardId,
+    ShardVersion, reasons,
+};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -60,13 +66,15 @@ pub use reply::{Failure, Reply, ReplySlot};
 
 use crate::clock::ClusterClock;
 use own_entries::PolicyFeed;
-use queue::Queue;
+use queue::{Queue, QueuedFrame};
+pub(crate) use reader::ShardReader;
 
 /// A handle for submitting frames to one shard. Clones share the same queue.
 #[derive(Clone, Debug)]
 pub struct Sequencer {
     shard: ShardId,
     queue: Arc<Queue>,
+    reader: ShardReader,
 }
 
 impl Sequencer {
@@ -102,8 +110,9 @@ impl Sequencer {
         caps: QueueCaps,
     ) -> (Sequencer, JoinHandle<()>) {
         let queue = Arc::new(Queue::new(shard.leadership().borrow().leader, caps));
-        let sequencer = Sequencer { shard: shard.id(), queue: Arc::clone(&queue) };
-        (sequencer, tokio::spawn(leader::run(Arc::new(shard), clock, policies, bounds, queue)))
+        let shard = Arc::new(shard);
+        let sequencer = Sequencer { shard: shard.id(), queue: Arc::clone(&queue), reader: ShardReader::new(&shard) };
+        (sequencer, tokio::spawn(leader::run(shard, clock, policies, bounds, queue)))
     }
 
     /// Returns the shard's ID.
@@ -114,7 +123,34 @@ impl Sequencer {
     /// Submits a frame. The reply arrives through the submission's [`ReplySlot`]. If the frame is rejected or answered
     /// early, that can happen before this call returns.
     pub fn submit(&self, submission: Submission) {
-        self.queue.push(submission);
+        self.queue.push(QueuedFrame::new(submission, Vec::new()));
+    }
+
+    /// Like [`submit`](Self::submit), for a frame that also has `operations`, sorted by their position in it. Below
+    /// shard version 3, each operation is refused and the commands are decided as usual.
+    pub fn submit_with_operations(&self, submission: Submission, operations: Vec<(u32, Operation)>) {
+        let mut frame = QueuedFrame::new(submission, operations);
+        if !frame.operations.is_empty() && !self.accepts_operations() {
+            let receipt = Receipt { shard: self.shard, place: Receipt::UNLOGGED, ..Receipt::default() };
+            for (place, _) in frame.operations.drain(..) {
+                let answer = Answer::Refused(Refusal::Invalid(reasons::NEEDS_UPGRADE));
+                frame.reply.add_early_answer(CommandResult { place, receipt, answer });
+            }
+            if frame.commands() == 0 {
+                return frame.reply.reply(Ok(Vec::new()));
+            }
+        }
+        self.queue.push(frame);
+    }
+
+    /// Returns whether the shard has applied the version that operations need. A version never decreases.
+    pub(crate) fn accepts_operations(&self) -> bool {
+        self.reader.version() >= ShardVersion::ESCROW
+    }
+
+    /// Returns read access to the replica's applied state.
+    pub(crate) fn reader(&self) -> &ShardReader {
+        &self.reader
     }
 
     /// Returns `Ok` if the sequencer [leads](Self::leads), or holds frames during an election. Otherwise returns the

@@ -17,7 +17,7 @@ use std::panic::RefUnwindSafe;
 use std::sync::{Mutex, MutexGuard, Weak};
 use std::task::{Context, Poll, Waker};
 
-use quorate_core::{Command, CommandGroup, NodeId};
+use quorate_core::{Command, CommandGroup, NodeId, Operation};
 
 use super::admission::{AdmissionLimit, fits_share};
 use super::reply::{Failure, ReplySlot};
@@ -51,10 +51,39 @@ pub struct Submission {
     pub reply: ReplySlot,
 }
 
+/// A [`Submission`] together with its frame's operations.
+#[derive(Debug)]
+pub(super) struct QueuedFrame {
+    pub(super) group: CommandGroup,
+    /// A frame that has any is never answered early.
+    pub(super) operations: Vec<(u32, Operation)>,
+    pub(super) from: Option<IpAddr>,
+    pub(super) arrived: Monotonic,
+    pub(super) deadline: Monotonic,
+    pub(super) first: bool,
+    pub(super) reply: ReplySlot,
+}
+
+impl QueuedFrame {
+    pub(super) fn new(submission: Submission, operations: Vec<(u32, Operation)>) -> QueuedFrame {
+        let Submission { group, from, arrived, deadline, first, reply } = submission;
+        QueuedFrame { group, operations, from, arrived, deadline, first, reply }
+    }
+
+    /// Returns the number of commands and operations.
+    pub(super) fn commands(&self) -> usize {
+        self.group.commands.len() + self.operations.len()
+    }
+
+    pub(super) fn size(&self) -> Size {
+        Size::of(&self.group, &self.operations)
+    }
+}
+
 /// The part of a leader that can take a frame without its task.
 pub(super) trait FastPath: Send + Sync + RefUnwindSafe {
     /// Answers the frame or adds it to an entry. Returns what is left of it if it must be queued instead.
-    fn serve(&self, submission: Submission) -> Option<Submission>;
+    fn serve(&self, submission: QueuedFrame) -> Option<QueuedFrame>;
 }
 
 #[derive(Debug)]
@@ -85,7 +114,7 @@ struct Inner {
 /// The queued frames, in arrival order.
 #[derive(Debug, Default)]
 struct Waiting {
-    frames: VecDeque<(Submission, Size)>,
+    frames: VecDeque<(QueuedFrame, Size)>,
     size: Size,
     /// The total size queued per sender. Senders of unknown address share the `None` entry.
     by_sender: BTreeMap<Option<IpAddr>, Size>,
@@ -107,7 +136,7 @@ pub(super) struct Size {
 
 impl Inner {
     /// Returns the reason why a submission of size `size` is rejected, if it is.
-    fn rejection(&mut self, caps: QueueCaps, submission: &Submission, size: Size) -> Option<Failure> {
+    fn rejection(&mut self, caps: QueueCaps, submission: &QueuedFrame, size: Size) -> Option<Failure> {
         if self.stopped {
             Some(Failure::Stopped)
         } else if !self.open && !self.is_holding {
@@ -118,7 +147,7 @@ impl Inner {
     }
 
     /// Returns whether a submission of size `more` is within both the queue's capacity and the admission limit.
-    fn admits(&mut self, caps: QueueCaps, submission: &Submission, more: Size) -> bool {
+    fn admits(&mut self, caps: QueueCaps, submission: &QueuedFrame, more: Size) -> bool {
         let (held, own) = (self.waiting.size, self.waiting.of_same_sender(submission));
         let outstanding = own.commands + self.staged.by_sender.get(&submission.from).unwrap_or(&0);
         let admitted = fits_share(held.commands + self.staged.commands, outstanding, more.commands, caps.commands)
@@ -132,17 +161,17 @@ impl Inner {
 }
 
 impl Waiting {
-    fn of_same_sender(&self, submission: &Submission) -> Size {
+    fn of_same_sender(&self, submission: &QueuedFrame) -> Size {
         self.by_sender.get(&submission.from).copied().unwrap_or_default()
     }
 
-    fn push(&mut self, submission: Submission, size: Size) {
+    fn push(&mut self, submission: QueuedFrame, size: Size) {
         self.size.add(size);
         self.by_sender.entry(submission.from).or_default().add(size);
         self.frames.push_back((submission, size));
     }
 
-    fn pop(&mut self) -> Option<(Submission, Size)> {
+    fn pop(&mut self) -> Option<(QueuedFrame, Size)> {
         let (submission, size) = self.frames.pop_front()?;
         self.size.sub(size);
         if let Entry::Occupied(mut own) = self.by_sender.entry(submission.from) {
@@ -157,9 +186,10 @@ impl Waiting {
 }
 
 impl Size {
-    pub(super) fn of(group: &CommandGroup) -> Size {
+    pub(super) fn of(group: &CommandGroup, operations: &[(u32, Operation)]) -> Size {
         let bytes: usize = group.commands.iter().map(|(_, command)| command_bytes(command)).sum();
-        Size { commands: group.commands.len(), bytes: bytes + 32 }
+        let more: usize = operations.iter().map(|(_, operation)| 8 + operation.max_encoded_bytes()).sum();
+        Size { commands: group.commands.len() + operations.len(), bytes: bytes + more + 32 }
     }
 
     pub(super) fn add(&mut self, other: Size) {
@@ -212,10 +242,10 @@ impl Queue {
         locked(&self.inner)
     }
 
-    pub(super) fn push(&self, mut submission: Submission) {
+    pub(super) fn push(&self, mut submission: QueuedFrame) {
         let mut may_bypass = true;
         loop {
-            let size = Size::of(&submission.group);
+            let size = submission.size();
             let mut inner = self.lock();
             if let Some(failure) = inner.rejection(self.caps, &submission, size) {
                 drop(inner);
@@ -357,7 +387,7 @@ impl Queue {
 
     /// Moves as many frames to `batch` as fit in an entry that already has `size`, in arrival order. Expired frames are
     /// failed instead. Returns whether frames remain in the queue.
-    pub(super) fn take_batch(&self, now: Monotonic, mut size: Size, batch: &mut Vec<Submission>) -> bool {
+    pub(super) fn take_batch(&self, now: Monotonic, mut size: Size, batch: &mut Vec<QueuedFrame>) -> bool {
         let mut expired = Vec::new();
         let mut inner = self.lock();
         while let Some((front, front_size)) = inner.waiting.frames.front() {

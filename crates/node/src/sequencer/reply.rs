@@ -3,6 +3,8 @@
 use quorate_core::{CommandResult, NodeId, ShardId};
 use tokio::sync::mpsc;
 
+use crate::hot_keys::FrameKeys;
+
 /// The reason why a whole frame failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
@@ -40,15 +42,23 @@ pub struct ReplySlot {
     shard: ShardId,
     to: Option<mpsc::UnboundedSender<Reply>>,
     proposed: bool,
-    /// Early denials, held until the frame's other commands are answered.
+    /// Early denials and refusals, held until the frame's other commands are answered.
     early_answers: Vec<CommandResult>,
+    /// The frame's keys, which are counted together with their answers.
+    keys: Option<Box<FrameKeys>>,
 }
 
 impl ReplySlot {
     /// Creates a slot for the frame with this `tag`. The channel is unbounded, so its receiver must limit the number of
     /// outstanding slots.
     pub fn new(tag: u64, shard: ShardId, to: mpsc::UnboundedSender<Reply>) -> ReplySlot {
-        ReplySlot { tag, shard, to: Some(to), proposed: false, early_answers: Vec::new() }
+        ReplySlot { tag, shard, to: Some(to), proposed: false, early_answers: Vec::new(), keys: None }
+    }
+
+    /// Counts `keys` as hot keys if the frame is answered.
+    pub(crate) fn counting(mut self, keys: Option<Box<FrameKeys>>) -> ReplySlot {
+        self.keys = keys;
+        self
     }
 
     pub(super) fn mark_proposed(&mut self) {
@@ -63,10 +73,14 @@ impl ReplySlot {
     /// Sends the reply. On success, the stored early answers are merged in by position.
     pub fn reply(mut self, outcome: Result<Vec<CommandResult>, Failure>) {
         let early_answers = std::mem::take(&mut self.early_answers);
+        let keys = self.keys.take();
         self.send(outcome.map(|mut answers| {
             if !early_answers.is_empty() {
                 answers.extend(early_answers);
                 answers.sort_by_key(|answer| answer.place);
+            }
+            if let Some(keys) = keys {
+                keys.count(&answers);
             }
             answers
         }));

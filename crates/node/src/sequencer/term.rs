@@ -17,7 +17,7 @@ use super::early::grants::Steps;
 use super::in_flight::{Contents, Pipeline};
 use super::own_entries::OwnEntries;
 use super::proposer::Proposer;
-use super::queue::{FastPath, Size, Submission};
+use super::queue::{FastPath, QueuedFrame, Size};
 use super::reply::Failure;
 use crate::caps;
 use crate::log::{RoundMember, Seat};
@@ -34,7 +34,7 @@ pub(super) struct LeaderTerm<S> {
     /// Recently denied keys, whose next checks are candidates for an early denial.
     denied: DeniedKeys,
     /// A buffer for the frames that are being processed.
-    frames: Vec<Submission>,
+    frames: Vec<QueuedFrame>,
     /// True if the last batch was full, so that the next one need not wait for a round.
     has_backlog: bool,
     /// The time at which to look for frames whose deadline has passed.
@@ -168,16 +168,18 @@ impl<S: Proposer> LeaderTerm<S> {
     fn propose_batch(&mut self, seat: Option<Seat>) {
         let wants_escrow = self.escrow.record_demand(&self.context, &self.frames);
         let (now, stamp) = self.context.stamp();
-        let (mut contents, mut groups) = (Contents::default(), Vec::with_capacity(self.frames.len()));
+        let mut contents = Contents::default();
         contents.seat = seat;
         contents.timeout_usage.advance(now, self.pipeline.baseline_latency());
-        for Submission { group, arrived, deadline, reply, .. } in self.frames.drain(..) {
-            contents.timeout_usage.add(group.commands.len(), arrived, deadline);
-            contents.add_waiting(&group, deadline, reply);
-            groups.push(group);
-        }
+        let has_operations = self.frames.iter().any(|frame| !frame.operations.is_empty());
+        let steps = self.frames.drain(..).map(|frame| contents.add_waiting(frame, stamp));
+        let entry = if has_operations {
+            LogEntry::Steps { steps: steps.collect() }
+        } else {
+            LogEntry::Batch(self.own.version(), Batch { stamp, groups: steps.map(|step| step.group).collect() })
+        };
         self.context.queue.add_in_flight(contents.waiting_commands);
-        self.pipeline.push(LogEntry::Batch(self.own.version(), Batch { stamp, groups }), contents, now);
+        self.pipeline.push(entry, contents, now);
         if wants_escrow {
             self.escrow.open(&mut self.context, &mut self.pipeline);
         }
@@ -275,10 +277,10 @@ impl<S: Proposer> LeaderTerm<S> {
         self.escrow.step_down(&self.context, Failure::NotLeader { leader });
     }
 
-    fn serve(&mut self, submission: Submission) -> Option<Submission> {
+    fn serve(&mut self, submission: QueuedFrame) -> Option<QueuedFrame> {
         let steps = self.escrow.steps();
         let may_take = match steps {
-            Some(steps) => !steps.is_full() && steps.size().fits(Size::of(&submission.group)),
+            Some(steps) => !steps.is_full() && steps.size().fits(submission.size()),
             None => self.escrow.allows_batches(),
         };
         if self.has_ended || !may_take || submission.deadline < self.context.now() {
@@ -295,7 +297,7 @@ impl<S: Proposer> LeaderTerm<S> {
 }
 
 impl<S: Proposer> FastPath for Mutex<LeaderTerm<S>> {
-    fn serve(&self, submission: Submission) -> Option<Submission> {
+    fn serve(&self, submission: QueuedFrame) -> Option<QueuedFrame> {
         match self.try_lock() {
             Ok(mut term) => term.serve(submission),
             Err(_) => Some(submission),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::ready;
 use futures::{Stream, StreamExt, stream};
-use quorate_client::{CheckSpec, Client, ErrorKind, Fallback, limit};
+use quorate_client::{CheckSpec, Client, ErrorKind, Fallback, LimitDecision, limit};
 use quorate_proto::convert::receipt_to_wire;
 use quorate_proto::{framing, v1};
 use tonic::metadata::MetadataValue;
@@ -19,10 +19,12 @@ use super::ingress::Ingress;
 use super::reports::Reports;
 use super::timeout::caller_timeout;
 use super::topology::{TopologyReceiver, TopologySnapshot};
+use crate::auth::{Access, Operation};
 use crate::caps;
 use crate::identity::ClusterId;
 use crate::server::framed::Upgrade;
 use crate::server::memory_budget;
+use crate::tls::NodeTls;
 
 /// The `Checks` gRPC service.
 #[derive(Debug)]
@@ -33,13 +35,19 @@ pub struct Checks {
     client: OnceLock<Result<Client, quorate_client::Error>>,
     reports: Arc<Reports>,
     topology: TopologyReceiver,
+    tls: NodeTls,
 }
 
 impl Checks {
     /// Creates the service for the node at `address`. Frames go to `ingress`, and `topology` supplies the cluster's ID
     /// and current policies.
     pub fn new(ingress: Arc<Ingress>, address: String, reports: Arc<Reports>, topology: TopologyReceiver) -> Checks {
-        Checks { ingress, address, client: OnceLock::new(), reports, topology }
+        Checks { ingress, address, client: OnceLock::new(), reports, topology, tls: NodeTls::default() }
+    }
+
+    /// Makes the internal client present the node's certificate.
+    pub fn with_tls(self, tls: NodeTls) -> Checks {
+        Checks { tls, ..self }
     }
 
     /// Returns the internal client that routes unary checks. It connects in the background, so a canceled call does not
@@ -53,7 +61,7 @@ impl Checks {
             // the effect immediately.
             let builder =
                 Client::builder().identify_as_node().endpoints([&self.address]).remember_denials(Duration::ZERO);
-            builder.connect_timeout(caps::UNARY_TIMEOUT).connect_lazily()
+            self.tls.client(builder).connect_timeout(caps::UNARY_TIMEOUT).connect_lazily()
         };
         self.client.get_or_init(connect).as_ref().map_err(|error| Status::unavailable(error.to_string()))
     }
@@ -78,17 +86,20 @@ impl v1::checks_server::Checks for Checks {
         // An undecodable message ends the input. Frames that were already accepted are answered, and then the stream
         // ends with the error.
         let share = memory_budget::share(request.extensions());
-        let ingress = Arc::clone(&self.ingress);
+        let access = Access::of(request.extensions());
+        let (ingress, framed_access) = (Arc::clone(&self.ingress), access.clone());
         let upgrade = Upgrade {
             call: request.extensions().clone(),
-            handler: Arc::new(move |share| Box::new(Pipeline::new(Arc::clone(&ingress), Some(share)))),
+            handler: Arc::new(move |share| {
+                Box::new(Pipeline::new(Arc::clone(&ingress), Some(share)).with_access(framed_access.clone()))
+            }),
         };
         let input_error = Arc::new(OnceLock::new());
         let error_slot = Arc::clone(&input_error);
         let input = request
             .into_inner()
             .scan((), move |(), frame| ready(frame.map_err(|status| _ = error_slot.set(status)).ok()));
-        let answers = Frames::new(Arc::clone(&self.ingress), input).with_share(share).map(Ok);
+        let answers = Frames::new(Arc::clone(&self.ingress), input).with_share(share).with_access(access).map(Ok);
         let trailing_error =
             stream::once(ready(input_error)).filter_map(|input_error| ready(input_error.get().cloned().map(Err)));
         let mut response = Response::<Self::FramesStream>::new(Box::pin(answers.chain(trailing_error)));
@@ -101,10 +112,21 @@ impl v1::checks_server::Checks for Checks {
 
     async fn check(&self, request: Request<v1::CheckRequest>) -> Result<Response<v1::CheckResponse>, Status> {
         let timeout = caller_timeout(request.metadata()).unwrap_or(caps::UNARY_TIMEOUT).min(caps::UNARY_TIMEOUT);
-        let request = request.into_inner();
+        let access = Access::of(request.extensions());
+        let mut request = request.into_inner();
+        let limits = take_limits(&mut request)?;
+        // The internal client has the node's rights, so the caller's must be checked here.
+        for one in &limits {
+            access.permit(if request.peek { Operation::Peek } else { Operation::Check }, &one.policy)?;
+        }
         let client = self.client()?;
-        let named = |named: &'_ v1::NamedLimit| named.cost.unwrap_or(1);
-        let limits = request.limits.iter().map(|one| limit(&one.policy, one.key.as_str()).cost(named(one)));
+        let limits = limits.iter().map(|one| {
+            let named = limit(&one.policy, one.key.as_str()).cost(one.cost.unwrap_or(1));
+            match one.limit {
+                Some(units) => named.limit(units),
+                None => named,
+            }
+        });
         let mut spec: CheckSpec<'_> = limits.collect();
         if request.peek {
             spec = spec.peek();
@@ -117,7 +139,7 @@ impl v1::checks_server::Checks for Checks {
         let call = client.check_many([spec]).deadline(timeout).on_unavailable(Fallback::FailClosed);
         let results = call.await;
         match results.into_iter().next() {
-            Some(Ok(decision)) => Ok(Response::new(decision_to_wire(&decision))),
+            Some(Ok(decision)) => Ok(Response::new(decision_to_wire(&decision, &*self.snapshot()?))),
             Some(Err(error)) => Err(status(&error)),
             None => Err(Status::internal("the internal client returned no result for the check")),
         }
@@ -127,17 +149,44 @@ impl v1::checks_server::Checks for Checks {
         &self,
         request: Request<v1::FalsePositiveReport>,
     ) -> Result<Response<v1::FalsePositiveReported>, Status> {
+        let access = Access::of(request.extensions());
+        request.get_ref().policies.iter().try_for_each(|policy| access.permit(Operation::Report, policy))?;
         self.reports.record(&request.into_inner(), &self.snapshot()?.policies)?;
         Ok(Response::new(v1::FalsePositiveReported {}))
     }
+}
+
+/// Returns the limits of a request, from whichever of its two fields has them.
+fn take_limits(request: &mut v1::CheckRequest) -> Result<Vec<v1::CallerLimit>, Status> {
+    if request.caller_limits.is_empty() {
+        let widen = |v1::NamedLimit { policy, key, cost }| v1::CallerLimit { policy, key, cost, limit: None };
+        return Ok(request.limits.drain(..).map(widen).collect());
+    }
+    if !request.limits.is_empty() {
+        let problem = "both `limits` and `caller_limits` are set; put all limits of the check into `caller_limits`";
+        return Err(Status::invalid_argument(problem));
+    }
+    Ok(std::mem::take(&mut request.caller_limits))
+}
+
+/// Returns the permit that a limit has granted, if it is a concurrency limit.
+fn permit(limit: &LimitDecision, snapshot: &TopologySnapshot) -> Option<v1::Permit> {
+    let mut concurrent = snapshot.options.iter().filter(|(_, options)| options.concurrency);
+    let is_named = |id| snapshot.policies.get(id).is_some_and(|policy| *policy.name == *limit.policy);
+    (limit.charged && concurrent.any(|(id, _)| is_named(*id))).then(|| v1::Permit {
+        policy: limit.policy.to_string(),
+        key: limit.key.clone(),
+        cost: limit.cost,
+        receipt: Some(receipt_to_wire(&limit.receipt)),
+    })
 }
 
 fn us(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-fn decision_to_wire(decision: &quorate_client::Decision) -> v1::CheckResponse {
-    let limit = |one: &quorate_client::LimitDecision| v1::LimitAnswer {
+fn decision_to_wire(decision: &quorate_client::Decision, snapshot: &TopologySnapshot) -> v1::CheckResponse {
+    let limit = |one: &LimitDecision| v1::LimitAnswer {
         policy: one.policy.to_string(),
         key: one.key.clone(),
         allowed: one.allowed,
@@ -148,6 +197,7 @@ fn decision_to_wire(decision: &quorate_client::Decision) -> v1::CheckResponse {
         reset_after_us: us(one.reset_after),
         retry_after_us: one.retry_after.map(us),
         delay_us: one.delay.map(us),
+        permit: permit(one, snapshot),
     };
     v1::CheckResponse {
         allowed: decision.allowed,
@@ -169,7 +219,8 @@ fn status(error: &quorate_client::Error) -> Status {
         ErrorKind::TableFull | ErrorKind::Overloaded => Status::resource_exhausted(text),
         ErrorKind::Unavailable | ErrorKind::NoLeader | ErrorKind::Closed => Status::unavailable(text),
         ErrorKind::Deadline => Status::deadline_exceeded(text),
-        ErrorKind::Forbidden => Status::permission_denied(text),
+        // The caller was authorized. It is this node that another has refused.
+        ErrorKind::Forbidden => Status::permission_denied(format!("this node cannot forward the check: {text}")),
         ErrorKind::Conflict => Status::aborted(text),
         _ => Status::unknown(text),
     }

@@ -1,6 +1,6 @@
 //! Ingress: decodes and validates a frame, hashes its keys, and submits it to the shard's sequencer.
 //!
-//! The code behind ingress sees neither protobuf nor the text of keys. Nothing is logged per frame.
+//! The code behind ingress sees no protobuf. The text of keys goes only to key tracking. Nothing is logged per frame.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -8,13 +8,16 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use quorate_core::{CommandGroup, Epoch, Fingerprint, NodeId, PolicyId, PolicySet, RingSecret, ShardId, TableSecret};
-use quorate_proto::convert::{UnpackError, unpack_frame, unpack_head};
+use quorate_core::{
+    CommandGroup, Epoch, Fingerprint, Micros, NodeId, Operation, PolicyId, PolicySet, RingSecret, ShardId, TableSecret,
+};
+use quorate_proto::convert::{UnpackError, unpack_head, unpack_items};
 use quorate_proto::v1::{self, ErrorCode};
 use tokio::sync::mpsc;
 
 use crate::caps;
 use crate::clock::{Clock, Monotonic};
+use crate::hot_keys::{HotKeys, KeyCollector};
 use crate::metrics::Refusals;
 use crate::sequencer::{Failure, Reply, ReplySlot, Sequencer, Submission};
 
@@ -57,6 +60,7 @@ pub struct Ingress {
     handles: ArcSwap<BTreeMap<ShardId, Arc<ShardHandle>>>,
     clock: Arc<dyn Clock>,
     refusals: Refusals,
+    hot_keys: Arc<HotKeys>,
 }
 
 /// The reason why ingress rejects a key in a frame.
@@ -71,7 +75,29 @@ impl Ingress {
     /// Creates an ingress that rejects all frames until [`Ingress::set_view`] is called.
     pub fn new(clock: Arc<dyn Clock>) -> Ingress {
         let (view, handles) = (ArcSwapOption::empty(), ArcSwap::default());
-        Ingress { view, handles, clock, refusals: Refusals::default() }
+        Ingress { view, handles, clock, refusals: Refusals::default(), hot_keys: Arc::default() }
+    }
+
+    /// Sets whether the sampled denial log names the keys. By default it does not.
+    pub fn log_denied_keys(&self, enabled: bool) {
+        self.hot_keys.log_keys(enabled);
+    }
+
+    /// Returns the counts of the keys that this node has decided.
+    pub(super) fn hot_keys(&self) -> &HotKeys {
+        &self.hot_keys
+    }
+
+    /// Returns the node's monotonic time.
+    pub(super) fn now(&self) -> Monotonic {
+        self.clock.monotonic()
+    }
+
+    /// Returns the handle of a shard that this node leads.
+    pub(super) fn led_shard(&self, shard: ShardId) -> Result<Arc<ShardHandle>, v1::Error> {
+        let handle = self.handles.load().get(&shard).cloned().ok_or_else(|| not_leader(shard, None))?;
+        handle.sequencer.leads().map_err(|leader| not_leader(shard, leader))?;
+        Ok(handle)
     }
 
     /// Returns the counts of rejected commands, including those of frames that were rejected whole.
@@ -119,6 +145,21 @@ impl Ingress {
         from: Option<IpAddr>,
         to: &mpsc::UnboundedSender<Reply>,
     ) -> Result<(), v1::Error> {
+        self.submit_except(frame, from, to, &[])
+    }
+
+    /// Like [`submit`](Self::submit), but leaves out the commands whose places are in `refused`. The reply has no
+    /// answers for them.
+    ///
+    /// # Errors
+    /// Fails like `submit`, also because of a command that is left out.
+    pub fn submit_except(
+        &self,
+        frame: &v1::Frame,
+        from: Option<IpAddr>,
+        to: &mpsc::UnboundedSender<Reply>,
+        refused: &[u32],
+    ) -> Result<(), v1::Error> {
         let view = self.view.load();
         let Some(view) = &*view else {
             return Err(error(
@@ -144,7 +185,8 @@ impl Ingress {
         // long to arrive.
         let newest = applied.policies.last().map(|policy| policy.id);
         let is_behind = head.policy_version > applied.version;
-        let commands = unpack_frame(frame, |policy: PolicyId, key| {
+        let mut keys = KeyCollector::new(frame);
+        let unpacked = unpack_items(frame, |policy: PolicyId, key| {
             if is_behind && Some(policy) > newest {
                 return Err(KeyRejection::PolicyNotReceived);
             }
@@ -152,10 +194,12 @@ impl Ingress {
             if !handle.arc.contains(ring) {
                 return Err(KeyRejection::WrongShard);
             }
-            Ok(Fingerprint { ring, table: view.table_secret.hash(policy, key) })
+            let table = view.table_secret.hash(policy, key);
+            keys.push(table, key);
+            Ok(Fingerprint { ring, table })
         });
-        let commands = commands.map_err(|refused| {
-            with_epoch(match refused {
+        let mut unpacked = unpacked.map_err(|problem| {
+            with_epoch(match problem {
                 UnpackError::Malformed(problem) => error(ErrorCode::Invalid, problem.to_string()),
                 UnpackError::Key { place, error: KeyRejection::WrongShard } => {
                     let shard = head.shard;
@@ -172,13 +216,47 @@ impl Ingress {
                 }
             })
         })?;
+        if !refused.is_empty() {
+            let refused: BTreeSet<u32> = refused.iter().copied().collect();
+            unpacked.commands.retain(|(place, _)| !refused.contains(place));
+            unpacked.operations.retain(|(place, _)| !refused.contains(place));
+        }
+        if !unpacked.operations.is_empty() && !handle.sequencer.accepts_operations() {
+            unpacked.downgrade();
+            if !unpacked.operations.is_empty() && handle.sequencer.reader().is_upgrading() {
+                return Err(with_epoch(upgrading(head.shard)));
+            }
+        }
+        self.hot_keys.follow_policies(applied.version, || handle.sequencer.reader().catalog());
         let timeout = head.budget.map_or(caps::FRAME_TIMEOUT, |budget| budget.min(caps::FRAME_TIMEOUT));
         let arrived = self.clock.monotonic();
         let deadline = Monotonic(arrived.0.saturating_add(timeout.0));
         let reply = ReplySlot::new(head.tag, head.shard, to.clone());
-        let (first, group) = (head.first || head.frame.is_none(), CommandGroup { frame: head.frame, commands });
-        handle.sequencer.submit(Submission { group, from, arrived, deadline, first, reply });
+        if unpacked.commands.is_empty() && unpacked.operations.is_empty() {
+            reply.reply(Ok(Vec::new()));
+            return Ok(());
+        }
+        let reply = reply.counting(keys.finish(frame, &self.hot_keys, arrived));
+        let first = head.first || head.frame.is_none();
+        let group = CommandGroup { frame: head.frame, commands: unpacked.commands };
+        let submission = Submission { group, from, arrived, deadline, first, reply };
+        handle.sequencer.submit_with_operations(submission, unpacked.operations);
         Ok(())
+    }
+
+    /// Submits operations of the node's own, outside any session. Exactly one reply is sent to `to`.
+    pub(super) fn submit_operations(
+        &self,
+        handle: &ShardHandle,
+        operations: Vec<(u32, Operation)>,
+        timeout: Micros,
+        to: mpsc::UnboundedSender<Reply>,
+    ) {
+        let (arrived, group) = (self.now(), CommandGroup { frame: None, commands: Vec::new() });
+        let deadline = Monotonic(arrived.0.saturating_add(timeout.0));
+        let reply = ReplySlot::new(0, handle.sequencer.shard(), to);
+        let submission = Submission { group, from: None, arrived, deadline, first: true, reply };
+        handle.sequencer.submit_with_operations(submission, operations);
     }
 
     /// Converts the failure of a whole frame to its protobuf error.
@@ -207,8 +285,13 @@ impl Ingress {
     }
 }
 
-fn error(code: ErrorCode, message: impl Into<String>) -> v1::Error {
+pub(super) fn error(code: ErrorCode, message: impl Into<String>) -> v1::Error {
     v1::Error { code: code.into(), message: message.into(), ..v1::Error::default() }
+}
+
+/// Returns the error for an operation that reaches a shard just before the shard's upgrade.
+pub(super) fn upgrading(shard: ShardId) -> v1::Error {
+    error(ErrorCode::PoliciesBehind, format!("{shard} is being upgraded to the cluster version; retry shortly"))
 }
 
 fn not_leader(shard: ShardId, leader: Option<NodeId>) -> v1::Error {

@@ -13,7 +13,7 @@ use super::uses_escrow;
 use crate::sequencer::context::Context;
 use crate::sequencer::in_flight::Contents;
 use crate::sequencer::proposer::Proposer;
-use crate::sequencer::queue::Submission;
+use crate::sequencer::queue::QueuedFrame;
 
 /// The number of slots in [`DeniedKeys`]. A power of two.
 const SLOTS: usize = 1 << 10;
@@ -36,6 +36,10 @@ impl DeniedKeys {
 
     /// Records the keys of the denied checks in an applied frame.
     pub(in crate::sequencer) fn record_denials(&mut self, group: &CommandGroup, answers: &[CommandResult]) {
+        if answers.len() != group.commands.len() {
+            // The answers to operations are in between.
+            return;
+        }
         for ((_, command), answer) in group.commands.iter().zip(answers) {
             if let (Command::Check(check), Answer::Decision(decision)) = (command, &answer.answer)
                 && !decision.allowed
@@ -55,7 +59,7 @@ impl DeniedKeys {
         &self,
         context: &mut Context<S>,
         uncommitted: impl Iterator<Item = &'c Contents> + Clone,
-        batch: &mut Vec<Submission>,
+        batch: &mut Vec<QueuedFrame>,
     ) {
         if uncommitted.clone().any(|contents| contents.may_restore_allowance) {
             return;
@@ -81,7 +85,7 @@ impl DeniedKeys {
     }
 
     /// Returns the checks in `batch` that may qualify for an early denial.
-    fn candidates<'b>(&self, batch: &'b [Submission]) -> Vec<DenialCandidate<'b>> {
+    fn candidates<'b>(&self, batch: &'b [QueuedFrame]) -> Vec<DenialCandidate<'b>> {
         let mut candidates = Vec::new();
         for (at, submission) in batch.iter().enumerate().filter(|(_, submission)| is_eligible(submission)) {
             for (nth, (place, command)) in submission.group.commands.iter().enumerate() {
@@ -109,8 +113,12 @@ fn denial_stamp<S: Proposer>(context: &mut Context<S>) -> Stamp {
     context.stamp().1
 }
 
-/// Returns whether the checks of a submission may be denied early: only on its first transmission.
-fn is_eligible(submission: &Submission) -> bool {
+/// Returns whether the checks of a submission may be denied early: only on its first transmission, and only if no
+/// operation of its own could change them.
+fn is_eligible(submission: &QueuedFrame) -> bool {
+    if !submission.operations.is_empty() {
+        return false;
+    }
     if quorate_core::planted!(DeniesWhatMayHaveRun) {
         return true;
     }
@@ -132,9 +140,9 @@ pub struct DenialCandidate<'b> {
 
 /// Removes the denied checks from `batch`, and stores their answers in their submissions' reply slots. Submissions with
 /// no commands left are answered and removed.
-fn remove_denied(batch: &mut Vec<Submission>, denied: Vec<((usize, usize), CommandResult)>) {
+fn remove_denied(batch: &mut Vec<QueuedFrame>, denied: Vec<((usize, usize), CommandResult)>) {
     let (mut denied, mut at) = (denied.into_iter().peekable(), 0);
-    let is_answered = |submission: &mut Submission| {
+    let is_answered = |submission: &mut QueuedFrame| {
         let mut nth = 0;
         submission.group.commands.retain(|_| {
             let answer = denied.next_if(|(index, _)| *index == (at, nth));

@@ -25,7 +25,7 @@ use crate::raft::{Handover, HandoverDelay};
 use crate::sequencer::context::Context;
 use crate::sequencer::in_flight::{Contents, Pipeline};
 use crate::sequencer::proposer::Proposer;
-use crate::sequencer::queue::Submission;
+use crate::sequencer::queue::QueuedFrame;
 use crate::sequencer::reply::Failure;
 
 /// A leader's view of its shard's escrow in one term.
@@ -122,7 +122,7 @@ impl Escrow {
     pub(in crate::sequencer) fn record_demand<S: Proposer>(
         &mut self,
         context: &Context<S>,
-        batch: &[Submission],
+        batch: &[QueuedFrame],
     ) -> bool {
         if !context.catalog.has_options() {
             return false;
@@ -139,7 +139,8 @@ impl Escrow {
             self.demand = (now, 0);
         }
         let wanting = context.shard.read(|shard, _| {
-            let wanting = batch.iter().filter(|frame| frame.first && Lookahead::wants_escrow(shard, &frame.group));
+            let plain = batch.iter().filter(|frame| frame.first && frame.operations.is_empty());
+            let wanting = plain.filter(|frame| Lookahead::wants_escrow(shard, &frame.group));
             wanting.take(caps::ESCROW_DEMAND_FRAMES).count()
         });
         self.demand.1 += wanting.unwrap_or(0);

@@ -16,7 +16,7 @@ use crate::metrics::Wait;
 use crate::sequencer::context::Context;
 use crate::sequencer::in_flight::{Contents, Pipeline};
 use crate::sequencer::proposer::Proposer;
-use crate::sequencer::queue::{Size, Submission};
+use crate::sequencer::queue::{QueuedFrame, Size};
 use crate::sequencer::reply::Failure;
 
 /// The steps of one opening of the escrow.
@@ -74,7 +74,7 @@ impl Steps {
         &mut self,
         context: &mut Context<S>,
         baseline_latency: Micros,
-        frames: &mut Vec<Submission>,
+        frames: &mut Vec<QueuedFrame>,
     ) {
         if frames.is_empty() {
             return;
@@ -86,11 +86,16 @@ impl Steps {
         let index = context.shard.read(|shard, index| {
             let is_covered = shard.escrow().is_some_and(|open| open.term == term && stamp <= open.horizon)
                 || quorate_core::planted!(EarlyGrantBeyondHorizon);
-            foreseen.extend(frames.iter_mut().map(|Submission { group, first, .. }| {
+            foreseen.extend(frames.iter_mut().map(|QueuedFrame { group, operations, first, .. }| {
                 let conditions = [(*first, Wait::Retry), (had_lease, Wait::LeaderLease), (is_covered, Wait::Horizon)];
                 let obstacle = conditions.into_iter().find(|(holds, _)| !holds).map(|(_, wait)| wait);
                 let peeks = peeks(group);
-                let foresight = self.lookahead.step(shard, self.sequence, stamp, group, obstacle.is_none());
+                let foresight = if operations.is_empty() {
+                    self.lookahead.step(shard, self.sequence, stamp, group, obstacle.is_none())
+                } else {
+                    let step = Step::new(stamp, group.clone(), false).with_operations(operations.clone());
+                    Foresight::Wait(self.lookahead.step_with_operations(shard, self.sequence, &step))
+                };
                 Foreseen { foresight, obstacle, peeks }
             }));
             index
@@ -116,7 +121,7 @@ impl Steps {
     fn answer<S: Proposer>(
         &mut self,
         context: &mut Context<S>,
-        Submission { group, arrived, deadline, reply, .. }: Submission,
+        QueuedFrame { group, arrived, deadline, reply, .. }: QueuedFrame,
         receipt: Receipt,
         answers: Vec<(u32, Answer)>,
         peeks: &[u32],
@@ -147,20 +152,18 @@ impl Steps {
     }
 
     /// Adds a frame to the pending entry, to be answered when that is applied.
-    fn wait<S: Proposer>(&mut self, context: &Context<S>, frame: Submission, stamp: Stamp, reason: Wait) {
-        let Submission { group, from, arrived, deadline, reply, .. } = frame;
+    fn wait<S: Proposer>(&mut self, context: &Context<S>, frame: QueuedFrame, stamp: Stamp, reason: Wait) {
         if let Some(metrics) = context.shard.metrics() {
-            metrics.escrow.count_waits(reason, escrow_checks(&context.catalog, &group));
+            metrics.escrow.count_waits(reason, escrow_checks(&context.catalog, &frame.group));
         }
-        context.queue.stage(from, group.commands.len());
-        self.pending.contents.timeout_usage.add(group.commands.len(), arrived, deadline);
-        self.pending.contents.add_waiting(&group, deadline, reply);
-        self.push(Step::new(stamp, group, false));
+        context.queue.stage(frame.from, frame.commands());
+        let step = self.pending.contents.add_waiting(frame, stamp);
+        self.push(step);
     }
 
     fn push(&mut self, step: Step) {
         self.last_stamp = step.stamp;
-        self.pending.size.add(Size::of(&step.group));
+        self.pending.size.add(Size::of(&step.group, &step.operations));
         self.pending.steps.push(step);
     }
 

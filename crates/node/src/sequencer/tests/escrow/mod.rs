@@ -2,6 +2,7 @@
 
 mod endings;
 mod grants;
+mod operations;
 
 use std::time::Duration;
 
@@ -138,6 +139,7 @@ impl Leader {
             LogEntry::Policies { .. } => "policies",
             LogEntry::OpenEscrow { .. } => "open",
             LogEntry::Escrowed { .. } => "steps",
+            LogEntry::Steps { .. } => "operations",
             LogEntry::CloseEscrow { .. } => "close",
             LogEntry::Forfeit { .. } => "forfeit",
             other => panic!("{other:?}"),

@@ -1,0 +1,52 @@
+//! Limits and intervals of key tracking and of the `Keys` service.
+
+use std::time::Duration;
+
+use quorate_core::Micros;
+
+/// Length of the time slices in which hot keys are counted.
+pub const HOT_KEY_SLICE: Micros = Micros(10_000_000);
+/// Slices older than this are merged into slices of [`HOT_KEY_COARSE_SLICE`].
+pub const HOT_KEY_FINE_WINDOW: Micros = Micros(120_000_000);
+/// Length of the older time slices.
+pub const HOT_KEY_COARSE_SLICE: Micros = Micros(60_000_000);
+/// Default window of a query for hot keys.
+pub const HOT_KEY_DEFAULT_WINDOW: Micros = Micros(60_000_000);
+/// Longest window of a query for hot keys. Older counts and key texts are dropped.
+pub const HOT_KEY_MAX_WINDOW: Micros = Micros(3_600_000_000);
+/// Maximum number of policies that have sketches of their own in one slice. Further policies share one pair.
+pub const HOT_KEY_POLICIES: usize = 32;
+/// Number of keys that one sketch ranks.
+pub const HOT_KEYS_PER_SKETCH: usize = 128;
+/// Number of checks per second that one sketch sees before it starts to sample.
+pub const HOT_KEY_UNSAMPLED_CHECKS: u32 = 2_048;
+/// A sketch sees at least one in this many checks.
+pub const HOT_KEY_MAX_STRIDE: u32 = 256;
+/// Memory budget for the keys of one past slice, in bytes.
+pub const HOT_KEY_SLICE_BYTES: usize = 96 << 10;
+/// Maximum size of the keys that one node reports to another, in bytes.
+pub const HOT_KEY_REPORT_BYTES: usize = 256 << 10;
+/// Memory budget for the copies of long keys whose frames await their answers, in bytes.
+pub const HOT_KEY_PENDING_BYTES: usize = 16 << 20;
+/// Default number of keys in a response of `Keys.Top`.
+pub const TOP_DEFAULT_KEYS: u32 = 10;
+/// Maximum number of keys in a response of `Keys.Top`.
+pub const TOP_MAX_KEYS: u32 = 100;
+/// Number of keys whose latest denials a node remembers. A power of two.
+pub const RECENT_DENIAL_KEYS: usize = 4_096;
+/// Number of denials that a node remembers per key.
+pub const RECENT_DENIALS_PER_KEY: usize = 5;
+/// Maximum number of denials that a node logs per [`HOT_KEY_SLICE`], each of a different policy.
+pub const DENIAL_LOG_LINES: usize = 8;
+/// Maximum number of overrides in one request or page.
+pub const OVERRIDES_PER_CALL: usize = 1_000;
+/// If a call changes more overrides of one policy than this, the audit log gets one entry for all of them.
+pub const OVERRIDES_AUDITED_SINGLY: usize = 100;
+/// Timeout of one attempt to reach a shard's leader, if the call can be repeated.
+pub const KEYS_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a node waits for newer policies or a newer cluster version before it rejects a call of `Keys`.
+pub const KEYS_CATCH_UP_TIMEOUT: Duration = Duration::from_millis(300);
+
+const _: () = assert!(OVERRIDES_PER_CALL <= quorate_core::caps::COMMANDS_PER_FRAME);
+const _: () = assert!(RECENT_DENIAL_KEYS.is_power_of_two() && TOP_MAX_KEYS as usize <= HOT_KEYS_PER_SKETCH);
+const _: () = assert!(HOT_KEY_COARSE_SLICE.0 % HOT_KEY_SLICE.0 == 0);

@@ -1,0 +1,203 @@
+//! Key tracking: the keys with the most checks and denials, each key's latest denials, and the sampled denial log.
+//!
+//! ```text
+//!  ingress ─► FrameKeys ── with the frame's answers ─┬► current slice ── every 10 s ─► history ─► Summary
+//!             (the keys' text)                       ├► recent denials, by hash
+//!                                                    └► denial log
+//! ```
+//!
+//! A node counts the checks that it answers as leader. It takes one short lock per frame, and reads no clock.
+//!
+//! Invariants:
+//!
+//! - Key text stays in memory, and leaves the node only in answers to operators and, if enabled, in the denial log.
+//! - Nothing is kept about the keys of a policy that is removed or has `track_keys = false`.
+//! - Memory is bounded by the `HOT_KEY_*` and `RECENT_DENIAL*` caps, whatever the keys and policies.
+//! - The counts depend only on the order of the frames and their arrival times.
+
+mod frame;
+mod history;
+mod recent;
+mod sampler;
+mod slice;
+mod summary;
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+
+use quorate_core::text::escape;
+use quorate_core::{LimitAnswer, Micros, PolicyCatalog, PolicyId, PolicyVersion, Stamp};
+use quorate_proto::v1;
+
+pub(crate) use self::frame::{FrameKeys, KeyCollector};
+use self::history::History;
+use self::recent::RecentDenials;
+use self::slice::Slice;
+pub(crate) use self::summary::{Counts, Summary};
+use crate::caps;
+use crate::clock::Monotonic;
+use crate::mutex::locked;
+
+/// What one node knows about the keys that it has decided.
+#[derive(Default)]
+pub(crate) struct HotKeys {
+    state: Mutex<State>,
+    /// The version of the state's catalog, readable without the lock.
+    policy_version: AtomicU64,
+    /// The bytes of long keys in all [`FrameKeys`].
+    pending_bytes: AtomicUsize,
+    logs_keys: AtomicBool,
+}
+
+#[derive(Default)]
+struct State {
+    catalog: PolicyCatalog,
+    /// The latest time seen. Frames are answered in a different order than they arrive.
+    now: Monotonic,
+    current: Option<Slice>,
+    history: History,
+    recent: RecentDenials,
+    /// The policies of which a denial has been logged in the current slice.
+    logged: Vec<PolicyId>,
+}
+
+/// One limit of an answered check.
+struct Sighting<'a> {
+    /// The table hash of the policy and the key.
+    hash: u64,
+    /// `None` if there was no memory for the text.
+    key: Option<&'a [u8]>,
+    answer: &'a LimitAnswer,
+    stamp: Stamp,
+}
+
+impl HotKeys {
+    /// Sets whether the denial log names keys.
+    pub(crate) fn log_keys(&self, enabled: bool) {
+        self.logs_keys.store(enabled, Ordering::Relaxed);
+    }
+
+    /// Adopts the policies that `catalog` returns if their `version` is newer than the known one.
+    pub(crate) fn follow_policies(&self, version: PolicyVersion, catalog: impl FnOnce() -> PolicyCatalog) {
+        if version.0 <= self.policy_version.load(Ordering::Relaxed) {
+            return;
+        }
+        let catalog = catalog();
+        let state = &mut *locked(&self.state);
+        if catalog.version > state.catalog.version {
+            state.close_slice();
+            state.history.retain(|policy| is_tracked(&catalog, policy));
+            state.recent.retain(|policy| is_tracked(&catalog, policy));
+            self.policy_version.store(catalog.version.0, Ordering::Relaxed);
+            state.catalog = catalog;
+        }
+    }
+
+    /// Counts the limits that `sightings` passes to its argument, for a frame that arrived at `arrived`.
+    fn count(&self, arrived: Monotonic, sightings: impl FnOnce(&mut Counter<'_>)) {
+        let state = &mut *locked(&self.state);
+        state.advance(arrived);
+        let State { catalog, now, current, recent, logged, .. } = state;
+        let slice = current.get_or_insert_with(|| Slice::new(*now));
+        let logs_keys = self.logs_keys.load(Ordering::Relaxed);
+        sightings(&mut Counter { catalog, now: *now, slice, recent, logged, logs_keys });
+    }
+
+    /// Returns the counts of the last `window` before `now`, of one policy or of all.
+    pub(crate) fn summary(&self, now: Monotonic, window: Micros, policy: Option<PolicyId>) -> Summary {
+        let mut state = locked(&self.state);
+        state.advance(now);
+        let since = Monotonic(now.0.saturating_sub(window.0));
+        let mut slices = state.history.since(since);
+        slices.extend(state.current.as_ref().map(|slice| (slice.start(), slice.summary().into())));
+        drop(state);
+        let mut summary = Summary::merge(slices.iter().map(|(_, summary)| &**summary), policy);
+        summary.window = slices.first().map_or(window, |(start, _)| now.since(*start).max(window));
+        summary
+    }
+
+    /// Returns the remembered denials of a key under each policy. `hash` returns its table hash under a policy.
+    pub(crate) fn denials(&self, hash: impl Fn(PolicyId) -> u64) -> Vec<v1::KeyDenials> {
+        let catalog = locked(&self.state).catalog.clone();
+        let hashes: Vec<u64> = catalog.policies.iter().map(|policy| hash(policy.id)).collect();
+        let state = locked(&self.state);
+        hashes.into_iter().filter_map(|hash| state.recent.get(hash)).collect()
+    }
+}
+
+impl fmt::Debug for HotKeys {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HotKeys").finish_non_exhaustive()
+    }
+}
+
+impl State {
+    fn advance(&mut self, now: Monotonic) {
+        let slice_of = |time: Monotonic| time.0.div_euclid(caps::HOT_KEY_SLICE.0);
+        if slice_of(now) > slice_of(self.now) {
+            self.close_slice();
+            self.history.age(now);
+            self.logged.clear();
+        }
+        self.now = self.now.max(now);
+    }
+
+    fn close_slice(&mut self) {
+        if let Some(slice) = self.current.take() {
+            self.history.push(slice.start(), self.now, slice.summary());
+        }
+    }
+}
+
+/// Counts the limits of one frame, under the lock.
+struct Counter<'a> {
+    catalog: &'a PolicyCatalog,
+    now: Monotonic,
+    slice: &'a mut Slice,
+    recent: &'a mut RecentDenials,
+    logged: &'a mut Vec<PolicyId>,
+    logs_keys: bool,
+}
+
+impl Counter<'_> {
+    #[inline]
+    fn add(&mut self, sighting: &Sighting<'_>) {
+        let policy = sighting.answer.policy;
+        let was_counted = self.slice.add(sighting, self.now, || is_tracked(self.catalog, policy));
+        if sighting.answer.allowed {
+            return;
+        }
+        if was_counted {
+            self.recent.add(sighting);
+        }
+        if self.logged.len() < caps::DENIAL_LOG_LINES && !self.logged.contains(&policy) {
+            self.logged.push(policy);
+            self.log(sighting, was_counted && self.logs_keys);
+        }
+    }
+
+    #[cold]
+    fn log(&self, sighting: &Sighting<'_>, with_key: bool) {
+        let answer = sighting.answer;
+        let Some(policy) = self.catalog.get(answer.policy) else { return };
+        let key = sighting.key.filter(|_| with_key).map(String::from_utf8_lossy);
+        tracing::info!(
+            policy = policy.name.as_str(),
+            key = key.as_deref().map(escape::line).as_deref(),
+            shadow = answer.shadow,
+            cost = answer.cost.get(),
+            limit = answer.limit,
+            remaining = answer.remaining,
+            retry_after_us = answer.retry_after.map(|wait| wait.0),
+            "a check was denied (a sample; `quorate keys top --denied` names the keys)"
+        );
+    }
+}
+
+/// Returns whether the policy exists and allows tracking.
+fn is_tracked(catalog: &PolicyCatalog, policy: PolicyId) -> bool {
+    catalog.get(policy).is_some() && !catalog.options(policy).untracked
+}

@@ -1,0 +1,89 @@
+//! Read access to a replica's applied state, for callers that do not know the type of its [`Proposer`].
+
+use std::fmt;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+
+use quorate_core::{PolicyCatalog, Shard, ShardVersion};
+
+use super::proposer::Proposer;
+
+/// A handle for reading one replica. Clones refer to the same replica.
+pub(crate) struct ShardReader(AssertUnwindSafe<Arc<dyn Replica>>);
+
+/// The object-safe part of a [`Proposer`] that only reads.
+trait Replica: Send + Sync {
+    fn visit(&self, visit: &mut dyn FnMut(&Shard));
+    fn newest_allowed(&self) -> ShardVersion;
+    fn applied_version(&self) -> ShardVersion;
+    fn applied_catalog(&self) -> PolicyCatalog;
+    fn is_sole_leader(&self) -> bool;
+}
+
+impl<S: Proposer> Replica for S {
+    fn visit(&self, visit: &mut dyn FnMut(&Shard)) {
+        self.read(|shard, _| visit(shard));
+    }
+
+    fn newest_allowed(&self) -> ShardVersion {
+        *self.allowed_version().borrow()
+    }
+
+    fn applied_version(&self) -> ShardVersion {
+        self.version()
+    }
+
+    fn applied_catalog(&self) -> PolicyCatalog {
+        self.catalog()
+    }
+
+    fn is_sole_leader(&self) -> bool {
+        let leadership = *self.leadership().borrow();
+        leadership.is_self && self.has_lease(leadership.term)
+    }
+}
+
+impl ShardReader {
+    pub(super) fn new<S: Proposer>(shard: &Arc<S>) -> ShardReader {
+        ShardReader(AssertUnwindSafe(Arc::<S>::clone(shard)))
+    }
+
+    /// Calls `read` with the applied state, under the shard's lock. Returns `None` if the proposer offers no state.
+    pub(crate) fn read<R>(&self, read: impl FnOnce(&Shard) -> R) -> Option<R> {
+        let (mut read, mut result) = (Some(read), None);
+        self.0.visit(&mut |shard| result = read.take().map(|read| read(shard)));
+        result
+    }
+
+    /// Returns the shard's applied version.
+    pub(crate) fn version(&self) -> ShardVersion {
+        self.0.applied_version()
+    }
+
+    /// Returns whether the cluster version has been raised, and the shard has yet to follow.
+    pub(crate) fn is_upgrading(&self) -> bool {
+        self.version() < self.0.newest_allowed()
+    }
+
+    /// Returns the applied policies.
+    pub(crate) fn catalog(&self) -> PolicyCatalog {
+        self.0.applied_catalog()
+    }
+
+    /// Returns whether this node holds the leader lease, so that what it has read before this call is current.
+    pub(crate) fn has_lease(&self) -> bool {
+        self.0.is_sole_leader()
+    }
+}
+
+impl Clone for ShardReader {
+    fn clone(&self) -> Self {
+        ShardReader(AssertUnwindSafe(Arc::clone(&self.0.0)))
+    }
+}
+
+impl fmt::Debug for ShardReader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ShardReader").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,99 @@
+//! Answers `Top` and `Explain` by combining what several nodes know.
+
+use std::cmp::Reverse;
+
+use quorate_core::{Micros, PolicyId};
+use quorate_proto::capabilities::Capabilities;
+use quorate_proto::v1::{self, keys_call};
+use tonic::Status;
+
+use super::route::{Repeat, mismatch};
+use super::{Call, check_key, optional_policy};
+use crate::caps;
+use crate::hot_keys::{Counts, Summary};
+use crate::services::admin::Cluster;
+
+impl<C: Cluster> Call<C> {
+    pub(super) async fn top(mut self, mut request: v1::TopRequest) -> Result<v1::TopResponse, Status> {
+        let (window, longest) = (Micros(request.window_us), caps::HOT_KEY_MAX_WINDOW);
+        if !(0..=longest.0).contains(&window.0) {
+            return Err(Status::invalid_argument(format!(
+                "the window is {window}; nodes keep counts for up to {longest}"
+            )));
+        }
+        if request.count > caps::TOP_MAX_KEYS {
+            let (count, max) = (request.count, caps::TOP_MAX_KEYS);
+            return Err(Status::invalid_argument(format!("cannot name {count} keys; ask for at most {max}")));
+        }
+        let count = if request.count == 0 { caps::TOP_DEFAULT_KEYS } else { request.count } as usize;
+        if window.0 == 0 {
+            request.window_us = caps::HOT_KEY_DEFAULT_WINDOW.0;
+        }
+        let only = self.validated(|state| optional_policy(state, &request.policy)).await?;
+        let by_denials = request.denied;
+        let nodes = self.state.members().map(|node| node.id).collect();
+        let (replies, unreachable) = self.ask_each(nodes, self.request(keys_call::Call::HotKeys(request))).await;
+
+        let parts: Vec<Summary> =
+            replies.iter().filter_map(|reply| reply.hot_keys.as_ref()).map(Summary::from_wire).collect();
+        let (mut summary, catalog) = (Summary::merge(&parts, only), self.state.catalog());
+        // Other nodes may not have received the newest policies yet.
+        summary.retain(|policy| catalog.get(policy).is_some() && !catalog.options(policy).untracked);
+        let rank =
+            |counts: Counts| if by_denials { (counts.denials, counts.checks) } else { (counts.checks, counts.denials) };
+        let mut keys: Vec<_> = summary.keys.iter().filter(|(_, key)| rank(key.counts).0 > 0).collect();
+        keys.sort_by_key(|&((policy, _), key)| (Reverse(rank(key.counts)), *policy, &key.key));
+        let name = |policy: PolicyId| catalog.get(policy).map(|policy| policy.name.clone()).unwrap_or_default();
+        let keys = keys.into_iter().take(count).map(|((policy, _), key)| v1::TopKey {
+            policy: name(*policy),
+            key: String::from_utf8_lossy(&key.key).into_owned(),
+            checks: key.counts.checks,
+            checks_error: key.error.checks,
+            denials: key.counts.denials,
+            denials_error: key.error.denials,
+        });
+        let total = summary.policies.values().fold(Counts::default(), |sum, policy| sum + policy.total);
+        let untracked =
+            catalog.all_options().filter(|(id, options)| options.untracked && only.is_none_or(|only| only == *id));
+        Ok(v1::TopResponse {
+            keys: keys.collect(),
+            window_us: summary.window.0,
+            checks: total.checks,
+            denials: total.denials,
+            unreachable,
+            untracked: untracked.map(|(id, _)| name(id)).collect(),
+            unnoticed: summary.policies.values().map(|policy| rank(policy.unlisted).0).max().unwrap_or(0),
+        })
+    }
+
+    pub(super) async fn explain(
+        mut self,
+        request: v1::ExplainRequest,
+        caller: Capabilities,
+    ) -> Result<v1::ExplainResponse, Status> {
+        check_key(&request.key)?;
+        self.validated(|state| optional_policy(state, &request.policy)).await?;
+        let shard = self.shard_of(&request.key)?;
+        // Each of the shard's nodes may have been its leader.
+        let for_denials = self.request(keys_call::Call::Denials(request.clone()));
+        let (replies, unreachable) = self.ask_each(shard.holders().collect(), for_denials).await;
+        let denials: Vec<v1::KeyDenials> = replies.into_iter().flat_map(|reply| reply.denials).collect();
+
+        let also_policies = denials.iter().map(|denials| denials.policy).collect();
+        let for_state = v1::KeysCall { also_policies, ..self.request(keys_call::Call::Explain(request)) };
+        let reply = self.ask_leader(shard, for_state, Repeat::Allowed).await.reply?;
+        let mut explanation = v1::ExplainResponse { unreachable, ..reply.explanation.ok_or_else(mismatch)? };
+        for report in &mut explanation.policies {
+            let policy = report.policy.take().ok_or_else(mismatch)?;
+            for remembered in denials.iter().filter(|denials| denials.policy == policy.id) {
+                report.denials += remembered.count;
+                report.recent_denials.extend(&remembered.recent);
+            }
+            report.recent_denials.sort_by_key(|denial| Reverse(denial.stamp_us));
+            report.recent_denials.truncate(caps::RECENT_DENIALS_PER_KEY);
+            report.policy = Some(caller.adapt(policy));
+        }
+        explanation.policies.sort_by_cached_key(|report| report.policy.as_ref().map(|policy| policy.name.clone()));
+        Ok(explanation)
+    }
+}

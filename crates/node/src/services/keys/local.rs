@@ -1,0 +1,224 @@
+//! Answers the part of a call that concerns this node: as the leader of a shard, or from its own key tracking.
+//!
+//! Reads come from the leader's applied state, so they lack the early grants of the last 100 ms.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_core::{
+    Answer, Check, CommandResult, Cost, Fingerprint, KeyStatus, Limit, Micros, Mode, Operation, OverrideCursor,
+    PolicyId, Shard, ShardId, Stamp,
+};
+use quorate_proto::convert::{override_from_wire, override_to_wire, pack_answers, refusal_to_wire, spec_to_wire};
+use quorate_proto::v1::keys_call::Call;
+use quorate_proto::v1::{self, ErrorCode};
+use tokio::sync::mpsc;
+
+use super::Keys;
+use crate::caps;
+use crate::control::ControlState;
+use crate::sequencer::{Failure, Reply};
+use crate::services::admin::Cluster;
+use crate::services::errors::JOINING;
+use crate::services::ingress::{ShardHandle, error, upgrading};
+
+impl<C: Cluster> Keys<C> {
+    /// Answers a request from this node or another.
+    pub(super) async fn serve(&self, request: v1::KeysCall) -> v1::KeysReply {
+        let failed = |error| v1::KeysReply { error: Some(error), ..v1::KeysReply::default() };
+        self.try_serve(request).await.unwrap_or_else(failed)
+    }
+
+    async fn try_serve(&self, request: v1::KeysCall) -> Result<v1::KeysReply, v1::Error> {
+        let state = self.cluster.state().ok_or_else(|| error(ErrorCode::Unavailable, JOINING))?;
+        let v1::KeysCall { shard, policy_version, budget_us, call, also_policies } = request;
+        let (shard, budget) = (ShardId(shard), Micros(budget_us.clamp(1, caps::FRAME_TIMEOUT.0 as u64) as i64));
+        let led = || {
+            let handle = self.ingress.led_shard(shard)?;
+            if (handle.policies)().version.0 < policy_version {
+                return Err(error(
+                    ErrorCode::PoliciesBehind,
+                    format!("{shard} lacks the newest policies; retry shortly"),
+                ));
+            }
+            Ok(handle)
+        };
+        let hot_keys = || {
+            self.ingress.hot_keys().follow_policies(state.policies.version, || state.catalog());
+            self.ingress.hot_keys()
+        };
+        let mut reply = v1::KeysReply::default();
+        match call.ok_or_else(|| error(ErrorCode::Invalid, "this node does not know the call; upgrade it"))? {
+            Call::Frame(frame) => {
+                led()?;
+                let (to, replies) = mpsc::unbounded_channel();
+                self.ingress.submit(&v1::Frame { budget_us: budget.0 as u64, ..frame }, None, &to)?;
+                reply.answers = pack_answers(0, shard, &self.answers(shard, replies, budget).await?).into_vec();
+            }
+            Call::Overrides(request) => reply.changes = self.change_overrides(&state, led()?, request, budget).await?,
+            Call::List(request) => {
+                let now = self.cluster.now();
+                reply.page = Some(read(&*led()?, |shard| list(shard, now, &request))?);
+            }
+            Call::Explain(request) => {
+                let now = self.cluster.now();
+                let explain = |shard: &Shard| explain(shard, &state, now, &request, &also_policies);
+                reply.explanation = Some(read(&*led()?, explain)?);
+            }
+            Call::HotKeys(request) => {
+                let policy = state.policies.policies.iter().find(|policy| policy.name == request.policy);
+                if policy.is_none() && !request.policy.is_empty() {
+                    return Err(error(ErrorCode::PoliciesBehind, "this node lacks the newest policies; retry shortly"));
+                }
+                let (now, window) = (self.ingress.now(), Micros(request.window_us));
+                let mut summary = hot_keys().summary(now, window, policy.map(|policy| policy.id));
+                summary.trim(caps::HOT_KEY_REPORT_BYTES);
+                reply.hot_keys = Some(summary.to_wire());
+            }
+            Call::Denials(request) => {
+                let secret = state.table_secret();
+                reply.denials = hot_keys().denials(|policy| secret.hash(policy, request.key.as_bytes()));
+            }
+        }
+        Ok(reply)
+    }
+
+    /// Waits for the reply to a frame.
+    async fn answers(
+        &self,
+        shard: ShardId,
+        mut replies: mpsc::UnboundedReceiver<Reply>,
+        budget: Micros,
+    ) -> Result<Vec<CommandResult>, v1::Error> {
+        let reply = tokio::time::timeout(Duration::from_micros(budget.0 as u64), replies.recv()).await;
+        let outcome = reply.ok().flatten().map_or(Err(Failure::Unknown), |reply| reply.outcome);
+        outcome.map_err(|failure| self.ingress.failure_to_wire(shard, failure))
+    }
+
+    /// Sets the overrides of `request`, and removes those that have no numbers.
+    async fn change_overrides(
+        &self,
+        state: &ControlState,
+        handle: Arc<ShardHandle>,
+        request: v1::OverrideSetRequest,
+        budget: Micros,
+    ) -> Result<Vec<v1::OverrideOutcome>, v1::Error> {
+        let (shard, now, reader) = (handle.sequencer.shard(), self.cluster.now(), handle.sequencer.reader());
+        if !handle.sequencer.accepts_operations() {
+            return Err(upgrading(shard));
+        }
+        let catalog = reader.catalog();
+        let (mut outcomes, mut operations) = (Vec::new(), Vec::new());
+        for (place, wire) in (0..).zip(request.overrides) {
+            let policy = policy_id(&catalog, &wire.policy).ok_or_else(|| {
+                error(ErrorCode::UnknownPolicy, format!("policy {:?} has just been removed", wire.policy))
+            })?;
+            let key = fingerprint(state, policy, &wire.key);
+            let operation = if wire.numbers.is_some() {
+                let value =
+                    override_from_wire(&wire).map_err(|problem| error(ErrorCode::Invalid, problem.to_string()))?;
+                Operation::SetOverride { policy, key, value: Arc::new(value), top_up: request.top_up }
+            } else {
+                Operation::RemoveOverride { policy, key }
+            };
+            let previous = read(&handle, |shard| shard.key_status(now, policy, key)?.overridden)?;
+            let previous = previous.map(|value| override_to_wire(&wire.policy, &value));
+            let current = wire.numbers.is_some().then_some(wire);
+            // Only the leader lease shows that the override is still what was read.
+            if !request.dry_run && (current != previous || !reader.has_lease()) {
+                operations.push((place, operation));
+            }
+            let change = v1::OverrideChange { current, previous, given_back: 0 };
+            outcomes.push(v1::OverrideOutcome { change: Some(change), error: None });
+        }
+        if operations.is_empty() {
+            return Ok(outcomes);
+        }
+        let (to, replies) = mpsc::unbounded_channel();
+        self.ingress.submit_operations(&handle, operations, budget, to);
+        for result in self.answers(shard, replies, budget).await? {
+            let Some(outcome) = outcomes.get_mut(result.place as usize) else { continue };
+            match (result.answer, &mut outcome.change) {
+                (Answer::Refused(refusal), _) => outcome.error = Some(refusal_to_wire(&refusal)),
+                (Answer::Decision(decision), Some(change)) => {
+                    change.given_back = decision.limits.first().map_or(0, |limit| limit.cost.get());
+                }
+                (Answer::Undone(0), Some(change)) => change.previous = None,
+                _ => {}
+            }
+        }
+        Ok(outcomes)
+    }
+}
+
+fn read<R>(handle: &ShardHandle, read: impl FnOnce(&Shard) -> R) -> Result<R, v1::Error> {
+    handle.sequencer.reader().read(read).ok_or_else(|| error(ErrorCode::Unavailable, "the replica cannot be read"))
+}
+
+fn policy_id(policies: &quorate_core::PolicySet, name: &str) -> Option<PolicyId> {
+    policies.policies.iter().find(|policy| policy.name == name).map(|policy| policy.id)
+}
+
+fn fingerprint(state: &ControlState, policy: PolicyId, key: &str) -> Fingerprint {
+    Fingerprint::new(&state.ring_secret(), &state.table_secret(), policy, key.as_bytes())
+}
+
+/// Returns one page of a shard's overrides. Its tokens are the shard's cursors.
+fn list(shard: &Shard, now: Stamp, request: &v1::OverrideListRequest) -> v1::OverrideListResponse {
+    let policy = policy_id(shard.policies(), &request.policy);
+    if policy.is_none() && !request.policy.is_empty() {
+        return v1::OverrideListResponse::default();
+    }
+    let from = OverrideCursor::from_bytes(&request.page_token).unwrap_or_default();
+    let page = shard.overrides(now, policy, from, (request.page_size as usize).min(caps::OVERRIDES_PER_CALL));
+    let overrides = page.overrides.iter();
+    let overrides = overrides.filter_map(|(id, value)| Some(override_to_wire(&shard.policies().get(*id)?.name, value)));
+    let next_page_token = page.next.map_or_else(Bytes::new, |next| Bytes::copy_from_slice(&next.to_bytes()));
+    v1::OverrideListResponse { overrides: overrides.collect(), next_page_token }
+}
+
+/// Reports a key under the requested policy, or else under those that have state for it and those in `also`.
+fn explain(
+    shard: &Shard,
+    state: &ControlState,
+    now: Stamp,
+    request: &v1::ExplainRequest,
+    also: &[u32],
+) -> v1::ExplainResponse {
+    let now = now.max(shard.stamp());
+    let key = |policy| fingerprint(state, policy, &request.key);
+    let status = |policy| shard.key_status(now, policy, key(policy));
+    let mut statuses: Vec<KeyStatus> = if request.policy.is_empty() {
+        shard.explain(now, key).into_iter().chain(also.iter().copied().map(PolicyId).filter_map(status)).collect()
+    } else {
+        policy_id(shard.policies(), &request.policy).and_then(status).into_iter().collect()
+    };
+    statuses.sort_by_key(|status| status.policy);
+    statuses.dedup_by_key(|status| status.policy);
+    let policies = statuses.iter().filter_map(|status| report(shard, now, key(status.policy), status)).collect();
+    v1::ExplainResponse { policies, shard: shard.id().0, stamp_us: now.0, unreachable: Vec::new() }
+}
+
+fn report(shard: &Shard, now: Stamp, key: Fingerprint, status: &KeyStatus) -> Option<v1::KeyReport> {
+    let policy = shard.policies().get(status.policy)?;
+    let spec = quorate_core::PolicySpec::new(policy.clone(), shard.catalog().options(policy.id).clone());
+    let mut report = v1::KeyReport {
+        policy: Some(spec_to_wire(&spec)),
+        has_state: status.has_state,
+        key_override: status.overridden.as_ref().map(|value| override_to_wire(&policy.name, value)),
+        blocked_until_us: status.blocked_until.map(|until| until.0),
+        unlimited: policy.mode == Mode::Disabled || status.overridden.as_ref().is_some_and(|value| value.unlimited),
+        ..v1::KeyReport::default()
+    };
+    if !report.unlimited {
+        let us = |span: Micros| span.0.max(0) as u64;
+        (report.limit, report.remaining, report.reset_after_us) =
+            (status.limit, status.remaining, us(status.reset_after));
+        let limits = [Limit { policy: policy.id, key, cost: Cost::ONE }].into_iter().collect();
+        if let Answer::Decision(decision) = shard.evaluate(now, &Check { limits, peek: true, max_delay: None }) {
+            report.retry_after_us = decision.limits.first().and_then(|limit| limit.retry_after).map(us);
+        }
+    }
+    Some(report)
+}

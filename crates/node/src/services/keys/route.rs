@@ -1,0 +1,138 @@
+//! Sends the parts of a call to the nodes that can answer them.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use prost::Message as _;
+use quorate_core::NodeId;
+use quorate_proto::v1::peer_request::Kind;
+use quorate_proto::v1::{self, ErrorCode, keys_call};
+use tokio::time::Instant;
+use tonic::{Code, Status};
+
+use super::Call;
+use crate::caps;
+use crate::control::ShardInfo;
+use crate::services::admin::Cluster;
+use crate::transport::CallError;
+
+/// Whether a request may be sent again if the outcome of an attempt is unknown.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Repeat {
+    Allowed,
+    Never,
+}
+
+/// The outcome of a request to a shard's leader.
+pub(super) struct Routed {
+    pub(super) reply: Result<v1::KeysReply, Status>,
+    /// True if an attempt that got no answer may have taken effect.
+    pub(super) had_lost_attempt: bool,
+}
+
+impl<C: Cluster> Call<C> {
+    /// Returns the request for `call`, without a shard and a budget.
+    pub(super) fn request(&self, call: keys_call::Call) -> v1::KeysCall {
+        v1::KeysCall { policy_version: self.state.policies.version.0, call: Some(call), ..v1::KeysCall::default() }
+    }
+
+    pub(super) fn time_left(&self) -> Duration {
+        self.deadline.saturating_duration_since(Instant::now())
+    }
+
+    /// Sends `request` to the leader of `shard`, and follows redirects until the call's deadline.
+    pub(super) async fn ask_leader(&self, shard: &ShardInfo, mut request: v1::KeysCall, repeat: Repeat) -> Routed {
+        let mut nodes: Vec<NodeId> = shard.holders().collect();
+        // A local replica knows the leader, and costs no round trip.
+        nodes.sort_by_key(|node| Some(*node) != self.keys.cluster.me());
+        let (mut nodes, mut leader, mut had_lost_attempt) = (nodes.into_iter().cycle(), None, false);
+        let mut problem = "the deadline has passed".to_owned();
+        request.shard = shard.id.0;
+        while !self.time_left().is_zero() && (repeat == Repeat::Allowed || !had_lost_attempt) {
+            let was_redirected = leader.is_some();
+            let Some(node) = leader.take().or_else(|| nodes.next()) else { break };
+            let longest = if repeat == Repeat::Allowed { caps::KEYS_ATTEMPT_TIMEOUT } else { Duration::MAX };
+            match self.ask(node, request.clone(), self.time_left().min(longest)).await {
+                Ok(v1::KeysReply { error: Some(error), .. }) => {
+                    if !is_temporary(error.code()) {
+                        return Routed { reply: Err(refusal(&error)), had_lost_attempt };
+                    }
+                    had_lost_attempt |= error.code() == ErrorCode::Unknown;
+                    leader = Some(NodeId(error.leader)).filter(|leader| leader.0 != 0 && *leader != node);
+                    problem = error.message;
+                }
+                Ok(reply) => return Routed { reply: Ok(reply), had_lost_attempt },
+                Err(error) => {
+                    had_lost_attempt |= matches!(error, CallError::Lost { .. });
+                    problem = error.to_string();
+                }
+            }
+            if leader.is_none() || was_redirected {
+                tokio::time::sleep(caps::ADMIN_RETRY_DELAY.min(self.time_left())).await;
+            }
+        }
+        let (shard, cause) = (shard.id, problem.split(';').next().unwrap_or_default());
+        let status = if had_lost_attempt && repeat == Repeat::Never {
+            Status::unknown(format!(
+                "{shard} did not confirm the change ({cause}); it may have been made, so look at the key before you retry"
+            ))
+        } else {
+            Status::unavailable(format!("{shard} is unavailable ({cause}); retry, or check the cluster's status"))
+        };
+        Routed { reply: Err(status), had_lost_attempt }
+    }
+
+    /// Sends `request` to each of `nodes` at once. Returns the replies, and the addresses of the nodes that gave none.
+    pub(super) async fn ask_each(
+        &self,
+        nodes: Vec<NodeId>,
+        request: v1::KeysCall,
+    ) -> (Vec<v1::KeysReply>, Vec<String>) {
+        let timeout = caps::STATUS_TIMEOUT.min(self.time_left() / 2);
+        let results = join_all(nodes.iter().map(|node| self.ask(*node, request.clone(), timeout))).await;
+        let (mut replies, mut unreachable) = (Vec::new(), Vec::new());
+        for (node, result) in nodes.iter().zip(results) {
+            match result {
+                Ok(reply) if reply.error.is_none() => replies.push(reply),
+                _ => unreachable.extend(self.state.nodes.get(node).map(|node| node.address.clone())),
+            }
+        }
+        (replies, unreachable)
+    }
+
+    async fn ask(
+        &self,
+        node: NodeId,
+        mut request: v1::KeysCall,
+        timeout: Duration,
+    ) -> Result<v1::KeysReply, CallError> {
+        // Leave time for the reply to arrive.
+        request.budget_us = (timeout - timeout / 8).as_micros() as u64;
+        if Some(node) == self.keys.cluster.me() {
+            return Ok(self.keys.serve(request).await);
+        }
+        let body = self.keys.cluster.call(node, Kind::Keys, request.encode_to_vec().into(), timeout).await?;
+        v1::KeysReply::decode(body).map_err(|error| CallError::Lost { node, problem: error.to_string() })
+    }
+}
+
+fn is_temporary(code: ErrorCode) -> bool {
+    use ErrorCode::{Deadline, NotLeader, Overloaded, PoliciesBehind, Unavailable, Unknown, WrongShard};
+    matches!(code, NotLeader | WrongShard | PoliciesBehind | Overloaded | Deadline | Unknown | Unavailable)
+}
+
+/// Converts a shard's final refusal to a status.
+pub(super) fn refusal(error: &v1::Error) -> Status {
+    let code = match error.code() {
+        ErrorCode::Invalid | ErrorCode::CostAboveMax => Code::InvalidArgument,
+        ErrorCode::UnknownPolicy => Code::NotFound,
+        ErrorCode::TableFull => Code::ResourceExhausted,
+        _ => Code::Unknown,
+    };
+    Status::new(code, error.message.clone())
+}
+
+/// Returns the status for a reply that lacks what its request asked for.
+pub(super) fn mismatch() -> Status {
+    Status::internal("the reply of the shard's leader does not match the request")
+}
