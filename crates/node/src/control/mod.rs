@@ -1,21 +1,24 @@
 //! The control group: a Raft group that spans all nodes and replicates the cluster's metadata.
 //!
-//! Its state holds the nodes, the shards with their hash ranges and replicas, the policies with their history, and the
-//! secrets. Every node watches this state to start and stop its replicas, install new policies in the shards that it
-//! leads, and update its clients. The state changes only through a [`ControlCommand`] passed to
-//! [`ControlState::apply`], which is deterministic.
+//! Its state holds the nodes, the shards with their hash ranges and replicas, the policies with their history, the
+//! secrets, the tokens and the audit log. Every node watches this state to start and stop its replicas, install new
+//! policies in the shards that it leads, and update its clients. The state changes only through a [`ControlCommand`]
+//! passed to [`ControlState::apply`], which is deterministic.
 //!
 //! [`placement`] plans the moves of replicas and leaderships, and `voters` selects the control group's voters. The
 //! cluster version determines which [`Feature`]s may be used.
 
+pub(crate) mod audit;
 pub mod command;
 mod membership;
 pub mod parts;
 pub mod placement;
 pub mod policies;
 mod refusal;
+mod revisions;
 pub mod state;
 pub mod store;
+pub(crate) mod tokens;
 mod topology;
 mod version;
 mod voters;
@@ -24,6 +27,7 @@ pub use command::{COMMANDS_VERSION, ControlCommand, Genesis, PutPolicies};
 pub use policies::{Change, ChangeKind, PolicyRecord};
 pub use state::{ControlAnswer, ControlRefusal, ControlState, MembershipState, NodeInfo, ShardInfo};
 pub use store::{CONTROL_DIR, ControlStore, MemoryControlStore, SledControlStore, StoreError};
+pub use tokens::Token;
 pub(crate) use version::MAX_AUTOMATIC_VERSION;
 pub use version::{Feature, FeatureDisabled};
 

@@ -13,9 +13,12 @@ use quorate_core::{Epoch, NodeId, PolicyId, PolicySet, PolicyVersion, Stamp};
 use quorate_proto::convert::{catalog_to_wire, spec_from_wire};
 use quorate_proto::v1;
 
+use super::audit::AuditLog;
 use super::command::to_16_bytes;
 use super::policies::PolicyRecord;
+use super::revisions::Revisions;
 use super::state::ControlState;
+use super::tokens::Tokens;
 use super::topology::{NodeInfo, ShardInfo};
 
 /// The encoded parts of a control state, by name.
@@ -26,6 +29,9 @@ const NODE: &str = "node/";
 const SHARD: &str = "shard/";
 const POLICY: &str = "policy/";
 const HISTORY: &str = "history/";
+const REVISION: &str = "revision/";
+const TOKEN: &str = "token/";
+const AUDIT: &str = "audit/";
 
 /// An error from decoding the parts of one kind.
 #[derive(Debug, thiserror::Error)]
@@ -55,6 +61,10 @@ impl ControlState {
             history: self.history.len() as u32,
             last_node: self.last_node.0,
             replicas: self.replicas,
+            revision_chunks: self.revisions.chunks().count() as u32,
+            tokens: self.tokens.iter().len() as u32,
+            audit_entries: self.audit.iter().len() as u32,
+            last_token: self.tokens.last_id(),
         };
         parts.insert(HEAD.to_owned(), head.encode_to_vec().into());
         for node in self.nodes.values() {
@@ -68,6 +78,15 @@ impl ControlState {
         }
         for record in &self.history {
             put(&mut parts, HISTORY, record.version.0, &record_to_wire(record));
+        }
+        for (version, index, chunk) in self.revisions.chunks() {
+            parts.insert(chunk_name(version, index), chunk);
+        }
+        for token in self.tokens.iter() {
+            put(&mut parts, TOKEN, token.info.id, &token.to_wire());
+        }
+        for entry in self.audit.iter() {
+            put(&mut parts, AUDIT, entry.sequence, entry);
         }
         parts
     }
@@ -100,8 +119,20 @@ impl ControlState {
         let shards = list(parts, SHARD, |shard: &v1::Shard| shard.id.into()).map_err(describe)?;
         let policies = list(parts, POLICY, |policy: &v1::Policy| policy.id.into()).map_err(describe)?;
         let history = list(parts, HISTORY, |record: &v1::PolicyRecord| record.version).map_err(describe)?;
-        let counts = [nodes.len(), shards.len(), policies.len(), history.len()].map(|count| count as u32);
-        if counts != [head.nodes, head.shards, head.policies, head.history] {
+        let chunks = list_chunks(parts).map_err(describe)?;
+        let token_id = |token: &v1::StoredToken| token.info.as_ref().map_or(0, |info| info.id);
+        let tokens = list(parts, TOKEN, token_id).map_err(describe)?;
+        let audit = list(parts, AUDIT, |entry: &v1::AuditEntry| entry.sequence).map_err(describe)?;
+        let counts = [
+            (nodes.len(), head.nodes),
+            (shards.len(), head.shards),
+            (policies.len(), head.policies),
+            (history.len(), head.history),
+            (chunks.len(), head.revision_chunks),
+            (tokens.len(), head.tokens),
+            (audit.len(), head.audit_entries),
+        ];
+        if counts.iter().any(|(found, expected)| *found != *expected as usize) {
             return Err("the number of parts does not match the counts in the head part".to_owned());
         }
         if policies.iter().any(|policy| policy.id > head.last_policy) {
@@ -135,6 +166,9 @@ impl ControlState {
             options,
             last_policy: PolicyId(head.last_policy),
             history: history.into_iter().map(record_from_wire).collect(),
+            revisions: Revisions::restore(chunks),
+            tokens: Tokens::restore(tokens, head.last_token)?,
+            audit: AuditLog::restore(audit),
             cluster_version: head.cluster_version,
             last_node: NodeId(last_node),
             replicas,
@@ -162,6 +196,24 @@ impl ControlState {
 /// Returns a part's name. The number is zero-padded so that names sort in numeric order.
 fn name(kind: &str, number: u64) -> String {
     format!("{kind}{number:020}")
+}
+
+/// Returns the name of the part that holds one chunk of a revision.
+fn chunk_name(version: u64, index: usize) -> String {
+    format!("{}/{index:06}", name(REVISION, version))
+}
+
+/// Returns the chunks of all revisions in order, each with its version.
+fn list_chunks(parts: &Parts) -> Result<Vec<(u64, &[u8])>, PartError> {
+    let mut chunks = Vec::new();
+    for (found, chunk) in parts.range(REVISION.to_owned()..).take_while(|(found, _)| found.starts_with(REVISION)) {
+        let numbers = found[REVISION.len()..].split_once('/');
+        match numbers.and_then(|(version, index)| version.parse().ok().zip(index.parse().ok())) {
+            Some((version, index)) if *found == chunk_name(version, index) => chunks.push((version, &chunk[..])),
+            _ => return Err(PartError::WrongName { name: found.clone() }),
+        }
+    }
+    Ok(chunks)
 }
 
 fn put(parts: &mut Parts, kind: &str, number: u64, value: &impl Message) {
@@ -209,8 +261,18 @@ mod tests {
     use super::super::command::{COMMANDS_VERSION, ControlCommand, PutPolicies};
     use super::super::state::ControlAnswer;
     use super::super::state::tests::sample_state;
+    use super::super::tokens::tests::token;
     use super::*;
     use crate::caps;
+
+    /// Returns a state that has parts of every kind.
+    fn audited_state() -> ControlState {
+        let command = Box::new(ControlCommand::CreateToken { token: token("a", 1, 0), rotate: false });
+        let entry = v1::AuditEntry { action: "token.create".into(), ..Default::default() };
+        let mut state = sample_state();
+        assert_eq!(state.apply(ControlCommand::Audited { command, entry }), ControlAnswer::Token(1));
+        state
+    }
 
     #[test]
     fn options_are_stored_and_outlast_changes_to_other_policies() {
@@ -226,7 +288,7 @@ mod tests {
 
     #[test]
     fn state_round_trips_through_parts() {
-        for state in [ControlState::default(), sample_state()] {
+        for state in [ControlState::default(), sample_state(), audited_state()] {
             assert_eq!(ControlState::from_parts(&state.to_parts(), COMMANDS_VERSION).as_ref(), Ok(&state));
             assert_eq!(ControlState::decode(&state.encode(), COMMANDS_VERSION), Ok(state));
         }
@@ -235,7 +297,7 @@ mod tests {
 
     #[test]
     fn any_missing_part_is_detected() {
-        let whole = sample_state().to_parts();
+        let whole = audited_state().to_parts();
         for name in whole.keys() {
             let mut parts = whole.clone();
             parts.remove(name);
@@ -277,13 +339,13 @@ mod tests {
     }
 
     #[test]
-    fn changing_one_policy_changes_three_parts() {
+    fn changing_one_policy_changes_four_parts() {
         let mut state = sample_state();
         let before = state.to_parts();
         let policy = Policy::new("p1", Algorithm::FixedWindow { limit: 99, window: Micros(1_000_000) });
         state.apply(ControlCommand::PutPolicies(PutPolicies { policies: vec![policy], ..PutPolicies::default() }));
         let changed = state.to_parts().iter().filter(|(name, part)| before.get(*name) != Some(*part)).count();
-        assert_eq!(changed, 3);
+        assert_eq!(changed, 4, "the head, the policy, its history record and its revision");
     }
 
     #[test]

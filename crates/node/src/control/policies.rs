@@ -8,6 +8,7 @@ use std::collections::{BTreeSet, HashMap};
 use quorate_core::{Policy, PolicyCatalog, PolicyId, PolicyOptions, PolicySet, PolicySpec, PolicyVersion, Stamp, caps};
 use quorate_proto::capabilities::Capabilities;
 use quorate_proto::convert::spec_to_wire;
+use quorate_proto::v1::AuditEntry;
 
 use super::command::PutPolicies;
 use super::refusal::ControlRefusal;
@@ -128,6 +129,16 @@ fn validate(put: &PutPolicies) -> Result<(), ControlRefusal> {
     Ok(())
 }
 
+/// Returns a warning if replacing `old` with `new` discards the state of keys.
+fn loss_warning(new: &PolicySpec, old: &PolicySpec) -> Option<String> {
+    // Only the options tell a concurrency limit from a sliding log.
+    if old.options.concurrency || new.options.concurrency {
+        new.change_warnings(old).pop()
+    } else {
+        new.change_warning(old)
+    }
+}
+
 /// Truncates and escapes an untrusted name for use in a message.
 fn shown(name: &str) -> String {
     format!("{:?}", name.chars().take(caps::POLICY_NAME_BYTES).collect::<String>())
@@ -190,7 +201,7 @@ impl SetBuilder {
                 self.last_id
             }
         };
-        let warning = old.and_then(|old| new.change_warning(old));
+        let warning = old.and_then(|old| loss_warning(&new, old));
         match self.policies.insert(new.name.clone(), new.clone()) {
             None => self.note(&new.name, ChangeKind::Added),
             Some(old) if old == new => self.note(&new.name, ChangeKind::Unchanged),
@@ -251,6 +262,20 @@ impl PolicyRecord {
         let removed = of(ChangeKind::Removed);
         PolicyRecord { version, at, added, changed, removed, unlisted }
     }
+}
+
+/// Completes the audit entry of a change with the affected policies and the outcome. The author's message follows that.
+pub(super) fn audit_entry(entry: AuditEntry, version: PolicyVersion, changes: &[Change]) -> AuditEntry {
+    let affected = || changes.iter().filter(|change| change.kind != ChangeKind::Unchanged);
+    let count = |(kind, verb)| match affected().filter(|change| change.kind == kind).count() {
+        0 => None,
+        count => Some(format!(", {count} {verb}")),
+    };
+    let kinds = [(ChangeKind::Added, "added"), (ChangeKind::Changed, "changed"), (ChangeKind::Removed, "removed")];
+    let counts: String = kinds.into_iter().filter_map(count).collect();
+    let separator = if entry.detail.is_empty() { "" } else { ": " };
+    let detail = format!("version {}{counts}{separator}{}", version.0, entry.detail);
+    AuditEntry { target: affected().map(|change| &*change.name).collect::<Vec<_>>().join(" "), detail, ..entry }
 }
 
 #[cfg(test)]
@@ -329,6 +354,14 @@ mod tests {
         let log = Policy::new("a", Algorithm::SlidingLog { limit: 1, window: Micros(1_000_000) });
         let (_, _, changes) = next_set(&set, last, &put(vec![log])).unwrap();
         assert!(changes[0].warning.as_ref().unwrap().contains("all of its keys are reset"));
+    }
+
+    #[test]
+    fn turning_a_sliding_log_into_a_concurrency_limit_gives_a_warning() {
+        let log = PolicySpec::from(Policy::new("a", Algorithm::SlidingLog { limit: 1, window: Micros(1_000_000) }));
+        let mut permits = log.clone();
+        permits.options.concurrency = true;
+        assert!(loss_warning(&permits, &log).unwrap().contains("all of its keys are reset"));
     }
 
     #[test]

@@ -35,6 +35,12 @@ impl Feature {
     pub const BASIC: Feature = Feature { version: 1, name: "changing policies" };
     /// Adding and removing nodes, and moving replicas.
     pub const MEMBERSHIP: Feature = Feature { version: 2, name: "changing nodes or replicas" };
+    /// Bearer tokens.
+    pub const TOKENS: Feature = Feature { version: 3, name: "using tokens" };
+    /// The replicated audit log.
+    pub const AUDIT: Feature = Feature { version: 3, name: "the audit log" };
+    /// The authors, messages and earlier definitions in the history of policy changes.
+    pub const REVISIONS: Feature = Feature { version: 3, name: "keeping messages and earlier versions of policies" };
 
     /// Returns the lowest cluster version that allows the feature.
     pub const fn version(self) -> u32 {

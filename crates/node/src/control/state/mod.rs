@@ -11,9 +11,14 @@ use quorate_core::{
     Epoch, NodeId, PolicyCatalog, PolicyId, PolicyOptions, PolicySet, PolicyVersion, Ring, RingError, RingSecret,
     ShardId, TableSecret,
 };
+use quorate_proto::v1::AuditEntry;
 
+use super::audit::{AuditLog, truncate};
 use super::command::{ControlCommand, FIRST_EPOCH, Genesis, PutPolicies};
-use super::policies::{Change, PolicyRecord, next_catalog};
+use super::policies::{Change, PolicyRecord, audit_entry, next_catalog};
+use super::revisions::Revisions;
+use super::tokens::Tokens;
+use super::version::Feature;
 use crate::caps;
 use crate::identity::ClusterId;
 
@@ -39,7 +44,7 @@ pub struct ControlState {
     pub last_policy: PolicyId,
     /// The most recent policy changes, oldest first. Holds at most [`caps::POLICY_HISTORY`] records.
     pub history: VecDeque<PolicyRecord>,
-    /// The cluster version. Every node supports it, and it determines which [`Feature`](super::Feature)s may be used.
+    /// The cluster version. Every node supports it, and it determines which [`Feature`]s may be used.
     pub cluster_version: u32,
     /// The last assigned node ID. IDs are never reused.
     pub last_node: NodeId,
@@ -47,6 +52,10 @@ pub struct ControlState {
     pub replicas: u32,
     /// The options of the policies that have any.
     pub(crate) options: sync::Arc<BTreeMap<PolicyId, PolicyOptions>>,
+    /// The authors of the most recent policy changes, and the definitions that they replaced.
+    pub(crate) revisions: Revisions,
+    pub(crate) tokens: Tokens,
+    pub(crate) audit: AuditLog,
     pub(super) ring_secret: [u8; 16],
     pub(super) table_secret: [u8; 16],
 }
@@ -83,6 +92,8 @@ pub enum ControlAnswer {
     },
     /// The command was rejected.
     Refused(ControlRefusal),
+    /// The ID assigned to a created token.
+    Token(u64),
 }
 
 impl fmt::Debug for ControlState {
@@ -114,8 +125,13 @@ impl ControlState {
         PolicyCatalog::new(sync::Arc::clone(&self.policies), BTreeMap::clone(&self.options))
     }
 
-    /// Replaces the policies and their options.
+    /// Replaces the policies and their options. Earlier versions can no longer be rebuilt afterward.
     pub fn set_catalog(&mut self, catalog: &PolicyCatalog) {
+        self.revisions = Revisions::default();
+        self.install(catalog);
+    }
+
+    fn install(&mut self, catalog: &PolicyCatalog) {
         self.policies = sync::Arc::clone(catalog.set());
         self.options = sync::Arc::new(catalog.all_options().map(|(id, options)| (id, options.clone())).collect());
     }
@@ -170,7 +186,18 @@ impl ControlState {
     pub fn apply(&mut self, command: ControlCommand) -> ControlAnswer {
         match command {
             ControlCommand::Genesis(genesis) => self.initialize(genesis),
-            ControlCommand::PutPolicies(put) => self.put_policies(&put),
+            ControlCommand::PutPolicies(put) => self.put_policies(&put, None),
+            ControlCommand::CreateToken { token, rotate } => {
+                self.tokens.create(token, rotate).map_or_else(ControlAnswer::Refused, ControlAnswer::Token)
+            }
+            ControlCommand::RevokeTokens(request) => {
+                self.tokens.revoke(&request).map_or_else(ControlAnswer::Refused, |()| ControlAnswer::Done)
+            }
+            ControlCommand::AppendAudit(entries) => {
+                self.audit.append(entries);
+                ControlAnswer::Done
+            }
+            ControlCommand::Audited { command, entry } => self.apply_audited(*command, truncate(entry)),
             ControlCommand::RaiseVersion(version) => {
                 self.cluster_version = self.cluster_version.max(version);
                 ControlAnswer::Done
@@ -183,6 +210,17 @@ impl ControlState {
                 Err(refusal) => ControlAnswer::Refused(refusal),
             },
         }
+    }
+
+    fn apply_audited(&mut self, command: ControlCommand, entry: AuditEntry) -> ControlAnswer {
+        if let ControlCommand::PutPolicies(put) = command {
+            return self.put_policies(&put, Some(entry));
+        }
+        let answer = self.apply(command);
+        if !matches!(answer, ControlAnswer::Refused(_)) {
+            self.audit.append(vec![entry]);
+        }
+        answer
     }
 
     fn initialize(&mut self, genesis: Genesis) -> ControlAnswer {
@@ -211,8 +249,9 @@ impl ControlState {
         ControlAnswer::Done
     }
 
-    fn put_policies(&mut self, put: &PutPolicies) -> ControlAnswer {
-        let (set, last_policy, changes) = match next_catalog(&self.catalog(), self.last_policy, put) {
+    fn put_policies(&mut self, put: &PutPolicies, audit: Option<AuditEntry>) -> ControlAnswer {
+        let before = self.catalog();
+        let (set, last_policy, changes) = match next_catalog(&before, self.last_policy, put) {
             Ok(next) => next,
             Err(refusal) => return ControlAnswer::Refused(refusal),
         };
@@ -222,7 +261,11 @@ impl ControlState {
             while self.history.len() > caps::POLICY_HISTORY {
                 self.history.pop_front();
             }
-            self.set_catalog(&set);
+            if Feature::REVISIONS.ensure_allowed(self.cluster_version).is_ok() {
+                self.revisions.record(version, &before, &changes, &audit.clone().unwrap_or_default());
+            }
+            self.audit.append(audit.into_iter().map(|entry| audit_entry(entry, version, &changes)).collect());
+            self.install(&set);
             self.last_policy = last_policy;
         }
         ControlAnswer::Policies { version, changes }
@@ -269,126 +312,4 @@ pub(crate) fn check_ring(shards: &[ShardInfo]) -> Result<(), LayoutError> {
 pub use self::MembershipState as Standing;
 
 #[cfg(test)]
-pub(crate) mod tests {
-    use quorate_core::{Algorithm, HashRange, Micros, Policy};
-
-    use super::super::command::COMMANDS_VERSION;
-    use super::*;
-
-    /// Returns a genesis command with three nodes and two shards.
-    pub(crate) fn genesis() -> Genesis {
-        let node = |id| NodeInfo::new(NodeId(id), format!("node-{id}:7600"), format!("z{id}"));
-        let half = u64::MAX / 2;
-        let shard = |id, start, end_inclusive| {
-            ShardInfo::new(ShardId(id), HashRange { start, end_inclusive }, (1..=3).map(NodeId).collect())
-        };
-        Genesis {
-            version: COMMANDS_VERSION,
-            cluster_id: [5; 16],
-            name: "quorate".into(),
-            nodes: (1..=3).map(node).collect(),
-            shards: vec![shard(1, 0, half), shard(2, half + 1, u64::MAX)],
-            ring_secret: [77; 16],
-            table_secret: [88; 16],
-            replicas: 3,
-        }
-    }
-
-    /// Returns an initialized state with three policies and their history.
-    pub(crate) fn sample_state() -> ControlState {
-        let mut state = ControlState::default();
-        assert_eq!(state.apply(ControlCommand::Genesis(genesis())), ControlAnswer::Done);
-        for i in 0..3 {
-            let policy = Policy::new(format!("p{i}"), Algorithm::FixedWindow { limit: i, window: Micros(1_000_000) });
-            let put = PutPolicies { policies: vec![policy], ..PutPolicies::default() };
-            assert!(matches!(state.apply(ControlCommand::PutPolicies(put)), ControlAnswer::Policies { .. }));
-        }
-        state
-    }
-
-    #[test]
-    fn second_genesis_is_ignored() {
-        let mut state = ControlState::default();
-        assert!(!state.is_initialized() && state.ring().is_none());
-        state.apply(ControlCommand::Genesis(genesis()));
-        assert!(state.is_initialized() && state.ring().is_some());
-        let other = Genesis { name: "other".into(), ring_secret: [1; 16], ..genesis() };
-        let before = state.clone();
-        assert_eq!(state.apply(ControlCommand::Genesis(other)), ControlAnswer::Done);
-        assert_eq!(state, before);
-    }
-
-    #[test]
-    fn invalid_genesis_is_rejected() {
-        let mut bad = vec![Genesis { nodes: vec![], ..genesis() }, Genesis { shards: vec![], ..genesis() }];
-        let mut duplicate_node = genesis();
-        duplicate_node.nodes[1].id = NodeId(1);
-        let mut outsider = genesis();
-        outsider.shards[0].replicas.push(NodeId(9));
-        let mut twice = genesis();
-        twice.shards[0].replicas.push(NodeId(1));
-        let mut same = genesis();
-        same.shards[1].id = ShardId(1);
-        bad.extend([duplicate_node, outsider, twice, same]);
-        for genesis in bad {
-            let mut state = ControlState::default();
-            let answer = state.apply(ControlCommand::Genesis(genesis));
-            assert!(matches!(answer, ControlAnswer::Refused(ControlRefusal::Invalid(_))), "{answer:?}");
-            assert!(!state.is_initialized());
-        }
-    }
-
-    #[test]
-    fn invalid_node_ids_are_not_blamed_on_the_operator() {
-        assert_eq!(
-            check_genesis(&Genesis { nodes: vec![], ..genesis() }).unwrap_err().to_string(),
-            "the node IDs, which are assigned automatically or come from a backup, are missing, duplicated or zero; \
-             please report this bug"
-        );
-    }
-
-    #[test]
-    fn policy_history_is_bounded() {
-        let mut state = sample_state();
-        for i in 0..2 * caps::POLICY_HISTORY as u64 {
-            let policy = Policy::new("p", Algorithm::FixedWindow { limit: i, window: Micros(1_000_000) });
-            let put = PutPolicies { policies: vec![policy], ..PutPolicies::default() };
-            state.apply(ControlCommand::PutPolicies(put));
-        }
-        assert_eq!(state.history.len(), caps::POLICY_HISTORY);
-        assert_eq!(state.history.back().unwrap().version, state.policies.version);
-    }
-
-    #[test]
-    fn initial_placement_is_round_robin_and_zone_aware() {
-        let node = |id, zone: &str| NodeInfo::new(NodeId(id), format!("n{id}:1"), zone.into());
-        let nodes = [node(1, "a"), node(2, "a"), node(3, "b"), node(4, "c")];
-        let ring = Ring::even(4);
-        let placed: Vec<Vec<u64>> = ring
-            .arcs()
-            .iter()
-            .map(|&(arc, id)| ShardInfo::place(id, arc, &nodes, 3).replicas.iter().map(|node| node.0).collect())
-            .collect();
-        assert_eq!(placed, [vec![1, 3, 4], vec![2, 3, 4], vec![3, 4, 1], vec![4, 1, 3]]);
-        let two_zones = ["a", "a", "a", "b", "b"].into_iter().zip(1..).map(|(zone, id)| node(id, zone));
-        let shard = ShardInfo::place(ShardId(1), HashRange::WHOLE, &two_zones.collect::<Vec<_>>(), 4);
-        assert_eq!(shard.replicas, [1, 4, 2, 5].map(NodeId), "the replicas must be split evenly between the zones");
-        let two = [node(1, "a"), node(2, "a")];
-        assert_eq!(
-            ShardInfo::place(ShardId(2), HashRange { start: 0, end_inclusive: 1 }, &two, 2).replicas,
-            [NodeId(2), NodeId(1)]
-        );
-    }
-
-    #[test]
-    fn restore_onto_fewer_nodes_keeps_the_target_replica_count() {
-        let single_node =
-            sample_state().moved("other".into(), vec![NodeInfo::new(NodeId(1), "a:1".into(), String::new())], 3);
-        assert_eq!((single_node.replicas, single_node.shards[0].replicas.clone()), (3, vec![NodeId(1)]));
-    }
-
-    #[test]
-    fn debug_output_omits_secrets() {
-        assert!(!format!("{:?}", sample_state()).contains("77, 77"));
-    }
-}
+pub(crate) mod tests;

@@ -12,6 +12,7 @@ use quorate_proto::capabilities::Capabilities;
 use quorate_proto::convert::{spec_from_wire, spec_to_wire};
 use quorate_proto::v1::{self, control_command::Command};
 
+use super::tokens::Token;
 use super::topology::{MembershipState, NodeInfo, ShardInfo};
 use super::version::{Feature, FeatureDisabled};
 
@@ -54,6 +55,24 @@ pub enum ControlCommand {
     ShardPlaced(ShardId, Vec<NodeId>),
     /// Raises the cluster version, once every node supports it.
     RaiseVersion(u32),
+    /// Adds a token, and assigns it the next ID. Repeating the command returns the same ID.
+    CreateToken {
+        /// The token. Its ID is ignored.
+        token: Token,
+        /// Whether other tokens may have the same name.
+        rotate: bool,
+    },
+    /// Removes tokens.
+    RevokeTokens(v1::TokenRevokeRequest),
+    /// Appends entries to the audit log, for actions outside the control group.
+    AppendAudit(Vec<v1::AuditEntry>),
+    /// Applies a command and, if it changes something, appends an entry to the audit log.
+    Audited {
+        /// An operator's change to policies, tokens, nodes or shards.
+        command: Box<ControlCommand>,
+        /// The entry. For a policy change, `detail` is the author's message, and the state machine adds the outcome.
+        entry: v1::AuditEntry,
+    },
 }
 
 /// The initial state of a new cluster.
@@ -143,6 +162,11 @@ impl ControlCommand {
             | ControlCommand::ForgetNode(_)
             | ControlCommand::PlaceShard(..)
             | ControlCommand::ShardPlaced(..) => Some(Feature::MEMBERSHIP),
+            ControlCommand::CreateToken { .. } | ControlCommand::RevokeTokens(_) => Some(Feature::TOKENS),
+            ControlCommand::AppendAudit(_) => Some(Feature::AUDIT),
+            ControlCommand::Audited { command, .. } => {
+                command.feature().filter(|own| own.version() >= Feature::AUDIT.version()).or(Some(Feature::AUDIT))
+            }
         }
     }
 
@@ -162,7 +186,15 @@ impl ControlCommand {
 
     /// Encodes the command as the payload of a log entry.
     pub fn encode(&self) -> Vec<u8> {
-        let command = match self {
+        let audit = match self {
+            ControlCommand::Audited { entry, .. } => Some(entry.clone()),
+            _ => None,
+        };
+        v1::ControlCommand { needs: self.required_version(), command: Some(self.to_wire()), audit }.encode_to_vec()
+    }
+
+    fn to_wire(&self) -> Command {
+        match self {
             ControlCommand::Genesis(genesis) => Command::Genesis(genesis.to_wire()),
             ControlCommand::PutPolicies(put) => Command::PutPolicies(put.to_wire()),
             ControlCommand::AddNode { address, zone } => {
@@ -176,8 +208,13 @@ impl ControlCommand {
             ControlCommand::PlaceShard(shard, replicas) => Command::PlaceShard(place_to_wire(*shard, replicas)),
             ControlCommand::ShardPlaced(shard, replicas) => Command::ShardPlaced(place_to_wire(*shard, replicas)),
             ControlCommand::RaiseVersion(version) => Command::RaiseVersion(*version),
-        };
-        v1::ControlCommand { needs: self.required_version(), command: Some(command) }.encode_to_vec()
+            ControlCommand::CreateToken { token, rotate } => {
+                Command::CreateToken(v1::CreateToken { token: Some(token.to_wire()), rotate: *rotate })
+            }
+            ControlCommand::RevokeTokens(request) => Command::RevokeTokens(request.clone()),
+            ControlCommand::AppendAudit(entries) => Command::AppendAudit(v1::AuditEntries { entries: entries.clone() }),
+            ControlCommand::Audited { command, .. } => command.to_wire(),
+        }
     }
 
     /// Decodes the output of [`encode`](Self::encode). `known` is the newest cluster version that the caller supports.
@@ -206,7 +243,24 @@ impl ControlCommand {
                 Ok(ControlCommand::ShardPlaced(ShardId(place.shard), node_ids(place.replicas)))
             }
             Some(Command::RaiseVersion(version)) => Ok(ControlCommand::RaiseVersion(version)),
+            Some(Command::CreateToken(v1::CreateToken { token, rotate })) => {
+                let token = Token::from_wire(token.unwrap_or_default()).map_err(malformed);
+                token.map(|token| ControlCommand::CreateToken { token, rotate })
+            }
+            Some(Command::RevokeTokens(request)) => Ok(ControlCommand::RevokeTokens(request)),
+            Some(Command::AppendAudit(audit)) => Ok(ControlCommand::AppendAudit(audit.entries)),
         }?;
+        let command = match (wire.audit, command) {
+            (None, command) => command,
+            // The leader checks these before it proposes them, and would not recognize them inside `Audited`.
+            (
+                Some(_),
+                ControlCommand::Genesis(_) | ControlCommand::RaiseVersion(_) | ControlCommand::AddNode { .. },
+            ) => {
+                return Err(malformed("this command cannot carry an audit entry"));
+            }
+            (Some(entry), command) => ControlCommand::Audited { command: Box::new(command), entry },
+        };
         match command.required_version() {
             // The version in the envelope is not trusted: check the decoded command too.
             needs if needs > known => Err(ControlDecodeError::Newer { needs, known }),
@@ -349,86 +403,4 @@ impl ShardInfo {
 }
 
 #[cfg(test)]
-mod tests {
-    use quorate_core::{Algorithm, Micros, Portion};
-
-    use super::super::state::tests::genesis;
-    use super::*;
-
-    fn commands() -> Vec<ControlCommand> {
-        let policy = Policy::new("a", Algorithm::FixedWindow { limit: 5, window: Micros(1_000_000) });
-        let put = PutPolicies {
-            policies: vec![policy],
-            prune: true,
-            remove: vec!["b".into()],
-            expected_version: Some(PolicyVersion(3)),
-            at: Stamp(9),
-            ..PutPolicies::default()
-        };
-        let replicas = vec![NodeId(2), NodeId(4)];
-        vec![
-            ControlCommand::Genesis(genesis()),
-            ControlCommand::PutPolicies(put),
-            ControlCommand::AddNode { address: "node-4:7600".into(), zone: "z4".into() },
-            ControlCommand::NodeArrived(NodeId(4)),
-            ControlCommand::RemoveNode { node: NodeId(1), heir: Some(NodeId(4)), undo: false },
-            ControlCommand::ForgetNode(NodeId(1)),
-            ControlCommand::PlaceShard(ShardId(2), replicas.clone()),
-            ControlCommand::ShardPlaced(ShardId(2), replicas),
-            ControlCommand::RaiseVersion(2),
-        ]
-    }
-
-    #[test]
-    fn commands_round_trip() {
-        for command in commands() {
-            assert_eq!(ControlCommand::decode(&command.encode(), COMMANDS_VERSION), Ok(command));
-        }
-    }
-
-    #[test]
-    fn commands_keep_the_versions_that_release_0_1_0_reads() {
-        let needs = |command: &ControlCommand| v1::ControlCommand::decode(&*command.encode()).unwrap().needs;
-        assert_eq!(commands()[1..].iter().map(needs).collect::<Vec<_>>(), [1, 2, 2, 2, 2, 2, 2, 2]);
-        assert_eq!(needs(&ControlCommand::Genesis(Genesis { version: 2, ..genesis() })), 2);
-    }
-
-    #[test]
-    fn options_and_capabilities_are_logged_only_from_version_3() {
-        let mut spec = PolicySpec::from(Policy::new("a", Algorithm::FixedWindow { limit: 5, window: Micros(1_000) }));
-        let plain = PutPolicies::of([spec.clone()]).by(&Capabilities::current(), 2);
-        assert_eq!(plain, PutPolicies { policies: vec![spec.policy.clone()], ..PutPolicies::default() });
-        spec.options.lease = Some(Portion::Ppm(50_000));
-        let command = ControlCommand::PutPolicies(PutPolicies::of([spec]));
-        assert_eq!(ControlCommand::decode(&command.encode(), 2), Err(ControlDecodeError::Newer { needs: 3, known: 2 }));
-        assert_eq!(ControlCommand::decode(&command.encode(), 3), Ok(command));
-    }
-
-    #[test]
-    fn newer_commands_are_rejected() {
-        let refused = Err(ControlDecodeError::Newer { needs: COMMANDS_VERSION + 1, known: COMMANDS_VERSION });
-        let newer = v1::ControlCommand { needs: COMMANDS_VERSION + 1, command: None }.encode_to_vec();
-        assert_eq!(ControlCommand::decode(&newer, COMMANDS_VERSION), refused);
-        let understated = v1::ControlCommand { needs: 1, command: Some(Command::RaiseVersion(COMMANDS_VERSION + 1)) };
-        let understated = ControlCommand::decode(&understated.encode_to_vec(), COMMANDS_VERSION);
-        assert_eq!(understated, refused, "a command that understates its version must be rejected too");
-        let unknown = v1::ControlCommand { needs: COMMANDS_VERSION, command: None }.encode_to_vec();
-        assert!(matches!(ControlCommand::decode(&unknown, COMMANDS_VERSION), Err(ControlDecodeError::Malformed(_))));
-    }
-
-    #[test]
-    fn truncated_commands_do_not_panic() {
-        for command in commands() {
-            let bytes = command.encode();
-            for len in 0..bytes.len() {
-                assert_ne!(ControlCommand::decode(&bytes[..len], COMMANDS_VERSION).as_ref(), Ok(&command));
-            }
-        }
-    }
-
-    #[test]
-    fn debug_output_omits_secrets() {
-        let shown = format!("{:?}", ControlCommand::Genesis(genesis()));
-        assert!(!shown.contains("77, 77") && !shown.contains("88, 88"), "{shown}");
-    }
-}
+mod tests;

@@ -1,0 +1,57 @@
+//! Limits of tokens, the audit log and the policy history, and the intervals of authentication.
+
+use std::time::Duration;
+
+use super::control::CONTROL_PART_BYTES;
+
+/// Maximum number of tokens in a cluster.
+pub const TOKENS: usize = 1_000;
+/// Maximum length of a token's name.
+pub const TOKEN_NAME_BYTES: usize = 64;
+/// Maximum number of policy patterns of one token.
+pub const TOKEN_PATTERNS: usize = 16;
+/// Interval at which an open stream checks that its token is still valid.
+pub const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Time that a stream whose token has ended stays open, to answer the frames that it has already accepted.
+pub const TOKEN_END_GRACE: Duration = Duration::from_millis(500);
+/// Time that a node waits to catch up with the control group, for a new token or before it lists tokens or the audit
+/// log.
+pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval at which a node checks whether it has caught up.
+pub const CATCH_UP_INTERVAL: Duration = Duration::from_millis(10);
+/// Minimum interval between log lines about refused calls.
+pub const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum number of sources of plaintext or anonymous calls that a node remembers.
+pub const INSECURE_CALLERS: usize = 32;
+
+/// Maximum number of audit entries of each kind: changes to the cluster, overrides, and changes to keys.
+pub const AUDIT_ENTRIES: usize = 1_000;
+/// Maximum total size of the audit entries of each kind.
+pub const AUDIT_BYTES: usize = 512 << 10;
+/// Maximum length of one field of an audit entry. Longer text is truncated.
+pub const AUDIT_FIELD_BYTES: usize = 1_280;
+/// Maximum number of audit entries that a node queues between two commits. Further actions are only counted.
+pub const AUDIT_QUEUE_ENTRIES: usize = 128;
+/// Maximum number of principals and actions that have their own count while the queue is full.
+pub const AUDIT_QUEUE_COUNTS: usize = 16;
+/// Average interval between a node's commits of queued audit entries, while entries keep arriving.
+pub const AUDIT_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of such commits that a node may make in quick succession.
+pub const AUDIT_COMMIT_BURST: u32 = 20;
+/// Time that an admin call waits for its audit entry to commit, if the action itself is outside the control group.
+pub const AUDIT_COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum length of the message of a policy change.
+pub const POLICY_MESSAGE_BYTES: usize = 1_024;
+/// Maximum total size of the stored revisions of the policies. The newest one is kept whatever its size.
+pub const POLICY_REVISION_BYTES: usize = 2 << 20;
+/// Size of the chunks in which a revision is stored.
+pub const POLICY_REVISION_CHUNK_BYTES: usize = 32 << 10;
+/// Maximum total size of the definitions in one listing of the policy history.
+pub const POLICY_EDITS_BYTES: usize = 3 << 20;
+/// Maximum number of policy edits in one listing of the policy history.
+pub const POLICY_EDITS: usize = 4_096;
+
+const _: () = assert!(POLICY_REVISION_CHUNK_BYTES <= CONTROL_PART_BYTES && 8 * AUDIT_FIELD_BYTES <= CONTROL_PART_BYTES);
+const _: () = assert!(AUDIT_FIELD_BYTES >= quorate_core::caps::KEY_BYTES);
+const _: () = assert!(2 * TOKEN_CHECK_INTERVAL.as_millis() + TOKEN_END_GRACE.as_millis() < 5_000);

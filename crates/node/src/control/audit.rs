@@ -1,0 +1,114 @@
+//! The audit log: who changed what, when and from where.
+//!
+//! Entries are of three kinds, and each kind has its own limit. Resets and overrides can be frequent, and must not push
+//! out the record of who changed a policy, a node or a token.
+
+use std::sync::Arc;
+
+use prost::Message as _;
+use quorate_proto::v1::AuditEntry;
+
+use crate::caps;
+
+/// The most recent audit entries, oldest first. Cloning is cheap.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct AuditLog(Arc<Vec<Arc<AuditEntry>>>);
+
+/// Returns the index of the entry's kind: keys, overrides, or anything else.
+fn kind(entry: &AuditEntry) -> usize {
+    ["key.", "override."].iter().position(|prefix| entry.action.starts_with(prefix)).unwrap_or(2)
+}
+
+/// Truncates each field to [`caps::AUDIT_FIELD_BYTES`].
+pub(crate) fn truncate(mut entry: AuditEntry) -> AuditEntry {
+    let AuditEntry { principal, address, action, target, key, detail, .. } = &mut entry;
+    for field in [principal, address, action, target, key, detail] {
+        if field.len() > caps::AUDIT_FIELD_BYTES {
+            let longest = caps::AUDIT_FIELD_BYTES - '…'.len_utf8();
+            field.truncate((0..=longest).rfind(|at| field.is_char_boundary(*at)).unwrap_or(0));
+            field.push('…');
+        }
+    }
+    entry
+}
+
+impl AuditLog {
+    /// Rebuilds the log from stored entries, which are sorted by sequence number.
+    pub(super) fn restore(entries: Vec<AuditEntry>) -> AuditLog {
+        AuditLog(Arc::new(entries.into_iter().map(Arc::new).collect()))
+    }
+
+    /// Returns the entries, oldest first.
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = &AuditEntry> + ExactSizeIterator {
+        self.0.iter().map(|entry| &**entry)
+    }
+
+    /// Returns the sequence number of the newest entry, or 0 if there is none.
+    pub(crate) fn last_sequence(&self) -> u64 {
+        self.0.last().map_or(0, |entry| entry.sequence)
+    }
+
+    /// Numbers and appends `entries`, and discards the oldest entries of each kind that is over its limit. Appending
+    /// the same entries again, as a node does after a lost response, changes nothing.
+    pub(super) fn append(&mut self, entries: Vec<AuditEntry>) {
+        let entries: Vec<AuditEntry> = entries.into_iter().map(truncate).collect();
+        if entries.last().is_none_or(|last| self.contains(last)) {
+            return;
+        }
+        let Some(last) = self.last_sequence().checked_add(entries.len() as u64) else { return };
+        let numbered = (self.last_sequence() + 1..=last).zip(entries);
+        let log = Arc::make_mut(&mut self.0);
+        log.extend(numbered.map(|(sequence, entry)| Arc::new(AuditEntry { sequence, ..entry })));
+        let mut used = [(0, 0); 3];
+        log.reverse();
+        log.retain(|entry| {
+            let (count, bytes) = &mut used[kind(entry)];
+            (*count, *bytes) = (*count + 1, *bytes + entry.encoded_len());
+            *count <= caps::AUDIT_ENTRIES && *bytes <= caps::AUDIT_BYTES
+        });
+        log.reverse();
+    }
+
+    fn contains(&self, entry: &AuditEntry) -> bool {
+        let is_same = |old: &AuditEntry| *old == AuditEntry { sequence: old.sequence, ..entry.clone() };
+        self.iter().any(|old| old.at_us == entry.at_us && is_same(old))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(action: &str, at_us: i64, key: &str) -> AuditEntry {
+        AuditEntry { action: action.into(), at_us, key: key.into(), ..AuditEntry::default() }
+    }
+
+    #[test]
+    fn frequent_resets_discard_only_older_resets() {
+        let mut log = AuditLog::default();
+        log.append(vec![entry("token.create", 0, ""), entry("override.set", 0, "alice")]);
+        let count = 2 * caps::AUDIT_ENTRIES as i64;
+        log.append((0..count).map(|at| entry("key.reset", at, "bob")).collect());
+        let actions: Vec<&str> = log.iter().take(3).map(|entry| &*entry.action).collect();
+        assert_eq!(actions, ["token.create", "override.set", "key.reset"]);
+        assert_eq!((log.iter().len(), log.last_sequence()), (caps::AUDIT_ENTRIES + 2, count as u64 + 2));
+    }
+
+    #[test]
+    fn size_is_bounded_whatever_the_text() {
+        let mut log = AuditLog::default();
+        log.append((0..caps::AUDIT_ENTRIES as i64).map(|at| entry("key.reset", at, &"é".repeat(2_000))).collect());
+        assert!(log.iter().all(|entry| entry.key.len() <= caps::AUDIT_FIELD_BYTES && entry.key.ends_with("é…")));
+        assert!(log.iter().map(|entry| entry.encoded_len()).sum::<usize>() <= caps::AUDIT_BYTES);
+        assert_eq!(log.last_sequence(), caps::AUDIT_ENTRIES as u64);
+    }
+
+    #[test]
+    fn repeated_append_is_ignored() {
+        let (mut log, batch) = (AuditLog::default(), vec![entry("key.reset", 1, "a"), entry("key.reset", 2, "a")]);
+        log.append(batch.clone());
+        log.append(vec![entry("key.reset", 2, "b")]);
+        log.append(batch);
+        assert_eq!(log.last_sequence(), 3);
+    }
+}
