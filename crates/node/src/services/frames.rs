@@ -10,20 +10,26 @@
 //!   to a client that does not read its answers.
 //! - If the stream has a share of the memory budget, answers are charged to it until they are read. A frame whose
 //!   answers would exceed the budget is rejected.
+//! - Every frame passes the caller's [`Screen`] before ingress. Once the caller's token has ended, no frame is read.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use futures::Stream;
+use futures::future::BoxFuture;
+use futures::{FutureExt as _, Stream};
 use quorate_core::ShardId;
 use quorate_core::caps::LIMITS_PER_CHECK;
 use quorate_proto::convert::{checks, pack_answers};
 use quorate_proto::v1;
 use tokio::sync::mpsc;
+use tokio::time::sleep;
+use tonic::Status;
 
 use super::ingress::Ingress;
+use super::screen::{Findings, Screen};
+use crate::auth::Access;
 use crate::caps;
 use crate::sequencer::{Failure, Reply};
 use crate::server::framed::FrameHandler;
@@ -49,15 +55,35 @@ pub(super) struct Pipeline {
     /// The total bytes charged to `share`: for frames in flight, plus `unread`.
     bytes: usize,
     share: Option<Share>,
+    screen: Screen,
+    credentials: Credentials,
+}
+
+/// The state of the credentials with which a stream was opened.
+enum Credentials {
+    /// The caller has no token.
+    Lasting,
+    /// The token is valid until the future resolves.
+    Valid(BoxFuture<'static, Status>),
+    /// The token has ended. The frames in flight are answered until the future resolves.
+    Ending(BoxFuture<'static, Status>),
+    Ended(Status),
+}
+
+impl std::fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Credentials")
+    }
 }
 
 /// A frame that has been submitted and awaits its reply.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Debug, Default)]
 struct Unanswered {
     tag: u64,
     commands: usize,
     /// The bytes charged for the frame's answers.
     bytes: usize,
+    findings: Option<Box<Findings>>,
 }
 
 impl<S: Stream<Item = v1::Frame> + Unpin> Frames<S> {
@@ -71,6 +97,11 @@ impl<S: Stream<Item = v1::Frame> + Unpin> Frames<S> {
         self.pipeline.share = share;
         self
     }
+
+    /// Applies the caller's rights to the frames.
+    pub(super) fn with_access(self, access: Access) -> Frames<S> {
+        Frames { pipeline: self.pipeline.with_access(access), ..self }
+    }
 }
 
 impl Pipeline {
@@ -78,7 +109,14 @@ impl Pipeline {
     pub(super) fn new(ingress: Arc<Ingress>, share: Option<Share>) -> Pipeline {
         let (to, replies) = mpsc::unbounded_channel();
         let (in_flight, answers) = (Vec::new(), VecDeque::new());
-        Pipeline { ingress, to, replies, in_flight, answers, unread: 0, bytes: 0, share }
+        let (screen, credentials) = (Screen::default(), Credentials::Lasting);
+        Pipeline { ingress, to, replies, in_flight, answers, unread: 0, bytes: 0, share, screen, credentials }
+    }
+
+    /// Applies the caller's rights to the frames.
+    pub(super) fn with_access(self, access: Access) -> Pipeline {
+        let credentials = access.ended().map_or(Credentials::Lasting, Credentials::Valid);
+        Pipeline { screen: Screen::new(access), credentials, ..self }
     }
 
     fn answer(&mut self, reply: Reply) {
@@ -86,20 +124,36 @@ impl Pipeline {
         let index = self.in_flight.iter().position(|frame| frame.tag == reply.tag);
         let frame = index.map(|index| self.in_flight.swap_remove(index)).unwrap_or_default();
         self.unread += frame.bytes;
+        let refused = frame.findings.map_or_else(Vec::new, |findings| {
+            findings.audit.finish(reply.outcome.as_deref());
+            findings.refused
+        });
         match reply.outcome {
             Ok(answers) => {
-                let answers = pack_answers(reply.tag, reply.shard, &answers);
-                for other in answers.iter().flat_map(|answer| &answer.others) {
-                    if let Some(v1::place_answer::Answer::Error(error)) = &other.answer {
-                        self.ingress.refusals().add(error, 1);
-                    }
-                }
-                self.answers.extend(answers);
+                self.refuse(reply.tag, reply.shard.0, refused);
+                pack_answers(reply.tag, reply.shard, &answers).into_iter().for_each(|answer| self.queue(answer));
             }
             Err(failure) => {
                 let error = self.ingress.failure_to_wire(reply.shard, failure);
                 self.reject(reply.tag, reply.shard.0, error, frame.commands);
             }
+        }
+    }
+
+    fn queue(&mut self, mut answer: v1::FrameAnswer) {
+        for other in &answer.others {
+            if let Some(v1::place_answer::Answer::Error(error)) = &other.answer {
+                self.ingress.refusals().add(error, 1);
+            }
+        }
+        self.screen.encrypt_sessions(&mut answer);
+        self.answers.push_back(answer);
+    }
+
+    /// Answers the commands that the screen has refused, if there are any.
+    fn refuse(&mut self, tag: u64, shard: u32, others: Vec<v1::PlaceAnswer>) {
+        if !others.is_empty() {
+            self.queue(v1::FrameAnswer { tag, shard, others, ..v1::FrameAnswer::default() });
         }
     }
 
@@ -122,22 +176,53 @@ impl Pipeline {
 impl FrameHandler for Pipeline {
     fn has_space(&self) -> bool {
         self.in_flight.len() + self.answers.len() < caps::FRAMES_IN_FLIGHT
+            && matches!(self.credentials, Credentials::Lasting | Credentials::Valid(_))
     }
 
-    fn submit(&mut self, frame: &v1::Frame) {
+    fn submit(&mut self, frame: &mut v1::Frame) {
         let (tag, shard) = (frame.tag, frame.shard);
         let commands = checks(frame) + frame.operations.len();
-        let bytes = (frame.policies.len() + frame.operations.len() * LIMITS_PER_CHECK) * caps::ANSWER_BYTES;
-        if !self.set_charge(self.bytes + bytes) {
-            let error = self.ingress.failure_to_wire(ShardId(shard), Failure::Overloaded);
-            return self.reject(tag, shard, error, commands);
-        }
-        match self.ingress.submit(frame, self.share.as_ref().map(Share::address), &self.to) {
-            Ok(()) => self.in_flight.push(Unanswered { tag, commands, bytes }),
-            Err(error) => {
+        let findings = match self.screen.inspect(frame) {
+            Ok(findings) => findings,
+            Err(error) => return self.reject(tag, shard, error, commands),
+        };
+        let refused: Vec<u32> = findings.iter().flat_map(|found| &found.refused).map(|answer| answer.place).collect();
+        let bytes = (frame.policies.len() + frame.operations.len() * LIMITS_PER_CHECK) * caps::ANSWER_BYTES
+            + findings.as_ref().map_or(0, |findings| findings.bytes());
+        let submitted = if !self.set_charge(self.bytes + bytes) {
+            Err(self.ingress.failure_to_wire(ShardId(shard), Failure::Overloaded))
+        } else if refused.len() >= commands
+            && let Some(findings) = findings
+        {
+            self.unread += bytes;
+            findings.audit.cancel();
+            return self.refuse(tag, shard, findings.refused);
+        } else {
+            let from = self.share.as_ref().map(Share::address);
+            self.ingress.submit_except(frame, from, &self.to, &refused).inspect_err(|_| {
                 self.set_charge(self.bytes - bytes);
+            })
+        };
+        match submitted {
+            Ok(()) => self.in_flight.push(Unanswered { tag, commands, bytes, findings }),
+            Err(error) => {
+                findings.into_iter().for_each(|findings| findings.audit.cancel());
                 self.reject(tag, shard, error, commands);
             }
+        }
+    }
+
+    fn poll_refusal(&mut self, context: &mut Context<'_>) -> Poll<Status> {
+        loop {
+            self.credentials = match &mut self.credentials {
+                Credentials::Lasting => return Poll::Pending,
+                Credentials::Valid(ended) => {
+                    let refusal = ready!(ended.poll_unpin(context));
+                    Credentials::Ending(sleep(caps::TOKEN_END_GRACE).map(|()| refusal).boxed())
+                }
+                Credentials::Ending(grace) => Credentials::Ended(ready!(grace.poll_unpin(context))),
+                Credentials::Ended(refusal) => return Poll::Ready(refusal.clone()),
+            };
         }
     }
 
@@ -164,6 +249,8 @@ impl<S: Stream<Item = v1::Frame> + Unpin> Stream for Frames<S> {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<v1::FrameAnswer>> {
         let this = &mut *self;
+        // This only stops the reading of frames. The gate ends the response, with the reason.
+        let _ = this.pipeline.poll_refusal(context);
         loop {
             let answer = this.pipeline.poll_answer(context);
             let (Poll::Pending | Poll::Ready(None), Some(input)) = (&answer, &mut this.input) else { return answer };
@@ -171,7 +258,7 @@ impl<S: Stream<Item = v1::Frame> + Unpin> Stream for Frames<S> {
                 return Poll::Pending;
             }
             match ready!(Pin::new(input).poll_next(context)) {
-                Some(frame) => this.pipeline.submit(&frame),
+                Some(mut frame) => this.pipeline.submit(&mut frame),
                 None => this.input = None,
             }
         }

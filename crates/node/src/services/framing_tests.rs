@@ -18,7 +18,7 @@ use crate::caps;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What a proxy does with a connection that is not HTTP/2.
+/// A proxy's response to a connection that is not HTTP/2.
 #[derive(Clone, Copy)]
 enum OnFramed {
     Forward,

@@ -12,7 +12,7 @@ use std::time::Duration;
 use prost::Message;
 use quorate_core::{NodeId, PolicyVersion, ShardId, Stamp};
 use quorate_proto::capabilities::Capabilities;
-use quorate_proto::convert::spec_from_wire;
+use quorate_proto::convert::{resolve_time_zone, spec_from_wire};
 use quorate_proto::v1::control_refusal::Kind as RefusalKind;
 use quorate_proto::v1::control_reply::Reply;
 use quorate_proto::v1::{self, peer_request::Kind};
@@ -20,9 +20,11 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
+use super::audit::attach;
 use super::cluster::Cluster;
 use super::replies::{change_to_wire, refusal_to_wire, reply_to_wire};
 use super::status::gather;
+use crate::auth::log_entry;
 use crate::caps;
 use crate::control::{ControlCommand, ControlState, PutPolicies};
 use crate::transport::CallError;
@@ -37,12 +39,13 @@ pub(super) async fn apply(
     state: &ControlState,
     caller: &Capabilities,
     request: v1::PolicyApplyRequest,
+    entry: v1::AuditEntry,
     timeout: Duration,
 ) -> Result<v1::PolicyApplyResponse, Status> {
     let dry_run = request.dry_run;
     let put = apply_from_wire(request, cluster.now())?.by(caller, state.cluster_version);
     state.ensure_policies_allowed(put.specs()).map_err(|error| Status::failed_precondition(error.to_string()))?;
-    let mut done = if dry_run { preview(state, &put)? } else { put_policies(cluster, put, timeout).await? };
+    let mut done = if dry_run { preview(state, &put)? } else { put_policies(cluster, put, entry, timeout).await? };
     done.before = done.before.into_iter().map(|policy| caller.adapt(policy)).collect();
     Ok(done)
 }
@@ -62,9 +65,10 @@ fn apply_from_wire(request: v1::PolicyApplyRequest, at: Stamp) -> Result<PutPoli
         ));
     }
     let (mut policies, mut problems) = (Vec::new(), Vec::new());
-    for (at, wire) in request.policies.iter().enumerate() {
+    for (at, mut wire) in request.policies.into_iter().enumerate() {
         let shown: String = wire.name.chars().take(quorate_core::caps::POLICY_NAME_BYTES).collect();
-        let read = spec_from_wire(wire).map_err(|problem| problem.to_string());
+        let read =
+            resolve_time_zone(&mut wire).and_then(|()| spec_from_wire(&wire)).map_err(|problem| problem.to_string());
         match read.and_then(|policy| policy.validate().map(|()| policy).map_err(|problem| problem.to_string())) {
             Ok(policy) => policies.push(policy),
             Err(problem) => problems.push(format!("policies[{at}] {shown:?}: {problem}")),
@@ -109,21 +113,35 @@ fn refused(kind: RefusalKind, message: String) -> Status {
     }
 }
 
-/// Commits a policy change, and waits until every shard enforces it or the timeout expires.
+/// Commits a policy change with its audit `entry`, and waits until every shard enforces it or the timeout expires.
 pub(super) async fn put_policies(
     cluster: &impl Cluster,
     put: PutPolicies,
+    entry: v1::AuditEntry,
     timeout: Duration,
 ) -> Result<v1::PolicyApplyResponse, Status> {
     let deadline = Instant::now() + timeout;
     // An idempotent change can be retried if the outcome of an attempt is unknown.
     let idempotent = put.expected_version.is_none() && put.remove.is_empty();
-    let done = match commit_command(cluster, &ControlCommand::PutPolicies(put), idempotent, deadline).await? {
+    let command = attach(cluster, ControlCommand::PutPolicies(put), &entry);
+    let done = match commit_command(cluster, &command, idempotent, deadline).await? {
         Reply::Policies(done) => done,
         _ => return Err(Status::internal("the control group's reply does not match the policy command")),
     };
+    log_change(entry, &done);
     wait_until_enforced(cluster, PolicyVersion(done.version), deadline).await?;
     Ok(done)
+}
+
+/// Writes a policy change to the node's log, unless it changed nothing.
+fn log_change(entry: v1::AuditEntry, done: &v1::PolicyApplyResponse) {
+    let affected = done.changes.iter().filter(|change| change.kind() != v1::policy_change::Kind::Unchanged);
+    let target = affected.map(|change| &*change.name).collect::<Vec<_>>().join(" ");
+    if !target.is_empty() {
+        let separator = if entry.detail.is_empty() { "" } else { ": " };
+        let detail = format!("version {}{separator}{}", done.version, entry.detail);
+        log_entry(&v1::AuditEntry { target, detail, ..entry });
+    }
 }
 
 /// Commits a command in the control group, retrying across leader changes until `deadline`, and returns the reply. A

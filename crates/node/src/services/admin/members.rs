@@ -10,6 +10,7 @@ use quorate_proto::v1::{self, peer_request::Kind};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
+use super::audit::commit_audited;
 use super::change::{commit_command, unknown_outcome};
 use super::cluster::Cluster;
 use super::status::cluster_status;
@@ -22,11 +23,12 @@ use crate::transport::CallError;
 pub(super) async fn remove(
     cluster: &impl Cluster,
     request: v1::NodeRemoveRequest,
+    entry: &v1::AuditEntry,
     timeout: Duration,
 ) -> Result<(), Status> {
     let v1::NodeRemoveRequest { node, heir, undo } = request;
     let command = ControlCommand::RemoveNode { node: NodeId(node), heir: node_from_wire(heir), undo };
-    commit_idempotent(cluster, &command, Instant::now() + timeout).await
+    outcome(commit_audited(cluster, command, entry, true, Instant::now() + timeout).await)
 }
 
 /// Starts to move one replica of a shard to another node.
@@ -34,6 +36,7 @@ pub(super) async fn move_shard(
     cluster: &impl Cluster,
     state: &ControlState,
     request: &v1::ShardMoveRequest,
+    entry: &v1::AuditEntry,
     timeout: Duration,
 ) -> Result<(), Status> {
     let deadline = Instant::now() + timeout;
@@ -59,7 +62,7 @@ pub(super) async fn move_shard(
     }
     let mut replicas = info.replicas.clone();
     replicas[at] = to;
-    commit_idempotent(cluster, &ControlCommand::PlaceShard(shard, replicas), deadline).await
+    outcome(commit_audited(cluster, ControlCommand::PlaceShard(shard, replicas), entry, true, deadline).await)
 }
 
 /// Returns why `node` is unreachable, or `None` if it is reachable or not part of the cluster.
@@ -184,7 +187,7 @@ pub(crate) struct QuorumLoss {
     group: GroupId,
 }
 
-fn group_name(group: GroupId) -> String {
+pub(super) fn group_name(group: GroupId) -> String {
     group.shard().map_or("the control group".to_owned(), |shard| format!("shard {}", shard.0))
 }
 
@@ -262,7 +265,12 @@ pub(super) async fn commit_idempotent(
     command: &ControlCommand,
     deadline: Instant,
 ) -> Result<(), Status> {
-    match commit_command(cluster, command, true, deadline).await {
+    outcome(commit_command(cluster, command, true, deadline).await)
+}
+
+/// Converts the result of a change to nodes or shards. A conflict is reported as `FAILED_PRECONDITION`.
+fn outcome(committed: Result<Reply, Status>) -> Result<(), Status> {
+    match committed {
         Ok(_) => Ok(()),
         Err(status) if status.code() == Code::Aborted => Err(Status::failed_precondition(status.message())),
         Err(status) => Err(status),

@@ -4,11 +4,16 @@
 //! Any node accepts these calls. Changes are forwarded to the control group's leader. Calls to other nodes have a
 //! timeout, and responses name the nodes that were unreachable.
 
+mod audit;
 pub(crate) mod change;
 mod cluster;
+mod history;
 pub(crate) mod members;
 pub(super) mod replies;
 mod save;
+mod security;
+#[cfg(test)]
+mod security_tests;
 mod status;
 #[cfg(test)]
 pub(super) mod tests;
@@ -16,20 +21,28 @@ mod upgrade;
 
 use std::sync::Arc;
 
+use quorate_core::{GroupId, NodeId};
 use quorate_proto::capabilities::Capabilities;
 use quorate_proto::convert::{catalog_to_wire, spec_to_wire};
+use quorate_proto::v1::policy_history_server::PolicyHistoryServer;
+use quorate_proto::v1::security_server::SecurityServer;
 use quorate_proto::v1::{self, admin_server};
+use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
+pub(crate) use audit::write_audit_log;
 pub use cluster::Cluster;
+use security::Security;
 use status::StatusQueries;
 pub use status::{assemble, cluster_status};
 
 use super::errors::{JOINING, NO_CLUSTER, check_cluster_id};
 use super::timeout::handler_timeout;
+use crate::auth::{Access, Action};
 use crate::caps;
 use crate::control::ControlState;
 use crate::control::parts::record_to_wire;
+use crate::random::Random;
 use crate::server::memory_budget::remote_address;
 use crate::server::per_address::PerAddressBudget;
 
@@ -40,6 +53,14 @@ pub struct Admin<C> {
     status_queries: StatusQueries,
     /// The slots for backups in progress, limited per client address.
     backup_slots: PerAddressBudget,
+}
+
+/// Adds the `Security` and `PolicyHistory` services to `routes`.
+pub(crate) fn add_services<C: Cluster>(routes: Routes, cluster: &Arc<C>, random: Arc<dyn Random>) -> Routes {
+    let admin = || Admin::new(Arc::clone(cluster));
+    routes
+        .add_service(SecurityServer::new(Security { admin: admin(), random }))
+        .add_service(PolicyHistoryServer::new(admin()).max_decoding_message_size(caps::ADMIN_MESSAGE_BYTES))
 }
 
 impl<C: Cluster> Admin<C> {
@@ -59,6 +80,38 @@ impl<C: Cluster> Admin<C> {
             (None, None) => Err(Status::failed_precondition(NO_CLUSTER)),
             (None, Some(_)) => Err(Status::unavailable(JOINING)),
         }
+    }
+
+    /// Returns the audit entry of an action that `request` asks for.
+    fn entry<Q>(&self, request: &Request<Q>, action: Action, target: String, detail: String) -> v1::AuditEntry {
+        Access::of(request.extensions()).entry(action, target, detail, self.cluster.now())
+    }
+
+    /// Applies policies. `message` is the author's reason.
+    async fn apply(
+        &self,
+        request: Request<v1::PolicyApplyRequest>,
+        message: String,
+    ) -> Result<Response<v1::PolicyApplyResponse>, Status> {
+        let state = self.state(&request)?;
+        let timeout = handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
+        let caller = Capabilities::of(request.metadata());
+        let entry = self.entry(&request, Action::PolicyApply, String::new(), message);
+        let done = change::apply(&*self.cluster, &state, &caller, request.into_inner(), entry, timeout).await?;
+        Ok(self.respond(done))
+    }
+
+    /// Removes policies. `message` is the author's reason.
+    async fn remove(
+        &self,
+        request: Request<v1::PolicyRemoveRequest>,
+        message: String,
+    ) -> Result<Response<v1::PolicyApplyResponse>, Status> {
+        self.state(&request)?;
+        let timeout = handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
+        let entry = self.entry(&request, Action::PolicyRemove, String::new(), message);
+        let put = change::remove_from_wire(request.into_inner(), self.cluster.now())?;
+        change::put_policies(&*self.cluster, put, entry, timeout).await.map(|done| self.respond(done))
     }
 
     /// Collects the status of the whole cluster, sharing the work with concurrent callers.
@@ -101,11 +154,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         &self,
         request: Request<v1::PolicyApplyRequest>,
     ) -> Result<Response<v1::PolicyApplyResponse>, Status> {
-        let state = self.state(&request)?;
-        let timeout = handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
-        let caller = Capabilities::of(request.metadata());
-        let done = change::apply(&*self.cluster, &state, &caller, request.into_inner(), timeout).await?;
-        Ok(self.respond(done))
+        self.apply(request, String::new()).await
     }
 
     async fn policy_list(
@@ -141,10 +190,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         &self,
         request: Request<v1::PolicyRemoveRequest>,
     ) -> Result<Response<v1::PolicyApplyResponse>, Status> {
-        self.state(&request)?;
-        let timeout = handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
-        let put = change::remove_from_wire(request.into_inner(), self.cluster.now())?;
-        change::put_policies(&*self.cluster, put, timeout).await.map(|message| self.respond(message))
+        self.remove(request, String::new()).await
     }
 
     async fn policy_log(
@@ -161,7 +207,11 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
     ) -> Result<Response<v1::NodeRemoveResponse>, Status> {
         self.state(&request)?;
         let timeout = handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
-        members::remove(&*self.cluster, request.into_inner(), timeout).await?;
+        let v1::NodeRemoveRequest { node, heir, undo } = *request.get_ref();
+        let action = if undo { Action::NodeKeep } else { Action::NodeRemove };
+        let detail = if heir == 0 { String::new() } else { format!("replaced by {}", NodeId(heir)) };
+        let entry = self.entry(&request, action, NodeId(node).to_string(), detail);
+        members::remove(&*self.cluster, request.into_inner(), &entry, timeout).await?;
         Ok(self.respond(v1::NodeRemoveResponse {}))
     }
 
@@ -170,7 +220,11 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         request: Request<v1::NodeDrainRequest>,
     ) -> Result<Response<v1::NodeDrainResponse>, Status> {
         let state = self.state(&request)?;
+        let v1::NodeDrainRequest { node, force } = *request.get_ref();
+        let detail = if force { "forced" } else { "" }.to_owned();
+        let entry = self.entry(&request, Action::NodeDrain, NodeId(node).to_string(), detail);
         members::drain(&*self.cluster, &state, &request.into_inner()).await?;
+        audit::record(&*self.cluster, entry).await;
         Ok(self.respond(v1::NodeDrainResponse {}))
     }
 
@@ -180,7 +234,10 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
     ) -> Result<Response<v1::ShardMoveResponse>, Status> {
         let state = self.state(&request)?;
         let timeout = handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
-        members::move_shard(&*self.cluster, &state, &request.into_inner(), timeout).await?;
+        let v1::ShardMoveRequest { shard, from, to } = *request.get_ref();
+        let detail = format!("from {} to {}", NodeId(from), NodeId(to));
+        let entry = self.entry(&request, Action::ShardMove, members::group_name(GroupId(shard)), detail);
+        members::move_shard(&*self.cluster, &state, &request.into_inner(), &entry, timeout).await?;
         Ok(self.respond(v1::ShardMoveResponse {}))
     }
 
@@ -189,7 +246,11 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         request: Request<v1::LeaderTransferRequest>,
     ) -> Result<Response<v1::LeaderTransferResponse>, Status> {
         self.state(&request)?;
+        let v1::LeaderTransferRequest { shard, to } = *request.get_ref();
+        let detail = format!("to {}", NodeId(to));
+        let entry = self.entry(&request, Action::LeaderTransfer, members::group_name(GroupId(shard)), detail);
         members::transfer(&*self.cluster, &request.into_inner()).await?;
+        audit::record(&*self.cluster, entry).await;
         Ok(self.respond(v1::LeaderTransferResponse {}))
     }
 
@@ -208,6 +269,8 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
                  it can; wait for one to finish, or ask another node",
             )
         })?;
+        // The entry comes first, so that no part of a backup leaves unrecorded, and the backup includes it.
+        audit::record(&*self.cluster, self.entry(&request, Action::BackupSave, String::new(), String::new())).await;
         Ok(self.respond(save::save(Arc::clone(&self.cluster), timeout, slot)))
     }
 }

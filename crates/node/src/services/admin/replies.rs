@@ -47,6 +47,7 @@ pub(in crate::services) fn reply_to_wire(answer: Result<ControlAnswer, ProposeEr
     let reply = match answer {
         Ok(ControlAnswer::Done) => Reply::Done(true),
         Ok(ControlAnswer::Node(node)) => Reply::Node(node.0),
+        Ok(ControlAnswer::Token(id)) => Reply::Token(id),
         Ok(ControlAnswer::Policies { version, changes }) => Reply::Policies(change_to_wire(version, &changes)),
         Ok(ControlAnswer::Refused(refusal)) => {
             let (kind, message) = refusal_to_wire(&refusal);

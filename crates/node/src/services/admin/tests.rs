@@ -29,7 +29,7 @@ use crate::services::peer_calls;
 use crate::transport::{CallError, SnapshotOut};
 
 const ME: NodeId = NodeId(1);
-const LEADER: NodeId = NodeId(2);
+pub(super) const LEADER: NodeId = NodeId(2);
 
 /// A fake cluster with nodes 1 to 3. Node 1 leads shard 1 and node 3 leads shard 2. All nodes share one control state.
 pub(in crate::services) struct FakeCluster {
@@ -47,7 +47,7 @@ pub(in crate::services) struct FakeCluster {
     /// Snapshots that have been requested. The first request finds none, and later ones succeed.
     requested_snapshots: Mutex<BTreeSet<(NodeId, GroupId)>>,
     /// The number of upcoming commands that take effect but whose responses are lost.
-    responses_to_lose: Mutex<usize>,
+    pub(super) responses_to_lose: Mutex<usize>,
     stops: AtomicBool,
     proposed: Mutex<usize>,
 }
@@ -219,7 +219,7 @@ fn joining() -> ControlCommand {
     ControlCommand::AddNode { address: "node-4:7600".into(), zone: String::new() }
 }
 
-fn window(name: &str, limit: u64) -> v1::Policy {
+pub(super) fn window(name: &str, limit: u64) -> v1::Policy {
     policy_to_wire(&Policy::new(name, Algorithm::FixedWindow { limit, window: Micros(1_000_000) }))
 }
 
@@ -579,7 +579,7 @@ async fn concurrent_backups_are_limited_per_address_and_in_total() {
     let admin = Admin::new(fake_cluster(Some(ME)));
     let save = async |from: &str| {
         let mut request = Request::new(v1::SnapshotSaveRequest {});
-        request.extensions_mut().insert(Caller { address: from.parse().unwrap(), reserved: None });
+        request.extensions_mut().insert(Caller { address: from.parse().unwrap(), ..Caller::for_test(false, None) });
         admin.snapshot_save(request).await.map(Response::into_inner)
     };
     let first = save("192.0.2.1").await.unwrap();

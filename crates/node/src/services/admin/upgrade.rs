@@ -13,10 +13,12 @@ use quorate_proto::v1::{self, versions_server};
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
+use super::audit::record;
 use super::change::unfinished;
 use super::members::commit_idempotent;
 use super::status::cluster_status;
 use super::{Admin, Cluster};
+use crate::auth::Action;
 use crate::caps;
 use crate::control::ControlCommand;
 use crate::services::timeout::handler_timeout;
@@ -29,7 +31,7 @@ impl<C: Cluster> versions_server::Versions for Admin<C> {
     ) -> Result<Response<v1::ClusterUpgradeResponse>, Status> {
         let state = self.state(&request)?;
         let deadline = Instant::now() + handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
-        let v1::ClusterUpgradeRequest { version, dry_run } = request.into_inner();
+        let v1::ClusterUpgradeRequest { version, dry_run } = *request.get_ref();
         let nodes = self.query_status().await.nodes;
         // Another node may have applied a raise that this one has not.
         let previous_version = nodes.iter().map(|node| node.cluster_version).fold(state.cluster_version, u32::max);
@@ -48,7 +50,12 @@ impl<C: Cluster> versions_server::Versions for Admin<C> {
             if version > previous_version {
                 commit_idempotent(&*self.cluster, &ControlCommand::RaiseVersion(version), deadline).await?;
             }
-            wait_until_applied(&*self.cluster, version, deadline).await?;
+            let applied = wait_until_applied(&*self.cluster, version, deadline).await;
+            if version > previous_version {
+                let detail = format!("from version {previous_version} to {version}");
+                record(&*self.cluster, self.entry(&request, Action::ClusterUpgrade, state.name.clone(), detail)).await;
+            }
+            applied?;
         }
         Ok(self.respond(v1::ClusterUpgradeResponse { previous_version, version }))
     }

@@ -1,0 +1,149 @@
+//! The rights and the identity of one call, as its handler sees them.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use http::Extensions;
+use quorate_core::Stamp;
+use quorate_proto::v1::AuditEntry;
+use quorate_tls::Role;
+use tokio::time::sleep;
+use tonic::Status;
+
+use super::audit::Action;
+use super::context::Context;
+use super::principal::Principal;
+use super::rules::Operation;
+use super::sessions::SessionCipher;
+use crate::caps;
+use crate::control::ControlState;
+
+/// The caller of one call. The default is an anonymous caller, who may do everything. Cloning is cheap.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Access(Option<Arc<Admitted>>);
+
+/// A call that has passed the gate.
+#[derive(Debug)]
+pub(super) struct Admitted {
+    pub(super) context: Arc<Context>,
+    /// `None` if the caller is anonymous.
+    pub(super) principal: Option<Principal>,
+    pub(super) address: Option<IpAddr>,
+    /// True if another node forwards the call, and has audited it under the name of its own caller.
+    pub(super) is_forwarded: bool,
+}
+
+impl From<Admitted> for Access {
+    fn from(admitted: Admitted) -> Access {
+        Access(Some(Arc::new(admitted)))
+    }
+}
+
+impl Access {
+    /// Returns the caller of a request. It is anonymous if the server has no gate.
+    pub(crate) fn of(extensions: &Extensions) -> Access {
+        extensions.get().cloned().unwrap_or_default()
+    }
+
+    fn principal(&self) -> Option<&Principal> {
+        self.0.as_ref()?.principal.as_ref()
+    }
+
+    /// Returns the control state of the node that admitted the call.
+    pub(crate) fn state(&self) -> Option<Arc<ControlState>> {
+        (self.0.as_ref()?.context.state)()
+    }
+
+    /// Returns whether the caller has credentials, and is thus bound by the rules.
+    pub(crate) fn is_authenticated(&self) -> bool {
+        self.principal().is_some()
+    }
+
+    /// Returns whether the caller's role allows `operation`.
+    pub(crate) fn may(&self, operation: Operation) -> bool {
+        self.principal().is_none_or(|principal| principal.may(operation))
+    }
+
+    /// Returns whether the caller may use only some policies.
+    pub(crate) fn has_patterns(&self) -> bool {
+        self.principal().is_some_and(Principal::has_patterns)
+    }
+
+    /// Checks that the caller may perform `operation` under `policy`.
+    pub(crate) fn permit(&self, operation: Operation, policy: &str) -> Result<(), Status> {
+        self.permit_operation(operation).and_then(|()| self.permit_policy(policy))
+    }
+
+    /// Checks that the caller's role allows `operation`.
+    pub(crate) fn permit_operation(&self, operation: Operation) -> Result<(), Status> {
+        self.principal().map_or(Ok(()), |principal| principal.permit_operation(operation))
+    }
+
+    /// Checks that the caller's patterns allow `policy`.
+    pub(crate) fn permit_policy(&self, policy: &str) -> Result<(), Status> {
+        self.principal().map_or(Ok(()), |principal| principal.permit_policy(policy))
+    }
+
+    /// Returns whether the caller's session IDs are encrypted. Those of nodes are not, so that a node keeps its sessions
+    /// while the others are given certificates one by one.
+    pub(crate) fn has_own_sessions(&self) -> bool {
+        self.principal().is_some_and(|principal| principal.role != Role::Node)
+    }
+
+    /// Returns the cipher of the caller's session IDs, or `None` if this node has no control state yet.
+    pub(crate) fn session_cipher(&self) -> Option<SessionCipher> {
+        Some(SessionCipher::new(&*self.state()?, &self.principal()?.name))
+    }
+
+    /// Returns a future that resolves once the caller's token has been revoked or has expired, or `None` if the caller
+    /// has no token.
+    pub(crate) fn ended(&self) -> Option<BoxFuture<'static, Status>> {
+        let (id, context) = (self.principal()?.token?, Arc::clone(&self.0.as_ref()?.context));
+        let ended = async move {
+            loop {
+                sleep(caps::TOKEN_CHECK_INTERVAL).await;
+                if let Err(refusal) = context.ensure_still_valid(id) {
+                    return refusal;
+                }
+            }
+        };
+        Some(ended.boxed())
+    }
+
+    /// Returns the caller's name in the audit log.
+    pub(crate) fn name(&self) -> &str {
+        self.principal().map_or("anonymous", |principal| &principal.name)
+    }
+
+    /// Returns the audit entry of an action that the caller takes at time `at`.
+    pub(crate) fn entry(&self, action: Action, target: String, detail: String, at: Stamp) -> AuditEntry {
+        let address = self.0.as_ref().and_then(|call| call.address);
+        AuditEntry {
+            at_us: at.0,
+            principal: self.name().to_owned(),
+            address: address.map(|address| address.to_string()).unwrap_or_default(),
+            action: action.as_str().to_owned(),
+            target,
+            detail,
+            ..AuditEntry::default()
+        }
+    }
+
+    /// Returns whether [`audit`](Self::audit) records anything.
+    pub(crate) fn is_audited(&self) -> bool {
+        self.0.as_ref().is_some_and(|call| !call.is_forwarded)
+    }
+
+    /// Records an action on `key` under `policy`, without waiting. Only keys that operators name are stored, so a
+    /// client's key is left out.
+    pub(crate) fn audit(&self, action: Action, policy: &str, key: &[u8], detail: &str) {
+        let Some(call) = self.0.as_ref().filter(|_| self.is_audited()) else { return };
+        let mut entry = self.entry(action, policy.to_owned(), detail.to_owned(), (call.context.now)());
+        if self.principal().is_none_or(Principal::is_privileged) {
+            entry.key = String::from_utf8_lossy(key).into_owned();
+        }
+        call.context.audit.push(entry);
+    }
+}

@@ -1,0 +1,159 @@
+//! The audited actions, and the queue of entries that wait to be committed to the control group.
+//!
+//! Actions on keys happen in the data path, which must not wait for the control group. Their entries are queued. While
+//! the queue is full they are only counted, and one entry per principal and action then reports the count.
+
+use std::sync::Mutex;
+
+use quorate_core::text::escape;
+use quorate_proto::v1::AuditEntry;
+use tokio::sync::Notify;
+
+use crate::caps;
+use crate::control::audit::truncate;
+use crate::mutex::locked;
+
+/// A kind of change that is audited.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Action {
+    PolicyApply,
+    PolicyRemove,
+    OverrideSet,
+    OverrideRemove,
+    KeyReset,
+    KeyGiveBack,
+    TokenCreate,
+    TokenRevoke,
+    NodeJoin,
+    NodeRemove,
+    NodeKeep,
+    NodeDrain,
+    ShardMove,
+    LeaderTransfer,
+    ClusterUpgrade,
+    BackupSave,
+}
+
+impl Action {
+    /// Returns the name in the audit log.
+    pub(super) fn as_str(self) -> &'static str {
+        match self {
+            Action::PolicyApply => "policy.apply",
+            Action::PolicyRemove => "policy.remove",
+            Action::OverrideSet => "override.set",
+            Action::OverrideRemove => "override.remove",
+            Action::KeyReset => "key.reset",
+            Action::KeyGiveBack => "key.give_back",
+            Action::TokenCreate => "token.create",
+            Action::TokenRevoke => "token.revoke",
+            Action::NodeJoin => "node.join",
+            Action::NodeRemove => "node.remove",
+            Action::NodeKeep => "node.keep",
+            Action::NodeDrain => "node.drain",
+            Action::ShardMove => "shard.move",
+            Action::LeaderTransfer => "leader.transfer",
+            Action::ClusterUpgrade => "cluster.upgrade",
+            Action::BackupSave => "backup.save",
+        }
+    }
+}
+
+/// Writes an audit entry to the node's log.
+pub(crate) fn log_entry(entry: &AuditEntry) {
+    let AuditEntry { principal, address, action, target, key, detail, .. } = truncate(entry.clone());
+    // Strings are quoted, so that users' text cannot pose as another field.
+    let text = |text: &str| (!text.is_empty()).then(|| escape::line(text).into_owned());
+    tracing::info!(
+        action,
+        principal = text(&principal),
+        from = text(&address),
+        on = text(&target),
+        key = text(&key),
+        detail = text(&detail),
+        "audit"
+    );
+}
+
+/// The entries that this node has not committed yet.
+#[derive(Debug, Default)]
+pub(super) struct AuditQueue {
+    waiting: Mutex<Waiting>,
+    arrived: Notify,
+}
+
+#[derive(Debug, Default)]
+struct Waiting {
+    entries: Vec<AuditEntry>,
+    /// For the actions that found the queue full: the first one of each principal and kind, and their number.
+    counts: Vec<(AuditEntry, u64)>,
+}
+
+impl AuditQueue {
+    /// Queues and logs `entry`, or counts it if the queue is full.
+    pub(super) fn push(&self, entry: AuditEntry) {
+        let mut waiting = locked(&self.waiting);
+        if waiting.entries.len() >= caps::AUDIT_QUEUE_ENTRIES {
+            return waiting.count(entry);
+        }
+        waiting.entries.push(truncate(entry.clone()));
+        drop(waiting);
+        log_entry(&entry);
+        self.arrived.notify_one();
+    }
+
+    /// Waits until there are entries, and takes them all.
+    pub(super) async fn take(&self) -> Vec<AuditEntry> {
+        loop {
+            let Waiting { mut entries, counts } = std::mem::take(&mut *locked(&self.waiting));
+            for (first, count) in counts {
+                let summary = AuditEntry { detail: format!("{count} more, too frequent to list"), ..first };
+                log_entry(&summary);
+                entries.push(summary);
+            }
+            if !entries.is_empty() {
+                return entries;
+            }
+            self.arrived.notified().await;
+        }
+    }
+}
+
+impl Waiting {
+    fn count(&mut self, mut entry: AuditEntry) {
+        let position = |counts: &[(AuditEntry, u64)], entry: &AuditEntry| {
+            counts.iter().position(|(first, _)| first.action == entry.action && first.principal == entry.principal)
+        };
+        if self.counts.len() >= caps::AUDIT_QUEUE_COUNTS && position(&self.counts, &entry).is_none() {
+            (entry.principal, entry.address) = ("others".to_owned(), String::new());
+        }
+        match position(&self.counts, &entry) {
+            Some(at) => self.counts[at].1 += 1,
+            None => self.counts.push((AuditEntry { target: String::new(), key: String::new(), ..entry }, 1)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn flood_is_bounded_and_fully_counted() {
+        let queue = AuditQueue::default();
+        let reset = |number: usize| AuditEntry {
+            action: "key.reset".into(),
+            principal: format!("token:{}", number % 100),
+            key: "k".into(),
+            ..AuditEntry::default()
+        };
+        (0..5_000).map(reset).for_each(|entry| queue.push(entry));
+        let entries = queue.take().now_or_never().unwrap();
+        let (listed, counted) = entries.split_at(caps::AUDIT_QUEUE_ENTRIES);
+        let count = |entry: &AuditEntry| entry.detail.split(' ').next().unwrap().parse::<usize>().unwrap();
+        assert_eq!(counted.len(), caps::AUDIT_QUEUE_COUNTS + 1);
+        assert_eq!(listed.len() + counted.iter().map(count).sum::<usize>(), 5_000);
+        assert!(queue.take().now_or_never().is_none());
+    }
+}

@@ -1,0 +1,49 @@
+//! The parts of the node that an open call needs: the control state, the clock and the audit queue.
+
+use std::sync::Arc;
+
+use quorate_core::Stamp;
+use tonic::Status;
+
+use super::audit::AuditQueue;
+use crate::control::{ControlState, Token};
+
+/// Shared by the gate and by every call that it has admitted.
+pub(super) struct Context {
+    /// Returns the control state, or `None` if this node has none.
+    pub(super) state: Box<dyn Fn() -> Option<Arc<ControlState>> + Send + Sync>,
+    /// Returns the cluster's time.
+    pub(super) now: Box<dyn Fn() -> Stamp + Send + Sync>,
+    pub(super) audit: AuditQueue,
+}
+
+impl std::fmt::Debug for Context {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Context").finish_non_exhaustive()
+    }
+}
+
+impl Context {
+    /// Checks that `token` has not expired.
+    pub(super) fn ensure_unexpired(&self, token: &Token) -> Result<(), Status> {
+        if !token.is_expired((self.now)()) {
+            return Ok(());
+        }
+        let (name, at) = (&token.info.name, quorate_tls::format_time(token.info.expires_us / 1_000_000));
+        Err(Status::unauthenticated(format!(
+            "the token {name:?} expired at {at}; create a new one with `quorate token create`"
+        )))
+    }
+
+    /// Checks that the token `id`, which was valid before, still is.
+    pub(super) fn ensure_still_valid(&self, id: u64) -> Result<(), Status> {
+        // Without a state the node is stopping, which ends the stream anyway.
+        let Some(state) = (self.state)() else { return Ok(()) };
+        self.ensure_unexpired(state.tokens.get(id).ok_or_else(revoked)?)
+    }
+}
+
+/// Returns the refusal of a token that was issued but is no longer in the table.
+pub(super) fn revoked() -> Status {
+    Status::unauthenticated("the token has been revoked; create a new one with `quorate token create`")
+}

@@ -1,0 +1,33 @@
+//! Authentication and authorization: who is calling, what they may do, and the record of what they changed.
+//!
+//! ```text
+//!  call ─► Gate: certificate or token ─► Principal ─► rules: may it make this call? ─► handler, with an Access
+//!                                                                                        ├► permit: per policy
+//!          a stream ends when its token does ◄───────────────────────────────────────────┤
+//!                                                                                        └► audit
+//! ```
+//!
+//! Invariants:
+//! - `rules` is the only place that maps calls and operations to roles. A principal is refused anything else.
+//! - A caller is refused only if this node is certain. A token that it may not have received yet is an outage.
+//! - A token's text is never stored, logged or put into an error.
+//! - The node that receives a call authorizes and audits it. It then forwards the call under its own certificate.
+
+mod access;
+mod audit;
+mod context;
+mod gate;
+mod insecure;
+mod principal;
+mod response;
+mod rules;
+pub(crate) mod secret;
+mod sessions;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use access::Access;
+pub(crate) use audit::{Action, log_entry};
+pub(crate) use gate::{AuthMode, Gate};
+pub(crate) use rules::Operation;
+pub(crate) use sessions::SessionCipher;

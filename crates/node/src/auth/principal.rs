@@ -1,0 +1,102 @@
+//! An authenticated caller and its rights.
+
+use quorate_proto::v1::{TokenInfo, TokenRole};
+use quorate_tls::{Identity, Role};
+use tonic::Status;
+use wildmatch::WildMatch;
+
+use super::rules::{Operation, Operations, roles_for, roles_for_call};
+
+/// The holder of a client certificate or of a token.
+#[derive(Clone, Debug)]
+pub(super) struct Principal {
+    /// `cert:NAME` or `token:NAME`.
+    pub(super) name: String,
+    pub(super) role: Role,
+    /// The ID of the token, if the principal presented one.
+    pub(super) token: Option<u64>,
+    operations: Operations,
+    /// The patterns of the policies that the principal may use. If empty: all policies.
+    patterns: Vec<WildMatch>,
+}
+
+impl Principal {
+    fn new(name: String, role: Role, patterns: &[String]) -> Principal {
+        let patterns = patterns.iter().map(|pattern| WildMatch::new(pattern)).collect();
+        Principal { name, role, token: None, operations: Operations::of(role), patterns }
+    }
+
+    pub(super) fn of_certificate(identity: &Identity) -> Principal {
+        Principal::new(format!("cert:{}", identity.name), identity.role, &identity.policies)
+    }
+
+    /// Returns the holder of a token, or `None` if the token has no known role.
+    pub(super) fn of_token(info: &TokenInfo) -> Option<Principal> {
+        let role = match info.role() {
+            TokenRole::Client => Role::Client,
+            TokenRole::Viewer => Role::Viewer,
+            TokenRole::Operator => Role::Operator,
+            TokenRole::Admin => Role::Admin,
+            TokenRole::Unspecified => return None,
+        };
+        let mut principal = Principal::new(format!("token:{}", info.name), role, &info.policies);
+        principal.token = Some(info.id);
+        if info.may_give_back {
+            principal.operations = principal.operations.with(Operation::GiveBack);
+        }
+        Some(principal)
+    }
+
+    /// Returns whether the principal is a node, an operator or an admin.
+    pub(super) fn is_privileged(&self) -> bool {
+        matches!(self.role, Role::Node | Role::Operator | Role::Admin)
+    }
+
+    pub(super) fn has_patterns(&self) -> bool {
+        !self.patterns.is_empty()
+    }
+
+    pub(super) fn may(&self, operation: Operation) -> bool {
+        self.operations.contains(operation)
+    }
+
+    /// Checks that the principal's role allows the call at `path`.
+    pub(super) fn permit_call(&self, path: &str) -> Result<(), Status> {
+        match roles_for_call(path) {
+            roles if roles.contains(&self.role) => Ok(()),
+            [] => Err(Status::permission_denied("no role may make this call: this node does not know it")),
+            roles => Err(self.missing_role(path.rsplit('.').next().unwrap_or(path), roles)),
+        }
+    }
+
+    /// Checks that the principal's role allows `operation`.
+    pub(super) fn permit_operation(&self, operation: Operation) -> Result<(), Status> {
+        if self.may(operation) { Ok(()) } else { Err(self.missing_role(operation.subject(), roles_for(operation))) }
+    }
+
+    /// Checks that the principal's patterns allow the policy `name`.
+    pub(super) fn permit_policy(&self, name: &str) -> Result<(), Status> {
+        let max = quorate_core::caps::POLICY_NAME_BYTES;
+        if !self.has_patterns() || (name.len() <= max && self.patterns.iter().any(|pattern| pattern.matches(name))) {
+            return Ok(());
+        }
+        let shown: String = name.chars().take(max).collect();
+        Err(Status::permission_denied(format!(
+            "permission denied: policy {shown:?} is outside the policy patterns of {}; use credentials that cover it",
+            self.name
+        )))
+    }
+
+    fn missing_role(&self, subject: &str, roles: &[Role]) -> Status {
+        let callers: Vec<&str> = roles.iter().filter(|role| **role != Role::Node).map(|role| role.as_str()).collect();
+        let needed = match callers.split_last() {
+            None => "a node certificate".to_owned(),
+            Some((only, [])) => format!("the role {only}"),
+            Some((last, others)) => format!("the role {} or {last}", others.join(", ")),
+        };
+        Status::permission_denied(format!(
+            "permission denied: {subject} needs {needed}, but {} has the role {}; use other credentials",
+            self.name, self.role
+        ))
+    }
+}

@@ -1,0 +1,173 @@
+//! The table of which roles may make each call and each operation on keys.
+
+use quorate_proto::convert::CommandKind;
+use quorate_tls::Role::{self, Admin, Client, Node, Operator, Viewer};
+
+use self::Subject::{Call, OnKeys};
+
+/// An operation on keys, in a frame or in a plain call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Operation {
+    /// Opening or closing a session.
+    Session,
+    Peek,
+    Check,
+    Reserve,
+    Refund,
+    Settle,
+    Renew,
+    /// An adjustment that adds usage.
+    Charge,
+    /// An adjustment that removes usage. A client's token can have this permission too.
+    GiveBack,
+    Reset,
+    /// Setting or removing an override.
+    Override,
+    /// Reporting a false positive.
+    Report,
+}
+
+#[derive(Clone, Copy)]
+enum Subject {
+    /// A gRPC method, by its path.
+    Call(&'static str),
+    OnKeys(Operation),
+}
+
+// A node has every right, because it can propose any control command anyway.
+const ALL: &[Role] = &[Client, Viewer, Operator, Admin, Node];
+const CLIENTS: &[Role] = &[Client, Operator, Admin, Node];
+const VIEWERS: &[Role] = &[Viewer, Operator, Admin, Node];
+const OPERATORS: &[Role] = &[Operator, Admin, Node];
+const ADMINS: &[Role] = &[Admin, Node];
+const NODES: &[Role] = &[Node];
+
+/// A call that operates on keys must pass twice: as a call, and then for each of its operations.
+const RULES: &[(Subject, &[Role])] = &[
+    (Call("/quorate.v1.Checks/Frames"), ALL),
+    (Call("/quorate.v1.Checks/Check"), ALL),
+    (Call("/quorate.v1.Checks/ReportFalsePositive"), CLIENTS),
+    (Call("/quorate.v1.Topology/Watch"), ALL),
+    (Call("/quorate.v1.Keys/Adjust"), CLIENTS),
+    (Call("/quorate.v1.Keys/Renew"), CLIENTS),
+    (Call("/quorate.v1.Keys/Release"), CLIENTS),
+    (Call("/quorate.v1.Keys/Reset"), OPERATORS),
+    (Call("/quorate.v1.Keys/OverrideSet"), OPERATORS),
+    (Call("/quorate.v1.Keys/OverrideRemove"), OPERATORS),
+    (Call("/quorate.v1.Keys/OverrideList"), VIEWERS),
+    (Call("/quorate.v1.Keys/Top"), VIEWERS),
+    (Call("/quorate.v1.Keys/Explain"), VIEWERS),
+    (Call("/quorate.v1.Admin/ClusterStatus"), VIEWERS),
+    (Call("/quorate.v1.Admin/PolicyList"), VIEWERS),
+    (Call("/quorate.v1.Admin/PolicyGet"), VIEWERS),
+    (Call("/quorate.v1.Admin/PolicyLog"), VIEWERS),
+    (Call("/quorate.v1.Admin/PolicyApply"), OPERATORS),
+    (Call("/quorate.v1.Admin/PolicyRemove"), OPERATORS),
+    (Call("/quorate.v1.Admin/ClusterInit"), ADMINS),
+    (Call("/quorate.v1.Admin/SnapshotSave"), ADMINS),
+    (Call("/quorate.v1.Admin/NodeRemove"), ADMINS),
+    (Call("/quorate.v1.Admin/NodeDrain"), ADMINS),
+    (Call("/quorate.v1.Admin/ShardMove"), ADMINS),
+    (Call("/quorate.v1.Admin/LeaderTransfer"), ADMINS),
+    (Call("/quorate.v1.PolicyHistory/List"), VIEWERS),
+    (Call("/quorate.v1.PolicyHistory/Get"), VIEWERS),
+    (Call("/quorate.v1.PolicyHistory/Commit"), OPERATORS),
+    (Call("/quorate.v1.Versions/ClusterUpgrade"), ADMINS),
+    (Call("/quorate.v1.Security/TokenCreate"), ADMINS),
+    (Call("/quorate.v1.Security/TokenList"), ADMINS),
+    (Call("/quorate.v1.Security/TokenRevoke"), ADMINS),
+    (Call("/quorate.v1.Security/AuditList"), ADMINS),
+    (Call("/quorate.v1.Peer/Exchange"), NODES),
+    (Call("/quorate.v1.Peer/InstallSnapshot"), NODES),
+    (Call("/quorate.v1.Peer/FetchSnapshot"), NODES),
+    (Call("/quorate.v1.Peer/Identify"), NODES),
+    (Call("/quorate.v1.Peer/Assign"), NODES),
+    (Call("/quorate.v1.Peer/Join"), NODES),
+    (Call("/grpc.health.v1.Health/Check"), ALL),
+    (Call("/grpc.health.v1.Health/Watch"), ALL),
+    (Call("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"), ALL),
+    (Call("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"), ALL),
+    (OnKeys(Operation::Session), ALL),
+    (OnKeys(Operation::Peek), ALL),
+    (OnKeys(Operation::Check), CLIENTS),
+    (OnKeys(Operation::Reserve), CLIENTS),
+    (OnKeys(Operation::Refund), CLIENTS),
+    (OnKeys(Operation::Settle), CLIENTS),
+    (OnKeys(Operation::Renew), CLIENTS),
+    (OnKeys(Operation::Charge), CLIENTS),
+    (OnKeys(Operation::Report), CLIENTS),
+    (OnKeys(Operation::GiveBack), OPERATORS),
+    (OnKeys(Operation::Reset), OPERATORS),
+    (OnKeys(Operation::Override), OPERATORS),
+];
+
+/// Returns the roles that may call the method at `path`.
+pub(super) fn roles_for_call(path: &str) -> &'static [Role] {
+    let rule = RULES.iter().find(|(subject, _)| matches!(subject, Call(call) if *call == path));
+    rule.map_or(&[], |(_, roles)| roles)
+}
+
+/// Returns the roles that may perform `operation`.
+pub(super) fn roles_for(operation: Operation) -> &'static [Role] {
+    let rule = RULES.iter().find(|(subject, _)| matches!(subject, OnKeys(listed) if *listed == operation));
+    rule.map_or(&[], |(_, roles)| roles)
+}
+
+/// A set of operations, for testing each command of a frame without a search of the table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Operations(u32);
+
+impl Operations {
+    /// Returns the operations that `role` may perform.
+    pub(super) fn of(role: Role) -> Operations {
+        RULES.iter().fold(Operations(0), |set, rule| match rule {
+            (OnKeys(operation), roles) if roles.contains(&role) => set.with(*operation),
+            _ => set,
+        })
+    }
+
+    pub(super) fn with(self, operation: Operation) -> Operations {
+        Operations(self.0 | 1 << operation as u32)
+    }
+
+    pub(super) fn contains(self, operation: Operation) -> bool {
+        self.with(operation) == self
+    }
+}
+
+impl Operation {
+    /// Returns the operation of a frame's command, or `None` if the command is of an unknown kind.
+    pub(crate) fn of(kind: CommandKind) -> Option<Operation> {
+        Some(match kind {
+            CommandKind::OpenSession | CommandKind::CloseSession => Operation::Session,
+            CommandKind::Peek => Operation::Peek,
+            CommandKind::Check => Operation::Check,
+            CommandKind::Reserve => Operation::Reserve,
+            CommandKind::Refund => Operation::Refund,
+            CommandKind::Settle => Operation::Settle,
+            CommandKind::Renew => Operation::Renew,
+            CommandKind::Charge => Operation::Charge,
+            CommandKind::GiveBack => Operation::GiveBack,
+            CommandKind::Reset => Operation::Reset,
+            _ => return None,
+        })
+    }
+
+    /// Returns the operation as the subject of a message.
+    pub(super) fn subject(self) -> &'static str {
+        match self {
+            Operation::Session => "a session",
+            Operation::Peek => "a peek",
+            Operation::Check => "a check",
+            Operation::Reserve => "a reservation",
+            Operation::Refund => "a refund",
+            Operation::Settle => "a settlement",
+            Operation::Renew => "renewing a permit",
+            Operation::Charge => "an adjustment",
+            Operation::GiveBack => "giving units back without a token that is allowed to",
+            Operation::Reset => "a reset",
+            Operation::Override => "an override",
+            Operation::Report => "a report",
+        }
+    }
+}

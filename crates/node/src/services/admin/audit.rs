@@ -1,0 +1,98 @@
+//! Gets audit entries into the control group's log.
+//!
+//! A change that is itself a control command carries its entry, so that both commit or neither does. Any other action
+//! is recorded separately, and is not held up if that fails. Below cluster version 3, entries are only logged.
+
+use std::sync::Weak;
+use std::time::Duration;
+
+use quorate_proto::v1::control_reply::Reply;
+use quorate_proto::v1::{self, AuditEntry, peer_request::Kind};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tonic::Status;
+
+use super::change::commit_command;
+use super::cluster::Cluster;
+use crate::auth::{Gate, log_entry};
+use crate::caps;
+use crate::control::{ControlCommand, Feature};
+
+fn has_audit_log(cluster: &impl Cluster) -> bool {
+    cluster.state().is_some_and(|state| Feature::AUDIT.ensure_allowed(state.cluster_version).is_ok())
+}
+
+/// Attaches `entry` to `command`, if the cluster version allows that.
+pub(super) fn attach(cluster: &impl Cluster, command: ControlCommand, entry: &AuditEntry) -> ControlCommand {
+    match has_audit_log(cluster) {
+        true => ControlCommand::Audited { command: Box::new(command), entry: entry.clone() },
+        false => command,
+    }
+}
+
+/// Like [`commit_command`], together with the command's audit entry.
+pub(super) async fn commit_audited(
+    cluster: &impl Cluster,
+    command: ControlCommand,
+    entry: &AuditEntry,
+    idempotent: bool,
+    deadline: Instant,
+) -> Result<Reply, Status> {
+    let reply = commit_command(cluster, &attach(cluster, command, entry), idempotent, deadline).await?;
+    log_entry(entry);
+    Ok(reply)
+}
+
+/// Records an action that is not a control command. Waits at most [`caps::AUDIT_COMMIT_TIMEOUT`].
+pub(super) async fn record(cluster: &impl Cluster, entry: AuditEntry) {
+    log_entry(&entry);
+    if !append(cluster, &[entry], caps::AUDIT_COMMIT_TIMEOUT).await {
+        tracing::warn!("the last audit entry may be only in this log, because the control group did not confirm it");
+    }
+}
+
+/// Appends `entries` to the audit log, if the cluster has one. Returns false if that is not confirmed in time.
+async fn append(cluster: &impl Cluster, entries: &[AuditEntry], limit: Duration) -> bool {
+    if !has_audit_log(cluster) {
+        return true;
+    }
+    let command = ControlCommand::AppendAudit(entries.to_vec());
+    matches!(timeout(limit, commit_command(cluster, &command, true, Instant::now() + limit)).await, Ok(Ok(_)))
+}
+
+/// Commits the entries that calls queue in `gate`, until the node is gone. Each commit is a write on every node, so they
+/// are paced: a burst goes out at once, and a steady stream in one batch per interval.
+pub(crate) async fn write_audit_log<C: Cluster>(cluster: Weak<C>, gate: Gate) {
+    let burst = caps::AUDIT_COMMIT_INTERVAL * caps::AUDIT_COMMIT_BURST;
+    let mut paid_until = Instant::now();
+    loop {
+        let entries = gate.take_audit_entries().await;
+        loop {
+            let Some(cluster) = cluster.upgrade() else { return };
+            if append(&*cluster, &entries, caps::FORWARD_TIMEOUT).await {
+                break;
+            }
+            drop(cluster);
+            sleep(caps::AUDIT_COMMIT_INTERVAL).await;
+        }
+        paid_until = paid_until.max(Instant::now()) + caps::AUDIT_COMMIT_INTERVAL;
+        if let Some(next) = paid_until.checked_sub(burst) {
+            sleep_until(next).await;
+        }
+    }
+}
+
+/// Waits briefly until this node has applied every audited change that the control group's leader has, so that a caller
+/// reads what it has just written through another node.
+pub(super) async fn catch_up(cluster: &impl Cluster) {
+    let Some(leader) = cluster.leadership().leader.filter(|leader| Some(*leader) != cluster.me()) else { return };
+    let caught_up = async {
+        let body = cluster.call(leader, Kind::Status, Default::default(), caps::CATCH_UP_TIMEOUT).await.ok()?;
+        let target = <v1::NodeStatus as prost::Message>::decode(body).ok()?.security?.last_audit_entry;
+        while cluster.state()?.audit.last_sequence() < target {
+            sleep(caps::CATCH_UP_INTERVAL).await;
+        }
+        Some(())
+    };
+    // A node that cannot catch up answers from the state that it has, as it does for policies.
+    let _ = timeout(caps::CATCH_UP_TIMEOUT, caught_up).await;
+}

@@ -1,0 +1,99 @@
+//! The `PolicyHistory` gRPC service: policy changes with a message, and earlier versions of the policies.
+
+use prost::Message as _;
+use quorate_core::PolicyVersion;
+use quorate_proto::capabilities::Capabilities;
+use quorate_proto::v1::policy_commit_request::Change;
+use quorate_proto::v1::{self, policy_history_server};
+use tonic::{Request, Response, Status};
+
+use super::audit::catch_up;
+use super::{Admin, Cluster};
+use crate::caps;
+use crate::control::parts::record_to_wire;
+use crate::control::{ControlState, Feature};
+
+fn ensure_allowed(state: &ControlState) -> Result<(), Status> {
+    let allowed = Feature::REVISIONS.ensure_allowed(state.cluster_version);
+    allowed.map_err(|error| Status::failed_precondition(error.to_string()))
+}
+
+#[tonic::async_trait]
+impl<C: Cluster> policy_history_server::PolicyHistory for Admin<C> {
+    async fn commit(
+        &self,
+        request: Request<v1::PolicyCommitRequest>,
+    ) -> Result<Response<v1::PolicyApplyResponse>, Status> {
+        ensure_allowed(&*self.state(&request)?)?;
+        let (metadata, extensions, v1::PolicyCommitRequest { change, message }) = request.into_parts();
+        if message.len() > caps::POLICY_MESSAGE_BYTES {
+            let (length, max) = (message.len(), caps::POLICY_MESSAGE_BYTES);
+            return Err(Status::invalid_argument(format!(
+                "the message has {length} bytes, but the limit is {max}; nothing was changed: shorten it"
+            )));
+        }
+        match change {
+            Some(Change::Apply(apply)) => self.apply(Request::from_parts(metadata, extensions, apply), message).await,
+            Some(Change::Remove(names)) => self.remove(Request::from_parts(metadata, extensions, names), message).await,
+            None => Err(Status::invalid_argument("the request has no change; set `apply` or `remove`")),
+        }
+    }
+
+    async fn list(
+        &self,
+        request: Request<v1::PolicyHistoryRequest>,
+    ) -> Result<Response<v1::PolicyHistoryResponse>, Status> {
+        catch_up(&*self.cluster).await;
+        let revisions = revisions(&*self.state(&request)?, &Capabilities::of(request.metadata()));
+        Ok(self.respond(v1::PolicyHistoryResponse { revisions }))
+    }
+
+    async fn get(&self, request: Request<v1::PolicyVersionRequest>) -> Result<Response<v1::PolicySet>, Status> {
+        catch_up(&*self.cluster).await;
+        let set = set_at(&*self.state(&request)?, PolicyVersion(request.get_ref().version))?;
+        Ok(self.respond(Capabilities::of(request.metadata()).adapt_set(set)))
+    }
+}
+
+/// Returns the history, newest first. A change whose edits do not fit into the response is listed without them.
+fn revisions(state: &ControlState, caller: &Capabilities) -> Vec<v1::PolicyRevision> {
+    let mut rewind = state.revisions.rewind(&state.catalog());
+    let (mut bytes_left, mut edits_left) = (caps::POLICY_EDITS_BYTES, caps::POLICY_EDITS);
+    let mut revisions = Vec::new();
+    for record in state.history.iter().rev() {
+        let undone = if rewind.version() == record.version { rewind.undo() } else { None };
+        let mut revision = v1::PolicyRevision { record: Some(record_to_wire(record)), ..undone.unwrap_or_default() };
+        match bytes_left.checked_sub(revision.encoded_len()).zip(edits_left.checked_sub(revision.edits.len())) {
+            Some(left) => (bytes_left, edits_left) = left,
+            None => revision.edits = Vec::new(),
+        }
+        for policy in revision.edits.iter_mut().flat_map(|edit| edit.before.iter_mut().chain(&mut edit.after)) {
+            *policy = caller.adapt(std::mem::take(policy));
+        }
+        revisions.push(revision);
+    }
+    revisions
+}
+
+/// Rebuilds the policy set at `version`.
+fn set_at(state: &ControlState, version: PolicyVersion) -> Result<v1::PolicySet, Status> {
+    let current = state.policies.version;
+    if version > current {
+        return Err(Status::not_found(format!(
+            "there is no version {} of the policies; the current one is {}",
+            version.0, current.0
+        )));
+    }
+    let mut rewind = state.revisions.rewind(&state.catalog());
+    while rewind.version() > version {
+        if rewind.undo().is_none() {
+            ensure_allowed(state)?;
+            return Err(Status::not_found(format!(
+                "version {} of the policies is not kept; the oldest one in the history is {}",
+                version.0,
+                rewind.version().0
+            )));
+        }
+    }
+    Ok(rewind.into_set())
+}

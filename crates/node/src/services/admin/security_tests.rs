@@ -1,0 +1,125 @@
+//! Tests of tokens, the audit log and the policy history against the fake cluster.
+
+use std::sync::Arc;
+
+use quorate_proto::v1::admin_server::Admin as _;
+use quorate_proto::v1::policy_commit_request::Change;
+use quorate_proto::v1::policy_history_server::PolicyHistory;
+use quorate_proto::v1::security_server::Security as _;
+use quorate_proto::v1::{self, TokenRole};
+use tonic::{Code, Request, Status};
+
+use super::tests::{FakeCluster, LEADER, fake_cluster, window};
+use super::{Admin, Security};
+use crate::caps;
+use crate::random::SystemRandom;
+
+fn services(cluster_version: u32) -> (Arc<FakeCluster>, Security<FakeCluster>) {
+    let cluster = fake_cluster(Some(LEADER));
+    cluster.state.lock().unwrap().cluster_version = cluster_version;
+    (Arc::clone(&cluster), Security { admin: Admin::new(cluster), random: Arc::new(SystemRandom) })
+}
+
+fn apply(policies: Vec<v1::Policy>) -> v1::PolicyApplyRequest {
+    v1::PolicyApplyRequest { policies, ..Default::default() }
+}
+
+fn new_token(ttl_us: u64) -> Request<v1::TokenCreateRequest> {
+    Request::new(v1::TokenCreateRequest {
+        name: "ci".into(),
+        role: TokenRole::Viewer.into(),
+        ttl_us,
+        ..Default::default()
+    })
+}
+
+async fn commit(admin: &Admin<FakeCluster>, change: Change, message: &str) -> Result<(), Status> {
+    admin
+        .commit(Request::new(v1::PolicyCommitRequest { change: Some(change), message: message.into() }))
+        .await
+        .map(drop)
+}
+
+async fn set_at(admin: &Admin<FakeCluster>, version: u64) -> Result<Vec<String>, Status> {
+    let set = PolicyHistory::get(admin, Request::new(v1::PolicyVersionRequest { version })).await?.into_inner();
+    Ok(set.policies.into_iter().map(|policy| policy.name).collect())
+}
+
+async fn history(admin: &Admin<FakeCluster>) -> Vec<v1::PolicyRevision> {
+    admin.list(Request::new(v1::PolicyHistoryRequest {})).await.unwrap().into_inner().revisions
+}
+
+async fn audit(security: &Security<FakeCluster>, request: v1::AuditListRequest) -> Vec<String> {
+    let entries = security.audit_list(Request::new(request)).await.unwrap().into_inner().entries;
+    entries.iter().map(|entry| format!("{} {}: {}", entry.action, entry.target, entry.detail)).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn history_has_each_change_with_its_message_and_definitions() {
+    let (_, security) = services(3);
+    let admin = &security.admin;
+    admin.policy_apply(Request::new(apply(vec![window("a", 1), window("b", 1)]))).await.unwrap();
+    for _ in 0..2 {
+        commit(admin, Change::Apply(apply(vec![window("a", 2), window("b", 1)])), "sale").await.unwrap();
+    }
+    let remove = |name: &str| Change::Remove(v1::PolicyRemoveRequest { names: vec![name.into()], expected_version: 0 });
+    assert_eq!(commit(admin, remove("c"), "typo").await.unwrap_err().code(), Code::NotFound);
+    let too_long = "x".repeat(caps::POLICY_MESSAGE_BYTES + 1);
+    assert_eq!(commit(admin, remove("b"), &too_long).await.unwrap_err().code(), Code::InvalidArgument);
+    commit(admin, remove("b"), "unused").await.unwrap();
+
+    let revisions = history(admin).await;
+    let summary: Vec<_> = revisions.iter().map(|one| (&*one.author, &*one.message, one.edits.len())).collect();
+    assert_eq!(summary, [("anonymous", "unused", 1), ("anonymous", "sale", 1), ("anonymous", "", 2)]);
+    let a = |limit| Some(v1::Policy { id: 1, ..window("a", limit) });
+    assert_eq!(revisions[1].edits, [v1::PolicyEdit { name: "a".into(), before: a(1), after: a(2) }]);
+    assert_eq!(set_at(admin, 2).await.unwrap(), ["a", "b"]);
+    assert!(set_at(admin, 0).await.unwrap().is_empty());
+    assert_eq!(set_at(admin, 4).await.unwrap_err().code(), Code::NotFound);
+    assert_eq!(
+        audit(&security, Default::default()).await,
+        [
+            "policy.remove b: version 3, 1 removed: unused",
+            "policy.apply a: version 2, 1 changed: sale",
+            "policy.apply a b: version 1, 2 added"
+        ]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn retried_change_happens_and_is_audited_once() {
+    let (cluster, security) = services(3);
+    *cluster.responses_to_lose.lock().unwrap() = 1;
+    let created = security.token_create(new_token(3)).await.unwrap().into_inner().info.unwrap();
+    assert_eq!((created.id, created.expires_us, cluster.state.lock().unwrap().tokens.iter().len()), (1, 80, 1));
+    assert_eq!(security.token_create(new_token(0)).await.unwrap_err().code(), Code::Aborted);
+    assert_eq!(security.token_create(new_token(u64::MAX)).await.unwrap_err().code(), Code::InvalidArgument);
+    *cluster.responses_to_lose.lock().unwrap() = 1;
+    security.admin.node_remove(Request::new(v1::NodeRemoveRequest { node: 3, heir: 0, undo: false })).await.unwrap();
+    let all = audit(&security, Default::default()).await;
+    assert_eq!(all, ["node.remove n3: ", "token.create ci: role viewer, expires 1970-01-01T00:00:00Z"]);
+    assert_eq!(audit(&security, v1::AuditListRequest { limit: 1, ..Default::default() }).await, all[..1]);
+    assert_eq!(audit(&security, v1::AuditListRequest { action: "token".into(), ..Default::default() }).await, all[1..]);
+    assert!(audit(&security, v1::AuditListRequest { principal: "ann".into(), ..Default::default() }).await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn older_cluster_stores_nothing_new_and_names_the_upgrade() {
+    let (cluster, security) = services(2);
+    let admin = &security.admin;
+    admin.policy_apply(Request::new(apply(vec![window("a", 1)]))).await.unwrap();
+    admin.node_remove(Request::new(v1::NodeRemoveRequest { node: 3, heir: 0, undo: false })).await.unwrap();
+    admin.node_drain(Request::new(v1::NodeDrainRequest { node: 2, force: true })).await.unwrap();
+    for refusal in [
+        security.token_create(new_token(0)).await.unwrap_err(),
+        security.audit_list(Request::new(Default::default())).await.unwrap_err(),
+        commit(admin, Change::Apply(apply(vec![window("a", 2)])), "why").await.unwrap_err(),
+        set_at(admin, 0).await.unwrap_err(),
+    ] {
+        assert!(refusal.code() == Code::FailedPrecondition && refusal.message().contains("quorate cluster upgrade"));
+    }
+    assert!(matches!(&history(admin).await[..], [only] if only.record.is_some() && only.edits.is_empty()));
+    let released = ["head", "node/", "shard/", "policy/", "history/"];
+    let parts = cluster.state.lock().unwrap().to_parts();
+    assert!(parts.keys().all(|name| released.iter().any(|kind| name.starts_with(kind))), "{:?}", parts.keys());
+}
