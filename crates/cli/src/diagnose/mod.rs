@@ -11,6 +11,7 @@ mod problems;
 mod quorum;
 mod removal;
 mod reports;
+mod security;
 #[cfg(test)]
 mod tests;
 mod wording;

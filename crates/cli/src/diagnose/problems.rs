@@ -1,6 +1,6 @@
 //! Collects all problems of a cluster, in the order in which they are shown.
 
-use super::{groups, nodes};
+use super::{groups, nodes, security};
 use crate::views::cluster::StatusView;
 use crate::views::health::Problem;
 
@@ -12,6 +12,7 @@ pub(super) fn problems(status: &StatusView) -> Vec<Problem> {
     let down = status.unreachable();
     let of_nodes = status.nodes.iter().flat_map(|node| nodes::node_problems(status, node));
     of_nodes
+        .chain(security::problems(status))
         .chain(groups::leaderless(status, &down))
         .chain(status.groups().flat_map(|group| groups::faulty_replicas(group, &down)))
         .chain(groups::under_replicated(status, &down))

@@ -7,6 +7,7 @@ use super::node_messages::advice;
 use super::nodes::reported_problems;
 use super::problems::problems;
 use super::removal::removal_blocker;
+use super::security;
 use super::wording::group_names;
 use crate::views::cluster::{NodeView, ShardView, StatusView};
 use crate::views::health::{HealthView, ProbeView, Problem};
@@ -44,7 +45,7 @@ impl From<&StatusView> for HealthView {
     fn from(status: &StatusView) -> Self {
         let problems = problems(status);
         let node_advice = status.nodes.iter().flat_map(|node| reported_problems(node, advice(node)));
-        let advice = node_advice.chain(nearly_full_shards(status)).collect();
+        let advice = node_advice.chain(nearly_full_shards(status)).chain(security::advice(status)).collect();
         HealthView { healthy: problems.is_empty(), problems, advice, probes: Vec::new() }
     }
 }

@@ -10,6 +10,7 @@ use serde::{Serialize, Serializer};
 
 use crate::human::{bytes, count, duration};
 use crate::output::{View, columns};
+use crate::views::security::{SecurityView, security_tables};
 use crate::views::{hex, or_dash};
 
 /// Percentage of a shard's capacity at or above which the shard is reported as nearly full.
@@ -117,6 +118,9 @@ pub struct NodeView {
     pub advice_details: Vec<NodeProblem>,
     /// The number of clients on the node that announce no capabilities, or `None` if that is unknown.
     pub old_clients: Option<u64>,
+    /// The state of TLS and authentication, if the node has a certificate.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub security: Option<SecurityView>,
 }
 
 fn serialize_membership<S: Serializer>(standing: &MembershipState, to: S) -> Result<S::Ok, S::Error> {
@@ -251,6 +255,7 @@ impl From<&NodeStatus> for NodeView {
             warning_details: node.warning_details.clone(),
             advice_details: node.advice_details.clone(),
             old_clients: node.old_clients,
+            security: node.security.as_ref().map(SecurityView::from),
         }
     }
 }
@@ -406,8 +411,10 @@ impl StatusView {
         if !self.in_cluster {
             return format!("no cluster\n\n{nodes}");
         }
+        let reachable = self.nodes.iter().filter(|node| node.reachable);
+        let security = security_tables(&reachable.map(|node| (node.id, node.security.as_ref())).collect::<Vec<_>>());
         format!(
-            "cluster {} ({})  topology {}  policy set {}  {}\n{summary}\n{nodes}\n{}",
+            "cluster {} ({})  topology {}  policy set {}  {}\n{summary}\n{nodes}\n{}{security}",
             escape::line(&self.name),
             self.cluster_id,
             self.epoch,

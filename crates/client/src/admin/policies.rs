@@ -145,7 +145,7 @@ impl Admin {
     pub async fn policy_apply(&self, apply: Apply) -> Result<Applied, Error> {
         let Apply { policies, prune, expected_version, dry_run } = apply;
         let policies = policies.into_iter().map(PolicySpec::from).collect();
-        self.apply_as(false, ApplySpecs { policies, prune, expected_version, dry_run }).await
+        self.apply_as(false, ApplySpecs { policies, prune, expected_version, dry_run, message: None }).await
     }
 
     /// Returns the current policy set, without the options that [`policy_catalog`](Self::policy_catalog) includes.
@@ -195,11 +195,7 @@ impl Admin {
         names: &[&str],
         expected_version: Option<PolicyVersion>,
     ) -> Result<Applied, Error> {
-        let request = v1::PolicyRemoveRequest {
-            names: names.iter().map(|name| (*name).to_owned()).collect(),
-            expected_version: expected_version.map_or(0, |version| version.0),
-        };
-        let idempotency = Idempotency::NonIdempotent;
+        let (idempotency, request) = (Idempotency::NonIdempotent, remove_request(names, expected_version));
         Ok(applied(
             self.call(idempotency, request, async |mut admin, request| admin.policy_remove(request).await).await?,
         ))
@@ -214,15 +210,27 @@ impl Admin {
         let log = self
             .call(Idempotency::ReadOnly, request, async |mut admin, request| admin.policy_log(request).await)
             .await?;
-        let record = |record: v1::PolicyRecord| PolicyRecord {
+        Ok(log.records.into_iter().rev().map(PolicyRecord::from_proto).collect())
+    }
+}
+
+impl PolicyRecord {
+    pub(super) fn from_proto(record: v1::PolicyRecord) -> PolicyRecord {
+        PolicyRecord {
             version: PolicyVersion(record.version),
             at: Stamp(record.at_us),
             added: record.added,
             changed: record.changed,
             removed: record.removed,
             unlisted: record.unlisted,
-        };
-        Ok(log.records.into_iter().rev().map(record).collect())
+        }
+    }
+}
+
+pub(super) fn remove_request(names: &[&str], expected_version: Option<PolicyVersion>) -> v1::PolicyRemoveRequest {
+    v1::PolicyRemoveRequest {
+        names: names.iter().map(|name| (*name).to_owned()).collect(),
+        expected_version: expected_version.map_or(0, |version| version.0),
     }
 }
 

@@ -35,6 +35,9 @@ pub struct ApplySpecs {
     pub expected_version: Option<PolicyVersion>,
     /// Reports what would change, without changing anything.
     pub dry_run: bool,
+    /// The reason for the change, which the [history](Admin::policy_history) keeps: at most 1,024 bytes. Needs cluster
+    /// version 3.
+    pub message: Option<String>,
 }
 
 impl ApplySpecs {
@@ -79,6 +82,9 @@ impl Admin {
             (false, None) => Idempotency::Idempotent,
             (false, Some(_)) => Idempotency::NonIdempotent,
         };
+        if let Some(message) = apply.message {
+            return self.commit(idempotency, v1::policy_commit_request::Change::Apply(request), message).await;
+        }
         let answer = self.call(idempotency, request, async move |mut admin, mut request| {
             if !knows_options {
                 let name = MetadataValue::from_static(capabilities::WITHOUT_OPTIONS);

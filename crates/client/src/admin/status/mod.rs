@@ -1,5 +1,7 @@
 //! The status of a cluster, its nodes, shards and replicas, converted from protobuf to plain Rust types.
 
+mod security;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -10,6 +12,7 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
+pub use self::security::{AuthMode, InsecureCaller, SecurityStatus};
 use super::Admin;
 use super::call::{Idempotency, hedge_delay};
 use super::problem::{NodeProblem, UnreachableCause};
@@ -103,6 +106,9 @@ pub struct NodeStatus {
     /// The number of clients on this node that announce no capabilities, as those of release 0.1.0 do. `None` if the
     /// node is unreachable, or if a node of release 0.1.0 sent or relayed its status.
     pub old_clients: Option<u64>,
+    /// The state of TLS and authentication. `None` if the node has no certificate or is unreachable, or if a node of
+    /// release 0.1.0 relayed its status.
+    pub security: Option<SecurityStatus>,
 }
 
 /// A node's membership state in its cluster.
@@ -347,6 +353,7 @@ impl NodeStatus {
             advice: status.advice,
             stops: status.stops,
             old_clients: status.old_clients,
+            security: status.security.and_then(SecurityStatus::from_proto),
             unreachable_cause: UnreachableCause::from_code(&status.problem_code),
             warning_details: status.warning_details.into_iter().map(NodeProblem::from_proto).collect(),
             advice_details: status.advice_details.into_iter().map(NodeProblem::from_proto).collect(),

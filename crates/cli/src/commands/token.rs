@@ -1,0 +1,96 @@
+//! `quorate token`: creates, lists and revokes bearer tokens.
+
+use std::time::Duration;
+
+use clap::builder::{PossibleValuesParser, TypedValueParser as _};
+use clap::{Args, Subcommand};
+use quorate_client::Role;
+use quorate_client::admin::NewToken;
+
+use crate::exit::{Code, Failure, Outcome};
+use crate::global::Global;
+use crate::output::{Format, note, show};
+use crate::views::token::{CreatedView, RevokedView, TokenView, TokensView};
+use crate::{connect, duration};
+
+/// The subcommands of `token`.
+#[derive(Debug, Subcommand)]
+#[non_exhaustive]
+pub enum TokenCommand {
+    /// Create a token and print it; it cannot be shown again
+    Create(CreateArgs),
+    /// List all tokens, without their secrets
+    Ls,
+    /// Revoke a token; its open streams end within five seconds
+    Revoke(RevokeArgs),
+}
+
+/// Arguments of `token create`.
+#[derive(Debug, Args)]
+pub struct CreateArgs {
+    /// Name of the service or person, as the audit log will show it
+    #[arg(value_name = "NAME")]
+    name: String,
+    /// What the token may do: check limits, read, also change limits, or everything
+    #[arg(
+        long,
+        value_name = "ROLE",
+        value_parser = PossibleValuesParser::new(Role::CALLERS.map(Role::as_str)).try_map(|role| role.parse::<Role>())
+    )]
+    role: Role,
+    /// Allow a client only the policies that match this pattern, such as 'shop-*'; may be repeated
+    #[arg(long = "policy", alias = "policies", value_name = "PATTERN", value_delimiter = ',')]
+    policies: Vec<String>,
+    /// Let the token expire after this time, such as 12h or 90d [default: never]
+    #[arg(long, aliases = ["expires-in", "ttl"], value_name = "DURATION", value_parser = duration::parse_nonzero)]
+    expires: Option<Duration>,
+    /// Allow a client to give units back with an adjustment
+    #[arg(long)]
+    allow_give_back: bool,
+    /// Add a second token with the same name; the first stays valid until you revoke it
+    #[arg(long)]
+    rotate: bool,
+}
+
+/// Arguments of `token revoke`.
+#[derive(Debug, Args)]
+pub struct RevokeArgs {
+    /// Name of the token
+    #[arg(value_name = "NAME")]
+    name: String,
+    /// Revoke only the token with this ID [default: all tokens with the name]
+    #[arg(long, value_name = "ID")]
+    id: Option<u64>,
+}
+
+/// Runs a `token` subcommand.
+///
+/// # Errors
+/// Fails if the cluster is unreachable or rejects the request.
+pub async fn run(global: &Global, command: TokenCommand) -> Outcome {
+    // A token that was created but cannot be shown would be lost.
+    if global.output == Format::Jsonl {
+        return Err(Failure::usage("only backtest supports --output jsonl; use table or json"));
+    }
+    let admin = connect::admin(global)?;
+    match command {
+        TokenCommand::Create(args) => {
+            let mut new = NewToken::new(args.name, args.role);
+            (new.policies, new.ttl) = (args.policies, args.expires);
+            (new.may_give_back, new.rotate) = (args.allow_give_back, args.rotate);
+            let created = admin.token_create(new).await?;
+            let view = CreatedView { token: created.token, info: created.info.into() };
+            show(global.output, &view)?;
+            note(&format!("quorate: {}", view.summary()));
+        }
+        TokenCommand::Ls => {
+            let tokens = admin.token_list().await?.into_iter().map(TokenView::from).collect();
+            show(global.output, &TokensView { tokens })?;
+        }
+        TokenCommand::Revoke(args) => {
+            let revoked = admin.token_revoke(&args.name, args.id).await?.into_iter().map(TokenView::from).collect();
+            show(global.output, &RevokedView { name: args.name, revoked })?;
+        }
+    }
+    Ok(Code::Ok)
+}
