@@ -5,9 +5,11 @@ use std::sync::Arc;
 use quorate_core::{PolicySet, ShardId};
 
 use crate::calls::acquire::Acquire;
+use crate::calls::adjust::Adjust;
 use crate::calls::check::Check;
 use crate::calls::check_many::CheckMany;
 use crate::calls::operations::{Refund, Reset};
+use crate::calls::permit::{Renew, TakePermit};
 use crate::calls::report;
 use crate::calls::reservation::Reserve;
 use crate::dispatch::Dispatcher;
@@ -164,7 +166,59 @@ impl Client {
         report::send(&self.dispatcher, decision, note).await
     }
 
-    /// Resets `key` under `policy`, as if it had never been charged.
+    /// Takes a permit of the concurrency limit `policy`. The [`Permit`](crate::Permit) renews itself, and is released
+    /// when it is dropped.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+    /// let permit = client.permit("exports", "acme").await?;
+    /// if permit.allowed() {
+    ///     // run the export
+    /// }
+    /// drop(permit);
+    /// # Ok(()) }
+    /// # quorate_client::testing::example(f);
+    /// ```
+    pub fn permit<'a>(&'a self, policy: &'a str, key: impl Into<String>) -> TakePermit<'a> {
+        TakePermit::new(&self.dispatcher, limit(policy, key).into())
+    }
+
+    /// Like [`check_all`](Self::check_all), but holds the concurrency limits among `limits` as one
+    /// [`Permit`](crate::Permit). The other limits stay charged when the permit is released.
+    pub fn permit_all<'a>(&'a self, limits: impl IntoIterator<Item = Limit<'a>>) -> TakePermit<'a> {
+        TakePermit::new(&self.dispatcher, limits.into_iter().collect())
+    }
+
+    /// Renews the permits in the charge of a plain [`check`](Self::check), so that they last another `ttl`, and resolves
+    /// to the number of them that still counted. [`refund`](Self::refund) releases them. Prefer
+    /// [`permit`](Self::permit), which does both for you.
+    pub fn renew<'a>(&'a self, charge: &'a Charge) -> Renew<'a> {
+        Renew::new(&self.dispatcher, charge)
+    }
+
+    /// Records `units` of usage after the fact, or gives usage back if `units` is negative. Nothing is checked, so the
+    /// key can end up beyond its limit, and is then denied until it has recovered.
+    ///
+    /// Leaky buckets and concurrency limits cannot be adjusted. Giving back needs the operator role, or a token that is
+    /// allowed to.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+    /// let after = client.adjust("llm-tokens", "acme", 1_234).await?;
+    /// assert_eq!(after.remaining, after.limit - 1_234);
+    /// # Ok(()) }
+    /// # quorate_client::testing::example(f);
+    /// ```
+    pub fn adjust<'a>(&'a self, policy: &'a str, key: impl Into<String>, units: i64) -> Adjust<'a> {
+        Adjust::new(&self.dispatcher, limit(policy, key), units)
+    }
+
+    /// Resets `key` under `policy`, as if it had never been charged. That lifts a block, and leaves an override in place.
+    /// To learn whether there was anything to reset, use [`had_state`](Reset::had_state).
     ///
     /// # Examples
     ///
@@ -249,7 +303,8 @@ impl Client {
     /// Closes this client and all its clones, and returns when the shutdown is complete.
     ///
     /// The client first waits up to a second for the settlement of its leases and the background refunds of canceled
-    /// calls. It then fails the queued calls, waits up to a second for those in flight, and closes its sessions.
+    /// calls and dropped permits. It then fails the queued calls, waits up to a second for those in flight, and closes
+    /// its sessions. Permits that are still held are no longer renewed, and expire.
     ///
     /// Dropping the last clone closes the client in the background instead, after those have finished. If the cluster
     /// does not respond, each refund waits up to 10 s past its call's deadline for the response, and 10 s more for its

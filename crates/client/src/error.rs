@@ -4,7 +4,6 @@
 //! it says whether something may have been charged anyway.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
 use std::fmt;
 
 use quorate_core::Answer;
@@ -228,16 +227,16 @@ impl fmt::Debug for Error {
     }
 }
 
-/// Lists the error of each address. If several have the same `problem; remedy`, only the last states the remedy.
-pub(crate) fn summarize<'a>(errors: impl DoubleEndedIterator<Item = (&'a String, &'a String)>) -> String {
-    let mut seen = BTreeSet::new();
-    let mut lines = Vec::new();
-    for (address, error) in errors.rev() {
-        let repeated = error.split_once("; ").filter(|_| !seen.insert(error));
-        lines.push(format!("{address}: {}", repeated.map_or(error.as_str(), |(problem, _)| problem)));
+/// Lists the errors of some addresses. Each error appears once, after all addresses that have it.
+pub(crate) fn group_by_error<'a>(errors: impl Iterator<Item = (&'a String, &'a String)>) -> String {
+    let mut groups: Vec<(Vec<&str>, &String)> = Vec::new();
+    for (address, error) in errors {
+        match groups.iter_mut().find(|(_, other)| *other == error) {
+            Some((addresses, _)) => addresses.push(address),
+            None => groups.push((vec![address], error)),
+        }
     }
-    lines.reverse();
-    lines.join("; ")
+    groups.iter().map(|(addresses, error)| format!("{}: {error}", addresses.join(", "))).collect::<Vec<_>>().join("; ")
 }
 
 /// Returns the error for a response whose type does not match its command.

@@ -29,9 +29,11 @@
 //! | read a limit without charging it | [`Client::peek`] |
 //! | wait until a limit allows the request | [`Client::acquire`] |
 //! | charge an estimate and correct it later | [`Client::reserve`] |
+//! | hold a place under a concurrency limit | [`Client::permit`] |
+//! | record usage afterwards, or give it back | [`Client::adjust`] |
 //! | undo a charge | [`Client::refund`] |
 //! | clear a key's usage | [`Client::reset`] |
-//! | manage policies, nodes and shards | [`admin`] |
+//! | manage policies, overrides, nodes and shards | [`admin`] |
 //!
 //! # What the client does for you
 //!
@@ -132,7 +134,8 @@
 
 // The modules form layers, and each imports only from later lines:
 //
-//   layer, identity, admin, testing    middleware, the operator API and the fake cluster
+//   layer, identity, testing           middleware and the fake cluster
+//   admin                              the operator API
 //   builder, client                    the public handle
 //   calls                              the futures that the handle returns
 //   dispatch                           routing, retries, multi-shard checks and automatic refunds
@@ -170,9 +173,11 @@ mod types;
 
 pub use builder::ClientBuilder;
 pub use calls::acquire::Acquire;
+pub use calls::adjust::{Adjust, Adjusted};
 pub use calls::check::Check;
 pub use calls::check_many::CheckMany;
 pub use calls::operations::{Refund, Reset};
+pub use calls::permit::{Permit, Release, Renew, TakePermit};
 pub use calls::reservation::{Reservation, Reserve, Settle};
 pub use client::Client;
 pub use compat::*;
@@ -180,10 +185,12 @@ pub use error::{Error, ErrorKind};
 pub use local::fallback::Fallback;
 pub use local::in_flight::{InFlightGuard, InFlightLimit};
 pub use quorate_core::{
-    Algorithm, Cost, Epoch, FieldProblem, Index, Micros, Mode, NodeId, OnFull, OnUnavailable, Policy, PolicyId,
-    PolicyOptions, PolicyProblems, PolicySet, PolicySpec, PolicyVersion, Portion, Position, Rate, Receipt, ShardId,
-    Stamp, Term, UnitsError,
+    Algorithm, Calendar, Cost, Epoch, FieldProblem, Index, Micros, Mode, NodeId, OnFull, OnUnavailable, Override,
+    Period, Policy, PolicyId, PolicyOptions, PolicyProblems, PolicySet, PolicySpec, PolicyVersion, Portion, Position,
+    Rate, Receipt, ShardId, Stamp, Term, UnitsError,
 };
+pub use quorate_tls::{Error as TlsError, Role, Tls};
+pub use transport::token::Token;
 #[doc(hidden)]
 pub use transport::wire;
 pub use types::charge::Charge;

@@ -10,19 +10,23 @@ use tokio::time::{Instant, sleep};
 use crate::caps;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::auto_refund::RefundGuard;
+use crate::dispatch::permits::Stopwatch;
 use crate::error::{Error, ErrorKind};
 use crate::local::fallback::{Fallback, FallbackOptions};
 use crate::telemetry::observe::{self, StartTime};
 use crate::types::charge::Charge;
 use crate::types::check_spec::CheckSpec;
 use crate::types::decision::{DecidedBy, Decision};
+use crate::types::policies::Property;
 
 /// A call that waits until the limit allows the request. Created by [`Client::acquire`](crate::Client::acquire); it
 /// does nothing until it is awaited.
 ///
 /// With a **leaky bucket**, it takes a slot in the bucket's queue and sleeps until that slot is due. With **any other
 /// algorithm**, it sleeps until enough of the limit has recovered and then checks again. That is not fair: the units go
-/// to the caller that checks first, not to the one that has waited longest.
+/// to the caller that checks first, not to the one that has waited longest. A **concurrency limit** is polled with a
+/// backoff until the deadline, because a permit can be released at any time. Under **`block_for`** the call peeks before
+/// it checks, so that waiting starts no block, unless another caller takes the units in between.
 ///
 /// It resolves to a [`Decision`]:
 ///
@@ -72,6 +76,12 @@ impl<'a> Acquire<'a> {
         self
     }
 
+    /// Brings the size of the limit. See [`Limit::limit`](crate::Limit::limit).
+    pub fn limit(mut self, units: u64) -> Self {
+        self.spec.set_caller_limit(units);
+        self
+    }
+
     /// Sets the longest time to wait, counted from when the call is awaited. The default is 10 s and the maximum is one
     /// hour. The call can overrun this by the latency of the cluster's response.
     ///
@@ -90,34 +100,46 @@ impl<'a> Acquire<'a> {
         self
     }
 
-    async fn run(mut self) -> Result<Decision, Error> {
+    /// Returns the decision, and a stopwatch that was started before the attempt that got it.
+    pub(super) async fn run(mut self) -> Result<(Decision, Stopwatch), Error> {
         let until = Instant::now() + self.deadline.min(caps::DEADLINE_MAX);
         self.spec.validate().map_err(|error| observe::check_rejected(observe::start_timer(), &self.spec, error))?;
+        let mut polls = 0;
         loop {
-            let start = observe::start_timer();
+            let (start, asked) = (observe::start_timer(), Stopwatch::start(self.dispatcher));
             if let Some(granted) = self.dispatcher.leased_decision(&mut self.spec, Instant::now()) {
                 let options = self.options();
-                return self.dispatcher.finish_check(&mut self.spec, options, start, Ok(granted));
+                return Ok((self.dispatcher.finish_check(&mut self.spec, options, start, Ok(granted))?, asked));
             }
-            let mut decision = self.attempt(until).await?;
+            let peek_first = self.dispatcher.involves(&self.spec, Property::Blocking);
+            let mut decision = self.attempt(until, peek_first).await?;
+            if peek_first && decision.allowed {
+                decision = self.attempt(until, false).await?;
+            }
             let left = until.saturating_duration_since(Instant::now());
             if decision.allowed {
                 let refund_guard = RefundGuard::new(self.dispatcher, Charge::from_decision(&decision));
                 sleep(decision.delay.take().unwrap_or_default()).await;
                 refund_guard.keep();
-                return Ok(decision);
+                return Ok((decision, asked));
             }
             if decision.decided_by == DecidedBy::Local {
                 // A local denial is never permanent: the cluster may come back and grant a cost that exceeds this
                 // client's share.
                 decision.retry_after = decision.retry_after.or(Some(caps::LOCAL_RETRY_AFTER_MAX));
             }
+            if let Some(wait) = self.wait_apart_from_permits(&decision).filter(|wait| *wait < left) {
+                polls += 1;
+                let backoff = self.dispatcher.backoff(polls).min(decision.retry_after.unwrap_or(left)).min(left);
+                sleep(wait.max(backoff).max(caps::ACQUIRE_MIN_BACKOFF)).await;
+                continue;
+            }
             let required_wait = self.required_wait(&decision);
             match decision.retry_after.filter(|_| !left.is_zero() && required_wait.is_some_and(|wait| wait <= left)) {
                 Some(wait) => sleep(wait.max(caps::ACQUIRE_MIN_BACKOFF)).await,
                 None => {
                     decision.retry_after = required_wait;
-                    return Ok(decision);
+                    return Ok((decision, asked));
                 }
             }
         }
@@ -125,20 +147,20 @@ impl<'a> Acquire<'a> {
 
     /// Makes one attempt. It submits a single command, because a second one could charge twice. Dropping the future
     /// refunds the charge.
-    async fn attempt(&self, until: Instant) -> Result<Decision, Error> {
+    async fn attempt(&self, until: Instant, peek: bool) -> Result<Decision, Error> {
         let (dispatcher, start) = (self.dispatcher, observe::start_timer());
         let guard = dispatcher.enter(until.max(Instant::now() + caps::ACQUIRE_RESPONSE_TIMEOUT)).await;
         let guard = guard.map_err(|error| observe::check_rejected(start, &self.spec, error))?;
         let now = Instant::now();
         let deadline = until.max(now + caps::ACQUIRE_RESPONSE_TIMEOUT);
-        let mut spec = self.next_spec(until);
+        let mut spec = self.next_spec(until, peek);
         // If the fallback may allow the request after the client's deadline, the circuit breaker counts a timeout at
         // that point already.
         let overdue_at = if dispatcher.may_allow(&spec, self.options()) { now + dispatcher.deadline } else { deadline };
         let breaker_error = dispatcher.breaker_error(&mut spec);
         let decided = tokio::select! {
             biased;
-            granted = self.wait_for_fallback(until, start, breaker_error) => return granted,
+            granted = self.wait_for_fallback(until, peek, start, breaker_error) => return granted,
             decided = dispatcher.run_refundable(&mut spec, deadline, overdue_at, None) => decided,
         };
         drop(guard);
@@ -150,6 +172,7 @@ impl<'a> Acquire<'a> {
     async fn wait_for_fallback(
         &self,
         until: Instant,
+        peek: bool,
         start: StartTime,
         mut breaker_error: Option<Error>,
     ) -> Result<Decision, Error> {
@@ -158,7 +181,7 @@ impl<'a> Acquire<'a> {
             sleep(dispatcher.deadline).await;
         }
         loop {
-            let mut spec = self.next_spec(until);
+            let mut spec = self.next_spec(until, peek);
             let error = breaker_error.take().unwrap_or_else(no_response);
             let wait = match dispatcher.fall_back(&mut spec, self.options(), error) {
                 Ok(granted) if granted.allowed => {
@@ -173,13 +196,27 @@ impl<'a> Acquire<'a> {
 
     /// Returns the check for the next attempt, with `max_delay` set to the time left. It is a clone because a decision
     /// takes ownership of the key.
-    fn next_spec(&self, until: Instant) -> CheckSpec<'a> {
+    fn next_spec(&self, until: Instant, peek: bool) -> CheckSpec<'a> {
         let max_delay = Some(until.saturating_duration_since(Instant::now()));
-        CheckSpec { always_waits: true, max_delay, ..self.spec.clone() }
+        CheckSpec { always_waits: true, max_delay, peek, ..self.spec.clone() }
     }
 
     fn options(&self) -> FallbackOptions {
         FallbackOptions { fallback: self.fallback, reserve: None }
+    }
+
+    /// If a concurrency limit denied and a release could help, returns the longest wait of the other limits.
+    fn wait_apart_from_permits(&self, denial: &Decision) -> Option<Duration> {
+        let (mut lacks_permit, mut longest) = (false, Duration::ZERO);
+        for limit in denial.limits.iter().filter(|limit| !limit.allowed && !limit.shadow) {
+            let wait = limit.retry_after?;
+            if self.dispatcher.has_property(&limit.policy, Property::Concurrency) {
+                lacks_permit = true;
+            } else {
+                longest = longest.max(wait);
+            }
+        }
+        lacks_permit.then_some(longest)
     }
 
     /// Returns how long a denied caller would have to wait without other callers: until the current queue has drained
@@ -197,7 +234,7 @@ impl<'a> IntoFuture for Acquire<'a> {
 
     fn into_future(self) -> Self::IntoFuture {
         let policy = self.spec.limits.first().map(|limit| limit.policy);
-        observe::call("acquire", policy, self.run())
+        observe::call("acquire", policy, async { Ok(self.run().await?.0) })
     }
 }
 

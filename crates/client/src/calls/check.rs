@@ -29,7 +29,8 @@ use crate::types::decision::Decision;
 ///
 /// # Cancellation
 ///
-/// Dropping the future discards the response. A check that was already sent may still be charged.
+/// Dropping the future discards the response. A check that was already sent may still be charged. A check of a
+/// concurrency limit is then refunded in the background, and so is one that is granted after its deadline.
 ///
 /// # Examples
 ///
@@ -77,6 +78,13 @@ impl<'a> Check<'a> {
         self
     }
 
+    /// Brings the size of every limit in this check. See [`Limit::limit`](crate::Limit::limit).
+    #[inline]
+    pub fn limit(mut self, units: u64) -> Self {
+        self.spec.set_caller_limit(units);
+        self
+    }
+
     /// For a leaky bucket, denies the check if its [`delay`](Decision::delay) would be longer than `wait`.
     #[inline]
     pub fn max_delay(mut self, wait: Duration) -> Self {
@@ -112,8 +120,8 @@ enum State<'a> {
     WaitingForSlot(CheckContext, BoxFuture<'a, Result<InFlightGuard, Error>>),
     /// Queued as a single command, and waiting for the response.
     Queued(CheckContext, OutcomeReceiver),
-    /// The first attempt was not executed, or the check may be decided in parts. A boxed future is acceptable for
-    /// these.
+    /// The first attempt was not executed, or the check may be decided in parts or takes a permit. A boxed future is
+    /// acceptable for these.
     SlowPath(BoxFuture<'a, (Result<Decision, Error>, CheckSpec<'a>)>),
 }
 
@@ -167,7 +175,7 @@ impl<'a> Check<'a> {
     /// be retried.
     fn send(&mut self, context: CheckContext) -> Result<State<'a>, Error> {
         let dispatcher = self.dispatcher;
-        if dispatcher.may_split(&self.spec) {
+        if dispatcher.needs_slow_path(&self.spec) {
             return Ok(self.slow_path(context, None));
         }
         match dispatcher.submit(&mut self.spec, context.deadline) {

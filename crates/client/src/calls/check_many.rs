@@ -164,7 +164,7 @@ enum Plan {
     Done(Result<Decision, Error>),
     /// The check is one command for one shard.
     SingleShard(CheckContext),
-    /// The check spans several shards, or leases may cover some of its limits.
+    /// The check spans several shards, leases may cover some of its limits, or it takes a permit.
     MultiShard(CheckContext),
 }
 
@@ -183,7 +183,7 @@ impl Plan {
         }
         match dispatcher.cached_denial(spec, now) {
             Ok(denial) => Plan::Done(Ok(denial)),
-            Err(miss) if dispatcher.may_split(spec) => Plan::MultiShard(CheckContext { deadline, options, miss }),
+            Err(miss) if dispatcher.needs_slow_path(spec) => Plan::MultiShard(CheckContext { deadline, options, miss }),
             Err(miss) => Plan::SingleShard(CheckContext { deadline, options, miss }),
         }
     }

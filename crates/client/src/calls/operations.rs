@@ -4,12 +4,11 @@ use std::future::IntoFuture;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 use quorate_core::Answer;
 
 use crate::dispatch::Dispatcher;
 use crate::error::{Error, unexpected_response};
-use crate::queue::frame::Operation;
 use crate::telemetry::observe;
 use crate::types::charge::Charge;
 use crate::types::check_spec::{CheckSpec, Limit};
@@ -45,12 +44,31 @@ impl<'a> Reset<'a> {
         self
     }
 
-    async fn run(self) -> Result<(), Error> {
+    /// Runs the reset, and resolves to whether the key had any usage or a block. If it had none, the key is often spelled
+    /// differently from the one that is being denied. The result is `None` below cluster version 3, which does not tell.
+    ///
+    /// # Errors
+    /// Same as awaiting the reset itself.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+    /// assert_eq!(client.reset("per-user", "nobody").had_state().await?, Some(false));
+    /// # Ok(()) }
+    /// # quorate_client::testing::example(f);
+    /// ```
+    pub async fn had_state(self) -> Result<Option<bool>, Error> {
+        observe::call("reset", Some(self.limit.policy), self.run()).await
+    }
+
+    async fn run(self) -> Result<Option<bool>, Error> {
         let deadline = self.dispatcher.operation_deadline(self.deadline);
         let mut spec = CheckSpec::from(self.limit);
         spec.validate()?;
-        match self.dispatcher.reset(&mut spec, deadline).await?.answer {
-            Answer::Done => Ok(()),
+        match self.dispatcher.change_key(&mut spec, None, deadline).await?.answer {
+            Answer::Undone(changed) => Ok(Some(changed > 0)),
+            Answer::Done => Ok(None),
             other => Err(unexpected_response(&other)),
         }
     }
@@ -61,7 +79,7 @@ impl<'a> IntoFuture for Reset<'a> {
     type IntoFuture = BoxFuture<'a, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        observe::call("reset", Some(self.limit.policy), self.run())
+        observe::call("reset", Some(self.limit.policy), async { self.run().await.map(drop) })
     }
 }
 
@@ -103,24 +121,7 @@ impl<'a> Refund<'a> {
     }
 
     async fn run(self) -> Result<usize, Error> {
-        let dispatcher = self.dispatcher;
-        let deadline = dispatcher.operation_deadline(self.deadline);
-        let refund =
-            async |part| undone(dispatcher.adjust_charge(part, deadline, Operation::Refund(part)).await?.answer);
-        // Refund on all shards concurrently, so that an unavailable shard does not block the others.
-        let (mut changed, mut failed) = (0, None::<Error>);
-        for result in join_all(self.charge.parts.iter().map(refund)).await {
-            match (result, &failed) {
-                (Ok(more), _) => changed += more,
-                (Err(error), Some(first)) if first.may_have_charged() || !error.may_have_charged() => {}
-                (Err(error), _) => failed = Some(error),
-            }
-        }
-        match failed {
-            Some(error) if changed > 0 => Err(error.charged(true)),
-            Some(error) => Err(error),
-            None => Ok(changed),
-        }
+        self.dispatcher.refund(&self.charge, self.dispatcher.operation_deadline(self.deadline)).await
     }
 }
 
@@ -131,16 +132,5 @@ impl<'a> IntoFuture for Refund<'a> {
 
     fn into_future(self) -> Self::IntoFuture {
         observe::call("refund", None, self.run())
-    }
-}
-
-/// Returns the number of limits that a refund or settlement changed, according to its response.
-pub(crate) fn undone(answer: Answer) -> Result<usize, Error> {
-    if quorate_core::planted!(RefundOvertold) && matches!(answer, Answer::Undone(0)) {
-        return Ok(1);
-    }
-    match answer {
-        Answer::Undone(changed) => Ok(usize::from(changed)),
-        other => Err(unexpected_response(&other)),
     }
 }

@@ -8,9 +8,9 @@ use futures::future::BoxFuture;
 use quorate_core::{Cost, caps as core_caps};
 use tokio::time::Instant;
 
-use super::operations::undone;
 use crate::caps;
 use crate::dispatch::Dispatcher;
+use crate::dispatch::adjust::undone;
 use crate::error::Error;
 use crate::local::fallback::{Fallback, FallbackOptions};
 use crate::queue::frame::Operation;
@@ -59,6 +59,12 @@ impl<'a> Reserve<'a> {
     /// Sets the units to reserve under every limit, from 0 to 10^12. The default is 1.
     pub fn cost(mut self, units: u64) -> Self {
         self.spec.limits.iter_mut().for_each(|limit| limit.cost = units);
+        self
+    }
+
+    /// Brings the size of every limit in this reservation. See [`Limit::limit`](crate::Limit::limit).
+    pub fn limit(mut self, units: u64) -> Self {
+        self.spec.set_caller_limit(units);
         self
     }
 

@@ -1,38 +1,49 @@
-//! Runs resets, refunds and settlements.
+//! Runs resets, adjustments, refunds, settlements and renewals.
 //!
-//! Each of them can return units to a key, so each invalidates the key's cached denials, even if it fails or is
-//! canceled.
+//! All but renewals can return units to a key, so each invalidates the key's cached denials, even if it fails or
+//! is canceled.
 
+use futures::future::join_all;
 use quorate_core::{Answer, CommandResult};
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use super::Dispatcher;
 use super::retry::{RetryState, retry_until_final};
-use crate::error::Error;
+use crate::error::{Error, unexpected_response};
 use crate::local::denial_cache::InvalidateOnDrop;
 use crate::queue::frame::Operation;
 use crate::queue::outcome::Failure;
 use crate::queue::reply::ReplySlot;
-use crate::types::charge::ShardCharge;
+use crate::types::charge::{Charge, ShardCharge};
 use crate::types::check_spec::CheckSpec;
 
 impl Dispatcher {
-    /// Resets the keys of `spec`, ends their leases, and invalidates their cached denials.
-    pub(crate) async fn reset(&self, spec: &mut CheckSpec<'_>, deadline: Instant) -> Result<CommandResult, Error> {
+    /// Adjusts the key of `spec` by `units`, or resets it if that is `None`. Ends its lease, and invalidates its cached
+    /// denials.
+    pub(crate) async fn change_key(
+        &self,
+        spec: &mut CheckSpec<'_>,
+        units: Option<i64>,
+        deadline: Instant,
+    ) -> Result<CommandResult, Error> {
         let keys: SmallVec<[Vec<u8>; 1]> = spec.limits.iter().map(|limit| limit.key.clone().into_bytes()).collect();
         let _invalidate = self.invalidate_on_drop(keys.iter().map(Vec::as_slice));
         self.end_leases(spec);
         let result = retry_until_final(RetryState::for_operation(self, deadline), || {
             self.with_queue(spec, |spec, version, queue| {
                 let (slot, outcome) = ReplySlot::single(deadline);
-                queue.operation(&Operation::Reset(spec), version, slot);
+                let operation = units.map_or(Operation::Reset(spec), |units| Operation::Adjust { spec, units });
+                queue.operation(&operation, version, slot);
                 Ok(outcome)
             })
         })
         .await;
-        // A lease may have been taken while the reset was in flight.
+        // A lease may have been taken while the command was in flight.
         self.end_leases(spec);
+        if units.is_none() && result.is_ok() {
+            spec.limits.iter().for_each(|limit| self.fallbacks.lockouts().remove(limit.policy, &limit.key));
+        }
         result
     }
 
@@ -42,8 +53,15 @@ impl Dispatcher {
         }
     }
 
-    /// Refunds or settles the charge of one shard. If another cluster made the charge, nothing is sent, because that
-    /// cluster's state is gone. A leased charge goes back to its lease, or nowhere.
+    /// Refunds `charge`, and returns the number of limits that changed. All shards are asked concurrently, so that an
+    /// unavailable one does not block the others.
+    pub(crate) async fn refund(&self, charge: &Charge, deadline: Instant) -> Result<usize, Error> {
+        let refunds = charge.parts.iter().map(|part| self.adjust_charge(part, deadline, Operation::Refund(part)));
+        total_changed(join_all(refunds).await)
+    }
+
+    /// Refunds, settles or renews the charge of one shard. If another cluster made the charge, nothing is sent, because
+    /// that cluster's state is gone. A leased charge goes back to its lease, or nowhere.
     pub(crate) async fn adjust_charge(
         &self,
         part: &ShardCharge,
@@ -53,9 +71,10 @@ impl Dispatcher {
         if let Some(answer) = self.fallbacks.undo(&operation, &self.engine.time) {
             return Ok(answer);
         }
-        let _invalidate = self.invalidate_on_drop(part.items.iter().map(|item| &*item.key));
+        let returns_units = !matches!(operation, Operation::Renew(_));
+        let _invalidate = returns_units.then(|| self.invalidate_on_drop(part.items.iter().map(|item| &*item.key)));
         if part.items.iter().any(|item| item.leased) {
-            let is_refunded = self.leases.as_ref().is_some_and(|leases| leases.refund(part));
+            let is_refunded = returns_units && self.leases.as_ref().is_some_and(|leases| leases.refund(part));
             return Ok(CommandResult { answer: Answer::Undone(is_refunded.into()), ..part.not_undone() });
         }
         let key = part.key();
@@ -82,5 +101,33 @@ impl Dispatcher {
     /// Returns a guard that invalidates the cached denials of `keys` when it is dropped.
     fn invalidate_on_drop<'a>(&'a self, keys: impl Iterator<Item = &'a [u8]>) -> InvalidateOnDrop<'a> {
         InvalidateOnDrop { denial_cache: self.denial_cache.as_ref(), keys: keys.collect() }
+    }
+}
+
+/// Returns the number of limits that the commands of one call changed, or the error that says most about them.
+pub(super) fn total_changed(results: Vec<Result<CommandResult, Error>>) -> Result<usize, Error> {
+    let (mut changed, mut failed) = (0, None::<Error>);
+    for result in results {
+        match (result.and_then(|result| undone(result.answer)), &failed) {
+            (Ok(more), _) => changed += more,
+            (Err(error), Some(first)) if first.may_have_charged() || !error.may_have_charged() => {}
+            (Err(error), _) => failed = Some(error),
+        }
+    }
+    match failed {
+        Some(error) if changed > 0 => Err(error.charged(true)),
+        Some(error) => Err(error),
+        None => Ok(changed),
+    }
+}
+
+/// Returns the number of limits that a refund, settlement or renewal changed, according to its response.
+pub(crate) fn undone(answer: Answer) -> Result<usize, Error> {
+    if quorate_core::planted!(RefundOvertold) && matches!(answer, Answer::Undone(0)) {
+        return Ok(1);
+    }
+    match answer {
+        Answer::Undone(changed) => Ok(usize::from(changed)),
+        other => Err(unexpected_response(&other)),
     }
 }

@@ -3,7 +3,8 @@
 //! A [`PendingCheck`] is a check that is awaiting its response, and a [`RefundGuard`] holds a charge that may still
 //! need a refund. Dropping either refunds the charge in the background. A dropped check that was certainly not executed
 //! is never sent. For one that may have been, the client awaits the response until [`caps::BACKGROUND_REFUND_TIMEOUT`]
-//! after its deadline.
+//! after its deadline. A check that takes a permit is treated as dropped at its deadline, since a permit that nobody
+//! holds would keep others out until it expires.
 //!
 //! At most [`caps::BACKGROUND_REFUNDS`] refunds run in the background. Beyond that, a caller that is still waiting
 //! performs the refund itself, within its deadline. If there is no such caller, or the runtime or the client stops
@@ -14,7 +15,6 @@
 
 use std::cmp::Reverse;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 
@@ -22,7 +22,7 @@ use futures::FutureExt as _;
 use futures::future::join_all;
 use quorate_core::{Answer, Cost, Micros, PolicyId, Receipt};
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout_at};
 
@@ -31,7 +31,7 @@ use crate::caps;
 use crate::error::Error;
 use crate::queue::frame::Operation;
 use crate::queue::outcome::{Failure, Outcome};
-use crate::queue::reply::{OutcomeReceiver, ReplySlot};
+use crate::queue::reply::{Cancellation, OutcomeReceiver, ReplySlot};
 use crate::telemetry::log_sampler::LogSampler;
 use crate::types::charge::{Charge, LimitCharge, ShardCharge};
 use crate::types::check_spec::{CheckSpec, Limit};
@@ -39,7 +39,7 @@ use crate::types::policies::ClusterTag;
 
 /// Spawns and counts the background refunds.
 pub(crate) struct BackgroundRefunds {
-    runtime: Handle,
+    pub(super) runtime: Handle,
     in_flight: Arc<watch::Sender<usize>>,
     /// Charges that were just abandoned and whose refund task has not started yet.
     abandoned: Mutex<Vec<(RefundPermit, Vec<ShardCharge>)>>,
@@ -47,7 +47,8 @@ pub(crate) struct BackgroundRefunds {
 }
 
 /// Counts as one background refund in flight until it is dropped.
-struct RefundPermit(Arc<watch::Sender<usize>>);
+#[derive(Debug)]
+pub(super) struct RefundPermit(Arc<watch::Sender<usize>>);
 
 impl Drop for RefundPermit {
     fn drop(&mut self) {
@@ -82,6 +83,12 @@ impl BackgroundRefunds {
         admitted.then(|| RefundPermit(Arc::clone(&self.in_flight)))
     }
 
+    /// Counts one more background refund regardless of the maximum, for a task that exists already.
+    pub(super) fn force_permit(&self) -> RefundPermit {
+        self.in_flight.send_modify(|in_flight| *in_flight += 1);
+        RefundPermit(Arc::clone(&self.in_flight))
+    }
+
     /// Like [`try_permit`](Self::try_permit), but logs a warning on failure, because the charge will not be refunded.
     fn permit_or_warn(&self) -> Option<RefundPermit> {
         let permit = self.try_permit();
@@ -110,7 +117,9 @@ pub(crate) struct PendingCheck {
     cluster: ClusterTag,
     /// The policy, key and cost of each limit, by ordinal. Empty for a peek, which charges nothing.
     limits: Vec<(PolicyId, Box<[u8]>, Cost)>,
-    canceled: Arc<AtomicBool>,
+    cancellation: Arc<Cancellation>,
+    /// For a check that takes a permit, receives the error at the deadline, while `outcome` stays pending.
+    timeout: Option<oneshot::Receiver<Error>>,
     outcome: Option<OutcomeReceiver>,
 }
 
@@ -124,14 +133,16 @@ impl PendingCheck {
         overdue_at: Instant,
         ttl: Option<Micros>,
     ) -> Result<PendingCheck, Failure> {
-        let canceled = Arc::new(AtomicBool::new(false));
-        let slot = |deadline| ReplySlot::refundable(deadline, overdue_at, Arc::clone(&canceled));
+        let (cancellation, timeout) = dispatcher.takes_permit(spec).then(Cancellation::at_deadline).unzip();
+        let cancellation = Arc::new(cancellation.unwrap_or_default());
+        let slot = |deadline| ReplySlot::refundable(deadline, overdue_at, Arc::clone(&cancellation));
         let outcome = dispatcher.submit_with_slot(spec, deadline, ttl, slot)?;
         let record = |limit: &Limit<'_>| (limit.policy_id(), limit.key.as_bytes().into(), limit.units());
         let limits = if spec.peek { Vec::new() } else { spec.limits.iter().map(record).collect() };
         let policy = spec.limits.first().and_then(|limit| limit.resolved.as_ref());
         let cluster = policy.map(|policy| policy.cluster).unwrap_or_default();
-        Ok(PendingCheck { dispatcher: Arc::clone(dispatcher), cluster, limits, canceled, outcome: Some(outcome) })
+        let dispatcher = Arc::clone(dispatcher);
+        Ok(PendingCheck { dispatcher, cluster, limits, cancellation, timeout, outcome: Some(outcome) })
     }
 }
 
@@ -139,6 +150,12 @@ impl Future for PendingCheck {
     type Output = Outcome;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Outcome> {
+        if let Some(Poll::Ready(timeout)) = self.timeout.as_mut().map(|timeout| timeout.poll_unpin(cx)) {
+            self.timeout = None;
+            if let Ok(error) = timeout {
+                return Poll::Ready(Err(Failure::Final(error)));
+            }
+        }
         let Some(outcome) = &mut self.outcome else { return Poll::Ready(Err(Failure::Final(Error::abandoned()))) };
         let result = ready!(outcome.poll_unpin(cx));
         self.outcome = None;
@@ -152,7 +169,7 @@ impl Drop for PendingCheck {
         if self.limits.is_empty() {
             return;
         }
-        self.canceled.store(true, Ordering::Relaxed);
+        self.cancellation.cancel();
         let Some(permit) = self.dispatcher.background_refunds.permit_or_warn() else { return };
         let (dispatcher, cluster, limits) =
             (Arc::clone(&self.dispatcher), self.cluster, std::mem::take(&mut self.limits));

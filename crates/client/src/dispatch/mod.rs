@@ -4,16 +4,19 @@
 //! - `retry` and `route_wait` decide whether and when a failed attempt is repeated.
 //! - `multi_shard` runs a check whose keys belong to several shards.
 //! - `leased` decides checks from leases, and `lease_task` renews and settles those.
-//! - `adjust` runs resets, refunds and settlements, and `auto_refund` refunds the charges of canceled calls.
+//! - `adjust` runs resets, adjustments, refunds and settlements, and `auto_refund` refunds the charges of canceled
+//!   calls.
+//! - `permits` renews and releases the permits of concurrency limits.
 //!
-//! This code runs in the caller's task, except for background refunds and lease tasks. The engine sends the queued
-//! commands.
+//! This code runs in the caller's task, except for background refunds and the tasks of leases and permits. The engine
+//! sends the queued commands.
 
-mod adjust;
+pub(crate) mod adjust;
 pub(crate) mod auto_refund;
 mod lease_task;
 mod leased;
 mod multi_shard;
+pub(crate) mod permits;
 mod retry;
 mod route;
 mod route_wait;
@@ -37,11 +40,13 @@ use crate::local::fallback::{FallbackOptions, Fallbacks};
 use crate::local::in_flight::{InFlightGuard, InFlightLimit};
 use crate::local::leases::Leases;
 use crate::queue::outcome::Failure;
-use crate::telemetry::log_sampler::PolicyLogSamplers;
+use crate::telemetry::log_sampler::{LogSampler, PolicyLogSamplers};
 use crate::telemetry::observe::{self, StartTime};
+use crate::time::to_duration;
 use crate::transport::wire::Wire;
 use crate::types::check_spec::CheckSpec;
-use crate::types::decision::Decision;
+use crate::types::decision::{Decision, LOCAL_SHARD, LimitDecision};
+use crate::types::policies::Property;
 use crate::types::topology::Topology;
 
 /// The state behind a client, shared by all its clones and calls.
@@ -57,6 +62,7 @@ pub(crate) struct Dispatcher {
     pub(crate) background_refunds: BackgroundRefunds,
     denial_log: PolicyLogSamplers,
     pub(crate) late_settlement_log: PolicyLogSamplers,
+    lost_permit_log: LogSampler,
     /// Policy names that were still unknown after a wait for a newer policy set.
     unknown_policies: Mutex<UnknownPolicies>,
     /// Until this time, calls wait for the first topology. Afterwards they fail immediately for as long as there is
@@ -94,6 +100,7 @@ impl Dispatcher {
             background_refunds: BackgroundRefunds::new(),
             denial_log: PolicyLogSamplers::default(),
             late_settlement_log: PolicyLogSamplers::default(),
+            lost_permit_log: LogSampler::default(),
             unknown_policies: Mutex::default(),
             connect_deadline,
         }
@@ -121,10 +128,19 @@ impl Dispatcher {
     pub(crate) fn cache_denial(&self, miss: Option<&CacheMiss>, spec: &CheckSpec<'_>, decision: &Decision) {
         if let (Some(denial_cache), Some(miss)) = (&self.denial_cache, miss)
             && !decision.allowed
+            && self.is_stable(spec, decision)
         {
             let ttl = if self.is_denied_by_leased_policy(decision) { caps::LEASED_DENIAL_TTL } else { Duration::MAX };
             denial_cache.insert(miss, spec, decision, ttl);
         }
+    }
+
+    /// Returns whether a repeat of the denied check would be denied too, and change nothing. A permit can be released at
+    /// any moment, and under `block_for` any repeat may be the one that starts a block.
+    fn is_stable(&self, spec: &CheckSpec<'_>, denial: &Decision) -> bool {
+        let lacks_permit =
+            |limit: &LimitDecision| !limit.allowed && self.has_property(&limit.policy, Property::Concurrency);
+        !self.involves(spec, Property::Blocking) && !denial.limits.iter().any(lacks_permit)
     }
 
     /// Runs a validated check on one or several shards, and retries until there is a decision or a final error. If the
@@ -149,7 +165,11 @@ impl Dispatcher {
         if self.is_multi_shard(spec) {
             return multi_shard::run(self, spec, retry, deadline, options).await;
         }
-        let answer = retry_until_final(retry, || self.submit(spec, deadline)).await?;
+        let answer = if self.takes_permit(spec) {
+            retry_until_final(retry, || PendingCheck::submit(self, spec, deadline, deadline, None)).await?
+        } else {
+            retry_until_final(retry, || self.submit(spec, deadline)).await?
+        };
         into_decision(&answer, spec)
     }
 
@@ -179,9 +199,31 @@ impl Dispatcher {
             && !(spec.peek || spec.shadow)
         {
             observe::denied(&self.denial_log, decision);
+            if !decision.allowed && !decision.remembered {
+                self.remember_lockouts(spec, decision);
+            }
         }
         observe::check_finished(start, spec, &result);
         result
+    }
+
+    /// Tells the local fallback about the keys that `denial` shows to be blocked, or to have an override with a limit of 0.
+    fn remember_lockouts(&self, spec: &CheckSpec<'_>, denial: &Decision) {
+        let denied = denial.limits.iter().filter(|limit| !limit.allowed && !limit.shadow);
+        for limit in denied.filter(|limit| limit.receipt.shard != LOCAL_SHARD) {
+            let span = match limit.retry_after {
+                Some(wait) if self.has_property(&limit.policy, Property::Blocking) => {
+                    let routes = self.engine.routes.load();
+                    let block_for = routes.as_ref().and_then(|routes| routes.policies.options(limit.id).block_for);
+                    wait.min(block_for.map(to_duration).unwrap_or_default())
+                }
+                None if limit.limit == 0 && spec.limits.iter().all(|limit| limit.caller_limit != Some(0)) => {
+                    caps::LOCAL_ZERO_LIMIT_TTL
+                }
+                _ => continue,
+            };
+            self.fallbacks.lockouts().insert(&limit.policy, &limit.key, Instant::now() + span);
+        }
     }
 
     /// Returns the decision of the `on_unavailable` fallback for a check that failed with `error`, or the error if no

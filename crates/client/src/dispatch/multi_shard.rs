@@ -152,6 +152,11 @@ impl<'a> ShardResults<'a> {
                 Some(Ok(peeked)) if part.peek_spec.is_some() && peeked.allowed => {
                     results.deferred.push((part, Some(peeked)))
                 }
+                // A peek starts no block, so a limit with `block_for` has to deny the check itself.
+                Some(Ok(peeked)) if part.peek_spec.is_some() && dispatcher.would_block(&peeked) => {
+                    let outcome = part.charge_after_peek(dispatcher, deadline).await;
+                    results.add(part.spec, outcome);
+                }
                 Some(outcome) => results.add(part.spec, outcome),
                 None => {
                     results.may_have_charged |= part.peek_spec.is_none();
@@ -287,10 +292,8 @@ pub(super) fn merge(spec: &CheckSpec<'_>, mut parts: Vec<Decision>) -> Decision 
     let denials = || parts.iter().filter(|part| !part.allowed);
     // A denial without `retry_after` is permanent, so it counts as the longest wait.
     let wait = |part: &&Decision| (part.retry_after.is_none(), part.retry_after);
-    let is_same_limit =
-        |decided: &LimitDecision, wanted: &Limit<'_>| *decided.policy == *wanted.policy && decided.key == wanted.key;
     let decides =
-        |wanted: &Limit<'_>| parts.iter().find(|part| part.limits.iter().any(|decided| is_same_limit(decided, wanted)));
+        |wanted: &Limit<'_>| parts.iter().find(|part| part.limits.iter().any(|decided| decided.is_for(wanted)));
     let mut deciding = denials().max_by_key(wait).or(spec.limits.iter().find_map(decides)).or(parts.first());
     if quorate_core::planted!(FirstWaitTold) {
         deciding = denials().next().or(deciding);
@@ -308,7 +311,7 @@ pub(super) fn merge(spec: &CheckSpec<'_>, mut parts: Vec<Decision>) -> Decision 
     };
     let mut limits: Vec<LimitDecision> = parts.into_iter().flat_map(|part| part.limits).collect();
     for wanted in &spec.limits {
-        if let Some(at) = limits.iter().position(|decided| is_same_limit(decided, wanted)) {
+        if let Some(at) = limits.iter().position(|decided| decided.is_for(wanted)) {
             whole.limits.push(limits.swap_remove(at));
         }
     }

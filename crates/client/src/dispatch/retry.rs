@@ -76,14 +76,18 @@ impl<'a> RetryState<'a> {
 
     fn overload_backoff(&mut self, error: Error) -> Result<Duration, Error> {
         self.rejections = self.rejections.saturating_add(1);
-        let jitter = &self.dispatcher.engine.jitter;
-        let backoff = jitter.lock().unwrap_or_else(PoisonError::into_inner).backoff(self.rejections);
+        let backoff = self.dispatcher.backoff(self.rejections);
         let left = self.deadline.saturating_duration_since(Instant::now());
         if left <= self.fail_fast_margin.max(backoff) { Err(error) } else { Ok(backoff) }
     }
 }
 
 impl Dispatcher {
+    /// Returns a random backoff after `failures` consecutive failures.
+    pub(crate) fn backoff(&self, failures: u32) -> Duration {
+        self.engine.jitter.lock().unwrap_or_else(PoisonError::into_inner).backoff(failures)
+    }
+
     /// Returns `Ok` with the final error if a check should give up after `failure`, and gives `failure` back if the
     /// check should retry.
     pub(crate) fn give_up_or_retry(&self, deadline: Instant, failure: Failure) -> Result<Error, Failure> {

@@ -8,6 +8,8 @@ use crate::queue::Queue;
 use crate::queue::outcome::Failure;
 use crate::queue::routes::Routes;
 use crate::types::check_spec::{CheckSpec, Limit};
+use crate::types::decision::Decision;
+use crate::types::policies::Property;
 
 const KEYS_SPLIT: &str = "a topology change moved the keys to different shards; nothing was charged: retry the call";
 
@@ -50,10 +52,53 @@ impl Dispatcher {
         policy.is_some_and(|policy| matches!(policy.algorithm, Algorithm::LeakyBucket { .. }))
     }
 
+    /// Returns whether the policy called `name` has `property`. For most policies that takes one atomic load.
+    #[inline]
+    pub(crate) fn has_property(&self, name: &str, property: Property) -> bool {
+        self.engine.policy_version.may_have(name, property)
+            && self.engine.routes.load().as_ref().is_some_and(|routes| routes.policies.has_property(name, property))
+    }
+
+    /// Returns whether the policy of any limit of `spec` has `property`.
+    #[inline]
+    pub(crate) fn involves(&self, spec: &CheckSpec<'_>, property: Property) -> bool {
+        spec.limits.iter().any(|limit| self.has_property(limit.policy, property))
+    }
+
+    /// Returns whether a limit with `block_for` denied the peek that got `decision`.
+    pub(super) fn would_block(&self, decision: &Decision) -> bool {
+        decision.limits.iter().any(|limit| !limit.allowed && self.has_property(&limit.policy, Property::Blocking))
+    }
+
+    /// Returns whether granting `spec` would take a permit of a concurrency limit.
+    #[inline]
+    pub(crate) fn takes_permit(&self, spec: &CheckSpec<'_>) -> bool {
+        self.involves(spec, Property::Concurrency) && !spec.peek
+    }
+
+    /// Returns whether a check needs [`decide`](Self::decide) from the start: it may be decided in parts, or it takes a
+    /// permit, which must be released if the caller never gets it.
+    #[inline]
+    pub(crate) fn needs_slow_path(&self, spec: &CheckSpec<'_>) -> bool {
+        self.may_split(spec) || self.takes_permit(spec)
+    }
+
     /// Calls `f` with the policy called `name` in the latest policy set, if there is one.
     #[cfg(feature = "tower")]
     pub(crate) fn with_policy<T>(&self, name: &str, f: impl FnOnce(&quorate_core::Policy) -> T) -> Option<T> {
         self.engine.routes.load().as_ref().and_then(|routes| routes.policies.named(name)).map(f)
+    }
+
+    /// Like [`with_policy`](Self::with_policy), with the policy's options.
+    #[cfg(feature = "tower")]
+    pub(crate) fn with_options<T>(
+        &self,
+        name: &str,
+        f: impl FnOnce(&quorate_core::Policy, &quorate_core::PolicyOptions) -> T,
+    ) -> Option<T> {
+        let routes = self.engine.routes.load();
+        let policies = &routes.as_ref()?.policies;
+        policies.named(name).map(|policy| f(policy, policies.options(policy.id)))
     }
 
     /// Logs a warning if the client has a policy set and `policy` is not in it.

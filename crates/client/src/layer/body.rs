@@ -1,5 +1,6 @@
 //! The response body type, which holds either the inner service's body or the layer's rejection.
 
+use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -7,9 +8,11 @@ use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use pin_project_lite::pin_project;
 
+use crate::dispatch::permits::HeldPermits;
+
 pin_project! {
     /// The body of a response from [`RateLimit`](super::RateLimit): the inner service's body, or the layer's short
-    /// rejection text.
+    /// rejection text. It holds the request's concurrency permits until it ends, fails or is dropped.
     ///
     /// ```
     /// use http_body::Body;
@@ -20,6 +23,8 @@ pin_project! {
     pub struct ResponseBody<B> {
         #[pin]
         inner: Inner<B>,
+        // The permits are only ever dropped, so a panic cannot leave them half changed.
+        permits: AssertUnwindSafe<Option<Box<HeldPermits>>>,
     }
 }
 
@@ -33,12 +38,12 @@ pin_project! {
 }
 
 impl<B> ResponseBody<B> {
-    pub(super) fn passed(body: B) -> Self {
-        ResponseBody { inner: Inner::Passed { body } }
+    pub(super) fn passed(body: B, permits: Option<Box<HeldPermits>>) -> Self {
+        ResponseBody { inner: Inner::Passed { body }, permits: AssertUnwindSafe(permits) }
     }
 
     pub(super) fn rejected(text: Bytes) -> Self {
-        ResponseBody { inner: Inner::Rejected { text } }
+        ResponseBody { inner: Inner::Rejected { text }, permits: AssertUnwindSafe(None) }
     }
 }
 
@@ -54,8 +59,16 @@ impl<B: Body<Data = Bytes>> Body for ResponseBody<B> {
     type Error = B::Error;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
-        match self.project().inner.project() {
-            Projected::Passed { body } => body.poll_frame(cx),
+        let this = self.project();
+        match this.inner.project() {
+            Projected::Passed { mut body } => {
+                let frame = std::task::ready!(body.as_mut().poll_frame(cx));
+                let has_more = || matches!(&frame, Some(Ok(frame)) if frame.is_data()) && !body.is_end_stream();
+                if this.permits.is_some() && !has_more() {
+                    this.permits.0 = None;
+                }
+                Poll::Ready(frame)
+            }
             Projected::Rejected { text } if text.is_empty() => Poll::Ready(None),
             Projected::Rejected { text } => Poll::Ready(Some(Ok(Frame::data(std::mem::take(text))))),
         }

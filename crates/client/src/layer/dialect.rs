@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use http::header::{HeaderName, HeaderValue};
 use http::{HeaderMap, Response, StatusCode};
-use sfv::{FieldType as _, Integer, KeyRef, List, ListEntry, ListSerializer, Parser, StringRef};
+use sfv::{FieldType as _, Integer, KeyRef, List, ListEntry, ListSerializer, ParameterSerializer, Parser, StringRef};
 
 use super::decided::Decided;
+use super::windows::Window;
 use crate::caps;
 use crate::types::decision::{DecidedBy, Decision, LimitDecision};
 
@@ -40,7 +41,8 @@ pub enum Dialect {
     /// only one appears: the one that `RateLimit-Limit` describes, if it is among them.
     Draft6,
     /// Internet-Draft 8: `RateLimit-Policy: "per-user";q=200;w=120` and `RateLimit: "per-user";r=137;t=38` for each
-    /// limit. For a limit that denied, `t` is the wait before a retry, as in `Retry-After`.
+    /// limit. For a limit that denied, `t` is the wait before a retry, as in `Retry-After`. A concurrency limit has
+    /// `qu="concurrent-requests"` in place of `w`.
     Draft8,
     /// Internet-Draft 9: the headers of `Draft8`. The problem document of a 429 also has the draft's type
     /// `quota-exceeded`, its title, and the member `violated-policies`.
@@ -101,13 +103,13 @@ fn number(value: u64) -> HeaderValue {
     HeaderValue::from_str(itoa::Buffer::new().format(value)).expect("digits are a valid header value")
 }
 
-/// Adds the headers of each dialect for a decision that was made `age` ago. `window` returns a policy's window in
-/// seconds, and `now` returns the time since the Unix epoch.
+/// Adds the headers of each dialect for a decision that was made `age` ago. `window` returns a limit's window,
+/// and `now` returns the time since the Unix epoch.
 pub(super) fn add_headers<B>(
     dialects: &[Dialect],
     decision: &Decision,
     age: Duration,
-    window: impl Fn(&str) -> Option<u64>,
+    window: impl Fn(&LimitDecision) -> Window,
     now: impl Fn() -> Duration,
     response: &mut Response<B>,
 ) {
@@ -148,11 +150,15 @@ pub(super) fn add_headers<B>(
                 let (mut policies, mut limits) = (ListSerializer::new(), ListSerializer::new());
                 for limit in enforced() {
                     let Ok(name) = StringRef::from_str(&limit.policy) else { continue };
-                    let quota = [("q", Some(limit.limit)), ("w", window(&limit.policy))];
-                    parameters(policies.bare_item(name), quota);
+                    let window = window(limit);
+                    let quota = [("q", Some(limit.limit)), ("w", window.seconds())];
+                    let policy = parameters(policies.bare_item(name), quota);
+                    if window == Window::Concurrent {
+                        _ = policy.parameter(KeyRef::constant("qu"), StringRef::constant("concurrent-requests"));
+                    }
                     let reset = retry_reset(limit.allowed, limit.retry_after).unwrap_or_else(|| seconds(left(limit)));
                     let state = [("r", Some(limit.remaining)), ("t", Some(reset))];
-                    parameters(limits.bare_item(name), state);
+                    _ = parameters(limits.bare_item(name), state);
                 }
                 append(headers, &POLICY, policies);
                 append(headers, &LIMIT, limits);
@@ -167,7 +173,7 @@ fn list_quotas<'a>(
     headers: &mut HeaderMap,
     limits: impl Iterator<Item = &'a LimitDecision>,
     reported: Option<&'a LimitDecision>,
-    window: impl Fn(&str) -> Option<u64>,
+    window: impl Fn(&LimitDecision) -> Window,
 ) {
     let quota = |entry: &ListEntry| match entry {
         ListEntry::Item(item) => item.bare_item.as_integer(),
@@ -194,7 +200,7 @@ fn list_quotas<'a>(
         let quota = integer(limit.limit);
         if !listed.contains(&quota) {
             listed.push(quota);
-            parameters(list.bare_item(quota), [("w", window(&limit.policy))]);
+            _ = parameters(list.bare_item(quota), [("w", window(limit).seconds())]);
         }
     }
     append(headers, &POLICY, list);
@@ -208,11 +214,14 @@ fn is_denial<B>(response: &Response<B>) -> bool {
         || response.extensions().get::<Decided>().is_some_and(|decided| !decided.allowed)
 }
 
-fn parameters<const N: usize>(item: sfv::ParameterSerializer<&mut String>, named: [(&str, Option<u64>); N]) {
+fn parameters<'a, const N: usize>(
+    item: ParameterSerializer<&'a mut String>,
+    named: [(&str, Option<u64>); N],
+) -> ParameterSerializer<&'a mut String> {
     named.into_iter().fold(item, |item, (name, value)| match (KeyRef::from_str(name), value) {
         (Ok(name), Some(value)) => item.parameter(name, integer(value)),
         _ => item,
-    });
+    })
 }
 
 /// Appends to the header instead of replacing it, because it is a list to which other layers contribute.

@@ -23,10 +23,17 @@
 //! | no decision, and the policy fails closed | 503 with `Retry-After` | `UNAVAILABLE` with `RetryInfo` |
 //! | no key under [`MissingKey::Reject`], or an [ambiguous](Identify::is_ambiguous) key | 400 | `INVALID_ARGUMENT` |
 //! | the layer is misconfigured: an unknown policy, a cost out of range | 500 | `INTERNAL` |
+//! | the cluster refuses the service's credentials, whatever `on_unavailable` says | 500 | `INTERNAL` |
 //!
 //! Each layer logs failed checks, and a server that provides no peer address, at most once per second.
 //!
 //! The layer keeps the inner service's error type, and all clones of a layer share one [`Client`].
+//!
+//! # Concurrency limits
+//!
+//! Under a concurrency policy, the layer holds the request's [permit](crate::Permit) until the response body has ended
+//! or is dropped, or the service has failed. A connection that is upgraded, such as a WebSocket, outlives its response:
+//! take a permit for it in the handler.
 //!
 //! # Several layers
 //!
@@ -114,7 +121,7 @@ impl RateLimitLayer {
     /// Creates a layer that checks `policy` for each request. The policy may be applied to the cluster after the
     /// service starts. Until it exists, the layer rejects requests, and the client logs a warning.
     pub fn new(client: Client, policy: impl Into<Arc<str>>) -> Self {
-        let rule = Rule { policy: policy.into(), key: Arc::new(ClientIp::peer()), cost: None };
+        let rule = Rule::new(policy, ClientIp::peer());
         client.dispatcher.warn_if_policy_unknown(&rule.policy);
         RateLimitLayer { rules: Arc::new(Rules::new(client, rule)) }
     }
@@ -131,6 +138,41 @@ impl RateLimitLayer {
     #[must_use]
     pub fn key(self, key: impl Identify) -> Self {
         self.with(|rules| rules.first.key = Arc::new(key))
+    }
+
+    /// Chooses the policy for each request, for example by the customer's plan. If `choose` returns `None`, the policy
+    /// given to [`new`](Self::new) applies. Each policy counts a key's usage separately.
+    ///
+    /// Never take the name from the request itself, or callers can pick their own limit.
+    ///
+    /// ```
+    /// # fn f(layer: quorate_client::layer::RateLimitLayer) {
+    /// # #[derive(Clone)] struct Account { is_paying: bool }
+    /// use quorate_client::identity::Parts;
+    /// let layer = layer.choose_policy(|request: &Parts| request.extensions.get::<Account>()?.is_paying.then_some("pro"));
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn choose_policy<P: Into<Arc<str>>>(
+        self,
+        choose: impl Fn(&Parts) -> Option<P> + Send + Sync + 'static,
+    ) -> Self {
+        self.with(|rules| rules.choose_policy = Some(Arc::new(move |request: &Parts| choose(request).map(Into::into))))
+    }
+
+    /// Brings the size of the layer's first limit for each request: see [`Limit::limit`](crate::Limit::limit). If `limit`
+    /// returns `None`, the policy's own limit applies. The policy needs `caller_limit = true`.
+    ///
+    /// ```
+    /// # fn f(layer: quorate_client::layer::RateLimitLayer) {
+    /// # #[derive(Clone)] struct Account { seats: u64 }
+    /// use quorate_client::identity::Parts;
+    /// let layer = layer.limit(|request: &Parts| Some(request.extensions.get::<Account>()?.seats * 1_000));
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn limit(self, limit: impl Fn(&Parts) -> Option<u64> + Send + Sync + 'static) -> Self {
+        self.with(|rules| rules.first.limit = Some(Arc::new(limit)))
     }
 
     /// Sets the cost of a request in units: a constant, or a closure that takes the request. The default is 1. It
@@ -161,14 +203,25 @@ impl RateLimitLayer {
     /// ```
     #[must_use]
     pub fn also(self, policy: impl Into<Arc<str>>, key: impl Identify) -> Self {
-        self.with(|rules| rules.others.push(Rule { policy: policy.into(), key: Arc::new(key), cost: None }))
+        self.with(|rules| rules.others.push(Rule::new(policy, key)))
     }
 
     /// Like [`also`](Self::also), but the limit has its own cost.
     #[must_use]
     pub fn also_costing(self, policy: impl Into<Arc<str>>, key: impl Identify, cost: impl RequestCost) -> Self {
         let cost: Arc<dyn RequestCost> = Arc::new(cost);
-        self.with(|rules| rules.others.push(Rule { policy: policy.into(), key: Arc::new(key), cost: Some(cost) }))
+        self.with(|rules| rules.others.push(Rule { cost: Some(cost), ..Rule::new(policy, key) }))
+    }
+
+    /// Like [`also`](Self::also), but each request brings the size of that limit, as with [`limit`](Self::limit).
+    #[must_use]
+    pub fn also_limited(
+        self,
+        policy: impl Into<Arc<str>>,
+        key: impl Identify,
+        limit: impl Fn(&Parts) -> Option<u64> + Send + Sync + 'static,
+    ) -> Self {
+        self.with(|rules| rules.others.push(Rule { limit: Some(Arc::new(limit)), ..Rule::new(policy, key) }))
     }
 
     /// Sets the handling of requests without a key. The default is [`MissingKey::Reject`].

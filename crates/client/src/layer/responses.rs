@@ -13,6 +13,7 @@ use serde::Serialize;
 
 use super::dialect::{Dialect, add_headers, retry_seconds, wait};
 use super::rejection::Rejection;
+use super::windows::Window;
 use crate::caps;
 use crate::error::Error;
 use crate::identity::Parts;
@@ -87,7 +88,7 @@ const QUOTA_EXCEEDED_TITLE: &str = "Quota Exceeded";
 /// ```
 pub fn too_many_requests(decision: &Decision) -> Response<Bytes> {
     let mut response = problem(&denial(decision), &[]);
-    add_headers(&[Dialect::XRateLimit], decision, Duration::ZERO, |_| None, wall::now, &mut response);
+    add_headers(&[Dialect::XRateLimit], decision, Duration::ZERO, |_| Window::Unknown, wall::now, &mut response);
     response
 }
 

@@ -13,10 +13,11 @@ use super::decided::Decided;
 use super::dialect::{Dialect, add_headers};
 use super::missing_key::MissingKey;
 use super::responses::{self, Denied, NoDecision};
-use super::windows;
+use super::windows::{self, Window};
 use crate::calls::check::Check;
 use crate::client::Client;
 use crate::dispatch::auto_refund::RefundGuard;
+use crate::dispatch::permits::{HeldPermits, Stopwatch};
 use crate::dispatch::response_timeout;
 use crate::error::{Error, ErrorKind};
 use crate::identity::{Identify, Parts, bound_key};
@@ -24,7 +25,7 @@ use crate::local::fallback::{Fallback, fail_open_decision};
 use crate::telemetry::log_sampler::LogSampler;
 use crate::transport::wall;
 use crate::types::check_spec::{CheckSpec, Limit, limit};
-use crate::types::decision::Decision;
+use crate::types::decision::{Decision, LimitDecision};
 
 /// The key shared by all requests without one, under `MissingKey::Anonymous`.
 const ANONYMOUS: &str = "%anonymous";
@@ -32,6 +33,8 @@ const ANONYMOUS: &str = "%anonymous";
 /// The cause recorded in the placeholder decision if a limit in shadow mode finds no key.
 const NO_KEY: &str = "the request has no rate limit key, so no limit was checked";
 
+type ChoosePolicy = dyn Fn(&Parts) -> Option<Arc<str>> + Send + Sync;
+type ChooseLimit = dyn Fn(&Parts) -> Option<u64> + Send + Sync;
 type OnDenied = dyn Fn(&Denied<'_>, Response<Bytes>) -> Response<Bytes> + Send + Sync;
 type OnMissingKey = dyn Fn(&Parts, Response<Bytes>) -> Response<Bytes> + Send + Sync;
 type OnNoDecision = dyn Fn(&NoDecision<'_>, Response<Bytes>) -> Response<Bytes> + Send + Sync;
@@ -43,12 +46,22 @@ pub(super) struct Rule {
     pub(super) key: Arc<dyn Identify>,
     /// If `None`, the layer's cost applies.
     pub(super) cost: Option<Arc<dyn RequestCost>>,
+    /// Returns the size of the limit for a request, if the service brings it.
+    pub(super) limit: Option<Arc<ChooseLimit>>,
+}
+
+impl Rule {
+    pub(super) fn new(policy: impl Into<Arc<str>>, key: impl Identify) -> Rule {
+        Rule { policy: policy.into(), key: Arc::new(key), cost: None, limit: None }
+    }
 }
 
 #[derive(Clone)]
 pub(super) struct Rules {
     client: Client,
     pub(super) first: Rule,
+    /// Returns the policy that replaces that of `first` for a request.
+    pub(super) choose_policy: Option<Arc<ChoosePolicy>>,
     pub(super) others: Vec<Rule>,
     pub(super) cost: Arc<dyn RequestCost>,
     pub(super) missing: MissingKey,
@@ -69,8 +82,9 @@ pub(super) struct Rules {
 
 /// The outcome of checking a request.
 pub(super) enum Verdict {
-    /// Forward the request. Holds the decision and the delay to wait first, or `None` if all limits were skipped.
-    Pass(Option<(Decided, Duration)>),
+    /// Forward the request. Holds the decision and the delay to wait first, or `None` if all limits were skipped,
+    /// and the request's permits.
+    Pass(Option<(Decided, Duration)>, Option<Box<HeldPermits>>),
     Reject(Response<Bytes>),
 }
 
@@ -78,7 +92,7 @@ pub(super) enum Verdict {
 /// extension nor another layer's decision.
 fn pass_undecided(why: Error) -> Verdict {
     let decision = Decision { degraded: true, cause: Some(why), ..fail_open_decision(PolicyVersion::default()) };
-    Verdict::Pass(Some((Decided::new(decision), Duration::ZERO)))
+    Verdict::Pass(Some((Decided::new(decision), Duration::ZERO)), None)
 }
 
 impl Rules {
@@ -86,6 +100,7 @@ impl Rules {
         Rules {
             client,
             first,
+            choose_policy: None,
             others: Vec::new(),
             cost: Arc::new(1),
             missing: MissingKey::default(),
@@ -114,20 +129,27 @@ impl Rules {
         std::iter::once(&self.first).chain(&self.others)
     }
 
+    /// Returns each rule with the name of its policy, which is `first` for the first rule.
+    fn named<'a>(&'a self, first: &'a str) -> impl Iterator<Item = (&'a str, &'a Rule)> {
+        std::iter::once((first, &self.first)).chain(self.others.iter().map(|rule| (&*rule.policy, rule)))
+    }
+
     /// Checks all limits that apply to the request.
     pub(super) async fn check_request(&self, request: &Parts) -> Verdict {
+        let chosen = self.choose_policy.as_ref().and_then(|choose| choose(request));
+        let first = chosen.as_deref().unwrap_or(&self.first.policy);
         let mut spec = CheckSpec { shadow: self.shadow, ..CheckSpec::default() };
         let mut is_shadowed = false;
-        for rule in self.all() {
-            match self.limit(rule, request) {
+        for (policy, rule) in self.named(first) {
+            match self.limit(policy, rule, request) {
                 Some(limit) => spec.limits.push(limit),
                 None if self.missing == MissingKey::Skip && !rule.key.is_ambiguous(request) => {}
-                None if self.shadow || self.is_unenforced(&rule.policy) => is_shadowed = true,
-                None => return self.reject_missing_key(request, rule),
+                None if self.shadow || self.is_unenforced(policy) => is_shadowed = true,
+                None => return self.reject_missing_key(request, policy),
             }
         }
         if spec.limits.is_empty() {
-            return if is_shadowed { pass_undecided(Error::invalid(NO_KEY)) } else { Verdict::Pass(None) };
+            return if is_shadowed { pass_undecided(Error::invalid(NO_KEY)) } else { Verdict::Pass(None, None) };
         }
         let mut check = Check::new(&self.client.dispatcher, spec);
         if let Some(delay) = self.max_delay {
@@ -140,13 +162,13 @@ impl Rules {
             check = check.on_unavailable(fallback);
         }
         match check.await {
-            Ok(decision) => self.handle_decision(request, decision),
-            Err(error) => self.handle_error(request, error),
+            Ok(decision) => self.handle_decision(request, first, decision),
+            Err(error) => self.handle_error(request, first, error),
         }
     }
 
     /// Returns the limit to check for `rule`, or `None` if the request has no usable key.
-    fn limit<'a>(&self, rule: &'a Rule, request: &Parts) -> Option<Limit<'a>> {
+    fn limit<'a>(&self, policy: &'a str, rule: &Rule, request: &Parts) -> Option<Limit<'a>> {
         let key = rule.key.identify(request).filter(|key| !key.is_empty());
         if key.is_none() {
             self.log_missing_key(request, rule);
@@ -155,7 +177,8 @@ impl Rules {
             None if self.missing == MissingKey::Anonymous && !rule.key.is_ambiguous(request) => ANONYMOUS.to_owned(),
             key => key?,
         };
-        Some(limit(&rule.policy, bound_key(key)).cost(self.cost(rule, request)))
+        let caller_limit = rule.limit.as_ref().and_then(|choose| choose(request));
+        Some(Limit { caller_limit, ..limit(policy, bound_key(key)).cost(self.cost(rule, request)) })
     }
 
     /// Returns whether the policy is in shadow mode or disabled.
@@ -183,22 +206,24 @@ impl Rules {
         }
     }
 
-    fn reject_missing_key(&self, request: &Parts, rule: &Rule) -> Verdict {
-        let response = responses::missing_key(request, &rule.policy);
+    fn reject_missing_key(&self, request: &Parts, policy: &str) -> Verdict {
+        let response = responses::missing_key(request, policy);
         Verdict::Reject(match &self.on_missing_key {
             Some(customize) => customize(request, response),
             None => response,
         })
     }
 
-    fn handle_decision(&self, request: &Parts, mut decision: Decision) -> Verdict {
+    fn handle_decision(&self, request: &Parts, first: &str, mut decision: Decision) -> Verdict {
         if decision.allowed || self.shadow {
             if !decision.allowed {
-                tracing::debug!(policy = &*self.first.policy, "shadow mode passed a request that a limit denied");
+                tracing::debug!(policy = first, "shadow mode passed a request that a limit denied");
             }
             // Take the delay out of the decision, so that the service does not wait for it a second time.
             let wait = if self.wait_turn && !self.shadow { decision.delay.take() } else { None };
-            return Verdict::Pass(Some((Decided::new(decision), wait.unwrap_or_default())));
+            let dispatcher = &self.client.dispatcher;
+            let permits = HeldPermits::take(dispatcher, &mut decision, || Stopwatch::start(dispatcher)).map(Box::new);
+            return Verdict::Pass(Some((Decided::new(decision), wait.unwrap_or_default())), permits);
         }
         let decided = Decided::new(decision);
         let mut response = responses::denied(request, &decided, &self.dialects);
@@ -210,14 +235,16 @@ impl Rules {
         Verdict::Reject(response)
     }
 
-    fn handle_error(&self, request: &Parts, error: Error) -> Verdict {
+    fn handle_error(&self, request: &Parts, first: &str, error: Error) -> Verdict {
         use ErrorKind::{Conflict, CostAboveMax, Forbidden, Invalid, NotFound, UnknownPolicy};
         let is_misconfigured = matches!(error.kind(), Invalid | UnknownPolicy | NotFound | Conflict | Forbidden);
         if error.kind() != CostAboveMax
             && let Some(before) = self.no_decision_log.sample(Instant::now())
         {
-            let policy = &*self.first.policy;
-            if is_misconfigured {
+            let policy = first;
+            if error.kind() == Forbidden {
+                tracing::error!(policy, %error, before, "the cluster refuses this service's rate limit checks");
+            } else if is_misconfigured {
                 tracing::error!(policy, %error, before, "the rate limit layer is misconfigured");
             } else {
                 tracing::warn!(policy, %error, before, "a request got no rate limit decision");
@@ -231,11 +258,11 @@ impl Rules {
         }
         let mut response = match error.kind() {
             CostAboveMax => {
-                let is_exceeded = |rule: &&Rule| self.is_above_max(&rule.policy, self.cost(rule, request));
-                let rule = self.all().find(is_exceeded).unwrap_or(&self.first);
-                responses::cost_above_max(request, &rule.policy, &self.dialects)
+                let exceeded =
+                    self.named(first).find(|(policy, rule)| self.is_above_max(policy, self.cost(rule, request)));
+                responses::cost_above_max(request, exceeded.map_or(first, |(policy, _)| policy), &self.dialects)
             }
-            _ => responses::unavailable(request, self.all().map(|rule| &*rule.policy).collect()),
+            _ => responses::unavailable(request, self.named(first).map(|(policy, _)| policy).collect()),
         };
         if let Some(customize) = &self.on_no_decision {
             response = customize(&NoDecision { request, error: &error }, response);
@@ -248,7 +275,12 @@ impl Rules {
         if self.shadow || self.dialects.is_empty() {
             return;
         }
-        let window = |policy: &str| self.client.dispatcher.with_policy(policy, windows::window);
+        let window = |limit: &LimitDecision| {
+            let window = self.client.dispatcher.with_options(&limit.policy, |policy, options| {
+                windows::of_limit(policy, options, limit, decided.aged_by)
+            });
+            window.unwrap_or(Window::Unknown)
+        };
         add_headers(&self.dialects, decided, decided.age(), window, wall::now, response);
     }
 

@@ -67,8 +67,8 @@ where
         let rules = self.rules.clone();
         ResponseFuture(Box::pin(async move {
             let (mut parts, body) = request.into_parts();
-            let passed = match rules.check_request(&parts).await {
-                Verdict::Pass(passed) => passed,
+            let (passed, permits) = match rules.check_request(&parts).await {
+                Verdict::Pass(passed, permits) => (passed, permits),
                 Verdict::Reject(response) => return Ok(response.map(ResponseBody::rejected)),
             };
             if let Some((decided, wait)) = &passed {
@@ -84,7 +84,7 @@ where
             if let Some((decided, _)) = &passed {
                 rules.add_headers(decided, &mut response);
             }
-            Ok(response.map(ResponseBody::passed))
+            Ok(response.map(|body| ResponseBody::passed(body, permits)))
         }))
     }
 }

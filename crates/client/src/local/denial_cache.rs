@@ -1,9 +1,9 @@
 //! The denial cache: a repeat of a recently denied check is answered without a round trip.
 //!
 //! A limit recovers only with time, and other callers' charges only deplete it. So a denial stays valid until its
-//! `retry_after`, unless units are returned. This client's own refunds, settlements and resets invalidate the entry.
-//! Those of other clients, and a newer policy set that this client has not received, can go unnoticed for up to the
-//! cache's TTL.
+//! `retry_after`, unless units are returned. This client's own refunds, settlements, adjustments and resets
+//! invalidate the entry. Those of other clients, a change of the key's override, and a newer policy set that this
+//! client has not received can go unnoticed for up to the cache's TTL.
 //!
 //! ```text
 //!              sent           received                         denied until
@@ -57,6 +57,8 @@ struct Slot {
 struct CachedDenial {
     decision: Decision,
     max_delay: Option<Duration>,
+    /// The size that the caller brought for each limit, if any.
+    caller_limits: SmallVec<[Option<u64>; 1]>,
     invalidations: Counters,
     received: Instant,
     until: Instant,
@@ -138,6 +140,7 @@ impl DenialCache {
         let denial = CachedDenial {
             decision,
             max_delay: spec.max_delay,
+            caller_limits: spec.limits.iter().map(|limit| limit.caller_limit).collect(),
             invalidations: miss.invalidations.clone(),
             received,
             until,
@@ -164,6 +167,9 @@ impl DenialCache {
             invalidations.push(self.counter(hasher.finish()).load(Ordering::Acquire));
             hasher.write_u64(all);
             hash_cost(&mut hasher, limit.cost);
+            if let Some(units) = limit.caller_limit {
+                hasher.write_u64(units);
+            }
             hasher.write(limit.policy.as_bytes());
             all = hasher.finish();
         }
@@ -203,9 +209,8 @@ impl CachedDenial {
             && self.max_delay == spec.max_delay
             && !spec.peek
             && self.decision.limits.len() == spec.limits.len()
-            && limits().all(|(cached, wanted)| {
-                is_same_cost(cached.cost, wanted.cost) && cached.key == wanted.key && *cached.policy == *wanted.policy
-            })
+            && limits().all(|(cached, wanted)| is_same_cost(cached.cost, wanted.cost) && cached.is_for(wanted))
+            && self.caller_limits.iter().zip(&spec.limits).all(|(cached, wanted)| *cached == wanted.caller_limit)
     }
 
     /// Returns a copy of the denial, with its wait times reduced by the time since it was received.
@@ -228,6 +233,7 @@ impl CachedDenial {
             retry_after: self.decision.retry_after.map(age),
             reset_after: age(self.decision.reset_after),
             remembered: true,
+            aged_by: passed,
             limits,
             cause: None,
             ..self.decision

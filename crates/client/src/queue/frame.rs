@@ -27,14 +27,16 @@ pub(crate) enum Operation<'a, 'q> {
     Settle { part: &'a ShardCharge, ttl: Micros, actual: &'a [Cost] },
     Reserve { spec: &'a CheckSpec<'q>, ttl: Micros },
     Reset(&'a CheckSpec<'q>),
+    Adjust { spec: &'a CheckSpec<'q>, units: i64 },
+    Renew(&'a ShardCharge),
 }
 
 impl Operation<'_, '_> {
     /// Returns the total length of the command's keys in bytes.
     pub(crate) fn bytes(&self) -> usize {
         match self {
-            Operation::Refund(part) | Operation::Settle { part, .. } => part.bytes(),
-            Operation::Reserve { spec, .. } | Operation::Reset(spec) => spec.bytes(),
+            Operation::Refund(part) | Operation::Renew(part) | Operation::Settle { part, .. } => part.bytes(),
+            Operation::Reserve { spec, .. } | Operation::Reset(spec) | Operation::Adjust { spec, .. } => spec.bytes(),
         }
     }
 }
@@ -93,7 +95,12 @@ impl FrameBuilder {
         let limits = limit_refs(spec);
         self.bytes += spec.bytes();
         let position = self.push_slot(version, slot);
-        self.packer.check(position, &limits, spec.peek, spec.max_delay.map(to_micros));
+        let max_delay = spec.max_delay.map(to_micros);
+        if spec.limits.iter().all(|limit| limit.caller_limit.is_none()) {
+            self.packer.check(position, &limits, spec.peek, max_delay);
+        } else {
+            self.packer.check_with_limits(position, &limits, &caller_limits(spec), spec.peek, max_delay);
+        }
     }
 
     pub(crate) fn operation(&mut self, operation: &Operation<'_, '_>, version: u64, slot: ReplySlot) {
@@ -105,10 +112,19 @@ impl FrameBuilder {
                 let settled: Vec<_> = part.charges().into_iter().zip(actual.iter().copied()).collect();
                 self.packer.settle(position, &part.receipt, *ttl, &settled);
             }
-            Operation::Reserve { spec, ttl } => self.packer.reserve(position, &limit_refs(spec), *ttl),
+            Operation::Renew(part) => self.packer.renew(position, &part.receipt, &part.charges()),
+            Operation::Reserve { spec, ttl } if spec.is_lease => self.packer.lease(position, &limit_refs(spec), *ttl),
+            Operation::Reserve { spec, ttl } => {
+                self.packer.reserve_with_limits(position, &limit_refs(spec), &caller_limits(spec), *ttl);
+            }
+            Operation::Adjust { spec, units } => {
+                for limit in &spec.limits {
+                    self.packer.adjust(position, limit.policy_id(), limit.key.as_bytes(), *units);
+                }
+            }
             Operation::Reset(spec) => {
                 for limit in &spec.limits {
-                    self.packer.reset(position, limit.policy_id(), limit.key.as_bytes());
+                    self.packer.reset_and_report(position, limit.policy_id(), limit.key.as_bytes());
                 }
             }
         }
@@ -231,6 +247,9 @@ fn expire(
         if slot.take_overdue(now) {
             (hooks.on_overdue)();
         }
+        if may_have_run && slot.deadline() <= now {
+            slot.cancel_at_deadline(hooks.error);
+        }
         let is_late = slot.deadline() <= now;
         if !is_late && slot.is_awaited(may_have_run) {
             let due = slot.due();
@@ -253,6 +272,10 @@ fn limit_refs<'a>(spec: &'a CheckSpec<'_>) -> SmallVec<[LimitRef<'a>; 1]> {
     spec.limits.iter().map(limit).collect()
 }
 
+fn caller_limits(spec: &CheckSpec<'_>) -> SmallVec<[Option<u64>; 1]> {
+    spec.limits.iter().map(|limit| limit.caller_limit).collect()
+}
+
 /// Returns a copy of `frame` with only the commands whose position passes `keep`. The positions are listed explicitly,
 /// so they stay the same.
 fn select(frame: &v1::Frame, keep: impl Fn(u32) -> bool) -> v1::Frame {
@@ -271,6 +294,7 @@ fn select(frame: &v1::Frame, keep: impl Fn(u32) -> bool) -> v1::Frame {
             copy(&mut out.flags, &frame.flags, at..at + 1);
             copy(&mut out.max_delays_us, &frame.max_delays_us, at..at + 1);
             copy(&mut out.costs, &frame.costs, limits.clone());
+            copy(&mut out.caller_limits, &frame.caller_limits, limits.clone());
             copy(&mut out.policies, &frame.policies, limits.clone());
             out.key_lengths.extend_from_slice(lengths);
             keys.extend_from_slice(frame.keys.get(key..key + bytes).unwrap_or_default());

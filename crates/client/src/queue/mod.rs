@@ -97,7 +97,7 @@ impl Queue {
 
     /// Queues a command other than a check.
     pub(crate) fn operation(&self, operation: &Operation<'_, '_>, version: u64, slot: ReplySlot) {
-        // Refunds, settlements and resets bypass the congestion window, because they free capacity.
+        // Only reservations ask for something new. The other operations free capacity, or record what has happened.
         let windowed = matches!(operation, Operation::Reserve { .. });
         self.push(operation.bytes(), windowed, slot, |frame, slot| frame.operation(operation, version, slot))
     }

@@ -1,8 +1,8 @@
 //! The two ends of the channel that carries a command's outcome from the engine to its caller.
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 
 use futures::FutureExt as _;
@@ -36,11 +36,35 @@ pub(crate) struct ReplySlot {
     overdue_at: Option<Instant>,
 }
 
+/// Tells the engine that the caller of a refundable command has stopped waiting.
+#[derive(Debug, Default)]
+pub(crate) struct Cancellation {
+    is_canceled: AtomicBool,
+    /// If set, the deadline cancels the command too, and the caller gets its error here.
+    on_timeout: Mutex<Option<oneshot::Sender<Error>>>,
+}
+
+impl Cancellation {
+    /// Returns a cancellation that the command's deadline triggers, and the receiver of the resulting error.
+    pub(crate) fn at_deadline() -> (Cancellation, oneshot::Receiver<Error>) {
+        let (sender, receiver) = oneshot::channel();
+        (Cancellation { on_timeout: Mutex::new(Some(sender)), ..Cancellation::default() }, receiver)
+    }
+
+    pub(crate) fn cancel(&self) {
+        self.is_canceled.store(true, Ordering::Relaxed);
+    }
+
+    fn is_canceled(&self) -> bool {
+        self.is_canceled.load(Ordering::Relaxed)
+    }
+}
+
 #[derive(Debug)]
 enum Reply {
     Single(oneshot::Sender<Outcome>),
-    /// The flag is set if the caller has canceled, in which case the outcome is needed only to refund the charge.
-    Refundable(oneshot::Sender<Outcome>, Arc<AtomicBool>),
+    /// Once the caller has canceled, the outcome is needed only to refund the charge.
+    Refundable(oneshot::Sender<Outcome>, Arc<Cancellation>),
     Batched(ResultSlot),
 }
 
@@ -51,15 +75,15 @@ impl ReplySlot {
         (ReplySlot::new(Reply::Single(reply), deadline), OutcomeReceiver(outcome))
     }
 
-    /// Like [`single`](Self::single), for a command that is refunded if the caller sets `canceled`. The circuit breaker
+    /// Like [`single`](Self::single), for a command that is refunded if the caller cancels it. The circuit breaker
     /// counts it as timed out at `overdue_at`, when the caller may turn to the fallback.
     pub(crate) fn refundable(
         deadline: Instant,
         overdue_at: Instant,
-        canceled: Arc<AtomicBool>,
+        cancellation: Arc<Cancellation>,
     ) -> (ReplySlot, OutcomeReceiver) {
         let (reply, outcome) = oneshot::channel();
-        let slot = ReplySlot::new(Reply::Refundable(reply, canceled), deadline);
+        let slot = ReplySlot::new(Reply::Refundable(reply, cancellation), deadline);
         (ReplySlot { overdue_at: Some(overdue_at.min(deadline)), ..slot }, OutcomeReceiver(outcome))
     }
 
@@ -76,7 +100,7 @@ impl ReplySlot {
     /// refund.
     pub(crate) fn deadline(&self) -> Instant {
         match &self.reply {
-            Reply::Refundable(_, canceled) if canceled.load(Ordering::Relaxed) => {
+            Reply::Refundable(_, cancellation) if cancellation.is_canceled() => {
                 self.deadline + caps::BACKGROUND_REFUND_TIMEOUT
             }
             _ => self.deadline,
@@ -93,12 +117,22 @@ impl ReplySlot {
         self.overdue_at.take_if(|overdue_at| *overdue_at <= now).is_some()
     }
 
+    /// If the deadline is meant to cancel this command, gives the caller `error` and keeps waiting for the outcome.
+    pub(crate) fn cancel_at_deadline(&self, error: &dyn Fn() -> Error) {
+        if let Reply::Refundable(_, cancellation) = &self.reply
+            && let Some(caller) = cancellation.on_timeout.lock().unwrap_or_else(PoisonError::into_inner).take()
+        {
+            cancellation.cancel();
+            drop(caller.send(error()));
+        }
+    }
+
     /// Returns whether the outcome is still needed: by the caller, or for a refund if the command `may_have_run`.
     pub(crate) fn is_awaited(&self, may_have_run: bool) -> bool {
         match &self.reply {
             Reply::Single(reply) => !reply.is_closed(),
-            Reply::Refundable(reply, canceled) => {
-                !reply.is_closed() && (may_have_run || !canceled.load(Ordering::Relaxed))
+            Reply::Refundable(reply, cancellation) => {
+                !reply.is_closed() && (may_have_run || !cancellation.is_canceled())
             }
             Reply::Batched(result_slot) => result_slot.is_awaited(),
         }

@@ -13,7 +13,7 @@ use tokio::task::coop::cooperative;
 use tokio::time::Instant;
 use tracing::{Instrument as _, Level};
 
-use super::log_sampler::PolicyLogSamplers;
+use super::log_sampler::{LogSampler, PolicyLogSamplers};
 use crate::error::{Error, ErrorKind};
 use crate::types::check_spec::CheckSpec;
 use crate::types::decision::{DecidedBy, Decision, LimitDecision};
@@ -99,6 +99,19 @@ pub(crate) fn late_settlement(log: &PolicyLogSamplers, limit: &LimitDecision, tt
             ?ttl,
             times,
             "a reservation was settled after its TTL expired, so its full cost stays charged; use a longer ttl"
+        );
+    }
+}
+
+/// Logs that a permit was lost while it was held. `cause` is the error of the last renewal, if that failed.
+pub(crate) fn permit_lost(log: &LogSampler, policy: &str, cause: Option<&Error>) {
+    if let Some(before) = log.sample(Instant::now()) {
+        let error = cause.map(tracing::field::display);
+        tracing::warn!(
+            policy,
+            error,
+            before,
+            "a permit could not be renewed, so its work no longer counts as in progress"
         );
     }
 }

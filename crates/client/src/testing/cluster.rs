@@ -9,6 +9,7 @@ use quorate_core::{Policy, PolicySpec};
 use super::fake_shard::Forced;
 use super::nodes::{Nodes, Setup};
 use super::outcome::FrameOutcome;
+use crate::admin::NewOverride;
 use crate::builder::ClientBuilder;
 use crate::caps;
 use crate::client::Client;
@@ -169,7 +170,7 @@ impl FakeCluster {
     }
 
     /// Advances the cluster's clock, up to a total of 100 years. The clients' cached denials age with it, but their
-    /// other timers do not.
+    /// other timers do not. So a permit that is held gets no renewal meanwhile, and is lost after its `ttl`.
     pub fn advance(&self, by: Duration) {
         self.nodes.advance(by);
     }
@@ -205,6 +206,35 @@ impl FakeCluster {
         all.extend(new);
         self.nodes.apply_specs(all);
         Ok(())
+    }
+
+    /// Sets a key's override, like [`Admin::override_set`](crate::admin::Admin::override_set). As with a real cluster,
+    /// clients may serve cached denials for up to another second of cluster time; skip it with
+    /// [`advance`](Self::advance).
+    ///
+    /// ```
+    /// # use quorate_client::{admin::NewOverride, testing::FakeCluster};
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), quorate_client::Error> {
+    /// let cluster = FakeCluster::from_toml("[[policy]]\nname = \"p\"\nalgorithm = \"fixed_window\"\nlimit = 9\nwindow = \"1h\"\n")?;
+    /// cluster.set_override(NewOverride::new("p", "acme").limit(90))?;
+    /// assert_eq!(cluster.connect().await?.check("p", "acme").await?.remaining, 89);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// [`ErrorKind::UnknownPolicy`](crate::ErrorKind::UnknownPolicy) if the policy does not exist, and
+    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if the numbers do not suit it.
+    pub fn set_override(&self, new: NewOverride) -> Result<(), Error> {
+        self.nodes.set_override(new)
+    }
+
+    /// Removes a key's override, and returns whether it had one.
+    ///
+    /// # Errors
+    /// [`ErrorKind::UnknownPolicy`](crate::ErrorKind::UnknownPolicy) if the policy does not exist.
+    pub fn remove_override(&self, policy: &str, key: &str) -> Result<bool, Error> {
+        self.nodes.remove_override(policy, key)
     }
 
     /// Takes all nodes down, which breaks existing connections and refuses new ones, or brings them back up.
@@ -330,7 +360,8 @@ impl FakeCluster {
         self.nodes.false_positives(policy)
     }
 
-    /// Returns the units currently available to the key, or `None` if the policy does not exist or is disabled.
+    /// Returns the units currently available to the key, or `None` if the policy does not exist or is disabled,
+    /// or the key is unlimited.
     pub fn remaining(&self, policy: &str, key: &str) -> Option<u64> {
         Some(self.nodes.peek(policy, key)?.limits.first()?.remaining)
     }

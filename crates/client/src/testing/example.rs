@@ -38,6 +38,11 @@ name = "calls-to-partner"
 algorithm = "leaky_bucket"
 queue = 20
 rate = "5/s"
+[[policy]]
+name = "exports"
+algorithm = "concurrency"
+limit = 2
+ttl = "30s"
 "#;
 
 /// Runs `example` with a client of a new fake cluster.

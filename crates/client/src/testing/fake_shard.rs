@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, HashMap};
 
 use quorate_core::{
-    Answer, Batch, Command, CommandGroup, CommandResult, Decision, Fingerprint, FrameId, Index, Limit, Micros,
-    PolicyId, Receipt, Refusal, Sequence, SessionId, Shard, ShardId, Stamp, Term,
+    Answer, Check, Command, CommandGroup, CommandResult, Decision, Fingerprint, FrameId, Index, Limit, LogEntry,
+    Micros, Operation, PolicyCatalog, PolicyChange, PolicyId, Receipt, Refusal, Sequence, SessionId, Shard, ShardId,
+    ShardVersion, Stamp, Step, Term,
 };
 
 /// The counters for one key under one policy. The `FakeCluster` methods with the same names describe them.
@@ -32,7 +33,7 @@ pub(super) struct Audit {
     /// The first answer for each log index and position in the entry.
     pub(super) decided: HashMap<(u64, u32), Answer>,
     /// The first command received for each session, sequence number and position in the frame.
-    numbered: HashMap<(u64, u64, u32), Command>,
+    numbered: HashMap<(u64, u64, u32), Request>,
     /// Descriptions of the protocol violations found.
     pub(super) violations: Vec<String>,
 }
@@ -47,13 +48,34 @@ pub(super) struct FakeShard {
     pub(super) audit: Option<Audit>,
 }
 
-/// The commands of a frame, each with its position in the frame.
-pub(super) type Commands = Vec<(u32, Command)>;
+/// A command or an operation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Request {
+    Command(Command),
+    Operation(Operation),
+}
+
+impl Request {
+    /// Returns the check of a request that asks for a decision.
+    fn check(&self) -> Option<&Check> {
+        match self {
+            Request::Command(Command::Check(check) | Command::Reserve { check, .. })
+            | Request::Operation(Operation::Check { check, .. } | Operation::Lease { check, .. }) => Some(check),
+            _ => None,
+        }
+    }
+}
+
+/// The requests of a frame, each with its position in the frame, in that order.
+pub(super) type Commands = Vec<(u32, Request)>;
 
 impl FakeShard {
     pub(super) fn new(id: ShardId, range: quorate_core::HashRange, leader: u64, audited: bool) -> FakeShard {
+        let mut shard = Shard::new(id, range);
+        let upgraded = shard.apply_entry(Term(1), Index(0), &LogEntry::Upgrade(ShardVersion::NEWEST), false);
+        debug_assert!(upgraded.is_ok(), "every shard accepts an upgrade");
         FakeShard {
-            shard: Shard::new(id, range),
+            shard,
             index: 0,
             term: 1,
             leader,
@@ -70,7 +92,7 @@ impl FakeShard {
     /// Closes every session without notifying its client.
     pub(super) fn expire_sessions(&mut self, stamp: Stamp) {
         for session in std::mem::take(&mut self.sessions) {
-            self.apply(stamp, None, vec![(0, Command::CloseSession(session))]);
+            self.apply(stamp, None, vec![(0, Request::Command(Command::CloseSession(session)))]);
         }
     }
 
@@ -79,7 +101,7 @@ impl FakeShard {
         let ahead = Sequence(1 << 20);
         for session in self.sessions.clone() {
             let frame = FrameId { session, sequence: ahead, lowest_unanswered: ahead };
-            self.apply(stamp, Some(frame), vec![(0, Command::Tick)]);
+            self.apply(stamp, Some(frame), vec![(0, Request::Command(Command::Tick))]);
         }
     }
 
@@ -108,12 +130,14 @@ impl FakeShard {
         if forced.is_empty() {
             return self.apply(stamp, frame, commands);
         }
-        let force = |command: &Command| limits(command).iter().find_map(|limit| forced.get(&limit.policy)).copied();
+        let force = |command: &Request| limits(command).iter().find_map(|limit| forced.get(&limit.policy)).copied();
         let (overridden, free): (Commands, Commands) = commands.into_iter().partition(|(_, one)| force(one).is_some());
         let mut answers = if free.is_empty() { Vec::new() } else { self.apply(stamp, frame, free) };
         for (place, command) in overridden {
             // Apply a no-op, so that the forced answer has a unique receipt.
-            let Some(ticked) = self.apply(stamp, None, vec![(place, Command::Tick)]).pop() else { continue };
+            let Some(ticked) = self.apply(stamp, None, vec![(place, Request::Command(Command::Tick))]).pop() else {
+                continue;
+            };
             let answer = match force(&command) {
                 Some(Forced::TableFull) | None => Answer::Refused(Refusal::TableFull),
                 Some(Forced::Denial(_)) => self.deny(stamp, &command, forced),
@@ -125,8 +149,8 @@ impl FakeShard {
     }
 
     /// Builds the forced denial for a check. A limit in shadow mode reports the denial without denying the check.
-    fn deny(&self, stamp: Stamp, command: &Command, forced: &BTreeMap<PolicyId, Forced>) -> Answer {
-        let (Command::Check(check) | Command::Reserve { check, .. }) = command else { return Answer::Done };
+    fn deny(&self, stamp: Stamp, command: &Request, forced: &BTreeMap<PolicyId, Forced>) -> Answer {
+        let Some(check) = command.check() else { return Answer::Done };
         let mut answer = self.shard.evaluate(stamp, check);
         let Answer::Decision(decision) = &mut answer else { return answer };
         for limit in &mut decision.limits {
@@ -142,7 +166,7 @@ impl FakeShard {
     /// Denies the checks without writing a log entry.
     pub(super) fn deny_unlogged(&self, stamp: Stamp, commands: &Commands) -> Vec<CommandResult> {
         let (shard, term, index) = (self.shard.id(), Term(self.term), Index(self.index));
-        let deny = |(place, command): &(u32, Command)| {
+        let deny = |(place, command): &(u32, Request)| {
             let denial = Forced::Denial(Some(Micros(1_000)));
             let forced = limits(command).iter().map(|limit| (limit.policy, denial)).collect();
             let receipt = Receipt { shard, term, index, place: Receipt::UNLOGGED, stamp };
@@ -152,11 +176,16 @@ impl FakeShard {
     }
 
     pub(super) fn apply(&mut self, stamp: Stamp, frame: Option<FrameId>, commands: Commands) -> Vec<CommandResult> {
-        self.index += 1;
-        let batch = Batch { stamp, groups: vec![CommandGroup { frame, commands }] };
-        let mut applied = self.shard.apply(Term(self.term), Index(self.index), &batch, true);
-        let answers = applied.groups.pop().unwrap_or_default();
-        for (answer, (_, command)) in answers.iter().zip(batch.groups.iter().flat_map(|group| &group.commands)) {
+        let (mut group, mut operations) = (CommandGroup { frame, commands: Vec::new() }, Vec::new());
+        for (place, request) in commands.iter().cloned() {
+            match request {
+                Request::Command(command) => group.commands.push((place, command)),
+                Request::Operation(operation) => operations.push((place, operation)),
+            }
+        }
+        let step = Step::new(stamp, group, false).with_operations(operations);
+        let answers = self.apply_entry(&LogEntry::Steps { steps: vec![step] });
+        for (answer, (_, command)) in answers.iter().zip(&commands) {
             if let Answer::SessionOpened(session) = answer.answer {
                 self.sessions.push(session);
             }
@@ -167,6 +196,17 @@ impl FakeShard {
         }
         self.audit_answers(&answers);
         answers
+    }
+
+    /// Replaces the shard's policies.
+    pub(super) fn install(&mut self, stamp: Stamp, catalog: PolicyCatalog) {
+        self.apply_entry(&LogEntry::Policies { stamp, change: PolicyChange::Install(catalog) });
+    }
+
+    fn apply_entry(&mut self, entry: &LogEntry) -> Vec<CommandResult> {
+        self.index += 1;
+        let applied = self.shard.apply_entry(Term(self.term), Index(self.index), entry, true);
+        applied.ok().and_then(|mut applied| applied.groups.pop()).unwrap_or_default()
     }
 
     fn audit_answers(&mut self, answers: &[CommandResult]) {
@@ -182,14 +222,12 @@ impl FakeShard {
         }
     }
 
-    fn count(&mut self, receipt: &Receipt, command: &Command, answer: &Answer) {
+    fn count(&mut self, receipt: &Receipt, command: &Request, answer: &Answer) {
         if let (Some(audit), Answer::Decision(_)) = (&mut self.audit, answer) {
             audit.decided.insert((receipt.index.0, receipt.place), answer.clone());
         }
-        match (command, answer) {
-            (Command::Check(check) | Command::Reserve { check, .. }, Answer::Decision(decision))
-                if !(check.peek && decision.allowed) =>
-            {
+        match (command, command.check(), answer) {
+            (_, Some(check), Answer::Decision(decision)) if !(check.peek && decision.allowed) => {
                 for result in &decision.limits {
                     let Some(limit) = check.limits.get(usize::from(result.ordinal)) else { continue };
                     let counters = self.key_counters.entry(limit.key).or_default();
@@ -198,7 +236,11 @@ impl FakeShard {
                     counters.granted += if result.charged { result.cost.get() } else { 0 };
                 }
             }
-            (Command::Refund { charges, .. } | Command::Settle { charges, .. }, Answer::Undone(_)) => {
+            (
+                Request::Command(Command::Refund { charges, .. } | Command::Settle { charges, .. }),
+                _,
+                Answer::Undone(_),
+            ) => {
                 for charge in charges {
                     self.key_counters.entry(charge.key).or_default().corrected += 1;
                 }
@@ -208,11 +250,8 @@ impl FakeShard {
     }
 }
 
-fn limits(command: &Command) -> &[Limit] {
-    match command {
-        Command::Check(check) | Command::Reserve { check, .. } => &check.limits,
-        _ => &[],
-    }
+fn limits(command: &Request) -> &[Limit] {
+    command.check().map_or(&[], |check| &check.limits)
 }
 
 /// Recomputes the overall verdict of a decision from its individual limits.

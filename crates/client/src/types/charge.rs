@@ -3,7 +3,7 @@
 use quorate_core::{Answer, CommandResult, Cost, PolicyId, Receipt, Stamp};
 use quorate_proto::convert::ChargeRef;
 
-use super::decision::Decision;
+use super::decision::{Decision, LimitDecision};
 use super::policies::ClusterTag;
 use crate::time::to_micros;
 
@@ -58,8 +58,13 @@ impl Charge {
         if decision.charge_taken {
             return None;
         }
+        Charge::of(decision.limits.iter().enumerate().filter(|(at, _)| !decision.is_held(*at)).map(|(_, one)| one))
+    }
+
+    /// Returns the charge of those `limits` that were charged, if there are any.
+    pub(crate) fn of<'a>(limits: impl Iterator<Item = &'a LimitDecision>) -> Option<Charge> {
         let mut parts: Vec<ShardCharge> = Vec::new();
-        for one in decision.limits.iter().filter(|one| one.charged) {
+        for one in limits.filter(|one| one.charged) {
             let recovered_at = one.receipt.stamp.saturating_add(to_micros(one.reset_after));
             let item = LimitCharge {
                 policy: one.id,
@@ -107,6 +112,11 @@ impl Decision {
         let charge = Charge::from_decision(self);
         self.charge_taken = true;
         charge
+    }
+
+    /// Returns whether a permit holds the charge of the limit at the index `at`.
+    pub(crate) fn is_held(&self, at: usize) -> bool {
+        self.held != 0 && (self.held >> at) & 1 == 1
     }
 }
 

@@ -28,6 +28,8 @@ pub struct Limit<'a> {
     pub(crate) policy: &'a str,
     pub(crate) key: String,
     pub(crate) cost: u64,
+    /// The size of the limit, if the caller brings it.
+    pub(crate) caller_limit: Option<u64>,
     /// The policy's ID in the cluster, once it has been looked up. Building a decision moves it out.
     pub(crate) resolved: Option<ResolvedPolicy>,
 }
@@ -43,7 +45,7 @@ pub struct Limit<'a> {
 /// assert_eq!(both.len(), 2);
 /// ```
 pub fn limit(policy: &str, key: impl Into<String>) -> Limit<'_> {
-    Limit { policy, key: key.into(), cost: 1, resolved: None }
+    Limit { policy, key: key.into(), cost: 1, caller_limit: None, resolved: None }
 }
 
 impl Limit<'_> {
@@ -52,6 +54,16 @@ impl Limit<'_> {
     #[inline]
     pub fn cost(mut self, units: u64) -> Self {
         self.cost = units;
+        self
+    }
+
+    /// Evaluates this limit with a size of `units` instead of the policy's `limit`, for example the quota of the
+    /// customer's plan. The key's usage is the same whichever size a check brings, and an override's `limit` wins.
+    ///
+    /// The check fails as [invalid](crate::ErrorKind::Invalid) unless the policy has `caller_limit = true`.
+    #[inline]
+    pub fn limit(mut self, units: u64) -> Self {
+        self.caller_limit = Some(units);
         self
     }
 }
@@ -77,6 +89,8 @@ pub struct CheckSpec<'a> {
     /// Whether the check waits out an open circuit breaker or an overloaded shard however short its deadline is, as
     /// `acquire` does.
     pub(crate) always_waits: bool,
+    /// Whether this is the reservation of a lease, which the leader refuses for a key with an override.
+    pub(crate) is_lease: bool,
 }
 
 impl<'a> From<Limit<'a>> for CheckSpec<'a> {
@@ -152,12 +166,23 @@ impl CheckSpec<'_> {
         let mut joined: SmallVec<[Limit<'_>; 1]> = SmallVec::with_capacity(self.limits.len());
         for limit in self.limits.drain(..) {
             match joined.iter_mut().find(|one| one.policy == limit.policy && one.key == limit.key) {
+                Some(one) if one.caller_limit != limit.caller_limit => {
+                    return Err(Error::invalid(format!(
+                        "the check names a key of policy {} twice, with different limits; bring the same limit each time",
+                        limit.policy
+                    )));
+                }
                 Some(one) => one.cost += limit.cost,
                 None => joined.push(limit),
             }
         }
         self.limits = joined;
         self.limits.iter().try_for_each(Limit::validate_cost)
+    }
+
+    /// Sets the caller's limit for every limit of the check.
+    pub(crate) fn set_caller_limit(&mut self, units: u64) {
+        self.limits.iter_mut().for_each(|limit| limit.caller_limit = Some(units));
     }
 
     /// Returns the total length of the keys in bytes.
@@ -197,6 +222,10 @@ impl Limit<'_> {
                 self.key.len(),
                 caps::KEY_BYTES
             )));
+        }
+        if let Some(units) = self.caller_limit.filter(|units| Cost::new(*units).is_none()) {
+            let text = format!("the limit {units} for policy {} is above {}, the maximum", self.policy, Cost::MAX);
+            return Err(Error::invalid(text));
         }
         self.validate_cost()
     }
@@ -253,5 +282,7 @@ mod tests {
         spec.validate().unwrap();
         assert_eq!(spec.limits.iter().map(|l| (l.policy, l.cost)).collect::<Vec<_>>(), [("p", 5), ("q", 1)]);
         assert!(refused([limit("p", "a").cost(1_000_000_000_000), limit("p", "a")]).contains("above"));
+        assert!(refused([limit("p", "a").limit(5), limit("p", "a")]).contains("different limits"));
+        assert!(refused(limit("p", "a").limit(1_000_000_000_001)).contains("the limit 1000000000001"));
     }
 }

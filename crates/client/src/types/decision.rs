@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_core::{Cost, PolicyId, PolicyVersion, Receipt, ShardId};
 
-use super::check_spec::CheckSpec;
+use super::check_spec::{CheckSpec, Limit};
 use super::policies::{ClusterTag, ResolvedPolicy};
 use crate::error::Error;
 use crate::time::to_duration;
@@ -143,6 +143,11 @@ pub struct Decision {
     /// omitted.
     pub limits: Vec<LimitDecision>,
     pub(crate) charge_taken: bool,
+    /// One bit for each of `limits` whose charge belongs to a [`Permit`](crate::Permit), and not to the decision.
+    pub(crate) held: u16,
+    /// For a remembered denial, the time that has been subtracted from its waits.
+    #[cfg_attr(not(feature = "tower"), expect(dead_code, reason = "only the layer's headers need it"))]
+    pub(crate) aged_by: Duration,
     pub(crate) cause: Option<Error>,
 }
 
@@ -310,6 +315,11 @@ impl LimitDecision {
             id,
             mark: core.mark,
         })
+    }
+
+    /// Returns whether this is the result for the policy and key of `limit`.
+    pub(crate) fn is_for(&self, limit: &Limit<'_>) -> bool {
+        *self.policy == *limit.policy && self.key == limit.key
     }
 
     /// Records that this limit's charge, if any, was undone.

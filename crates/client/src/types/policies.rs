@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use foldhash::HashMap;
-use quorate_core::{Mode, Policy, PolicyCatalog, PolicyId, PolicySet, PolicyVersion};
+use quorate_core::{Mode, Policy, PolicyCatalog, PolicyId, PolicyOptions, PolicySet, PolicyVersion};
 
 /// A compact identifier of a cluster: the first half of its random ID.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -26,11 +26,32 @@ pub(crate) struct ResolvedPolicy {
     pub(crate) name: Arc<str>,
 }
 
+/// A property of a policy that changes how the client handles its checks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Property {
+    /// The policy is a concurrency limit, so a grant is a permit.
+    Concurrency,
+    /// The policy has `block_for`, so a denial can change the key's state.
+    Blocking,
+}
+
+impl Property {
+    const ALL: [Property; 2] = [Property::Concurrency, Property::Blocking];
+
+    fn is_in(self, options: &PolicyOptions) -> bool {
+        match self {
+            Property::Concurrency => options.concurrency,
+            Property::Blocking => options.block_for.is_some(),
+        }
+    }
+}
+
 /// A cluster's policy set, indexed by name.
 #[derive(Debug, Default)]
 pub(crate) struct Policies {
     pub(crate) cluster: ClusterTag,
     pub(crate) set: PolicySet,
+    catalog: PolicyCatalog,
     by_name: HashMap<Arc<str>, PolicyId>,
     /// The largest lease in units, for each enforced policy that has one.
     leases: HashMap<PolicyId, u64>,
@@ -44,7 +65,17 @@ impl Policies {
         let enforced = set.policies.iter().filter(|policy| policy.mode == Mode::Enforce);
         let leases = enforced.map(|policy| (policy.id, catalog.options(policy.id).lease_units(&policy.algorithm)));
         let leases = leases.filter(|(_, units)| *units > 0).collect();
-        Policies { cluster, set, by_name, leases }
+        Policies { cluster, set, catalog, by_name, leases }
+    }
+
+    /// Returns the options of a policy. An unknown policy has none.
+    pub(crate) fn options(&self, id: PolicyId) -> &PolicyOptions {
+        self.catalog.options(id)
+    }
+
+    /// Returns whether the policy called `name` has `property`.
+    pub(crate) fn has_property(&self, name: &str, property: Property) -> bool {
+        self.by_name.get(name).is_some_and(|id| property.is_in(self.options(*id)))
     }
 
     /// Returns the policy called `name` and its largest lease in units, if it is enforced and has a lease.
@@ -77,6 +108,8 @@ pub(crate) struct CurrentPolicyVersion {
     number: AtomicU64,
     /// A filter with the [`name_bit`] of each policy that has a lease.
     leased_names: AtomicU64,
+    /// A filter like `leased_names` for each [`Property`].
+    names_with: [AtomicU64; Property::ALL.len()],
 }
 
 impl CurrentPolicyVersion {
@@ -86,6 +119,18 @@ impl CurrentPolicyVersion {
         self.number.store(CurrentPolicyVersion::number(policies.cluster, policies.set.version), Ordering::Relaxed);
         let leased = policies.leases.keys().filter_map(|id| policies.set.get(*id));
         self.leased_names.store(leased.fold(0, |bits, policy| bits | name_bit(&policy.name)), Ordering::Relaxed);
+        for property in Property::ALL {
+            let with = policies.catalog.all_options().filter(|(_, options)| property.is_in(options));
+            let bits = with.filter_map(|(id, _)| policies.set.get(id)).map(|policy| name_bit(&policy.name));
+            self.names_with[property as usize].store(bits.fold(0, |all, bit| all | bit), Ordering::Relaxed);
+        }
+    }
+
+    /// Returns false if the policy called `name` certainly does not have `property`.
+    #[inline]
+    pub(crate) fn may_have(&self, name: &str, property: Property) -> bool {
+        let names = self.names_with[property as usize].load(Ordering::Relaxed);
+        names != 0 && names & name_bit(name) != 0
     }
 
     /// Returns false if the policy called `name` certainly has no lease.

@@ -66,6 +66,18 @@ impl Fake {
         Fake { _violation_check: Arc::new(ViolationCheck(nodes.clone())), nodes }
     }
 
+    /// Like [`new`](Self::new), with the policies of a policy file instead of the standard ones.
+    pub(crate) fn with_toml(shards: u32, policies: &str) -> Fake {
+        let fake = Fake::new(shards);
+        fake.apply_toml(policies);
+        fake
+    }
+
+    /// Replaces all policies with those of a policy file.
+    pub(crate) fn apply_toml(&self, policies: &str) {
+        self.apply_specs(quorate_core::policy::file::parse_specs(policies, "policies").unwrap());
+    }
+
     pub(crate) async fn connect(&self) -> Client {
         self.builder().connect_over(self.wire(), 1).await.unwrap()
     }

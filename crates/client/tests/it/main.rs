@@ -3,8 +3,10 @@
 #![allow(clippy::unwrap_used, reason = "test code")]
 
 mod acquire;
+mod adjustments;
 mod breaker;
 mod calls;
+mod credentials;
 mod denial_cache;
 mod dialing;
 mod failover;
@@ -18,6 +20,7 @@ mod identity;
 mod in_flight;
 mod layer;
 mod layer_axum;
+mod layer_plans;
 mod layer_tonic;
 mod lazy;
 mod lease_sharing;
@@ -26,4 +29,6 @@ mod logging;
 #[cfg(feature = "metrics")]
 mod metrics;
 mod multi_shard;
+mod permits;
+mod plans;
 mod share;

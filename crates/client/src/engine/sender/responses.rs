@@ -73,6 +73,10 @@ impl ShardSender {
         let kind = match self.classify_error(node, &error, false, ctx) {
             Action::Resend | Action::ResendMayHaveRun => return,
             Action::Fail(Failure::Overloaded(error)) => error.kind(),
+            Action::Fail(Failure::Final(refusal)) if refusal.kind() == ErrorKind::Forbidden => {
+                self.fail_waiting(&refusal);
+                ErrorKind::Forbidden
+            }
             Action::Fail(_) | Action::NoSession => ErrorKind::Unavailable,
         };
         self.last_failure = Some(LastFailure::new(
@@ -80,6 +84,18 @@ impl ShardSender {
             format!("cannot open a session with shard {} or probe it on node {node}: {}", self.shard, error.message),
         ));
         self.back_off(ctx);
+    }
+
+    /// Fails every command at once because the node refuses this caller a session. Letting them time out instead would
+    /// look like an outage, and open the circuit breaker.
+    fn fail_waiting(&mut self, refusal: &Error) {
+        for mut frame in self.frames.drain(..) {
+            let may_have_run = frame.may_have_run;
+            frame.sealed.fail(|| Failure::Final(refusal.duplicate().charged(may_have_run)));
+        }
+        while let Some(frame) = self.queue.take() {
+            frame.seal().fail(|| Failure::Final(refusal.duplicate()));
+        }
     }
 
     fn session_opened(&mut self, session: SessionId) {
@@ -307,6 +323,10 @@ impl ShardSender {
             ErrorCode::Invalid => fail(ErrorKind::Invalid),
             ErrorCode::CostAboveMax => fail(ErrorKind::CostAboveMax),
             ErrorCode::TableFull => fail(ErrorKind::TableFull),
+            ErrorCode::Forbidden => {
+                let refusal = Error::new(ErrorKind::Forbidden, error.message.clone());
+                Action::Fail(Failure::Final(refusal.charged(may_have_run)))
+            }
             ErrorCode::Unspecified => {
                 let text = format!(
                     "node {node} returned an unknown error code ({}): {}; the call may have been executed; update the client",

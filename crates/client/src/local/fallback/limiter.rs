@@ -2,7 +2,9 @@
 //! limit.
 //!
 //! The shard is created on first use and then kept, so that charges from one outage still count in the next. A change
-//! of the policies or of the share is installed like a new policy set in a real shard: keys keep their usage.
+//! of the policies or of the share is installed like a new policy set in a real shard: keys keep their usage. Calendars,
+//! blocks, permits and callers' limits work on the share as they do on the whole. Of the cluster's overrides and
+//! blocks, only the [`Lockouts`] are known.
 //!
 //! Invariants:
 //! - When a token bucket's share shrinks, usage beyond the smaller capacity is forgotten. So the share may grow again
@@ -18,12 +20,14 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use quorate_core::{
-    Answer, Bounds, Check, Command, CommandResult, Cost, Decision, Fingerprint, HashRange, Index, Limit, Micros, Mode,
-    Policy, PolicyId, PolicySet, PolicyVersion, Receipt, Refusal, RingSecret, Shard, Stamp, TableSecret, Term,
+    Answer, Bounds, Check, Command, CommandResult, Cost, Decision, Fingerprint, HashRange, Index, Limit, LogEntry,
+    Micros, Mode, Policy, PolicyCatalog, PolicyChange, PolicyId, PolicySet, PolicyVersion, Receipt, Refusal,
+    RingSecret, Shard, ShardVersion, Stamp, TableSecret, Term,
 };
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
+use super::lockouts::Lockouts;
 use super::share::{Share, refill_time, scale_policy};
 use crate::backoff::Jitter;
 use crate::caps;
@@ -33,6 +37,7 @@ use crate::time::{ClusterTime, to_micros};
 use crate::types::charge::LimitCharge;
 use crate::types::check_spec::{self, CheckSpec};
 use crate::types::decision::LOCAL_SHARD;
+use crate::types::policies::Policies;
 use crate::types::topology::Topology;
 
 /// The in-process rate limiter behind the `local` fallback.
@@ -42,6 +47,7 @@ pub(super) struct LocalLimiter {
     id: Term,
     secrets: (RingSecret, TableSecret),
     table: Mutex<Option<Box<Table>>>,
+    pub(super) lockouts: Lockouts,
 }
 
 #[derive(Debug)]
@@ -82,14 +88,15 @@ impl LocalLimiter {
             bytes[8..].copy_from_slice(&jitter.seed().to_le_bytes());
             bytes
         };
-        LocalLimiter { id, secrets: (RingSecret(secret()), TableSecret(secret())), table: Mutex::new(None) }
+        let secrets = (RingSecret(secret()), TableSecret(secret()));
+        LocalLimiter { id, secrets, table: Mutex::new(None), lockouts: Lockouts::new(jitter.seed()) }
     }
 
     /// Decides the limits of `spec` at the indexes `ordinals`, as a reservation if `reserve` holds a TTL. The ordinals
     /// in the result are indexes into `spec`.
     pub(super) fn decide(
         &self,
-        (set, topology): (&PolicySet, &Topology),
+        (policies, topology): (&Policies, &Topology),
         share_of: impl Fn(&Policy, u64) -> Share,
         time: &ClusterTime,
         now: Instant,
@@ -105,18 +112,32 @@ impl LocalLimiter {
         let mut table = self.lock();
         let table = table.get_or_insert_with(|| Box::new(Table::new(self.id, time.origin())));
         let stamp = table.stamp(time, now);
-        table.update(set, topology, share_of, stamp);
-        let denied: SmallVec<[usize; 1]> = (0..limits.len()).filter(|&at| table.is_denied(&limits[at])).collect();
+        table.update(policies, topology, &share_of, stamp);
+        let is_locked_out = |limit: &check_spec::Limit<'_>| {
+            limit.cost > 0
+                && self.lockouts.contains(limit.policy, &limit.key, now)
+                && policies.named(limit.policy).is_some_and(|policy| policy.mode == Mode::Enforce)
+        };
+        let is_denied = |at: &usize| table.is_denied(&limits[*at]) || is_locked_out(&spec.limits[ordinals[*at]]);
+        let denied: SmallVec<[usize; 1]> = (0..limits.len()).filter(is_denied).collect();
         let mut peek = spec.peek || !denied.is_empty();
         if quorate_core::planted!(ShareNotCharged) {
             peek = true;
         }
         let check = Check { limits, peek, max_delay: spec.max_delay.map(to_micros) };
-        let command = match reserve {
-            Some(ttl) if !check.peek => Command::Reserve { check, ttl },
-            _ => Command::Check(check),
+        let ttl = reserve.filter(|_| !peek);
+        let wanted = || ordinals.iter().map(|at| &spec.limits[*at]);
+        let caller_share = |limit: &check_spec::Limit<'_>| {
+            Some(share_of(policies.set.get(limit.policy_id())?, topology.live_clients).units(limit.caller_limit?))
         };
-        let CommandResult { receipt, answer, .. } = table.apply(stamp, &command);
+        let CommandResult { receipt, answer, .. } = match ttl {
+            _ if wanted().any(|limit| limit.caller_limit.is_some()) => {
+                let limits = wanted().map(caller_share).collect();
+                table.apply_operation(stamp, &quorate_core::Operation::Check { check, limits, ttl })
+            }
+            Some(ttl) => table.apply(stamp, &Command::Reserve { check, ttl }),
+            None => table.apply(stamp, &Command::Check(check)),
+        };
         match answer {
             Answer::Decision(mut decision) => {
                 deny(&mut decision, &denied);
@@ -131,15 +152,17 @@ impl LocalLimiter {
         }
     }
 
-    /// Applies a refund or settlement of a local charge. Returns `None` if the cluster made the charge. A charge from
-    /// another client's table is left unchanged.
+    /// Applies a refund, settlement or renewal of a local charge. Returns `None` if the cluster made the charge. A charge
+    /// from another client's table is left unchanged.
     pub(super) fn undo(
         &self,
         operation: &Operation<'_, '_>,
         time: &ClusterTime,
         now: Instant,
     ) -> Option<CommandResult> {
-        let (Operation::Refund(part) | Operation::Settle { part, .. }) = operation else { return None };
+        let (Operation::Refund(part) | Operation::Renew(part) | Operation::Settle { part, .. }) = operation else {
+            return None;
+        };
         if part.receipt.shard != LOCAL_SHARD {
             return None;
         }
@@ -152,18 +175,21 @@ impl LocalLimiter {
             cost: item.cost,
             mark: item.mark,
         };
-        let charges = part.items.iter().map(charge).collect();
+        let charges = part.items.iter().map(charge);
         let (receipt, at) = (part.receipt.position(), part.receipt.stamp);
-        let command = match operation {
-            Operation::Settle { ttl, actual, .. } => {
-                Command::Settle { receipt, at, ttl: *ttl, charges, actual: actual.iter().copied().collect() }
-            }
-            _ => Command::Refund { receipt, at, charges },
-        };
         let mut table = self.lock();
         let Some(table) = table.as_mut() else { return Some(part.not_undone()) };
         let stamp = table.stamp(time, now);
-        let answer = table.apply(stamp, &command);
+        let answer = match operation {
+            Operation::Settle { ttl, actual, .. } => {
+                let (charges, actual) = (charges.collect(), actual.iter().copied().collect());
+                table.apply(stamp, &Command::Settle { receipt, at, ttl: *ttl, charges, actual })
+            }
+            Operation::Renew(_) => {
+                table.apply_operation(stamp, &quorate_core::Operation::Renew { receipt, charges: charges.collect() })
+            }
+            _ => table.apply(stamp, &Command::Refund { receipt, at, charges: charges.collect() }),
+        };
         // If the policy was deleted, so was the charge.
         let policy_deleted = matches!(answer.answer, Answer::Refused(Refusal::UnknownPolicy(_)));
         Some(if policy_deleted { CommandResult { answer: Answer::Undone(0), ..answer } } else { answer })
@@ -193,6 +219,7 @@ impl Table {
             zero_share: HashSet::new(),
         };
         let bounds = Bounds { keys: caps::LOCAL_KEYS, log_bytes: caps::LOCAL_LOG_BYTES, ..Bounds::default() };
+        table.apply_entry(&LogEntry::Upgrade(ShardVersion::NEWEST));
         table.apply(origin, &Command::Bounds(bounds));
         table
     }
@@ -202,8 +229,14 @@ impl Table {
     }
 
     /// Installs this client's share of the policies, if the policies or the share have changed.
-    fn update(&mut self, set: &PolicySet, topology: &Topology, share_of: impl Fn(&Policy, u64) -> Share, stamp: Stamp) {
-        let live_clients = topology.live_clients;
+    fn update(
+        &mut self,
+        whole: &Policies,
+        topology: &Topology,
+        share_of: impl Fn(&Policy, u64) -> Share,
+        stamp: Stamp,
+    ) {
+        let (set, live_clients) = (&whole.set, topology.live_clients);
         let is_same = self.derived_from.as_ref().is_some_and(|(cluster, version, clients)| {
             (cluster, version, clients) == (&topology.cluster_id, &set.version, &live_clients)
         });
@@ -237,7 +270,13 @@ impl Table {
             }
             policies.push(scaled.policy);
         }
-        self.apply(stamp, &Command::Install(PolicySet { version: PolicyVersion(self.installs), policies }));
+        let options = set.policies.iter().map(|policy| {
+            let mut options = whole.options(policy.id).clone();
+            (options.escrow, options.lease) = (None, None);
+            (policy.id, options)
+        });
+        let catalog = PolicyCatalog::new(PolicySet { version: PolicyVersion(self.installs), policies }, options);
+        self.apply_entry(&LogEntry::Policies { stamp, change: PolicyChange::Install(catalog) });
     }
 
     fn is_denied(&self, limit: &Limit) -> bool {
@@ -247,6 +286,17 @@ impl Table {
     fn apply(&mut self, stamp: Stamp, command: &Command) -> CommandResult {
         self.index += 1;
         self.shard.apply_one(self.id, Index(self.index), stamp, command)
+    }
+
+    fn apply_operation(&mut self, stamp: Stamp, operation: &quorate_core::Operation) -> CommandResult {
+        self.index += 1;
+        self.shard.apply_operation(self.id, Index(self.index), stamp, operation)
+    }
+
+    fn apply_entry(&mut self, entry: &LogEntry) {
+        self.index += 1;
+        let applied = self.shard.apply_entry(self.id, Index(self.index), entry, false);
+        debug_assert!(applied.is_ok(), "the local shard has the newest version");
     }
 }
 
@@ -262,8 +312,8 @@ impl BucketShare {
     }
 }
 
-/// Turns `decision` into a denial by the limits at the ordinals `denied`, whose share is zero. The check ran as a peek,
-/// so nothing was charged.
+/// Turns `decision` into a denial by the limits at the ordinals `denied`, whose share is zero or whose key is locked
+/// out. The check ran as a peek, so nothing was charged.
 fn deny(decision: &mut Decision, denied: &[usize]) {
     if denied.is_empty() {
         return;

@@ -13,6 +13,7 @@
 //! Invariant: the fallback never replaces a response from the cluster.
 
 mod limiter;
+mod lockouts;
 mod share;
 
 use std::collections::HashMap;
@@ -23,6 +24,7 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use self::limiter::LocalLimiter;
+use self::lockouts::Lockouts;
 use crate::backoff::Jitter;
 use crate::caps;
 use crate::error::Error;
@@ -97,6 +99,11 @@ impl Fallbacks {
         Fallbacks { overrides, local: LocalLimiter::new(&mut jitter), log: PolicyLogSamplers::default() }
     }
 
+    /// Returns the keys that the `local` fallback denies whatever their share.
+    pub(crate) fn lockouts(&self) -> &Lockouts {
+        &self.local.lockouts
+    }
+
     /// Returns the names of the policies that the builder has overridden.
     pub(crate) fn overridden(&self) -> impl Iterator<Item = &str> {
         self.overrides.keys().map(String::as_str)
@@ -147,7 +154,7 @@ impl Fallbacks {
             Fallback::FailOpen => fail_open_decision(set.version),
             Fallback::Local => {
                 let share_of = |policy: &Policy, clients| share::Share::of(self.on_unavailable(policy), clients);
-                let table = (set, &*routes.topology);
+                let table = (&*routes.policies, &*routes.topology);
                 let local_part = self.local.decide(table, share_of, time, now, (spec, &local), options.reserve);
                 let (receipt, core) = match local_part {
                     Ok(decided) => decided,
@@ -203,7 +210,7 @@ impl Fallbacks {
         Ok(Decision { degraded: true, cause: Some(error), ..decided })
     }
 
-    /// Applies a refund or settlement of a local charge. Returns `None` if the cluster made the charge.
+    /// Applies a refund, settlement or renewal of a local charge. Returns `None` if the cluster made the charge.
     pub(crate) fn undo(&self, operation: &Operation<'_, '_>, time: &ClusterTime) -> Option<CommandResult> {
         self.local.undo(operation, time, Instant::now())
     }

@@ -26,7 +26,8 @@ impl Share {
         }
     }
 
-    fn units(self, units: u64) -> u64 {
+    /// Returns this share of `units`, rounded down.
+    pub(super) fn units(self, units: u64) -> u64 {
         (u128::from(units) * u128::from(self.part) / u128::from(self.whole)) as u64
     }
 

@@ -7,8 +7,9 @@
 //! answers, and no tag is reused on a stream.
 //!
 //! This file has the methods with which tests control and inspect the nodes. `state` holds their shared state, `wire`
-//! connects clients to them, and `serve` handles each frame.
+//! connects clients to them, `serve` handles each frame, and `overrides` sets overrides.
 
+mod overrides;
 mod serve;
 mod state;
 mod wire;

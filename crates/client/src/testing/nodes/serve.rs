@@ -15,6 +15,11 @@ use crate::testing::outcome::FrameOutcome;
 impl Nodes {
     /// Handles one frame that arrived at `node`. Returns whether the stream stays open.
     pub(super) fn handle_frame(&self, node: u64, frame: v1::Frame, answers: &Responder) -> bool {
+        // A client that changes connections sends an empty frame as a barrier, which a node rejects at once.
+        if frame == (v1::Frame { tag: frame.tag, ..v1::Frame::default() }) {
+            let error = v1::Error { code: ErrorCode::Invalid.into(), ..Default::default() };
+            return send(answers, vec![failed(&frame, error)]);
+        }
         let mut state = self.lock();
         if let Some(frames) = &mut state.frames {
             frames.push(frame.clone());

@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
 use quorate_core::{
-    Command, Fingerprint, FrameId, HashRange, Policy, PolicyCatalog, PolicyId, PolicySet, PolicySpec, PolicyVersion,
-    Ring, RingSecret, ShardId, TableSecret,
+    Fingerprint, FrameId, HashRange, Policy, PolicyCatalog, PolicyId, PolicySet, PolicySpec, PolicyVersion, Ring,
+    RingSecret, ShardId, TableSecret,
 };
 use quorate_proto::{convert, v1};
 use rand::rngs::SmallRng;
 use tokio::sync::{mpsc, watch};
 
 use crate::testing::clock::Clock;
-use crate::testing::fake_shard::{Commands, FakeShard, Forced};
+use crate::testing::fake_shard::{Commands, FakeShard, Forced, Request};
 use crate::testing::outcome::FrameOutcome;
 use crate::transport::wire::{ReportError, WireError};
 
@@ -123,17 +123,15 @@ impl ClusterState {
         self.shards.get(&self.ring.shard_of(key.ring).0)
     }
 
-    /// Installs `policies` on every shard as the next version of the policy set. Only the clients get the options: a
-    /// shard needs them for the escrow alone, which is never opened here.
+    /// Installs `policies` on every shard as the next version of the policy set. The escrow is never opened.
     pub(super) fn install(&mut self, mut specs: Vec<PolicySpec>) {
         specs.sort_by_key(|spec| spec.id);
         let policies = specs.iter().map(|spec| spec.policy.clone()).collect();
         let set = PolicySet { version: PolicyVersion(self.policies.version.0 + 1), policies };
-        self.policies = PolicyCatalog::new(set.clone(), specs.into_iter().map(|spec| (spec.id, spec.options)));
-        let install = Command::Install(set);
+        self.policies = PolicyCatalog::new(set, specs.into_iter().map(|spec| (spec.id, spec.options)));
         let stamp = self.clock.stamp();
         for fake_shard in self.shards.values_mut() {
-            fake_shard.apply(stamp, None, vec![(0, install.clone())]);
+            fake_shard.install(stamp, self.policies.clone());
         }
     }
 
@@ -186,7 +184,11 @@ impl ClusterState {
     pub(super) fn unpack(&mut self, frame: &v1::Frame) -> Result<(Option<FrameId>, Commands), String> {
         let head = convert::unpack_head(frame).map_err(|problem| problem.to_string())?;
         let hash = |policy, key: &[u8]| Ok::<_, String>(Fingerprint::new(&RING, &TABLE, policy, key));
-        let commands = convert::unpack_frame(frame, hash).map_err(|problem| format!("{problem:?}"))?;
+        let items = convert::unpack_items(frame, hash).map_err(|problem| format!("{problem:?}"))?;
+        let commands = items.commands.into_iter().map(|(place, command)| (place, Request::Command(command)));
+        let operations = items.operations.into_iter().map(|(place, operation)| (place, Request::Operation(operation)));
+        let mut commands: Commands = commands.chain(operations).collect();
+        commands.sort_by_key(|(place, _)| *place);
         let Some(fake_shard) = self.shards.get_mut(&frame.shard) else {
             return Err(format!("there is no shard {}", frame.shard));
         };

@@ -1,0 +1,134 @@
+//! The state of one key under each policy.
+
+use std::time::Duration;
+
+use quorate_core::{Algorithm, Override, PolicySpec, ShardId, Stamp};
+use quorate_proto::capabilities::Capabilities;
+use quorate_proto::{convert, v1};
+
+use super::{keys_client, on_old_nodes, overrides};
+use crate::admin::Admin;
+use crate::admin::call::Idempotency;
+use crate::admin::policies::malformed;
+use crate::error::Error;
+
+/// What the cluster knows about one key. Returned by [`Admin::explain`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Explanation {
+    /// The key under each policy, in the order of the policies' names.
+    pub policies: Vec<KeyReport>,
+    /// The shard that owns the key.
+    pub shard: ShardId,
+    /// The time of the report.
+    pub stamp: Stamp,
+    /// The addresses of the shard's nodes that did not answer. Denials that they decided are missing.
+    pub unreachable: Vec<String>,
+}
+
+/// A key under one policy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KeyReport {
+    /// The policy, with its own numbers.
+    pub policy: PolicySpec,
+    /// The numbers that apply to the key: the policy's, changed by any override.
+    pub algorithm: Algorithm,
+    /// Whether the key has usage or a block.
+    pub has_state: bool,
+    /// The key's override, if it has one.
+    pub key_override: Option<Override>,
+    /// If the key is blocked, the time at which the block ends.
+    pub blocked_until: Option<Stamp>,
+    /// Whether the policy is disabled or the key is unlimited. The next three fields are then zero.
+    pub unlimited: bool,
+    /// The size of the limit, for a check that brings none.
+    pub limit: u64,
+    /// The units that the key has left.
+    pub remaining: u64,
+    /// The time until the key has fully recovered if nothing else is charged.
+    pub reset_after: Duration,
+    /// If a check of cost 1 would be denied, the wait after which it would be allowed, unless it never would.
+    pub retry_after: Option<Duration>,
+    /// The key's latest denials, newest first. Nodes keep them in memory, for a limited number of keys.
+    pub recent_denials: Vec<RecentDenial>,
+    /// The number of denials that the nodes remember, including those that `recent_denials` omits.
+    pub denials: u64,
+}
+
+/// One denial of a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RecentDenial {
+    /// The time of the decision.
+    pub stamp: Stamp,
+    /// The units that were requested.
+    pub cost: u64,
+    /// The size of the limit in that check.
+    pub limit: u64,
+    /// The units that were left.
+    pub remaining: u64,
+    /// The wait that the caller was told, or `None` if waiting could not help.
+    pub retry_after: Option<Duration>,
+    /// Whether the policy was in shadow mode, so that it did not deny the check.
+    pub shadow: bool,
+}
+
+impl Admin {
+    /// Reports `key` under each policy for which it has usage, a block, an override or recent denials. If `policy` is
+    /// set, reports the key under that policy alone, even if it has none of these. Nothing is charged.
+    ///
+    /// ```no_run
+    /// # async fn f(admin: quorate_client::admin::Admin) -> Result<(), quorate_client::Error> {
+    /// for report in admin.explain("acme", None).await?.policies {
+    ///     println!("{}: {} of {} left", report.policy.name, report.remaining, report.limit);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if `policy` does not exist.
+    pub async fn explain(&self, key: &str, policy: Option<&str>) -> Result<Explanation, Error> {
+        let request = v1::ExplainRequest { key: key.to_owned(), policy: policy.unwrap_or_default().to_owned() };
+        let answer = self
+            .call_on_channel(Idempotency::ReadOnly, request, async |channel, request| {
+                keys_client(channel).explain(request).await
+            })
+            .await
+            .map_err(on_old_nodes)?;
+        Ok(Explanation {
+            policies: answer.policies.into_iter().map(report).collect::<Result<_, _>>()?,
+            shard: ShardId(answer.shard),
+            stamp: Stamp(answer.stamp_us),
+            unreachable: answer.unreachable,
+        })
+    }
+}
+
+fn report(wire: v1::KeyReport) -> Result<KeyReport, Error> {
+    let policy = wire.policy.map(|policy| Capabilities::current().adapt(policy)).unwrap_or_default();
+    let policy = convert::spec_from_wire(&policy).map_err(|problem| malformed(&problem))?;
+    let key_override = wire.key_override.as_ref().map(overrides::from_wire).transpose()?;
+    let denial = |denial: &v1::Denial| RecentDenial {
+        stamp: Stamp(denial.stamp_us),
+        cost: denial.cost,
+        limit: denial.limit,
+        remaining: denial.remaining,
+        retry_after: denial.retry_after_us.map(Duration::from_micros),
+        shadow: denial.shadow,
+    };
+    Ok(KeyReport {
+        algorithm: key_override.as_ref().map_or(policy.algorithm, |value| value.apply_to(&policy.algorithm)),
+        policy,
+        has_state: wire.has_state,
+        key_override,
+        blocked_until: wire.blocked_until_us.map(Stamp),
+        unlimited: wire.unlimited,
+        limit: wire.limit,
+        remaining: wire.remaining,
+        reset_after: Duration::from_micros(wire.reset_after_us),
+        retry_after: wire.retry_after_us.map(Duration::from_micros),
+        recent_denials: wire.recent_denials.iter().map(denial).collect(),
+        denials: wire.denials,
+    })
+}

@@ -1,0 +1,31 @@
+//! Operator calls about single keys: overrides, the most active keys, and the state of one key.
+//!
+//! Any node answers these for the whole cluster, through the `Keys` gRPC service.
+
+mod explain;
+mod overrides;
+mod top;
+
+use quorate_proto::v1::keys_client::KeysClient;
+use tonic::transport::Channel;
+
+pub use self::explain::{Explanation, KeyReport, RecentDenial};
+pub use self::overrides::{KeyOverride, NewOverride, OverrideChange};
+pub use self::top::{TopKey, TopKeys, TopQuery};
+use crate::caps;
+use crate::error::{Error, ErrorKind};
+
+fn keys_client(channel: Channel) -> KeysClient<Channel> {
+    KeysClient::new(channel).max_decoding_message_size(caps::ADMIN_BYTES).max_encoding_message_size(caps::ADMIN_BYTES)
+}
+
+/// Explains the error of a call that no node implements, and passes any other error on.
+fn on_old_nodes(error: Error) -> Error {
+    let status = std::error::Error::source(&error).and_then(|source| source.downcast_ref::<tonic::Status>());
+    if status.is_none_or(|status| status.code() != tonic::Code::Unimplemented) {
+        return error;
+    }
+    let text = "the nodes run an older release, which does not know this call; upgrade every node, then run \
+                `quorate cluster upgrade`";
+    Error::new(ErrorKind::Conflict, text).caused_by(error)
+}

@@ -1,0 +1,92 @@
+//! [`Adjust`]: records usage after the fact, or gives it back.
+
+use std::future::IntoFuture;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use quorate_core::{Answer, Cost, Receipt};
+
+use crate::dispatch::Dispatcher;
+use crate::error::{Error, unexpected_response};
+use crate::telemetry::observe;
+use crate::time::to_duration;
+use crate::types::check_spec::{CheckSpec, Limit};
+
+/// A call that changes a key's usage without checking its limit. Created by [`Client::adjust`](crate::Client::adjust);
+/// nothing is sent until it is awaited.
+///
+/// The client's retries apply it only once. No fallback applies. After an error that [may have
+/// charged](Error::may_have_charged), or after dropping the future, a second call may adjust twice.
+///
+/// # Examples
+///
+/// ```
+/// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+/// client.adjust("llm-tokens", "acme", -500).deadline(std::time::Duration::from_secs(30)).await?;
+/// # Ok(()) }
+/// # quorate_client::testing::example(f);
+/// ```
+#[derive(Debug)]
+#[must_use = "an adjustment does nothing until it is awaited"]
+pub struct Adjust<'a> {
+    dispatcher: &'a Arc<Dispatcher>,
+    limit: Limit<'a>,
+    units: i64,
+    deadline: Option<Duration>,
+}
+
+/// A key's allowance after an [adjustment](crate::Client::adjust).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Adjusted {
+    /// The size of the key's limit, or [`u64::MAX`] if none applies.
+    pub limit: u64,
+    /// The units that the key has left, or [`u64::MAX`] if no limit applies. It is 0 for a key in debt.
+    pub remaining: u64,
+    /// The time until the key has fully recovered if nothing else is charged.
+    pub reset_after: Duration,
+    /// The adjustment's position in the shard's log, and its timestamp.
+    pub receipt: Receipt,
+}
+
+impl<'a> Adjust<'a> {
+    pub(crate) fn new(dispatcher: &'a Arc<Dispatcher>, limit: Limit<'a>, units: i64) -> Self {
+        Adjust { dispatcher, limit, units, deadline: None }
+    }
+
+    /// Sets how long to wait for the adjustment, counted from when it is awaited. The default is three seconds, or the
+    /// client's deadline if that is longer.
+    pub fn deadline(mut self, deadline: Duration) -> Self {
+        self.deadline = Some(deadline);
+        self
+    }
+
+    async fn run(self) -> Result<Adjusted, Error> {
+        let (units, deadline) = (self.units, self.dispatcher.operation_deadline(self.deadline));
+        if Cost::new(units.unsigned_abs()).is_none() {
+            let text = format!("cannot adjust by {units} units: the maximum is {} in either direction", Cost::MAX);
+            return Err(Error::invalid(text));
+        }
+        let mut spec = CheckSpec::from(self.limit);
+        spec.validate()?;
+        let result = self.dispatcher.change_key(&mut spec, Some(units), deadline).await?;
+        let Answer::Decision(decision) = &result.answer else { return Err(unexpected_response(&result.answer)) };
+        let after = decision.limits.first();
+        Ok(Adjusted {
+            limit: after.map_or(u64::MAX, |after| after.limit),
+            remaining: after.map_or(u64::MAX, |after| after.remaining),
+            reset_after: after.map_or(Duration::ZERO, |after| to_duration(after.reset_after)),
+            receipt: result.receipt,
+        })
+    }
+}
+
+impl<'a> IntoFuture for Adjust<'a> {
+    type Output = Result<Adjusted, Error>;
+    type IntoFuture = BoxFuture<'a, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        observe::call("adjust", Some(self.limit.policy), self.run())
+    }
+}
