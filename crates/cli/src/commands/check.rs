@@ -5,7 +5,7 @@ use std::str::FromStr;
 use clap::error::ErrorKind;
 use clap::{ArgMatches, Args, FromArgMatches};
 use quorate_core::Micros;
-use quorate_core::text::number::parse_cost;
+use quorate_core::text::number::{parse_cost, parse_whole};
 
 use crate::connect;
 use crate::duration;
@@ -22,6 +22,8 @@ pub struct CheckArgs {
     pub key: String,
     /// The first limit's cost.
     pub cost: u64,
+    /// The size of the first limit, if the caller brings it.
+    pub caller_limit: Option<u64>,
     /// The further limits: those of `--also`, then those of `--limit`.
     pub also: Vec<LimitArg>,
     /// The longest acceptable delay under a leaky bucket.
@@ -44,6 +46,9 @@ struct CheckFlags {
     /// Cost of the request, in whole units; 0 only reports the limit's state
     #[arg(long, value_name = "UNITS", default_value_t = 1, value_parser = parse_cost, allow_negative_numbers = true)]
     cost: u64,
+    /// Use this number in place of the policy's limit; the policy needs caller_limit = true
+    #[arg(long, value_name = "UNITS", value_parser = parse_whole, allow_negative_numbers = true)]
+    caller_limit: Option<u64>,
     /// Additional limit that must also allow the request; can be repeated
     #[arg(long, num_args = 3, value_names = ["POLICY", "KEY", "COST"], allow_hyphen_values = true)]
     limit: Vec<String>,
@@ -72,7 +77,8 @@ impl FromArgMatches for CheckArgs {
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
         let (policy, key, also) = (self.policy.clone(), self.key.clone(), self.also.clone());
-        let mut flags = CheckFlags { policy, key, cost: self.cost, limit: Vec::new(), also, max_delay: self.max_delay };
+        let (cost, caller_limit, max_delay) = (self.cost, self.caller_limit, self.max_delay);
+        let mut flags = CheckFlags { policy, key, cost, caller_limit, limit: Vec::new(), also, max_delay };
         flags.update_from_arg_matches(matches)?;
         *self = flags.into_args()?;
         Ok(())
@@ -81,13 +87,13 @@ impl FromArgMatches for CheckArgs {
 
 impl CheckFlags {
     fn into_args(self) -> Result<CheckArgs, clap::Error> {
-        let CheckFlags { policy, key, cost, limit, mut also, max_delay } = self;
+        let CheckFlags { policy, key, cost, caller_limit, limit, mut also, max_delay } = self;
         for [policy, key, cost] in limit.as_chunks().0 {
             let invalid =
                 |error| clap::Error::raw(ErrorKind::InvalidValue, format!("invalid COST of --limit: {error}"));
             also.push(LimitArg { policy: policy.clone(), key: key.clone(), cost: parse_cost(cost).map_err(invalid)? });
         }
-        Ok(CheckArgs { policy, key, cost, also, max_delay })
+        Ok(CheckArgs { policy, key, cost, caller_limit, also, max_delay })
     }
 }
 
@@ -145,7 +151,7 @@ pub async fn run(global: &Global, args: CheckArgs, peek: bool) -> Outcome {
     let first = LimitArg { policy: args.policy, key: args.key, cost: args.cost };
     let limits: Vec<LimitArg> = std::iter::once(first).chain(args.also).collect();
     let limits: Vec<_> = limits.iter().map(|limit| (limit.policy.as_str(), limit.key.as_str(), limit.cost)).collect();
-    let view = connect::check(global, &limits, args.max_delay, peek).await?;
+    let view = connect::check(global, &limits, args.caller_limit, args.max_delay, peek).await?;
     show(global.output, &view)?;
     Ok(if view.allowed { Code::Ok } else { Code::Denied })
 }

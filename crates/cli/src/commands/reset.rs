@@ -8,6 +8,7 @@ use crate::connect;
 use crate::exit::{Code, Outcome};
 use crate::global::Global;
 use crate::output::{View, show};
+use crate::views::keys::spelling_hint;
 
 /// Arguments of `reset`.
 #[derive(Debug, Args)]
@@ -23,20 +24,37 @@ struct ResetView {
     policy: String,
     key: String,
     reset: bool,
+    /// Absent below cluster version 3.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    had_state: Option<bool>,
+    /// For a key without state: recently active keys that may have been meant.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    similar_keys: Vec<String>,
 }
 
 impl View for ResetView {
     fn table(&self) -> String {
-        format!("{} {} was reset\n", escape::line(&self.policy), escape::line(&self.key))
+        let (policy, key) = (escape::line(&self.policy), escape::line(&self.key));
+        match self.had_state {
+            Some(false) => {
+                format!("{policy} {key} had no state, so nothing changed\n{}", spelling_hint(&self.similar_keys))
+            }
+            Some(true) | None => format!("{policy} {key} was reset\n"),
+        }
     }
 }
 
-/// Resets the key and prints a confirmation.
+/// Resets the key and says whether it had any state.
 ///
 /// # Errors
 /// Fails if the key was not reset, or if the outcome is unknown.
 pub async fn run(global: &Global, args: ResetArgs) -> Outcome {
-    connect::reset(global, &args.policy, &args.key).await?;
-    show(global.output, &ResetView { policy: args.policy, key: args.key, reset: true })?;
+    let ResetArgs { policy, key } = args;
+    let had_state = connect::reset(global, &policy, &key).await?;
+    let similar_keys = match had_state {
+        Some(false) => connect::similar_keys(global, Some(&policy), &key).await,
+        _ => Vec::new(),
+    };
+    show(global.output, &ResetView { policy, key, reset: true, had_state, similar_keys })?;
     Ok(Code::Ok)
 }

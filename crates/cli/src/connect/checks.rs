@@ -1,4 +1,4 @@
-//! Checks, peeks and resets of keys.
+//! Checks, peeks and resets of keys, and the views of their decisions.
 
 use std::time::Duration;
 
@@ -16,14 +16,21 @@ pub(super) fn validated(mut spec: CheckSpec<'_>) -> Result<CheckSpec<'_>, Failur
     Ok(spec)
 }
 
-/// Sends one check of `limits`, each given as (policy, key, cost), and returns the decision.
+/// Sends one check of `limits`, each given as (policy, key, cost), and returns the decision. `caller_limit` is the size
+/// of the first limit.
 pub(crate) async fn check(
     global: &Global,
     limits: &[(&str, &str, u64)],
+    caller_limit: Option<u64>,
     max_delay: Option<Micros>,
     peek: bool,
 ) -> Result<CheckView, Failure> {
-    let mut spec = validated(limits.iter().map(|&(policy, key, cost)| limit(policy, key).cost(cost)).collect())?;
+    let mut limits = limits.iter().map(|&(policy, key, cost)| limit(policy, key).cost(cost));
+    let first = limits.next().map(|first| match caller_limit {
+        Some(units) => first.limit(units),
+        None => first,
+    });
+    let mut spec = validated(first.into_iter().chain(limits).collect())?;
     let client = client(global).await?;
     if peek {
         spec = spec.peek();
@@ -36,14 +43,14 @@ pub(crate) async fn check(
     let decided = request.await.pop();
     client.close().await;
     let decision = decided.ok_or_else(|| Failure::failed("the client returned no result for the check"))??;
-    Ok(check_view(decision, peek))
+    Ok(check_view(&decision, peek))
 }
 
-/// Clears the usage of `key` under `policy`.
-pub(crate) async fn reset(global: &Global, policy: &str, key: &str) -> Result<(), Failure> {
+/// Clears the usage of `key` under `policy`. Returns whether it had any, if the cluster tells.
+pub(crate) async fn reset(global: &Global, policy: &str, key: &str) -> Result<Option<bool>, Failure> {
     validated(limit(policy, key).into())?;
     let client = client(global).await?;
-    let done = client.reset(policy, key).deadline(global.timeout).await;
+    let done = client.reset(policy, key).deadline(global.timeout).had_state().await;
     client.close().await;
     Ok(done?)
 }
@@ -52,7 +59,7 @@ pub(super) fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-fn check_view(decision: Decision, peek: bool) -> CheckView {
+pub(super) fn check_view(decision: &Decision, peek: bool) -> CheckView {
     let receipt = receipt_view(&decision.receipt);
     let receipts: Vec<_> = decision.receipts().map(receipt_view).collect();
     CheckView {
@@ -62,7 +69,7 @@ fn check_view(decision: Decision, peek: bool) -> CheckView {
         peek,
         retry_after_us: decision.retry_after.map(micros),
         delay_us: decision.delay.map(micros),
-        limits: decision.limits.into_iter().map(limit_view).collect(),
+        limits: decision.limits.iter().map(limit_view).collect(),
         policy_version: Some(decision.policy_version.0),
         receipt: Some(receipt),
         receipts: if receipts.len() > 1 { receipts } else { Vec::new() },
@@ -79,10 +86,10 @@ fn receipt_view(receipt: &Receipt) -> ReceiptView {
     }
 }
 
-fn limit_view(limit: LimitDecision) -> LimitView {
+fn limit_view(limit: &LimitDecision) -> LimitView {
     LimitView {
         policy: limit.policy.to_string(),
-        key: limit.key,
+        key: limit.key.clone(),
         allowed: limit.allowed,
         charged: limit.charged,
         shadow: limit.shadow,

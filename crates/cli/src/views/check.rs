@@ -112,7 +112,7 @@ impl View for CheckView {
         let right = ["COST", "LIMIT", "REMAINING", "RETRY AFTER", "RESET AFTER", "DELAY"];
         let limits = match (self.limits.is_empty(), self.degraded || self.receipts.len() > 1) {
             (false, _) => columns(header, &right, rows),
-            (true, false) => "no limit applies: the policy is disabled\n".to_owned(),
+            (true, false) => "no limit applies: the policy is disabled, or the key is unlimited\n".to_owned(),
             (true, true) => String::new(),
         };
         let only = if self.receipts.is_empty() { self.receipt.as_slice() } else { &[] };
@@ -244,7 +244,7 @@ decided by shard 7 at 2026-11-30 00:53:20.250000 UTC (log entry 57, term 2)
     #[test]
     fn check_without_limits_reports_the_disabled_policy() {
         let view = CheckView { allowed: true, ..CheckView::default() };
-        assert_eq!(view.table(), "allowed\nno limit applies: the policy is disabled\n");
+        assert_eq!(view.table(), "allowed\nno limit applies: the policy is disabled, or the key is unlimited\n");
     }
 
     #[test]

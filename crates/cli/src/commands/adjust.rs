@@ -1,0 +1,60 @@
+//! `quorate adjust`: records a key's usage after the fact, or gives usage back.
+
+use clap::Args;
+use quorate_core::Cost;
+use quorate_core::text::number::parse_whole;
+
+use crate::connect;
+use crate::exit::{Code, Outcome};
+use crate::global::Global;
+use crate::output::show;
+
+/// Arguments of `adjust`.
+#[derive(Debug, Args)]
+#[non_exhaustive]
+#[command(after_help = "The limit is not checked: a key that ends up beyond it is denied until it has recovered. \
+                        Leaky buckets and concurrency limits cannot be adjusted.")]
+pub struct AdjustArgs {
+    /// Name of the policy
+    pub policy: String,
+    /// Key whose usage to change
+    pub key: String,
+    /// Units to record as used, such as 500, or to give back, such as -500
+    #[arg(value_parser = parse_units, allow_hyphen_values = true)]
+    pub units: i64,
+}
+
+fn parse_units(text: &str) -> Result<i64, String> {
+    let (sign, digits) = match text.strip_prefix(['-', '−']) {
+        Some(digits) => (-1, digits),
+        None => (1, text.strip_prefix('+').unwrap_or(text)),
+    };
+    let units = Cost::new(parse_whole(digits).map_err(|error| error.to_string())?);
+    let units = units.and_then(|units| i64::try_from(units.get()).ok());
+    units.map(|units| sign * units).ok_or_else(|| format!("must be at most {} in either direction", Cost::MAX))
+}
+
+/// Adjusts the key and prints its allowance afterwards.
+///
+/// # Errors
+/// Fails if the key was not adjusted, or if the outcome is unknown.
+pub async fn run(global: &Global, args: AdjustArgs) -> Outcome {
+    show(global.output, &connect::adjust(global, &args.policy, &args.key, args.units).await?)?;
+    Ok(Code::Ok)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn units_take_a_sign_and_the_usual_spellings() {
+        assert_eq!(
+            ["500", "+1,000", "-2k", "−3", "0"].map(|text| parse_units(text).unwrap()),
+            [500, 1000, -2000, -3, 0]
+        );
+        for bad in ["", "-", "--5", "1.5", "-1000000000001"] {
+            assert!(parse_units(bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,42 @@
+//! `quorate explain`: shows why a key is allowed or denied.
+
+use clap::Args;
+use quorate_core::caps::KEY_BYTES;
+
+use crate::connect;
+use crate::exit::{Code, Failure, Outcome};
+use crate::global::Global;
+use crate::output::{note, show};
+use crate::views::explain::ExplainView;
+
+/// Arguments of `explain`.
+#[derive(Debug, Args)]
+#[non_exhaustive]
+pub struct ExplainArgs {
+    /// Key to explain, exactly as the service sends it
+    pub key: String,
+    /// Show only this policy, even if the key has no state under it
+    #[arg(long, value_name = "NAME")]
+    pub policy: Option<String>,
+}
+
+/// Prints the key's numbers, usage and recent denials under each policy. Nothing is charged.
+///
+/// # Errors
+/// Fails if the policy does not exist or the cluster does not respond.
+pub async fn run(global: &Global, args: ExplainArgs) -> Outcome {
+    let (key, policy) = (args.key, args.policy.as_deref());
+    if !(1..=KEY_BYTES).contains(&key.len()) {
+        return Err(Failure::usage(format!("the key has {} bytes; it must have 1 to {KEY_BYTES}", key.len())));
+    }
+    let explanation = connect::admin(global)?.explain(&key, policy).await?;
+    let mut view = ExplainView::new(key, explanation);
+    if view.is_unknown() {
+        view.similar_keys = connect::similar_keys(global, policy, &view.key).await;
+    }
+    show(global.output, &view)?;
+    for address in &view.unreachable {
+        note(&format!("quorate: warning: the node at {address} did not answer, so recent denials may be missing"));
+    }
+    Ok(Code::Ok)
+}

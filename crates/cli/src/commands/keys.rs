@@ -1,0 +1,67 @@
+//! `quorate keys top`: names the keys with the most checks or denials.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use quorate_client::admin::TopQuery;
+use quorate_core::text::number::whole_in;
+
+use crate::exit::{Code, Outcome};
+use crate::global::Global;
+use crate::output::{note, show};
+use crate::views::keys::TopView;
+use crate::{connect, duration};
+
+/// The subcommands of `keys`.
+#[derive(Debug, Subcommand)]
+#[non_exhaustive]
+pub enum KeysCommand {
+    /// Name the keys with the most checks or denials in the whole cluster
+    Top(TopArgs),
+}
+
+/// Arguments of `keys top`.
+#[derive(Debug, Args)]
+#[non_exhaustive]
+#[command(after_help = "Only checks that reach a node are counted: not peeks, and not those that a client decides \
+                        from a lease or a cached denial. `quorate explain KEY` shows why a key is denied.")]
+pub struct TopArgs {
+    /// Show only the keys of this policy
+    #[arg(long, value_name = "NAME")]
+    pub policy: Option<String>,
+    /// Rank by denials instead of checks, and show only keys that were denied
+    #[arg(long)]
+    pub denied: bool,
+    /// How far to look back, up to 1h
+    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = parse_window)]
+    pub window: Duration,
+    /// Number of keys to show, up to 100
+    #[arg(short = 'n', long, value_name = "COUNT", default_value_t = 10, value_parser = whole_in(1..=connect::TOP_KEYS_MAX))]
+    pub count: u32,
+}
+
+fn parse_window(text: &str) -> Result<Duration, String> {
+    let window = duration::parse_nonzero(text)?;
+    if window > connect::TOP_WINDOW_MAX {
+        Err("must be at most 1h; nodes keep no older counts".into())
+    } else {
+        Ok(window)
+    }
+}
+
+/// Runs a `keys` subcommand.
+///
+/// # Errors
+/// Fails if the policy does not exist or the cluster does not respond.
+pub async fn run(global: &Global, command: KeysCommand) -> Outcome {
+    let KeysCommand::Top(args) = command;
+    let mut query = TopQuery::default();
+    (query.policy, query.denied) = (args.policy, args.denied);
+    (query.window, query.count) = (Some(args.window), Some(args.count));
+    let view = TopView::new(connect::admin(global)?.keys_top(query).await?, args.denied);
+    show(global.output, &view)?;
+    for address in &view.unreachable {
+        note(&format!("quorate: warning: the node at {address} did not answer, so its counts are missing"));
+    }
+    Ok(Code::Ok)
+}

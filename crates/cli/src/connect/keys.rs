@@ -1,0 +1,124 @@
+//! Calls about single keys: adjustments, permits, and the search for a key that was misspelled.
+
+use std::collections::BTreeSet;
+use std::net::Ipv6Addr;
+use std::time::Duration;
+
+use quorate_client::admin::TopQuery;
+use quorate_client::{Client, Fallback, Permit, limit};
+
+use super::checks::{check_view, micros, validated};
+use super::clients::{admin, client};
+use crate::exit::Failure;
+use crate::global::Global;
+use crate::views::check::CheckView;
+use crate::views::keys::AdjustView;
+
+/// The longest time spent on finding similar keys, which are only a hint.
+const SIMILAR_KEYS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The most similar keys that are suggested.
+const SIMILAR_KEYS: usize = 3;
+/// The most keys that the cluster names at once.
+pub(crate) const TOP_KEYS_MAX: u32 = 100;
+/// The longest time for which the cluster counts keys.
+pub(crate) const TOP_WINDOW_MAX: Duration = Duration::from_secs(3_600);
+
+/// Reports a policy name or key that no cluster would accept as a usage error.
+pub(crate) fn validate_key(policy: &str, key: &str) -> Result<(), Failure> {
+    validated(limit(policy, key).into()).map(drop)
+}
+
+/// Adds `units` to the usage of `key` under `policy`.
+pub(crate) async fn adjust(global: &Global, policy: &str, key: &str, units: i64) -> Result<AdjustView, Failure> {
+    validate_key(policy, key)?;
+    let client = client(global).await?;
+    let adjusted = client.adjust(policy, key, units).deadline(global.timeout).await;
+    client.close().await;
+    let after = adjusted?;
+    let is_limited = after.limit != u64::MAX;
+    Ok(AdjustView {
+        policy: policy.to_owned(),
+        key: key.to_owned(),
+        units,
+        limit: is_limited.then_some(after.limit),
+        remaining: is_limited.then_some(after.remaining),
+        reset_after_us: micros(after.reset_after),
+    })
+}
+
+/// Asks for a permit, waiting up to `wait` for one to become free. The caller must close the client.
+pub(crate) async fn permit(
+    global: &Global,
+    (policy, key, cost): (&str, &str, u64),
+    wait: Option<Duration>,
+) -> Result<(Client, Permit, CheckView), Failure> {
+    validated(limit(policy, key).cost(cost).into())?;
+    let client = client(global).await?;
+    let mut request =
+        client.permit(policy, key).cost(cost).deadline(global.timeout).on_unavailable(Fallback::FailClosed);
+    if let Some(wait) = wait {
+        request = request.wait(wait);
+    }
+    match request.await {
+        Ok(permit) => {
+            let view = check_view(permit.decision(), false);
+            Ok((client, permit, view))
+        }
+        Err(error) => {
+            client.close().await;
+            Err(error.into())
+        }
+    }
+}
+
+/// Returns a few recently active keys that `key` may have been meant as. Returns none if the cluster does not tell.
+pub(crate) async fn similar_keys(global: &Global, policy: Option<&str>, key: &str) -> Vec<String> {
+    let Ok(admin) = admin(global) else { return Vec::new() };
+    let admin = admin.deadline(global.timeout.min(SIMILAR_KEYS_TIMEOUT));
+    let top = async |denied| {
+        let mut query = TopQuery::default();
+        (query.policy, query.denied) = (policy.map(str::to_owned), denied);
+        (query.window, query.count) = (Some(TOP_WINDOW_MAX), Some(TOP_KEYS_MAX));
+        admin.keys_top(query).await.map(|top| top.keys).unwrap_or_default()
+    };
+    let (denied, checked) = tokio::join!(top(true), top(false));
+    let mut seen = BTreeSet::new();
+    let active = denied.into_iter().chain(checked).map(|active| active.key);
+    active.filter(|active| is_similar(active, key) && seen.insert(active.clone())).take(SIMILAR_KEYS).collect()
+}
+
+/// Returns whether `active` is another key that contains each word of `typed`, or the network of that IPv6 address.
+fn is_similar(active: &str, typed: &str) -> bool {
+    if active == typed {
+        return false;
+    }
+    if let Ok(address) = typed.parse::<Ipv6Addr>() {
+        return active.contains(&format!("{}/64", Ipv6Addr::from_bits(address.to_bits() >> 64 << 64)));
+    }
+    let words = |text: &str| -> BTreeSet<String> {
+        let words = text.split(|c: char| !c.is_alphanumeric() && c != '.');
+        words.filter(|word| !word.is_empty()).map(str::to_lowercase).collect()
+    };
+    let typed = words(typed);
+    !typed.is_empty() && typed.is_subset(&words(active))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_that_extractors_make_are_similar_to_what_operators_type() {
+        for (active, typed) in [
+            ("{acme}|alice", "alice"),
+            ("{acme}|alice", "{acme}/Alice"),
+            ("%or:203.0.113.7", "203.0.113.7"),
+            ("2001:db8:1:2::/64", "2001:db8:1:2::5"),
+        ] {
+            assert!(is_similar(active, typed), "{active} {typed}");
+        }
+        for (active, typed) in [("alice", "alice"), ("malice", "alice"), ("203.0.113.70", "203.0.113.7"), ("a", "{}")] {
+            assert!(!is_similar(active, typed), "{active} {typed}");
+        }
+    }
+}

@@ -1,0 +1,189 @@
+//! The output of `quorate explain`.
+
+use quorate_client::admin::{Explanation, KeyReport, RecentDenial};
+use quorate_core::Mode;
+use quorate_core::text::escape;
+use serde::Serialize;
+
+use super::keys::{micros, spelling_hint};
+use super::overrides::{OverrideView, to_the_second};
+use super::policy::PolicyView;
+use crate::human::{count, duration};
+use crate::output::View;
+
+/// One key under each policy.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct ExplainView {
+    pub(crate) key: String,
+    shard: u32,
+    stamp_us: i64,
+    policies: Vec<ReportView>,
+    /// For a key that the cluster does not know: recently active keys that may have been meant.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) similar_keys: Vec<String>,
+    pub(crate) unreachable: Vec<String>,
+}
+
+/// The key under one policy. `limit` and `remaining` are absent if no limit applies.
+#[derive(Clone, Debug, Serialize)]
+struct ReportView {
+    policy: PolicyView,
+    #[serde(rename = "override", skip_serializing_if = "Option::is_none")]
+    key_override: Option<OverrideView>,
+    has_state: bool,
+    /// Whether the limit would allow a check of cost 1 that brings no limit of its own.
+    allowed: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    blocked_until_us: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    limit: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    remaining: Option<u64>,
+    reset_after_us: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    retry_after_us: Option<u64>,
+    denials: u64,
+    recent_denials: Vec<DenialView>,
+    /// Remarks on how the policy's settings affect the figures, for the table.
+    #[serde(skip)]
+    remarks: Vec<&'static str>,
+}
+
+#[derive(Clone, Debug, Serialize)]
+struct DenialView {
+    stamp_us: i64,
+    cost: u64,
+    limit: u64,
+    remaining: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    retry_after_us: Option<u64>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    shadow: bool,
+}
+
+impl ExplainView {
+    pub(crate) fn new(key: String, explanation: Explanation) -> ExplainView {
+        ExplainView {
+            key,
+            shard: explanation.shard.0,
+            stamp_us: explanation.stamp.0,
+            policies: explanation.policies.iter().map(ReportView::from).collect(),
+            similar_keys: Vec::new(),
+            unreachable: explanation.unreachable,
+        }
+    }
+
+    /// Returns whether the cluster knows nothing about the key.
+    pub(crate) fn is_unknown(&self) -> bool {
+        self.policies.iter().all(|report| !report.has_state && report.key_override.is_none() && report.denials == 0)
+    }
+}
+
+impl View for ExplainView {
+    fn table(&self) -> String {
+        let key = escape::line(&self.key);
+        let mut blocks: Vec<String> = self.policies.iter().map(|report| report.text(&key, self.stamp_us)).collect();
+        if self.is_unknown() {
+            let hint = spelling_hint(&self.similar_keys);
+            blocks.push(format!("{key} has no usage, override or recent denial\n{hint}"));
+        }
+        blocks.join("\n")
+    }
+}
+
+impl From<&KeyReport> for ReportView {
+    fn from(report: &KeyReport) -> Self {
+        let (spec, is_limited) = (&report.policy, !report.unlimited);
+        let has_own_limit = report.key_override.as_ref().is_some_and(|value| value.limit.is_some());
+        let remarks = [
+            (spec.mode == Mode::Shadow, "the policy is in shadow mode, so it denies no request"),
+            (spec.mode == Mode::Disabled, "the policy is disabled"),
+            (
+                spec.options.caller_limit && is_limited && !has_own_limit,
+                "these figures use the policy's limit; a service may bring another with each check",
+            ),
+            (spec.options.untracked, "denials are not recorded because of track_keys = false"),
+        ];
+        ReportView {
+            policy: PolicyView::from(spec),
+            key_override: report.key_override.as_ref().map(|value| OverrideView::new(&spec.name, value)),
+            has_state: report.has_state,
+            allowed: report.unlimited || report.remaining > 0,
+            blocked_until_us: report.blocked_until.map(|until| until.0),
+            limit: is_limited.then_some(report.limit),
+            remaining: is_limited.then_some(report.remaining),
+            reset_after_us: micros(report.reset_after),
+            retry_after_us: report.retry_after.map(micros),
+            denials: report.denials,
+            recent_denials: report.recent_denials.iter().map(DenialView::from).collect(),
+            remarks: remarks.into_iter().filter_map(|(applies, remark)| applies.then_some(remark)).collect(),
+        }
+    }
+}
+
+impl ReportView {
+    fn verdict(&self) -> String {
+        let cause = match (self.allowed, self.blocked_until_us, self.limit) {
+            (true, _, None) => return "not limited".to_owned(),
+            (true, ..) => return "would be allowed".to_owned(),
+            (false, Some(_), _) => "the key is blocked",
+            (false, None, Some(0)) => "the limit is 0",
+            (false, None, _) => "the limit is used up",
+        };
+        let wait = self.retry_after_us.map_or(String::new(), |us| format!("; retry after {}", duration(us)));
+        format!("would be denied, because {cause}{wait}")
+    }
+
+    fn text(&self, key: &str, now_us: i64) -> String {
+        let mut lines = vec![("policy", format!("{}, {}", self.policy.algorithm, self.policy.summary))];
+        lines.extend(self.key_override.as_ref().map(|value| ("override", value.summary())));
+        lines.extend(
+            self.blocked_until_us
+                .map(|until| ("blocked", format!("until {}; `quorate reset` lifts the block", to_the_second(until)))),
+        );
+        if let Some((limit, remaining)) = self.limit.zip(self.remaining) {
+            lines.push(("remaining", format!("{} of {}", count(remaining), count(limit))));
+        }
+        if self.reset_after_us > 0 {
+            let at = to_the_second(now_us.saturating_add_unsigned(self.reset_after_us));
+            lines.push(("resets", format!("in {}, at {at}", duration(self.reset_after_us))));
+        }
+        if self.denials > 0 {
+            lines.push(("denials", format!("{} recently; the latest:", count(self.denials))));
+            lines.extend(self.recent_denials.iter().map(|denial| ("", denial.line())));
+        }
+        lines.extend(self.remarks.iter().map(|remark| ("note", (*remark).to_owned())));
+        let lines: String =
+            lines.iter().map(|(label, text)| format!("  {label:<9}  {}\n", escape::line(text))).collect();
+        format!("{} {key}: {}\n{lines}", escape::line(&self.policy.name), self.verdict())
+    }
+}
+
+impl From<&RecentDenial> for DenialView {
+    fn from(denial: &RecentDenial) -> Self {
+        DenialView {
+            stamp_us: denial.stamp.0,
+            cost: denial.cost,
+            limit: denial.limit,
+            remaining: denial.remaining,
+            retry_after_us: denial.retry_after.map(micros),
+            shadow: denial.shadow,
+        }
+    }
+}
+
+impl DenialView {
+    fn line(&self) -> String {
+        let wait = self
+            .retry_after_us
+            .map_or("a retry would not help".to_owned(), |us| format!("retry after {}", duration(us)));
+        format!(
+            "{}  cost {} with {} of {} left; {wait}{}",
+            to_the_second(self.stamp_us),
+            count(self.cost),
+            count(self.remaining),
+            count(self.limit),
+            if self.shadow { " (shadow)" } else { "" }
+        )
+    }
+}

@@ -1,0 +1,180 @@
+//! The output of `quorate keys top` and `quorate adjust`, and the hint for a key that the cluster does not know.
+
+use quorate_client::admin::TopKeys;
+use quorate_core::text::escape;
+use serde::Serialize;
+
+use crate::human::{count, duration};
+use crate::output::{View, columns};
+
+/// The most active keys.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(crate) struct TopView {
+    /// `checks` or `denials`.
+    ranked_by: &'static str,
+    window_us: u64,
+    checks: u64,
+    denials: u64,
+    /// An estimate of the highest count that a key can have without being listed.
+    unnoticed: u64,
+    keys: Vec<TopKeyView>,
+    untracked: Vec<String>,
+    pub(crate) unreachable: Vec<String>,
+}
+
+/// One key. Each count is at most the true one, and its `_error` estimates the difference.
+#[derive(Clone, Debug, Default, Serialize)]
+struct TopKeyView {
+    policy: String,
+    key: String,
+    checks: u64,
+    checks_error: u64,
+    denials: u64,
+    denials_error: u64,
+}
+
+impl TopView {
+    pub(crate) fn new(top: TopKeys, by_denials: bool) -> TopView {
+        let keys = top.keys.into_iter().map(|key| TopKeyView {
+            policy: key.policy,
+            key: key.key,
+            checks: key.checks,
+            checks_error: key.checks_error,
+            denials: key.denials,
+            denials_error: key.denials_error,
+        });
+        TopView {
+            ranked_by: if by_denials { "denials" } else { "checks" },
+            window_us: micros(top.window),
+            checks: top.checks,
+            denials: top.denials,
+            unnoticed: top.unnoticed,
+            keys: keys.collect(),
+            untracked: top.untracked,
+            unreachable: top.unreachable,
+        }
+    }
+
+    fn exactness(&self) -> String {
+        let mut text = match self.keys.iter().all(|key| key.checks_error == 0 && key.denials_error == 0) {
+            true => "the counts are exact".to_owned(),
+            false => "a count is never too high, and may be too low by about the number in parentheses".to_owned(),
+        };
+        if self.unnoticed > 0 {
+            text += &format!("; a key with up to about {} {} may be missing", count(self.unnoticed), self.ranked_by);
+        }
+        text + "\n"
+    }
+}
+
+impl View for TopView {
+    fn table(&self) -> String {
+        let estimate = |number, error| match error {
+            0 => count(number),
+            _ => format!("{} (+{})", count(number), count(error)),
+        };
+        let row = |key: &TopKeyView| {
+            let (checks, denials) = (estimate(key.checks, key.checks_error), estimate(key.denials, key.denials_error));
+            [key.policy.clone(), key.key.clone(), checks, denials]
+        };
+        let window = duration(self.window_us.next_multiple_of(1_000_000));
+        let mut text =
+            format!("in the last {window}: {} checked, {} denied\n", count(self.checks), count(self.denials));
+        if !self.keys.is_empty() {
+            let rows = self.keys.iter().map(row).collect();
+            text += &columns(["POLICY", "KEY", "CHECKS", "DENIALS"], &["CHECKS", "DENIALS"], rows);
+            text += &self.exactness();
+        }
+        if !self.untracked.is_empty() {
+            text +=
+                &format!("not counted because of track_keys = false: {}\n", escape::line(&self.untracked.join(", ")));
+        }
+        text
+    }
+}
+
+/// A key's allowance after an adjustment. `limit` and `remaining` are absent if no limit applies.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct AdjustView {
+    pub(crate) policy: String,
+    pub(crate) key: String,
+    pub(crate) units: i64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) limit: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) remaining: Option<u64>,
+    pub(crate) reset_after_us: u64,
+}
+
+impl View for AdjustView {
+    fn table(&self) -> String {
+        let (policy, key) = (escape::line(&self.policy), escape::line(&self.key));
+        let action = if self.units < 0 { "gave back up to" } else { "charged" };
+        let state = match self.limit.zip(self.remaining) {
+            Some((limit, remaining)) if self.reset_after_us == 0 => {
+                format!("{} of {} left", count(remaining), count(limit))
+            }
+            Some((limit, remaining)) => {
+                format!("{} of {} left, resets in {}", count(remaining), count(limit), duration(self.reset_after_us))
+            }
+            None => "no limit applies".to_owned(),
+        };
+        format!("{policy} {key}: {action} {}; {state}\n", count(self.units.unsigned_abs()))
+    }
+}
+
+/// Returns the line that helps an operator who named a key without state. `similar` are keys that may have been meant.
+pub(crate) fn spelling_hint(similar: &[String]) -> String {
+    if similar.is_empty() {
+        return "keys must match byte for byte; `quorate keys top --denied` shows how the denied keys are spelled\n"
+            .into();
+    }
+    let quoted: Vec<_> = similar.iter().map(|key| format!("'{}'", escape::line(key).replace('\'', r"'\''"))).collect();
+    format!("did you mean {}?\n", quoted.join(" or "))
+}
+
+pub(super) fn micros(duration: std::time::Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn top_marks_inexact_counts_and_escapes_keys() {
+        let key = |key: &str, checks, checks_error| TopKeyView {
+            policy: "api".into(),
+            key: key.into(),
+            checks,
+            checks_error,
+            ..TopKeyView::default()
+        };
+        let view = TopView {
+            ranked_by: "checks",
+            window_us: 64_200_000,
+            checks: 90_000,
+            unnoticed: 12,
+            keys: vec![key("acme", 5_000, 0), key("a\nb\u{1b}", 40, 9)],
+            untracked: vec!["login".into()],
+            ..TopView::default()
+        };
+        assert_eq!(
+            view.table(),
+            "\
+in the last 1m5s: 90,000 checked, 0 denied
+POLICY  KEY          CHECKS  DENIALS
+api     acme          5,000        0
+api     a\\nb\\u001b  40 (+9)        0
+a count is never too high, and may be too low by about the number in parentheses; a key with up to about 12 checks may be missing
+not counted because of track_keys = false: login
+"
+        );
+    }
+
+    #[test]
+    fn hint_quotes_keys_for_the_shell() {
+        let hint = spelling_hint(&["{acme}|alice".into(), "o'neil\n".into()]);
+        assert_eq!(hint, "did you mean '{acme}|alice' or 'o'\\''neil\\n'?\n");
+    }
+}

@@ -1,0 +1,150 @@
+//! The output of the `quorate override` commands.
+
+use quorate_client::admin::{KeyOverride, OverrideChange};
+use quorate_core::Override;
+use quorate_core::text::escape;
+use serde::Serialize;
+
+use crate::human::{count, time};
+use crate::output::{View, columns};
+use crate::views::or_dash;
+
+/// One override. Its numbers are named as in a [`PolicyView`](super::policy::PolicyView), and absent if they follow the
+/// policy.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct OverrideView {
+    policy: String,
+    key: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    limit: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    window_us: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    capacity: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    queue: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rate_units: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rate_period_us: Option<i64>,
+    unlimited: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    until_us: Option<i64>,
+    reason: String,
+    /// The numbers as text, for the table.
+    #[serde(skip)]
+    numbers: String,
+}
+
+impl OverrideView {
+    pub(crate) fn new(policy: &str, value: &Override) -> OverrideView {
+        let numbers = [
+            value.limit.map(|limit| format!("limit {}", count(limit))),
+            value.window.map(|window| format!("window {window}")),
+            value.capacity.map(|capacity| format!("capacity {}", count(capacity))),
+            value.refill.map(|refill| format!("refill {refill}")),
+            value.queue.map(|queue| format!("queue {}", count(queue))),
+            value.rate.map(|rate| format!("rate {rate}")),
+            value.unlimited.then(|| "unlimited".to_owned()),
+        ];
+        let rate = value.refill.or(value.rate);
+        OverrideView {
+            policy: policy.to_owned(),
+            key: value.key.clone(),
+            limit: value.limit,
+            window_us: value.window.map(|window| window.0),
+            capacity: value.capacity,
+            queue: value.queue,
+            rate_units: rate.map(|rate| rate.units),
+            rate_period_us: rate.map(|rate| rate.period.0),
+            unlimited: value.unlimited,
+            until_us: value.until.map(|until| until.0),
+            reason: value.reason.clone(),
+            numbers: numbers.into_iter().flatten().collect::<Vec<_>>().join(", "),
+        }
+    }
+
+    /// Describes the numbers, the end and the reason on one line.
+    pub(super) fn summary(&self) -> String {
+        let until = self.until_us.map_or("it is removed".to_owned(), to_the_second);
+        let reason = if self.reason.is_empty() { String::new() } else { format!(" ({})", escape::line(&self.reason)) };
+        format!("{} until {until}{reason}", self.numbers)
+    }
+}
+
+/// Formats a time, rounded down to a whole second.
+pub(super) fn to_the_second(us: i64) -> String {
+    time(us - us.rem_euclid(1_000_000))
+}
+
+/// The output of `override set`.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct OverrideSetView {
+    #[serde(flatten)]
+    current: OverrideView,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    previous: Option<OverrideView>,
+    /// The tokens that were added because the capacity grew.
+    given_back: u64,
+}
+
+impl From<&OverrideChange> for OverrideSetView {
+    fn from(change: &OverrideChange) -> Self {
+        let view = |value| OverrideView::new(&change.policy, value);
+        let (current, previous) = (view(&change.current), change.previous.as_ref().map(view));
+        OverrideSetView { current, previous, given_back: change.given_back }
+    }
+}
+
+impl View for OverrideSetView {
+    fn table(&self) -> String {
+        let (policy, key) = (escape::line(&self.current.policy), escape::line(&self.current.key));
+        let mut text = format!("{policy} {key}: {}\n", self.current.summary());
+        if let Some(previous) = &self.previous {
+            text += &format!("replaced: {}\n", previous.summary());
+        }
+        if self.given_back > 0 {
+            text += &format!("the bucket got the difference of {} at once\n", count(self.given_back));
+        }
+        text
+    }
+}
+
+/// The output of `override ls`.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct OverrideListView {
+    overrides: Vec<OverrideView>,
+}
+
+impl OverrideListView {
+    pub(crate) fn new(all: &[KeyOverride]) -> OverrideListView {
+        OverrideListView { overrides: all.iter().map(|one| OverrideView::new(&one.policy, &one.value)).collect() }
+    }
+}
+
+impl View for OverrideListView {
+    fn table(&self) -> String {
+        if self.overrides.is_empty() {
+            return String::new();
+        }
+        let row = |one: &OverrideView| {
+            let until = or_dash(one.until_us.map(to_the_second));
+            [one.policy.clone(), one.key.clone(), one.numbers.clone(), until, one.reason.clone()]
+        };
+        columns(["POLICY", "KEY", "NUMBERS", "UNTIL", "REASON"], &[], self.overrides.iter().map(row).collect())
+    }
+}
+
+/// The output of `override rm`.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct OverrideRemovedView {
+    pub(crate) policy: String,
+    pub(crate) key: String,
+    pub(crate) removed: bool,
+}
+
+impl View for OverrideRemovedView {
+    fn table(&self) -> String {
+        format!("{} {} follows the policy again\n", escape::line(&self.policy), escape::line(&self.key))
+    }
+}
