@@ -89,9 +89,12 @@ impl Annotated {
             self.void = Some(void);
         }
         self.usage = old.migrate(&new, std::mem::replace(&mut self.usage, State::NEW), t);
+        // A leaky bucket's queue keeps its time, which can be longer than any charge under the new rule.
+        let recovered_at = self.usage.recovered_at(&new.algorithm);
         if let Some(void) = &mut self.void {
             let span = new.refundable_for(old.size().max(new.size())).max(caps::RESERVATION);
-            void.keep_until = void.keep_until.max(t.saturating_add(span));
+            let unrefundable_at = Stamp(t.0.saturating_add(span.0).min(caps::LONGEST_US + 1));
+            void.keep_until = void.keep_until.max(unrefundable_at).max(recovered_at);
         }
     }
 }

@@ -1,8 +1,7 @@
 //! Tests of command application: digests, sessions, retries, and reservations across a policy change.
 
 use super::*;
-use crate::answer::{CommandResult, Receipt, Refusal};
-use crate::caps;
+use crate::answer::{Answer, CommandResult, Receipt, Refusal};
 use crate::codec::answer::{DECODED_ANSWERS, RunWriter};
 use crate::command::{Batch, Charge, Command, CommandGroup, Limit};
 use crate::ids::{Index, PolicyId, PolicyVersion, Position, Sequence, SessionId, Term};

@@ -3,6 +3,8 @@
 use quorate_core::*;
 use quorate_law::log_generator::{LogGenerator, escrow_log, snapshot};
 
+use crate::fixture::{self, Fixture};
+
 /// A snapshot's blocks, each a section number and a payload.
 type Blocks = Vec<(u32, Vec<u8>)>;
 
@@ -85,6 +87,7 @@ fn entries_have_fixed_encodings() {
     let steps = vec![step(5, true), step(6, false)];
     let tick =
         Batch { stamp: Stamp(5), groups: vec![CommandGroup { frame: None, commands: vec![(0, Command::Tick)] }] };
+    let adjust = Operation::Adjust { policy: PolicyId(1), key: Fingerprint::default(), units: -3 };
     let entries = [
         (LogEntry::Batch(ShardVersion::FIRST, tick.clone()), entry(&[1], 0, &[])),
         (LogEntry::Batch(v3(), tick), entry(&[3, 0], 0, &[])),
@@ -93,6 +96,10 @@ fn entries_have_fixed_encodings() {
         (LogEntry::Escrowed { sequence: 2, steps }, vec![3, 4, 2, 2, 10, 1, 0, 0, 2, 0, 0, 0]),
         (LogEntry::CloseEscrow { sequence: 2 }, vec![3, 5, 2]),
         (LogEntry::Forfeit { stamp: Stamp(5) }, vec![3, 6, 10]),
+        (
+            LogEntry::Steps { steps: vec![step(5, false).with_operations(vec![(4, adjust)])] },
+            [&[3, 7, 1, 10, 2, 0, 0, 1, 4, 2, 18, 1][..], &[0; 16], &[5]].concat(),
+        ),
     ];
     for (entry, bytes) in entries {
         assert_eq!((encoded(&entry), LogEntry::decode(&bytes).as_ref()), (bytes.clone(), Ok(&entry)));
@@ -111,12 +118,13 @@ fn version_3_entry_refuses_what_it_does_not_know() {
     let command = |kind, body: &[u8]| entry(&[3, 0], kind, body);
     let unknown = [
         (vec![ShardVersion::NEWEST.get() as u8 + 1, 1], "has version"),
-        (vec![3, 7], "entry kind 7"),
+        (vec![3, 8], "entry kind 8"),
+        (vec![3, 7, 1, 0, 2, 0, 0, 1, 0, 99, 3, 0, 0, 0], "an operation's kind"),
         (vec![3, 2, 0, 2], "the kind of a policy change"),
-        (vec![3, 2, 0, 1, 0, 1, 0, 0, 1, 1, 1, 4], "a policy's options"),
+        (vec![3, 2, 0, 1, 0, 1, 0, 0, 1, 1, 1, 128], "a policy's options"),
         (vec![3, 2, 0, 1, 0, 1, 0, 0, 1, 1, 3, 1, 2, 0], "the kind of a portion"),
         (vec![3, 2, 0, 1, 0, 1, 0, 0, 1, 1, 2, 0, 0], "a trailing field"),
-        (vec![3, 4, 1, 1, 0, 2, 0, 0], "a step's flags"),
+        (vec![3, 4, 1, 1, 0, 4, 0, 0], "a step's flags"),
         (vec![3, 6, 0, 0], "a trailing field"),
         (vec![3, 1, 0], "a trailing field"),
         ([command(0, &[]), vec![0]].concat(), "a trailing field"),
@@ -213,4 +221,24 @@ fn escrow_sections_are_read_strictly_under_either_label() {
     // Release 0.1.0 verifies a backup from the sections that it knows.
     let known = edited(&labeled, |blocks| blocks.retain(|(section, _)| !(7..=10).contains(section)));
     assert_eq!(restore(&known).unwrap().keys(), shard.keys());
+}
+
+#[test]
+fn release_can_verify_a_backup_with_calendars_permits_and_overrides() {
+    for policy in [fixture::DAILY, fixture::PERMITS] {
+        let mut fixture = Fixture::new(policy);
+        fixture.take(1, 1);
+        fixture.operate(fixture::set_override(2, "limit = 5", None));
+        fixture.install(fixture::WINDOW);
+        fixture.take(3, 1);
+        let mut labeled = snapshot(&fixture.shard);
+        label_snapshot_for_backup(&mut labeled);
+        assert_eq!(restore(&labeled).unwrap().digest(), fixture.shard.digest());
+        let known = edited(&labeled, |blocks| blocks.retain(|(section, _)| !(7..=12).contains(section)));
+        assert_eq!((restore(&known).unwrap().keys(), fixture.shard.keys()), (1, 3));
+        for grown in [11, 12] {
+            let grow = |blocks: &mut Blocks| blocks.iter_mut().find(|one| one.0 == grown).unwrap().1.push(0);
+            restore(&edited(&labeled, grow)).unwrap_err();
+        }
+    }
 }

@@ -31,10 +31,10 @@ fn window_runs_from_the_first_instant_of_its_first_date() {
     let (sunday, last) = (Period::Week { starts_on: 7 }, Period::Month { starts_on: 31 });
     for (period, zone, start, end) in [
         (Period::Day, "Europe/London", "2026-03-29T00:00Z", "2026-03-30T00:00+01"),
-        (Period::Day, "America/New_York", "2026-11-01T00:00-04", "2026-11-02T00:00-05"),
+        (Period::Day, "America/New_York", "2023-11-05T00:00-04", "2023-11-06T00:00-05"),
         // Midnight is skipped, midnight comes twice, the clock goes back across midnight, and a date is skipped.
-        (Period::Day, "America/Havana", "2026-03-08T01:00-04", "2026-03-09T00:00-04"),
-        (Period::Day, "America/Havana", "2026-11-01T00:00-04", "2026-11-02T00:00-05"),
+        (Period::Day, "America/Havana", "2023-03-12T01:00-04", "2023-03-13T00:00-04"),
+        (Period::Day, "America/Havana", "2023-11-05T00:00-04", "2023-11-06T00:00-05"),
         (Period::Day, "America/St_Johns", "2010-11-07T00:00-02:30", "2010-11-08T00:00-03:30"),
         (Period::Day, "Pacific/Apia", "2011-12-29T00:00-10", "2011-12-31T00:00+14"),
         (sunday, "Asia/Kolkata", "2026-12-27T00:00+05:30", "2027-01-03T00:00+05:30"),

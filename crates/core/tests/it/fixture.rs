@@ -1,0 +1,149 @@
+//! A shard with one policy, whose every entry and resulting state also pass through their encodings.
+
+use std::sync::Arc;
+
+use quorate_core::policy::file;
+use quorate_core::*;
+use quorate_law::log_generator::{fingerprint, snapshot};
+
+pub(crate) const POLICY: PolicyId = PolicyId(1);
+pub(crate) const SECOND: i64 = 1_000_000;
+pub(crate) const MINUTE: i64 = 60 * SECOND;
+pub(crate) const DAY: i64 = 1_440 * MINUTE;
+
+pub(crate) const WINDOW: &str = "algorithm = 'fixed_window', limit = 10, window = '1m'";
+pub(crate) const LOG: &str = "algorithm = 'sliding_log', limit = 10, window = '1m'";
+pub(crate) const COUNTER: &str = "algorithm = 'sliding_counter', limit = 10, window = '1m'";
+pub(crate) const BUCKET: &str = "algorithm = 'token_bucket', capacity = 10, refill = '10/m'";
+pub(crate) const PERMITS: &str = "algorithm = 'concurrency', limit = 10, ttl = '1m'";
+pub(crate) const DAILY: &str = "algorithm = 'fixed_window', limit = 10, calendar = 'day', timezone = 'Asia/Tokyo'";
+
+pub(crate) struct Fixture {
+    pub(crate) shard: Shard,
+    /// The stamp of the next entry.
+    pub(crate) now: i64,
+    pub(crate) index: u64,
+}
+
+pub(crate) fn key(number: u64) -> Fingerprint {
+    fingerprint(POLICY, number)
+}
+
+pub(crate) fn check(number: u64, cost: u64) -> Check {
+    let limit = Limit { policy: POLICY, key: key(number), cost: Cost::new(cost).unwrap() };
+    Check { limits: [limit].into_iter().collect(), ..Check::default() }
+}
+
+pub(crate) fn charge(number: u64, cost: u64) -> Charge {
+    Charge { policy: POLICY, key: key(number), cost: Cost::new(cost).unwrap(), mark: None }
+}
+
+pub(crate) fn group(commands: impl IntoIterator<Item = Command>) -> CommandGroup {
+    CommandGroup { frame: None, commands: (0..).zip(commands).collect() }
+}
+
+/// Returns the operation that gives a key the override with these TOML `fields`.
+pub(crate) fn set_override(number: u64, fields: &str, until: Option<i64>) -> Operation {
+    let text = format!("override = [{{ policy = 'p', key = 'k{number}', {fields} }}]");
+    let mut value = file::parse_file(&text, "test").unwrap().overrides.remove(0).value;
+    value.until = until.map(Stamp);
+    Operation::SetOverride { policy: POLICY, key: key(number), value: Arc::new(value), top_up: false }
+}
+
+pub(crate) fn decision(answer: Answer) -> Decision {
+    match answer {
+        Answer::Decision(decision) => decision,
+        other => panic!("expected a decision, got {other:?}"),
+    }
+}
+
+pub(crate) fn invalid(reason: &'static str) -> Answer {
+    Answer::Refused(Refusal::Invalid(reason))
+}
+
+impl Fixture {
+    /// Creates a shard with the policy that has these TOML `fields`.
+    pub(crate) fn new(fields: &str) -> Self {
+        let mut fixture = Fixture { shard: Shard::new(ShardId(1), HashRange::WHOLE), now: 0, index: 0 };
+        fixture.apply(LogEntry::Upgrade(ShardVersion::NEWEST));
+        fixture.install(fields);
+        fixture
+    }
+
+    pub(crate) fn apply(&mut self, entry: LogEntry) -> Vec<CommandResult> {
+        let mut bytes = Vec::new();
+        entry.encode(&mut bytes);
+        assert_eq!(LogEntry::decode(&bytes).as_ref(), Ok(&entry));
+        self.index += 1;
+        let results = self.shard.apply_entry(Term(1), Index(self.index), &entry, true).unwrap().groups.concat();
+        let restored = Shard::restore(&mut snapshot(&self.shard).as_slice()).unwrap();
+        assert_eq!((restored.digest(), restored.usage()), (self.shard.digest(), self.shard.usage()));
+        self.shard = restored;
+        results
+    }
+
+    pub(crate) fn install(&mut self, fields: &str) {
+        let spec = file::parse_specs(&format!("policy = [{{ name = 'p', {fields} }}]"), "test").unwrap().remove(0);
+        let version = PolicyVersion(self.shard.policies().version.0 + 1);
+        let set = PolicySet { version, policies: vec![Policy { id: POLICY, ..spec.policy }] };
+        let change = PolicyChange::Install(PolicyCatalog::new(set, [(POLICY, spec.options)]));
+        assert_eq!(self.apply(LogEntry::Policies { stamp: Stamp(self.now), change })[0].answer, Answer::Done);
+    }
+
+    pub(crate) fn run(&mut self, command: Command) -> CommandResult {
+        self.apply(LogEntry::Steps { steps: vec![Step::new(Stamp(self.now), group([command]), false)] }).remove(0)
+    }
+
+    pub(crate) fn operate(&mut self, operation: Operation) -> Answer {
+        let step = Step::new(Stamp(self.now), group([]), false).with_operations(vec![(0, operation)]);
+        self.apply(LogEntry::Steps { steps: vec![step] }).remove(0).answer
+    }
+
+    pub(crate) fn check(&mut self, number: u64, cost: u64) -> Decision {
+        decision(self.run(Command::Check(check(number, cost))).answer)
+    }
+
+    /// Makes a check that must be granted.
+    pub(crate) fn take(&mut self, number: u64, cost: u64) -> Receipt {
+        let result = self.run(Command::Check(check(number, cost)));
+        assert!(decision(result.answer).allowed);
+        result.receipt
+    }
+
+    /// Returns whether the refund changed anything.
+    pub(crate) fn refund(&mut self, receipt: Receipt, number: u64, cost: u64) -> bool {
+        let charges = [charge(number, cost)].into_iter().collect();
+        self.run(Command::Refund { receipt: receipt.position(), at: receipt.stamp, charges }).answer
+            == Answer::Undone(1)
+    }
+
+    pub(crate) fn adjust(&mut self, number: u64, units: i64) -> Answer {
+        self.operate(Operation::Adjust { policy: POLICY, key: key(number), units })
+    }
+
+    pub(crate) fn reset(&mut self, number: u64) -> Answer {
+        self.operate(Operation::Reset { policy: POLICY, key: key(number) })
+    }
+
+    pub(crate) fn forfeit(&mut self) {
+        self.apply(LogEntry::OpenEscrow { stamp: Stamp(self.now) });
+        self.apply(LogEntry::Forfeit { stamp: Stamp(self.now) });
+    }
+
+    /// Applies enough ticks for the sweep to visit every key.
+    pub(crate) fn sweep(&mut self) {
+        for _ in 0..3 {
+            let batch = Batch { stamp: Stamp(self.now), groups: vec![group(vec![Command::Tick; 100])] };
+            self.apply(LogEntry::Batch(ShardVersion::NEWEST, batch));
+        }
+    }
+
+    pub(crate) fn status(&self, number: u64) -> KeyStatus {
+        self.shard.key_status(Stamp(self.now), POLICY, key(number)).unwrap()
+    }
+
+    /// Returns a key's limit and remaining units.
+    pub(crate) fn numbers(&self, number: u64) -> (u64, u64) {
+        (self.status(number).limit, self.status(number).remaining)
+    }
+}
