@@ -71,7 +71,17 @@ impl Principal {
 
     /// Checks that the principal's role allows `operation`.
     pub(super) fn permit_operation(&self, operation: Operation) -> Result<(), Status> {
-        if self.may(operation) { Ok(()) } else { Err(self.missing_role(operation.subject(), roles_for(operation))) }
+        if self.may(operation) {
+            return Ok(());
+        }
+        let refusal = self.missing_role(operation.subject(), roles_for(operation));
+        Err(match operation {
+            Operation::GiveBack => Status::permission_denied(format!(
+                "{}, such as a client token that was created with --allow-give-back",
+                refusal.message()
+            )),
+            _ => refusal,
+        })
     }
 
     /// Checks that the principal's patterns allow the policy `name`.

@@ -164,7 +164,7 @@ impl Operation {
             Operation::Settle => "a settlement",
             Operation::Renew => "renewing a permit",
             Operation::Charge => "an adjustment",
-            Operation::GiveBack => "giving units back without a token that is allowed to",
+            Operation::GiveBack => "giving units back",
             Operation::Reset => "a reset",
             Operation::Override => "an override",
             Operation::Report => "a report",
