@@ -9,7 +9,7 @@ use super::clients::{admin, admin_at};
 use crate::exit::{Code, Failure};
 use crate::global::Global;
 use crate::views::cluster::StatusView;
-use crate::views::policy::{ChangeView, ChangesView, LogView, RecordView};
+use crate::views::policy::{ChangeView, ChangesView};
 
 /// Initializes a cluster. The request goes to the new cluster's own nodes unless `--endpoints` is on the command line.
 /// `QUORATE_ENDPOINTS` is ignored because it may point to a different cluster.
@@ -24,12 +24,6 @@ pub(crate) async fn cluster(global: &Global) -> Result<StatusView, Failure> {
     if view.in_cluster { Ok(view) } else { Err(Failure::new(Code::Conflict, view.problems.join("\n"))) }
 }
 
-/// Fetches the recent policy changes.
-pub(crate) async fn policy_log(global: &Global) -> Result<LogView, Failure> {
-    let log = admin(global)?.policy_log().await?;
-    Ok(LogView { changes: log.into_iter().map(RecordView::from).collect() })
-}
-
 /// Applies policies, or performs a dry run.
 pub(crate) async fn policy_apply(global: &Global, apply: ApplySpecs) -> Result<ChangesView, Failure> {
     let (dry_run, policies) = (apply.dry_run, apply.policies.clone());
@@ -41,9 +35,10 @@ pub(crate) async fn policy_remove(
     global: &Global,
     names: &[String],
     expected: PolicyVersion,
+    message: Option<&str>,
 ) -> Result<ChangesView, Failure> {
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    Ok(changes(admin(global)?.policy_remove(&names, Some(expected)).await?, &[], false))
+    Ok(changes(admin(global)?.policy_remove_with_message(&names, Some(expected), message).await?, &[], false))
 }
 
 /// Describes the change to each policy. `policies` holds the new definitions that were sent.

@@ -5,17 +5,30 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_client::admin::ClusterPin;
-use quorate_core::{Algorithm, Micros, Policy, Rate};
+use quorate_core::policy::file as policy_file;
+use quorate_core::{Algorithm, Micros, Policy, PolicySpec, PolicyVersion, Rate};
 use tokio::task::LocalSet;
 use tokio::time::sleep;
 
-use super::*;
-use crate::views::policy::ChangeView;
+use super::compare_and_swap::{Preview, RetryOn, update};
+use super::warnings::{option_warnings, raised_capacities, removal_warning, with_removal_warning};
+use crate::caps::LISTED_ITEMS;
+use crate::exit::{Code, Failure};
+use crate::global::Global;
+use crate::output::Format;
+use crate::views::policy::{ChangeView, ChangesView};
 
 fn global() -> Global {
     let cluster = ClusterPin::default();
     let timeout = Duration::from_secs(10);
-    Global { endpoints: None, endpoints_from_flag: false, timeout, output: Format::Table, cluster }
+    Global {
+        endpoints: None,
+        endpoints_from_flag: false,
+        timeout,
+        output: Format::Table,
+        cluster,
+        credentials: Default::default(),
+    }
 }
 
 fn preview_of(version: u64) -> Preview {

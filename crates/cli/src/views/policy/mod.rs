@@ -1,5 +1,9 @@
 //! The output of the `quorate policy` commands.
 
+mod history;
+mod options;
+mod outcome;
+
 use std::collections::BTreeMap;
 
 use quorate_client::admin::PolicyRecord;
@@ -7,6 +11,9 @@ use quorate_core::text::escape;
 use quorate_core::{Algorithm, Micros, Mode, OnFull, OnUnavailable, Policy, PolicySpec, Portion, Rate};
 use serde::{Serialize, Serializer};
 
+pub(crate) use self::history::{DiffView, EditView, HistoryView};
+pub use self::options::OptionsView;
+pub(crate) use self::outcome::{AppliedView, CheckedView, OverrideEditView, ResetView};
 use crate::human::{count, time};
 use crate::output::{View, columns};
 use crate::views::or_dash;
@@ -43,6 +50,8 @@ pub struct PolicyView {
     pub escrow: Option<Portion>,
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "as_in_a_file")]
     pub lease: Option<Portion>,
+    #[serde(flatten)]
+    pub options: OptionsView,
     pub mode: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_cost: Option<u64>,
@@ -103,9 +112,15 @@ impl PolicySetView {
 impl From<&PolicySpec> for PolicyView {
     fn from(spec: &PolicySpec) -> Self {
         let mut view = PolicyView { escrow: spec.options.escrow, lease: spec.options.lease, ..(&spec.policy).into() };
+        (view.algorithm, view.options) = (spec.algorithm_name(), spec.into());
+        if let Some(period) = view.options.period_text() {
+            view.summary = format!("{} {period}", count(view.limit.unwrap_or_default()));
+            view.window_us = None;
+        }
         for (name, portion) in spec.options.fields() {
             view.summary += &format!(", {name} {}", portion_text(portion));
         }
+        view.summary += &view.options.suffix();
         view
     }
 }
@@ -176,7 +191,7 @@ impl View for PolicySetView {
     }
 }
 
-/// The output of `policy apply` and `policy rm`.
+/// The changes that `policy apply`, `policy rollback` or `policy rm` makes to the policies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ChangesView {
     /// The version of the policy set after the change. For a dry run, the current version.
@@ -230,12 +245,16 @@ fn differences(old: &PolicyView, updated: &PolicyView) -> String {
 }
 
 /// Returns a policy's settings under their names in the policy file. A setting that does not apply is `None`.
-fn settings(view: &PolicyView) -> [(&'static str, Option<String>); 14] {
+fn settings(view: &PolicyView) -> [(&'static str, Option<String>); 21] {
     let rate = view.rate_units.zip(view.rate_period_us);
     [
         ("algorithm", Some(view.algorithm.into())),
         ("limit", view.limit.map(count)),
         ("window", view.window_us.map(|us| Micros(us).to_string())),
+        ("calendar", view.options.calendar.map(Into::into)),
+        ("timezone", view.options.timezone.clone()),
+        ("starts_on", view.options.starts_on.clone()),
+        ("ttl", view.options.ttl_us.map(|us| Micros(us).to_string())),
         ("capacity", view.capacity.map(count)),
         ("queue", view.queue.map(count)),
         (
@@ -244,6 +263,9 @@ fn settings(view: &PolicyView) -> [(&'static str, Option<String>); 14] {
         ),
         ("escrow", view.escrow.map(portion_text)),
         ("lease", view.lease.map(portion_text)),
+        ("caller_limit", Some(view.options.caller_limit.unwrap_or(false).to_string())),
+        ("block_for", view.options.block_for_us.map(|us| Micros(us).to_string())),
+        ("track_keys", Some(view.options.track_keys.unwrap_or(true).to_string())),
         ("mode", Some(view.mode.into())),
         ("max_cost", view.max_cost.map(count)),
         ("on_unavailable", Some(view.on_unavailable.into())),
@@ -253,33 +275,45 @@ fn settings(view: &PolicyView) -> [(&'static str, Option<String>); 14] {
     ]
 }
 
-impl View for ChangesView {
-    fn table(&self) -> String {
-        let width = self.changes.iter().map(|change| change.change.len()).max().unwrap_or(0);
-        let lines: Vec<String> = self
-            .changes
-            .iter()
-            .map(|change| {
-                let differences = match change.differences.as_str() {
-                    "" => String::new(),
-                    text => format!(": {}", escape::line(text)),
-                };
-                format!("{:width$}  {}{differences}\n", change.change, escape::line(&change.name))
-            })
-            .collect();
-        let any_changed = self.changes.iter().any(|change| change.change != "unchanged");
-        let last = match (self.dry_run, any_changed) {
-            (true, true) => format!("nothing was changed: this was a dry run against policy set {}\n", self.version),
-            (true, false) | (false, false) => {
-                format!("nothing to change: policy set {} is already up to date\n", self.version)
-            }
-            (false, true) => format!("policy set {} is active on every shard\n", self.version),
-        };
-        format!("{}{last}", lines.concat())
+impl ChangesView {
+    /// Returns the kind, the subject and the details of each change.
+    fn rows(&self) -> impl Iterator<Item = Row> {
+        self.changes.iter().map(|change| (change.change, change.name.clone(), change.differences.clone()))
+    }
+
+    /// Returns the last line. `others_changed` is true if something else than a policy changes.
+    fn verdict(&self, others_changed: bool) -> String {
+        let (version, any_changed) = (self.version, self.changes.iter().any(|change| change.change != "unchanged"));
+        match (self.dry_run, any_changed, others_changed) {
+            (_, false, false) => format!("nothing to change: policy set {version} is already up to date\n"),
+            (true, ..) => format!("nothing was changed: this was a dry run against policy set {version}\n"),
+            (false, true, _) => format!("policy set {version} is active on every shard\n"),
+            (false, false, true) => format!("the overrides are set; policy set {version} is unchanged\n"),
+        }
     }
 }
 
-/// The output of `policy log`.
+/// The kind of a change, its subject and its details, which may be empty.
+type Row = (&'static str, String, String);
+
+/// Renders one line per change, as in `changed  per-user: capacity 200 → 20`.
+fn lines(rows: impl Iterator<Item = Row>) -> String {
+    let rows: Vec<Row> = rows.collect();
+    let width = rows.iter().map(|(change, ..)| change.len()).max().unwrap_or(0);
+    let line = |(change, subject, details): &Row| {
+        let colon = if details.is_empty() { "" } else { ": " };
+        format!("{change:width$}  {}{colon}{}\n", escape::line(subject), escape::line(details))
+    };
+    rows.iter().map(line).collect()
+}
+
+impl View for ChangesView {
+    fn table(&self) -> String {
+        lines(self.rows()) + &self.verdict(false)
+    }
+}
+
+/// The recent policy changes, by name only.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct LogView {
     /// The recent changes, newest first.
@@ -327,7 +361,7 @@ impl View for LogView {
     }
 }
 
-/// The output of `policy validate` for a valid file.
+/// The policies of a valid file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ValidView {
     /// The file's display name.
@@ -336,15 +370,27 @@ pub struct ValidView {
     pub policies: Vec<PolicyView>,
 }
 
-impl View for ValidView {
-    fn table(&self) -> String {
-        let policies = PolicySetView { version: 0, policies: self.policies.clone() }.table();
+impl ValidView {
+    fn policy_table(&self) -> String {
+        if self.policies.is_empty() {
+            return String::new();
+        }
+        PolicySetView { version: 0, policies: self.policies.clone() }.table()
+    }
+
+    fn verdict(&self) -> String {
         let file = escape::line(&self.file);
         match self.policies.len() {
             0 => format!("{file}: no policies\n"),
-            1 => format!("{policies}{file}: 1 policy, valid\n"),
-            more => format!("{policies}{file}: {more} policies, all valid\n"),
+            1 => format!("{file}: 1 policy, valid\n"),
+            more => format!("{file}: {more} policies, all valid\n"),
         }
+    }
+}
+
+impl View for ValidView {
+    fn table(&self) -> String {
+        self.policy_table() + &self.verdict()
     }
 }
 

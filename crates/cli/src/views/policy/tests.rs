@@ -122,3 +122,57 @@ SET  WHEN                     CHANGED
         r#"{"version":12,"at_us":1000000000999999,"added":[],"changed":["per-user"],"removed":[],"unlisted":0}"#
     );
 }
+
+fn file(text: &str) -> quorate_core::policy::file::PolicyFile {
+    quorate_core::policy::file::parse_file(text, "file").unwrap()
+}
+
+fn window(fields: &str) -> Vec<PolicySpec> {
+    file(&format!("[[policy]]\nname = 'p'\nalgorithm = 'fixed_window'\nlimit = 10\n{fields}")).policies
+}
+
+#[test]
+fn long_windows_show_their_next_reset() {
+    // 2026-03-02 12:00:00 UTC.
+    let now = quorate_core::Stamp(1_772_452_800_000_000);
+    let first_line = |fields| {
+        let resets = ResetView::of_all(&window(fields), now);
+        let table = AppliedView { policies: ChangesView::default(), overrides: Vec::new(), resets }.table();
+        table.lines().next().unwrap().to_owned()
+    };
+    assert!(first_line("window = '23h'").starts_with("nothing to change"));
+    assert_eq!(first_line("window = '1d'"), "p: next reset at 2026-03-03 00:00:00 UTC, in 12h");
+    assert_eq!(
+        first_line("window = '30d'"),
+        "p: next reset at 2026-03-08 00:00:00 UTC, in 5d12h; windows of 30d count from 1970, so use calendar for weeks \
+         or months"
+    );
+    assert_eq!(
+        first_line("calendar = 'month'\ntimezone = 'Europe/Paris'"),
+        "p: next reset at 2026-04-01 00:00:00 Europe/Paris (2026-03-31 22:00:00 UTC), in 29d10h"
+    );
+}
+
+#[test]
+fn diff_names_every_option_that_changes() {
+    let (before, after) = (window("window = '1h'\nblock_for = '1m'"), window("calendar = 'week'\ncaller_limit = true"));
+    let changes = EditView::between(&before, &after);
+    assert_eq!(
+        DiffView { from: 1, to: Some(2), file: None, changes, overrides: Vec::new() }.table(),
+        "from policy set 1 to policy set 2:\nchanged  p: window 1h → -, calendar - → week, timezone - → UTC, starts_on \
+         - → monday, caller_limit false → true, block_for 1m → -\n"
+    );
+    assert!(EditView::between(&after, &after).is_empty());
+}
+
+#[test]
+fn many_overrides_are_counted_rather_than_listed() {
+    let text: String = (0..60).map(|key| format!("[[override]]\npolicy = 'p'\nkey = 'k{key}'\nlimit = 5\n")).collect();
+    let (specs, now) = (file(&text).overrides, quorate_core::Stamp(0));
+    let edit = |(index, spec): (usize, _)| OverrideEditView::new(spec, (index < 3).then_some(&specs[index].value), now);
+    let overrides = specs.iter().enumerate().map(edit).collect();
+    let table = AppliedView { policies: ChangesView::default(), overrides, resets: Vec::new() }.table();
+    let end = "added      override p k52: limit 5 until it is removed\nadded      7 more overrides\nunchanged  3 \
+               overrides\nthe overrides are set; policy set 0 is unchanged\n";
+    assert!(table.ends_with(end) && table.lines().count() == 53, "{table}");
+}

@@ -1,0 +1,143 @@
+//! `policy apply`, `policy rollback` and `policy rm`: previews a change, has any loss confirmed, and makes it.
+
+use quorate_client::admin::ApplySpecs;
+use quorate_core::PolicyVersion;
+
+use super::compare_and_swap::{Preview, RetryOn, update};
+use super::overrides::OverridePlan;
+use super::warnings::{option_warnings, raised_capacities, removal_warning, warn, with_removal_warning};
+use super::{ApplyArgs, ChangeArgs, RmArgs, RollbackArgs, now};
+use crate::consent::Consent;
+use crate::exit::{Code, Failure, Outcome};
+use crate::global::Global;
+use crate::output::show;
+use crate::views::policy::{AppliedView, ChangesView, ResetView};
+use crate::{connect, policies};
+
+pub(super) async fn apply(global: &Global, args: ApplyArgs) -> Outcome {
+    let (name, file) = (policies::name(&args.file.file), policies::read_file(&args.file.file)?);
+    if file.policies.is_empty() && (file.overrides.is_empty() || args.prune) {
+        return Err(Failure::failed(format!(
+            "{name} contains no policies; to remove policies, use `quorate policy rm`"
+        )));
+    }
+    let overrides = OverridePlan::new(global, &name, &file, args.prune).await?;
+    let mut apply = ApplySpecs::new(file.policies);
+    (apply.prune, apply.dry_run) = (args.prune, args.dry_run);
+    let changes = match apply.policies.is_empty() {
+        true => no_changes(overrides.version, args.dry_run, args.change.expect_version)?,
+        false => apply_policies(global, &apply, args.change).await?,
+    };
+    if !args.dry_run {
+        overrides.set(global).await.map_err(|failure| {
+            let done = if apply.policies.is_empty() { "" } else { "the policies are applied, but " };
+            let message = format!("{}\n{done}not all overrides are set; apply the file again", failure.message);
+            Failure { message, ..failure }
+        })?;
+    }
+    show_changes(global, changes, overrides, &apply)
+}
+
+pub(super) async fn rollback(global: &Global, args: RollbackArgs) -> Outcome {
+    let RollbackArgs { to, dry_run, mut change } = args;
+    let admin = connect::admin(global)?;
+    let target = match to {
+        Some(target) => target,
+        // The change to undo must still be the last one when the rollback is written.
+        None => change.expect_version.get_or_insert(admin.policy_list().await?.version.0).saturating_sub(1),
+    };
+    if target == 0 {
+        return Err(Failure::new(
+            Code::NotFound,
+            "there is no earlier policy set; to remove policies, use `quorate policy rm`",
+        ));
+    }
+    let mut apply = ApplySpecs::new(admin.policy_catalog_at(PolicyVersion(target)).await?.specs().collect());
+    (apply.prune, apply.dry_run) = (true, dry_run);
+    let reason = change.message.map(|message| format!(": {message}"));
+    change.message = Some(format!("rollback to set {target}{}", reason.unwrap_or_default()));
+    let changes = apply_policies(global, &apply, change).await?;
+    show_changes(global, changes, OverridePlan::default(), &apply)
+}
+
+pub(super) async fn remove(global: &Global, args: RmArgs) -> Outcome {
+    let ChangeArgs { expect_version, message, consent } = &args.change;
+    let preview = async |source: &Global| preview_remove(source, &args).await;
+    let confirm = async |lost: &str| confirm_loss(global, *consent, lost).await;
+    let write = async |version| connect::policy_remove(global, &args.names, version, message.as_deref()).await;
+    let retry_on = if expect_version.is_some() { RetryOn::Never } else { RetryOn::Conflict };
+    let changes = update(global, retry_on, preview, confirm, write).await?;
+    show_changes(global, changes, OverridePlan::default(), &ApplySpecs::default())
+}
+
+async fn apply_policies(global: &Global, apply: &ApplySpecs, args: ChangeArgs) -> Result<ChangesView, Failure> {
+    let mut apply = apply.clone();
+    (apply.expected_version, apply.message) = (args.expect_version.map(PolicyVersion), args.message);
+    if apply.dry_run {
+        return plan_changes(global, &apply).await;
+    }
+    let preview = async |source: &Global| preview_apply(source, &apply).await;
+    let confirm = async |lost: &str| confirm_loss(global, args.consent, lost).await;
+    let write = async |version: PolicyVersion| {
+        // Version 0 means that no policy has ever been applied. There is nothing to prune then, and 0 cannot be sent as
+        // an expected version, so pruning could remove policies that were applied concurrently.
+        let prune = apply.prune && version != PolicyVersion::default();
+        let mut apply = apply.clone();
+        (apply.prune, apply.expected_version) = (prune, Some(version));
+        connect::policy_apply(global, apply).await
+    };
+    let retry_on = if args.expect_version.is_some() { RetryOn::Never } else { RetryOn::ConflictOrUnknown };
+    update(global, retry_on, preview, confirm, write).await
+}
+
+/// Returns the result for a file that has only overrides, if the policy set has the `expected` version.
+fn no_changes(version: u64, dry_run: bool, expected: Option<u64>) -> Result<ChangesView, Failure> {
+    match expected.filter(|expected| *expected != version) {
+        Some(expected) => {
+            Err(Failure::new(Code::Conflict, format!("the policy set has version {version}, not {expected}")))
+        }
+        None => Ok(ChangesView { version, dry_run, ..ChangesView::default() }),
+    }
+}
+
+async fn preview_apply(global: &Global, apply: &ApplySpecs) -> Result<Preview, Failure> {
+    let planned = plan_changes(global, apply).await?;
+    let differs = planned.changes.iter().any(|change| change.change != "unchanged");
+    Ok(Preview { version: PolicyVersion(planned.version), differs, lost: planned.warnings })
+}
+
+/// Performs a dry run, and returns the changes with warnings about all state that would be discarded.
+async fn plan_changes(global: &Global, apply: &ApplySpecs) -> Result<ChangesView, Failure> {
+    let mut apply = apply.clone();
+    apply.dry_run = true;
+    Ok(with_removal_warning(connect::policy_apply(global, apply).await?))
+}
+
+async fn preview_remove(global: &Global, args: &RmArgs) -> Result<Preview, Failure> {
+    let set = connect::admin(global)?.policy_list().await?;
+    let version = args.change.expect_version.map_or(set.version, PolicyVersion);
+    let exists = |name: &String| set.policies.iter().any(|policy| policy.name == *name);
+    // Skip the confirmation if the cluster is certain to reject an unknown name. That is certain only if the write is
+    // conditional on the version just read, which is impossible for version 0 (no policy was ever applied).
+    let will_be_rejected =
+        !args.names.iter().all(exists) && version == set.version && version != PolicyVersion::default();
+    let names: Vec<&str> = args.names.iter().map(String::as_str).collect();
+    let lost = if will_be_rejected { Vec::new() } else { vec![removal_warning(&names)] };
+    Ok(Preview { version, differs: true, lost })
+}
+
+/// Asks the operator to confirm an irreversible change.
+async fn confirm_loss(global: &Global, consent: Consent, what: &str) -> Result<(), Failure> {
+    consent.ensure_possible()?;
+    consent.ask(&connect::cluster(global).await?.name, what)
+}
+
+/// Prints the changes, and the warnings about them. `apply` holds the new definitions.
+fn show_changes(global: &Global, policies: ChangesView, overrides: OverridePlan, apply: &ApplySpecs) -> Outcome {
+    let view = AppliedView { policies, overrides: overrides.edits, resets: ResetView::of_all(&apply.policies, now()) };
+    show(global.output, &view)?;
+    warn(&view.policies.warnings);
+    warn(&raised_capacities(&view.policies, &apply.policies));
+    warn(&option_warnings(&apply.policies));
+    Ok(Code::Ok)
+}

@@ -1,0 +1,92 @@
+//! `policy get`, `policy log` and `policy diff`: reads the policies and their history, and changes nothing.
+
+use std::path::Path;
+
+use quorate_core::policy::file as policy_file;
+use quorate_core::{PolicyCatalog, PolicySpec, PolicyVersion};
+
+use super::overrides::OverridePlan;
+use super::{DiffArgs, GetArgs};
+use crate::exit::{Code, Failure, Outcome};
+use crate::global::Global;
+use crate::output::{Format, note, print, show};
+use crate::views::policy::{DiffView, EditView, HistoryView, PolicySetView};
+use crate::{connect, human, policies};
+
+pub(super) async fn get(global: &Global, args: GetArgs) -> Outcome {
+    let admin = connect::admin(global)?;
+    let (set, reports) = match args.version {
+        Some(version) => (admin.policy_catalog_at(PolicyVersion(version)).await?, None),
+        None => admin.policy_reports().await.map(|reports| (reports.catalog.clone(), Some(reports)))?,
+    };
+    let missing: Vec<String> =
+        args.names.iter().filter(|name| !set.policies.iter().any(|policy| policy.name == **name)).cloned().collect();
+    if !missing.is_empty() {
+        let missing = missing.join(" or ");
+        let message = match args.version {
+            Some(version) => format!("policy set {version} has no policy named {missing}"),
+            None => format!("there is no policy named {missing}; list policies with `quorate policy ls`"),
+        };
+        return Err(Failure::new(Code::NotFound, message));
+    }
+    let mut wanted: Vec<PolicySpec> = set.specs().collect();
+    wanted.retain(|policy| args.names.is_empty() || args.names.contains(&policy.name));
+    wanted.sort_by(|a, b| a.name.cmp(&b.name));
+    let view = PolicySetView::of_specs(set.version.0, &wanted);
+    match (global.output, &reports) {
+        (Format::Table, _) => print(&policy_file::specs_to_toml(&wanted))?,
+        (format, Some(reports)) => show(format, &view.reported(&reports.false_positives))?,
+        (format, None) => show(format, &view)?,
+    }
+    let Some(reports) = reports else { return Ok(Code::Ok) };
+    for name in wanted.iter().map(|policy| &policy.name) {
+        if let Some(count) = reports.false_positives.get(name).filter(|_| matches!(global.output, Format::Table)) {
+            let times = if *count == 1 { "once".to_owned() } else { format!("{} times", human::count(*count)) };
+            note(&format!(
+                "quorate: {name}: a denial was reported as a false positive {times} since the nodes started"
+            ));
+        }
+    }
+    if !reports.unheard.is_empty() {
+        note(&format!("quorate: the false-positive counts omit {}, which did not respond", reports.unheard.join(", ")));
+    }
+    Ok(Code::Ok)
+}
+
+pub(super) async fn log(global: &Global) -> Outcome {
+    show(global.output, &HistoryView::new(connect::admin(global)?.policy_history().await?))?;
+    Ok(Code::Ok)
+}
+
+pub(super) async fn diff(global: &Global, args: DiffArgs) -> Outcome {
+    let view = match &args.file {
+        Some(file) => diff_file(global, file, args.prune).await?,
+        None => {
+            let admin = connect::admin(global)?;
+            let to = match args.to {
+                Some(to) => admin.policy_catalog_at(PolicyVersion(to)).await?,
+                None => admin.policy_catalog().await?,
+            };
+            let from = args.from.unwrap_or(to.version.0.saturating_sub(1));
+            let changes = EditView::between(&specs(&admin.policy_catalog_at(PolicyVersion(from)).await?), &specs(&to));
+            DiffView { from, to: Some(to.version.0), file: None, changes, overrides: Vec::new() }
+        }
+    };
+    show(global.output, &view)?;
+    Ok(Code::Ok)
+}
+
+/// Returns what applying the file would change. Unlike a dry run, this needs only the right to read.
+async fn diff_file(global: &Global, path: &Path, prune: bool) -> Result<DiffView, Failure> {
+    let (name, file) = (policies::name(path), policies::read_file(path)?);
+    let active = connect::admin(global)?.policy_catalog().await?;
+    let mut changes = EditView::between(&specs(&active), &file.policies);
+    changes.retain(|edit| prune || edit.change != "removed");
+    let mut overrides = OverridePlan::new(global, &name, &file, prune).await?.edits;
+    overrides.retain(|edit| edit.is_change());
+    Ok(DiffView { from: active.version.0, to: None, file: Some(name), changes, overrides })
+}
+
+fn specs(catalog: &PolicyCatalog) -> Vec<PolicySpec> {
+    catalog.specs().collect()
+}

@@ -1,0 +1,78 @@
+//! The overrides of a policy file: how they differ from the cluster's, and setting those that do.
+//!
+//! Overrides that the file does not mention are left alone, since operators also set them by hand.
+
+use std::collections::HashMap;
+
+use quorate_client::admin::NewOverride;
+use quorate_core::policy::file::{OverrideSpec, PolicyFile, Problem};
+use quorate_core::text::escape;
+use quorate_core::{Override, PolicySpec, caps};
+
+use super::now;
+use crate::connect;
+use crate::exit::Failure;
+use crate::global::Global;
+use crate::policies::PolicyFileError;
+use crate::views::policy::OverrideEditView;
+
+#[derive(Debug, Default)]
+pub(super) struct OverridePlan {
+    /// The version of the policy set that the plan was made against. Read only if the file has overrides.
+    pub(super) version: u64,
+    /// One entry for each override in the file.
+    pub(super) edits: Vec<OverrideEditView>,
+    to_set: Vec<NewOverride>,
+}
+
+impl OverridePlan {
+    /// Compares the overrides of `file`, which is called `name`, with the cluster's. Fails if one of them will have no
+    /// policy once the file is applied, or does not suit it.
+    pub(super) async fn new(global: &Global, name: &str, file: &PolicyFile, prune: bool) -> Result<Self, Failure> {
+        if file.overrides.is_empty() {
+            return Ok(OverridePlan::default());
+        }
+        let admin = connect::admin(global)?;
+        let catalog = admin.policy_catalog().await?;
+        let active: Vec<PolicySpec> = catalog.specs().collect();
+        let kept = if prune { &[] } else { &active[..] };
+        let (before, after) = (by_name(&active), by_name(kept.iter().chain(&file.policies)));
+        let problem = |spec: &OverrideSpec| {
+            let message = match after.get(&*spec.policy) {
+                Some(policy) => spec.value.validate(policy, &policy.options).err()?.to_string(),
+                None if before.contains_key(&*spec.policy) => format!("--prune would remove policy {}", spec.policy),
+                None => format!("there is no policy {:?} in the file or in the cluster", spec.policy),
+            };
+            Some(Problem { file: escape::line(name).into(), line: spec.line, message: format!("override: {message}") })
+        };
+        let problems: Vec<Problem> = file.overrides.iter().filter_map(problem).take(caps::REPORTED_ERRORS).collect();
+        if !problems.is_empty() {
+            return Err(PolicyFileError::Mistakes(problems).into());
+        }
+        let listed = admin.override_list(None).await?;
+        // A change of algorithm removes a policy's overrides.
+        let algorithm = |all: &HashMap<&str, &PolicySpec>, name: &str| all.get(name).map(|spec| spec.algorithm_name());
+        let staying = listed.iter().filter(|one| algorithm(&before, &one.policy) == algorithm(&after, &one.policy));
+        let existing: HashMap<(&str, &str), &Override> =
+            staying.map(|one| ((&*one.policy, &*one.value.key), &one.value)).collect();
+        let (mut plan, now) = (OverridePlan { version: catalog.version.0, ..OverridePlan::default() }, now());
+        for spec in &file.overrides {
+            let edit = OverrideEditView::new(spec, existing.get(&(&*spec.policy, &*spec.value.key)).copied(), now);
+            plan.to_set.extend(edit.is_change().then(|| NewOverride::of(&spec.policy, spec.value.clone())));
+            plan.edits.push(edit);
+        }
+        Ok(plan)
+    }
+
+    pub(super) async fn set(&self, global: &Global) -> Result<(), Failure> {
+        if !self.to_set.is_empty() {
+            connect::admin(global)?.override_set_all(&self.to_set).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the policies by name. Of two with the same name, the later one counts.
+fn by_name<'a>(policies: impl IntoIterator<Item = &'a PolicySpec>) -> HashMap<&'a str, &'a PolicySpec> {
+    policies.into_iter().map(|spec| (spec.name.as_str(), spec)).collect()
+}

@@ -1,0 +1,55 @@
+//! The warnings about a policy file and about the changes that it makes.
+
+use quorate_core::PolicySpec;
+
+use super::compare_and_swap::join_capped;
+use crate::caps::LISTED_ITEMS;
+use crate::output::note;
+use crate::policies;
+use crate::views::policy::{ChangesView, PolicyView};
+
+/// Prepends a warning about the consequences of removing policies, if `planned` removes any.
+pub(super) fn with_removal_warning(mut planned: ChangesView) -> ChangesView {
+    let removed = planned.changes.iter().filter(|change| change.change == "removed").map(|change| &*change.name);
+    let removed: Vec<&str> = removed.collect();
+    if !removed.is_empty() {
+        planned.warnings.insert(0, removal_warning(&removed));
+    }
+    planned
+}
+
+/// Returns the warning shown before the policies in `names` are removed.
+pub(super) fn removal_warning(names: &[&str]) -> String {
+    let (policy, it) = if names.len() == 1 { ("policy", "it") } else { ("policies", "them") };
+    format!(
+        "removing {policy} {} discards the usage recorded under {it}, and checks that still use {it} will be \
+         rejected",
+        join_capped(names, ", ")
+    )
+}
+
+pub(super) fn warn(warnings: &[String]) {
+    for warning in warnings {
+        note(&format!("quorate: warning: {warning}"));
+    }
+}
+
+/// Returns the first few warnings about the `escrow` and `lease` of `specs`, and a count of the rest.
+pub(super) fn option_warnings(specs: &[PolicySpec]) -> Vec<String> {
+    let mut all = specs.iter().flat_map(policies::option_warnings);
+    let mut listed: Vec<String> = all.by_ref().take(LISTED_ITEMS).collect();
+    let rest = all.count();
+    if rest > 0 {
+        listed.push(format!("and {rest} more about escrow or lease"));
+    }
+    listed
+}
+
+/// Returns warnings about the first few token buckets whose capacity rises. They are kept apart from the view's
+/// warnings, which describe a loss of state and need confirmation.
+pub(super) fn raised_capacities(view: &ChangesView, applied: &[PolicySpec]) -> Vec<String> {
+    let warning = |before: &PolicyView| {
+        policies::raised_capacity_warning(before.capacity?, applied.iter().find(|new| new.name == before.name)?)
+    };
+    view.changes.iter().filter_map(|change| warning(change.before.as_ref()?)).take(LISTED_ITEMS).collect()
+}
