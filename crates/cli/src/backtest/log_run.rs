@@ -21,6 +21,8 @@ const SECOND_US: u64 = 1_000_000;
 /// The precisions that a log's times may have, coarsest first, in microseconds and in words.
 const PRECISIONS: [(u64, &str); 3] =
     [(86_400 * SECOND_US, "days"), (60 * SECOND_US, "minutes"), (SECOND_US, "seconds")];
+/// The fewest requests from which a precision is inferred. Fewer could have round times by chance.
+const PRECISION_MIN_REQUESTS: u64 = 10;
 
 /// Replays the logs `files`. Writes the result of each request under each policy to `out`, if given.
 pub(super) fn run(
@@ -57,9 +59,10 @@ pub(super) fn run(
         }
     }
     drop(replay);
+    let precision = precisions.first().filter(|_| requests.records() >= PRECISION_MIN_REQUESTS);
     let warnings = match requests.records() {
         0 => vec!["the log has no requests, so every total is 0".to_owned()],
-        _ => specs.iter().filter_map(|spec| warning(spec, precisions.first())).take(LISTED_ITEMS).collect(),
+        _ => specs.iter().filter_map(|spec| warning(spec, precision)).take(LISTED_ITEMS).collect(),
     };
     let files = files.iter().map(|file| policies::name(file)).collect();
     let span = timeline.description("request");

@@ -129,7 +129,7 @@ fn unclear_dates_and_units_follow_a_later_line_or_a_flag() {
 #[test]
 fn ambiguous_or_unreadable_log_is_an_error_that_names_the_cause() {
     let truncated = gzip("time,k\n2026-03-02 12:00:00,a\n");
-    let cases: [(&[u8], &str); 19] = [
+    let cases: [(&[u8], &str); 20] = [
         (b"t,k\n2/3/2026 12:00,a", "log:2: the date in \"2/3/2026 12:00\" is ambiguous"),
         (
             b"t,k\n13/3/2026 12:00,a\n3/14/2026 12:00,a",
@@ -137,6 +137,7 @@ fn ambiguous_or_unreadable_log_is_an_error_that_names_the_cause() {
         ),
         (b"time,k\n1200,a", "log:2: the time \"1200\" is no Unix time from 1990 to 2100, so its unit is ambiguous"),
         (b"time,k\n1.77245E+12,a", "log:2: the time \"1.77245E+12\" has lost digits in a spreadsheet"),
+        (b"time,k\n1772452800,1.23457E+17", "log:2: the key \"1.23457E+17\" has lost digits in a spreadsheet"),
         (b"time,k\n12:00:00,a", "log:2: the time \"12:00:00\" has no date"),
         (b"time,k\n2026-03-02 12:00 IST,a", "log:2: the time \"2026-03-02 12:00 IST\" has an ambiguous time zone"),
         (
@@ -218,6 +219,16 @@ fn logs_are_merged_by_time_and_policies_run_independently() {
     }
     let advice = folder.run("--trace -").err;
     assert!(advice.starts_with("quorate: standard input:1: ") && advice.contains("use --log instead"), "{advice}");
+}
+
+#[test]
+fn times_that_are_too_coarse_for_a_policy_produce_a_warning() {
+    let warns = |seconds: &str| {
+        let log: String = (10..20).map(|minute| format!("2026-03-02 12:{minute}{seconds},a\n")).collect();
+        let Output { err, .. } = Folder::new(POLICIES).with("log", format!("time,k\n{log}")).run("--log log --key k");
+        err.contains("the log's times are whole minutes, which is too coarse for policy p")
+    };
+    assert_eq!([warns(""), warns(":07")], [true, false]);
 }
 
 /// Returns the text of a page, with single spaces between its words.

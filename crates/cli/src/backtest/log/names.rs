@@ -129,6 +129,9 @@ pub(super) fn find_time(fields: &[Sampled]) -> Result<Vec<String>, String> {
     } else if found.is_empty() {
         found = dates;
     }
+    if found.is_empty() {
+        found.extend(fields.iter().filter(|field| field.is_named_like_a_time()));
+    }
     match found[..] {
         [] => Err(format!(
             "no field holds a time; name it with --time; the fields are {}",

@@ -15,6 +15,9 @@ use crate::backtest::error::RunError;
 use crate::backtest::progress::Progress;
 use crate::backtest::sort::{Record, Sorter};
 
+/// The problem with a number such as `1.77245E+12`.
+const LOST_DIGITS: &str = "has lost digits in a spreadsheet; format the column as text or as a whole number";
+
 /// The order of the day and the month in a date such as `02/03/2026`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum DateOrder {
@@ -188,6 +191,10 @@ impl<'a> Requests<'a> {
         if self.key.len() > KEY_BYTES {
             return Err(Problem::Skip(Reason::LongKey));
         }
+        // Distinct IDs would count as one key.
+        if self.key.contains('+') && Number::parse(&self.key).is_some_and(|number| number.is_abbreviated) {
+            return Err(Problem::Stop(format!("the key {} {LOST_DIGITS}", quoted(&self.key))));
+        }
         Ok((day_first, month_first, self.read_cost()?))
     }
 
@@ -224,7 +231,7 @@ impl<'a> Requests<'a> {
     fn read_number(&mut self, number: Number) -> Result<u64, Problem> {
         let stop = |why: &str| Err(Problem::Stop(format!("the time {} {why}", quoted(&self.time))));
         if number.is_abbreviated {
-            return stop("has lost digits in a spreadsheet; format the column as a whole number and save it again");
+            return stop(LOST_DIGITS);
         }
         let compact_date = || time::parse(&self.time).ok().filter(|_| self.time.len() == 14)?.day_first;
         let at = match self.selection.time_unit {
