@@ -191,8 +191,8 @@ impl Client {
         TakePermit::new(&self.dispatcher, limits.into_iter().collect())
     }
 
-    /// Renews the permits in the charge of a plain [`check`](Self::check), so that they last another `ttl`, and resolves
-    /// to the number of them that still counted. [`refund`](Self::refund) releases them. Prefer
+    /// Renews the permits in the charge of a plain [`check`](Self::check), so that they last another `ttl`, and
+    /// resolves to the number of them that still counted. [`refund`](Self::refund) releases them. Prefer
     /// [`permit`](Self::permit), which does both for you.
     pub fn renew<'a>(&'a self, charge: &'a Charge) -> Renew<'a> {
         Renew::new(&self.dispatcher, charge)
@@ -217,8 +217,8 @@ impl Client {
         Adjust::new(&self.dispatcher, limit(policy, key), units)
     }
 
-    /// Resets `key` under `policy`, as if it had never been charged. That lifts a block, and leaves an override in place.
-    /// To learn whether there was anything to reset, use [`had_state`](Reset::had_state).
+    /// Resets `key` under `policy`, as if it had never been charged. That lifts a block, and leaves an override in
+    /// place. To learn whether there was anything to reset, use [`had_state`](Reset::had_state).
     ///
     /// # Examples
     ///

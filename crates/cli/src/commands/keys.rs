@@ -36,7 +36,8 @@ pub struct TopArgs {
     #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = parse_window)]
     pub window: Duration,
     /// Number of keys to show, up to 100
-    #[arg(short = 'n', long, value_name = "COUNT", default_value_t = 10, value_parser = whole_in(1..=connect::TOP_KEYS_MAX))]
+    #[arg(short = 'n', long, value_name = "COUNT", default_value_t = 10)]
+    #[arg(value_parser = whole_in(1..=connect::TOP_KEYS_MAX))]
     pub count: u32,
 }
 

@@ -25,8 +25,8 @@ use crate::types::policies::Property;
 /// With a **leaky bucket**, it takes a slot in the bucket's queue and sleeps until that slot is due. With **any other
 /// algorithm**, it sleeps until enough of the limit has recovered and then checks again. That is not fair: the units go
 /// to the caller that checks first, not to the one that has waited longest. A **concurrency limit** is polled with a
-/// backoff until the deadline, because a permit can be released at any time. Under **`block_for`** the call peeks before
-/// it checks, so that waiting starts no block, unless another caller takes the units in between.
+/// backoff until the deadline, because a permit can be released at any time. Under **`block_for`** the call peeks
+/// before it checks, so that waiting starts no block, unless another caller takes the units in between.
 ///
 /// It resolves to a [`Decision`]:
 ///

@@ -44,8 +44,9 @@ impl<'a> Reset<'a> {
         self
     }
 
-    /// Runs the reset, and resolves to whether the key had any usage or a block. If it had none, the key is often spelled
-    /// differently from the one that is being denied. The result is `None` below cluster version 3, which does not tell.
+    /// Runs the reset, and resolves to whether the key had any usage or a block. If it had none, the key is often
+    /// spelled differently from the one that is being denied. The result is `None` below cluster version 3, which does
+    /// not tell.
     ///
     /// # Errors
     /// Same as awaiting the reset itself.

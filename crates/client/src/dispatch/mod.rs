@@ -135,8 +135,8 @@ impl Dispatcher {
         }
     }
 
-    /// Returns whether a repeat of the denied check would be denied too, and change nothing. A permit can be released at
-    /// any moment, and under `block_for` any repeat may be the one that starts a block.
+    /// Returns whether a repeat of the denied check would be denied too, and change nothing. A permit can be released
+    /// at any moment, and under `block_for` any repeat may be the one that starts a block.
     fn is_stable(&self, spec: &CheckSpec<'_>, denial: &Decision) -> bool {
         let lacks_permit =
             |limit: &LimitDecision| !limit.allowed && self.has_property(&limit.policy, Property::Concurrency);
@@ -207,7 +207,8 @@ impl Dispatcher {
         result
     }
 
-    /// Tells the local fallback about the keys that `denial` shows to be blocked, or to have an override with a limit of 0.
+    /// Tells the local fallback about the keys that `denial` shows to be blocked, or to have an override with a limit
+    /// of 0.
     fn remember_lockouts(&self, spec: &CheckSpec<'_>, denial: &Decision) {
         let denied = denial.limits.iter().filter(|limit| !limit.allowed && !limit.shadow);
         for limit in denied.filter(|limit| limit.receipt.shard != LOCAL_SHARD) {

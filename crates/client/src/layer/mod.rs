@@ -149,7 +149,8 @@ impl RateLimitLayer {
     /// # fn f(layer: quorate_client::layer::RateLimitLayer) {
     /// # #[derive(Clone)] struct Account { is_paying: bool }
     /// use quorate_client::identity::Parts;
-    /// let layer = layer.choose_policy(|request: &Parts| request.extensions.get::<Account>()?.is_paying.then_some("pro"));
+    /// let by_plan = |request: &Parts| request.extensions.get::<Account>()?.is_paying.then_some("pro");
+    /// let layer = layer.choose_policy(by_plan);
     /// # }
     /// ```
     #[must_use]
@@ -160,8 +161,8 @@ impl RateLimitLayer {
         self.with(|rules| rules.choose_policy = Some(Arc::new(move |request: &Parts| choose(request).map(Into::into))))
     }
 
-    /// Brings the size of the layer's first limit for each request: see [`Limit::limit`](crate::Limit::limit). If `limit`
-    /// returns `None`, the policy's own limit applies. The policy needs `caller_limit = true`.
+    /// Brings the size of the layer's first limit for each request: see [`Limit::limit`](crate::Limit::limit). If
+    /// `limit` returns `None`, the policy's own limit applies. The policy needs `caller_limit = true`.
     ///
     /// ```
     /// # fn f(layer: quorate_client::layer::RateLimitLayer) {

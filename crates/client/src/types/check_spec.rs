@@ -168,7 +168,7 @@ impl CheckSpec<'_> {
             match joined.iter_mut().find(|one| one.policy == limit.policy && one.key == limit.key) {
                 Some(one) if one.caller_limit != limit.caller_limit => {
                     return Err(Error::invalid(format!(
-                        "the check names a key of policy {} twice, with different limits; bring the same limit each time",
+                        "the check names a key of policy {} twice, with different limits; bring the same one",
                         limit.policy
                     )));
                 }

@@ -146,7 +146,7 @@ pub struct Decision {
     /// One bit for each of `limits` whose charge belongs to a [`Permit`](crate::Permit), and not to the decision.
     pub(crate) held: u16,
     /// For a remembered denial, the time that has been subtracted from its waits.
-    #[cfg_attr(not(feature = "tower"), expect(dead_code, reason = "only the layer's headers need it"))]
+    #[cfg_attr(not(feature = "tower"), allow(dead_code, reason = "only the layer's headers need it"))]
     pub(crate) aged_by: Duration,
     pub(crate) cause: Option<Error>,
 }

@@ -134,8 +134,8 @@ pub struct OverrideChange {
 }
 
 impl Admin {
-    /// Sets or replaces a key's override. If that raises a token bucket's capacity, the bucket also gets the difference,
-    /// so that the key can use it at once. Clients may repeat a [cached
+    /// Sets or replaces a key's override. If that raises a token bucket's capacity, the bucket also gets the
+    /// difference, so that the key can use it at once. Clients may repeat a [cached
     /// denial](crate::ClientBuilder::remember_denials) for up to a second more.
     ///
     /// # Errors

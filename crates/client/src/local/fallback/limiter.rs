@@ -2,9 +2,9 @@
 //! limit.
 //!
 //! The shard is created on first use and then kept, so that charges from one outage still count in the next. A change
-//! of the policies or of the share is installed like a new policy set in a real shard: keys keep their usage. Calendars,
-//! blocks, permits and callers' limits work on the share as they do on the whole. Of the cluster's overrides and
-//! blocks, only the [`Lockouts`] are known.
+//! of the policies or of the share is installed like a new policy set in a real shard: keys keep their usage.
+//! Calendars, blocks, permits and callers' limits work on the share as they do on the whole. Of the cluster's overrides
+//! and blocks, only the [`Lockouts`] are known.
 //!
 //! Invariants:
 //! - When a token bucket's share shrinks, usage beyond the smaller capacity is forgotten. So the share may grow again
@@ -152,8 +152,8 @@ impl LocalLimiter {
         }
     }
 
-    /// Applies a refund, settlement or renewal of a local charge. Returns `None` if the cluster made the charge. A charge
-    /// from another client's table is left unchanged.
+    /// Applies a refund, settlement or renewal of a local charge. Returns `None` if the cluster made the charge. A
+    /// charge from another client's table is left unchanged.
     pub(super) fn undo(
         &self,
         operation: &Operation<'_, '_>,

@@ -1,5 +1,5 @@
-//! The keys that this client has seen locked out, by a block or by a limit of 0. The `local` fallback keeps denying them,
-//! although it knows neither the cluster's blocks nor its overrides.
+//! The keys that this client has seen locked out, by a block or by a limit of 0. The `local` fallback keeps denying
+//! them, although it knows neither the cluster's blocks nor its overrides.
 //!
 //! The table is direct-mapped and stores hashes, so its memory is bounded and a new entry may displace another.
 
