@@ -1,0 +1,123 @@
+//! An operator's questions about single keys, answered through the CLI: who is denied, why, and how to help.
+
+use quorate_tests::harness::Cluster;
+use quorate_tests::harness::binaries::binary;
+use quorate_tests::harness::operator::init_cluster;
+use quorate_tests::harness::tool::{ProgramOutput, run};
+use serde_json::json;
+
+const POLICIES: &str = r#"
+[[policy]]
+name = "api"
+algorithm = "token_bucket"
+capacity = 2
+refill = "1/d"
+[[policy]]
+name = "login"
+algorithm = "sliding_log"
+limit = 1
+window = "1h"
+block_for = "2h"
+[[policy]]
+name = "plan"
+algorithm = "sliding_log"
+limit = 5
+window = "1d"
+caller_limit = true
+[[policy]]
+name = "jobs"
+algorithm = "concurrency"
+limit = 1
+ttl = "1h"
+"#;
+
+const ALICE: &str = "{acme}|alice";
+
+/// The CLI, pointed at one cluster.
+struct Operator(String);
+
+impl Operator {
+    /// Runs a command line whose words are separated by single spaces, and asserts its exit code.
+    fn run(&self, code: i32, line: &str) -> ProgramOutput {
+        let output = run("quorate", ["--endpoints", &self.0, "--timeout", "30s"].into_iter().chain(line.split(' ')));
+        assert_eq!(output.code, code, "{line}: {output:?}");
+        output
+    }
+
+    fn says(&self, code: i32, line: &str, expected: &[&str]) {
+        let ProgramOutput { stdout, stderr, .. } = self.run(code, line);
+        let printed = stdout + &stderr;
+        assert!(expected.iter().all(|text| printed.contains(text)), "{line}: {printed}");
+    }
+
+    fn json(&self, line: &str) -> serde_json::Value {
+        self.run(0, &format!("-o json {line}")).json()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn operator_finds_explains_and_helps_a_denied_key() {
+    let cluster = Cluster::start(3);
+    let admin = init_cluster(cluster.endpoints(), Some(3)).await;
+    let specs = quorate_core::policy::file::parse_specs(POLICIES, "policies").expect("the policies are valid");
+    admin.policy_apply_specs(quorate_client::admin::ApplySpecs::new(specs)).await.expect("the policies are applied");
+    let operator = Operator(cluster.endpoints().join(","));
+    finds_and_explains(&operator);
+    overrides_and_adjusts(&operator);
+    lifts_a_block(&operator);
+    runs_a_command_under_a_permit(&operator);
+}
+
+fn finds_and_explains(operator: &Operator) {
+    for code in [0, 0, 8, 8] {
+        operator.run(code, &format!("check api {ALICE}"));
+    }
+    operator.run(0, "check api bob\u{1b}[31m");
+    let top = operator.json("keys top --denied --window 1h");
+    let alice =
+        json!({"policy": "api", "key": ALICE, "checks": 4, "checks_error": 0, "denials": 2, "denials_error": 0});
+    assert_eq!(top["keys"], json!([alice]));
+    operator.says(0, "keys top --window 1h", &["5 checked, 2 denied", "bob\\u001b[31m", "the counts are exact"]);
+    operator.says(
+        0,
+        &format!("explain {ALICE}"),
+        &["would be denied, because the limit is used up", "0 of 2", "2 recently"],
+    );
+    operator.says(0, "explain alice", &["has no usage", "did you mean '{acme}|alice'?"]);
+    operator.says(0, "reset api alice", &["had no state", "did you mean '{acme}|alice'?"]);
+    operator.run(6, "explain alice --policy nope");
+}
+
+fn overrides_and_adjusts(operator: &Operator) {
+    operator.says(1, &format!("override set api {ALICE} --limit 20"), &["capacity"]);
+    let set = operator.json(&format!("override set api {ALICE} --capacity 20 --for 24h --reason launch"));
+    assert_eq!((&set["capacity"], &set["given_back"]), (&json!(20), &json!(18)));
+    assert_eq!(operator.json(&format!("check api {ALICE}"))["limits"][0]["remaining"], 17);
+    operator.says(0, "override ls", &[ALICE, "capacity 20", "launch"]);
+    assert_eq!(operator.json(&format!("explain {ALICE}"))["policies"][0]["override"]["until_us"], set["until_us"]);
+    operator.says(0, &format!("adjust api {ALICE} 7"), &["charged 7; 10 of 20 left"]);
+    assert_eq!(operator.json(&format!("adjust api {ALICE} -3"))["remaining"], 13);
+    operator.run(0, &format!("override rm api {ALICE}"));
+    operator.says(6, &format!("override rm api {ALICE}"), &["has no override"]);
+    assert_eq!(operator.json("override ls"), json!({"overrides": []}));
+
+    assert_eq!(operator.json("check plan acme --caller-limit 500")["limits"][0]["remaining"], 499);
+    operator.says(1, "check api acme --caller-limit 500", &["caller_limit"]);
+}
+
+fn lifts_a_block(operator: &Operator) {
+    operator.run(0, "check login kim");
+    operator.says(8, "check login kim", &["retry after 2h"]);
+    operator.says(0, "explain kim", &["because the key is blocked", "`quorate reset` lifts the block"]);
+    assert_eq!(operator.json("reset login kim")["had_state"], true);
+    operator.run(0, "check login kim");
+}
+
+fn runs_a_command_under_a_permit(operator: &Operator) {
+    let quorate = format!("{} --endpoints {}", binary("quorate").display(), operator.0);
+    // The inner command finds the only permit taken, and the outer one passes its exit code on.
+    operator.says(8, &format!("permit jobs acme -- {quorate} permit jobs acme -- true"), &["denied; retry after"]);
+    operator.says(1, "permit jobs acme -- /no/such/program", &["cannot run /no/such/program"]);
+    operator.says(0, "permit jobs acme --wait 1m -- echo exported", &["exported"]);
+    assert_eq!(operator.json("peek jobs acme")["limits"][0]["remaining"], 1);
+}
