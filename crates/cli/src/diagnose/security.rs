@@ -15,8 +15,8 @@ const RECENT_US: u64 = 600 * 1_000_000;
 /// The most addresses that one piece of advice names.
 const LISTED_ADDRESSES: usize = 8;
 
-const RENEW_NODE: &str = "replace its certificate, for example with `quorate cert node NAME --host HOST --force`; the node \
-    reloads the files by itself";
+const RENEW_NODE: &str = "replace its certificate, for example with `quorate cert node NAME --host HOST --force`; \
+    the node reloads the files by itself";
 const RENEW_CA: &str = "rotate the CA as docs/operations/security.md describes";
 
 fn secured(status: &StatusView) -> impl Iterator<Item = (&NodeView, &SecurityView)> {

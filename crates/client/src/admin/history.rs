@@ -33,8 +33,8 @@ pub struct PolicyRevision {
     pub from: Option<String>,
     /// The author's reason. It may contain control characters.
     pub message: Option<String>,
-    /// The definitions before and after. `None` if the change was made below cluster version 3, is no longer kept, or is
-    /// too large for the response.
+    /// The definitions before and after. `None` if the change was made below cluster version 3, is no longer kept, or
+    /// is too large for the response.
     pub edits: Option<Vec<PolicyEdit>>,
 }
 

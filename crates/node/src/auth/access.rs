@@ -86,8 +86,8 @@ impl Access {
         self.principal().map_or(Ok(()), |principal| principal.permit_policy(policy))
     }
 
-    /// Returns whether the caller's session IDs are encrypted. Those of nodes are not, so that a node keeps its sessions
-    /// while the others are given certificates one by one.
+    /// Returns whether the caller's session IDs are encrypted. Those of nodes are not, so that a node keeps its
+    /// sessions while the others are given certificates one by one.
     pub(crate) fn has_own_sessions(&self) -> bool {
         self.principal().is_some_and(|principal| principal.role != Role::Node)
     }

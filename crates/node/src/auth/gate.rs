@@ -35,12 +35,12 @@ use crate::server::connections::Caller;
 
 const NO_CREDENTIALS: &str = "no credentials: this node requires authentication; give a token (QUORATE_TOKEN), or a \
     client certificate (QUORATE_TLS_CERT and QUORATE_TLS_KEY)";
-const MALFORMED_TOKEN: &str = "invalid token: it does not have the form of a Quorate token; send `authorization: Bearer` \
-    with the whole output of `quorate token create`";
+const MALFORMED_TOKEN: &str = "invalid token: it does not have the form of a Quorate token; send \
+    `authorization: Bearer` with the whole output of `quorate token create`";
 const UNKNOWN_TOKEN: &str =
     "invalid token: this cluster did not issue it; check that it is unchanged, and meant for this cluster";
-const NO_STATE: &str = "cannot verify the token: this node is starting, or is in no cluster; retry shortly, ask another \
-    node, or use a client certificate";
+const NO_STATE: &str = "cannot verify the token: this node is starting, or is in no cluster; retry shortly, ask \
+    another node, or use a client certificate";
 const BEHIND: &str =
     "cannot verify the token: this node is behind the control group; retry shortly, or ask another node";
 

@@ -132,7 +132,8 @@ impl Tokens {
         let valid = || self.iter().filter(|other| !other.is_expired(now));
         if !rotate && valid().any(|other| other.info.name == name) {
             return Err(ControlRefusal::Conflict(format!(
-                "a token named {name:?} already exists; choose another name, revoke it, or add a second one with --rotate"
+                "a token named {name:?} already exists; choose another name, revoke it, or add a second one with \
+                 --rotate"
             )));
         }
         let Some(id) = self.last_id.checked_add(1).filter(|_| valid().count() < caps::TOKENS) else {

@@ -59,8 +59,8 @@ async fn append(cluster: &impl Cluster, entries: &[AuditEntry], limit: Duration)
     matches!(timeout(limit, commit_command(cluster, &command, true, Instant::now() + limit)).await, Ok(Ok(_)))
 }
 
-/// Commits the entries that calls queue in `gate`, until the node is gone. Each commit is a write on every node, so they
-/// are paced: a burst goes out at once, and a steady stream in one batch per interval.
+/// Commits the entries that calls queue in `gate`, until the node is gone. Each commit is a write on every node, so
+/// they are paced: a burst goes out at once, and a steady stream in one batch per interval.
 pub(crate) async fn write_audit_log<C: Cluster>(cluster: Weak<C>, gate: Gate) {
     let burst = caps::AUDIT_COMMIT_INTERVAL * caps::AUDIT_COMMIT_BURST;
     let mut paid_until = Instant::now();

@@ -90,7 +90,8 @@ impl<C: Cluster> security_server::Security for Security<C> {
         if request.name.len() > caps::TOKEN_NAME_BYTES {
             let max = caps::TOKEN_NAME_BYTES;
             return Err(Status::invalid_argument(format!(
-                "a token's name has at most {max} characters; give the name from the list of tokens, not the token itself"
+                "a token's name has at most {max} characters; give the name from the list of tokens, not the token \
+                 itself"
             )));
         }
         let named = state.tokens.iter().filter(|token| token.is_named_by(&request));

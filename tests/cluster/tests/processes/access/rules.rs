@@ -1,5 +1,6 @@
-//! Tries every call and every frame operation in the protocol's descriptors with every kind of credentials. The expected
-//! rights are stated here, independently of the node's table, and an addition to the protocol must be added to both.
+//! Tries every call and every frame operation in the protocol's descriptors with every kind of credentials. The
+//! expected rights are stated here, independently of the node's table, and an addition to the protocol must be added to
+//! both.
 
 use prost::Message;
 use quorate_client::Role;
@@ -100,7 +101,8 @@ fn checks(policies: &[u32]) -> v1::Frame {
     v1::Frame { shard: 1, policies: policies.to_vec(), key_lengths, keys, ..Default::default() }
 }
 
-/// Returns a frame of one command under `policy` for each kind of command, with its name and the roles that may send it.
+/// Returns a frame of one command under `policy` for each kind of command, with its name and the roles that may send
+/// it.
 fn commands(policy: u32) -> Vec<(String, v1::Frame, &'static str)> {
     let key = || bytes::Bytes::from("k");
     let receipt = Some(v1::Receipt { shard: 1, term: 1, index: 1, place: 0, stamp_us: 1 });
