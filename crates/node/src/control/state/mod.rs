@@ -136,6 +136,11 @@ impl ControlState {
         self.options = sync::Arc::new(catalog.all_options().map(|(id, options)| (id, options.clone())).collect());
     }
 
+    /// Returns the sequence number of the newest audit entry, or 0 if there is none.
+    pub fn audit_sequence(&self) -> u64 {
+        self.audit.last_sequence()
+    }
+
     /// Returns the secret for hashing keys onto the ring.
     pub fn ring_secret(&self) -> RingSecret {
         RingSecret(self.ring_secret)
