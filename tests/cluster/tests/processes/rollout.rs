@@ -35,10 +35,11 @@ from policy set 2 to second.toml:
 changed  api: limit 100 → 10, block_for - → 1m
 added    jobs: concurrency, 3 at once, ttl 30s
 changed  override api acme: limit 1,000 until it is removed (enterprise) → limit 2,000 until it is removed
-ended    override api trial: unlimited until 2020-01-01 00:00:00 UTC
 $ policy apply -f orphan.toml: 1
 quorate: orphan.toml:1: override: there is no policy \"apu\" in the file or in the cluster
 $ policy apply -f second.toml --dry-run: 0
+…
+ended    override api trial: unlimited until 2020-01-01 00:00:00 UTC
 …
 nothing was changed: this was a dry run against policy set 2
 $ peek api acme -o json: 0
@@ -55,12 +56,18 @@ name = \"api\"
 …
 $ policy get jobs --version 2: 6
 quorate: policy set 2 has no policy named jobs
+$ policy rm api: 2
+quorate: warning: removing policy api …; this also removes 1 override, which a rollback does not restore
+…
 $ policy rollback: 2
+quorate: rollback to policy set 2
+quorate: warning: removing policy jobs discards the usage…
 quorate: this command needs confirmation, …
 $ policy rollback --to 9: 6
 …
 $ policy rollback --yes -m oops: 0
-…changed  api: limit 10 → 100, block_for 1m → -
+…changed    api: limit 10 → 100, block_for 1m → -
+removed    jobs
 …
 policy set 4 is active on every shard
 quorate: …removing policy jobs discards the usage…

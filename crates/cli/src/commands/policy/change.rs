@@ -4,14 +4,14 @@ use quorate_client::admin::ApplySpecs;
 use quorate_core::PolicyVersion;
 
 use super::compare_and_swap::{Preview, RetryOn, update};
-use super::overrides::OverridePlan;
+use super::overrides::{self, OverridePlan};
 use super::warnings::{option_warnings, raised_capacities, removal_warning, warn, with_removal_warning};
 use super::{ApplyArgs, ChangeArgs, RmArgs, RollbackArgs, now};
 use crate::consent::Consent;
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
-use crate::output::show;
-use crate::views::policy::{AppliedView, ChangesView, ResetView};
+use crate::output::{note, show};
+use crate::views::policy::{AppliedView, ChangeView, ChangesView, ResetView};
 use crate::{connect, policies};
 
 pub(super) async fn apply(global: &Global, args: ApplyArgs) -> Outcome {
@@ -56,6 +56,7 @@ pub(super) async fn rollback(global: &Global, args: RollbackArgs) -> Outcome {
     (apply.prune, apply.dry_run) = (true, dry_run);
     let reason = change.message.map(|message| format!(": {message}"));
     change.message = Some(format!("rollback to set {target}{}", reason.unwrap_or_default()));
+    note(&format!("quorate: rollback to policy set {target}"));
     let changes = apply_policies(global, &apply, change).await?;
     show_changes(global, changes, OverridePlan::default(), &apply)
 }
@@ -110,7 +111,14 @@ async fn preview_apply(global: &Global, apply: &ApplySpecs) -> Result<Preview, F
 async fn plan_changes(global: &Global, apply: &ApplySpecs) -> Result<ChangesView, Failure> {
     let mut apply = apply.clone();
     apply.dry_run = true;
-    Ok(with_removal_warning(connect::policy_apply(global, apply).await?))
+    let mut planned = with_removal_warning(connect::policy_apply(global, apply.clone()).await?);
+    let loses_overrides = |change: &&ChangeView| match &change.before {
+        Some(old) => apply.policies.iter().any(|new| new.name == old.name && new.algorithm_name() != old.algorithm),
+        None => change.change == "removed",
+    };
+    let names: Vec<&str> = planned.changes.iter().filter(loses_overrides).map(|change| &*change.name).collect();
+    planned.warnings.extend(overrides::loss_warning(global, &names).await);
+    Ok(planned)
 }
 
 async fn preview_remove(global: &Global, args: &RmArgs) -> Result<Preview, Failure> {
@@ -122,13 +130,17 @@ async fn preview_remove(global: &Global, args: &RmArgs) -> Result<Preview, Failu
     let will_be_rejected =
         !args.names.iter().all(exists) && version == set.version && version != PolicyVersion::default();
     let names: Vec<&str> = args.names.iter().map(String::as_str).collect();
-    let lost = if will_be_rejected { Vec::new() } else { vec![removal_warning(&names)] };
+    let mut lost = Vec::new();
+    if !will_be_rejected {
+        lost.push(removal_warning(&names));
+        lost.extend(overrides::loss_warning(global, &names).await);
+    }
     Ok(Preview { version, differs: true, lost })
 }
 
 /// Asks the operator to confirm an irreversible change.
 async fn confirm_loss(global: &Global, consent: Consent, what: &str) -> Result<(), Failure> {
-    consent.ensure_possible()?;
+    consent.ensure_possible().inspect_err(|_| warn(&[what.to_owned()]))?;
     consent.ask(&connect::cluster(global).await?.name, what)
 }
 

@@ -13,6 +13,7 @@ use super::now;
 use crate::connect;
 use crate::exit::Failure;
 use crate::global::Global;
+use crate::human::count;
 use crate::policies::PolicyFileError;
 use crate::views::policy::OverrideEditView;
 
@@ -70,6 +71,22 @@ impl OverridePlan {
         }
         Ok(())
     }
+}
+
+/// Returns a warning if the policies `names` have overrides, which a change is about to remove.
+///
+/// The change needs confirmation in any case, so a cluster that cannot list overrides only gives no warning.
+pub(super) async fn loss_warning(global: &Global, names: &[&str]) -> Option<String> {
+    if names.is_empty() {
+        return None;
+    }
+    let all = connect::admin(global).ok()?.override_list(None).await.ok()?;
+    let lost = match all.iter().filter(|one| names.contains(&&*one.policy)).count() {
+        0 => return None,
+        1 => "1 override".to_owned(),
+        more => format!("{} overrides", count(more as u64)),
+    };
+    Some(format!("this also removes {lost}, which a rollback does not restore"))
 }
 
 /// Returns the policies by name. Of two with the same name, the later one counts.

@@ -240,7 +240,9 @@ impl ChangeView {
 fn differences(old: &PolicyView, updated: &PolicyView) -> String {
     let both = settings(old).into_iter().zip(settings(updated));
     let differ = both.filter(|((_, old), (_, updated))| old != updated);
-    let texts = differ.map(|((_, old), (name, updated))| format!("{name} {} → {}", or_dash(old), or_dash(updated)));
+    let texts = differ.map(|((old_name, old), (name, updated))| {
+        format!("{} {} → {}", if updated.is_some() { name } else { old_name }, or_dash(old), or_dash(updated))
+    });
     texts.collect::<Vec<_>>().join(", ")
 }
 
