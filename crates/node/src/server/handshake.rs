@@ -142,9 +142,32 @@ async fn accept(config: Arc<ServerConfig>, stream: TcpStream) -> Result<Box<TlsS
 
 #[cfg(test)]
 mod tests {
+    use futures::StreamExt as _;
+    use quorate_tls::issue;
+    use tokio::net::TcpListener;
     use tokio::sync::oneshot::error::TryRecvError;
 
     use super::*;
+    use crate::server::connections::Connections;
+    use crate::settings::{Auth, SecuritySettings};
+
+    #[tokio::test]
+    async fn stalled_handshake_times_out_and_is_counted() {
+        let dir = tempfile::tempdir().unwrap();
+        issue::init(dir.path()).unwrap().node("a", &["a"]).unwrap().write(dir.path(), "a").unwrap();
+        let [ca, cert, key] = ["ca.crt", "a.crt", "a.key"].map(|file| dir.path().join(file));
+        let tls = NodeTls::load(&SecuritySettings::new(ca, cert, key, Auth::Required), "a:1").unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        client.write_all(&[HANDSHAKE_RECORD, 3, 1]).await.unwrap();
+        let accepted = Connections::new(listener, 2).next().await.unwrap();
+        accepted.stream.readable().await.unwrap();
+        let deadline = accepted.deadline;
+        tokio::time::pause();
+        assert!(Handshakes::new(tls.clone()).negotiate(accepted).await.is_none());
+        assert!((deadline..deadline + caps::PREFACE_TIMEOUT).contains(&Instant::now()));
+        assert_eq!(tls.reading().unwrap().handshake_failures, 1);
+    }
 
     #[test]
     fn oldest_handshake_of_the_busiest_address_is_evicted() {

@@ -25,8 +25,8 @@ use quorate_proto::framing::{Framed, FramingError};
 use quorate_proto::v1;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
-use tonic::Status;
 use tonic::body::Body;
+use tonic::{Code, Status};
 use tower::{Service, ServiceExt as _};
 
 use super::connections::Caller;
@@ -87,8 +87,13 @@ where
 enum CloseReason {
     #[error(transparent)]
     Framing(#[from] FramingError),
-    #[error("{}", .0.message())]
+    #[error("{}{}", refusal_prefix(.0), .0.message())]
     Refused(#[from] Status),
+}
+
+/// Returns the start of the text by which a client tells a refusal of its credentials from an outage.
+fn refusal_prefix(status: &Status) -> &'static str {
+    if matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) { "access refused: " } else { "" }
 }
 
 /// Performs the node's side of the handshake.

@@ -168,7 +168,7 @@ async fn idle_connection_is_closed_with_the_reason_when_its_certificate_ends() {
     client.request(&HeaderMap::new()).await.unwrap();
     client.send(&frame(1, 0));
     assert_eq!(next_tag(&mut client).await, Ok(1));
-    assert_eq!((next_tag(&mut client).await, start.elapsed()), (Err("expired".to_owned()), lifetime));
+    assert_eq!((next_tag(&mut client).await, start.elapsed()), (Err("access refused: expired".to_owned()), lifetime));
 }
 
 #[tokio::test(start_paused = true)]
