@@ -7,6 +7,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{Reason, RecvStream, SendStream};
 use http::{HeaderMap, Request};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpSocket, TcpStream};
 
 /// The HTTP/2 client connection preface.
@@ -44,6 +45,18 @@ impl RawH2Client {
     /// Returns an error if the connection or the handshake fails.
     pub async fn connect(endpoint: &str, from: Ipv4Addr, window: u32) -> Result<RawH2Client, h2::Error> {
         let stream = dial(endpoint, from).await.map_err(|_| h2::Error::from(Reason::CONNECT_ERROR))?;
+        RawH2Client::over(stream, window).await
+    }
+
+    /// Like [`connect`](Self::connect), on an open `stream` such as one with TLS.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the stream breaks.
+    pub async fn over<T>(stream: T, window: u32) -> Result<RawH2Client, h2::Error>
+    where
+        T: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    {
         let (requests, connection) = h2::client::Builder::new().initial_window_size(window).handshake(stream).await?;
         let driver = tokio::spawn(async move {
             // A connection error also surfaces on the streams, so it can be ignored here.

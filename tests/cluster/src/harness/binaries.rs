@@ -25,7 +25,12 @@ pub fn binary(name: &str) -> PathBuf {
 
 /// Returns a command for the program `name` that inherits no `QUORATE_*` environment variable.
 pub fn command(name: &str) -> Command {
-    without_quorate_env(Command::new(binary(name)))
+    let mut command = without_quorate_env(Command::new(binary(name)));
+    if name == "quorate" {
+        // Keep the developer's own contexts out of the test.
+        command.env("XDG_CONFIG_HOME", concat!(env!("CARGO_MANIFEST_DIR"), "/no-config"));
+    }
+    command
 }
 
 /// Removes all inherited `QUORATE_*` environment variables from `command`.

@@ -15,6 +15,7 @@ use crate::faults::faulty_node::Fault;
 use crate::faults::netns::{self, Namespace, Partition};
 use crate::faults::proxy::Proxy;
 use crate::harness::binaries::{binary, without_quorate_env};
+use crate::harness::pki::Pki;
 use crate::harness::ports::three_ports;
 use crate::random::SeededRng;
 use crate::wait::until;
@@ -32,6 +33,8 @@ pub struct Cluster {
     small_disks: bool,
     /// Generates the seed of each node's simulated power loss. `None` if power loss is not simulated.
     power: Option<SeededRng>,
+    /// The CA of the nodes' certificates. `None` if they have none.
+    pub(super) pki: Option<Pki>,
 }
 
 struct Node {
@@ -109,13 +112,20 @@ impl Cluster {
 
     fn of(nodes: Vec<Node>) -> Cluster {
         let directory = tempfile::tempdir().expect("a temporary directory can be made");
-        Cluster { directory, nodes, program: "quorated", flags: Vec::new(), small_disks: false, power: None }
+        Cluster { directory, nodes, program: "quorated", flags: Vec::new(), small_disks: false, power: None, pki: None }
     }
 
     /// Adds `flags` to every node that is started from now on.
     #[must_use]
     pub fn with_flags(mut self, flags: &[&str]) -> Cluster {
         self.flags.extend(flags.iter().map(|flag| (*flag).to_owned()));
+        self
+    }
+
+    /// Gives certificates to every node that is started from now on, so that it requires TLS and authentication.
+    #[must_use]
+    pub fn with_tls(mut self) -> Cluster {
+        self.pki = Some(Pki::new());
         self
     }
 
@@ -374,6 +384,11 @@ impl Cluster {
         self.start_node(node, &["--fault".to_owned(), fault.to_string()]);
     }
 
+    /// Like [`restart`](Self::restart), passing `flags` this time only.
+    pub fn restart_with_flags(&mut self, node: usize, flags: &[String]) {
+        self.start_node(node, flags);
+    }
+
     /// Starts a node that joins the cluster through the addresses in `members`.
     pub fn join(&mut self, node: usize, members: &[String]) {
         self.start_node(node, &["--join".to_owned(), members.join(",")]);
@@ -396,6 +411,7 @@ impl Cluster {
             .arg("--data-dir")
             .arg(self.data_directory(node))
             .args(["--listen", &listen.to_string(), "--advertise", &reached_at.to_string()])
+            .args(self.pki.iter().flat_map(|pki| pki.node_flags(node)))
             .args(&self.flags)
             .args(flags)
             .stdin(Stdio::piped())

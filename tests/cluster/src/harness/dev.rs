@@ -33,6 +33,15 @@ impl Dev {
     ///
     /// Panics if the program cannot be started or the directory is not writable.
     pub fn start_from(program: &Path, directory: &Path, port: u16) -> Dev {
+        Self::spawn(program, directory, port, &[])
+    }
+
+    /// Like [`start`](Self::start), with `--tls`.
+    pub fn start_with_tls(directory: &Path, port: u16) -> Dev {
+        Self::spawn(&binary("quorated"), directory, port, &["--tls"])
+    }
+
+    fn spawn(program: &Path, directory: &Path, port: u16, flags: &[&str]) -> Dev {
         fs::create_dir_all(directory).expect("a directory can be made");
         let log =
             File::options().create(true).append(true).open(directory.join("dev.out")).expect("a log can be opened");
@@ -40,6 +49,7 @@ impl Dev {
         let process = without_quorate_env(Command::new(program))
             .args(["dev", "--port", &port.to_string(), "--data-dir"])
             .arg(directory.join("data"))
+            .args(flags)
             .stdin(Stdio::null())
             .stdout(log)
             .stderr(errors)

@@ -5,9 +5,11 @@ pub mod cluster;
 pub mod dev;
 pub mod health;
 pub mod operator;
+pub mod pki;
 pub mod ports;
 pub mod recorder;
 pub mod tool;
 
 pub use binaries::command;
 pub use cluster::Cluster;
+pub use pki::Pki;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use quorate_client::Policy;
 use quorate_client::admin::{Admin, ApplySpecs, NewCluster};
 
+use crate::harness::{Cluster, Pki};
 use crate::wait::until;
 
 /// Shard count for tests that do not depend on it: one shard per node. In a debug build, many shards can keep a busy
@@ -18,9 +19,38 @@ pub const MANY_SHARDS: u32 = 12;
 /// # Panics
 ///
 /// Panics if the cluster is not initialized in time.
-#[expect(clippy::print_stderr, reason = "a failing test must show why initialization failed")]
 pub async fn init_cluster(nodes: Vec<String>, shards: Option<u32>) -> Admin {
-    let admin = Admin::new(nodes.clone()).expect("endpoints are addresses").deadline(Duration::from_secs(30));
+    init_through(admin_of(nodes.clone()), nodes, shards).await
+}
+
+fn admin_of(nodes: Vec<String>) -> Admin {
+    Admin::new(nodes).expect("endpoints are addresses").deadline(Duration::from_secs(30))
+}
+
+impl Cluster {
+    /// Returns the CA of the nodes' certificates.
+    ///
+    /// # Panics
+    ///
+    /// Panics unless the cluster was planned [with TLS](Self::with_tls).
+    pub fn pki(&self) -> &Pki {
+        self.pki.as_ref().expect("the cluster has TLS")
+    }
+
+    /// Returns an admin client for all nodes, with the admin's certificate if the cluster has TLS.
+    pub fn admin(&self) -> Admin {
+        self.pki.iter().map(|pki| pki.tls("admin", "admin")).fold(admin_of(self.endpoints()), Admin::tls)
+    }
+
+    /// Like [`init_cluster`] for all nodes, through [`admin`](Self::admin).
+    pub async fn init(&self, shards: Option<u32>) -> Admin {
+        init_through(self.admin(), self.endpoints(), shards).await
+    }
+}
+
+/// Like [`init_cluster`], through `admin`.
+#[expect(clippy::print_stderr, reason = "a failing test must show why initialization failed")]
+pub async fn init_through(admin: Admin, nodes: Vec<String>, shards: Option<u32>) -> Admin {
     let new = NewCluster { nodes, shards, ..NewCluster::default() };
     let made = || async { admin.cluster_init(new.clone()).await.inspect_err(|problem| eprintln!("{problem}")).ok() };
     until("the cluster is initialized", made).await;

@@ -2,18 +2,22 @@
 //!
 //! The `outage` test has a binary of its own, because it counts the metrics of every client in its process.
 
+mod access;
 mod backup;
 mod bootstrap;
 mod chaos;
 mod check_config;
 mod control_store;
 mod crashes;
+mod credentials;
 mod denials;
 mod dialing;
 mod escrow;
 mod examples;
 mod fixtures;
 mod footprint;
+mod keys;
+mod limits;
 mod membership;
 mod metrics;
 mod operator_errors;
@@ -21,6 +25,8 @@ mod power_loss;
 mod quick_start;
 mod reports;
 mod restarts;
+mod rollout;
 mod slow_disks;
 mod snapshots;
+mod tls;
 mod transport;
