@@ -33,7 +33,7 @@ pub(super) async fn run(dispatcher: Arc<Dispatcher>, lease: LeaseHandle) {
 async fn request(dispatcher: &Arc<Dispatcher>, lease: &LeaseHandle, units: Option<u64>, asked: Now) {
     let policy = &lease.terms.policy.name;
     let mut spec = CheckSpec::from(limit(policy, lease.key.as_str()).cost(units.unwrap_or(1)));
-    spec.peek = units.is_none();
+    (spec.peek, spec.is_lease) = (units.is_none(), units.is_some());
     // A response that comes too late to spend the slice still allows settling it.
     let deadline = asked.timer + lease.terms.ttl();
     let ttl = units.map(|_| to_micros(lease.terms.ttl()));

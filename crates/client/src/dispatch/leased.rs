@@ -1,7 +1,8 @@
 //! Decides checks from leases, and starts a lease once a key is hot.
 //!
 //! In a check of several limits, those that a lease covers are charged provisionally, and only the others are sent. If
-//! they deny or fail, or the call is canceled, the provisional charges go back to their slices.
+//! they deny or fail, or the call is canceled, the provisional charges go back to their slices. A slice that
+//! had to be settled meanwhile keeps its charge, and the result says so.
 
 use std::sync::Arc;
 
@@ -16,11 +17,10 @@ use crate::local::leases::{Leases, Miss, Spend};
 use crate::types::check_spec::{CheckSpec, Limit};
 use crate::types::decision::{Decision, LimitDecision};
 
-/// The limits of a check that leases have granted. Dropping it undoes their charges, unless the check was allowed.
+/// The limits of a check that leases have granted. Dropping it undoes the charges that are still provisional.
 pub(super) struct LeasedLimits<'d> {
     leases: &'d Leases,
     granted: Vec<(LimitDecision, PolicyVersion)>,
-    is_allowed: bool,
 }
 
 impl Dispatcher {
@@ -49,7 +49,7 @@ impl Dispatcher {
             Some((LimitDecision { key: limit.key.clone(), ..granted }, version))
         };
         let (leases, granted) = (self.leases.as_deref()?, spec.limits.iter().filter_map(spend).collect::<Vec<_>>());
-        (!granted.is_empty()).then_some(LeasedLimits { leases, granted, is_allowed: false })
+        (!granted.is_empty()).then_some(LeasedLimits { leases, granted })
     }
 
     /// Returns whether a limit that denied `decision` belongs to a policy with leases.
@@ -61,10 +61,11 @@ impl Dispatcher {
         decision.limits.iter().any(|limit| !limit.allowed && is_leased(&limit.policy))
     }
 
-    /// Returns the table of leases, unless the limit's policy certainly has no lease.
+    /// Returns the table of leases, unless the limit's policy certainly has no lease, or the caller brings a limit.
     #[inline]
     fn leases_for(&self, limit: &Limit<'_>) -> Option<&Arc<Leases>> {
-        self.leases.as_ref().filter(|_| self.engine.policy_version.may_have_lease(limit.policy))
+        let may_have_lease = self.engine.policy_version.may_have_lease(limit.policy) && limit.caller_limit.is_none();
+        self.leases.as_ref().filter(|_| may_have_lease)
     }
 
     #[inline]
@@ -105,32 +106,40 @@ impl LeasedLimits<'_> {
         if let Some(routes) = dispatcher.engine.routes.load().as_ref() {
             drop(spec.resolve(&routes.policies));
         }
-        let is_leased = |limit: &Limit<'_>| {
-            self.granted.iter().any(|(granted, _)| *granted.policy == *limit.policy && granted.key == limit.key)
-        };
+        let is_leased = |limit: &Limit<'_>| self.granted.iter().any(|(granted, _)| granted.is_for(limit));
         let limits = spec.limits.iter().filter(|limit| !is_leased(limit)).cloned().collect();
         let mut others = CheckSpec { limits, ..*spec };
         let mut parts = Vec::with_capacity(self.granted.len() + 1);
         if !others.limits.is_empty() {
-            parts.push(multi_shard::run(dispatcher, &mut others, retry, deadline, options).await?);
+            match multi_shard::run(dispatcher, &mut others, retry, deadline, options).await {
+                Ok(part) => parts.push(part),
+                Err(error) => {
+                    let stays_charged = self.release(true).iter().any(|(granted, _)| granted.charged);
+                    return Err(if stays_charged { error.charged(true) } else { error });
+                }
+            }
         }
-        self.is_allowed = parts.iter().all(|part| part.allowed);
-        for (granted, version) in &self.granted {
-            let mut granted = granted.clone();
-            if !self.is_allowed {
+        let is_allowed = parts.iter().all(|part| part.allowed);
+        parts
+            .extend(self.release(!is_allowed).into_iter().map(|(limit, version)| Decision::from_lease(limit, version)));
+        // The client refunds what a denied check has charged, so the caller must not.
+        Ok(Decision { charge_taken: !is_allowed, ..multi_shard::merge(spec, parts) })
+    }
+
+    /// Makes the provisional charges final, or undoes those that can still be undone. Returns the limits' results.
+    fn release(&mut self, undo: bool) -> Vec<(LimitDecision, PolicyVersion)> {
+        let mut released = std::mem::take(&mut self.granted);
+        for (granted, _) in released.iter_mut().filter(|(granted, _)| granted.charged) {
+            if self.leases.release(granted, undo) && undo {
                 granted.mark_refunded();
             }
-            parts.push(Decision::from_lease(granted, *version));
         }
-        // The client refunds what a denied check has charged, so the caller must not.
-        Ok(Decision { charge_taken: !self.is_allowed, ..multi_shard::merge(spec, parts) })
+        released
     }
 }
 
 impl Drop for LeasedLimits<'_> {
     fn drop(&mut self) {
-        for (granted, _) in self.granted.iter().filter(|(granted, _)| granted.charged) {
-            self.leases.release(granted, !self.is_allowed);
-        }
+        self.release(true);
     }
 }

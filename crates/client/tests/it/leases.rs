@@ -258,6 +258,45 @@ async fn slice_is_not_settled_while_another_limit_may_still_deny() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn denial_after_the_settlement_reports_its_leased_limit_as_charged() {
+    for policy in LEASED {
+        let (cluster, client) = setup().await;
+        let (checks, _) = heat(&client, policy).await;
+        cluster.hang();
+        let both = client.check_all([limit(policy, "all"), limit("user", "alice").cost(3)]);
+        let outlast_the_slice = async {
+            sleep(Duration::from_millis(10)).await;
+            cluster.advance(Duration::from_millis(1_600));
+            sleep(Duration::from_millis(100)).await;
+            cluster.release();
+        };
+        let (denied, ()) = tokio::join!(async { both.deadline(Duration::from_secs(5)).await }, outlast_the_slice);
+        let mut denied = denied.unwrap();
+        assert!(!denied.allowed && denied.limits[0].leased && denied.limits[0].charged, "{denied:?}");
+        assert!(denied.take_charge().is_none());
+        client.close().await;
+        assert_eq!(used(&cluster, policy), checks + 1, "{policy}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn failure_after_the_settlement_says_that_it_may_have_charged() {
+    for (suspended_for, stays_charged) in [(Duration::ZERO, false), (Duration::from_millis(1_600), true)] {
+        let (cluster, client) = setup().await;
+        let _ = heat(&client, "window").await;
+        cluster.set_unavailable(true);
+        sleep(Duration::from_millis(1)).await;
+        let both = client.check_all([limit("window", "all"), limit("user", "alice")]);
+        let suspend = async {
+            sleep(Duration::from_millis(10)).await;
+            cluster.advance(suspended_for);
+        };
+        let (failed, ()) = tokio::join!(async { both.deadline(Duration::from_secs(5)).await }, suspend);
+        assert_eq!(failed.unwrap_err().may_have_charged(), stays_charged);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn lease_outlasts_an_outage_but_not_its_lifetime() {
     for policy in LEASED {
         let (cluster, client) = setup().await;

@@ -1,6 +1,7 @@
 //! Checker `leases`: every grant from a lease is paid for by a reservation in the log.
 //!
 //! - A lease's grants, less their refunds, stay within its units, and its settlement reports them truthfully.
+//! - A denied check keeps a leased charge only if it outlasted the wait for it before the settlement, and then says so.
 //! - No grant is made after the lease's lifetime or, under a window algorithm, after its window. Both count from when
 //!   the client first asked.
 //! - A client never holds more of a key than the policy's lease, so it takes no more than that if it dies.
@@ -20,6 +21,8 @@ use crate::workload::policies::LEASED;
 
 /// The longest time for which a client spends a lease, in microseconds.
 const LIFETIME_US: i64 = 1_000_000;
+/// The least time for which a settlement waits for a check that other limits may still deny, in microseconds.
+const PROVISIONAL_WAIT_US: i64 = 500_000;
 /// The time for which a lease size from before a policy change may still apply to a request, in microseconds. It covers
 /// a suspension of the client between sizing the request and sending it.
 const STALE_POLICY_US: i64 = 5_000_000;
@@ -132,7 +135,7 @@ fn find_leases<'a>(traffic: &'a Traffic, replays: &BTreeMap<ShardId, Replay>) ->
 /// Adds what `op` took from a lease or gave back to it. The workload names at most one leased policy in a call.
 fn add_call(op: &Op, leases: &mut Leases<'_>, key_space: &KeySpace) -> CheckResult {
     let requested = op.call.limits().iter().find(|one| LEASED.contains(&one.policy));
-    let Some(LimitRequest { policy, key, cost }) = requested else {
+    let Some(LimitRequest { policy, key, cost, .. }) = requested else {
         let is_leased = op.outcome.verdict().is_some_and(|verdict| verdict.limits.iter().any(|limit| limit.leased));
         return if is_leased { Err("a policy without leases was decided by a lease".to_owned()) } else { Ok(()) };
     };
@@ -163,10 +166,12 @@ fn add_call(op: &Op, leases: &mut Leases<'_>, key_space: &KeySpace) -> CheckResu
             }
             let Some(result) = verdict.limits.iter().find(|limit| limit.leased) else { return Ok(()) };
             let is_grant = verdict.allowed && matches!(call, Call::Check(_));
-            if result.charged != is_grant {
+            let may_stay_charged = matches!(call, Call::Check(_))
+                && op.ended_at.is_some_and(|ended_at| ended_at - op.started_at >= PROVISIONAL_WAIT_US);
+            if result.charged != is_grant && !(result.charged && may_stay_charged) {
                 return Err("the leased limit must be charged exactly if the check is granted".to_owned());
             }
-            if !is_grant {
+            if !result.charged {
                 return Ok(());
             }
             let lease = leases.get_mut(&(result.receipt.shard, result.receipt.position()));

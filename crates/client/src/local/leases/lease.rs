@@ -183,9 +183,10 @@ impl Lease {
         true
     }
 
-    /// Ends a provisional charge, and returns `undone` units of it to its slice.
-    pub(super) fn release(&mut self, receipt: &Receipt, undone: u64, clock: Duration) {
-        let Some(slice) = self.slices.iter_mut().find(|slice| slice.receipt == *receipt) else { return };
+    /// Ends a provisional charge, and returns `undone` units of it to its slice. Returns `false` if the slice has
+    /// been removed, which counted the charge as used.
+    pub(super) fn release(&mut self, receipt: &Receipt, undone: u64, clock: Duration) -> bool {
+        let Some(slice) = self.slices.iter_mut().find(|slice| slice.receipt == *receipt) else { return false };
         slice.unspent = slice.unspent.saturating_add(undone).min(slice.reserved);
         slice.provisional -= 1;
         self.demand.units = self.demand.units.saturating_sub(undone);
@@ -193,6 +194,7 @@ impl Lease {
         if slice.provisional == 0 && (self.has_ended || slice.unspent == 0 || !slice.is_open(clock)) {
             self.wake.notify_one();
         }
+        true
     }
 
     /// Stops all spending for good. The task then settles the slices and exits.
@@ -238,7 +240,7 @@ impl Lease {
     }
 
     /// Removes a slice that will not be spent any more. It waits for provisional charges while there is still time to
-    /// settle afterwards.
+    /// settle afterwards. Any that remain then count as used, because their checks may still be granted.
     fn take_finished(&mut self, clock: Duration) -> Option<Slice> {
         let at = self.slices.iter().position(|slice| {
             (self.has_ended || slice.unspent == 0 || !slice.is_open(clock))

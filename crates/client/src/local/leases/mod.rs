@@ -105,14 +105,13 @@ impl Leases {
         lease.spend(limit.cost, how, clock).map(|granted| (granted, version)).ok_or(Miss::NotCovered)
     }
 
-    /// Makes a provisional charge final, or undoes it.
-    pub(crate) fn release(&self, granted: &LimitDecision, undo: bool) {
+    /// Makes a provisional charge final, or undoes it. Returns `false` if it has already been settled as used.
+    pub(crate) fn release(&self, granted: &LimitDecision, undo: bool) -> bool {
         let (undone, clock) = (if undo { granted.cost } else { 0 }, self.now().clock);
         let mut bucket = self.bucket(self.hash(granted.key.as_bytes()));
         let lease = bucket.find(&granted.policy, &granted.key);
-        if let Some(lease) = lease.filter(|lease| lease.terms.policy.cluster == granted.cluster) {
-            lease.release(&granted.receipt, undone, clock);
-        }
+        let lease = lease.filter(|lease| lease.terms.policy.cluster == granted.cluster);
+        lease.is_some_and(|lease| lease.release(&granted.receipt, undone, clock))
     }
 
     /// Counts a check of a key that has no lease. If that makes the key hot and there is space, adds a lease. The

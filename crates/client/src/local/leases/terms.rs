@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use quorate_core::{Algorithm, PolicyVersion, Stamp};
+use quorate_core::{Algorithm, Calendar, PolicyVersion, Stamp};
 
 use crate::caps;
 use crate::time::to_duration;
@@ -20,6 +20,8 @@ pub(crate) struct Terms {
     max_cost: u64,
     /// The length of the policy's windows, or `None` for a token bucket.
     window: Option<Duration>,
+    /// The calendar that ends the windows, if any. `window` is then only their nominal length.
+    calendar: Option<Calendar>,
     lifetime: Duration,
 }
 
@@ -42,7 +44,8 @@ impl Terms {
             Algorithm::SlidingLog { .. } | Algorithm::LeakyBucket { .. } => return None,
         };
         let max_cost = policy.max_cost.unwrap_or(quorate_core::Cost::MAX).get();
-        Some(Terms { policy: policies.find(name)?, version: policies.set.version, units, max_cost, window, lifetime })
+        let (version, calendar) = (policies.set.version, policies.options(policy.id).calendar.clone());
+        Some(Terms { policy: policies.find(name)?, version, units, max_cost, window, calendar, lifetime })
     }
 
     /// Returns whether a check may cost this much.
@@ -67,6 +70,9 @@ impl Terms {
 
     /// Returns the time from `stamp` to the end of its window, or `None` for a token bucket.
     pub(super) fn window_left(&self, stamp: Stamp) -> Option<Duration> {
+        if let Some(calendar) = &self.calendar {
+            return Some(Duration::from_micros(calendar.next_reset(stamp).0.abs_diff(stamp.0)));
+        }
         let window = u64::try_from(self.window?.as_micros()).ok()?;
         let elapsed = u64::try_from(stamp.0).ok()?.checked_rem(window)?;
         Some(Duration::from_micros(window - elapsed))
@@ -108,7 +114,7 @@ impl Demand {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::PolicyId;
+    use quorate_core::{Period, PolicyId};
 
     use super::*;
 
@@ -116,7 +122,15 @@ mod tests {
 
     fn terms(window: Option<Duration>) -> Terms {
         let policy = ResolvedPolicy { cluster: Default::default(), id: PolicyId(1), name: "p".into() };
-        Terms { policy, version: PolicyVersion(1), units: 1_000, max_cost: 10_000, window, lifetime: SECOND }
+        Terms {
+            policy,
+            version: PolicyVersion(1),
+            units: 1_000,
+            max_cost: 10_000,
+            window,
+            calendar: None,
+            lifetime: SECOND,
+        }
     }
 
     #[test]
@@ -142,5 +156,13 @@ mod tests {
         assert_eq!(windows.spendable_for(Stamp(10_000_000)), Duration::from_millis(978));
         assert_eq!(windows.spendable_for(Stamp(19_900_000)), Duration::from_millis(96));
         assert_eq!(windows.spendable_for(Stamp(19_999_000)), Duration::ZERO);
+    }
+
+    #[test]
+    fn slice_ends_before_local_midnight() {
+        let calendar = Calendar::new(Period::Day, "America/New_York").ok();
+        let daily = Terms { calendar, ..terms(Some(SECOND * 86_400)) };
+        assert_eq!(daily.spendable_for(Stamp(5 * 3_600_000_000 - 100_000)), Duration::from_millis(96));
+        assert_eq!(daily.spendable_for(Stamp(24 * 3_600_000_000 - 100_000)), Duration::from_millis(978));
     }
 }
