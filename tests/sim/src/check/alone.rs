@@ -78,6 +78,10 @@ fn check_shares(ops: &[Op]) -> CheckResult {
     let mut tables: BTreeMap<Term, (u64, BTreeMap<&str, Limiter>)> = BTreeMap::new();
     for (number, op, verdict, result) in all {
         let violation = |problem: &str| Err(format!("call {number}, {:?}: {problem}: {verdict:?}", op.call));
+        // A client keeps denying a key to which the cluster gave a limit of 0.
+        if result.limit == 0 && !result.allowed {
+            continue;
+        }
         let Some(share) = policies::share(result.limit) else {
             return violation("the reported limit matches no share of the policy");
         };
@@ -109,7 +113,7 @@ mod tests {
     const SECOND: i64 = 1_000_000;
 
     fn requests(policies: &[&'static str]) -> Vec<LimitRequest> {
-        policies.iter().map(|policy| LimitRequest { policy, key: "alice".to_owned(), cost: 3 }).collect()
+        policies.iter().map(|policy| LimitRequest { policy, key: "alice".to_owned(), cost: 3, limit: None }).collect()
     }
 
     /// Returns a limit result with `receipt`, which may be a shard's or a local one.

@@ -110,8 +110,8 @@ pub fn check(ops: &[Op], wholes: &BTreeMap<ShardId, Whole>) -> CheckResult {
 pub fn queues(logs: &Logs, capacity: usize) -> CheckResult {
     for (shard, log) in logs {
         let queued = |entry: &Entry| -> usize {
-            let commands = entry.steps().into_iter().filter(|step| !step.early).flat_map(|step| &step.group.commands);
-            commands.filter(|(_, command)| *command != Command::Tick).count()
+            let items = entry.steps().into_iter().filter(|step| !step.early).flat_map(|step| step.items());
+            items.filter(|(_, command, operation)| *command != Command::Tick || operation.is_some()).count()
         };
         let mut sizes = log.iter().map(|(index, entry)| (index, queued(entry)));
         if let Some((index, waited)) = sizes.find(|(_, waited)| *waited > capacity) {

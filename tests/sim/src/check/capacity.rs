@@ -26,8 +26,9 @@ pub fn fits(shard: &Shard, steps: &[Step<'_>]) -> bool {
     };
     let usage = shard.usage();
     let mut keys = usage.keys + usage.resets;
-    for (_, command) in steps.iter().flat_map(|step| &step.group.commands) {
+    for (_, command, operation) in steps.iter().flat_map(Step::items) {
         match command {
+            _ if operation.is_some() => return false,
             Command::Check(check) if !check.limits.iter().any(grows_log) => keys += check.limits.len() as u64,
             Command::Tick | Command::Refund { .. } | Command::Reset { .. } => {}
             Command::OpenSession | Command::OpenNextSession | Command::CloseSession(_) => {}
@@ -77,7 +78,10 @@ mod tests {
     fn batch_fits_only_if_capacity_is_certain() {
         let fits = |keys, commands: &[Command]| {
             let commands = (0..).zip(commands.iter().cloned()).collect();
-            fits(&filled(keys), &[Step { stamp: 1, group: &CommandGroup { frame: None, commands }, early: false }])
+            fits(
+                &filled(keys),
+                &[Step { stamp: 1, group: &CommandGroup { frame: None, commands }, operations: &[], early: false }],
+            )
         };
         assert!(fits(3, &[check(1, 3)]));
         assert!(!fits(2, &[check(1, 3)]) && !fits(3, &[check(1, 3), check(1, 4)]));

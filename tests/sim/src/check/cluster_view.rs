@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use quorate_core::{Command, Position, Receipt, ShardId};
+use quorate_core::{Command, Operation, Position, Receipt, ShardId};
 
 use super::replay::{LostGrant, Replay};
 use super::traffic::Traffic;
@@ -33,11 +33,15 @@ pub fn locate_early_answers(traffic: &Traffic, replays: &mut BTreeMap<ShardId, R
         }
     }
     for (shard, replay) in replays {
+        let relocate = |receipt: &mut Position| *receipt = *committed.get(&(*shard, *receipt)).unwrap_or(receipt);
         for (_, command) in replay.executed.values_mut() {
-            if let Command::Refund { receipt, .. } = command
-                && let Some(logged) = committed.get(&(*shard, *receipt))
-            {
-                *receipt = *logged;
+            if let Command::Refund { receipt, .. } = command {
+                relocate(receipt);
+            }
+        }
+        for operation in replay.operations.values_mut() {
+            if let Operation::Renew { receipt, .. } = operation {
+                relocate(receipt);
             }
         }
     }
@@ -53,7 +57,7 @@ pub fn with_logged_receipts(ops: &[Op], committed: &Committed) -> Vec<Op> {
     };
     let mut ops = ops.to_vec();
     for op in &mut ops {
-        if let Call::Refund(_, receipts) = &mut op.call {
+        if let Call::Refund(_, receipts) | Call::Renew(_, receipts) = &mut op.call {
             receipts.iter_mut().for_each(relocate);
         }
         if let Outcome::Decided(verdict) | Outcome::Fallback(_, verdict) = &mut op.outcome {

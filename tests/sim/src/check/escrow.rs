@@ -4,7 +4,8 @@
 //!
 //! - The grant's term had a committed, open escrow, and the grant's time is within the committed horizon.
 //! - The key's uncommitted early grants, including this one, add up to at most its escrow.
-//! - No uncommitted command gave allowance back to the key.
+//! - No uncommitted command gave allowance back to the key or changed its override.
+//! - The key has no override with an end.
 //! - The grant is committed before the escrow closes, or a forfeit follows it in time.
 //!
 //! [`never_over`](super::never_over) compares the committed grants and the forfeits' charges with the reference model,
@@ -12,7 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use quorate_core::{Command, Fingerprint, Index, Limit, Position, ShardId};
+use quorate_core::{Command, Fingerprint, Index, Limit, Operation, Position, ShardId};
 
 use super::cluster_view::Committed;
 use super::periods::Period;
@@ -61,8 +62,12 @@ fn check_grant(grant: &Exchange, logged: Option<Position>, replay: &Replay, gran
         return Err("the command had already been applied".to_owned());
     }
     for Limit { policy, key, cost } in &grant.charged {
-        if let Some((position, _)) = replay.executed.range(uncommitted..end).find(|(_, (_, it))| gives_back(it, *key)) {
+        let mut before = replay.executed.range(uncommitted..end);
+        if let Some((position, _)) = before.find(|(at, (_, it))| gives_back(it, replay.operations.get(at), *key)) {
             return Err(format!("the uncommitted command at {position:?} gives allowance back to the key"));
+        }
+        if let Some(until) = override_end(replay, uncommitted, *key).filter(|until| *until > at) {
+            return Err(format!("the key has an override that ends at {until}"));
         }
         let grants = granted.entry((period.opened, *key)).or_default();
         grants.retain(|(index, _)| *index > applied);
@@ -90,11 +95,25 @@ fn check_covered(period: &Period, logged: Option<Position>, at: i64) -> CheckRes
     }
 }
 
-/// Returns whether `command` may give allowance back to `key`.
-pub(super) fn gives_back(command: &Command, key: Fingerprint) -> bool {
-    match command {
-        Command::Refund { charges, .. } | Command::Settle { charges, .. } => charges.iter().any(|it| it.key == key),
-        Command::Reset { key: reset, .. } => *reset == key,
+/// Returns the end of the override that `key` was last given before `position`, if it has one.
+fn override_end(replay: &Replay, position: Position, key: Fingerprint) -> Option<i64> {
+    let last = replay.operations.range(..position).rev().find_map(|(_, operation)| match operation {
+        Operation::SetOverride { key: of, value, .. } if *of == key => Some(value.until),
+        Operation::RemoveOverride { key: of, .. } if *of == key => Some(None),
+        _ => None,
+    });
+    last.flatten().map(|until| until.0)
+}
+
+/// Returns whether `command`, or the `operation` that it stands in for, may give allowance back to `key`.
+pub(super) fn gives_back(command: &Command, operation: Option<&Operation>, key: Fingerprint) -> bool {
+    match (command, operation) {
+        (Command::Refund { charges, .. } | Command::Settle { charges, .. }, _) => {
+            charges.iter().any(|it| it.key == key)
+        }
+        (Command::Reset { key: of, .. }, _)
+        | (_, Some(Operation::Adjust { key: of, units: ..0, .. }))
+        | (_, Some(Operation::SetOverride { key: of, .. } | Operation::RemoveOverride { key: of, .. })) => *of == key,
         _ => false,
     }
 }

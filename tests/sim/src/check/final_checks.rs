@@ -11,8 +11,8 @@ use super::replay::Replay;
 use super::whole::{self, Whole};
 use super::{
     CheckResult, Entry, KeySpace, Logs, all_or_nothing, alone, bounded, cluster_view, corrected, digests, escrow,
-    it_comes_back, leases, never_forgotten, never_over, never_twice, one_policy, periods, receipts, remembered, replay,
-    time_forward, traffic,
+    it_comes_back, leases, never_forgotten, never_over, never_twice, one_policy, operations, periods, receipts,
+    remembered, replay, time_forward, traffic,
 };
 use crate::common::coverage::{Coverage, Fault};
 use crate::common::trace::Trace;
@@ -77,6 +77,8 @@ pub fn run(
             report("never twice", never_twice::check(ops, &replays, &results.charged, &key_space));
             report("corrected", corrected::counts(ops, &results.changed_limits));
             report("leases", leases::check(history, &traffic, &replays, &results.charged, &key_space, coverage));
+            report("corrected", operations::check(ops, &seen.overrides, &replays, &results, &key_space));
+            coverage.merge(&results.coverage);
             report("true waits", results.wrong_wait.map_or(Ok(()), Err));
         }
         Err(problem) => trace.violation("never over", problem),

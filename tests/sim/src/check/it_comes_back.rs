@@ -154,7 +154,7 @@ mod tests {
     #[test]
     fn unanswered_final_call_is_a_violation() {
         let op = |client, key: &str, outcome| {
-            let call = Call::Peek(LimitRequest { policy: TAGS, key: key.to_owned(), cost: 1 });
+            let call = Call::Peek(LimitRequest { policy: TAGS, key: key.to_owned(), cost: 1, limit: None });
             Op { client, started_at: 0, ended_at: Some(1), call, tag: None, outcome }
         };
         let decided = || Outcome::of(&quorate_client::Decision::default());
@@ -178,6 +178,7 @@ mod tests {
                 index: 3,
                 floods: false,
                 bursts: false,
+                operates: false,
                 workload: Workload::Mixed,
                 nodes: 1,
                 wire,

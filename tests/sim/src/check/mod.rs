@@ -28,6 +28,7 @@ pub mod observations;
 pub mod observer;
 pub mod one_leader;
 pub mod one_policy;
+pub mod operations;
 pub mod periods;
 pub mod receipts;
 pub mod remembered;
@@ -41,7 +42,9 @@ pub mod whole;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_core::{CommandGroup, Fingerprint, LogEntry, PolicyId, PolicySet, RingSecret, ShardId, TableSecret};
+use quorate_core::{
+    Command, CommandGroup, Fingerprint, LogEntry, Operation, PolicyId, PolicySet, RingSecret, ShardId, TableSecret,
+};
 
 /// The cluster parameters that map a key to its fingerprint and shard.
 #[derive(Clone)]
@@ -89,11 +92,13 @@ impl Entry {
     /// Returns the entry's command groups in order.
     pub fn steps(&self) -> Vec<Step<'_>> {
         match &self.proposal {
-            Some(LogEntry::Batch(_, batch)) => {
-                batch.groups.iter().map(|group| Step { stamp: batch.stamp.0, group, early: false }).collect()
-            }
-            Some(LogEntry::Escrowed { steps, .. }) => {
-                steps.iter().map(|step| Step { stamp: step.stamp.0, group: &step.group, early: step.early }).collect()
+            Some(LogEntry::Batch(_, batch)) => batch
+                .groups
+                .iter()
+                .map(|group| Step { stamp: batch.stamp.0, group, operations: &[], early: false })
+                .collect(),
+            Some(LogEntry::Escrowed { steps, .. } | LogEntry::Steps { steps }) => {
+                steps.iter().map(Step::from).collect()
             }
             _ => Vec::new(),
         }
@@ -106,21 +111,54 @@ impl Entry {
             Some(LogEntry::Policies { stamp, .. } | LogEntry::OpenEscrow { stamp } | LogEntry::Forfeit { stamp }) => {
                 (Some(*stamp), &[][..])
             }
-            Some(LogEntry::Escrowed { steps, .. }) => (None, &steps[..]),
+            Some(LogEntry::Escrowed { steps, .. } | LogEntry::Steps { steps }) => (None, &steps[..]),
             _ => (None, &[][..]),
         };
         own.into_iter().chain(steps.iter().map(|step| step.stamp)).map(|stamp| stamp.0)
     }
 }
 
-/// A command group of a batch or of an entry under an open escrow.
+/// A command group of an entry, with its operations.
 pub struct Step<'a> {
     /// The time that the leader gave the group.
     pub stamp: i64,
     /// The commands.
     pub group: &'a CommandGroup,
+    /// The operations, with their places in the frame.
+    pub operations: &'a [(u32, Operation)],
     /// Whether the leader answered the group before it was committed.
     pub early: bool,
+}
+
+impl<'a> From<&'a quorate_core::Step> for Step<'a> {
+    fn from(step: &'a quorate_core::Step) -> Step<'a> {
+        Step { stamp: step.stamp.0, group: &step.group, operations: &step.operations, early: step.early }
+    }
+}
+
+impl<'a> Step<'a> {
+    /// Returns the commands and operations in the order of their places. An operation comes with its [`stand_in`].
+    pub fn items(&self) -> Vec<(u32, Command, Option<&'a Operation>)> {
+        let mut items: Vec<_> =
+            self.group.commands.iter().map(|(place, command)| (*place, command.clone(), None)).collect();
+        for (place, operation) in self.operations {
+            let at = items.partition_point(|(other, ..)| other < place);
+            items.insert(at, (*place, stand_in(operation), Some(operation)));
+        }
+        items
+    }
+}
+
+/// Returns the command that is closest to `operation`, or a tick. Most checkers need to know no more.
+pub fn stand_in(operation: &Operation) -> Command {
+    match operation {
+        Operation::Check { check, ttl: None, .. } => Command::Check(check.clone()),
+        Operation::Check { check, ttl: Some(ttl), .. } | Operation::Lease { check, ttl } => {
+            Command::Reserve { check: check.clone(), ttl: *ttl }
+        }
+        Operation::Reset { policy, key } => Command::Reset { policy: *policy, key: *key },
+        _ => Command::Tick,
+    }
 }
 
 /// The complete applied log of each shard, by index.

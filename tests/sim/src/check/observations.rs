@@ -8,6 +8,7 @@ use quorate_core::{Epoch, GroupId, NodeId, PolicyVersion};
 use quorate_node::control::ControlState;
 
 use crate::common::layout::MachineId;
+use crate::workload::overrides::OverrideRequest;
 
 /// A log entry that some replica has applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,6 +39,9 @@ pub struct DigestSample {
     pub digest: u128,
 }
 
+/// The epoch, policy version, audit sequence number and command version of a control state.
+pub type ControlProgress = (Epoch, PolicyVersion, u64, u32);
+
 /// Everything that the observer has recorded about the nodes.
 #[derive(Default)]
 pub struct Observations {
@@ -61,10 +65,12 @@ pub struct Observations {
     pub keys: BTreeMap<(GroupId, MachineId), u64>,
     /// The disk of each node, identified by its machine and the number of times that machine had been wiped.
     pub disks: BTreeMap<NodeId, (MachineId, u64)>,
-    /// Each control state, by epoch, policy version and command version, with the machine where it was first observed.
-    pub agreed: BTreeMap<(Epoch, PolicyVersion, u32), (MachineId, Arc<ControlState>)>,
+    /// Each control state, with the machine where it was first observed.
+    pub agreed: BTreeMap<ControlProgress, (MachineId, Arc<ControlState>)>,
     /// For each backup, the time at which it was requested and the last index that it covers in each group.
     pub backups: Vec<(i64, BTreeMap<GroupId, u64>)>,
+    /// The overrides that a node reported as set.
+    pub overrides: Vec<OverrideRequest>,
     /// The times at which a fault could end a leadership without a hand-over, or fail a proposal.
     pub disturbed: BTreeSet<i64>,
 }

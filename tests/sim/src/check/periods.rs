@@ -36,7 +36,8 @@ pub fn remove_ineffective(log: &mut BTreeMap<u64, Entry>) {
             }
             (Some(LogEntry::CloseEscrow { sequence }), _) if is_next(sequence) => expected = None,
             (Some(LogEntry::Forfeit { .. }), Some(_)) => expected = None,
-            (Some(LogEntry::Upgrade(_)), _) | (Some(LogEntry::Batch(..) | LogEntry::Policies { .. }), None) => {}
+            (Some(LogEntry::Upgrade(_)), _)
+            | (Some(LogEntry::Batch(..) | LogEntry::Steps { .. } | LogEntry::Policies { .. }), None) => {}
             _ => entry.proposal = None,
         }
     }

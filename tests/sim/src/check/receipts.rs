@@ -1,10 +1,11 @@
 //! Checker `receipts` (real-time order): a call that starts after another call has returned is decided at a later
-//! position of the shard's log. An unlogged denial also never overtakes a refund, settlement or reset of its keys that
-//! the same leader stamped earlier, and no leader decides without the log once its successor has committed an entry.
+//! position of the shard's log. An unlogged denial also never overtakes a command that the same leader stamped earlier
+//! and that may give allowance back to its keys. No leader decides without the log once its successor has committed an
+//! entry.
 
 use std::collections::BTreeMap;
 
-use quorate_core::{Command, Position, Receipt, ShardId};
+use quorate_core::{Position, Receipt, ShardId};
 
 use super::escrow::gives_back;
 use super::{CheckResult, KeySpace, Logs};
@@ -76,7 +77,7 @@ pub fn leader_leases(ops: &[Op], logs: &Logs) -> CheckResult {
     Ok(())
 }
 
-/// Checks that no refund, settlement or reset of a denied key was in flight when the leader denied without the log.
+/// Checks that nothing that may give allowance back to a key was in flight when the leader denied it without the log.
 pub fn unlogged(ops: &[Op], logs: &Logs, key_space: &KeySpace) -> CheckResult {
     for (number, op) in ops.iter().enumerate() {
         let Some(verdict) = op.outcome.verdict().filter(|verdict| !verdict.remembered) else { continue };
@@ -87,9 +88,10 @@ pub fn unlogged(ops: &[Op], logs: &Logs, key_space: &KeySpace) -> CheckResult {
                 denied.filter_map(|result| key_space.fingerprint(&result.policy, &result.key)).collect();
             let later = log.range(receipt.index.0 + 1..).take_while(|(_, entry)| entry.term == receipt.term.0);
             let overtaken = later.flat_map(|(_, entry)| entry.steps()).take_while(|step| step.stamp < receipt.stamp.0);
-            let mut commands = overtaken.flat_map(|step| &step.group.commands);
-            let frees_denied_key = |command: &Command| denied.iter().any(|(_, key)| gives_back(command, *key));
-            if let Some((_, command)) = commands.find(|(_, command)| frees_denied_key(command)) {
+            let mut commands = overtaken.flat_map(|step| step.items());
+            let found =
+                commands.find(|(_, it, operation)| denied.iter().any(|(_, key)| gives_back(it, *operation, *key)));
+            if let Some(command) = found {
                 return Err(format!(
                     "call {number} was denied without the log at {receipt:?} while {command:?} was in flight"
                 ));

@@ -1,6 +1,6 @@
 //! Checker `remembered` (denial cache): a cached denial repeats a denial that the same client received for the same
 //! request. It reports exactly the remaining wait, is served only within that wait, and is not served after the
-//! client's own refund, settlement or reset of a key that denied it.
+//! client's own refund, settlement, reset or adjustment of a key that denied it.
 
 use std::collections::HashMap;
 
@@ -80,7 +80,7 @@ fn check_repeat(between: &[Op], op: &Op, verdict: &Verdict, first: &Op) -> Check
         let done = other.started_at > first.started_at && other.ended_at.is_some_and(|done| done < op.started_at);
         let changed_all = match other.outcome {
             Outcome::Corrected(changed) => changed == other.call.limits().len(),
-            Outcome::Done => true,
+            Outcome::Done | Outcome::Adjusted { .. } => true,
             _ => false,
         };
         other.client == op.client && done && changed_all && other.call.is_shard_correction()
@@ -90,7 +90,9 @@ fn check_repeat(between: &[Op], op: &Op, verdict: &Verdict, first: &Op) -> Check
         other.call.limits().iter().any(|requested| keys.clone().any(|key| *key == requested.key))
     };
     match between.into_iter().find(touches) {
-        Some(other) => Err(format!("the same client had refunded, settled or reset the key in between: {other:?}")),
+        Some(other) => {
+            Err(format!("the same client had refunded, settled, reset or adjusted the key in between: {other:?}"))
+        }
         None => Ok(()),
     }
 }

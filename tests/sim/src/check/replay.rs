@@ -5,8 +5,8 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use quorate_core::{
-    Amendment, Command, Fingerprint, Index, Limit, LogEntry, Policy, PolicyCatalog, PolicyChange, PolicyId, PolicySet,
-    Position, ShardId, caps,
+    Amendment, Command, Fingerprint, Index, Limit, LogEntry, Operation, Policy, PolicyCatalog, PolicyChange, PolicyId,
+    PolicySet, Position, ShardId, caps,
 };
 
 use super::periods::{self, Period};
@@ -26,8 +26,11 @@ pub struct LostGrant {
 #[derive(Default)]
 pub struct Replay {
     /// Every executed command with its logical time, in log order. A policy change that takes effect appears as an
-    /// `Install` of the resulting policy set, and a forfeit as a `Tick`.
+    /// `Install` of the resulting policy set, a forfeit as a `Tick`, and an operation as its
+    /// [`stand_in`](super::stand_in).
     pub executed: BTreeMap<Position, (i64, Command)>,
+    /// The operations among the executed commands.
+    pub operations: BTreeMap<Position, Operation>,
     /// The policies with their options, by the position at which they came into force.
     pub catalogs: BTreeMap<Position, PolicyCatalog>,
     /// The shard's time after each entry that has a timestamp.
@@ -141,7 +144,7 @@ fn deduplicate(log: &BTreeMap<u64, Entry>) -> Replay {
             Some(LogEntry::Forfeit { .. }) => _ = replay.executed.insert(position, (now, Command::Tick)),
             _ => {}
         }
-        for Step { stamp, group, early } in entry.steps() {
+        for step @ Step { stamp, group, early, .. } in entry.steps() {
             now = now.max(stamp);
             let mut refused = false;
             if let Some(frame) = group.frame {
@@ -155,7 +158,7 @@ fn deduplicate(log: &BTreeMap<u64, Entry>) -> Replay {
                     }
                 }
             }
-            for (in_frame, command) in &group.commands {
+            for (in_frame, command, operation) in &step.items() {
                 let at = position;
                 position.place += 1;
                 let session = group.frame.and_then(|frame| Some((frame, sessions.get_mut(&frame.session.0)?)));
@@ -172,6 +175,7 @@ fn deduplicate(log: &BTreeMap<u64, Entry>) -> Replay {
                     continue;
                 }
                 replay.executed.insert(at, (now, command.clone()));
+                replay.operations.extend(operation.map(|operation| (at, operation.clone())));
                 match command {
                     Command::OpenSession => {
                         // Each term has its own range of session IDs.

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
 
 use quorate_core::{Answer, Command, Fingerprint, FrameId, Limit, PolicyVersion, Position, Receipt, ShardId};
-use quorate_proto::convert::{Outcome, unpack_answer, unpack_frame, unpack_head};
+use quorate_proto::convert::{Outcome, unpack_answer, unpack_head, unpack_items};
 
-use super::KeySpace;
+use super::{KeySpace, stand_in};
 use crate::environment::tap::Messages;
 
 /// Identifies a command within its shard, however often it is sent: its session, sequence number and place. The first
@@ -56,8 +56,10 @@ pub fn decode(messages: &Messages, key_space: &KeySpace) -> Result<Traffic, Stri
     for sent in &messages.frames {
         let head = unpack_head(&sent.frame).map_err(|error| format!("a client sent a malformed frame: {error}"))?;
         let hash = |id, key: &[u8]| Ok::<_, Infallible>(Fingerprint::new(&key_space.ring, &key_space.table, id, key));
-        let commands =
-            unpack_frame(&sent.frame, hash).map_err(|error| format!("a client sent a malformed frame: {error:?}"))?;
+        let items =
+            unpack_items(&sent.frame, hash).map_err(|error| format!("a client sent a malformed frame: {error:?}"))?;
+        let mut commands = items.commands;
+        commands.extend(items.operations.iter().map(|(place, operation)| (*place, stand_in(operation))));
         for (place, command) in &commands {
             first_sent.entry((head.shard, command_id(head.frame, *place))).or_insert(sent.sent_at);
             if let Command::Settle { receipt, .. } = command {
@@ -79,6 +81,10 @@ pub fn decode(messages: &Messages, key_space: &KeySpace) -> Result<Traffic, Stri
             let request = frames.get(&(*channel, answer.tag)).and_then(|(client, frame, commands)| {
                 Some((*client, *frame, &commands.iter().find(|(place, _)| *place == outcome.place)?.1))
             });
+            // An adjustment is answered like a check.
+            if receipt.is_logged() && matches!(request, Some((.., Command::Tick))) {
+                continue;
+            }
             let Some((client, frame, command @ (Command::Check(check) | Command::Reserve { check, .. }))) = request
             else {
                 return Err(format!("a node sent a decision that answers no check: {outcome:?}"));

@@ -3,7 +3,7 @@
 //! until the key is back in its initial state. The expected values come from the reference model that
 //! [`never_over`](super::never_over) executes.
 
-use quorate_law::{Limiter, Rule, Time};
+use quorate_law::{Key, Time};
 
 use super::CheckResult;
 use crate::workload::history::{LimitResult, Verdict};
@@ -21,17 +21,10 @@ pub struct WaitQuery {
 }
 
 /// Checks one limit's `reset_after` and `retry_after` by advancing the reference model by those times.
-pub fn check_limit(model: &Limiter, rule: Rule, answer: &LimitResult, query: &WaitQuery) -> CheckResult {
+pub fn check_limit(model: &Key, answer: &LimitResult, query: &WaitQuery) -> CheckResult {
     let WaitQuery { now, cost, max_delay, granted } = *query;
-    let reset = Time::from(answer.reset_after);
-    let is_new = |wait: Time| model.idle_until(now + wait).is_new();
-    if !is_new(reset) {
-        return Err(format!("reset_after is too short: after {reset} µs the key is not back in its initial state"));
-    }
-    if reset > 0 && is_new(reset - 1) {
-        return Err(format!("reset_after is too long: the key is back in its initial state before {reset} µs"));
-    }
-    let grants = |wait: Time| model.idle_until(now + wait).grants(cost, max_delay);
+    check_reset(model, now, answer.reset_after.into())?;
+    let grants = |wait: Time| model.forecast(now + wait).grants(cost, max_delay);
     match answer.retry_after.map(Time::from) {
         Some(_) if granted => Err("a granted limit has a retry_after".to_owned()),
         None if granted => Ok(()),
@@ -40,16 +33,23 @@ pub fn check_limit(model: &Limiter, rule: Rule, answer: &LimitResult, query: &Wa
             Err(format!("retry_after is too long: the request would be granted in less than {wait} µs"))
         }
         Some(wait) => Err(format!("retry_after is too short: after {wait} µs the request is still denied")),
-        None => {
-            let mut idle = Limiter::new(rule);
-            idle.pass(now);
-            if idle.grants(cost, max_delay) {
-                Err("retry_after is missing, but the request would be granted after a wait".to_owned())
-            } else {
-                Ok(())
-            }
+        None if model.can_ever_grant(cost) => {
+            Err("retry_after is missing, but the request would be granted after a wait".to_owned())
         }
+        None => Ok(()),
     }
+}
+
+/// Checks that `reset` is the exact time from `now` until the key is back in its initial state.
+pub fn check_reset(model: &Key, now: Time, reset: Time) -> CheckResult {
+    let is_new = |wait: Time| model.forecast(now + wait).is_new();
+    if !is_new(reset) {
+        return Err(format!("reset_after is too short: after {reset} µs the key is not back in its initial state"));
+    }
+    if reset > 0 && is_new(reset - 1) {
+        return Err(format!("reset_after is too long: the key is back in its initial state before {reset} µs"));
+    }
+    Ok(())
 }
 
 /// Checks that the overall verdict matches the limits' results, and that a denial's wait is the longest among the

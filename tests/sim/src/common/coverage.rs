@@ -83,6 +83,16 @@ pub enum Fault {
     LeaseSettled,
     LeaseAbandoned,
     ClientsSuspended,
+    OverrideSet,
+    OverrideRemoved,
+    OverrideEnded,
+    LeaseRefused,
+    CallersLimitUsed,
+    Adjusted,
+    KeyBlocked,
+    PermitRenewed,
+    RenewalRefused,
+    CalendarWindowEnded,
 }
 
 impl fmt::Display for Fault {

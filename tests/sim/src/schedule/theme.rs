@@ -85,6 +85,8 @@ pub enum Theme {
     Leases,
     /// Leaderships move in an orderly way while leaders grant early
     HandOvers,
+    /// Keys are overridden, adjusted and blocked, and permits are renewed, while leaders and policies change
+    Operations,
 }
 
 impl Theme {
@@ -103,6 +105,7 @@ impl Theme {
             23..25 => Theme::Escrow,
             25 => Theme::Leases,
             26 => Theme::HandOvers,
+            27..29 => Theme::Operations,
             _ => Theme::Any,
         }
     }
@@ -140,6 +143,14 @@ impl Theme {
                 &[(FaultKind::Kill, 1), (FaultKind::CutTwoWay, 2), (FaultKind::Network, 1), (FaultKind::Policy, 2)]
             }
             Theme::HandOvers => &[(FaultKind::Placement, 4), (FaultKind::Policy, 2), (FaultKind::Nodes, 1)],
+            Theme::Operations => &[
+                (FaultKind::Kill, 3),
+                (FaultKind::CutTwoWay, 2),
+                (FaultKind::Network, 1),
+                (FaultKind::Policy, 3),
+                (FaultKind::Placement, 1),
+                (FaultKind::Backup, 1),
+            ],
         };
         Some(FaultKind::ALL.map(|kind| kinds.iter().find(|(of, _)| *of == kind).map_or(0, |(_, weight)| *weight)))
     }
@@ -151,7 +162,7 @@ impl Theme {
 
     /// Returns whether the theme is about policy options, so that its runs must start at a version that has them.
     pub(super) fn needs_options(self) -> bool {
-        matches!(self, Theme::Escrow | Theme::Leases | Theme::HandOvers)
+        matches!(self, Theme::Escrow | Theme::Leases | Theme::HandOvers | Theme::Operations)
     }
 
     /// Draws the options that the policies get.
@@ -162,7 +173,9 @@ impl Theme {
             _ => [(false, false), (true, false), (true, false), (true, true), (false, true)][random.random_range(0..5)],
         };
         let workload = self.workload();
-        OptionMix { escrow, leases: leases && workload == Workload::Mixed, evicts: workload == Workload::ManyKeys }
+        let is_mixed = workload == Workload::Mixed;
+        let operations = (random.random() && is_mixed) || self == Theme::Operations;
+        OptionMix { escrow, leases: leases && is_mixed, operations, evicts: workload == Workload::ManyKeys }
     }
 
     pub(super) fn workload(self) -> Workload {

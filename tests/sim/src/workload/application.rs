@@ -37,6 +37,8 @@ pub struct Application {
     pub floods: bool,
     /// Whether some of its calls are bursts on a key of a leased policy.
     pub bursts: bool,
+    /// Whether some of its calls use calendars, callers' limits, blocks, adjustments and permits.
+    pub operates: bool,
     /// The mix of calls to make, unless `floods` is set.
     pub workload: Workload,
     /// The number of machines whose addresses the client gets as endpoints.
@@ -124,7 +126,7 @@ impl Application {
 
     /// Returns the limit for this client's `nth` final call.
     fn final_limit(&self, nth: usize) -> LimitRequest {
-        LimitRequest { policy: TAGS, key: format!("{FINAL_KEY_PREFIX}{nth} of {}", self.index), cost: 1 }
+        LimitRequest { policy: TAGS, key: format!("{FINAL_KEY_PREFIX}{nth} of {}", self.index), cost: 1, limit: None }
     }
 
     /// Makes the final calls: peeks at several keys, retrying each until it succeeds. The deadline is below the

@@ -24,10 +24,15 @@ const HOT_KEYS: usize = 4;
 const MANY_KEYS: usize = 80;
 /// In a run with leases, one in this many calls is a burst.
 const BURST_ONE_IN: u32 = 40;
+/// In a run with operations, one in this many calls is a sequence of them.
+const OPERATIONS_ONE_IN: u32 = 4;
 
 /// Converts recorded limits to the client library's type.
 fn to_client_limits(requested: &[LimitRequest]) -> impl Iterator<Item = Limit<'_>> {
-    requested.iter().map(|one| limit(one.policy, one.key.as_str()).cost(one.cost))
+    requested.iter().map(|one| {
+        let plain = limit(one.policy, one.key.as_str()).cost(one.cost);
+        if let Some(callers) = one.limit { plain.limit(callers) } else { plain }
+    })
 }
 
 impl Application {
@@ -38,6 +43,9 @@ impl Application {
         }
         if self.bursts && random.random_range(0..BURST_ONE_IN) == 0 {
             return self.burst(client, random).await;
+        }
+        if self.operates && random.random_range(0..OPERATIONS_ONE_IN) == 0 {
+            return self.operate(client, random).await;
         }
         match self.workload {
             Workload::Mixed => {}
@@ -88,7 +96,7 @@ impl Application {
             0 => format!("{{hot{}}}", random.random_range(0..HOT_KEYS)),
             _ => format!("{{k{}}}", random.random_range(0..KEYS)),
         };
-        LimitRequest { policy, key, cost: [1, 1, 1, 2, 3][random.random_range(0..5)] }
+        LimitRequest { policy, key, cost: [1, 1, 1, 2, 3][random.random_range(0..5)], limit: None }
     }
 
     pub(super) fn tag(&self, random: &mut SmallRng, route: &str) -> String {
@@ -131,7 +139,7 @@ impl Application {
         (deadline, cancel_after): (Duration, Duration),
     ) {
         let mut requested = limits;
-        requested.extend(tag.iter().map(|key| LimitRequest { policy: TAGS, key: key.clone(), cost: 1 }));
+        requested.extend(tag.iter().map(|key| LimitRequest { policy: TAGS, key: key.clone(), cost: 1, limit: None }));
         let op = self.history.begin(self.index, Call::Check(requested.clone()), tag, self.now());
         let check = client.check_all(to_client_limits(&requested)).deadline(deadline).into_future();
         match tokio::time::timeout(cancel_after, check).await {
@@ -145,7 +153,8 @@ impl Application {
 
     pub(super) async fn peek(&self, client: &Client, one: LimitRequest, deadline: Duration) {
         let op = self.history.begin(self.index, Call::Peek(one.clone()), None, self.now());
-        self.end(op, client.peek(one.policy, &one.key).cost(one.cost).deadline(deadline).await);
+        let peek = client.peek(one.policy, &one.key).cost(one.cost).deadline(deadline);
+        self.end(op, if let Some(callers) = one.limit { peek.limit(callers) } else { peek }.await);
     }
 
     /// Saves the decision's charge, if any, for a possible refund later.
@@ -194,7 +203,7 @@ impl Application {
         self.history.end(op, outcome, self.now());
     }
 
-    async fn reset(&self, client: &Client, one: LimitRequest, deadline: Duration) {
+    pub(super) async fn reset(&self, client: &Client, one: LimitRequest, deadline: Duration) {
         let op = self.history.begin(self.index, Call::Reset(one.clone()), None, self.now());
         let outcome = match client.reset(one.policy, &one.key).deadline(deadline).await {
             Ok(()) => Outcome::Done,
@@ -227,7 +236,7 @@ impl Application {
             Workload::Sparse => (LOCAL_SHARE, 3, random.random_range(1_000..4_000)),
             _ => (FAIL_OPEN, 1, random.random_range(60..250)),
         };
-        let one = LimitRequest { policy, key, cost };
+        let one = LimitRequest { policy, key, cost, limit: None };
         self.check(client, charges, vec![one], Some(tag), (Duration::from_millis(deadline), Duration::MAX)).await;
     }
 
@@ -237,8 +246,10 @@ impl Application {
         let enforced = &POLICIES[..POLICIES.len() - 1];
         let (key, count) = (format!("{{c{}}}", random.random_range(0..MANY_KEYS)), random.random_range(1..3));
         let cost = random.random_range(1..4);
-        let limits =
-            enforced.sample(random, count).map(|policy| LimitRequest { policy, key: key.clone(), cost }).collect();
+        let limits = enforced
+            .sample(random, count)
+            .map(|policy| LimitRequest { policy, key: key.clone(), cost, limit: None })
+            .collect();
         let deadline = Duration::from_millis(random.random_range(300..4_000));
         self.check(client, charges, limits, None, (deadline, Duration::MAX)).await;
     }
@@ -266,7 +277,7 @@ impl Application {
     /// Sends a rapid burst of checks for a hot key, so that most of them are denied.
     async fn flood(&self, client: &Client, charges: &Mutex<Vec<SavedCharge>>, random: &mut SmallRng) {
         let key = format!("{{hot{}}}", random.random_range(0..HOT_KEYS));
-        let one = LimitRequest { policy: FAIL_OPEN, key, cost: random.random_range(1..9) };
+        let one = LimitRequest { policy: FAIL_OPEN, key, cost: random.random_range(1..9), limit: None };
         for _ in 0..random.random_range(5..30) {
             if self.stop.load(Ordering::Relaxed) {
                 return;
@@ -305,7 +316,7 @@ impl Application {
         let count = random.random_range(4..16);
         let checks = (0..count).map(|_| {
             let route = Self::random_limit(random).key;
-            vec![LimitRequest { policy: TAGS, key: self.tag(random, &route), cost: 1 }]
+            vec![LimitRequest { policy: TAGS, key: self.tag(random, &route), cost: 1, limit: None }]
         });
         self.check_many(client, checks.collect(), deadline).await;
     }
@@ -325,7 +336,13 @@ impl Application {
         }
     }
 
-    async fn reserve(&self, client: &Client, limits: Vec<LimitRequest>, random: &mut SmallRng, deadline: Duration) {
+    pub(super) async fn reserve(
+        &self,
+        client: &Client,
+        limits: Vec<LimitRequest>,
+        random: &mut SmallRng,
+        deadline: Duration,
+    ) {
         let op = self.history.begin(self.index, Call::Reserve(limits.clone()), None, self.now());
         let reserve = client.reserve_all(to_client_limits(&limits)).deadline(deadline);
         let reserved = match reserve.ttl(Duration::from_secs(random.random_range(1..20))).await {

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use quorate_client::{DecidedBy, Decision, ErrorKind, Receipt};
+use quorate_client::{Adjusted, DecidedBy, Decision, ErrorKind, Receipt};
 use quorate_core::{PolicyVersion, ShardId};
 
 use crate::common::trace::Trace;
@@ -24,6 +24,8 @@ pub struct LimitRequest {
     pub key: String,
     /// The cost, in the policy's units.
     pub cost: u64,
+    /// The limit that the caller brings, if any.
+    pub limit: Option<u64>,
 }
 
 /// A call that a client made.
@@ -43,6 +45,10 @@ pub enum Call {
     Acquire(LimitRequest),
     /// A reset of one key to its initial state.
     Reset(LimitRequest),
+    /// An adjustment of one key by this many units.
+    Adjust(LimitRequest, i64),
+    /// A renewal: the limits of the original check, and the receipts of its charges.
+    Renew(Vec<LimitRequest>, Vec<Receipt>),
 }
 
 /// The result for one limit of a decision.
@@ -108,6 +114,19 @@ pub enum Outcome {
     Fallback(DecidedBy, Verdict),
     /// A refund or settlement succeeded and changed this many limits.
     Corrected(usize),
+    /// An adjustment succeeded.
+    Adjusted {
+        /// Its position in the log.
+        receipt: Receipt,
+        /// The key's limit.
+        limit: u64,
+        /// The units remaining afterwards.
+        remaining: u64,
+        /// The time until the key is back in its initial state, in microseconds.
+        reset_after: i64,
+    },
+    /// A renewal succeeded and moved this many permits.
+    Renewed(usize),
     /// The call succeeded and has no result to check.
     Done,
     /// The call returned an error instead of a decision.
@@ -262,9 +281,10 @@ impl Call {
         match self {
             Call::Check(requested)
             | Call::Refund(requested, _)
+            | Call::Renew(requested, _)
             | Call::Reserve(requested)
             | Call::Settle(requested, ..) => requested,
-            Call::Peek(one) | Call::Reset(one) | Call::Acquire(one) => std::slice::from_ref(one),
+            Call::Peek(one) | Call::Reset(one) | Call::Acquire(one) | Call::Adjust(one, _) => std::slice::from_ref(one),
         }
     }
 
@@ -276,11 +296,18 @@ impl Call {
         }
     }
 
-    /// Returns whether the call is a refund, settlement or reset that goes only to shards, not to the client's local
-    /// share.
+    /// Returns whether the call is a refund, settlement, reset or adjustment that goes only to shards, not to the
+    /// client's local share.
     pub fn is_shard_correction(&self) -> bool {
-        matches!(self, Call::Refund(..) | Call::Settle(..) | Call::Reset(_))
+        matches!(self, Call::Refund(..) | Call::Settle(..) | Call::Reset(_) | Call::Adjust(..))
             && self.corrects().iter().all(is_from_shard)
+    }
+}
+
+impl From<&Adjusted> for Outcome {
+    fn from(adjusted: &Adjusted) -> Self {
+        let Adjusted { receipt, limit, remaining, reset_after, .. } = *adjusted;
+        Outcome::Adjusted { receipt, limit, remaining, reset_after: us(reset_after) }
     }
 }
 

@@ -22,6 +22,9 @@ pub struct OptionMix {
     pub escrow: bool,
     /// Whether the run has additional policies with leases, and clients that make their keys hot.
     pub leases: bool,
+    /// Whether the run has additional policies with calendars, callers' limits, blocks and concurrency, clients that
+    /// adjust keys and renew permits, and an operator who sets overrides.
+    pub operations: bool,
     /// Whether shards evict keys. Policies that allow eviction then get no escrow: the checkers recognize an evicted key
     /// by its full allowance, which it does not have after a forfeit.
     pub evicts: bool,
@@ -30,6 +33,6 @@ pub struct OptionMix {
 impl OptionMix {
     /// Returns whether the run uses any option.
     pub fn is_any(self) -> bool {
-        self.escrow || self.leases
+        self.escrow || self.leases || self.operations
     }
 }

@@ -5,4 +5,6 @@ mod bursts;
 mod calls;
 pub mod history;
 pub mod mix;
+mod operations;
+pub mod overrides;
 pub mod policies;

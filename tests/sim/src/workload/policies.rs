@@ -1,7 +1,8 @@
 //! The policies that the workload uses, and the sequence of changes that the operator makes to them.
 
 use quorate_core::{
-    Algorithm, Micros, Mode, OnFull, OnUnavailable, Policy, PolicyCatalog, PolicyOptions, PolicySpec, Portion, Rate,
+    Algorithm, Calendar, Micros, Mode, OnFull, OnUnavailable, Period, Policy, PolicyCatalog, PolicyOptions, PolicySpec,
+    Portion, Rate,
 };
 use quorate_proto::convert::spec_to_wire;
 use quorate_proto::v1;
@@ -31,6 +32,21 @@ pub(super) const TRANSIENT: &str = "guest";
 
 /// The policies that can have leases. No caller reserves under them, so all their reservations are leases.
 pub const LEASED: [&str; 3] = ["hot-bucket", "hot-window", "hot-counter"];
+/// The policy with a calendar window.
+pub(super) const QUOTA: &str = "quota";
+/// The policies under which a caller may bring a limit.
+pub(super) const PLANS: [&str; 2] = ["plan-log", "plan-counter"];
+/// The policies that block a key after a denial. The first of [`PLANS`] does too.
+pub(super) const LOGINS: [&str; 2] = ["login-window", "login-bucket"];
+/// The concurrency policy. Without its options, it is a sliding log.
+pub(super) const PERMITS: &str = "permits";
+/// The successive calendars of [`QUOTA`]. Each but the last has a window that ends during a run.
+const CALENDARS: [(Period, &str); 4] = [
+    (Period::Day, "UTC"),
+    (Period::Month { starts_on: 1 }, "Europe/London"),
+    (Period::Week { starts_on: 5 }, "Europe/Dublin"),
+    (Period::Year, "America/New_York"),
+];
 /// The successive escrows of a policy. The largest exceeds every limit.
 const ESCROWS: [Option<Portion>; 6] = [units(2), units(4), Some(Portion::Ppm(250_000)), None, units(500), units(3)];
 /// The successive escrows of [`TAGS`]. They are small, because its window outlasts the run and all its forfeits.
@@ -45,11 +61,11 @@ const fn units(units: u64) -> Option<Portion> {
     Some(Portion::Units(units))
 }
 
-fn secs(seconds: i64) -> Micros {
+pub(super) fn secs(seconds: i64) -> Micros {
     Micros(seconds * 1_000_000)
 }
 
-fn rate((units, seconds): (u64, i64)) -> Rate {
+pub(super) fn rate((units, seconds): (u64, i64)) -> Rate {
     Rate { units, period: secs(seconds) }
 }
 
@@ -100,6 +116,34 @@ fn leased_policies(changes: usize) -> [Policy; 3] {
     [Policy::new(LEASED[0], bucket), Policy::new(LEASED[1], window), Policy::new(LEASED[2], counter)]
 }
 
+/// Returns the policies that only a run with operations has, after `changes` changes, with their options.
+fn operation_policies(changes: usize) -> [PolicySpec; 6] {
+    let turns = |offset: usize| (changes + offset) / (POLICIES.len() + 1);
+    let spec = |name, algorithm, set: &dyn Fn(&mut PolicyOptions)| {
+        let mut options = PolicyOptions::default();
+        set(&mut options);
+        PolicySpec::new(Policy::new(name, algorithm), options)
+    };
+    let (period, zone) = CALENDARS[turns(0) % CALENDARS.len()];
+    let quota = Algorithm::FixedWindow { limit: [20, 30, 15][turns(3) % 3], window: period.nominal_window() };
+    let (limit, seconds) = [(6, 3), (6, 2), (4, 2)][turns(1) % 3];
+    let window = secs(seconds);
+    let block_for = [Some(secs(2)), Some(Micros(700_000)), Some(secs(4)), None][turns(4) % 4];
+    let (permits, ttl) = [(4, 2), (6, 2), (4, 3)][turns(5) % 3];
+    [
+        spec(QUOTA, quota, &|it| it.calendar = Calendar::new(period, zone).ok()),
+        spec(PLANS[0], Algorithm::SlidingLog { limit, window }, &|it| {
+            (it.caller_limit, it.block_for) = (true, block_for)
+        }),
+        spec(PLANS[1], Algorithm::SlidingCounter { limit, window }, &|it| it.caller_limit = true),
+        spec(LOGINS[0], Algorithm::FixedWindow { limit, window }, &|it| it.block_for = block_for),
+        spec(LOGINS[1], Algorithm::TokenBucket { capacity: 4, refill: rate((3, seconds)) }, &|it| {
+            it.block_for = Some(secs(3))
+        }),
+        spec(PERMITS, Algorithm::SlidingLog { limit: permits, window: secs(ttl) }, &|it| it.concurrency = true),
+    ]
+}
+
 /// Returns the policies after `changes` changes, with the options of `mix` if `with_options` is set. Each change adds,
 /// alters or removes the options of half of the policies, and one change in twelve removes all options.
 pub fn specs(changes: usize, mix: OptionMix, with_options: bool) -> Vec<PolicySpec> {
@@ -116,7 +160,12 @@ pub fn specs(changes: usize, mix: OptionMix, with_options: bool) -> Vec<PolicySp
         }
         PolicySpec::new(policy, options)
     };
-    leased.chain(policies(changes)).zip(0..).map(spec).collect()
+    let with_own_options = |PolicySpec { policy, mut options, .. }| {
+        options.escrow = ESCROWS[changes / 2 % ESCROWS.len()].filter(|_| mix.escrow && policy.name == QUOTA);
+        PolicySpec::new(policy, if with_options { options } else { PolicyOptions::default() })
+    };
+    let others = mix.operations.then(|| operation_policies(changes)).into_iter().flatten().map(with_own_options);
+    leased.chain(policies(changes)).zip(0..).map(spec).chain(others).collect()
 }
 
 /// Returns whether `catalog` equals one of the sets that [`specs`] returns for `mix`, ignoring policy IDs.
@@ -143,7 +192,7 @@ mod tests {
 
     #[test]
     fn policy_sets_are_valid_and_repeat() {
-        let mix = OptionMix { escrow: true, leases: true, evicts: false };
+        let mix = OptionMix { escrow: true, leases: true, operations: true, evicts: false };
         for changes in 0..PERIOD {
             assert!(specs(changes, mix, true).iter().all(|spec| spec.validate().is_ok()));
             assert_eq!(specs(changes, mix, true), specs(changes + PERIOD, mix, true));

@@ -32,6 +32,7 @@ impl World {
             index,
             floods: index == 0 && matches!(self.plan.workload, Workload::Mixed | Workload::Denials),
             bursts: self.plan.mix.leases,
+            operates: self.plan.mix.operations,
             workload: self.plan.workload,
             nodes: NODE_MACHINES,
             wire: SimWire {
@@ -94,7 +95,7 @@ impl World {
                 for round in 0..FILL_ROUNDS {
                     let limits = |route: usize| {
                         let key = move |i: usize| format!("{{p{}}}/{i}", (round * FILL_CHECKS + route) % FILL_ROUTES);
-                        (0..16).map(|i| LimitRequest { policy: TAGS, key: key(i), cost: 1 }).collect()
+                        (0..16).map(|i| LimitRequest { policy: TAGS, key: key(i), cost: 1, limit: None }).collect()
                     };
                     app.check_many(&client, (0..FILL_CHECKS).map(limits).collect(), Duration::from_secs(5)).await;
                     rounds.store(round + 1, Ordering::Relaxed);
@@ -120,7 +121,9 @@ impl World {
     pub(super) fn serve_new_client(&mut self) -> bool {
         self.serve(CLIENT_COUNT + 1, |app, client| async move {
             let keys = (0..24)
-                .map(|i| vec![LimitRequest { policy: TAGS, key: format!("{FINAL_KEY_PREFIX}{i}"), cost: 1 }])
+                .map(|i| {
+                    vec![LimitRequest { policy: TAGS, key: format!("{FINAL_KEY_PREFIX}{i}"), cost: 1, limit: None }]
+                })
                 .collect();
             app.check_many(&client, keys, Duration::from_secs(20)).await;
         })

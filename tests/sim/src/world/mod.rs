@@ -14,6 +14,7 @@ mod bootstrap;
 mod clients;
 mod nemesis;
 mod operator;
+mod overrides;
 mod recovery;
 mod result;
 mod supervisor;

@@ -263,6 +263,7 @@ impl World {
             return;
         }
         self.replace_lost_node();
+        self.change_override();
         let Some(state) = self.control_state() else { return };
         self.raise_version(&state);
         let Some(task) = self.task.take() else { return };

@@ -12,22 +12,27 @@
 //! allowance than the model has. The model charges each forfeit to every key. It also tracks what callers were really
 //! granted, lost grants included, and checks that against the limit.
 //!
+//! The model also executes overrides, adjustments and renewals, so each decision is held to the numbers that its key had
+//! at that time. Units that an adjustment gives back may be granted again.
+//!
 //! If a table is full, the model skips the commands that were rejected and resets the keys that were evicted. It cannot
 //! predict which those are, so it takes them from the real shard's answers, but it accepts evictions only for policies
 //! with `on_full = "evict"`.
 
+mod decision;
 mod key;
 mod model;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use quorate_core::{Answer, Index, Position, Receipt, Refusal, ShardId};
-use quorate_law::Time;
+use quorate_law::{Key, Time};
 
 use self::model::Model;
 use super::replay::Replay;
 use super::whole::Whole;
 use super::{CheckResult, KeySpace, true_waits};
+use crate::common::coverage::Coverage;
 use crate::workload::history::{LimitResult, Op, Verdict};
 
 /// A position after every entry.
@@ -40,6 +45,12 @@ pub struct ModelResults {
     pub charged: HashSet<(ShardId, Position)>,
     /// The number of limits that a refund or settlement changed, by the position of the original charge.
     pub changed_limits: HashMap<(ShardId, Position), usize>,
+    /// The state of the key after each adjustment.
+    pub adjusted: HashMap<(ShardId, Position), Key>,
+    /// The number of permits that each renewal moved, in log order, by the position of the original charge.
+    pub renewed: HashMap<(ShardId, Position), Vec<usize>>,
+    /// The rare events that the model met.
+    pub coverage: Coverage,
     /// The first incorrect wait time. It is stored instead of returned, so that it does not hide other violations.
     pub wrong_wait: Option<String>,
 }
@@ -104,13 +115,16 @@ pub fn check(
                     if let Some(Answer::Decision(decision)) = shard_answer {
                         model.reset_evicted(now, command, decision);
                     }
-                    model.execute(place, now, command, answer, key_space)
+                    model.execute(place, now, (command, replay.operations.get(position)), answer, key_space)
                 }
             };
             results.record(place, answer, comparison)?;
         }
         due.extend(unlogged);
         results.record_unlogged(due, &model, (END, i64::MAX), replay, key_space)?;
+        results.coverage.merge(&model.coverage);
+        results.adjusted.extend(model.adjusted.into_iter().map(|(position, key)| ((*shard, position), key)));
+        results.renewed.extend(model.renewed.into_iter().map(|(position, counts)| ((*shard, position), counts)));
         results.charged.extend(model.charged.into_iter().map(|position| (*shard, position)));
         results
             .changed_limits
@@ -283,7 +297,7 @@ mod tests {
             is_partial: false,
             limits: vec![result],
         };
-        let call = Call::Check(vec![LimitRequest { policy: "window", key: "alice".to_owned(), cost }]);
+        let call = Call::Check(vec![LimitRequest { policy: "window", key: "alice".to_owned(), cost, limit: None }]);
         let op =
             Op { client: 0, started_at: 0, ended_at: Some(1), call, tag: None, outcome: Outcome::Decided(verdict) };
         check(&[op], &replays, &[(SHARD, whole)].into(), &key_space)

@@ -1,0 +1,159 @@
+//! Decides one check in the reference model, and compares the caller's decision with it.
+
+use quorate_core::{Check, Cost, Fingerprint, Micros, Mode, Policy, Position};
+use quorate_law::{Key, Time};
+
+use super::model::Model;
+use super::{Comparison, Part};
+use crate::check::true_waits;
+use crate::common::coverage::Fault;
+use crate::workload::history::LimitResult;
+
+/// A check or reservation.
+pub(super) struct Request<'a> {
+    pub(super) check: &'a Check,
+    /// The limits that the caller brings, by ordinal. It may be empty.
+    pub(super) callers: &'a [Option<u64>],
+    /// The time to live of a reservation.
+    pub(super) ttl: Option<Micros>,
+}
+
+/// The model's verdict on one limit of a check.
+struct Expected<'p> {
+    policy: &'p Policy,
+    key: Fingerprint,
+    cost: Cost,
+    callers: Option<u64>,
+    /// The policy's mode for this key.
+    mode: Mode,
+    granted: bool,
+    delay: Option<i64>,
+}
+
+impl Model {
+    /// Executes `request`, and compares the result with `part` if that reached a caller.
+    pub(super) fn check(
+        &mut self,
+        at: Position,
+        now: Time,
+        Request { check, callers, ttl }: Request<'_>,
+        part: Option<&Part<'_>>,
+    ) -> Comparison {
+        let max_delay = check.max_delay.map(|duration| Time::from(duration.0));
+        let known = check.limits.iter().all(|limit| self.policy(limit.policy).is_some());
+        if !known {
+            let violation = || Err("the decision used a policy that is not installed on the shard".to_owned());
+            return if part.is_some() { violation() } else { Ok(Ok(())) };
+        }
+        let set = self.set.clone();
+        let mut brought = check.limits.iter().zip(callers).filter(|(_, callers)| callers.is_some());
+        if brought.any(|(limit, _)| !set.options(limit.policy).caller_limit) {
+            let violation = || Err("the caller brought a limit, which the policy does not allow".to_owned());
+            return if part.is_some() { violation() } else { Ok(Ok(())) };
+        }
+        self.coverage.add(Fault::CallersLimitUsed, callers.iter().flatten().count() as u64);
+        let mut expectations = Vec::new();
+        for (ordinal, limit) in check.limits.iter().enumerate() {
+            let (Some(policy), Some(key)) = (set.get(limit.policy), self.key(limit.policy, limit.key, now)) else {
+                continue;
+            };
+            let (cost, callers) = (limit.cost, callers.get(ordinal).copied().flatten());
+            let seen = key.reference.with_limit(callers);
+            let (mode, granted) = (seen.mode(policy.mode), seen.grants(cost.get(), max_delay));
+            let delay = seen.delay(cost.get()).and_then(|delay| i64::try_from(delay).ok());
+            if let Some(block_for) = set.options(policy.id).block_for.filter(|_| mode == Mode::Enforce && !check.peek) {
+                let is_blocked = key.update(|key| key.block_if_denied(cost.get(), callers, block_for.0.into()));
+                if is_blocked && part.is_some_and(|part| !part.receipt.is_logged()) {
+                    return Err(format!("a denial that blocks a key of {} is not in the log", policy.name));
+                }
+                self.coverage.add(Fault::KeyBlocked, is_blocked.into());
+            }
+            expectations.push(Expected { policy, key: limit.key, cost, callers, mode, granted, delay });
+        }
+        let allowed = expectations.iter().all(|expected| expected.granted || expected.mode != Mode::Enforce);
+        let mismatch = |problem: &str, reference: &dyn std::fmt::Debug| {
+            Err(format!("{problem}: the reference model expects {reference:?}"))
+        };
+        if let Some(part) = part
+            && part.allowed != allowed
+        {
+            return mismatch("wrong overall verdict", &allowed);
+        }
+        let (mut answers, mut waits) = (part.map(|part| part.limits.iter()), Ok(()));
+        for expected in &expectations {
+            if expected.mode == Mode::Disabled {
+                continue;
+            }
+            let place = (expected.policy.id, expected.key);
+            let charges = allowed && expected.granted && !check.peek && (expected.cost > Cost::ZERO || ttl.is_some());
+            if charges {
+                self.events += 1;
+                self.charged.insert(at);
+                let expires = ttl.map(|ttl| now + Time::from(ttl.0));
+                if let Some(key) = self.keys.get_mut(&place) {
+                    if !key.has_room_for(expected.cost.get(), expected.callers) {
+                        return Err(format!(
+                            "with the lost early grants, a key of {} is over its limit",
+                            expected.policy.name
+                        ));
+                    }
+                    let charge = key.update(|key| key.charge(self.events, expected.cost.get(), expires));
+                    self.open.insert((at, place.0, place.1), charge);
+                }
+            }
+            let (Some(answers), Some(part)) = (&mut answers, part) else { continue };
+            let (Some(answer), Some(key)) = (answers.next(), self.keys.get(&place)) else {
+                return mismatch("the decision lacks the result for a limit", &expected.policy.name);
+            };
+            let context = CheckContext { allowed, charged: charges, rolled_back: part.rolled_back, now, max_delay };
+            waits = waits.and(compare_limit(expected, &key.reference.with_limit(expected.callers), answer, &context)?);
+        }
+        if let Some(extra) = answers.and_then(|mut answers| answers.next()) {
+            return Err(format!("the decision has a result for a disabled policy or an unlimited key: {extra:?}"));
+        }
+        Ok(waits)
+    }
+}
+
+/// The facts about a whole check that determine the expected result of each of its limits.
+struct CheckContext {
+    allowed: bool,
+    charged: bool,
+    rolled_back: bool,
+    now: Time,
+    max_delay: Option<Time>,
+}
+
+/// Compares one limit's result with the reference model.
+fn compare_limit(expected: &Expected<'_>, reference: &Key, answer: &LimitResult, context: &CheckContext) -> Comparison {
+    let CheckContext { allowed, charged, rolled_back, now, max_delay } = *context;
+    let differs = |field: &str, reference: &dyn std::fmt::Debug| {
+        Err(format!(
+            "wrong {field} of {}: the reference model expects {reference:?}, but the result was {answer:?}",
+            expected.policy.name
+        ))
+    };
+    if answer.allowed != expected.granted {
+        return differs("verdict", &expected.granted);
+    }
+    // A part that is rolled back is reported as not charged once its refund has completed.
+    if answer.charged != charged && (answer.charged || !rolled_back) {
+        return differs("charged flag", &charged);
+    }
+    if reference.limit() != answer.limit.into() {
+        return differs("limit", &reference.limit());
+    }
+    let refunded = if rolled_back && charged && !answer.charged { expected.cost.get() } else { 0 };
+    let remaining = (reference.remaining() + Time::from(refunded)).min(reference.limit());
+    if remaining != answer.remaining.into() {
+        return differs("remaining", &remaining);
+    }
+    let allowed = allowed && !rolled_back;
+    let delay = expected.delay.filter(|_| expected.granted && allowed);
+    if answer.delay != delay {
+        return differs("delay", &delay);
+    }
+    let query = true_waits::WaitQuery { now, cost: expected.cost.get(), max_delay, granted: expected.granted };
+    let waits = true_waits::check_limit(reference, answer, &query);
+    Ok(waits.map_err(|problem| format!("policy {}: {problem}", expected.policy.name)))
+}
