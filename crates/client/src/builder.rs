@@ -304,7 +304,7 @@ impl ClientBuilder {
                 Ok(client)
             }
             _ if engine.endpoint_errors.has_refusal() => {
-                let text = format!("cannot connect to the cluster: {}", engine.endpoint_errors.summary());
+                let text = format!("cannot connect to the cluster: {}", engine.endpoint_errors.grouped());
                 Err(Error::new(ErrorKind::Forbidden, text))
             }
             _ => {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use quorate_proto::AGREED;
 use tonic::{Code, Status};
 
-use crate::error::{Error, ErrorKind, summarize};
+use crate::error::{Error, ErrorKind, group_by_error};
 use crate::transport::grpc::{Grpc, STILL_RESOLVING, status_message};
 use crate::transport::wire::{Wire as _, WireError};
 
@@ -122,7 +122,7 @@ impl Failures {
         let (deadline, tried) = (self.deadline, self.text());
         let done = if self.maybe_applied { "; it may have been done" } else { "" };
         if let Some(refusal) = self.refusals.values().next().filter(|_| !self.any_node_responded()) {
-            let tried = summarize(self.last.iter().map(|(address, (_, why))| (address, why)));
+            let tried = group_by_error(self.last.iter().map(|(address, (_, why))| (address, why)));
             let text = format!("cannot connect to the cluster: {tried}{done}");
             return Error::new(ErrorKind::Forbidden, text).charged(self.maybe_applied).caused_by(refusal.clone());
         }

@@ -41,6 +41,8 @@ pub(crate) struct Connections {
     connections: BTreeMap<NodeId, Connection>,
     /// The nodes that refused the latest attempt that has ended, and their reasons.
     refusals: BTreeMap<NodeId, WireError>,
+    /// The time and the reason of the latest stream that a node ended with a denial, until another stream opens.
+    revocation: Option<(Instant, String)>,
     next_generation: u64,
 }
 
@@ -120,6 +122,7 @@ impl Connections {
             cluster: Arc::default(),
             connections: BTreeMap::new(),
             refusals: BTreeMap::new(),
+            revocation: None,
             next_generation: 1,
         }
     }
@@ -185,6 +188,7 @@ impl Connections {
             && connection.generation() == Some(generation)
         {
             connection.state = State::Up(Stream { generation, frames, woken: WakeFlag::default() }, None);
+            self.revocation = None;
             if self.refusals.remove(&node).is_some() {
                 // The credentials have probably become valid for the other nodes too.
                 self.dial_all(Instant::now(), true);
@@ -206,6 +210,12 @@ impl Connections {
             None => first,
         };
         Some(format!("node {node} at {}: {why}", self.address(*node)))
+    }
+
+    /// Returns why a node has just ended a stream with a denial. Until the next attempts show whether the client has
+    /// valid credentials, a call that times out must not be taken for an outage.
+    pub(crate) fn revocation(&self, now: Instant) -> Option<&str> {
+        self.revocation.as_ref().filter(|(at, _)| now < *at + caps::DIAL_TIMEOUT).map(|(_, why)| why.as_str())
     }
 
     /// Starts connecting to every node that has no stream, once its backoff has passed or if it `skips_backoff`.
@@ -271,8 +281,15 @@ impl Connections {
         connection.failures = connection.failures.saturating_add(1);
         let until = now + jitter.backoff(connection.failures);
         if !why.is_refusal() || matches!(connection.state, State::Up(..)) {
+            let revocation = why.is_refusal().then(|| (now, format!("node {node} at {}: {why}", connection.address)));
+            let is_first_failure = connection.failures == 1;
             connection.state = State::Idle(until, why);
             self.refusals.remove(&node);
+            if revocation.is_some() {
+                // Find out at once, even if no call is waiting, whether the client's latest credentials are valid.
+                self.revocation = revocation;
+                self.dial_all(now, is_first_failure);
+            }
             return true;
         }
         connection.state = State::Idle(until + caps::REFUSED_REDIAL_INTERVAL, why.clone());

@@ -3,11 +3,11 @@
 //! A denial is the cluster's verdict on the credentials, whichever node gives it. A failed TLS handshake may be one
 //! node's fault, so it counts only if most endpoints agree.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::sync::watch;
 
-use crate::error::{Error, summarize};
+use crate::error::{Error, group_by_error};
 use crate::transport::wire::{Refusal, WireError};
 
 type Errors = BTreeMap<String, (String, Option<Refusal>)>;
@@ -84,12 +84,25 @@ impl EndpointErrors {
 
     /// Returns the error for a client that is refused.
     pub(crate) fn refusal_error(&self) -> Error {
-        Error::refused(&self.summary(), false)
+        Error::refused(&self.grouped(), false)
     }
 
-    /// Lists the error of each address.
+    /// Lists each error once, with its addresses. Nodes that refuse a client usually give the same reason.
+    pub(crate) fn grouped(&self) -> String {
+        group_by_error(self.errors.borrow().iter().map(|(address, (error, _))| (address, error)))
+    }
+
+    /// Lists the error of each address. If several have the same `problem; remedy`, only the last states the remedy.
     pub(crate) fn summary(&self) -> String {
-        summarize(self.errors.borrow().iter().map(|(address, (error, _))| (address, error)))
+        let all = self.errors.borrow();
+        let mut seen = BTreeSet::new();
+        let mut lines = Vec::new();
+        for (address, (error, _)) in all.iter().rev() {
+            let repeated = error.split_once("; ").filter(|_| !seen.insert(error));
+            lines.push(format!("{address}: {}", repeated.map_or(error.as_str(), |(problem, _)| problem)));
+        }
+        lines.reverse();
+        lines.join("; ")
     }
 }
 
@@ -104,6 +117,7 @@ mod tests {
             errors.record(address, error);
         }
         assert_eq!(errors.summary(), "a:1: empty; b:1: empty; fill it; c:1: full; drain it");
+        assert_eq!(errors.grouped(), "a:1, b:1: empty; fill it; c:1: full; drain it");
     }
 
     #[test]

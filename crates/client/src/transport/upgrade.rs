@@ -109,7 +109,10 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> FrameStream for UpgradingStream<T
                 Poll::Pending => break,
             }
         }
-        let answer = ready!(poll_framed(framed, cx)).map_err(|error| WireError::new(error.to_string()))?;
+        let answer = ready!(poll_framed(framed, cx)).map_err(|error| match error {
+            FramingError::Closed(reason) => WireError::closed(&reason),
+            error => WireError::new(error.to_string()),
+        })?;
         Poll::Ready(answer.ok_or_else(closed_by_node))
     }
 }
@@ -243,6 +246,17 @@ mod tests {
         harness.answer_over_grpc(BARRIER_TAG);
         harness.grpc_answers.send(Err(WireError::new("reset"))).unwrap();
         assert_eq!(harness.error().await, "reset");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn close_is_a_refusal_only_if_the_node_says_so() {
+        for (reason, is_refusal) in [("access refused: revoked", true), ("TLS handshake failed: quoted", false)] {
+            let mut harness = Harness::new();
+            let mut node = harness.connect();
+            node.send_close(reason);
+            poll_fn(|cx| node.poll_flush(cx)).await.unwrap();
+            assert_eq!(poll_fn(|cx| harness.stream.poll_answer(cx)).await.unwrap_err().is_refusal(), is_refusal);
+        }
     }
 
     #[tokio::test(start_paused = true)]

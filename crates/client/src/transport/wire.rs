@@ -54,6 +54,13 @@ impl WireError {
         if error.is_refusal() { WireError(format!("the node reports: {error}").into()) } else { error }
     }
 
+    /// Creates the error for a framed connection that the node has closed. The node starts `reason` like a denial if it
+    /// no longer accepts the credentials.
+    pub(super) fn closed(reason: &str) -> Self {
+        let denial = reason.strip_prefix(Refusal::Denied.prefix());
+        denial.map_or_else(|| WireError::new(reason), |why| WireError::refused(Refusal::Denied, why))
+    }
+
     pub(crate) fn refused(refusal: Refusal, why: impl fmt::Display) -> Self {
         WireError(format!("{}{why}", refusal.prefix()).into())
     }

@@ -320,7 +320,12 @@ impl ShardSender {
         let is_blocked =
             self.last_failure.is_some() || self.internal_frame.is_some() || self.frames.len() >= caps::FRAMES_IN_FLIGHT;
         let count_if_blocked = || timeouts.set(timeouts.get() + u32::from(is_blocked));
-        let timeout_error = |charged| deadline_exceeded(self.shard, self.last_failure.as_ref(), charged);
+        let revocation = ctx.connections.revocation(now);
+        let is_revoked = revocation.is_some();
+        let timeout_error = |charged| match revocation {
+            Some(why) => Error::refused(why, charged),
+            None => deadline_exceeded(self.shard, self.last_failure.as_ref(), charged),
+        };
         // Also sweep the queue after a backoff, to free the space of callers that gave up meanwhile.
         let backoff_ended = self.backoff_until.take_if(|until| *until <= now).is_some();
         if backoff_ended || self.queue_deadline.is_some_and(|deadline| deadline <= now) {
@@ -345,7 +350,7 @@ impl ShardSender {
                 is_awaited
             });
         }
-        if timeouts.get() > 0 && self.breaker.record_timeouts(timeouts.get(), slow_call_threshold, now) {
+        if timeouts.get() > 0 && !is_revoked && self.breaker.record_timeouts(timeouts.get(), slow_call_threshold, now) {
             self.queue.gate.set_open(breaker_open(self.shard, self.last_failure.as_ref()));
         }
         if self.internal_frame.take_if(|frame| frame.until <= now).is_some() {
