@@ -39,7 +39,11 @@ pub fn run(cli: Cli) -> Outcome {
     if global.output == Format::Jsonl && !matches!(command, Command::Backtest(_)) {
         return Err(Failure::usage("only backtest supports --output jsonl; use table or json"));
     }
-    if !matches!(command, Command::Context(_)) {
+    let is_offline = matches!(
+        command,
+        Command::Backtest(_) | Command::Cert(_) | Command::Completions(_) | Command::Context(_) | Command::Version
+    );
+    if !is_offline {
         global.credentials.resolve(Environment::read(), &mut global.endpoints);
     }
     let target_given = match &command {
@@ -51,9 +55,6 @@ pub fn run(cli: Cli) -> Outcome {
         if failure.code == Code::Unreachable && !target_given {
             failure.message +=
                 "\nstart a local cluster with `quorated dev`, or use --endpoints to connect to another cluster";
-        }
-        if let Some(hint) = global.credentials.hint().filter(|_| failure.code == Code::NotPermitted) {
-            failure.message += &format!("\n{hint}");
         }
         failure
     })

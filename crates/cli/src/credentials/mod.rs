@@ -100,17 +100,6 @@ impl Credentials {
         Ok(admin.allow_plaintext_token(self.settings.allow_plaintext_token))
     }
 
-    /// Returns advice for a command that was refused, if a setting is missing.
-    pub(crate) fn hint(&self) -> Option<&'static str> {
-        match self.loaded.get()?.as_ref().ok()? {
-            Loaded { tls: None, .. } => Some("to connect over TLS, set --tls-ca or QUORATE_TLS_CA"),
-            Loaded { token: None, .. } if self.settings.tls_cert.is_none() => {
-                Some("to authenticate, set QUORATE_TOKEN, --token-file, or --tls-cert and --tls-key")
-            }
-            Loaded { .. } => None,
-        }
-    }
-
     fn loaded(&self) -> Result<&Loaded, Failure> {
         self.loaded.get_or_init(|| self.load()).as_ref().map_err(Failure::clone)
     }

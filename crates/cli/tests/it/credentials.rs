@@ -111,6 +111,7 @@ fn damaged_file_of_contexts_is_kept_and_stops_only_commands_that_connect() {
     fs::write(home.0.path().join(CONTEXTS), text).unwrap();
     home.fails("policy ls --endpoints 127.0.0.1:1", 2, "config.toml, line 2: ");
     home.fails("context set b --endpoints 127.0.0.1:2", 2, "config.toml, line 2: ");
+    home.fails("snapshot inspect nowhere", 1, "nowhere");
     home.run("version", 0);
     assert_eq!(home.read(CONTEXTS), text);
 }

@@ -56,8 +56,8 @@ async fn issued_certificates_and_tokens_work_and_refusals_exit_with_code_4() {
     let by_name = address.replace("127.0.0.1", "localhost");
     for (credentials, cause) in [
         ("--timeout 1m".to_owned(), "plaintext"),
-        (CA.to_owned(), "to authenticate, set QUORATE_TOKEN"),
-        (format!("{CA} QUORATE_TOKEN=wrong"), "token"),
+        (CA.to_owned(), "no credentials"),
+        (format!("{CA} QUORATE_TOKEN=wrong"), "invalid token"),
         ("QUORATE_TLS_CA=other/ca.crt".to_owned(), "unknown CA"),
         (format!("{CA} --tls-cert other/admin.crt --tls-key other/admin.key"), "unknown CA"),
         (format!("{ADMIN} --endpoints {by_name}"), "wrong host name"),
