@@ -9,6 +9,7 @@ use quorate_core::{
 use quorate_node::control::{
     COMMANDS_VERSION, ControlAnswer, ControlCommand, ControlState, Genesis, NodeInfo, PutPolicies, ShardInfo,
 };
+use quorate_proto::v1;
 
 use super::{Target, chunks, joined};
 
@@ -93,5 +94,19 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     let mut spec = PolicySpec::from(policy("c", 500));
     (spec.options.escrow, spec.options.lease) = (Some(Portion::Ppm(20_000)), Some(Portion::Units(20)));
     let options = [ControlCommand::RaiseVersion(3), ControlCommand::PutPolicies(PutPolicies::of([spec]))];
-    vec![("born", begins), ("moves", history(&state, &moves)), ("options", history(&state, &options))]
+    let unnumbered = |mut spec: PolicySpec| {
+        spec.policy.id = quorate_core::PolicyId(0);
+        spec
+    };
+    let limits = PutPolicies::of(super::limits::catalog().specs().map(unnumbered));
+    let [principal, action, detail] = ["cert:admin", "policy.apply", "why"].map(str::to_owned);
+    let entry = v1::AuditEntry { principal, action, detail, ..v1::AuditEntry::default() };
+    let limits = [
+        ControlCommand::RaiseVersion(3),
+        ControlCommand::Audited { command: Box::new(ControlCommand::PutPolicies(limits)), entry: entry.clone() },
+        ControlCommand::AppendAudit(vec![entry]),
+        ControlCommand::RevokeTokens(v1::TokenRevokeRequest { name: "ci".into(), ..Default::default() }),
+    ];
+    let later = [("moves", &moves[..]), ("options", &options), ("limits", &limits)];
+    [("born", begins)].into_iter().chain(later.map(|(name, commands)| (name, history(&state, commands)))).collect()
 }

@@ -30,11 +30,11 @@ fn run(bytes: &[u8]) {
         assert_eq!(follower.apply_entry(Term(1), index, &entry, false).is_ok(), applied.is_ok());
         assert_eq!(leader.digest(), follower.digest(), "after {entry:?}");
         match (&entry, &applied) {
-            (LogEntry::Batch(_, batch), Ok(applied)) => assert_encodable(batch.groups.iter(), applied),
-            (LogEntry::Escrowed { steps, .. }, Ok(applied)) => {
-                assert_encodable(steps.iter().map(|step| &step.group), applied);
+            (LogEntry::Batch(_, batch), Ok(applied)) => {
+                assert_encodable(batch.groups.iter().map(|group| group.commands.len()), applied)
             }
-            _ => {}
+            (_, Ok(applied)) => assert_encodable(entry.steps().iter().map(|step| step.items().count()), applied),
+            (_, Err(_)) => {}
         }
         if index.0.is_multiple_of(4) {
             follower = restored(&written(&follower)).expect("a fresh snapshot loads");
@@ -48,9 +48,9 @@ fn encoded(entry: &LogEntry) -> Vec<u8> {
     bytes
 }
 
-fn assert_encodable<'a>(groups: impl Iterator<Item = &'a CommandGroup>, applied: &Applied) {
-    for (group, answers) in groups.zip(&applied.groups) {
-        assert_eq!(group.commands.len(), answers.len(), "every command has an answer");
+fn assert_encodable(group_sizes: impl Iterator<Item = usize>, applied: &Applied) {
+    for (commands, answers) in group_sizes.zip(&applied.groups) {
+        assert_eq!(commands, answers.len(), "every command has an answer");
         // Larger groups cannot occur in a node, which limits the commands per frame before it proposes them.
         if answers.len() <= caps::COMMANDS_PER_FRAME {
             let packed = pack_answers(7, SHARD, answers);
@@ -87,7 +87,7 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     let logs = logs.map(|(name, log)| (name, entries(ShardVersion::FIRST, log).collect::<Vec<_>>()));
     let third = ShardVersion::for_cluster(3);
     let upgraded = [LogEntry::Upgrade(third)].into_iter().chain(entries(third, batches(6, 12))).collect();
-    logs.chain([("version-3", upgraded), ("escrow", escrow_log(7, 30).0)])
+    logs.chain([("version-3", upgraded), ("escrow", escrow_log(7, 30).0), ("limits", super::limits::log())])
         .map(|(name, log)| (name, joined(log.iter().map(encoded))))
         .collect()
 }

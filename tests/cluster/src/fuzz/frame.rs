@@ -5,10 +5,12 @@ use std::cell::RefCell;
 
 use prost::Message as _;
 use quorate_core::{
-    Batch, Charge, Command, CommandGroup, Cost, Fingerprint, FrameId, Index, Limit, Micros, PolicyId, Position,
-    Receipt, Sequence, SessionId, ShardId, Stamp, caps,
+    Batch, Charge, Command, CommandGroup, Cost, Fingerprint, FrameId, Index, Limit, LogEntry, Micros, Operation,
+    PolicyId, Position, Receipt, Sequence, SessionId, ShardId, Stamp, Step, caps,
 };
-use quorate_proto::convert::{ChargeRef, FrameHead, FramePacker, LimitRef, unpack_frame, unpack_head};
+use quorate_proto::convert::{
+    ChargeRef, FrameHead, FramePacker, LimitRef, Unpacked, frame_commands, unpack_head, unpack_items,
+};
 use quorate_proto::v1;
 
 use super::Target;
@@ -29,11 +31,11 @@ impl Texts {
         Fingerprint { table: at as u64, ring: at as u64 }
     }
 
-    fn unpack(&self, frame: &v1::Frame) -> Option<Vec<(u32, Command)>> {
-        unpack_frame(frame, |_, key| Ok::<_, ()>(self.fingerprint(key))).ok()
+    fn unpack(&self, frame: &v1::Frame) -> Option<Unpacked> {
+        unpack_items(frame, |_, key| Ok::<_, ()>(self.fingerprint(key))).ok()
     }
 
-    fn pack(&self, head: &FrameHead, commands: &[(u32, Command)]) -> v1::Frame {
+    fn pack(&self, head: &FrameHead, unpacked: &Unpacked) -> v1::Frame {
         let texts = self.0.borrow();
         let text = |key: Fingerprint| texts[key.table as usize].as_slice();
         let limit = |limit: &Limit| LimitRef { policy: limit.policy, key: text(limit.key), cost: limit.cost };
@@ -44,7 +46,7 @@ impl Texts {
         let receipt_at =
             |at: &Position, stamp: Stamp| Receipt { index: at.index, place: at.place, stamp, ..Receipt::default() };
         let mut packer = FramePacker::default();
-        for (place, command) in commands {
+        for (place, command) in &unpacked.commands {
             match command {
                 Command::Check(check) => {
                     let limits: Vec<_> = check.limits.iter().map(limit).collect();
@@ -70,6 +72,30 @@ impl Texts {
                 | Command::OpenNextSession => panic!("a client frame must never decode to {command:?}"),
             }
         }
+        for (place, operation) in &unpacked.operations {
+            match operation {
+                Operation::Check { check, limits: brought, ttl } => {
+                    let limits: Vec<_> = check.limits.iter().map(limit).collect();
+                    match ttl {
+                        Some(ttl) => packer.reserve_with_limits(*place, &limits, brought, *ttl),
+                        None => packer.check_with_limits(*place, &limits, brought, check.peek, check.max_delay),
+                    }
+                }
+                Operation::Lease { check, ttl } => {
+                    packer.lease(*place, &check.limits.iter().map(limit).collect::<Vec<_>>(), *ttl);
+                }
+                Operation::Adjust { policy, key, units } => packer.adjust(*place, *policy, text(*key), *units),
+                Operation::Renew { receipt, charges } => {
+                    packer.renew(
+                        *place,
+                        &receipt_at(receipt, Stamp(0)),
+                        &charges.iter().map(charge).collect::<Vec<_>>(),
+                    );
+                }
+                Operation::Reset { policy, key } => packer.reset_and_report(*place, *policy, text(*key)),
+                _ => panic!("a client frame must never decode to {operation:?}"),
+            }
+        }
         packer.pack(head)
     }
 }
@@ -77,18 +103,35 @@ impl Texts {
 fn run(bytes: &[u8]) {
     let Ok(frame) = v1::Frame::decode(bytes) else { return };
     let texts = Texts::default();
-    let (Ok(head), Some(commands)) = (unpack_head(&frame), texts.unpack(&frame)) else { return };
-    assert!((1..=caps::COMMANDS_PER_FRAME).contains(&commands.len()));
-    assert!(commands.is_sorted_by(|a, b| a.0 < b.0), "command positions must be strictly increasing");
+    let mut described: Vec<_> = frame_commands(&frame).map(|command| (command.place, command.policies)).collect();
+    let (Ok(head), Some(unpacked)) = (unpack_head(&frame), texts.unpack(&frame)) else { return };
+    let group = CommandGroup { frame: head.frame, commands: unpacked.commands.clone() };
+    let step = Step::new(Stamp(1), group, false).with_operations(unpacked.operations.clone());
+    let places: Vec<u32> = step.items().map(|(place, _)| place).collect();
+    assert!((1..=caps::COMMANDS_PER_FRAME).contains(&places.len()));
+    assert!(places.is_sorted_by(|a, b| a < b), "command positions must be strictly increasing");
+    let mut hashed = Vec::new();
+    let _ = unpack_items(&frame, |policy, _| {
+        hashed.push(policy);
+        Ok::<_, ()>(Fingerprint::default())
+    });
+    let named: Vec<_> = described.iter().flat_map(|(_, policies)| policies).copied().collect();
+    described.sort_by_key(|(place, _)| *place);
+    let is_complete = named == hashed && described.iter().map(|(place, _)| place).eq(&places);
+    assert!(is_complete, "authorization must see every command and every policy");
 
-    let again = texts.pack(&head, &commands);
+    let again = texts.pack(&head, &unpacked);
     assert_eq!(unpack_head(&again).as_ref(), Ok(&head));
-    assert_eq!(texts.unpack(&again).as_ref(), Some(&commands));
+    assert_eq!(texts.unpack(&again).as_ref(), Some(&unpacked));
 
-    let batch = Batch { stamp: Stamp(1), groups: vec![CommandGroup { frame: head.frame, commands }] };
-    let mut entry = Vec::new();
-    batch.encode(&mut entry);
-    assert_eq!(Batch::decode(&entry).as_ref(), Ok(&batch), "a valid frame must round-trip through the log encoding");
+    let entry = if step.operations.is_empty() {
+        LogEntry::Batch(quorate_core::ShardVersion::FIRST, Batch { stamp: step.stamp, groups: vec![step.group] })
+    } else {
+        LogEntry::Steps { steps: vec![step] }
+    };
+    let mut bytes = Vec::new();
+    entry.encode(&mut bytes);
+    assert_eq!(LogEntry::decode(&bytes).as_ref(), Ok(&entry), "a valid frame must round-trip through the log encoding");
 }
 
 fn seeds() -> Vec<(&'static str, Vec<u8>)> {
@@ -111,6 +154,14 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     others.reserve(1, &[limit(1, "alice", Cost::ONE)], Micros(1_000_000));
     others.settle(2, &receipt, Micros(1_000_000), &[(charge, Cost::ZERO)]);
     others.reset(3, PolicyId(1), b"alice");
+    let (mut operations, alice) = (FramePacker::default(), [limit(1, "alice", Cost::ONE)]);
+    operations.check(0, &alice, false, None);
+    operations.check_with_limits(1, &alice, &[Some(9)], false, None);
+    operations.reserve_with_limits(2, &alice, &[Some(0)], Micros(1_000_000));
+    operations.lease(3, &alice, Micros(1_000_000));
+    operations.adjust(4, PolicyId(1), b"alice", -3);
+    operations.renew(5, &receipt, &[ChargeRef { mark: None, ..charge }]);
+    operations.reset_and_report(6, PolicyId(1), b"alice");
     let mut session = FramePacker::default();
     session.open_session(0);
     session.close_session(1, SessionId(3));
@@ -119,6 +170,7 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         ("usual", usual.pack(&head).encode_to_vec()),
         ("checks", checks.pack(&head).encode_to_vec()),
         ("others", others.pack(&head).encode_to_vec()),
+        ("operations", operations.pack(&head).encode_to_vec()),
         ("session", session.pack(&without).encode_to_vec()),
     ]
 }

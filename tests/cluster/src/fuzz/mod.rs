@@ -15,6 +15,7 @@ mod control;
 mod entry;
 mod frame;
 mod identity;
+mod limits;
 mod log;
 mod member;
 mod message;

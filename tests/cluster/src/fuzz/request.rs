@@ -20,6 +20,8 @@ const MESSAGES: &[fn(&[u8])] = &[
     holds::<v1::PolicyRemoveRequest>,
     holds::<v1::PeerRequests>,
     holds::<v1::TopologyUpdate>,
+    holds::<v1::OverrideSetRequest>,
+    holds::<v1::KeysCall>,
 ];
 
 fn run(bytes: &[u8]) {

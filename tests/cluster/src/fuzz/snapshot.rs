@@ -129,5 +129,6 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     let (mut upgraded, upgrade) = (shard(1, 3), LogEntry::Upgrade(ShardVersion::for_cluster(3)));
     upgraded.apply_entry(Term(1), Index(4), &upgrade, false).expect("an upgrade is always valid");
     let first = [("new", written(&new)), ("young", lived(1, 3)), ("old", lived(2, 40)), ("older", lived(3, 80))];
-    first.into_iter().chain([("version-3", written(&upgraded)), ("escrow", written(&escrow_log(7, 30).1))]).collect()
+    let third = [("version-3", upgraded), ("escrow", escrow_log(7, 30).1), ("limits", super::limits::shard())];
+    first.into_iter().chain(third.map(|(name, shard)| (name, written(&shard)))).collect()
 }

@@ -60,7 +60,7 @@ fn event(line: &str) {
                     assert_eq!(spec.policy.validate_up_to(caps::EXACT_UNITS), Ok(()));
                     assert!(spec.options.is_valid_for(&spec.algorithm));
                 }
-                EventKind::Refund { .. } | EventKind::Forfeit => {}
+                _ => {}
             }
         }
         Err(problem) => assert!(problem.len() < MAX_DIAGNOSTIC_BYTES, "{problem}"),

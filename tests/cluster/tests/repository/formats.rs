@@ -129,7 +129,7 @@ fn groups(backup: &[u8]) -> BTreeMap<GroupId, Vec<u8>> {
 
 #[test]
 fn backups_are_encoded_as_in_the_fixture_of_their_version() {
-    for (version, directory) in versions() {
+    for (version, directory) in versions().chain([(3, unpacked(LIMITS_FIXTURE.as_ref()))]) {
         for (group, stored) in groups(&fs::read(directory.path().join("cluster.backup")).expect("a backup is there")) {
             let (found, again) = if group == GroupId::CONTROL {
                 let state = ControlState::decode(&stored, COMMANDS_VERSION).expect("the control state is read");
@@ -197,6 +197,32 @@ async fn salvage_keeps_the_version_and_every_charge_of_each_fixture() {
             let found = peek(&control, &shards, policy, key);
             assert!(one["limit"] == found.limit && one["remaining"] == found.remaining, "{one}: {found:?}");
         }
+    }
+}
+
+const LIMITS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/limits.tar.gz");
+
+/// The expected values follow from the calls in `processes/fixtures/write_limits.rs`.
+#[tokio::test]
+async fn backup_and_salvage_keep_overrides_blocks_permits_tokens_and_the_audit_log() {
+    let directory = unpacked(LIMITS_FIXTURE.as_ref());
+    let disk = RealDisk::open_read_only(&directory.path().join("n1")).await.expect("the directory opens");
+    let found = Salvage::open(disk, BTreeMap::new()).await.expect("the data directory is valid");
+    let (_, salvaged) = found.write(Vec::new()).await.expect("the data directory can be salvaged");
+    for backup in [salvaged, fs::read(directory.path().join("cluster.backup")).expect("a backup is there")] {
+        let (control, shards) = states(&backup);
+        let found = ["api", "bucket", "monthly", "login", "jobs"].map(|policy| peek(&control, &shards, policy, "acme"));
+        assert_eq!(
+            found.each_ref().map(|one| (one.limit, one.remaining)),
+            [(50, 45), (100, 96), (5, 3), (1, 0), (1, 0)]
+        );
+        assert!(found[3].reset_after.0 > 23 * 3_600_000_000, "the block outlasts the window: {:?}", found[3]);
+        assert_eq!(shards.iter().map(Shard::override_count).sum::<u64>(), 2);
+        let catalog = control.catalog();
+        let zones = catalog.all_options().filter_map(|(_, options)| Some(options.calendar.as_ref()?.timezone()));
+        assert_eq!(zones.collect::<Vec<_>>(), ["Europe/Paris"]);
+        let stored = String::from_utf8_lossy(&control.encode()).into_owned();
+        assert!(stored.contains("api*") && stored.contains("reason: launch"), "the token and the audit entry");
     }
 }
 
