@@ -1,7 +1,7 @@
 //! Chooses the checks that a sketch sees: all of them at first in each second, and then ever fewer.
 //!
-//! At n checks per second it picks about u (1 + ln (n / u)), where u is [`caps::HOT_KEY_UNSAMPLED_CHECKS`]. The gaps are
-//! pseudo-random, so that no periodic load can hide a key.
+//! At n checks per second it picks about u (1 + ln (n / u)), where u is [`caps::HOT_KEY_UNSAMPLED_CHECKS`]. The gaps
+//! are pseudo-random, so that no periodic load can hide a key.
 
 use crate::caps;
 use crate::clock::Monotonic;

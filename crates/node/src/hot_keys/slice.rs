@@ -1,8 +1,8 @@
 //! Counts the hot keys of one time slice, by *sample and hold* (Estan and Varghese, 2002).
 //!
 //! Each policy has two HeavyKeeper sketches, of checks and of denials, which see a sample. They only choose the keys to
-//! *hold*. A held key has its text stored, and every one of its checks is counted, sampled or not. So a count lacks only
-//! what came before the key was held, and is never too high.
+//! *hold*. A held key has its text stored, and every one of its checks is counted, sampled or not. So a count lacks
+//! only what came before the key was held, and is never too high.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasherDefault, Hasher};

@@ -220,7 +220,7 @@ fn status(error: &quorate_client::Error) -> Status {
         ErrorKind::Unavailable | ErrorKind::NoLeader | ErrorKind::Closed => Status::unavailable(text),
         ErrorKind::Deadline => Status::deadline_exceeded(text),
         // The caller was authorized. It is this node that another has refused.
-        ErrorKind::Forbidden => Status::permission_denied(format!("this node cannot forward the check: {text}")),
+        ErrorKind::Forbidden => Status::unavailable(format!("this node cannot forward the check: {text}")),
         ErrorKind::Conflict => Status::aborted(text),
         _ => Status::unknown(text),
     }

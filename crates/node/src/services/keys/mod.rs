@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
-use prost::Message as _;
+use prost::Message;
 use quorate_core::{Policy, PolicyOptions, ShardVersion};
 use quorate_proto::capabilities::Capabilities;
 use quorate_proto::v1::{self, keys_server};
@@ -34,6 +34,7 @@ use super::timeout::handler_timeout;
 use crate::auth::Access;
 use crate::caps;
 use crate::control::{ControlState, ShardInfo};
+use crate::server::memory_budget;
 
 /// The `Keys` gRPC service.
 #[derive(Debug)]
@@ -71,8 +72,9 @@ impl<C: Cluster> Keys<C> {
         .boxed()
     }
 
-    /// Runs `handler` to its end, even if the caller goes away.
-    async fn handle<Q, A: Send + 'static, F: Future<Output = Result<A, Status>> + Send + 'static>(
+    /// Runs `handler` to its end, even if the caller goes away. Until then the request counts against the caller's
+    /// memory budget.
+    async fn handle<Q: Message, A: Send + 'static, F: Future<Output = Result<A, Status>> + Send + 'static>(
         &self,
         request: Request<Q>,
         handler: impl FnOnce(Call<C>, Q) -> F,
@@ -86,7 +88,12 @@ impl<C: Cluster> Keys<C> {
         check_cluster_id(&state.name, cluster, request.metadata())?;
         let deadline = Instant::now() + handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
         let call = Call { keys: self.clone(), state, access: Access::of(request.extensions()), deadline };
-        let ended = tokio::spawn(handler(call, request.into_inner())).await;
+        let mut share = memory_budget::share(request.extensions());
+        if !share.as_mut().is_none_or(|share| share.resize(caps::CALL_BYTES + request.get_ref().encoded_len())) {
+            let problem = "too many calls from your address are in progress; nothing was changed: retry with backoff";
+            return Err(Status::resource_exhausted(problem));
+        }
+        let ended = tokio::spawn(handler(call, request.into_inner()).inspect(move |_| drop(share))).await;
         let mut response = Response::new(ended.map_err(|_| Status::unknown("the node stopped during the call"))??);
         if let Ok(cluster) = cluster.to_string().parse() {
             response.metadata_mut().insert(quorate_proto::CLUSTER, cluster);

@@ -74,7 +74,8 @@ impl<C: Cluster> Call<C> {
         let (shard, cause) = (shard.id, problem.split(';').next().unwrap_or_default());
         let status = if had_lost_attempt && repeat == Repeat::Never {
             Status::unknown(format!(
-                "{shard} did not confirm the change ({cause}); it may have been made, so look at the key before you retry"
+                "{shard} did not confirm the change ({cause}); it may have been made, so look at the key before you \
+                 retry"
             ))
         } else {
             Status::unavailable(format!("{shard} is unavailable ({cause}); retry, or check the cluster's status"))
