@@ -246,7 +246,7 @@ impl Shard {
         Digest(sum.0)
     }
 
-    /// Returns the hash of the contents other than keys, reset records and sessions, with the key counts of `installed`.
+    /// Returns the hash of the contents other than keys, reset records and sessions. `installed` gives the key counts.
     fn head_hash(&self, installed: &InstalledPolicies) -> u128 {
         let config = self.config_hash.get_or_init(|| {
             let mut bytes = Vec::new();
