@@ -31,8 +31,6 @@ pub(super) struct Admitted {
     /// `None` if the caller is anonymous.
     pub(super) principal: Option<Principal>,
     pub(super) address: Option<IpAddr>,
-    /// True if another node forwards the call, and has audited it under the name of its own caller.
-    pub(super) is_forwarded: bool,
 }
 
 impl From<Admitted> for Access {
@@ -131,15 +129,10 @@ impl Access {
         }
     }
 
-    /// Returns whether [`audit`](Self::audit) records anything.
-    pub(crate) fn is_audited(&self) -> bool {
-        self.0.as_ref().is_some_and(|call| !call.is_forwarded)
-    }
-
     /// Records an action on `key` under `policy`, without waiting. Only keys that operators name are stored, so a
     /// client's key is left out.
     pub(crate) fn audit(&self, action: Action, policy: &str, key: &[u8], detail: &str) {
-        let Some(call) = self.0.as_ref().filter(|_| self.is_audited()) else { return };
+        let Some(call) = &self.0 else { return };
         let mut entry = self.entry(action, policy.to_owned(), detail.to_owned(), (call.context.now)());
         if self.principal().is_none_or(Principal::is_privileged) {
             entry.key = String::from_utf8_lossy(key).into_owned();

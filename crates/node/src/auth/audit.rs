@@ -1,7 +1,8 @@
 //! The audited actions, and the queue of entries that wait to be committed to the control group.
 //!
 //! Actions on keys happen in the data path, which must not wait for the control group. Their entries are queued. While
-//! the queue is full they are only counted, and one entry per principal and action then reports the count.
+//! the queue is full of one kind, further entries of that kind are only counted, and one entry per principal and action
+//! then reports the count.
 
 use std::sync::Mutex;
 
@@ -10,7 +11,7 @@ use quorate_proto::v1::AuditEntry;
 use tokio::sync::Notify;
 
 use crate::caps;
-use crate::control::audit::truncate;
+use crate::control::audit::{KINDS, kind, truncate};
 use crate::mutex::locked;
 
 /// A kind of change that is audited.
@@ -30,6 +31,7 @@ pub(crate) enum Action {
     NodeDrain,
     ShardMove,
     LeaderTransfer,
+    ClusterInit,
     ClusterUpgrade,
     BackupSave,
 }
@@ -52,6 +54,7 @@ impl Action {
             Action::NodeDrain => "node.drain",
             Action::ShardMove => "shard.move",
             Action::LeaderTransfer => "leader.transfer",
+            Action::ClusterInit => "cluster.init",
             Action::ClusterUpgrade => "cluster.upgrade",
             Action::BackupSave => "backup.save",
         }
@@ -84,6 +87,8 @@ pub(super) struct AuditQueue {
 #[derive(Debug, Default)]
 struct Waiting {
     entries: Vec<AuditEntry>,
+    /// The number of `entries` of each kind.
+    lengths: [usize; KINDS],
     /// For the actions that found the queue full: the first one of each principal and kind, and their number.
     counts: Vec<(AuditEntry, u64)>,
 }
@@ -92,9 +97,11 @@ impl AuditQueue {
     /// Queues and logs `entry`, or counts it if the queue is full.
     pub(super) fn push(&self, entry: AuditEntry) {
         let mut waiting = locked(&self.waiting);
-        if waiting.entries.len() >= caps::AUDIT_QUEUE_ENTRIES {
+        let length = &mut waiting.lengths[kind(&entry)];
+        if *length >= caps::AUDIT_QUEUE_ENTRIES {
             return waiting.count(entry);
         }
+        *length += 1;
         waiting.entries.push(truncate(entry.clone()));
         drop(waiting);
         log_entry(&entry);
@@ -104,7 +111,7 @@ impl AuditQueue {
     /// Waits until there are entries, and takes them all.
     pub(super) async fn take(&self) -> Vec<AuditEntry> {
         loop {
-            let Waiting { mut entries, counts } = std::mem::take(&mut *locked(&self.waiting));
+            let Waiting { mut entries, counts, .. } = std::mem::take(&mut *locked(&self.waiting));
             for (first, count) in counts {
                 let summary = AuditEntry { detail: format!("{count} more, too frequent to list"), ..first };
                 log_entry(&summary);
@@ -155,5 +162,16 @@ mod tests {
         assert_eq!(counted.len(), caps::AUDIT_QUEUE_COUNTS + 1);
         assert_eq!(listed.len() + counted.iter().map(count).sum::<usize>(), 5_000);
         assert!(queue.take().now_or_never().is_none());
+    }
+
+    #[test]
+    fn clients_that_give_units_back_leave_room_for_operators() {
+        let entry =
+            |action: Action| AuditEntry { action: action.as_str().into(), key: "k".into(), ..Default::default() };
+        let queue = AuditQueue::default();
+        (0..2 * caps::AUDIT_QUEUE_ENTRIES).for_each(|_| queue.push(entry(Action::KeyGiveBack)));
+        let others = [Action::KeyReset, Action::OverrideSet, Action::NodeJoin].map(entry);
+        others.iter().for_each(|other| queue.push(other.clone()));
+        assert_eq!(queue.take().now_or_never().unwrap()[caps::AUDIT_QUEUE_ENTRIES..][..3], others);
     }
 }

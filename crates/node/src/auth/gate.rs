@@ -12,7 +12,6 @@ use http::{Extensions, HeaderMap, Request, Response};
 use quorate_core::Stamp;
 use quorate_proto::v1::security_status::Mode;
 use quorate_proto::{NODE, v1};
-use quorate_tls::Role;
 use tokio::time::{Instant, sleep};
 use tonic::body::Body;
 use tonic::service::Routes;
@@ -21,10 +20,10 @@ use tower::ServiceExt as _;
 
 use super::access::{Access, Admitted};
 use super::audit::AuditQueue;
+use super::body::{guard_request, guard_response};
 use super::context::{Context, revoked};
 use super::insecure::{InsecureCallers, OpenCall, Source};
 use super::principal::Principal;
-use super::response::guard;
 use super::secret::{Lookup, Presented};
 use crate::caps;
 use crate::control::ControlState;
@@ -230,18 +229,17 @@ impl Gate {
         };
         call.headers.remove(AUTHORIZATION);
         let open = self.note_insecure(&call, principal.is_none());
-        let may_be_node = principal.as_ref().is_none_or(|principal| principal.role == Role::Node);
-        let is_forwarded = may_be_node && call.headers.contains_key(NODE);
-        let access = Access::from(Admitted {
-            context: self.context,
-            principal,
-            address: address(&call.extensions),
-            is_forwarded,
-        });
-        let ended = access.ended();
+        let access = Access::from(Admitted { context: self.context, principal, address: address(&call.extensions) });
+        let (body, ended) = (guard_request(body, access.ended()), access.ended());
         call.extensions.insert(access);
         let Ok(response) = services.oneshot(Request::from_parts(call, body)).await;
-        response.map(|body| guard(body, ended, open))
+        response.map(|body| guard_response(body, ended, open))
+    }
+
+    /// Returns the access of an anonymous call that this gate has admitted.
+    #[cfg(test)]
+    pub(crate) fn anonymous(&self) -> Access {
+        Access::from(Admitted { context: Arc::clone(&self.context), principal: None, address: None })
     }
 }
 

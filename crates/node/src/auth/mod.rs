@@ -15,11 +15,11 @@
 
 mod access;
 mod audit;
+mod body;
 mod context;
 mod gate;
 mod insecure;
 mod principal;
-mod response;
 mod rules;
 pub(crate) mod secret;
 mod sessions;

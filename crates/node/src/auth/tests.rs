@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use http::{Request, Response};
 use http_body_util::BodyExt as _;
 use quorate_core::Stamp;
@@ -109,6 +110,20 @@ async fn revocation_and_expiry_end_open_streams_within_five_seconds() {
         assert!([end, again].iter().all(|one| one.code() == Code::Unauthenticated && one.message().contains(cause)));
     }
     assert!(timeout(Duration::from_secs(60), lasting_stream).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_that_is_withheld_until_after_its_token_ends_is_refused() {
+    let mut state = sample_state();
+    let [lasting, expiring] =
+        [("a", 0), ("b", 10_000_000)].map(|(name, at)| issue(&mut state, token(name, 0, at).info));
+    let node = node(AuthMode::Required, Some(state));
+    for (token, expected) in [(expiring, Code::Unauthenticated), (lasting, Code::Ok)] {
+        let message = Ok::<_, Status>(http_body::Frame::data(bytes::Bytes::from_static(&[0; 5])));
+        let late = futures::stream::once(sleep(Duration::from_secs(15)).map(|()| message));
+        let request = with_token(&token).map(|_| Body::new(http_body_util::StreamBody::new(late)));
+        assert_eq!(node.code(request).await, expected);
+    }
 }
 
 #[tokio::test(start_paused = true)]

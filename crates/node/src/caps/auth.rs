@@ -24,13 +24,13 @@ pub const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of sources of plaintext or anonymous calls that a node remembers.
 pub const INSECURE_CALLERS: usize = 32;
 
-/// Maximum number of audit entries of each kind: changes to the cluster, overrides, and changes to keys.
+/// Maximum number of audit entries of each kind: changes to the cluster, overrides, resets, and units given back.
 pub const AUDIT_ENTRIES: usize = 1_000;
 /// Maximum total size of the audit entries of each kind.
 pub const AUDIT_BYTES: usize = 512 << 10;
 /// Maximum length of one field of an audit entry. Longer text is truncated.
 pub const AUDIT_FIELD_BYTES: usize = 1_280;
-/// Maximum number of audit entries that a node queues between two commits. Further actions are only counted.
+/// Maximum number of audit entries of each kind that a node queues between two commits. Further ones are only counted.
 pub const AUDIT_QUEUE_ENTRIES: usize = 128;
 /// Maximum number of principals and actions that have their own count while the queue is full.
 pub const AUDIT_QUEUE_COUNTS: usize = 16;

@@ -1,7 +1,7 @@
 //! The audit log: who changed what, when and from where.
 //!
-//! Entries are of three kinds, and each kind has its own limit. Resets and overrides can be frequent, and must not push
-//! out the record of who changed a policy, a node or a token.
+//! Each kind of entry has its own limit. Resets and overrides can be frequent, and must not push out the record of who
+//! changed a policy, a node or a token. Clients that give units back must not push out the record of any operator.
 
 use std::sync::Arc;
 
@@ -14,9 +14,14 @@ use crate::caps;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct AuditLog(Arc<Vec<Arc<AuditEntry>>>);
 
-/// Returns the index of the entry's kind: keys, overrides, or anything else.
-fn kind(entry: &AuditEntry) -> usize {
-    ["key.", "override."].iter().position(|prefix| entry.action.starts_with(prefix)).unwrap_or(2)
+/// The start of the action of each kind of entry. The first match counts, and the last prefix matches every action.
+const PREFIXES: [&str; KINDS] = ["key.give_back", "key.", "override.", ""];
+/// The number of kinds of entries.
+pub(crate) const KINDS: usize = 4;
+
+/// Returns the index of the entry's kind.
+pub(crate) fn kind(entry: &AuditEntry) -> usize {
+    PREFIXES.iter().take_while(|prefix| !entry.action.starts_with(**prefix)).count()
 }
 
 /// Truncates each field to [`caps::AUDIT_FIELD_BYTES`].
@@ -59,7 +64,7 @@ impl AuditLog {
         let numbered = (self.last_sequence() + 1..=last).zip(entries);
         let log = Arc::make_mut(&mut self.0);
         log.extend(numbered.map(|(sequence, entry)| Arc::new(AuditEntry { sequence, ..entry })));
-        let mut used = [(0, 0); 3];
+        let mut used = [(0, 0); KINDS];
         log.reverse();
         log.retain(|entry| {
             let (count, bytes) = &mut used[kind(entry)];
@@ -92,6 +97,14 @@ mod tests {
         let actions: Vec<&str> = log.iter().take(3).map(|entry| &*entry.action).collect();
         assert_eq!(actions, ["token.create", "override.set", "key.reset"]);
         assert_eq!((log.iter().len(), log.last_sequence()), (caps::AUDIT_ENTRIES + 2, count as u64 + 2));
+    }
+
+    #[test]
+    fn units_given_back_discard_no_reset() {
+        let mut log = AuditLog::default();
+        log.append(vec![entry("key.reset", 0, "alice")]);
+        log.append((0..2 * caps::AUDIT_ENTRIES as i64).map(|at| entry("key.give_back", at, "")).collect());
+        assert_eq!((log.iter().len(), &*log.iter().next().unwrap().key), (caps::AUDIT_ENTRIES + 1, "alice"));
     }
 
     #[test]

@@ -49,6 +49,8 @@ pub(super) struct Pipeline {
     to: mpsc::UnboundedSender<Reply>,
     replies: mpsc::UnboundedReceiver<Reply>,
     in_flight: Vec<Unanswered>,
+    /// The number of frames submitted so far.
+    submitted: u64,
     answers: VecDeque<v1::FrameAnswer>,
     /// The bytes still charged for answers that are ready but that the consumer may not have encoded yet.
     unread: usize,
@@ -79,6 +81,10 @@ impl std::fmt::Debug for Credentials {
 /// A frame that has been submitted and awaits its reply.
 #[derive(Debug, Default)]
 struct Unanswered {
+    /// The tag under which ingress knows the frame. Unlike the client's it is unique, so that each frame is audited by
+    /// its own outcome.
+    id: u64,
+    /// The client's tag.
     tag: u64,
     commands: usize,
     /// The bytes charged for the frame's answers.
@@ -110,7 +116,19 @@ impl Pipeline {
         let (to, replies) = mpsc::unbounded_channel();
         let (in_flight, answers) = (Vec::new(), VecDeque::new());
         let (screen, credentials) = (Screen::default(), Credentials::Lasting);
-        Pipeline { ingress, to, replies, in_flight, answers, unread: 0, bytes: 0, share, screen, credentials }
+        Pipeline {
+            ingress,
+            to,
+            replies,
+            in_flight,
+            submitted: 0,
+            answers,
+            unread: 0,
+            bytes: 0,
+            share,
+            screen,
+            credentials,
+        }
     }
 
     /// Applies the caller's rights to the frames.
@@ -120,8 +138,7 @@ impl Pipeline {
     }
 
     fn answer(&mut self, reply: Reply) {
-        // If a client reuses a tag, it does not matter which of the frames with that tag is matched.
-        let index = self.in_flight.iter().position(|frame| frame.tag == reply.tag);
+        let index = self.in_flight.iter().position(|frame| frame.id == reply.tag);
         let frame = index.map(|index| self.in_flight.swap_remove(index)).unwrap_or_default();
         self.unread += frame.bytes;
         let refused = frame.findings.map_or_else(Vec::new, |findings| {
@@ -130,12 +147,12 @@ impl Pipeline {
         });
         match reply.outcome {
             Ok(answers) => {
-                self.refuse(reply.tag, reply.shard.0, refused);
-                pack_answers(reply.tag, reply.shard, &answers).into_iter().for_each(|answer| self.queue(answer));
+                self.refuse(frame.tag, reply.shard.0, refused);
+                pack_answers(frame.tag, reply.shard, &answers).into_iter().for_each(|answer| self.queue(answer));
             }
             Err(failure) => {
                 let error = self.ingress.failure_to_wire(reply.shard, failure);
-                self.reject(reply.tag, reply.shard.0, error, frame.commands);
+                self.reject(frame.tag, reply.shard.0, error, frame.commands);
             }
         }
     }
@@ -180,7 +197,8 @@ impl FrameHandler for Pipeline {
     }
 
     fn submit(&mut self, frame: &mut v1::Frame) {
-        let (tag, shard) = (frame.tag, frame.shard);
+        self.submitted += 1;
+        let (tag, shard) = (std::mem::replace(&mut frame.tag, self.submitted), frame.shard);
         let commands = checks(frame) + frame.operations.len();
         let findings = match self.screen.inspect(frame) {
             Ok(findings) => findings,
@@ -204,7 +222,7 @@ impl FrameHandler for Pipeline {
             })
         };
         match submitted {
-            Ok(()) => self.in_flight.push(Unanswered { tag, commands, bytes, findings }),
+            Ok(()) => self.in_flight.push(Unanswered { id: self.submitted, tag, commands, bytes, findings }),
             Err(error) => {
                 findings.into_iter().for_each(|findings| findings.audit.cancel());
                 self.reject(tag, shard, error, commands);
@@ -262,5 +280,57 @@ impl<S: Stream<Item = v1::Frame> + Unpin> Stream for Frames<S> {
                 None => this.input = None,
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use futures::{StreamExt as _, stream};
+    use quorate_core::{
+        Algorithm, Bounds, Cost, Epoch, Micros, NodeId, Policy, PolicyId, PolicySet, PolicyVersion, Ring, RingSecret,
+        Stamp, TableSecret,
+    };
+    use quorate_proto::convert::{FrameHead, FramePacker, LimitRef};
+    use tokio::sync::watch;
+
+    use super::*;
+    use crate::auth::{AuthMode, Gate};
+    use crate::clock::{ClusterClock, ManualClock, Wall};
+    use crate::sequencer::{Proposer as _, QueueCaps, Sequencer};
+    use crate::services::ingress::{ClusterView, ShardHandle};
+    use crate::services::tests::InstantShard;
+
+    #[tokio::test(start_paused = true)]
+    async fn reset_is_audited_although_another_frame_with_its_tag_fails() {
+        let (id, arc, version) = (ShardId(1), Ring::even(1).arcs()[0].0, PolicyVersion(1));
+        let clock = Arc::new(ManualClock::at(Wall(5_000_000)));
+        let cluster = ClusterClock::new(NodeId(1), Arc::clone(&clock) as _);
+        cluster.set_voters(vec![NodeId(1)]);
+        let window = Algorithm::FixedWindow { limit: 3, window: Micros(60_000_000) };
+        let policies = vec![Policy { id: PolicyId(1), ..Policy::new("p", window) }];
+        let (_policies, follow) = watch::channel(Arc::new(PolicySet { version, policies }));
+        let ((shard, _leadership), queue) = (InstantShard::new(id, arc), QueueCaps { commands: 8, bytes: 1 << 20 });
+        let (sequencer, _) = Sequencer::start(shard.clone(), cluster, follow, Bounds::default(), queue);
+        while shard.policies().version < version {
+            tokio::task::yield_now().await;
+        }
+        let ingress = Arc::new(Ingress::new(clock));
+        ingress.add_shard(ShardHandle { sequencer, arc, policies: Box::new(move || shard.policies()) });
+        let (ring_secret, table_secret) = (RingSecret([7; 16]), TableSecret([8; 16]));
+        ingress.set_view(ClusterView { epoch: Epoch(1), ring_secret, table_secret, shards: BTreeSet::from([id]) });
+
+        let (mut reset, mut too_many) = (FramePacker::default(), FramePacker::default());
+        reset.reset(0, PolicyId(1), b"alice");
+        let limit = [LimitRef { policy: PolicyId(1), key: b"bob", cost: Cost::ONE }];
+        (0..100).for_each(|place| too_many.check(place, &limit, false, None));
+        let head = FrameHead { tag: 7, shard: id, policy_version: version, ..FrameHead::default() };
+        let gate = Gate::new(AuthMode::Off, || None, || Stamp(0));
+        let frames = Frames::new(ingress, stream::iter([reset.pack(&head), too_many.pack(&head)]));
+        let answers = frames.with_access(gate.anonymous()).map(|answer| (answer.tag, answer.error.is_some()));
+        assert_eq!(answers.collect::<Vec<_>>().await, [(7, true), (7, false)]);
+        let entries = gate.take_audit_entries().now_or_never().expect("the reset is audited");
+        assert!(matches!(&entries[..], [only] if only.key == "alice" && only.detail.is_empty()), "{entries:?}");
     }
 }

@@ -68,7 +68,7 @@ impl Screen {
         }
         let refused = if self.access.is_authenticated() { self.refusals(frame)? } else { Vec::new() };
         let is_refused = |place: u32| refused.binary_search_by_key(&place, |answer| answer.place).is_ok();
-        let operations = frame.operations.iter().filter(|one| self.access.is_audited() && !is_refused(one.place));
+        let operations = frame.operations.iter().filter(|one| !is_refused(one.place));
         let commands: Vec<AuditedCommand> = operations.filter_map(audited).collect();
         if refused.is_empty() && commands.is_empty() {
             return Ok(None);
@@ -160,8 +160,7 @@ impl Screen {
 }
 
 fn policy_name(state: &ControlState, id: PolicyId) -> Option<&str> {
-    let policies = &state.policies.policies;
-    policies.binary_search_by_key(&id, |policy| policy.id).ok().map(|at| &*policies[at].name)
+    state.policies.get(id).map(|policy| &*policy.name)
 }
 
 fn error(code: ErrorCode, message: String) -> v1::Error {

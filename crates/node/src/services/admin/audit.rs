@@ -9,7 +9,7 @@ use std::time::Duration;
 use quorate_proto::v1::control_reply::Reply;
 use quorate_proto::v1::{self, AuditEntry, peer_request::Kind};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::change::commit_command;
 use super::cluster::Cluster;
@@ -48,6 +48,25 @@ pub(super) async fn record(cluster: &impl Cluster, entry: AuditEntry) {
     if !append(cluster, &[entry], caps::AUDIT_COMMIT_TIMEOUT).await {
         tracing::warn!("the last audit entry may be only in this log, because the control group did not confirm it");
     }
+}
+
+/// Records an action with the given `outcome`, unless it is certain to have failed. A status with the code `unconfirmed`
+/// means that it may have happened.
+pub(super) async fn record_outcome(
+    cluster: &impl Cluster,
+    mut entry: AuditEntry,
+    outcome: Result<(), Status>,
+    unconfirmed: Code,
+) -> Result<(), Status> {
+    match &outcome {
+        Ok(()) => {}
+        Err(status) if status.code() == unconfirmed => {
+            entry.detail += if entry.detail.is_empty() { "outcome unknown" } else { ", outcome unknown" };
+        }
+        Err(_) => return outcome,
+    }
+    record(cluster, entry).await;
+    outcome
 }
 
 /// Appends `entries` to the audit log, if the cluster has one. Returns false if that is not confirmed in time.

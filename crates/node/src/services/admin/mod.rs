@@ -28,7 +28,7 @@ use quorate_proto::v1::policy_history_server::PolicyHistoryServer;
 use quorate_proto::v1::security_server::SecurityServer;
 use quorate_proto::v1::{self, admin_server};
 use tonic::service::Routes;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 pub(crate) use audit::write_audit_log;
 pub use cluster::Cluster;
@@ -137,7 +137,16 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         &self,
         request: Request<v1::ClusterInitRequest>,
     ) -> Result<Response<v1::ClusterInitResponse>, Status> {
-        self.cluster.found(request.into_inner()).await.map(|created| self.respond(created))
+        let (is_new, access) = (self.cluster.state().is_none(), Access::of(request.extensions()));
+        let created = self.cluster.found(request.into_inner()).await;
+        let is_committed =
+            created.as_ref().err().is_none_or(|status| status.metadata().contains_key(quorate_proto::AGREED));
+        if let Some(state) = self.cluster.state().filter(|_| is_new && is_committed) {
+            let detail = format!("nodes: {}, shards: {}", state.nodes.len(), state.shards.len());
+            let entry = access.entry(Action::ClusterInit, state.name.clone(), detail, self.cluster.now());
+            audit::record(&*self.cluster, entry).await;
+        }
+        created.map(|created| self.respond(created))
     }
 
     async fn cluster_status(
@@ -223,8 +232,8 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         let v1::NodeDrainRequest { node, force } = *request.get_ref();
         let detail = if force { "forced" } else { "" }.to_owned();
         let entry = self.entry(&request, Action::NodeDrain, NodeId(node).to_string(), detail);
-        members::drain(&*self.cluster, &state, &request.into_inner()).await?;
-        audit::record(&*self.cluster, entry).await;
+        let outcome = members::drain(&*self.cluster, &state, &request.into_inner()).await;
+        audit::record_outcome(&*self.cluster, entry, outcome, Code::Unknown).await?;
         Ok(self.respond(v1::NodeDrainResponse {}))
     }
 
@@ -249,8 +258,8 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         let v1::LeaderTransferRequest { shard, to } = *request.get_ref();
         let detail = format!("to {}", NodeId(to));
         let entry = self.entry(&request, Action::LeaderTransfer, members::group_name(GroupId(shard)), detail);
-        members::transfer(&*self.cluster, &request.into_inner()).await?;
-        audit::record(&*self.cluster, entry).await;
+        let outcome = members::transfer(&*self.cluster, &request.into_inner()).await;
+        audit::record_outcome(&*self.cluster, entry, outcome, Code::Aborted).await?;
         Ok(self.respond(v1::LeaderTransferResponse {}))
     }
 

@@ -2,16 +2,19 @@
 
 use std::sync::Arc;
 
+use quorate_core::NodeId;
 use quorate_proto::v1::admin_server::Admin as _;
 use quorate_proto::v1::policy_commit_request::Change;
 use quorate_proto::v1::policy_history_server::PolicyHistory;
 use quorate_proto::v1::security_server::Security as _;
+use quorate_proto::v1::versions_server::Versions as _;
 use quorate_proto::v1::{self, TokenRole};
 use tonic::{Code, Request, Status};
 
 use super::tests::{FakeCluster, LEADER, fake_cluster, window};
 use super::{Admin, Security};
 use crate::caps;
+use crate::control::ControlCommand;
 use crate::random::SystemRandom;
 
 fn services(cluster_version: u32) -> (Arc<FakeCluster>, Security<FakeCluster>) {
@@ -101,6 +104,38 @@ async fn retried_change_happens_and_is_audited_once() {
     assert_eq!(audit(&security, v1::AuditListRequest { limit: 1, ..Default::default() }).await, all[..1]);
     assert_eq!(audit(&security, v1::AuditListRequest { action: "token".into(), ..Default::default() }).await, all[1..]);
     assert!(audit(&security, v1::AuditListRequest { principal: "ann".into(), ..Default::default() }).await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn upgrade_and_actions_on_nodes_are_audited_unless_they_certainly_failed() {
+    let (cluster, security) = services(2);
+    let admin = &security.admin;
+    for dry_run in [true, false, false] {
+        admin.cluster_upgrade(Request::new(v1::ClusterUpgradeRequest { version: 3, dry_run })).await.unwrap();
+    }
+    let drain = async |node| admin.node_drain(Request::new(v1::NodeDrainRequest { node, force: true })).await;
+    drain(9).await.unwrap_err();
+    drain(2).await.unwrap();
+    *cluster.responses_to_lose.lock().unwrap() = 1;
+    drain(3).await.unwrap_err();
+    for to in [9, 2] {
+        admin.leader_transfer(Request::new(v1::LeaderTransferRequest { shard: 1, to })).await.unwrap_err();
+    }
+    let add = ControlCommand::AddNode { address: "node-4:7600".into(), zone: String::new() };
+    for command in [add, ControlCommand::NodeArrived(NodeId(4))] {
+        cluster.state.lock().unwrap().apply(command);
+    }
+    admin.shard_move(Request::new(v1::ShardMoveRequest { shard: 2, from: 3, to: 4 })).await.unwrap();
+    assert_eq!(
+        audit(&security, Default::default()).await,
+        [
+            "shard.move shard 2: from n3 to n4",
+            "leader.transfer shard 1: to n2, outcome unknown",
+            "node.drain n3: forced, outcome unknown",
+            "node.drain n2: forced",
+            "cluster.upgrade quorate: from version 2 to 3"
+        ]
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -103,7 +103,15 @@ impl FakeCluster {
         };
         let replicas = [(0, 2), (1, 1), (2, 3)].map(replica).to_vec();
         let stops = node == ME && self.stops.load(Ordering::Relaxed);
-        v1::NodeStatus { id: node.0, version: "0.1.0".into(), replicas, stops, ..v1::NodeStatus::default() }
+        v1::NodeStatus {
+            id: node.0,
+            version: "0.1.0".into(),
+            commands_version: COMMANDS_VERSION,
+            cluster_version: self.state.lock().unwrap().cluster_version,
+            replicas,
+            stops,
+            ..v1::NodeStatus::default()
+        }
     }
 
     fn apply(&self, command: ControlCommand) -> ControlAnswer {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quorate_client::admin::{Admin, AuditQuery};
 use quorate_client::{Client, ErrorKind, Fallback};
-use quorate_tests::harness::operator::{FEW_SHARDS, apply, yearly};
+use quorate_tests::harness::operator::{FEW_SHARDS, apply, init_through, yearly};
 use quorate_tests::harness::tool::{ProgramOutput, end};
 use quorate_tests::harness::{Cluster, command};
 use quorate_tests::wait::until;
@@ -136,6 +136,7 @@ async fn revocation_ends_only_its_own_streams_and_the_audit_log_survives_a_resto
     let file = directory.path().join("cluster.backup");
     succeeds(&cluster, None, &format!("snapshot save {}", file.display()));
     let expected = [
+        "cert:admin|cluster.init|quorate||nodes: 3, shards: 3",
         "cert:admin|policy.apply|api||version 1, 1 added",
         "cert:admin|token.create|kept||role client, policies a*, may give units back",
         "cert:admin|token.create|leaked||role client",
@@ -166,4 +167,20 @@ async fn revocation_ends_only_its_own_streams_and_the_audit_log_survives_a_resto
     assert_eq!(audit_log(&restored_admin).await, expected);
     let tokens = restored_admin.token_list().await.expect("the tokens are listed");
     assert_eq!(tokens.iter().map(|token| &*token.name).collect::<Vec<_>>(), ["kept", "ann"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn init_and_join_are_audited_once() {
+    let mut cluster = Cluster::planned(2).with_tls();
+    let first = cluster.endpoints()[..1].to_vec();
+    cluster.restart(0);
+    let admin = Admin::new(first.clone()).expect("it is an address").tls(cluster.pki().tls("admin", "admin"));
+    let admin = init_through(admin.deadline(TIMEOUT), first.clone(), Some(1)).await;
+    let admin = init_through(admin, first.clone(), Some(1)).await;
+    cluster.join(1, &first);
+    let log =
+        until("the join is audited", || async { Some(audit_log(&admin).await).filter(|log| log.len() > 1) }).await;
+    assert_eq!(log[0], "cert:admin|cluster.init|quorate||nodes: 1, shards: 1");
+    let join = format!("|node.join|n2||{}", cluster.endpoints()[1]);
+    assert!(log.len() == 2 && log[1].starts_with("cert:") && log[1].ends_with(&join), "{log:?}");
 }
