@@ -50,8 +50,8 @@ pub(super) async fn record(cluster: &impl Cluster, entry: AuditEntry) {
     }
 }
 
-/// Records an action with the given `outcome`, unless it is certain to have failed. A status with the code `unconfirmed`
-/// means that it may have happened.
+/// Records an action with the given `outcome`, unless it is certain to have failed. A status with the code
+/// `unconfirmed` means that it may have happened.
 pub(super) async fn record_outcome(
     cluster: &impl Cluster,
     mut entry: AuditEntry,
