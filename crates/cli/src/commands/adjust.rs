@@ -7,7 +7,8 @@ use quorate_core::text::number::parse_whole;
 use crate::connect;
 use crate::exit::{Code, Outcome};
 use crate::global::Global;
-use crate::output::show;
+use crate::output::{note, show};
+use crate::views::keys::{block_warning, unused_warning};
 
 /// Arguments of `adjust`.
 #[derive(Debug, Args)]
@@ -39,7 +40,18 @@ fn parse_units(text: &str) -> Result<i64, String> {
 /// # Errors
 /// Fails if the key was not adjusted, or if the outcome is unknown.
 pub async fn run(global: &Global, args: AdjustArgs) -> Outcome {
-    show(global.output, &connect::adjust(global, &args.policy, &args.key, args.units).await?)?;
+    let AdjustArgs { policy, key, units } = args;
+    // Afterwards, a key that got everything back looks like one that was never used.
+    let before = if units < 0 { connect::key_report(global, &policy, &key).await } else { None };
+    show(global.output, &connect::adjust(global, &policy, &key, units).await?)?;
+    let warning = match before {
+        Some(report) if report.has_state => block_warning(&report),
+        Some(_) => unused_warning(&connect::similar_keys(global, Some(&policy), &key).await),
+        None => None,
+    };
+    if let Some(warning) = warning {
+        note(&warning);
+    }
     Ok(Code::Ok)
 }
 

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand};
-use quorate_client::admin::NewOverride;
+use quorate_client::admin::{NewOverride, OverrideChange};
 use quorate_core::text::number::parse_whole;
 use quorate_core::{Micros, Override, Rate};
 
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
 use crate::output::{Format, note, show};
+use crate::views::keys::{block_warning, unused_warning};
 use crate::views::overrides::{OverrideListView, OverrideRemovedView, OverrideSetView};
 use crate::{connect, duration};
 
@@ -91,7 +92,11 @@ pub async fn run(global: &Global, command: OverrideCommand) -> Outcome {
         OverrideCommand::Set(args) => {
             connect::validate_key(&args.policy, &args.key)?;
             let change = connect::admin(global)?.override_set(request(*args)).await?;
-            show(global.output, &OverrideSetView::from(&change))?;
+            let view = OverrideSetView::from(&change);
+            show(global.output, &view)?;
+            for warning in [view.replacement_warning(), key_warning(global, &change).await].iter().flatten() {
+                note(warning);
+            }
         }
         OverrideCommand::Ls { policy } => {
             let all = connect::admin(global)?.override_list(policy.as_deref()).await?;
@@ -110,6 +115,16 @@ pub async fn run(global: &Global, command: OverrideCommand) -> Outcome {
         }
     }
     Ok(Code::Ok)
+}
+
+/// Returns a warning if the override may not help: the key is blocked, or looks like a misspelling of an active one.
+async fn key_warning(global: &Global, change: &OverrideChange) -> Option<String> {
+    let (policy, key) = (&change.policy, &change.current.key);
+    let report = connect::key_report(global, policy, key).await?;
+    if report.has_state || report.denials > 0 || change.previous.is_some() {
+        return block_warning(&report);
+    }
+    unused_warning(&connect::similar_keys(global, Some(policy), key).await)
 }
 
 fn request(args: SetArgs) -> NewOverride {

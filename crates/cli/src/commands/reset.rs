@@ -9,6 +9,7 @@ use crate::exit::{Code, Outcome};
 use crate::global::Global;
 use crate::output::{View, show};
 use crate::views::keys::spelling_hint;
+use crate::views::overrides::OverrideView;
 
 /// Arguments of `reset`.
 #[derive(Debug, Args)]
@@ -30,6 +31,9 @@ struct ResetView {
     /// For a key without state: recently active keys that may have been meant.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     similar_keys: Vec<String>,
+    /// For a key without state: its override, which may be what denies it.
+    #[serde(rename = "override", skip_serializing_if = "Option::is_none")]
+    key_override: Option<OverrideView>,
 }
 
 impl View for ResetView {
@@ -37,7 +41,11 @@ impl View for ResetView {
         let (policy, key) = (escape::line(&self.policy), escape::line(&self.key));
         match self.had_state {
             Some(false) => {
-                format!("{policy} {key} had no state, so nothing changed\n{}", spelling_hint(&self.similar_keys))
+                let hint = match &self.key_override {
+                    Some(value) => format!("it keeps its override: {}\n", value.summary()),
+                    None => spelling_hint(&self.similar_keys),
+                };
+                format!("{policy} {key} had no state, so nothing changed\n{hint}")
             }
             Some(true) | None => format!("{policy} {key} was reset\n"),
         }
@@ -51,10 +59,13 @@ impl View for ResetView {
 pub async fn run(global: &Global, args: ResetArgs) -> Outcome {
     let ResetArgs { policy, key } = args;
     let had_state = connect::reset(global, &policy, &key).await?;
-    let similar_keys = match had_state {
-        Some(false) => connect::similar_keys(global, Some(&policy), &key).await,
-        _ => Vec::new(),
+    let (similar_keys, report) = match had_state {
+        Some(false) => {
+            tokio::join!(connect::similar_keys(global, Some(&policy), &key), connect::key_report(global, &policy, &key))
+        }
+        _ => (Vec::new(), None),
     };
-    show(global.output, &ResetView { policy, key, reset: true, had_state, similar_keys })?;
+    let key_override = report.and_then(|report| report.key_override).map(|value| OverrideView::new(&policy, &value));
+    show(global.output, &ResetView { policy, key, reset: true, had_state, similar_keys, key_override })?;
     Ok(Code::Ok)
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
 use std::time::Duration;
 
-use quorate_client::admin::TopQuery;
+use quorate_client::admin::{KeyReport, TopQuery};
 use quorate_client::{Client, Fallback, Permit, limit};
 
 use super::checks::{check_view, micros, validated};
@@ -14,8 +14,8 @@ use crate::global::Global;
 use crate::views::check::CheckView;
 use crate::views::keys::AdjustView;
 
-/// The longest time spent on finding similar keys, which are only a hint.
-const SIMILAR_KEYS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The longest time spent on a call whose answer is only a hint.
+const HINT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most similar keys that are suggested.
 const SIMILAR_KEYS: usize = 3;
 /// The most keys that the cluster names at once.
@@ -71,10 +71,16 @@ pub(crate) async fn permit(
     }
 }
 
+/// Returns the state of `key` under `policy`, for a hint. Returns `None` if the cluster does not tell.
+pub(crate) async fn key_report(global: &Global, policy: &str, key: &str) -> Option<KeyReport> {
+    let admin = admin(global).ok()?.deadline(global.timeout.min(HINT_TIMEOUT));
+    admin.explain(key, Some(policy)).await.ok()?.policies.pop()
+}
+
 /// Returns a few recently active keys that `key` may have been meant as. Returns none if the cluster does not tell.
 pub(crate) async fn similar_keys(global: &Global, policy: Option<&str>, key: &str) -> Vec<String> {
     let Ok(admin) = admin(global) else { return Vec::new() };
-    let admin = admin.deadline(global.timeout.min(SIMILAR_KEYS_TIMEOUT));
+    let admin = admin.deadline(global.timeout.min(HINT_TIMEOUT));
     let top = async |denied| {
         let mut query = TopQuery::default();
         (query.policy, query.denied) = (policy.map(str::to_owned), denied);

@@ -47,6 +47,11 @@ struct ReportView {
     /// Remarks on how the policy's settings affect the figures, for the table.
     #[serde(skip)]
     remarks: Vec<&'static str>,
+    /// Whether a check may bring a limit that replaces `limit`.
+    #[serde(skip)]
+    takes_caller_limit: bool,
+    #[serde(skip)]
+    is_concurrency: bool,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -95,13 +100,11 @@ impl From<&KeyReport> for ReportView {
     fn from(report: &KeyReport) -> Self {
         let (spec, is_limited) = (&report.policy, !report.unlimited);
         let has_own_limit = report.key_override.as_ref().is_some_and(|value| value.limit.is_some());
+        let takes_caller_limit = spec.options.caller_limit && is_limited && !has_own_limit;
         let remarks = [
             (spec.mode == Mode::Shadow, "the policy is in shadow mode, so it denies no request"),
             (spec.mode == Mode::Disabled, "the policy is disabled"),
-            (
-                spec.options.caller_limit && is_limited && !has_own_limit,
-                "these figures use the policy's limit; a service may bring another with each check",
-            ),
+            (takes_caller_limit, "these figures use the policy's limit; a service may bring another with each check"),
             (spec.options.untracked, "denials are not recorded because of track_keys = false"),
         ];
         ReportView {
@@ -117,21 +120,38 @@ impl From<&KeyReport> for ReportView {
             denials: report.denials,
             recent_denials: report.recent_denials.iter().map(DenialView::from).collect(),
             remarks: remarks.into_iter().filter_map(|(applies, remark)| applies.then_some(remark)).collect(),
+            takes_caller_limit,
+            is_concurrency: spec.options.concurrency,
         }
     }
 }
 
 impl ReportView {
     fn verdict(&self) -> String {
+        let assuming = match self.takes_caller_limit && self.blocked_until_us.is_none() {
+            true => " under the policy's limit",
+            false => "",
+        };
         let cause = match (self.allowed, self.blocked_until_us, self.limit) {
             (true, _, None) => return "not limited".to_owned(),
-            (true, ..) => return "would be allowed".to_owned(),
+            (true, ..) => return format!("would be allowed{assuming}{}", self.cost_caveat()),
             (false, Some(_), _) => "the key is blocked",
             (false, None, Some(0)) => "the limit is 0",
+            (false, None, _) if self.is_concurrency => "all permits are in use",
             (false, None, _) => "the limit is used up",
         };
         let wait = self.retry_after_us.map_or(String::new(), |us| format!("; retry after {}", duration(us)));
-        format!("would be denied, because {cause}{wait}")
+        format!("would be denied{assuming}, because {cause}{wait}")
+    }
+
+    /// Qualifies an allowance that is too small for the cost that was last denied.
+    fn cost_caveat(&self) -> String {
+        match self.recent_denials.first().zip(self.remaining) {
+            Some((denial, remaining)) if denial.cost > remaining => {
+                format!(" at cost 1, but not at cost {}, which was last denied", count(denial.cost))
+            }
+            _ => String::new(),
+        }
     }
 
     fn text(&self, key: &str, now_us: i64) -> String {

@@ -1,9 +1,10 @@
-//! The output of `quorate keys top` and `quorate adjust`, and the hint for a key that the cluster does not know.
+//! The output of `quorate keys top` and `quorate adjust`, and the hints of the commands that change a key.
 
-use quorate_client::admin::TopKeys;
+use quorate_client::admin::{KeyReport, TopKeys};
 use quorate_core::text::escape;
 use serde::Serialize;
 
+use super::overrides::to_the_second;
 use crate::human::{count, duration};
 use crate::output::{View, columns};
 
@@ -57,7 +58,8 @@ impl TopView {
 
     fn exactness(&self) -> String {
         let mut text = match self.keys.iter().all(|key| key.checks_error == 0 && key.denials_error == 0) {
-            true => "the counts are exact".to_owned(),
+            true if self.unreachable.is_empty() => "the counts are exact".to_owned(),
+            true => "the counts cover only the nodes that answered".to_owned(),
             false => "a count is never too high, and may be too low by about the number in parentheses".to_owned(),
         };
         if self.unnoticed > 0 {
@@ -133,6 +135,18 @@ pub(crate) fn spelling_hint(similar: &[String]) -> String {
     format!("did you mean {}?\n", quoted.join(" or "))
 }
 
+/// Returns the warning for a change to a key without usage, if `similar` has keys that may have been meant.
+pub(crate) fn unused_warning(similar: &[String]) -> Option<String> {
+    (!similar.is_empty())
+        .then(|| format!("quorate: warning: the key had no usage; {}", spelling_hint(similar).trim_end()))
+}
+
+/// Returns the warning for a key that stays blocked after an operator has given it more.
+pub(crate) fn block_warning(report: &KeyReport) -> Option<String> {
+    let until = to_the_second(report.blocked_until.filter(|_| !report.unlimited)?.0);
+    Some(format!("quorate: warning: the key is still blocked until {until}; `quorate reset` lifts the block"))
+}
+
 pub(super) fn micros(duration: std::time::Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
@@ -170,6 +184,12 @@ a count is never too high, and may be too low by about the number in parentheses
 not counted because of track_keys = false: login
 "
         );
+    }
+
+    #[test]
+    fn top_is_not_exact_while_a_node_is_missing() {
+        let view = TopView { unreachable: vec!["b:7600".into()], ..TopView::default() };
+        assert_eq!(view.exactness(), "the counts cover only the nodes that answered\n");
     }
 
     #[test]

@@ -65,7 +65,7 @@ impl OverrideView {
     }
 
     /// Describes the numbers, the end and the reason on one line.
-    pub(super) fn summary(&self) -> String {
+    pub(crate) fn summary(&self) -> String {
         let until = self.until_us.map_or("it is removed".to_owned(), to_the_second);
         let reason = if self.reason.is_empty() { String::new() } else { format!(" ({})", escape::line(&self.reason)) };
         format!("{} until {until}{reason}", self.numbers)
@@ -93,6 +93,21 @@ impl From<&OverrideChange> for OverrideSetView {
         let view = |value| OverrideView::new(&change.policy, value);
         let (current, previous) = (view(&change.current), change.previous.as_ref().map(view));
         OverrideSetView { current, previous, given_back: change.given_back }
+    }
+}
+
+impl OverrideSetView {
+    /// Returns a warning if the override ends before the one that it replaced would have.
+    pub(crate) fn replacement_warning(&self) -> Option<String> {
+        let (previous, end) = (self.previous.as_ref()?, self.current.until_us?);
+        previous.until_us.is_none_or(|previous_end| previous_end > end).then(|| {
+            format!(
+                "quorate: warning: from {} the key follows the policy; set the replaced override ({}) again if it \
+                 should return",
+                to_the_second(end),
+                previous.numbers
+            )
+        })
     }
 }
 
@@ -146,5 +161,32 @@ pub(crate) struct OverrideRemovedView {
 impl View for OverrideRemovedView {
     fn table(&self) -> String {
         format!("{} {} follows the policy again\n", escape::line(&self.policy), escape::line(&self.key))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_core::Stamp;
+
+    use super::*;
+
+    #[test]
+    fn replacing_a_longer_override_is_warned_of() {
+        let view = |until: Option<i64>| {
+            let mut value = Override::new("acme");
+            (value.limit, value.until) = (Some(5), until.map(Stamp));
+            OverrideView::new("api", &value)
+        };
+        for (previous, current, warns) in [
+            (None, Some(1), true),
+            (Some(2), Some(1), true),
+            (Some(1), Some(1), false),
+            (Some(1), Some(2), false),
+            (Some(1), None, false),
+            (None, None, false),
+        ] {
+            let set = OverrideSetView { current: view(current), previous: Some(view(previous)), given_back: 0 };
+            assert_eq!(set.replacement_warning().is_some(), warns, "{previous:?} {current:?}");
+        }
     }
 }

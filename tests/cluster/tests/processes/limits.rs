@@ -86,6 +86,15 @@ fn finds_and_explains(operator: &Operator) {
     operator.says(0, "explain alice", &["has no usage", "did you mean '{acme}|alice'?"]);
     operator.says(0, "reset api alice", &["had no state", "did you mean '{acme}|alice'?"]);
     operator.run(6, "explain alice --policy nope");
+    operator.says(0, "adjust api alice -1", &["had no usage; did you mean '{acme}|alice'?"]);
+    operator.says(0, "override set api alice --capacity 9", &["had no usage; did you mean '{acme}|alice'?"]);
+    operator.says(0, "override set api alice --capacity 0 --for 1h", &["set the replaced override (capacity 9) again"]);
+    operator.says(0, "reset api alice", &["had no state", "it keeps its override: capacity 0 until"]);
+    operator.run(0, "override rm api alice");
+
+    operator.run(0, "check plan bulk --cost 3");
+    operator.run(8, "check plan bulk --cost 3");
+    operator.says(0, "explain bulk", &["would be allowed under the policy's limit at cost 1, but not at cost 3"]);
 }
 
 fn overrides_and_adjusts(operator: &Operator) {
@@ -109,6 +118,8 @@ fn lifts_a_block(operator: &Operator) {
     operator.run(0, "check login kim");
     operator.says(8, "check login kim", &["retry after 2h"]);
     operator.says(0, "explain kim", &["because the key is blocked", "`quorate reset` lifts the block"]);
+    operator.says(0, "override set login kim --limit 10", &["the key is still blocked until"]);
+    operator.says(0, "adjust login kim -1", &["the key is still blocked until"]);
     assert_eq!(operator.json("reset login kim")["had_state"], true);
     operator.run(0, "check login kim");
 }
@@ -117,6 +128,7 @@ fn runs_a_command_under_a_permit(operator: &Operator) {
     let quorate = format!("{} --endpoints {}", binary("quorate").display(), operator.0);
     // The inner command finds the only permit taken, and the outer one passes its exit code on.
     operator.says(8, &format!("permit jobs acme -- {quorate} permit jobs acme -- true"), &["denied; retry after"]);
+    operator.says(0, &format!("permit jobs acme -- {quorate} explain acme"), &["because all permits are in use"]);
     operator.says(1, "permit jobs acme -- /no/such/program", &["cannot run /no/such/program"]);
     operator.says(0, "permit jobs acme --wait 1m -- echo exported", &["exported"]);
     assert_eq!(operator.json("peek jobs acme")["limits"][0]["remaining"], 1);
