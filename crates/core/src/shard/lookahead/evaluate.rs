@@ -50,7 +50,7 @@ pub(super) fn escrow(shard: &Shard, limit: &ResolvedLimit) -> u64 {
 }
 
 impl ResolvedCheck {
-    /// Resolves `check`, or returns `None` if the shard will refuse it.
+    /// Resolves `check`, or returns `None` if the shard refuses it under the overrides that it has applied.
     pub(super) fn new(shard: &Shard, check: &Check, t: Stamp) -> Option<Self> {
         let limits = shard.resolve(check, t).ok()?;
         let has_escrow = limits.iter().all(|limit| escrow(shard, limit) > 0 || shard.is_disabled(limit));

@@ -215,7 +215,14 @@ impl Lookahead {
             self.mark_unknown(at, command);
             return Err(WaitReason::NoEscrow);
         };
-        let check = ResolvedCheck::new(at.shard, check, at.t).ok_or(WaitReason::NoEscrow)?;
+        let Some(check) = ResolvedCheck::new(at.shard, check, at.t) else {
+            // An uncommitted override may make a key unlimited, and so exempt it from `max_cost`.
+            let mut keys = check.limits.iter().map(|limit| Key { fingerprint: limit.key, policy: limit.policy });
+            if keys.any(|key| self.overlay.is_unknown(key)) {
+                self.mark_unknown(at, command);
+            }
+            return Err(WaitReason::NoEscrow);
+        };
         let decision = match self.overlay.check(at.shard, &check) {
             Err(reason) if !check.is_peek => {
                 self.overlay.defer(at.sequence, check);

@@ -90,12 +90,16 @@ impl Overlay {
         self.touches.len()
     }
 
+    /// Returns whether an uncommitted change has an uncertain effect on `key`.
+    pub(super) fn is_unknown(&self, key: Key) -> bool {
+        self.keys.get(&key).is_some_and(|tracked| tracked.backlog > 0)
+    }
+
     /// Decides a check as the shard will, and charges the tracked states. The caller must [`touch`](Self::touch)
     /// each charged key. On an error nothing is charged.
     pub(super) fn check(&mut self, shard: &Shard, check: &ResolvedCheck) -> Result<Decision, WaitReason> {
         let limits = &check.limits;
-        let is_unknown = |limit: &ResolvedLimit| self.keys.get(&limit.key).is_some_and(|key| key.backlog > 0);
-        if !self.backlog.is_empty() && limits.iter().any(is_unknown) {
+        if !self.backlog.is_empty() && limits.iter().any(|limit| self.is_unknown(limit.key)) {
             return Err(if check.has_escrow { WaitReason::UnknownKey } else { WaitReason::NoEscrow });
         }
         let mut loaded: SmallVec<[Loaded<'_>; 4]> = SmallVec::new();

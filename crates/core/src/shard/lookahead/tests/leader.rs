@@ -107,6 +107,14 @@ impl Leader {
         foresight
     }
 
+    /// Adds one operation outside any session to the next entry, one microsecond later.
+    pub(super) fn operate(&mut self, operation: Operation) {
+        self.now.0 += 1;
+        let step = Step::new(self.now, group(None, []), false).with_operations(vec![(0, operation)]);
+        self.lookahead.step_with_operations(&self.shard, self.sequence, &step);
+        self.steps.push((step, None));
+    }
+
     /// Submits one command outside any session. Returns whether it is granted early, or why it waits.
     pub(super) fn ask(&mut self, command: Command) -> Result<bool, WaitReason> {
         self.ask_in(None, command)

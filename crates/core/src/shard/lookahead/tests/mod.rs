@@ -81,6 +81,24 @@ fn hot_key_is_known_again_once_a_reset_is_applied() {
 }
 
 #[test]
+fn check_above_max_cost_may_charge_behind_an_uncommitted_override() {
+    let plain = catalog(&[(Algorithm::FixedWindow { limit: 5, window: HOUR }, Mode::Enforce, 4)]);
+    let policies = vec![Policy { max_cost: Cost::new(5), ..plain.policies[0].clone() }];
+    let options = [(PolicyId(1), plain.options(PolicyId(1)).clone())];
+    let capped = PolicyCatalog::new(PolicySet { version: plain.version, policies }, options);
+    let mut leader = Leader::new(&capped, Bounds::default());
+    let large = check([limit(1, 1, 6), limit(1, 2, 5)]);
+    let peek = Command::Check(Check { limits: [limit(1, 2, 1)].into(), peek: true, max_delay: None });
+    assert_eq!([leader.ask(large.clone()), leader.ask(peek)], [Err(NoEscrow), Ok(true)]);
+    let (Limit { policy, key, .. }, value) = (limit(1, 1, 1), Override { unlimited: true, ..Override::new("1") });
+    leader.operate(Operation::SetOverride { policy, key, value: value.into(), top_up: false });
+    // The check is now valid, and takes all that the second key has.
+    assert_eq!([leader.ask(large), leader.ask(hit(2))], [Err(NoEscrow), Err(UnknownKey)]);
+    leader.flush();
+    assert_eq!(leader.ask(hit(2)), Ok(false));
+}
+
+#[test]
 fn policy_without_escrow_denies_early_only_from_committed_charges() {
     let mut leader = leader(Bounds::default());
     let mixed = check([limit(1, 1, 1), limit(2, 1, 1)]);
