@@ -47,7 +47,7 @@ impl Node {
         self.serve_boxed(listener, connection_limit, stop.boxed())
     }
 
-    /// Does the work of [`serve`](Self::serve). It is not generic, so that the calling crate does not compile the server.
+    /// Does the work of [`serve`](Self::serve). It is not generic, so that no caller compiles the server again.
     fn serve_boxed(&self, listener: TcpListener, limit: usize, stop: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
         tokio::spawn(admin::write_audit_log(self.me.clone(), self.gate.clone()));
         let gate = Arc::new(self.gate.clone());

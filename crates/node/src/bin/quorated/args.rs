@@ -41,7 +41,7 @@ pub(crate) fn command() -> Command {
     let check_config = Arg::new(CHECK_CONFIG)
         .long(CHECK_CONFIG)
         .action(ArgAction::SetTrue)
-        .help("Validate the settings and TLS files, print the given settings, and exit without opening the data directory or a port");
+        .help("Validate and print the given settings, check the TLS files, and exit without starting a node");
     Command::new("quorated")
         .version(env!("CARGO_PKG_VERSION"))
         .long_version(format!("{}\nsupports cluster versions up to {COMMANDS_VERSION}", env!("CARGO_PKG_VERSION")))

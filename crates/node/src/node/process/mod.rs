@@ -51,8 +51,8 @@ pub fn run(settings: Settings, env: impl FnOnce(Environment) -> Environment) -> 
     run_boxed(settings.into(), NodeTls::default(), Box::new(env))
 }
 
-/// Like [`run`], with all settings. `tls` comes from [`NodeTls::load`] for `config`; the caller loads it, so that it can
-/// drop its privileges afterward.
+/// Like [`run`], with all settings. `tls` comes from [`NodeTls::load`] for `config`; the caller loads it, so that it
+/// can drop its privileges afterward.
 ///
 /// # Errors
 ///

@@ -132,7 +132,7 @@ struct OpenConnection {
     buffers: Share,
     /// Resolves when the connection's certificate is no longer accepted.
     ended: BoxFuture<'static, Status>,
-    /// The reason why no more frames are read, once there is one. The frames that were accepted before are still answered.
+    /// The reason why no more frames are read, once there is one. Those accepted before are still answered.
     input_end: Option<Result<(), CloseReason>>,
     /// The body of the handshake's response, which holds the charge for an open call.
     _call: Body,

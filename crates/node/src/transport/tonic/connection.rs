@@ -4,6 +4,7 @@ use quorate_client::wire::{WireError, error_chain};
 use quorate_core::NodeId;
 use quorate_proto::CLUSTER;
 use quorate_proto::v1::peer_client::PeerClient;
+use quorate_tls::{Identity as CertificateIdentity, Role};
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::transport::{Channel, Endpoint};
 
@@ -17,6 +18,8 @@ const FROM: &str = "quorate-from";
 /// The metadata key for the node ID that the caller expects the receiver to have.
 pub(super) const TO: &str = "quorate-to";
 
+const NOT_A_NODE: &str = "its certificate is not that of a node; issue one with `quorate cert node`";
+
 /// The failure to open a connection to an address.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DialError {
@@ -26,6 +29,8 @@ pub(super) enum DialError {
     Connect { address: String, source: tonic::transport::Error },
     #[error("{address}: {source}")]
     Tls { address: String, source: WireError },
+    #[error("{address}: {NOT_A_NODE}")]
+    NotANode { address: String },
 }
 
 impl DialError {
@@ -35,6 +40,7 @@ impl DialError {
             DialError::InvalidAddress { .. } => self.to_string(),
             DialError::Connect { source, .. } => error_chain(source),
             DialError::Tls { source, .. } => source.to_string(),
+            DialError::NotANode { .. } => NOT_A_NODE.to_owned(),
         };
         CallError::Unreachable { node, problem }
     }
@@ -66,12 +72,24 @@ pub(super) async fn dial(address: &str, tls: &NodeTls) -> Result<(Channel, Optio
     let connector = tls.connector(caps::PEER_CONNECT_TIMEOUT);
     if tls.is_enabled() {
         let connected = connector.open_peer(endpoint).await;
-        return connected.map_err(|source| DialError::Tls { address: address.to_owned(), source });
+        let (channel, chain) = connected.map_err(|source| DialError::Tls { address: address.to_owned(), source })?;
+        // The CA may also sign other servers' certificates, and a peer receives the cluster's secrets.
+        if chain.as_ref().is_some_and(|chain| !is_of_node(chain)) {
+            return Err(DialError::NotANode { address: address.to_owned() });
+        }
+        return Ok((channel, chain));
     }
     let connected = endpoint.connect_with_connector(connector).await;
     connected
         .map(|channel| (channel, None))
         .map_err(|source| DialError::Connect { address: address.to_owned(), source })
+}
+
+fn is_of_node(chain: &Chain) -> bool {
+    chain
+        .first()
+        .and_then(|leaf| CertificateIdentity::from_certificate(leaf).ok())
+        .is_some_and(|peer| peer.role == Role::Node)
 }
 
 /// Returns a client of the peer service on `channel`.
@@ -108,7 +126,20 @@ pub(super) fn status_message(status: &tonic::Status) -> String {
 
 #[cfg(test)]
 mod tests {
+    use quorate_tls::issue::{Authority, CA_VALIDITY, Pair};
+    use quorate_tls::rustls::pki_types::CertificateDer;
+    use quorate_tls::rustls::pki_types::pem::PemObject as _;
+
     use super::*;
+
+    #[test]
+    fn only_a_node_certificate_identifies_a_peer() {
+        let ca = Authority::new(CA_VALIDITY).unwrap();
+        let is_peer =
+            |pair: &Pair| is_of_node(&vec![CertificateDer::from_pem_slice(pair.certificate.as_bytes()).unwrap()]);
+        assert!(is_peer(&ca.node("a", &["a"]).unwrap()));
+        assert!(!is_peer(&ca.client("a", Role::Admin).unwrap()) && !is_peer(ca.pair()));
+    }
 
     #[tokio::test]
     async fn refused_connection_names_each_cause_once() {

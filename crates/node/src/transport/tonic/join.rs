@@ -120,6 +120,7 @@ impl RpcError {
     fn is_refusal(&self) -> bool {
         match self {
             RpcError::Dial(DialError::Tls { source, .. }) => source.is_refusal(),
+            RpcError::Dial(DialError::NotANode { .. }) => true,
             RpcError::Status { status, .. } => matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied),
             RpcError::Dial(_) | RpcError::TimedOut { .. } => false,
         }
