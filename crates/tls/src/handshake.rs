@@ -171,7 +171,7 @@ fn rejected_by_peer(alert: AlertDescription, sides: Sides) -> Option<HandshakeEr
             Cause::UnknownCa,
             format!(
                 "unknown CA: {peer} does not trust the issuer of {own}'s certificate; use one from the cluster's CA, \
-                 or add its CA to {peer}'s CA file"
+                 append any intermediate certificates to it, or add its CA to {peer}'s CA file"
             ),
         ),
         Alert::CertificateExpired => (
@@ -187,7 +187,10 @@ fn rejected_by_peer(alert: AlertDescription, sides: Sides) -> Option<HandshakeEr
         ),
         Alert::BadCertificate | Alert::CertificateUnknown | Alert::CertificateRevoked | Alert::AccessDenied => (
             Cause::BadCertificate,
-            format!("{peer} rejected {own}'s certificate ({alert:?}); check its host names and its issuer"),
+            format!(
+                "{peer} rejected {own}'s certificate ({alert:?}); check its host names and its issuer, and that it is \
+                 not a CA's certificate"
+            ),
         ),
         Alert::HandshakeFailure
         | Alert::ProtocolVersion

@@ -236,7 +236,7 @@ async fn bench(global: &Global, policy: String, args: &BenchArgs) -> Outcome {
     let others = (!args.cpu_of.is_empty()).then_some(others);
     show(global.output, &view.measured(&tally, elapsed, own, others))?;
     match checker.last_failure() {
-        Some(failure) if tally.decided() == 0 => Err(failure),
+        Some(failure) if tally.decided() == 0 || failure.code == Code::NotPermitted => Err(failure),
         _ => Ok(Code::Ok),
     }
 }

@@ -115,6 +115,10 @@ impl Credentials {
         if let (Some(certificate), Some(key)) = (tls_cert, tls_key) {
             tls = tls.map(|tls| tls.with_identity_files(certificate, key)).transpose().map_err(Failure::usage)?;
         }
+        if token.as_ref().is_some_and(|Secret(value)| value.trim().contains(char::is_whitespace)) {
+            let text = "invalid token: it contains spaces; use exactly what `quorate token create` printed";
+            return Err(Failure::new(Code::NotPermitted, text));
+        }
         let from_file = token_file.as_ref().map(Token::from_file).transpose().map_err(Failure::usage)?;
         let token = from_file.or_else(|| token.as_ref().map(|Secret(value)| Token::new(value)));
         if token.is_some() && tls.is_none() && !self.settings.allow_plaintext_token {

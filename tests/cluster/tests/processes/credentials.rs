@@ -58,6 +58,7 @@ async fn issued_certificates_and_tokens_work_and_refusals_exit_with_code_4() {
         ("--timeout 1m".to_owned(), "plaintext"),
         (CA.to_owned(), "no credentials"),
         (format!("{CA} QUORATE_TOKEN=wrong"), "invalid token"),
+        (format!("{CA} --token=Bearer\u{a0}wrong"), "contains spaces"),
         ("QUORATE_TLS_CA=other/ca.crt".to_owned(), "unknown CA"),
         (format!("{CA} --tls-cert other/admin.crt --tls-key other/admin.key"), "unknown CA"),
         (format!("{ADMIN} --endpoints {by_name}"), "wrong host name"),
