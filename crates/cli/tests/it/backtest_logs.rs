@@ -84,6 +84,8 @@ h2 2026-03-02T12:00:02.000000Z app/lb/1 2001:db8::1:5000 - -1 -1 -1 200 - 9 7 "P
         let found = requests(log, "--key IP --key Path --cost bytes");
         assert_eq!(found, ["0 203.0.113.7|/a 512", "1000 2001:db8::1|/b 7"], "{log}");
     }
+    let iis = "#Date: 2026-03-02 12:00:00\n#Fields: date time c-ip\n2026-03-02 12:00:01 203.0.113.7";
+    assert_eq!(requests(iis, "--key c-ip"), ["1000 203.0.113.7 1"]);
     assert_eq!(requests(common, "--key remote_user"), ["0 anna b 1"]);
 }
 
@@ -91,7 +93,8 @@ h2 2026-03-02T12:00:02.000000Z app/lb/1 2001:db8::1:5000 - -1 -1 -1 200 - 9 7 "P
 fn json_lines_and_spreadsheet_exports_give_the_same_requests() {
     let csv = "Time,User ID,Tokens\n2026-03-02 12:00:01.5,\"Jü, €\",1200\n2026-03-02 12:00:00,7,2\n";
     let utf16: Vec<u8> = csv.encode_utf16().flat_map(u16::to_le_bytes).collect();
-    let logs: [&[u8]; 11] = [
+    let logs: [&[u8]; 12] = [
+        "#Version: 1.0\n#Fields: date time user-id tokens\n2026-03-02\t12:00:01.5\tJü, €\t1200\n2026-03-02\t12:00:00\t7\t2".as_bytes(),
         csv.as_bytes(),
         &utf16,
         &gzip(&format!("\u{feff}{}", csv.replace('\n', "\r\n"))),
@@ -129,7 +132,8 @@ fn unclear_dates_and_units_follow_a_later_line_or_a_flag() {
 #[test]
 fn ambiguous_or_unreadable_log_is_an_error_that_names_the_cause() {
     let truncated = gzip("time,k\n2026-03-02 12:00:00,a\n");
-    let cases: [(&[u8], &str); 20] = [
+    let cases: [(&[u8], &str); 21] = [
+        (br#"{"ts": 1772452800, "k": 12345678901234567890123}"#, "log:1: the key is a number with too many digits"),
         (b"t,k\n2/3/2026 12:00,a", "log:2: the date in \"2/3/2026 12:00\" is ambiguous"),
         (
             b"t,k\n13/3/2026 12:00,a\n3/14/2026 12:00,a",
@@ -154,7 +158,10 @@ fn ambiguous_or_unreadable_log_is_an_error_that_names_the_cause() {
         ),
         (b"2026-03-02 12:00,a\n", "log: there is no column \"k\", and no header row"),
         (b"time,k\r\n\r\n2026-03-02 12:00,\"a\r\n2026-03-02 12:01,b\r\n", "log:3: a quoted cell does not end"),
-        (b"time,k\nsoon,a", "log: no line holds a request; skipped 1 line: invalid time (log:2: \"soon\")"),
+        (
+            b"time,k\nsoon,a",
+            "log: no line holds a request with the key \"k\"; skipped 1 line: invalid time (log:2: \"soon\")",
+        ),
         (b"hello\x1b[2J", "log: its format is unknown"),
         (b"[{\"k\": 1}]", "log: it is a JSON array"),
         (b"PK\x03\x04", "log: cannot be read: it is a zip archive or a spreadsheet's workbook"),

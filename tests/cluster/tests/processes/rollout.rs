@@ -71,12 +71,21 @@ removed    jobs
 …
 policy set 4 is active on every shard
 quorate: …removing policy jobs discards the usage…
+quorate: overrides are not rolled back; …
 $ policy diff 2 4: 0
 no changes from policy set 2 to policy set 4
 $ policy diff: 0
 from policy set 3 to policy set 4:
 changed  api: limit 10 → 100, block_for 1m → -
 removed  jobs: concurrency, 3 at once, ttl 30s
+$ policy log jobs: 0
+SET  WHEN … WHO … CHANGED
+  4  … UTC  anonymous from 127.0.0.1  removed jobs: concurrency, 3 at once, ttl 30s
+…
+  3  … UTC  anonymous from 127.0.0.1  added jobs: concurrency, 3 at once, ttl 30s
+…  message: stricter\\u0007
+$ policy log job: 6
+quorate: no recent change concerns a policy named job
 $ policy log: 0
 SET  WHEN … WHO … CHANGED
   4  … UTC  anonymous from 127.0.0.1  changed api: limit 10 → 100, block_for 1m → -

@@ -15,22 +15,21 @@ pub(super) const NAME: &str = "JSON lines";
 
 /// Returns whether `line` is a JSON object.
 pub(super) fn is_object(line: &str) -> bool {
-    walk(line, &mut String::new(), &mut |_, _| {})
+    walk(line, &mut String::new(), &mut |_, _, _| {})
 }
 
 /// Returns the fields of the objects in `sample`, in order of first appearance.
 pub(super) fn fields(sample: &[Line]) -> Vec<Sampled> {
     let mut fields: Vec<Sampled> = Vec::new();
     for line in sample {
-        walk(
-            &line.text,
-            &mut String::new(),
-            &mut |name, value| match fields.iter().position(|field| field.name == name) {
-                Some(place) => fields[place].values.push(value.to_string()),
-                None if fields.len() == SAMPLE_FIELDS => {}
-                None => fields.push(Sampled { name: name.into(), values: vec![value.to_string()] }),
-            },
-        );
+        walk(&line.text, &mut String::new(), &mut |name, value, _| match fields
+            .iter()
+            .position(|field| field.name == name)
+        {
+            Some(place) => fields[place].values.push(value.to_string()),
+            None if fields.len() == SAMPLE_FIELDS => {}
+            None => fields.push(Sampled { name: name.into(), values: vec![value.to_string()] }),
+        });
     }
     fields
 }
@@ -40,7 +39,7 @@ pub(super) fn read(lines: &mut Lines, fields: &[Sampled], requests: &mut Request
     if requests.selection.time.is_empty() {
         requests.selection.time = names::find_time(fields).map_err(|message| requests.error(message))?;
     }
-    let wanted = requests.names();
+    let (wanted, keys) = (requests.names(), requests.selection.key.len());
     let (mut line, mut path) = (Line::default(), String::new());
     // For each wanted field: its best match in this line, whether that match is one of several, and whether any line
     // has had it.
@@ -49,7 +48,9 @@ pub(super) fn read(lines: &mut Lines, fields: &[Sampled], requests: &mut Request
     while lines.next_into(&mut line).map_err(|error| requests.error(error))? {
         matches.fill((Match::None, false));
         requests.values.iter_mut().for_each(String::clear);
-        let is_valid = walk(&line.text, &mut path, &mut |name, value| {
+        let mut has_rounded_key = false;
+        let is_valid = walk(&line.text, &mut path, &mut |name, value, is_rounded| {
+            has_rounded_key |= is_rounded && wanted[..keys].iter().any(|key| names::is(name, key));
             for ((wanted, (best, is_tied)), text) in wanted.iter().zip(&mut matches).zip(&mut requests.values) {
                 let found = names::compare(name, wanted);
                 if found > *best {
@@ -65,6 +66,10 @@ pub(super) fn read(lines: &mut Lines, fields: &[Sampled], requests: &mut Request
             let reason = if line.too_long { Reason::TooLong } else { Reason::Malformed(NAME) };
             requests.skip(line.number, reason, &line.text);
             continue;
+        }
+        if has_rounded_key {
+            let message = "the key is a number with too many digits to read exactly; write it as a string";
+            return Err(requests.error_at(line.number, message.into()));
         }
         if let Some(place) = matches.iter().position(|(_, is_tied)| *is_tied) {
             let name = names::quoted(&wanted[place]);
@@ -83,8 +88,8 @@ pub(super) fn read(lines: &mut Lines, fields: &[Sampled], requests: &mut Request
     }
 }
 
-/// Receives the path and the text of each field.
-type Sink<'a> = dyn FnMut(&str, &dyn fmt::Display) + 'a;
+/// Receives the path and the text of each field, and whether it is a number that may have lost digits.
+type Sink<'a> = dyn FnMut(&str, &dyn fmt::Display, bool) + 'a;
 
 /// Passes each field of the object in `line` to `sink`. Returns false if the line is not a JSON object.
 fn walk(line: &str, path: &mut String, sink: &mut Sink<'_>) -> bool {
@@ -101,7 +106,7 @@ struct Walk<'a, 'b> {
 
 impl Walk<'_, '_> {
     fn found<E>(self, value: &dyn fmt::Display) -> Result<(), E> {
-        (self.sink)(self.path, value);
+        (self.sink)(self.path, value, false);
         Ok(())
     }
 }
@@ -138,7 +143,8 @@ impl<'de> Visitor<'de> for Walk<'_, '_> {
     }
 
     fn visit_f64<E>(self, value: f64) -> Result<(), E> {
-        self.found(&value)
+        (self.sink)(self.path, &value, value.abs() >= (1_u64 << f64::MANTISSA_DIGITS) as f64);
+        Ok(())
     }
 
     fn visit_str<E>(self, value: &str) -> Result<(), E> {

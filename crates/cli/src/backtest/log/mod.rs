@@ -81,7 +81,9 @@ pub(super) fn read(files: &[PathBuf], selection: &Selection, progress: &mut Prog
     if requests.records() == 0 && skipped.total() > 0 {
         let reasons: Vec<String> = skipped.by_reason().iter().map(ToString::to_string).collect();
         let place = if let [only] = files { policies::name(only) } else { "the logs".into() };
-        return Err(RunError::Log { place, message: format!("no line holds a request; {}", reasons.join("; ")) });
+        let key = names::listed(selection.key.iter().map(String::as_str));
+        let message = format!("no line holds a request with the key {key}; {}", reasons.join("; "));
+        return Err(RunError::Log { place, message });
     }
     Ok(Logs { requests, skipped, formats })
 }

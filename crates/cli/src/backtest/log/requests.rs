@@ -267,7 +267,8 @@ impl<'a> Requests<'a> {
                         return Err(stop("its comma could mark thousands or decimals; save it without separators"));
                     }
                     Some((whole, decimals)) if decimals.bytes().all(|digit| digit == b'0') => parse_cost(whole),
-                    _ => parse_cost(text),
+                    Some(_) => parse_cost(&text.replace(',', ".")),
+                    None => parse_cost(text),
                 }
                 .map_err(|error| if is_decimal { stop(error.reason()) } else { Problem::Skip(Reason::InvalidCost) })?
             }

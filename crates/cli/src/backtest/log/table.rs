@@ -1,7 +1,9 @@
 //! CSV and TSV as spreadsheets save them: with any usual delimiter, a title above the header, and empty rows.
 //!
-//! The header is the row that has the key's column. If several rows have, it is the one with the most cells.
+//! The header is the row that has the key's column. If several rows have, it is the one with the most cells. W3C
+//! extended logs, as CloudFront and IIS write them, are tables whose header is a `#Fields:` line.
 
+use std::borrow::Cow;
 use std::io::{self, Read};
 
 use csv::{ReaderBuilder, StringRecord, Terminator};
@@ -14,6 +16,7 @@ use crate::backtest::caps::{LOG_LINE_BYTES, SAMPLE_FIELDS};
 use crate::backtest::error::RunError;
 
 const DELIMITERS: [u8; 4] = [b'\t', b';', b',', b'|'];
+const W3C_HEADER: &str = "#Fields:";
 
 /// The layout of a table.
 #[derive(Debug)]
@@ -33,6 +36,14 @@ fn cell(text: &str) -> &str {
     unquoted.filter(|_| text.starts_with(' ')).unwrap_or(trimmed)
 }
 
+/// Returns a line as a row. Only a `#Fields:` line needs a change.
+fn as_row(line: &str, delimiter: u8) -> Cow<'_, str> {
+    match line.strip_prefix(W3C_HEADER) {
+        Some(names) => names.split_whitespace().collect::<Vec<_>>().join(&char::from(delimiter).to_string()).into(),
+        None => line.into(),
+    }
+}
+
 fn reader<R: Read>(delimiter: u8, input: R) -> csv::Reader<R> {
     let mut builder = ReaderBuilder::new();
     builder.delimiter(delimiter).terminator(Terminator::Any(b'\n')).has_headers(false).flexible(true).from_reader(input)
@@ -43,8 +54,8 @@ impl Table {
     pub(super) fn detect(sample: &[Line], key: &str) -> Option<Table> {
         // A line that is too long has no text, and an empty line would not count as a row.
         let sample: Vec<&Line> = sample.iter().filter(|line| !line.too_long).collect();
-        let text: String = sample.iter().flat_map(|line| [line.text.as_str(), "\n"]).collect();
         let table = |delimiter: u8| {
+            let text: String = sample.iter().flat_map(|line| [as_row(&line.text, delimiter), "\n".into()]).collect();
             let rows: Vec<StringRecord> = reader(delimiter, text.as_bytes()).records().flatten().collect();
             let rank = |row: &StringRecord| {
                 let names = || row.iter().map(cell).filter(|name| !name.is_empty());
@@ -61,12 +72,21 @@ impl Table {
             let header_line = sample.get(rows[index].position()?.line() as usize - 1)?.number;
             Some((Table { delimiter, header_line, columns, has_key }, width))
         };
-        let tables = DELIMITERS.into_iter().rev().filter_map(table);
+        let delimiters: &[u8] = match sample.iter().any(|line| line.text.starts_with(W3C_HEADER)) {
+            true if sample.iter().any(|line| line.text.contains('\t')) => b"\t",
+            true => b" ",
+            false => &DELIMITERS,
+        };
+        let tables = delimiters.iter().copied().rev().filter_map(table);
         tables.max_by_key(|(table, width)| (table.has_key, *width)).map(|(table, _)| table)
     }
 
     pub(super) fn name(&self) -> &'static str {
-        if self.delimiter == b'\t' { "TSV" } else { "CSV" }
+        match self.delimiter {
+            b'\t' => "TSV",
+            b' ' => "W3C extended log",
+            _ => "CSV",
+        }
     }
 
     /// Returns the place of the column `name`.
@@ -109,7 +129,7 @@ impl Table {
                 requests.skip(line.number, Reason::AboveHeader, &line.text);
             }
         }
-        line.text.push('\n');
+        line.text = format!("{}\n", as_row(&line.text, self.delimiter));
         let feed = Feed { lines, line, sent: 0, first_line: 0, record_bytes: 0, is_open: false };
         let (mut reader, mut header, mut row) =
             (reader(self.delimiter, feed), StringRecord::new(), StringRecord::new());

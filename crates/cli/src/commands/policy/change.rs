@@ -58,6 +58,9 @@ pub(super) async fn rollback(global: &Global, args: RollbackArgs) -> Outcome {
     change.message = Some(format!("rollback to set {target}{}", reason.unwrap_or_default()));
     note(&format!("quorate: rollback to policy set {target}"));
     let changes = apply_policies(global, &apply, change).await?;
+    if admin.override_list(None).await.is_ok_and(|all| !all.is_empty()) {
+        note("quorate: overrides are not rolled back; `quorate override ls` lists them");
+    }
     show_changes(global, changes, OverridePlan::default(), &apply)
 }
 

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use quorate_client::admin::PolicyRevision;
 use quorate_core::policy::file as policy_file;
 use quorate_core::{PolicyCatalog, PolicySpec, PolicyVersion};
 
@@ -53,9 +54,30 @@ pub(super) async fn get(global: &Global, args: GetArgs) -> Outcome {
     Ok(Code::Ok)
 }
 
-pub(super) async fn log(global: &Global) -> Outcome {
-    show(global.output, &HistoryView::new(connect::admin(global)?.policy_history().await?))?;
+/// Shows the changes to the policies `names`, or to all if it is empty.
+pub(super) async fn log(global: &Global, names: &[String]) -> Outcome {
+    let mut revisions = connect::admin(global)?.policy_history().await?;
+    if !names.is_empty() {
+        revisions.retain_mut(|revision| narrow(revision, names));
+        if revisions.is_empty() {
+            let message = format!("no recent change concerns a policy named {}", names.join(" or "));
+            return Err(Failure::new(Code::NotFound, message));
+        }
+    }
+    show(global.output, &HistoryView::new(revisions))?;
     Ok(Code::Ok)
+}
+
+/// Removes all but the policies `names` from a revision. Returns whether it may concern one of them.
+fn narrow(PolicyRevision { record, edits, .. }: &mut PolicyRevision, names: &[String]) -> bool {
+    let mut is_listed = false;
+    for listed in [&mut record.added, &mut record.changed, &mut record.removed] {
+        listed.retain(|name| names.contains(name));
+        is_listed |= !listed.is_empty();
+    }
+    let Some(edits) = edits else { return is_listed || record.unlisted > 0 };
+    edits.retain(|edit| names.contains(&edit.name));
+    !edits.is_empty()
 }
 
 pub(super) async fn diff(global: &Global, args: DiffArgs) -> Outcome {

@@ -32,6 +32,10 @@ pub enum PolicyCommand {
     /// Print policies in the file format that `policy apply` reads
     Get(GetArgs),
     /// Show who changed which values and why, newest first
+    #[command(name = "log")]
+    History(LogArgs),
+    /// Like `History`, for all policies. The command line never produces it.
+    #[command(skip)]
     Log,
     /// Remove policies and discard the usage recorded under them
     Rm(RmArgs),
@@ -87,6 +91,13 @@ pub struct GetArgs {
     /// Print them as they were in this policy set; `policy log` lists the sets
     #[arg(id = "set", long = "version", value_name = "VERSION", value_parser = whole_in(1..=u64::MAX))]
     version: Option<u64>,
+}
+
+/// Arguments of `policy log`.
+#[derive(Debug, Args)]
+pub struct LogArgs {
+    /// Show only the changes to these policies [default: all]
+    names: Vec<String>,
 }
 
 /// Arguments of `policy rm`.
@@ -147,7 +158,8 @@ pub fn run(global: &Global, command: PolicyCommand) -> Outcome {
             Ok(Code::Ok)
         }),
         PolicyCommand::Get(args) => block_on(inspect::get(global, args)),
-        PolicyCommand::Log => block_on(inspect::log(global)),
+        PolicyCommand::History(args) => block_on(inspect::log(global, &args.names)),
+        PolicyCommand::Log => block_on(inspect::log(global, &[])),
         PolicyCommand::Diff(args) => block_on(inspect::diff(global, args)),
         PolicyCommand::Apply(args) => block_on(change::apply(global, args)),
         PolicyCommand::Rollback(args) => block_on(change::rollback(global, args)),
