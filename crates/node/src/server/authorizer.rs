@@ -18,6 +18,8 @@ use super::connections::Caller;
 
 const PLAINTEXT_REFUSAL: &str = "plaintext connection to a TLS port: this node requires TLS and authentication; give \
     the client the cluster's CA certificate (QUORATE_TLS_CA), and a token or a client certificate";
+const PLAINTEXT_PEER_REFUSAL: &str = "plaintext connection to a TLS port: the cluster requires TLS and authentication; \
+    start the calling node with --tls-ca, --tls-cert and --tls-key";
 
 /// Decides which calls are served.
 pub(crate) trait Authorizer: Send + Sync + 'static {
@@ -48,7 +50,9 @@ impl Service<Request<Body>> for Authorized {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         if self.is_tls_required && !request.extensions().get::<Caller>().is_some_and(|caller| caller.is_tls) {
-            return ready(Ok(Status::unauthenticated(PLAINTEXT_REFUSAL).into_http())).boxed();
+            let is_peer = request.uri().path().starts_with("/quorate.v1.Peer/");
+            let refusal = if is_peer { PLAINTEXT_PEER_REFUSAL } else { PLAINTEXT_REFUSAL };
+            return ready(Ok(Status::unauthenticated(refusal).into_http())).boxed();
         }
         match &self.authorizer {
             Some(authorizer) => authorizer.call(request, self.services.clone()).map(Ok).boxed(),

@@ -1,5 +1,8 @@
 //! Keeps a running node's certificates current: it reloads them when their files change, and on SIGHUP.
 
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
 use quorate_tls::{Tls, format_time};
 use tokio::signal::unix::Signal;
 
@@ -12,6 +15,13 @@ pub(super) fn start_reloading(tls: &NodeTls, hangups: Signal) {
         tokio::spawn(certificates.clone().watch());
     }
     tokio::spawn(reload_on_hangup(tls.certificates().cloned(), hangups));
+}
+
+/// Logs a warning if every user may read the private key at `key`.
+pub(super) fn warn_of_exposed_key(key: &Path) {
+    if key.metadata().is_ok_and(|file| file.permissions().mode() & 0o004 != 0) {
+        tracing::warn!(?key, "every user may read this node's private key; restrict it with `chmod o-r`");
+    }
 }
 
 fn log_state(tls: &NodeTls) {

@@ -92,6 +92,9 @@ async fn serve(
     let settings = config.settings;
     let listen = |kind| signal(kind).map_err(|error| format!("cannot listen for signals: {error}"));
     let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
+    if let Some(files) = &config.security.tls {
+        certificates::warn_of_exposed_key(&files.key);
+    }
     certificates::start_reloading(&tls, listen(SignalKind::hangup())?);
     let stop_signal = async move {
         tokio::select! {
