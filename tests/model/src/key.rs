@@ -197,6 +197,7 @@ impl Key {
     }
 
     /// Replaces or removes the override. With `top_up`, a token bucket whose capacity grows also gets the difference.
+    /// An override that has already ended is a removal, which tops nothing up.
     pub fn set_override(&mut self, value: Option<Override>, top_up: bool) {
         let (before, now) = (self.rule(), self.now);
         let value = value.filter(|value| value.until.is_none_or(|until| Time::from(until.0) > now));
@@ -204,6 +205,7 @@ impl Key {
         if let (Rule::TokenBucket { capacity: old, .. }, Rule::TokenBucket { capacity: new, .. }) =
             (before, self.rule())
             && top_up
+            && self.overridden.is_some()
         {
             self.usage.adjust(-(new.saturating_sub(old) as i64));
         }

@@ -72,7 +72,7 @@ impl History {
 
     fn set_override(&mut self, policy: usize, key: usize) {
         let value = self.random_override(policy, key);
-        let top_up = self.random.one_in(2) && value.until != Some(self.t());
+        let top_up = self.random.one_in(2);
         self.note_other_limit(policy, key);
         self.keys[policy][key].set_override(Some(value.clone()), top_up);
         let (id, value) = (self.policies[policy].id, Arc::new(value));
