@@ -243,6 +243,12 @@ faults! {
     EarlyGrantPastOverride,
     /// A snapshot omits the blocks of its keys. Breaks "It comes back".
     SnapshotOmitsBlocks,
+    /// A negative adjustment of a sliding counter takes its full amount from both windows. Breaks "Never over".
+    GiveBackCountedTwice,
+    /// A denial of a key that is already blocked starts its block again. Breaks "True waits".
+    DenialExtendsBlock,
+    /// Renewing an expired permit that has not been dropped yet makes it count again. Breaks "Never over".
+    RenewRevivesPermit,
 }
 
 impl Planted {

@@ -82,7 +82,9 @@ impl Permits {
 
     /// Moves a permit that is later than `cutoff` to `t`. Returns whether there is one.
     pub(super) fn renew(&mut self, receipt: Position, cutoff: Stamp, t: Stamp) -> bool {
-        self.prune(cutoff);
+        if !crate::planted!(RenewRevivesPermit) {
+            self.prune(cutoff);
+        }
         let Some((_, units)) = self.remove(receipt) else { return false };
         self.add(receipt, t, units);
         true

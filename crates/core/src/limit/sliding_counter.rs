@@ -114,7 +114,8 @@ impl SlidingCounter {
     /// Takes up to `units` from the current window's count, and the rest from the previous window's.
     pub(super) fn give_back(self, state: Counts, t: Stamp, units: u64) -> Counts {
         let Counts { window, prev, curr } = self.at(state, t);
-        Counts { window, prev: prev.saturating_sub(units.saturating_sub(curr)), curr: curr.saturating_sub(units) }
+        let rest = if crate::planted!(GiveBackCountedTwice) { units } else { units.saturating_sub(curr) };
+        Counts { window, prev: prev.saturating_sub(rest), curr: curr.saturating_sub(units) }
     }
 
     /// Returns the time in microseconds at which the key has fully recovered, or 0 if both counts are 0.

@@ -18,6 +18,9 @@ impl Shard {
     ) -> Option<Micros> {
         let resolved = &resolved[usize::from(answer.ordinal)];
         let span = self.terms(resolved).block_after(answer)?;
+        if crate::planted!(DenialExtendsBlock) {
+            return Some(span);
+        }
         self.view_state(resolved, t).blocked_until(t).is_none().then_some(span)
     }
 
