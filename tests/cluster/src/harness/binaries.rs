@@ -44,7 +44,13 @@ pub(crate) fn without_quorate_env(mut command: Command) -> Command {
 /// Returns a command for the cargo that started this process, or else for the one on the path. Without rustup's proxy
 /// or its environment, a dependency's `rust-toolchain` file would select the compiler for that dependency.
 pub(crate) fn cargo() -> Command {
-    Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
+    let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    // Cargo sets these for the test. ring's build script watches them, so it and its dependents would be rebuilt.
+    let describes_package = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+    for (name, _) in std::env::vars_os().filter(|(name, _)| describes_package(&name.to_string_lossy())) {
+        cargo.env_remove(name);
+    }
+    cargo
 }
 
 fn build() -> BTreeMap<String, PathBuf> {
