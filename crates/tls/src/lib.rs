@@ -18,8 +18,6 @@ mod identity;
 pub mod issue;
 mod pem;
 mod reload;
-#[cfg(test)]
-mod tests;
 mod time;
 
 pub use certificate::{CertificateInfo, inspect};

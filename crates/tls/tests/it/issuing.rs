@@ -4,8 +4,8 @@ use std::fs;
 use std::time::Duration;
 
 use super::{HOST, Pki, assert_fails, handshake};
-use crate::issue::{self, Authority, Request};
-use crate::{Role, Tls, inspect};
+use quorate_tls::issue::{self, Authority, Request};
+use quorate_tls::{Role, Tls, inspect};
 
 #[cfg(unix)]
 #[test]

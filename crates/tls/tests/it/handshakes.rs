@@ -4,7 +4,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio_rustls::TlsAcceptor;
 
 use super::{HOST, Pki, assert_fails, handshake};
-use crate::{Cause, HandshakeError, Role};
+use quorate_tls::{Cause, HandshakeError, Role};
 
 #[tokio::test]
 async fn client_certificate_is_optional_and_every_host_is_accepted() {

@@ -1,5 +1,7 @@
 //! Tests of whole files and handshakes, and their helpers.
 
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
 mod handshakes;
 mod identities;
 mod issuing;
@@ -11,8 +13,8 @@ use std::path::{Path, PathBuf};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_rustls::TlsAcceptor;
 
-use crate::issue::{Authority, CA_VALIDITY, Pair, Request};
-use crate::{HandshakeError, Identity, Role, Tls};
+use quorate_tls::issue::{Authority, CA_VALIDITY, Pair, Request};
+use quorate_tls::{HandshakeError, Identity, Role, Tls};
 
 const HOST: &str = "a.test";
 
@@ -52,7 +54,7 @@ impl Pki {
 
     /// Issues a certificate that is valid between two times, given in seconds from now.
     fn valid_between(&self, role: Role, from: i64, until: i64) -> Pair {
-        let (not_before, not_after) = (crate::now() + from, crate::now() + until);
+        let (not_before, not_after) = (quorate_tls::now() + from, quorate_tls::now() + until);
         self.authority
             .issue(&Request { hosts: vec![HOST.into()], not_before, not_after, ..Request::new("a", role) })
             .unwrap()

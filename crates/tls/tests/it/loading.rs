@@ -7,8 +7,8 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
 use super::{HOST, Pki, assert_fails, handshake};
-use crate::issue::Authority;
-use crate::{Error, Role, Tls};
+use quorate_tls::issue::Authority;
+use quorate_tls::{Error, Role, Tls};
 
 /// Returns a file that openssl wrote.
 fn fixture(name: &str) -> String {

@@ -2,7 +2,7 @@
 
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, SanType};
 
-use crate::{Identity, IdentityError, Role};
+use quorate_tls::{Identity, IdentityError, Role};
 
 fn identity(name: &str, unit: &str, uris: &[&str]) -> Result<(String, Role, Vec<String>), IdentityError> {
     let mut params = CertificateParams::default();

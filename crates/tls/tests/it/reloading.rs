@@ -6,7 +6,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
 use super::{HOST, Pki, assert_fails, handshake};
-use crate::{Role, Tls};
+use quorate_tls::{Role, Tls};
 
 fn name(tls: &Tls) -> String {
     tls.certificate().unwrap().identity.unwrap().name
