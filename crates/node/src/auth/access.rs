@@ -3,8 +3,6 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use futures::FutureExt as _;
-use futures::future::BoxFuture;
 use http::Extensions;
 use quorate_core::Stamp;
 use quorate_proto::v1::AuditEntry;
@@ -97,17 +95,16 @@ impl Access {
 
     /// Returns a future that resolves once the caller's token has been revoked or has expired, or `None` if the caller
     /// has no token.
-    pub(crate) fn ended(&self) -> Option<BoxFuture<'static, Status>> {
+    pub(crate) fn ended(&self) -> Option<impl Future<Output = Status> + Send + Sync + use<>> {
         let (id, context) = (self.principal()?.token?, Arc::clone(&self.0.as_ref()?.context));
-        let ended = async move {
+        Some(async move {
             loop {
                 sleep(caps::TOKEN_CHECK_INTERVAL).await;
                 if let Err(refusal) = context.ensure_still_valid(id) {
                     return refusal;
                 }
             }
-        };
-        Some(ended.boxed())
+        })
     }
 
     /// Returns the caller's name in the audit log.

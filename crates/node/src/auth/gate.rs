@@ -230,7 +230,8 @@ impl Gate {
         call.headers.remove(AUTHORIZATION);
         let open = self.note_insecure(&call, principal.is_none());
         let access = Access::from(Admitted { context: self.context, principal, address: address(&call.extensions) });
-        let (body, ended) = (guard_request(body, access.ended()), access.ended());
+        let ended = || access.ended().map(|ended| ended.boxed());
+        let (body, ended) = (guard_request(body, ended()), ended());
         call.extensions.insert(access);
         let Ok(response) = services.oneshot(Request::from_parts(call, body)).await;
         response.map(|body| guard_response(body, ended, open))

@@ -10,14 +10,13 @@
 //!   to a client that does not read its answers.
 //! - If the stream has a share of the memory budget, answers are charged to it until they are read. A frame whose
 //!   answers would exceed the budget is rejected.
-//! - Every frame passes the caller's [`Screen`] before ingress. Once the caller's token has ended, no frame is read.
+//! - Every frame passes the caller's `Screen` before ingress. Once the caller's token has ended, no frame is read.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use futures::future::BoxFuture;
 use futures::{FutureExt as _, Stream};
 use quorate_core::ShardId;
 use quorate_core::caps::LIMITS_PER_CHECK;
@@ -61,14 +60,17 @@ pub(super) struct Pipeline {
     credentials: Credentials,
 }
 
+/// A future refusal. It is `Sync` because the public [`Frames`] is.
+type Refusal = Pin<Box<dyn Future<Output = Status> + Send + Sync>>;
+
 /// The state of the credentials with which a stream was opened.
 enum Credentials {
     /// The caller has no token.
     Lasting,
     /// The token is valid until the future resolves.
-    Valid(BoxFuture<'static, Status>),
+    Valid(Refusal),
     /// The token has ended. The frames in flight are answered until the future resolves.
-    Ending(BoxFuture<'static, Status>),
+    Ending(Refusal),
     Ended(Status),
 }
 
@@ -133,7 +135,7 @@ impl Pipeline {
 
     /// Applies the caller's rights to the frames.
     pub(super) fn with_access(self, access: Access) -> Pipeline {
-        let credentials = access.ended().map_or(Credentials::Lasting, Credentials::Valid);
+        let credentials = access.ended().map_or(Credentials::Lasting, |ended| Credentials::Valid(Box::pin(ended)));
         Pipeline { screen: Screen::new(access), credentials, ..self }
     }
 
@@ -236,7 +238,7 @@ impl FrameHandler for Pipeline {
                 Credentials::Lasting => return Poll::Pending,
                 Credentials::Valid(ended) => {
                     let refusal = ready!(ended.poll_unpin(context));
-                    Credentials::Ending(sleep(caps::TOKEN_END_GRACE).map(|()| refusal).boxed())
+                    Credentials::Ending(Box::pin(sleep(caps::TOKEN_END_GRACE).map(|()| refusal)))
                 }
                 Credentials::Ending(grace) => Credentials::Ended(ready!(grace.poll_unpin(context))),
                 Credentials::Ended(refusal) => return Poll::Ready(refusal.clone()),
