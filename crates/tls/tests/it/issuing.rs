@@ -40,7 +40,9 @@ fn invalid_requests_are_rejected() {
     for host in ["", "a:7600", "https://a", "127.0.0.1:7600", "*.1.2.3.4", "[a]", "ä.test"] {
         assert_fails(ca.node("a", &[host]), "is not a valid host");
     }
-    assert_fails(ca.issue(&Request { policies: vec!["a".into()], ..Request::new("a", Role::Admin) }), "only the role");
+    let mut restricted_admin = Request::new("a", Role::Admin);
+    restricted_admin.policies = vec!["a".into()];
+    assert_fails(ca.issue(&restricted_admin), "only the role");
     assert!(!format!("{ca:?}").contains("PRIVATE"));
 }
 
@@ -48,7 +50,8 @@ fn invalid_requests_are_rejected() {
 fn certificate_has_its_patterns_and_ends_with_its_ca() {
     let dir = tempfile::tempdir().unwrap();
     let ca = issue::init_valid_for(dir.path(), Duration::from_secs(3_600)).unwrap();
-    let request = Request { policies: vec!["shop-*".into()], ..Request::new("shop", Role::Client) };
+    let mut request = Request::new("shop", Role::Client);
+    request.policies = vec!["shop-*".into()];
     ca.issue(&request).unwrap().write(dir.path(), "shop").unwrap();
     let [ca, shop] = ["ca.crt", "shop.crt"].map(|name| inspect(dir.path().join(name)).unwrap().remove(0));
     assert_eq!((ca.is_ca, shop.is_ca, shop.not_after, &shop.issuer), (true, false, ca.not_after, &ca.subject));

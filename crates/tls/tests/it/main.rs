@@ -54,10 +54,10 @@ impl Pki {
 
     /// Issues a certificate that is valid between two times, given in seconds from now.
     fn valid_between(&self, role: Role, from: i64, until: i64) -> Pair {
-        let (not_before, not_after) = (quorate_tls::now() + from, quorate_tls::now() + until);
-        self.authority
-            .issue(&Request { hosts: vec![HOST.into()], not_before, not_after, ..Request::new("a", role) })
-            .unwrap()
+        let mut request = Request::new("a", role);
+        request.hosts = vec![HOST.into()];
+        (request.not_before, request.not_after) = (quorate_tls::now() + from, quorate_tls::now() + until);
+        self.authority.issue(&request).unwrap()
     }
 }
 
