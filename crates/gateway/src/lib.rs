@@ -1,0 +1,1 @@
+//! A stateless gateway in front of a Quorate cluster.

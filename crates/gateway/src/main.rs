@@ -1,0 +1,3 @@
+//! The `quorate-gateway` program.
+
+fn main() {}
