@@ -1,6 +1,7 @@
 //! The comparison's contenders: the servers to start, and one round of measurements on them.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::ValueEnum;
 
@@ -9,6 +10,9 @@ use crate::keys::KeySequence;
 use crate::measure::{Caller, Measured, Timing, measure};
 use crate::servers::{Servers, is_installed};
 use crate::{echo, quorate, redis, throttlecrab};
+
+/// Minimum warm-up of the first case on a Quorate cluster, whose leaders are still moving to their places.
+const CLUSTER_WARM_UP: Duration = Duration::from_secs(4);
 
 /// The settings that all rounds share.
 pub(crate) struct Setup {
@@ -87,8 +91,9 @@ impl Contender {
                 DENIALS,
                 DENIALS_UNCACHED,
             ],
+            // The case that is compared with TLS comes first, so that both clusters have the same history.
             Contender::QuorateEscrow => {
-                &[ESCROW_1, ESCROW_1000_PER_S, ESCROW_10000_PER_S, ESCROW_50_CLIENTS, ESCROW_64]
+                &[ESCROW_50_CLIENTS, ESCROW_64, ESCROW_1, ESCROW_1000_PER_S, ESCROW_10000_PER_S]
             }
             Contender::QuorateTls => &[TLS_50_CLIENTS],
             Contender::QuorateTracked => &[TRACKED_50_CLIENTS, TRACKED_1024],
@@ -146,7 +151,7 @@ impl Contender {
 
     async fn round(self, setup: &Setup, cases: &[Case]) -> Result<Vec<(Case, Measured)>, String> {
         let servers = Servers::under(if self == Contender::QuorateTmpfs { &setup.tmpfs } else { &setup.disk })?;
-        let mut round = Round { servers, setup, results: Vec::new() };
+        let mut round = Round { servers, setup, first_warm_up: Duration::ZERO, results: Vec::new() };
         match self {
             Contender::Quorate
             | Contender::QuorateEscrow
@@ -179,6 +184,8 @@ impl Contender {
 struct Round<'a> {
     servers: Servers,
     setup: &'a Setup,
+    /// The minimum warm-up of the next case; zero once a case has run.
+    first_warm_up: Duration,
     results: Vec<(Case, Measured)>,
 }
 
@@ -187,6 +194,7 @@ impl Round<'_> {
         let loads = cases.iter().map(|case| case.load);
         let Setup { quorated, shards, .. } = self.setup;
         let (builder, addresses) = quorate::start(&mut self.servers, quorated, *shards, is_secure, loads).await?;
+        self.first_warm_up = CLUSTER_WARM_UP;
         for &case in cases {
             let clients = quorate::clients(&builder, &addresses, case).await?;
             self.measure(case, quorate::QuorateCaller::of(&clients, case)).await?;
@@ -207,7 +215,8 @@ impl Round<'_> {
     async fn measure<C: Caller>(&mut self, case: Case, callers: Vec<C>) -> Result<(), String> {
         let many = if case.load.has_zipf_keys() { &self.setup.zipf_keys } else { &self.setup.keys };
         let keys = if case.load.has_one_key() { KeySequence::one() } else { many.clone() };
-        let times = case.load.timing(self.setup.times);
+        let warm = self.setup.times.warm.max(std::mem::take(&mut self.first_warm_up));
+        let times = case.load.timing(Timing { warm, ..self.setup.times });
         let measured = measure(callers, case, &keys, times, &self.servers.pids()).await;
         let measured = measured.map_err(|problem| format!("{}: {problem}", case.name))?;
         self.results.push((case, measured));
