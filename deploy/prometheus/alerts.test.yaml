@@ -1,0 +1,133 @@
+# Run with `promtool test rules alerts.test.yaml`.
+rule_files: [alerts.yaml]
+evaluation_interval: 15s
+
+tests:
+  - name: a 16-second incident never fires
+    interval: 15s
+    input_series:
+      - series: quorate_refusals_total{job="quorate", instance="a", reason="overloaded"}
+        values: 0x8 400 450x60
+      - series: quorate_client_degraded_total{job="quorate-gateway", instance="g", policy="api", by="local"}
+        values: 0x8 400 450x60
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertstate="firing"}[15m])
+        eval_time: 15m
+        exp_samples: []
+
+  - name: lasting refusals fire, and resolve with the next scrape after their end
+    interval: 15s
+    input_series:
+      - series: quorate_refusals_total{job="quorate", instance="a", reason="overloaded"}
+        values: 0+10x20 200x20
+      - series: quorate_refusals_total{job="quorate", instance="a", reason="not_leader"}
+        values: 0+10x40
+    alert_rule_test:
+      - {alertname: QuorateRefuses, eval_time: 2m, exp_alerts: []}
+      - alertname: QuorateRefuses
+        eval_time: 2m15s
+        exp_alerts:
+          - exp_labels: {job: quorate, reason: overloaded, severity: critical}
+            exp_annotations: {summary: "Nodes refuse checks: overloaded"}
+      - {alertname: QuorateRefuses, eval_time: 5m15s, exp_alerts: []}
+
+  - name: nodes and gateways that are away
+    input_series:
+      - {series: 'up{job="quorate", instance="down"}', values: 0x5}
+      - {series: 'up{job="quorate", instance="restarted"}', values: 1 0 1x3}
+      - {series: 'quorate_member{job="quorate", instance="empty"}', values: 0x5}
+      - {series: 'up{job="quorate-gateway", instance="g1"}', values: 0x5}
+      - {series: 'quorate_gateway_ready{job="quorate-gateway", instance="g2"}', values: 0x5}
+      - {series: 'up{job="other", instance="x"}', values: 0x5}
+    alert_rule_test:
+      - alertname: QuorateNodeAway
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {job: quorate, instance: down, severity: warning}
+            exp_annotations: {summary: Node down is down or in no cluster}
+          - exp_labels: {job: quorate, instance: empty, severity: warning}
+            exp_annotations: {summary: Node empty is down or in no cluster}
+      - alertname: QuorateGatewayDown
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {job: quorate-gateway, instance: g1, severity: warning}
+            exp_annotations: {summary: Gateway g1 is down or not ready}
+          - exp_labels: {job: quorate-gateway, instance: g2, severity: warning}
+            exp_annotations: {summary: Gateway g2 is down or not ready}
+
+  - name: groups without a leader fire even if all their nodes are gone, and a failover does not
+    input_series:
+      - {series: 'quorate_shard_is_leader{job="quorate", instance="a", shard="1"}', values: 1 1 0x5}
+      - {series: 'quorate_shard_is_leader{job="quorate", instance="b", shard="1"}', values: 0 0 1x5}
+      - {series: 'quorate_shard_is_leader{job="quorate", instance="c", shard="2"}', values: 1 1 stale}
+      - {series: 'quorate_control_is_leader{job="quorate", instance="a"}', values: 1 1 0x5}
+    alert_rule_test:
+      - alertname: QuorateNoLeader
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {job: quorate, shard: "2", severity: critical}
+            exp_annotations: {summary: Shard 2 has no leader}
+          - exp_labels: {job: quorate, severity: critical}
+            exp_annotations: {summary: The control group has no leader}
+
+  - name: full shards and evictions, but not a replica that catches up
+    input_series:
+      - {series: 'quorate_shard_full_ratio{job="quorate", instance="a", shard="1"}', values: 0.95x10}
+      - {series: 'quorate_shard_full_ratio{job="quorate", instance="a", shard="2"}', values: 0.5x10}
+      - {series: 'quorate_shard_evictions_total{job="quorate", instance="a", shard="1"}', values: 0x3 7x6}
+      - {series: 'quorate_shard_evictions_total{job="quorate", instance="a", shard="2"}', values: 9x10}
+      - {series: 'quorate_shard_evictions_total{job="quorate", instance="b", shard="2"}', values: 0x3 9x6}
+    alert_rule_test:
+      - alertname: QuorateShardNearlyFull
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: quorate, shard: "1", severity: warning}
+            exp_annotations: {summary: Shard 1 is over 90% full}
+      - alertname: QuorateEvicts
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: quorate, shard: "1", severity: warning}
+            exp_annotations: {summary: Shard 1 has evicted keys within the last hour}
+
+  - name: warnings, certificates and rejected files
+    input_series:
+      - {series: 'quorate_warnings{job="quorate", instance="a"}', values: 1x10}
+      - {series: 'quorate_warnings{job="quorate", instance="b"}', values: 1 1 0x8}
+      - {series: 'quorate_tls_certificate_expiry_timestamp_seconds{job="quorate", instance="a"}', values: 86400x10}
+      - {series: 'quorate_tls_certificate_expiry_timestamp_seconds{job="quorate", instance="b"}', values: 864000x10}
+      - {series: 'quorate_tls_ca_expiry_timestamp_seconds{job="quorate", instance="c"}', values: 864000x10}
+      - {series: 'quorate_tls_reload_failed{job="quorate", instance="d"}', values: 1x10}
+      - {series: 'quorate_gateway_reload_failing{job="quorate-gateway", instance="g", file="rules"}', values: 1x10}
+    alert_rule_test:
+      - alertname: QuorateWarns
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: quorate, instance: a, severity: warning}
+            exp_annotations: {summary: "Node a has a disk, clock or network problem"}
+      - alertname: QuorateCertificate
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: quorate, instance: a, severity: warning}
+            exp_annotations: {summary: "A certificate of node a expires soon, or its new files were rejected"}
+          - exp_labels: {job: quorate, instance: c, severity: warning}
+            exp_annotations: {summary: "A certificate of node c expires soon, or its new files were rejected"}
+          - exp_labels: {job: quorate, instance: d, severity: warning}
+            exp_annotations: {summary: "A certificate of node d expires soon, or its new files were rejected"}
+      - alertname: QuorateGatewayReload
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: quorate-gateway, instance: g, file: rules, severity: warning}
+            exp_annotations: {summary: "Gateway g rejected its new rules files, and uses the previous ones"}
+
+  - name: a lasting fallback fires, and a full shard's degraded answers do not
+    input_series:
+      - series: quorate_client_degraded_total{job="shop", instance="s", policy="api", by="fail_open"}
+        values: 0+5x10
+      - series: quorate_client_degraded_total{job="shop", instance="s", policy="login", by="cluster"}
+        values: 0+5x10
+    alert_rule_test:
+      - alertname: QuorateFallback
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {job: shop, policy: api, severity: critical}
+            exp_annotations: {summary: Clients decide policy api without the cluster}
