@@ -1,0 +1,77 @@
+# Alerts for Quorate. They expect one job per cluster whose name starts with `quorate`, and another for its gateways.
+# docs/operations/metrics.md says what to do about each.
+#
+# Alerts about errors use `irate`, which sees only the last two scrapes. With `rate`, a short incident would stay in the
+# window for longer than `for`, and fire after it has ended.
+groups:
+  - name: quorate
+    rules:
+      - alert: QuorateNodeAway
+        expr: up{job=~"quorate.*", job!~".*gateway.*"} == 0 or quorate_member == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} is down or in no cluster"
+      - alert: QuorateNoLeader
+        # Any group seen within a day that has no leader now, even if all its nodes are down.
+        expr: >
+          count by (job, shard) (last_over_time(quorate_shard_is_leader[1d]))
+          unless count by (job, shard) (quorate_shard_is_leader == 1)
+          or count by (job) (last_over_time(quorate_control_is_leader[1d]))
+          unless count by (job) (quorate_control_is_leader == 1)
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ with $labels.shard }}Shard {{ . }}{{ else }}The control group{{ end }} has no leader"
+      - alert: QuorateRefuses
+        expr: sum by (job, reason) (irate(quorate_refusals_total{reason=~"overloaded|deadline|table_full"}[5m])) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Nodes refuse checks: {{ $labels.reason }}"
+      - alert: QuorateShardNearlyFull
+        expr: max by (job, shard) (quorate_shard_full_ratio) > 0.9
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Shard {{ $labels.shard }} is over 90% full"
+      - alert: QuorateEvicts
+        # Stays for an hour, because a single eviction may have let a key exceed its limit.
+        expr: increase((max by (job, shard) (quorate_shard_evictions_total))[1h:1m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Shard {{ $labels.shard }} has evicted keys within the last hour"
+      - alert: QuorateWarns
+        expr: quorate_warnings > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} has a disk, clock or network problem"
+      - alert: QuorateCertificate
+        # Shorten the week if your certificates live less than a month.
+        expr: >
+          quorate_tls_certificate_expiry_timestamp_seconds - time() < 7 * 86400
+          or quorate_tls_ca_expiry_timestamp_seconds - time() < 30 * 86400
+          or quorate_tls_reload_failed == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A certificate of node {{ $labels.instance }} expires soon, or its new files were rejected"
+      - alert: QuorateGatewayDown
+        expr: up{job=~"quorate.*gateway.*"} == 0 or quorate_gateway_ready == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Gateway {{ $labels.instance }} is down or not ready"
+      - alert: QuorateGatewayReload
+        expr: quorate_gateway_reload_failing == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Gateway {{ $labels.instance }} rejected its new {{ $labels.file }} files, and uses the previous ones"
+      - alert: QuorateFallback
+        expr: sum by (job, policy) (irate(quorate_client_degraded_total{by=~"local|fail_open"}[5m])) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Clients decide policy {{ $labels.policy }} without the cluster"

@@ -1,0 +1,41 @@
+{{- /*
+An upgrade reads these Secrets back, and so keeps them. `helm template` cannot, and makes new ones each time. They are
+immutable, so that applying its output again fails instead of replacing the CA of a running cluster.
+*/}}
+{{- $name := include "quorate.fullname" . }}
+{{- if and (eq .Values.tls.mode "generated") (not .Values.tls.generated.caSecret) }}
+{{- $data := (lookup "v1" "Secret" .Release.Namespace (include "quorate.tls.caSecret" .)).data }}
+{{- if not $data }}
+{{- /* Ed25519 is the only kind of key that Helm writes as PKCS#8, which `quorate cert` needs. */}}
+{{- $ca := genCAWithKey "Quorate CA" 3650 (genPrivateKey "ed25519") }}
+{{- $data = dict "ca.crt" (b64enc $ca.Cert) "ca.key" (b64enc $ca.Key) }}
+{{- end }}
+---
+apiVersion: v1
+kind: Secret
+metadata:
+  {{- include "quorate.metadata" (list . "tls" "-ca") | nindent 2 }}
+immutable: true
+data:
+  {{- toYaml $data | nindent 2 }}
+{{- end }}
+{{- $listenerSecret := include "quorate.tls.listenerSecret" . }}
+{{- if and $listenerSecret (not .Values.gateway.tls.secret) (ne .Values.tls.mode "certManager") }}
+{{- $data := (lookup "v1" "Secret" .Release.Namespace $listenerSecret).data }}
+{{- if not $data }}
+{{- /* This CA signs one certificate, and its key is discarded. RSA works with every proxy. */}}
+{{- $ca := genCA "Quorate gateway CA" 3650 }}
+{{- $hosts := include "quorate.serviceHosts" (list . "-gateway") | splitList "," | compact }}
+{{- $pair := genSignedCert (first $hosts) nil $hosts 3650 $ca }}
+{{- $data = dict "ca.crt" (b64enc $ca.Cert) "tls.crt" (b64enc $pair.Cert) "tls.key" (b64enc $pair.Key) }}
+{{- end }}
+---
+apiVersion: v1
+kind: Secret
+metadata:
+  {{- include "quorate.metadata" (list . "tls" "-gateway-listener") | nindent 2 }}
+type: kubernetes.io/tls
+immutable: true
+data:
+  {{- toYaml $data | nindent 2 }}
+{{- end }}

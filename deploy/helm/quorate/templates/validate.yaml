@@ -1,0 +1,23 @@
+{{- /* Refuses the combinations of values that the schema cannot describe well. It renders nothing. */}}
+{{- $gateway := .Values.gateway }}
+{{- if lt (int .Values.replicaCount) (int .Values.cluster.initialMembers) }}
+{{- fail "replicaCount is below cluster.initialMembers, so the cluster could not form; for a new, smaller cluster, lower both" }}
+{{- end }}
+{{- if and .Values.policies.prune (not .Values.policies.confirm) }}
+{{- fail "policies.prune removes policies and their charges; also set policies.confirm" }}
+{{- end }}
+{{- if $gateway.enabled }}
+{{- if and $gateway.envoy.config $gateway.envoy.configMap }}
+{{- fail "set either gateway.envoy.config or gateway.envoy.configMap" }}
+{{- end }}
+{{- if and $gateway.tokenSecret (eq .Values.tls.mode "disabled") }}
+{{- fail "gateway.tokenSecret has no effect, because tls.mode is disabled; remove it" }}
+{{- end }}
+{{- if and $gateway.tls.clientCaSecret (not (include "quorate.tls.listenerSecret" .)) }}
+{{- fail "gateway.tls.clientCaSecret needs TLS on the gateway; enable gateway.tls, and give it a certificate" }}
+{{- end }}
+{{- $issuesCertificate := and (has .Values.tls.mode (list "generated" "certManager")) (not $gateway.tokenSecret) }}
+{{- if and $issuesCertificate $gateway.forwardAuthRules (not (without $gateway.allowedPolicies "envoy/*")) }}
+{{- fail "the gateway may not charge the policies of gateway.forwardAuthRules; add them to gateway.allowedPolicies" }}
+{{- end }}
+{{- end }}

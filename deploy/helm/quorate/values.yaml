@@ -1,0 +1,185 @@
+# The chart's settings and their defaults. docs/operations/kubernetes.md explains how to install and operate it.
+
+nameOverride: ""
+# The prefix of all names. The nodes' addresses contain it, so it cannot change after the first install.
+fullnameOverride: ""
+clusterDomain: cluster.local
+
+image:
+  # Build the image from deploy/Dockerfile, and push it to your registry.
+  repository: quorate
+  # Defaults to the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# The number of nodes. Remove nodes from the cluster before you lower it.
+replicaCount: 3
+
+cluster:
+  # The first pods form the cluster, and the others join it. Do not change this after the first install.
+  initialMembers: 3
+  # The number of shards, which is fixed once the cluster has formed. 0 means one per initial member, at least 3.
+  shards: 0
+  # The replicas of each shard: 1, 3 or 5. This is fixed too.
+  replicas: 3
+  # Lets a pod that has lost its volume replace its former self, if a majority of the nodes is alive.
+  rejoin: true
+
+tls:
+  # generated:   the chart creates a CA, and an init container issues each pod's certificate.
+  # certManager: cert-manager issues the certificates.
+  # secrets:     you provide the certificates.
+  # disabled:    no TLS and no authentication. Whoever reaches a node has an admin's rights.
+  mode: generated
+  generated:
+    # A Secret with ca.crt and ca.key from `quorate cert init`, to use in place of a new CA. Tools that only render
+    # the chart, such as Argo CD, need it.
+    caSecret: ""
+  certManager:
+    # An issuer that fills in ca.crt and serves only this cluster. If it is empty, the chart creates a CA.
+    issuerRef: {}
+    duration: 2160h
+  # Secrets with ca.crt, tls.crt and tls.key, each for the role in its comment.
+  secrets:
+    node: ""      # node
+    gateway: ""   # client
+    policies: ""  # operator
+    backup: ""    # admin
+
+# A Job applies these after each change.
+policies:
+  # Policies by name, with the fields of docs/policies.md:
+  #   per-user: {algorithm: token_bucket, capacity: 200, refill: 100/m}
+  definitions: {}
+  # The text of a policy file, which may also have overrides: --set-file policies.file=policies.toml
+  file: ""
+  # Removes the cluster's other policies. It needs `confirm`.
+  prune: false
+  # Allows changes that forget charges, such as another algorithm.
+  confirm: false
+
+node:
+  # The text of a settings file: see deploy/node.toml. The chart sets the addresses, the data directory and TLS.
+  config: ""
+  persistence:
+    # Enough for three shards with a few million keys each.
+    size: 10Gi
+    # Choose SSDs. Empty means the default class.
+    storageClass: ""
+  # Half of the memory limit goes to shard state.
+  resources:
+    requests: {cpu: 500m, memory: 2Gi}
+    limits: {memory: 2Gi}
+  # How long a restarted node has to catch up before a rolling update stops the next one.
+  minReadySeconds: 15
+  # DoNotSchedule leaves a pod pending instead of putting it in the same zone, or on the same machine, as another.
+  spread: {zones: ScheduleAnyway, hosts: ScheduleAnyway}
+  extraEnv: []
+  podAnnotations: {}
+  podLabels: {}
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  priorityClassName: ""
+
+gateway:
+  enabled: true
+  replicaCount: 2
+  # The patterns of the policies that Envoy and forward auth may charge. HTTP callers act under their own tokens.
+  allowedPolicies: ["envoy/*"]
+  # A Secret whose key `token` replaces the gateway's certificate and `allowedPolicies`. Negative hits need a token
+  # with --allow-give-back.
+  tokenSecret: ""
+  # TLS on the HTTP and gRPC ports, unless tls.mode is disabled.
+  tls:
+    enabled: true
+    # A Secret with tls.crt and tls.key. If it is empty, the chart or cert-manager creates one.
+    secret: ""
+    # A Secret with ca.crt. If it is set, callers need a certificate from that CA.
+    clientCaSecret: ""
+  envoy:
+    # Files in the format of envoyproxy/ratelimit, by name. Each is a text or a map.
+    config: {}
+    # A ConfigMap with such files, to use in place of `config`.
+    configMap: ""
+  # The text of a file of forward auth rules.
+  forwardAuthRules: ""
+  service:
+    type: ClusterIP
+    annotations: {}
+  resources:
+    requests: {cpu: 250m, memory: 128Mi}
+    limits: {memory: 512Mi}
+  spread: {zones: ScheduleAnyway, hosts: ScheduleAnyway}
+  extraEnv: []
+  podAnnotations: {}
+  podLabels: {}
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  priorityClassName: ""
+
+backup:
+  enabled: false
+  schedule: "17 3 * * *"
+  # The number of backups to keep.
+  keep: 7
+  persistence:
+    # A claim to use in place of a new one. A new one outlives the release.
+    existingClaim: ""
+    size: 10Gi
+    storageClass: ""
+
+# The pods that apply policies, save backups and run `helm test`.
+jobs:
+  # Verifying a backup takes the memory of its largest shard.
+  resources:
+    requests: {cpu: 50m, memory: 64Mi}
+    limits: {memory: 1Gi}
+  podAnnotations: {}
+  podLabels: {}
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  priorityClassName: ""
+
+# Each list holds the NetworkPolicy peers that may connect. The chart's own pods always reach the nodes.
+networkPolicy:
+  enabled: true
+  clients:
+    - podSelector: {}
+  # Envoy's service and forward auth take no token, so list only your proxies and trusted services.
+  gatewayClients:
+    - podSelector: {}
+  monitoring:
+    - podSelector: {}
+    - namespaceSelector:
+        matchLabels: {kubernetes.io/metadata.name: monitoring}
+
+monitoring:
+  # These two need the Prometheus Operator. Give them the labels that your Prometheus selects.
+  serviceMonitor:
+    enabled: false
+    interval: 15s
+    labels: {}
+  rules:
+    enabled: false
+    labels: {}
+  # A ConfigMap for Grafana's dashboard sidecar.
+  dashboard:
+    enabled: false
+    labels: {grafana_dashboard: "1"}
+
+# These two meet the Pod Security Standard `restricted`, and apply to all pods.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
