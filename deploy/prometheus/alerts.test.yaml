@@ -32,6 +32,7 @@ tests:
       - {alertname: QuorateRefuses, eval_time: 5m15s, exp_alerts: []}
 
   - name: nodes and gateways that are away
+    interval: 1m
     input_series:
       - {series: 'up{job="quorate", instance="down"}', values: 0x5}
       - {series: 'up{job="quorate", instance="restarted"}', values: 1 0 1x3}
@@ -56,6 +57,7 @@ tests:
             exp_annotations: {summary: Gateway g2 is down or not ready}
 
   - name: groups without a leader fire even if all their nodes are gone, and a failover does not
+    interval: 1m
     input_series:
       - {series: 'quorate_shard_is_leader{job="quorate", instance="a", shard="1"}', values: 1 1 0x5}
       - {series: 'quorate_shard_is_leader{job="quorate", instance="b", shard="1"}', values: 0 0 1x5}
@@ -71,6 +73,7 @@ tests:
             exp_annotations: {summary: The control group has no leader}
 
   - name: full shards and evictions, but not a replica that catches up
+    interval: 1m
     input_series:
       - {series: 'quorate_shard_full_ratio{job="quorate", instance="a", shard="1"}', values: 0.95x10}
       - {series: 'quorate_shard_full_ratio{job="quorate", instance="a", shard="2"}', values: 0.5x10}
@@ -90,6 +93,7 @@ tests:
             exp_annotations: {summary: Shard 1 has evicted keys within the last hour}
 
   - name: warnings, certificates and rejected files
+    interval: 1m
     input_series:
       - {series: 'quorate_warnings{job="quorate", instance="a"}', values: 1x10}
       - {series: 'quorate_warnings{job="quorate", instance="b"}', values: 1 1 0x8}
@@ -120,6 +124,7 @@ tests:
             exp_annotations: {summary: "Gateway g rejected its new rules files, and uses the previous ones"}
 
   - name: a lasting fallback fires, and a full shard's degraded answers do not
+    interval: 1m
     input_series:
       - series: quorate_client_degraded_total{job="shop", instance="s", policy="api", by="fail_open"}
         values: 0+5x10
