@@ -6,7 +6,19 @@ use prost::Message as _;
 use prost_types::FileDescriptorSet;
 use prost_types::field_descriptor_proto::{Label, Type};
 
-const FILES: [&str; 9] = ["common", "checks", "topology", "admin", "control", "peer", "security", "keys", "keys_peer"];
+const FILES: [&str; 11] = [
+    "common",
+    "checks",
+    "topology",
+    "admin",
+    "control",
+    "peer",
+    "security",
+    "keys",
+    "keys_peer",
+    "monitoring",
+    "limits",
+];
 
 /// The requests in which an unknown field is an error, because ignoring it would store less than the caller asked for.
 const STRICT: [&str; 4] = ["PolicyApplyRequest", "PolicyCommitRequest", "TokenCreateRequest", "OverrideSetRequest"];

@@ -15,11 +15,13 @@ use crate::client::Client;
 use crate::dispatch::{Dispatcher, response_timeout};
 use crate::engine;
 use crate::error::{Error, ErrorKind};
+use crate::limits::Limits;
 use crate::local::denial_cache::DenialCache;
 use crate::local::fallback::{FallbackOverrides, Fallbacks};
 use crate::local::in_flight::InFlightLimit;
 use crate::telemetry::observe;
 use crate::transport::grpc::{Grpc, STILL_RESOLVING};
+use crate::transport::pool::Pool;
 use crate::transport::token::Token;
 use crate::transport::wire::Wire;
 
@@ -280,6 +282,17 @@ impl ClientBuilder {
     pub fn connect_lazily(self) -> Result<Client, Error> {
         let grpc = Arc::new(self.grpc.clone());
         self.connect_lazily_over(grpc, seed())
+    }
+
+    /// Creates a client for [calls with idempotency keys and handles](crate::limits). It uses only this builder's
+    /// endpoints, TLS settings and token, and connects at its first call.
+    ///
+    /// # Errors
+    /// Fails with [`ErrorKind::Invalid`] if the endpoints or the credentials are invalid.
+    pub fn limits(&self) -> Result<Limits, Error> {
+        let endpoints = address::endpoints(&self.endpoints)?;
+        self.grpc.credentials.validate()?;
+        Ok(Limits::new(Pool::new(endpoints, self.grpc.credentials.clone(), seed())))
     }
 
     /// Marks this client as running inside a node, on behalf of that node's callers. Other nodes then admit it even if

@@ -59,12 +59,26 @@ pub enum ErrorKind {
     Closed,
     /// The node violated the protocol. Either the versions are incompatible, or this is a bug worth reporting.
     Protocol,
+    /// A call of [`Limits`](crate::limits::Limits) has no credentials, or its token is invalid, revoked or expired.
+    Unauthenticated,
+    /// The idempotency key was already used for a different request. Use a new key for each request.
+    KeyReused,
+    /// The handle is damaged, of another kind, or not the caller's.
+    InvalidHandle,
+    /// The handle has expired, so its grant can no longer be corrected.
+    HandleExpired,
+    /// The handle was already used for a different request, such as a settlement before a refund.
+    HandleSpent,
+    /// The shard cannot remember another idempotency key or handle until older ones expire. Retry later.
+    IdempotencyFull,
+    /// The nodes or the cluster version are too old for the call. Upgrade the cluster.
+    Unsupported,
 }
 
 impl ErrorKind {
     /// Returns whether the same call may succeed if it is retried later.
     pub fn is_transient(self) -> bool {
-        self.is_unavailable() || matches!(self, Self::Ceiling | Self::Unfinished)
+        self.is_unavailable() || matches!(self, Self::Ceiling | Self::Unfinished | Self::IdempotencyFull)
     }
 
     /// Returns whether the cluster failed to decide in time, the case that a policy's
@@ -103,6 +117,13 @@ impl ErrorKind {
             Self::Unknown => "unknown",
             Self::Closed => "closed",
             Self::Protocol => "protocol",
+            Self::Unauthenticated => "unauthenticated",
+            Self::KeyReused => "key_reused",
+            Self::InvalidHandle => "invalid_handle",
+            Self::HandleExpired => "handle_expired",
+            Self::HandleSpent => "handle_spent",
+            Self::IdempotencyFull => "idempotency_full",
+            Self::Unsupported => "unsupported",
         }
     }
 }

@@ -33,6 +33,7 @@
 //! | record usage afterwards, or give it back | [`Client::adjust`] |
 //! | undo a charge | [`Client::refund`] |
 //! | clear a key's usage | [`Client::reset`] |
+//! | repeat or correct a call from another process | [`limits`] |
 //! | manage policies, overrides, nodes and shards | [`admin`] |
 //!
 //! # What the client does for you
@@ -137,6 +138,7 @@
 //   layer, identity, testing           middleware and the fake cluster
 //   admin                              the operator API
 //   builder, client                    the public handle
+//   limits                             unary calls with idempotency keys and handles
 //   calls                              the futures that the handle returns
 //   dispatch                           routing, retries, multi-shard checks and automatic refunds
 //   local                              the denial cache, the fallback and the in-flight limit
@@ -162,6 +164,7 @@ mod error;
 pub mod identity;
 #[cfg(feature = "tower")]
 pub mod layer;
+pub mod limits;
 mod local;
 mod queue;
 mod telemetry;

@@ -9,6 +9,7 @@ mod compat;
 pub mod convert;
 pub mod framing;
 pub mod problem;
+pub mod trailers;
 
 /// Version 1 of the protocol.
 #[allow(missing_docs, clippy::all, unreachable_pub)]
@@ -24,6 +25,12 @@ pub const CLUSTER: &str = "quorate-cluster";
 pub const AGREED: &str = "quorate-agreed";
 /// Metadata key that marks a client call made by a node on behalf of one of its own callers.
 pub const NODE: &str = "quorate-node";
+/// The value of `authorization` with which a caller gives up the rights of its connection's client certificate.
+pub const ANONYMOUS: &str = "Anonymous";
+/// The maximum length of an idempotency key, in bytes.
+pub const IDEMPOTENCY_KEY_BYTES: usize = 255;
+/// The maximum length of a handle's text, in bytes.
+pub const HANDLE_BYTES: usize = 4096;
 
 /// The generated `Shaped` impls, which the codec uses to count the parts of a message.
 mod shapes {

@@ -33,15 +33,20 @@ pub(super) struct Version(Option<u64>, Option<u64>);
 impl Credentials {
     /// Fails if no connection could be made with these settings.
     pub(crate) fn validate(&self) -> Result<(), Error> {
-        let is_encrypted = self.effective_tls().map_err(|why| Error::invalid(why.to_string()))?.is_some();
+        self.effective_tls().map_err(|why| Error::invalid(why.to_string()))?;
         let Some(token) = &self.token else { return Ok(()) };
-        if (!is_encrypted || self.may_fall_back) && !self.allows_plaintext_token {
+        if !self.may_send_token() {
             return Err(Error::invalid(
                 "the token would be sent in plaintext; configure TLS with `tls` or an https:// endpoint, or set \
                  `allow_plaintext_token`",
             ));
         }
         token.header().map(drop).map_err(Error::invalid)
+    }
+
+    /// Returns whether every connection is encrypted, or tokens may be sent in plaintext.
+    pub(crate) fn may_send_token(&self) -> bool {
+        ((self.tls.is_some() || self.is_https) && !self.may_fall_back) || self.allows_plaintext_token
     }
 
     fn effective_tls(&self) -> Result<Option<&Tls>, &quorate_tls::Error> {
@@ -79,6 +84,13 @@ impl Credentials {
         }
     }
 
+    /// Like [`refresh`](Self::refresh), but at most once per poll interval.
+    pub(crate) async fn refresh_if_due(&self) {
+        if self.is_poll_due() {
+            self.refresh().await;
+        }
+    }
+
     pub(super) fn can_change(&self) -> bool {
         self.tls.is_some() || self.token.is_some()
     }
@@ -91,9 +103,7 @@ impl Credentials {
     pub(super) async fn changed(&self, known: Version) {
         loop {
             sleep(caps::CREDENTIALS_POLL_INTERVAL).await;
-            if self.is_poll_due() {
-                self.refresh().await;
-            }
+            self.refresh_if_due().await;
             if self.version() != known {
                 return;
             }

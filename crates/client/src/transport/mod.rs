@@ -5,6 +5,7 @@ mod connection;
 pub(crate) mod credentials;
 pub(crate) mod dial;
 pub(crate) mod grpc;
+pub(crate) mod pool;
 mod resolve;
 mod rotate;
 pub(crate) mod token;

@@ -95,7 +95,7 @@ impl Token {
     }
 
     /// Reads the file or calls the provider, if there is one.
-    pub(super) async fn refresh(&self) {
+    pub(crate) async fn refresh(&self) {
         if self.0.provider.is_none() {
             return;
         }
@@ -108,7 +108,7 @@ impl Token {
     }
 
     /// Returns the `authorization` header, `None` before a provider's first call, or the reason why there is no value.
-    pub(super) fn header(&self) -> Result<Option<AsciiMetadataValue>, String> {
+    pub(crate) fn header(&self) -> Result<Option<AsciiMetadataValue>, String> {
         match &*self.lock() {
             State { header: None, problem: Some(problem), .. } => Err(problem.clone()),
             State { header, .. } => Ok(header.clone()),

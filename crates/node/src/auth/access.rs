@@ -67,6 +67,11 @@ impl Access {
         self.principal().is_some_and(Principal::has_patterns)
     }
 
+    /// Returns the patterns of the policies that the caller may use. If empty: all policies.
+    pub(crate) fn patterns(&self) -> Vec<String> {
+        self.principal().map(Principal::patterns).unwrap_or_default()
+    }
+
     /// Checks that the caller may perform `operation` under `policy`.
     pub(crate) fn permit(&self, operation: Operation, policy: &str) -> Result<(), Status> {
         self.permit_operation(operation).and_then(|()| self.permit_policy(policy))

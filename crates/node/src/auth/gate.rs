@@ -11,7 +11,7 @@ use http::request::Parts;
 use http::{Extensions, HeaderMap, Request, Response};
 use quorate_core::Stamp;
 use quorate_proto::v1::security_status::Mode;
-use quorate_proto::{NODE, v1};
+use quorate_proto::{ANONYMOUS, NODE, v1};
 use tokio::time::{Instant, sleep};
 use tonic::body::Body;
 use tonic::service::Routes;
@@ -132,15 +132,17 @@ impl Gate {
     }
 
     /// Returns the caller's principal, or `None` if it is anonymous and that is allowed. A token takes precedence over
-    /// a certificate.
+    /// a certificate, and so does a request to be anonymous.
     fn authenticate(&self, headers: &HeaderMap, extensions: &Extensions) -> Result<Option<Principal>, Failure> {
         if self.mode == AuthMode::Off {
             return Ok(None);
         }
-        if let Some(authorization) = headers.get(AUTHORIZATION) {
-            return self.verify_token(authorization.as_bytes()).map(Some);
-        }
-        match extensions.get::<Caller>().and_then(|caller| caller.certificate.as_deref()) {
+        let certificate = match headers.get(AUTHORIZATION) {
+            Some(authorization) if authorization == ANONYMOUS => None,
+            Some(authorization) => return self.verify_token(authorization.as_bytes()).map(Some),
+            None => extensions.get::<Caller>().and_then(|caller| caller.certificate.as_deref()),
+        };
+        match certificate {
             Some(Ok(identity)) => Ok(Some(Principal::of_certificate(identity))),
             _ if self.mode == AuthMode::Optional => Ok(None),
             Some(Err(problem)) => Err(Status::unauthenticated(format!("client certificate refused: {problem}")).into()),

@@ -56,6 +56,10 @@ impl Principal {
         !self.patterns.is_empty()
     }
 
+    pub(super) fn patterns(&self) -> Vec<String> {
+        self.patterns.iter().map(WildMatch::to_string).collect()
+    }
+
     pub(super) fn may(&self, operation: Operation) -> bool {
         self.operations.contains(operation)
     }

@@ -26,7 +26,7 @@ const TAG_AT: usize = ID_AT + 8;
 const TOKEN_BYTES: usize = TAG_AT + 8;
 
 /// Returns a MAC of `message` that only the cluster's nodes can compute. Each `purpose` has an independent key.
-pub(super) fn sign(state: &ControlState, purpose: &str, message: &[u8]) -> [u8; 32] {
+pub(crate) fn sign(state: &ControlState, purpose: &str, message: &[u8]) -> [u8; 32] {
     let mac = Hmac::<Sha256>::new_from_slice(&state.table_secret().0).expect("HMAC accepts a key of any length");
     mac.chain_update(purpose).chain_update([0]).chain_update(message).finalize().into_bytes().into()
 }

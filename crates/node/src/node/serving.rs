@@ -8,6 +8,8 @@ use futures::future::BoxFuture;
 use quorate_core::Stamp;
 use quorate_proto::v1;
 use quorate_proto::v1::keys_server::KeysServer;
+use quorate_proto::v1::limits_server::LimitsServer;
+use quorate_proto::v1::monitoring_server::MonitoringServer;
 use quorate_proto::v1::versions_server::VersionsServer;
 use tokio::net::TcpListener;
 use tonic::service::Routes;
@@ -17,7 +19,8 @@ use super::peer::Peers;
 use crate::auth::{AuthMode, Gate};
 use crate::metrics::SecurityReading;
 use crate::services::admin::{self, Cluster};
-use crate::services::{Admin, Checks, Keys, Topology, routes};
+use crate::services::monitoring::Monitoring;
+use crate::services::{Admin, Checks, Keys, Limits, Topology, routes};
 use crate::tls::NodeTls;
 use crate::{caps, server};
 
@@ -64,13 +67,25 @@ impl Node {
         let versions =
             VersionsServer::new(Admin::new(Arc::clone(&node))).max_decoding_message_size(caps::ADMIN_MESSAGE_BYTES);
         let keys = KeysServer::new(self.keys()).max_decoding_message_size(caps::ADMIN_MESSAGE_BYTES);
+        let limits = LimitsServer::new(self.limits()).max_decoding_message_size(caps::LIMITS_MESSAGE_BYTES);
         let all = routes(checks, topology, Admin::new(Arc::clone(&node)), Peers::new(Arc::clone(&node)), &self.health);
-        admin::add_services(all.add_service(versions).add_service(keys), &node, Arc::clone(&self.env.random))
+        let monitoring = MonitoringServer::new(Monitoring::new(Arc::clone(&node)));
+        let all = all.add_service(monitoring.max_decoding_message_size(caps::CLIENT_MESSAGE_BYTES));
+        admin::add_services(
+            all.add_service(versions).add_service(keys).add_service(limits),
+            &node,
+            Arc::clone(&self.env.random),
+        )
     }
 
     /// Returns the service for operations on single keys.
     pub fn keys(&self) -> Keys<Node> {
         Keys::new(self.shared(), Arc::clone(&self.ingress))
+    }
+
+    /// Returns the service for calls with idempotency keys and handles.
+    pub fn limits(&self) -> Limits<Node> {
+        Limits::new(self.keys(), Arc::clone(&self.env.random))
     }
 
     /// Returns the node's TLS state.

@@ -198,6 +198,8 @@ fn decision_to_wire(decision: &quorate_client::Decision, snapshot: &TopologySnap
         retry_after_us: one.retry_after.map(us),
         delay_us: one.delay.map(us),
         permit: permit(one, snapshot),
+        cost: one.cost,
+        receipt: Some(receipt_to_wire(&one.receipt)),
     };
     v1::CheckResponse {
         allowed: decision.allowed,

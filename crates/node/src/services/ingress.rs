@@ -9,16 +9,18 @@ use std::sync::Arc;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_core::{
-    CommandGroup, Epoch, Fingerprint, Micros, NodeId, Operation, PolicyId, PolicySet, RingSecret, ShardId, TableSecret,
+    Command, CommandGroup, Epoch, Fingerprint, IdempotencyKey, Micros, NodeId, Operation, PolicyId, PolicySet,
+    RingSecret, ShardId, TableSecret,
 };
-use quorate_proto::convert::{UnpackError, unpack_head, unpack_items};
+use quorate_proto::convert::{UnpackError, Unpacked, unpack_head, unpack_items};
 use quorate_proto::v1::{self, ErrorCode};
 use tokio::sync::mpsc;
 
+use super::node_command;
 use crate::caps;
 use crate::clock::{Clock, Monotonic};
 use crate::hot_keys::{HotKeys, KeyCollector};
-use crate::metrics::Refusals;
+use crate::metrics::{DecisionLatency, Refusals};
 use crate::sequencer::{Failure, Reply, ReplySlot, Sequencer, Submission};
 
 /// The part of the control state that ingress needs.
@@ -61,6 +63,7 @@ pub struct Ingress {
     clock: Arc<dyn Clock>,
     refusals: Refusals,
     hot_keys: Arc<HotKeys>,
+    latency: Arc<DecisionLatency>,
 }
 
 /// The reason why ingress rejects a key in a frame.
@@ -75,7 +78,8 @@ impl Ingress {
     /// Creates an ingress that rejects all frames until [`Ingress::set_view`] is called.
     pub fn new(clock: Arc<dyn Clock>) -> Ingress {
         let (view, handles) = (ArcSwapOption::empty(), ArcSwap::default());
-        Ingress { view, handles, clock, refusals: Refusals::default(), hot_keys: Arc::default() }
+        let latency = DecisionLatency::new(Arc::clone(&clock));
+        Ingress { view, handles, clock, latency, refusals: Refusals::default(), hot_keys: Arc::default() }
     }
 
     /// Sets whether the sampled denial log names the keys. By default it does not.
@@ -86,6 +90,11 @@ impl Ingress {
     /// Returns the counts of the keys that this node has decided.
     pub(super) fn hot_keys(&self) -> &HotKeys {
         &self.hot_keys
+    }
+
+    /// Returns the latencies of the decisions that this node has answered.
+    pub(crate) fn latency(&self) -> &DecisionLatency {
+        &self.latency
     }
 
     /// Returns the node's monotonic time.
@@ -160,6 +169,34 @@ impl Ingress {
         to: &mpsc::UnboundedSender<Reply>,
         refused: &[u32],
     ) -> Result<(), v1::Error> {
+        self.submit_edited(frame, from, to, |mut unpacked| {
+            if !refused.is_empty() {
+                let refused: BTreeSet<u32> = refused.iter().copied().collect();
+                unpacked.commands.retain(|(place, _)| !refused.contains(place));
+                unpacked.operations.retain(|(place, _)| !refused.contains(place));
+            }
+            Ok(unpacked)
+        })
+    }
+
+    /// Like [`submit`](Self::submit), for a node's own frame of one command, whose answer is stored under `record`.
+    pub(super) fn submit_once(
+        &self,
+        frame: &v1::Frame,
+        record: Option<IdempotencyKey>,
+        to: &mpsc::UnboundedSender<Reply>,
+    ) -> Result<(), v1::Error> {
+        self.submit_edited(frame, None, to, |unpacked| node_command::wrap(unpacked, record))
+    }
+
+    /// Validates a frame, and submits what `edit` makes of its commands.
+    fn submit_edited(
+        &self,
+        frame: &v1::Frame,
+        from: Option<IpAddr>,
+        to: &mpsc::UnboundedSender<Reply>,
+        edit: impl FnOnce(Unpacked) -> Result<Unpacked, v1::Error>,
+    ) -> Result<(), v1::Error> {
         let view = self.view.load();
         let Some(view) = &*view else {
             return Err(error(
@@ -198,7 +235,7 @@ impl Ingress {
             keys.push(table, key);
             Ok(Fingerprint { ring, table })
         });
-        let mut unpacked = unpacked.map_err(|problem| {
+        let unpacked = unpacked.map_err(|problem| {
             with_epoch(match problem {
                 UnpackError::Malformed(problem) => error(ErrorCode::Invalid, problem.to_string()),
                 UnpackError::Key { place, error: KeyRejection::WrongShard } => {
@@ -216,11 +253,7 @@ impl Ingress {
                 }
             })
         })?;
-        if !refused.is_empty() {
-            let refused: BTreeSet<u32> = refused.iter().copied().collect();
-            unpacked.commands.retain(|(place, _)| !refused.contains(place));
-            unpacked.operations.retain(|(place, _)| !refused.contains(place));
-        }
+        let mut unpacked = edit(unpacked)?;
         if !unpacked.operations.is_empty() && !handle.sequencer.accepts_operations() {
             unpacked.downgrade();
             if !unpacked.operations.is_empty() && handle.sequencer.reader().is_upgrading() {
@@ -237,6 +270,7 @@ impl Ingress {
             return Ok(());
         }
         let reply = reply.counting(keys.finish(frame, &self.hot_keys, arrived));
+        let reply = reply.timed(self.latency.start(arrived, applied));
         let first = head.first || head.frame.is_none();
         let group = CommandGroup { frame: head.frame, commands: unpacked.commands };
         let submission = Submission { group, from, arrived, deadline, first, reply };
@@ -244,15 +278,16 @@ impl Ingress {
         Ok(())
     }
 
-    /// Submits operations of the node's own, outside any session. Exactly one reply is sent to `to`.
-    pub(super) fn submit_operations(
+    /// Submits commands and operations of the node's own, outside any session. Exactly one reply is sent to `to`.
+    pub(super) fn submit_own(
         &self,
         handle: &ShardHandle,
+        commands: Vec<(u32, Command)>,
         operations: Vec<(u32, Operation)>,
         timeout: Micros,
         to: mpsc::UnboundedSender<Reply>,
     ) {
-        let (arrived, group) = (self.now(), CommandGroup { frame: None, commands: Vec::new() });
+        let (arrived, group) = (self.now(), CommandGroup { frame: None, commands });
         let deadline = Monotonic(arrived.0.saturating_add(timeout.0));
         let reply = ReplySlot::new(0, handle.sequencer.shard(), to);
         let submission = Submission { group, from: None, arrived, deadline, first: true, reply };

@@ -22,6 +22,7 @@ use crate::sequencer::{Failure, Reply};
 use crate::services::admin::Cluster;
 use crate::services::errors::JOINING;
 use crate::services::ingress::{ShardHandle, error, upgrading};
+use crate::services::node_command;
 
 impl<C: Cluster> Keys<C> {
     /// Answers a request from this node or another.
@@ -56,6 +57,7 @@ impl<C: Cluster> Keys<C> {
                 self.ingress.submit(&v1::Frame { budget_us: budget.0 as u64, ..frame }, None, &to)?;
                 reply.answers = pack_answers(0, shard, &self.answers(shard, replies, budget).await?).into_vec();
             }
+            Call::Command(command) => reply = self.run_command(&*led()?, command, budget).await?,
             Call::Overrides(request) => reply.changes = self.change_overrides(&state, led()?, request, budget).await?,
             Call::List(request) => {
                 let now = self.cluster.now();
@@ -82,6 +84,31 @@ impl<C: Cluster> Keys<C> {
             }
         }
         Ok(reply)
+    }
+
+    /// Executes a command of the `Limits` service.
+    async fn run_command(
+        &self,
+        handle: &ShardHandle,
+        command: v1::NodeCommand,
+        budget: Micros,
+    ) -> Result<v1::KeysReply, v1::Error> {
+        let shard = handle.sequencer.shard();
+        if !handle.sequencer.accepts_operations() {
+            return Err(upgrading(shard));
+        }
+        let record = command.record.as_ref().map(node_command::record_from_wire).transpose()?;
+        let (to, replies) = mpsc::unbounded_channel();
+        match command.command {
+            Some(v1::node_command::Command::Frame(frame)) => {
+                self.ingress.submit_once(&v1::Frame { budget_us: budget.0 as u64, ..frame }, record, &to)?;
+            }
+            other => {
+                let unpacked = node_command::wrap(node_command::unpack_correction(other.as_ref())?, record)?;
+                self.ingress.submit_own(handle, unpacked.commands, unpacked.operations, budget, to);
+            }
+        }
+        Ok(node_command::reply(shard, &self.answers(shard, replies, budget).await?))
     }
 
     /// Waits for the reply to a frame.
@@ -136,7 +163,7 @@ impl<C: Cluster> Keys<C> {
             return Ok(outcomes);
         }
         let (to, replies) = mpsc::unbounded_channel();
-        self.ingress.submit_operations(&handle, operations, budget, to);
+        self.ingress.submit_own(&handle, Vec::new(), operations, budget, to);
         for result in self.answers(shard, replies, budget).await? {
             let Some(outcome) = outcomes.get_mut(result.place as usize) else { continue };
             match (result.answer, &mut outcome.change) {

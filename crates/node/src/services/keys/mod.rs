@@ -12,7 +12,7 @@ mod inspect;
 mod local;
 mod operations;
 mod overrides;
-mod route;
+pub(super) mod route;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -20,13 +20,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use prost::Message;
-use quorate_core::{Policy, PolicyOptions, ShardVersion};
+use quorate_core::{Cost, Policy, PolicyOptions, ShardVersion, Stamp};
 use quorate_proto::capabilities::Capabilities;
 use quorate_proto::v1::{self, keys_server};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use self::operations::PermitChange;
+pub(super) use self::operations::UNCONFIRMED;
 use super::admin::Cluster;
 use super::errors::{JOINING, NO_CLUSTER, check_cluster_id};
 use super::ingress::Ingress;
@@ -35,6 +36,7 @@ use crate::auth::Access;
 use crate::caps;
 use crate::control::{ControlState, ShardInfo};
 use crate::server::memory_budget;
+use crate::server::per_address::Share;
 
 /// The `Keys` gRPC service.
 #[derive(Debug)]
@@ -43,12 +45,27 @@ pub struct Keys<C> {
     ingress: Arc<Ingress>,
 }
 
-/// One call of the service, on the node that received it.
-struct Call<C> {
+/// One call of this service or of `Limits`, on the node that received it.
+pub(super) struct Call<C> {
     keys: Keys<C>,
-    state: Arc<ControlState>,
-    access: Access,
-    deadline: Instant,
+    pub(super) state: Arc<ControlState>,
+    pub(super) access: Access,
+    pub(super) deadline: Instant,
+    /// The call's part of its caller's memory budget, which the last clone releases.
+    share: Option<Arc<Share>>,
+}
+
+impl<C> Clone for Call<C> {
+    fn clone(&self) -> Self {
+        let Call { keys, state, access, deadline, share } = self;
+        Call {
+            keys: keys.clone(),
+            state: Arc::clone(state),
+            access: access.clone(),
+            deadline: *deadline,
+            share: share.clone(),
+        }
+    }
 }
 
 impl<C> Clone for Keys<C> {
@@ -74,7 +91,11 @@ impl<C: Cluster> Keys<C> {
 
     /// Runs `handler` to its end, even if the caller goes away. Until then the request counts against the caller's
     /// memory budget.
-    async fn handle<Q: Message, A: Send + 'static, F: Future<Output = Result<A, Status>> + Send + 'static>(
+    pub(super) async fn handle<
+        Q: Message,
+        A: Send + 'static,
+        F: Future<Output = Result<A, Status>> + Send + 'static,
+    >(
         &self,
         request: Request<Q>,
         handler: impl FnOnce(Call<C>, Q) -> F,
@@ -87,13 +108,14 @@ impl<C: Cluster> Keys<C> {
         let cluster = state.cluster();
         check_cluster_id(&state.name, cluster, request.metadata())?;
         let deadline = Instant::now() + handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
-        let call = Call { keys: self.clone(), state, access: Access::of(request.extensions()), deadline };
         let mut share = memory_budget::share(request.extensions());
         if !share.as_mut().is_none_or(|share| share.resize(caps::CALL_BYTES + request.get_ref().encoded_len())) {
             let problem = "too many calls from your address are in progress; nothing was changed: retry with backoff";
             return Err(Status::resource_exhausted(problem));
         }
-        let ended = tokio::spawn(handler(call, request.into_inner()).inspect(move |_| drop(share))).await;
+        let (access, share) = (Access::of(request.extensions()), share.map(Arc::new));
+        let call = Call { keys: self.clone(), state, access, deadline, share };
+        let ended = tokio::spawn(handler(call, request.into_inner())).await;
         let mut response = Response::new(ended.map_err(|_| Status::unknown("the node stopped during the call"))??);
         if let Ok(cluster) = cluster.to_string().parse() {
             response.metadata_mut().insert(quorate_proto::CLUSTER, cluster);
@@ -105,7 +127,10 @@ impl<C: Cluster> Keys<C> {
 impl<C: Cluster> Call<C> {
     /// Returns what `validate` makes of the control state. Before it fails, it waits briefly for a newer state: the
     /// caller may just have applied a policy or upgraded the cluster through another node.
-    async fn validated<T>(&mut self, validate: impl Fn(&ControlState) -> Result<T, Status>) -> Result<T, Status> {
+    pub(super) async fn validated<T>(
+        &mut self,
+        validate: impl Fn(&ControlState) -> Result<T, Status>,
+    ) -> Result<T, Status> {
         let now = Instant::now();
         let give_up = now + caps::KEYS_CATCH_UP_TIMEOUT.min(self.deadline.saturating_duration_since(now) / 2);
         let mut problem = match validate(&self.state) {
@@ -126,15 +151,24 @@ impl<C: Cluster> Call<C> {
     }
 
     /// Returns the shard that owns `key`.
-    fn shard_of(&self, key: &str) -> Result<&ShardInfo, Status> {
-        let hash = self.state.ring_secret().hash(key.as_bytes());
+    pub(super) fn shard_of(&self, key: &str) -> Result<&ShardInfo, Status> {
+        self.shard_at(self.state.ring_secret().hash(key.as_bytes()))
+    }
+
+    /// Returns the shard that owns `hash` on the ring.
+    pub(super) fn shard_at(&self, hash: u64) -> Result<&ShardInfo, Status> {
         let owner = self.state.shards.iter().find(|shard| shard.arc.contains(hash));
         owner.ok_or_else(|| Status::internal("no shard owns the key"))
+    }
+
+    /// Returns the cluster's time.
+    pub(super) fn now(&self) -> Stamp {
+        self.keys.cluster.now()
     }
 }
 
 /// Returns the policy with this name, and its options.
-fn policy_named<'s>(state: &'s ControlState, name: &str) -> Result<(&'s Policy, &'s PolicyOptions), Status> {
+pub(super) fn policy_named<'s>(state: &'s ControlState, name: &str) -> Result<(&'s Policy, &'s PolicyOptions), Status> {
     let policy = state.policies.policies.iter().find(|policy| policy.name == name).ok_or_else(|| {
         let shown: String = name.chars().take(quorate_core::caps::POLICY_NAME_BYTES).collect();
         Status::not_found(format!("no policy is named {shown:?}; list the policies to see their names"))
@@ -155,8 +189,17 @@ fn check_key(key: &str) -> Result<(), Status> {
     Ok(())
 }
 
+/// Fails if an adjustment is too large.
+pub(super) fn check_units(units: i64) -> Result<(), Status> {
+    if units.unsigned_abs() > Cost::MAX.get() {
+        let problem = format!("cannot adjust by {units} units; the most is {} either way", Cost::MAX);
+        return Err(Status::invalid_argument(problem));
+    }
+    Ok(())
+}
+
 /// Fails if the cluster's version is too low for `feature`, a plural noun.
-fn require_upgrade(state: &ControlState, feature: &str) -> Result<(), Status> {
+pub(super) fn require_upgrade(state: &ControlState, feature: &str) -> Result<(), Status> {
     let (needed, actual) = (ShardVersion::ESCROW.get(), state.cluster_version);
     if actual < needed {
         return Err(Status::aborted(format!(

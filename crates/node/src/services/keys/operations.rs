@@ -7,13 +7,13 @@ use quorate_proto::v1::{self, keys_call};
 use tonic::Status;
 
 use super::route::{Repeat, Routed, mismatch, refusal};
-use super::{Call, check_key, policy_named, require_upgrade};
+use super::{Call, check_key, check_units, policy_named, require_upgrade};
 use crate::auth::{Action, Operation};
 use crate::control::ControlState;
 use crate::services::admin::Cluster;
 
 /// The audit log's note on a change that was sent but not confirmed.
-pub(super) const UNCONFIRMED: &str = "not confirmed, but possibly applied";
+pub(in crate::services) const UNCONFIRMED: &str = "not confirmed, but possibly applied";
 
 /// What to do with permits.
 #[derive(Clone, Copy)]
@@ -33,10 +33,7 @@ impl<C: Cluster> Call<C> {
         let v1::AdjustRequest { policy: name, key, units } = request;
         self.access.permit(if units < 0 { Operation::GiveBack } else { Operation::Charge }, &name)?;
         check_key(&key)?;
-        if units.unsigned_abs() > Cost::MAX.get() {
-            let problem = format!("cannot adjust by {units} units; the most is {} either way", Cost::MAX);
-            return Err(Status::invalid_argument(problem));
-        }
+        check_units(units)?;
         let find = |state: &ControlState| {
             require_upgrade(state, "adjustments")?;
             Ok(policy_named(state, &name)?.0.id)

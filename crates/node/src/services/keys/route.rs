@@ -18,30 +18,35 @@ use crate::transport::CallError;
 
 /// Whether a request may be sent again if the outcome of an attempt is unknown.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Repeat {
+pub(in crate::services) enum Repeat {
     Allowed,
     Never,
 }
 
 /// The outcome of a request to a shard's leader.
-pub(super) struct Routed {
-    pub(super) reply: Result<v1::KeysReply, Status>,
+pub(in crate::services) struct Routed {
+    pub(in crate::services) reply: Result<v1::KeysReply, Status>,
     /// True if an attempt that got no answer may have taken effect.
-    pub(super) had_lost_attempt: bool,
+    pub(in crate::services) had_lost_attempt: bool,
 }
 
 impl<C: Cluster> Call<C> {
     /// Returns the request for `call`, without a shard and a budget.
-    pub(super) fn request(&self, call: keys_call::Call) -> v1::KeysCall {
+    pub(in crate::services) fn request(&self, call: keys_call::Call) -> v1::KeysCall {
         v1::KeysCall { policy_version: self.state.policies.version.0, call: Some(call), ..v1::KeysCall::default() }
     }
 
-    pub(super) fn time_left(&self) -> Duration {
+    pub(in crate::services) fn time_left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
     /// Sends `request` to the leader of `shard`, and follows redirects until the call's deadline.
-    pub(super) async fn ask_leader(&self, shard: &ShardInfo, mut request: v1::KeysCall, repeat: Repeat) -> Routed {
+    pub(in crate::services) async fn ask_leader(
+        &self,
+        shard: &ShardInfo,
+        mut request: v1::KeysCall,
+        repeat: Repeat,
+    ) -> Routed {
         let mut nodes: Vec<NodeId> = shard.holders().collect();
         // A local replica knows the leader, and costs no round trip.
         nodes.sort_by_key(|node| Some(*node) != self.keys.cluster.me());
@@ -123,7 +128,7 @@ fn is_temporary(code: ErrorCode) -> bool {
 }
 
 /// Converts a shard's final refusal to a status.
-pub(super) fn refusal(error: &v1::Error) -> Status {
+pub(in crate::services) fn refusal(error: &v1::Error) -> Status {
     let code = match error.code() {
         ErrorCode::Invalid | ErrorCode::CostAboveMax => Code::InvalidArgument,
         ErrorCode::UnknownPolicy => Code::NotFound,
@@ -134,6 +139,6 @@ pub(super) fn refusal(error: &v1::Error) -> Status {
 }
 
 /// Returns the status for a reply that lacks what its request asked for.
-pub(super) fn mismatch() -> Status {
+pub(in crate::services) fn mismatch() -> Status {
     Status::internal("the reply of the shard's leader does not match the request")
 }

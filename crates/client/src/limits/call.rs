@@ -1,0 +1,160 @@
+//! Sends one call of the `Limits` service to whichever endpoint answers it.
+//!
+//! Every call is safe to repeat, through its idempotency key or its handle. So any failure that is not final leads to the
+//! next endpoint, in rounds, until the deadline.
+
+use std::collections::BTreeMap;
+
+use quorate_proto::v1::limits_client::LimitsClient;
+use rand::TryRng as _;
+use rand::rngs::SysRng;
+use tokio::time::{Instant, sleep_until, timeout_at};
+use tonic::metadata::{AsciiMetadataValue, MetadataValue};
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
+
+use super::Limits;
+use super::status::classify;
+use crate::backoff::Jitter;
+use crate::caps;
+use crate::error::{Error, ErrorKind, group_by_error};
+use crate::transport::grpc::{self, connection_error, status_message};
+use crate::transport::token::Token;
+
+/// The credentials under which a call acts.
+#[derive(Clone)]
+pub(super) enum Caller {
+    /// The builder's token or certificate.
+    Builder,
+    Token(Token),
+    Anonymous,
+}
+
+/// The failed attempts of one call.
+#[derive(Default)]
+struct Failures<'a> {
+    /// The latest error of each endpoint.
+    errors: BTreeMap<&'a String, String>,
+    /// The kind of the latest error of a node that could serve the call.
+    transient: Option<ErrorKind>,
+    /// Whether a node lacks the service.
+    is_unsupported: bool,
+    may_have_charged: bool,
+}
+
+impl Failures<'_> {
+    /// Records the status of an attempt, and returns its text. Fails if the status is final.
+    fn record(&mut self, status: &Status) -> Result<String, Error> {
+        let failure = classify(status);
+        self.may_have_charged |= failure.may_have_charged;
+        match failure.kind {
+            kind if failure.is_final => {
+                return Err(Error::new(kind, status_message(status)).charged(self.may_have_charged));
+            }
+            ErrorKind::Unsupported => self.is_unsupported = true,
+            kind => self.transient = Some(kind),
+        }
+        Ok(status_message(status))
+    }
+
+    fn into_error(self) -> Error {
+        let unserved = if self.is_unsupported { ErrorKind::Unsupported } else { ErrorKind::Unavailable };
+        let kind = self.transient.unwrap_or(unserved);
+        let errors = group_by_error(self.errors.iter().map(|(address, error)| (*address, error)));
+        let errors = if errors.is_empty() { "the deadline has passed" } else { &errors };
+        let advice = match (kind, self.may_have_charged) {
+            (ErrorKind::Unsupported, _) => "upgrade the nodes, which lack the service quorate.v1.Limits",
+            (_, true) => "it may have been executed; repeat it with the same idempotency key or handle",
+            (_, false) => "nothing was changed",
+        };
+        Error::new(kind, format!("no node completed the call ({errors}); {advice}")).charged(self.may_have_charged)
+    }
+}
+
+impl Limits {
+    /// Tries the endpoints until one succeeds, an error is final, or the deadline passes.
+    pub(super) async fn call<Q: Clone, A, F: Future<Output = Result<Response<A>, Status>>>(
+        &self,
+        message: Q,
+        send: impl Fn(LimitsClient<Channel>, Request<Q>) -> F,
+    ) -> Result<A, Error> {
+        let deadline = Instant::now() + self.deadline;
+        let late = |_| Error::new(ErrorKind::Deadline, "the token could not be read in time; nothing was changed");
+        let authorization = timeout_at(deadline, self.authorization()).await.map_err(late)??;
+        let (mut failures, mut jitter) = (Failures::default(), None);
+        for round in 1_u32.. {
+            for (index, address) in self.pool.round().take_while(|_| Instant::now() < deadline) {
+                let dial = self.pool.connect(index);
+                let dial_deadline = deadline.min(Instant::now() + caps::LIMITS_DIAL_TIMEOUT);
+                let error = match timeout_at(dial_deadline, dial.clone()).await {
+                    Err(_) => "no response to the connection attempt".to_owned(),
+                    Ok(Err(why)) => why.to_string(),
+                    Ok(Ok(channel)) => {
+                        // A node that hangs must leave time for the others.
+                        let share = (self.deadline / 2).max(caps::LIMITS_ATTEMPT_TIMEOUT_MIN);
+                        let attempt_deadline = deadline.min(Instant::now() + share);
+                        let request = request(message.clone(), authorization.clone(), attempt_deadline);
+                        let status = match timeout_at(attempt_deadline, send(LimitsClient::new(channel), request)).await
+                        {
+                            Ok(Ok(response)) => return Ok(response.into_inner()),
+                            Ok(Err(status)) => status,
+                            Err(_) => Status::deadline_exceeded("no response in time"),
+                        };
+                        if connection_error(&status).is_some() {
+                            self.pool.discard(index, &dial);
+                        }
+                        failures.record(&status)?
+                    }
+                };
+                failures.errors.insert(address, error);
+                self.pool.avoid(index);
+            }
+            let jitter = jitter.get_or_insert_with(|| Jitter::seeded(SysRng.try_next_u64().unwrap_or_default()));
+            let retry_at = Instant::now() + jitter.backoff(round + 3);
+            if retry_at >= deadline || (failures.transient.is_none() && round >= caps::LIMITS_ROUNDS) {
+                break;
+            }
+            sleep_until(retry_at).await;
+        }
+        Err(failures.into_error())
+    }
+
+    /// Returns the value of the `authorization` header, if the call needs one.
+    async fn authorization(&self) -> Result<Option<AsciiMetadataValue>, Error> {
+        let credentials = &self.pool.credentials;
+        credentials.refresh_if_due().await;
+        let token = match (&self.caller, &credentials.token) {
+            (Caller::Anonymous, _) => return Ok(Some(MetadataValue::from_static(quorate_proto::ANONYMOUS))),
+            (Caller::Builder, None) => return Ok(None),
+            (Caller::Builder, Some(token)) if token.header().is_ok_and(|header| header.is_some()) => token,
+            (Caller::Token(token), _) | (Caller::Builder, Some(token)) => {
+                token.refresh().await;
+                token
+            }
+        };
+        if !credentials.may_send_token() {
+            let text = "the token was not sent, because the connection to the cluster is not encrypted; leave the token \
+                        out, configure TLS, or allow plaintext tokens";
+            return Err(Error::new(ErrorKind::Unauthenticated, text));
+        }
+        token.header().map_err(|problem| Error::new(ErrorKind::Unauthenticated, problem))
+    }
+}
+
+fn request<Q>(message: Q, authorization: Option<AsciiMetadataValue>, deadline: Instant) -> Request<Q> {
+    let mut request = grpc::request(message);
+    if let Some(authorization) = authorization {
+        request.metadata_mut().insert("authorization", authorization);
+    }
+    request.set_timeout(deadline.saturating_duration_since(Instant::now()));
+    request
+}
+
+/// Returns an idempotency key that no other call has.
+pub(super) fn random_key() -> Result<String, Error> {
+    let mut bytes = [0; 16];
+    SysRng.try_fill_bytes(&mut bytes).map_err(|why| {
+        Error::invalid(format!("cannot generate an idempotency key ({why}); nothing was changed; pass a key"))
+    })?;
+    Ok(format!("{:032x}", u128::from_le_bytes(bytes)))
+}

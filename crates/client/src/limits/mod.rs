@@ -1,0 +1,225 @@
+//! Calls with idempotency keys and handles, for services that limit on behalf of others.
+//!
+//! [`Limits`] wraps the `quorate.v1.Limits` gRPC service. Unlike a [`Client`](crate::Client), it keeps no state about a
+//! call: another process can repeat the call with its idempotency key, or correct its grant with a [`Handle`]. In
+//! exchange, each call is a round trip of its own, and there are no leases, cached denials or fallbacks.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_proto::v1;
+
+use self::call::Caller;
+pub use self::principal::{Action, Principal};
+pub use self::results::{Checked, Handle, Renewed, Reserved};
+use self::results::{adjusted, decision};
+use crate::calls::adjust::Adjusted;
+use crate::caps;
+use crate::error::{Error, ErrorKind};
+use crate::time::to_micros;
+use crate::transport::pool::Pool;
+use crate::transport::token::Token;
+use crate::types::check_spec::{CheckSpec, limit};
+
+mod call;
+mod principal;
+mod results;
+mod status;
+
+/// A client of the `Limits` service, created by [`ClientBuilder::limits`](crate::ClientBuilder::limits).
+///
+/// Cloning is cheap, and all clones share their connections. So clone it to change the token, the idempotency key or the
+/// deadline for one call. A call fails over between the endpoints until its deadline, and is executed only once.
+///
+/// ```no_run
+/// # async fn f() -> Result<(), quorate_client::Error> {
+/// use quorate_client::{Client, limit};
+/// let limits = Client::builder().endpoints(["127.0.0.1:7600"]).limits()?;
+/// let reserved = limits.clone().idempotency_key("job-17").reserve(limit("tokens", "acme").cost(4_000), None).await?;
+/// if let Some(handle) = reserved.handle {
+///     limits.settle(&handle.text, &[2_500]).await?;
+/// }
+/// # Ok(()) }
+/// ```
+///
+/// # Errors
+///
+/// Besides the errors of a `Client`, calls fail with [`Unauthenticated`](ErrorKind::Unauthenticated),
+/// [`KeyReused`](ErrorKind::KeyReused), [`IdempotencyFull`](ErrorKind::IdempotencyFull) and
+/// [`Unsupported`](ErrorKind::Unsupported). Those that take a handle also fail with
+/// [`InvalidHandle`](ErrorKind::InvalidHandle), [`HandleExpired`](ErrorKind::HandleExpired) and
+/// [`HandleSpent`](ErrorKind::HandleSpent).
+#[derive(Clone)]
+pub struct Limits {
+    pool: Arc<Pool>,
+    caller: Caller,
+    idempotency_key: Option<Arc<str>>,
+    deadline: Duration,
+}
+
+#[allow(clippy::missing_errors_doc, reason = "the type's documentation lists the errors of all calls")]
+impl Limits {
+    pub(crate) fn new(pool: Pool) -> Limits {
+        let deadline = caps::LIMITS_TIMEOUT;
+        Limits { pool: Arc::new(pool), caller: Caller::Builder, idempotency_key: None, deadline }
+    }
+
+    /// Acts under `token`, instead of the builder's token and certificate.
+    #[must_use]
+    pub fn with_token(self, token: impl Into<Token>) -> Self {
+        Limits { caller: Caller::Token(token.into()), ..self }
+    }
+
+    /// Acts without credentials, even if the builder has a token or a certificate.
+    #[must_use]
+    pub fn anonymous(self) -> Self {
+        Limits { caller: Caller::Anonymous, ..self }
+    }
+
+    /// Sets the idempotency key: 1 to 255 bytes that identify one request of this principal. For 10 minutes, a repeat
+    /// of the request gets the first answer and changes nothing.
+    #[must_use]
+    pub fn idempotency_key(self, key: impl Into<String>) -> Self {
+        Limits { idempotency_key: Some(key.into().into()), ..self }
+    }
+
+    /// Sets the time limit for each call, including its retries. The default is 5 s and the maximum is five minutes.
+    #[must_use]
+    pub fn deadline(self, deadline: Duration) -> Self {
+        Limits { deadline: deadline.min(caps::LIMITS_TIMEOUT_MAX), ..self }
+    }
+
+    /// Checks one or several limits, all or nothing. A grant of a concurrency limit comes with [`Checked::permit`].
+    pub async fn check(&self, spec: impl Into<CheckSpec<'_>>) -> Result<Checked, Error> {
+        self.run_check(spec.into(), v1::LimitsCheckRequest::default()).await
+    }
+
+    /// Like [`check`](Self::check), and a grant also comes with [`Checked::refund`].
+    pub async fn check_refundable(&self, spec: impl Into<CheckSpec<'_>>) -> Result<Checked, Error> {
+        self.run_check(spec.into(), v1::LimitsCheckRequest { refundable: true, ..Default::default() }).await
+    }
+
+    /// Like [`check`](Self::check), but fails as invalid unless one of the policies is a concurrency limit.
+    pub async fn permit(&self, spec: impl Into<CheckSpec<'_>>) -> Result<Checked, Error> {
+        self.run_check(spec.into(), v1::LimitsCheckRequest { require_permit: true, ..Default::default() }).await
+    }
+
+    /// Charges an estimate that can be settled for `ttl`: one minute by default, and at most one hour. The keys must
+    /// belong to one shard.
+    pub async fn reserve(&self, spec: impl Into<CheckSpec<'_>>, ttl: Option<Duration>) -> Result<Reserved, Error> {
+        let mut spec = spec.into();
+        if spec.peek || spec.max_delay.is_some() {
+            return Err(Error::invalid("a reservation cannot be a peek or have a max_delay"));
+        }
+        let (limits, idempotency_key) = (limits_to_wire(&mut spec)?, self.key_or_random()?);
+        let request = v1::ReserveRequest { limits, ttl_us: ttl.map(micros), idempotency_key };
+        let response = self.call(request, |mut node, request| async move { node.reserve(request).await }).await?;
+        Ok(Reserved { decision: decision(response.decision)?, handle: response.handle.map(Handle::from_wire) })
+    }
+
+    /// Undoes a refundable check or a reservation. Returns the number of limits that changed.
+    pub async fn refund(&self, handle: &str) -> Result<usize, Error> {
+        let request = self.handle_request(handle)?;
+        let response = self.call(request, |mut node, request| async move { node.refund(request).await }).await?;
+        Ok(response.changed as usize)
+    }
+
+    /// Corrects a reservation to the units that were used: one amount for all limits, or one for each of the decision's
+    /// [`limits`](crate::Decision::limits). Returns the number of limits that changed.
+    pub async fn settle(&self, handle: &str, actual: &[u64]) -> Result<usize, Error> {
+        let v1::HandleRequest { handle, idempotency_key } = self.handle_request(handle)?;
+        let request = v1::SettleRequest { handle, actual: actual.to_vec(), idempotency_key };
+        let response = self.call(request, |mut node, request| async move { node.settle(request).await }).await?;
+        Ok(response.changed as usize)
+    }
+
+    /// Records `units` of usage without a check, or gives them back if negative.
+    pub async fn adjust(&self, policy: &str, key: &str, units: i64) -> Result<Adjusted, Error> {
+        CheckSpec::from(limit(policy, key)).validate()?;
+        let idempotency_key = self.key_or_random()?;
+        let request = v1::LimitsAdjustRequest { policy: policy.into(), key: key.into(), units, idempotency_key };
+        adjusted(&self.call(request, |mut node, request| async move { node.adjust(request).await }).await?)
+    }
+
+    /// Restarts the `ttl` of a handle's permits.
+    pub async fn renew(&self, handle: &str) -> Result<Renewed, Error> {
+        let request = self.handle_request(handle)?;
+        let response = self.call(request, |mut node, request| async move { node.renew(request).await }).await?;
+        Ok(Renewed { held: response.held, handle: response.handle.map(Handle::from_wire) })
+    }
+
+    /// Releases a handle's permits. Returns whether any of them was still held.
+    pub async fn release(&self, handle: &str) -> Result<bool, Error> {
+        let request = self.handle_request(handle)?;
+        Ok(self.call(request, |mut node, request| async move { node.release(request).await }).await?.released)
+    }
+
+    /// Verifies the credentials, and returns the caller's rights. One node answers alone, so this works while the cluster
+    /// has no leader.
+    pub async fn authenticate(&self) -> Result<Principal, Error> {
+        let request = v1::AuthenticateRequest {};
+        let response = self.call(request, |mut node, request| async move { node.authenticate(request).await }).await;
+        response.map(Principal::from_wire).map_err(|error| error.charged(false))
+    }
+
+    async fn run_check(&self, mut spec: CheckSpec<'_>, options: v1::LimitsCheckRequest) -> Result<Checked, Error> {
+        let (limits, peek, max_delay_us) = (limits_to_wire(&mut spec)?, spec.peek, spec.max_delay.map(micros));
+        let idempotency_key = if peek { self.key()? } else { self.key_or_random()? };
+        let request = v1::LimitsCheckRequest { limits, peek, max_delay_us, idempotency_key, ..options };
+        let response = self.call(request, |mut node, request| async move { node.check(request).await }).await;
+        let response = response.map_err(|error| if peek { error.charged(false) } else { error })?;
+        Ok(Checked {
+            decision: decision(response.decision)?,
+            refund: response.refund_handle.map(Handle::from_wire),
+            permit: response.permit_handle.map(Handle::from_wire),
+        })
+    }
+
+    /// Returns the request for a call that its handle makes safe to repeat.
+    fn handle_request(&self, handle: &str) -> Result<v1::HandleRequest, Error> {
+        let (length, max) = (handle.len(), quorate_proto::HANDLE_BYTES);
+        if length > max {
+            let text = format!("invalid handle: it has {length} bytes, and no handle has more than {max}");
+            return Err(Error::new(ErrorKind::InvalidHandle, text));
+        }
+        Ok(v1::HandleRequest { handle: handle.to_owned(), idempotency_key: self.key()? })
+    }
+
+    /// Returns the caller's idempotency key, or an empty one.
+    fn key(&self) -> Result<String, Error> {
+        let max = quorate_proto::IDEMPOTENCY_KEY_BYTES;
+        match self.idempotency_key.as_deref() {
+            Some(key) if !(1..=max).contains(&key.len()) => {
+                Err(Error::invalid(format!("the idempotency key has {} bytes; it must have 1 to {max}", key.len())))
+            }
+            key => Ok(key.unwrap_or_default().to_owned()),
+        }
+    }
+
+    fn key_or_random(&self) -> Result<String, Error> {
+        if self.idempotency_key.is_some() { self.key() } else { call::random_key() }
+    }
+}
+
+impl fmt::Debug for Limits {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Limits").field("deadline", &self.deadline).finish_non_exhaustive()
+    }
+}
+
+/// Validates `spec`, and moves its limits out.
+fn limits_to_wire(spec: &mut CheckSpec<'_>) -> Result<Vec<v1::CallerLimit>, Error> {
+    spec.validate()?;
+    let limits = spec.limits.drain(..).map(|one| v1::CallerLimit {
+        policy: one.policy.to_owned(),
+        key: one.key,
+        cost: Some(one.cost),
+        limit: one.caller_limit,
+    });
+    Ok(limits.collect())
+}
+
+fn micros(duration: Duration) -> u64 {
+    to_micros(duration).0.unsigned_abs()
+}

@@ -1,0 +1,151 @@
+//! The calls that take a handle: refunds, settlements, and the renewal and release of permits.
+
+use std::mem::take;
+
+use futures::future::join_all;
+use prost::Message;
+use quorate_core::{Cost, PolicyId, Receipt, ShardId};
+use quorate_proto::v1::handle_contents::Kind;
+use quorate_proto::v1::node_command::Command;
+use quorate_proto::{trailers, v1};
+use tonic::Status;
+
+use super::errors::{charged, has_reason, may_have_charged};
+use super::records::{Scope, Step};
+use super::send::Guard;
+use super::{handle, require_service};
+use crate::auth::Operation;
+use crate::caps;
+use crate::control::ControlState;
+use crate::services::admin::Cluster;
+use crate::services::keys::Call;
+
+/// The purpose of the record that a refund and a settlement of one grant share.
+const CORRECTION: &str = "correction";
+const RELEASE: &str = "release";
+
+impl<C: Cluster> Call<C> {
+    pub(super) async fn refund(mut self, mut request: v1::HandleRequest) -> Result<v1::CorrectionResponse, Status> {
+        let contents = self.open(&request.handle, &[Kind::Check, Kind::Reservation], Operation::Refund).await?;
+        self.claim_key(&take(&mut request.idempotency_key), "Refund", &request).await?;
+        let refunds = contents.grants.iter().map(|grant| {
+            let command = match contents.kind() {
+                Kind::Reservation => settlement(&contents, grant, |_| 0),
+                _ => Command::Refund(grant.clone()),
+            };
+            let record = self.grant_record(CORRECTION, grant, b"refund", handle::expiry(&contents));
+            self.correct(shard(grant), command, Guard::Record(record))
+        });
+        Ok(v1::CorrectionResponse { changed: changed(&all(refunds.collect()).await?) })
+    }
+
+    pub(super) async fn settle(mut self, mut request: v1::SettleRequest) -> Result<v1::CorrectionResponse, Status> {
+        let contents = self.open(&request.handle, &[Kind::Reservation], Operation::Settle).await?;
+        let (amounts, limits) = (request.actual.len(), contents.limits as usize);
+        if amounts != 1 && amounts != limits {
+            let problem =
+                format!("the settlement has {amounts} amounts for {limits} limits; send one, or one per limit");
+            return Err(Status::invalid_argument(problem));
+        }
+        if let Some(units) = request.actual.iter().find(|units| Cost::new(**units).is_none()) {
+            return Err(Status::invalid_argument(format!(
+                "cannot settle at cost {units}: the maximum is {}",
+                Cost::MAX
+            )));
+        }
+        request.actual.resize(limits, request.actual.first().copied().unwrap_or_default());
+        self.claim_key(&take(&mut request.idempotency_key), "Settle", &request).await?;
+        let content: Vec<u8> = request.actual.iter().flat_map(|units| units.to_be_bytes()).collect();
+        let settlements = contents.grants.iter().map(|grant| {
+            let actual = |charge: &v1::HashedCharge| request.actual.get(charge.index as usize).copied();
+            let command = settlement(&contents, grant, |charge| actual(charge).unwrap_or(charge.cost));
+            let record = self.grant_record(CORRECTION, grant, &content, handle::expiry(&contents));
+            self.correct(shard(grant), command, Guard::Record(record))
+        });
+        Ok(v1::CorrectionResponse { changed: changed(&all(settlements.collect()).await?) })
+    }
+
+    pub(super) async fn renew(mut self, mut request: v1::HandleRequest) -> Result<v1::RenewResponse, Status> {
+        let contents = self.open(&request.handle, &[Kind::Permit], Operation::Renew).await?;
+        let scope = self.claim_key(&take(&mut request.idempotency_key), "Renew", &request).await?;
+        let renewals = contents.grants.iter().map(|grant| {
+            let record = scope.map(|scope| scope.record(Step::Execute, 0, shard(grant)));
+            self.correct(shard(grant), Command::Renew(grant.clone()), record.map_or(Guard::Harmless, Guard::Record))
+        });
+        let results = all(renewals.collect()).await?;
+        let held = changed(&results) as usize == contents.grants.iter().map(|grant| grant.charges.len()).sum::<usize>();
+        let issued_us = results.iter().map(|(receipt, _)| receipt.stamp).max().unwrap_or_else(|| self.now()).0;
+        let renewed = v1::HandleContents { issued_us, ..contents };
+        Ok(v1::RenewResponse { held, handle: held.then(|| handle::seal(&self.state, self.access.name(), renewed)) })
+    }
+
+    pub(super) async fn release(mut self, mut request: v1::HandleRequest) -> Result<v1::ReleaseResponse, Status> {
+        let mut contents = self.open(&request.handle, &[Kind::Permit], Operation::Refund).await?;
+        self.claim_key(&take(&mut request.idempotency_key), "Release", &request).await?;
+        // A permit is found by its receipt, so releasing it twice is harmless. Under another algorithm it would not be.
+        let is_permit = |charge: &v1::HashedCharge| {
+            self.state.options.get(&PolicyId(charge.policy)).is_some_and(|options| options.concurrency)
+        };
+        contents.grants.iter_mut().for_each(|grant| grant.charges.retain(is_permit));
+        let releases = contents.grants.iter().filter(|grant| !grant.charges.is_empty());
+        let releases = releases.map(|grant| self.release_grant(grant));
+        Ok(v1::ReleaseResponse { released: changed(&all(releases.collect()).await?) > 0 })
+    }
+
+    /// Releases the permits of one shard. The record only keeps the answer for a repeat, so a shard that has no memory
+    /// for it releases them anyway.
+    async fn release_grant(&self, grant: &v1::Grant) -> Result<(Receipt, u32), Status> {
+        let record = self.grant_record(RELEASE, grant, &[], self.now().saturating_add(caps::RELEASE_RECORD_TTL));
+        let release = |guard| self.correct(shard(grant), Command::Refund(grant.clone()), guard);
+        match release(Guard::Record(record)).await {
+            Err(status) if has_reason(&status, trailers::IDEMPOTENCY_FULL) => release(Guard::Harmless).await,
+            result => result,
+        }
+    }
+
+    /// Opens a handle of one of `kinds`, and authorizes `operation` under its policies.
+    async fn open(&mut self, text: &str, kinds: &[Kind], operation: Operation) -> Result<v1::HandleContents, Status> {
+        self.access.permit_operation(operation)?;
+        self.validated(require_service).await?;
+        let contents = handle::open(&self.state, self.access.name(), text, kinds, self.now())?;
+        let charges = contents.grants.iter().flat_map(|grant| &grant.charges);
+        let policies: Vec<PolicyId> = charges.map(|charge| PolicyId(charge.policy)).collect();
+        let has_policies = |state: &ControlState| match policies.iter().all(|policy| *policy <= state.last_policy) {
+            true => Ok(()),
+            false => Err(Status::unavailable("this node has not received the handle's policies yet; retry shortly")),
+        };
+        self.validated(has_policies).await?;
+        // A policy that has been removed has no state to correct.
+        let mut existing = policies.iter().filter_map(|policy| self.state.policies.get(*policy));
+        existing.try_for_each(|policy| self.access.permit_policy(&policy.name))?;
+        Ok(contents)
+    }
+
+    /// Claims the caller's key, if it has sent one.
+    async fn claim_key(&self, key: &str, method: &str, request: &impl Message) -> Result<Option<Scope>, Status> {
+        match self.key_record(key, method, request)? {
+            Some(record) => self.claim(record).await.map(Some),
+            None => Ok(None),
+        }
+    }
+}
+
+fn shard(grant: &v1::Grant) -> ShardId {
+    ShardId(grant.receipt.unwrap_or_default().shard)
+}
+
+fn settlement(contents: &v1::HandleContents, grant: &v1::Grant, actual: impl Fn(&v1::HashedCharge) -> u64) -> Command {
+    let actual = grant.charges.iter().map(actual).collect();
+    Command::Settle(v1::Settlement { grant: Some(grant.clone()), ttl_us: contents.lifetime_us, actual })
+}
+
+/// Runs the corrections of all shards to their end, even if one fails.
+async fn all<T>(corrections: Vec<impl Future<Output = Result<T, Status>>>) -> Result<Vec<T>, Status> {
+    let results = join_all(corrections).await;
+    let may_have_changed = results.iter().any(|result| result.as_ref().err().is_none_or(may_have_charged));
+    results.into_iter().collect::<Result<_, _>>().map_err(|status| charged(status, may_have_changed))
+}
+
+fn changed(results: &[(Receipt, u32)]) -> u32 {
+    results.iter().map(|(_, changed)| changed).sum()
+}

@@ -1,0 +1,45 @@
+//! Writes and reads the trailers of the service's errors.
+
+use quorate_proto::trailers;
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Status};
+
+/// The status code of each reason.
+const CODES: [(&str, Code); 8] = [
+    (trailers::KEY_REUSED, Code::InvalidArgument),
+    (trailers::INVALID_HANDLE, Code::InvalidArgument),
+    (trailers::COST_ABOVE_MAX, Code::InvalidArgument),
+    (trailers::HANDLE_EXPIRED, Code::FailedPrecondition),
+    (trailers::HANDLE_SPENT, Code::FailedPrecondition),
+    (trailers::IDEMPOTENCY_FULL, Code::ResourceExhausted),
+    (trailers::TABLE_FULL, Code::ResourceExhausted),
+    (trailers::UNSUPPORTED, Code::Aborted),
+];
+
+/// Returns the error with `reason`, which is one of the constants in [`trailers`].
+pub(super) fn refused(reason: &str, message: impl Into<String>) -> Status {
+    let Some(&(reason, code)) = CODES.iter().find(|(known, _)| *known == reason) else {
+        return Status::unknown(message);
+    };
+    let mut status = Status::new(code, message);
+    status.metadata_mut().insert(trailers::REASON, MetadataValue::from_static(reason));
+    status
+}
+
+pub(super) fn has_reason(status: &Status, reason: &str) -> bool {
+    status.metadata().get(trailers::REASON).is_some_and(|value| value == reason)
+}
+
+/// Sets whether the failed call may have changed something.
+pub(super) fn charged(mut status: Status, may_have_charged: bool) -> Status {
+    if may_have_charged {
+        status.metadata_mut().insert(trailers::MAY_HAVE_CHARGED, MetadataValue::from_static("true"));
+    } else {
+        status.metadata_mut().remove(trailers::MAY_HAVE_CHARGED);
+    }
+    status
+}
+
+pub(super) fn may_have_charged(status: &Status) -> bool {
+    status.metadata().contains_key(trailers::MAY_HAVE_CHARGED)
+}

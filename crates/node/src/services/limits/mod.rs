@@ -1,0 +1,95 @@
+//! The `Limits` gRPC service: checks and corrections that are safe to repeat, through idempotency keys and handles.
+//!
+//! ```text
+//!  caller ─► any node: authorize, validate ─► claim the key on its home shard ─► one command per shard ─► seal handles
+//! ```
+//!
+//! The node that receives a call keeps no state about it. The shards store the answers, so any node can serve a repeat.
+//! Commands reach the shards' leaders in the same way as those of [`Keys`].
+
+mod charges;
+mod corrections;
+mod errors;
+mod handle;
+mod multi_shard;
+mod plan;
+mod records;
+mod response;
+mod send;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use quorate_proto::trailers;
+use quorate_proto::v1::{self, limits_server};
+use tonic::{Request, Response, Status};
+
+use super::admin::Cluster;
+use super::keys::{Call, Keys, require_upgrade};
+use crate::auth::{Access, Operation};
+use crate::control::ControlState;
+use crate::random::Random;
+
+/// The `Limits` gRPC service.
+#[derive(Debug)]
+pub struct Limits<C> {
+    keys: Keys<C>,
+    random: Arc<dyn Random>,
+}
+
+impl<C: Cluster> Limits<C> {
+    /// Creates the service, which reaches the shards through `keys`.
+    pub fn new(keys: Keys<C>, random: Arc<dyn Random>) -> Limits<C> {
+        Limits { keys, random }
+    }
+}
+
+/// Fails if the cluster's version is too low for the service.
+fn require_service(state: &ControlState) -> Result<(), Status> {
+    require_upgrade(state, "calls with idempotency keys and handles")
+        .map_err(|status| errors::refused(trailers::UNSUPPORTED, status.message()))
+}
+
+type Reply<T> = Result<Response<T>, Status>;
+
+#[tonic::async_trait]
+impl<C: Cluster> limits_server::Limits for Limits<C> {
+    async fn check(&self, request: Request<v1::LimitsCheckRequest>) -> Reply<v1::LimitsCheckResponse> {
+        self.keys.handle(request, |call, request| call.check(request, Arc::clone(&self.random))).await
+    }
+
+    async fn reserve(&self, request: Request<v1::ReserveRequest>) -> Reply<v1::ReserveResponse> {
+        self.keys.handle(request, Call::reserve).await
+    }
+
+    async fn refund(&self, request: Request<v1::HandleRequest>) -> Reply<v1::CorrectionResponse> {
+        self.keys.handle(request, Call::refund).await
+    }
+
+    async fn settle(&self, request: Request<v1::SettleRequest>) -> Reply<v1::CorrectionResponse> {
+        self.keys.handle(request, Call::settle).await
+    }
+
+    async fn adjust(&self, request: Request<v1::LimitsAdjustRequest>) -> Reply<v1::LimitsAdjustResponse> {
+        self.keys.handle(request, Call::adjust_once).await
+    }
+
+    async fn renew(&self, request: Request<v1::HandleRequest>) -> Reply<v1::RenewResponse> {
+        self.keys.handle(request, Call::renew).await
+    }
+
+    async fn release(&self, request: Request<v1::HandleRequest>) -> Reply<v1::ReleaseResponse> {
+        self.keys.handle(request, Call::release).await
+    }
+
+    async fn authenticate(&self, request: Request<v1::AuthenticateRequest>) -> Reply<v1::AuthenticateResponse> {
+        let access = Access::of(request.extensions());
+        Ok(Response::new(v1::AuthenticateResponse {
+            principal: if access.is_authenticated() { access.name().to_owned() } else { String::new() },
+            may_check: access.may(Operation::Check),
+            may_peek: access.may(Operation::Peek),
+            policies: access.patterns(),
+        }))
+    }
+}

@@ -1,0 +1,195 @@
+//! A check whose limits are on several shards, made so that any number of repeats, on any nodes, reach one answer.
+//!
+//! ```text
+//!                                ┌─ a part denies ──────────────────────────► refund the others: denied
+//!  round n: execute each part ───┼─ all allow ─► commit ─┬─ stands ─────────► allowed
+//!                                │                       └─ was aborted ────► refund all, then round n + 1
+//!                                └─ a part fails ─► abort ─┬─ stands ───────► refund the others: error
+//!                                                          └─ was committed ► error
+//! ```
+//!
+//! Every step has an idempotency record, so a repeat sees the same decisions and finishes what an interrupted call has
+//! left. Commit and abort share one record on the key's home shard, so the first of them stands.
+//!
+//! Invariant: a round is refunded only if a stored denial or a stored abort shows that no call can report it as allowed.
+//!
+//! As in the client, the check is not atomic: until its refund, a charge can cause other checks to be denied. A leaky
+//! bucket can only release the last slot of its queue, so such a part is first peeked at, and charged last.
+
+use std::sync::Arc;
+
+use futures::future::{join, join_all};
+use quorate_proto::trailers;
+use quorate_proto::v1::node_command::Command;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+use tonic::Status;
+
+use super::errors::{charged, has_reason, may_have_charged};
+use super::plan::{Decided, Part, Plan};
+use super::records::{Scope, Step};
+use super::send::Guard;
+use crate::caps;
+use crate::services::admin::Cluster;
+use crate::services::keys::Call;
+
+/// The state of one part in a round.
+#[derive(Clone)]
+pub(super) enum Outcome {
+    Decided(Decided),
+    /// The part was only peeked at.
+    Peeked(Decided),
+    /// The part was granted, and has been refunded.
+    Refunded(Decided),
+    Failed(Status),
+}
+
+impl Outcome {
+    pub(super) fn decided(&self) -> Option<&Decided> {
+        match self {
+            Outcome::Decided(decided) | Outcome::Peeked(decided) | Outcome::Refunded(decided) => Some(decided),
+            Outcome::Failed(_) => None,
+        }
+    }
+
+    fn is_allowed(&self) -> bool {
+        self.decided().is_some_and(|decided| decided.decision.allowed)
+    }
+
+    /// Returns whether the part has, or may have, a charge that is not refunded.
+    fn may_be_charged(&self) -> bool {
+        match self {
+            Outcome::Decided(decided) => decided.decision.limits.iter().any(|limit| limit.charged),
+            Outcome::Peeked(_) | Outcome::Refunded(_) => false,
+            Outcome::Failed(status) => may_have_charged(status),
+        }
+    }
+}
+
+/// One attempt to charge all parts.
+struct Round<C> {
+    call: Call<C>,
+    plan: Arc<Plan>,
+    scope: Scope,
+    number: u8,
+}
+
+impl<C: Cluster> Call<C> {
+    /// Runs a check on several shards. Returns the outcome of each part: all are grants, or at least one is a denial.
+    pub(super) async fn check_shards(&self, plan: &Arc<Plan>, scope: Scope) -> Result<Vec<Outcome>, Status> {
+        for number in 0..caps::CHECK_ROUNDS {
+            let round = Round { call: self.clone(), plan: Arc::clone(plan), scope, number };
+            // An unresponsive shard must leave time to refund the others before the response.
+            let mut outcomes = round.until(self.deadline - self.time_left() / 4).execute_all().await;
+            if outcomes.iter().any(|outcome| matches!(outcome, Outcome::Decided(_)) && !outcome.is_allowed()) {
+                round.roll_back(&mut outcomes, false).await;
+                return Ok(outcomes);
+            }
+            let failure = outcomes.iter().find_map(|outcome| match outcome {
+                Outcome::Failed(status) => Some(status.clone()),
+                _ => None,
+            });
+            let failure = match failure {
+                Some(failure) => Some(failure),
+                None => match round.record_verdict(Step::Commit).await {
+                    Ok(true) => return Ok(outcomes),
+                    Ok(false) => None,
+                    Err(failure) => Some(failure),
+                },
+            };
+            round.roll_back(&mut outcomes, failure.is_some()).await;
+            match (failure, outcomes.iter().any(Outcome::may_be_charged)) {
+                (Some(failure), is_charged) => return Err(charged(failure, is_charged)),
+                (None, true) => {
+                    let problem = "an interrupted attempt of this check could not be refunded in time; repeat the call";
+                    return Err(charged(Status::unavailable(problem), true));
+                }
+                (None, false) => {}
+            }
+        }
+        Err(Status::aborted("the check was interrupted too often, and charged nothing; use a new idempotency key"))
+    }
+}
+
+impl<C: Cluster> Round<C> {
+    /// Returns the same round with another deadline.
+    fn until(&self, deadline: Instant) -> Round<C> {
+        let mut call = self.call.clone();
+        call.deadline = deadline;
+        Round { call, plan: Arc::clone(&self.plan), scope: self.scope, number: self.number }
+    }
+
+    fn guard(&self, step: Step, part: &Part) -> Guard {
+        Guard::Record(self.scope.record(step, self.number, part.shard))
+    }
+
+    async fn execute_all(&self) -> Vec<Outcome> {
+        let first_steps = self.plan.parts.iter().map(|part| async move {
+            if !part.limits.iter().any(|limit| limit.takes_slot) {
+                return self.execute(part).await;
+            }
+            let peeked = self.call.decide(self.plan.kind, part, true, self.guard(Step::Peek, part)).await;
+            peeked.map_or_else(Outcome::Failed, Outcome::Peeked)
+        });
+        let mut outcomes = join_all(first_steps).await;
+        let mut peeked: Vec<usize> =
+            (0..outcomes.len()).filter(|at| matches!(outcomes[*at], Outcome::Peeked(_))).collect();
+        peeked.sort_by_key(|at| outcomes[*at].is_allowed());
+        for at in peeked {
+            // A peek only sets the order. The denial that counts, and that starts a block, is that of the check itself.
+            if !outcomes[at].is_allowed() || outcomes.iter().all(Outcome::is_allowed) {
+                outcomes[at] = self.execute(&self.plan.parts[at]).await;
+            }
+        }
+        outcomes
+    }
+
+    async fn execute(&self, part: &Part) -> Outcome {
+        let decided = self.call.decide(self.plan.kind, part, false, self.guard(Step::Execute, part)).await;
+        decided.map_or_else(Outcome::Failed, Outcome::Decided)
+    }
+
+    /// Commits or aborts the round. Returns false if another call has done the opposite.
+    async fn record_verdict(&self, verdict: Step) -> Result<bool, Status> {
+        let Some(home) = self.scope.home else { return Ok(true) };
+        match self.call.send(home, None, Guard::Record(self.scope.record(verdict, self.number, home))).await {
+            Ok(_) => Ok(true),
+            Err(status) if has_reason(&status, trailers::HANDLE_SPENT) => Ok(false),
+            Err(status) => Err(status),
+        }
+    }
+
+    /// Refunds every part that may be charged, if necessary after aborting the round. Waits for the known grants until the
+    /// call's deadline. The rest goes on in the background.
+    async fn roll_back(&self, outcomes: &mut Vec<Outcome>, needs_abort: bool) {
+        if !outcomes.iter().any(Outcome::may_be_charged) {
+            return;
+        }
+        let (round, before) = (self.until(self.call.deadline + caps::ROLLBACK_TIMEOUT), outcomes.clone());
+        let (report, refunded) = oneshot::channel();
+        tokio::spawn(async move {
+            if needs_abort && !matches!(round.record_verdict(Step::Abort).await, Ok(true)) {
+                return;
+            }
+            let (round, parts) = (&round, || round.plan.parts.iter().zip(&before));
+            let known = join_all(parts().map(|(part, outcome)| round.refund(part, outcome.clone())));
+            let unknown = parts().filter(|(_, outcome)| outcome.decided().is_none() && outcome.may_be_charged());
+            let unknown = unknown.map(|(part, _)| async move { round.refund(part, round.execute(part).await).await });
+            // The receiver is gone after the call's deadline.
+            join(async { drop(report.send(known.await)) }, join_all(unknown)).await;
+        });
+        if let Ok(Ok(refunded)) = timeout_at(self.call.deadline, refunded).await {
+            *outcomes = refunded;
+        }
+    }
+
+    /// Refunds a part if it was granted, and returns its new outcome.
+    async fn refund(&self, part: &Part, outcome: Outcome) -> Outcome {
+        let Outcome::Decided(decided) = outcome else { return outcome };
+        let Some(grant) = part.grant(&decided, |_| true) else { return Outcome::Decided(decided) };
+        match self.call.correct(part.shard, Command::Refund(grant), self.guard(Step::Refund, part)).await {
+            Ok(_) => Outcome::Refunded(decided),
+            Err(_) => Outcome::Decided(decided),
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! Derives the IDs under which shards store the answers of a call.
+//!
+//! ```text
+//!  principal, idempotency key ─► the key's record, on its home shard ─► its receipt ─► Scope ─► a record per step
+//!  a handle's grant ───────────► the grant's record, on the grant's shard
+//! ```
+//!
+//! Every request with one key meets on the key's home shard, whichever shards its limits are on. The records of a call's
+//! steps depend on the receipt of that claim and all end together, after the claim. So a repeat finds all of them, and a
+//! later use of the same key finds none.
+
+use prost::Message;
+use quorate_core::caps::IDEMPOTENCY_TTL;
+use quorate_core::{IdempotencyKey, Retention, ShardId, Stamp};
+use quorate_proto::convert::receipt_to_wire;
+use quorate_proto::{IDEMPOTENCY_KEY_BYTES, v1};
+use sha2::{Digest as _, Sha256};
+use tonic::Status;
+
+use super::errors::charged;
+use super::send::Guard;
+use crate::auth::secret::sign;
+use crate::caps;
+use crate::random::Random;
+use crate::services::admin::Cluster;
+use crate::services::keys::Call;
+
+/// The source of the records of one call's steps.
+#[derive(Clone, Copy)]
+pub(super) struct Scope {
+    seed: [u8; 32],
+    until: Stamp,
+    /// The home shard of the caller's key. It is `None` if the node made the scope up, so that no repeat can share it.
+    pub(super) home: Option<ShardId>,
+}
+
+/// A step of a call that happens at most once per round and shard.
+#[derive(Clone, Copy)]
+pub(super) enum Step {
+    Execute,
+    Peek,
+    Refund,
+    /// The verdict that a round stands. It excludes `Abort`.
+    Commit,
+    Abort,
+}
+
+impl Scope {
+    /// Creates a scope for a call without a key, which lasts only as long as the call.
+    pub(super) fn private(random: &dyn Random, now: Stamp) -> Scope {
+        let mut seed = [0; 32];
+        random.fill(&mut seed);
+        Scope { seed, until: now.saturating_add(caps::STEP_RECORD_GRACE), home: None }
+    }
+
+    pub(super) fn record(&self, step: Step, round: u8, shard: ShardId) -> IdempotencyKey {
+        // The steps that finish a round use the memory for handles, so that a flood of new keys cannot block them.
+        let (slot, retention) = match step {
+            Step::Execute | Step::Peek => (step, Retention::KeyUntil(self.until)),
+            Step::Refund => (step, Retention::Handle(self.until)),
+            Step::Commit | Step::Abort => (Step::Commit, Retention::Handle(self.until)),
+        };
+        let id =
+            Sha256::new_with_prefix(self.seed).chain_update([slot as u8, round]).chain_update(shard.0.to_be_bytes());
+        IdempotencyKey::new(truncate(id.finalize().into()), [step as u8; 16], retention)
+    }
+}
+
+impl<C: Cluster> Call<C> {
+    /// Returns the record of the caller's `key`, or `None` if the key is empty. `request` must not contain the key.
+    pub(super) fn key_record(
+        &self,
+        key: &str,
+        method: &str,
+        request: &impl Message,
+    ) -> Result<Option<IdempotencyKey>, Status> {
+        if key.len() > IDEMPOTENCY_KEY_BYTES {
+            let problem =
+                format!("the idempotency key has {} bytes; at most {IDEMPOTENCY_KEY_BYTES} are allowed", key.len());
+            return Err(Status::invalid_argument(problem));
+        }
+        Ok((!key.is_empty()).then(|| {
+            let id = self.mac("idempotency key", self.access.name().as_bytes(), key.as_bytes());
+            let digest = self.mac("request", method.as_bytes(), &request.encode_to_vec());
+            IdempotencyKey::new(truncate(id), truncate(digest), Retention::Key)
+        }))
+    }
+
+    /// Returns the record that lets `grant` be corrected once for each `purpose`, until `until`. A second correction gets
+    /// the first one's answer if it has the same `content`, and is refused otherwise.
+    pub(super) fn grant_record(
+        &self,
+        purpose: &str,
+        grant: &v1::Grant,
+        content: &[u8],
+        until: Stamp,
+    ) -> IdempotencyKey {
+        let id = self.mac(purpose, &self.state.cluster_id, &grant.receipt.unwrap_or_default().encode_to_vec());
+        IdempotencyKey::new(truncate(id), truncate(Sha256::digest(content).into()), Retention::Handle(until))
+    }
+
+    /// Claims a key for its request. Fails if the key was used for another one.
+    pub(super) async fn claim(&self, key: IdempotencyKey) -> Result<Scope, Status> {
+        let home = self.home_of(&key)?;
+        let (receipt, _) = self.send(home, None, Guard::Record(key)).await.map_err(|status| charged(status, false))?;
+        Ok(Scope {
+            seed: self.mac("scope", &key.id, &receipt_to_wire(&receipt).encode_to_vec()),
+            until: receipt.stamp.saturating_add(IDEMPOTENCY_TTL).saturating_add(caps::STEP_RECORD_GRACE),
+            home: Some(home),
+        })
+    }
+
+    /// Returns the guard of a call that is a single command on `shard`. On its home shard, a key needs no claim.
+    pub(super) async fn guard(&self, key: Option<IdempotencyKey>, shard: ShardId) -> Result<Guard, Status> {
+        Ok(match key {
+            None => Guard::Unprotected,
+            Some(key) if self.home_of(&key)? == shard => Guard::Record(key),
+            Some(key) => Guard::Record(self.claim(key).await?.record(Step::Execute, 0, shard)),
+        })
+    }
+
+    fn home_of(&self, key: &IdempotencyKey) -> Result<ShardId, Status> {
+        Ok(self.shard_at(u128::from_be_bytes(key.id) as u64)?.id)
+    }
+
+    fn mac(&self, purpose: &str, first: &[u8], second: &[u8]) -> [u8; 32] {
+        sign(&self.state, purpose, &[&(first.len() as u64).to_be_bytes(), first, second].concat())
+    }
+}
+
+fn truncate(hash: [u8; 32]) -> [u8; 16] {
+    std::array::from_fn(|at| hash[at])
+}

@@ -1,0 +1,64 @@
+//! Merges the decisions of a check's parts into one.
+
+use quorate_core::{LimitAnswer, Micros};
+use quorate_proto::convert::receipt_to_wire;
+use quorate_proto::v1;
+
+use super::multi_shard::Outcome;
+use super::plan::{Decided, Plan, PlannedLimit};
+
+/// Returns the decision for the whole check, with its limits in the order of the request. It leaves out the parts that
+/// failed, of which there can be some only if another part has denied.
+pub(super) fn merge(plan: &Plan, outcomes: &[Outcome]) -> v1::CheckResponse {
+    let parts = || outcomes.iter().filter_map(Outcome::decided);
+    let allowed = parts().all(|part| part.decision.allowed);
+    // A denial without `retry_after` is permanent, so it counts as the longest wait.
+    let wait = |part: &&Decided| (part.decision.retry_after.is_none(), part.decision.retry_after);
+    let deciding = parts().filter(|part| !part.decision.allowed).max_by_key(wait).or_else(|| parts().next());
+    let mut limits = Vec::new();
+    for (part, outcome) in plan.parts.iter().zip(outcomes) {
+        let Some(decided) = outcome.decided() else { continue };
+        for (limit, answer) in part.answers(decided) {
+            let mut wire = limit_to_wire(limit, answer, decided);
+            if matches!(outcome, Outcome::Refunded(_)) && std::mem::take(&mut wire.charged) {
+                wire.remaining = wire.remaining.saturating_add(wire.cost).min(wire.limit);
+            }
+            wire.delay_us = wire.delay_us.filter(|_| allowed);
+            limits.push((limit.order, wire));
+        }
+    }
+    limits.sort_by_key(|(order, _)| *order);
+    let limits: Vec<v1::LimitAnswer> = limits.into_iter().map(|(_, limit)| limit).collect();
+    v1::CheckResponse {
+        allowed,
+        shadow_denied: outcomes.len() == 1 && parts().any(|part| part.decision.shadow_denied),
+        degraded: parts().any(|part| part.decision.degraded),
+        retry_after_us: deciding.and_then(|part| part.decision.retry_after).map(us),
+        delay_us: limits.iter().filter(|limit| !limit.shadow).filter_map(|limit| limit.delay_us).max(),
+        limits,
+        policy_version: deciding.map_or(0, |part| part.decision.version.0),
+        receipt: deciding.map(|part| receipt_to_wire(&part.receipt)),
+    }
+}
+
+fn limit_to_wire(limit: &PlannedLimit, answer: &LimitAnswer, decided: &Decided) -> v1::LimitAnswer {
+    v1::LimitAnswer {
+        policy: limit.request.policy.clone(),
+        key: limit.request.key.clone(),
+        allowed: answer.allowed,
+        charged: answer.charged,
+        shadow: answer.shadow,
+        limit: answer.limit,
+        remaining: answer.remaining,
+        reset_after_us: us(answer.reset_after),
+        retry_after_us: answer.retry_after.map(us),
+        delay_us: answer.delay.map(us),
+        permit: None,
+        cost: limit.cost(),
+        receipt: Some(receipt_to_wire(&decided.receipt)),
+    }
+}
+
+pub(super) fn us(span: Micros) -> u64 {
+    span.0.max(0) as u64
+}

@@ -1,0 +1,222 @@
+//! A cluster of real shard state machines in memory, whose messages a test can drop and delay.
+
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use prost::Message as _;
+use quorate_core::{
+    Bounds, Command, CommandResult, Fingerprint, GroupId, Index, LogEntry, Micros, NodeId, PolicyCatalog, PolicyChange,
+    Shard, ShardId, ShardVersion, Stamp, Term,
+};
+use quorate_proto::convert::unpack_items;
+use quorate_proto::v1::peer_request::Kind;
+use quorate_proto::v1::{self, keys_call};
+use tonic::Status;
+
+use crate::clock::SystemClock;
+use crate::control::state::tests::genesis;
+use crate::control::{ControlAnswer, ControlCommand, ControlState, PutPolicies};
+use crate::raft::{Leadership, ProposeError};
+use crate::random::SeededRandom;
+use crate::services::{Cluster, Ingress, Keys, Limits, node_command};
+use crate::transport::{CallError, SnapshotOut};
+
+const POLICIES: &str = r#"policy = [
+    { name = "api", algorithm = "sliding_log", limit = 10, window = "366d", max_cost = 20 },
+    { name = "plan", algorithm = "sliding_log", limit = 3, window = "366d", caller_limit = true },
+    { name = "bucket", algorithm = "token_bucket", capacity = 100, refill = "1/366d" },
+    { name = "queue", algorithm = "leaky_bucket", queue = 1, rate = "1/1h" },
+    { name = "jobs", algorithm = "concurrency", limit = 1, ttl = "1h" },
+    { name = "off", algorithm = "sliding_log", limit = 1, window = "1h", mode = "disabled" },
+]"#;
+
+/// The fate of one message to a shard.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Delivery {
+    /// The command is applied after this time.
+    After(Duration),
+    Unreachable,
+    /// The command is applied, and its reply is lost.
+    ReplyLost,
+}
+
+pub(super) const PROMPT: Delivery = Delivery::After(Duration::ZERO);
+
+type Network = Box<dyn FnMut(ShardId, &v1::NodeCommand) -> Delivery + Send>;
+
+/// Two shards, whose time moves only when a test says so.
+pub(super) struct World {
+    pub(super) state: Arc<ControlState>,
+    shards: Vec<Shard>,
+    index: u64,
+    now: Stamp,
+    network: Network,
+}
+
+/// A node that holds no replica, so that it forwards every command.
+#[derive(Clone)]
+pub(super) struct MemoryCluster(Arc<Mutex<World>>);
+
+impl MemoryCluster {
+    pub(super) fn new() -> MemoryCluster {
+        let mut state = ControlState::default();
+        state.apply(ControlCommand::Genesis(genesis()));
+        let specs = quorate_core::policy::file::parse_specs(POLICIES, "policies").unwrap();
+        let with_options = specs.iter().filter(|spec| !spec.options.is_empty());
+        let options = with_options.map(|spec| (spec.policy.name.clone(), spec.options.clone())).collect();
+        let policies = specs.into_iter().map(|spec| spec.policy).collect();
+        let answer =
+            state.apply(ControlCommand::PutPolicies(PutPolicies { policies, options, ..PutPolicies::default() }));
+        assert!(matches!(answer, ControlAnswer::Policies { .. }), "{answer:?}");
+        let (now, change) = (Stamp(1 << 50), PolicyChange::between(&PolicyCatalog::default(), &state.catalog()));
+        let mut shards: Vec<Shard> = state.shards.iter().map(|shard| Shard::new(shard.id, shard.arc)).collect();
+        for shard in &mut shards {
+            shard.apply_entry(Term(1), Index(1), &LogEntry::Upgrade(ShardVersion::NEWEST), false).unwrap();
+            let install = LogEntry::Policies { stamp: now, change: change.clone() };
+            shard.apply_entry(Term(1), Index(2), &install, false).unwrap();
+        }
+        let world = World { state: Arc::new(state), shards, index: 2, now, network: Box::new(|_, _| PROMPT) };
+        MemoryCluster(Arc::new(Mutex::new(world)))
+    }
+
+    pub(super) fn world(&self) -> MutexGuard<'_, World> {
+        self.0.lock().unwrap()
+    }
+
+    pub(super) fn service(&self) -> Limits<MemoryCluster> {
+        let keys = Keys::new(Arc::new(self.clone()), Arc::new(Ingress::new(Arc::new(SystemClock))));
+        Limits::new(keys, Arc::new(SeededRandom::new(self.world().index)))
+    }
+
+    pub(super) fn set_network(&self, network: impl FnMut(ShardId, &v1::NodeCommand) -> Delivery + Send + 'static) {
+        self.world().network = Box::new(network);
+    }
+
+    pub(super) fn advance(&self, seconds: i64) {
+        let mut world = self.world();
+        world.now = world.now.saturating_add(Micros(seconds * 1_000_000));
+    }
+
+    pub(super) fn set_bounds(&self, bounds: Bounds) {
+        let World { shards, index, now, .. } = &mut *self.world();
+        *index += 1;
+        shards
+            .iter_mut()
+            .for_each(|shard| drop(shard.apply_one(Term(1), Index(*index), *now, &Command::Bounds(bounds))));
+    }
+
+    /// Returns a key of shard 1 and a key of shard 2.
+    pub(super) fn keys(&self) -> [String; 2] {
+        let state = Arc::clone(&self.world().state);
+        [0, 1].map(|shard| {
+            let is_owned = |key: &String| state.shards[shard].arc.contains(state.ring_secret().hash(key.as_bytes()));
+            (0..).map(|number| format!("key-{number}")).find(is_owned).unwrap()
+        })
+    }
+
+    /// Returns the units that a key has used, as its shard sees them.
+    pub(super) fn used(&self, policy: &str, key: &str) -> u64 {
+        let world = self.world();
+        let policy = world.state.policies.policies.iter().find(|one| one.name == policy).unwrap().id;
+        let key = world.fingerprint(policy, key.as_bytes());
+        let shard = world.shards.iter().find(|shard| shard.arc().contains(key.ring)).unwrap();
+        let status = shard.key_status(world.now, policy, key).unwrap();
+        status.limit - status.remaining
+    }
+}
+
+impl World {
+    fn fingerprint(&self, policy: quorate_core::PolicyId, key: &[u8]) -> Fingerprint {
+        Fingerprint::new(&self.state.ring_secret(), &self.state.table_secret(), policy, key)
+    }
+
+    fn apply(&mut self, shard: ShardId, command: &v1::NodeCommand) -> CommandResult {
+        let unpacked = match &command.command {
+            Some(v1::node_command::Command::Frame(frame)) => {
+                unpack_items(frame, |policy, key| Ok::<_, ()>(self.fingerprint(policy, key))).unwrap()
+            }
+            other => node_command::unpack_correction(other.as_ref()).unwrap(),
+        };
+        let record = command.record.as_ref().map(|record| node_command::record_from_wire(record).unwrap());
+        let unpacked = node_command::wrap(unpacked, record).unwrap();
+        self.index += 1;
+        let (shard, index) = (&mut self.shards[shard.0 as usize - 1], Index(self.index));
+        match unpacked.operations.first() {
+            Some((_, operation)) => shard.apply_operation(Term(1), index, self.now, operation),
+            None => shard.apply_one(Term(1), index, self.now, &unpacked.commands[0].1),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Cluster for MemoryCluster {
+    fn me(&self) -> Option<NodeId> {
+        Some(NodeId(9))
+    }
+
+    fn state(&self) -> Option<Arc<ControlState>> {
+        Some(Arc::clone(&self.world().state))
+    }
+
+    fn now(&self) -> Stamp {
+        self.world().now
+    }
+
+    fn call(&self, node: NodeId, _: Kind, body: Bytes, _: Duration) -> BoxFuture<'static, Result<Bytes, CallError>> {
+        let (cluster, call) = (self.clone(), v1::KeysCall::decode(body).unwrap());
+        let (shard, Some(keys_call::Call::Command(command))) = (ShardId(call.shard), call.call) else { unreachable!() };
+        let delivery = (self.world().network)(shard, &command);
+        async move {
+            match delivery {
+                Delivery::Unreachable => Err(CallError::Unreachable { node, problem: "refused".into() }),
+                Delivery::ReplyLost => {
+                    cluster.world().apply(shard, &command);
+                    Err(CallError::Lost { node, problem: "the stream broke".into() })
+                }
+                Delivery::After(delay) => {
+                    tokio::time::sleep(delay).await;
+                    let result = cluster.world().apply(shard, &command);
+                    Ok(node_command::reply(shard, &[result]).encode_to_vec().into())
+                }
+            }
+        }
+        .boxed()
+    }
+
+    fn leadership(&self) -> Leadership {
+        unreachable!()
+    }
+
+    async fn propose(&self, _: ControlCommand) -> Result<ControlAnswer, ProposeError> {
+        unreachable!()
+    }
+
+    fn snapshot(&self, _: NodeId, _: GroupId, _: Index) -> BoxFuture<'static, Result<Option<SnapshotOut>, CallError>> {
+        unreachable!()
+    }
+
+    fn status(&self) -> v1::NodeStatus {
+        unreachable!()
+    }
+
+    fn hear_of_clients(&self, _: u64) {}
+
+    async fn go_over(&self, _: ShardId, _: &[NodeId]) -> Result<bool, String> {
+        unreachable!()
+    }
+
+    async fn hand_over_to(&self, _: GroupId, _: NodeId) -> Result<(), String> {
+        unreachable!()
+    }
+
+    fn say_it_stops(&self, _: bool) {}
+
+    fn drain(&self) {}
+
+    async fn found(&self, _: v1::ClusterInitRequest) -> Result<v1::ClusterInitResponse, Status> {
+        unreachable!()
+    }
+}

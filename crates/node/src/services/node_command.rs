@@ -1,0 +1,115 @@
+//! Encodes and decodes a [`v1::NodeCommand`], which only nodes can send to a shard's leader.
+//!
+//! No frame can hold an idempotency record, so a client can neither choose a record's ID nor read another's answer.
+
+use bytes::Bytes;
+use quorate_core::{
+    Answer, Charge, Command, CommandResult, Cost, Fingerprint, IdempotencyKey, Item, Micros, Operation, PolicyId,
+    Receipt, Refusal, Retention, ShardId, Stamp, reasons,
+};
+use quorate_proto::convert::{Unpacked, mark_from_wire, pack_answers, receipt_from_wire};
+use quorate_proto::trailers;
+use quorate_proto::v1::idempotency_record::Retention as WireRetention;
+use quorate_proto::v1::node_command::Command as WireCommand;
+use quorate_proto::v1::{self, ErrorCode};
+
+use super::ingress::error;
+
+pub(super) fn record_to_wire(record: IdempotencyKey) -> v1::IdempotencyRecord {
+    let retention = match record.retention {
+        Retention::KeyUntil(until) => Some(WireRetention::KeyUntilUs(until.0)),
+        Retention::Handle(until) => Some(WireRetention::HandleUntilUs(until.0)),
+        _ => None,
+    };
+    let (id, digest) = (Bytes::copy_from_slice(&record.id), Bytes::copy_from_slice(&record.digest));
+    v1::IdempotencyRecord { id, digest, retention }
+}
+
+pub(super) fn record_from_wire(wire: &v1::IdempotencyRecord) -> Result<IdempotencyKey, v1::Error> {
+    let hash = |bytes: &[u8]| bytes.try_into().map_err(|_| malformed("record"));
+    let stamp = |us: i64| Stamp(us.clamp(0, quorate_core::caps::LONGEST_US));
+    let retention = match wire.retention {
+        Some(WireRetention::KeyUntilUs(us)) => Retention::KeyUntil(stamp(us)),
+        Some(WireRetention::HandleUntilUs(us)) => Retention::Handle(stamp(us)),
+        None => Retention::Key,
+    };
+    Ok(IdempotencyKey::new(hash(&wire.id)?, hash(&wire.digest)?, retention))
+}
+
+/// Decodes a refund, a renewal or a settlement. The result is empty for a claim.
+pub(super) fn unpack_correction(command: Option<&WireCommand>) -> Result<Unpacked, v1::Error> {
+    let mut unpacked = Unpacked::default();
+    match command {
+        None => {}
+        Some(WireCommand::Frame(_)) => return Err(malformed("correction")),
+        Some(WireCommand::Refund(grant)) => {
+            let (receipt, charges) = unpack_grant(grant)?;
+            let refund = Command::Refund { receipt: receipt.position(), at: receipt.stamp, charges: charges.into() };
+            unpacked.commands.push((0, refund));
+        }
+        Some(WireCommand::Renew(grant)) => {
+            let (receipt, charges) = unpack_grant(grant)?;
+            unpacked.operations.push((0, Operation::Renew { receipt: receipt.position(), charges }));
+        }
+        Some(WireCommand::Settle(v1::Settlement { grant, ttl_us, actual })) => {
+            let (receipt, charges) = unpack_grant(grant.as_ref().ok_or_else(|| malformed("settlement"))?)?;
+            let actual = (actual.len() == charges.len()).then(|| actual.iter().copied().map(Cost::new).collect());
+            let settle = Command::Settle {
+                receipt: receipt.position(),
+                at: receipt.stamp,
+                ttl: Micros((*ttl_us).clamp(0, quorate_core::caps::RESERVATION.0)),
+                charges: charges.into(),
+                actual: actual.flatten().ok_or_else(|| malformed("settlement"))?,
+            };
+            unpacked.commands.push((0, settle));
+        }
+    }
+    Ok(unpacked)
+}
+
+fn unpack_grant(grant: &v1::Grant) -> Result<(Receipt, Vec<Charge>), v1::Error> {
+    let charge = |wire: &v1::HashedCharge| {
+        let key = Fingerprint { ring: wire.ring_hash, table: wire.table_hash };
+        let (cost, mark) = (Cost::new(wire.cost)?, mark_from_wire(&wire.mark).ok()?);
+        Some(Charge { policy: PolicyId(wire.policy), key, cost, mark })
+    };
+    let has_valid_count = (1..=quorate_core::caps::LIMITS_PER_CHECK).contains(&grant.charges.len());
+    let charges = has_valid_count.then(|| grant.charges.iter().map(charge).collect()).flatten();
+    receipt_from_wire(grant.receipt.as_ref()).ok().zip(charges).ok_or_else(|| malformed("grant"))
+}
+
+/// Puts the only command of `unpacked` under `record`. Without a command, the result claims the record.
+pub(super) fn wrap(unpacked: Unpacked, record: Option<IdempotencyKey>) -> Result<Unpacked, v1::Error> {
+    let Some(record) = record else { return Ok(unpacked) };
+    let operation = match (&unpacked.commands[..], &unpacked.operations[..]) {
+        ([], []) => Some(record.claim()),
+        ([(0, command)], []) => record.wrap(Item::Command(command)),
+        ([], [(0, operation)]) => record.wrap(Item::Operation(operation)),
+        _ => None,
+    };
+    let mut wrapped = Unpacked::default();
+    wrapped.operations.push((0, operation.ok_or_else(|| malformed("command"))?));
+    Ok(wrapped)
+}
+
+/// Returns the reply that carries a command's result.
+pub(super) fn reply(shard: ShardId, results: &[CommandResult]) -> v1::KeysReply {
+    let reason = match results.first().map(|result| &result.answer) {
+        Some(Answer::Refused(Refusal::TableFull)) => trailers::TABLE_FULL,
+        Some(Answer::Refused(Refusal::CostAboveMax { .. })) => trailers::COST_ABOVE_MAX,
+        Some(Answer::Refused(Refusal::Invalid(reason))) => match *reason {
+            reasons::KEY_REUSED => trailers::KEY_REUSED,
+            reasons::HANDLE_SPENT => trailers::HANDLE_SPENT,
+            reasons::HANDLE_EXPIRED => trailers::HANDLE_EXPIRED,
+            reasons::KEYS_FULL | reasons::HANDLES_FULL => trailers::IDEMPOTENCY_FULL,
+            _ => "",
+        },
+        _ => "",
+    };
+    let answers = pack_answers(0, shard, results).into_vec();
+    v1::KeysReply { answers, reason: reason.to_owned(), ..v1::KeysReply::default() }
+}
+
+fn malformed(what: &str) -> v1::Error {
+    error(ErrorCode::Invalid, format!("a node sent a malformed {what}; check that all nodes have the same version"))
+}

@@ -1,0 +1,23 @@
+//! The trailers that refine the status of a failed call of the `Limits` service.
+
+/// The key of the trailer that marks a failed call that may have changed something.
+pub const MAY_HAVE_CHARGED: &str = "quorate-may-have-charged";
+/// The key of the trailer whose value is one of the constants below.
+pub const REASON: &str = "quorate-reason";
+
+/// The idempotency key was used for a different request.
+pub const KEY_REUSED: &str = "key_reused";
+/// The handle is damaged, of another kind, or not the caller's.
+pub const INVALID_HANDLE: &str = "invalid_handle";
+/// The handle has expired.
+pub const HANDLE_EXPIRED: &str = "handle_expired";
+/// The handle was used for a different request.
+pub const HANDLE_SPENT: &str = "handle_spent";
+/// The shard cannot remember another idempotency key or handle now.
+pub const IDEMPOTENCY_FULL: &str = "idempotency_full";
+/// The shard has no capacity for the limit's key.
+pub const TABLE_FULL: &str = "table_full";
+/// The cost exceeds the policy's `max_cost`.
+pub const COST_ABOVE_MAX: &str = "cost_above_max";
+/// The cluster version is too low for the call.
+pub const UNSUPPORTED: &str = "unsupported";
