@@ -1,0 +1,137 @@
+//! [`Executor`]: sends a decoded call to the cluster as its caller, and turns the result into a response.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::response::Response;
+use http::StatusCode;
+use quorate_client::layer::Responder;
+use quorate_client::limits::{Action, Handle, Limits};
+use quorate_client::{Decision, Error, ErrorKind};
+use serde::Serialize;
+use serde_json::json;
+
+use super::call::{Call, Check, Kind};
+use super::callers::{Caller, Callers};
+use super::caps;
+use super::cluster::Cluster;
+use super::options::Options;
+use super::problem::{Code, Problem};
+use super::request::Headers;
+use super::response::{self, AdjustedView, DecisionView, HandleView, RenewedView, StateView};
+
+pub(super) struct Executor {
+    cluster: Arc<dyn Cluster>,
+    callers: Callers,
+    /// For callers without a client.
+    responder: Responder,
+    deadline: Duration,
+}
+
+impl Executor {
+    pub(super) fn new(cluster: Arc<dyn Cluster>, options: &Options) -> Executor {
+        let responder = Responder::new(options.dialects.iter().copied());
+        let callers = Callers::new(Arc::clone(&cluster), responder.clone());
+        Executor { cluster, callers, responder, deadline: options.deadline }
+    }
+
+    pub(super) async fn execute(&self, headers: Headers<'_>, call: Call) -> Result<Response, Problem> {
+        self.dispatch(&headers, call).await.map_err(|problem| match problem.code {
+            // The node's own advice is meant for users of the CLI.
+            Code::Unauthenticated if headers.token.is_none() => Problem::new(
+                Code::Unauthenticated,
+                "the cluster requires authentication; send `Authorization: Bearer` and a token from `quorate token \
+                 create`",
+            ),
+            _ => problem,
+        })
+    }
+
+    pub(super) async fn close(&self) {
+        self.callers.close().await;
+    }
+
+    async fn dispatch(&self, headers: &Headers<'_>, call: Call) -> Result<Response, Problem> {
+        let limits = || self.limits(headers);
+        Ok(match call {
+            Call::Decide(check) => self.decide(headers, &check).await?,
+            Call::Refund(handle) => ok(&json!({ "changed": limits()?.refund(&handle).await? })),
+            Call::Settle { handle, actual } => ok(&json!({ "changed": limits()?.settle(&handle, &actual).await? })),
+            Call::Adjust { policy, key, units } => {
+                let after = limits()?.adjust(&policy, &key, units).await?;
+                ok(&AdjustedView { state: StateView::new(after.limit, after.remaining, after.reset_after) })
+            }
+            Call::Renew(handle) => {
+                let renewed = limits()?.renew(&handle).await?;
+                ok(&RenewedView { held: renewed.held, handle: renewed.handle.as_ref().map(HandleView::new) })
+            }
+            Call::Release(handle) => ok(&json!({ "released": limits()?.release(&handle).await? })),
+        })
+    }
+
+    fn limits(&self, headers: &Headers<'_>) -> Result<Limits, Problem> {
+        Ok(headers.idempotency_key.iter().fold(self.cluster.limits(headers.token)?, Limits::idempotency_key))
+    }
+
+    async fn decide(&self, headers: &Headers<'_>, check: &Check) -> Result<Response, Problem> {
+        let is_plain = check.kind == Kind::Peek || (check.kind == Kind::Check && headers.idempotency_key.is_none());
+        let caller = if is_plain { self.callers.admit(headers.token).await? } else { self.callers.get(headers.token) };
+        let batched = match &caller {
+            Some(caller) if is_plain => self.batched(caller, check).await,
+            _ => None,
+        };
+        let result = match batched {
+            Some(result) => result.map(|decision| (decision, None)),
+            None => unary(&self.limits(headers)?, check).await,
+        };
+        let responder = caller.as_ref().map_or(&self.responder, |caller| &caller.responder);
+        match result {
+            Ok((decision, handle)) => Ok(decided(responder, check, &decision, handle.as_ref())),
+            Err(error) if error.kind() == ErrorKind::CostAboveMax => {
+                let response = responder.failed(&check.policies().collect::<Vec<_>>(), &error);
+                Ok(response::extend(response, &Problem::from(error).cause()))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Decides `check` through the caller's client. Returns `None`, with nothing charged, if the caller is refused: a
+    /// unary call then tells a bad token from missing rights.
+    async fn batched(&self, caller: &Caller, check: &Check) -> Option<Result<Decision, Error>> {
+        let action = if check.kind == Kind::Peek { Action::Peek } else { Action::Check };
+        // In an outage the client's fallback would answer, and it knows nothing about rights.
+        if !check.policies().all(|policy| (caller.rights)(action, policy)) {
+            return None;
+        }
+        let is_connecting = caller.client.topology().shards.is_empty();
+        let deadline = if is_connecting { self.deadline.max(caps::CONNECT_TIMEOUT) } else { self.deadline };
+        match caller.client.check_many([check.spec()]).deadline(deadline).await.pop()? {
+            Err(error) if error.kind() == ErrorKind::Forbidden && !error.may_have_charged() => None,
+            result => Some(result),
+        }
+    }
+}
+
+async fn unary(limits: &Limits, check: &Check) -> Result<(Decision, Option<Handle>), Error> {
+    let spec = check.spec();
+    match check.kind {
+        Kind::Check | Kind::Peek => limits.check(spec).await.map(|checked| (checked.decision, None)),
+        Kind::Refundable => limits.check_refundable(spec).await.map(|checked| (checked.decision, checked.refund)),
+        Kind::Permit => limits.permit(spec).await.map(|checked| (checked.decision, checked.permit)),
+        Kind::Reserve { ttl } => limits.reserve(spec, ttl).await.map(|reserved| (reserved.decision, reserved.handle)),
+    }
+}
+
+fn decided(responder: &Responder, check: &Check, decision: &Decision, handle: Option<&Handle>) -> Response {
+    let view = DecisionView::new(decision, handle);
+    if !decision.allowed && check.kind != Kind::Peek {
+        return response::extend(responder.denied(decision), &view);
+    }
+    let mut response = ok(&view);
+    responder.add_headers(decision, &mut response);
+    response
+}
+
+fn ok(body: &impl Serialize) -> Response {
+    response::json(StatusCode::OK, body)
+}

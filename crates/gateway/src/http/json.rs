@@ -1,0 +1,189 @@
+//! Reads request bodies strictly, with errors that name the member at fault.
+//!
+//! Unknown and repeated members are refused, and so is `null`: each could silently change what is charged.
+
+use std::fmt;
+use std::ops::RangeInclusive;
+
+use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
+
+use super::caps;
+use super::problem::Problem;
+
+/// A JSON value. Unlike `serde_json::Value`, it keeps repeated members.
+#[derive(Debug)]
+pub(super) enum Json {
+    Bool(bool),
+    /// A whole number, however it is written. It saturates far beyond the bounds of any member.
+    Integer(i64),
+    Text(String),
+    Array(Vec<Json>),
+    Object(Vec<(String, Json)>),
+    /// `null`, or a number with a fraction.
+    Other,
+}
+
+/// A value and its place in the body, such as `limits[1].cost`.
+pub(super) struct Member {
+    path: String,
+    value: Json,
+}
+
+/// The members of an object that have not been taken yet.
+pub(super) struct Members {
+    prefix: String,
+    members: Vec<(String, Json)>,
+}
+
+impl Members {
+    /// Parses a body, which must be an object with none but the `known` members.
+    pub(super) fn parse(body: &[u8], known: &[&str]) -> Result<Members, Problem> {
+        let body = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body);
+        if body.trim_ascii().is_empty() {
+            return Err(Problem::malformed("the body is empty; send a JSON object"));
+        }
+        let value = serde_json::from_slice(body);
+        let value = value.map_err(|why| Problem::malformed(format!("the body is not valid JSON: {why}")))?;
+        Member { path: String::new(), value }.object(known)
+    }
+
+    pub(super) fn optional(&mut self, name: &str) -> Option<Member> {
+        let at = self.members.iter().position(|(other, _)| other == name)?;
+        Some(Member { path: format!("{}{name}", self.prefix), value: self.members.swap_remove(at).1 })
+    }
+
+    pub(super) fn required(&mut self, name: &str) -> Result<Member, Problem> {
+        self.optional(name).ok_or_else(|| Problem::malformed(format!("the member `{}{name}` is missing", self.prefix)))
+    }
+
+    /// Takes an optional member that is a whole number in `range`.
+    pub(super) fn number(&mut self, name: &str, range: RangeInclusive<u64>) -> Result<Option<u64>, Problem> {
+        self.optional(name).map(|member| member.integer(range)).transpose()
+    }
+}
+
+impl Member {
+    pub(super) fn is_array(&self) -> bool {
+        matches!(self.value, Json::Array(_))
+    }
+
+    pub(super) fn bool(self) -> Result<bool, Problem> {
+        match self.value {
+            Json::Bool(value) => Ok(value),
+            _ => Err(must_be(&self.path, "true or false")),
+        }
+    }
+
+    pub(super) fn integer<T: TryFrom<i64> + PartialOrd + fmt::Display>(
+        self,
+        range: RangeInclusive<T>,
+    ) -> Result<T, Problem> {
+        let value = if let Json::Integer(value) = self.value { T::try_from(value).ok() } else { None };
+        let wrong = || must_be(&self.path, format_args!("an integer from {} to {}", range.start(), range.end()));
+        value.filter(|value| range.contains(value)).ok_or_else(wrong)
+    }
+
+    /// Returns a string of 1 to `max` bytes.
+    pub(super) fn text(self, max: usize) -> Result<String, Problem> {
+        match self.value {
+            Json::Text(text) if (1..=max).contains(&text.len()) => Ok(text),
+            _ => Err(must_be(&self.path, format_args!("a string of 1 to {max} bytes"))),
+        }
+    }
+
+    /// Returns a string of 1 to `max` ASCII letters, digits and characters of `others`.
+    pub(super) fn word(self, max: usize, others: &str) -> Result<String, Problem> {
+        let is_allowed = |one: char| one.is_ascii_alphanumeric() || others.contains(one);
+        match self.value {
+            Json::Text(text) if (1..=max).contains(&text.len()) && text.chars().all(is_allowed) => Ok(text),
+            _ => Err(must_be(&self.path, format_args!("a string of 1 to {max} letters, digits or any of {others}"))),
+        }
+    }
+
+    /// Returns the elements of an array that has 1 to `max` of them.
+    pub(super) fn array(self, max: usize) -> Result<impl Iterator<Item = Member>, Problem> {
+        let Member { path, value } = self;
+        match value {
+            Json::Array(values) if (1..=max).contains(&values.len()) => Ok(values
+                .into_iter()
+                .enumerate()
+                .map(move |(at, value)| Member { path: format!("{path}[{at}]"), value })),
+            _ => Err(must_be(&path, format_args!("an array of 1 to {max} elements"))),
+        }
+    }
+
+    /// Returns the members of an object that has none but the `known` ones, and none twice.
+    pub(super) fn object(self, known: &[&str]) -> Result<Members, Problem> {
+        let Json::Object(members) = self.value else { return Err(must_be(&self.path, "a JSON object")) };
+        let prefix = if self.path.is_empty() { self.path } else { self.path + "." };
+        // The loop ends within `known.len() + 1` rounds, however many members there are.
+        for (at, (name, _)) in members.iter().enumerate() {
+            if !known.contains(&name.as_str()) {
+                let name: String = name.chars().take(caps::QUOTED_CHARS).flat_map(char::escape_debug).collect();
+                return Err(Problem::malformed(format!(
+                    "unknown member `{prefix}{name}`; the members are {}",
+                    known.join(", ")
+                )));
+            }
+            if members[..at].iter().any(|(earlier, _)| earlier == name) {
+                return Err(Problem::malformed(format!("the member `{prefix}{name}` appears twice")));
+            }
+        }
+        Ok(Members { prefix, members })
+    }
+}
+
+fn must_be(path: &str, expected: impl fmt::Display) -> Problem {
+    Problem::malformed(match path {
+        "" => format!("the body must be {expected}"),
+        path => format!("`{path}` must be {expected}"),
+    })
+}
+
+impl<'de> Deserialize<'de> for Json {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Json, D::Error> {
+        deserializer.deserialize_any(JsonVisitor)
+    }
+}
+
+struct JsonVisitor;
+
+impl<'de> Visitor<'de> for JsonVisitor {
+    type Value = Json;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a JSON value")
+    }
+
+    fn visit_unit<E>(self) -> Result<Json, E> {
+        Ok(Json::Other)
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<Json, E> {
+        Ok(Json::Bool(value))
+    }
+
+    fn visit_i64<E>(self, value: i64) -> Result<Json, E> {
+        Ok(Json::Integer(value))
+    }
+
+    fn visit_u64<E>(self, value: u64) -> Result<Json, E> {
+        Ok(Json::Integer(i64::try_from(value).unwrap_or(i64::MAX)))
+    }
+
+    fn visit_f64<E>(self, value: f64) -> Result<Json, E> {
+        Ok(if value.fract() == 0.0 { Json::Integer(value as i64) } else { Json::Other })
+    }
+
+    fn visit_str<E>(self, value: &str) -> Result<Json, E> {
+        Ok(Json::Text(value.to_owned()))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut array: A) -> Result<Json, A::Error> {
+        std::iter::from_fn(|| array.next_element().transpose()).collect::<Result<_, _>>().map(Json::Array)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<Json, A::Error> {
+        std::iter::from_fn(|| object.next_entry().transpose()).collect::<Result<_, _>>().map(Json::Object)
+    }
+}

@@ -1,0 +1,120 @@
+//! Reads a request's headers and its body, within their limits.
+
+use axum::body::{Body, HttpBody as _};
+use bytes::Bytes;
+use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderName, ORIGIN};
+use http::request::Parts;
+use http::{HeaderMap, HeaderValue};
+use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+
+use super::caps;
+use super::problem::{Code, Problem};
+
+const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+
+/// The headers that affect a call. It has no `Debug`, which would show the token.
+pub(super) struct Headers<'a> {
+    pub(super) token: Option<&'a str>,
+    pub(super) idempotency_key: Option<String>,
+}
+
+impl Headers<'_> {
+    pub(super) fn read(request: &Parts) -> Result<Headers<'_>, Problem> {
+        if request.uri.query().is_some_and(|query| !query.is_empty()) {
+            return Err(Problem::malformed("the API has no query parameters; send the values in the JSON body"));
+        }
+        refuse_forms_of_web_pages(&request.headers)?;
+        let token = single(&request.headers, AUTHORIZATION)?.map(bearer_token).transpose()?;
+        let idempotency_key = single(&request.headers, IDEMPOTENCY_KEY)?.map(idempotency_key).transpose()?;
+        Ok(Headers { token, idempotency_key })
+    }
+}
+
+/// Reads the body. One whose declared length is too large is refused unread.
+pub(super) async fn read_body(body: Body) -> Result<Bytes, Problem> {
+    let too_large = || Problem::new(Code::BodyTooLarge, format!("the body is larger than {} bytes", caps::BODY_BYTES));
+    if body.size_hint().lower() > caps::BODY_BYTES as u64 {
+        return Err(too_large());
+    }
+    match Limited::new(body, caps::BODY_BYTES).collect().await {
+        Ok(body) => Ok(body.to_bytes()),
+        Err(why) if why.is::<LengthLimitError>() => Err(too_large()),
+        Err(why) => Err(Problem::malformed(format!("cannot read the body: {why}"))),
+    }
+}
+
+/// Any content type is read as JSON, so that `curl -d` works. But a browser lets any page post a form to any address,
+/// and asks the server first only for other types.
+fn refuse_forms_of_web_pages(headers: &HeaderMap) -> Result<(), Problem> {
+    let media_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()?.split(';').next());
+    if headers.contains_key(ORIGIN)
+        && !media_type.is_some_and(|name| name.trim().eq_ignore_ascii_case("application/json"))
+    {
+        let text = "a request with an Origin header must have Content-Type: application/json";
+        return Err(Problem::new(Code::UnsupportedMediaType, text));
+    }
+    Ok(())
+}
+
+fn single(headers: &HeaderMap, name: HeaderName) -> Result<Option<&HeaderValue>, Problem> {
+    let mut values = headers.get_all(&name).into_iter();
+    match (values.next(), values.next()) {
+        (first, None) => Ok(first),
+        _ => Err(Problem::malformed(format!("the header {name} appears twice"))),
+    }
+}
+
+fn bearer_token(value: &HeaderValue) -> Result<&str, Problem> {
+    let words = value.to_str().ok().and_then(|value| value.split_once(' '));
+    let token = words.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).map(|(_, token)| token.trim());
+    let is_token = |token: &&str| {
+        (1..=caps::TOKEN_BYTES).contains(&token.len()) && token.bytes().all(|byte| byte.is_ascii_graphic())
+    };
+    token.filter(is_token).ok_or_else(|| {
+        let text = "the Authorization header must be `Bearer` and the output of `quorate token create`";
+        Problem::new(Code::Unauthenticated, text)
+    })
+}
+
+/// Returns the key in `value`, which is a quoted string as in RFC 9651, or else the key itself.
+fn idempotency_key(value: &HeaderValue) -> Result<String, Problem> {
+    let text = value.to_str().ok().map(str::trim);
+    let key = text.and_then(|text| text.strip_prefix('"').map_or_else(|| Some(text.to_owned()), unquote));
+    key.filter(|key| (1..=caps::IDEMPOTENCY_KEY_BYTES).contains(&key.len()) && !key.contains('\t')).ok_or_else(|| {
+        Problem::malformed(format!(
+            "the Idempotency-Key must be 1 to {} printable ASCII characters, bare or as a quoted string",
+            caps::IDEMPOTENCY_KEY_BYTES
+        ))
+    })
+}
+
+/// Decodes the rest of a quoted string, after its opening quote.
+fn unquote(rest: &str) -> Option<String> {
+    let (mut characters, mut key) = (rest.chars(), String::new());
+    loop {
+        match characters.next()? {
+            '"' => return characters.next().is_none().then_some(key),
+            '\\' => key.push(characters.next().filter(|escaped| matches!(escaped, '"' | '\\'))?),
+            other => key.push(other),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn idempotency_key_is_the_same_with_and_without_quotes() {
+        let key = |text: &str| idempotency_key(&HeaderValue::from_str(text).unwrap()).ok();
+        let longest = "k".repeat(caps::IDEMPOTENCY_KEY_BYTES);
+        for (quoted, bare) in
+            [("\"order 7\"", "order 7"), (r#""a\"b\\""#, r#"a"b\"#), (&format!("\"{longest}\""), &longest)]
+        {
+            assert_eq!((key(quoted).as_deref(), key(bare).as_deref()), (Some(bare), Some(bare)));
+        }
+        for bad in ["", "\"\"", "\"open", "\"a\"b", r#""a\n""#, "a\tb", "é", &format!("{longest}k")] {
+            assert_eq!(key(bad), None, "{bad}");
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! Writes results as JSON. Times are in milliseconds, rounded up, and a member without a value is left out.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use axum::body::Body;
+use axum::response::Response;
+use bytes::Bytes;
+use http::header::{CACHE_CONTROL, CONTENT_TYPE};
+use http::{HeaderValue, StatusCode};
+use quorate_client::limits::Handle;
+use quorate_client::{Decision, LimitDecision};
+use serde::Serialize;
+use serde_json::{Map, Value};
+
+/// Returns `body` as JSON, or as problem details if `status` is not a success.
+pub(super) fn json(status: StatusCode, body: &impl Serialize) -> Response {
+    let media_type = if status.is_success() { "application/json" } else { "application/problem+json" };
+    let mut response = Response::new(encode(body));
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(media_type));
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}
+
+/// Adds `members` to the problem details that the tower layer has written.
+pub(super) fn extend(response: http::Response<Bytes>, members: &impl Serialize) -> Response {
+    #[derive(Serialize)]
+    struct Extended<'a, T> {
+        #[serde(flatten)]
+        problem: Map<String, Value>,
+        #[serde(flatten)]
+        members: &'a T,
+    }
+    response.map(|problem| encode(&Extended { problem: serde_json::from_slice(&problem).unwrap_or_default(), members }))
+}
+
+fn encode(body: &impl Serialize) -> Body {
+    // Serializing strings and numbers cannot fail.
+    let mut bytes = serde_json::to_vec(body).unwrap_or_default();
+    bytes.push(b'\n');
+    Body::from(bytes)
+}
+
+#[derive(Serialize)]
+pub(super) struct DecisionView<'a> {
+    allowed: bool,
+    #[serde(flatten)]
+    state: Option<StateView>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    retry_after_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    delay_ms: Option<u64>,
+    degraded: bool,
+    decided_by: &'static str,
+    limits: Vec<LimitView<'a>>,
+    #[serde(flatten)]
+    handle: Option<HandleView<'a>>,
+}
+
+#[derive(Serialize)]
+struct LimitView<'a> {
+    policy: &'a str,
+    key: &'a str,
+    allowed: bool,
+    charged: bool,
+    shadow: bool,
+    #[serde(flatten)]
+    state: Option<StateView>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    retry_after_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    delay_ms: Option<u64>,
+}
+
+/// The usage of a limit.
+#[derive(Serialize)]
+pub(super) struct StateView {
+    limit: u64,
+    remaining: u64,
+    reset_after_ms: u64,
+}
+
+#[derive(Serialize)]
+pub(super) struct HandleView<'a> {
+    handle: &'a str,
+    handle_expires_at_ms: u64,
+}
+
+#[derive(Serialize)]
+pub(super) struct AdjustedView {
+    #[serde(flatten)]
+    pub(super) state: Option<StateView>,
+}
+
+#[derive(Serialize)]
+pub(super) struct RenewedView<'a> {
+    pub(super) held: bool,
+    #[serde(flatten)]
+    pub(super) handle: Option<HandleView<'a>>,
+}
+
+impl<'a> DecisionView<'a> {
+    pub(super) fn new(decision: &'a Decision, handle: Option<&'a Handle>) -> Self {
+        DecisionView {
+            allowed: decision.allowed,
+            state: StateView::new(decision.limit, decision.remaining, decision.reset_after),
+            retry_after_ms: decision.retry_after.filter(|_| !decision.allowed).map(millis),
+            delay_ms: decision.delay.map(millis),
+            degraded: decision.degraded,
+            decided_by: decision.decided_by.as_str(),
+            limits: decision.limits.iter().map(LimitView::new).collect(),
+            handle: handle.map(HandleView::new),
+        }
+    }
+}
+
+impl<'a> LimitView<'a> {
+    fn new(one: &'a LimitDecision) -> Self {
+        LimitView {
+            policy: &one.policy,
+            key: &one.key,
+            allowed: one.allowed,
+            charged: one.charged,
+            shadow: one.shadow,
+            state: StateView::new(one.limit, one.remaining, one.reset_after),
+            retry_after_ms: one.retry_after.filter(|_| !one.allowed).map(millis),
+            delay_ms: one.delay.map(millis),
+        }
+    }
+}
+
+impl StateView {
+    /// Returns `None` if no limit applies, which the client marks with a number that JavaScript cannot represent.
+    pub(super) fn new(limit: u64, remaining: u64, reset_after: Duration) -> Option<StateView> {
+        (limit != u64::MAX).then(|| StateView { limit, remaining, reset_after_ms: millis(reset_after) })
+    }
+}
+
+impl<'a> HandleView<'a> {
+    pub(super) fn new(handle: &'a Handle) -> Self {
+        let since_epoch = handle.expires_at.duration_since(UNIX_EPOCH).unwrap_or_default();
+        HandleView { handle: &handle.text, handle_expires_at_ms: since_epoch.as_millis() as u64 }
+    }
+}
+
+/// Rounds up, so that a caller that waits this long does not retry too early.
+fn millis(span: Duration) -> u64 {
+    u64::try_from(span.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
+}

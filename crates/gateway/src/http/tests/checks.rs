@@ -1,0 +1,97 @@
+//! Checks and peeks through the batching client.
+
+use quorate_client::layer::{Dialect, too_many_requests};
+
+use super::*;
+
+#[tokio::test(start_paused = true)]
+async fn form_post_is_checked_and_gets_the_decision() {
+    let (_, api) = start();
+    let form = [("content-type", "application/x-www-form-urlencoded")];
+    let answer =
+        post(&api, "/v1/check", &form, "\u{feff}{\"policy\": \"api\", \"key\": \"alice\", \"cost\": 2.0}\r\n").await;
+    let limit = json!({
+        "policy": "api", "key": "alice", "allowed": true, "charged": true, "shadow": false,
+        "limit": 3, "remaining": 1, "reset_after_ms": 3_600_000,
+    });
+    let decision = json!({
+        "allowed": true, "limit": 3, "remaining": 1, "reset_after_ms": 3_600_000,
+        "degraded": false, "decided_by": "cluster", "limits": [limit],
+    });
+    assert_eq!((answer.status, answer.body), (200, decision));
+    assert_eq!(answer.headers["x-ratelimit-remaining"], "1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn denial_has_the_headers_and_problem_details_of_the_layer() {
+    let (fake, api) = start();
+    let body = json!({ "policy": "api", "key": "alice", "cost": 3 });
+    assert_eq!(post(&api, "/v1/check", &[], &body).await.status, 200);
+    let denied = post(&api, "/v1/check", &[], &body).await;
+    let layer = too_many_requests(&fake.nodes.connect().await.unwrap().check("api", "alice").cost(3).await.unwrap());
+    assert_eq!((denied.status, layer.headers()["retry-after"].to_str().unwrap()), (429, "3600"));
+    for (name, value) in layer.headers() {
+        assert_eq!(denied.headers[name], value);
+    }
+    for (name, value) in serde_json::from_slice::<Value>(layer.body()).unwrap().as_object().unwrap() {
+        assert_eq!(&denied.body[name], value);
+    }
+    assert_eq!((&denied.body["allowed"], &denied.body["retry_after_ms"]), (&json!(false), &json!(3_600_000)));
+
+    let peeked = post(&api, "/v1/peek", &[], &body).await;
+    assert_eq!((peeked.status, &peeked.body["allowed"]), (200, &json!(false)));
+    let never = post(&api, "/v1/check", &[], json!({ "policy": "api", "key": "bob", "cost": 6 })).await;
+    assert_eq!((never.outcome(), never.headers.get("retry-after")), ((429, "cost_above_max"), None));
+}
+
+#[tokio::test(start_paused = true)]
+async fn several_limits_are_charged_together_or_not_at_all() {
+    let (fake, api) = start();
+    let body = json!({ "limits": [
+        { "policy": "open", "key": "acme", "limit": 10 },
+        { "policy": "api", "key": "alice", "cost": 2 },
+    ] });
+    assert_eq!(post(&api, "/v1/peek", &[], &body).await.body["limits"][1]["charged"], false);
+    assert_eq!(post(&api, "/v1/check", &[], &body).await.body["limits"][0]["remaining"], 9);
+    assert_eq!(post(&api, "/v1/check", &[], &body).await.body["policies"], json!(["api"]));
+    assert_eq!((fake.nodes.remaining("open", "acme"), fake.nodes.remaining("api", "alice")), (Some(99), Some(1)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn leaky_bucket_reports_its_delay_up_to_the_maximum() {
+    let (_, api) = start();
+    let body = json!({ "policy": "paced", "key": "k", "max_delay_ms": 1_500 });
+    assert_eq!(post(&api, "/v1/check", &[], &body).await.status, 200);
+    assert_eq!(post(&api, "/v1/check", &[], &body).await.body["delay_ms"], 1_000);
+    assert_eq!(post(&api, "/v1/check", &[], &body).await.status, 429);
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_stays_text_and_headers_follow_the_dialect() {
+    let (_, api) = start_with(&Options { dialects: vec![Dialect::Draft8], ..Options::new(Vec::new()) });
+    let key = "\"}\r\nSet-Cookie: a=b\0<é>";
+    let answer = post(&api, "/v1/check", &[], json!({ "policy": "api", "key": key })).await;
+    assert_eq!(answer.body["limits"][0]["key"], key);
+    assert_eq!(answer.headers["ratelimit-policy"], "\"api\";q=3;w=3600");
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_follows_the_policy() {
+    let (fake, api) = start();
+    assert_eq!(check_as(&api, "good", "missing").await.outcome(), (404, "unknown_policy"));
+    fake.go_down();
+    let open = check_as(&api, "good", "open").await;
+    assert_eq!(open.body, json!({ "allowed": true, "degraded": true, "decided_by": "fail_open", "limits": [] }));
+    let closed = check_as(&api, "good", "api").await;
+    assert_eq!((closed.outcome(), &closed.body["may_have_charged"]), ((503, "unavailable"), &json!(false)));
+    assert_eq!(closed.headers["retry-after"], "1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn unanswered_check_may_have_charged() {
+    let (fake, api) = start();
+    assert_eq!(check_as(&api, "good", "api").await.status, 200);
+    fake.nodes.hang();
+    let answer = check_as(&api, "good", "api").await;
+    assert_eq!((answer.status, &answer.body["may_have_charged"]), (503, &json!(true)));
+}
