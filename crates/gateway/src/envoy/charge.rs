@@ -1,0 +1,221 @@
+//! Charges the hits of a request.
+//!
+//! The usual request is one all-or-nothing check. Any other takes steps:
+//!
+//! 1. Negative hits are given back.
+//! 2. All hits are checked. Those that deny the request by themselves go together, 16 to a check.
+//! 3. A hit with its own cost that did not fit is counted past the limit.
+//! 4. If the request is denied or fails, its other charges are refunded. If it is admitted, shadow and quota hits that
+//!    did not fit are counted past the limit.
+//!
+//! If several hits share a counter, steps 1 to 3 repeat, so that each sees the ones before it.
+
+use std::collections::HashMap;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorate_client::{CheckSpec, Client, DecidedBy, Decision, Error, ErrorKind};
+use quorate_core::caps::LIMITS_PER_CHECK;
+
+use super::config::Limit;
+use super::plan::{Action, Hit, Outcome, Plan};
+use crate::throttle::Throttle;
+
+/// Returns whether `plan` can be charged with [`at_once`].
+pub(super) fn is_one_check(plan: &Plan, admits_all: bool) -> bool {
+    let hits = &plan.hits;
+    let is_repeat = |at: usize| hits[..at].iter().any(|earlier| earlier.counter() == hits[at].counter());
+    hits.len() <= LIMITS_PER_CHECK
+        && hits.iter().all(|hit| is_binding(hit, admits_all))
+        && !(1..hits.len()).any(is_repeat)
+}
+
+/// Charges all hits or none.
+pub(super) async fn at_once(client: &Client, hits: &mut [Hit]) -> Result<(), Error> {
+    if hits.is_empty() {
+        return Ok(());
+    }
+    let mut check = client.check_all(hits.iter().map(to_limit));
+    if hits.iter().any(Hit::names_policy) {
+        check = check.max_delay(Duration::ZERO);
+    }
+    let result = check.await;
+    hits.iter_mut().for_each(|hit| record(hit, &result));
+    result.map(drop).or_else(unless_denial)
+}
+
+/// Charges any plan. The future must run to its end, or a denied request could stay charged. `admits_all` is
+/// `SHADOW_MODE`.
+pub(super) async fn in_steps(client: &Client, plan: &mut Plan, admits_all: bool) -> Result<(), Error> {
+    let mut steps = Steps { client, admits_all, grants: Vec::new(), failure: None };
+    for round in rounds(&plan.hits) {
+        steps.run_round(&mut plan.hits, &round).await;
+    }
+    let is_denied = plan.is_over() && !admits_all;
+    if is_denied || steps.failure.is_some() {
+        steps.refund(&mut plan.hits).await;
+    } else {
+        // Debt would outlast the window under other algorithms, and falsify what shadow mode predicts.
+        let unfit = plan.hits.iter_mut().filter(|hit| hit.action == Action::Charge && !hit.names_policy());
+        join_all(unfit.map(|hit| count_past_limit(client, hit))).await;
+    }
+    // A denial stands, whatever the failed hits would have said.
+    steps.failure.filter(|_| !is_denied).map_or(Ok(()), Err)
+}
+
+/// Returns whether the request is denied if `hit` does not fit, and `hit` is not charged if the request is denied.
+fn is_binding(hit: &Hit, admits_all: bool) -> bool {
+    hit.action == Action::Charge && !(admits_all || hit.is_quota || hit.is_shadow())
+}
+
+/// Divides the positions of `hits` so that no round has a counter twice.
+fn rounds(hits: &[Hit]) -> Vec<Vec<usize>> {
+    let (mut rounds, mut uses) = (Vec::<Vec<usize>>::new(), HashMap::new());
+    for (at, hit) in hits.iter().enumerate() {
+        let round: &mut usize = uses.entry(hit.counter()).or_default();
+        match rounds.get_mut(*round) {
+            Some(round) => round.push(at),
+            None => rounds.push(vec![at]),
+        }
+        *round += 1;
+    }
+    rounds
+}
+
+struct Steps<'a> {
+    client: &'a Client,
+    admits_all: bool,
+    /// The charges to refund if the request is not admitted, with the positions of their hits.
+    grants: Vec<(Vec<usize>, Decision)>,
+    /// The first error.
+    failure: Option<Error>,
+}
+
+impl Steps<'_> {
+    async fn run_round(&mut self, hits: &mut [Hit], round: &[usize]) {
+        let client = self.client;
+        let returns = round.iter().map(|at| &hits[*at]).filter(|hit| hit.action == Action::GiveBack);
+        let returns =
+            returns.map(|hit| client.adjust(hit.limit.policy(), &*hit.key, -hit.cost.cast_signed()).into_future());
+        for error in join_all(returns).await.into_iter().filter_map(Result::err) {
+            self.failure.get_or_insert(error);
+        }
+
+        let (together, alone): (Vec<usize>, Vec<usize>) =
+            round.iter().partition(|at| is_binding(&hits[**at], self.admits_all));
+        let groups = || together.chunks(LIMITS_PER_CHECK).chain(alone.chunks(1));
+        let results = client.check_many(groups().map(|group| to_check(hits, group))).await;
+        for (group, result) in groups().zip(results) {
+            group.iter().for_each(|at| record(&mut hits[*at], &result));
+            match result {
+                Ok(decision) if decision.allowed && hits[group[0]].action == Action::Charge => {
+                    self.grants.push((group.to_vec(), decision));
+                }
+                other => self.failure = self.failure.take().or(other.map(drop).or_else(unless_denial).err()),
+            }
+        }
+
+        let reports = hits.iter_mut().enumerate();
+        let reports = reports.filter(|(at, hit)| hit.action == Action::Report && round.binary_search(at).is_ok());
+        join_all(reports.map(|(_, hit)| count_past_limit(client, hit))).await;
+    }
+
+    async fn refund(&mut self, hits: &mut [Hit]) {
+        let (groups, decisions): (Vec<_>, Vec<_>) = self.grants.drain(..).unzip();
+        let results = join_all(decisions.into_iter().map(|decision| self.client.refund(decision).into_future())).await;
+        for (group, result) in groups.into_iter().zip(results) {
+            if let Err(error) = result {
+                log_failure("a request that was not admitted may stay charged", &error);
+                continue;
+            }
+            for at in group {
+                let Hit { outcome, cost, .. } = &mut hits[at];
+                if let Some(outcome) = outcome.as_mut().filter(|outcome| outcome.is_charged) {
+                    outcome.remaining = outcome.remaining.saturating_add(*cost).min(outcome.limit);
+                    outcome.is_charged = false;
+                }
+            }
+        }
+    }
+}
+
+/// Adds the cost of `hit` to its counter if the cluster found that it does not fit.
+async fn count_past_limit(client: &Client, hit: &mut Hit) {
+    let Some(outcome) = hit.outcome.as_mut().filter(|outcome| outcome.is_over && !outcome.is_fallback) else { return };
+    match client.adjust(hit.limit.policy(), &*hit.key, hit.cost.cast_signed()).await {
+        // The debt may have lengthened the wait.
+        Ok(after) => outcome.retry_after = outcome.retry_after.map(|wait| wait.max(after.reset_after)),
+        Err(error) => log_failure("a hit was not counted past its limit", &error),
+    }
+}
+
+/// Logs a failure that does not change the answer.
+fn log_failure(effect: &str, error: &Error) {
+    static THROTTLE: LazyLock<Throttle> = LazyLock::new(Throttle::default);
+    if THROTTLE.admits() {
+        tracing::warn!(%error, "{effect}");
+    }
+}
+
+fn to_check<'a>(hits: &'a [Hit], group: &[usize]) -> CheckSpec<'a> {
+    let members = || group.iter().map(|at| &hits[*at]);
+    let mut check: CheckSpec<'_> = members().map(to_limit).collect();
+    if members().any(Hit::names_policy) {
+        // Envoy cannot delay a request, so a leaky bucket must not queue it.
+        check = check.max_delay(Duration::ZERO);
+    }
+    if members().all(is_peek) { check.peek() } else { check }
+}
+
+fn is_peek(hit: &Hit) -> bool {
+    matches!(hit.action, Action::Ask | Action::GiveBack)
+}
+
+/// Returns the limit that the check of `hit` brings. A peek asks whether one more unit fits a limit that is one higher,
+/// which tells a counter past its limit from one exactly at it.
+fn asked_size(hit: &Hit) -> Option<u64> {
+    hit.limit.size().map(|size| u64::from(size) + u64::from(is_peek(hit)))
+}
+
+fn to_limit(hit: &Hit) -> quorate_client::Limit<'_> {
+    let limit = quorate_client::limit(hit.limit.policy(), &*hit.key).cost(if is_peek(hit) { 1 } else { hit.cost });
+    match asked_size(hit) {
+        Some(size) => limit.limit(size),
+        None => limit,
+    }
+}
+
+/// Passes on `error`, unless it says that the check can never be allowed: Envoy would admit the request after an error.
+fn unless_denial(error: Error) -> Result<(), Error> {
+    if error.kind() == ErrorKind::CostAboveMax { Ok(()) } else { Err(error) }
+}
+
+/// Stores in `hit` its part of a check's result.
+fn record(hit: &mut Hit, result: &Result<Decision, Error>) {
+    let decision = match result {
+        Ok(decision) => decision,
+        Err(error) => {
+            hit.outcome =
+                (error.kind() == ErrorKind::CostAboveMax).then(|| Outcome { is_over: true, ..Outcome::default() });
+            return;
+        }
+    };
+    let Some(decided) = decision.limits.iter().find(|one| (&*one.policy, &*one.key) == hit.counter()) else { return };
+    // An override or a local share replaces the limit that the check brought.
+    let extra = u64::from(is_peek(hit) && asked_size(hit) == Some(decided.limit));
+    hit.outcome = Some(Outcome {
+        is_over: !decided.allowed && hit.action != Action::GiveBack,
+        is_shadow: decided.shadow,
+        is_fallback: decision.decided_by == DecidedBy::Local,
+        is_charged: decided.charged,
+        limit: decided.limit - extra,
+        remaining: decided.remaining.saturating_sub(extra),
+        reset_after: match hit.limit {
+            // An unused key has nothing to recover from, but its window still ends.
+            Limit::Window(window, _) if decided.reset_after.is_zero() => window.rest(decided.receipt.stamp),
+            _ => decided.reset_after,
+        },
+        retry_after: decided.retry_after,
+    });
+}

@@ -1,0 +1,195 @@
+//! Builds the tree of rules from the files. One mistake anywhere refuses the whole set.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::sync::Arc;
+
+use quorate_core::text::diagnostics;
+use quorate_core::{Algorithm, Micros, Policy};
+
+use super::Summary;
+use super::fields::{self, Fields, Reader};
+use super::files::Source;
+use super::problem::{ConfigError, Place, quoted};
+use super::tree::{Config, Level, Limit, Metric, Node, Rule};
+use super::yaml;
+use crate::envoy::Settings;
+use crate::envoy::proto::Unit;
+use crate::envoy::stats::{self, Stats};
+use crate::envoy::window::Window;
+
+const UNITS: &str = "second, minute, hour, day, week, month or year";
+
+/// Loads `sources`. Rules that `stats` already knows by name keep their metrics.
+pub(in crate::envoy) fn load(
+    sources: &[Source],
+    settings: &Settings,
+    stats: &Stats,
+) -> Result<(Config, Summary), ConfigError> {
+    let (reader, config, domain_places) = Default::default();
+    let mut loader = Loader { settings, stats, reader, config, domain_places, expanded_bytes: 0 };
+    sources.iter().for_each(|source| loader.file(source));
+    let Loader { reader, config, .. } = loader;
+    if !reader.errors.listed.is_empty() {
+        return Err(ConfigError(reader.errors));
+    }
+    let warnings = reader.warnings.listed.into_iter().collect();
+    let summary = Summary { files: sources.len(), domains: config.domains.len(), rules: config.rules.len(), warnings };
+    Ok((config, summary))
+}
+
+struct Loader<'a> {
+    settings: &'a Settings,
+    stats: &'a Stats,
+    reader: Reader,
+    config: Config,
+    domain_places: HashMap<String, Place>,
+    expanded_bytes: usize,
+}
+
+impl Loader<'_> {
+    fn file(&mut self, source: &Source) {
+        self.reader.file = source.path.to_string_lossy().into();
+        let text = match diagnostics::text(&source.bytes) {
+            Ok(text) => text,
+            Err(error) => return self.reader.error(error.line, error.to_string()),
+        };
+        let document = match yaml::parse(text, &mut self.expanded_bytes) {
+            Ok(document) => document,
+            Err((line, error)) => return self.reader.error(line, error.to_string()),
+        };
+        if let Some(line) = document.next_line {
+            self.reader.warn(line, "only the first YAML document of a file is read; move this one to its own file");
+        }
+        match document.root.filter(|root| !root.is_null()) {
+            Some(root) => self.domain(&root),
+            None => self.reader.error(1, "the file is empty; it needs a domain"),
+        }
+    }
+
+    fn domain(&mut self, root: &yaml::Node) {
+        let Some(fields) = self.reader.fields(root, &fields::FILE) else { return };
+        let line = fields.get("domain").unwrap_or(root).line;
+        let name = self.required_text(&fields, "domain", line).unwrap_or_default();
+        let mut level = match self.domain_places.entry(name.to_owned()) {
+            _ if name.is_empty() => Level::default(),
+            Entry::Vacant(place) => {
+                place.insert(self.reader.place(line));
+                Level::default()
+            }
+            Entry::Occupied(_) if self.settings.merge_domain_config => {
+                self.config.domains.remove(name).unwrap_or_default()
+            }
+            Entry::Occupied(first) => {
+                let (name, first) = (quoted(name), first.get());
+                let text = format!("the domain {name} is also at {first}; to merge them, set MERGE_DOMAIN_CONFIG=true");
+                self.reader.error(line, text);
+                Level::default()
+            }
+        };
+        for node in self.reader.list(&fields, "descriptors") {
+            self.descriptor(node, &mut level, &stats::metric_name(name, []), Metric::Plain);
+        }
+        self.config.domains.insert(name.to_owned(), level);
+    }
+
+    /// Adds a descriptor to `level`. `path` and `metric` describe the levels above it.
+    fn descriptor(&mut self, node: &yaml::Node, level: &mut Level, path: &str, metric: Metric) {
+        let Some(fields) = self.reader.fields(node, &fields::DESCRIPTOR) else { return };
+        let (key, value) = (self.required_text(&fields, "key", node.line), self.reader.text(&fields, "value"));
+        let is_named = key.is_some() && value.is_some();
+        let (key, value) = (key.unwrap_or_default(), value.unwrap_or_default());
+        let path = stats::metric_name(path, [(key, value)]);
+
+        let shares_threshold = self.reader.flag(&fields, "share_threshold");
+        if shares_threshold && is_named && !key.contains('*') && !value.contains('*') {
+            let line = fields.get("share_threshold").unwrap_or(node).line;
+            self.reader.error(line, "share_threshold needs a value with a wildcard (*)");
+        }
+        let has_value_in_metric = self.reader.flag(&fields, "value_to_metric");
+        let metric = if has_value_in_metric { Metric::Marked } else { metric };
+        let rule = self.rule(&fields, &path, metric).map(Arc::new);
+        self.config.rules.extend(rule.clone());
+
+        let mut below = Level::default();
+        for child in self.reader.list(&fields, "descriptors") {
+            self.descriptor(child, &mut below, &path, metric);
+        }
+        if let Some(first) = level.get(key, value) {
+            let value = if value.is_empty() { "no value".to_owned() } else { format!("value {}", quoted(value)) };
+            let text = format!("the descriptor with key {} and {value} is also at {}", quoted(key), first.place);
+            self.reader.error(node.line, text);
+        } else if is_named {
+            let (place, key, value) = (self.reader.place(node.line), key.to_owned(), value.to_owned());
+            level.insert(Node { place, key, value, shares_threshold, has_value_in_metric, rule, below });
+        }
+    }
+
+    /// Returns the rule of a descriptor, if it has a `rate_limit`.
+    fn rule(&mut self, descriptor: &Fields<'_>, path: &str, metric: Metric) -> Option<Rule> {
+        let is_shadow = self.reader.flag(descriptor, "shadow_mode");
+        let is_quota = self.reader.flag(descriptor, "quota_mode");
+        let metric = if self.reader.flag(descriptor, "detailed_metric") { Metric::Detailed } else { metric };
+        let metadata = self.reader.object(descriptor, "metadata");
+
+        let node = descriptor.get("rate_limit")?;
+        let fields = self.reader.fields(node, &fields::RATE_LIMIT)?;
+        let name = self.reader.text(&fields, "name").unwrap_or_default().to_owned();
+        let mut replaces = Vec::new();
+        for entry in self.reader.list(&fields, "replaces") {
+            let replaced = self.reader.fields(entry, &fields::REPLACED);
+            match replaced.and_then(|replaced| self.required_text(&replaced, "name", entry.line)) {
+                Some(replaced) if replaced == name => self.reader.error(entry.line, "a rule cannot replace itself"),
+                replaced => replaces.extend(replaced.map(str::to_owned)),
+            }
+        }
+        let (limit, stats) = (self.limit(&fields, node.line), self.stats.of_rule(path));
+        Some(Rule { limit, name, replaces, is_shadow, is_quota, metadata, stats, metric, path: path.to_owned() })
+    }
+
+    /// Returns `None` for an unlimited rule, or after a mistake.
+    fn limit(&mut self, fields: &Fields<'_>, line: usize) -> Option<Limit> {
+        let (size, is_unlimited) =
+            (self.reader.count(fields, "requests_per_unit"), self.reader.flag(fields, "unlimited"));
+        let (unit, policy) = (self.reader.text(fields, "unit"), self.reader.text(fields, "policy"));
+        let (unit, policy) = (unit?, policy?);
+        let line_of = |word| fields.get(word).map_or(line, |node| node.line);
+        let window = Unit::from_str_name(&unit.to_uppercase());
+        let window = window.and_then(|unit| Window::of(unit, self.settings.use_calendar_month_rate_limit));
+        let (line, mistake) = match window {
+            _ if !policy.is_empty() && (is_unlimited || !unit.is_empty()) => {
+                (line_of("policy"), "a rule with a policy takes neither unit nor unlimited".to_owned())
+            }
+            _ if is_policy_name(policy) => return Some(Limit::Policy(policy.into(), size)),
+            _ if !policy.is_empty() => {
+                (line_of("policy"), format!("{} is no policy name; use letters, digits and - _ . /", quoted(policy)))
+            }
+            Some(_) if is_unlimited => (line_of("unit"), "an unlimited rule takes no unit".to_owned()),
+            None if is_unlimited => return None,
+            Some(window) => {
+                if fields.get("requests_per_unit").is_none() {
+                    self.reader.warn(line, "requests_per_unit is missing, so the rule denies every request");
+                }
+                return Some(Limit::Window(window, size.unwrap_or(0)));
+            }
+            None if unit.is_empty() => {
+                (line, format!("rate_limit needs a unit ({UNITS}), a policy, or unlimited: true"))
+            }
+            None => (line_of("unit"), format!("unknown unit {}; use {UNITS}", quoted(unit))),
+        };
+        self.reader.error(line, mistake);
+        None
+    }
+
+    fn required_text<'a>(&mut self, fields: &Fields<'a>, word: &str, line: usize) -> Option<&'a str> {
+        let text = self.reader.text(fields, word)?;
+        if text.is_empty() {
+            self.reader.error(line, format!("{word} is missing or empty"));
+        }
+        Some(text).filter(|text| !text.is_empty())
+    }
+}
+
+fn is_policy_name(name: &str) -> bool {
+    Policy::new(name, Algorithm::FixedWindow { limit: 1, window: Micros(1_000_000) }).validate().is_ok()
+}

@@ -1,0 +1,52 @@
+//! The YAML configuration of envoyproxy/ratelimit: from files, through a YAML tree, to a tree of rules.
+
+mod fields;
+mod files;
+mod load;
+mod problem;
+mod scalar;
+#[cfg(test)]
+mod tests;
+mod tree;
+mod yaml;
+
+use std::fmt;
+use std::path::PathBuf;
+
+pub(super) use files::{Source, read};
+pub(super) use load::load;
+pub use problem::{ConfigError, Problem};
+pub(super) use tree::{Config, Level, Limit, Rule};
+
+use super::Settings;
+use super::stats::Stats;
+
+/// The description of a valid set of files. It displays as one line, without the warnings.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Summary {
+    files: usize,
+    domains: usize,
+    rules: usize,
+    /// The places that are accepted but probably not meant, such as a word that has no effect where it stands.
+    pub warnings: Vec<Problem>,
+}
+
+impl fmt::Display for Summary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let counted = |count, noun| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
+        let (domains, rules) = (counted(self.domains, "domain"), counted(self.rules, "rule"));
+        write!(f, "{domains} with {rules} in {}", counted(self.files, "file"))
+    }
+}
+
+/// Validates the files and directories at `paths` as one configuration, without a cluster. If `paths` is empty, it
+/// validates the configured [directory](Settings::directory).
+///
+/// # Errors
+/// Returns every mistake with its file and line.
+pub fn validate(settings: &Settings, paths: &[PathBuf]) -> Result<Summary, ConfigError> {
+    let configured = [settings.directory()];
+    let sources = read(if paths.is_empty() { &configured } else { paths }, settings.runtime_ignoredotfiles)?;
+    load(&sources, settings, &Stats::default()).map(|(_, summary)| summary)
+}

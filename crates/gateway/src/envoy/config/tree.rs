@@ -1,0 +1,229 @@
+//! The loaded rules, and the matching of a descriptor against them.
+//!
+//! Each entry of a descriptor goes one level down: to the node with its exact value, else to the first wildcard that
+//! matches, else to the node without a value. There is no backtracking, and only the last node's rule counts.
+
+use std::collections::{BTreeSet, HashMap};
+use std::fmt::Write as _;
+use std::sync::Arc;
+
+use prost_types::Struct;
+use quorate_core::text::escape;
+
+use super::problem::Place;
+use crate::envoy::proto::Entry;
+use crate::envoy::stats::RuleStats;
+use crate::envoy::window::Window;
+
+/// All loaded domains.
+#[derive(Debug, Default)]
+pub(in crate::envoy) struct Config {
+    pub(super) domains: HashMap<String, Level>,
+    /// Every rule, in the order of the files.
+    pub(super) rules: Vec<Arc<Rule>>,
+}
+
+/// The descriptors directly below a domain or another descriptor.
+#[derive(Debug, Default)]
+pub(in crate::envoy) struct Level {
+    nodes: Vec<Node>,
+    /// The position in `nodes` by key and value. A node without a value has the empty one.
+    positions: HashMap<String, HashMap<String, usize>>,
+    /// The positions of the nodes with a `*`, in the order of the files.
+    wildcards: Vec<usize>,
+}
+
+#[derive(Debug)]
+pub(in crate::envoy) struct Node {
+    pub(super) place: Place,
+    pub(super) key: String,
+    pub(super) value: String,
+    pub(super) shares_threshold: bool,
+    pub(super) has_value_in_metric: bool,
+    pub(super) rule: Option<Arc<Rule>>,
+    pub(super) below: Level,
+}
+
+/// A `rate_limit`, with the flags of its descriptor.
+#[derive(Debug)]
+pub(in crate::envoy) struct Rule {
+    /// `None` if the rule is unlimited.
+    pub(in crate::envoy) limit: Option<Limit>,
+    pub(in crate::envoy) name: String,
+    pub(in crate::envoy) replaces: Vec<String>,
+    pub(in crate::envoy) is_shadow: bool,
+    pub(in crate::envoy) is_quota: bool,
+    pub(in crate::envoy) metadata: Option<Struct>,
+    pub(in crate::envoy) stats: Arc<RuleStats>,
+    pub(super) metric: Metric,
+    /// The domain, keys and values that lead to the rule, as its metrics name them.
+    pub(super) path: String,
+}
+
+/// The part of a request's values that goes into a rule's metric name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Metric {
+    /// None.
+    Plain,
+    /// Those of the levels with `value_to_metric`.
+    Marked,
+    /// All, as `detailed_metric` asks.
+    Detailed,
+}
+
+#[derive(Clone, Debug)]
+pub(in crate::envoy) enum Limit {
+    /// A number of units per fixed window.
+    Window(Window, u32),
+    /// A Quorate policy by name, and the limit to bring if the rule has one.
+    Policy(Arc<str>, Option<u32>),
+}
+
+impl Limit {
+    pub(in crate::envoy) fn policy(&self) -> &str {
+        match self {
+            Limit::Window(window, _) => window.policy(),
+            Limit::Policy(name, _) => name,
+        }
+    }
+
+    pub(in crate::envoy) fn size(&self) -> Option<u32> {
+        match self {
+            Limit::Window(_, size) => Some(*size),
+            Limit::Policy(_, size) => *size,
+        }
+    }
+}
+
+impl Config {
+    pub(in crate::envoy) fn domain(&self, name: &str) -> Option<&Level> {
+        self.domains.get(name)
+    }
+
+    pub(in crate::envoy) fn is_empty(&self) -> bool {
+        self.domains.is_empty()
+    }
+
+    /// Returns the policies that the rules count in.
+    pub(in crate::envoy) fn policies(&self) -> BTreeSet<&str> {
+        self.rules.iter().filter_map(|rule| rule.limit.as_ref()).map(Limit::policy).collect()
+    }
+
+    /// Lists the rules in the format of envoyproxy/ratelimit's `/rlconfig`.
+    pub(in crate::envoy) fn dump(&self) -> String {
+        let mut text = String::new();
+        for rule in &self.rules {
+            let limit = match &rule.limit {
+                None => "unit=UNKNOWN requests_per_unit=0".to_owned(),
+                Some(Limit::Window(window, size)) => {
+                    format!("unit={} requests_per_unit={size}", window.unit().as_str_name())
+                }
+                Some(Limit::Policy(name, None)) => format!("policy={name}"),
+                Some(Limit::Policy(name, Some(size))) => format!("policy={name} requests_per_unit={size}"),
+            };
+            let path = escape::line(&rule.path);
+            let _ = writeln!(text, "{path}: {limit}, shadow_mode: {}, quota_mode: {}", rule.is_shadow, rule.is_quota);
+        }
+        text
+    }
+}
+
+/// The nodes that the entries of a descriptor matched, one for each.
+type Path<'a> = smallvec::SmallVec<[&'a Node; 8]>;
+
+impl Level {
+    pub(super) fn get(&self, key: &str, value: &str) -> Option<&Node> {
+        Some(&self.nodes[*self.positions.get(key)?.get(value)?])
+    }
+
+    pub(super) fn insert(&mut self, node: Node) {
+        let at = self.nodes.len();
+        self.positions.entry(node.key.clone()).or_default().insert(node.value.clone(), at);
+        if node.key.contains('*') || node.value.contains('*') {
+            self.wildcards.push(at);
+        }
+        self.nodes.push(node);
+    }
+
+    /// Returns the rule for `entries`, if there is one.
+    pub(in crate::envoy) fn find<'a>(&'a self, entries: &'a [Entry]) -> Option<Match<'a>> {
+        let (mut level, mut nodes) = (self, Path::new());
+        for entry in entries {
+            let node = level.step(entry)?;
+            nodes.push(node);
+            level = &node.below;
+        }
+        Some(Match { rule: nodes.last()?.rule.as_ref()?, entries, nodes })
+    }
+
+    fn step(&self, entry: &Entry) -> Option<&Node> {
+        let values = self.positions.get(&entry.key);
+        let with_value = |value: &str| values?.get(value).copied();
+        let exact = with_value(&entry.value).filter(|_| !entry.value.is_empty());
+        let wildcard = || self.wildcards.iter().copied().find(|at| self.nodes[*at].matches(entry));
+        Some(&self.nodes[exact.or_else(wildcard).or_else(|| with_value(""))?])
+    }
+}
+
+impl Node {
+    fn matches(&self, entry: &Entry) -> bool {
+        if self.key.contains('*') {
+            // envoyproxy/ratelimit matches the joined text, so a wildcard in the key can also cover the value.
+            return glob(&joined(&self.key, &self.value), &format!("{}_{}", entry.key, entry.value));
+        }
+        self.key == entry.key && glob(&self.value, &entry.value)
+    }
+}
+
+/// A rule, and the way that a descriptor took to it.
+pub(in crate::envoy) struct Match<'a> {
+    pub(in crate::envoy) rule: &'a Arc<Rule>,
+    entries: &'a [Entry],
+    nodes: Path<'a>,
+}
+
+impl Match<'_> {
+    /// Returns the keys and values that name the counter. All values under `share_threshold` have its pattern.
+    pub(in crate::envoy) fn counted_entries(&self) -> impl Iterator<Item = (&str, &str)> + Clone {
+        let pairs = self.entries.iter().zip(&self.nodes);
+        pairs.map(|(entry, node)| (&*entry.key, if node.shares_threshold { &*node.value } else { &*entry.value }))
+    }
+
+    /// Returns the keys and values of the metric name, if it depends on the request.
+    pub(in crate::envoy) fn metric_entries(&self) -> Option<impl Iterator<Item = (&str, &str)>> {
+        let is_detailed = self.rule.metric == Metric::Detailed;
+        let pairs = self.counted_entries().zip(&self.nodes);
+        let pairs = pairs.map(move |((key, value), node)| {
+            (key, if is_detailed || node.has_value_in_metric { value } else { &*node.value })
+        });
+        (self.rule.metric != Metric::Plain).then_some(pairs)
+    }
+}
+
+/// Returns `key_value`, or the key alone if the value is empty.
+fn joined(key: &str, value: &str) -> String {
+    if value.is_empty() { key.to_owned() } else { format!("{key}_{value}") }
+}
+
+/// Returns whether `text` matches `pattern`, in which `*` stands for any text. It takes linear time.
+fn glob(pattern: &str, text: &str) -> bool {
+    let Some((first, rest)) = pattern.split_once('*') else { return pattern == text };
+    let (middle, last) = rest.rsplit_once('*').unwrap_or(("", rest));
+    let inner = text.strip_prefix(first).and_then(|text| text.strip_suffix(last));
+    inner.and_then(|inner| middle.split('*').try_fold(inner, |text, part| Some(text.split_once(part)?.1))).is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::glob;
+
+    #[test]
+    fn star_matches_any_text_and_parts_do_not_overlap() {
+        for (pattern, text) in [("*", ""), ("a*", "a"), ("*.zip", "x.zip"), ("a*b*c", "a-b-b-c"), ("a**b", "ab")] {
+            assert!(glob(pattern, text), "{pattern} {text}");
+        }
+        for (pattern, text) in [("ab*ba", "aba"), ("a*b*c", "ac"), ("a?*", "ab"), ("*a", "ab"), ("a*bc*cd", "abcd")] {
+            assert!(!glob(pattern, text), "{pattern} {text}");
+        }
+    }
+}

@@ -1,0 +1,24 @@
+//! The reasons why a call gets no decision.
+
+use super::caps;
+
+/// A failed call. As in envoyproxy/ratelimit, each is the gRPC status `UNKNOWN`, or HTTP 400.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CallError {
+    #[error("rate limit domain must not be empty")]
+    NoDomain,
+    #[error("rate limit descriptor list must not be empty")]
+    NoDescriptors,
+    #[error("no rate limit configuration loaded")]
+    NoConfig,
+    #[error("the request has {0} descriptors; at most {max} are allowed", max = caps::DESCRIPTORS)]
+    TooManyDescriptors(usize),
+    #[error("descriptors[{0}] has more than {max} entries", max = caps::ENTRIES)]
+    TooManyEntries(usize),
+    #[error("the limit of descriptors[{0}] has no known unit")]
+    NoUnit(usize),
+    #[error(transparent)]
+    Cluster(#[from] quorate_client::Error),
+    #[error("the call was interrupted and may have been charged: {0}")]
+    Interrupted(#[from] tokio::task::JoinError),
+}

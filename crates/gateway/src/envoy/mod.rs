@@ -1,0 +1,162 @@
+//! Envoy's rate limit service (RLS v3), compatible with envoyproxy/ratelimit.
+//!
+//! ```text
+//!  files ──► config ─┐
+//!                    ▼
+//!  request ──────► plan ──► charge ──► response
+//!            descriptors    checks     statuses, headers,
+//!            become hits    on the     metadata, statistics
+//!                           cluster
+//! ```
+
+mod caps;
+mod charge;
+mod config;
+mod error;
+mod key;
+mod metadata;
+mod plan;
+#[doc(hidden)]
+pub mod proto;
+mod provision;
+mod reload;
+mod response;
+mod routes;
+mod settings;
+mod stats;
+#[cfg(test)]
+mod tests;
+mod window;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use arc_swap::ArcSwapOption;
+use quorate_client::Client;
+use quorate_client::admin::Admin;
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+
+use self::config::Config;
+pub use self::config::{ConfigError, Problem, Summary, validate};
+use self::error::CallError;
+use self::plan::Plan;
+use self::proto::{RateLimitRequest, RateLimitResponse, RateLimitService, RateLimitServiceServer};
+use self::response::Answer;
+pub use self::settings::Settings;
+use self::stats::Stats;
+pub use self::window::POLICIES;
+use crate::throttle::Throttle;
+
+/// Envoy's rate limit service. Clones share their state.
+#[derive(Clone, Debug)]
+pub struct Rls(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    settings: Settings,
+    client: Client,
+    /// `None` until a valid configuration has been read.
+    config: ArcSwapOption<Config>,
+    /// The files as they were at the start, until [`Rls::run`] takes them.
+    first_snapshot: Mutex<Option<reload::Snapshot>>,
+    /// Whether the client has ever known the policies of all windows that the rules use.
+    has_windows: AtomicBool,
+    stats: Stats,
+    failure_log: Throttle,
+}
+
+impl Rls {
+    /// Loads the configuration. If its [directory](Settings::directory) does not exist, calls fail until it does.
+    ///
+    /// # Errors
+    /// Returns the mistakes in the files, unless `force_start_without_initial_config` is set.
+    pub fn new(settings: Settings, client: Client) -> Result<Rls, ConfigError> {
+        let (directory, snapshot) = (settings.directory(), reload::read(&settings));
+        let is_absent = directory.try_exists().is_ok_and(|exists| !exists);
+        let (config, first_snapshot, has_windows, stats, failure_log) = Default::default();
+        let rls = Rls(Arc::new(Shared { settings, client, config, first_snapshot, has_windows, stats, failure_log }));
+        if !is_absent {
+            match rls.install(&snapshot) {
+                Err(error) if rls.0.settings.force_start_without_initial_config => reload::log_refusal(&error),
+                result => result?,
+            }
+        } else if directory == Settings::default().directory() {
+            tracing::info!("Envoy's rate limit service has no configuration; RUNTIME_ROOT says where to find one");
+        } else {
+            tracing::warn!(?directory, "the directory does not exist; Envoy's calls fail until it does");
+        }
+        // Without rules there is nothing to wait for, and rules that come later must not fail the health check.
+        rls.0.has_windows.store(!rls.has_domains(), Ordering::Relaxed);
+        rls.survey();
+        *rls.0.first_snapshot.lock().unwrap_or_else(PoisonError::into_inner) = Some(snapshot);
+        Ok(rls)
+    }
+
+    /// Returns the gRPC service.
+    pub fn grpc(&self) -> RateLimitServiceServer<Rls> {
+        RateLimitServiceServer::new(self.clone()).max_decoding_message_size(caps::REQUEST_BYTES)
+    }
+
+    /// Reloads the configuration when it changes, and creates the missing [`POLICIES`] through `admin`. Never returns.
+    pub async fn run(self, admin: Admin) {
+        let seen = self.0.first_snapshot.lock().unwrap_or_else(PoisonError::into_inner).take();
+        tokio::join!(self.watch_files(seen.unwrap_or(Ok(Vec::new()))), self.watch_policies(&admin));
+    }
+
+    /// Returns whether the health check should pass: the policies of the rules' units exist, and a domain is loaded if
+    /// the settings require one.
+    pub fn is_ready(&self) -> bool {
+        self.0.has_windows.load(Ordering::Relaxed)
+            && (!self.0.settings.healthy_with_at_least_one_config_loaded || self.has_domains())
+    }
+
+    /// Appends the metrics `ratelimit_service_*` in the Prometheus text format.
+    pub fn write_metrics(&self, out: &mut String) {
+        let _ = self.0.stats.write_prometheus(out, self.0.settings.prometheus_response_time_as_milliseconds);
+    }
+
+    fn has_domains(&self) -> bool {
+        self.0.config.load().as_ref().is_some_and(|config| !config.is_empty())
+    }
+
+    async fn decide(&self, request: &RateLimitRequest) -> Result<Answer, CallError> {
+        let plan = self.charge(request).await.inspect_err(|error| self.record_failure(error))?;
+        Ok(response::answer(request, plan, &self.0.settings, &self.0.stats))
+    }
+
+    async fn charge(&self, request: &RateLimitRequest) -> Result<Plan, CallError> {
+        let Shared { settings, client, config, stats, .. } = &*self.0;
+        let mut plan = Plan::new(request, config.load().as_deref(), settings, stats)?;
+        let admits_all = settings.shadow_mode;
+        if charge::is_one_check(&plan, admits_all) {
+            charge::at_once(client, &mut plan.hits).await?;
+            return Ok(plan);
+        }
+        // The steps get their own task, because Envoy cancels a call when its timeout passes.
+        let client = client.clone();
+        let steps = tokio::spawn(async move { charge::in_steps(&client, &mut plan, admits_all).await.map(|()| plan) });
+        Ok(steps.await??)
+    }
+
+    fn record_failure(&self, error: &CallError) {
+        let stats = &self.0.stats;
+        if matches!(error, CallError::Cluster(_)) { &stats.cluster_error } else { &stats.service_error }.add(1);
+        if self.0.failure_log.admits() {
+            tracing::warn!(%error, "a call to the rate limit service failed");
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl RateLimitService for Rls {
+    async fn should_rate_limit(
+        &self,
+        request: Request<RateLimitRequest>,
+    ) -> Result<Response<RateLimitResponse>, Status> {
+        let start = Instant::now();
+        let result = self.decide(request.get_ref()).await;
+        self.0.stats.record_call(start.elapsed());
+        result.map(|answer| Response::new(answer.response)).map_err(|error| Status::unknown(error.to_string()))
+    }
+}

@@ -1,0 +1,100 @@
+//! Creates the policies of the [windows](Window) if the cluster lacks them.
+//!
+//! Only missing policies are sent, and only against the version of the policy set in which they were missing. So an
+//! operator's changes stay, and of several gateways that start at once, one creates them.
+
+use std::collections::HashSet;
+use std::sync::atomic::Ordering;
+
+use quorate_client::admin::{Admin, ApplySpecs};
+use quorate_client::{Error, ErrorKind};
+use tokio::time::{Instant, sleep};
+
+use super::window::Window;
+use super::{Rls, caps};
+
+const BY_HAND: &str = "quorate-gateway policies | quorate policy apply -f -";
+
+impl Rls {
+    /// Keeps the policies in place, and warns of rules that name a policy that does not exist. Never returns.
+    pub(super) async fn watch_policies(&self, admin: &Admin) {
+        let (mut next_attempt, mut warned) = (Instant::now(), Warned::default());
+        loop {
+            let Some(survey) = self.survey() else {
+                sleep(caps::POLICY_WAIT_INTERVAL).await;
+                continue;
+            };
+            if !survey.unknown.is_empty() && survey.unknown != warned.unknown {
+                tracing::warn!(policies = ?survey.unknown, "rules name policies that do not exist; their calls fail until you apply them");
+            }
+            warned.unknown = survey.unknown;
+            if !survey.lacks_windows {
+                warned.failure = None;
+                sleep(caps::POLICY_INTERVAL).await;
+                continue;
+            }
+            if Instant::now() >= next_attempt {
+                let failure = create_missing(admin).await.err();
+                let kind = failure.as_ref().map(Error::kind);
+                if let Some(error) = failure.filter(|_| kind != warned.failure) {
+                    tracing::warn!(%error, "cannot create the policies envoy/*; retrying. To create them yourself, run: {BY_HAND}");
+                }
+                warned.failure = kind;
+                let is_refused = kind == Some(ErrorKind::Forbidden);
+                next_attempt =
+                    Instant::now() + if is_refused { caps::POLICY_REFUSED_INTERVAL } else { caps::POLICY_INTERVAL };
+            }
+            sleep(caps::POLICY_WAIT_INTERVAL).await;
+        }
+    }
+
+    /// Compares the rules with the client's policies, and records if all windows that the rules use exist. Returns
+    /// `None` until the client has reached the cluster.
+    pub(super) fn survey(&self) -> Option<Survey> {
+        let config = self.0.config.load_full().filter(|config| !config.is_empty());
+        let Some(config) = config else { return Some(Survey::default()) };
+        if self.0.client.topology().shards.is_empty() {
+            return None;
+        }
+        let set = self.0.client.policies();
+        let present: HashSet<&str> = set.policies.iter().map(|policy| &*policy.name).collect();
+        let is_window = |name: &&str| Window::specs().iter().any(|spec| spec.name == *name);
+        let (windows, unknown): (Vec<&str>, Vec<&str>) =
+            config.policies().into_iter().filter(|name| !present.contains(name)).partition(is_window);
+        self.0.has_windows.fetch_or(windows.is_empty(), Ordering::Relaxed);
+        // A descriptor's own limit can have any unit, so all windows are wanted.
+        let lacks_windows = Window::specs().iter().any(|spec| !present.contains(&*spec.name));
+        Some(Survey { lacks_windows, unknown: unknown.into_iter().map(str::to_owned).collect() })
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Survey {
+    lacks_windows: bool,
+    /// The other policies that rules name and the cluster lacks.
+    unknown: Vec<String>,
+}
+
+/// The subjects of the last warnings, which are not repeated.
+#[derive(Default)]
+struct Warned {
+    unknown: Vec<String>,
+    failure: Option<ErrorKind>,
+}
+
+async fn create_missing(admin: &Admin) -> Result<(), Error> {
+    let catalog = admin.policy_catalog().await?;
+    let missing = Window::specs().iter().filter(|spec| catalog.policies.iter().all(|policy| policy.name != spec.name));
+    let mut apply = ApplySpecs::new(missing.cloned().collect());
+    if apply.policies.is_empty() {
+        return Ok(());
+    }
+    apply.expected_version = Some(catalog.version);
+    match admin.policy_apply_specs(apply).await {
+        Ok(applied) => tracing::info!(version = %applied.version, "created the policies envoy/*"),
+        // Another gateway or an operator was faster. The next survey shows what is still missing.
+        Err(error) if error.kind() == ErrorKind::Conflict && admin.policy_list().await?.version != catalog.version => {}
+        Err(error) => return Err(error),
+    }
+    Ok(())
+}

@@ -1,0 +1,72 @@
+//! Loads the configuration at the start, and again whenever the contents of its files change.
+//!
+//! Comparing contents notices every kind of change: a file edited in place, a replaced link, or a swapped ConfigMap. A
+//! set with a mistake is refused as a whole, and the previous one stays.
+
+use std::sync::Arc;
+
+use tokio::time::sleep;
+
+use super::config::{self, ConfigError, Source};
+use super::{Rls, Settings, caps};
+use crate::metrics;
+
+/// The result of reading the directory.
+pub(super) type Snapshot = Result<Vec<Source>, ConfigError>;
+
+pub(super) fn read(settings: &Settings) -> Snapshot {
+    config::read(&[settings.directory()], settings.runtime_ignoredotfiles)
+}
+
+impl Rls {
+    /// Loads `snapshot`, and puts it in force if it is valid.
+    pub(super) fn install(&self, snapshot: &Snapshot) -> Result<(), ConfigError> {
+        let (settings, stats) = (&self.0.settings, &self.0.stats);
+        let loaded = snapshot.as_ref().map_err(Clone::clone).and_then(|sources| config::load(sources, settings, stats));
+        let result = loaded.map(|(config, summary)| {
+            self.0.config.store(Some(Arc::new(config)));
+            summary.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+            tracing::info!("loaded the rate limit configuration: {summary}");
+        });
+        if result.is_ok() { &stats.config_load_success } else { &stats.config_load_error }.add(1);
+        metrics::reload_failing("envoy", result.is_err());
+        stats.prune();
+        result
+    }
+
+    /// Reloads on every change after `seen`. Never returns.
+    pub(super) async fn watch_files(&self, mut seen: Snapshot) {
+        loop {
+            sleep(caps::RELOAD_INTERVAL).await;
+            let changed = self.blocking(|rls| read(&rls.0.settings)).await;
+            if changed == seen {
+                continue;
+            }
+            sleep(caps::SETTLE_INTERVAL).await;
+            let settled = self.blocking(move |rls| {
+                (read(&rls.0.settings) == changed).then(|| {
+                    rls.install(&changed).unwrap_or_else(|error| log_refusal(&error));
+                    changed
+                })
+            });
+            seen = settled.await.unwrap_or(seen);
+        }
+    }
+
+    /// Runs `work` on a thread that may block.
+    async fn blocking<T: Send + 'static>(&self, work: impl FnOnce(&Rls) -> T + Send + 'static) -> T {
+        let rls = self.clone();
+        #[expect(clippy::disallowed_methods, reason = "reading and parsing files must not delay calls")]
+        match tokio::task::spawn_blocking(move || work(&rls)).await.map_err(tokio::task::JoinError::try_into_panic) {
+            Ok(result) => result,
+            Err(Ok(panic)) => std::panic::resume_unwind(panic),
+            // The runtime is shutting down.
+            Err(Err(_)) => std::future::pending().await,
+        }
+    }
+}
+
+pub(super) fn log_refusal(error: &ConfigError) {
+    error.problems().for_each(|problem| tracing::error!("{problem}"));
+    tracing::error!("refused the rate limit configuration; the previous one, if any, stays in force");
+}

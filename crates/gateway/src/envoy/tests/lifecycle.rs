@@ -1,0 +1,69 @@
+//! Starting, readiness and reloading.
+
+use super::*;
+
+/// Runs the reload task until it has seen the current files. The clock must be paused.
+async fn reload(rls: &Rls) {
+    tokio::select! {
+        () = rls.watch_files(Ok(Vec::new())) => {}
+        () = tokio::time::sleep(caps::RELOAD_INTERVAL * 3) => {}
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn counter_survives_a_reload_and_bad_files_change_nothing() {
+    let service = Service::new("").await;
+    let directory = service.root.path().join("config");
+    service.expect(&[("x3 ten=a", "OK 7")]).await;
+
+    let raised = "domain: d\ndescriptors: [{key: ten, value: a, rate_limit: {unit: day, requests_per_unit: 20}}]";
+    fs::write(directory.join("d.yaml"), raised).unwrap();
+    reload(&service.rls).await;
+    service.expect(&[("ten=a one=a", "OK 16 -")]).await;
+
+    fs::write(directory.join("d.yaml"), RULES).unwrap();
+    fs::write(directory.join("bad.yaml"), "domian: x").unwrap();
+    reload(&service.rls).await;
+    service.expect(&[("ten=a", "OK 15")]).await;
+
+    fs::remove_dir_all(&directory).unwrap();
+    reload(&service.rls).await;
+    service.expect(&[("ten=a", "OK 14")]).await;
+
+    let mut metrics = String::new();
+    service.rls.write_metrics(&mut metrics);
+    assert!(metrics.contains("config_load_success 2\n") && metrics.contains("config_load_error 2\n"), "{metrics}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn bad_files_refuse_the_start_unless_it_is_forced() {
+    let cluster = FakeCluster::from_toml(POLICIES).unwrap();
+    let (client, (root, mut settings)) = (cluster.connect().await.unwrap(), directory("domain: ''"));
+    let error = Rls::new(settings.clone(), client.clone()).unwrap_err().to_string();
+    assert!(error.ends_with("d.yaml:1: domain is missing or empty"), "{error}");
+
+    (settings.force_start_without_initial_config, settings.healthy_with_at_least_one_config_loaded) = (true, true);
+    let service = Service { rls: Rls::new(settings.clone(), client).unwrap(), cluster, root };
+    assert_eq!(service.call(request("ten=a")).await.unwrap_err().message(), "no rate limit configuration loaded");
+    assert!(!service.rls.is_ready());
+
+    fs::write(settings.directory().join("d.yaml"), RULES).unwrap();
+    reload(&service.rls).await;
+    assert!(service.rls.is_ready());
+    service.expect(&[("ten=a", "OK 9")]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn readiness_waits_for_the_policies_only_if_there_are_rules() {
+    let cluster = FakeCluster::from_toml(BUCKET).unwrap();
+    let (client, (_root, mut settings)) = (cluster.connect().await.unwrap(), directory(RULES));
+    let rls = Rls::new(settings.clone(), client.clone()).unwrap();
+    assert!(!rls.is_ready());
+    settings.runtime_appdirectory = "absent".into();
+    assert!(Rls::new(settings, client).unwrap().is_ready());
+
+    cluster.apply_toml(POLICIES).unwrap();
+    tokio::time::sleep(caps::POLICY_INTERVAL).await;
+    rls.survey();
+    assert!(rls.is_ready());
+}
