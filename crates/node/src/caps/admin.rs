@@ -12,6 +12,8 @@ pub const ADMIN_RETRY_DELAY: Duration = Duration::from_millis(50);
 pub const FORWARD_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of a status request to another node.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of `Monitoring` calls for which a node collects reports at the same time. Further calls wait.
+pub const MONITORING_COLLECTIONS: usize = 8;
 /// Maximum number of invalid policies described in one error. The rest are only counted.
 pub const MAX_REPORTED_PROBLEMS: usize = 20;
 /// Time that a backup waits, per group, for a snapshot that includes every acknowledged write.

@@ -41,7 +41,7 @@ use crate::caps;
 use crate::clock::Monotonic;
 use crate::mutex::locked;
 
-/// What one node knows about the keys that it has decided.
+/// The counts and recent denials of the keys that one node has decided.
 #[derive(Default)]
 pub(crate) struct HotKeys {
     state: Mutex<State>,

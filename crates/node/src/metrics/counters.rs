@@ -6,12 +6,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use prometheus_client::metrics::histogram::Histogram;
-use quorate_core::{
-    Answer, Applied, Batch, Command, CommandResult, Index, Item, Operation, PolicyId, PolicySet, Step, caps,
-};
+use quorate_core::{Answer, Applied, Batch, Command, CommandResult, Index, Item, Operation, PolicyId, PolicySet, Step};
 use quorate_proto::v1::{self, ErrorCode};
 
 use super::escrow::EscrowMetrics;
+use super::per_policy::PerPolicy;
 use crate::mutex::locked;
 
 /// The values of the `outcome` label: a policy's possible verdicts on a check.
@@ -19,6 +18,9 @@ pub(super) const OUTCOMES: [&str; 3] = ["allowed", "denied", "shadow_denied"];
 
 /// The values of the `kind` label: the changes to a key that are not decisions, refunds or settlements.
 pub(super) const OPERATIONS: [&str; 6] = ["charge", "give_back", "reset", "renew", "override_set", "override_remove"];
+
+/// The values of the `outcome` label of lease slices.
+pub(super) const SLICE_OUTCOMES: [&str; 2] = ["granted", "denied"];
 
 /// One policy's count for each of the [`OUTCOMES`].
 type Verdicts = [u64; OUTCOMES.len()];
@@ -44,10 +46,11 @@ impl DurationHistogram {
 /// Counters and histograms shared by all shards of a node.
 #[derive(Debug, Default)]
 pub struct ShardMetrics {
-    /// The verdict counts, sorted by policy ID.
-    verdicts: Mutex<Vec<(PolicyId, Verdicts)>>,
+    verdicts: Mutex<PerPolicy<Verdicts>>,
     /// The count for each of the [`OPERATIONS`].
     operations: [AtomicU64; OPERATIONS.len()],
+    /// The count for each of the [`SLICE_OUTCOMES`].
+    lease_slices: [AtomicU64; SLICE_OUTCOMES.len()],
     /// The time from proposing a batch until it is applied.
     pub commits: DurationHistogram,
     /// The time to write a snapshot.
@@ -95,6 +98,11 @@ impl ShardMetrics {
                 {
                     matches!(&answer.answer, Answer::Decision(decision) if !decision.allowed)
                 }
+                Item::Operation(Operation::Lease { .. }) => {
+                    let is_granted = matches!(&answer.answer, Answer::Decision(decision) if decision.allowed);
+                    self.lease_slices[usize::from(!is_granted)].fetch_add(1, Ordering::Relaxed);
+                    true
+                }
                 _ => true,
             }
         });
@@ -106,26 +114,27 @@ impl ShardMetrics {
         self.operations.each_ref().map(|count| count.load(Ordering::Relaxed))
     }
 
+    /// Returns the count for each of the [`SLICE_OUTCOMES`].
+    pub(super) fn lease_slices(&self) -> [u64; SLICE_OUTCOMES.len()] {
+        self.lease_slices.each_ref().map(|count| count.load(Ordering::Relaxed))
+    }
+
     /// Counts each policy's own verdict in these answers, regardless of the check's overall decision.
     pub fn count<'a>(&self, answers: impl Iterator<Item = &'a CommandResult>, in_force: &PolicySet) {
         let decisions = answers.filter_map(|answer| match &answer.answer {
             Answer::Decision(decision) => Some(decision),
             _ => None,
         });
-        let (mut verdicts, mut at) = (locked(&self.verdicts), 0);
+        let mut verdicts = locked(&self.verdicts);
         for limit in decisions.flat_map(|decision| &decision.limits) {
-            // Consecutive checks usually name the same policy, so try the previous index first.
-            if verdicts.get(at).is_none_or(|(policy, _)| *policy != limit.policy) {
-                at = verdict_index(&mut verdicts, limit.policy, in_force);
-            }
             let outcome = if limit.allowed { 0 } else { 1 + usize::from(limit.shadow) };
-            verdicts[at].1[outcome] += 1;
+            verdicts.entry(limit.policy, in_force)[outcome] += 1;
         }
     }
 
     /// Returns a copy of the verdict counts, sorted by policy ID. Leaders can keep counting while the copy is rendered.
     pub(crate) fn verdicts(&self) -> Vec<(PolicyId, Verdicts)> {
-        locked(&self.verdicts).clone()
+        locked(&self.verdicts).entries().to_vec()
     }
 }
 
@@ -139,20 +148,6 @@ fn operation_index(item: Item<'_>) -> Option<usize> {
         Item::Operation(Operation::RemoveOverride { .. }) => Some(5),
         _ => None,
     }
-}
-
-/// Returns the index of `policy` in `verdicts`, inserting it if needed. If the list is at the maximum number of
-/// policies, the entries of removed policies are dropped first.
-fn verdict_index(verdicts: &mut Vec<(PolicyId, Verdicts)>, policy: PolicyId, in_force: &PolicySet) -> usize {
-    if let Ok(at) = verdicts.binary_search_by_key(&policy, |(id, _)| *id) {
-        return at;
-    }
-    if verdicts.len() >= caps::POLICIES {
-        verdicts.retain(|(id, _)| in_force.policies.binary_search_by_key(id, |policy| policy.id).is_ok());
-    }
-    let at = verdicts.partition_point(|(id, _)| *id < policy);
-    verdicts.insert(at, (policy, [0; OUTCOMES.len()]));
-    at
 }
 
 /// The number of client commands that were answered with an error, by error code.

@@ -5,20 +5,30 @@
 //!  read on each scrape:   status, current policies, free disk space ──────┴► Reading ─► OpenMetrics text
 //! ```
 //!
+//! `quorate top` reads the verdicts and the decision latencies through the `Monitoring` service instead.
+//!
 //! Invariant: callers cannot create series. Label values are current policies, shards on this node and protocol
 //! constants, so the number of series is bounded. A removed policy or shard has no series.
 
+mod activity;
 mod counters;
 mod escrow;
 mod format;
+mod latency;
+mod per_policy;
+mod process;
 mod render;
 mod security;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use activity::activity;
 pub use counters::{DurationHistogram, Refusals, ShardMetrics};
 pub(crate) use escrow::Wait;
 pub(crate) use format::{Format, to_prometheus};
+pub(crate) use latency::{DecisionLatency, DecisionTimer};
+pub(crate) use process::ProcessReading;
+pub(crate) use render::page;
 pub use render::{MemberReading, Reading, text, text_with};
 pub use security::{AccessCounts, SecurityReading};
 

@@ -1,4 +1,5 @@
-//! Renders a [`Reading`] as OpenMetrics text. Every metric's name and help text is defined here or in `security`.
+//! Renders a [`Reading`] as OpenMetrics text. Every metric's name and help text is defined here, in `process` or in
+//! `security`.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,8 +14,10 @@ use prometheus_client::registry::{Registry, Unit};
 use quorate_core::PolicySet;
 use quorate_proto::v1::{self, ErrorCode};
 
-use super::counters::{DurationHistogram, OPERATIONS, OUTCOMES, ShardMetrics};
+use super::counters::{DurationHistogram, OPERATIONS, OUTCOMES, SLICE_OUTCOMES, ShardMetrics};
 use super::escrow::EscrowMetrics;
+use super::latency::TotalLatency;
+use super::process::ProcessReading;
 use super::security::{self, SecurityReading};
 use crate::clock::Wall;
 use crate::disk::Space;
@@ -59,6 +62,17 @@ pub fn text(started_at: Wall, node: Option<&Reading>) -> String {
 ///
 /// Never, because writing to a `String` cannot fail.
 pub fn text_with(started_at: Wall, node: Option<&Reading>, security: &SecurityReading) -> String {
+    page(started_at, node, security, TotalLatency::default(), ProcessReading::now(crate::memory::available_bytes()))
+}
+
+/// Like [`text_with`], with the node's decision latencies and its resource use.
+pub(crate) fn page(
+    started_at: Wall,
+    node: Option<&Reading>,
+    security: &SecurityReading,
+    latency: TotalLatency,
+    process: ProcessReading,
+) -> String {
     let mut registry = Registry::with_prefix("quorate");
     registry.register("build", "Release of the running node", Info::new([("version", env!("CARGO_PKG_VERSION"))]));
     let started_at = ConstGauge::new(seconds(started_at.0));
@@ -68,6 +82,7 @@ pub fn text_with(started_at: Wall, node: Option<&Reading>, security: &SecurityRe
         Unit::Seconds,
         started_at,
     );
+    process.register(&mut registry);
     let member = node.and_then(|node| node.member.as_ref());
     let is_member = "1 if the node is a cluster member, 0 while it waits to join a cluster or for disk space";
     registry.register("member", is_member, ConstGauge::new(i64::from(member.is_some())));
@@ -83,6 +98,8 @@ pub fn text_with(started_at: Wall, node: Option<&Reading>, security: &SecurityRe
     security::register(&mut registry, security);
     if let Some(member) = member {
         register_member_metrics(&mut registry, member);
+        let help = "Time from the arrival of a check at its leader until its answer is ready";
+        registry.register_with_unit("decision", help, Unit::Seconds, latency);
         register_escrow_metrics(&mut registry, &member.tally.escrow);
         register_shard_metrics(&mut registry, &member.status);
     }
@@ -102,6 +119,21 @@ fn register_member_metrics(registry: &mut Registry, member: &MemberReading) {
         "key_changes",
         "Adjustments, resets, renewals and changes of overrides that this node applied as leader, by kind",
         Series::by("kind", OPERATIONS.into_iter().zip(tally.operations()), ConstCounter::new),
+    );
+    registry.register(
+        "lease_slices",
+        "Requests for a slice of a lease that this node answered as leader, by outcome",
+        Series::by("outcome", SLICE_OUTCOMES.into_iter().zip(tally.lease_slices()), ConstCounter::new),
+    );
+    // Every policy has a series, so that its first report shows as an increase.
+    let reports = policies.policies.iter().map(|policy| {
+        let count = status.false_positives.get(&policy.name).copied().unwrap_or(0);
+        (vec![("policy", policy.name.clone())], ConstCounter::new(count))
+    });
+    registry.register(
+        "false_positive_reports",
+        "Denials that callers reported to this node as wrong, by policy",
+        Series(reports.collect()),
     );
     registry.register_with_unit(
         "commit",
@@ -196,6 +228,12 @@ fn register_shard_metrics(registry: &mut Registry, status: &v1::NodeStatus) {
         "shard_is_leader",
         "1 if this node leads the shard and a quorum responds to it, otherwise 0",
         gauges(&|replica| leads_with_quorum(status, replica).into()),
+    );
+    registry.register("shard_term", "Raft term of the shard; each election raises it", gauges(&|replica| replica.term));
+    registry.register(
+        "shard_lagging_replicas",
+        "On the shard's leader, the number of voters that do not respond or are far behind; otherwise 0",
+        gauges(&|replica| replica.lagging.len() as u64),
     );
     registry.register("shard_keys", "Number of keys in the shard", gauges(&|replica| replica.keys));
     registry.register("shard_overrides", "Number of overrides in the shard", gauges(&|replica| replica.overrides));

@@ -12,7 +12,7 @@ use quorate_proto::v1::{self, ErrorCode};
 
 use super::counters::OUTCOMES;
 use super::*;
-use crate::clock::Wall;
+use crate::clock::{Clock as _, ManualClock, Wall};
 use crate::disk::Space;
 
 /// A shard, and the metrics that its leader records.
@@ -130,13 +130,17 @@ fn operations_are_counted_by_kind_and_only_checks_as_decisions() {
     let mut leader = LeaderShard::with(&[("api", Mode::Enforce)]);
     let adjust = |policy, units| Operation::Adjust { policy: PolicyId(policy), key: Fingerprint::default(), units };
     let group = CommandGroup { frame: None, commands: vec![(1, check(&[1], false))] };
-    let operations = vec![(0, adjust(1, -1)), (2, adjust(1, 1)), (3, adjust(1, 1)), (4, adjust(9, 1))];
+    let Command::Check(check) = check(&[1], false) else { unreachable!() };
+    let lease = Operation::Lease { check, ttl: Micros(1_000_000) };
+    let operations = vec![(0, adjust(1, -1)), (2, adjust(1, 1)), (3, adjust(1, 1)), (4, adjust(9, 1)), (5, lease)];
     let entry = LogEntry::Steps { steps: vec![Step::new(Stamp(2), group, false).with_operations(operations)] };
     leader.shard.apply_entry(Term(1), Index(2), &LogEntry::Upgrade(ShardVersion::ESCROW), true).unwrap();
     let applied = leader.shard.apply_entry(Term(1), Index(3), &entry, true).unwrap();
     leader.tally.count_steps(Index(3), entry.steps(), &applied, leader.shard.policies());
     let expected = [
         "quorate_decisions_total{policy=\"api\",outcome=\"allowed\"} 1",
+        "quorate_lease_slices_total{outcome=\"granted\"} 0",
+        "quorate_lease_slices_total{outcome=\"denied\"} 1",
         "quorate_key_changes_total{kind=\"charge\"} 2",
         "quorate_key_changes_total{kind=\"give_back\"} 1",
         "quorate_key_changes_total{kind=\"override_set\"} 0",
@@ -340,6 +344,58 @@ fn removed_policies_have_no_series_and_their_counters_are_dropped() {
     let text = render(tally, remaining);
     assert_has_lines(&text, &["quorate_decisions_total{policy=\"stays\",outcome=\"allowed\"} 1"]);
     assert_eq!(text.matches("quorate_decisions_total{").count(), OUTCOMES.len(), "{text}");
+}
+
+#[test]
+fn decisions_are_timed_once_in_total_and_once_for_each_policy() {
+    let (clock, policies) = (ManualClock::default(), Arc::new(set(&[("a", Mode::Enforce), ("b", Mode::Enforce)])));
+    let latency = DecisionLatency::new(Arc::new(clock.clone()));
+    let mut both = answer(1);
+    if let Answer::Decision(decision) = &mut both.answer {
+        decision.limits.push(LimitAnswer { policy: PolicyId(2), ..LimitAnswer::default() });
+    }
+    let no_decision = CommandResult { answer: Answer::Done, ..answer(1) };
+    for (us, answers) in
+        [(15, vec![both, answer(1), no_decision]), (21, vec![answer(1)]), (11_000_000, vec![answer(3)])]
+    {
+        let timer = latency.start(clock.monotonic(), Arc::clone(&policies));
+        clock.advance(Micros(us));
+        timer.stop(&answers);
+    }
+    let counters = activity(&ShardMetrics::default(), &latency, ProcessReading::default());
+    assert_eq!(counters.latency_bounds_us[..7], [10, 15, 20, 30, 50, 70, 100]);
+    assert_eq!([&counters.policies[0].latency[..], &counters.policies[1].latency], [&[0, 2, 0, 1][..], &[0, 1]]);
+    assert_eq!(counters.policies[2].latency.len(), counters.latency_bounds_us.len() + 1);
+
+    let (status, tally, log_syncs) = Default::default();
+    let member = Some(MemberReading { status, policies, space: None, tally, log_syncs });
+    let (reading, security) = (Reading { refusals: Vec::new(), member }, SecurityReading::default());
+    let expected = [
+        "quorate_decision_seconds_bucket{le=\"0.00001\"} 0",
+        "quorate_decision_seconds_bucket{le=\"0.00002\"} 2",
+        "quorate_decision_seconds_bucket{le=\"0.00005\"} 3",
+        "quorate_decision_seconds_bucket{le=\"10.0\"} 3",
+        "quorate_decision_seconds_bucket{le=\"+Inf\"} 4",
+        "quorate_decision_seconds_sum 11.000051",
+        "quorate_memory_limit_bytes 77",
+    ];
+    assert_has_lines(&page(Wall(0), Some(&reading), &security, latency.total(), ProcessReading::now(77)), &expected);
+}
+
+#[test]
+fn reports_and_raft_health_have_series() {
+    let replica = v1::ReplicaStatus { shard: 3, term: 9, lagging: vec![1], ..v1::ReplicaStatus::default() };
+    let false_positives = [("a".to_owned(), 2), ("gone".to_owned(), 1)].into();
+    let status = v1::NodeStatus { replicas: vec![replica], false_positives, ..v1::NodeStatus::default() };
+    let text = render_with_status(status, ShardMetrics::default(), set(&[("a", Mode::Enforce), ("b", Mode::Enforce)]));
+    let expected = [
+        "quorate_false_positive_reports_total{policy=\"a\"} 2",
+        "quorate_false_positive_reports_total{policy=\"b\"} 0",
+        "quorate_shard_term{shard=\"3\"} 9",
+        "quorate_shard_lagging_replicas{shard=\"3\"} 1",
+    ];
+    assert_has_lines(&text, &expected);
+    assert!(!text.contains("gone"), "{text}");
 }
 
 /// Returns an answer in which the policy with this ID allows the check.

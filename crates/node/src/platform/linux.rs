@@ -22,6 +22,13 @@ pub(crate) fn memory_bytes() -> u64 {
     cgroup_limit(&groups, Path::new(CGROUPS)).unwrap_or(u64::MAX).min(machine_bytes())
 }
 
+/// Returns the resident memory of this process.
+pub(crate) fn resident_bytes() -> Option<u64> {
+    let status = fs::read_to_string("/proc/self/status").ok()?;
+    let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"))?;
+    kib.trim().parse::<u64>().ok()?.checked_mul(1 << 10)
+}
+
 /// Returns the size of the machine's memory.
 pub(super) fn machine_bytes() -> u64 {
     // Use `sysinfo`, because the shipped systemd unit hides `/proc/meminfo`.

@@ -17,7 +17,7 @@ use self::linux as native;
 use self::portable as native;
 
 pub(crate) use self::native::{
-    BOOT_CLOCK, drop_cached_pages, lower_thread_priority, memory_bytes, raise_open_file_limit,
+    BOOT_CLOCK, drop_cached_pages, lower_thread_priority, memory_bytes, raise_open_file_limit, resident_bytes,
 };
 pub use self::native::{disable_huge_pages, exit_with_parent, own_executable, set_process_name, switch_user};
 
@@ -31,6 +31,13 @@ mod tests {
     fn both_implementations_find_the_running_program() {
         let inode = |path: std::io::Result<std::path::PathBuf>| path.unwrap().metadata().unwrap().ino();
         assert_eq!(inode(own_executable()), inode(portable::own_executable()));
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn only_linux_reports_resident_memory() {
+        assert!(resident_bytes().is_some_and(|bytes| (1 << 20..linux::machine_bytes()).contains(&bytes)));
+        assert_eq!(portable::resident_bytes(), None);
     }
 
     #[test]

@@ -27,6 +27,11 @@ pub(crate) fn memory_bytes() -> u64 {
         .unwrap_or(ASSUMED_MEMORY_BYTES)
 }
 
+/// Returns `None`: POSIX has no call for the resident memory of a process.
+pub(crate) fn resident_bytes() -> Option<u64> {
+    None
+}
+
 /// Runs a program, and returns the positive number that it prints.
 fn number_from(program: &str, args: &[&str]) -> Option<u64> {
     let output = Command::new(program).args(args).output().ok()?;

@@ -105,6 +105,7 @@ impl Handler for Dispatch {
             | Kind::HandOver
             | Kind::Drain
             | Kind::Clients
+            | Kind::Monitoring
             | Kind::Keys => (self.node)(call.kind, call.body),
             Kind::Unspecified => failed(DispatchError::UnknownKind),
         }

@@ -12,7 +12,7 @@ use crate::admin::call::Idempotency;
 use crate::admin::policies::malformed;
 use crate::error::Error;
 
-/// What the cluster knows about one key. Returned by [`Admin::explain`].
+/// The state and the recent denials of one key. Returned by [`Admin::explain`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Explanation {

@@ -20,7 +20,7 @@ fn keys_client(channel: Channel) -> KeysClient<Channel> {
 }
 
 /// Explains the error of a call that no node implements, and passes any other error on.
-fn on_old_nodes(error: Error) -> Error {
+pub(super) fn on_old_nodes(error: Error) -> Error {
     let status = std::error::Error::source(&error).and_then(|source| source.downcast_ref::<tonic::Status>());
     if status.is_none_or(|status| status.code() != tonic::Code::Unimplemented) {
         return error;

@@ -95,6 +95,14 @@ impl Admin {
             })
             .await
             .map_err(on_old_nodes)?;
+        Ok(TopKeys::from_proto(top))
+    }
+}
+
+impl TopKeys {
+    /// Converts a node's response. Not part of the public API: it exists for this repository's own tools.
+    #[doc(hidden)]
+    pub fn from_proto(top: v1::TopResponse) -> TopKeys {
         let key = |v1::TopKey { policy, key, checks, checks_error, denials, denials_error }| TopKey {
             policy,
             key,
@@ -103,7 +111,7 @@ impl Admin {
             denials,
             denials_error,
         };
-        Ok(TopKeys {
+        TopKeys {
             keys: top.keys.into_iter().map(key).collect(),
             window: to_duration(Micros(top.window_us)),
             checks: top.checks,
@@ -111,6 +119,6 @@ impl Admin {
             unnoticed: top.unnoticed,
             unreachable: top.unreachable,
             untracked: top.untracked,
-        })
+        }
     }
 }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::Member;
 use crate::disk::Files;
-use crate::metrics::MemberReading;
+use crate::metrics::{MemberReading, ShardMetrics};
 use crate::mutex::locked;
 use crate::node::disk_guard::{SyncSample, log_slow_disk};
 use crate::node::member_file::MemberFile;
@@ -54,6 +54,11 @@ impl Member {
             tally: Arc::clone(&self.metrics),
             log_syncs: self.log.sync_times(),
         }
+    }
+
+    /// Returns the counters of this node's shards.
+    pub(in crate::node) fn shard_metrics(&self) -> Arc<ShardMetrics> {
+        Arc::clone(&self.metrics)
     }
 
     /// Sets whether the node's status reports that it is about to stop.

@@ -1,0 +1,111 @@
+//! Decision latency: the time from a frame's arrival at its leader until its answers are ready, by policy.
+//!
+//! All decisions of a frame have the same latency, so a frame costs one reading of the clock and one short lock.
+
+use std::fmt;
+use std::sync::{Arc, Mutex};
+
+use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
+use prometheus_client::metrics::MetricType;
+use quorate_core::{Answer, CommandResult, PolicyId, PolicySet};
+
+use super::per_policy::PerPolicy;
+use crate::clock::{Clock, Monotonic};
+use crate::mutex::locked;
+
+/// The bounds of the buckets from 10 µs to 100 µs. Each further power of ten has the same steps.
+const STEPS_US: [u64; 6] = [10, 15, 20, 30, 50, 70];
+
+/// The inclusive upper bounds of the buckets, from 10 µs to 10 s.
+pub(super) const BOUNDS_US: [u64; 37] = {
+    let (mut bounds, mut at) = ([0; 37], 0);
+    while at < bounds.len() {
+        bounds[at] = STEPS_US[at % STEPS_US.len()] * 10_u64.pow((at / STEPS_US.len()) as u32);
+        at += 1;
+    }
+    bounds
+};
+
+/// A count for each of the [`BOUNDS_US`], and one for the latencies above them.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Buckets(pub(super) [u64; BOUNDS_US.len() + 1]);
+
+impl Default for Buckets {
+    fn default() -> Self {
+        Buckets([0; BOUNDS_US.len() + 1])
+    }
+}
+
+/// The latencies of all decisions, each counted once however many policies it has.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct TotalLatency {
+    buckets: Buckets,
+    sum_us: u64,
+}
+
+/// The latencies of the decisions that a node has answered as leader, including peeks and resent checks.
+#[derive(Debug)]
+pub(crate) struct DecisionLatency {
+    clock: Arc<dyn Clock>,
+    counts: Mutex<(TotalLatency, PerPolicy<Buckets>)>,
+}
+
+/// Measures the latency of one frame.
+#[derive(Debug)]
+pub(crate) struct DecisionTimer {
+    latency: Arc<DecisionLatency>,
+    arrived: Monotonic,
+    in_force: Arc<PolicySet>,
+}
+
+impl DecisionLatency {
+    pub(crate) fn new(clock: Arc<dyn Clock>) -> Arc<DecisionLatency> {
+        Arc::new(DecisionLatency { clock, counts: Mutex::default() })
+    }
+
+    /// Starts to time a frame for a shard whose policies are `in_force`.
+    pub(crate) fn start(self: &Arc<Self>, arrived: Monotonic, in_force: Arc<PolicySet>) -> DecisionTimer {
+        DecisionTimer { latency: Arc::clone(self), arrived, in_force }
+    }
+
+    pub(crate) fn total(&self) -> TotalLatency {
+        locked(&self.counts).0
+    }
+
+    /// Returns a copy of each policy's buckets, sorted by policy ID.
+    pub(super) fn by_policy(&self) -> Vec<(PolicyId, Buckets)> {
+        locked(&self.counts).1.entries().to_vec()
+    }
+}
+
+impl DecisionTimer {
+    /// Records the time until now for each decision in `answers`.
+    pub(crate) fn stop(self, answers: &[CommandResult]) {
+        let elapsed_us = self.latency.clock.monotonic().since(self.arrived).0.unsigned_abs();
+        let bucket = BOUNDS_US.partition_point(|bound| *bound < elapsed_us);
+        let (total, by_policy) = &mut *locked(&self.latency.counts);
+        for result in answers {
+            let Answer::Decision(decision) = &result.answer else { continue };
+            total.buckets.0[bucket] += 1;
+            total.sum_us = total.sum_us.wrapping_add(elapsed_us);
+            for limit in &decision.limits {
+                by_policy.entry(limit.policy, &self.in_force).0[bucket] += 1;
+            }
+        }
+    }
+}
+
+impl EncodeMetric for TotalLatency {
+    /// Merges the buckets in pairs, so that their bounds are 1, 2 and 5 times a power of ten.
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
+        let counts = &self.buckets.0;
+        let merged = |at: usize| (BOUNDS_US[at] as f64 / 1e6, counts[at.saturating_sub(1)..=at].iter().sum());
+        let above = (f64::MAX, counts[BOUNDS_US.len()]);
+        let buckets: Vec<(f64, u64)> = (0..BOUNDS_US.len()).step_by(2).map(merged).chain([above]).collect();
+        encoder.encode_histogram::<NoLabelSet>(self.sum_us as f64 / 1e6, counts.iter().sum(), &buckets, None)
+    }
+
+    fn metric_type(&self) -> MetricType {
+        MetricType::Histogram
+    }
+}

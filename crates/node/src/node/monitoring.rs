@@ -1,0 +1,54 @@
+//! The node's reports on itself: its metrics page, its counters for `quorate top`, and its settings.
+
+use quorate_proto::v1;
+
+use super::Node;
+use crate::clock::Wall;
+use crate::metrics::{self, ProcessReading};
+use crate::services::monitoring::Monitored;
+use crate::settings::{Given, Kind, SETTINGS, Setting};
+
+impl Node {
+    /// Renders all metrics as OpenMetrics text. `started_at` is the process's start time.
+    pub(super) fn metrics_page(&self, started_at: Wall) -> String {
+        let (latency, process) = (self.ingress.latency().total(), ProcessReading::now(self.env.memory));
+        metrics::page(started_at, Some(&self.reading()), &self.security_reading(), latency, process)
+    }
+
+    /// Records the settings that were `given` to the process, for its diagnostics. Only the first call has an effect.
+    pub(super) fn record_settings(&self, given: &[Given]) {
+        self.settings_report.get_or_init(|| SETTINGS.iter().map(|setting| describe(setting, given)).collect());
+    }
+
+    fn uptime_us(&self) -> i64 {
+        self.env.clock.monotonic().since(self.started).0
+    }
+}
+
+/// Returns a setting's value and its source. No setting holds a secret: the private key is named by its path.
+fn describe(setting: &Setting, given: &[Given]) -> v1::NodeSetting {
+    let (value, source) = match (given.iter().find(|given| given.name == setting.name), setting.kind) {
+        (Some(given), _) => (given.value.clone(), given.source.to_string()),
+        (None, Kind::Word(_) | Kind::Text(..)) if !setting.default.is_empty() => {
+            (format!("{:?}", setting.default), String::new())
+        }
+        (None, _) => (setting.default.to_owned(), String::new()),
+    };
+    v1::NodeSetting { name: setting.name.to_owned(), value, source }
+}
+
+impl Monitored for Node {
+    fn activity(&self) -> v1::NodeActivity {
+        let shards = self.member().map(|member| member.shard_metrics()).unwrap_or_default();
+        let counters = metrics::activity(&shards, self.ingress.latency(), ProcessReading::now(self.env.memory));
+        v1::NodeActivity { process: self.process, uptime_us: self.uptime_us().unsigned_abs(), ..counters }
+    }
+
+    fn diagnostics(&self) -> v1::NodeDiagnostics {
+        let started_at = Wall(self.env.clock.wall().0.saturating_sub(self.uptime_us()));
+        v1::NodeDiagnostics {
+            settings: self.settings_report.get().cloned().unwrap_or_default(),
+            metrics: metrics::to_prometheus(&self.metrics_page(started_at)),
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! The `Monitoring` gRPC service: collects every node's counters, or its settings and metrics.
+//!
+//! A node that gives no report is listed with the reason, so that the others' reports still reach the caller.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use prost::Message as _;
+use quorate_core::{Mode, NodeId, Policy};
+use quorate_proto::v1::node_report::Report;
+use quorate_proto::v1::peer_request::Kind;
+use quorate_proto::v1::{self, monitoring_server};
+use tokio::sync::Semaphore;
+use tonic::{Request, Response, Status};
+
+use super::admin::Cluster;
+use super::errors::{JOINING, NO_CLUSTER, check_cluster_id};
+use crate::caps;
+use crate::control::ControlState;
+
+/// A node that can report on itself.
+pub(crate) trait Monitored: Cluster {
+    fn activity(&self) -> v1::NodeActivity;
+    fn diagnostics(&self) -> v1::NodeDiagnostics;
+}
+
+/// The `Monitoring` gRPC service.
+pub(crate) struct Monitoring<N> {
+    node: Arc<N>,
+    collections: Semaphore,
+}
+
+/// Returns the response to another node's `KIND_MONITORING` call.
+pub(crate) fn answer(node: &impl Monitored, body: Bytes) -> Result<Bytes, prost::DecodeError> {
+    let report = Some(own_report(node, v1::MonitoringCall::decode(body)?));
+    Ok(v1::NodeReport { report, ..v1::NodeReport::default() }.encode_to_vec().into())
+}
+
+fn own_report(node: &impl Monitored, call: v1::MonitoringCall) -> Report {
+    if call.diagnostics { Report::Diagnostics(node.diagnostics()) } else { Report::Activity(node.activity()) }
+}
+
+impl<N: Monitored> Monitoring<N> {
+    pub(crate) fn new(node: Arc<N>) -> Monitoring<N> {
+        Monitoring { node, collections: Semaphore::new(caps::MONITORING_COLLECTIONS) }
+    }
+
+    /// Asks all nodes of the cluster at once.
+    async fn collect(&self, state: &ControlState, call: v1::MonitoringCall) -> Vec<v1::NodeReport> {
+        let _permit = self.collections.acquire().await;
+        let reports = state.nodes.values().map(|node| async move {
+            v1::NodeReport { id: node.id.0, address: node.address.clone(), report: self.ask(node.id, call).await }
+        });
+        join_all(reports).await
+    }
+
+    async fn ask(&self, node: NodeId, call: v1::MonitoringCall) -> Option<Report> {
+        if Some(node) == self.node.me() {
+            return Some(own_report(&*self.node, call));
+        }
+        match self.node.call(node, Kind::Monitoring, call.encode_to_vec().into(), caps::STATUS_TIMEOUT).await {
+            Ok(body) => match v1::NodeReport::decode(body) {
+                Ok(answer) => answer.report,
+                Err(error) => Some(Report::Problem(format!("cannot decode the node's report: {error}"))),
+            },
+            Err(error) => Some(Report::Problem(error.into_problem())),
+        }
+    }
+}
+
+/// Returns a response that names the cluster, so that the caller's next calls stay with it.
+fn response<A>(state: &ControlState, answer: A) -> Response<A> {
+    let mut response = Response::new(answer);
+    if let Ok(cluster) = state.cluster().to_string().parse() {
+        response.metadata_mut().insert(quorate_proto::CLUSTER, cluster);
+    }
+    response
+}
+
+fn label(policy: &Policy) -> v1::PolicyLabel {
+    let mode = match policy.mode {
+        Mode::Enforce => v1::Mode::Enforce,
+        Mode::Shadow => v1::Mode::Shadow,
+        Mode::Disabled => v1::Mode::Disabled,
+    };
+    v1::PolicyLabel { id: policy.id.0, name: policy.name.clone(), mode: mode.into() }
+}
+
+#[tonic::async_trait]
+impl<N: Monitored> monitoring_server::Monitoring for Monitoring<N> {
+    async fn activity(&self, request: Request<v1::ActivityRequest>) -> Result<Response<v1::ActivityResponse>, Status> {
+        let state = self.node.state().ok_or_else(|| match self.node.me() {
+            None => Status::failed_precondition(NO_CLUSTER),
+            Some(_) => Status::unavailable(JOINING),
+        })?;
+        check_cluster_id(&state.name, state.cluster(), request.metadata())?;
+        let nodes = self.collect(&state, v1::MonitoringCall { diagnostics: false }).await;
+        let policies = state.policies.policies.iter().map(label).collect();
+        Ok(response(&state, v1::ActivityResponse { policies, nodes }))
+    }
+
+    async fn diagnostics(
+        &self,
+        request: Request<v1::DiagnosticsRequest>,
+    ) -> Result<Response<v1::DiagnosticsResponse>, Status> {
+        let call = v1::MonitoringCall { diagnostics: true };
+        let Some(state) = self.node.state().filter(|_| !request.get_ref().local) else {
+            let (id, address) = (self.node.me().map_or(0, |me| me.0), self.node.status().address);
+            let nodes = vec![v1::NodeReport { id, address, report: Some(own_report(&*self.node, call)) }];
+            return Ok(Response::new(v1::DiagnosticsResponse { nodes }));
+        };
+        check_cluster_id(&state.name, state.cluster(), request.metadata())?;
+        Ok(response(&state, v1::DiagnosticsResponse { nodes: self.collect(&state, call).await }))
+    }
+}
