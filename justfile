@@ -10,7 +10,7 @@ test *args:
 
 # Runs CI's static checks.
 verify:
-    .ci/run format clippy docs semver deny
+    .ci/run format scripts clippy docs semver deny
 
 # Checks the client with each of its features alone.
 features:
@@ -20,6 +20,36 @@ features:
 fix:
     cargo clippy --workspace --all-targets --fix --allow-dirty
     cargo fmt --all
+
+# Builds release archives with checksums, completions and man pages in target/archives.
+dist *args:
+    deploy/dist {{args}}
+
+# Tests the configurations in deploy/proxies with real proxies: all, or the named ones.
+test-proxies *proxies: programs
+    tests/proxies/run target/debug {{proxies}}
+
+# Tests the HTTP API against its OpenAPI document. Needs schemathesis.
+test-openapi *args: programs
+    tests/openapi/run.sh {{args}}
+
+# Tests the alerts, and the dashboard's queries. Needs Prometheus and jq.
+test-monitoring: programs
+    tests/monitoring/run target/debug
+
+[private]
+programs:
+    cargo build --bins
+
+# Runs Compose through faults, and the Helm chart's pods. Needs Docker, helm, kubectl, kube-apiserver and etcd.
+test-deploy:
+    cargo build --profile dist --locked --bins
+    tests/deploy/compose.py target/dist
+    tests/deploy/chart.py target/dist
+
+# Installs the programs from their packages and from a git URL, and runs them.
+test-install *args:
+    tests/deploy/install {{args}}
 
 # Puts load on a running cluster.
 bench *args:
@@ -54,7 +84,8 @@ bench-overload *args: (bench-cluster "overload" args)
 
 [private]
 bench-cluster what *args:
-    cargo build --profile dist --package quorate-node --bin quorated --package quorate-peers --bin bench-cluster
+    cargo build --profile dist --package quorate-node --bin quorated --package quorate-gateway \
+        --bin quorate-gateway --package quorate-peers --bin bench-cluster
     target/dist/bench-cluster {{what}} {{args}}
 
 # Runs the long form of the property tests: a million events per algorithm.
