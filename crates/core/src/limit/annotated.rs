@@ -3,7 +3,7 @@
 //! They wrap the key's usage in the table. A key without them therefore pays nothing for them, and they are migrated,
 //! swept, bounded and copied on write like any state.
 //!
-//! An override ends lazily, as a policy changes: whoever reads the key first applies the end at its exact time.
+//! An override ends lazily, as a policy changes: the first read of the key applies the end at its exact time.
 
 use std::sync::Arc;
 

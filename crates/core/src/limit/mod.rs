@@ -10,9 +10,9 @@
 //!   a change of algorithm.
 //! - Queries change nothing. Only a charge, a refund, a settlement, a forfeit or a migration changes a state.
 //!
-//! Each algorithm has its own file, and `state` dispatches to them. `composite` decides a check of several limits, and
-//! `undo` refunds and settles. `pace` is the arithmetic shared by both buckets, `log` stores sliding logs, and `exact`
-//! does all rounding.
+//! Each algorithm has its own file. `state` holds a key's state, and `dispatch`, `recovery` and `migrate` pass it to its
+//! algorithm. `composite` decides a check of several limits, and `undo` refunds and settles. `pace` is the arithmetic
+//! shared by both buckets, `log` stores sliding logs, and `exact` does all rounding.
 //!
 //! Three layers add the policy options on top. `rule` dispatches to calendar windows and permits, `annotated` wraps a
 //! key's usage with its override and block, and `terms` combines both with the caller's limit for one check.
@@ -20,13 +20,16 @@
 mod annotated;
 mod calendar_window;
 pub(crate) mod composite;
+mod dispatch;
 mod exact;
 mod fixed_window;
 mod forfeit;
 mod leaky_bucket;
 mod log;
+mod migrate;
 mod pace;
 mod permits;
+mod recovery;
 mod rule;
 mod sliding_counter;
 mod sliding_log;
@@ -39,10 +42,11 @@ mod undo;
 mod verdict;
 
 pub(crate) use annotated::{Annotated, HashedOverride, VoidBefore};
+pub(crate) use dispatch::SingleOutcome;
 pub(crate) use log::SlidingLog;
 pub(crate) use permits::Permits;
 pub(crate) use rule::{AdjustError, Reservation, Rule};
-pub(crate) use state::{SingleOutcome, State};
+pub(crate) use state::State;
 pub(crate) use terms::Terms;
 pub(crate) use token_bucket::{HeldBucket, Hold};
 pub(crate) use undo::is_held;

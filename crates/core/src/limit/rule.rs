@@ -4,9 +4,10 @@
 
 use super::calendar_window::CalendarWindow;
 use super::fixed_window::{FixedWindow, WindowUsage};
+use super::migrate::migrate;
 use super::permits::Permits;
 use super::sliding_counter::SlidingCounter;
-use super::state::{State, migrate, token_bucket};
+use super::state::{State, token_bucket};
 use super::verdict::{LimitStatus, Verdict};
 use super::{forfeit, sliding_log, undo};
 use crate::caps;

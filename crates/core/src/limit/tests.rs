@@ -1,7 +1,7 @@
 //! Example-based tests of reservations: holding units, settlement, expiry and debt.
 
 use super::composite::{LimitToCharge, decide};
-use super::state::migrate;
+use super::migrate::migrate;
 use super::undo::{refund, settle};
 use super::{State, Terms};
 use crate::answer::{Decision, LimitAnswer};

@@ -23,7 +23,7 @@ use crate::shard::Shard;
 use crate::table::{Entry, Key, Table};
 use crate::varint::put_uint;
 
-/// What a shard's extended keys contribute to its digest.
+/// The contribution of a shard's extended keys to its digest.
 #[derive(Default)]
 pub(super) struct ExtendedKeys {
     sum: Sum,

@@ -1,0 +1,170 @@
+//! Evaluates and charges a key's state with its policy's algorithm.
+
+use super::fixed_window::FixedWindow;
+use super::log::SlidingLog;
+use super::sliding_counter::SlidingCounter;
+use super::sliding_log;
+use super::state::{State, leaky_bucket, token_bucket};
+use super::token_bucket::{BucketView, HeldBucket, Hold};
+use super::verdict::{LimitStatus, Verdict};
+use crate::ids::Position;
+use crate::policy::Algorithm;
+use crate::units::{Cost, Micros, Stamp};
+
+/// The result of evaluating and charging a single limit in one step.
+#[derive(Debug)]
+pub(crate) struct SingleOutcome {
+    pub(crate) verdict: Verdict,
+    /// The new state, including the charge if the limit granted it.
+    pub(crate) state: State,
+    /// The token that a refund of a leaky bucket charge must present.
+    pub(crate) mark: Option<i128>,
+    /// The limit's status after the charge.
+    pub(crate) status: LimitStatus,
+}
+
+impl State {
+    /// Evaluates whether this limit alone would grant `cost` at `t`.
+    pub(crate) fn verdict(&self, algorithm: &Algorithm, t: Stamp, cost: Cost, max_delay: Option<Micros>) -> Verdict {
+        match *algorithm {
+            Algorithm::FixedWindow { limit, window } => {
+                FixedWindow { limit, window: window.0 }.verdict(self.used(), t, cost)
+            }
+            Algorithm::SlidingCounter { limit, window } => {
+                SlidingCounter { limit, window: window.0 }.verdict(self.counts(), t, cost)
+            }
+            Algorithm::SlidingLog { limit, window } => {
+                let rule = sliding_log::Rule { limit, window: window.0 };
+                if let State::SlidingLog(log) = self {
+                    return rule.verdict(log, t, cost);
+                }
+                rule.verdict(&SlidingLog::default(), t, cost)
+            }
+            Algorithm::TokenBucket { capacity, refill } => {
+                let rule = token_bucket(capacity, refill);
+                rule.verdict(self.view(rule, t), t, cost)
+            }
+            Algorithm::LeakyBucket { queue, rate } => {
+                leaky_bucket(queue, rate).verdict(self.next(), t, cost, max_delay)
+            }
+        }
+    }
+
+    /// Returns the limit's size, remaining units and recovery time at `t`.
+    pub(crate) fn status(&self, algorithm: &Algorithm, t: Stamp) -> LimitStatus {
+        match *algorithm {
+            Algorithm::FixedWindow { limit, window } => FixedWindow { limit, window: window.0 }.status(self.used(), t),
+            Algorithm::SlidingCounter { limit, window } => {
+                SlidingCounter { limit, window: window.0 }.status(self.counts(), t)
+            }
+            Algorithm::SlidingLog { limit, window } => {
+                let rule = sliding_log::Rule { limit, window: window.0 };
+                if let State::SlidingLog(log) = self {
+                    return rule.status(log, t);
+                }
+                rule.status(&SlidingLog::default(), t)
+            }
+            Algorithm::TokenBucket { capacity, refill } => {
+                let rule = token_bucket(capacity, refill);
+                rule.status(self.view(rule, t), t)
+            }
+            Algorithm::LeakyBucket { queue, rate } => leaky_bucket(queue, rate).status(self.next(), t),
+        }
+    }
+
+    /// Charges `cost` at `t` unconditionally. If `hold` gives a reservation's receipt and expiry, a token bucket holds
+    /// the units until they are settled. Returns the mark that a refund of a leaky bucket charge must present.
+    pub(crate) fn charge(
+        &mut self,
+        algorithm: &Algorithm,
+        t: Stamp,
+        cost: Cost,
+        hold: Option<(Position, Stamp)>,
+    ) -> Option<i128> {
+        if cost == Cost::ZERO {
+            return None;
+        }
+        match *algorithm {
+            Algorithm::FixedWindow { limit, window } => {
+                *self = FixedWindow { limit, window: window.0 }.charge(self.used(), t, cost.get()).into();
+            }
+            Algorithm::SlidingCounter { limit, window } => {
+                *self = SlidingCounter { limit, window: window.0 }.charge(self.counts(), t, cost.get()).into();
+            }
+            Algorithm::SlidingLog { limit, window } => {
+                sliding_log::Rule { limit, window: window.0 }.charge(self.log(), t, cost.get());
+            }
+            Algorithm::TokenBucket { capacity, refill } => {
+                let rule = token_bucket(capacity, refill);
+                let view = self.view(rule, t);
+                let Some((id, expires)) = hold else {
+                    let full_at = rule.0.charged(view.full_at(), t, cost.get());
+                    self.set_bucket(full_at, view.live().len());
+                    return None;
+                };
+                let mut bucket = HeldBucket { full_at: view.full_at(), holds: view.live().to_vec() };
+                bucket.hold(Hold { id, cost, expires });
+                *self = State::HeldBucket(Box::new(bucket));
+            }
+            Algorithm::LeakyBucket { queue, rate } => {
+                let next = leaky_bucket(queue, rate).0.charged(self.next(), t, cost.get());
+                *self = State::LeakyBucket { next };
+                return Some(next);
+            }
+        }
+        None
+    }
+
+    /// Evaluates one limit and charges it if granted: [`verdict`](State::verdict), [`charge`](State::charge) and
+    /// [`status`](State::status) in one step. Returns `None` for a sliding log, and for a token bucket with
+    /// reservations, whose states do not fit in a table slot.
+    #[inline]
+    pub(crate) fn check_and_charge(
+        &self,
+        algorithm: &Algorithm,
+        t: Stamp,
+        cost: Cost,
+        max_delay: Option<Micros>,
+    ) -> Option<SingleOutcome> {
+        Some(match *algorithm {
+            Algorithm::FixedWindow { limit, window } => {
+                let rule = FixedWindow { limit, window: window.0 };
+                let used = self.used();
+                let verdict = rule.verdict(used, t, cost);
+                let used = if verdict.allowed { rule.charge(used, t, cost.get()) } else { used };
+                SingleOutcome { verdict, state: used.into(), mark: None, status: rule.status(used, t) }
+            }
+            Algorithm::SlidingCounter { limit, window } => {
+                let rule = SlidingCounter { limit, window: window.0 };
+                let counts = self.counts();
+                let verdict = rule.verdict(counts, t, cost);
+                let counts = if verdict.allowed { rule.charge(counts, t, cost.get()) } else { counts };
+                SingleOutcome { verdict, state: counts.into(), mark: None, status: rule.status(counts, t) }
+            }
+            Algorithm::TokenBucket { capacity, refill } => {
+                let rule = token_bucket(capacity, refill);
+                let full_at = match self {
+                    State::TokenBucket { full_at } => *full_at,
+                    _ => return None,
+                };
+                if let Some((full_at, status)) = rule.grant(full_at, t, cost) {
+                    let (verdict, state) = (Verdict::granted(), State::TokenBucket { full_at });
+                    return Some(SingleOutcome { verdict, state, mark: None, status });
+                }
+                let verdict = rule.verdict(BucketView::plain(full_at), t, cost);
+                let full_at = if verdict.allowed { rule.0.charged(full_at, t, cost.get()) } else { full_at };
+                let status = rule.status(BucketView::plain(full_at), t);
+                SingleOutcome { verdict, state: State::TokenBucket { full_at }, mark: None, status }
+            }
+            Algorithm::LeakyBucket { queue, rate } => {
+                let rule = leaky_bucket(queue, rate);
+                let next = self.next();
+                let verdict = rule.verdict(next, t, cost, max_delay);
+                let next = if verdict.allowed { rule.0.charged(next, t, cost.get()) } else { next };
+                let mark = verdict.allowed.then_some(next);
+                SingleOutcome { verdict, state: State::LeakyBucket { next }, mark, status: rule.status(next, t) }
+            }
+            Algorithm::SlidingLog { .. } => return None,
+        })
+    }
+}
