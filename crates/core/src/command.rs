@@ -147,7 +147,8 @@ pub struct Bounds {
     pub log_bytes: u64,
     /// The maximum number of sessions.
     pub sessions: u64,
-    /// The memory budget for the answers that sessions store, in bytes.
+    /// The memory budget for the answers that sessions store, in bytes. Idempotency keys and spent handles each have a
+    /// separate budget of the same size.
     pub session_bytes: u64,
 }
 

@@ -18,6 +18,7 @@ pub mod command;
 mod compat;
 mod digest;
 mod entry;
+mod idempotency;
 pub mod ids;
 pub mod key;
 mod limit;
@@ -41,6 +42,7 @@ pub use command::{Batch, Bounds, Charge, Check, Command, CommandGroup, FrameId, 
 pub use compat::*;
 pub use digest::Digest;
 pub use entry::{LogEntry, ShardVersion, Step};
+pub use idempotency::{IdempotencyKey, Idempotent, Retention};
 pub use ids::{Epoch, GroupId, Index, NodeId, PolicyId, PolicyVersion, Position, Sequence, SessionId, ShardId, Term};
 pub use key::{Fingerprint, RingSecret, TableSecret};
 pub use operation::{Item, Operation};
@@ -49,6 +51,7 @@ pub use policy::{Algorithm, FieldProblem, Mode, OnFull, OnUnavailable, Policy, P
 pub use policy::{Calendar, Override, Period, PolicyCatalog, PolicyOptions, PolicySpec, Portion};
 pub use ring::{HashRange, Ring, RingError};
 pub use shard::escrow::OpenEscrow;
+pub use shard::idempotency::IdempotencyUsage;
 pub use shard::inspect::{KeyStatus, OverrideCursor, OverridePage};
 pub use shard::lookahead::{Foresight, Lookahead, WaitReason};
 pub use shard::snapshot::{CapturedState, SnapshotError, label_snapshot_for_backup};

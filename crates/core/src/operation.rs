@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use crate::command::{Charge, Check, Command};
+use crate::idempotency::Idempotent;
 use crate::ids::{PolicyId, Position};
 use crate::key::Fingerprint;
 use crate::policy::Override;
@@ -80,6 +81,9 @@ pub enum Operation {
         /// The overridden key.
         key: Fingerprint,
     },
+    /// Executes a command or operation at most once per [`IdempotencyKey`](crate::IdempotencyKey). A repeat gets the
+    /// first answer and its receipt. Kind 7.
+    Idempotent(Box<Idempotent>),
 }
 
 /// One command or operation of a frame.
@@ -91,16 +95,36 @@ pub enum Item<'a> {
     Operation(&'a Operation),
 }
 
+impl Item<'_> {
+    /// Returns the item that an [`Operation::Idempotent`] wraps. Returns a claim, and any other item, unchanged.
+    pub fn unwrapped(self) -> Self {
+        match self {
+            Item::Operation(Operation::Idempotent(operation)) => operation.item().unwrap_or(self),
+            _ => self,
+        }
+    }
+}
+
 impl Operation {
     /// Returns the policies and keys that the operation may change.
     pub fn keys(&self) -> impl Iterator<Item = (PolicyId, Fingerprint)> + '_ {
-        let (single, limits, charges) = match self {
-            Operation::Check { check, .. } | Operation::Lease { check, .. } => (None, &check.limits[..], &[][..]),
-            Operation::Renew { charges, .. } => (None, &[][..], &charges[..]),
-            Operation::Adjust { policy, key, .. }
-            | Operation::Reset { policy, key }
-            | Operation::SetOverride { policy, key, .. }
-            | Operation::RemoveOverride { policy, key } => (Some((*policy, *key)), &[][..], &[][..]),
+        let (single, limits, charges) = match Item::Operation(self).unwrapped() {
+            Item::Command(Command::Check(check) | Command::Reserve { check, .. })
+            | Item::Operation(Operation::Check { check, .. } | Operation::Lease { check, .. }) => {
+                (None, &check.limits[..], &[][..])
+            }
+            Item::Command(Command::Refund { charges, .. } | Command::Settle { charges, .. }) => {
+                (None, &[][..], &charges[..])
+            }
+            Item::Operation(Operation::Renew { charges, .. }) => (None, &[][..], &charges[..]),
+            Item::Operation(
+                Operation::Adjust { policy, key, .. }
+                | Operation::Reset { policy, key }
+                | Operation::SetOverride { policy, key, .. }
+                | Operation::RemoveOverride { policy, key },
+            ) => (Some((*policy, *key)), &[][..], &[][..]),
+            // A claim has no keys, and no other command can be wrapped.
+            Item::Operation(Operation::Idempotent(_)) | Item::Command(_) => (None, &[][..], &[][..]),
         };
         let limits = limits.iter().map(|limit| (limit.policy, limit.key));
         single.into_iter().chain(limits).chain(charges.iter().map(|charge| (charge.policy, charge.key)))
@@ -112,16 +136,22 @@ impl Operation {
             Operation::Check { .. } | Operation::Lease { .. } | Operation::Renew { .. } => false,
             Operation::Adjust { units, .. } => *units < 0,
             Operation::Reset { .. } | Operation::SetOverride { .. } | Operation::RemoveOverride { .. } => true,
+            Operation::Idempotent(operation) => operation.item().is_some_and(|item| match item {
+                Item::Command(command) => matches!(command, Command::Refund { .. } | Command::Settle { .. }),
+                Item::Operation(operation) => operation.may_restore_allowance(),
+            }),
         }
     }
 
     /// Returns an upper bound on the operation's size in a log entry.
     pub fn max_encoded_bytes(&self) -> usize {
-        let more = match self {
-            Operation::Check { limits, .. } => 11 * limits.len(),
-            Operation::SetOverride { value, .. } => 128 + value.key.len() + value.reason.len(),
+        let wrapper = if matches!(self, Operation::Idempotent(_)) { 80 } else { 0 };
+        let more = match Item::Operation(self).unwrapped() {
+            Item::Command(Command::Settle { actual, .. }) => 10 * actual.len(),
+            Item::Operation(Operation::Check { limits, .. }) => 11 * limits.len(),
+            Item::Operation(Operation::SetOverride { value, .. }) => 128 + value.key.len() + value.reason.len(),
             _ => 0,
         };
-        48 + 56 * self.keys().count() + more
+        wrapper + 48 + 56 * self.keys().count() + more
     }
 }

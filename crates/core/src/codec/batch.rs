@@ -179,7 +179,7 @@ fn decode_compact(bytes: &[u8; COMPACT_BYTES]) -> Option<Limit> {
     Some(Limit { policy: PolicyId(policy.into()), key, cost: Cost::new(cost.into())? })
 }
 
-fn put_command(out: &mut Vec<u8>, command: &Command) {
+pub(super) fn put_command(out: &mut Vec<u8>, command: &Command) {
     let kind = match command {
         Command::Tick => 0,
         Command::Check(_) => 1,
@@ -224,7 +224,7 @@ fn put_command(out: &mut Vec<u8>, command: &Command) {
     });
 }
 
-fn get_command(kind: u64, body: &mut Reader<'_>) -> Result<Command, DecodeError> {
+pub(super) fn get_command(kind: u64, body: &mut Reader<'_>) -> Result<Command, DecodeError> {
     Ok(match kind {
         0 => Command::Tick,
         1 => Command::Check(get_check(body)?),

@@ -103,11 +103,15 @@ impl<'a> Reader<'a> {
         Ok(byte)
     }
 
+    pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
+        let (head, tail) = self.bytes.split_first_chunk().ok_or(DecodeError::Truncated)?;
+        self.bytes = tail;
+        Ok(*head)
+    }
+
     /// Reads a fixed-width, little-endian `u64`.
     pub(crate) fn fixed(&mut self) -> Result<u64, DecodeError> {
-        let (head, tail) = self.bytes.split_first_chunk::<8>().ok_or(DecodeError::Truncated)?;
-        self.bytes = tail;
-        Ok(u64::from_le_bytes(*head))
+        self.array().map(u64::from_le_bytes)
     }
 
     pub(crate) fn uint(&mut self) -> Result<u64, DecodeError> {

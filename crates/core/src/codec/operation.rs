@@ -3,17 +3,21 @@
 //! ```text
 //! operations = count:uint  (place:uint  kind:uint  part(body))*
 //! override   = key:text  reason:text  unlimited:byte  limit?  window?  capacity?  refill?  queue?  rate?  until?
+//! idempotent = id:16  digest:16  (0 | 1 until:int | 2 until:int)  (0 | 1 command | 2 operation)
 //! value?     = 0  |  1 value
 //! ```
 
 use std::sync::Arc;
 
-use super::batch::{get_charges, get_check, get_key, get_policy_id, put_charges, put_check, put_key};
+use super::batch::{
+    get_charges, get_check, get_command, get_key, get_policy_id, put_charges, put_check, put_command, put_key,
+};
 use super::state::{get_position, put_position};
 use super::{DecodeError, Reader, put_optional, put_part, put_text};
+use crate::idempotency::{IdempotencyKey, Idempotent, Retention};
 use crate::ids::PolicyId;
 use crate::key::Fingerprint;
-use crate::operation::Operation;
+use crate::operation::{Item, Operation};
 use crate::policy::Override;
 use crate::units::{Micros, Rate, Stamp};
 use crate::varint::{put_int, put_uint};
@@ -25,6 +29,7 @@ const RENEW: u64 = 3;
 const RESET: u64 = 4;
 const SET_OVERRIDE: u64 = 5;
 const REMOVE_OVERRIDE: u64 = 6;
+const IDEMPOTENT: u64 = 7;
 
 const MIN_OPERATION_BYTES: usize = 6;
 
@@ -59,6 +64,7 @@ fn kind(operation: &Operation) -> u64 {
         Operation::Reset { .. } => RESET,
         Operation::SetOverride { .. } => SET_OVERRIDE,
         Operation::RemoveOverride { .. } => REMOVE_OVERRIDE,
+        Operation::Idempotent(_) => IDEMPOTENT,
     }
 }
 
@@ -88,6 +94,7 @@ fn put_operation(out: &mut Vec<u8>, operation: &Operation) {
             put_override(out, value);
             out.push((*top_up).into());
         }
+        Operation::Idempotent(operation) => put_idempotent(out, operation),
     }
 }
 
@@ -109,8 +116,59 @@ fn get_operation(kind: u64, body: &mut Reader<'_>) -> Result<Operation, DecodeEr
             top_up: body.flags(1, "an override's flags")? == 1,
         },
         REMOVE_OVERRIDE => Operation::RemoveOverride { policy: get_policy_id(body)?, key: get_key(body)? },
+        IDEMPOTENT => get_idempotent(body)?,
         _ => return Err(DecodeError::OutOfBounds("an operation's kind")),
     })
+}
+
+fn put_idempotent(out: &mut Vec<u8>, operation: &Idempotent) {
+    let IdempotencyKey { id, digest, retention } = operation.key();
+    out.extend_from_slice(&id);
+    out.extend_from_slice(&digest);
+    match retention {
+        Retention::Key => out.push(0),
+        Retention::KeyUntil(until) | Retention::Handle(until) => {
+            out.push(if matches!(retention, Retention::Handle(_)) { 2 } else { 1 });
+            put_int(out, until.0);
+        }
+    }
+    match operation.item() {
+        None => out.push(0),
+        Some(Item::Command(command)) => {
+            out.push(1);
+            put_command(out, command);
+        }
+        Some(Item::Operation(operation)) => {
+            out.push(2);
+            put_uint(out, kind(operation));
+            put_part(out, |out| put_operation(out, operation));
+        }
+    }
+}
+
+fn get_idempotent(body: &mut Reader<'_>) -> Result<Operation, DecodeError> {
+    let (id, digest) = (body.array()?, body.array()?);
+    let retention = match body.byte()? {
+        0 => Retention::Key,
+        1 => Retention::KeyUntil(Stamp(body.int()?)),
+        2 => Retention::Handle(Stamp(body.int()?)),
+        _ => return Err(DecodeError::OutOfBounds("an idempotency key's retention")),
+    };
+    let key = IdempotencyKey { id, digest, retention };
+    let operation = match body.byte()? {
+        0 => Some(key.claim()),
+        1 => {
+            let kind = body.uint()?;
+            key.wrap(Item::Command(&body.record(|body| get_command(kind, body))?))
+        }
+        2 => match body.uint()? {
+            // Refused before it is decoded, which bounds the recursion.
+            IDEMPOTENT => None,
+            kind => key.wrap(Item::Operation(&body.record(|body| get_operation(kind, body))?)),
+        },
+        _ => None,
+    };
+    operation.ok_or(DecodeError::OutOfBounds("the kind of an idempotent operation's item"))
 }
 
 fn put_target(out: &mut Vec<u8>, policy: PolicyId, key: Fingerprint) {

@@ -115,7 +115,12 @@ impl Shard {
         let reason = match item {
             _ if self.escrow.is_open() => "the escrow is open; close or forfeit it first",
             Item::Operation(_) if self.version < ShardVersion::ESCROW => reasons::NEEDS_UPGRADE,
-            _ => return self.apply_single(term, index, stamp, |shard, receipt, _| shard.execute_item(item, receipt)),
+            _ => {
+                let (before, receipt) = self.begin(term, index, stamp);
+                let (receipt, answer) = self.execute_item(item, &receipt);
+                self.sweep(1, before);
+                return CommandResult { place: 0, receipt, answer };
+            }
         };
         let receipt = Receipt { shard: self.shard, term, index, place: 0, stamp: self.stamp };
         CommandResult { place: 0, receipt, answer: Answer::Refused(Refusal::Invalid(reason)) }
@@ -140,6 +145,7 @@ impl Shard {
         let before = self.stamp;
         self.advance(stamp);
         self.sessions.expire(self.stamp);
+        self.records.expire(self.stamp);
         (before, Receipt { shard: self.shard, term, index, place: 0, stamp: self.stamp })
     }
 
@@ -183,9 +189,9 @@ impl Shard {
         answers: &mut Option<Vec<CommandResult>>,
     ) {
         for (place, item) in items {
-            let answer = self.execute_item(item, receipt);
+            let (decided, answer) = self.execute_item(item, receipt);
             if let Some(answers) = answers {
-                answers.push(CommandResult { place, receipt: *receipt, answer });
+                answers.push(CommandResult { place, receipt: decided, answer });
             }
             receipt.place += 1;
         }
@@ -236,15 +242,17 @@ impl Shard {
             {
                 known.receipt = *receipt;
             }
-            let here = |answer| CommandResult { place, receipt: *receipt, answer };
             let answer = match known {
                 Ok(Some(known)) => known,
                 Ok(None) => {
-                    let answer = self.execute_item(item, receipt);
-                    run.add(&mut bytes, place, receipt.place, &answer);
-                    here(answer)
+                    let (decided, answer) = self.execute_item(item, receipt);
+                    // An idempotent operation keeps its own answer, whose receipt may be that of an earlier entry.
+                    if !matches!(item, Item::Operation(Operation::Idempotent(_))) {
+                        run.add(&mut bytes, place, receipt.place, &answer);
+                    }
+                    CommandResult { place, receipt: decided, answer }
                 }
-                Err(refusal) => here(Answer::Refused(refusal)),
+                Err(refusal) => CommandResult { place, receipt: *receipt, answer: Answer::Refused(refusal) },
             };
             if let Some(answers) = answers {
                 answers.push(answer);
@@ -257,11 +265,12 @@ impl Shard {
         self.run = bytes;
     }
 
+    /// Executes an item at `receipt`. Returns its answer, and the receipt of the decision.
     #[inline]
-    fn execute_item(&mut self, item: Item<'_>, receipt: &Receipt) -> Answer {
+    pub(super) fn execute_item(&mut self, item: Item<'_>, receipt: &Receipt) -> (Receipt, Answer) {
         match item {
-            Item::Command(command) => self.execute(command, receipt),
-            Item::Operation(operation) => self.operate(operation, receipt.position()),
+            Item::Command(command) => (*receipt, self.execute(command, receipt)),
+            Item::Operation(operation) => self.operate(operation, receipt),
         }
     }
 

@@ -8,7 +8,8 @@
 //! `check` evaluates and charges checks, and `fast_path` does so for the common single-limit case. `undo` handles
 //! refunds, settlements and resets, `eviction` frees capacity in a full table, and `sweep` drops fully recovered keys.
 //! `operations` executes the commands of version 3, `blocking` locks keys out, and `inspect` describes keys.
-//! `installed`, `resets` and `session` hold parts of the state, and `snapshot` saves and restores it.
+//! `idempotency` answers repeats. `installed`, `resets` and `session` hold parts of the state, and `snapshot` saves
+//! and restores it.
 
 #[cfg(test)]
 mod amendment_tests;
@@ -20,6 +21,7 @@ pub(crate) mod escrow;
 mod eviction;
 mod fast_path;
 mod history;
+pub(crate) mod idempotency;
 pub(crate) mod inspect;
 mod installed;
 pub(crate) mod lookahead;
@@ -37,6 +39,7 @@ use std::sync;
 
 use self::escrow::Escrow;
 use self::history::PolicyHistory;
+use self::idempotency::Records;
 use self::installed::InstalledPolicies;
 use self::resets::Resets;
 use self::session::Sessions;
@@ -83,6 +86,7 @@ pub struct Shard {
     table: Table,
     resets: Resets,
     sessions: Sessions,
+    records: Records,
     sweep: Sweep,
     escrow: Escrow,
     evicted: u64,
@@ -130,6 +134,7 @@ impl Shard {
             table: Table::default(),
             resets: Resets::default(),
             sessions: Sessions::new(shard),
+            records: Records::default(),
             sweep: Sweep::default(),
             escrow: Escrow::default(),
             evicted: 0,
@@ -146,6 +151,7 @@ impl Shard {
             table: self.table.clone(),
             resets: self.resets.clone(),
             sessions: self.sessions.fork(),
+            records: self.records.fork(),
             escrow: self.escrow.clone(),
             run: Vec::new(),
             config_hash: self.config_hash.clone(),
@@ -232,6 +238,7 @@ impl Shard {
         if self.escrow != Escrow::default() {
             sum.add(self.escrow.hash(Hash::of(Part::Escrow)).end());
         }
+        sum.add(self.records.sum().0);
         Digest(sum.0)
     }
 
@@ -289,13 +296,13 @@ impl Shard {
         is_final.then_some(decision)
     }
 
-    /// Returns a lower bound on the next logical time at which a key, reset record or session expires, or `None` if
-    /// nothing will.
+    /// Returns a lower bound on the next logical time at which a key, session, or reset or idempotency record expires,
+    /// or `None` if nothing will.
     ///
     /// From then on, the leader of an idle shard should propose a [`Command::Tick`](crate::Command::Tick) periodically.
     /// A tick every 100 ms frees all expired state within a minute.
     pub fn expires_at(&self) -> Option<Stamp> {
         let sessions = self.sessions.expires_at();
-        sessions.into_iter().chain(self.sweep.due()).min()
+        sessions.into_iter().chain(self.records.expires_at()).chain(self.sweep.due()).min()
     }
 }

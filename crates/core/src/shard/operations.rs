@@ -6,7 +6,7 @@ use super::Shard;
 use super::check::{Loaded, answer};
 use super::eviction::KEYS_SWEPT_FIRST;
 use super::resolved::ResolvedLimit;
-use crate::answer::{Answer, Decision, LimitAnswer, Refusal};
+use crate::answer::{Answer, Decision, LimitAnswer, Receipt, Refusal};
 use crate::command::{Charge, Check};
 use crate::ids::{PolicyId, Position};
 use crate::key::Fingerprint;
@@ -18,8 +18,11 @@ use crate::units::{Cost, Micros};
 use crate::{caps, reasons};
 
 impl Shard {
-    pub(super) fn operate(&mut self, operation: &Operation, position: Position) -> Answer {
-        match operation {
+    /// Executes an operation at `receipt`. Returns its answer, with `receipt` or, for a repeat, the original receipt.
+    pub(super) fn operate(&mut self, operation: &Operation, receipt: &Receipt) -> (Receipt, Answer) {
+        let position = receipt.position();
+        let answer = match operation {
+            Operation::Idempotent(operation) => return self.execute_once(operation, receipt),
             Operation::Check { check, limits, ttl } => answer(self.check_with_limits(check, limits, *ttl, position)),
             Operation::Lease { check, ttl } => self.lease(check, *ttl, position),
             Operation::Adjust { policy, key, units } => answer(self.adjust(*policy, *key, *units)),
@@ -31,7 +34,8 @@ impl Shard {
                 answer(self.set_override(*policy, *key, value, *top_up, position))
             }
             Operation::RemoveOverride { policy, key } => count(self.remove_override(*policy, *key, position)),
-        }
+        };
+        (*receipt, answer)
     }
 
     /// Resolves a key that a command names without a cost.

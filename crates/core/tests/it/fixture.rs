@@ -78,6 +78,7 @@ impl Fixture {
         let results = self.shard.apply_entry(Term(1), Index(self.index), &entry, true).unwrap().groups.concat();
         let restored = Shard::restore(&mut snapshot(&self.shard).as_slice()).unwrap();
         assert_eq!((restored.digest(), restored.usage()), (self.shard.digest(), self.shard.usage()));
+        assert_eq!(restored.idempotency_usage(), self.shard.idempotency_usage());
         self.shard = restored;
         results
     }

@@ -8,6 +8,7 @@ mod escrow;
 mod eviction;
 mod expiry;
 mod fixture;
+mod idempotency;
 mod model;
 mod operations;
 mod option_files;

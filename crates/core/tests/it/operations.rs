@@ -92,7 +92,13 @@ fn operations_need_version_3_and_steps_a_closed_escrow() {
 fn encoded_size_is_within_its_bound() {
     let wide = Charge { policy: PolicyId(u32::MAX), cost: Cost::MAX, mark: Some(i128::MIN), ..charge(1, 1) };
     let far = Position { index: Index(u64::MAX), place: u32::MAX };
+    let (at, ttl) = (Stamp(i64::MIN), Micros(i64::MIN));
+    let settle =
+        Command::Settle { receipt: far, at, ttl, charges: vec![wide; 16].into(), actual: vec![Cost::MAX; 16].into() };
+    let handle = IdempotencyKey::new([0; 16], [0; 16], Retention::Handle(at));
     for operation in [
+        handle.claim(),
+        handle.wrap(Item::Command(&settle)).unwrap(),
         Operation::Renew { receipt: far, charges: vec![wide; 16] },
         set_override(1, &format!("limit = 1, reason = '{}'", "r".repeat(256)), Some(caps::LONGEST_US)),
         with_limit(Cost::MAX.get(), u64::MAX),

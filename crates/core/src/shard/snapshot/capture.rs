@@ -3,11 +3,11 @@
 use std::io::{self, Write};
 
 use super::block::{BLOCK_TARGET_BYTES, BlockWriter, MAGIC};
-use super::escrow;
 use super::extended::{self, ExtendedKeys};
 use super::sections::{
     END, FRAMES, HEAD, KEYS, POLICIES, RESETS, SESSIONS, VERSION, put_frame, put_head, put_policies, put_session,
 };
+use super::{escrow, idempotency};
 use crate::codec::state::{put_entry, put_key, put_position};
 use crate::digest::{Digest, Sum};
 use crate::entry::ShardVersion;
@@ -110,6 +110,7 @@ impl CapturedState {
             blocks.flush(VERSION)?;
             escrow::write(&mut blocks, shard)?;
             extended::write(&mut blocks, shard, &extended)?;
+            idempotency::write(&mut blocks, shard)?;
         }
         blocks.payload.extend_from_slice(&extended.subtract_from(self.digest, shard).0.to_le_bytes());
         blocks.flush(END)

@@ -10,8 +10,8 @@
 //! ascending order, because each is validated against the earlier ones; the head and the policies take one block each.
 //!
 //! The format version is the shard's version. Format 3 adds a section that records it under a checksum, followed by
-//! those in [`escrow`] and [`extended`], and is read strictly: an unknown section or trailing field is an error. In
-//! formats 1 and 2, both are skipped.
+//! those in [`escrow`], [`extended`] and [`idempotency`], and is read strictly: an unknown section or trailing field is
+//! an error. In formats 1 and 2, both are skipped.
 //!
 //! The last block holds the digest. The reader recomputes it from the loaded state and fails if the two differ, so a
 //! truncated, corrupt or misassembled snapshot is always an error. Format version 1 used a different digest, so those
@@ -26,6 +26,7 @@ mod capture;
 mod error;
 mod escrow;
 mod extended;
+mod idempotency;
 mod restore;
 mod sections;
 #[cfg(test)]

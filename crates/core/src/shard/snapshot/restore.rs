@@ -4,12 +4,12 @@ use std::io::Read;
 
 use super::block::{BlockReader, FIRST_STRICT_VERSION, FIRST_VERSION_WITH_CURRENT_DIGEST};
 use super::error::SnapshotError;
-use super::escrow;
 use super::extended::{ExtendedKeys, read_past_options};
 use super::sections::{
-    END, ESCROW, EXTENDED_KEYS, FRAMES, HEAD, KEYS, OPTIONS, PAST_OPTIONS, POLICIES, RESETS, SESSIONS, VERSION,
-    get_frame, get_head, get_policies, get_session,
+    END, ESCROW, EXTENDED_KEYS, FRAMES, HEAD, IDEMPOTENCY, KEYS, OPTIONS, PAST_OPTIONS, POLICIES, RESETS, SESSIONS,
+    VERSION, get_frame, get_head, get_policies, get_session,
 };
+use super::{escrow, idempotency};
 use crate::codec::state::{get_entry, get_key, get_position};
 use crate::codec::{DecodeError, Reader};
 use crate::digest::Digest;
@@ -57,7 +57,7 @@ pub(super) struct Restorer {
 impl Restorer {
     /// Loads one block of `section`. Returns the stored digest if this is the final block.
     pub(super) fn read(&mut self, section: u32, from: &mut Reader<'_>) -> Result<Option<Digest>, DecodeError> {
-        if (HEAD..=EXTENDED_KEYS).contains(&section) {
+        if (HEAD..=IDEMPOTENCY).contains(&section) {
             if section < self.next_section {
                 self.inconsistency = Some("sections out of order");
                 return Ok(None);
@@ -127,6 +127,12 @@ impl Restorer {
                     if !fits || shard.version < ShardVersion::ESCROW {
                         self.inconsistency = Some("invalid calendar windows, permits or overrides");
                     }
+                }
+            }
+            IDEMPOTENCY => {
+                let payload = from.take(from.left())?;
+                if !idempotency::read(shard, payload)? {
+                    self.inconsistency = Some("invalid idempotency records");
                 }
             }
             END => {

@@ -32,6 +32,7 @@ pub(super) const FORFEITS: u32 = 9;
 pub(super) const ESCROW: u32 = 10;
 pub(super) const PAST_OPTIONS: u32 = 11;
 pub(super) const EXTENDED_KEYS: u32 = 12;
+pub(super) const IDEMPOTENCY: u32 = 13;
 pub(super) const END: u32 = u32::MAX;
 
 pub(super) fn put_head(out: &mut Vec<u8>, shard: &Shard) {

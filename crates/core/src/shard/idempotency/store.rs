@@ -1,0 +1,165 @@
+//! A shard's idempotency records, by ID and in order of expiry.
+//!
+//! Invariants:
+//! - No record is dropped before its expiry. An expired record never counts, even if it is still stored.
+//! - Records are dropped in order of expiry and ID, so all replicas hold the same ones.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::record::{Pool, Record};
+use crate::digest::Sum;
+use crate::ids::PolicyId;
+use crate::key::Fingerprint;
+use crate::table::Key;
+use crate::table::pages::{Pages, Slot};
+use crate::units::Stamp;
+
+/// The maximum number of expired records that one log entry drops from a pool, unless it needs their memory.
+const MAX_DROPS_PER_ENTRY: usize = 4096;
+
+/// The number and size of a shard's idempotency records, including expired ones that are not yet dropped.
+///
+/// Keys and handles may each use [`Bounds::session_bytes`](crate::Bounds::session_bytes).
+///
+/// ```
+/// use quorate_core::{HashRange, Shard, ShardId};
+/// assert_eq!(Shard::new(ShardId(1), HashRange::WHOLE).idempotency_usage().keys, 0);
+/// ```
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct IdempotencyUsage {
+    /// The number of records of callers' keys, including claims.
+    pub keys: u64,
+    /// The bytes that those records use.
+    pub key_bytes: u64,
+    /// The number of records of spent handles.
+    pub handles: u64,
+    /// The bytes that those records use.
+    pub handle_bytes: u64,
+}
+
+#[derive(Clone, Debug)]
+struct RecordSlot {
+    id: [u8; 16],
+    record: Option<Arc<Record>>,
+}
+
+impl Slot for RecordSlot {
+    fn key(&self) -> Key {
+        key(self.id)
+    }
+
+    fn unused() -> Self {
+        RecordSlot { id: [0; 16], record: None }
+    }
+}
+
+fn key(id: [u8; 16]) -> Key {
+    let id = u128::from_le_bytes(id);
+    Key { fingerprint: Fingerprint { table: id as u64, ring: (id >> 64) as u64 }, policy: PolicyId(0) }
+}
+
+#[derive(Debug, Default)]
+struct PoolIndex {
+    by_expiry: BTreeSet<(Stamp, [u8; 16])>,
+    bytes: u64,
+}
+
+/// The idempotency records of a shard.
+#[derive(Debug, Default)]
+pub(crate) struct Records {
+    all: Pages<RecordSlot>,
+    pools: [PoolIndex; 2],
+    sum: Sum,
+}
+
+impl Records {
+    /// Returns a copy that shares its memory and can only be iterated and hashed.
+    pub(crate) fn fork(&self) -> Records {
+        Records { all: self.all.clone(), pools: Default::default(), sum: self.sum }
+    }
+
+    pub(crate) fn sum(&self) -> Sum {
+        self.sum
+    }
+
+    /// Returns whether the records in memory match their digest.
+    pub(crate) fn is_intact(&self) -> bool {
+        let mut sum = Sum::default();
+        self.iter().for_each(|record| sum.add(record.hash()));
+        sum == self.sum
+    }
+
+    pub(super) fn usage(&self) -> IdempotencyUsage {
+        let [(keys, key_bytes), (handles, handle_bytes)] =
+            self.pools.each_ref().map(|pool| (pool.by_expiry.len() as u64, pool.bytes));
+        IdempotencyUsage { keys, key_bytes, handles, handle_bytes }
+    }
+
+    /// Iterates over the records in an order that depends only on their IDs.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Record> {
+        self.all.from(Key::default()).filter_map(|slot| slot.record.as_deref())
+    }
+
+    /// Returns the record of `id`, unless it has expired by `now`.
+    pub(super) fn get(&self, id: [u8; 16], now: Stamp) -> Option<&Record> {
+        self.all.get(key(id))?.record.as_deref().filter(|record| now < record.until)
+    }
+
+    /// Stores a record. Returns whether it replaced one with the same ID.
+    pub(crate) fn put(&mut self, record: Record) -> bool {
+        let has_replaced = self.remove(record.id);
+        let pool = &mut self.pools[record.pool as usize];
+        pool.by_expiry.insert((record.until, record.id));
+        pool.bytes += record.bytes();
+        self.sum.add(record.hash());
+        self.all.put(RecordSlot { id: record.id, record: Some(Arc::new(record)) });
+        has_replaced
+    }
+
+    fn remove(&mut self, id: [u8; 16]) -> bool {
+        let Some(record) = self.all.remove(key(id)).and_then(|slot| slot.record) else { return false };
+        let pool = &mut self.pools[record.pool as usize];
+        pool.by_expiry.remove(&(record.until, id));
+        pool.bytes -= record.bytes();
+        self.sum.remove(record.hash());
+        true
+    }
+
+    /// Returns whether `pool` uses less than `budget`, after dropping expired records if necessary.
+    pub(super) fn secure_capacity(&mut self, pool: Pool, budget: u64, now: Stamp) -> bool {
+        while self.pools[pool as usize].bytes >= budget {
+            if !self.drop_oldest(pool, now) {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Drops a bounded number of the records that have expired by `now`.
+    #[inline]
+    pub(crate) fn expire(&mut self, now: Stamp) {
+        if self.all.len() == 0 {
+            return;
+        }
+        for pool in [Pool::Keys, Pool::Handles] {
+            for _ in 0..MAX_DROPS_PER_ENTRY {
+                if !self.drop_oldest(pool, now) {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Drops the record of `pool` that expires first. Returns `false` instead if none has expired by `now`.
+    fn drop_oldest(&mut self, pool: Pool, now: Stamp) -> bool {
+        let oldest = self.pools[pool as usize].by_expiry.first().copied();
+        oldest.is_some_and(|(until, id)| until <= now && self.remove(id))
+    }
+
+    /// Returns the earliest expiry of any record.
+    pub(crate) fn expires_at(&self) -> Option<Stamp> {
+        self.pools.iter().filter_map(|pool| pool.by_expiry.first()).map(|(until, _)| *until).min()
+    }
+}
