@@ -69,7 +69,7 @@ pub use headers::{ApiKey, FromExtension, Header};
 pub use http::request::Parts;
 pub use peer::Peer;
 pub use signed::{SignedHeader, SigningKeys};
-pub(crate) use text::bound_key;
+pub use text::bound_key;
 
 /// Derives a key from a request. Implemented by closures, the extractors in this module, and their combinations.
 ///

@@ -9,8 +9,12 @@ use sha2::{Digest as _, Sha256};
 
 use crate::caps;
 
-/// Returns `key`, or its hash if it exceeds the maximum key length.
-pub(crate) fn bound_key(key: String) -> String {
+/// Returns `key`, or its hash if it exceeds the maximum key length. The layer does this to every key.
+///
+/// ```
+/// assert!(quorate_client::identity::bound_key("x".repeat(2_000)).starts_with("%sha256:"));
+/// ```
+pub fn bound_key(key: String) -> String {
     bounded(key, caps::KEY_BYTES)
 }
 

@@ -15,7 +15,7 @@ use super::dialect::{Dialect, add_headers, retry_seconds, wait};
 use super::rejection::Rejection;
 use super::windows::Window;
 use crate::caps;
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::identity::Parts;
 use crate::transport::wall;
 use crate::types::decision::Decision;
@@ -116,7 +116,7 @@ pub(super) fn unavailable(request: &Parts, policies: Vec<&str>) -> Response<Byte
     write(request, &no_decision(policies), &[])
 }
 
-fn denial(decision: &Decision) -> Rejection<'_> {
+pub(super) fn denial(decision: &Decision) -> Rejection<'_> {
     let deniers = decision.limits.iter().filter(|one| !one.allowed && !one.shadow);
     let policies: Vec<&str> = deniers.map(|one| &*one.policy).collect();
     let named = policies.join(" and ");
@@ -129,7 +129,7 @@ fn denial(decision: &Decision) -> Rejection<'_> {
     Rejection { status: StatusCode::TOO_MANY_REQUESTS, detail, policies, denial, retry_after }
 }
 
-fn no_decision(policies: Vec<&str>) -> Rejection<'_> {
+pub(super) fn no_decision(policies: Vec<&str>) -> Rejection<'_> {
     Rejection {
         status: StatusCode::SERVICE_UNAVAILABLE,
         detail: "the rate limit for this request could not be checked; try again a little later".to_owned(),
@@ -139,39 +139,55 @@ fn no_decision(policies: Vec<&str>) -> Rejection<'_> {
     }
 }
 
-/// Builds the 429 for a request that costs more than the policy's `max_cost`, which no wait can fix.
 pub(super) fn cost_above_max(request: &Parts, policy: &str, dialects: &[Dialect]) -> Response<Bytes> {
-    let rejection = Rejection {
+    write(request, &above_max(vec![policy]), dialects)
+}
+
+/// Describes a request that costs more than the `max_cost` of one of `policies`, which no wait can fix.
+pub(super) fn above_max(policies: Vec<&str>) -> Rejection<'_> {
+    let named = policies.join(" or ");
+    Rejection {
         status: StatusCode::TOO_MANY_REQUESTS,
-        detail: format!("this request costs more than the limit {policy} lets one request cost; waiting does not help"),
-        policies: vec![policy],
+        detail: format!("this request costs more than the limit {named} lets one request cost; waiting does not help"),
+        policies,
         denial: Some(COST_TOO_HIGH),
         retry_after: None,
-    };
-    write(request, &rejection, dialects)
+    }
 }
 
 pub(super) fn missing_key(request: &Parts, policy: &str) -> Response<Bytes> {
-    let rejection = Rejection {
+    write(request, &no_key(policy), &[])
+}
+
+pub(super) fn no_key(policy: &str) -> Rejection<'_> {
+    Rejection {
         status: StatusCode::BAD_REQUEST,
         detail: "cannot check the rate limit: the request has no valid caller identity".to_owned(),
         policies: vec![policy],
         denial: None,
         retry_after: None,
-    };
-    write(request, &rejection, &[])
+    }
 }
 
-/// Builds the 500 for a misconfigured layer. The details go to the service's log, not to the caller.
+/// Returns whether a check that fails with `kind` keeps failing until an operator changes something.
+pub(super) fn is_misconfiguration(kind: ErrorKind) -> bool {
+    use ErrorKind::{Conflict, Forbidden, Invalid, NotFound, UnknownPolicy};
+    matches!(kind, Invalid | UnknownPolicy | NotFound | Conflict | Forbidden)
+}
+
 pub(super) fn misconfigured(request: &Parts) -> Response<Bytes> {
-    let rejection = Rejection {
+    write(request, &misconfiguration(), &[])
+}
+
+/// Describes the 500 of a misconfigured service. The details go to the service's log, not to the caller.
+pub(super) fn misconfiguration() -> Rejection<'static> {
+    Rejection {
         status: StatusCode::INTERNAL_SERVER_ERROR,
         detail: "the rate limit of this service is not set up correctly".to_owned(),
         policies: Vec::new(),
         denial: None,
         retry_after: None,
-    };
-    write(request, &rejection, &[])
+    }
 }
 
 /// Encodes the rejection as a gRPC status if the request is a gRPC call, and as problem details otherwise.
@@ -185,7 +201,7 @@ fn write(request: &Parts, rejection: &Rejection<'_>, dialects: &[Dialect]) -> Re
     problem(rejection, dialects)
 }
 
-fn problem(rejection: &Rejection<'_>, dialects: &[Dialect]) -> Response<Bytes> {
+pub(super) fn problem(rejection: &Rejection<'_>, dialects: &[Dialect]) -> Response<Bytes> {
     let retry_after = rejection.retry_after.map(retry_seconds);
     let is_typed = rejection.denial.is_some() && dialects.iter().any(|dialect| dialect.has_problem_type());
     let members = Members {

@@ -13,7 +13,7 @@ use super::decided::Decided;
 use super::dialect::{Dialect, add_headers};
 use super::missing_key::MissingKey;
 use super::responses::{self, Denied, NoDecision};
-use super::windows::{self, Window};
+use super::windows;
 use crate::calls::check::Check;
 use crate::client::Client;
 use crate::dispatch::auto_refund::RefundGuard;
@@ -236,8 +236,8 @@ impl Rules {
     }
 
     fn handle_error(&self, request: &Parts, first: &str, error: Error) -> Verdict {
-        use ErrorKind::{Conflict, CostAboveMax, Forbidden, Invalid, NotFound, UnknownPolicy};
-        let is_misconfigured = matches!(error.kind(), Invalid | UnknownPolicy | NotFound | Conflict | Forbidden);
+        use ErrorKind::{CostAboveMax, Forbidden};
+        let is_misconfigured = responses::is_misconfiguration(error.kind());
         if error.kind() != CostAboveMax
             && let Some(before) = self.no_decision_log.sample(Instant::now())
         {
@@ -275,12 +275,7 @@ impl Rules {
         if self.shadow || self.dialects.is_empty() {
             return;
         }
-        let window = |limit: &LimitDecision| {
-            let window = self.client.dispatcher.with_options(&limit.policy, |policy, options| {
-                windows::of_limit(policy, options, limit, decided.aged_by)
-            });
-            window.unwrap_or(Window::Unknown)
-        };
+        let window = |limit: &LimitDecision| windows::look_up(&self.client, limit, decided.aged_by);
         add_headers(&self.dialects, decided, decided.age(), window, wall::now, response);
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_core::{Algorithm, Calendar, Micros, Policy, PolicyOptions, Rate};
 
+use crate::client::Client;
 use crate::time::to_micros;
 use crate::types::decision::{LOCAL_SHARD, LimitDecision};
 
@@ -30,8 +31,13 @@ impl Window {
     }
 }
 
-/// Returns the window of `limit`, whose waits have been reduced by `aged_by`.
-pub(super) fn of_limit(policy: &Policy, options: &PolicyOptions, limit: &LimitDecision, aged_by: Duration) -> Window {
+/// Returns the window of `limit`, whose waits have been reduced by `aged_by`, from the policies that `client` knows.
+pub(super) fn look_up(client: &Client, limit: &LimitDecision, aged_by: Duration) -> Window {
+    let of_policy = |policy: &Policy, options: &PolicyOptions| of_limit(policy, options, limit, aged_by);
+    client.dispatcher.with_options(&limit.policy, of_policy).unwrap_or(Window::Unknown)
+}
+
+fn of_limit(policy: &Policy, options: &PolicyOptions, limit: &LimitDecision, aged_by: Duration) -> Window {
     if options.concurrency {
         return Window::Concurrent;
     }
