@@ -1,1 +1,35 @@
-//! A stateless gateway in front of a Quorate cluster.
+//! A stateless gateway in front of a Quorate cluster: Envoy's rate limit service, an HTTP API, and forward auth.
+//!
+//! This is the library behind the `quorate-gateway` program. To embed the HTTP API, pass the router of an [`http::Api`]
+//! to [`serve_router`].
+
+// Each module imports only from its own line and later ones:
+//
+//   commands                             the command line
+//   gateway, listen                      assembly, startup and shutdown
+//   settings                             flags and environment variables
+//   envoy, http, forward_auth            the three interfaces
+//   server, health, connect              listeners; health checks; the wait for the cluster
+//   reload, metrics, throttle, caps      files that are followed; small shared helpers
+//
+// `error` wraps the errors of all of them.
+
+mod caps;
+mod commands;
+mod connect;
+pub mod envoy;
+mod error;
+mod forward_auth;
+mod gateway;
+mod health;
+pub mod http;
+mod listen;
+mod metrics;
+mod reload;
+mod server;
+mod settings;
+mod throttle;
+
+#[doc(hidden)]
+pub use commands::main;
+pub use server::serve_router;

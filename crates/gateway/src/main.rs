@@ -1,3 +1,8 @@
 //! The `quorate-gateway` program.
 
-fn main() {}
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+fn main() -> std::process::ExitCode {
+    quorate_gateway::main()
+}

@@ -1,0 +1,196 @@
+//! Forward auth: a proxy asks about each request, and passes it on if the answer is a success.
+//!
+//! Only the rules choose a policy. The URL of the proxy's request plays no part, because Caddy can append the caller's
+//! query to it.
+
+mod document;
+mod file;
+mod key;
+mod path;
+mod rules;
+mod target;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::routing::any;
+use bytes::Bytes;
+use http::header::{CACHE_CONTROL, CONTENT_TYPE};
+use http::{HeaderName, HeaderValue, Response, StatusCode};
+use problem_details::ProblemDetails;
+use quorate_client::identity::{Parts, Peer};
+use quorate_client::layer::Responder;
+use quorate_client::{Client, ErrorKind, Limit, Mode, limit};
+
+pub(crate) use self::file::parse;
+use self::rules::{Found, RuleLimit, Rules};
+use self::target::Target;
+use crate::caps;
+use crate::error::Error;
+use crate::reload::{self, Current};
+use crate::throttle::Throttle;
+
+/// The header in which nginx gets the status that it should answer with.
+const STATUS: HeaderName = HeaderName::from_static("x-quorate-status");
+
+pub(crate) struct ForwardAuth {
+    /// `None` if the gateway has no rules file.
+    rules: Option<Current<Rules>>,
+    client: Client,
+    responder: Responder,
+    log: Throttle,
+}
+
+/// The reason why a request was not checked.
+#[derive(Debug, thiserror::Error)]
+enum Refusal {
+    #[error("forward auth has no rules; set QUORATE_GATEWAY_RULES")]
+    NoRules,
+    #[error("{0} is not in the rules' trusted_proxies")]
+    Untrusted(String),
+    #[error(transparent)]
+    Header(#[from] target::BadHeader),
+}
+
+impl ForwardAuth {
+    /// Loads the rules at `path`, and follows their changes.
+    pub(crate) async fn new(path: Option<&Path>, client: Client, responder: Responder) -> Result<Arc<Self>, Error> {
+        let rules = match path.map(Path::to_owned) {
+            Some(path) => {
+                Some(reload::follow("rules", vec![path.clone()], move |files| parse(&files[0], &path)).await?)
+            }
+            None => None,
+        };
+        Ok(Arc::new(ForwardAuth { rules, client, responder, log: Throttle::default() }))
+    }
+
+    /// Returns `/auth` and `/auth/nginx`.
+    pub(crate) fn routes(self: &Arc<Self>) -> Router {
+        let plain = async |State(auth): State<Arc<Self>>, request: Request| {
+            auth.answer(request.into_parts().0).await.map(Body::from)
+        };
+        let nginx = async |State(auth): State<Arc<Self>>, request: Request| {
+            for_nginx(auth.answer(request.into_parts().0).await)
+        };
+        Router::new().route("/auth", any(plain)).route("/auth/nginx", any(nginx)).with_state(Arc::clone(self))
+    }
+
+    /// Warns whenever the rules start to name a policy that the cluster does not have. It runs until it is dropped.
+    pub(crate) async fn watch_policies(self: Arc<Self>) {
+        let Some(rules) = &self.rules else { return };
+        let mut reported = BTreeSet::new();
+        loop {
+            tokio::time::sleep(caps::RELOAD_INTERVAL).await;
+            if self.client.topology().shards.is_empty() {
+                continue;
+            }
+            let mut unknown: BTreeSet<_> = rules.load().policies().map(str::to_owned).collect();
+            self.client.policies().policies.iter().for_each(|policy| _ = unknown.remove(&policy.name));
+            for policy in unknown.difference(&reported) {
+                tracing::warn!(policy, "a rule names a policy that the cluster does not have, so its requests get 500");
+            }
+            reported = unknown;
+        }
+    }
+
+    async fn answer(&self, mut request: Parts) -> Response<Bytes> {
+        let Some(rules) = self.rules.as_ref().map(|rules| rules.load_full()) else {
+            return self.refuse(&Refusal::NoRules);
+        };
+        let selected = match select(&rules, &mut request) {
+            Ok(selected) => selected,
+            Err(refusal) => return self.refuse(&refusal),
+        };
+        // A counter that several rules name is charged once, at the highest of their costs.
+        let mut charges: Vec<(&str, String, u64)> = Vec::new();
+        for rule in selected {
+            match rule.key(&request) {
+                Found::Key(key) => match charges.iter_mut().find(|other| other.0 == rule.policy && other.1 == key) {
+                    Some((_, _, cost)) => *cost = rule.cost.max(*cost),
+                    None => charges.push((&rule.policy, key, rule.cost)),
+                },
+                Found::Missing if self.is_enforced(&rule.policy) => return self.responder.missing_key(&rule.policy),
+                Found::Missing | Found::Skip => {}
+            }
+        }
+        let policies: Vec<_> = charges.iter().map(|(policy, ..)| *policy).collect();
+        self.check(&policies, charges.into_iter().map(|(policy, key, cost)| limit(policy, key).cost(cost)).collect())
+            .await
+    }
+
+    async fn check(&self, policies: &[&str], limits: Vec<Limit<'_>>) -> Response<Bytes> {
+        let mut granted = Response::new(Bytes::new());
+        granted.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        if limits.is_empty() {
+            return granted;
+        }
+        match self.client.check_all(limits).await {
+            Ok(decision) if decision.allowed => {
+                self.responder.add_headers(&decision, &mut granted);
+                // A leaky bucket spaces requests out: the proxy holds this one until it has its answer.
+                if let Some(delay) = decision.delay {
+                    tokio::time::sleep(delay).await;
+                }
+                granted
+            }
+            Ok(decision) => self.responder.denied(&decision),
+            Err(error) => {
+                if error.kind() != ErrorKind::CostAboveMax && self.log.admits() {
+                    tracing::warn!(policies = policies.join(","), %error, "forward auth got no decision");
+                }
+                self.responder.failed(policies, &error)
+            }
+        }
+    }
+
+    /// Returns false if the policy is in shadow mode or disabled, and so must not reject any request.
+    fn is_enforced(&self, name: &str) -> bool {
+        !self.client.policies().policies.iter().any(|policy| policy.name == name && policy.mode != Mode::Enforce)
+    }
+
+    fn refuse(&self, refusal: &Refusal) -> Response<Bytes> {
+        if self.log.admits() {
+            tracing::warn!("forward auth refused a request: {refusal}");
+        }
+        let status = match refusal {
+            Refusal::NoRules => StatusCode::INTERNAL_SERVER_ERROR,
+            Refusal::Untrusted(_) => StatusCode::FORBIDDEN,
+            Refusal::Header(_) => StatusCode::BAD_REQUEST,
+        };
+        let problem = ProblemDetails::from_status_code(status).with_detail(refusal.to_string());
+        // Serializing strings and numbers cannot fail.
+        let mut response = Response::new(Bytes::from(serde_json::to_vec(&problem).unwrap_or_default()));
+        *response.status_mut() = status;
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
+        response
+    }
+}
+
+/// Returns the limits for the request that a proxy asks about, and adds its [`Target`] to `request` for their keys.
+fn select<'a>(rules: &'a Rules, request: &mut Parts) -> Result<Vec<&'a RuleLimit>, Refusal> {
+    match request.extensions.get::<Peer>().map(|peer| peer.0.ip()) {
+        Some(peer) if rules.trusts(peer) => {}
+        peer => return Err(Refusal::Untrusted(peer.map_or_else(|| "the peer".to_owned(), |peer| peer.to_string()))),
+    }
+    let target = Arc::new(Target::read(&request.headers, rules.needs)?);
+    request.extensions.insert(Arc::clone(&target));
+    Ok(rules.select(request, &target)?)
+}
+
+/// Adapts an answer to `auth_request`, which turns any rejection but 401 and 403 into a 500, and which closes its
+/// connection after an answer with a body.
+fn for_nginx(response: Response<Bytes>) -> Response<Body> {
+    let (mut head, _) = response.into_parts();
+    if !head.status.is_success() {
+        head.headers.insert(STATUS, head.status.as_u16().into());
+        head.headers.remove(CONTENT_TYPE);
+        head.status = StatusCode::FORBIDDEN;
+    }
+    Response::from_parts(head, Body::empty())
+}

@@ -1,0 +1,222 @@
+//! Forward auth from the rules file to the response, over a fake cluster.
+
+use std::time::Duration;
+
+use http_body_util::BodyExt as _;
+use quorate_client::layer::Dialect;
+use quorate_client::testing::FakeCluster;
+use tower::ServiceExt as _;
+
+use super::*;
+
+const POLICIES: &str = r#"
+policy = [
+    { name = "login", algorithm = "sliding_log", limit = 2, window = "1m" },
+    { name = "site", algorithm = "sliding_log", limit = 1000, window = "1m" },
+    { name = "paid", algorithm = "sliding_log", limit = 1000, window = "1m" },
+    { name = "trial", algorithm = "sliding_log", limit = 1, window = "1m", mode = "shadow" },
+    { name = "paced", algorithm = "leaky_bucket", queue = 5, rate = "1/s" },
+]"#;
+
+const SITE: &str = r#"
+rule = [
+    { path = ["/health", "/static/*"], last = true },
+    { host = "*.example.org", path = "/login", method = "post", policy = "login", last = true },
+    { policy = "site" },
+]"#;
+
+const CLIENT: &str = "203.0.113.7";
+
+struct Gateway {
+    cluster: FakeCluster,
+    routes: Router,
+}
+
+impl Gateway {
+    async fn new(rules: &str) -> Gateway {
+        let (cluster, file) = (FakeCluster::from_toml(POLICIES).unwrap(), tempfile::NamedTempFile::new().unwrap());
+        std::fs::write(&file, rules).unwrap();
+        let client = cluster.connect_with(Client::builder().deadline(Duration::from_secs(5))).await.unwrap();
+        let auth = ForwardAuth::new(Some(file.path()), client, Responder::new([Dialect::XRateLimit])).await.unwrap();
+        Gateway { cluster, routes: auth.routes() }
+    }
+
+    async fn send(&self, route: &str, peer: &str, headers: &[(&str, &str)]) -> Response<Body> {
+        let request = Request::get(route).extension(Peer((peer.parse::<std::net::IpAddr>().unwrap(), 1).into()));
+        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+        self.routes.clone().oneshot(request.body(Body::empty()).unwrap()).await.unwrap()
+    }
+
+    async fn status(&self, headers: &[(&str, &str)]) -> u16 {
+        self.send("/auth", "127.0.0.1", headers).await.status().as_u16()
+    }
+
+    async fn ask(&self, route: &str, method: &str, host: &str, uri: &str) -> Response<Body> {
+        let described = [("x-forwarded-method", method), ("x-forwarded-host", host), ("x-forwarded-uri", uri)];
+        self.send(route, "127.0.0.1", &[&described[..], &[("x-forwarded-for", CLIENT)]].concat()).await
+    }
+}
+
+#[tokio::test]
+async fn denial_is_429_with_retry_after_and_403_for_nginx() {
+    let gateway = Gateway::new(SITE).await;
+    for remaining in ["1", "0"] {
+        let granted = gateway.ask("/auth", "POST", "www.example.org", "/login").await;
+        assert_eq!(granted.status(), 200);
+        assert_eq!(granted.headers()["x-ratelimit-remaining"], remaining);
+    }
+    let denied = gateway.ask("/auth?policy=site", "POST", "www.example.org", "/login").await;
+    assert_eq!((denied.status().as_u16(), denied.headers()["retry-after"].as_bytes()), (429, &b"60"[..]));
+    let body = denied.into_body().collect().await.unwrap().to_bytes();
+    assert_eq!(serde_json::from_slice::<serde_json::Value>(&body).unwrap()["policies"][0], "login");
+
+    let denied = gateway.ask("/auth/nginx", "POST", "www.example.org", "/login").await;
+    assert_eq!((denied.status().as_u16(), denied.headers()[STATUS].as_bytes()), (403, &b"429"[..]));
+    assert!(denied.headers().contains_key("retry-after"));
+    assert!(denied.into_body().collect().await.unwrap().to_bytes().is_empty());
+    assert_eq!(gateway.cluster.asked("site", CLIENT), 0, "the rule is the last");
+}
+
+#[tokio::test]
+async fn no_spelling_evades_a_rule() {
+    let gateway = Gateway::new(SITE).await;
+    for _ in 0..2 {
+        assert_eq!(gateway.ask("/auth", "POST", "www.example.org", "/login").await.status(), 200);
+    }
+    let uris = [
+        "//login",
+        "/login/",
+        "/LOGIN",
+        "/%6cogin",
+        "/login?x=/health",
+        "/login;x",
+        "/static/../login",
+        "/static/%2e%2e/login",
+        "/static/..%2Flogin",
+        "/x%2Fy/../login",
+        "/login//..",
+        "http://other/login",
+    ];
+    for uri in uris {
+        assert_eq!(gateway.ask("/auth", "POST", "www.example.org", uri).await.status(), 429, "{uri}");
+    }
+    for host in ["WWW.Example.ORG", "www.example.org:443", "www.example.org."] {
+        assert_eq!(gateway.ask("/auth", "post", host, "/login").await.status(), 429, "{host}");
+    }
+    assert_eq!(gateway.ask("/auth", "GET", "www.example.org", "/login").await.status(), 200);
+    assert_eq!(gateway.ask("/auth", "POST", "www.example.com", "/login").await.status(), 200);
+}
+
+#[tokio::test]
+async fn exemption_needs_every_reading_of_the_path() {
+    let gateway = Gateway::new(SITE).await;
+    for (uri, charged) in [
+        ("/health", 0),
+        ("/static", 0),
+        ("/static/a%20b.css?v=1", 0),
+        ("/HEALTH", 1),
+        ("/orders/../health", 1),
+        ("/orders/..%2Fhealth", 1),
+        ("/static/../orders", 1),
+    ] {
+        let before = gateway.cluster.granted("site", CLIENT);
+        assert_eq!(gateway.ask("/auth", "GET", "example.org", uri).await.status(), 200);
+        assert_eq!(gateway.cluster.granted("site", CLIENT) - before, charged, "{uri}");
+    }
+}
+
+#[tokio::test]
+async fn only_trusted_proxies_are_believed() {
+    let rules = r#"trusted_proxies = "10.0.0.0/8"
+        rule = [{ address = "192.0.2.0/24", last = true }, { policy = "site" }]"#;
+    let gateway = Gateway::new(rules).await;
+    let forwarded = [("x-forwarded-for", "192.0.2.1, 203.0.113.7, 10.0.0.2")];
+    assert_eq!(gateway.send("/auth", "127.0.0.1", &forwarded).await.status(), 403);
+    assert_eq!(gateway.send("/auth", "::ffff:10.0.0.1", &forwarded).await.status(), 200);
+    assert_eq!(gateway.send("/auth", "10.0.0.1", &[("x-forwarded-for", "192.0.2.1")]).await.status(), 200);
+    assert_eq!([CLIENT, "192.0.2.1"].map(|key| gateway.cluster.granted("site", key)), [1, 0]);
+}
+
+#[tokio::test]
+async fn headers_choose_rules_and_keys() {
+    let rules = r#"trusted_headers = ["X-Plan"]
+        rule = [
+            { header = { x-plan = ["pro", "team-*"] }, policy = "paid", key = "header:x-user", cost = 3, last = true },
+            { policy = "site", key = ["header:x-user", "everyone"], fallback_key = "address" },
+            { policy = "paid", key = "bearer", missing_key = "anonymous" },
+            { policy = "paid", key = "bearer", missing_key = "anonymous", cost = 2 },
+            { policy = "login", key = "api-key:x-key", missing_key = "skip" },
+            { policy = "trial", key = "header:x-absent" },
+        ]"#;
+    let gateway = Gateway::new(rules).await;
+    assert_eq!(gateway.status(&[("x-plan", "team-5"), ("x-user", "{kim}")]).await, 200);
+    assert_eq!(gateway.status(&[("x-plan", "pro"), ("x-user", &"x".repeat(5_000))]).await, 200);
+    assert_eq!(gateway.status(&[("x-plan", "pro")]).await, 400, "there is no key");
+    assert_eq!(gateway.status(&[("x-plan", "pro"), ("x-plan", "free"), ("x-user", "kim")]).await, 400);
+    assert_eq!(gateway.status(&[("x-key", "a"), ("x-key", "b")]).await, 400, "an ambiguous key is not skipped");
+    assert_eq!(gateway.status(&[("x-user", "kim")]).await, 200);
+    assert_eq!(gateway.status(&[("x-forwarded-for", CLIENT)]).await, 200);
+    let charged =
+        [("paid", "%7Bkim%7D"), ("site", "kim|everyone"), ("site", "%or:203.0.113.7"), ("paid", "%anonymous")];
+    assert_eq!(charged.map(|(policy, key)| gateway.cluster.granted(policy, key)), [3, 1, 1, 4]);
+}
+
+#[tokio::test]
+async fn request_that_the_rules_cannot_judge_is_refused() {
+    let gateway = Gateway::new(r#"rule = [{ path = "/a", policy = "absent" }]"#).await;
+    assert_eq!(gateway.status(&[]).await, 400);
+    assert_eq!(gateway.status(&[("x-forwarded-uri", "/b"), ("x-forwarded-uri", "/a")]).await, 400);
+    assert_eq!(gateway.status(&[("x-forwarded-uri", &"/b".repeat(caps::PATH_BYTES))]).await, 400);
+    assert_eq!(gateway.status(&[("x-forwarded-uri", "/b")]).await, 200);
+    assert_eq!(gateway.status(&[("x-forwarded-uri", "/a")]).await, 500);
+}
+
+#[tokio::test(start_paused = true)]
+async fn leaky_bucket_delays_the_answer_and_an_outage_is_503() {
+    let (gateway, start) = (Gateway::new(r#"rule = [{ policy = "paced" }]"#).await, tokio::time::Instant::now());
+    assert_eq!([gateway.status(&[]).await, gateway.status(&[]).await], [200, 200]);
+    assert_eq!(start.elapsed().as_secs(), 1);
+    gateway.cluster.set_unavailable(true);
+    assert_eq!(gateway.status(&[]).await, 503);
+}
+
+fn mistakes(text: &[u8]) -> Vec<String> {
+    let error = parse(text, Path::new("rules.toml")).err().unwrap();
+    error.to_string().lines().map(str::to_owned).collect()
+}
+
+#[test]
+fn every_mistake_is_reported_with_its_line() {
+    let lines = [
+        ("trusted_proxies = [\"10.0.0.0/33\"]", "trusted_proxies: \"10.0.0.0/33\" is not an address"),
+        ("[[rule]]", "the rule has no policy"),
+        ("polcy = \"a\"", "unknown field \"polcy\""),
+        ("host = \"example.org:80\"", "host: \"example.org:80\" is not a host"),
+        ("path = [\"/a\", \"b\\n\"]", "path: \"b\\n\" is not a path"),
+        ("method = []", "method must have 1 to 256 entries"),
+        ("header = { x-plan = \"pro\" }", "callers could choose this rule by sending x-plan"),
+        ("key = \"cookie\"", "key: \"cookie\" is not a key"),
+        ("cost = -1", "cost must be a whole number"),
+        ("last = \"yes\"", "last must be true or false"),
+    ];
+    let found = mistakes(lines.map(|(line, _)| line).join("\r\n").as_bytes());
+    assert_eq!(found.len(), lines.len(), "{found:#?}");
+    for (at, (found, (_, expected))) in found.iter().zip(lines).enumerate() {
+        assert!(found.starts_with(&format!("rules.toml:{}: {expected}", at + 1)), "{found}");
+    }
+}
+
+#[test]
+fn file_without_usable_rules_is_refused() {
+    let cases: [(&[u8], &str); 5] = [
+        (b"", "rules.toml:1: the file must have 1 to 1024 rules"),
+        (b"\n[rule]\npolicy = \"a\"", "rules.toml:2: the file must have 1 to 1024 rules"),
+        (b"[[rule]]\npolicy = a", "rules.toml:2: invalid TOML"),
+        (b"[[rule]]\n\n\xff", "rules.toml:3: byte 1 of the line is 0xff"),
+        (b"[[rule]]\nlast = true\n[[rule]]\npolicy = \"a\"", "rules.toml:3: the rule can never apply"),
+    ];
+    for (text, expected) in cases {
+        let found = mistakes(text);
+        assert!(found.len() == 1 && found[0].starts_with(expected), "{found:?}");
+    }
+}

@@ -1,0 +1,156 @@
+//! Assembles the gateway from its settings, and runs it until it is told to stop.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::routing::{MethodRouter, get};
+use http::header::CONTENT_TYPE;
+use quorate_client::layer::Responder;
+use sd_notify::NotifyState;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::caps;
+use crate::connect::{Contact, wait_for_cluster};
+use crate::envoy::Rls;
+use crate::error::Error;
+use crate::forward_auth::ForwardAuth;
+use crate::health::Health;
+use crate::http::{Api, Options};
+use crate::listen::{self, Routes};
+use crate::metrics::{self, Recorder};
+use crate::settings::Settings;
+
+const DEBUG_INDEX: &str = "/healthcheck: readiness\n/livez: liveness\n/metrics: metrics for Prometheus\n\
+                           /rlconfig: the rules of Envoy's rate limit service\n/stats: their counters\n";
+
+/// Serves until SIGTERM or SIGINT. A second signal skips the rest of the shutdown.
+pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
+    let mut signals = Signals::new()?;
+    let (recorder, health, dialects) = (metrics::install(), Health::new().await, settings.dialects());
+    let cluster = &settings.cluster;
+    let trust = cluster.trust()?;
+    let (builder, admin) = cluster.clients(trust.clone())?;
+    let client = builder.clone().connect_lazily()?;
+    // The HTTP API alone needs no credentials, because its callers bring their own.
+    let is_api_only = !cluster.has_credentials() && settings.rules.is_none();
+
+    let rls = Rls::new(settings.envoy.clone(), client.clone())?;
+    let responder = Responder::new(dialects.clone()).with_policies(client.clone());
+    let auth = ForwardAuth::new(settings.rules.as_deref(), client.clone(), responder).await?;
+    let mut options = Options::new(vec![cluster.endpoints.clone()]);
+    (options.trust, options.allow_plaintext_token) = (trust, cluster.allow_plaintext_token);
+    (options.deadline, options.dialects) = (cluster.deadline, dialects);
+    let api = Api::new(options)?;
+
+    let metrics = metrics_route(recorder, rls.clone());
+    let routes = Routes {
+        http: health.routes().merge(rls.json_routes()).merge(auth.routes()).merge(api.router()),
+        grpc: tonic::service::Routes::new(rls.grpc()).add_service(health.grpc()).into_axum_router(),
+        debug: health
+            .routes()
+            .merge(rls.debug_routes())
+            .route("/metrics", metrics.clone())
+            .route("/", get(async || DEBUG_INDEX)),
+        prometheus: Router::new().route(&settings.listeners.prometheus_path, metrics),
+    };
+    let (stop, stopped) = watch::channel(());
+    let mut servers = JoinSet::new();
+    for (server, listener) in listen::bind(&settings.listeners, routes).await? {
+        let mut stopped = stopped.clone();
+        servers.spawn(server.run(listener, async move { _ = stopped.changed().await }));
+    }
+    notify(NotifyState::Ready);
+
+    let (contact_sender, contact) = watch::channel(Contact::Waiting);
+    let mut background = JoinSet::new();
+    background.spawn(wait_for_cluster(client.clone(), builder, contact_sender));
+    background.spawn(rls.clone().run(admin));
+    background.spawn(Arc::clone(&auth).watch_policies());
+    let is_ready = || {
+        let contact = *contact.borrow();
+        (contact == Contact::Connected || (contact == Contact::Unauthenticated && is_api_only)) && rls.is_ready()
+    };
+    tokio::select! {
+        () = signals.next() => {}
+        () = report_health(&health, is_ready) => {}
+    }
+
+    tracing::info!(delay = ?settings.shutdown_delay, "stopping");
+    health.set(false).await;
+    notify(NotifyState::Stopping);
+    let shut_down = async {
+        sleep(settings.shutdown_delay).await;
+        drop(stop);
+        drain(servers, settings.shutdown_timeout).await;
+        background.shutdown().await;
+        // The cluster frees by itself whatever is not returned in time.
+        let _ = timeout(caps::CLOSE_TIMEOUT, async { tokio::join!(api.close(), client.close()) }).await;
+    };
+    tokio::select! {
+        () = Box::pin(shut_down) => tracing::info!("stopped"),
+        () = signals.next() => tracing::warn!("stopped at once by a second signal"),
+    }
+    Ok(())
+}
+
+fn metrics_route(recorder: Recorder, rls: Rls) -> MethodRouter {
+    get(move || {
+        let mut text = String::new();
+        recorder.write(&mut text);
+        rls.write_metrics(&mut text);
+        std::future::ready(([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text))
+    })
+}
+
+/// Keeps `health` up to date. It never returns.
+async fn report_health(health: &Health, is_ready: impl Fn() -> bool) {
+    loop {
+        let is_ready = is_ready();
+        if health.set(is_ready).await {
+            tracing::info!("{}", if is_ready { "ready" } else { "no longer ready" });
+        }
+        sleep(caps::HEALTH_INTERVAL).await;
+    }
+}
+
+async fn drain(servers: JoinSet<()>, within: Duration) {
+    if timeout(within, servers.join_all()).await.is_err() {
+        tracing::warn!("closing connections whose calls did not finish within {within:?}");
+    }
+}
+
+/// Tells systemd, if it supervises the process.
+fn notify(state: NotifyState<'_>) {
+    if let Err(error) = sd_notify::notify(&[state]) {
+        tracing::warn!(%error, "cannot notify systemd");
+    }
+}
+
+struct Signals {
+    terminate: Signal,
+    interrupt: Signal,
+    /// Files are reloaded without a signal. Handling SIGHUP keeps an operator's habit from ending the process.
+    _hangup: Signal,
+}
+
+impl Signals {
+    fn new() -> Result<Signals, Error> {
+        let handle = |kind| signal(kind).map_err(Error::io("handle signals"));
+        Ok(Signals {
+            terminate: handle(SignalKind::terminate())?,
+            interrupt: handle(SignalKind::interrupt())?,
+            _hangup: handle(SignalKind::hangup())?,
+        })
+    }
+
+    async fn next(&mut self) {
+        tokio::select! {
+            _ = self.terminate.recv() => {}
+            _ = self.interrupt.recv() => {}
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! Serves a router on a socket: HTTP/1 and HTTP/2, TLS, limits on connections and slow clients, and graceful shutdown.
+
+mod address;
+mod body;
+mod connection;
+mod listener;
+#[cfg(test)]
+mod tests;
+mod tls;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use quorate_tls::Tls;
+use tokio::net::TcpListener;
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinSet;
+
+pub(crate) use self::address::Address;
+pub(crate) use self::listener::{Listener, connection_limit};
+pub(crate) use self::tls::{Acceptor, TlsFiles};
+use crate::throttle::Throttle;
+use crate::{caps, metrics};
+
+/// A router, and the terms on which it is served.
+pub(crate) struct Server {
+    /// The listener's name in logs and metrics.
+    pub(crate) name: &'static str,
+    pub(crate) tls: Option<Acceptor>,
+    pub(crate) max_connections: usize,
+    /// The time after which a connection that has served a request is closed if it serves no other.
+    pub(crate) idle_timeout: Duration,
+    /// The age at which a connection is asked to close.
+    pub(crate) max_age: Duration,
+    /// The time that the requests of a closing connection get to finish.
+    pub(crate) grace: Duration,
+    router: Router,
+    requests: Semaphore,
+    log: Throttle,
+}
+
+impl Server {
+    /// Returns a plaintext server whose connections end only when they are idle.
+    pub(crate) fn new(name: &'static str, router: Router, max_connections: usize) -> Server {
+        Server {
+            name,
+            tls: None,
+            max_connections,
+            idle_timeout: caps::IDLE_TIMEOUT,
+            max_age: caps::LONGEST_SETTING,
+            grace: caps::LONGEST_SETTING,
+            // This builds the routes once, instead of for each request.
+            router: router.with_state(()),
+            requests: Semaphore::new(caps::REQUESTS),
+            log: Throttle::default(),
+        }
+    }
+
+    /// Serves until `shutdown` resolves, and returns once the requests in flight have finished. Dropping the future
+    /// closes every connection at once.
+    pub(crate) async fn run(self, listener: Listener, shutdown: impl Future<Output = ()>) {
+        let (server, (stop, stopped), mut connections) = (Arc::new(self), watch::channel(()), JoinSet::new());
+        tokio::pin!(shutdown);
+        loop {
+            tokio::select! {
+                biased;
+                () = &mut shutdown => break,
+                Some(_) = connections.join_next() => metrics::connections_changed(server.name, -1),
+                accepted = listener.accept() => match accepted {
+                    Ok(_) if connections.len() >= server.max_connections => {
+                        server.refused("limit", &format_args!("all {} connections are in use", server.max_connections));
+                    }
+                    Ok((stream, peer)) => {
+                        metrics::connections_changed(server.name, 1);
+                        connections.spawn(connection::serve(Arc::clone(&server), stream, peer, stopped.clone()));
+                    }
+                    Err(error) => {
+                        if server.log.admits() {
+                            tracing::warn!(listener = server.name, %error, "cannot accept a connection");
+                        }
+                        tokio::time::sleep(caps::ACCEPT_RETRY_INTERVAL).await;
+                    }
+                },
+            }
+        }
+        drop((listener, stop));
+        while connections.join_next().await.is_some() {
+            metrics::connections_changed(server.name, -1);
+        }
+    }
+
+    fn refused(&self, reason: &'static str, cause: &dyn std::fmt::Display) {
+        metrics::connection_refused(self.name, reason);
+        if self.log.admits() {
+            tracing::warn!(listener = self.name, "refused a connection: {cause}");
+        }
+    }
+}
+
+/// Serves `router` with the gateway's limits on connections, headers and slow clients.
+///
+/// If `tls` is a node's configuration, the listener serves HTTPS with that node's certificate. Once `shutdown` resolves,
+/// the listener closes, and the function returns when the requests in flight have finished.
+pub async fn serve_router(listener: TcpListener, router: Router, tls: Option<Tls>, shutdown: impl Future<Output = ()>) {
+    let server = Server::new("http", router, connection_limit(caps::CONNECTIONS));
+    Server { tls: tls.map(Acceptor::Node), ..server }.run(Listener::Tcp(listener), shutdown).await;
+}

@@ -1,0 +1,19 @@
+# The limits for the descriptors that envoy.yaml sends.
+domain: site
+descriptors:
+  - key: remote_address
+    rate_limit:
+      unit: minute
+      requests_per_unit: 6000
+
+  # These two name policies from policies.toml.
+  - key: route
+    value: login
+    descriptors:
+      - key: remote_address
+        rate_limit:
+          policy: login
+
+  - key: api_key
+    rate_limit:
+      policy: per-api-key
