@@ -1,0 +1,146 @@
+"""Tests the configurations in deploy/proxies with real proxies, which must be on the PATH. `run` installs them."""
+
+import argparse
+import contextlib
+import signal
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from deployment import COMMANDS, TIMEOUT_SECONDS, Answer, Deployment, Failure, send, wait_for_status
+
+# As in deploy/proxies/policies.toml.
+API_LIMIT, API_WINDOW_SECONDS = 60, 3600
+LOGIN_LIMIT, LOGIN_WINDOW_SECONDS = 5, 900
+
+EXCESS = 10
+CALLERS = 16
+
+
+def expect(what: str, found: object, expected: object) -> None:
+    if found != expected:
+        raise Failure(f"{what}: found {found}, expected {expected}")
+
+
+def expect_denial(what: str, answer: Answer, window_seconds: int) -> None:
+    """The limit was used up moments ago, so a true wait is most of its window."""
+    expect(what, answer.status, 429)
+    if not window_seconds / 2 < int(answer.retry_after or 0) <= window_seconds:
+        raise Failure(f"{what}: Retry-After is {answer.retry_after}, for a window of {window_seconds} s")
+
+
+def exceed_limits(deployment: Deployment, keys: list[str], midway: Callable[[], None] | None = None) -> None:
+    """Exceeds each key's limit through both proxies at once, and calls `midway` while all keys still have room."""
+    requests = [
+        (key, port) for _ in range((API_LIMIT + EXCESS) // 2) for key in keys for port in deployment.proxy_ports
+    ]
+
+    def call(number: int) -> Answer:
+        if midway and number == len(requests) // 3:
+            midway()
+        key, port = requests[number]
+        return send(port, "GET", "/api/orders", {"X-Api-Key": key})
+
+    with ThreadPoolExecutor(CALLERS) as pool:
+        answers = list(pool.map(call, range(len(requests))))
+    for key in keys:
+        own = [answer for (asked, _), answer in zip(requests, answers) if asked == key]
+        expect(f"statuses of {key}", Counter(answer.status for answer in own), {200: API_LIMIT, 429: EXCESS})
+        expect(f"requests of {key} that reached the application", deployment.application.served[key], API_LIMIT)
+        for denied in (answer for answer in own if answer.status != 200):
+            expect_denial(key, denied, API_WINDOW_SECONDS)
+
+
+def gateways_wait_for_the_cluster(deployment: Deployment) -> None:
+    for port in deployment.http_ports:
+        wait_for_status(port, "/livez", 200)
+        expect("health without a cluster", send(port, "GET", "/healthcheck").status, 500)
+    deployment.start_cluster()
+    for port in deployment.http_ports:
+        wait_for_status(port, "/healthcheck", 200)
+    for port in deployment.proxy_ports:
+        wait_for_status(port, "/", 200)
+
+
+def two_gateways_grant_exactly_the_limit(deployment: Deployment) -> None:
+    exceed_limits(deployment, ["first", "second"])
+
+
+def callers_cannot_evade_a_limit(deployment: Deployment) -> None:
+    port = deployment.proxy_ports[0]
+    expect("logins", [send(port, "POST", "/login").status for _ in range(LOGIN_LIMIT)], [200] * LOGIN_LIMIT)
+    for path in ["/login", "//login", "/health/../login", "/%6Cogin", "/LOGIN", "/login/", "/login?policy=per-address"]:
+        expect_denial(path, send(port, "POST", path), LOGIN_WINDOW_SECONDS)
+    forged = {
+        "X-Forwarded-For": "203.0.113.7",
+        "X-Real-Ip": "203.0.113.7",
+        "X-Forwarded-Uri": "/health",
+        "X-Forwarded-Method": "GET",
+        "Connection": "X-Forwarded-Uri, X-Forwarded-Method",
+    }
+    for name, value in forged.items():
+        expect_denial(f"a login with {name}", send(port, "POST", "/login", {name: value}), LOGIN_WINDOW_SECONDS)
+    expect("the login page", send(port, "GET", "/login").status, 200)
+
+
+def limit_stays_exact_while_a_leader_is_killed(deployment: Deployment) -> None:
+    # Enough keys that the killed node leads some of them.
+    exceed_limits(deployment, [f"key-{number}" for number in range(12)], midway=deployment.busiest_node().kill)
+    expect("nodes that were killed", sum(node.poll() is not None for node in deployment.nodes.values()), 1)
+
+
+def proxy_rejects_once_its_gateway_has_stopped(deployment: Deployment) -> None:
+    deployment.gateways[0].terminate()
+    expect("exit code after SIGTERM", deployment.gateways[0].wait(TIMEOUT_SECONDS), 0)
+    statuses = [send(port, "GET", "/").status // 100 for port in deployment.proxy_ports]
+    expect("status classes without and with a gateway", statuses, [5, 2])
+
+
+# Each step continues with the state that the previous one has left.
+STEPS = [
+    gateways_wait_for_the_cluster,
+    two_gateways_grant_exactly_the_limit,
+    callers_cannot_evade_a_limit,
+    limit_stays_exact_while_a_leader_is_killed,
+    proxy_rejects_once_its_gateway_has_stopped,
+]
+
+
+def check(proxy: str, binaries: Path, port: int) -> bool:
+    with contextlib.ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-proxies-")))
+        deployment = Deployment(binaries, directory, port, stack.callback)
+        deployment.start_gateways()
+        deployment.start_proxies(proxy)
+        for step in STEPS:
+            name, start = f"{proxy}: {step.__name__.replace('_', ' ')}", time.monotonic()
+            try:
+                step(deployment)
+            except (Failure, OSError) as error:
+                print(f"FAILED {name}: {error}", *deployment.log_tails(), sep="\n")
+                return False
+            print(f"ok {name} ({time.monotonic() - start:.1f} s)", flush=True)
+    return True
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("binaries", type=Path, help="the directory of quorated, quorate and quorate-gateway")
+    parser.add_argument("proxies", nargs="+", choices=COMMANDS)
+    parser.add_argument("--port", type=int, default=24000, help="the first of twelve free ports (24000)")
+    options = parser.parse_args()
+    for program in ["quorated", "quorate", "quorate-gateway"]:
+        if not (options.binaries / program).is_file():
+            parser.error(f"{options.binaries} has no {program}; run `cargo build`")
+    # Exit through the cleanup, which stops the processes.
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+    passed = [check(proxy, options.binaries.resolve(), options.port) for proxy in options.proxies]
+    return 0 if all(passed) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
