@@ -102,11 +102,19 @@ pub(crate) struct Case {
     pub(crate) clients: usize,
     /// Checks per second of all callers together, or `None` for as many as possible.
     pub(crate) rate: Option<u32>,
+    /// True if the rate is half of the peak that the same callers have just reached.
+    pub(crate) is_half_of_peak: bool,
     pub(crate) load: Load,
 }
 
+impl Case {
+    pub(crate) fn is_paced(self) -> bool {
+        self.rate.is_some() || self.is_half_of_peak
+    }
+}
+
 const fn case(name: &'static str, callers: usize, batch: usize) -> Case {
-    Case { name, callers, batch, is_serial: false, clients: 1, rate: None, load: Load::Granted }
+    Case { name, callers, batch, is_serial: false, clients: 1, rate: None, is_half_of_peak: false, load: Load::Granted }
 }
 
 /// Returns a case in which separate clients send `rate` checks per second. Spare callers keep up the rate in a stall.
@@ -160,6 +168,11 @@ pub(crate) const REMEMBERED_DENIAL: Case = local("quorate remembered denial, 128
 pub(crate) const LEASED_KEY: Case = local("quorate leased key, 128 in a row", Load::Leased);
 pub(crate) const LEASED_SCARCE_KEY: Case =
     Case { load: Load::LeasedScarce, ..paced("quorate leased key, 16 clients, twice the limit", 16, 2 * SCARCE_LIMIT) };
+pub(crate) const RLS_UNIT: Case = case("quorate RLS, rule with a unit", CONNECTIONS, 1);
+pub(crate) const RLS_UNIT_HALF: Case =
+    Case { name: "quorate RLS, rule with a unit, half of the peak", is_half_of_peak: true, ..RLS_UNIT };
+pub(crate) const RLS_ESCROW: Case = escrowed("quorate RLS, policy with escrow", RLS_UNIT);
+pub(crate) const RLS_ESCROW_HALF: Case = escrowed("quorate RLS, policy with escrow, half of the peak", RLS_UNIT_HALF);
 pub(crate) const REDIS: Case = case("redis lua", CONNECTIONS, 1);
 pub(crate) const REDIS_PIPELINED: Case = case("redis lua, pipelined by 16", CONNECTIONS, PIPELINE_DEPTH);
 pub(crate) const REDIS_FSYNC: Case = case("redis lua, fsync", CONNECTIONS, 1);
@@ -170,4 +183,5 @@ pub(crate) const REDIS_REPLICAS_PIPELINED: Case =
 pub(crate) const REDIS_REPLICAS_1: Case = case("redis lua, fsync, WAIT 1, one caller, disk", 1, 1);
 pub(crate) const THROTTLECRAB: Case = case("throttlecrab RESP", CONNECTIONS, 1);
 pub(crate) const THROTTLECRAB_PIPELINED: Case = case("throttlecrab RESP, pipelined by 16", CONNECTIONS, PIPELINE_DEPTH);
+pub(crate) const ECHO_50: Case = case("tonic unary echo, 50 callers", CONNECTIONS, 1);
 pub(crate) const ECHO_1: Case = case("tonic unary echo, one caller", 1, 1);

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 
-use crate::cases::{self, Case};
+use crate::cases::{self, Case, Load};
 use crate::keys::KeySequence;
 use crate::measure::{Caller, Measured, Timing, measure};
 use crate::servers::{Servers, is_installed};
-use crate::{echo, quorate, redis, throttlecrab};
+use crate::{echo, gateway, quorate, redis, throttlecrab};
 
 /// Minimum warm-up of the first case on a Quorate cluster, whose leaders are still moving to their places.
 const CLUSTER_WARM_UP: Duration = Duration::from_secs(4);
@@ -29,6 +29,12 @@ pub(crate) struct Setup {
     pub(crate) times: Timing,
 }
 
+impl Setup {
+    fn gateway(&self) -> PathBuf {
+        self.quorated.with_file_name("quorate-gateway")
+    }
+}
+
 /// A set of servers that are started and measured together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Contender {
@@ -46,6 +52,8 @@ pub(crate) enum Contender {
     QuorateLease,
     /// Three Quorate nodes with their data on tmpfs.
     QuorateTmpfs,
+    /// Three Quorate nodes on disk, behind a gateway that serves Envoy's rate limit protocol.
+    QuorateGateway,
     /// Redis without persistence.
     Redis,
     /// Redis with `appendfsync always`.
@@ -60,7 +68,8 @@ pub(crate) enum Contender {
 
 impl Contender {
     /// All contenders, in the order of a round. Those that are compared run close together.
-    pub(crate) const ALL: [Contender; 12] = [
+    pub(crate) const ALL: [Contender; 13] = [
+        Contender::QuorateGateway,
         Contender::Echo,
         Contender::QuorateTls,
         Contender::QuorateEscrow,
@@ -100,11 +109,12 @@ impl Contender {
             Contender::QuorateUntracked => &[UNTRACKED_50_CLIENTS, UNTRACKED_1024],
             Contender::QuorateLease => &[REMEMBERED_DENIAL, LEASED_KEY, LEASED_SCARCE_KEY],
             Contender::QuorateTmpfs => &[CHECK_1_TMPFS],
+            Contender::QuorateGateway => &[RLS_UNIT, RLS_UNIT_HALF, RLS_ESCROW, RLS_ESCROW_HALF],
             Contender::Redis => &[REDIS, REDIS_PIPELINED],
             Contender::RedisFsync => &[REDIS_FSYNC, REDIS_FSYNC_PIPELINED],
             Contender::RedisReplicas => &[REDIS_REPLICAS, REDIS_REPLICAS_PIPELINED, REDIS_REPLICAS_1],
             Contender::Throttlecrab => &[THROTTLECRAB, THROTTLECRAB_PIPELINED],
-            Contender::Echo => &[ECHO_1],
+            Contender::Echo => &[ECHO_50, ECHO_1],
         }
     }
 
@@ -117,6 +127,7 @@ impl Contender {
             Contender::QuorateUntracked => "quorate-untracked",
             Contender::QuorateLease => "quorate-lease",
             Contender::QuorateTmpfs => "quorate-tmpfs",
+            Contender::QuorateGateway => "quorate-gateway",
             Contender::Redis => "redis",
             Contender::RedisFsync => "redis-fsync",
             Contender::RedisReplicas => "redis-replicas",
@@ -130,6 +141,9 @@ impl Contender {
         match self {
             _ if self.name().starts_with("quorate") && !setup.quorated.exists() => {
                 Some(format!("{} not found: build it, or pass its path with --quorated", setup.quorated.display()))
+            }
+            Contender::QuorateGateway if !setup.gateway().exists() => {
+                Some(format!("{} not found: build it", setup.gateway().display()))
             }
             Contender::Redis | Contender::RedisFsync | Contender::RedisReplicas if !is_installed("redis-server") => {
                 Some("redis-server not found (Debian: apt-get install redis-server)".to_owned())
@@ -160,6 +174,7 @@ impl Contender {
             | Contender::QuorateUntracked
             | Contender::QuorateLease
             | Contender::QuorateTmpfs => round.quorate(cases, self == Contender::QuorateTls).await?,
+            Contender::QuorateGateway => round.gateway(cases).await?,
             Contender::Redis => round.redis(redis::Durability::Memory, cases).await?,
             Contender::RedisFsync => round.redis(redis::Durability::Disk, cases).await?,
             Contender::RedisReplicas => round.redis(redis::Durability::Replicas, cases).await?,
@@ -203,6 +218,27 @@ impl Round<'_> {
         Ok(())
     }
 
+    async fn gateway(&mut self, cases: &[Case]) -> Result<(), String> {
+        let Setup { quorated, shards, .. } = self.setup;
+        let loads = std::iter::once(Load::Escrowed);
+        let (_, addresses) = quorate::start(&mut self.servers, quorated, *shards, false, loads).await?;
+        let port = gateway::start(&mut self.servers, &self.setup.gateway(), &addresses).await?;
+        self.first_warm_up = CLUSTER_WARM_UP;
+        for cases in cases.chunk_by(|one, other| one.load == other.load) {
+            let callers = || gateway::RlsCaller::connect(port, cases[0]);
+            let peak = self.run(cases[0], callers().await?).await?;
+            for &case in cases {
+                let measured = if case.is_half_of_peak {
+                    self.run(Case { rate: Some(peak.per_second as u32 / 2), ..case }, callers().await?).await?
+                } else {
+                    peak.clone()
+                };
+                self.results.push((case, measured));
+            }
+        }
+        Ok(())
+    }
+
     async fn redis(&mut self, durability: redis::Durability, cases: &[Case]) -> Result<(), String> {
         let port = redis::start(&mut self.servers, durability).await?;
         for &case in cases {
@@ -213,13 +249,17 @@ impl Round<'_> {
     }
 
     async fn measure<C: Caller>(&mut self, case: Case, callers: Vec<C>) -> Result<(), String> {
+        let measured = self.run(case, callers).await?;
+        self.results.push((case, measured));
+        Ok(())
+    }
+
+    async fn run<C: Caller>(&mut self, case: Case, callers: Vec<C>) -> Result<Measured, String> {
         let many = if case.load.has_zipf_keys() { &self.setup.zipf_keys } else { &self.setup.keys };
         let keys = if case.load.has_one_key() { KeySequence::one() } else { many.clone() };
         let warm = self.setup.times.warm.max(std::mem::take(&mut self.first_warm_up));
         let times = case.load.timing(Timing { warm, ..self.setup.times });
         let measured = measure(callers, case, &keys, times, &self.servers.pids()).await;
-        let measured = measured.map_err(|problem| format!("{}: {problem}", case.name))?;
-        self.results.push((case, measured));
-        Ok(())
+        measured.map_err(|problem| format!("{}: {problem}", case.name))
     }
 }

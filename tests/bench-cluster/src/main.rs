@@ -16,6 +16,7 @@ mod cases;
 mod contenders;
 mod echo;
 mod failover;
+mod gateway;
 mod idle;
 mod keys;
 mod machine;
@@ -106,7 +107,7 @@ struct Peers {
     /// Parent of the in-memory data directories
     #[arg(long, default_value = "/dev/shm")]
     tmpfs: PathBuf,
-    /// Path of the `quorated` to measure [default: next to this program]
+    /// Path of the `quorated` to measure, with `quorate-gateway` next to it [default: next to this program]
     #[arg(long)]
     quorated: Option<PathBuf>,
     /// Write all runs and medians to this file as JSON
@@ -122,7 +123,7 @@ impl Peers {
     fn cases_of(&self, contender: Contender) -> Vec<Case> {
         let is_chosen = |case: &Case| {
             (!self.goals && self.case.is_empty())
-                || (self.goals && (ratios::has_goal(*case) || case.rate.is_some()))
+                || (self.goals && (ratios::has_goal(*case) || case.is_paced()))
                 || self.case.iter().any(|text| case.name.contains(text))
         };
         contender.cases().iter().copied().filter(is_chosen).collect()

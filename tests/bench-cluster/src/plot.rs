@@ -20,7 +20,7 @@ const MAX_BAR_WIDTH: f64 = 445.0;
 /// Writes the chart to `path` as SVG.
 pub(crate) fn draw(medians: &[Median], path: &Path) -> Result<(), String> {
     let shown: Vec<&Median> =
-        medians.iter().filter(|median| median.case.callers > 1 && median.case.rate.is_none()).collect();
+        medians.iter().filter(|median| median.case.callers > 1 && !median.case.is_paced()).collect();
     let longest = shown.iter().map(|median| median.of.all_us()).fold(1.0, f64::max);
     let height = TOP + ROW * shown.len() as u32 + 16;
     let area = SVGBackend::new(path, (WIDTH, height)).into_drawing_area();

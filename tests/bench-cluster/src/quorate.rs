@@ -15,7 +15,7 @@ use crate::measure::Caller;
 use crate::servers::{Servers, free_ports};
 
 /// Maximum time for the cluster to start deciding checks.
-const START_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The configuration of a cluster's node processes.
 pub(crate) struct Nodes<'a> {

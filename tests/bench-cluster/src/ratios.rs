@@ -11,6 +11,7 @@ const RATE: Figure = |measured| measured.per_second;
 const CPU: Figure = Measured::all_us;
 const SERVER_CPU: Figure = |measured| measured.servers_us;
 const P50: Figure = |measured| measured.p50_us;
+const P99_MS: Figure = |measured| measured.p99_us / 1e3;
 /// The grants as a fraction of all that the scarce key's bucket held and gained during the measurement.
 const SHARE_OF_LIMIT: Figure =
     |measured| measured.granted as f64 / (f64::from(SCARCE_LIMIT) * (1.0 + measured.seconds));
@@ -82,6 +83,10 @@ pub(crate) const RATIOS: &[Ratio] = &[
         .at_least(0.95),
     ratio("CPU per decision, TLS and token / plaintext, escrow at 50 clients", CPU, TLS_50_CLIENTS, ESCROW_50_CLIENTS)
         .at_most(1.15),
+    ratio("CPU per call, RLS with a unit / bare tonic unary echo", CPU, RLS_UNIT, ECHO_50).at_most(2.0),
+    ratio("CPU per call, RLS with escrow / bare tonic unary echo", CPU, RLS_ESCROW, ECHO_50).at_most(2.0),
+    figure("p99 in ms, RLS with a unit at half of its peak", P99_MS, RLS_UNIT_HALF).at_most(20.0),
+    figure("p99 in ms, RLS with escrow at half of its peak", P99_MS, RLS_ESCROW_HALF).at_most(20.0),
     ratio(
         "nodes' CPU per decision, tracked / untracked at 50 clients",
         SERVER_CPU,
