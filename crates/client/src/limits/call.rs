@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use super::Limits;
-use super::status::classify;
+use super::status::{classify, is_unsent};
 use crate::backoff::Jitter;
 use crate::caps;
 use crate::error::{Error, ErrorKind, group_by_error};
@@ -52,6 +52,7 @@ impl Failures<'_> {
                 return Err(Error::new(kind, status_message(status)).charged(self.may_have_charged));
             }
             ErrorKind::Unsupported => self.is_unsupported = true,
+            _ if is_unsent(status) => {}
             kind => self.transient = Some(kind),
         }
         Ok(status_message(status))

@@ -1,7 +1,9 @@
 //! Classifies the status of a failed call of the `Limits` service.
 
+use std::error::Error as _;
+
 use quorate_proto::trailers;
-use tonic::{Code, Status};
+use tonic::{Code, ConnectError, Status};
 
 use crate::error::ErrorKind;
 use crate::transport::grpc::connection_error;
@@ -20,6 +22,7 @@ pub(super) fn classify(status: &Status) -> Classified {
     let is_marked = status.metadata().contains_key(trailers::MAY_HAVE_CHARGED);
     let retry = |kind, may_have_charged| Classified { kind, is_final: false, may_have_charged };
     let kind = match (reason, status.code()) {
+        _ if is_unsent(status) => return retry(ErrorKind::Unavailable, false),
         _ if connection_error(status).is_some() => return retry(ErrorKind::Unavailable, true),
         (Some(trailers::KEY_REUSED), _) => ErrorKind::KeyReused,
         (Some(trailers::INVALID_HANDLE), _) => ErrorKind::InvalidHandle,
@@ -41,4 +44,9 @@ pub(super) fn classify(status: &Status) -> Classified {
         _ => return retry(ErrorKind::Unknown, true),
     };
     Classified { kind, is_final: true, may_have_charged: is_marked }
+}
+
+/// Returns whether the call failed because its channel, whose connection had closed, could not open another.
+pub(super) fn is_unsent(status: &Status) -> bool {
+    std::iter::successors(status.source(), |&error| error.source()).any(|error| error.is::<ConnectError>())
 }

@@ -76,10 +76,13 @@ fn calls() -> Vec<String> {
 fn roles_for_call(path: &str) -> &'static str {
     let Some(call) = path.strip_prefix("/quorate.v1.") else { return ANY };
     match call.split_once('/').expect("a path has a service and a method") {
-        ("Checks", "Frames" | "Check") | ("Topology", "Watch") => ANY,
-        ("Checks", "ReportFalsePositive") | ("Keys", "Adjust" | "Renew" | "Release") => CHECKS,
+        ("Checks", "Frames" | "Check") | ("Limits", "Check" | "Authenticate") | ("Topology", "Watch") => ANY,
+        ("Checks", "ReportFalsePositive")
+        | ("Keys", "Adjust" | "Renew" | "Release")
+        | ("Limits", "Reserve" | "Refund" | "Settle" | "Adjust" | "Renew" | "Release") => CHECKS,
         ("Admin", "ClusterStatus" | "PolicyList" | "PolicyGet" | "PolicyLog")
         | ("PolicyHistory", "List" | "Get")
+        | ("Monitoring", "Activity" | "Diagnostics")
         | ("Keys", "OverrideList" | "Top" | "Explain") => READS,
         ("Admin", "PolicyApply" | "PolicyRemove")
         | ("PolicyHistory", "Commit")
@@ -175,10 +178,14 @@ async fn assert_role_has_exactly_its_rights(caller: &Caller, role: &str) {
         }
     }
     let limits = vec![v1::NamedLimit { policy: "shop-cart".into(), key: "k".into(), cost: None }];
+    let caller_limits = vec![v1::CallerLimit { policy: "shop-cart".into(), key: "k".into(), ..Default::default() }];
     for (peek, roles) in [(false, CHECKS), (true, ANY)] {
         let check = v1::CheckRequest { limits: limits.clone(), peek, ..Default::default() }.encode_to_vec();
-        let code = caller.call(&connection, "/quorate.v1.Checks/Check", Some(&check)).await.err().map(|(code, _)| code);
-        assert_eq!(code, (!has_role(roles)).then_some(PERMISSION_DENIED), "{role}, peek: {peek}");
+        let once = v1::LimitsCheckRequest { limits: caller_limits.clone(), peek, ..Default::default() }.encode_to_vec();
+        for (path, request) in [("/quorate.v1.Checks/Check", check), ("/quorate.v1.Limits/Check", once)] {
+            let code = caller.call(&connection, path, Some(&request)).await.err().map(|(code, _)| code);
+            assert_eq!(code, (!has_role(roles)).then_some(PERMISSION_DENIED), "{role} calls {path}, peek: {peek}");
+        }
     }
 }
 

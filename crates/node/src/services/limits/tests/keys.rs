@@ -96,7 +96,7 @@ async fn invalid_requests_say_why_and_leave_their_key_unused() {
 
     Arc::make_mut(&mut cluster.world().state).cluster_version = 2;
     assert_eq!(reason(cluster.check(&valid, "").await), "unsupported");
-    assert_eq!(reason(cluster.service().refund(Request::default()).await), "unsupported");
+    assert_eq!(reason(cluster.service().refund(Request::new(v1::HandleRequest::default())).await), "unsupported");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,0 +1,124 @@
+//! Idempotency keys and handles on real nodes, through the client's wrapper of the `Limits` service.
+
+use std::time::Duration;
+
+use quorate_client::admin::{AuditQuery, NewToken};
+use quorate_client::limits::{Action, Limits};
+use quorate_client::{CheckSpec, Client, Error, ErrorKind, Role, limit};
+use quorate_tests::harness::Cluster;
+use quorate_tests::harness::health::agree;
+use quorate_tests::harness::operator::{FEW_SHARDS, apply};
+use quorate_tests::wait::until;
+
+use crate::keys::POLICIES;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Returns a client of `endpoints` that has the admin's certificate if the cluster uses TLS.
+fn limits_at(endpoints: &[String], tls: Option<quorate_client::Tls>) -> Limits {
+    let builder = tls.into_iter().fold(Client::builder().endpoints(endpoints), |builder, tls| builder.tls(tls));
+    builder.limits().expect("the endpoints are valid").deadline(TIMEOUT)
+}
+
+async fn remaining(limits: &Limits, key: &str) -> u64 {
+    limits.check(CheckSpec::from(limit("bucket", key)).peek()).await.expect("a decision").decision.remaining
+}
+
+fn kind<T: std::fmt::Debug>(result: Result<T, Error>) -> ErrorKind {
+    result.expect_err("the call is refused").kind()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repeat_through_another_node_after_a_failover_charges_once() {
+    let mut cluster = Cluster::start(3);
+    let admin = cluster.init(Some(FEW_SHARDS)).await;
+    apply(&admin, POLICIES).await;
+    let (status, endpoints) = (agree(&admin).await, cluster.endpoints());
+    let any = limits_at(&endpoints, None);
+    let keys: Vec<String> = (0..16).map(|number| format!("user-{number}")).collect();
+    let spread = || keys.iter().map(|key| limit("bucket", key.as_str()).cost(3)).collect::<CheckSpec<'_>>();
+    let shard = any.check(CheckSpec::from(limit("bucket", "alice")).peek()).await.unwrap().decision.receipt.shard;
+    let leader = status.shards.iter().find(|one| one.id == shard).and_then(|shard| shard.leader).unwrap();
+    let leader = &status.nodes.iter().find(|node| node.id == leader).unwrap().address;
+    let leader = endpoints.iter().position(|address| address == leader).unwrap();
+
+    let first = limits_at(&endpoints[leader..=leader], None);
+    let one = first.clone().idempotency_key("one").check_refundable(limit("bucket", "alice").cost(4)).await.unwrap();
+    let many = first.clone().idempotency_key("many").check_refundable(spread()).await.unwrap();
+    let reserved = first.reserve(limit("bucket", "alice").cost(5), Some(10 * TIMEOUT)).await.unwrap().handle.unwrap();
+    let permit = first.permit(limit("jobs", "alice")).await.unwrap().permit.unwrap();
+    assert!(one.decision.allowed && many.decision.allowed && many.decision.receipts().count() > 1);
+    assert_eq!(first.settle(&reserved.text, &[2]).await.unwrap(), 1);
+    cluster.kill(leader);
+
+    let again = any.clone().idempotency_key("one").check_refundable(limit("bucket", "alice").cost(4)).await.unwrap();
+    assert_eq!(
+        (again.decision.receipt, again.decision.remaining, &again.refund),
+        (one.decision.receipt, 6, &one.refund)
+    );
+    assert_eq!(any.clone().idempotency_key("many").check_refundable(spread()).await.unwrap().refund, many.refund);
+    assert_eq!(kind(any.clone().idempotency_key("one").check(limit("bucket", "bob")).await), ErrorKind::KeyReused);
+    assert_eq!(any.settle(&reserved.text, &[2]).await.unwrap(), 1);
+    assert_eq!(kind(any.refund(&reserved.text).await), ErrorKind::HandleSpent);
+    assert_eq!((remaining(&any, "alice").await, remaining(&any, &keys[0]).await), (4, 7));
+
+    assert!(any.check(spread()).await.unwrap().decision.allowed);
+    for _ in 0..2 {
+        assert_eq!(any.refund(&one.refund.as_ref().unwrap().text).await.unwrap(), 1);
+        assert_eq!(any.refund(&many.refund.as_ref().unwrap().text).await.unwrap(), 16);
+    }
+    assert_eq!((remaining(&any, "alice").await, remaining(&any, &keys[15]).await), (8, 7));
+    assert!(any.renew(&permit.text).await.unwrap().held && any.release(&permit.text).await.unwrap());
+    assert!(any.permit(limit("jobs", "alice")).await.unwrap().decision.allowed);
+
+    let unreachable = first.check(limit("bucket", "alice")).await.unwrap_err();
+    assert_eq!(unreachable.kind(), ErrorKind::Unavailable, "{unreachable}");
+    assert_eq!(kind(any.with_token("secret").authenticate().await), ErrorKind::Unauthenticated, "it is plaintext");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_handles_and_rights_belong_to_the_caller_and_not_to_the_connection() {
+    let cluster = Cluster::planned(1).with_tls().started();
+    let admin = cluster.init(Some(1)).await;
+    apply(&admin, POLICIES).await;
+    let shared = limits_at(&cluster.endpoints(), Some(cluster.pki().tls("admin", "admin")));
+    let caller = async |name: &str, pattern: &str, may_give_back: bool| {
+        let mut new = NewToken::new(name, Role::Client);
+        (new.policies, new.may_give_back, new.rotate) = (vec![pattern.into()], may_give_back, true);
+        shared.clone().with_token(admin.token_create(new).await.expect("a token is created").token)
+    };
+    let (shop, other) = (caller("shop", "b*", true).await, caller("other", "b*", false).await);
+
+    let principal = shop.authenticate().await.unwrap();
+    assert_eq!(principal.name.as_deref(), Some("token:shop"));
+    assert!(principal.may(Action::Check, "bucket") && !principal.may(Action::Peek, "api"));
+    assert_eq!(shared.authenticate().await.unwrap().name.as_deref(), Some("cert:admin"));
+    for refused in [shared.clone().anonymous(), shared.clone().with_token("guess"), shared.clone().with_token("a b")] {
+        assert_eq!(kind(refused.check(limit("bucket", "k")).await), ErrorKind::Unauthenticated);
+    }
+    assert_eq!(kind(shop.check([limit("bucket", "k"), limit("api", "k")]).await), ErrorKind::Forbidden);
+    assert_eq!(kind(shop.reserve(limit("api", "k"), None).await), ErrorKind::Forbidden);
+    assert_eq!(kind(shop.adjust("api", "k", 1).await), ErrorKind::Forbidden);
+    assert_eq!(kind(shop.check(limit("bogus", "k")).await), ErrorKind::UnknownPolicy);
+
+    let checked = shop.clone().idempotency_key("same").check_refundable(limit("bucket", "k").cost(2)).await.unwrap();
+    let theirs = other.clone().idempotency_key("same").check(limit("bucket", "k").cost(3)).await.unwrap();
+    let handle = checked.refund.unwrap().text;
+    assert_eq!(theirs.decision.remaining, 5);
+    assert_eq!([kind(other.refund(&handle).await), kind(shared.refund(&handle).await)], [ErrorKind::InvalidHandle; 2]);
+    assert_eq!(kind(caller("shop", "api", false).await.refund(&handle).await), ErrorKind::Forbidden);
+    assert_eq!(caller("shop", "bucket", false).await.refund(&handle).await.unwrap(), 1);
+
+    assert_eq!(kind(other.adjust("bucket", "k", -1).await), ErrorKind::Forbidden);
+    let give_back = shop.idempotency_key("back");
+    let adjusted = give_back.adjust("bucket", "k", -1).await.unwrap();
+    assert_eq!((adjusted.remaining, give_back.adjust("bucket", "k", -1).await.unwrap()), (8, adjusted));
+    let entry = until("the adjustment is audited", || async {
+        admin.audit(AuditQuery::default()).await.ok()?.into_iter().find(|entry| entry.action == "key.give_back")
+    });
+    let entry = entry.await;
+    assert!(
+        entry.principal == "token:shop" && entry.target == "bucket" && entry.detail.starts_with("1 units"),
+        "{entry:?}"
+    );
+}
