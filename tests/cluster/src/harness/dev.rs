@@ -18,7 +18,8 @@ pub struct Dev {
 }
 
 impl Dev {
-    /// Starts `quorated dev` with its data under `directory`, listening on `port` and the next two ports.
+    /// Starts `quorated dev` with its data under `directory`, listening on `port` and the next two ports. Its HTTP
+    /// API is on a free port.
     ///
     /// # Panics
     ///
@@ -33,12 +34,17 @@ impl Dev {
     ///
     /// Panics if the program cannot be started or the directory is not writable.
     pub fn start_from(program: &Path, directory: &Path, port: u16) -> Dev {
-        Self::spawn(program, directory, port, &[])
+        Self::spawn(program, directory, port, &["--http", "0"])
     }
 
     /// Like [`start`](Self::start), with `--tls`.
     pub fn start_with_tls(directory: &Path, port: u16) -> Dev {
-        Self::spawn(&binary("quorated"), directory, port, &["--tls"])
+        Self::spawn(&binary("quorated"), directory, port, &["--tls", "--http", "0"])
+    }
+
+    /// Like [`start`](Self::start), without `--http`.
+    pub fn start_with_default_http(directory: &Path, port: u16) -> Dev {
+        Self::spawn(&binary("quorated"), directory, port, &[])
     }
 
     fn spawn(program: &Path, directory: &Path, port: u16, flags: &[&str]) -> Dev {

@@ -19,6 +19,8 @@ pub(super) struct Running {
     pub(super) cli: String,
     /// The shell commands that set the admin's credentials. Empty without TLS.
     pub(super) exports: Vec<String>,
+    /// The URL of the HTTP API, unless that is off.
+    pub(super) http: Option<String>,
 }
 
 /// Returns the shell command that invokes the CLI: its path if it is next to this program and needs no quoting,
@@ -66,17 +68,29 @@ fn text(running: &Running) -> String {
         [] => Default::default(),
         exports => (
             format!("It requires TLS and authentication. To act as its admin:\n  {}\n\n", exports.join("\n  ")),
-            format!("  {cli} token create my-service --role client\n"),
+            format!("  TOKEN=$({cli} token create my-service --role client)\n"),
         ),
     };
+    let curl = running.http.as_ref().map(|url| curl(url, try_policy, !running.exports.is_empty())).unwrap_or_default();
     format!(
         "A Quorate cluster is running; {origin} in {}\n{}\n  policies: {policies}\n\n\
-         {credentials}Try next:\n  {check}\n  {cli} cluster status\n  {cli} policy ls\n{token}\n\
+         {credentials}Try next:\n  {check}\n  {cli} cluster status\n  {cli} policy ls\n{token}{curl}\n\
          Each node's log: {}/nN/quorated.log. Ctrl-C stops the cluster; a killed node is restarted.\n",
         running.data_dir,
         nodes.join("\n"),
         running.data_dir,
     )
+}
+
+/// Returns the line that calls the HTTP API. With TLS it uses the variables that earlier lines set.
+fn curl(url: &str, policy: Option<&String>, has_tls: bool) -> String {
+    let credentials = if has_tls { r#"--cacert "$QUORATE_TLS_CA" -H "Authorization: Bearer $TOKEN" "# } else { "" };
+    match policy {
+        Some(policy) => {
+            format!("  curl {credentials}-d '{{\"policy\": \"{policy}\", \"key\": \"alice\"}}' {url}/v1/check\n")
+        }
+        None => format!("  curl {credentials}{url}/openapi.json\n"),
+    }
 }
 
 #[cfg(test)]
@@ -93,6 +107,7 @@ mod tests {
             endpoints: "127.0.0.1:7700,127.0.0.1:7701".into(),
             cli: "target/release/quorate".into(),
             exports: Vec::new(),
+            http: Some("http://127.0.0.1:8080".into()),
         };
         assert_eq!(
             text(&running),
@@ -105,6 +120,7 @@ Try next:
   target/release/quorate --endpoints 127.0.0.1:7700,127.0.0.1:7701 check per-user alice --cost 3
   target/release/quorate --endpoints 127.0.0.1:7700,127.0.0.1:7701 cluster status
   target/release/quorate --endpoints 127.0.0.1:7700,127.0.0.1:7701 policy ls
+  curl -d '{\"policy\": \"per-user\", \"key\": \"alice\"}' http://127.0.0.1:8080/v1/check
 
 Each node's log: /home/me/quorate-dev/nN/quorated.log. Ctrl-C stops the cluster; a killed node is restarted.
 "

@@ -45,10 +45,21 @@ impl Certificates {
         ["--tls-ca", "--tls-cert", "--tls-key"].into_iter().zip(self.files(&format!("n{number}"))).collect()
     }
 
+    /// Returns the CA alone, for callers that bring a token.
+    pub(super) fn trust(&self) -> Result<Tls, Error> {
+        Tls::from_ca_file(self.dir.join("ca.crt"))
+    }
+
+    /// Returns the first node's certificate, with which the HTTP API listens too.
+    pub(super) fn server(&self) -> Result<Tls, Error> {
+        let [ca, certificate, key] = self.files("n1");
+        Tls::for_node(ca, certificate, key)
+    }
+
     /// Returns the admin's credentials.
     pub(super) fn admin(&self) -> Result<Tls, Error> {
-        let [ca, certificate, key] = self.files(ADMIN);
-        Tls::from_ca_file(ca)?.with_identity_files(certificate, key)
+        let [_, certificate, key] = self.files(ADMIN);
+        self.trust()?.with_identity_files(certificate, key)
     }
 
     /// Returns the shell commands that give the CLI the admin's credentials.

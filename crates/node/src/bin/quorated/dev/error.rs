@@ -1,6 +1,7 @@
 //! Errors of `quorated dev`.
 
 use std::io;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -19,6 +20,10 @@ pub(super) enum DevError {
     PortInUse(u16),
     #[error("cannot listen on port {port}: {source}; choose other ports with --port")]
     Listen { port: u16, source: io::Error },
+    #[error("cannot serve the HTTP API on {address}: {source}; choose another port with --http, or pass --http off")]
+    HttpListen { address: SocketAddr, source: io::Error },
+    #[error("cannot start the HTTP API: {0}")]
+    HttpApi(#[from] quorate_gateway::http::SetupError),
     #[error("{}", first_line(.0))]
     Client(#[source] quorate_client::Error),
     #[error("cannot {action}: {source}")]

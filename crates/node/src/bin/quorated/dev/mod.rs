@@ -2,7 +2,7 @@
 //!
 //! Each node is a child process of this binary, with its own data directory and loopback port. The supervisor does only
 //! what an operator could do: it starts the nodes, initializes the cluster and applies the starter policies through the
-//! public admin API, and then monitors the processes. Invariants:
+//! public admin API, and then monitors the processes and serves the gateway's HTTP API. Invariants:
 //!
 //! - A child never outlives the supervisor, even after `kill -9`: each child sets a parent-death signal
 //!   ([`parent`](crate::parent)). The kernel ties that signal to the thread that spawned the child, so the supervisor
@@ -21,6 +21,7 @@ mod certificates;
 mod child;
 mod directory;
 mod error;
+mod http;
 mod restart;
 
 use std::path::PathBuf;
@@ -62,6 +63,9 @@ pub(crate) struct DevArgs {
     /// Create certificates in DIR/certs, and require TLS and authentication
     #[arg(long)]
     tls: bool,
+    /// The HTTP API's port or address, or `off` [default: 127.0.0.1:8080, or a free port if that is taken]
+    #[arg(long, value_name = "ADDRESS")]
+    http: Option<http::Listen>,
 }
 
 /// Runs the cluster until a stop signal arrives.
@@ -108,6 +112,7 @@ async fn supervise(args: DevArgs, cli: String) -> Result<(), DevError> {
     let directory = Directory::open(&args.data_dir, args.port, args.nodes)?;
     let (layout, is_resumed) = (directory.layout(), directory.is_resumed());
     layout.ports_are_free()?;
+    let listener = http::listen(args.http, &layout).await?;
     let certificates = Certificates::in_root(directory.root());
     if args.tls {
         certificates.issue(layout.nodes)?;
@@ -116,6 +121,7 @@ async fn supervise(args: DevArgs, cli: String) -> Result<(), DevError> {
     }
     let certificates = args.tls.then_some(certificates);
     let admin = certificates.as_ref().map(Certificates::admin).transpose()?;
+    let server = listener.map(|listener| http::Server::start(listener, &layout, certificates.as_ref())).transpose()?;
     let start = |number| Child::start(&directory, number, &args.logging_level, is_resumed, certificates.as_ref());
     let mut children: Vec<Child> = (1..=layout.nodes).map(start).collect();
     let ready = tokio::select! {
@@ -145,9 +151,13 @@ async fn supervise(args: DevArgs, cli: String) -> Result<(), DevError> {
         endpoints: layout.addresses().join(","),
         cli: cli.clone(),
         exports: certificates.iter().flat_map(Certificates::exports).collect(),
+        http: server.as_ref().map(|server| server.url.clone()),
     });
     watch(&mut children, &mut stop, &cli).await;
     print_notice("dev: stopping");
+    if let Some(server) = server {
+        server.stop().await;
+    }
     if stop_all(&mut children, &mut stop).await {
         print_notice("dev: stopped; run the command again to resume the cluster");
         Ok(())
