@@ -1,0 +1,199 @@
+//! The gateway's HTTP API on real processes: idempotency keys, handles and tokens.
+
+use std::net::TcpListener;
+use std::process::{Child, Stdio};
+
+use quorate_client::Role;
+use quorate_client::admin::{Admin, NewToken};
+use quorate_tests::harness::dev::Dev;
+use quorate_tests::harness::operator::{FEW_SHARDS, apply, yearly};
+use quorate_tests::harness::ports::three_ports;
+use quorate_tests::harness::{Cluster, command};
+use quorate_tests::wait::{until, until_ok};
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+
+const EXPORTS: &str = "[[policy]]\nname = \"exports\"\nalgorithm = \"concurrency\"\nlimit = 1\nttl = \"1h\"\n";
+
+/// A `quorate-gateway` process with the admin's certificate, killed on drop.
+struct Gateway {
+    process: Child,
+    port: u16,
+}
+
+impl Gateway {
+    fn start(cluster: &Cluster) -> Gateway {
+        let port = three_ports();
+        let mut gateway = command("quorate-gateway");
+        gateway.envs(cluster.pki().env("admin", "admin")).env("QUORATE_ENDPOINTS", cluster.endpoints().join(","));
+        for (prefix, port) in [("", port), ("GRPC_", port + 1), ("DEBUG_", port + 2)] {
+            gateway.env(format!("{prefix}HOST"), "127.0.0.1").env(format!("{prefix}PORT"), port.to_string());
+        }
+        gateway.env("QUORATE_GATEWAY_DEADLINE", "30s").stdin(Stdio::null()).stderr(Stdio::null());
+        Gateway { process: gateway.spawn().expect("the gateway can be started"), port }
+    }
+
+    fn caller(&self, token: &str) -> Caller {
+        Caller { port: self.port, headers: format!("Authorization: Bearer {token}\r\n") }
+    }
+}
+
+impl Drop for Gateway {
+    fn drop(&mut self) {
+        self.process.kill().ok();
+        self.process.wait().ok();
+    }
+}
+
+struct Caller {
+    port: u16,
+    headers: String,
+}
+
+impl Caller {
+    fn keyed(&self, key: &str) -> Caller {
+        Caller { port: self.port, headers: format!("{}Idempotency-Key: {key}\r\n", self.headers) }
+    }
+
+    /// Posts `body`, again after a 503 or while the port is closed. Returns the status and the response's body.
+    async fn post(&self, route: &str, body: &Value) -> (u16, Value) {
+        let (body, headers) = (body.to_string(), &self.headers);
+        let length = body.len();
+        let request = format!(
+            "POST /v1/{route} HTTP/1.1\r\nHost: gateway\r\nConnection: close\r\nContent-Length: {length}\r\n{headers}\r\n{body}"
+        );
+        let exchange = async || {
+            let (mut stream, mut response) = (TcpStream::connect(("127.0.0.1", self.port)).await?, String::new());
+            stream.write_all(request.as_bytes()).await?;
+            stream.read_to_string(&mut response).await.map(|_| response)
+        };
+        let response = until_ok(route, || async {
+            let response = exchange().await.map_err(|why| why.to_string())?;
+            if response.starts_with("HTTP/1.1 503") { Err(response) } else { Ok(response) }
+        })
+        .await;
+        let (head, body) = response.split_once("\r\n\r\n").expect("the response has a head");
+        (head[9..12].parse().expect("the head has a status"), serde_json::from_str(body).expect("the body is JSON"))
+    }
+
+    async fn ok(&self, route: &str, body: &Value) -> Value {
+        let (status, answer) = self.post(route, body).await;
+        assert_eq!(status, 200, "{route}: {answer}");
+        answer
+    }
+
+    /// Returns the status and the code of a call that fails without charging.
+    async fn refused(&self, route: &str, body: &Value) -> String {
+        let (status, answer) = self.post(route, body).await;
+        assert_eq!(answer["may_have_charged"], false, "{route}: {answer}");
+        format!("{status} {}", answer["code"].as_str().unwrap_or_default())
+    }
+
+    async fn remaining(&self, key: &str) -> Value {
+        self.ok("peek", &json!({ "policy": "api", "key": key, "cost": 0 })).await["remaining"].take()
+    }
+}
+
+async fn create_token(admin: &Admin, name: &str, patterns: &[&str]) -> String {
+    let mut new = NewToken::new(name, Role::Client);
+    new.policies = patterns.iter().map(|pattern| (*pattern).to_owned()).collect();
+    admin.token_create(new).await.expect("a token can be created").token
+}
+
+async fn handles_work_once(first: &Caller, second: &Caller, stranger: &Caller) {
+    let granted = first
+        .keyed("refundable")
+        .ok("check", &json!({ "policy": "api", "key": "bob", "cost": 10, "refundable": true }))
+        .await;
+    first.keyed("other").ok("check", &json!({ "policy": "api", "key": "bob", "cost": 30 })).await;
+    let handle = json!({ "handle": granted["handle"] });
+    assert_eq!(stranger.refused("refund", &handle).await, "403 invalid_handle");
+    assert_eq!(first.refused("refund", &json!({ "handle": "AAAA" })).await, "403 invalid_handle");
+    for caller in [first, second] {
+        assert_eq!(caller.ok("refund", &handle).await, json!({ "changed": 1 }));
+        assert_eq!(caller.remaining("bob").await, 70);
+    }
+
+    let handle =
+        first.keyed("reserve").ok("reserve", &json!({ "policy": "api", "key": "carol", "cost": 50 })).await["handle"]
+            .take();
+    for caller in [second, first] {
+        caller.ok("settle", &json!({ "handle": handle, "actual": 20 })).await;
+        assert_eq!(caller.remaining("carol").await, 80);
+    }
+    assert_eq!(first.refused("settle", &json!({ "handle": handle, "actual": 1 })).await, "409 handle_spent");
+    assert_eq!(first.refused("refund", &json!({ "handle": handle })).await, "409 handle_spent");
+
+    let export = json!({ "policy": "exports", "key": "acme" });
+    let handle = json!({ "handle": first.keyed("permit-1").ok("permits/take", &export).await["handle"] });
+    assert_eq!(second.post("permits/take", &export).await.0, 429);
+    assert_eq!(second.ok("permits/renew", &handle).await["held"], true);
+    assert_eq!(second.ok("permits/release", &handle).await["released"], true);
+    first.keyed("permit-2").ok("permits/take", &export).await;
+    first.ok("permits/release", &handle).await;
+    assert_eq!(first.ok("permits/renew", &handle).await, json!({ "held": false }));
+    assert_eq!(second.post("permits/take", &export).await.0, 429, "the new permit is untouched");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_handles_and_tokens_hold_across_gateways_and_a_failover() {
+    let mut cluster = Cluster::planned(3).with_tls().started();
+    let gateways = [Gateway::start(&cluster), Gateway::start(&cluster)];
+    let admin = cluster.init(Some(FEW_SHARDS)).await;
+    apply(&admin, &(yearly("api", 100) + &yearly("shop", 1) + "on_unavailable = \"fail_open\"\n" + EXPORTS)).await;
+    let token = create_token(&admin, "web", &[]).await;
+    let [first, second] = gateways.each_ref().map(|gateway| gateway.caller(&token));
+    let restricted = gateways[0].caller(&create_token(&admin, "shop", &["shop"]).await);
+    let alice = json!({ "policy": "api", "key": "alice", "cost": 7 });
+
+    let anonymous = Caller { port: gateways[0].port, headers: String::new() };
+    for route in ["check", "peek", "reserve"] {
+        assert_eq!(anonymous.refused(route, &alice).await, "401 unauthenticated", "the certificate is not lent");
+        assert_eq!(gateways[0].caller("qrt_guess").refused(route, &alice).await, "401 unauthenticated");
+        assert_eq!(restricted.refused(route, &alice).await, "403 forbidden");
+    }
+    assert_eq!(first.refused("adjust", &json!({ "policy": "api", "key": "k", "units": -1 })).await, "403 forbidden");
+    for caller in [&first, &second] {
+        let adjust = json!({ "policy": "api", "key": "dave", "units": 40 });
+        assert_eq!(caller.keyed("usage-1").ok("adjust", &adjust).await["remaining"], 60);
+    }
+    handles_work_once(&first, &second, &gateways[0].caller(&create_token(&admin, "other", &[]).await)).await;
+
+    let shop = json!({ "policy": "shop", "key": "alice" });
+    restricted.ok("peek", &shop).await;
+    restricted.keyed("shop").ok("check", &shop).await;
+    admin.token_revoke("shop", None).await.expect("the token can be revoked");
+    until("the revoked token is refused", || async {
+        let (status, answer) = restricted.post("check", &shop).await;
+        assert!(status == 429 || status == 401, "a refusal never fails open: {answer}");
+        (status == 401).then_some(())
+    })
+    .await;
+
+    let granted = first.keyed("order-17").ok("check", &alice).await;
+    let builder = quorate_client::Client::builder().endpoints(cluster.endpoints());
+    let client = builder.tls(cluster.pki().anonymous()).token(&token).connect().await.expect("the token is valid");
+    let (shard, topology) = (client.shard_of("alice"), client.topology());
+    let leader = topology.shards.iter().find(|one| Some(one.id) == shard).and_then(|one| one.leader);
+    let leader = topology.nodes.iter().find(|node| Some(node.id) == leader).expect("the shard has a leader");
+    cluster.kill(cluster.endpoints().iter().position(|address| *address == leader.address).expect("it is a node"));
+    assert_eq!(second.keyed("\"order-17\"").ok("check", &alice).await, granted);
+    assert_eq!(second.remaining("alice").await, 93);
+    assert_eq!(second.keyed("order-17").refused("check", &shop).await, "409 idempotency_key_reused");
+}
+
+#[tokio::test]
+async fn dev_serves_the_api_at_the_address_in_its_banner() {
+    let directory = tempfile::tempdir().expect("a temporary directory can be made");
+    // If this fails, the default port is taken already.
+    let _taken = TcpListener::bind("127.0.0.1:8080");
+    let dev = Dev::start_with_default_http(directory.path(), three_ports());
+    let banner = until("the banner", || async { Some(dev.printed()).filter(|text| text.contains("Ctrl-C")) }).await;
+    let curl = banner.lines().find_map(|line| line.strip_prefix("  curl -d '")).expect("the banner shows curl");
+    let (body, url) = curl.split_once("' http://127.0.0.1:").expect("the line has a URL");
+    let port = url.strip_suffix("/v1/check").and_then(|port| port.parse().ok()).expect("the URL has a port");
+    assert_ne!(port, 8080);
+    let body = serde_json::from_str(body).expect("the body is JSON");
+    assert_eq!(Caller { port, headers: String::new() }.ok("check", &body).await["allowed"], true);
+}
