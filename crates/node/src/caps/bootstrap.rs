@@ -22,3 +22,29 @@ pub const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(8);
 pub const MEMBER_FILE_BYTES: u64 = 64 << 10;
 /// Delay between a node's attempts to join a cluster.
 pub const JOIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Delay before a node with `initial_members` repeats a join that the cluster refused.
+pub const JOIN_REFUSED_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// Delay between the rounds in which a node with `initial_members` asks the others who they are.
+pub const FORM_SURVEY_INTERVAL: Duration = Duration::from_millis(250);
+/// Time for which all initial members must answer, without a sign of an existing cluster, before they found one.
+pub const FORM_QUIET_PERIOD: Duration = Duration::from_secs(4);
+/// Time that an initial member leaves to the founder before it helps to initialize the cluster.
+pub const FORM_TAKEOVER_DELAY: Duration = Duration::from_secs(2);
+/// Delay between a later member's checks of whether it must announce its cluster to the initial members.
+pub const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of members' addresses that a node outside any cluster remembers.
+pub const CONTACTS: usize = 4 * quorate_core::caps::NODES;
+/// Maximum size of the file with those addresses.
+pub const CONTACTS_FILE_BYTES: u64 = 512 * CONTACTS as u64;
+/// Interval at which a waiting node repeats the reason in its log.
+pub const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum number of different reasons that it logs within that interval.
+pub const WAIT_LOG_LINES: usize = 16;
+/// Timeout of `quorated healthcheck` for connecting, and for each read.
+pub const HEALTHCHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum size of the response that `quorated healthcheck` reads.
+pub const HEALTHCHECK_RESPONSE_BYTES: u64 = 64 << 10;
+
+// A member that has just lost contact with the initial members announces itself twice within the quiet period.
+const _: () =
+    assert!(FORM_QUIET_PERIOD.as_secs() >= 2 * (ANNOUNCE_INTERVAL.as_secs() + super::STATUS_TIMEOUT.as_secs()));

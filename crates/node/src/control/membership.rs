@@ -65,7 +65,8 @@ impl ControlState {
                 return Err(ControlRefusal::Conflict(format!(
                     "{address} is {id}'s address, and the node there has an empty data directory. It has lost {id}'s \
                      votes and acknowledged writes, so it cannot rejoin as {id}: restore the original data directory \
-                     if it still exists, or run `quorate node remove {id}`; this node then joins with a new ID"
+                     if it still exists, or run `quorate node remove {id}`; this node then joins with a new ID. The \
+                     setting `rejoin` does that by itself"
                 )));
             }
             None => {}

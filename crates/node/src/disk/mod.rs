@@ -45,6 +45,17 @@ pub(crate) fn ensure_free_space(files: &dyn Files, bytes: u64) -> io::Result<()>
     Err(io::Error::new(io::ErrorKind::StorageFull, problem))
 }
 
+/// Atomically replaces the file `name` in the data directory, by way of `temp_name`. The new contents are durable when
+/// this returns.
+pub(crate) fn replace_file(files: &dyn Files, name: &str, temp_name: &str, bytes: &[u8]) -> io::Result<()> {
+    ignore_not_found(files.remove(temp_name))?;
+    let file = files.create(temp_name)?;
+    file.write_at(0, bytes)?;
+    file.sync()?;
+    files.rename(temp_name, name)?;
+    files.sync_dir("")
+}
+
 /// A unit of synchronous file I/O that runs to completion.
 pub type Job = Box<dyn FnOnce(&dyn Files) + Send>;
 

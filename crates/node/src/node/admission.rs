@@ -9,8 +9,10 @@ use tokio::time::{Instant, timeout};
 use tonic::{Code, Status};
 
 use super::Node;
-use super::bootstrap::{Candidate, identify};
+use super::candidate::{Candidate, identify};
 use super::member::{Member, ensure_not_removed};
+use super::replacement::{holder_of, replace};
+use crate::auth::Access;
 use crate::caps;
 use crate::control::{ControlCommand, Standing};
 use crate::services::JOINING;
@@ -18,7 +20,7 @@ use crate::services::admin::change::commit_command;
 use crate::settings::{is_advertisable, is_zone};
 
 /// Handles a `Join` call: assigns a node ID if the request has none, and otherwise completes the join.
-pub(super) async fn admit(node: &Node, request: v1::JoinRequest) -> Result<v1::JoinResponse, Status> {
+pub(super) async fn admit(node: &Node, request: v1::JoinRequest, access: &Access) -> Result<v1::JoinResponse, Status> {
     let Some(member) = node.member().filter(|member| member.state().is_initialized()) else {
         return Err(Status::unavailable(JOINING));
     };
@@ -46,6 +48,7 @@ pub(super) async fn admit(node: &Node, request: v1::JoinRequest) -> Result<v1::J
         return Err(Status::invalid_argument("the joining node's zone name is invalid"));
     }
     if member.state().nodes.get(&NodeId(request.node_id)).is_none_or(|node| node.standing == Standing::Joining) {
+        let former = holder_of(&request.address, &member.state()).filter(|_| request.replace && request.node_id == 0);
         let joiner = ensure_reachable(node, &request.address).await?;
         if request.node_id == 0 && joiner.began && joiner.cluster == Some(member.identity().cluster) {
             return Err(Status::already_exists(format!(
@@ -54,7 +57,17 @@ pub(super) async fn admit(node: &Node, request: v1::JoinRequest) -> Result<v1::J
                 request.address
             )));
         }
+        // Two processes with one address would both get the ID of its unfinished join.
+        if ![0, joiner.process].contains(&request.process) {
+            return Err(Status::unavailable(format!(
+                "another process responds at {}: check `advertise`, and that the name resolves to this node",
+                request.address
+            )));
+        }
         ensure_version_supported(node, &member, &request, joiner.commands_version).await?;
+        if let Some(former) = former {
+            replace(node, former, &request, &joiner, access).await?;
+        }
     }
     let command = match request.node_id {
         0 => ControlCommand::AddNode { address: request.address.clone(), zone: request.zone },
@@ -62,6 +75,8 @@ pub(super) async fn admit(node: &Node, request: v1::JoinRequest) -> Result<v1::J
     };
     let deadline = Instant::now() + caps::FORWARD_TIMEOUT;
     let reply = commit_command(node, &command, true, deadline).await.map_err(|status| match status.code() {
+        // This member may not have known of the node to replace yet.
+        Code::Aborted if request.replace && request.node_id == 0 => Status::unavailable(status.message()),
         Code::Aborted => Status::already_exists(status.message()),
         _ => status,
     })?;

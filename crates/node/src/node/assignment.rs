@@ -26,7 +26,7 @@ pub enum AssignError {
     /// The request is malformed or meant for a different node.
     #[error("{0}")]
     Invalid(String),
-    /// The node has a conflicting assignment or none to activate, or its disk failed.
+    /// The node has a conflicting assignment or none to activate, has restarted, or its disk failed.
     #[error("{0}")]
     Taken(String),
 }
@@ -62,6 +62,9 @@ impl Node {
     ///
     /// Fails if the request is invalid or meant for another node, or conflicts with this node's assignment.
     pub async fn assign(&self, request: v1::AssignRequest) -> Result<(), AssignError> {
+        if ![0, self.process].contains(&request.process) {
+            return Err(AssignError::Taken(format!("{} has restarted since it was identified", self.advertise())));
+        }
         let begin = request.begin;
         let member_file = assign_from_wire(request).map_err(|problem| AssignError::Invalid(problem.to_owned()))?;
         let own = self.advertise();
@@ -206,6 +209,7 @@ pub(super) fn assign_to_wire(member_file: &MemberFile, begin: bool) -> v1::Assig
         node_id: member_file.identity.node.0,
         nodes: member_file.members.clone(),
         begin,
+        process: 0,
     }
 }
 

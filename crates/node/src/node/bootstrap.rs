@@ -1,4 +1,5 @@
-//! Bootstraps a new cluster from nodes that are in no cluster (`quorate cluster init`).
+//! Bootstraps a new cluster from nodes that are in no cluster (`quorate cluster init`). [`form`](super::form) takes the
+//! same steps without a request.
 //!
 //! ```text
 //!  request ─► identify ─► reserve ─► activate this node ─► activate the others ─► genesis ─► shards initialize
@@ -28,6 +29,7 @@ use tonic::Status;
 
 use super::Node;
 use super::assignment::{MembershipError, assign_to_wire};
+use super::candidate::{Candidate, identify};
 use super::member::Member;
 use super::member_file::{MemberFile, same_nodes};
 use super::spec::{ClusterSpec, ensure_matches_existing, parse_spec};
@@ -35,23 +37,6 @@ use crate::caps;
 use crate::control::{ControlCommand, Genesis, NodeInfo, ShardInfo};
 use crate::identity::{ClusterId, Identity};
 use crate::services::admin::change::{propose, unfinished, wait_for_shards};
-use crate::settings::is_zone;
-
-/// A prospective member's response to `Identify`.
-#[derive(Clone, Debug)]
-pub(super) struct Candidate {
-    address: String,
-    zone: String,
-    pub(super) cluster: Option<ClusterId>,
-    members: Vec<String>,
-    cluster_name: String,
-    /// Whether the node has been activated as a member.
-    pub(super) began: bool,
-    /// The newest cluster version that the node supports.
-    pub(super) commands_version: u32,
-    /// The cluster whose members call this node as one of their own, although it has no member file.
-    missed_by: Option<ClusterId>,
-}
 
 /// Creates the cluster, or completes an interrupted bootstrap.
 pub(super) async fn create_cluster(
@@ -125,7 +110,7 @@ async fn initialize_cluster(node: &Node, spec: &ClusterSpec, deadline: Instant) 
     else {
         return Err(Status::internal("cannot create a cluster without nodes"));
     };
-    let genesis = genesis(node, spec, cluster, name, &members, &candidates);
+    let genesis = ControlCommand::Genesis(genesis(node, spec, cluster, name, &members, &candidates));
     loop {
         let problem = match propose(node, &genesis).await {
             Ok(Reply::Done(_)) => return Ok(()),
@@ -156,42 +141,72 @@ async fn activate_all(node: &Node, spec: &ClusterSpec) -> Result<Activation, Sta
         candidates.push(answer?);
     }
     let member_files = member_files(node, spec, &candidates)?;
-    let own = node.advertise();
-    let (local, others): (Vec<_>, Vec<_>) =
-        member_files.iter().zip(&member_files[0].members).partition(|(_, at)| **at == own);
-    let began = candidates.iter().any(|candidate| candidate.began);
-    let assign = async |member_file: &MemberFile, address: &String, begin: bool| {
-        if *address == own {
-            node.assign(assign_to_wire(member_file, begin)).await.map_err(|error| error.to_string())
-        } else {
-            node.env().newcomers.assign(address, assign_to_wire(member_file, begin)).await
-        }
-    };
-    if !began {
-        // Reserve sequentially, so that two concurrent coordinators meet at the same node and agree on the winner.
-        for (member_file, address) in member_files.iter().zip(&member_files[0].members) {
-            if let Err(problem) = assign(member_file, address, false).await {
-                return Ok(Activation::Displaced(problem));
-            }
-        }
-        for (member_file, _) in local {
-            if let Err(problem) = node.begin(member_file).await {
-                return Ok(Activation::Displaced(problem.to_string()));
-            }
-        }
-    }
-    let assigned = if began { member_files.iter().zip(&member_files[0].members).collect() } else { others };
-    for assigned in
-        join_all(assigned.into_iter().map(|(member_file, address)| assign(member_file, address, true))).await
+    if !candidates.iter().any(|candidate| candidate.began)
+        && let Err(problem) = reserve_all(node, &member_files, &candidates).await
     {
-        assigned.map_err(Status::unavailable)?;
+        return Ok(Activation::Displaced(problem.to_string()));
+    }
+    let activations = with_candidates(&member_files, &candidates).map(|(file, found)| assign(node, file, found, true));
+    for activated in join_all(activations).await {
+        activated.map_err(|problem| Status::unavailable(problem.to_string()))?;
     }
     Ok(Activation::Complete { candidates, member_files })
 }
 
+/// A node rejected its assignment, or did not respond.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct NotAssigned(String);
+
+/// Reserves every node, then activates this one.
+pub(super) async fn reserve_all(
+    node: &Node,
+    member_files: &[MemberFile],
+    candidates: &[Candidate],
+) -> Result<(), NotAssigned> {
+    // Reserve sequentially, so that two concurrent coordinators meet at the same node and agree on the winner.
+    for (member_file, candidate) in with_candidates(member_files, candidates) {
+        assign(node, member_file, candidate, false).await?;
+    }
+    match with_candidates(member_files, candidates).find(|(_, candidate)| candidate.address == node.advertise()) {
+        Some((own, _)) => node.begin(own).await.map_err(|error| NotAssigned(error.to_string())),
+        None => Ok(()),
+    }
+}
+
+/// Pairs each member file with the candidate that it is meant for.
+fn with_candidates<'a>(
+    member_files: &'a [MemberFile],
+    candidates: &'a [Candidate],
+) -> impl Iterator<Item = (&'a MemberFile, &'a Candidate)> {
+    let addressed = member_files.iter().zip(&member_files[0].members);
+    addressed.filter_map(|(file, address)| Some((file, candidates.iter().find(|found| found.address == *address)?)))
+}
+
+/// Reserves `candidate`, which may be this node, or activates it if `begin` is set.
+pub(super) async fn assign(
+    node: &Node,
+    member_file: &MemberFile,
+    candidate: &Candidate,
+    begin: bool,
+) -> Result<(), NotAssigned> {
+    // An activation needs no such guard: only a node that still has its reservation accepts it.
+    let process = if begin { 0 } else { candidate.process };
+    let request = v1::AssignRequest { process, ..assign_to_wire(member_file, begin) };
+    if candidate.address == node.advertise() {
+        node.assign(request).await.map_err(|error| NotAssigned(error.to_string()))
+    } else {
+        node.env().newcomers.assign(&candidate.address, request).await.map_err(NotAssigned)
+    }
+}
+
 /// Returns the member file for each node. The cluster is the one already active on some node, or else the reserved one
 /// with the lowest ID, or else a new one.
-fn member_files(node: &Node, spec: &ClusterSpec, candidates: &[Candidate]) -> Result<Vec<MemberFile>, Status> {
+pub(super) fn member_files(
+    node: &Node,
+    spec: &ClusterSpec,
+    candidates: &[Candidate],
+) -> Result<Vec<MemberFile>, Status> {
     if let Some((found, cluster)) = candidates.iter().find_map(|found| Some((found, found.missed_by?))) {
         return Err(data_lost(found.address.clone(), cluster));
     }
@@ -232,35 +247,6 @@ fn member_files(node: &Node, spec: &ClusterSpec, candidates: &[Candidate]) -> Re
 /// Returns the error for a node that `cluster` lists as a member, but whose data directory says nothing of it.
 fn data_lost(address: String, cluster: ClusterId) -> Status {
     Status::failed_precondition(MembershipError::DataLost { address, cluster }.to_string())
-}
-
-/// Asks the node at `address` for its identity, and validates the response.
-pub(super) async fn identify(node: &Node, address: &String) -> Result<Candidate, Status> {
-    let answer = if *address == node.advertise() {
-        node.identify()
-    } else {
-        node.env().newcomers.identify(address).await.map_err(Status::unavailable)?
-    };
-    if answer.address != *address {
-        return Err(Status::invalid_argument(format!(
-            "the node at {address} advertises {}; use that address, or set its `advertise` to {address}",
-            answer.address
-        )));
-    }
-    if !is_zone(&answer.zone) {
-        return Err(Status::invalid_argument(format!("the node at {address} reports an invalid zone name")));
-    }
-    Ok(Candidate {
-        address: address.clone(),
-        zone: answer.zone,
-        cluster: ClusterId::from_bytes(&answer.cluster_id),
-        missed_by: ClusterId::from_bytes(&answer.missed_by),
-        members: answer.members,
-        cluster_name: answer.cluster_name,
-        began: answer.began,
-        // A node that reports no version supports version 1.
-        commands_version: answer.commands_version.max(1),
-    })
 }
 
 /// Orders the members with the coordinating node first, which makes it a voter of the control group in a cluster of any
@@ -306,14 +292,14 @@ fn generate_cluster_id(node: &Node) -> ClusterId {
 }
 
 /// Builds the genesis command: places the shards on the nodes and generates the secrets.
-fn genesis(
+pub(super) fn genesis(
     node: &Node,
     spec: &ClusterSpec,
     cluster: ClusterId,
     name: String,
     members: &[String],
     candidates: &[Candidate],
-) -> ControlCommand {
+) -> Genesis {
     let zone = |address: &String| {
         let candidate = candidates.iter().find(|candidate| candidate.address == *address);
         candidate.map(|candidate| candidate.zone.clone()).unwrap_or_default()
@@ -328,16 +314,7 @@ fn genesis(
     node.env().random.fill(&mut table_secret);
     let cluster_id = cluster.0.to_be_bytes();
     let version = candidates.iter().map(|candidate| candidate.commands_version).min().unwrap_or(1);
-    ControlCommand::Genesis(Genesis {
-        version,
-        cluster_id,
-        name,
-        nodes,
-        shards,
-        ring_secret,
-        table_secret,
-        replicas: spec.target_replicas,
-    })
+    Genesis { version, cluster_id, name, nodes, shards, ring_secret, table_secret, replicas: spec.target_replicas }
 }
 
 /// Waits until this node has applied the genesis command.

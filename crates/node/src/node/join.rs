@@ -27,18 +27,17 @@ use crate::transport::JoinError;
 
 /// Retries joining through `members` until the node is a member, by this or any other means, or is rejected.
 pub(super) async fn join(node: Arc<Node>, members: Vec<String>) {
-    let mut last_problem = String::new();
     while node.member().is_none() {
         for address in &members {
             match try_join(&node, address).await {
                 Ok(()) => return,
                 Err(JoinError::Refused(problem)) => return node.fail(problem),
                 Err(JoinError::Removed(problem)) => return node.fail(Failure::Removed(problem)),
-                Err(JoinError::NotNow(problem)) if problem != last_problem => {
-                    tracing::warn!(problem, "cannot join the cluster yet; retrying");
-                    last_problem = problem;
+                Err(JoinError::NotNow(problem)) => {
+                    if node.readiness.wait(&format!("cannot join the cluster yet: {problem}")) {
+                        tracing::warn!(problem, "cannot join the cluster yet; retrying");
+                    }
                 }
-                Err(JoinError::NotNow(_)) => {}
             }
         }
         sleep(caps::JOIN_RETRY_DELAY).await;
@@ -46,7 +45,7 @@ pub(super) async fn join(node: Arc<Node>, members: Vec<String>) {
 }
 
 /// Makes one attempt to join through the member at `address`, resuming from the saved member file if there is one.
-async fn try_join(node: &Node, address: &str) -> Result<(), JoinError> {
+pub(super) async fn try_join(node: &Node, address: &str) -> Result<(), JoinError> {
     let member_file = match node.member_file() {
         Some(member_file) => member_file,
         None => {
@@ -75,6 +74,8 @@ fn join_request(node: &Node) -> v1::JoinRequest {
     v1::JoinRequest {
         address: node.settings.advertise.clone(),
         zone: node.settings.zone.clone(),
+        replace: node.forming.settings.rejoin,
+        process: node.process,
         ..v1::JoinRequest::default()
     }
 }

@@ -13,7 +13,7 @@ use quorate_core::NodeId;
 use quorate_proto::v1;
 
 use crate::control::CONTROL_DIR;
-use crate::disk::{Disk, Files, ignore_not_found};
+use crate::disk::{Disk, Files, ignore_not_found, replace_file};
 use crate::identity::{ClusterId, Identity};
 use crate::raft::snapshots;
 use crate::{caps, log};
@@ -101,15 +101,7 @@ impl MemberFile {
     /// Fails if the disk fails. The previous file is then still intact.
     pub async fn save(&self, disk: &Disk) -> io::Result<()> {
         let bytes = self.encode();
-        disk.run(move |files: &dyn Files| {
-            ignore_not_found(files.remove(TEMP_NAME))?;
-            let file = files.create(TEMP_NAME)?;
-            file.write_at(0, &bytes)?;
-            file.sync()?;
-            files.rename(TEMP_NAME, NAME)?;
-            files.sync_dir("")
-        })
-        .await
+        disk.run(move |files| replace_file(files, NAME, TEMP_NAME, &bytes)).await
     }
 
     fn encode(&self) -> Vec<u8> {

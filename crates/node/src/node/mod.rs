@@ -13,6 +13,9 @@
 //! | `member_file` | the file that records the node's identity |
 //! | `spec`, `bootstrap` | validating the parameters of a new cluster, and creating it |
 //! | `join`, `admission` | joining a cluster: the new node's side and the members' side |
+//! | `form`, `replacement` | founding or joining a cluster without an operator; replacing a member that lost its data |
+//! | `candidate` | asking a node who it is |
+//! | `readiness` | whether the node serves, and the reason if it does not |
 //! | `assignment` | reserving and activating a node's membership |
 //! | `member`, `replica` | the components of a running member, and one shard replica |
 //! | `upgrade` | the control leader's check before it raises the cluster version |
@@ -20,21 +23,27 @@
 //! | `watchdog`, `disk_guard` | detecting removal, unreachability, duplicates and disk problems |
 //! | `serving` | the gRPC services, TLS and authorization on the node's port |
 //! | `peer`, `admin` | the node's side of the peer and admin services |
+//! | `monitoring` | the node's reports on itself |
 //! | `failure` | fatal errors |
 
 mod admin;
 mod admission;
 mod assignment;
 mod bootstrap;
+mod candidate;
 mod disk_guard;
 mod environment;
 mod failure;
+mod form;
 mod join;
 mod member;
 mod member_file;
+mod monitoring;
 mod peer;
 pub mod process;
+mod readiness;
 mod rebalancer;
+mod replacement;
 mod replica;
 mod serving;
 pub(crate) mod spec;
@@ -43,7 +52,6 @@ mod watchdog;
 
 use std::future::Future;
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use futures::future::{BoxFuture, FutureExt, ready};
@@ -54,8 +62,10 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use self::failure::Failed;
+use self::form::Forming;
 use self::member::{Member, MemberError};
-use crate::auth::Gate;
+use self::readiness::{Readiness, Stage};
+use crate::auth::{Access, Gate};
 use crate::caps;
 use crate::clock::Monotonic;
 use crate::disk::{Disk, Files, ignore_not_found};
@@ -67,7 +77,7 @@ use crate::raft::snapshots;
 use crate::services::ingress::Ingress;
 use crate::services::topology::{TopologyReceiver, TopologySender};
 use crate::services::{Health, Reports, Subscribers, peer_calls};
-use crate::settings::Settings;
+use crate::settings::{Config, FormingSettings, Settings};
 use crate::tls::NodeTls;
 use crate::transport::Handler;
 
@@ -85,8 +95,8 @@ pub struct Node {
     clients: TopologySender,
     subscribers: Subscribers,
     health: Health,
-    /// The status in `health`, for the readiness probe.
-    is_serving: AtomicBool,
+    readiness: Readiness,
+    forming: Forming,
     tls: NodeTls,
     gate: Gate,
     member: OnceLock<Arc<Member>>,
@@ -106,6 +116,8 @@ pub struct Node {
     /// Notified whenever another member calls this node.
     peer_called: Arc<Notify>,
     reports: Arc<Reports>,
+    /// Every setting with its source, once the process has recorded them.
+    settings_report: OnceLock<Vec<v1::NodeSetting>>,
     /// A random ID that distinguishes this process from others that run with the same node identity.
     process: u64,
     /// Set when an operator drains the node.
@@ -121,7 +133,7 @@ impl Node {
     /// Fails if the disk or its contents are unusable, or the node was removed from its cluster. The message includes a
     /// remedy.
     pub async fn start(settings: Settings, env: Environment) -> Result<Arc<Node>, Failure> {
-        Node::start_boxed(settings, env, NodeTls::default()).await
+        Node::start_with_tls(settings, env, NodeTls::default()).await
     }
 
     /// Like [`start`](Self::start), for a node that [serves](Self::serve) with `tls`. To dial other nodes with it too,
@@ -131,29 +143,42 @@ impl Node {
     ///
     /// Fails in the same cases as [`start`](Self::start).
     pub async fn start_with_tls(settings: Settings, env: Environment, tls: NodeTls) -> Result<Arc<Node>, Failure> {
-        Node::start_boxed(settings, env, tls).await
+        Node::start_with_config(settings.into(), env, tls).await
+    }
+
+    /// Like [`start_with_tls`](Self::start_with_tls), and also follows the settings for forming a cluster.
+    ///
+    /// # Errors
+    ///
+    /// Fails in the same cases as [`start`](Self::start).
+    pub async fn start_with_config(config: Config, env: Environment, tls: NodeTls) -> Result<Arc<Node>, Failure> {
+        Node::start_boxed(config, env, tls).await
     }
 
     /// Boxes the startup. An `async fn` is compiled in each crate that awaits it, together with every task that it
     /// spawns, which here is the whole node.
     #[inline(never)]
-    fn start_boxed(
-        settings: Settings,
-        env: Environment,
-        tls: NodeTls,
-    ) -> BoxFuture<'static, Result<Arc<Node>, Failure>> {
-        Box::pin(Node::open(settings, env, tls))
+    fn start_boxed(config: Config, env: Environment, tls: NodeTls) -> BoxFuture<'static, Result<Arc<Node>, Failure>> {
+        Box::pin(Node::open(config.settings, config.forming, env, tls))
     }
 
-    async fn open(settings: Settings, env: Environment, tls: NodeTls) -> Result<Arc<Node>, Failure> {
+    async fn open(
+        settings: Settings,
+        forming: FormingSettings,
+        env: Environment,
+        tls: NodeTls,
+    ) -> Result<Arc<Node>, Failure> {
         clean_and_sync_directories(&env.disk).await.map_err(|error| error.to_string())?;
         let member_file = MemberFile::load(&env.disk).await.map_err(|error| error.to_string())?;
+        let health = Health::default();
+        let readiness = Readiness::new(health.clone()).await;
         let node = Arc::new_cyclic(|me| Node {
             ingress: Arc::new(Ingress::new(Arc::clone(&env.clock))),
             clients: watch::channel(None).0,
             subscribers: Subscribers::default(),
-            health: Health::default(),
-            is_serving: AtomicBool::new(false),
+            health,
+            readiness,
+            forming: Forming::new(forming),
             gate: serving::gate(me, &tls),
             tls,
             member: OnceLock::new(),
@@ -166,20 +191,20 @@ impl Node {
             started: env.clock.monotonic(),
             peer_called: Arc::default(),
             reports: Arc::default(),
+            settings_report: OnceLock::new(),
             process: env.random.next_u64(),
             drained: watch::channel(false).0,
             me: me.clone(),
             settings,
             env,
         });
-        node.set_serving(false).await;
-        let join = node.settings.join.split(',').filter(|address| !address.is_empty());
-        let join: Vec<String> = join.map(str::to_owned).collect();
+        let join: Vec<String> = node.join_addresses().collect();
         if member_file.as_ref().is_none_or(|member_file| !member_file.began) {
             tokio::spawn(disk_guard::check_unused_disk(node.env.disk.clone()));
         }
         match member_file {
             Some(member_file) if member_file.began => node.become_member(member_file).await?,
+            reservation if node.forming.is_enabled() => _ = node.reservation.send_replace(reservation),
             Some(member_file) if member_file.joined() => {
                 let others = member_file.members.iter().filter(|address| **address != node.settings.advertise);
                 let members = others.cloned().chain(join).collect();
@@ -195,9 +220,16 @@ impl Node {
                     address = node.advertise(),
                     "this node is reserved for a cluster that is not initialized yet"
                 );
+                node.readiness.wait("the node is reserved for a cluster; repeat `quorate cluster init`");
                 node.reservation.send_replace(Some(member_file));
             }
-            None => tracing::info!(address = node.advertise(), "this node is in no cluster yet"),
+            None => {
+                tracing::info!(address = node.advertise(), "this node is in no cluster yet");
+                node.readiness.wait("the node is in no cluster; run `quorate cluster init`, or set initial_members");
+            }
+        }
+        if node.forming.is_enabled() {
+            tokio::spawn(form::run(Arc::clone(&node)));
         }
         Ok(node)
     }
@@ -233,6 +265,7 @@ impl Node {
             let mut reading = member.reading();
             reading.status.cluster_version = member.state().cluster_version;
             reading.status.old_clients = Some(self.subscribers.old_clients());
+            reading.status.false_positives = self.reports.counts().into_iter().collect();
             reading
         });
         Reading { refusals: self.ingress.refusals().counts(), member }
@@ -265,17 +298,12 @@ impl Node {
     ///
     /// Fails if the request is invalid or rejected, or the control group is unavailable.
     pub async fn admit(&self, request: v1::JoinRequest) -> Result<v1::JoinResponse, Status> {
-        admission::admit(self, request).await
+        admission::admit(self, request, &Access::default()).await
     }
 
     /// Returns whether the node is a member, runs its shards and is not stopping.
     pub fn is_serving(&self) -> bool {
-        self.is_serving.load(Ordering::Relaxed)
-    }
-
-    async fn set_serving(&self, is_serving: bool) {
-        self.is_serving.store(is_serving, Ordering::Relaxed);
-        self.health.set_serving(is_serving).await;
+        *self.readiness.watch().borrow() == Stage::Ready
     }
 
     fn fail(&self, why: impl Into<Failure>) {
@@ -285,7 +313,7 @@ impl Node {
     /// Reports the node as not serving and transfers all its leaderships. The node keeps answering calls until
     /// [`shutdown`](Self::shutdown).
     pub async fn transfer_leaderships(&self) {
-        self.set_serving(false).await;
+        self.readiness.advance(Stage::Stopping).await;
         if let Some(member) = self.member() {
             member.prepare_to_stop().await;
         }
@@ -314,6 +342,11 @@ impl Node {
         self.settings.advertise.clone()
     }
 
+    /// Returns the addresses in the `join` setting.
+    fn join_addresses(&self) -> impl Iterator<Item = String> {
+        self.settings.join.split(',').filter(|address| !address.is_empty()).map(str::to_owned)
+    }
+
     /// Returns the node's address, version and cluster assignment.
     pub fn identify(&self) -> v1::IdentifyResponse {
         let mut answer = v1::IdentifyResponse {
@@ -322,6 +355,7 @@ impl Node {
             zone: self.settings.zone.clone(),
             commands_version: self.env.commands_version,
             process: self.process,
+            forming: self.forming.to_wire(),
             ..v1::IdentifyResponse::default()
         };
         let misdirected = *self.misdirected.borrow();
@@ -331,9 +365,13 @@ impl Node {
         if let Some(member_file) = self.member_file() {
             answer.cluster_id = member_file.identity.cluster.0.to_be_bytes().to_vec().into();
             answer.node_id = member_file.identity.node.0;
+            answer.joined = member_file.joined();
             answer.members = member_file.members;
             answer.cluster_name = member_file.cluster_name;
             answer.began = member_file.began;
+        }
+        if let Some(member) = self.member() {
+            answer.nodes = member.state().nodes.values().map(|node| node.to_wire()).collect();
         }
         answer
     }
@@ -346,7 +384,7 @@ impl Node {
         }
     }
 
-    /// Starts the member and its background tasks, and reports the node as serving.
+    /// Starts the member and its background tasks, and reports the node as serving once it can.
     async fn become_member(&self, member_file: MemberFile) -> Result<(), Failure> {
         let identity = member_file.identity;
         let (env, settings, ingress) = (self.env.clone(), self.settings.clone(), Arc::clone(&self.ingress));
@@ -358,7 +396,11 @@ impl Node {
         tokio::spawn(watchdog::detect_duplicate_node(self.me.clone()));
         let _ = self.member.set(member);
         self.reservation.send_replace(None);
-        self.set_serving(true).await;
+        if self.forming.is_enabled() || self.forming.settings.rejoin {
+            tokio::spawn(readiness::await_settled(self.me.clone()));
+        } else {
+            self.readiness.advance(Stage::Ready).await;
+        }
         tokio::spawn(rebalancer::run(self.me.clone()));
         tracing::info!(node = identity.node.0, cluster = %identity.cluster, "this node is a member of a cluster");
         Ok(())
@@ -372,6 +414,10 @@ impl Node {
                 node.peer_called.notify_one();
                 match kind {
                     Kind::Keys => node.keys().answer(body),
+                    Kind::Monitoring => {
+                        let report = crate::services::monitoring::answer(&*node, body);
+                        ready(report.map_err(|error| error.to_string())).boxed()
+                    }
                     _ => peer_calls::answer(&node, &*node.env.clock, kind, body),
                 }
             }

@@ -10,6 +10,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Node;
+use super::admission::admit;
 use super::assignment::AssignError;
 use crate::auth::{Access, Action};
 use crate::identity::ClusterId;
@@ -68,7 +69,8 @@ impl v1::peer_server::Peer for Peers {
         self.members(request.metadata()).await?.fetch_snapshot(request).await
     }
 
-    async fn identify(&self, _: Request<v1::IdentifyRequest>) -> Result<Response<v1::IdentifyResponse>, Status> {
+    async fn identify(&self, request: Request<v1::IdentifyRequest>) -> Result<Response<v1::IdentifyResponse>, Status> {
+        self.node.announced(request.get_ref());
         Ok(Response::new(self.node.identify()))
     }
 
@@ -83,7 +85,7 @@ impl v1::peer_server::Peer for Peers {
     async fn join(&self, request: Request<v1::JoinRequest>) -> Result<Response<v1::JoinResponse>, Status> {
         let (access, request) = (Access::of(request.extensions()), request.into_inner());
         let new_address = (request.node_id == 0).then(|| request.address.clone());
-        let admitted = self.node.admit(request).await?;
+        let admitted = admit(&self.node, request, &access).await?;
         if let Some(address) = new_address {
             access.audit(Action::NodeJoin, &NodeId(admitted.node_id).to_string(), b"", &address);
         }

@@ -45,6 +45,7 @@ pub(super) struct Machine {
     pub(super) version: u32,
     /// The `join` setting.
     pub(super) join: String,
+    pub(super) forming: FormingSettings,
 }
 
 /// A clock that follows tokio's (paused) time.
@@ -67,6 +68,7 @@ impl Machine {
             memory: 1 << 30,
             version: COMMANDS_VERSION,
             join: String::new(),
+            forming: FormingSettings::default(),
         }
     }
 }
@@ -129,9 +131,15 @@ impl Net {
             memory: machine.memory,
             commands_version: machine.version,
         };
-        let node = Node::start(settings, env).await.map_err(|failure| failure.to_string())?;
-        self.nodes.lock().unwrap().insert(machine.address.clone(), node);
+        let config = Config { forming: machine.forming.clone(), ..settings.into() };
+        let node = Node::start_with_config(config, env, NodeTls::default()).await;
+        self.route(&machine.address, node.map_err(|failure| failure.to_string())?);
         Ok(())
+    }
+
+    /// Makes `address` lead to `node`.
+    pub(super) fn route(&self, address: &str, node: Arc<Node>) {
+        self.nodes.lock().unwrap().insert(address.to_owned(), node);
     }
 
     /// Stops the machine's node without transferring its leaderships.
@@ -177,6 +185,10 @@ impl fmt::Debug for DirectTransport {
 impl JoinTransport for Net {
     async fn identify(&self, address: &str) -> Result<v1::IdentifyResponse, String> {
         Ok(self.find(address)?.identify())
+    }
+
+    async fn announce(&self, address: &str, announcement: v1::IdentifyRequest) {
+        self.find(address).into_iter().for_each(|node| node.announced(&announcement));
     }
 
     async fn assign(&self, address: &str, request: v1::AssignRequest) -> Result<(), String> {
@@ -255,6 +267,7 @@ async fn assignment_completes_after_the_caller_disconnects() {
             node_id: 1,
             nodes: vec![machine.address.clone()],
             begin,
+            process: 0,
         };
         assert!(node.assign(request).now_or_never().is_none(), "the call must still be pending when it is dropped");
     };

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `/metrics` | the metrics, in the format that the `Accept` header asks for |
 //! | `/livez`, `/healthz` | 200 while the process runs |
-//! | `/readyz` | 200 while the node's gRPC health status is `SERVING`, otherwise 503 |
+//! | `/readyz` | 200 while the node's gRPC health status is `SERVING`, otherwise 503 with the reason |
 //!
 //! A misbehaving client cannot slow down the node or other scrapers. Connections are few and [limited per
 //! address](PerAddressBudget), and each is closed after [`caps::SCRAPE_TIMEOUT`]. The text is rendered at most once
@@ -29,6 +29,13 @@ use super::per_address::PerAddressBudget;
 use crate::caps;
 use crate::metrics::{Format, to_prometheus};
 use crate::mutex::locked;
+
+/// The answer to `GET /readyz`.
+pub(crate) enum Readiness {
+    Ready,
+    /// Holds the reason.
+    NotReady(String),
+}
 
 /// The metrics page: a function that renders it as OpenMetrics, and the result of its last call.
 struct Page<F> {
@@ -60,20 +67,19 @@ impl<F: Fn() -> String> Page<F> {
         }
     }
 
-    fn answer<B>(&self, request: &Request<B>, is_ready: Option<bool>) -> Response<Full<Bytes>> {
+    fn answer<B>(&self, request: &Request<B>, readiness: Option<Readiness>) -> Response<Full<Bytes>> {
         let plain = |status, text: &'static str| (status, "text/plain", Bytes::from(text));
         let path = if request.method() == Method::GET { request.uri().path() } else { "" };
-        let (status, kind, text) = match (path, is_ready) {
+        let (status, kind, text) = match (path, readiness) {
             ("/metrics", _) => {
                 let accept = request.headers().get_all(ACCEPT).iter().filter_map(|header| header.to_str().ok());
                 let format = Format::negotiate(accept);
                 (StatusCode::OK, format.content_type(), self.text(format))
             }
-            ("/livez" | "/healthz", _) | ("/readyz", Some(true)) => plain(StatusCode::OK, "ok\n"),
-            ("/readyz", Some(false)) => plain(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "not ready: the node is starting, stopping or not a cluster member\n",
-            ),
+            ("/livez" | "/healthz", _) | ("/readyz", Some(Readiness::Ready)) => plain(StatusCode::OK, "ok\n"),
+            ("/readyz", Some(Readiness::NotReady(reason))) => {
+                (StatusCode::SERVICE_UNAVAILABLE, "text/plain; charset=utf-8", format!("not ready: {reason}\n").into())
+            }
             _ => plain(StatusCode::NOT_FOUND, "not found: only GET /metrics, /livez and /readyz are served\n"),
         };
         let mut response = Response::new(Full::new(text));
@@ -90,11 +96,11 @@ pub async fn serve_metrics(listener: TcpListener, render: impl Fn() -> String + 
     serve_metrics_and_probes(listener, render, || None).await;
 }
 
-/// Like [`serve_metrics`], and also answers `GET /readyz` if `is_ready` returns a value.
+/// Like [`serve_metrics`], and also answers `GET /readyz` if `readiness` returns a value.
 pub(crate) async fn serve_metrics_and_probes(
     listener: TcpListener,
     render: impl Fn() -> String + Send + Sync + 'static,
-    is_ready: impl Fn() -> Option<bool> + Clone + Send + 'static,
+    readiness: impl Fn() -> Option<Readiness> + Clone + Send + 'static,
 ) {
     let (page, slots) = (Arc::new(Page::new(render)), PerAddressBudget::new(caps::SCRAPE_CONNECTIONS));
     loop {
@@ -108,10 +114,10 @@ pub(crate) async fn serve_metrics_and_probes(
         };
         // If no slot is available, close the connection at once.
         let Some(slot) = slots.take(from.ip()) else { continue };
-        let (page, is_ready) = (Arc::clone(&page), is_ready.clone());
+        let (page, readiness) = (Arc::clone(&page), readiness.clone());
         tokio::spawn(async move {
             let answer = service_fn(move |request: Request<Incoming>| {
-                ready(Ok::<_, Infallible>(page.answer(&request, is_ready())))
+                ready(Ok::<_, Infallible>(page.answer(&request, readiness())))
             });
             let connection = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(stream), answer);
             // Errors and timeouts are ignored: the scraper can simply retry.

@@ -25,4 +25,4 @@ pub use file_limit::connection_limit;
 pub use grpc::serve;
 pub(crate) use grpc::serve_with;
 pub use metrics_http::serve_metrics;
-pub(crate) use metrics_http::serve_metrics_and_probes;
+pub(crate) use metrics_http::{Readiness, serve_metrics_and_probes};

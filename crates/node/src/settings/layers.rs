@@ -11,7 +11,7 @@ use toml::de::{DeString, DeTable, DeValue};
 use crate::settings::problem::{Problem, Problems, Source, nearest};
 use crate::settings::table::{SETTINGS, Setting, Value, is_loopback};
 use crate::settings::value::Rejection;
-use crate::settings::{Auth, Config, Settings, is_advertisable};
+use crate::settings::{Auth, Config, FormingSettings, Settings, is_advertisable};
 
 /// The raw inputs that settings are loaded from.
 #[derive(Clone, Debug, Default)]
@@ -49,8 +49,8 @@ const TLS_FILES: [&str; 3] = ["tls.ca", "tls.cert", "tls.key"];
 /// Loads and validates the settings from all sources.
 ///
 /// # Errors
-/// Returns every unknown name and invalid value, each with its source. TLS settings are rejected too, because
-/// [`Settings`] cannot hold them: use [`load_with_given`].
+/// Returns every unknown name and invalid value, each with its source. TLS and forming settings are rejected too,
+/// because [`Settings`] cannot hold them: use [`load_with_given`].
 ///
 /// ```
 /// use quorate_node::settings::{Sources, load};
@@ -61,7 +61,9 @@ const TLS_FILES: [&str; 3] = ["tls.ca", "tls.cert", "tls.key"];
 pub fn load(sources: &Sources) -> Result<Settings, Problems> {
     let (config, given) = load_with_given(sources)?;
     // Dropping the certificates would start a plaintext node that its operator believes to be protected.
-    match given.into_iter().find(|given| TLS_FILES.contains(&given.name)) {
+    let forms = config.forming != FormingSettings::default();
+    let is_dropped = |name| TLS_FILES.contains(&name) || (forms && ["initial_members", "rejoin"].contains(&name));
+    match given.into_iter().find(|given| is_dropped(given.name)) {
         Some(Given { name, source, .. }) => {
             Err(Problems(vec![Problem { source, message: format!("{name} is not supported by this program") }]))
         }
@@ -280,6 +282,7 @@ impl Layers<'_> {
         }
         self.security();
         self.addresses();
+        self.forming();
         let raft = &self.config.settings.raft;
         let (heartbeat, least, most) =
             (raft.heartbeat.as_millis(), raft.election_min.as_millis(), raft.election_max.as_millis());
@@ -296,6 +299,16 @@ impl Layers<'_> {
                 source,
                 format!("raft.election_max_ms ({most}) must be more than raft.election_min_ms ({least})"),
             );
+        }
+    }
+
+    fn forming(&mut self) {
+        let is_invalid = |name: &&str| self.from.contains_key(name) && !self.values.contains_key(name);
+        let Config { settings, forming, .. } = &self.config;
+        if !["initial_members", "join"].iter().any(is_invalid)
+            && let Err(problem) = forming.validate(&settings.advertise, &settings.join)
+        {
+            self.problem(self.source(&[problem.setting()]), problem.to_string());
         }
     }
 

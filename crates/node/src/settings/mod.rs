@@ -8,6 +8,7 @@
 //! - Unknown names are rejected. All problems are reported at once, each with its source.
 //! - This module reads no files or environment variables: the caller passes in [`Sources`].
 
+mod forming;
 mod layers;
 mod problem;
 mod security;
@@ -20,6 +21,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub use forming::FormingSettings;
 pub use layers::{Given, Sources, load, load_with_given};
 pub use problem::{Problem, Problems, Source};
 pub use security::{Auth, SecuritySettings, TlsFiles};
@@ -34,14 +36,24 @@ pub struct Config {
     pub settings: Settings,
     /// The settings for TLS and authentication.
     pub security: SecuritySettings,
+    /// The settings for forming and rejoining a cluster without an operator.
+    pub forming: FormingSettings,
     /// Whether the sampled log of denials includes the key.
     pub log_denied_keys: bool,
+    /// The settings that were given, with their sources, for diagnostics. The caller of [`load_with_given`] sets this.
+    pub given: Vec<Given>,
 }
 
 impl From<Settings> for Config {
     /// Adds the defaults, which include no TLS.
     fn from(settings: Settings) -> Config {
-        Config { settings, security: SecuritySettings::default(), log_denied_keys: false }
+        Config {
+            settings,
+            security: SecuritySettings::default(),
+            forming: FormingSettings::default(),
+            log_denied_keys: false,
+            given: Vec::new(),
+        }
     }
 }
 
@@ -57,7 +69,7 @@ pub struct Settings {
     /// The node's zone, or empty for none. A shard's replicas are spread over zones.
     pub zone: String,
     /// Comma-separated `host:port` addresses of the members of a cluster to join, used if the node is in no cluster. If
-    /// empty, the node waits for `quorate cluster init`.
+    /// empty, and there are no [initial members](FormingSettings), the node waits for `quorate cluster init`.
     pub join: String,
     /// Whether to allow non-loopback addresses without certificates.
     pub insecure: bool,

@@ -80,11 +80,46 @@ pub const SETTINGS: &[Setting] = &[
         set: |config, value| config.settings.zone = value.text(),
     },
     Setting {
+        name: "initial_members",
+        kind: Kind::Text("hosts and ports, such as node-1.example.com:7600,node-2.example.com:7600", are_advertisable),
+        default: "",
+        meaning: "The advertised addresses of the nodes that form a new cluster once all of them run. A node that is \
+            not listed, or that finds the cluster running, joins it. Give every node the same list.",
+        set: |config, value| {
+            config.forming.initial_members = value.text().split_terminator(',').map(str::to_owned).collect()
+        },
+    },
+    Setting {
+        name: "initial_shards",
+        kind: Kind::Whole(1, crate::caps::SHARDS as u64),
+        default: "",
+        meaning: "The number of shards of the cluster that `initial_members` form. Defaults to one per initial member, \
+            and at least 3. Ignored once the cluster exists.",
+        set: |config, value| config.forming.initial_shards = value.whole() as u32,
+    },
+    Setting {
+        name: "initial_replicas",
+        kind: Kind::Whole(1, 5),
+        default: "",
+        meaning: "The number of replicas per shard of that cluster: 1, 3 or 5. Defaults to 3, or fewer until there are \
+            enough nodes. Ignored once the cluster exists.",
+        set: |config, value| config.forming.initial_replicas = value.whole() as u32,
+    },
+    Setting {
+        name: "rejoin",
+        kind: Kind::Bool,
+        default: "false",
+        meaning: "Let a node with an empty data directory replace the member that had its address, under a new ID, if \
+            each of that member's groups has a majority without it. Needs `initial_members` or `join`.",
+        set: |config, value| config.forming.rejoin = value.bool(),
+    },
+    Setting {
         name: "join",
         kind: Kind::Text("hosts and ports, such as node-1.example.com:7600,node-2.example.com:7600", are_advertisable),
         default: "",
         meaning: "Members of a running cluster to join. A node with an empty data directory joins through them and \
-            gets a new ID. Ignored once the node is a member.",
+            gets a new ID. Ignored once the node is a member. With `initial_members`, these nodes too must answer \
+            before a cluster is formed.",
         set: |config, value| config.settings.join = value.text(),
     },
     Setting {

@@ -370,3 +370,27 @@ fn queue_must_hold_a_full_frame() {
     assert_eq!(queue(quorate_core::caps::COMMANDS_PER_FRAME).unwrap().checks.queue, 1_024);
     assert!(queue(quorate_core::caps::COMMANDS_PER_FRAME - 1).is_err());
 }
+
+#[test]
+fn forming_settings_are_read_and_checked_against_each_other() {
+    let file = "data_dir = 'd'\ninitial_members = ['a:1', 'b:1', 'c:1']\ninitial_shards = 6\ninitial_replicas = 3";
+    let forming = load_with_given(&sources(file, &[("QUORATE_REJOIN", "true")], &[])).unwrap().0.forming;
+    assert_eq!(forming.initial_members, ["a:1", "b:1", "c:1"]);
+    assert_eq!((forming.initial_shards, forming.initial_replicas, forming.rejoin), (6, 3, true));
+    assert_eq!(load(&sources("data_dir = 'd'", &[("QUORATE_INITIAL_MEMBERS", "")], &[])), Ok(Settings::in_dir("d")));
+    let many = (1..=65).map(|port| format!("a:{port}")).collect::<Vec<_>>().join(",");
+    let cases: [(&[(&'static str, &str)], &str); 8] = [
+        (&[("initial_members", "a:1,A:1")], "twice; name each node once"),
+        (&[("initial_members", &many)], "lists 65 nodes, but a cluster has at most 64"),
+        (&[("initial_members", "LocalHost:1"), ("advertise", "localhost:1")], "spell both the same"),
+        (&[("initial_members", "a:1,b:1"), ("initial_replicas", "2")], "it must be 1, 3 or 5"),
+        (&[("initial_members", "a:1,b:1"), ("initial_replicas", "3")], "lists only 2"),
+        (&[("initial_members", "a:0"), ("rejoin", "true")], "initial_members cannot be"),
+        (&[("initial_shards", "3")], "--initial-shards: initial_shards has no effect without initial_members"),
+        (&[("rejoin", "true")], "set initial_members or join"),
+    ];
+    for (flags, expected) in cases {
+        let message = problems("data_dir = 'd'", &[], flags);
+        assert!(message.contains(expected) && message.lines().count() == 1, "{message}");
+    }
+}

@@ -82,7 +82,7 @@ impl Setting {
     /// Returns whether the setting holds several values, which the file may give as an array and the command line as a
     /// repeated flag.
     pub fn is_list(&self) -> bool {
-        self.name == "join"
+        matches!(self.name, "join" | "initial_members")
     }
 
     /// Returns the number that `text` amounts to, and the setting's unit if `text` had to be converted to it.

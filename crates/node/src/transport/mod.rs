@@ -147,6 +147,10 @@ pub trait JoinTransport: Send + Sync + fmt::Debug {
     /// Fails if the node does not respond. The message includes the address.
     async fn identify(&self, address: &str) -> Result<v1::IdentifyResponse, String>;
 
+    /// Tells the node at `address` that a cluster exists. Failures are ignored, because the caller repeats the call.
+    /// The default sends nothing.
+    async fn announce(&self, _address: &str, _announcement: v1::IdentifyRequest) {}
+
     /// Assigns a cluster and a node ID to the node at `address`. Idempotent.
     ///
     /// # Errors

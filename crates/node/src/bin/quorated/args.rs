@@ -6,7 +6,7 @@ use quorate_node::control::COMMANDS_VERSION;
 use quorate_node::settings::{Kind, SETTINGS, Setting};
 
 use crate::parent::PARENT;
-use crate::{dev, dump, restore, salvage};
+use crate::{dev, dump, healthcheck, manuals, restore, salvage};
 
 /// The flag that validates the settings instead of running a node.
 pub(crate) const CHECK_CONFIG: &str = "check-config";
@@ -31,6 +31,11 @@ pub(crate) fn command() -> Command {
     let salvage = salvage::SalvageArgs::augment_args(Command::new("salvage"))
         .about("Write a backup from a stopped node's data: the last resort after a majority is permanently lost");
     let log = Command::new("log").about("Inspect a stopped node's log").subcommand(dump).arg_required_else_help(true);
+    let healthcheck = healthcheck::HealthcheckArgs::augment_args(Command::new("healthcheck"))
+        .about("Exit with 0 if the node on this machine is ready, and otherwise print why and exit with 1");
+    let completions =
+        manuals::CompletionsArgs::augment_args(Command::new("completions")).about("Print a shell's completion script");
+    let man = manuals::ManArgs::augment_args(Command::new("man")).about("Write the manual pages into a directory");
     let parent = Arg::new(PARENT).long(PARENT).hide(true).value_parser(clap::value_parser!(i32));
     let config = Arg::new("config")
         .long("config")
@@ -57,6 +62,7 @@ pub(crate) fn command() -> Command {
         .subcommand(restore)
         .subcommand(salvage)
         .subcommand(log)
+        .subcommands([healthcheck, completions, man])
 }
 
 /// Returns the name and value of each setting that was passed as a flag.

@@ -25,6 +25,7 @@ pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
         report_valid(&config.settings, &given);
         return Ok(());
     }
+    config.given = given;
     config.settings.data_dir = owner::enter(&config.settings.data_dir)?;
     if let Some(parent) = matches.get_one::<i32>(PARENT) {
         // This must come after `owner::enter`, because changing the user clears the parent-death signal.
@@ -63,7 +64,8 @@ fn read_settings(matches: &ArgMatches) -> Result<(Config, Vec<Given>), Failure> 
         .map_err(Failure::usage)
 }
 
-fn read_file(path: &Path) -> Result<String, Failure> {
+/// Reads a settings file.
+pub(crate) fn read_file(path: &Path) -> Result<String, Failure> {
     let name = path.display();
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(caps::SETTINGS_BYTES + 1).read_to_end(&mut bytes));

@@ -9,6 +9,8 @@ mod confirm;
 mod daemon;
 mod dev;
 mod dump;
+mod healthcheck;
+mod manuals;
 mod owner;
 mod parent;
 mod probe;
@@ -49,6 +51,9 @@ fn main() -> ExitCode {
         Some(("dev", matches)) => dev::run(matches),
         Some(("restore", matches)) => restore::run(matches),
         Some(("salvage", matches)) => salvage::run(matches),
+        Some(("healthcheck", matches)) => healthcheck::run(matches),
+        Some(("completions", matches)) => manuals::completions(matches),
+        Some(("man", matches)) => manuals::man(matches),
         Some(("log", matches)) => match matches.subcommand() {
             Some(("dump", matches)) => dump::run(matches),
             _ => Err(Failure::usage("log: missing subcommand; see `quorated log --help`")),

@@ -10,6 +10,7 @@
 
 mod certificates;
 mod logging;
+mod notify;
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -24,6 +25,7 @@ use self::logging::ShutdownFilter;
 use super::Node;
 use super::environment::Environment;
 use super::failure::Failure;
+use super::readiness::Stage;
 use crate::clock::Wall;
 use crate::raft::runtime::align_timers;
 use crate::settings::{Config, Settings};
@@ -89,7 +91,7 @@ async fn serve(
     customize: Customize<'_>,
     log_filter: &ShutdownFilter,
 ) -> Result<(), Failure> {
-    let settings = config.settings;
+    let settings = &config.settings;
     let listen = |kind| signal(kind).map_err(|error| format!("cannot listen for signals: {error}"));
     let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
     if let Some(files) = &config.security.tls {
@@ -103,7 +105,7 @@ async fn serve(
         }
     };
     let mut stop_signal = std::pin::pin!(stop_signal);
-    let connection_limit = server::connection_limit(&settings)?;
+    let connection_limit = server::connection_limit(settings)?;
     let listener = listen_on("listen", settings.listen).await.map_err(|error| error.to_string())?;
     let metrics_listener = match settings.metrics.listen {
         Some(address) => Some(listen_on("metrics.listen", address).await.map_err(|error| error.to_string())?),
@@ -121,10 +123,10 @@ async fn serve(
         supported_cluster_version = env.commands_version,
         "starting"
     );
-    memory::warn_of_shortfall(&settings, env.memory);
+    memory::warn_of_shortfall(settings, env.memory);
     tokio::spawn(memory::release_freed());
     let node = tokio::select! {
-        node = Node::start_with_tls(settings, env, tls) => node?,
+        node = Node::start_with_config(config.clone(), env, tls) => node?,
         // Startup can wait indefinitely for free disk space. No request has been answered yet, so it is safe to
         // abandon.
         () = &mut stop_signal => {
@@ -133,6 +135,7 @@ async fn serve(
         }
     };
     node.ingress().log_denied_keys(config.log_denied_keys);
+    node.record_settings(&config.given);
     let _ = metrics_node.set(Arc::downgrade(&node));
     let (stop, stopped) = oneshot::channel::<()>();
     let stopped = async move {
@@ -140,6 +143,7 @@ async fn serve(
         let _ = stopped.await;
     };
     let mut server_task = tokio::spawn(node.serve(listener, connection_limit, stopped));
+    tokio::spawn(notify::report_stages(node.readiness.watch()));
     let failed = tokio::select! {
         () = &mut stop_signal => None,
         () = node.drained() => None,
@@ -177,11 +181,15 @@ fn spawn_metrics(listener: TcpListener, began: Wall, node: Arc<OnceLock<Weak<Nod
     let node = move || node.get().and_then(Weak::upgrade);
     let for_probes = node.clone();
     let render = move || match node() {
-        Some(node) => metrics::text_with(began, Some(&node.reading()), &node.security_reading()),
+        Some(node) => node.metrics_page(began),
         None => metrics::text(began, None),
     };
-    let is_ready = move || Some(for_probes().is_some_and(|node| node.is_serving()));
-    tokio::spawn(server::serve_metrics_and_probes(listener, render, is_ready));
+    let readiness =
+        move || match for_probes().map_or_else(Stage::starting, |node| node.readiness.watch().borrow().clone()) {
+            Stage::Ready => Some(server::Readiness::Ready),
+            other => Some(server::Readiness::NotReady(other.to_string())),
+        };
+    tokio::spawn(server::serve_metrics_and_probes(listener, render, readiness));
 }
 
 /// Binds `address`. `setting` names the setting that it came from, for error messages.

@@ -30,7 +30,7 @@ pub(super) fn attach(cluster: &impl Cluster, command: ControlCommand, entry: &Au
 }
 
 /// Like [`commit_command`], together with the command's audit entry.
-pub(super) async fn commit_audited(
+pub(crate) async fn commit_audited(
     cluster: &impl Cluster,
     command: ControlCommand,
     entry: &AuditEntry,
@@ -43,7 +43,7 @@ pub(super) async fn commit_audited(
 }
 
 /// Records an action that is not a control command. Waits at most [`caps::AUDIT_COMMIT_TIMEOUT`].
-pub(super) async fn record(cluster: &impl Cluster, entry: AuditEntry) {
+pub(crate) async fn record(cluster: &impl Cluster, entry: AuditEntry) {
     log_entry(&entry);
     if !append(cluster, &[entry], caps::AUDIT_COMMIT_TIMEOUT).await {
         tracing::warn!("the last audit entry may be only in this log, because the control group did not confirm it");

@@ -187,7 +187,7 @@ pub(crate) struct QuorumLoss {
     group: GroupId,
 }
 
-pub(super) fn group_name(group: GroupId) -> String {
+pub(crate) fn group_name(group: GroupId) -> String {
     group.shard().map_or("the control group".to_owned(), |shard| format!("shard {}", shard.0))
 }
 

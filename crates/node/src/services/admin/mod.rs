@@ -4,7 +4,7 @@
 //! Any node accepts these calls. Changes are forwarded to the control group's leader. Calls to other nodes have a
 //! timeout, and responses name the nodes that were unreachable.
 
-mod audit;
+pub(crate) mod audit;
 pub(crate) mod change;
 mod cluster;
 mod history;

@@ -23,6 +23,10 @@ impl JoinTransport for TonicJoinTransport {
         TlsJoinTransport::default().identify(address).await
     }
 
+    async fn announce(&self, address: &str, announcement: v1::IdentifyRequest) {
+        TlsJoinTransport::default().announce(address, announcement).await;
+    }
+
     async fn assign(&self, address: &str, request: v1::AssignRequest) -> Result<(), String> {
         TlsJoinTransport::default().assign(address, request).await
     }
@@ -41,7 +45,7 @@ pub struct TlsJoinTransport(NodeTls);
 #[non_exhaustive]
 pub enum Probe {
     /// A node identified itself.
-    Identified(v1::IdentifyResponse),
+    Identified(Box<v1::IdentifyResponse>),
     /// A process runs there, but it and the caller do not accept each other's credentials. Holds the reason.
     Refused(String),
     /// Nothing responded.
@@ -56,15 +60,19 @@ impl TlsJoinTransport {
 
     /// Like [`JoinTransport::identify`], but tells a refusal from the absence of a node.
     pub async fn probe(&self, address: &str) -> Probe {
-        match self.call_identify(address).await {
-            Ok(response) => Probe::Identified(response),
+        match self.call_identify(address, v1::IdentifyRequest::default()).await {
+            Ok(response) => Probe::Identified(Box::new(response)),
             Err(error) if error.is_refusal() => Probe::Refused(error.to_string()),
             Err(_) => Probe::Silent,
         }
     }
 
-    async fn call_identify(&self, address: &str) -> Result<v1::IdentifyResponse, RpcError> {
-        let identify = |mut peer: PeerClient<Channel>| async move { peer.identify(v1::IdentifyRequest {}).await };
+    async fn call_identify(
+        &self,
+        address: &str,
+        request: v1::IdentifyRequest,
+    ) -> Result<v1::IdentifyResponse, RpcError> {
+        let identify = |mut peer: PeerClient<Channel>| async move { peer.identify(request).await };
         call(&self.0, address, caps::JOIN_TIMEOUT, identify).await
     }
 }
@@ -72,7 +80,13 @@ impl TlsJoinTransport {
 #[async_trait]
 impl JoinTransport for TlsJoinTransport {
     async fn identify(&self, address: &str) -> Result<v1::IdentifyResponse, String> {
-        self.call_identify(address).await.map_err(|error| error.to_string())
+        self.call_identify(address, v1::IdentifyRequest::default()).await.map_err(|error| error.to_string())
+    }
+
+    async fn announce(&self, address: &str, announcement: v1::IdentifyRequest) {
+        if let Err(error) = self.call_identify(address, announcement).await {
+            tracing::debug!(%error, "cannot announce the cluster");
+        }
     }
 
     async fn assign(&self, address: &str, request: v1::AssignRequest) -> Result<(), String> {

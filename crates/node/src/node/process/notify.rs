@@ -1,0 +1,26 @@
+//! Reports the node's stage to systemd, if it runs as a service of `Type=notify`.
+//!
+//! The service counts as started once the node listens, even if it waits for other nodes. Otherwise starting the first
+//! node of a cluster would block until the operator had started the rest.
+
+use sd_notify::NotifyState;
+use tokio::sync::watch;
+
+use crate::node::readiness::Stage;
+
+/// Reports that the node has started, and then each of its `stages` as the status text.
+pub(super) async fn report_stages(mut stages: watch::Receiver<Stage>) {
+    let mut event = Some(NotifyState::Ready);
+    loop {
+        let stage = stages.borrow_and_update().clone();
+        let text = stage.to_string();
+        let stopping = (stage == Stage::Stopping).then_some(NotifyState::Stopping);
+        let states: Vec<_> = event.take().into_iter().chain(stopping).chain([NotifyState::Status(&text)]).collect();
+        if let Err(error) = sd_notify::notify(&states) {
+            return tracing::warn!(%error, "cannot notify the service manager; check NOTIFY_SOCKET");
+        }
+        if stages.changed().await.is_err() {
+            return;
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! Tracks whether the node is ready to serve and, while it is not, the reason. The readiness probe, the gRPC health
+//! service and the service manager all show this one value.
+//!
+//! ```text
+//!  Waiting(reason) ─► Ready ─► Stopping
+//! ```
+//!
+//! Readiness never depends on a quorum, and never goes back: a probe must not take a node out of service because other
+//! nodes are down.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::sync::{Mutex, Weak};
+
+use quorate_core::NodeId;
+use quorate_core::text::escape;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::Node;
+use crate::caps;
+use crate::control::ControlState;
+use crate::mutex::locked;
+use crate::services::Health;
+
+/// The stage of a node's life.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Stage {
+    /// The node does not serve yet, for this reason.
+    Waiting(String),
+    Ready,
+    Stopping,
+}
+
+impl Stage {
+    /// Returns the stage of a node that is reading its data directory.
+    pub(super) fn starting() -> Stage {
+        Stage::Waiting("the node is starting".to_owned())
+    }
+}
+
+impl fmt::Display for Stage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Stage::Waiting(reason) => reason,
+            Stage::Ready => "the node is serving",
+            Stage::Stopping => "the node is stopping",
+        })
+    }
+}
+
+/// A node's current [`Stage`].
+pub(super) struct Readiness {
+    stage: watch::Sender<Stage>,
+    /// Locked during an update, so that the health service ends at the newest stage.
+    health: tokio::sync::Mutex<Health>,
+    /// The reasons that were logged within [`caps::WAIT_LOG_INTERVAL`], oldest first.
+    logged: Mutex<VecDeque<(Instant, String)>>,
+}
+
+impl Readiness {
+    /// Creates the readiness of a starting node, which reports to `health`.
+    pub(super) async fn new(health: Health) -> Readiness {
+        health.set_serving(false).await;
+        Readiness { stage: watch::channel(Stage::starting()).0, health: health.into(), logged: Mutex::default() }
+    }
+
+    /// Subscribes to the stage.
+    pub(super) fn watch(&self) -> watch::Receiver<Stage> {
+        self.stage.subscribe()
+    }
+
+    /// Moves on to `next`, unless the node is stopping.
+    pub(super) async fn advance(&self, next: Stage) {
+        let health = self.health.lock().await;
+        if *self.stage.borrow() != Stage::Stopping {
+            let is_ready = next == Stage::Ready;
+            self.stage.send_replace(next);
+            health.set_serving(is_ready).await;
+        }
+    }
+
+    /// Records why a waiting node waits. Returns whether the caller should log `reason`: each is logged once per
+    /// interval, even if several alternate.
+    pub(super) fn wait(&self, reason: &str) -> bool {
+        let next = Stage::Waiting(escape::line(reason).into_owned());
+        self.stage.send_if_modified(|stage| {
+            let is_new = matches!(stage, Stage::Waiting(_)) && *stage != next;
+            if is_new {
+                *stage = next;
+            }
+            is_new
+        });
+        let mut logged = locked(&self.logged);
+        logged.retain(|(at, _)| at.elapsed() < caps::WAIT_LOG_INTERVAL);
+        let is_due = logged.len() < caps::WAIT_LOG_LINES && logged.iter().all(|(_, text)| text != reason);
+        if is_due {
+            logged.push_back((Instant::now(), reason.to_owned()));
+        }
+        is_due
+    }
+}
+
+/// The reason why a member is not ready yet.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum Unsettled {
+    #[error("waiting for the cluster's state, which needs a majority of the members")]
+    NoState,
+    #[error("taking over the replicas of {0}, which had this address; `quorate cluster health` shows what remains")]
+    Replacing(NodeId),
+}
+
+fn ensure_settled(me: NodeId, state: &ControlState) -> Result<(), Unsettled> {
+    let own = state.nodes.get(&me).ok_or(Unsettled::NoState)?;
+    let former = state.nodes.values().find(|other| other.id < me && other.address == own.address);
+    former.map_or(Ok(()), |former| Err(Unsettled::Replacing(former.id)))
+}
+
+/// Marks a member as ready once it has the control state and has replaced its former self. An orchestrator that stopped
+/// the next node before then could cost a group its majority.
+pub(super) async fn await_settled(node: Weak<Node>) {
+    let Some(member) = node.upgrade().and_then(|node| node.member()) else { return };
+    let (me, mut states) = (member.identity().node, member.watch_state());
+    drop(member);
+    while let Some(node) = node.upgrade() {
+        let settled = ensure_settled(me, &states.borrow_and_update());
+        let Err(reason) = settled.map_err(|reason| reason.to_string()) else {
+            return node.readiness.advance(Stage::Ready).await;
+        };
+        if node.readiness.wait(&reason) {
+            tracing::info!(node = me.0, "{reason}");
+        }
+        drop(node);
+        if let Ok(Err(_)) = tokio::time::timeout(caps::WAIT_LOG_INTERVAL, states.changed()).await {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::control::ControlCommand;
+    use crate::control::state::tests::sample_state;
+
+    #[tokio::test(start_paused = true)]
+    async fn alternating_and_ever_new_reasons_do_not_flood_the_log() {
+        let readiness = Readiness::new(Health::default()).await;
+        assert_eq!(["a", "b", "a", "b"].map(|reason| readiness.wait(reason)), [true, true, false, false]);
+        let logged = (0..1_000).filter(|number| readiness.wait(&format!("attempt\n{number}"))).count();
+        assert_eq!(logged + 2, caps::WAIT_LOG_LINES);
+        assert_eq!(readiness.watch().borrow().to_string(), "attempt\\n999");
+        tokio::time::advance(caps::WAIT_LOG_INTERVAL).await;
+        assert!(readiness.wait("a"));
+    }
+
+    #[tokio::test]
+    async fn stage_never_goes_back() {
+        let readiness = Readiness::new(Health::default()).await;
+        readiness.advance(Stage::Ready).await;
+        readiness.wait("late");
+        assert_eq!(*readiness.watch().borrow(), Stage::Ready);
+        readiness.advance(Stage::Stopping).await;
+        readiness.advance(Stage::Ready).await;
+        assert_eq!(*readiness.watch().borrow(), Stage::Stopping);
+    }
+
+    #[test]
+    fn replacement_is_unsettled_while_its_former_self_is_listed() {
+        let mut state = sample_state();
+        assert_eq!(ensure_settled(NodeId(4), &state), Err(Unsettled::NoState));
+        let address = state.nodes[&NodeId(3)].address.clone();
+        state.apply(ControlCommand::RemoveNode { node: NodeId(3), heir: None, undo: false });
+        state.apply(ControlCommand::AddNode { address, zone: String::new() });
+        assert_eq!(ensure_settled(NodeId(4), &state), Err(Unsettled::Replacing(NodeId(3))));
+        state.nodes.remove(&NodeId(3));
+        assert_eq!(ensure_settled(NodeId(4), &state), Ok(()));
+    }
+}
