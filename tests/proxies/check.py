@@ -62,6 +62,7 @@ def gateways_wait_for_the_cluster(deployment: Deployment) -> None:
     deployment.start_cluster()
     for port in deployment.http_ports:
         wait_for_status(port, "/healthcheck", 200)
+    expect("exit codes of the proxies", [proxy.poll() for proxy in deployment.proxies], [None, None])
     for port in deployment.proxy_ports:
         wait_for_status(port, "/", 200)
 
@@ -73,7 +74,15 @@ def two_gateways_grant_exactly_the_limit(deployment: Deployment) -> None:
 def callers_cannot_evade_a_limit(deployment: Deployment) -> None:
     port = deployment.proxy_ports[0]
     expect("logins", [send(port, "POST", "/login").status for _ in range(LOGIN_LIMIT)], [200] * LOGIN_LIMIT)
-    for path in ["/login", "//login", "/health/../login", "/%6Cogin", "/LOGIN", "/login/", "/login?policy=per-address"]:
+    for path in [
+        "/login",
+        "//login",
+        "/health/../login",
+        "/%6Cogin",
+        "/LOGIN",
+        "/login/",
+        "/login?policy=site-address",
+    ]:
         expect_denial(path, send(port, "POST", path), LOGIN_WINDOW_SECONDS)
     forged = {
         "X-Forwarded-For": "203.0.113.7",

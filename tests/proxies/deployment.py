@@ -5,6 +5,7 @@ import http.client
 import json
 import os
 import re
+import shlex
 import signal
 import subprocess
 import threading
@@ -19,10 +20,13 @@ HOST = "127.0.0.1"
 SHIPPED = Path(__file__).resolve().parents[2] / "deploy" / "proxies"
 TIMEOUT_SECONDS = 60
 
+# Under root, nginx would switch its workers to a group that not every system has.
+NGINX_USER = "-g 'user root;'" if os.geteuid() == 0 else ""
+
 # Each proxy's command, which runs in a directory with a copy of its configuration.
 COMMANDS = {
     "envoy": "envoy -c envoy.yaml --concurrency 1 --disable-hot-restart --log-level warn",
-    "nginx": "nginx -p . -e stderr -c nginx.conf",
+    "nginx": f"nginx -p . -e stderr -c nginx.conf {NGINX_USER}",
     "traefik": "traefik --configFile traefik.yaml",
     "caddy": "caddy run --config Caddyfile",
 }
@@ -97,6 +101,7 @@ class Deployment:
         self.debug_ports, self.proxy_ports = (port + 7, port + 8), (port + 9, port + 10)
         self.nodes: dict[str, subprocess.Popen[bytes]] = {}
         self.gateways: list[subprocess.Popen[bytes]] = []
+        self.proxies: list[subprocess.Popen[bytes]] = []
         # Nothing of the user's own setup may reach these processes.
         self.environment = {"PATH": os.environ["PATH"], "HOME": str(directory)}
         self.endpoints = ",".join(self.node_addresses)
@@ -173,13 +178,13 @@ class Deployment:
                 "8080": str(self.http_ports[number]),
                 "8081": str(self.grpc_ports[number]),
                 "3000": str(self.application.server_port),
-                "timeout: 1s": "timeout: 30s",
+                "timeout: 2s": "timeout: 30s",
             }
             name = f"{proxy}-{number}"
             (self.directory / name).mkdir()
             for shipped in filter(Path.is_file, SHIPPED.iterdir()):
                 (self.directory / name / shipped.name).write_text(replace_words(shipped.read_text(), changes))
-            self.spawn(name, COMMANDS[proxy].split(), {})
+            self.proxies.append(self.spawn(name, shlex.split(COMMANDS[proxy]), {}))
 
     def log_tails(self) -> Iterator[str]:
         for log in sorted(self.directory.glob("*.log")):

@@ -13,7 +13,7 @@ pub(crate) const REQUESTS: usize = 16_384;
 /// The connections of the debug listener, and of the Prometheus listener.
 pub(crate) const DEBUG_CONNECTIONS: usize = 64;
 /// The default number of connections of the HTTP listener, and of the gRPC listener.
-pub(crate) const CONNECTIONS: u32 = 10_000;
+pub(crate) const CONNECTIONS: u32 = 8192;
 /// The open files that are kept for the cluster, the configuration and the debug listeners.
 pub(crate) const RESERVED_FILES: u64 = 384;
 /// The connections that the kernel queues until they are accepted.
@@ -41,7 +41,7 @@ pub(crate) const HEALTHCHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time after which the gateway first says why it has not reached the cluster.
 pub(crate) const CONNECT_REPORT_DELAY: Duration = Duration::from_secs(1);
 /// The time between further such reports.
-pub(crate) const CONNECT_REPORT_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) const CONNECT_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The time that the clients get at exit to return their leases.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The shortest time between two log lines about the same kind of failed request.

@@ -1,33 +1,25 @@
 //! The wait for a cluster that is not up yet.
 
 use quorate_client::{Client, ClientBuilder, ErrorKind};
-use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::caps;
 
-/// How far the gateway's own client has come.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Contact {
-    Waiting,
-    /// The cluster is up and verified, but does not know the gateway.
-    Unauthenticated,
-    Connected,
-}
-
-/// Waits until `client` has the topology, and publishes the progress. `builder` is the one that built `client`.
-pub(crate) async fn wait_for_cluster(client: Client, builder: ClientBuilder, contact: watch::Sender<Contact>) {
+/// Waits until `client` has the topology, and logs why it has none. `builder` is the one that built `client`.
+///
+/// If the cluster demands credentials while `is_optional` holds, closes the client and returns.
+pub(crate) async fn wait_for_cluster(client: &Client, builder: &ClientBuilder, is_optional: impl Fn() -> bool) {
     let connected = async {
         while client.topology().shards.is_empty() {
-            sleep(caps::HEALTH_INTERVAL / 5).await;
+            sleep(caps::HEALTH_INTERVAL).await;
         }
     };
     // A lazy client does not tell why it has no topology, so a second one finds out.
-    let report = async {
+    let not_needed = async {
         loop {
             if let Err(error) = builder.clone().connect_timeout(caps::CONNECT_REPORT_DELAY).connect().await {
-                if error.kind() == ErrorKind::Forbidden && is_unauthenticated(&builder).await {
-                    contact.send_replace(Contact::Unauthenticated);
+                if error.kind() == ErrorKind::Forbidden && is_optional() && is_unauthenticated(builder).await {
+                    return;
                 }
                 tracing::warn!("waiting for the cluster: {error}");
             }
@@ -35,15 +27,19 @@ pub(crate) async fn wait_for_cluster(client: Client, builder: ClientBuilder, con
         }
     };
     tokio::select! {
-        () = connected => {}
-        () = report => {}
+        () = connected => {
+            let topology = client.topology();
+            tracing::info!(cluster = topology.cluster_name, nodes = topology.nodes.len(), "connected to the cluster");
+        }
+        () = not_needed => {
+            tracing::warn!("the cluster requires authentication and the gateway has no credentials, so only /v1 works");
+            // Its retries would count as failed authentications on the nodes.
+            client.clone().close().await;
+        }
     }
-    let topology = client.topology();
-    tracing::info!(cluster = topology.cluster_name, nodes = topology.nodes.len(), "connected to the cluster");
-    contact.send_replace(Contact::Connected);
 }
 
-/// Tells missing or invalid credentials from a failed TLS handshake, which a client reports in the same way.
+/// Tells missing credentials from a failed TLS handshake, which a client reports in the same way.
 async fn is_unauthenticated(builder: &ClientBuilder) -> bool {
     let Ok(limits) = builder.limits() else { return false };
     limits.authenticate().await.is_err_and(|error| error.kind() == ErrorKind::Unauthenticated)

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::caps;
-use crate::connect::{Contact, wait_for_cluster};
+use crate::connect::wait_for_cluster;
 use crate::envoy::Rls;
 use crate::error::Error;
 use crate::forward_auth::ForwardAuth;
@@ -65,21 +65,19 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     }
     notify(NotifyState::Ready);
 
-    let (contact_sender, contact) = watch::channel(Contact::Waiting);
     let mut background = JoinSet::new();
-    background.spawn(wait_for_cluster(client.clone(), builder, contact_sender));
     background.spawn(rls.clone().run(admin));
     background.spawn(Arc::clone(&auth).watch_policies());
-    let is_ready = || {
-        let contact = *contact.borrow();
-        (contact == Contact::Connected || (contact == Contact::Unauthenticated && is_api_only)) && rls.is_ready()
+    let serve = async {
+        wait_for_cluster(&client, &builder, || is_api_only && rls.is_ready()).await;
+        report_health(&health, || rls.is_ready()).await;
     };
     tokio::select! {
         () = signals.next() => {}
-        () = report_health(&health, is_ready) => {}
+        () = Box::pin(serve) => {}
     }
 
-    tracing::info!(delay = ?settings.shutdown_delay, "stopping");
+    tracing::info!("stopping");
     health.set(false).await;
     notify(NotifyState::Stopping);
     let shut_down = async {

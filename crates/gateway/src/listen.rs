@@ -10,7 +10,7 @@ use crate::server::{Acceptor, Listener, Server, connection_limit};
 use crate::settings::Listeners;
 
 const HTTP_EXPOSURE: &str = "anyone who can reach it can charge any descriptor at /json with the gateway's rights, and \
-                             use /v1 with the rights of their token";
+                             use /v1 with their own token, or without one if the cluster requires none";
 const GRPC_EXPOSURE: &str = "anyone who can reach it can charge any descriptor with the gateway's rights";
 const DEBUG_EXPOSURE: &str = "anyone who can reach it can read the metrics and Envoy's rules";
 const PROMETHEUS_EXPOSURE: &str = "anyone who can reach it can read the metrics";

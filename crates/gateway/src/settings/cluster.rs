@@ -17,7 +17,7 @@ pub(crate) struct Cluster {
     #[arg(long, env = "QUORATE_ENDPOINTS", value_name = "NODES", default_value = "127.0.0.1:7600,7601,7602")]
     pub(crate) endpoints: String,
     /// Time that a check waits for the cluster, before the policy's on_unavailable decides
-    #[arg(long, env = "QUORATE_GATEWAY_DEADLINE", value_name = "DURATION", default_value = "250ms")]
+    #[arg(long, env = "QUORATE_GATEWAY_DEADLINE", value_name = "DURATION", default_value = "1s")]
     #[arg(value_parser = values::nonzero_duration)]
     pub(crate) deadline: Duration,
     /// Connect over TLS, trusting the CAs in this PEM file

@@ -12,8 +12,8 @@ descriptors:
     descriptors:
       - key: remote_address
         rate_limit:
-          policy: login
+          policy: site-login
 
   - key: api_key
     rate_limit:
-      policy: per-api-key
+      policy: site-api-key
