@@ -33,7 +33,6 @@ impl<C: Cluster> Call<C> {
         random: Arc<dyn Random>,
     ) -> Result<v1::LimitsCheckResponse, Status> {
         let operation = if request.peek { Operation::Peek } else { Operation::Check };
-        self.access.permit_operation(operation)?;
         request.limits = normalize(take(&mut request.limits))?;
         let key = self.key_record(&take(&mut request.idempotency_key), "Check", &request)?;
         let max_delay = request.max_delay_us.map(|us| Micros(us.min(LONGEST_US as u64) as i64));
