@@ -14,6 +14,12 @@ pub(crate) const TRACE_LINE_BYTES: u64 = 1 << 20;
 pub(crate) const CONTEXTS_FILE_BYTES: u64 = 1 << 20;
 /// Maximum length of a context's name.
 pub(crate) const CONTEXT_NAME_BYTES: usize = 128;
+/// Maximum number of endpoints that a client accepts.
+pub(crate) const ENDPOINTS: usize = 64;
+/// Maximum number of polls that `top` remembers for each policy, which is the width of its widest sparkline.
+pub(crate) const TOP_HISTORY_POINTS: usize = 120;
+/// Maximum number of key presses that wait for `top` to draw a frame.
+pub(crate) const TOP_QUEUED_EVENTS: usize = 64;
 
 /// How much of a backup's control state is searched for the cluster version, which is stored at its start.
 pub(crate) const CONTROL_HEAD_BYTES: u64 = 64 << 10;

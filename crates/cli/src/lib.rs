@@ -7,12 +7,14 @@
 pub mod args;
 pub mod backtest;
 pub mod bench;
+mod bundle;
 mod caps;
 pub mod commands;
 mod compat;
 mod connect;
 mod consent;
 mod credentials;
+mod destination;
 mod diagnose;
 mod duration;
 pub mod endpoints;
@@ -24,6 +26,9 @@ pub mod output;
 mod platform;
 pub mod policies;
 mod progress;
+mod retention;
+mod signals;
+mod top;
 pub mod views;
 mod wait;
 

@@ -69,11 +69,20 @@ pub fn note(line: &str) {
 
 /// Renders a borderless table. The columns named in `right` are right-aligned.
 pub fn columns<const N: usize>(header: [&str; N], right: &[&str], rows: Vec<[String; N]>) -> String {
+    table(&header, right, rows)
+}
+
+/// Like [`columns`], for columns that are chosen at run time.
+pub(crate) fn table(
+    header: &[&str],
+    right: &[&str],
+    rows: impl IntoIterator<Item = impl IntoIterator<Item = impl AsRef<str>>>,
+) -> String {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_header(header);
     for row in rows {
         // Escape line breaks, so that a cell's content cannot pose as another row.
-        table.add_row(row.map(|cell| escape::line(&cell).into_owned()));
+        table.add_row(row.into_iter().map(|cell| escape::line(cell.as_ref()).into_owned()));
     }
     for (at, name) in header.iter().enumerate() {
         if let Some(column) = table.column_mut(at) {

@@ -72,6 +72,13 @@ mod tests {
     }
 
     #[test]
+    fn ignored_signals_are_detected() {
+        // The Rust runtime ignores SIGPIPE at startup.
+        assert!(may_ignore(SignalKind::pipe()));
+        assert!(!may_ignore(SignalKind::terminate()));
+    }
+
+    #[test]
     fn hangup_counts_as_ignored_unless_the_system_says_otherwise() {
         let signals = [SignalKind::hangup(), SignalKind::interrupt(), SignalKind::terminate()];
         let ignored = |status| signals.map(|signal| may_ignore_with(status, signal));

@@ -25,6 +25,10 @@ pub struct CertificateInfo {
     pub not_after: i64,
     /// Whether the certificate is that of a CA.
     pub is_ca: bool,
+    /// Whether the extended key usage, if there is one, includes `clientAuth`. Every caller and node needs it.
+    pub is_for_clients: bool,
+    /// Whether the extended key usage, if there is one, includes `serverAuth`. A node needs it.
+    pub is_for_servers: bool,
     /// The principal that the certificate stands for.
     pub identity: Result<Identity, IdentityError>,
 }
@@ -44,6 +48,7 @@ impl CertificateInfo {
         let (_, certificate) = x509_parser::parse_x509_certificate(der)
             .map_err(|why| Error::new(format!("{label} holds a malformed certificate ({why}); replace the file")))?;
         let alternatives = certificate.subject_alternative_name().ok().flatten();
+        let usage = certificate.extended_key_usage().ok().flatten().map(|usage| usage.value);
         Ok(CertificateInfo {
             subject: printable(&certificate.subject().to_string()),
             issuer: printable(&certificate.issuer().to_string()),
@@ -51,6 +56,8 @@ impl CertificateInfo {
             not_before: certificate.validity().not_before.timestamp(),
             not_after: certificate.validity().not_after.timestamp(),
             is_ca: certificate.is_ca(),
+            is_for_clients: usage.is_none_or(|usage| usage.client_auth),
+            is_for_servers: usage.is_none_or(|usage| usage.server_auth),
             identity: Identity::of(&certificate),
         })
     }

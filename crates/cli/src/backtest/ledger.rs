@@ -23,7 +23,7 @@ pub(super) struct Ledger {
     bytes: Vec<u8>,
 }
 
-/// What a line has charged.
+/// The charges of a line.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Entry {
     Nothing,

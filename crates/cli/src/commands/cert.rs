@@ -60,9 +60,12 @@ pub enum CertCommand {
 pub struct IssueArgs {
     /// Name in the certificate, and of its files
     name: String,
-    /// Directory that holds ca.crt and ca.key, and gets the new files
+    /// Directory that holds ca.crt and ca.key
     #[arg(long, value_name = "DIR", default_value = DEFAULT_DIRECTORY)]
     dir: PathBuf,
+    /// Directory for the new files [default: the one of --dir]
+    #[arg(long, value_name = "DIR")]
+    out: Option<PathBuf>,
     /// Lifetime of the certificate; it ends with the CA's at the latest
     #[arg(long, value_name = "DURATION", default_value = "365d", value_parser = parse_lifetime)]
     valid_for: Duration,
@@ -120,15 +123,16 @@ pub fn run(global: &Global, command: CertCommand) -> Outcome {
 }
 
 /// Issues a certificate, and returns its path.
-fn write(IssueArgs { name, dir, valid_for, force }: &IssueArgs, request: Request) -> Result<PathBuf, Failure> {
+fn write(IssueArgs { name, dir, out, valid_for, force }: &IssueArgs, request: Request) -> Result<PathBuf, Failure> {
     request.validate().map_err(Failure::usage)?;
-    let [certificate, key] = ["crt", "key"].map(|extension| dir.join(format!("{name}.{extension}")));
+    let out = out.as_ref().unwrap_or(dir);
+    let [certificate, key] = ["crt", "key"].map(|extension| out.join(format!("{name}.{extension}")));
     if let Some(existing) = [&certificate, &key].into_iter().find(|path| !force && path.exists()) {
         let existing = existing.display();
         return Err(Failure::failed(format!("{existing} exists already; pass --force to replace it")));
     }
     let pair = Authority::load(dir).and_then(|ca| ca.issue(&request.valid_for(*valid_for))).map_err(Failure::failed)?;
-    if *force { pair.replace(dir, name) } else { pair.write(dir, name) }.map_err(Failure::failed)?;
+    if *force { pair.replace(out, name) } else { pair.write(out, name) }.map_err(Failure::failed)?;
     note(&format!("created {} and {}", certificate.display(), key.display()));
     Ok(certificate)
 }

@@ -4,8 +4,8 @@ use clap::parser::ValueSource;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use super::{
-    adjust, audit, backtest, bench, cert, check, cluster, completions, context, explain, keys, node, overrides, permit,
-    policy, reset, shard, snapshot, token,
+    adjust, audit, backtest, bench, cert, check, cluster, completions, context, debug, explain, keys, man, node,
+    overrides, permit, policy, reset, shard, snapshot, token, top,
 };
 use crate::exit;
 use crate::global::Global;
@@ -79,10 +79,10 @@ pub enum Command {
     #[command(display_order = 19)]
     Bench(bench::BenchArgs),
     /// Print a shell completion script
-    #[command(display_order = 20)]
+    #[command(display_order = 21)]
     Completions(completions::CompletionsArgs),
     /// Print the version
-    #[command(display_order = 21)]
+    #[command(display_order = 23)]
     Version,
     /// Record a key's usage after the fact, or give usage back
     #[command(display_order = 4)]
@@ -111,4 +111,13 @@ pub enum Command {
     /// Save endpoints and credentials under a name, and switch between them
     #[command(subcommand, display_order = 17)]
     Context(context::ContextCommand),
+    /// Watch rates, latencies, hot keys, nodes and problems live
+    #[command(display_order = 7)]
+    Top(top::TopArgs),
+    /// Collect a cluster's state for a bug report
+    #[command(subcommand, display_order = 20)]
+    Debug(debug::DebugCommand),
+    /// Write the manual pages to a directory
+    #[command(display_order = 22)]
+    Man(man::ManArgs),
 }

@@ -41,7 +41,7 @@ pub struct TopArgs {
     pub count: u32,
 }
 
-fn parse_window(text: &str) -> Result<Duration, String> {
+pub(super) fn parse_window(text: &str) -> Result<Duration, String> {
     let window = duration::parse_nonzero(text)?;
     if window > connect::TOP_WINDOW_MAX {
         Err("must be at most 1h; nodes keep no older counts".into())

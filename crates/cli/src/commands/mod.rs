@@ -10,8 +10,10 @@ pub(crate) mod cli;
 pub mod cluster;
 pub mod completions;
 pub mod context;
+pub mod debug;
 pub mod explain;
 pub mod keys;
+pub mod man;
 pub mod node;
 pub mod overrides;
 pub mod permit;
@@ -21,6 +23,7 @@ mod runtime;
 pub mod shard;
 pub mod snapshot;
 pub mod token;
+pub mod top;
 pub mod version;
 
 use self::cli::{Cli, Command};
@@ -41,7 +44,12 @@ pub fn run(cli: Cli) -> Outcome {
     }
     let is_offline = matches!(
         command,
-        Command::Backtest(_) | Command::Cert(_) | Command::Completions(_) | Command::Context(_) | Command::Version
+        Command::Backtest(_)
+            | Command::Cert(_)
+            | Command::Completions(_)
+            | Command::Context(_)
+            | Command::Man(_)
+            | Command::Version
     );
     if !is_offline {
         global.credentials.resolve(Environment::read(), &mut global.endpoints);
@@ -83,5 +91,8 @@ fn dispatch(global: &Global, command: Command) -> Outcome {
         Command::Token(command) => block_on(token::run(global, command)),
         Command::Audit(args) => block_on(audit::run(global, args)),
         Command::Context(command) => context::run(global, command),
+        Command::Top(args) => block_on(top::run(global, args)),
+        Command::Debug(command) => block_on(debug::run(global, command)),
+        Command::Man(args) => man::run(args),
     }
 }

@@ -2,27 +2,27 @@
 //!
 //! A backup is written to a temporary file, and gets its final name only after it has been read back and verified.
 
-use std::fs::{self, File};
-use std::future::poll_fn;
-use std::io::{self, BufReader, BufWriter, Read as _, Write as _};
+use std::fs::File;
+use std::io::{BufReader, BufWriter, Read as _, Write as _};
 use std::path::{Path, PathBuf};
-use std::task::Poll;
 
 use clap::{Args, Subcommand};
-use quorate_backup::{AtomicFile, BackupError, Reader};
+use jiff::Timestamp;
+use quorate_backup::{BackupError, Reader};
+use quorate_core::text::number::whole_in;
 use quorate_core::{GroupId, ShardVersion};
 use quorate_proto::convert::stored_cluster_version;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 
 use crate::commands::runtime::block_on;
+use crate::destination::Destination;
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
-use crate::output::show;
-use crate::platform::may_ignore;
+use crate::output::{note, show};
+use crate::signals::Termination;
 use crate::views::hex;
 use crate::views::snapshot::{GroupView, SnapshotView, VersionedSnapshotView};
-use crate::{caps, connect};
+use crate::{caps, connect, retention};
 
 /// The subcommands of `snapshot`.
 #[derive(Debug, Subcommand)]
@@ -36,12 +36,15 @@ pub enum SnapshotCommand {
 /// Arguments of `snapshot save`.
 #[derive(Debug, Args)]
 pub struct SaveArgs {
-    /// Backup file to write
+    /// Backup file to write; with --keep, an existing directory
     #[arg(value_name = "FILE")]
     file: PathBuf,
     /// Overwrite an existing file; it is replaced only once the new backup is complete
     #[arg(long)]
     force: bool,
+    /// Write quorate-TIME.backup into the directory, then delete all but the newest COUNT files with such names
+    #[arg(long, value_name = "COUNT", value_parser = whole_in(1..=u32::MAX))]
+    keep: Option<u32>,
 }
 
 /// Arguments of `snapshot inspect`.
@@ -67,10 +70,13 @@ pub fn run(global: &Global, command: SnapshotCommand) -> Outcome {
 }
 
 async fn save(global: &Global, args: SaveArgs) -> Outcome {
-    let file_error = |error: io::Error| Failure::failed(format!("{}: {error}", args.file.display()));
-    check_destination(&args.file, args.force)?;
+    let path = if args.keep.is_some() { retention::path_at(&args.file, Timestamp::now()) } else { args.file.clone() };
+    let destination = Destination::new(&path, args.force)?;
+    let file_error = |error| destination.error(error);
+    // Install the signal handlers before there is a temporary file to clean up.
+    let mut termination = Termination::listen();
     let written = async {
-        let mut to = BufWriter::new(AtomicFile::create(&args.file).map_err(file_error)?);
+        let mut to = BufWriter::new(destination.create()?);
         let mut backup = connect::admin(global)?.snapshot_save().await?;
         while let Some(chunk) = backup.next().await? {
             to.write_all(&chunk).map_err(file_error)?;
@@ -81,16 +87,18 @@ async fn save(global: &Global, args: SaveArgs) -> Outcome {
         Ok::<_, Failure>((new, view))
     };
     let (new, view) = tokio::select! {
-        // Poll this branch first, to install the signal handlers before there is a temporary file to clean up.
         biased;
-        failure = termination_signal() => return Err(failure),
+        () = termination.received() => return Err(Failure::failed("interrupted by a signal; nothing was saved")),
         written = written => written?,
     };
-    new.persist(args.force).map_err(|error| match error.kind() {
-        io::ErrorKind::AlreadyExists => already_exists(&args.file),
-        _ => file_error(error),
-    })?;
+    destination.persist(new)?;
     show(global.output, &view)?;
+    if let Some(keep) = args.keep {
+        note(&format!("saved {}", path.display()));
+        for deleted in retention::prune(&args.file, &path, keep as usize)? {
+            note(&format!("deleted {}", deleted.display()));
+        }
+    }
     Ok(Code::Ok)
 }
 
@@ -102,39 +110,6 @@ async fn run_in_background<T: Send + 'static>(work: impl FnOnce() -> T + Send + 
     receiver
         .await
         .map_err(|_| Failure::failed("verification of the new backup ended unexpectedly; please report this bug"))
-}
-
-/// Waits for SIGINT, SIGTERM or SIGHUP. Handling them lets the caller delete the incomplete file before exiting.
-async fn termination_signal() -> Failure {
-    let kinds = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
-    let handlers = kinds.into_iter().filter(|kind| !may_ignore(*kind)).filter_map(|kind| signal(kind).ok());
-    let mut handlers: Vec<Signal> = handlers.collect();
-    poll_fn(|context| match handlers.iter_mut().any(|signal| signal.poll_recv(context).is_ready()) {
-        true => Poll::Ready(()),
-        false => Poll::Pending,
-    })
-    .await;
-    Failure::failed("interrupted by a signal; nothing was saved")
-}
-
-fn already_exists(file: &Path) -> Failure {
-    Failure::failed(format!("{} already exists; choose another file, or use --force to overwrite it", file.display()))
-}
-
-/// Checks that `file` does not exist or, with `force`, is a regular file. Replacing a device, symlink or directory
-/// would destroy more than a file's contents.
-fn check_destination(file: &Path, force: bool) -> Result<(), Failure> {
-    match fs::symlink_metadata(file) {
-        Ok(_) if !force => Err(already_exists(file)),
-        Ok(existing) if !existing.is_file() => Err(Failure::failed(format!(
-            "{} is not a regular file and will not be overwritten; choose another path",
-            file.display()
-        ))),
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(Failure::failed(format!("{}: {error}", file.display())))
-        }
-        _ => Ok(()),
-    }
 }
 
 /// Reads the whole backup, verifying each shard's state against its recorded digest.
@@ -179,6 +154,8 @@ fn inspect(file: &Path) -> Result<VersionedSnapshotView, Failure> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use std::future::ready;
     use std::sync::mpsc;
     use std::time::Duration;
@@ -218,13 +195,6 @@ mod tests {
     }
 
     #[cfg(target_os = "linux")]
-    #[test]
-    fn ignored_signals_are_detected() {
-        // The Rust runtime ignores SIGPIPE at startup.
-        assert!(may_ignore(SignalKind::pipe()));
-        assert!(!may_ignore(SignalKind::terminate()));
-    }
-
     #[tokio::test]
     async fn background_work_does_not_block_the_runtime() {
         let (release, blocked) = mpsc::channel::<()>();
@@ -234,20 +204,6 @@ mod tests {
             () = ready(()) => drop(release),
         }
         assert_eq!(run_in_background(|| 7).await, Ok(7));
-    }
-
-    #[test]
-    fn only_regular_files_are_overwritten() {
-        let directory = tempfile::tempdir().unwrap();
-        let at = |name: &str| directory.path().join(name);
-        fs::write(at("old"), "old").unwrap();
-        std::os::unix::fs::symlink(at("old"), at("link")).unwrap();
-        let may = |name: &str, force| check_destination(&at(name), force).map_err(|failure| failure.message);
-        assert_eq!([may("new", false), may("new", true), may("old", true)], [Ok(()), Ok(()), Ok(())]);
-        assert!(may("old", false).unwrap_err().contains("--force"));
-        for other in [at("link"), directory.path().to_owned(), "/dev/null".into()] {
-            assert!(check_destination(&other, true).unwrap_err().message.contains("not a regular file"), "{other:?}");
-        }
     }
 
     #[test]

@@ -31,7 +31,7 @@ pub struct CreateArgs {
     /// Name of the service or person, as the audit log will show it
     #[arg(value_name = "NAME")]
     name: String,
-    /// What the token may do: check limits, read, also change limits, or everything
+    /// Role of the token: check limits, read, also change limits, or everything
     #[arg(
         long,
         value_name = "ROLE",

@@ -31,7 +31,7 @@ pub(crate) fn admin(global: &Global) -> Result<Admin, Failure> {
 }
 
 /// Returns an admin client for `nodes`.
-pub(super) fn admin_at(global: &Global, nodes: Vec<String>) -> Result<Admin, Failure> {
+pub(crate) fn admin_at(global: &Global, nodes: Vec<String>) -> Result<Admin, Failure> {
     global.credentials.admin(Admin::new(nodes)?.deadline(global.timeout).within(&global.cluster))
 }
 
@@ -40,6 +40,17 @@ pub(crate) fn rotate_endpoints(global: &Global) -> Global {
     let nodes = global.nodes();
     let rotated = nodes.iter().skip(1).chain(nodes.first()).cloned().collect();
     Global { endpoints: Some(Endpoints(rotated)), ..global.clone() }
+}
+
+/// Returns `global` with the other nodes in `status` as further endpoints, which outlive the configured ones.
+pub(crate) fn with_all_nodes(global: &Global, status: &StatusView) -> Global {
+    let mut nodes = global.nodes();
+    for node in &status.nodes {
+        if nodes.len() < caps::ENDPOINTS && !nodes.iter().any(|known| address::is_same(known, &node.address)) {
+            nodes.push(node.address.clone());
+        }
+    }
+    Global { endpoints: Some(Endpoints(nodes)), ..global.clone() }
 }
 
 /// Returns `global` with endpoints that outlive `node`: the other configured endpoints, then other reachable nodes, and

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use quorate_tls::{CertificateInfo, format_time};
+use quorate_tls::{CertificateInfo, Role, format_time};
 use serde::Serialize;
 
 use super::or_dash;
@@ -25,19 +25,14 @@ pub(crate) struct CertificateView {
     policies: Vec<String>,
     not_before: String,
     not_after: String,
-    /// The reason why a node would not accept the certificate, whoever issued it.
+    /// The reason why a node would not accept the certificate, regardless of its issuer.
     problem: Option<String>,
 }
 
 impl CertificateView {
     /// Describes a certificate in `file` at the time `now`, in seconds since the Unix epoch.
     pub(crate) fn new(file: &Path, info: CertificateInfo, now: i64) -> CertificateView {
-        let problem = match &info.identity {
-            _ if now > info.not_after => Some("the certificate has expired; issue a new one".to_owned()),
-            _ if now < info.not_before => Some("the certificate is not valid yet; check the clock".to_owned()),
-            Err(why) if !info.is_ca => Some(why.to_string()),
-            _ => None,
-        };
+        let problem = problem(&info, now);
         let identity = info.identity.ok();
         CertificateView {
             file: file.display().to_string(),
@@ -53,6 +48,24 @@ impl CertificateView {
             problem,
         }
     }
+}
+
+fn problem(info: &CertificateInfo, now: i64) -> Option<String> {
+    let is_node = info.identity.as_ref().is_ok_and(|identity| identity.role == Role::Node);
+    let problem = match &info.identity {
+        _ if now > info.not_after => "the certificate has expired; issue a new one",
+        _ if now < info.not_before => "the certificate is not valid yet; check the clock",
+        Ok(_) if info.is_ca => "the certificate has a role but is that of a CA, so nobody can authenticate with it",
+        _ if info.is_ca => return None,
+        Err(why) => return Some(why.to_string()),
+        _ if !info.is_for_clients => "the certificate is not valid for clients; give it the usage clientAuth",
+        _ if is_node && !info.is_for_servers => {
+            "the certificate is not valid for servers; give it the usage serverAuth"
+        }
+        _ if is_node && info.hosts.is_empty() => "the node's certificate names no host; issue one with `--host`",
+        _ => return None,
+    };
+    Some(problem.to_owned())
 }
 
 impl View for CertificatesView {
@@ -73,5 +86,34 @@ impl View for CertificatesView {
         let problems =
             self.certificates.iter().filter_map(|one| Some(format!("{}: {}\n", one.file, one.problem.as_ref()?)));
         columns(header, &[], self.certificates.iter().map(row).collect()) + &problems.collect::<String>()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_tls::issue::{self, Authority, Request};
+
+    use super::*;
+
+    #[test]
+    fn certificates_that_a_node_would_refuse_are_flagged() {
+        let directory = tempfile::tempdir().unwrap();
+        let dir = directory.path();
+        issue::init(dir).unwrap();
+        let mut request = Request::new("a", Role::Node);
+        request.hosts = vec!["a.internal".into()];
+        Authority::load(dir).unwrap().issue(&request).unwrap().write(dir, "a").unwrap();
+        let flagged = |file: &str, change: fn(&mut CertificateInfo)| {
+            let mut info = quorate_tls::inspect(dir.join(file)).unwrap().remove(0);
+            change(&mut info);
+            problem(&info, quorate_tls::now()).unwrap_or_default()
+        };
+        assert_eq!(["ca.crt", "admin.crt", "a.crt"].map(|file| flagged(file, |_| ())), ["", "", ""]);
+        assert_eq!(flagged("admin.crt", |info| info.is_for_servers = false), "");
+        assert!(flagged("admin.crt", |info| info.is_for_clients = false).contains("clientAuth"));
+        assert!(flagged("a.crt", |info| info.is_for_servers = false).contains("serverAuth"));
+        assert!(flagged("a.crt", |info| info.hosts.clear()).contains("no host"));
+        assert!(flagged("a.crt", |info| info.is_ca = true).contains("that of a CA"));
+        assert!(flagged("a.crt", |info| info.not_after = 0).contains("expired"));
     }
 }

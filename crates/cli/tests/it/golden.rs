@@ -88,6 +88,9 @@ fn help_texts_match() {
             &["token", "create", "--help"],
             &["audit", "--help"],
             &["context", "--help"],
+            &["top", "--help"],
+            &["debug", "bundle", "--help"],
+            &["snapshot", "save", "--help"],
         ],
     );
 }
@@ -114,6 +117,8 @@ fn usage_errors_match() {
             &["shard", "move", "7", "--from", "n1", "--to", "n4", "--no-wait", "--wait", "1m"],
             &["check", "p", "k", "--cost", "\u{1b}[31m1\u{7}\u{202e}"],
             &["bench", "--policy", "p", "--callers", "0"],
+            &["top", "--interval", "1ms"],
+            &["snapshot", "save", "backups", "--keep", "0"],
             &["cert", "node", "a"],
             &["cert", "node", "a", "--host", "a.internal:7600"],
             &["cert", "client", "a", "--role", "node"],
@@ -123,6 +128,17 @@ fn usage_errors_match() {
             &["policy", "ls", "--context", "nowhere"],
         ],
     );
+}
+
+#[test]
+fn man_writes_a_page_for_each_command() {
+    let directory = tempfile::tempdir().expect("a temporary directory can be made");
+    let pages = directory.path().join("man1");
+    assert_eq!(run_for_stderr(&["man", &pages.display().to_string()]), (Some(0), String::new()));
+    for (page, text) in [("quorate.1", "quorate\\-top(1)"), ("quorate-policy-apply.1", "\\-\\-prune")] {
+        assert!(std::fs::read_to_string(pages.join(page)).is_ok_and(|roff| roff.contains(text)), "{page}");
+    }
+    assert_eq!(run_for_stderr(&["man", &pages.join("quorate.1").display().to_string()]).0, Some(1));
 }
 
 /// Runs `quorate` with `QUORATE_ENDPOINTS` set to a closed port. Returns the exit code and standard error.

@@ -100,7 +100,7 @@ impl EncodeMetric for TotalLatency {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         let counts = &self.buckets.0;
         let merged = |at: usize| (BOUNDS_US[at] as f64 / 1e6, counts[at.saturating_sub(1)..=at].iter().sum());
-        let above = (f64::MAX, counts[BOUNDS_US.len()]);
+        let above = (f64::INFINITY, counts[BOUNDS_US.len()]);
         let buckets: Vec<(f64, u64)> = (0..BOUNDS_US.len()).step_by(2).map(merged).chain([above]).collect();
         encoder.encode_histogram::<NoLabelSet>(self.sum_us as f64 / 1e6, counts.iter().sum(), &buckets, None)
     }

@@ -61,7 +61,7 @@ pub(super) struct Sampled {
     pub(super) values: Vec<String>,
 }
 
-/// What a field's values are, in ascending order of use as a request's time.
+/// The kind of a field's values, in ascending order of use as a request's time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Content {
     Other,
