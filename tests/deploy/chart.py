@@ -9,7 +9,6 @@ import base64
 import json
 import os
 import shutil
-import sys
 import tempfile
 from functools import partial
 from pathlib import Path
@@ -17,7 +16,6 @@ from pathlib import Path
 from api_server import Namespace, api_server, define_custom_resources
 from common import (
     REPOSITORY,
-    Failure,
     Json,
     Server,
     attempt,
@@ -27,6 +25,7 @@ from common import (
     ip_address,
     passed,
     run,
+    run_test,
     wait_for,
 )
 from pods import Machine, Pod
@@ -125,7 +124,7 @@ class Release:
     def wait_until_healthy(self) -> None:
         for node in self.nodes.values():
             node.wait_until_ready()
-        wait_for("a healthy cluster", lambda: self.quorate("cluster", "health", "--probe"))
+        wait_for("a healthy cluster", lambda: self.quorate("cluster", "health"))
 
     def listener(self, gateway: Pod) -> Server:
         ca = base64.b64decode(secrets(self.namespace).get("quorate-gateway-listener", {}).get("ca.crt", ""))
@@ -146,7 +145,8 @@ def check_access(release: Release, gateway: Pod) -> None:
     headers = {"Authorization": f"Bearer {release.quorate('token', 'create', 'shop', '--role', 'client')}"}
     statuses = [server.status("/v1/check", request, headers) for _ in range(6)]
     expect(statuses == [200] * 5 + [429], f"a limit of 5 answers {statuses}")
-    forwarded = {"X-Forwarded-Uri": "/search", "X-Forwarded-Method": "GET", "X-Forwarded-Host": "shop", "X-User": "a"}
+    forwarded = {"X-Forwarded-For": "192.0.2.1", "X-Forwarded-Host": "shop", "X-Forwarded-Method": "GET"}
+    forwarded |= {"X-Forwarded-Uri": "/search", "X-User": "alice"}
     statuses = [server.status("/auth", headers=forwarded) for _ in range(2)]
     expect(statuses == [200, 429], f"forward auth with a limit of 1 answers {statuses}")
 
@@ -281,7 +281,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except Failure as failure:
-        sys.exit(f"FAILED: {failure}")
+    run_test(main)

@@ -3,9 +3,11 @@
 import http.client
 import json
 import os
+import signal
 import socket
 import ssl
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -60,7 +62,7 @@ def wait_for(what: str, condition: Callable[[], object]) -> None:
                 return
         except Failure as failure:
             cause = f": {failure}"
-        time.sleep(0.25)
+        time.sleep(0.5)
     raise Failure(f"timed out waiting for {what}{cause}")
 
 
@@ -117,3 +119,12 @@ def built_image(programs: Path, tag: str) -> Iterator[None]:
 
 def passed(step: str) -> None:
     print(f"ok: {step}", flush=True)
+
+
+def run_test(main: Callable[[], None]) -> None:
+    """Runs a test. SIGTERM interrupts it like Ctrl-C, so that it removes its containers."""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        main()
+    except Failure as failure:
+        sys.exit(f"FAILED: {failure}")

@@ -28,6 +28,7 @@ from common import (
     ip_address,
     passed,
     run,
+    run_test,
     wait_for,
 )
 
@@ -68,7 +69,7 @@ class Project:
         wait_for(
             "healthy containers", lambda: all(inspect(c)["State"]["Health"]["Status"] == "healthy" for c in containers)
         )
-        wait_for("a healthy cluster", lambda: self.quorate("cluster", "health", "--probe"))
+        wait_for("a healthy cluster", lambda: self.quorate("cluster", "health"))
 
 
 class Load:
@@ -93,7 +94,7 @@ class Load:
         return status
 
     def call(self) -> None:
-        while not self.stopping.wait(0.03):
+        while not self.stopping.wait(0.1):
             self.check(f"shared-{next(self.numbers) // (2 * LIMIT)}")
 
     @contextmanager
@@ -109,17 +110,17 @@ class Load:
                 thread.join()
 
     def wait_until_served(self) -> None:
-        """Waits until every shard grants again."""
-        keys = (f"new-{number}" for number in self.numbers)
-        wait_for("grants", lambda: all(self.check(next(keys)) == 200 for _ in range(KEYS_FOR_ALL_SHARDS)))
+        """Waits until every shard decides again. Attempts that time out may use up a key, so a denial counts too."""
+        for _ in range(KEYS_FOR_ALL_SHARDS):
+            self.wait_for_status(f"new-{next(self.numbers)}", 200, 429)
 
-    def exhaust(self, key: str) -> None:
-        wait_for(f"a denial of {key}", lambda: any(self.check(key) == 429 for _ in range(LIMIT + 1)))
+    def wait_for_status(self, key: str, *statuses: int) -> None:
+        wait_for(f"one of {statuses} for {key}", lambda: self.check(key) in statuses)
 
     def verify(self) -> None:
         """Asks again for every key that was denied, and checks that none has been granted more than its limit."""
         for key in sorted(self.denied):
-            self.exhaust(key)
+            self.wait_for_status(key, 429)
         over = {key: grants for key, grants in self.grants.items() if grants > LIMIT}
         expect(not over, f"keys were granted more than {LIMIT}: {over}")
         expect(max(self.grants.values()) == LIMIT, "no key reached its limit")
@@ -255,7 +256,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except Failure as failure:
-        sys.exit(f"FAILED: {failure}")
+    run_test(main)

@@ -103,7 +103,7 @@ gateway:
     config: {}
     # A ConfigMap with such files, to use in place of `config`.
     configMap: ""
-  # The text of a file of forward auth rules.
+  # The text of a file of forward auth rules: see docs/gateway/forward-auth.md. Set its `trusted_proxies`.
   forwardAuthRules: ""
   service:
     type: ClusterIP

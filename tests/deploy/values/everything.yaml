@@ -9,6 +9,12 @@ policies:
   confirm: true
 node:
   config: |
+    # Avoids needless elections on a busy test machine.
+    [raft]
+    heartbeat_ms = 400
+    election_min_ms = 1200
+    election_max_ms = 2500
+
     [logging]
     format = "json"
   persistence: {storageClass: ssd}
@@ -28,6 +34,8 @@ gateway:
           - key: user
             rate_limit: {unit: day, requests_per_unit: 1000000}
   forwardAuthRules: |
+    trusted_proxies = ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"]
+
     [[rule]]
     policy = "search"
     key = "header:x-user"
