@@ -75,7 +75,7 @@ fn settings_page_matches_the_table() {
          or invalid settings does not start, and reports all of them at once, each with its source.\n\
          `quorated --check-config` makes the same checks without starting, and exits with 0 or 2.\n\n\
          Values take the usual [spellings](policies.md#spellings). A `_bytes` setting also takes a size (`4GiB`,\n\
-         `512 MB`; not `4G`, which is ambiguous), an `_ms` setting a duration (`1.5s`), and `join` a list.\n\n\
+         `512 MB`; not `4G`, which is ambiguous), an `_ms` setting a duration (`1.5s`), and a list a TOML array.\n\n\
          | setting | default | allowed | meaning |\n|---|---|---|---|\n{rows}"
     );
     let file = files::root().join("docs/settings.md");

@@ -10,8 +10,8 @@ use crate::control::COMMANDS_VERSION;
 use crate::node::tests::{Machine, Net, until};
 use crate::services::Cluster as _;
 
-/// A time in which a cluster would form several times over.
-const LONG: Duration = caps::FORM_QUIET_PERIOD.saturating_mul(3);
+/// A time in which a cluster would form if nothing prevented it.
+const LONG: Duration = caps::FORM_QUIET_PERIOD.saturating_mul(2);
 
 /// Returns an empty machine whose `initial_members` are n1 to n3.
 fn machine(number: u64, rejoin: bool) -> Machine {
