@@ -4,6 +4,7 @@ use quorate_core::{CommandResult, NodeId, ShardId};
 use tokio::sync::mpsc;
 
 use crate::hot_keys::FrameKeys;
+use crate::metrics::DecisionTimer;
 
 /// The reason why a whole frame failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,18 +47,25 @@ pub struct ReplySlot {
     early_answers: Vec<CommandResult>,
     /// The frame's keys, which are counted together with their answers.
     keys: Option<Box<FrameKeys>>,
+    timer: Option<DecisionTimer>,
 }
 
 impl ReplySlot {
     /// Creates a slot for the frame with this `tag`. The channel is unbounded, so its receiver must limit the number of
     /// outstanding slots.
     pub fn new(tag: u64, shard: ShardId, to: mpsc::UnboundedSender<Reply>) -> ReplySlot {
-        ReplySlot { tag, shard, to: Some(to), proposed: false, early_answers: Vec::new(), keys: None }
+        ReplySlot { tag, shard, to: Some(to), proposed: false, early_answers: Vec::new(), keys: None, timer: None }
     }
 
     /// Counts `keys` as hot keys if the frame is answered.
     pub(crate) fn counting(mut self, keys: Option<Box<FrameKeys>>) -> ReplySlot {
         self.keys = keys;
+        self
+    }
+
+    /// Stops `timer` if the frame is answered.
+    pub(crate) fn timed(mut self, timer: DecisionTimer) -> ReplySlot {
+        self.timer = Some(timer);
         self
     }
 
@@ -73,7 +81,7 @@ impl ReplySlot {
     /// Sends the reply. On success, the stored early answers are merged in by position.
     pub fn reply(mut self, outcome: Result<Vec<CommandResult>, Failure>) {
         let early_answers = std::mem::take(&mut self.early_answers);
-        let keys = self.keys.take();
+        let (keys, timer) = (self.keys.take(), self.timer.take());
         self.send(outcome.map(|mut answers| {
             if !early_answers.is_empty() {
                 answers.extend(early_answers);
@@ -81,6 +89,9 @@ impl ReplySlot {
             }
             if let Some(keys) = keys {
                 keys.count(&answers);
+            }
+            if let Some(timer) = timer {
+                timer.stop(&answers);
             }
             answers
         }));
