@@ -177,7 +177,7 @@ def partition(project: Project, load: Load, node: str) -> None:
         heal.callback(run, "docker", "network", "connect", "--alias", node, project.network, container)
 
         health = ("docker", "exec", gateway, "quorate", "cluster", "health", "--output", "json")
-        wait_for("a report of the partition", lambda: '"isolated"' in attempt(*health).stdout)
+        wait_for("a report of the partition", lambda: '"partitioned"' in attempt(*health).stdout)
         load.wait_until_served()
         run("docker", "exec", container, "quorated", "healthcheck")
 

@@ -11,3 +11,4 @@ gateway:
         descriptors:
           - key: user
             rate_limit: {unit: day, requests_per_unit: 1000000}
+  extraEnv: [{name: QUORATE_GATEWAY_DEADLINE, value: 3s}]

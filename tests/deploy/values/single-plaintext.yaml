@@ -8,3 +8,4 @@ gateway:
   envoy:
     config:
       shop.yaml: "{domain: shop, descriptors: [{key: user, rate_limit: {unit: day, requests_per_unit: 1000000}}]}"
+  extraEnv: [{name: QUORATE_GATEWAY_DEADLINE, value: 3s}]
