@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use quorate_client::admin::NewToken;
 use quorate_client::{Client, Role};
@@ -48,10 +49,10 @@ async fn viewer_gets_rates_and_a_bundle_without_secrets_also_after_a_node_is_los
         run(command("quorate").envs(as_admin.clone()), line, 0);
     }
     let client = Client::builder().endpoints(endpoints.clone()).tls(cluster.pki().tls("shop", "client"));
-    let client = client.remember_denials(std::time::Duration::ZERO).connect().await.expect("the client connects");
+    let client = client.remember_denials(Duration::ZERO).connect().await.expect("the client connects");
     let mut denial = None;
     for key in (0..60).map(|nth| format!("planted-key-{}", nth % 30)) {
-        denial = Some(client.check("api", key).await.expect("a decision"));
+        denial = Some(client.check("api", key).deadline(Duration::from_secs(30)).await.expect("a decision"));
     }
     client.report_false_positive(&denial.expect("a decision"), "planted-note").await.expect("it is counted");
 
