@@ -37,11 +37,12 @@ pub(super) async fn at_once(client: &Client, hits: &mut [Hit]) -> Result<(), Err
         return Ok(());
     }
     let mut check = client.check_all(hits.iter().map(to_limit));
-    if hits.iter().any(Hit::names_policy) {
+    let names_policy = hits.iter().any(Hit::names_policy);
+    if names_policy {
         check = check.max_delay(Duration::ZERO);
     }
     let result = check.await;
-    hits.iter_mut().for_each(|hit| record(hit, &result));
+    hits.iter_mut().for_each(|hit| record(hit, &result, names_policy));
     result.map(drop).or_else(unless_denial)
 }
 
@@ -51,6 +52,9 @@ pub(super) async fn in_steps(client: &Client, plan: &mut Plan, admits_all: bool)
     let mut steps = Steps { client, admits_all, grants: Vec::new(), failure: None };
     for round in rounds(&plan.hits) {
         steps.run_round(&mut plan.hits, &round).await;
+        if steps.failure.is_some() {
+            break;
+        }
     }
     let is_denied = plan.is_over() && !admits_all;
     if is_denied || steps.failure.is_some() {
@@ -107,7 +111,8 @@ impl Steps<'_> {
         let groups = || together.chunks(LIMITS_PER_CHECK).chain(alone.chunks(1));
         let results = client.check_many(groups().map(|group| to_check(hits, group))).await;
         for (group, result) in groups().zip(results) {
-            group.iter().for_each(|at| record(&mut hits[*at], &result));
+            let names_policy = group.iter().any(|at| hits[*at].names_policy());
+            group.iter().for_each(|at| record(&mut hits[*at], &result, names_policy));
             match result {
                 Ok(decision) if decision.allowed && hits[group[0]].action == Action::Charge => {
                     self.grants.push((group.to_vec(), decision));
@@ -191,13 +196,14 @@ fn unless_denial(error: Error) -> Result<(), Error> {
     if error.kind() == ErrorKind::CostAboveMax { Ok(()) } else { Err(error) }
 }
 
-/// Stores in `hit` its part of a check's result.
-fn record(hit: &mut Hit, result: &Result<Decision, Error>) {
+/// Stores in `hit` its part of a check's result. `names_policy` is whether any hit of that check names a policy.
+fn record(hit: &mut Hit, result: &Result<Decision, Error>, names_policy: bool) {
     let decision = match result {
         Ok(decision) => decision,
         Err(error) => {
-            hit.outcome =
-                (error.kind() == ErrorKind::CostAboveMax).then(|| Outcome { is_over: true, ..Outcome::default() });
+            // The error does not say whose `max_cost` it was, and the built-in policies have none.
+            let is_over = error.kind() == ErrorKind::CostAboveMax && hit.names_policy() == names_policy;
+            hit.outcome = is_over.then(|| Outcome { is_over: true, ..Outcome::default() });
             return;
         }
     };

@@ -17,6 +17,11 @@ pub(super) enum CallError {
     TooManyEntries(usize),
     #[error("the limit of descriptors[{0}] has no known unit")]
     NoUnit(usize),
+    #[error(
+        "the gateway is overloaded: {} descriptors are in progress; nothing was charged",
+        caps::DESCRIPTORS_IN_STEPS
+    )]
+    Overloaded,
     #[error(transparent)]
     Cluster(#[from] quorate_client::Error),
     #[error("the call was interrupted and may have been charged: {0}")]

@@ -34,6 +34,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use arc_swap::ArcSwapOption;
 use quorate_client::Client;
 use quorate_client::admin::Admin;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
@@ -62,6 +63,8 @@ struct Shared {
     first_snapshot: Mutex<Option<reload::Snapshot>>,
     /// Whether the client has ever known the policies of all windows that the rules use.
     has_windows: AtomicBool,
+    /// One permit for each of [`caps::DESCRIPTORS_IN_STEPS`].
+    steps: Arc<Semaphore>,
     stats: Stats,
     failure_log: Throttle,
 }
@@ -75,7 +78,9 @@ impl Rls {
         let (directory, snapshot) = (settings.directory(), reload::read(&settings));
         let is_absent = directory.try_exists().is_ok_and(|exists| !exists);
         let (config, first_snapshot, has_windows, stats, failure_log) = Default::default();
-        let rls = Rls(Arc::new(Shared { settings, client, config, first_snapshot, has_windows, stats, failure_log }));
+        let steps = Arc::new(Semaphore::new(caps::DESCRIPTORS_IN_STEPS));
+        let rls =
+            Rls(Arc::new(Shared { settings, client, config, first_snapshot, has_windows, steps, stats, failure_log }));
         if !is_absent {
             match rls.install(&snapshot) {
                 Err(error) if rls.0.settings.force_start_without_initial_config => reload::log_refusal(&error),
@@ -86,8 +91,9 @@ impl Rls {
         } else {
             tracing::warn!(?directory, "the directory does not exist; Envoy's calls fail until it does");
         }
-        // Without rules there is nothing to wait for, and rules that come later must not fail the health check.
-        rls.0.has_windows.store(!rls.has_domains(), Ordering::Relaxed);
+        // A gateway that may run without rules is ready now, and rules that come later must not fail its health check.
+        let needs_windows = rls.has_domains() || rls.0.settings.healthy_with_at_least_one_config_loaded;
+        rls.0.has_windows.store(!needs_windows, Ordering::Relaxed);
         rls.survey();
         *rls.0.first_snapshot.lock().unwrap_or_else(PoisonError::into_inner) = Some(snapshot);
         Ok(rls)
@@ -134,8 +140,12 @@ impl Rls {
             return Ok(plan);
         }
         // The steps get their own task, because Envoy cancels a call when its timeout passes.
-        let client = client.clone();
-        let steps = tokio::spawn(async move { charge::in_steps(&client, &mut plan, admits_all).await.map(|()| plan) });
+        let permits = self.0.steps.clone().try_acquire_many_owned(plan.hits.len() as u32);
+        let (permits, client) = (permits.map_err(|_| CallError::Overloaded)?, client.clone());
+        let steps = tokio::spawn(async move {
+            let _permits = permits;
+            charge::in_steps(&client, &mut plan, admits_all).await.map(|()| plan)
+        });
         Ok(steps.await??)
     }
 

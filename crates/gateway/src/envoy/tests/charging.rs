@@ -48,6 +48,16 @@ async fn canceled_call_still_refunds_its_denied_request() {
 }
 
 #[tokio::test]
+async fn calls_in_steps_are_bounded() {
+    let service = Service::new("").await;
+    let others = service.rls.0.steps.try_acquire_many(caps::DESCRIPTORS_IN_STEPS as u32 - 1).unwrap();
+    assert!(service.call(request("ten=a,+1 ten=b")).await.unwrap_err().message().contains("overloaded"));
+    service.expect(&[("ten=a,+1", "OK 9"), ("ten=a ten=b", "OK 8 9")]).await;
+    drop(others);
+    service.expect(&[("ten=a,+1 ten=b", "OK 7 8")]).await;
+}
+
+#[tokio::test]
 async fn own_cost_counts_past_the_limit_and_cost_zero_is_then_denied() {
     let service = Service::new("").await;
     service
@@ -169,7 +179,7 @@ async fn named_policy_decides_by_its_own_algorithm_and_mode() {
     let service = Service::new("").await;
     service
         .expect(&[
-            ("x3 bucket=a", "OVER_LIMIT over"),
+            ("x3 bucket=a ten=a", "OVER_LIMIT over -"),
             ("x2 bucket=a", "OK 0"),
             ("bucket=a", "OVER_LIMIT over"),
             ("bucket=a,+0", "OVER_LIMIT over"),

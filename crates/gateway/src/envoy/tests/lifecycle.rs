@@ -49,6 +49,7 @@ async fn bad_files_refuse_the_start_unless_it_is_forced() {
 
     fs::write(settings.directory().join("d.yaml"), RULES).unwrap();
     reload(&service.rls).await;
+    service.rls.survey();
     assert!(service.rls.is_ready());
     service.expect(&[("ten=a", "OK 9")]).await;
 }
