@@ -39,6 +39,7 @@ IMAGE_TAG = f"chart-test-{os.getpid()}"
 MISTAKES = {
     "replicas=5": "replicas",
     "replicaCount=2": "cluster.initialMembers",
+    "cluster.replicas=5": "five initial members",
     "tls.mode=none": "mode",
     "tls.mode=secrets": "set tls.secrets.",
     "backup.keep=0": "keep",

@@ -3,6 +3,9 @@
 {{- if lt (int .Values.replicaCount) (int .Values.cluster.initialMembers) }}
 {{- fail "replicaCount is below cluster.initialMembers, so the cluster could not form; for a new, smaller cluster, lower both" }}
 {{- end }}
+{{- if and (eq (int .Values.cluster.replicas) 5) (lt (int .Values.cluster.initialMembers) 5) }}
+{{- fail "five replicas need five initial members; raise cluster.initialMembers and replicaCount" }}
+{{- end }}
 {{- if and .Values.policies.prune (not .Values.policies.confirm) }}
 {{- fail "policies.prune removes policies and their charges; also set policies.confirm" }}
 {{- end }}

@@ -45,7 +45,10 @@ spec:
             - name: QUORATE_JOIN
               valueFrom:
                 configMapKeyRef: {name: {{ $name }}-node, key: join}
+            {{- /* Left at its default of 3, this setting also suits a cluster that starts with fewer nodes. */}}
+            {{- if ne (int .Values.cluster.replicas) 3 }}
             - {name: QUORATE_INITIAL_REPLICAS, value: {{ int .Values.cluster.replicas | quote }}}
+            {{- end }}
             {{- with int .Values.cluster.shards }}
             - {name: QUORATE_INITIAL_SHARDS, value: {{ quote . }}}
             {{- end }}
