@@ -25,6 +25,7 @@ mod layer_tonic;
 mod lazy;
 mod lease_sharing;
 mod leases;
+mod limits;
 mod logging;
 #[cfg(feature = "metrics")]
 mod metrics;
