@@ -25,7 +25,8 @@ impl Rls {
                 continue;
             };
             if !survey.unknown.is_empty() && survey.unknown != warned.unknown {
-                tracing::warn!(policies = ?survey.unknown, "rules name policies that do not exist; their calls fail until you apply them");
+                let policies = &survey.unknown;
+                tracing::warn!(?policies, "rules name policies that do not exist; their calls fail until they do");
             }
             warned.unknown = survey.unknown;
             if !survey.lacks_windows {
@@ -37,7 +38,7 @@ impl Rls {
                 let failure = create_missing(admin).await.err();
                 let kind = failure.as_ref().map(Error::kind);
                 if let Some(error) = failure.filter(|_| kind != warned.failure) {
-                    tracing::warn!(%error, "cannot create the policies envoy/*; retrying. To create them yourself, run: {BY_HAND}");
+                    tracing::warn!(%error, "cannot create the policies envoy/*; retrying. Or run: {BY_HAND}");
                 }
                 warned.failure = kind;
                 let is_refused = kind == Some(ErrorKind::Forbidden);

@@ -32,7 +32,9 @@ fn exact_value_precedes_wildcards_and_the_bare_key() {
     let (config, _) = loaded(
         "domain: d
 descriptors:
-  - {key: k, rate_limit: {unit: day, requests_per_unit: 1}, descriptors: [{key: j, rate_limit: {unit: day, requests_per_unit: 5}}]}
+  - key: k
+    rate_limit: {unit: day, requests_per_unit: 1}
+    descriptors: [{key: j, rate_limit: {unit: day, requests_per_unit: 5}}]
   - {key: k, value: 'a*', rate_limit: {unit: day, requests_per_unit: 2}}
   - {key: k, value: '*b', rate_limit: {unit: day, requests_per_unit: 3}}
   - {key: k, value: ab, rate_limit: {unit: day, requests_per_unit: 4}}

@@ -63,7 +63,7 @@ pub(super) enum Malformed {
     Syntax(String),
     #[error("the YAML nests more than {} deep", caps::YAML_DEPTH)]
     TooDeep,
-    #[error("the configuration is too large: with aliases expanded it takes more than {} MiB", caps::YAML_EXPANDED_BYTES >> 20)]
+    #[error("the YAML is too large: with aliases expanded it takes more than {} MiB", caps::YAML_EXPANDED_BYTES >> 20)]
     TooLarge,
     #[error("the alias is inside its own anchor")]
     Cycle,

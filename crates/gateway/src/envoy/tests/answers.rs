@@ -136,8 +136,10 @@ async fn json_answers_in_protobuf_json_with_merged_metadata() {
     let expected = json!({
         "overallCode": "OK",
         "statuses": [
-            {"code": "OK", "currentLimit": {"name": "first", "requestsPerUnit": 2, "unit": "HOUR"}, "durationUntilReset": "3600s"},
-            {"code": "OK", "currentLimit": {"requestsPerUnit": 4, "unit": "HOUR"}, "limitRemaining": 3, "durationUntilReset": "3600s"},
+            {"code": "OK", "currentLimit": {"name": "first", "requestsPerUnit": 2, "unit": "HOUR"},
+                "durationUntilReset": "3600s"},
+            {"code": "OK", "currentLimit": {"requestsPerUnit": 4, "unit": "HOUR"}, "limitRemaining": 3,
+                "durationUntilReset": "3600s"},
         ],
         "dynamicMetadata": {
             "domain": "d",
