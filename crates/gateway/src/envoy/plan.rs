@@ -18,7 +18,7 @@ pub(super) struct Plan {
     /// One status per descriptor. Those of the hits are filled in last.
     pub(super) statuses: Vec<DescriptorStatus>,
     pub(super) hits: Vec<Hit>,
-    /// Whether a descriptor without a limit counts as a quota with room, as it does under `QUOTA_MODE`.
+    /// Whether a descriptor without a limit counts as a quota that is not over, as it does under `QUOTA_MODE`.
     pub(super) has_free_quota: bool,
 }
 

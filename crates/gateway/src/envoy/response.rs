@@ -106,7 +106,7 @@ fn limit_headers(plan: &Plan, names: [&String; 3]) -> Vec<HeaderValue> {
         .collect()
 }
 
-/// Returns the wait until a denied request would be admitted: all its ordinary limits have room, and one of its
+/// Returns the wait until a denied request would be admitted: it fits all its ordinary limits, and one of its
 /// quotas. Returns `None` if it never would be.
 fn wait(plan: &Plan) -> Option<Duration> {
     let waits = |is_quota| {
@@ -125,8 +125,8 @@ fn count(hit: &Hit, near_ratio: f32) {
     }
     stats.total_hits.add(cost);
     let Some(Outcome { is_over, is_charged, limit, remaining, .. }) = hit.outcome else { return };
-    let room = remaining.saturating_add(if is_charged { cost } else { 0 }).min(limit);
-    let (before, fitting) = (limit - room, cost.min(room));
+    let available = remaining.saturating_add(if is_charged { cost } else { 0 }).min(limit);
+    let (before, fitting) = (limit - available, cost.min(available));
     let near_from = (limit as f32 * near_ratio) as u64;
     stats.near_limit.add((before + fitting).saturating_sub(before.max(near_from)));
     if is_over {

@@ -64,9 +64,9 @@ impl Reader {
     }
 
     fn file(&mut self, path: &Path) -> Result<(), ConfigError> {
-        let (mut bytes, room) = (Vec::new(), caps::CONFIG_BYTES - self.bytes);
-        let read = File::open(path).and_then(|file| file.take(room as u64 + 1).read_to_end(&mut bytes));
-        if read.map_err(unreadable(path))? > room {
+        let (mut bytes, available) = (Vec::new(), caps::CONFIG_BYTES - self.bytes);
+        let read = File::open(path).and_then(|file| file.take(available as u64 + 1).read_to_end(&mut bytes));
+        if read.map_err(unreadable(path))? > available {
             let text = format!("with this file the configuration is larger than {} MiB", caps::CONFIG_BYTES >> 20);
             return Err(ConfigError::of_path(path, text));
         }
