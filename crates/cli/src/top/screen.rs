@@ -18,7 +18,7 @@ use super::table::{ACCENT, BAD, DENIED, FAINT, GOOD, PLAIN, Panel, grow};
 const TWO_PANELS_MIN_CELLS: u16 = 72;
 /// The least height at which blank lines separate the panels.
 const SPACIOUS_MIN_LINES: u16 = 28;
-/// The number of rows for which a panel must have room, if it has that many.
+/// The number of rows for which a panel must have space, if it has that many.
 const PANEL_MIN_ROWS: usize = 2;
 /// The width to which the cluster's name is cut.
 const NAME_CELLS: usize = 20;
@@ -80,7 +80,7 @@ pub(super) fn draw(state: &State, controls: &mut Controls, color: bool, buffer: 
 }
 
 fn bands(state: &State, controls: &Controls, cells: u16) -> Vec<Band> {
-    // On their own page, keys get the room to be read in full.
+    // On their own page, keys get the space to be read in full.
     let two_panels_cells = TWO_PANELS_MIN_CELLS * if controls.page == Page::Keys { 2 } else { 1 };
     let one = |panel, rank| vec![Band { panels: vec![panel], rank, fills: false }];
     let pair = |left, right, rank, fills| match cells >= two_panels_cells {
@@ -103,7 +103,7 @@ fn bands(state: &State, controls: &Controls, cells: u16) -> Vec<Band> {
     }
 }
 
-/// Drops the bands for which `body` has no room, and returns the height of each that remains.
+/// Drops the bands for which `body` has no space, and returns the height of each that remains.
 fn heights(bands: &mut Vec<Band>, body: Rect, spacing: usize) -> Vec<usize> {
     let least = |bands: &[Band]| bands.iter().map(|band| spacing + band.least_lines(body.width)).sum::<usize>();
     while bands.len() > 1 && least(bands) > usize::from(body.height) {

@@ -1,7 +1,7 @@
 //! Sends one call of the `Limits` service to whichever endpoint answers it.
 //!
-//! Every call is safe to repeat, through its idempotency key or its handle. So any failure that is not final leads to the
-//! next endpoint, in rounds, until the deadline.
+//! Every call is safe to repeat, through its idempotency key or its handle. So any failure that is not final leads to
+//! the next endpoint, in rounds, until the deadline.
 
 use std::collections::BTreeMap;
 
@@ -134,8 +134,8 @@ impl Limits {
             }
         };
         if !credentials.may_send_token() {
-            let text = "the token was not sent, because the connection to the cluster is not encrypted; leave the token \
-                        out, configure TLS, or allow plaintext tokens";
+            let text = "the token was not sent, because the connection to the cluster is not encrypted; leave the \
+                        token out, configure TLS, or allow plaintext tokens";
             return Err(Error::new(ErrorKind::Unauthenticated, text));
         }
         token.header().map_err(|problem| Error::new(ErrorKind::Unauthenticated, problem))

@@ -29,8 +29,8 @@ mod status;
 
 /// A client of the `Limits` service, created by [`ClientBuilder::limits`](crate::ClientBuilder::limits).
 ///
-/// Cloning is cheap, and all clones share their connections. So clone it to change the token, the idempotency key or the
-/// deadline for one call. A call fails over between the endpoints until its deadline, and is executed only once.
+/// Cloning is cheap, and all clones share their connections. So clone it to change the token, the idempotency key or
+/// the deadline for one call. A call fails over between the endpoints until its deadline, and is executed only once.
 ///
 /// ```no_run
 /// # async fn f() -> Result<(), quorate_client::Error> {
@@ -155,8 +155,8 @@ impl Limits {
         Ok(self.call(request, |mut node, request| async move { node.release(request).await }).await?.released)
     }
 
-    /// Verifies the credentials, and returns the caller's rights. One node answers alone, so this works while the cluster
-    /// has no leader.
+    /// Verifies the credentials, and returns the caller's rights. One node answers alone, so this works while the
+    /// cluster has no leader.
     pub async fn authenticate(&self) -> Result<Principal, Error> {
         let request = v1::AuthenticateRequest {};
         let response = self.call(request, |mut node, request| async move { node.authenticate(request).await }).await;

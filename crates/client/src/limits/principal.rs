@@ -35,8 +35,8 @@ impl Principal {
         }
     }
 
-    /// Returns whether the caller's role and patterns allow `action` under `policy`. It contacts no node, so it does not
-    /// notice a revocation.
+    /// Returns whether the caller's role and patterns allow `action` under `policy`. It contacts no node, so it does
+    /// not notice a revocation.
     pub fn may(&self, action: Action, policy: &str) -> bool {
         let has_role = match action {
             Action::Check => self.may_check,

@@ -59,7 +59,8 @@ impl Pool {
         let _ = self.preferred.compare_exchange(index, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// Returns the connection to the endpoint at `index`. Opens one if there is none, or if the credentials have changed.
+    /// Returns the connection to the endpoint at `index`. Opens one if there is none, or if the credentials have
+    /// changed.
     pub(crate) fn connect(&self, index: usize) -> Dial {
         let (endpoint, version) = (&self.endpoints[index], self.credentials.version());
         let mut current = endpoint.dial();

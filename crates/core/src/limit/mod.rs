@@ -10,9 +10,9 @@
 //!   a change of algorithm.
 //! - Queries change nothing. Only a charge, a refund, a settlement, a forfeit or a migration changes a state.
 //!
-//! Each algorithm has its own file. `state` holds a key's state, and `dispatch`, `recovery` and `migrate` pass it to its
-//! algorithm. `composite` decides a check of several limits, and `undo` refunds and settles. `pace` is the arithmetic
-//! shared by both buckets, `log` stores sliding logs, and `exact` does all rounding.
+//! Each algorithm has its own file. `state` holds a key's state, and `dispatch`, `recovery` and `migrate` pass it to
+//! its algorithm. `composite` decides a check of several limits, and `undo` refunds and settles. `pace` is the
+//! arithmetic shared by both buckets, `log` stores sliding logs, and `exact` does all rounding.
 //!
 //! Three layers add the policy options on top. `rule` dispatches to calendar windows and permits, `annotated` wraps a
 //! key's usage with its override and block, and `terms` combines both with the caller's limit for one check.

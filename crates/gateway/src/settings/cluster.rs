@@ -46,7 +46,8 @@ impl Cluster {
         self.token.is_some() || self.token_file.is_some() || self.tls_cert.is_some()
     }
 
-    /// Loads the CAs to trust, without the gateway's certificate. Returns `None` if the cluster is reached in plaintext.
+    /// Loads the CAs to trust, without the gateway's certificate. Returns `None` if the cluster is reached in
+    /// plaintext.
     pub(crate) fn trust(&self) -> Result<Option<Tls>, Error> {
         Ok(match &self.tls_ca {
             Some(ca) => Some(Tls::from_ca_file(ca)?),

@@ -77,8 +77,8 @@ impl<C: Cluster> Call<C> {
         let plan = self.plan(Operation::Reserve, &request.limits, PlanKind::Reserve { ttl }).await?;
         let [part] = &plan.parts[..] else {
             return Err(Status::invalid_argument(
-                "the keys of the reservation belong to different shards; give them a hash tag: put their common part in \
-                 braces, as in {acme} and {acme}/7",
+                "the keys of the reservation belong to different shards; give them a hash tag: put their common part \
+                 in braces, as in {acme} and {acme}/7",
             ));
         };
         let outcomes =
@@ -125,8 +125,8 @@ impl<C: Cluster> Call<C> {
         })
     }
 
-    /// Returns the handle of a granted check or reservation. It depends only on the stored answers, so every repeat gets
-    /// the same one.
+    /// Returns the handle of a granted check or reservation. It depends only on the stored answers, so every repeat
+    /// gets the same one.
     fn issue(&self, kind: Kind, lifetime: Micros, plan: &Plan, outcomes: &[Outcome]) -> v1::Handle {
         let parts = || plan.parts.iter().zip(outcomes.iter().filter_map(Outcome::decided));
         let select = |limit: &PlannedLimit| kind != Kind::Permit || limit.is_concurrency;
@@ -142,7 +142,8 @@ impl<C: Cluster> Call<C> {
     }
 }
 
-/// Returns the lifetime of a handle for permits. A key that has just granted a permit recovers after the permit's `ttl`.
+/// Returns the lifetime of a handle for permits. A key that has just granted a permit recovers after the permit's
+/// `ttl`.
 fn permit_lifetime(plan: &Plan, outcomes: &[Outcome]) -> Micros {
     let parts = plan.parts.iter().zip(outcomes.iter().filter_map(Outcome::decided));
     let permits = parts.flat_map(|(part, decided)| part.answers(decided)).filter(|(limit, _)| limit.is_concurrency);

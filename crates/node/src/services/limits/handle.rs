@@ -1,12 +1,12 @@
 //! Seals grants into the text of a handle, and opens it again.
 //!
 //! ```text
-//!  base64url( tag: 16 bytes │ contents XOR keystream )     tag = MAC(cluster ID, contents), keystream = MAC(tag, block)
+//!  base64url( tag: 16 bytes │ contents XOR keystream )   tag = MAC(cluster ID, contents), keystream = MAC(tag, block)
 //! ```
 //!
 //! This is the SIV construction, so a repeat of a call returns the same text. The contents are encrypted because they
-//! hold table hashes, with which a caller could search for colliding keys. The cluster ID keeps a handle from refunding,
-//! in a restored cluster, a charge that the backup does not have.
+//! hold table hashes, with which a caller could search for colliding keys. The cluster ID keeps a handle from
+//! refunding, in a restored cluster, a charge that the backup does not have.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

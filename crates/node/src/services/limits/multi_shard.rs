@@ -11,7 +11,8 @@
 //! Every step has an idempotency record, so a repeat sees the same decisions and finishes what an interrupted call has
 //! left. Commit and abort share one record on the key's home shard, so the first of them stands.
 //!
-//! Invariant: a round is refunded only if a stored denial or a stored abort shows that no call can report it as allowed.
+//! Invariant: a round is refunded only if a stored denial or a stored abort shows that no call can report it as
+//! allowed.
 //!
 //! As in the client, the check is not atomic: until its refund, a charge can cause other checks to be denied. A leaky
 //! bucket can only release the last slot of its queue, so such a part is first peeked at, and charged last.
@@ -159,8 +160,8 @@ impl<C: Cluster> Round<C> {
         }
     }
 
-    /// Refunds every part that may be charged, if necessary after aborting the round. Waits for the known grants until the
-    /// call's deadline. The rest goes on in the background.
+    /// Refunds every part that may be charged, if necessary after aborting the round. Waits for the known grants until
+    /// the call's deadline. The rest goes on in the background.
     async fn roll_back(&self, outcomes: &mut Vec<Outcome>, needs_abort: bool) {
         if !outcomes.iter().any(Outcome::may_be_charged) {
             return;

@@ -5,9 +5,9 @@
 //!  a handle's grant ───────────► the grant's record, on the grant's shard
 //! ```
 //!
-//! Every request with one key meets on the key's home shard, whichever shards its limits are on. The records of a call's
-//! steps depend on the receipt of that claim and all end together, after the claim. So a repeat finds all of them, and a
-//! later use of the same key finds none.
+//! Every request with one key meets on the key's home shard, whichever shards its limits are on. The records of a
+//! call's steps depend on the receipt of that claim and all end together, after the claim. So a repeat finds all of
+//! them, and a later use of the same key finds none.
 
 use prost::Message;
 use quorate_core::caps::IDEMPOTENCY_TTL;
@@ -86,8 +86,8 @@ impl<C: Cluster> Call<C> {
         }))
     }
 
-    /// Returns the record that lets `grant` be corrected once for each `purpose`, until `until`. A second correction gets
-    /// the first one's answer if it has the same `content`, and is refused otherwise.
+    /// Returns the record that lets `grant` be corrected once for each `purpose`, until `until`. A second correction
+    /// gets the first one's answer if it has the same `content`, and is refused otherwise.
     pub(super) fn grant_record(
         &self,
         purpose: &str,

@@ -30,8 +30,8 @@ impl<C: Cluster> Call<C> {
         Command::Frame(packer.pack(&FrameHead { shard, epoch, policy_version, ..FrameHead::default() }))
     }
 
-    /// Executes `command`, or only claims the guard's record if there is none. An error is marked if the command may have
-    /// been executed.
+    /// Executes `command`, or only claims the guard's record if there is none. An error is marked if the command may
+    /// have been executed.
     pub(super) async fn send(
         &self,
         shard: ShardId,
