@@ -77,17 +77,22 @@ def secrets(namespace: Namespace) -> dict[str, Json]:
     return {secret["metadata"]["name"]: secret["data"] for secret in found if "helm" not in secret["type"]}
 
 
+def job(namespace: Namespace, component: str) -> Json:
+    jobs: list[Json] = namespace.get("jobs")["items"]
+    (found,) = (job for job in jobs if job["metadata"]["labels"]["app.kubernetes.io/component"] == component)
+    return found
+
+
 def check_upgrade(kubeconfig: Path) -> None:
     namespace = Namespace(kubeconfig, "upgrade")
     install(namespace, "everything.yaml")
     before, pod = secrets(namespace), namespace.get("statefulset", RELEASE)["spec"]["template"]
-    (old_job,) = namespace.get("jobs")["items"]
-    install(namespace, "everything.yaml", "replicaCount=5", "policies.definitions.login.limit=6")
+    old_job = job(namespace, "policies")["metadata"]["name"]
+    install(namespace, "everything.yaml", "replicaCount=5")
     expect(len(before) == 2 and secrets(namespace) == before, "an upgrade has changed the generated Secrets")
     expect(namespace.get("statefulset", RELEASE)["spec"]["template"] == pod, "scaling would restart the nodes")
-    (job,) = namespace.get("jobs")["items"]
-    expect(job["metadata"]["name"] != old_job["metadata"]["name"], "changed policies have started no new Job")
-    passed("an upgrade keeps the Secrets and the nodes, and applies changed policies")
+    expect(job(namespace, "policies")["metadata"]["name"] != old_job, "an upgrade has started no new Job")
+    passed("an upgrade keeps the Secrets and the nodes, and applies the policies again")
 
 
 class Release:
@@ -114,8 +119,7 @@ class Release:
         """Starts a gateway, and then the Job that applies the policies for which it waits."""
         gateway = self.machine.start("gateway", self.namespace.get("deployment", "quorate-gateway")["spec"]["template"])
         wait_for("a waiting gateway's liveness probe", partial(gateway.probe, "liveness"))
-        (job,) = self.namespace.get("jobs")["items"]
-        self.machine.complete("policies", job["spec"]["template"])
+        self.machine.complete("policies", job(self.namespace, "policies")["spec"]["template"])
         gateway.wait_until_ready()
         return gateway
 
@@ -161,6 +165,7 @@ def check_access(release: Release, gateway: Pod) -> None:
 
 
 def check_backups(release: Release) -> None:
+    release.machine.complete("claim", job(release.namespace, "backup")["spec"]["template"])
     template = release.namespace.get("cronjob", "quorate-backup")["spec"]["jobTemplate"]["spec"]["template"]
     directory, saved = release.machine.claim("quorate-backup"), set[Path]()
     for _ in range(3):

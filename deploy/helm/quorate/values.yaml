@@ -4,6 +4,8 @@ nameOverride: ""
 # The prefix of all names. The nodes' addresses contain it, so it cannot change after the first install.
 fullnameOverride: ""
 clusterDomain: cluster.local
+# The address on which nodes and gateways listen. Use "::" if pods have IPv6 addresses.
+bindAddress: 0.0.0.0
 
 image:
   # Build the image from deploy/Dockerfile, and push it to your registry.
@@ -47,7 +49,7 @@ tls:
     policies: ""  # operator
     backup: ""    # admin
 
-# A Job applies these after each change.
+# A Job applies these at each install and upgrade.
 policies:
   # Policies by name, with the fields of docs/policies.md:
   #   per-user: {algorithm: token_bucket, capacity: 200, refill: 100/m}

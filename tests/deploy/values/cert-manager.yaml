@@ -1,5 +1,6 @@
 # cert-manager with a CA that the chart creates, and a gateway that an autoscaler sizes and that requires certificates.
 tls: {mode: certManager}
+bindAddress: "::"
 backup: {enabled: true, persistence: {existingClaim: backups}}
 gateway:
   replicaCount: null

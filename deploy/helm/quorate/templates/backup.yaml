@@ -1,3 +1,20 @@
+{{- define "quorate.claimPod" -}}
+metadata:
+  {{- include "quorate.podMetadata" (list . "backup" .Values.jobs dict) | nindent 2 }}
+spec:
+  {{- include "quorate.podSpec" (list . .Values.jobs) | nindent 2 }}
+  restartPolicy: Never
+  containers:
+    - name: claim
+      {{- include "quorate.container" (list . .Values.jobs) | nindent 6 }}
+      command: [quorate, version]
+      volumeMounts:
+        - {name: backup, mountPath: /backup}
+  volumes:
+    - name: backup
+      persistentVolumeClaim: {claimName: {{ include "quorate.fullname" . }}-backup}
+{{- end }}
+
 {{- if .Values.backup.enabled }}
 {{- $backup := list . "backup" }}
 {{- $persistence := .Values.backup.persistence -}}
@@ -51,5 +68,15 @@ spec:
   {{- end }}
   resources:
     requests: {storage: {{ quote $persistence.size }}}
+---
+# Most storage classes bind a claim only once a pod uses it. Without this Job, `--wait` would wait for the first backup.
+{{- $pod := include "quorate.claimPod" . }}
+apiVersion: batch/v1
+kind: Job
+metadata:
+  {{- include "quorate.metadata" (list . "backup" (sha256sum $pod | trunc 8 | print "-claim-")) | nindent 2 }}
+spec:
+  template:
+    {{- $pod | nindent 4 }}
 {{- end }}
 {{- end }}

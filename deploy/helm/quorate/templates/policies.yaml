@@ -5,7 +5,7 @@ metadata:
   {{- include "quorate.podMetadata" (list . "policies" .Values.jobs $annotations) | nindent 2 }}
 spec:
   {{- include "quorate.podSpec" (list . .Values.jobs) | nindent 2 }}
-  restartPolicy: OnFailure
+  restartPolicy: Never
   {{- include "quorate.tls.initContainers" $policies | nindent 2 }}
   containers:
     - name: apply
@@ -41,11 +41,11 @@ data:
   policies.toml: {{ toJson . }}
 ---
 # This is no hook, because `helm install --wait` runs hooks once the gateway is ready, and the gateway waits for its
-# policies. A Job cannot be changed, so each change gives it a new name.
+# policies. Each upgrade gives it a new name, and so runs it again.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  {{- include "quorate.metadata" (list $ "policies" (sha256sum $pod | trunc 8 | print "-policies-")) | nindent 2 }}
+  {{- include "quorate.metadata" (list $ "policies" (print $.Release.Revision $pod | sha256sum | trunc 8 | print "-policies-")) | nindent 2 }}
 spec:
   # It fails until the cluster has formed. These retries take about half an hour.
   backoffLimit: 10

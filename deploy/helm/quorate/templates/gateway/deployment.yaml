@@ -38,6 +38,9 @@ spec:
             {{- else }}
             {{- include "quorate.clientEnv" $gateway | nindent 12 }}
             {{- end }}
+            {{- range list "HOST" "GRPC_HOST" "DEBUG_HOST" }}
+            - {name: {{ . }}, value: {{ quote $.Values.bindAddress }}}
+            {{- end }}
             # Keeps serving after SIGTERM until the Service has dropped the pod.
             - {name: QUORATE_GATEWAY_SHUTDOWN_DELAY, value: 5s}
             {{- if $listenerSecret }}

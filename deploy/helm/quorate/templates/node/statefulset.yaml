@@ -1,4 +1,5 @@
 {{- $node := list . "node" }}
+{{- $host := eq .Values.bindAddress "::" | ternary "[::]" .Values.bindAddress }}
 {{- $name := include "quorate.fullname" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -38,8 +39,8 @@ spec:
             - {name: QUORATE_CONFIG, value: /etc/quorate/config/node.toml}
             # A subdirectory, because the root of a volume may hold lost+found.
             - {name: QUORATE_DATA_DIR, value: /var/lib/quorate/data}
-            - {name: QUORATE_LISTEN, value: "0.0.0.0:7600"}
-            - {name: QUORATE_METRICS_LISTEN, value: "0.0.0.0:7680"}
+            - {name: QUORATE_LISTEN, value: "{{ $host }}:7600"}
+            - {name: QUORATE_METRICS_LISTEN, value: "{{ $host }}:7680"}
             - {name: QUORATE_ADVERTISE, value: "$(POD_NAME).{{ include "quorate.nodeDomain" . }}:7600"}
             - {name: QUORATE_INITIAL_MEMBERS, value: {{ include "quorate.initialMembers" . | quote }}}
             - name: QUORATE_JOIN
