@@ -107,7 +107,7 @@ fn override_end(replay: &Replay, position: Position, key: Fingerprint) -> Option
 
 /// Returns whether `command`, or the `operation` that it stands in for, may give allowance back to `key`.
 pub(super) fn gives_back(command: &Command, operation: Option<&Operation>, key: Fingerprint) -> bool {
-    match (command, operation) {
+    match (command, operation.and_then(super::unwrapped)) {
         (Command::Refund { charges, .. } | Command::Settle { charges, .. }, _) => {
             charges.iter().any(|it| it.key == key)
         }

@@ -7,6 +7,7 @@ use quorate_core::{GroupId, LogEntry, Receipt, ShardId};
 use quorate_node::log::EntryKind;
 
 use super::observations::Observations;
+use super::once::Once;
 use super::replay::Replay;
 use super::whole::{self, Whole};
 use super::{
@@ -42,7 +43,8 @@ pub fn run(
         Ok(traffic) => traffic,
         Err(problem) => return trace.violation("receipts", problem),
     };
-    let (mut replays, wholes) = (replay::all(&logs), whole::all(&logs, &key_space));
+    let wholes = whole::all(&logs, &key_space);
+    let mut replays = replay::all(&logs, &wholes);
     let committed = cluster_view::locate_early_answers(&traffic, &mut replays);
     let as_answered = &cluster_view::without_leases(history, &traffic);
     let ops = &cluster_view::with_logged_receipts(as_answered, &committed);
@@ -72,12 +74,15 @@ pub fn run(
     report("escrow", escrow::check_grants(&traffic, &committed, &replays));
     report("escrow", escrow::check_forfeits(&logs, &replays, &seen.disturbed));
     report("alone", alone::check(history));
+    let once = Once::new(&seen.idempotent, &replays, &key_space);
+    report("once", once.check_answers(coverage));
     match never_over::check(ops, &replays, &wholes, &key_space) {
         Ok(results) => {
             report("never twice", never_twice::check(ops, &replays, &results.charged, &key_space));
             report("corrected", corrected::counts(ops, &results.changed_limits));
             report("leases", leases::check(history, &traffic, &replays, &results.charged, &key_space, coverage));
             report("corrected", operations::check(ops, &seen.overrides, &replays, &results, &key_space));
+            report("once", once.check_charges(&results, coverage));
             coverage.merge(&results.coverage);
             report("true waits", results.wrong_wait.map_or(Ok(()), Err));
         }

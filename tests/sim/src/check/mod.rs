@@ -2,9 +2,9 @@
 //!
 //! The checkers see the clients' calls ([`History`](crate::workload::history::History)) and what the [`observer`]
 //! recorded about the nodes, but not the nodes' internals. The online checkers run during the simulation:
-//! [`one_leader`], [`log_matching`], [`corruption`], [`durable`], [`members`], [`versions`], and parts of [`bounded`],
-//! [`digests`] and [`it_comes_back`]. [`final_checks`] runs the others at the end. [`replay`], [`periods`], [`traffic`],
-//! [`cluster_view`], [`whole`] and [`capacity`] are helpers, not checkers.
+//! [`one_cluster`], [`one_leader`], [`log_matching`], [`corruption`], [`durable`], [`members`], [`versions`], and parts
+//! of [`bounded`], [`digests`] and [`it_comes_back`]. [`final_checks`] runs the others at the end. [`replay`],
+//! [`periods`], [`traffic`], [`cluster_view`], [`records`], [`whole`] and [`capacity`] are helpers, not checkers.
 
 pub mod all_or_nothing;
 pub mod alone;
@@ -26,11 +26,14 @@ pub mod never_over;
 pub mod never_twice;
 pub mod observations;
 pub mod observer;
+pub mod once;
+pub mod one_cluster;
 pub mod one_leader;
 pub mod one_policy;
 pub mod operations;
 pub mod periods;
 pub mod receipts;
+pub mod records;
 pub mod remembered;
 pub mod replay;
 pub mod time_forward;
@@ -43,7 +46,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_core::{
-    Command, CommandGroup, Fingerprint, LogEntry, Operation, PolicyId, PolicySet, RingSecret, ShardId, TableSecret,
+    Command, CommandGroup, Fingerprint, Item, LogEntry, Operation, PolicyId, PolicySet, RingSecret, ShardId,
+    TableSecret,
 };
 
 /// The cluster parameters that map a key to its fingerprint and shard.
@@ -151,6 +155,10 @@ impl<'a> Step<'a> {
 
 /// Returns the command that is closest to `operation`, or a tick. Most checkers need to know no more.
 pub fn stand_in(operation: &Operation) -> Command {
+    let operation = match Item::Operation(operation).unwrapped() {
+        Item::Command(command) => return command.clone(),
+        Item::Operation(operation) => operation,
+    };
     match operation {
         Operation::Check { check, ttl: None, .. } => Command::Check(check.clone()),
         Operation::Check { check, ttl: Some(ttl), .. } | Operation::Lease { check, ttl } => {
@@ -158,6 +166,14 @@ pub fn stand_in(operation: &Operation) -> Command {
         }
         Operation::Reset { policy, key } => Command::Reset { policy: *policy, key: *key },
         _ => Command::Tick,
+    }
+}
+
+/// Returns the operation inside an idempotent one, `None` if that wraps a command, and any other operation itself.
+pub fn unwrapped(operation: &Operation) -> Option<&Operation> {
+    match Item::Operation(operation).unwrapped() {
+        Item::Command(_) => None,
+        Item::Operation(operation) => Some(operation),
     }
 }
 

@@ -6,8 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_core::{Epoch, GroupId, NodeId, PolicyVersion};
 use quorate_node::control::ControlState;
+use quorate_node::identity::ClusterId;
 
 use crate::common::layout::MachineId;
+use crate::workload::idempotent::IdempotentCalls;
 use crate::workload::overrides::OverrideRequest;
 
 /// A log entry that some replica has applied.
@@ -45,6 +47,8 @@ pub type ControlProgress = (Epoch, PolicyVersion, u64, u32);
 /// Everything that the observer has recorded about the nodes.
 #[derive(Default)]
 pub struct Observations {
+    /// The first cluster whose control state was observed.
+    pub cluster: Option<ClusterId>,
     /// The applied entries of each group, by index.
     pub logs: BTreeMap<GroupId, BTreeMap<u64, AppliedEntry>>,
     /// The observed state digests, by shard group and applied index.
@@ -71,6 +75,8 @@ pub struct Observations {
     pub backups: Vec<(i64, BTreeMap<GroupId, u64>)>,
     /// The overrides that a node reported as set.
     pub overrides: Vec<OverrideRequest>,
+    /// The calls with idempotency keys and handles.
+    pub idempotent: IdempotentCalls,
     /// The times at which a fault could end a leadership without a hand-over, or fail a proposal.
     pub disturbed: BTreeSet<i64>,
 }

@@ -29,8 +29,11 @@ pub fn check(
     overrides.iter().try_for_each(|request| check_override(request, replays, key_space))
 }
 
+/// Returns the executed operations, apart from the idempotent ones, which [`once`](super::once) checks.
 fn logged(replays: &Replays) -> impl Iterator<Item = &Operation> {
-    replays.values().flat_map(|replay| replay.operations.values())
+    let unwrapped =
+        replays.values().map(|replay| replay.operations.iter().filter(|(at, _)| !replay.wrapped.contains(at)));
+    unwrapped.flatten().map(|(_, operation)| operation)
 }
 
 fn check_adjustments(ops: &[Op], replays: &Replays, model: &ModelResults, key_space: &KeySpace) -> CheckResult {

@@ -1,17 +1,19 @@
 //! Determines which commands of a log are executed, using only the session rule: a command of a frame is executed the
-//! first time that it appears, and never again. An early grant is always executed. Deliberately naive, and independent
-//! of the implementation.
+//! first time that it appears, and never again. An early grant is always executed, and [`records`](super::records)
+//! decides on idempotent operations. Deliberately naive, and independent of the implementation.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use quorate_core::{
-    Amendment, Command, Fingerprint, Index, Limit, LogEntry, Operation, Policy, PolicyCatalog, PolicyChange, PolicyId,
-    PolicySet, Position, ShardId, caps,
+    Amendment, Answer, Command, Fingerprint, Index, Limit, LogEntry, Operation, Policy, PolicyCatalog, PolicyChange,
+    PolicyId, PolicySet, Position, Refusal, ShardId, caps,
 };
 
 use super::periods::{self, Period};
+use super::records::Records;
 use super::traffic::{CommandId, command_id};
-use super::{Entry, Logs, Step};
+use super::whole::Whole;
+use super::{Entry, Logs, Step, unwrapped};
 
 /// An early grant that a node sent, but that is in no log.
 #[derive(Debug)]
@@ -31,6 +33,8 @@ pub struct Replay {
     pub executed: BTreeMap<Position, (i64, Command)>,
     /// The operations among the executed commands.
     pub operations: BTreeMap<Position, Operation>,
+    /// The positions of the executed commands that an idempotent operation wrapped.
+    pub wrapped: BTreeSet<Position>,
     /// The policies with their options, by the position at which they came into force.
     pub catalogs: BTreeMap<Position, PolicyCatalog>,
     /// The shard's time after each entry that has a timestamp.
@@ -125,15 +129,17 @@ struct Session {
     seen: HashSet<(u64, u32)>,
 }
 
-/// Deduplicates the log of every shard.
-pub fn all(logs: &Logs) -> BTreeMap<ShardId, Replay> {
-    logs.iter().map(|(shard, log)| (*shard, deduplicate(log))).collect()
+/// Deduplicates the log of every shard. `wholes` says only which commands a full table refused.
+pub fn all(logs: &Logs, wholes: &BTreeMap<ShardId, Whole>) -> BTreeMap<ShardId, Replay> {
+    logs.iter().map(|(shard, log)| (*shard, deduplicate(log, wholes.get(shard)))).collect()
 }
 
-fn deduplicate(log: &BTreeMap<u64, Entry>) -> Replay {
+fn deduplicate(log: &BTreeMap<u64, Entry>, whole: Option<&Whole>) -> Replay {
     let mut replay = Replay { periods: periods::find(log), ..Replay::default() };
     let (mut sessions, mut next) = (HashMap::<u64, Session>::new(), 1);
-    let mut now = 0;
+    let (mut now, mut records) = (0, Records::default());
+    let is_full =
+        |at: Position| whole.is_some_and(|whole| whole.answers.get(&at) == Some(&Answer::Refused(Refusal::TableFull)));
     for (index, entry) in log {
         let Some(first) = entry.stamps().next() else { continue };
         now = now.max(first);
@@ -174,8 +180,14 @@ fn deduplicate(log: &BTreeMap<u64, Entry>) -> Replay {
                     replay.corrections_retried += u64::from(corrects);
                     continue;
                 }
+                if let Some(Operation::Idempotent(operation)) = operation {
+                    if !records.admit(operation, now, is_full(at)) {
+                        continue;
+                    }
+                    replay.wrapped.insert(at);
+                }
                 replay.executed.insert(at, (now, command.clone()));
-                replay.operations.extend(operation.map(|operation| (at, operation.clone())));
+                replay.operations.extend(operation.and_then(unwrapped).map(|operation| (at, operation.clone())));
                 match command {
                     Command::OpenSession => {
                         // Each term has its own range of session IDs.
@@ -234,7 +246,7 @@ mod tests {
         let commands = (0..).zip([Command::Install(old.clone()), amend.clone(), amend.clone()]).collect();
         let batch = Batch { stamp: Stamp(1), groups: vec![CommandGroup { frame: None, commands }] };
         let proposal = Some(LogEntry::Batch(ShardVersion::FIRST, batch));
-        let replay = deduplicate(&[(1, Entry { term: 1, proposal, observed_at: 0 })].into());
+        let replay = deduplicate(&[(1, Entry { term: 1, proposal, observed_at: 0 })].into(), None);
         let executed: Vec<Command> = replay.executed.into_values().map(|(_, command)| command).collect();
         assert_eq!(executed, [Command::Install(old), Command::Install(new), amend]);
         assert_eq!(replay.amended, 1);

@@ -48,6 +48,13 @@ pub enum Fault {
     NodeRemoved,
     NodeReplaced,
     DiskLost,
+    ClusterFormed,
+    NameLate,
+    NameStale,
+    DiskLostWhileForming,
+    NodeRejoined,
+    OnlyOneNodeLeft,
+    OnlyLaterNodeLeft,
     AllRestarted,
     Upgraded,
     Drained,
@@ -93,6 +100,12 @@ pub enum Fault {
     PermitRenewed,
     RenewalRefused,
     CalendarWindowEnded,
+    KeyRepeated,
+    KeyReused,
+    RoundAborted,
+    HandleRepeated,
+    HandleSpent,
+    HandleExpired,
 }
 
 impl fmt::Display for Fault {

@@ -4,6 +4,7 @@ pub mod application;
 mod bursts;
 mod calls;
 pub mod history;
+pub mod idempotent;
 pub mod mix;
 mod operations;
 pub mod overrides;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  boot ─► bootstrap ─► apply policies ─► workload and faults ─► heal ─► converge ─► final checks
-//!          bootstrap                      clients, nemesis,      recovery
+//!          bootstrap, forming             clients, nemesis,      recovery
 //!                                         operator, supervisor
 //! ```
 //!
@@ -12,6 +12,8 @@
 
 mod bootstrap;
 mod clients;
+mod forming;
+mod idempotent;
 mod nemesis;
 mod operator;
 mod overrides;
@@ -175,12 +177,18 @@ impl World {
 
     fn run_phases(&mut self) {
         self.shared.net.start(CLIENT_MACHINE, None);
-        for machine_id in 0..self.plan.nodes {
-            self.machines[machine_id].role = Role::Node;
-            self.start(machine_id);
-        }
-        if !self.bootstrap() {
-            return self.violation("it comes back", "cluster bootstrap timed out");
+        if self.plan.forms_itself() {
+            if !self.form() {
+                return self.violation("it comes back", "the nodes did not form a cluster in time");
+            }
+        } else {
+            for machine_id in 0..self.plan.nodes {
+                self.machines[machine_id].role = Role::Node;
+                self.start(machine_id);
+            }
+            if !self.bootstrap() {
+                return self.violation("it comes back", "cluster bootstrap timed out");
+            }
         }
         if !self.apply_policies(0) {
             return self.violation("it comes back", "applying the initial policies timed out");
@@ -216,6 +224,10 @@ impl World {
             self.key_space(),
             (self.plan.queue, self.plan.mix),
         );
+        drop(seen);
+        if self.plan.forms_itself() && !self.shared.trace.has_violation() {
+            self.lose_all_disks_but_one();
+        }
     }
 
     /// Starts the node on machine `machine_id`.

@@ -178,7 +178,9 @@ impl World {
     fn join(&mut self, machine_id: MachineId, state: &ControlState) {
         let members: Vec<&str> =
             state.members().map(|node| node.address.as_str()).filter(|other| *other != address(machine_id)).collect();
-        self.machines[machine_id].join = members.join(",");
+        let listed = &self.machines[machine_id].forming.initial_members;
+        let finds_cluster = listed.iter().any(|listed| members.contains(&listed.as_str()));
+        self.machines[machine_id].join = if finds_cluster { String::new() } else { members.join(",") };
         self.machines[machine_id].release = self.release;
         self.machines[machine_id].role = Role::Node;
         self.start(machine_id);
@@ -230,6 +232,7 @@ impl World {
         self.machines[machine_id].wipe();
         self.machines[machine_id].role = Role::Spare;
         self.join(replacement, state);
+        self.shared.coverage.add(Fault::NodeRejoined, u64::from(self.rejoins(node, replacement, state)));
         OperatorTask::Replace(node, replacement)
     }
 
@@ -264,6 +267,7 @@ impl World {
         }
         self.replace_lost_node();
         self.change_override();
+        self.start_idempotent_calls();
         let Some(state) = self.control_state() else { return };
         self.raise_version(&state);
         let Some(task) = self.task.take() else { return };
@@ -321,6 +325,7 @@ impl World {
             OperatorTask::CancelRemoval(_, node) if !is_full_member(state, *node) => {
                 Request::Remove(v1::NodeRemoveRequest { node: node.0, undo: true, ..Default::default() })
             }
+            OperatorTask::Replace(node, replacement) if self.rejoins(*node, *replacement, state) => return task,
             OperatorTask::Replace(node, replacement) if is_full_member(state, *node) => {
                 let replacement =
                     state.members().find(|member| member.address == address(*replacement) && member.id != *node);
@@ -350,6 +355,11 @@ impl World {
             self.send_request(request, None);
         }
         task
+    }
+
+    /// Returns whether the node on `replacement` takes the place of `lost` without the operator's help.
+    fn rejoins(&self, lost: NodeId, replacement: MachineId, state: &ControlState) -> bool {
+        self.plan.rejoins && state.nodes.get(&lost).is_some_and(|node| node.address == address(replacement))
     }
 
     /// Takes a backup through a random running node and passes it to the observer.

@@ -1,0 +1,222 @@
+//! Checker `once`: every repeat of an idempotency key gets the same answer and is charged once, no other request
+//! succeeds with that key, and a handle works once, before it expires.
+//!
+//! A denial across shards is the same only in its verdict: it lists the shards that answered in time. A key counts as new
+//! after its lifetime, which only a jump of the clocks reaches within a run.
+
+use std::collections::{BTreeMap, HashMap};
+
+use quorate_core::{Command, Fingerprint, Index, Operation, Position, ShardId};
+use quorate_proto::{trailers, v1};
+
+use super::never_over::ModelResults;
+use super::replay::Replay;
+use super::{CheckResult, KeySpace};
+use crate::common::coverage::{Coverage, Fault};
+use crate::workload::idempotent::{Call, Grant, IdempotentCalls, Reply, Request};
+use crate::workload::policies::TAGS;
+
+/// The time for which a key must be remembered, less a minute for its claim, which precedes its first execution.
+const KEY_LIFETIME_US: i64 = 9 * 60 * 1_000_000;
+
+type Place = (ShardId, Position);
+
+/// A logged refund or settlement.
+struct Correction {
+    at: i64,
+    /// The actual cost of its first limit. A refund's is 0.
+    actual: u64,
+}
+
+/// The idempotent calls of a run, and their traces in the logs.
+pub struct Once<'a> {
+    calls: &'a IdempotentCalls,
+    key_space: &'a KeySpace,
+    /// The responses to each request, and the calls that used its handle with their responses.
+    attempts: Vec<Vec<(&'a Call, Option<&'a Reply>)>>,
+    /// The place and time of each command that checks, reserves or adjusts a key.
+    executed: HashMap<Fingerprint, Vec<(Place, i64)>>,
+    /// The corrections, by the place of the charge. [`never_twice`](super::never_twice) checks that it has only one.
+    corrections: HashMap<Place, Correction>,
+    /// The latest time of any shard.
+    end: i64,
+}
+
+fn place(receipt: Option<v1::Receipt>) -> Place {
+    let v1::Receipt { shard, index, place, .. } = receipt.unwrap_or_default();
+    (ShardId(shard), Position { index: Index(index), place })
+}
+
+fn is_success(reply: &&Reply) -> bool {
+    !matches!(reply, Reply::Failed { .. })
+}
+
+impl<'a> Once<'a> {
+    /// Indexes the calls and the logs.
+    pub fn new(calls: &'a IdempotentCalls, replays: &BTreeMap<ShardId, Replay>, key_space: &'a KeySpace) -> Self {
+        let mut attempts = vec![Vec::new(); calls.requests.len()];
+        calls
+            .attempts
+            .iter()
+            .for_each(|attempt| attempts[attempt.request].push((&attempt.call, attempt.reply.as_ref())));
+        let (executed, corrections) = Default::default();
+        let mut once = Once { calls, key_space, attempts, executed, corrections, end: 0 };
+        for (shard, replay) in replays {
+            once.end = once.end.max(replay.time_after(u64::MAX));
+            for position in &replay.wrapped {
+                let (at, command) = &replay.executed[position];
+                let mut execute = |key| once.executed.entry(key).or_default().push(((*shard, *position), *at));
+                match (command, replay.operations.get(position)) {
+                    (Command::Check(check) | Command::Reserve { check, .. }, _) if !check.peek => {
+                        check.limits.iter().for_each(|limit| execute(limit.key));
+                    }
+                    (_, Some(Operation::Adjust { key, .. })) => execute(*key),
+                    (Command::Refund { receipt, .. }, _) => {
+                        once.corrections.insert((*shard, *receipt), Correction { at: *at, actual: 0 });
+                    }
+                    (Command::Settle { receipt, actual, .. }, _) => {
+                        let actual = actual.first().map_or(0, |units| units.get());
+                        once.corrections.insert((*shard, *receipt), Correction { at: *at, actual });
+                    }
+                    _ => {}
+                }
+            }
+        }
+        once
+    }
+
+    fn executions(&self, tag: &str) -> &[(Place, i64)] {
+        let found = self.key_space.fingerprint(TAGS, tag).and_then(|(_, key)| self.executed.get(&key));
+        found.map(Vec::as_slice).unwrap_or_default()
+    }
+
+    /// Returns the requests whose keys cannot have expired, with their indexes.
+    fn requests(&self) -> impl Iterator<Item = (usize, &'a Request)> {
+        self.calls.requests.iter().enumerate().filter(|(_, request)| {
+            request.tags().flat_map(|tag| self.executions(tag)).all(|(_, at)| self.end - at < KEY_LIFETIME_US)
+        })
+    }
+
+    /// Returns the result of each attempt to send the request.
+    fn replies(&self, request: usize) -> impl Iterator<Item = Option<&'a Reply>> {
+        self.attempts[request].iter().filter(|(call, _)| matches!(call, Call::Send(_))).map(|(_, reply)| *reply)
+    }
+
+    /// Checks that the repeats of each request and of each use of a handle agree, and that a key serves one request.
+    pub fn check_answers(&self, coverage: &Coverage) -> CheckResult {
+        let mut owners = HashMap::new();
+        for (number, request) in self.requests() {
+            let mut replies = self.replies(number).flatten().filter(is_success);
+            let first = replies.next();
+            for repeat in replies {
+                coverage.count(Fault::KeyRepeated);
+                let is_same = match (first, repeat) {
+                    (Some(Reply::Decided(first, None)), Reply::Decided(repeat, None)) if request.tags().count() > 1 => {
+                        first.allowed == repeat.allowed
+                    }
+                    _ => first == Some(repeat),
+                };
+                if !is_same {
+                    return Err(format!("{request:?} returned {first:?}, but a repeat returned {repeat:?}"));
+                }
+            }
+            let has_run = first.is_some() || request.tags().any(|tag| !self.executions(tag).is_empty());
+            if has_run && let Some(other) = owners.insert(&request.key, request) {
+                return Err(format!("both {other:?} and {request:?} were executed"));
+            }
+        }
+        let mut spent = HashMap::new();
+        for attempt in &self.calls.attempts {
+            match (&attempt.call, &attempt.reply) {
+                (Call::Spend(grant, actual), Some(Reply::Corrected(changed))) => {
+                    let Some(first) = spent.insert(&grant.handle.text, (actual, changed)) else { continue };
+                    coverage.count(Fault::HandleRepeated);
+                    if first != (actual, changed) {
+                        return Err(format!("{grant:?} was spent as {first:?}, and again as {:?}", (actual, changed)));
+                    }
+                }
+                (_, Some(Reply::Failed { reason, .. })) => match reason.as_str() {
+                    trailers::KEY_REUSED => coverage.count(Fault::KeyReused),
+                    trailers::HANDLE_SPENT => coverage.count(Fault::HandleSpent),
+                    trailers::HANDLE_EXPIRED => coverage.count(Fault::HandleExpired),
+                    _ => {}
+                },
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the responses against the charges and corrections that the reference model found in the logs.
+    pub fn check_charges(&self, model: &ModelResults, coverage: &Coverage) -> CheckResult {
+        for (number, request) in self.requests() {
+            let described = |problem: String| format!("{request:?}: {problem}");
+            request.tags().try_for_each(|tag| self.check_tag(number, tag, model, coverage)).map_err(described)?;
+            let mut replies = self.replies(number).flatten();
+            let is_reused =
+                |reply: &Reply| matches!(reply, Reply::Failed { reason, .. } if reason == trailers::KEY_REUSED);
+            if replies.any(is_reused) && self.calls.requests.iter().filter(|it| it.key == request.key).count() == 1 {
+                return Err(described("its key was reported as reused, but no other request has it".to_owned()));
+            }
+        }
+        for attempt in &self.calls.attempts {
+            if let (Call::Spend(grant, actual), Some(Reply::Corrected(changed))) = (&attempt.call, &attempt.reply) {
+                self.check_spend(grant, *actual, *changed, model)
+                    .map_err(|problem| format!("{attempt:?}: {problem}"))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that at most one charge of a request's tag stands, and that it is the one that the responses report.
+    fn check_tag(&self, request: usize, tag: &str, model: &ModelResults, coverage: &Coverage) -> CheckResult {
+        let executions = self.executions(tag).iter().map(|(place, _)| *place);
+        let charged: Vec<Place> =
+            executions.filter(|place| model.charged.contains(place) || model.adjusted.contains_key(place)).collect();
+        let stands = |place: &&Place| !self.corrections.contains_key(place);
+        let standing: Vec<&Place> = charged.iter().filter(stands).collect();
+        coverage.add(Fault::RoundAborted, charged.len().saturating_sub(1) as u64);
+        let is_spent = self.attempts[request].iter().any(|(call, _)| matches!(call, Call::Spend(..)));
+        let is_the_charge = |reported: Place| {
+            charged.contains(&reported) && (standing == [&reported] || (standing.is_empty() && is_spent))
+        };
+        let charged_nothing = |reply| matches!(reply, Some(&Reply::Failed { may_have_charged: false, .. }));
+        if standing.len() > 1 || (!standing.is_empty() && self.replies(request).all(charged_nothing)) {
+            return Err(format!("{tag} is still charged at {standing:?}"));
+        }
+        for reply in self.replies(request).flatten() {
+            let is_consistent = match reply {
+                Reply::Adjusted(adjusted) => is_the_charge(place(adjusted.receipt)),
+                Reply::Decided(decision, _) => match decision.limits.iter().find(|limit| limit.key == tag) {
+                    Some(limit) if decision.allowed => is_the_charge(place(limit.receipt)),
+                    Some(limit) => limit.charged || standing.is_empty(),
+                    None => !decision.allowed,
+                },
+                Reply::Corrected(_) | Reply::Failed { .. } => true,
+            };
+            if !is_consistent {
+                return Err(format!(
+                    "{tag} was charged at {charged:?} and still is at {standing:?}, despite {reply:?}"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a successful use of a handle is in the log of every shard that charged, as it was requested.
+    fn check_spend(&self, grant: &Grant, actual: Option<u64>, changed: u32, model: &ModelResults) -> CheckResult {
+        let mut places: Vec<Place> = grant.decision.limits.iter().map(|limit| place(limit.receipt)).collect();
+        places.sort();
+        places.dedup();
+        for place in &places {
+            let correction = self.corrections.get(place).ok_or_else(|| format!("{place:?} was never corrected"))?;
+            if correction.actual != actual.unwrap_or(0) || correction.at >= grant.handle.expires_us {
+                return Err(format!("{place:?} was corrected to {} at time {}", correction.actual, correction.at));
+            }
+        }
+        match places.iter().filter_map(|place| model.changed_limits.get(place)).sum::<usize>() {
+            expected if expected == changed as usize => Ok(()),
+            expected => Err(format!("it changed {expected} limits according to the reference model")),
+        }
+    }
+}
