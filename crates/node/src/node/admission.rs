@@ -48,7 +48,8 @@ pub(super) async fn admit(node: &Node, request: v1::JoinRequest, access: &Access
         return Err(Status::invalid_argument("the joining node's zone name is invalid"));
     }
     if member.state().nodes.get(&NodeId(request.node_id)).is_none_or(|node| node.standing == Standing::Joining) {
-        let former = holder_of(&request.address, &member.state()).filter(|_| request.replace && request.node_id == 0);
+        let former =
+            holder_of(&request.address, &node.identify().nodes).filter(|_| request.replace && request.node_id == 0);
         let joiner = ensure_reachable(node, &request.address).await?;
         if request.node_id == 0 && joiner.began && joiner.cluster == Some(member.identity().cluster) {
             return Err(Status::already_exists(format!(

@@ -1,8 +1,6 @@
 //! Asks a node who it is, by its address. Founding and joining a cluster both begin with this.
 
-use quorate_core::NodeId;
 use quorate_proto::v1;
-use quorate_proto::v1::node::Standing;
 use tonic::Status;
 
 use super::Node;
@@ -31,7 +29,7 @@ pub(super) struct Candidate {
     /// Whether the node got its ID by joining.
     pub(super) joined: bool,
     /// The cluster's current nodes. Empty if the node has no control state, or runs release 0.1.0.
-    nodes: Vec<v1::Node>,
+    pub(super) nodes: Vec<v1::Node>,
 }
 
 impl Candidate {
@@ -44,12 +42,6 @@ impl Candidate {
     pub(super) fn known_members(&self) -> Vec<String> {
         let assigned = self.members.iter().filter(|_| self.nodes.is_empty());
         self.nodes.iter().map(|node| &node.address).chain(assigned).chain([&self.address]).cloned().collect()
-    }
-
-    /// Returns the full member that the node's cluster has at `address`.
-    pub(super) fn holder_of(&self, address: &str) -> Option<NodeId> {
-        let holder = self.nodes.iter().find(|node| node.address == address && node.standing() == Standing::Member);
-        holder.map(|node| NodeId(node.id))
     }
 }
 

@@ -19,25 +19,45 @@ use quorate_proto::v1;
 use tokio::time::sleep;
 
 use super::Node;
+use super::assignment::MembershipError;
 use super::failure::Failure;
 use super::member_file::MemberFile;
 use crate::caps;
 use crate::identity::{ClusterId, Identity};
 use crate::transport::JoinError;
 
+/// The failure of one attempt to join.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum AttemptError {
+    /// The member refused, or did not respond.
+    #[error(transparent)]
+    Member(#[from] JoinError),
+    /// This node could not save its ID or start as a member. No other member would help.
+    #[error(transparent)]
+    Local(#[from] MembershipError),
+}
+
 /// Retries joining through `members` until the node is a member, by this or any other means, or is rejected.
 pub(super) async fn join(node: Arc<Node>, members: Vec<String>) {
     while node.member().is_none() {
+        let mut refusals = 0;
         for address in &members {
-            match try_join(&node, address).await {
+            let problem = match try_join(&node, address).await {
                 Ok(()) => return,
-                Err(JoinError::Refused(problem)) => return node.fail(problem),
-                Err(JoinError::Removed(problem)) => return node.fail(Failure::Removed(problem)),
-                Err(JoinError::NotNow(problem)) => {
-                    if node.readiness.wait(&format!("cannot join the cluster yet: {problem}")) {
-                        tracing::warn!(problem, "cannot join the cluster yet; retrying");
+                Err(AttemptError::Local(problem)) => return node.fail(problem.to_string()),
+                Err(AttemptError::Member(JoinError::Removed(problem))) => return node.fail(Failure::Removed(problem)),
+                Err(AttemptError::Member(JoinError::NotNow(problem))) => problem,
+                Err(AttemptError::Member(JoinError::Refused(problem))) => {
+                    refusals += 1;
+                    // A member of release 0.1.0 refuses to replace a node, but a newer one may do it.
+                    if !node.forming.settings.rejoin || refusals == members.len() {
+                        return node.fail(problem);
                     }
+                    problem
                 }
+            };
+            if node.readiness.wait(&format!("cannot join the cluster yet: {problem}")) {
+                tracing::warn!(problem, "cannot join the cluster yet; retrying");
             }
         }
         sleep(caps::JOIN_RETRY_DELAY).await;
@@ -45,19 +65,19 @@ pub(super) async fn join(node: Arc<Node>, members: Vec<String>) {
 }
 
 /// Makes one attempt to join through the member at `address`, resuming from the saved member file if there is one.
-pub(super) async fn try_join(node: &Node, address: &str) -> Result<(), JoinError> {
+pub(super) async fn try_join(node: &Node, address: &str) -> Result<(), AttemptError> {
     let member_file = match node.member_file() {
         Some(member_file) => member_file,
         None => {
             let assignment = node.env.newcomers.join(address, join_request(node)).await?;
             let member_file =
                 from_wire(assignment).map_err(|problem| JoinError::NotNow(format!("{address}: {problem}")))?;
-            node.reserve(member_file.clone()).await.map_err(|error| JoinError::Refused(error.to_string()))?;
+            node.reserve(member_file.clone()).await?;
             member_file
         }
     };
     confirm_identity(node, address, member_file.identity).await?;
-    node.begin(&member_file).await.map_err(|error| JoinError::Refused(error.to_string()))
+    Ok(node.begin(&member_file).await?)
 }
 
 /// Sends the second `Join` call, which confirms the assigned identity. The call is idempotent, so members also use it

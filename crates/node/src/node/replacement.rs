@@ -2,10 +2,11 @@
 //! ID. This is the members' side of the `rejoin` setting.
 //!
 //! The removal is the ordinary one, so the old ID's replicas move by joint consensus and no mistake here can lose a
-//! committed entry. The checks keep a working member, or a group's last hope, from being removed unattended.
+//! committed entry. The checks prevent the removal of a running member, or of one that a group needs for its majority.
 
 use quorate_core::{GroupId, NodeId};
 use quorate_proto::v1;
+use quorate_proto::v1::node::Standing;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -13,7 +14,7 @@ use super::Node;
 use super::candidate::Candidate;
 use crate::auth::{Access, Action};
 use crate::caps;
-use crate::control::{ControlCommand, ControlState, MembershipState};
+use crate::control::ControlCommand;
 use crate::services::Cluster as _;
 use crate::services::admin::audit::commit_audited;
 use crate::services::admin::cluster_status;
@@ -34,10 +35,10 @@ enum Obstacle {
     NoMajority { node: NodeId, group: GroupId },
 }
 
-/// Returns the member that keeps a new node from joining at `address`.
-pub(super) fn holder_of(address: &str, state: &ControlState) -> Option<NodeId> {
-    let holder = state.nodes.values().find(|node| node.address == address && node.standing == MembershipState::Member);
-    holder.map(|node| node.id)
+/// Returns the one of `nodes` that keeps a new node from joining at `address`.
+pub(super) fn holder_of(address: &str, nodes: &[v1::Node]) -> Option<NodeId> {
+    let holder = nodes.iter().find(|node| node.address == address && node.standing() == Standing::Member);
+    holder.map(|node| NodeId(node.id))
 }
 
 /// Starts the removal of `former` on behalf of the node that sent `request`. `found` is the process at its address,

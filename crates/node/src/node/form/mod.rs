@@ -39,7 +39,8 @@ use self::survey::{Finding, Wait};
 use super::Node;
 use super::candidate::{Candidate, identify};
 use super::failure::Failure;
-use super::join::try_join;
+use super::join::{AttemptError, try_join};
+use super::replacement::holder_of;
 use crate::caps;
 use crate::identity::ClusterId;
 use crate::mutex::locked;
@@ -138,7 +139,7 @@ async fn become_member(node: &Node) -> Result<(), Failure> {
         }
         match waiting {
             Ok(()) => {}
-            Err(Wait::Join(JoinError::Removed(problem))) => return Err(Failure::Removed(problem)),
+            Err(Wait::Fatal(failure)) => return Err(failure),
             Err(reason) => {
                 report(node, &reason);
                 sleep(reason.retry_delay()).await;
@@ -214,7 +215,9 @@ async fn join(node: &Node, cluster: ClusterId, members: &[Candidate]) -> Result<
         Some(_) => {}
         // Asking would be refused too, but each refusal is an entry in the control group's log.
         None if !node.forming.settings.rejoin => {
-            if let Some(former) = members.iter().map(|member| member.holder_of(&node.advertise())).min().flatten() {
+            if let Some(former) =
+                members.iter().map(|member| holder_of(&node.advertise(), &member.nodes)).min().flatten()
+            {
                 return Err(Wait::DataLost(former));
             }
         }
@@ -224,8 +227,10 @@ async fn join(node: &Node, cluster: ClusterId, members: &[Candidate]) -> Result<
     for member in members {
         match try_join(node, &member.address).await {
             Ok(()) => return Ok(()),
-            Err(error @ JoinError::NotNow(_)) => _ = problem.get_or_insert(error),
-            Err(error) => return Err(Wait::Join(error)),
+            Err(AttemptError::Local(error)) => return Err(Wait::Fatal(Failure::Failed(error.to_string()))),
+            Err(AttemptError::Member(JoinError::Removed(why))) => return Err(Wait::Fatal(Failure::Removed(why))),
+            // Go on after a refusal too: a member of release 0.1.0 refuses to replace a node, but a newer one may do it.
+            Err(AttemptError::Member(error)) => _ = problem.get_or_insert(error),
         }
     }
     Err(problem.map_or(Wait::Activation, Wait::Join))

@@ -9,6 +9,7 @@ use tonic::Status;
 use crate::caps;
 use crate::identity::ClusterId;
 use crate::node::candidate::Candidate;
+use crate::node::failure::Failure;
 use crate::node::member_file::same_nodes;
 use crate::settings::FormingSettings;
 use crate::transport::JoinError;
@@ -71,6 +72,9 @@ pub(super) enum Wait {
          with `rejoin`; it then joins under a new ID"
     )]
     DataLost(NodeId),
+    /// Waiting would not help, so the node must exit.
+    #[error(transparent)]
+    Fatal(Failure),
 }
 
 fn count(problems: &[String]) -> String {

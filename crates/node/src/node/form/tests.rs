@@ -94,6 +94,21 @@ async fn empty_node_waits_for_an_operator_unless_it_may_rejoin() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn node_rejoins_through_a_newer_member_after_an_old_one_refused() {
+    let mut with_join = Machine::new(3);
+    (with_join.join, with_join.forming.rejoin) = ("n1:7600,n2:7600".to_owned(), true);
+    for empty in [machine(3, true), with_join] {
+        let mut machines: Vec<Machine> = (1..=3).map(Machine::new).collect();
+        machines[0].version = 2;
+        let (net, machines) = Net::cluster_on(machines, 0).await;
+        net.stop(&machines[2]).await;
+        net.start(&empty).await;
+        until("the node has a new ID", || net.node(&empty).me() == Some(NodeId(4))).await;
+        assert_eq!(*net.node(&empty).failed.borrow(), None);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn live_member_is_not_replaced_by_a_second_process_with_its_address() {
     let (net, machines) = formed(3).await;
     let live = net.node(&machines[2]);
