@@ -24,7 +24,7 @@ use quorate_node::services::Cluster;
 use super::bounded::{GrowthCheck, PurgeCheck};
 use super::it_comes_back::PolicyLagCheck;
 use super::observations::{AppliedEntry, DigestSample, Observations};
-use super::{CheckResult, digests, log_matching, members, one_leader, versions};
+use super::{CheckResult, digests, log_matching, members, one_cluster, one_leader, versions};
 use crate::common::coverage::{Coverage, Fault};
 use crate::common::layout::MachineId;
 use crate::common::trace::Trace;
@@ -139,6 +139,8 @@ impl Observer {
                 && known.as_ref().is_none_or(|known| !Arc::ptr_eq(known, &state))
             {
                 known = Some(Arc::clone(&state));
+                let found = one_cluster::founded(&mut self.observations(), machine, state.cluster());
+                self.report("one cluster", found);
                 let found = digests::agreed(&mut self.observations(), machine, state);
                 self.report("digests", found);
             }

@@ -10,7 +10,8 @@ use quorate_node::disk::MemoryDisk;
 use quorate_node::disk::memory::Faults;
 use quorate_node::node::{Environment, MemberFile, Node};
 use quorate_node::random::SeededRandom;
-use quorate_node::settings::{self, Settings};
+use quorate_node::settings::{self, Config, FormingSettings, Settings};
+use quorate_node::tls::NodeTls;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
 use tokio::runtime::Runtime;
@@ -84,6 +85,8 @@ pub struct NodeMachine {
     pub role: Role,
     /// The node's `join` setting: the member addresses to contact if it is not in a cluster yet.
     pub join: String,
+    /// The node's settings for forming and rejoining the cluster.
+    pub forming: FormingSettings,
     /// The installed release, modeled as the newest cluster version that the node supports.
     pub release: u32,
     shared: Shared,
@@ -123,6 +126,7 @@ impl NodeMachine {
             machine_id,
             role: Role::Spare,
             join: String::new(),
+            forming: FormingSettings::default(),
             release: COMMANDS_VERSION,
             shared,
             disk: MemoryDisk::new(seed ^ 0xd15c),
@@ -167,7 +171,8 @@ impl NodeMachine {
 
     /// Boots the machine and starts a node on the current contents of its disk.
     pub fn start(&mut self, plan: &Plan) {
-        let settings = self.settings(plan);
+        let mut config = Config::from(self.settings(plan));
+        config.forming = self.forming.clone();
         self.aged_log_end = AgedLogEnd::default();
         self.save_for_rollback();
         self.boots += 1;
@@ -211,7 +216,7 @@ impl NodeMachine {
                 memory: u64::MAX,
                 commands_version: release,
             };
-            let exit_reason = match Node::start(settings, environment).await {
+            let exit_reason = match Node::start_with_config(config, environment, NodeTls::default()).await {
                 Err(why) => Exit::Failed(format!("startup failed: {why}")),
                 Ok(node) => {
                     shared.nodes.set(machine_id, Some(Arc::clone(&node)));

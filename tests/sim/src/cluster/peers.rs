@@ -77,6 +77,11 @@ impl Peers {
         Links { me, directory, peers: self }
     }
 
+    /// Returns the machine to which `address` leads from here.
+    fn resolve(&self, address: &str) -> Option<MachineId> {
+        self.net.resolve(self.machine_id, machine_of(address)?)
+    }
+
     /// Sends `work` to run on machine `destination`, in order with earlier calls, and returns the receiver for its
     /// result. Returns `None` if the machine is down or firewalled.
     fn send_call<T: Send + 'static>(
@@ -118,7 +123,7 @@ impl Peers {
         address: &str,
         work: impl FnOnce(Arc<Node>) -> Work<T> + Send + 'static,
     ) -> Result<T, String> {
-        let destination = machine_of(address).ok_or_else(|| format!("{address}: unknown address"))?;
+        let destination = self.resolve(address).ok_or_else(|| format!("{address}: unknown address"))?;
         let work = move |nodes: &Nodes| match nodes.get(destination) {
             Some(node) => work(node),
             None => fail("the node is still starting"),
@@ -132,7 +137,7 @@ impl Peers {
 
 impl Links {
     fn machine(&self, node: NodeId) -> Result<MachineId, CallError> {
-        let destination = self.directory.address(node).and_then(|address| machine_of(&address));
+        let destination = self.directory.address(node).and_then(|address| self.peers.resolve(&address));
         destination.ok_or_else(|| CallError::Unreachable { node, problem: "unknown address".to_owned() })
     }
 }
@@ -242,6 +247,15 @@ impl Transport for Links {
 impl JoinTransport for Peers {
     async fn identify(&self, address: &str) -> Result<v1::IdentifyResponse, String> {
         self.join_call(address, |node| ready(Ok(node.identify())).boxed()).await
+    }
+
+    async fn announce(&self, address: &str, announcement: v1::IdentifyRequest) {
+        let announce = move |node: Arc<Node>| {
+            node.announced(&announcement);
+            ready(Ok(())).boxed()
+        };
+        // The caller repeats its announcements.
+        let _ = self.join_call(address, announce).await;
     }
 
     async fn assign(&self, address: &str, request: v1::AssignRequest) -> Result<(), String> {

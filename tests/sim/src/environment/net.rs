@@ -73,6 +73,8 @@ struct State {
     peers: BTreeMap<(MachineId, MachineId), ChannelId>,
     next: u64,
     cuts: BTreeMap<(MachineId, MachineId), u32>,
+    /// For each `(asker, named)` pair with a wrong DNS record: the machine that it leads to, and the time when it ends.
+    wrong_names: BTreeMap<(MachineId, MachineId), (Option<MachineId>, i64)>,
     /// Deliveries outside any channel's order (duplicates, late messages and break callbacks), by arrival time.
     unordered: BTreeMap<(i64, u64), (MachineId, u64, Delivery)>,
     /// Lost messages, each with the time at which it is dropped.
@@ -115,6 +117,7 @@ impl Net {
             peers: BTreeMap::new(),
             next: 1,
             cuts: BTreeMap::new(),
+            wrong_names: BTreeMap::new(),
             unordered: BTreeMap::new(),
             lost: VecDeque::new(),
             coverage,
@@ -187,10 +190,23 @@ impl Net {
         self.lock().machines[machine].firewalled
     }
 
-    /// Removes all cuts and firewalls.
+    /// Makes the name of machine `named` resolve to `instead`, or not at all, for `asker` until the time `until`.
+    pub fn misresolve(&self, asker: MachineId, named: MachineId, instead: Option<MachineId>, until: i64) {
+        self.lock().wrong_names.insert((asker, named), (instead, until));
+    }
+
+    /// Returns the machine that `asker` reaches by the name of machine `named`.
+    pub fn resolve(&self, asker: MachineId, named: MachineId) -> Option<MachineId> {
+        let state = self.lock();
+        let wrong = state.wrong_names.get(&(asker, named)).filter(|(_, until)| state.now < *until);
+        wrong.map_or(Some(named), |(instead, _)| *instead)
+    }
+
+    /// Removes all cuts, firewalls and wrong names.
     pub fn heal_all(&self) {
         let mut state = self.lock();
         state.cuts.clear();
+        state.wrong_names.clear();
         state.machines.iter_mut().for_each(|end| end.firewalled = false);
     }
 

@@ -38,6 +38,8 @@ pub struct Plan {
     pub attack_new_leaders: bool,
     /// The scenario that the run focuses on.
     theme: Theme,
+    /// Whether the nodes have the setting `rejoin`.
+    pub rejoins: bool,
     /// The mix of calls that the clients make.
     pub workload: Workload,
     /// The options that the policies get.
@@ -109,6 +111,7 @@ impl Plan {
             nodes,
             replicas: if replicas as usize <= nodes { replicas } else { 0 },
             theme,
+            rejoins: theme == Theme::Forming && !options.seed.is_multiple_of(7),
             workload: theme.workload(),
             mix: theme.draw_options(&mut SmallRng::seed_from_u64(!options.seed)),
             // Odd seeds start on the previous release, and their first rolling restart is an upgrade.
@@ -123,6 +126,11 @@ impl Plan {
             weights,
             replace_clients: random.random_range(0..2) == 0 || theme == Theme::Leases,
         }
+    }
+
+    /// Returns whether the nodes have `initial_members`, so that no operator initializes the cluster.
+    pub fn forms_itself(&self) -> bool {
+        self.theme == Theme::Forming
     }
 
     /// Returns the memory budget for a node's shard state, in bytes, or `None` for the default.
@@ -195,6 +203,7 @@ impl Plan {
             FaultKind::StaleLeader => Action::StaleLeader(machine_id),
             FaultKind::LateResponses => Action::LateResponses(machine_id),
             FaultKind::Policy => Action::ChangePolicy,
+            FaultKind::Nodes if self.forms_itself() && random.random() => Action::LoseDisk(machine_id),
             FaultKind::Nodes => Action::ChangeNodes,
             FaultKind::Placement => Action::ChangePlacement,
             FaultKind::Backup => Action::Backup,

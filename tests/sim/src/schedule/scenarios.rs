@@ -141,7 +141,7 @@ pub(super) fn draw_victims(random: &mut SmallRng, nodes: &[MachineId]) -> Vec<Ma
 }
 
 /// Draws a one-way partition, inbound or outbound, between `from` and one other node or all other nodes.
-pub(super) fn one_way(random: &mut SmallRng, from: MachineId, nodes: &[MachineId]) -> Vec<(MachineId, MachineId)> {
+pub fn one_way(random: &mut SmallRng, from: MachineId, nodes: &[MachineId]) -> Vec<(MachineId, MachineId)> {
     let mut others = others(from, nodes);
     let inward = random.random_range(0..2) == 0;
     if random.random_range(0..3) > 0 && !others.is_empty() {
@@ -151,7 +151,7 @@ pub(super) fn one_way(random: &mut SmallRng, from: MachineId, nodes: &[MachineId
 }
 
 /// Draws a two-way partition between `one` and another node, all other nodes, or the clients.
-pub(super) fn two_way(random: &mut SmallRng, one: MachineId, nodes: &[MachineId]) -> Vec<(MachineId, MachineId)> {
+pub fn two_way(random: &mut SmallRng, one: MachineId, nodes: &[MachineId]) -> Vec<(MachineId, MachineId)> {
     let others = others(one, nodes);
     match random.random_range(0..3) {
         0 if !others.is_empty() => both_directions(one, [others[random.random_range(0..others.len())]]),

@@ -65,6 +65,8 @@ pub enum Theme {
     LateFrames,
     /// Nodes are added, removed, replaced and restarted
     Nodes,
+    /// Nodes form the cluster from their settings, and rejoin it after losing their disks
+    Forming,
     /// Policies change while leaders are partitioned
     Policies,
     /// Files on disk are corrupted
@@ -106,6 +108,7 @@ impl Theme {
             25 => Theme::Leases,
             26 => Theme::HandOvers,
             27..29 => Theme::Operations,
+            38..40 => Theme::Forming,
             _ => Theme::Any,
         }
     }
@@ -118,6 +121,9 @@ impl Theme {
             Theme::LateFrames => &[(FaultKind::Network, 5), (FaultKind::CutTwoWay, 1), (FaultKind::LateResponses, 3)],
             Theme::Nodes => {
                 &[(FaultKind::Nodes, 8), (FaultKind::Placement, 2), (FaultKind::Kill, 1), (FaultKind::CutTwoWay, 1)]
+            }
+            Theme::Forming => {
+                &[(FaultKind::Nodes, 4), (FaultKind::Kill, 2), (FaultKind::CutTwoWay, 2), (FaultKind::Network, 1)]
             }
             Theme::Policies => {
                 &[(FaultKind::Policy, 4), (FaultKind::CutOneWay, 2), (FaultKind::CutTwoWay, 2), (FaultKind::Pause, 2)]
