@@ -75,14 +75,14 @@ pub fn run(
     report("escrow", escrow::check_forfeits(&logs, &replays, &seen.disturbed));
     report("alone", alone::check(history));
     let once = Once::new(&seen.idempotent, &replays, &key_space);
-    report("once", once.check_answers(coverage));
+    report("never twice", once.check_answers(coverage));
     match never_over::check(ops, &replays, &wholes, &key_space) {
         Ok(results) => {
             report("never twice", never_twice::check(ops, &replays, &results.charged, &key_space));
             report("corrected", corrected::counts(ops, &results.changed_limits));
             report("leases", leases::check(history, &traffic, &replays, &results.charged, &key_space, coverage));
             report("corrected", operations::check(ops, &seen.overrides, &replays, &results, &key_space));
-            report("once", once.check_charges(&results, coverage));
+            report("never twice", once.check_charges(&results, coverage));
             coverage.merge(&results.coverage);
             report("true waits", results.wrong_wait.map_or(Ok(()), Err));
         }

@@ -13,7 +13,7 @@ use tokio::runtime::{self, Handle, Runtime};
 use super::layout::MachineId;
 
 /// The names under which the invariant checkers report violations.
-pub const CHECKER_NAMES: [&str; 23] = [
+pub const CHECKER_NAMES: [&str; 22] = [
     "alone",
     "durable",
     "never over",
@@ -21,7 +21,6 @@ pub const CHECKER_NAMES: [&str; 23] = [
     "log matching",
     "one leader a term",
     "never twice",
-    "once",
     "corrected",
     "all or nothing",
     "true waits",
