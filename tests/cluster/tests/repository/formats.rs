@@ -10,13 +10,10 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use flate2::read::GzDecoder;
-use flate2::write::GzEncoder;
 use quorate_backup::Reader;
 use quorate_core::{
-    Answer, Check, Cost, Fingerprint, GroupId, HashRange, Index, Limit, LimitAnswer, LogEntry, Shard, ShardId, Term,
-    label_snapshot_for_backup,
+    Answer, Check, Cost, Fingerprint, GroupId, Limit, LimitAnswer, LogEntry, Shard, label_snapshot_for_backup,
 };
-use quorate_law::log_generator::escrow_log;
 use quorate_node::backup::Salvage;
 use quorate_node::control::{COMMANDS_VERSION, ControlState};
 use quorate_node::disk::RealDisk;
@@ -45,7 +42,7 @@ fn charges(fixture: &Path) -> BTreeMap<(String, String), u64> {
 }
 
 /// Unpacks an archive into a temporary directory.
-fn unpacked(archive: &Path) -> tempfile::TempDir {
+pub(crate) fn unpacked(archive: &Path) -> tempfile::TempDir {
     let directory = tempfile::tempdir().expect("a temporary directory can be made");
     let packed = File::open(archive).expect("the archive exists");
     tar::Archive::new(GzDecoder::new(packed)).unpack(directory.path()).expect("the archive can be unpacked");
@@ -107,7 +104,7 @@ fn versions() -> impl Iterator<Item = (u32, tempfile::TempDir)> {
     (2..=COMMANDS_VERSION).map(move |version| (version, unpacked(archive(version).as_ref())))
 }
 
-fn written(shard: &Shard) -> Vec<u8> {
+pub(crate) fn written(shard: &Shard) -> Vec<u8> {
     let mut bytes = Vec::new();
     shard.capture().write(&mut bytes).expect("the snapshot can be written");
     bytes
@@ -224,49 +221,4 @@ async fn backup_and_salvage_keep_overrides_blocks_permits_tokens_and_the_audit_l
         let stored = String::from_utf8_lossy(&control.encode()).into_owned();
         assert!(stored.contains("api*") && stored.contains("reason: launch"), "the token and the audit entry");
     }
-}
-
-const ESCROW_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/escrow.tar.gz");
-const ESCROW_ENTRIES: u64 = 200;
-
-#[test]
-fn escrow_entries_replay_to_the_snapshot_in_their_fixture() {
-    let directory = unpacked(ESCROW_FIXTURE.as_ref());
-    let read = |name: &str| fs::read(directory.path().join(name)).expect("the fixture has the file");
-    let (mut shard, mut kinds) = (Shard::new(ShardId(1), HashRange::WHOLE), BTreeSet::new());
-    for index in 1..=ESCROW_ENTRIES {
-        let stored = read(&format!("log/{index}"));
-        let (entry, mut again) = (LogEntry::decode(&stored).expect("an entry"), Vec::new());
-        entry.encode(&mut again);
-        assert!(again == stored, "entry {index}");
-        shard.apply_entry(Term(1), Index(index), &entry, false).expect("the entry is valid");
-        kinds.insert(stored[1]);
-    }
-    assert_eq!(kinds, (0..=6).collect(), "the log has every kind of entry");
-    assert!(written(&shard) == read("snapshot"), "the snapshot differs");
-    let restored = Shard::restore(&mut read("snapshot").as_slice()).expect("the snapshot is valid");
-    assert!(restored.escrow().is_some() && restored.catalog().has_options());
-    assert_eq!(restored.digest().to_string().into_bytes(), read("digest"));
-}
-
-#[test]
-#[ignore = "writes tests/fixtures/escrow.tar.gz"]
-fn write_escrow_fixture() {
-    let mut logs = (1..).map(|seed| escrow_log(seed, ESCROW_ENTRIES));
-    let (log, shard) = logs.find(|(_, shard)| shard.escrow().is_some() && shard.keys() > 10).expect("a log qualifies");
-    let entries = (1..).zip(log).map(|(index, entry)| {
-        let mut bytes = Vec::new();
-        entry.encode(&mut bytes);
-        (format!("log/{index}"), bytes)
-    });
-    let state = [("snapshot".to_owned(), written(&shard)), ("digest".to_owned(), shard.digest().to_string().into())];
-    let file = File::create_new(ESCROW_FIXTURE).expect("the fixture does not exist yet");
-    let mut archive = tar::Builder::new(GzEncoder::new(file, flate2::Compression::best()));
-    for (name, bytes) in entries.chain(state) {
-        let mut header = tar::Header::new_gnu();
-        header.set_size(bytes.len() as u64);
-        header.set_mode(0o644);
-        archive.append_data(&mut header, name, bytes.as_slice()).expect("the fixture can be written");
-    }
-    archive.into_inner().and_then(GzEncoder::finish).expect("the fixture can be written");
 }

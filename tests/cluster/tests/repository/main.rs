@@ -8,4 +8,5 @@ mod formats;
 mod imports;
 mod links;
 mod packages;
+mod shard_logs;
 mod shipped_files;
