@@ -10,6 +10,10 @@ pub(crate) const HEADERS: usize = 256;
 pub(crate) const STREAMS: u32 = 1024;
 /// The concurrent requests of one listener.
 pub(crate) const REQUESTS: usize = 16_384;
+/// The memory of one listener's unfinished request bodies, apart from the first [`SMALL_BODY_BYTES`] of each.
+pub(crate) const UNFINISHED_BODY_BYTES: usize = 64 << 20;
+/// The size of a body that is always accepted.
+pub(crate) const SMALL_BODY_BYTES: usize = 4 << 10;
 /// The connections of the debug listener, and of the Prometheus listener.
 pub(crate) const DEBUG_CONNECTIONS: usize = 64;
 /// The default number of connections of the HTTP listener, and of the gRPC listener.

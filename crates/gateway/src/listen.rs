@@ -59,17 +59,11 @@ pub(crate) async fn bind(settings: &Listeners, routes: Routes) -> Result<Vec<(Se
     let mut bound = vec![(http, http_listener, HTTP_EXPOSURE), (grpc, grpc_listener, GRPC_EXPOSURE)];
     if settings.use_prometheus {
         let listener = Listener::tcp(&settings.prometheus_addr, "PROMETHEUS_ADDR").await?;
-        bound.push((
-            Server::new("prometheus", routes.prometheus, caps::DEBUG_CONNECTIONS),
-            listener,
-            PROMETHEUS_EXPOSURE,
-        ));
+        bound.push((Server::for_probes("prometheus", routes.prometheus), listener, PROMETHEUS_EXPOSURE));
     }
     // As in envoyproxy/ratelimit, the gateway works without this listener.
     match Listener::tcp(&settings.debug(), "DEBUG_HOST or DEBUG_PORT").await {
-        Ok(listener) => {
-            bound.push((Server::new("debug", routes.debug, caps::DEBUG_CONNECTIONS), listener, DEBUG_EXPOSURE))
-        }
+        Ok(listener) => bound.push((Server::for_probes("debug", routes.debug), listener, DEBUG_EXPOSURE)),
         Err(error) => tracing::error!("serving without the debug listener: {error}"),
     }
     bound.iter().for_each(|(server, listener, exposure)| announce(server, listener, exposure));

@@ -2,7 +2,8 @@
 //!
 //! Servers disagree about what a path means: whether case matters, whether `%2F` separates segments, and what `..`
 //! removes. The gateway does not know the server behind the proxy. So it evaluates the rules for every reading, and
-//! charges the limits of all of them: an unusual spelling can add limits, but never avoid one.
+//! charges the limits of all of them: an unusual spelling can add limits, but never avoid one. If `..` meets a
+//! spelling that servers split differently, it could remove any segment, so such a path is refused.
 
 use percent_encoding::percent_decode_str;
 
@@ -18,22 +19,22 @@ pub(super) struct Readings {
 /// The treatment of `.` and `..`.
 #[derive(Clone, Copy, PartialEq)]
 enum Dots {
-    /// Resolved after repeated slashes are merged, as nginx does.
-    AfterMerging,
-    /// Resolved with empty segments in place, as in RFC 3986.
-    BeforeMerging,
+    Resolved,
     Kept,
 }
 
 impl Readings {
-    /// Returns the readings of a path without a query.
-    pub(super) fn of(path: &str) -> Readings {
+    /// Returns the readings of a path without a query, or `None` if it is too ambiguous.
+    pub(super) fn of(path: &str) -> Option<Readings> {
         let mut normalized = vec![normalize(path)];
         if path.contains(['%', '\\', ';', '#']) || path.contains("/.") {
+            if is_ambiguous(path) {
+                return None;
+            }
             for path in [without_fragment(path), path] {
                 for splits_decoded in [true, false] {
                     let segments = segments(path, splits_decoded);
-                    for dots in [Dots::AfterMerging, Dots::BeforeMerging, Dots::Kept] {
+                    for dots in [Dots::Resolved, Dots::Kept] {
                         let reading = join(&segments, dots);
                         if !normalized.contains(&reading) {
                             normalized.push(reading);
@@ -42,13 +43,23 @@ impl Readings {
                 }
             }
         }
-        Readings { literal: path.to_owned(), normalized }
+        Some(Readings { literal: path.to_owned(), normalized })
     }
+}
+
+/// Returns whether `path` may have a `..` segment, and servers disagree about its segments.
+fn is_ambiguous(path: &str) -> bool {
+    const DISPUTED: [&str; 8] = ["//", "\\", ";", "#", "%2e", "%2f", "%3b", "%5c"];
+    let path = path.to_ascii_lowercase();
+    DISPUTED.iter().any(|text| path.contains(text))
+        && [without_fragment(&path), &path]
+            .iter()
+            .any(|path| segments(path, true).iter().any(|segment| segment == ".."))
 }
 
 /// Returns `path` decoded and in lower case, without parameters (`;v=1`), dot segments, or repeated or final slashes.
 pub(super) fn normalize(path: &str) -> String {
-    join(&segments(without_fragment(path), true), Dots::AfterMerging)
+    join(&segments(without_fragment(path), true), Dots::Resolved)
 }
 
 fn without_fragment(path: &str) -> &str {
@@ -70,13 +81,12 @@ fn join(segments: &[String], dots: Dots) -> String {
     let mut kept = Vec::new();
     for segment in segments {
         match segment.as_str() {
-            "" if dots != Dots::BeforeMerging => {}
+            "" => {}
             "." if dots != Dots::Kept => {}
             ".." if dots != Dots::Kept => _ = kept.pop(),
             segment => kept.push(segment),
         }
     }
-    kept.retain(|segment| !segment.is_empty());
     format!("/{}", kept.join("/"))
 }
 
@@ -109,8 +119,8 @@ mod tests {
 
     #[test]
     fn ambiguous_path_has_each_servers_reading() {
-        assert_eq!(Readings::of("/a/b.c").normalized, ["/a/b.c"]);
-        assert_eq!(Readings::of("/a//../b").normalized, ["/b", "/a/b", "/a/../b"]);
-        assert_eq!(Readings::of("/x%2Fy/../a").normalized, ["/x/a", "/x/y/../a", "/a", "/x%2fy/../a"]);
+        assert_eq!(Readings::of("/a/b.c").unwrap().normalized, ["/a/b.c"]);
+        assert_eq!(Readings::of("/a/../b").unwrap().normalized, ["/b", "/a/../b"]);
+        assert_eq!(Readings::of("/x%2Fy/a..b").unwrap().normalized, ["/x/y/a..b", "/x%2fy/a..b"]);
     }
 }

@@ -37,6 +37,8 @@ pub(super) enum BadHeader {
     Repeated(String),
     #[error("the {0} is longer than {1} bytes")]
     TooLong(&'static str, usize),
+    #[error("the path is ambiguous: it has `..` together with `//`, `\\`, `;`, `#` or an encoded separator or dot")]
+    AmbiguousPath,
 }
 
 impl Target {
@@ -52,7 +54,8 @@ impl Target {
         if host.len() > caps::PATTERN_BYTES {
             return Err(BadHeader::TooLong("host", caps::PATTERN_BYTES));
         }
-        Ok(Target { method: method.to_ascii_uppercase(), host: normalize_host(&host), path: Readings::of(path) })
+        let path = Readings::of(path).ok_or(BadHeader::AmbiguousPath)?;
+        Ok(Target { method: method.to_ascii_uppercase(), host: normalize_host(&host), path })
     }
 }
 

@@ -91,10 +91,6 @@ async fn no_spelling_evades_a_rule() {
         "/login?x=/health",
         "/login;x",
         "/static/../login",
-        "/static/%2e%2e/login",
-        "/static/..%2Flogin",
-        "/x%2Fy/../login",
-        "/login//..",
         "http://other/login",
     ];
     for uri in uris {
@@ -116,12 +112,31 @@ async fn exemption_needs_every_reading_of_the_path() {
         ("/static/a%20b.css?v=1", 0),
         ("/HEALTH", 1),
         ("/orders/../health", 1),
-        ("/orders/..%2Fhealth", 1),
         ("/static/../orders", 1),
     ] {
         let before = gateway.cluster.granted("site", CLIENT);
         assert_eq!(gateway.ask("/auth", "GET", "example.org", uri).await.status(), 200);
         assert_eq!(gateway.cluster.granted("site", CLIENT) - before, charged, "{uri}");
+    }
+}
+
+#[tokio::test]
+async fn dot_segments_that_servers_resolve_differently_are_refused() {
+    let gateway = Gateway::new(SITE).await;
+    let uris = [
+        "/static/%2e%2e/login",
+        "/static/..%2Flogin",
+        "/orders/..%2Fhealth",
+        "/x%2Fy/../login",
+        "/login//..",
+        "/login/..;/..",
+        "/login/%2E%2e/..",
+        "/a%2Fb\\..\\login",
+        "/login/x/..#",
+        "/x#/../login",
+    ];
+    for uri in uris {
+        assert_eq!(gateway.ask("/auth", "POST", "www.example.org", uri).await.status(), 400, "{uri}");
     }
 }
 

@@ -86,7 +86,7 @@ async fn respond(
     request: Request<Incoming>,
 ) -> Result<Response, Infallible> {
     let (start, route) = (Instant::now(), metrics::route(request.uri().path()));
-    let mut request = request.map(|body| TimedBody::new(body, start));
+    let mut request = request.map(|body| TimedBody::new(body, start, Arc::clone(&server.body_budget)));
     if let Some(peer) = peer {
         request.extensions_mut().insert(Peer(peer));
     }

@@ -76,6 +76,35 @@ async fn connection_beyond_the_limit_is_closed() {
 }
 
 #[tokio::test]
+async fn idle_connections_do_not_lock_out_a_probe() {
+    let (address, _stop, _) = start(Server { max_connections: 1, evicts_oldest: true, ..server() }).await;
+    let idle = TcpStream::connect(address).await.unwrap();
+    assert!(ask(address, GET).await.ends_with("hello"));
+    assert_eq!(exchange(idle, GET).await, "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn unfinished_bodies_share_a_budget() {
+    let (server, (_stop, stopped)) =
+        (Arc::new(Server { body_budget: Arc::new(Semaphore::new(1000)), ..server() }), watch::channel(()));
+    let send_all_but_one_byte = async |length: usize| {
+        let (mut near, far) = tokio::io::duplex(1 << 20);
+        tokio::spawn(connection::serve(Arc::clone(&server), Box::new(far), None, stopped.clone()));
+        let head =
+            format!("POST /echo HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: {}\r\n\r\n", length + 1);
+        near.write_all((head + &"x".repeat(length)).as_bytes()).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        near
+    };
+    let first = send_all_but_one_byte(caps::SMALL_BODY_BYTES + 1000).await;
+    let refused = exchange(send_all_but_one_byte(caps::SMALL_BODY_BYTES + 1).await, "!").await;
+    assert!(refused.contains("too many large bodies are unfinished"), "{refused}");
+    assert!(exchange(send_all_but_one_byte(caps::SMALL_BODY_BYTES).await, "!").await.ends_with("x!"));
+    assert!(exchange(first, "!").await.ends_with("x!"));
+    assert_eq!(server.body_budget.available_permits(), 1000);
+}
+
+#[tokio::test]
 async fn shutdown_finishes_the_request_in_flight() {
     let (arrived, release) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
     let signals = (Arc::clone(&arrived), Arc::clone(&release));
