@@ -1,8 +1,8 @@
-//! The part of checker `never twice` for idempotency keys and handles. Every repeat of a key gets the same answer and is
-//! charged once, no other request succeeds with that key, and a handle works once, before it expires.
+//! The part of checker `never twice` for idempotency keys and handles. Every repeat of a key gets the same answer and
+//! is charged once, no other request succeeds with that key, and a handle works once, before it expires.
 //!
-//! A denial across shards is the same only in its verdict: it lists the shards that answered in time. A key counts as new
-//! after its lifetime, which only a jump of the clocks reaches within a run.
+//! A denial across shards is the same only in its verdict: it lists the shards that answered in time. A key counts as
+//! new after its lifetime, which only a jump of the clocks reaches within a run.
 
 use std::collections::{BTreeMap, HashMap};
 

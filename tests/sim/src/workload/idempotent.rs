@@ -1,6 +1,6 @@
 //! Calls of the `Limits` service that are repeated under one idempotency key, and the use of their handles.
 //!
-//! Each request has a key of the [`TAGS`] policy on every shard that it names, by which the checker finds it in the logs.
+//! Each request has a key of the [`TAGS`] policy on every shard that it names, which identifies it in the logs.
 
 use std::time::Duration;
 

@@ -16,8 +16,8 @@ const CALLS_PER_POLL: usize = 5;
 const TIMEOUTS_MS: [u64; 5] = [120, 250, 600, 2_000, 5_000];
 
 impl World {
-    /// Starts a few calls, if the plan has operations or full tables. They depend only on the seed, the time and earlier
-    /// responses.
+    /// Starts a few calls, if the plan has operations or full tables. They depend only on the seed, the time and
+    /// earlier responses.
     pub(super) fn start_idempotent_calls(&mut self) {
         let is_planned = self.plan.mix.operations || self.plan.mix.evicts;
         if !is_planned || self.client_tasks.is_empty() || self.stop.load(Ordering::Relaxed) {
