@@ -45,6 +45,8 @@ MISTAKES = {
     "backup.keep=0": "keep",
     "policies.prune=true": "policies.confirm",
     "policies.definitions.login.limit=5": "algorithm",
+    "policies.file=deploy/starter-policies.toml": "--set-file",
+    "policies.file=name = 'login',policies.definitions.login.algorithm=sliding_log": "login is in both",
     "gateway.allowedPolicies={}": "allowedPolicies",
     "gateway.forwardAuthRules=text": "gateway.allowedPolicies",
     "gateway.tls.enabled=false,gateway.tls.clientCaSecret=callers": "needs TLS",

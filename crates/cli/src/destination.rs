@@ -20,11 +20,14 @@ impl<'p> Destination<'p> {
     pub(crate) fn new(path: &'p Path, force: bool) -> Result<Destination<'p>, Failure> {
         let destination = Destination { path, force };
         match fs::symlink_metadata(path) {
-            Ok(_) if !force => Err(destination.already_exists()),
+            Ok(_) if path.is_dir() => {
+                Err(Failure::failed(format!("{} is a directory; name a file to create", path.display())))
+            }
             Ok(existing) if !existing.is_file() => Err(Failure::failed(format!(
                 "{} is not a regular file and will not be overwritten; choose another path",
                 path.display()
             ))),
+            Ok(_) if !force => Err(destination.already_exists()),
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(destination.error(error)),
             _ => Ok(destination),
         }
@@ -67,8 +70,11 @@ mod tests {
         let may = |name: &str, force| Destination::new(&at(name), force).map(drop).map_err(|failure| failure.message);
         assert_eq!([may("new", false), may("new", true), may("old", true)], [Ok(()), Ok(()), Ok(())]);
         assert!(may("old", false).unwrap_err().contains("--force"));
-        for other in [at("link"), directory.path().to_owned(), "/dev/null".into()] {
-            assert!(Destination::new(&other, true).unwrap_err().message.contains("not a regular file"), "{other:?}");
+        for force in [false, true] {
+            assert!(may(".", force).unwrap_err().ends_with("is a directory; name a file to create"));
+            for other in ["link", "/dev/null"] {
+                assert!(may(other, force).unwrap_err().contains("not a regular file"), "{other}");
+            }
         }
     }
 }

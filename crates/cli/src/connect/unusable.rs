@@ -82,7 +82,7 @@ fn failure(nodes: impl Iterator<Item = (String, Unusable)>) -> Failure {
         // The unreachable nodes may hold a cluster's data, so initializing is not the first thing to try.
         format!(
             "{subject} in no cluster yet, and no other node can be reached ({errors}); start the other nodes, and \
-             run `quorate cluster init --nodes …` only if they are new too"
+             run `quorate cluster init --nodes …` only if they are new too and have no `initial_members`"
         )
     };
     Failure::new(Code::Unreachable, message)
@@ -108,7 +108,7 @@ mod tests {
         assert_eq!(
             message(vec![("a:1", Unusable::NoCluster), ("b:1", Unusable::Unreachable("refused".into()))]),
             "node a:1 is in no cluster yet, and no other node can be reached (b:1: refused); start the other nodes, \
-             and run `quorate cluster init --nodes …` only if they are new too"
+             and run `quorate cluster init --nodes …` only if they are new too and have no `initial_members`"
         );
     }
 }

@@ -14,8 +14,9 @@ pub(super) fn outside_cluster(node: &NodeView) -> Problem {
     let address = &node.address;
     if node.id == 0 {
         let remedy = format!(
-            "if it belonged to one, its data is gone: query the other nodes, and do not initialize a new cluster with \
-             it. To create a new cluster: quorate cluster init --nodes {address},…"
+            "a node with `initial_members` waits for the others, and states its reason in its log and at /readyz. If \
+             it belonged to a cluster, its data is gone: query the other nodes, and do not initialize a new cluster \
+             with it. To create a new cluster by hand: quorate cluster init --nodes {address},…"
         );
         return Problem::new("not_in_cluster", format!("node {address} is in no cluster yet"), remedy);
     }
@@ -54,7 +55,10 @@ pub(super) fn node_problems(status: &StatusView, node: &NodeView) -> Vec<Problem
         _ if !node.reachable && unreachable_cause(node) == UnreachableCause::DataLost => Some(Problem::new(
             "data_lost",
             format!("node {name} has lost its data{cause}"),
-            format!("remove it from the cluster: quorate node remove n{id} --no-wait; then start it with --join"),
+            format!(
+                "restart it with `rejoin`, or remove it from the cluster: quorate node remove n{id} --no-wait; then \
+                 start it with --join, unless it has `initial_members`"
+            ),
         )),
         _ if !node.reachable && unreachable_cause(node) == UnreachableCause::WrongNode => Some(Problem::new(
             "wrong_node",

@@ -89,7 +89,7 @@ impl Rls {
         } else if directory == Settings::default().directory() {
             tracing::info!("Envoy's rate limit service has no configuration; RUNTIME_ROOT says where to find one");
         } else {
-            tracing::warn!(?directory, "the directory does not exist; Envoy's calls fail until it does");
+            tracing::warn!(?directory, "{}", reload::absence_warning(&rls.0.settings));
         }
         // A gateway that may run without rules is ready now, and rules that come later must not fail its health check.
         let needs_windows = rls.has_domains() || rls.0.settings.healthy_with_at_least_one_config_loaded;

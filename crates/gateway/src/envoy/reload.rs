@@ -3,8 +3,11 @@
 //! Comparing contents notices every kind of change: a file edited in place, a replaced link, or a swapped ConfigMap. A
 //! set with a mistake is refused as a whole, and the previous one stays.
 
+use std::fs;
+use std::path::Path;
 use std::sync::Arc;
 
+use quorate_core::text::escape;
 use tokio::time::sleep;
 
 use super::config::{self, ConfigError, Source};
@@ -16,6 +19,30 @@ pub(super) type Snapshot = Result<Vec<Source>, ConfigError>;
 
 pub(super) fn read(settings: &Settings) -> Snapshot {
     config::read(&[settings.directory()], settings.runtime_ignoredotfiles)
+}
+
+/// Returns the warning for a directory that does not exist.
+pub(super) fn absence_warning(settings: &Settings) -> String {
+    let guess = corrected_setting(settings).map(|setting| format!("; did you mean {}?", escape::line(&setting)));
+    format!(
+        "the directory does not exist, so Envoy's calls fail{} The health check fails for that only with \
+         HEALTHY_WITH_AT_LEAST_ONE_CONFIG_LOADED=true",
+        guess.as_deref().unwrap_or(".")
+    )
+}
+
+/// Returns the setting that would select the YAML files in `RUNTIME_ROOT` itself, if there are any.
+fn corrected_setting(settings: &Settings) -> Option<String> {
+    let root = &settings.runtime_root;
+    let is_yaml = |path: &Path| path.extension().is_some_and(|extension| extension == "yaml" || extension == "yml");
+    fs::read_dir(root).ok()?.take(caps::CONFIG_ENTRIES).flatten().find(|entry| is_yaml(&entry.path()))?;
+    let setting = match root.parent().filter(|_| root.file_name() == Some(settings.runtime_appdirectory.as_ref())) {
+        Some(parent) if parent.as_os_str().is_empty() => "RUNTIME_ROOT=.".to_owned(),
+        Some(parent) => format!("RUNTIME_ROOT={}", parent.display()),
+        None => "RUNTIME_APPDIRECTORY=.".to_owned(),
+    };
+    let has_subdirectory = settings.runtime_subdirectory.as_ref().is_some_and(|name| !name.is_empty());
+    Some(if has_subdirectory { format!("{setting} without RUNTIME_SUBDIRECTORY") } else { setting })
 }
 
 impl Rls {

@@ -64,9 +64,9 @@ impl ControlState {
                 let id = node.id;
                 return Err(ControlRefusal::Conflict(format!(
                     "{address} is {id}'s address, and the node there has an empty data directory. It has lost {id}'s \
-                     votes and acknowledged writes, so it cannot rejoin as {id}: restore the original data directory \
-                     if it still exists, or run `quorate node remove {id}`; this node then joins with a new ID. The \
-                     setting `rejoin` does that by itself"
+                     votes and acknowledged writes, so it cannot rejoin as {id}: mount the original data directory \
+                     (never an older copy) if it still exists, or run `quorate node remove {id}`; this node then \
+                     joins with a new ID. The setting `rejoin` does that by itself"
                 )));
             }
             None => {}

@@ -41,9 +41,9 @@ pub(super) enum MembershipError {
     #[error(
         "{address} is not a member of cluster {cluster}, although that running cluster lists a node at this \
         address: its data directory was emptied or replaced. The node's votes and acknowledged writes are lost, so \
-        its ID cannot be reused; the cluster keeps working while each shard has a majority of its replicas. Restore \
-        the data directory if it still exists; otherwise run `quorate node remove`, and start this node with \
-        `--join`"
+        its ID cannot be reused; the cluster keeps working while each shard has a majority of its replicas. Mount \
+        the original data directory if it still exists, but never an older copy; otherwise run \
+        `quorate node remove`, and start this node with `--join`"
     )]
     DataLost { address: String, cluster: ClusterId },
     #[error(transparent)]

@@ -9,6 +9,16 @@
 {{- if and .Values.policies.prune (not .Values.policies.confirm) }}
 {{- fail "policies.prune removes policies and their charges; also set policies.confirm" }}
 {{- end }}
+{{- $file := include "quorate.text" (.Values.policies.file | default "") | trim }}
+{{- /* A policy file has a field or a comment. */}}
+{{- if and $file (not (regexMatch "[=#]" $file)) }}
+{{- fail "policies.file takes the contents of a policy file, not its path; use --set-file policies.file=PATH" }}
+{{- end }}
+{{- range $name, $fields := .Values.policies.definitions }}
+{{- if and $fields (regexMatch (printf `(?m)^\s*name\s*=\s*["']%s["']` (regexQuoteMeta $name)) $file) }}
+{{- fail (printf "policy %s is in both policies.definitions and policies.file; remove one" $name) }}
+{{- end }}
+{{- end }}
 {{- if $gateway.enabled }}
 {{- if and $gateway.envoy.config $gateway.envoy.configMap }}
 {{- fail "set either gateway.envoy.config or gateway.envoy.configMap" }}

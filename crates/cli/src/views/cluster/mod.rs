@@ -194,9 +194,12 @@ n4    127.0.0.1:7603  -     up, joining                  2      1    1m5s  -1.5m
         let fresh = view(alone(0));
         assert_eq!(
             fresh.problems,
-            ["node 10.0.0.1:7600 is in no cluster yet; if it belonged to one, its data is gone: query the other \
-                 nodes, and do not initialize a new cluster with it. To create a new cluster: quorate cluster init \
-                 --nodes 10.0.0.1:7600,…"]
+            [
+                "node 10.0.0.1:7600 is in no cluster yet; a node with `initial_members` waits for the others, and states \
+                 its reason in its log and at /readyz. If it belonged to a cluster, its data is gone: query the other \
+                 nodes, and do not initialize a new cluster with it. To create a new cluster by hand: quorate cluster \
+                 init --nodes 10.0.0.1:7600,…"
+            ]
         );
         assert!(!fresh.healthy && fresh.table().starts_with("no cluster\n\nNODE"), "{}", fresh.table());
         let json = serde_json::to_string(&fresh).unwrap();

@@ -44,9 +44,12 @@ impl fmt::Display for Summary {
 /// validates the configured [directory](Settings::directory).
 ///
 /// # Errors
-/// Returns every mistake with its file and line.
+/// Returns every mistake with its file and line. A directory in `paths` must hold at least one file.
 pub fn validate(settings: &Settings, paths: &[PathBuf]) -> Result<Summary, ConfigError> {
     let configured = [settings.directory()];
     let sources = read(if paths.is_empty() { &configured } else { paths }, settings.runtime_ignoredotfiles)?;
+    if let Some(empty) = paths.iter().find(|path| !sources.iter().any(|source| source.path.starts_with(path))) {
+        return Err(ConfigError::of_path(empty, "the directory has no configuration files"));
+    }
     load(&sources, settings, &Stats::default()).map(|(_, summary)| summary)
 }

@@ -177,6 +177,8 @@ fn directories_are_read_recursively_within_limits() {
 
     let refusal = |path: PathBuf| validate(&settings, &[path]).unwrap_err().to_string();
     assert!(refusal(root.path().join("absent")).contains("absent: cannot be read"));
+    fs::create_dir(root.path().join("empty")).unwrap();
+    assert!(refusal(root.path().join("empty")).ends_with("empty: the directory has no configuration files"));
     fs::write(root.path().join("latin"), b"domain: a\n# \xe9").unwrap();
     assert!(refusal(root.path().join("latin")).contains("latin:2: byte 3 of the line is 0xe9"));
     fs::File::create(root.path().join("big")).unwrap().set_len(caps::CONFIG_BYTES as u64).unwrap();

@@ -68,3 +68,19 @@ async fn readiness_waits_for_the_policies_only_if_there_are_rules() {
     rls.survey();
     assert!(rls.is_ready());
 }
+
+#[test]
+fn missing_directory_warning_suggests_the_setting_that_finds_the_files() {
+    let (root, mut settings) = directory(RULES);
+    let mut warning = |runtime_root: &str| {
+        settings.runtime_root = root.path().join(runtime_root);
+        crate::envoy::reload::absence_warning(&settings)
+    };
+    let too_deep = warning("config");
+    assert!(too_deep.contains(&format!("did you mean RUNTIME_ROOT={}?", root.path().display())), "{too_deep}");
+
+    fs::rename(root.path().join("config"), root.path().join("rules")).unwrap();
+    assert!(warning("rules").contains("did you mean RUNTIME_APPDIRECTORY=.?"));
+    let plain = warning("");
+    assert!(!plain.contains("did you mean") && plain.contains("HEALTHY_WITH_AT_LEAST_ONE_CONFIG_LOADED"), "{plain}");
+}

@@ -67,9 +67,9 @@ pub(super) enum Wait {
     )]
     ReservedElsewhere(ClusterId),
     #[error(
-        "the cluster knows this address as {0}, but the data directory is empty, and an ID is never reused. Restore \
-         the directory if it still exists. Otherwise run `quorate node remove {0} --no-wait`, or restart this node \
-         with `rejoin`; it then joins under a new ID"
+        "the cluster knows this address as {0}, but the data directory is empty, and an ID is never reused. Mount \
+         the original directory if it still exists, but never an older copy. Otherwise run \
+         `quorate node remove {0} --no-wait`, or restart this node with `rejoin`; it then joins under a new ID"
     )]
     DataLost(NodeId),
     /// Waiting would not help, so the node must exit.
