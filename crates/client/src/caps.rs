@@ -173,7 +173,7 @@ pub(crate) const LIMITS_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const LIMITS_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 /// One attempt of a call of `Limits` may take half of the deadline, or this if it is longer.
 pub(crate) const LIMITS_ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_secs(1);
-/// How long a call of `Limits` waits for a connection before it tries the next endpoint. The dial goes on.
+/// The time that a call of `Limits` waits for a connection before it tries the next endpoint. The dial goes on.
 pub(crate) const LIMITS_DIAL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Rounds over all endpoints after which a call of `Limits` gives up if it has reached no node.
 pub(crate) const LIMITS_ROUNDS: u32 = 3;

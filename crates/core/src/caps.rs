@@ -67,7 +67,7 @@ pub const SESSIONS: u64 = 10_000;
 pub const SESSION_BYTES: u64 = 256 << 20;
 /// A session expires after sending no frame for this long, in logical time: one hour.
 pub const SESSION_IDLE: Micros = Micros(3600 * 1_000_000);
-/// How long a shard keeps the answer to a caller's idempotency key, in logical time: 10 minutes.
+/// The time that a shard keeps the answer to a caller's idempotency key, in logical time: 10 minutes.
 pub const IDEMPOTENCY_TTL: Micros = Micros(600 * 1_000_000);
 /// The default maximum number of keys per shard.
 pub const KEYS: u64 = 20_000_000;

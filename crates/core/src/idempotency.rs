@@ -10,7 +10,7 @@ use crate::units::Stamp;
 /// The identity and content of a request that may be repeated.
 ///
 /// The shard compares only `id` and `digest`. A repeat gets the first answer with its receipt, and another digest is
-/// refused. A refusal is never stored, so the key stays unused.
+/// refused. A refusal is never stored, so the same request can be tried again.
 ///
 /// ```
 /// use quorate_core::{Check, Command, IdempotencyKey, Item, Retention};
@@ -25,12 +25,12 @@ pub struct IdempotencyKey {
     pub id: [u8; 16],
     /// A hash of the request's content.
     pub digest: [u8; 16],
-    /// How long the shard keeps the answer.
+    /// The time for which the shard keeps the answer.
     pub retention: Retention,
 }
 
-/// How long a shard keeps an answer, and in which memory. Keys and handles have separate budgets, so that neither can
-/// crowd out the other.
+/// The time for which a shard keeps an answer, and the memory that holds it. Keys and handles have separate budgets, so
+/// that neither can crowd out the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Retention {

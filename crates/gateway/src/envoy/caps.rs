@@ -37,7 +37,7 @@ pub(super) const METRIC_NAME_BYTES: usize = 256;
 
 /// The time between two looks at the configuration files.
 pub(super) const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
-/// How long changed files must stay the same before they are loaded, so that a half-written set is not.
+/// The time that changed files must stay the same before they are loaded, so that a half-written set is not.
 pub(super) const SETTLE_INTERVAL: Duration = Duration::from_millis(100);
 /// The time between two looks at the client's policies while some are missing.
 pub(super) const POLICY_WAIT_INTERVAL: Duration = Duration::from_millis(50);

@@ -10,13 +10,13 @@ pub const LIMITS_MESSAGE_BYTES: usize = 64 << 10;
 pub const RESERVATION_TTL: Micros = Micros(60_000_000);
 /// Lifetime of a check's handle. It is short, because a shard remembers a spent handle until it expires.
 pub const REFUND_HANDLE_TTL: Micros = Micros(600_000_000);
-/// How long a handle outlives its permits' `ttl`.
+/// The time by which a handle outlives its permits' `ttl`.
 pub const PERMIT_HANDLE_GRACE: Micros = Micros(24 * 3_600_000_000);
-/// How long a shard remembers the answer to a release.
+/// The time that a shard remembers the answer to a release.
 pub const RELEASE_RECORD_TTL: Micros = Micros(600_000_000);
-/// How long the records of a call's steps outlive its idempotency key, so that a call in progress can finish.
+/// The time by which the records of a call's steps outlive its idempotency key, so that a call in progress can finish.
 pub const STEP_RECORD_GRACE: Micros = Micros(60_000_000);
-/// How long a node tries to refund the parts of a check that was not granted, after the call's deadline.
+/// The time that a node tries to refund the parts of a check that was not granted, after the call's deadline.
 pub const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of times that a check on several shards is started under one idempotency key.
 pub const CHECK_ROUNDS: u8 = 8;

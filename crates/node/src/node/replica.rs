@@ -67,8 +67,9 @@ impl Replica {
 
     /// Returns the approximate size of the shard's state, which is also the size of its snapshot.
     pub(super) fn state_bytes(&self) -> u64 {
-        let usage = self.state.lock().usage();
-        usage.keys * 48 + usage.log_bytes + usage.session_bytes
+        let shard = self.state.lock();
+        let (usage, records) = (shard.usage(), shard.idempotency_usage());
+        usage.keys * 48 + usage.log_bytes + usage.session_bytes + records.key_bytes + records.handle_bytes
     }
 
     /// Returns the number of open sessions: those of live clients, and of clients that crashed within the last hour.

@@ -6,7 +6,7 @@ use smallvec::SmallVec;
 use super::frame::{PEEK, checks};
 use crate::v1::{self, operation::Operation};
 
-/// What a command of a frame does.
+/// The effect of a command of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CommandKind {
@@ -42,7 +42,7 @@ pub enum CommandKind {
 pub struct FrameCommand {
     /// The command's position in the frame.
     pub place: u32,
-    /// What the command does.
+    /// The effect of the command.
     pub kind: CommandKind,
     /// The policy of each of the command's keys, in order.
     pub policies: SmallVec<[PolicyId; 1]>,

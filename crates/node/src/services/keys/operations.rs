@@ -15,7 +15,7 @@ use crate::services::admin::Cluster;
 /// The audit log's note on a change that was sent but not confirmed.
 pub(in crate::services) const UNCONFIRMED: &str = "not confirmed, but possibly applied";
 
-/// What to do with permits.
+/// An action on permits.
 #[derive(Clone, Copy)]
 pub(super) enum PermitChange {
     Renew,

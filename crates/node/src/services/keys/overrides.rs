@@ -17,7 +17,7 @@ use crate::caps;
 use crate::control::{ControlState, ShardInfo};
 use crate::services::admin::Cluster;
 
-/// What became of one override of a request.
+/// The outcome of one override of a request.
 #[derive(Clone)]
 struct Written {
     change: Result<v1::OverrideChange, Status>,
