@@ -140,7 +140,7 @@ impl Observer {
             {
                 known = Some(Arc::clone(&state));
                 let found = one_cluster::founded(&mut self.observations(), machine, state.cluster());
-                self.report("one cluster", found);
+                self.report("nodes come and go", found);
                 let found = digests::agreed(&mut self.observations(), machine, state);
                 self.report("digests", found);
             }

@@ -1,5 +1,5 @@
-//! Checker `one cluster`: the nodes of a world found at most one cluster, and nodes that lost their disks stay outside
-//! any cluster while the first one has no majority.
+//! Part of the checker `nodes come and go`: the nodes of a world found at most one cluster, and nodes that lost their
+//! disks stay outside any cluster while the first one has no majority.
 
 use quorate_node::identity::ClusterId;
 use quorate_proto::v1::IdentifyResponse;

@@ -152,7 +152,7 @@ impl World {
         };
         self.run_until(TEMPTATION_US, |world| verdict(world).is_err());
         if let Err(problem) = verdict(self) {
-            self.violation("one cluster", &problem);
+            self.violation("nodes come and go", &problem);
         }
     }
 }
