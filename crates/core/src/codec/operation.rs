@@ -14,10 +14,9 @@ use super::batch::{
 };
 use super::state::{get_position, put_position};
 use super::{DecodeError, Reader, put_optional, put_part, put_text};
-use crate::idempotency::{IdempotencyKey, Idempotent, Retention};
 use crate::ids::PolicyId;
 use crate::key::Fingerprint;
-use crate::operation::{Item, Operation};
+use crate::operation::{IdempotencyKey, Idempotent, Item, Operation, Retention};
 use crate::policy::Override;
 use crate::units::{Micros, Rate, Stamp};
 use crate::varint::{put_int, put_uint};

@@ -22,7 +22,7 @@ pub use self::store::IdempotencyUsage;
 pub(crate) use self::store::Records;
 use super::Shard;
 use crate::answer::{Answer, Receipt, Refusal};
-use crate::idempotency::{Idempotent, Retention};
+use crate::operation::{Idempotent, Retention};
 use crate::{caps, reasons};
 
 impl Shard {

@@ -8,8 +8,8 @@ use crate::answer::{Answer, Receipt};
 use crate::codec::answer::{RunReader, RunWriter};
 use crate::codec::{DecodeError, Reader, put_part};
 use crate::digest::{Hash, Part};
-use crate::idempotency::IdempotencyKey;
 use crate::ids::ShardId;
+use crate::operation::IdempotencyKey;
 use crate::units::Stamp;
 use crate::varint::put_int;
 

@@ -3,10 +3,12 @@
 //! Operations travel beside the commands of their frame, in a [`Step`](crate::Step), and get the same kinds of
 //! [`Answer`](crate::Answer). The kind number of each is part of the log format and never changes.
 
+mod idempotency;
+
 use std::sync::Arc;
 
+pub use self::idempotency::{IdempotencyKey, Idempotent, Retention};
 use crate::command::{Charge, Check, Command};
-use crate::idempotency::Idempotent;
 use crate::ids::{PolicyId, Position};
 use crate::key::Fingerprint;
 use crate::policy::Override;

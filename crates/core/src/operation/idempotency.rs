@@ -3,8 +3,8 @@
 //! A session protects the retries of one client. An [`IdempotencyKey`] needs no session: the shard stores the answer
 //! under the key's ID, and gives it to every repeat.
 
+use super::{Item, Operation};
 use crate::command::Command;
-use crate::operation::{Item, Operation};
 use crate::units::Stamp;
 
 /// The identity and content of a request that may be repeated.
