@@ -33,7 +33,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = PathBuf::from(std::env::var("OUT_DIR")?).join("descriptors.bin");
     std::fs::write(out, descriptors.encode_to_vec())?;
     std::fs::write(PathBuf::from(std::env::var("OUT_DIR")?).join("shapes.rs"), shapes(&descriptors))?;
-    tonic_prost_build::configure().bytes(".").codec_path("crate::codec::CountingCodec").compile_fds(descriptors)?;
+    tonic_prost_build::configure()
+        // The released type has these traits, but prost does not derive them for a message with repeated messages.
+        .message_attribute(".quorate.v1.IdentifyResponse", "#[derive(Eq, Hash)]")
+        .bytes(".")
+        .codec_path("crate::codec::CountingCodec")
+        .compile_fds(descriptors)?;
     Ok(())
 }
 

@@ -14,7 +14,7 @@ use super::admission::admit;
 use super::assignment::AssignError;
 use crate::auth::{Access, Action};
 use crate::identity::ClusterId;
-use crate::transport::tonic::{PeerService, cluster_of};
+use crate::transport::tonic::{PeerService, announcement_of, cluster_of};
 
 /// The error for a member that calls this node although it is in no cluster. Released tools match the text `in no
 /// cluster`.
@@ -70,7 +70,9 @@ impl v1::peer_server::Peer for Peers {
     }
 
     async fn identify(&self, request: Request<v1::IdentifyRequest>) -> Result<Response<v1::IdentifyResponse>, Status> {
-        self.node.announced(request.get_ref());
+        if let Some(announcement) = announcement_of(request.metadata()) {
+            self.node.announced(&announcement);
+        }
         Ok(Response::new(self.node.identify()))
     }
 

@@ -187,7 +187,7 @@ impl JoinTransport for Net {
         Ok(self.find(address)?.identify())
     }
 
-    async fn announce(&self, address: &str, announcement: v1::IdentifyRequest) {
+    async fn announce(&self, address: &str, announcement: v1::Announcement) {
         self.find(address).into_iter().for_each(|node| node.announced(&announcement));
     }
 

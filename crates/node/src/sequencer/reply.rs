@@ -1,5 +1,7 @@
 //! Replies to frames. Every frame gets exactly one.
 
+use std::panic::AssertUnwindSafe;
+
 use quorate_core::{CommandResult, NodeId, ShardId};
 use tokio::sync::mpsc;
 
@@ -47,7 +49,8 @@ pub struct ReplySlot {
     early_answers: Vec<CommandResult>,
     /// The frame's keys, which are counted together with their answers.
     keys: Option<Box<FrameKeys>>,
-    timer: Option<DecisionTimer>,
+    /// Wrapped so that the slot stays `UnwindSafe`, as released. A panic can only leave a count incomplete.
+    timer: Option<AssertUnwindSafe<DecisionTimer>>,
 }
 
 impl ReplySlot {
@@ -65,7 +68,7 @@ impl ReplySlot {
 
     /// Stops `timer` if the frame is answered.
     pub(crate) fn timed(mut self, timer: DecisionTimer) -> ReplySlot {
-        self.timer = Some(timer);
+        self.timer = Some(AssertUnwindSafe(timer));
         self
     }
 
@@ -90,7 +93,7 @@ impl ReplySlot {
             if let Some(keys) = keys {
                 keys.count(&answers);
             }
-            if let Some(timer) = timer {
+            if let Some(AssertUnwindSafe(timer)) = timer {
                 timer.stop(&answers);
             }
             answers

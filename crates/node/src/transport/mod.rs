@@ -149,7 +149,7 @@ pub trait JoinTransport: Send + Sync + fmt::Debug {
 
     /// Tells the node at `address` that a cluster exists. Failures are ignored, because the caller repeats the call.
     /// The default sends nothing.
-    async fn announce(&self, _address: &str, _announcement: v1::IdentifyRequest) {}
+    async fn announce(&self, _address: &str, _announcement: v1::Announcement) {}
 
     /// Assigns a cluster and a node ID to the node at `address`. Idempotent.
     ///

@@ -249,7 +249,7 @@ impl JoinTransport for Peers {
         self.join_call(address, |node| ready(Ok(node.identify())).boxed()).await
     }
 
-    async fn announce(&self, address: &str, announcement: v1::IdentifyRequest) {
+    async fn announce(&self, address: &str, announcement: v1::Announcement) {
         let announce = move |node: Arc<Node>| {
             node.announced(&announcement);
             ready(Ok(())).boxed()

@@ -20,7 +20,7 @@ use crate::node::member::Member;
 
 impl Node {
     /// Handles the announcement in an `Identify` call, if it has one.
-    pub fn announced(&self, announcement: &v1::IdentifyRequest) {
+    pub fn announced(&self, announcement: &v1::Announcement) {
         if let Some(cluster) = ClusterId::from_bytes(&announcement.cluster_id).filter(|_| self.member().is_none()) {
             self.forming.hear_of(cluster, &announcement.members);
         }
@@ -36,7 +36,7 @@ pub(super) async fn run(node: Weak<Node>) {
             && let Ok(me) = identify(&node, &node.advertise()).await
         {
             let cluster_id = member.identity().cluster.0.to_be_bytes().to_vec().into();
-            let announcement = v1::IdentifyRequest { cluster_id, members: me.known_members() };
+            let announcement = v1::Announcement { cluster_id, members: me.known_members() };
             for address in listed.clone() {
                 let (transport, announcement) = (Arc::clone(&node.env.newcomers), announcement.clone());
                 // A silent address must not delay the next round. The call's timeout bounds the number of these tasks.

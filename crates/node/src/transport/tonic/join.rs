@@ -3,15 +3,25 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
+use prost::Message as _;
 use quorate_proto::v1;
 use quorate_proto::v1::peer_client::PeerClient;
+use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::Channel;
-use tonic::{Code, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use super::connection::{DialError, client, dial, status_message};
 use crate::caps;
 use crate::tls::NodeTls;
 use crate::transport::{JoinError, JoinTransport};
+
+/// The metadata of `Identify` that holds an announcement.
+const ANNOUNCEMENT: &str = "quorate-announcement-bin";
+
+/// Returns the announcement that came with a call of `Identify`, if any.
+pub(crate) fn announcement_of(metadata: &MetadataMap) -> Option<v1::Announcement> {
+    v1::Announcement::decode(metadata.get_bin(ANNOUNCEMENT)?.to_bytes().ok()?).ok()
+}
 
 /// The gRPC implementation of [`JoinTransport`], in plaintext.
 #[derive(Clone, Copy, Debug, Default)]
@@ -23,7 +33,7 @@ impl JoinTransport for TonicJoinTransport {
         TlsJoinTransport::default().identify(address).await
     }
 
-    async fn announce(&self, address: &str, announcement: v1::IdentifyRequest) {
+    async fn announce(&self, address: &str, announcement: v1::Announcement) {
         TlsJoinTransport::default().announce(address, announcement).await;
     }
 
@@ -60,7 +70,7 @@ impl TlsJoinTransport {
 
     /// Like [`JoinTransport::identify`], but tells a refusal from the absence of a node.
     pub async fn probe(&self, address: &str) -> Probe {
-        match self.call_identify(address, v1::IdentifyRequest::default()).await {
+        match self.call_identify(address, None).await {
             Ok(response) => Probe::Identified(Box::new(response)),
             Err(error) if error.is_refusal() => Probe::Refused(error.to_string()),
             Err(_) => Probe::Silent,
@@ -70,8 +80,12 @@ impl TlsJoinTransport {
     async fn call_identify(
         &self,
         address: &str,
-        request: v1::IdentifyRequest,
+        announcement: Option<v1::Announcement>,
     ) -> Result<v1::IdentifyResponse, RpcError> {
+        let mut request = Request::new(v1::IdentifyRequest {});
+        if let Some(announcement) = announcement {
+            request.metadata_mut().insert_bin(ANNOUNCEMENT, MetadataValue::from_bytes(&announcement.encode_to_vec()));
+        }
         let identify = |mut peer: PeerClient<Channel>| async move { peer.identify(request).await };
         call(&self.0, address, caps::JOIN_TIMEOUT, identify).await
     }
@@ -80,11 +94,11 @@ impl TlsJoinTransport {
 #[async_trait]
 impl JoinTransport for TlsJoinTransport {
     async fn identify(&self, address: &str) -> Result<v1::IdentifyResponse, String> {
-        self.call_identify(address, v1::IdentifyRequest::default()).await.map_err(|error| error.to_string())
+        self.call_identify(address, None).await.map_err(|error| error.to_string())
     }
 
-    async fn announce(&self, address: &str, announcement: v1::IdentifyRequest) {
-        if let Err(error) = self.call_identify(address, announcement).await {
+    async fn announce(&self, address: &str, announcement: v1::Announcement) {
+        if let Err(error) = self.call_identify(address, Some(announcement)).await {
             tracing::debug!(%error, "cannot announce the cluster");
         }
     }

@@ -29,6 +29,7 @@ use crate::identity::Identity;
 use crate::mutex::locked;
 use crate::tls::NodeTls;
 
+pub(crate) use self::join::announcement_of;
 pub(crate) use connection::cluster_of;
 pub use join::{Probe, TlsJoinTransport, TonicJoinTransport};
 pub use server::PeerService;
