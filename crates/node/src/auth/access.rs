@@ -139,6 +139,13 @@ impl Access {
         if self.principal().is_none_or(Principal::is_privileged) {
             entry.key = String::from_utf8_lossy(key).into_owned();
         }
-        call.context.audit.push(entry);
+        self.queue_entry(entry);
+    }
+
+    /// Records `entry`, without waiting.
+    pub(crate) fn queue_entry(&self, entry: AuditEntry) {
+        if let Some(call) = &self.0 {
+            call.context.audit.push(entry);
+        }
     }
 }

@@ -3,7 +3,7 @@
 //! A change that is itself a control command carries its entry, so that both commit or neither does. Any other action
 //! is recorded separately, and is not held up if that fails. Below cluster version 3, entries are only logged.
 
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use quorate_proto::v1::control_reply::Reply;
@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 
 use super::change::commit_command;
 use super::cluster::Cluster;
-use crate::auth::{Gate, log_entry};
+use crate::auth::{Access, Gate, log_entry};
 use crate::caps;
 use crate::control::{ControlCommand, Feature};
 
@@ -50,23 +50,60 @@ pub(crate) async fn record(cluster: &impl Cluster, entry: AuditEntry) {
     }
 }
 
-/// Records an action with the given `outcome`, unless it is certain to have failed. A status with the code
-/// `unconfirmed` means that it may have happened.
-pub(super) async fn record_outcome(
-    cluster: &impl Cluster,
-    mut entry: AuditEntry,
-    outcome: Result<(), Status>,
-    unconfirmed: Code,
-) -> Result<(), Status> {
-    match &outcome {
-        Ok(()) => {}
-        Err(status) if status.code() == unconfirmed => {
-            entry.detail += if entry.detail.is_empty() { "outcome unknown" } else { ", outcome unknown" };
-        }
-        Err(_) => return outcome,
+/// The entry of an action in progress. If it is dropped, the action is recorded with an unknown outcome, so that a
+/// caller cannot escape the audit by disconnecting.
+pub(super) struct PendingEntry {
+    access: Access,
+    entry: Option<AuditEntry>,
+}
+
+impl PendingEntry {
+    pub(super) fn new(access: Access, entry: AuditEntry) -> PendingEntry {
+        PendingEntry { access, entry: Some(entry) }
     }
-    record(cluster, entry).await;
-    outcome
+
+    /// Records nothing.
+    pub(super) fn cancel(mut self) {
+        self.entry = None;
+    }
+
+    /// Records the action with the given `outcome`, unless it is certain to have failed. A status with the code
+    /// `unconfirmed` means that it may have happened.
+    pub(super) async fn finish(
+        mut self,
+        cluster: &Arc<impl Cluster>,
+        outcome: Result<(), Status>,
+        unconfirmed: Code,
+    ) -> Result<(), Status> {
+        let entry = self.entry.take().and_then(|entry| match &outcome {
+            Ok(()) => Some(entry),
+            Err(status) => (status.code() == unconfirmed).then(|| with_unknown_outcome(entry)),
+        });
+        if let Some(entry) = entry {
+            record_detached(cluster, entry).await;
+        }
+        outcome
+    }
+}
+
+impl Drop for PendingEntry {
+    fn drop(&mut self) {
+        if let Some(entry) = self.entry.take() {
+            self.access.queue_entry(with_unknown_outcome(entry));
+        }
+    }
+}
+
+fn with_unknown_outcome(mut entry: AuditEntry) -> AuditEntry {
+    entry.detail += if entry.detail.is_empty() { "outcome unknown" } else { ", outcome unknown" };
+    entry
+}
+
+/// Like [`record`], but continues if the caller disconnects.
+pub(super) async fn record_detached(cluster: &Arc<impl Cluster>, entry: AuditEntry) {
+    let cluster = Arc::clone(cluster);
+    // The task fails only if the runtime is stopping.
+    let _ = tokio::spawn(async move { record(&*cluster, entry).await }).await;
 }
 
 /// Appends `entries` to the audit log, if the cluster has one. Returns false if that is not confirmed in time.

@@ -30,6 +30,7 @@ use quorate_proto::v1::{self, admin_server};
 use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status};
 
+use audit::PendingEntry;
 pub(crate) use audit::write_audit_log;
 pub use cluster::Cluster;
 use security::Security;
@@ -87,6 +88,11 @@ impl<C: Cluster> Admin<C> {
         Access::of(request.extensions()).entry(action, target, detail, self.cluster.now())
     }
 
+    /// Like [`entry`](Self::entry), for an action that does not commit together with its entry.
+    fn pending_entry<Q>(&self, request: &Request<Q>, action: Action, target: String, detail: String) -> PendingEntry {
+        PendingEntry::new(Access::of(request.extensions()), self.entry(request, action, target, detail))
+    }
+
     /// Applies policies. `message` is the author's reason.
     async fn apply(
         &self,
@@ -138,13 +144,16 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         request: Request<v1::ClusterInitRequest>,
     ) -> Result<Response<v1::ClusterInitResponse>, Status> {
         let (is_new, access) = (self.cluster.state().is_none(), Access::of(request.extensions()));
+        let name = || request.get_ref().name.clone();
+        let pending = is_new.then(|| self.pending_entry(&request, Action::ClusterInit, name(), String::new()));
         let created = self.cluster.found(request.into_inner()).await;
+        pending.into_iter().for_each(PendingEntry::cancel);
         let is_committed =
             created.as_ref().err().is_none_or(|status| status.metadata().contains_key(quorate_proto::AGREED));
         if let Some(state) = self.cluster.state().filter(|_| is_new && is_committed) {
             let detail = format!("nodes: {}, shards: {}", state.nodes.len(), state.shards.len());
             let entry = access.entry(Action::ClusterInit, state.name.clone(), detail, self.cluster.now());
-            audit::record(&*self.cluster, entry).await;
+            audit::record_detached(&self.cluster, entry).await;
         }
         created.map(|created| self.respond(created))
     }
@@ -231,9 +240,9 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         let state = self.state(&request)?;
         let v1::NodeDrainRequest { node, force } = *request.get_ref();
         let detail = if force { "forced" } else { "" }.to_owned();
-        let entry = self.entry(&request, Action::NodeDrain, NodeId(node).to_string(), detail);
+        let pending = self.pending_entry(&request, Action::NodeDrain, NodeId(node).to_string(), detail);
         let outcome = members::drain(&*self.cluster, &state, &request.into_inner()).await;
-        audit::record_outcome(&*self.cluster, entry, outcome, Code::Unknown).await?;
+        pending.finish(&self.cluster, outcome, Code::Unknown).await?;
         Ok(self.respond(v1::NodeDrainResponse {}))
     }
 
@@ -257,9 +266,9 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         self.state(&request)?;
         let v1::LeaderTransferRequest { shard, to } = *request.get_ref();
         let detail = format!("to {}", NodeId(to));
-        let entry = self.entry(&request, Action::LeaderTransfer, members::group_name(GroupId(shard)), detail);
+        let pending = self.pending_entry(&request, Action::LeaderTransfer, members::group_name(GroupId(shard)), detail);
         let outcome = members::transfer(&*self.cluster, &request.into_inner()).await;
-        audit::record_outcome(&*self.cluster, entry, outcome, Code::Aborted).await?;
+        pending.finish(&self.cluster, outcome, Code::Aborted).await?;
         Ok(self.respond(v1::LeaderTransferResponse {}))
     }
 

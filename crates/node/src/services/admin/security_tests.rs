@@ -2,17 +2,20 @@
 
 use std::sync::Arc;
 
-use quorate_core::NodeId;
+use futures::FutureExt as _;
+use quorate_core::{NodeId, Stamp};
 use quorate_proto::v1::admin_server::Admin as _;
 use quorate_proto::v1::policy_commit_request::Change;
 use quorate_proto::v1::policy_history_server::PolicyHistory;
 use quorate_proto::v1::security_server::Security as _;
 use quorate_proto::v1::versions_server::Versions as _;
 use quorate_proto::v1::{self, TokenRole};
+use tokio::time::timeout;
 use tonic::{Code, Request, Status};
 
 use super::tests::{FakeCluster, LEADER, fake_cluster, window};
 use super::{Admin, Security};
+use crate::auth::{AuthMode, Gate};
 use crate::caps;
 use crate::control::ControlCommand;
 use crate::random::SystemRandom;
@@ -54,7 +57,11 @@ async fn history(admin: &Admin<FakeCluster>) -> Vec<v1::PolicyRevision> {
 
 async fn audit(security: &Security<FakeCluster>, request: v1::AuditListRequest) -> Vec<String> {
     let entries = security.audit_list(Request::new(request)).await.unwrap().into_inner().entries;
-    entries.iter().map(|entry| format!("{} {}: {}", entry.action, entry.target, entry.detail)).collect()
+    entries.iter().map(summary).collect()
+}
+
+fn summary(entry: &v1::AuditEntry) -> String {
+    format!("{} {}: {}", entry.action, entry.target, entry.detail)
 }
 
 #[tokio::test(start_paused = true)]
@@ -134,6 +141,43 @@ async fn upgrade_and_actions_on_nodes_are_audited_unless_they_certainly_failed()
             "node.drain n3: forced, outcome unknown",
             "node.drain n2: forced",
             "cluster.upgrade quorate: from version 2 to 3"
+        ]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn actions_are_audited_although_the_caller_disconnects() {
+    let (cluster, security) = services(3);
+    let (admin, gate) = (&security.admin, Gate::new(AuthMode::Off, || None, || Stamp(0)));
+    fn admitted<Q>(gate: &Gate, message: Q) -> Request<Q> {
+        let mut request = Request::new(message);
+        request.extensions_mut().insert(gate.anonymous());
+        request
+    }
+    // The caller disconnects while the entry is being committed.
+    assert!(admin.node_drain(admitted(&gate, v1::NodeDrainRequest { node: 2, force: true })).now_or_never().is_none());
+    tokio::task::yield_now().await;
+    assert_eq!(audit(&security, Default::default()).await, ["node.drain n2: forced"]);
+
+    // The caller disconnects while a node has not responded yet.
+    cluster.silent.lock().unwrap().push(NodeId(3));
+    assert!(admin.node_drain(admitted(&gate, v1::NodeDrainRequest { node: 3, force: false })).now_or_never().is_none());
+    let transfer = admin.leader_transfer(admitted(&gate, v1::LeaderTransferRequest { shard: 1, to: 2 }));
+    assert!(transfer.now_or_never().is_none());
+    cluster.silent.lock().unwrap().clear();
+    cluster.state.lock().unwrap().cluster_version = 2;
+    let upgrade = admin.cluster_upgrade(admitted(&gate, v1::ClusterUpgradeRequest { version: 3, dry_run: false }));
+    // Without a leader, the raise is retried.
+    cluster.leadership.send_modify(|leadership| leadership.leader = None);
+    assert!(timeout(caps::ADMIN_TIMEOUT / 2, upgrade).await.is_err());
+
+    let queued = gate.take_audit_entries().await;
+    assert_eq!(
+        queued.iter().map(summary).collect::<Vec<_>>(),
+        [
+            "node.drain n3: outcome unknown",
+            "leader.transfer shard 1: to n2, outcome unknown",
+            "cluster.upgrade quorate: from version 2 to 3, outcome unknown"
         ]
     );
 }

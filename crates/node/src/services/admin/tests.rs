@@ -36,12 +36,12 @@ pub(in crate::services) struct FakeCluster {
     initialized: bool,
     me: Option<NodeId>,
     pub(in crate::services) state: Mutex<ControlState>,
-    leadership: watch::Sender<Leadership>,
+    pub(super) leadership: watch::Sender<Leadership>,
     /// Overrides of the policy version that a shard reports. Other shards report the control state's version.
     pinned_versions: Mutex<BTreeMap<u32, u64>>,
     unreachable: Mutex<Vec<NodeId>>,
     /// Nodes that accept calls but never respond.
-    silent: Mutex<Vec<NodeId>>,
+    pub(super) silent: Mutex<Vec<NodeId>>,
     /// Nodes whose disks hang, so that snapshot requests to them never complete.
     hung: Mutex<Vec<NodeId>>,
     /// Snapshots that have been requested. The first request finds none, and later ones succeed.

@@ -11,9 +11,8 @@
 use quorate_core::NodeId;
 use quorate_proto::v1::{self, versions_server};
 use tokio::time::{Instant, sleep};
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
-use super::audit::record;
 use super::change::unfinished;
 use super::members::commit_idempotent;
 use super::status::cluster_status;
@@ -46,16 +45,16 @@ impl<C: Cluster> versions_server::Versions for Admin<C> {
             let ready = state.ensure_nodes_support(version, &nodes);
             ready.map_err(|error| Status::failed_precondition(error.to_string()))?;
         }
-        if !dry_run {
-            if version > previous_version {
-                commit_idempotent(&*self.cluster, &ControlCommand::RaiseVersion(version), deadline).await?;
-            }
-            let applied = wait_until_applied(&*self.cluster, version, deadline).await;
-            if version > previous_version {
-                let detail = format!("from version {previous_version} to {version}");
-                record(&*self.cluster, self.entry(&request, Action::ClusterUpgrade, state.name.clone(), detail)).await;
-            }
-            applied?;
+        if !dry_run && version > previous_version {
+            let detail = format!("from version {previous_version} to {version}");
+            let pending = self.pending_entry(&request, Action::ClusterUpgrade, state.name.clone(), detail);
+            let raised = commit_idempotent(&*self.cluster, &ControlCommand::RaiseVersion(version), deadline).await;
+            // The entry comes last, because this node has no audit log until it has applied version 3.
+            let applied =
+                if raised.is_ok() { wait_until_applied(&*self.cluster, version, deadline).await } else { Ok(()) };
+            pending.finish(&self.cluster, raised, Code::Unknown).await.and(applied)?;
+        } else if !dry_run {
+            wait_until_applied(&*self.cluster, version, deadline).await?;
         }
         Ok(self.respond(v1::ClusterUpgradeResponse { previous_version, version }))
     }
