@@ -22,6 +22,8 @@ pub const SLIDING_LOG_KEPT: u64 = 2 * SLIDING_LOG_LIMIT;
 pub const KEY_BYTES: usize = 1024;
 /// The maximum length of a policy name, in bytes.
 pub const POLICY_NAME_BYTES: usize = 128;
+/// The characters that a policy name may contain besides ASCII letters and digits.
+pub const POLICY_NAME_PUNCTUATION: &str = "-_./";
 /// The maximum length of a policy description, in bytes.
 pub const DESCRIPTION_BYTES: usize = 1024;
 /// The maximum length of an override's reason, in bytes.

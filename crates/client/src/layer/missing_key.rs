@@ -23,3 +23,8 @@ pub enum MissingKey {
     /// Charges all such requests to the shared key `%anonymous`, which no caller can forge.
     Anonymous,
 }
+
+impl MissingKey {
+    /// The key that [`Anonymous`](Self::Anonymous) charges.
+    pub const ANONYMOUS_KEY: &str = "%anonymous";
+}

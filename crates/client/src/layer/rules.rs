@@ -27,9 +27,6 @@ use crate::transport::wall;
 use crate::types::check_spec::{CheckSpec, Limit, limit};
 use crate::types::decision::{Decision, LimitDecision};
 
-/// The key shared by all requests without one, under `MissingKey::Anonymous`.
-const ANONYMOUS: &str = "%anonymous";
-
 /// The cause recorded in the placeholder decision if a limit in shadow mode finds no key.
 const NO_KEY: &str = "the request has no rate limit key, so no limit was checked";
 
@@ -174,7 +171,9 @@ impl Rules {
             self.log_missing_key(request, rule);
         }
         let key = match key {
-            None if self.missing == MissingKey::Anonymous && !rule.key.is_ambiguous(request) => ANONYMOUS.to_owned(),
+            None if self.missing == MissingKey::Anonymous && !rule.key.is_ambiguous(request) => {
+                MissingKey::ANONYMOUS_KEY.to_owned()
+            }
             key => key?,
         };
         let caller_limit = rule.limit.as_ref().and_then(|choose| choose(request));

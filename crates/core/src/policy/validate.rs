@@ -262,8 +262,8 @@ impl Validator {
     }
 
     fn name(&mut self, name: &str) {
-        let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte);
-        if name.is_empty() || name.len() > caps::POLICY_NAME_BYTES || !name.bytes().all(allowed) {
+        let allowed = |one: char| one.is_ascii_alphanumeric() || caps::POLICY_NAME_PUNCTUATION.contains(one);
+        if name.is_empty() || name.len() > caps::POLICY_NAME_BYTES || !name.chars().all(allowed) {
             let shown: String = name.chars().take(caps::POLICY_NAME_BYTES).collect();
             let max = caps::POLICY_NAME_BYTES;
             self.add("name", format!("name is {shown:?}; it must be 1 to {max} letters, digits, or any of - _ . /"));

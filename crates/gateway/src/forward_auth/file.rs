@@ -8,7 +8,7 @@ use http::{HeaderName, Method};
 use ipnet::IpNet;
 use quorate_client::identity::{ClientIp, Identify as _};
 use quorate_client::layer::MissingKey;
-use quorate_core::caps::{POLICY_NAME_BYTES, UNITS};
+use quorate_core::caps::{POLICY_NAME_BYTES, POLICY_NAME_PUNCTUATION, UNITS};
 use quorate_core::policy::file::Problem;
 use quorate_core::text::diagnostics;
 use toml::de::DeTable;
@@ -190,8 +190,8 @@ fn method(text: &str) -> Result<String, Expected> {
 }
 
 fn policy(text: &str) -> Result<String, Expected> {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte);
-    let is_valid = (1..=POLICY_NAME_BYTES).contains(&text.len()) && text.bytes().all(is_allowed);
+    let is_allowed = |one: char| one.is_ascii_alphanumeric() || POLICY_NAME_PUNCTUATION.contains(one);
+    let is_valid = (1..=POLICY_NAME_BYTES).contains(&text.len()) && text.chars().all(is_allowed);
     expect(is_valid.then(|| text.to_owned()), text, "a policy name, which has letters, digits, or any of - _ . /")
 }
 

@@ -12,9 +12,6 @@ use super::key::Key;
 use super::path::normalize;
 use super::target::{BadHeader, Needs, Target, single};
 
-/// The key of all requests that have none, as in the tower layer. No caller can forge it.
-const ANONYMOUS: &str = "%anonymous";
-
 /// The contents of a rules file.
 pub(crate) struct Rules {
     pub(super) trusted_proxies: Vec<IpNet>,
@@ -130,7 +127,7 @@ impl RuleLimit {
             (Some(key), _) => Found::Key(bound_key(key)),
             _ if self.key.is_ambiguous(request) => Found::Missing,
             (None, MissingKey::Skip) => Found::Skip,
-            (None, MissingKey::Anonymous) => Found::Key(ANONYMOUS.to_owned()),
+            (None, MissingKey::Anonymous) => Found::Key(MissingKey::ANONYMOUS_KEY.to_owned()),
             (None, _) => Found::Missing,
         }
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_client::{CheckSpec, Limit, limit};
-use quorate_core::caps::{KEY_BYTES, LIMITS_PER_CHECK, POLICY_NAME_BYTES, UNITS};
+use quorate_core::caps::{KEY_BYTES, LIMITS_PER_CHECK, POLICY_NAME_BYTES, POLICY_NAME_PUNCTUATION, UNITS};
 
 use super::caps;
 use super::json::{Member, Members};
@@ -153,7 +153,8 @@ fn adjust(body: &mut Members) -> Result<Call, Problem> {
 }
 
 fn policy_and_key(members: &mut Members) -> Result<(String, String), Problem> {
-    Ok((members.required("policy")?.word(POLICY_NAME_BYTES, "-_./")?, members.required("key")?.text(KEY_BYTES)?))
+    let policy = members.required("policy")?.word(POLICY_NAME_BYTES, POLICY_NAME_PUNCTUATION)?;
+    Ok((policy, members.required("key")?.text(KEY_BYTES)?))
 }
 
 fn handle(body: &mut Members) -> Result<String, Problem> {

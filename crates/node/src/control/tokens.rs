@@ -60,7 +60,8 @@ impl Token {
             return invalid(format!("a token has at most {} policy patterns", caps::TOKEN_PATTERNS));
         }
         let max = quorate_core::caps::POLICY_NAME_BYTES;
-        match info.policies.iter().find(|pattern| !is_made_of(pattern, "-_./*?", max)) {
+        let punctuation = format!("{}*?", quorate_core::caps::POLICY_NAME_PUNCTUATION);
+        match info.policies.iter().find(|pattern| !is_made_of(pattern, &punctuation, max)) {
             Some(pattern) => invalid(format!(
                 "the policy pattern {} must be 1 to {max} letters, digits, any of - _ . /, or the wildcards * and ?",
                 shown(pattern)

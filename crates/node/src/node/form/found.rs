@@ -16,7 +16,7 @@ use crate::caps;
 use crate::control::{ControlCommand, Genesis};
 use crate::identity::Identity;
 use crate::node::Node;
-use crate::node::bootstrap::{assign, genesis, member_files, reserve_all};
+use crate::node::bootstrap::steps::{assign, genesis, member_files, reserve_all};
 use crate::node::candidate::Candidate;
 use crate::node::member_file::{MemberFile, same_nodes};
 use crate::node::spec::{ClusterSpec, parse_spec};

@@ -1,0 +1,183 @@
+//! Starts a node from its data directory, and starts its member once the node belongs to a cluster.
+
+use std::io;
+use std::sync::{Arc, OnceLock};
+
+use futures::future::{BoxFuture, FutureExt as _, ready};
+use quorate_proto::v1::peer_request::Kind;
+use tokio::sync::{Mutex, watch};
+
+use super::form::{self, Forming};
+use super::member::{Member, MemberError};
+use super::readiness::{self, Readiness, Stage};
+use super::{Environment, Failure, MemberFile, Node, disk_guard, join, rebalancer, serving, watchdog};
+use crate::disk::{Disk, Files, ignore_not_found};
+use crate::raft::dispatch::NodeCalls;
+use crate::raft::snapshots;
+use crate::services::ingress::Ingress;
+use crate::services::{Health, Subscribers, peer_calls};
+use crate::settings::{Config, FormingSettings, Settings};
+use crate::tls::NodeTls;
+
+impl Node {
+    /// Starts a node from the contents of its data directory.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the disk or its contents are unusable, or the node was removed from its cluster. The message includes a
+    /// remedy.
+    pub async fn start(settings: Settings, env: Environment) -> Result<Arc<Node>, Failure> {
+        Node::start_with_tls(settings, env, NodeTls::default()).await
+    }
+
+    /// Like [`start`](Self::start), for a node that [serves](Self::serve) with `tls`. To dial other nodes with it too,
+    /// pass an environment from [`Environment::with_tls`].
+    ///
+    /// # Errors
+    ///
+    /// Fails in the same cases as [`start`](Self::start).
+    pub async fn start_with_tls(settings: Settings, env: Environment, tls: NodeTls) -> Result<Arc<Node>, Failure> {
+        Node::start_with_config(settings.into(), env, tls).await
+    }
+
+    /// Like [`start_with_tls`](Self::start_with_tls), and also follows the settings for forming a cluster.
+    ///
+    /// # Errors
+    ///
+    /// Fails in the same cases as [`start`](Self::start).
+    pub async fn start_with_config(config: Config, env: Environment, tls: NodeTls) -> Result<Arc<Node>, Failure> {
+        Node::start_boxed(config, env, tls).await
+    }
+
+    /// Boxes the startup. An `async fn` is compiled in each crate that awaits it, together with every task that it
+    /// spawns, which here is the whole node.
+    #[inline(never)]
+    fn start_boxed(config: Config, env: Environment, tls: NodeTls) -> BoxFuture<'static, Result<Arc<Node>, Failure>> {
+        Box::pin(Node::open(config.settings, config.forming, env, tls))
+    }
+
+    async fn open(
+        settings: Settings,
+        forming: FormingSettings,
+        env: Environment,
+        tls: NodeTls,
+    ) -> Result<Arc<Node>, Failure> {
+        clean_and_sync_directories(&env.disk).await.map_err(|error| error.to_string())?;
+        let member_file = MemberFile::load(&env.disk).await.map_err(|error| error.to_string())?;
+        let health = Health::default();
+        let readiness = Readiness::new(health.clone()).await;
+        let node = Arc::new_cyclic(|me| Node {
+            ingress: Arc::new(Ingress::new(Arc::clone(&env.clock))),
+            clients: watch::channel(None).0,
+            subscribers: Subscribers::default(),
+            health,
+            readiness,
+            forming: Forming::new(forming),
+            gate: serving::gate(me, &tls),
+            tls,
+            member: OnceLock::new(),
+            reservation: watch::channel(None).0,
+            misdirected: watch::channel(None).0,
+            assignment_lock: Arc::default(),
+            bootstrap_lock: Mutex::default(),
+            upgrade_lock: Mutex::default(),
+            failed: watch::channel(None).0,
+            started: env.clock.monotonic(),
+            peer_called: Arc::default(),
+            reports: Arc::default(),
+            settings_report: OnceLock::new(),
+            process: env.random.next_u64(),
+            drained: watch::channel(false).0,
+            me: me.clone(),
+            settings,
+            env,
+        });
+        let join: Vec<String> = node.join_addresses().collect();
+        if member_file.as_ref().is_none_or(|member_file| !member_file.began) {
+            tokio::spawn(disk_guard::check_unused_disk(node.env.disk.clone()));
+        }
+        match member_file {
+            Some(member_file) if member_file.began => node.become_member(member_file).await?,
+            reservation if node.forming.is_enabled() => _ = node.reservation.send_replace(reservation),
+            Some(member_file) if member_file.joined() => {
+                let others = member_file.members.iter().filter(|address| **address != node.settings.advertise);
+                let members = others.cloned().chain(join).collect();
+                node.reservation.send_replace(Some(member_file));
+                tokio::spawn(join::join(Arc::clone(&node), members));
+            }
+            None if !join.is_empty() => {
+                tracing::info!(address = node.advertise(), members = node.settings.join, "joining a cluster");
+                tokio::spawn(join::join(Arc::clone(&node), join));
+            }
+            Some(member_file) => {
+                tracing::info!(
+                    address = node.advertise(),
+                    "this node is reserved for a cluster that is not initialized yet"
+                );
+                node.readiness.wait("the node is reserved for a cluster; repeat `quorate cluster init`");
+                node.reservation.send_replace(Some(member_file));
+            }
+            None => {
+                tracing::info!(address = node.advertise(), "this node is in no cluster yet");
+                node.readiness.wait("the node is in no cluster; run `quorate cluster init`, or set initial_members");
+            }
+        }
+        if node.forming.is_enabled() {
+            tokio::spawn(form::run(Arc::clone(&node)));
+        }
+        Ok(node)
+    }
+
+    /// Starts the member and its background tasks, and reports the node as serving once it can.
+    pub(super) async fn become_member(&self, member_file: MemberFile) -> Result<(), Failure> {
+        let identity = member_file.identity;
+        let (env, settings, ingress) = (self.env.clone(), self.settings.clone(), Arc::clone(&self.ingress));
+        let (calls, clients) = (self.calls(), self.clients.clone());
+        let member = Member::start(member_file, env, settings, ingress, clients, calls, self.failed.clone())
+            .await
+            .map_err(MemberError::into_failure)?;
+        tokio::spawn(watchdog::monitor_membership(self.me.clone(), Arc::clone(&self.peer_called)));
+        tokio::spawn(watchdog::detect_duplicate_node(self.me.clone()));
+        let _ = self.member.set(member);
+        self.reservation.send_replace(None);
+        if self.forming.is_enabled() || self.forming.settings.rejoin {
+            tokio::spawn(readiness::await_settled(self.me.clone()));
+        } else {
+            self.readiness.advance(Stage::Ready).await;
+        }
+        tokio::spawn(rebalancer::run(self.me.clone()));
+        tracing::info!(node = identity.node.0, cluster = %identity.cluster, "this node is a member of a cluster");
+        Ok(())
+    }
+
+    /// Returns the handler for peer calls that address the node rather than one of its Raft groups.
+    fn calls(&self) -> NodeCalls {
+        let node = self.me.clone();
+        Box::new(move |kind, body| match node.upgrade() {
+            Some(node) => {
+                node.peer_called.notify_one();
+                match kind {
+                    Kind::Keys => node.keys().answer(body),
+                    Kind::Monitoring => {
+                        let report = crate::services::monitoring::answer(&*node, body);
+                        ready(report.map_err(|error| error.to_string())).boxed()
+                    }
+                    _ => peer_calls::answer(&node, &*node.env.clock, kind, body),
+                }
+            }
+            None => ready(Err("the node is stopping".to_owned())).boxed(),
+        })
+    }
+}
+
+/// Deletes unfinished snapshots and syncs the directories. The previous process may have crashed before syncing them,
+/// so a power failure could otherwise remove files that this process relies on.
+async fn clean_and_sync_directories(disk: &Disk) -> io::Result<()> {
+    let sync = |files: &dyn Files| {
+        // Delete first, because the disk may be too full for anything else.
+        snapshots::clear_unfinished(files)?;
+        files.sync_dir("")?;
+        ignore_not_found(files.sync_dir(snapshots::DIR))
+    };
+    disk.run(sync).await
+}
