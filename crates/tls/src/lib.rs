@@ -4,6 +4,7 @@
 //! - [`Tls`] loads PEM files, builds rustls configurations from them, and reloads them when they change.
 //! - [`Identity`] is the name and the [`Role`] that a certificate states.
 //! - [`HandshakeError`] names the cause of a failed handshake.
+//! - [`Socket`] is the TCP stream under a TLS stream.
 //! - `issue`, behind the feature of that name, creates a certificate authority (CA) and issues certificates.
 //!
 //! Times are seconds since the Unix epoch.
@@ -18,6 +19,7 @@ mod identity;
 pub mod issue;
 mod pem;
 mod reload;
+mod socket;
 mod time;
 
 pub use certificate::{CertificateInfo, inspect};
@@ -25,5 +27,6 @@ pub use error::Error;
 pub use handshake::{Cause, HandshakeError};
 pub use identity::{Identity, IdentityError, Role, UnknownRole};
 pub use reload::Tls;
+pub use socket::Socket;
 pub use time::{format_time, now};
 pub use {rustls, tokio_rustls};

@@ -15,13 +15,13 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use quorate_core::NodeId;
+use quorate_proto::framing::WakeFlag;
 use quorate_proto::v1;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 
 use super::Event;
-use super::wake_flag::WakeFlag;
 use crate::backoff::Jitter;
 use crate::caps;
 use crate::transport::grpc::STILL_RESOLVING;

@@ -14,7 +14,6 @@ mod event_loop;
 mod sender;
 mod stale_topology;
 mod topology_watch;
-mod wake_flag;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -22,6 +21,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use quorate_core::{Epoch, NodeId, ShardId};
+use quorate_proto::framing::WakeFlag;
 use quorate_proto::v1;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -32,7 +32,6 @@ use self::endpoint_errors::EndpointErrors;
 use self::sender::{SendContext, ShardSender};
 use self::stale_topology::StaleTopologyDetector;
 use self::topology_watch::{SwitchNode, TopologyReport, TopologyWatch};
-use self::wake_flag::WakeFlag;
 use crate::backoff::Jitter;
 use crate::caps;
 use crate::error::Error;

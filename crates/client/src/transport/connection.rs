@@ -7,9 +7,9 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use quorate_tls::HandshakeError;
 use quorate_tls::rustls::pki_types::CertificateDer;
 use quorate_tls::tokio_rustls::client::TlsStream;
+use quorate_tls::{HandshakeError, Socket};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
@@ -26,7 +26,7 @@ pub(super) type FirstResponse = Result<Chain, HandshakeError>;
 #[derive(Debug)]
 pub(super) enum Stream {
     Plain(TcpStream),
-    Tls(Box<TlsStream<TcpStream>>),
+    Tls(Box<TlsStream<Socket>>),
 }
 
 /// An open connection to a node.

@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::rt::TokioIo;
-use quorate_tls::{Cause, HandshakeError, Tls};
+use quorate_tls::{Cause, HandshakeError, Socket, Tls};
 use tokio::sync::oneshot;
 use tonic::codegen::{Service, StdError};
 use tonic::transport::{Channel, Endpoint, Uri};
@@ -154,7 +154,7 @@ impl Service<Uri> for Connector {
             let Some(tls) = tls else {
                 return Ok(TokioIo::new(Connection { stream: Stream::Plain(socket), responded }));
             };
-            let handshake = tls.connect(uri.host().unwrap_or_default(), socket);
+            let handshake = tls.connect(uri.host().unwrap_or_default(), Socket::new(socket));
             let silent = |_| format!("no response to the TLS handshake within {:?}", caps::TLS_HANDSHAKE_TIMEOUT);
             let stream = match tokio::time::timeout(caps::TLS_HANDSHAKE_TIMEOUT, handshake).await.map_err(silent)? {
                 Ok(stream) => Stream::Tls(Box::new(stream)),

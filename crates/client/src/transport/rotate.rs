@@ -14,6 +14,7 @@ use std::task::{Context, Poll};
 
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
+use quorate_proto::framing::WakeFlag;
 use quorate_proto::v1;
 use tokio::time::{Sleep, sleep};
 
@@ -29,6 +30,8 @@ pub(super) struct RotatingStream {
     current: Box<dyn FrameStream>,
     /// Yields an open stream after each change of the credentials, and never ends.
     successors: BoxStream<'static, Box<dyn FrameStream>>,
+    /// Keeps the poll of `successors` off the path of every answer.
+    successors_woken: WakeFlag,
     previous: Option<Previous>,
 }
 
@@ -47,14 +50,15 @@ enum Phase {
 
 impl RotatingStream {
     pub(super) fn new(first: Box<dyn FrameStream>, successors: BoxStream<'static, Box<dyn FrameStream>>) -> Self {
-        RotatingStream { current: first, successors, previous: None }
+        RotatingStream { current: first, successors, successors_woken: WakeFlag::default(), previous: None }
     }
 
     /// Advances the handover. Returns the previous stream's next answer, or its failure if frames may be lost.
     fn poll_previous(&mut self, cx: &mut Context<'_>) -> Option<Result<v1::FrameAnswer, WireError>> {
         loop {
             if self.previous.is_none() {
-                let Poll::Ready(Some(next)) = self.successors.poll_next_unpin(cx) else { return None };
+                let next = self.successors_woken.poll(cx, |cx| self.successors.poll_next_unpin(cx));
+                let Poll::Ready(Some(next)) = next else { return None };
                 let phase = Phase::Barrier { is_sent: false, held: Vec::new() };
                 self.previous = Some(Previous { stream: std::mem::replace(&mut self.current, next), phase });
             }

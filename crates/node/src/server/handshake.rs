@@ -11,10 +11,9 @@ use std::sync::{Arc, Mutex};
 use quorate_tls::rustls::ServerConfig;
 use quorate_tls::tokio_rustls::TlsAcceptor;
 use quorate_tls::tokio_rustls::server::TlsStream;
-use quorate_tls::{HandshakeError, Identity, Tls};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Join, Take};
+use quorate_tls::{HandshakeError, Identity, Socket, Tls};
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -26,9 +25,6 @@ use crate::tls::{Chain, NodeTls};
 
 /// The first byte of a TLS connection: the content type of a handshake record (RFC 8446, section 5.1).
 const HANDSHAKE_RECORD: u8 = 22;
-
-/// A socket with a limit on the bytes that can be read from it.
-type Limited = Join<Take<OwnedReadHalf>, OwnedWriteHalf>;
 
 /// The reason why a handshake did not complete.
 #[derive(Debug, thiserror::Error)]
@@ -122,15 +118,15 @@ async fn first_byte(accepted: &Accepted) -> Option<u8> {
     matches!(peeked, Ok(Ok(1))).then_some(byte[0])
 }
 
-async fn accept(config: Arc<ServerConfig>, stream: TcpStream) -> Result<Box<TlsStream<Limited>>, Failure> {
-    let (reader, writer) = stream.into_split();
-    let socket = tokio::io::join(reader.take(caps::TLS_HANDSHAKE_BYTES), writer);
+async fn accept(config: Arc<ServerConfig>, stream: TcpStream) -> Result<Box<TlsStream<Socket>>, Failure> {
+    let mut socket = Socket::new(stream);
+    socket.set_read_limit(Some(caps::TLS_HANDSHAKE_BYTES));
     match TlsAcceptor::from(config).accept(socket).into_fallible().await {
         Ok(mut stream) => {
-            stream.get_mut().0.reader_mut().set_limit(u64::MAX);
+            stream.get_mut().0.set_read_limit(None);
             Ok(Box::new(stream))
         }
-        Err((_, socket)) if socket.reader().limit() == 0 => Err(Failure::TooLong),
+        Err((_, socket)) if socket.read_limit() == Some(0) => Err(Failure::TooLong),
         Err((error, mut socket)) => {
             // The alert has been written. Closing a socket with unread data would reset the connection.
             let _ = socket.shutdown().await;

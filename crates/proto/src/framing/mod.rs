@@ -14,6 +14,7 @@
 mod handshake;
 #[cfg(test)]
 mod tests;
+mod wake_flag;
 
 use std::io;
 use std::ops::Range;
@@ -26,6 +27,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::coop;
 use tokio::time::{Instant, Sleep, sleep};
 
+pub use self::wake_flag::WakeFlag;
 use crate::codec::{self, Shaped};
 
 /// Metadata key on the response to `Checks/Frames`. Its value lists the versions of the framing that the node accepts
@@ -95,6 +97,8 @@ pub struct Framed<T> {
     output: Vec<u8>,
     /// The number of bytes at the start of `output` that have been written.
     written: usize,
+    /// Whether the transport may hold bytes that it has not sent.
+    needs_flush: bool,
     keepalive_interval: Duration,
     tick: Pin<Box<Sleep>>,
     /// The number of ticks since the last complete message.
@@ -112,6 +116,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Framed<T> {
             unread: 0..0,
             output: Vec::new(),
             written: 0,
+            needs_flush: false,
             keepalive_interval,
             tick: Box::pin(sleep(keepalive_interval / TICKS_PER_INTERVAL)),
             silent_ticks: 0,
@@ -145,6 +150,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Framed<T> {
     /// Fails if the connection is broken.
     pub fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), FramingError>> {
         while self.unsent_bytes() > 0 {
+            self.needs_flush = true;
             match ready!(Pin::new(&mut self.io).poll_write(cx, &self.output[self.written..]))? {
                 0 => return Poll::Ready(Err(io::Error::from(io::ErrorKind::WriteZero).into())),
                 written => self.written += written,
@@ -154,7 +160,11 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Framed<T> {
                 self.output.drain(..std::mem::take(&mut self.written));
             }
         }
-        Pin::new(&mut self.io).poll_flush(cx).map_err(FramingError::Io)
+        if self.needs_flush {
+            ready!(Pin::new(&mut self.io).poll_flush(cx))?;
+            self.needs_flush = false;
+        }
+        Poll::Ready(Ok(()))
     }
 
     /// Returns the next data message, or `None` if the peer has ended its side between two messages. It may queue a

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PublicKeyData as _, SanType,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData as _, SanType,
 };
 use rustls::pki_types::ServerName;
 use x509_parser::time::ASN1Time;
@@ -135,7 +135,7 @@ impl Authority {
     /// # Errors
     /// Fails if the expiry is beyond the year 9999, or no key can be generated.
     pub fn new(validity: Duration) -> Result<Authority, Error> {
-        let (key, not_after) = (KeyPair::generate().map_err(cannot_issue)?, from_now(validity));
+        let (key, not_after) = (generate_key()?, from_now(validity));
         let mut params = params(now() - BACKDATE_SECONDS, not_after)?;
         // Distinct names let every verifier tell two CAs apart while a bundle holds both.
         let id: String = params.key_identifier(&key).iter().take(4).map(|byte| format!("{byte:02x}")).collect();
@@ -223,7 +223,7 @@ impl Authority {
         if request.role == Role::Node {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
-        let key = KeyPair::generate().map_err(cannot_issue)?;
+        let key = generate_key()?;
         let mut certificate = params.signed_by(&key, &self.issuer).map_err(cannot_issue)?.pem();
         if self.is_intermediate {
             certificate += &self.pair.certificate;
@@ -276,6 +276,12 @@ fn host_name(host: &str) -> Result<SanType, Error> {
             Err(Error::new(format!("{host:?} is not a valid host; write a DNS name or an IP address, without a port")))
         }
     }
+}
+
+/// Generates a P-256 key. ring has no fast code for rcgen's default, P-384, whose handshake stalls a node for
+/// milliseconds.
+fn generate_key() -> Result<KeyPair, Error> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(cannot_issue)
 }
 
 fn cannot_issue(why: rcgen::Error) -> Error {

@@ -20,6 +20,16 @@ fn only_the_owner_can_read_keys() {
 }
 
 #[test]
+fn keys_are_p256() {
+    let dir = tempfile::tempdir().unwrap();
+    issue::init(dir.path()).unwrap().node("a", &["a"]).unwrap().write(dir.path(), "a").unwrap();
+    for name in ["ca.key", "admin.key", "a.key"] {
+        let key = rcgen::KeyPair::from_pem(&fs::read_to_string(dir.path().join(name)).unwrap()).unwrap();
+        assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256, "{name}");
+    }
+}
+
+#[test]
 fn existing_file_stops_all_writing() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("admin.key"), "mine").unwrap();

@@ -21,7 +21,7 @@ use std::task::{Context, Poll, ready};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::{Extensions, HeaderMap, Method, Request, Response, Uri};
-use quorate_proto::framing::{Framed, FramingError};
+use quorate_proto::framing::{Framed, FramingError, WakeFlag};
 use quorate_proto::v1;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
@@ -122,7 +122,8 @@ where
         return Err(refusal.unwrap_or_else(|| Status::unimplemented("this server accepts only gRPC")).into());
     };
     framed.send_headers(&HeaderMap::new());
-    Ok(OpenConnection { handler: (upgrade.handler)(answers), buffers, ended, input_end: None, _call: call })
+    let (handler, refusals_woken) = ((upgrade.handler)(answers), WakeFlag::default());
+    Ok(OpenConnection { handler, buffers, ended, refusals_woken, input_end: None, _call: call })
 }
 
 /// The state of a connection after its handshake.
@@ -132,6 +133,8 @@ struct OpenConnection {
     buffers: Share,
     /// Resolves when the connection's certificate is no longer accepted.
     ended: BoxFuture<'static, Status>,
+    /// Keeps the polls for refusals off the path of every frame.
+    refusals_woken: WakeFlag,
     /// The reason why no more frames are read, once there is one. Those accepted before are still answered.
     input_end: Option<Result<(), CloseReason>>,
     /// The body of the handshake's response, which holds the charge for an open call.
@@ -167,10 +170,10 @@ impl OpenConnection {
         if self.input_end.is_some() {
             return;
         }
-        let refusal = match self.ended.poll_unpin(cx) {
+        let refusal = self.refusals_woken.poll(cx, |cx| match self.ended.poll_unpin(cx) {
             Poll::Pending => self.handler.poll_refusal(cx),
             ended => ended,
-        };
+        });
         if let Poll::Ready(refusal) = refusal {
             self.input_end = Some(Err(refusal.into()));
         }

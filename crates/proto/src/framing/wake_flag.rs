@@ -1,18 +1,19 @@
-//! Lets the engine poll only those of its sources that have woken it.
+//! Lets a task that serves connections poll only those of its sources that have woken it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
 /// Remembers whether one source has woken its task since the source last returned `Pending`.
-#[derive(Default)]
-pub(super) struct WakeFlag {
+#[derive(Debug, Default)]
+pub struct WakeFlag {
     /// The flag, and the waker that sets it. `None` until the first poll.
     relay: Option<(Arc<Relay>, Waker)>,
     /// Whether the source waits for a wake-up.
     is_waiting: bool,
 }
 
+#[derive(Debug)]
 struct Relay {
     is_woken: AtomicBool,
     task: Waker,
@@ -27,12 +28,12 @@ impl Wake for Relay {
 
 impl WakeFlag {
     /// Has the source polled next time, because the task itself has given it work.
-    pub(super) fn set(&mut self) {
+    pub fn set(&mut self) {
         self.is_waiting = false;
     }
 
     /// Calls `source`, unless it would certainly return `Pending`.
-    pub(super) fn poll<T>(&mut self, cx: &Context<'_>, source: impl FnOnce(&mut Context<'_>) -> Poll<T>) -> Poll<T> {
+    pub fn poll<T>(&mut self, cx: &Context<'_>, source: impl FnOnce(&mut Context<'_>) -> Poll<T>) -> Poll<T> {
         self.relay.take_if(|(relay, _)| !relay.task.will_wake(cx.waker()));
         let (relay, waker) = self.relay.get_or_insert_with(|| {
             let relay = Arc::new(Relay { is_woken: AtomicBool::new(true), task: cx.waker().clone() });
