@@ -70,6 +70,9 @@ bench-memory *args:
 # Compares three nodes with Redis, throttlecrab-server and bare gRPC; see `just bench-peers --help`.
 bench-peers *args: (bench-cluster "peers" args)
 
+# Measures the CPU cost of TLS and of key tracking; see `just bench-overhead --help`.
+bench-overhead *args: (bench-cluster "overhead" args)
+
 # Measures the CPU use of three idle nodes with 12 shards.
 bench-idle *args: (bench-cluster "idle" args)
 

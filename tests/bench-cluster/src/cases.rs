@@ -155,15 +155,6 @@ pub(crate) const ESCROW_1000_PER_S: Case = escrowed("quorate escrow, 50 clients,
 pub(crate) const ESCROW_10000_PER_S: Case = escrowed("quorate escrow, 50 clients, 10,000/s", CHECK_10000_PER_S);
 pub(crate) const ESCROW_64: Case = escrowed("quorate escrow, 64 callers", CHECK_64);
 pub(crate) const ESCROW_1: Case = escrowed("quorate escrow, one caller", CHECK_1);
-pub(crate) const TLS_50_CLIENTS: Case = escrowed("quorate escrow, 50 clients, TLS and token", CHECK_50_CLIENTS);
-pub(crate) const TRACKED_50_CLIENTS: Case =
-    Case { name: "quorate Zipf keys, tracked, 50 clients", load: Load::Tracked, ..CHECK_50_CLIENTS };
-pub(crate) const UNTRACKED_50_CLIENTS: Case =
-    Case { name: "quorate Zipf keys, untracked, 50 clients", load: Load::Untracked, ..CHECK_50_CLIENTS };
-pub(crate) const TRACKED_1024: Case =
-    Case { name: "quorate Zipf keys, tracked, 1024 callers", load: Load::Tracked, ..CHECK_1024 };
-pub(crate) const UNTRACKED_1024: Case =
-    Case { name: "quorate Zipf keys, untracked, 1024 callers", load: Load::Untracked, ..CHECK_1024 };
 pub(crate) const REMEMBERED_DENIAL: Case = local("quorate remembered denial, 128 in a row", Load::Denied);
 pub(crate) const LEASED_KEY: Case = local("quorate leased key, 128 in a row", Load::Leased);
 pub(crate) const LEASED_SCARCE_KEY: Case =

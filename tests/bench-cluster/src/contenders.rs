@@ -11,9 +11,6 @@ use crate::measure::{Caller, Measured, Timing, measure};
 use crate::servers::{Servers, is_installed};
 use crate::{echo, gateway, quorate, redis, throttlecrab};
 
-/// Minimum warm-up of the first case on a Quorate cluster, whose leaders are still moving to their places.
-const CLUSTER_WARM_UP: Duration = Duration::from_secs(4);
-
 /// The settings that all rounds share.
 pub(crate) struct Setup {
     /// The parent of the data directories on disk.
@@ -25,7 +22,6 @@ pub(crate) struct Setup {
     /// Number of shards, or `None` for the default.
     pub(crate) shards: Option<u32>,
     pub(crate) keys: KeySequence,
-    pub(crate) zipf_keys: KeySequence,
     pub(crate) times: Timing,
 }
 
@@ -42,12 +38,6 @@ pub(crate) enum Contender {
     Quorate,
     /// Three Quorate nodes on disk, under a policy with escrow.
     QuorateEscrow,
-    /// The same, with TLS on every link and a token for the clients.
-    QuorateTls,
-    /// Three Quorate nodes on disk, under Zipf keys that they track.
-    QuorateTracked,
-    /// The same, with `track_keys = false`.
-    QuorateUntracked,
     /// Three Quorate nodes on disk, under policies with leases.
     QuorateLease,
     /// Three Quorate nodes with their data on tmpfs.
@@ -68,10 +58,9 @@ pub(crate) enum Contender {
 
 impl Contender {
     /// All contenders, in the order of a round. Those that are compared run close together.
-    pub(crate) const ALL: [Contender; 13] = [
+    pub(crate) const ALL: [Contender; 10] = [
         Contender::QuorateGateway,
         Contender::Echo,
-        Contender::QuorateTls,
         Contender::QuorateEscrow,
         Contender::Redis,
         Contender::Quorate,
@@ -80,8 +69,6 @@ impl Contender {
         Contender::Throttlecrab,
         Contender::QuorateLease,
         Contender::QuorateTmpfs,
-        Contender::QuorateTracked,
-        Contender::QuorateUntracked,
     ];
 
     /// Returns the cases that run against this contender.
@@ -100,13 +87,9 @@ impl Contender {
                 DENIALS,
                 DENIALS_UNCACHED,
             ],
-            // The case that is compared with TLS comes first, so that both clusters have the same history.
             Contender::QuorateEscrow => {
                 &[ESCROW_50_CLIENTS, ESCROW_64, ESCROW_1, ESCROW_1000_PER_S, ESCROW_10000_PER_S]
             }
-            Contender::QuorateTls => &[TLS_50_CLIENTS],
-            Contender::QuorateTracked => &[TRACKED_50_CLIENTS, TRACKED_1024],
-            Contender::QuorateUntracked => &[UNTRACKED_50_CLIENTS, UNTRACKED_1024],
             Contender::QuorateLease => &[REMEMBERED_DENIAL, LEASED_KEY, LEASED_SCARCE_KEY],
             Contender::QuorateTmpfs => &[CHECK_1_TMPFS],
             Contender::QuorateGateway => &[RLS_UNIT, RLS_UNIT_HALF, RLS_ESCROW, RLS_ESCROW_HALF],
@@ -122,9 +105,6 @@ impl Contender {
         match self {
             Contender::Quorate => "quorate",
             Contender::QuorateEscrow => "quorate-escrow",
-            Contender::QuorateTls => "quorate-tls",
-            Contender::QuorateTracked => "quorate-tracked",
-            Contender::QuorateUntracked => "quorate-untracked",
             Contender::QuorateLease => "quorate-lease",
             Contender::QuorateTmpfs => "quorate-tmpfs",
             Contender::QuorateGateway => "quorate-gateway",
@@ -159,21 +139,16 @@ impl Contender {
     /// Runs one round: starts the servers, measures each of `cases`, and stops the servers.
     pub(crate) fn run(self, setup: &Setup, cases: &[Case]) -> Result<Vec<(Case, Measured)>, String> {
         // The load runs on one thread, like the nodes and the other servers.
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        runtime.map_err(|error| error.to_string())?.block_on(self.round(setup, cases))
+        crate::runtime()?.block_on(self.round(setup, cases))
     }
 
     async fn round(self, setup: &Setup, cases: &[Case]) -> Result<Vec<(Case, Measured)>, String> {
         let servers = Servers::under(if self == Contender::QuorateTmpfs { &setup.tmpfs } else { &setup.disk })?;
         let mut round = Round { servers, setup, first_warm_up: Duration::ZERO, results: Vec::new() };
         match self {
-            Contender::Quorate
-            | Contender::QuorateEscrow
-            | Contender::QuorateTls
-            | Contender::QuorateTracked
-            | Contender::QuorateUntracked
-            | Contender::QuorateLease
-            | Contender::QuorateTmpfs => round.quorate(cases, self == Contender::QuorateTls).await?,
+            Contender::Quorate | Contender::QuorateEscrow | Contender::QuorateLease | Contender::QuorateTmpfs => {
+                round.quorate(cases).await?
+            }
             Contender::QuorateGateway => round.gateway(cases).await?,
             Contender::Redis => round.redis(redis::Durability::Memory, cases).await?,
             Contender::RedisFsync => round.redis(redis::Durability::Disk, cases).await?,
@@ -205,11 +180,11 @@ struct Round<'a> {
 }
 
 impl Round<'_> {
-    async fn quorate(&mut self, cases: &[Case], is_secure: bool) -> Result<(), String> {
+    async fn quorate(&mut self, cases: &[Case]) -> Result<(), String> {
         let loads = cases.iter().map(|case| case.load);
         let Setup { quorated, shards, .. } = self.setup;
-        let (builder, addresses) = quorate::start(&mut self.servers, quorated, *shards, is_secure, loads).await?;
-        self.first_warm_up = CLUSTER_WARM_UP;
+        let (builder, addresses) = quorate::start(&mut self.servers, quorated, *shards, false, loads).await?;
+        self.first_warm_up = quorate::WARM_UP;
         for &case in cases {
             let clients = quorate::clients(&builder, &addresses, case).await?;
             self.measure(case, quorate::QuorateCaller::of(&clients, case)).await?;
@@ -223,7 +198,7 @@ impl Round<'_> {
         let loads = std::iter::once(Load::Escrowed);
         let (_, addresses) = quorate::start(&mut self.servers, quorated, *shards, false, loads).await?;
         let port = gateway::start(&mut self.servers, &self.setup.gateway(), &addresses).await?;
-        self.first_warm_up = CLUSTER_WARM_UP;
+        self.first_warm_up = quorate::WARM_UP;
         for cases in cases.chunk_by(|one, other| one.load == other.load) {
             let callers = || gateway::RlsCaller::connect(port, cases[0]);
             let peak = self.run(cases[0], callers().await?).await?;
@@ -255,8 +230,7 @@ impl Round<'_> {
     }
 
     async fn run<C: Caller>(&mut self, case: Case, callers: Vec<C>) -> Result<Measured, String> {
-        let many = if case.load.has_zipf_keys() { &self.setup.zipf_keys } else { &self.setup.keys };
-        let keys = if case.load.has_one_key() { KeySequence::one() } else { many.clone() };
+        let keys = if case.load.has_one_key() { KeySequence::one() } else { self.setup.keys.clone() };
         let warm = self.setup.times.warm.max(std::mem::take(&mut self.first_warm_up));
         let times = case.load.timing(Timing { warm, ..self.setup.times });
         let measured = measure(callers, case, &keys, times, &self.servers.pids()).await;

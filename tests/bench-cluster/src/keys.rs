@@ -7,30 +7,43 @@ const SEQUENCE_LENGTH: usize = 1 << 17;
 
 /// A sequence of keys in the order in which they are checked. Clones share the storage.
 #[derive(Clone)]
-pub(crate) struct KeySequence(Rc<[String]>);
+pub(crate) struct KeySequence {
+    keys: Rc<[String]>,
+    /// The number of calls that each caller skips.
+    skipped: usize,
+}
 
 impl KeySequence {
+    fn new(keys: Rc<[String]>) -> KeySequence {
+        KeySequence { keys, skipped: 0 }
+    }
+
     /// Draws the sequence uniformly from `keys` distinct keys.
     pub(crate) fn drawn(keys: u64) -> KeySequence {
-        KeySequence((1..=SEQUENCE_LENGTH as u64).map(|draw| format!("user:{:08}", mix(draw) % keys)).collect())
+        KeySequence::new((1..=SEQUENCE_LENGTH as u64).map(|draw| format!("user:{:08}", mix(draw) % keys)).collect())
     }
 
     /// Draws the sequence from `keys` distinct keys by Zipf's law: the key of rank n has a share of about 1/n.
     pub(crate) fn zipf(keys: u64) -> KeySequence {
         let rank = |draw| (keys as f64 + 1.0).powf((mix(draw) >> 11) as f64 / (1_u64 << 53) as f64) as u64;
-        KeySequence((1..=SEQUENCE_LENGTH as u64).map(|draw| format!("user:{:08}", rank(draw))).collect())
+        KeySequence::new((1..=SEQUENCE_LENGTH as u64).map(|draw| format!("user:{:08}", rank(draw))).collect())
     }
 
     /// Returns a sequence that repeats a single key.
     pub(crate) fn one() -> KeySequence {
-        KeySequence(std::iter::repeat_n("user:flooded".to_owned(), SEQUENCE_LENGTH).collect())
+        KeySequence::new(std::iter::repeat_n("user:flooded".to_owned(), SEQUENCE_LENGTH).collect())
+    }
+
+    /// Lets each caller skip `calls` more calls, so that a later measurement continues with other keys.
+    pub(crate) fn skip(&mut self, calls: usize) {
+        self.skipped += calls;
     }
 
     /// Returns the `batch` keys for call number `call` of `caller`. Each caller starts at a different offset.
     pub(crate) fn of(&self, caller: usize, call: usize, batch: usize) -> &[String] {
         let turns = SEQUENCE_LENGTH / batch;
-        let turn = (caller * 7919 + call) % turns;
-        &self.0[turn * batch..(turn + 1) * batch]
+        let turn = (caller * 7919 + self.skipped + call) % turns;
+        &self.keys[turn * batch..(turn + 1) * batch]
     }
 }
 

@@ -1,8 +1,8 @@
 //! `bench-cluster`: benchmarks of whole clusters, run as real processes on one machine.
 //!
-//! `idle`, `failover`, `snapshot` and `overload` measure Quorate alone, each in the module of that name. `peers`
-//! compares Quorate with other rate limiters, using the same callers, keys and token bucket for all. In each round,
-//! every contender is started, measured and stopped in turn, and each reported figure is the median over the rounds.
+//! `overhead`, `idle`, `failover`, `snapshot` and `overload` measure Quorate alone, each in the module of that name.
+//! `peers` compares Quorate with other rate limiters, using the same callers, keys and token bucket for all. In each
+//! round, every contender is started, measured and stopped in turn, and each figure is the median over the rounds.
 //! Noise from the machine thus affects all contenders alike, so ratios are meaningful even if absolute figures are not.
 //!
 //! ```text
@@ -21,6 +21,7 @@ mod idle;
 mod keys;
 mod machine;
 mod measure;
+mod overhead;
 mod overload;
 mod plot;
 mod quorate;
@@ -61,6 +62,8 @@ struct Args {
 enum Benchmark {
     /// Compare Quorate with Redis, throttlecrab-server and bare gRPC
     Peers(Peers),
+    /// Measure the CPU cost of TLS and of key tracking
+    Overhead(overhead::Args),
     /// Measure the CPU usage of an idle cluster
     Idle(idle::Args),
     /// Measure how quickly shards recover after their leader is killed
@@ -133,6 +136,7 @@ impl Peers {
 fn main() -> ExitCode {
     let done = match Args::parse().benchmark {
         Benchmark::Peers(peers) => run(peers),
+        Benchmark::Overhead(args) => overhead::run(&args),
         Benchmark::Idle(args) => idle::run(&args),
         Benchmark::Failover(args) => failover::run(&args),
         Benchmark::Snapshot(args) => snapshot::run(&args),
@@ -157,7 +161,6 @@ fn run(args: Peers) -> Result<(), String> {
         quorated: quorated(args.quorated.as_deref())?,
         shards: args.shards,
         keys: keys::KeySequence::drawn(args.keys),
-        zipf_keys: keys::KeySequence::zipf(args.keys),
         times: Timing { warm: measured / 5, measured },
     };
     let contenders = if args.only.is_empty() { Contender::ALL.to_vec() } else { args.only.clone() };
@@ -209,6 +212,10 @@ fn this_program() -> Result<PathBuf, String> {
 
 /// Runs `work` on a single-threaded runtime, as the nodes do.
 fn on_one_thread<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| error.to_string())?.block_on(tokio::task::LocalSet::new().run_until(work))
+    runtime()?.block_on(tokio::task::LocalSet::new().run_until(work))
+}
+
+/// Creates a single-threaded runtime.
+fn runtime() -> Result<tokio::runtime::Runtime, String> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|error| error.to_string())
 }

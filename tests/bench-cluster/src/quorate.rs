@@ -16,6 +16,8 @@ use crate::servers::{Servers, free_ports};
 
 /// Maximum time for the cluster to start deciding checks.
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// Minimum warm-up of a new cluster, whose leaders are still moving to their places.
+pub(crate) const WARM_UP: Duration = Duration::from_secs(4);
 
 /// The configuration of a cluster's node processes.
 pub(crate) struct Nodes<'a> {

@@ -5,11 +5,11 @@ use std::fmt;
 use crate::cases::*;
 use crate::measure::Measured;
 
-type Figure = fn(&Measured) -> f64;
+pub(crate) type Figure = fn(&Measured) -> f64;
 
 const RATE: Figure = |measured| measured.per_second;
-const CPU: Figure = Measured::all_us;
-const SERVER_CPU: Figure = |measured| measured.servers_us;
+pub(crate) const CPU: Figure = Measured::all_us;
+pub(crate) const SERVER_CPU: Figure = |measured| measured.servers_us;
 const P50: Figure = |measured| measured.p50_us;
 const P99_MS: Figure = |measured| measured.p99_us / 1e3;
 /// The grants as a fraction of all that the scarce key's bucket held and gained during the measurement.
@@ -33,11 +33,13 @@ pub(crate) enum Goal {
 }
 
 impl Goal {
-    pub(crate) fn is_met_by(self, value: f64) -> bool {
-        match self {
+    /// States the goal, and whether `value` meets it.
+    pub(crate) fn verdict(self, value: f64) -> String {
+        let is_met = match self {
             Goal::AtLeast(bound) => value >= bound,
             Goal::AtMost(bound) => value <= bound,
-        }
+        };
+        format!("(goal: {self}, {})", if is_met { "met" } else { "missed" })
     }
 }
 
@@ -81,19 +83,10 @@ pub(crate) const RATIOS: &[Ratio] = &[
     ratio("CPU per decision, leased key / remembered denial", CPU, LEASED_KEY, REMEMBERED_DENIAL).at_most(1.5),
     figure("share of the limit granted to 16 clients that ask for twice as much", SHARE_OF_LIMIT, LEASED_SCARCE_KEY)
         .at_least(0.95),
-    ratio("CPU per decision, TLS and token / plaintext, escrow at 50 clients", CPU, TLS_50_CLIENTS, ESCROW_50_CLIENTS)
-        .at_most(1.15),
     ratio("CPU per call, RLS with a unit / bare tonic unary echo", CPU, RLS_UNIT, ECHO_50).at_most(2.0),
     ratio("CPU per call, RLS with escrow / bare tonic unary echo", CPU, RLS_ESCROW, ECHO_50).at_most(2.0),
     figure("p99 in ms, RLS with a unit at half of its peak", P99_MS, RLS_UNIT_HALF).at_most(20.0),
     figure("p99 in ms, RLS with escrow at half of its peak", P99_MS, RLS_ESCROW_HALF).at_most(20.0),
-    ratio(
-        "nodes' CPU per decision, tracked / untracked at 50 clients",
-        SERVER_CPU,
-        TRACKED_50_CLIENTS,
-        UNTRACKED_50_CLIENTS,
-    ),
-    ratio("nodes' CPU per decision, tracked / untracked at 1,024 callers", SERVER_CPU, TRACKED_1024, UNTRACKED_1024),
     ratio(
         "CPU per decision, check() at 1,024 callers / redis lua, fsync, WAIT 1, pipelined by 16",
         CPU,

@@ -136,7 +136,7 @@ impl fmt::Display for Report {
             if let Some(median) = self.ratio(ratio) {
                 write!(f, "{median:>8.3}  {}", ratio.what)?;
                 if let Some(goal) = ratio.goal {
-                    write!(f, " (goal: {goal}, {})", if goal.is_met_by(median) { "met" } else { "missed" })?;
+                    write!(f, " {}", goal.verdict(median))?;
                 }
                 writeln!(f)?;
             }

@@ -1,5 +1,6 @@
 //! Handshakes succeed with the right identity, or fail with the right cause on both sides.
 
+use rustls::{CipherSuite, NamedGroup};
 use tokio::io::AsyncWriteExt as _;
 use tokio_rustls::TlsAcceptor;
 
@@ -16,6 +17,16 @@ async fn client_certificate_is_optional_and_every_host_is_accepted() {
     let viewer = pki.presenting(pki.authority.client("eve", Role::Viewer).unwrap());
     let identity = handshake(&viewer, &pki.node(), HOST).await.1.unwrap().unwrap();
     assert_eq!((identity.name.as_str(), identity.role), ("eve", Role::Viewer));
+}
+
+#[tokio::test]
+async fn cheapest_cipher_and_key_exchange_are_chosen() {
+    let (pki, (near, far)) = (Pki::new(), tokio::io::duplex(1 << 16));
+    let (client, acceptor) = (pki.anonymous(), TlsAcceptor::from(pki.node().server_config().unwrap()));
+    let stream = tokio::join!(client.connect(HOST, near), acceptor.accept(far)).0.unwrap();
+    let connection = stream.get_ref().1;
+    assert_eq!(connection.negotiated_cipher_suite().unwrap().suite(), CipherSuite::TLS13_AES_128_GCM_SHA256);
+    assert_eq!(connection.negotiated_key_exchange_group().unwrap().name(), NamedGroup::X25519);
 }
 
 #[tokio::test]

@@ -23,6 +23,7 @@ use crate::caps;
 use crate::raft::runtime::{Instant, Runtime};
 use crate::raft::snapshots::SnapshotHandle;
 use crate::raft::types::TypeConfig;
+use crate::raft::workarounds::read_vote;
 use crate::transport::{Call, CallError, Transport};
 
 /// A follower's last contact with its leader.
@@ -76,7 +77,7 @@ where
 
     /// Returns the last contact with the leader, or `None` if this replica follows no leader.
     async fn last_contact(&self) -> Result<Option<Contact>, Fatal<TypeConfig>> {
-        let (vote, at) = self.raft.with_raft_state(|state| (*state.vote_ref(), state.vote_last_modified())).await?;
+        let (vote, at) = read_vote(&self.raft).await?;
         let leader = vote.leader_id.voted_for;
         Ok(at.filter(|_| vote.committed && leader != self.me).map(|at| Contact { leader, at }))
     }

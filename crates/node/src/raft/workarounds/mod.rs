@@ -5,16 +5,18 @@
 //! - [`append_entries`]: openraft answers a heartbeat only when all earlier entries are synced, and the leader drops a
 //!   response that takes longer than the heartbeat interval.
 //! - [`drop_foreign_commit`]: on several threads, a deposed leader's append can carry the commit index of a later term.
+//! - [`read_vote`]: openraft logs an error if a caller stops waiting for its state.
 
 pub(super) mod late_votes;
 
 use std::time::Duration;
 
 use openraft::Raft;
-use openraft::errors::RaftError;
+use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::storage::RaftStateMachine;
 use openraft_rt::Instant as _;
+use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use super::runtime::Instant;
@@ -58,8 +60,17 @@ async fn has_heard_since<M: RaftStateMachine<TypeConfig>>(
     vote: Vote,
     since: Instant,
 ) -> bool {
-    let state = raft.with_raft_state(|state| (*state.vote_ref(), state.vote_last_modified())).await;
-    state.is_ok_and(|(current, heard)| current == vote && heard >= Some(since))
+    read_vote(raft).await.is_ok_and(|(current, heard)| current == vote && heard >= Some(since))
+}
+
+/// Returns the replica's vote, and the time at which it was last confirmed. Unlike `Raft::with_raft_state`, this logs
+/// no error if the caller stops waiting.
+pub(super) async fn read_vote<M: RaftStateMachine<TypeConfig>>(
+    raft: &Raft<TypeConfig, M>,
+) -> Result<(Vote, Option<Instant>), Fatal<TypeConfig>> {
+    let (sender, receiver) = oneshot::channel();
+    raft.external_request(|state| _ = sender.send((*state.vote_ref(), state.vote_last_modified()))).await?;
+    receiver.await.map_err(|_| Fatal::Stopped)
 }
 
 /// Removes an append's commit index if it is from a later term than the append.
