@@ -60,10 +60,11 @@ pub(super) fn run(
     }
     drop(replay);
     let precision = precisions.first().filter(|_| requests.records() >= PRECISION_MIN_REQUESTS);
-    let warnings = match requests.records() {
+    let mut warnings = match requests.records() {
         0 => vec!["the log has no requests, so every total is 0".to_owned()],
         _ => specs.iter().filter_map(|spec| warning(spec, precision)).take(LISTED_ITEMS).collect(),
     };
+    warnings.extend(selection.time_unit.and_then(|_| timeline.time_unit_warning()));
     let files = files.iter().map(|file| policies::name(file)).collect();
     let span = timeline.description("request");
     Ok(Results { files, formats, span, skipped, warnings, requests, ..tally.finish(specs)? })

@@ -69,6 +69,16 @@ impl Timeline {
         ))
     }
 
+    /// Warns if the times of a log are no plausible dates, but would be with another `--time-unit`.
+    pub(super) fn time_unit_warning(&self) -> Option<String> {
+        let is_plausible = |us: i64| PLAUSIBLE_SECONDS.contains(&(us / 1_000_000));
+        let scaled = [1_000, 1_000_000].map(|factor| [self.earliest / factor, self.earliest.saturating_mul(factor)]);
+        scaled.into_iter().flatten().find(|us| is_plausible(*us)).map(|other| {
+            let (at, other) = (time(self.earliest), time(other));
+            format!("the log starts at {at}; if it starts at {other}, the results are wrong: correct --time-unit")
+        })
+    }
+
     fn order_warning(&self) -> Option<String> {
         let (lines, events) = (count(self.backward), count(self.events));
         let (step, first) = (duration(self.longest_step_back_us), self.first_backward_line);

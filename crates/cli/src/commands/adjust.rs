@@ -8,7 +8,7 @@ use crate::connect;
 use crate::exit::{Code, Outcome};
 use crate::global::Global;
 use crate::output::{note, show};
-use crate::views::keys::{block_warning, unused_warning};
+use crate::views::keys::{block_warning, debt_warning, unused_warning};
 
 /// Arguments of `adjust`.
 #[derive(Debug, Args)]
@@ -43,13 +43,15 @@ pub async fn run(global: &Global, args: AdjustArgs) -> Outcome {
     let AdjustArgs { policy, key, units } = args;
     // Afterwards, a key that got everything back looks like one that was never used.
     let before = if units < 0 { connect::key_report(global, &policy, &key).await } else { None };
-    show(global.output, &connect::adjust(global, &policy, &key, units).await?)?;
+    let adjusted = connect::adjust(global, &policy, &key, units).await?;
+    show(global.output, &adjusted)?;
+    let after = if adjusted.remaining == Some(0) { connect::key_report(global, &policy, &key).await } else { None };
     let warning = match before {
         Some(report) if report.has_state => block_warning(&report),
         Some(_) => unused_warning(&connect::similar_keys(global, Some(&policy), &key).await),
         None => None,
     };
-    if let Some(warning) = warning {
+    for warning in warning.into_iter().chain(after.as_ref().and_then(debt_warning)) {
         note(&warning);
     }
     Ok(Code::Ok)

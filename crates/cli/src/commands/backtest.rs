@@ -1,6 +1,6 @@
 //! `quorate backtest`: the command-line front end of [`crate::backtest`].
 
-use std::io::{ErrorKind, IsTerminal as _};
+use std::io::{self, ErrorKind, IsTerminal as _, StdoutLock, Write};
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args};
@@ -83,8 +83,9 @@ pub fn run(global: &Global, args: BacktestArgs) -> Outcome {
     let selection = Selection { key, time, cost, date_order, time_unit };
     let input = trace.map_or(Input::Logs { files: log, selection, policies: policy }, Input::Trace);
     // A bar would mix with the results that scroll by.
-    let shows_progress = !(global.output == Format::Jsonl && std::io::stdout().is_terminal());
-    match (Job { policies, input, output: global.output, report, shows_progress }).run(&mut std::io::stdout().lock()) {
+    let shows_progress = !(global.output == Format::Jsonl && io::stdout().is_terminal());
+    let mut out = Stdout { lock: io::stdout().lock(), outlasts_reader: report.is_some() };
+    match (Job { policies, input, output: global.output, report, shows_progress }).run(&mut out) {
         Ok(messages) => {
             messages.notes.iter().for_each(|line| note(&format!("quorate: {line}")));
             messages.warnings.iter().for_each(|line| note(&format!("quorate: warning: {line}")));
@@ -93,6 +94,33 @@ pub fn run(global: &Global, args: BacktestArgs) -> Outcome {
         Err(RunError::Backtest(BacktestError::Write(error))) if error.kind() == ErrorKind::BrokenPipe => Ok(Code::Ok),
         Err(error @ RunError::UnknownPolicy(_)) => Err(Failure::new(Code::NotFound, error)),
         Err(error) => Err(Failure::failed(error)),
+    }
+}
+
+/// Standard output, which can discard what it gets once its reader has gone, so that a report is still written.
+struct Stdout {
+    lock: StdoutLock<'static>,
+    outlasts_reader: bool,
+}
+
+impl Stdout {
+    fn unless_closed<T>(&self, result: io::Result<T>, discarded: T) -> io::Result<T> {
+        match result {
+            Err(error) if self.outlasts_reader && error.kind() == ErrorKind::BrokenPipe => Ok(discarded),
+            result => result,
+        }
+    }
+}
+
+impl Write for Stdout {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let written = self.lock.write(bytes);
+        self.unless_closed(written, bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        let flushed = self.lock.flush();
+        self.unless_closed(flushed, ())
     }
 }
 

@@ -10,7 +10,7 @@ use quorate_core::{Micros, Override, Rate};
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
 use crate::output::{Format, note, show};
-use crate::views::keys::{block_warning, unused_warning};
+use crate::views::keys::{block_warning, debt_warning, unused_warning, window_warning};
 use crate::views::overrides::{OverrideListView, OverrideRemovedView, OverrideSetView};
 use crate::{connect, duration};
 
@@ -94,8 +94,8 @@ pub async fn run(global: &Global, command: OverrideCommand) -> Outcome {
             let change = connect::admin(global)?.override_set(request(*args)).await?;
             let view = OverrideSetView::from(&change);
             show(global.output, &view)?;
-            for warning in [view.replacement_warning(), key_warning(global, &change).await].iter().flatten() {
-                note(warning);
+            for warning in view.replacement_warning().into_iter().chain(key_warnings(global, &change).await) {
+                note(&warning);
             }
         }
         OverrideCommand::Ls { policy } => {
@@ -117,14 +117,15 @@ pub async fn run(global: &Global, command: OverrideCommand) -> Outcome {
     Ok(Code::Ok)
 }
 
-/// Returns a warning if the override may not help: the key is blocked, or looks like a misspelling of an active one.
-async fn key_warning(global: &Global, change: &OverrideChange) -> Option<String> {
+/// Returns warnings if the override may not do what was meant: the key is still denied, loses its usage, or looks like a
+/// misspelling of an active one.
+async fn key_warnings(global: &Global, change: &OverrideChange) -> Vec<String> {
     let (policy, key) = (&change.policy, &change.current.key);
-    let report = connect::key_report(global, policy, key).await?;
+    let Some(report) = connect::key_report(global, policy, key).await else { return Vec::new() };
     if report.has_state || report.denials > 0 || change.previous.is_some() {
-        return block_warning(&report);
+        return [block_warning, debt_warning, window_warning].iter().filter_map(|warning| warning(&report)).collect();
     }
-    unused_warning(&connect::similar_keys(global, Some(policy), key).await)
+    unused_warning(&connect::similar_keys(global, Some(policy), key).await).into_iter().collect()
 }
 
 fn request(args: SetArgs) -> NewOverride {

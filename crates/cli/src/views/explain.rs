@@ -39,6 +39,8 @@ struct ReportView {
     limit: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     remaining: Option<u64>,
+    /// The units by which the usage exceeds the limit.
+    debt: u64,
     reset_after_us: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_after_us: Option<u64>,
@@ -115,6 +117,7 @@ impl From<&KeyReport> for ReportView {
             blocked_until_us: report.blocked_until.map(|until| until.0),
             limit: is_limited.then_some(report.limit),
             remaining: is_limited.then_some(report.remaining),
+            debt: report.debt,
             reset_after_us: micros(report.reset_after),
             retry_after_us: report.retry_after.map(micros),
             denials: report.denials,
@@ -127,7 +130,7 @@ impl From<&KeyReport> for ReportView {
 }
 
 impl ReportView {
-    fn verdict(&self) -> String {
+    fn verdict(&self, now_us: i64) -> String {
         let assuming = match self.takes_caller_limit && self.blocked_until_us.is_none() {
             true => " under the policy's limit",
             false => "",
@@ -141,7 +144,11 @@ impl ReportView {
             (false, None, _) => "the limit is used up",
         };
         let wait = self.retry_after_us.map_or(String::new(), |us| format!("; retry after {}", duration(us)));
-        format!("would be denied{assuming}, because {cause}{wait}")
+        // The wait assumes that the key's numbers stay as they are.
+        let override_end = self.key_override.as_ref().and_then(|value| value.time_left_us(now_us));
+        let override_end = override_end.filter(|us| self.retry_after_us.is_none_or(|wait| *us < wait));
+        let override_end = override_end.map_or(String::new(), |us| format!("; its override ends in {}", duration(us)));
+        format!("would be denied{assuming}, because {cause}{wait}{override_end}")
     }
 
     /// Qualifies an allowance that is too small for the cost that was last denied.
@@ -162,7 +169,8 @@ impl ReportView {
                 .map(|until| ("blocked", format!("until {}; `quorate reset` lifts the block", to_the_second(until)))),
         );
         if let Some((limit, remaining)) = self.limit.zip(self.remaining) {
-            lines.push(("remaining", format!("{} of {}", count(remaining), count(limit))));
+            let debt = if self.debt > 0 { format!(", and {} over the limit", count(self.debt)) } else { String::new() };
+            lines.push(("remaining", format!("{} of {}{debt}", count(remaining), count(limit))));
         }
         if self.reset_after_us > 0 {
             let at = to_the_second(now_us.saturating_add_unsigned(self.reset_after_us));
@@ -175,7 +183,7 @@ impl ReportView {
         lines.extend(self.remarks.iter().map(|remark| ("note", (*remark).to_owned())));
         let lines: String =
             lines.iter().map(|(label, text)| format!("  {label:<9}  {}\n", escape::line(text))).collect();
-        format!("{} {key}: {}\n{lines}", escape::line(&self.policy.name), self.verdict())
+        format!("{} {key}: {}\n{lines}", escape::line(&self.policy.name), self.verdict(now_us))
     }
 }
 

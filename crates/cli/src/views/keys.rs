@@ -1,6 +1,7 @@
 //! The output of `quorate keys top` and `quorate adjust`, and the hints of the commands that change a key.
 
 use quorate_client::admin::{KeyReport, TopKeys};
+use quorate_core::Algorithm;
 use quorate_core::text::escape;
 use serde::Serialize;
 
@@ -145,6 +146,31 @@ pub(crate) fn unused_warning(similar: &[String]) -> Option<String> {
 pub(crate) fn block_warning(report: &KeyReport) -> Option<String> {
     let until = to_the_second(report.blocked_until.filter(|_| !report.unlimited)?.0);
     Some(format!("quorate: warning: the key is still blocked until {until}; `quorate reset` lifts the block"))
+}
+
+/// Returns the warning for a key whose usage exceeds its limit.
+pub(crate) fn debt_warning(report: &KeyReport) -> Option<String> {
+    (report.debt > 0 && report.limit > 0).then(|| {
+        format!(
+            "quorate: warning: the key is {} over its limit, so it is denied; `quorate reset` clears its usage",
+            count(report.debt)
+        )
+    })
+}
+
+/// Returns the warning for a key with usage whose override has a shorter window than its policy.
+pub(crate) fn window_warning(report: &KeyReport) -> Option<String> {
+    let (Algorithm::FixedWindow { window: usual, .. }
+    | Algorithm::SlidingLog { window: usual, .. }
+    | Algorithm::SlidingCounter { window: usual, .. }) = report.policy.algorithm
+    else {
+        return None;
+    };
+    let window = report.key_override.as_ref()?.window.filter(|window| *window < usual && report.has_state)?;
+    Some(format!(
+        "quorate: warning: with a window of {window}, the key's usage so far is forgotten sooner than under the \
+         policy; to keep it, override only --limit"
+    ))
 }
 
 pub(super) fn micros(duration: std::time::Duration) -> u64 {

@@ -64,6 +64,11 @@ impl OverrideView {
         }
     }
 
+    /// Returns the time from `now_us` until the override ends, if it does.
+    pub(super) fn time_left_us(&self, now_us: i64) -> Option<u64> {
+        u64::try_from(self.until_us?.saturating_sub(now_us)).ok()
+    }
+
     /// Describes the numbers, the end and the reason on one line.
     pub(crate) fn summary(&self) -> String {
         let until = self.until_us.map_or("it is removed".to_owned(), to_the_second);

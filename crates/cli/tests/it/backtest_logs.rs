@@ -84,6 +84,10 @@ h2 2026-03-02T12:00:02.000000Z app/lb/1 2001:db8::1:5000 - -1 -1 -1 200 - 9 7 "P
         let found = requests(log, "--key IP --key Path --cost bytes");
         assert_eq!(found, ["0 203.0.113.7|/a 512", "1000 2001:db8::1|/b 7"], "{log}");
     }
+    let grepped = r#"
+/var/log/a.1:203.0.113.7 - - [02/Mar/2026:12:00:00 +0000] "GET / HTTP/1.1" 200 1
+a.2:2001:db8::1 - - [02/Mar/2026:12:00:01 +0000] "GET / HTTP/1.1" 200 1"#;
+    assert_eq!(requests(grepped, "--key ip"), ["0 203.0.113.7 1", "1000 2001:db8::1 1"]);
     let iis = "#Date: 2026-03-02 12:00:00\n#Fields: date time c-ip\n2026-03-02 12:00:01 203.0.113.7";
     assert_eq!(requests(iis, "--key c-ip"), ["1000 203.0.113.7 1"]);
     assert_eq!(requests(common, "--key remote_user"), ["0 anna b 1"]);
@@ -276,4 +280,46 @@ fn failed_run_leaves_an_existing_report_alone() {
     assert_eq!(fs::read_to_string(folder.0.path().join("out.html")).unwrap(), "old");
     assert_eq!(fs::read_dir(folder.0.path()).unwrap().count(), 2);
     assert!(folder.run("--log nowhere --key ip --report no/out.html").err.contains("cannot write the report no/out"));
+}
+
+#[test]
+fn report_replaces_only_a_page() {
+    let folder = Folder::new(POLICIES).with("log", format!("t,k\n{NOON_US},a")).with("other.log", "precious lines");
+    let refused = folder.run("--log log --key k --report other.log");
+    assert!(refused.code == 1 && refused.err.contains("is no HTML page"), "{}", refused.err);
+    assert_eq!(fs::read_to_string(folder.0.path().join("other.log")).unwrap(), "precious lines");
+    assert_eq!([(); 2].map(|()| folder.run("--log log --key k --report page").code), [0, 0]);
+}
+
+#[test]
+fn report_is_written_although_the_output_is_closed() {
+    let folder = Folder::new(POLICIES).with("log", format!("t,k\n{}", format!("{NOON_US},a\n").repeat(5_000)));
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
+    command.args("backtest --policies p.toml --log log --key k -o jsonl --report out.html".split(' '));
+    assert!(command.current_dir(folder.0.path()).env_clear().stdout(writer).output().unwrap().status.success());
+    assert!(words(&fs::read_to_string(folder.0.path().join("out.html")).unwrap()).contains("Checks 5,000 Granted 1"));
+}
+
+#[test]
+fn report_names_no_limit_if_every_check_is_above_max_cost() {
+    let folder = Folder::new(&format!("{POLICIES}max_cost = 1")).with("log", format!("t,k,n\n{NOON_US},a,2"));
+    assert_eq!(folder.run("--log log --key k --cost n --report out.html").code, 0);
+    let page = words(&fs::read_to_string(folder.0.path().join("out.html")).unwrap());
+    assert!(page.contains("Which capacity? Every check is above max_cost") && !page.contains("To deny"), "{page}");
+}
+
+#[test]
+fn time_unit_that_gives_implausible_dates_is_warned_of() {
+    for (time, unit, is_warned_of) in [
+        (NOON_US / 1_000, "s", true),
+        (NOON_US / 1_000_000, "ms", true),
+        (NOON_US / 1_000, "ms", false),
+        (5, "s", false),
+    ] {
+        let folder = Folder::new(POLICIES).with("log", format!("time,k\n{time},a"));
+        let Output { code, err, .. } = folder.run(&format!("--log log --key k --time-unit {unit}"));
+        assert_eq!((code, err.contains("if it starts at 2026-03-02 12:00:00 UTC")), (0, is_warned_of), "{err}");
+    }
 }

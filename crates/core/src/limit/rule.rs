@@ -139,6 +139,23 @@ impl<'a> Rule<'a> {
         }
     }
 
+    /// Returns the units by which the usage exceeds the limit at `t`.
+    pub(crate) fn debt(mut self, state: &State, t: Stamp) -> u64 {
+        match &mut self.algorithm {
+            Algorithm::FixedWindow { limit, .. }
+            | Algorithm::SlidingLog { limit, .. }
+            | Algorithm::SlidingCounter { limit, .. } => {
+                let limit = std::mem::replace(limit, u64::MAX);
+                (u64::MAX - self.status(state, t).remaining).saturating_sub(limit)
+            }
+            &mut Algorithm::TokenBucket { capacity, refill } => {
+                let rule = token_bucket(capacity, refill);
+                rule.debt(state.view(rule, t), t)
+            }
+            Algorithm::LeakyBucket { .. } => 0,
+        }
+    }
+
     /// Charges `cost` unconditionally for the command at `position`, which is a reservation if it `expires`. Returns
     /// the mark of a leaky bucket's charge.
     pub(super) fn charge(

@@ -161,6 +161,12 @@ impl TokenBucket {
         }
     }
 
+    /// Returns the whole units by which the level is below 0 at `t`, rounded up.
+    pub(super) fn debt(self, view: BucketView<'_>, t: Stamp) -> u64 {
+        let debt = self.0.units_up(self.0.backlog(view.full_at, t)) - self.max_level(view);
+        debt.clamp(0, u64::MAX.into()) as u64
+    }
+
     /// Returns the time at which the bucket is full if every open hold expires unsettled, in 1/R microseconds.
     pub(super) fn full_at_after_expiries(self, view: BucketView<'_>) -> i128 {
         let used = |full_at, hold: &Hold| self.0.charged(full_at, hold.expires, hold.cost.get());

@@ -24,6 +24,9 @@ pub struct KeyStatus {
     pub limit: u64,
     /// The number of unit-cost requests that would be granted now.
     pub remaining: u64,
+    /// The units by which the usage exceeds the limit, as after an adjustment or a lowered limit. Always 0 for a leaky
+    /// bucket.
+    pub debt: u64,
     /// The time until the key has fully recovered, if no further requests arrive.
     pub reset_after: Micros,
     /// The end of the block that is in force.
@@ -83,6 +86,7 @@ impl Shard {
             has_state: !state.is_recovered(&terms.policy.algorithm, t),
             limit: status.limit,
             remaining: status.remaining,
+            debt: terms.rule(&state).debt(state.usage(), t),
             reset_after: status.reset_after,
             blocked_until: state.blocked_until(t),
             overridden: state.overridden().cloned(),

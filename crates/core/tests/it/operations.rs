@@ -12,8 +12,9 @@ fn with_limit(cost: u64, limit: u64) -> Operation {
 fn adjustment_records_debt_and_gives_back_no_more_than_was_used() {
     for policy in [WINDOW, LOG, COUNTER, BUCKET, DAILY] {
         let mut fixture = Fixture::new(policy);
-        for (units, remaining) in [(25, 0), (-14, 0), (-4, 3), (-100, 10), (1, 9), (0, 9)] {
+        for (units, remaining, debt) in [(25, 0, 15), (-14, 0, 1), (-4, 3, 0), (-100, 10, 0), (1, 9, 0), (0, 9, 0)] {
             assert_eq!(decision(fixture.adjust(1, units)).limits[0].remaining, remaining, "{policy}: {units}");
+            assert_eq!(fixture.status(1).debt, debt, "{policy}: {units}");
         }
     }
 }

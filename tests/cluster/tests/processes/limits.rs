@@ -106,11 +106,17 @@ fn overrides_and_adjusts(operator: &Operator) {
     assert_eq!(operator.json(&format!("explain {ALICE}"))["policies"][0]["override"]["until_us"], set["until_us"]);
     operator.says(0, &format!("adjust api {ALICE} 7"), &["charged 7; 10 of 20 left"]);
     assert_eq!(operator.json(&format!("adjust api {ALICE} -3"))["remaining"], 13);
+    operator.says(0, &format!("adjust api {ALICE} 20"), &["0 of 20 left", "the key is 7 over its limit"]);
+    operator.says(0, &format!("explain {ALICE}"), &["0 of 20, and 7 over the limit"]);
     operator.run(0, &format!("override rm api {ALICE}"));
     operator.says(6, &format!("override rm api {ALICE}"), &["has no override"]);
     assert_eq!(operator.json("override ls"), json!({"overrides": []}));
 
     assert_eq!(operator.json("check plan acme --caller-limit 500")["limits"][0]["remaining"], 499);
+    operator.run(0, "override set plan acme --limit 0 --for 1h");
+    operator.says(0, "explain acme", &["because the limit is 0; its override ends in"]);
+    operator.says(0, "override set plan acme --window 1h", &["usage so far is forgotten sooner"]);
+    operator.run(0, "override rm plan acme");
     operator.says(1, "check api acme --caller-limit 500", &["caller_limit"]);
 }
 

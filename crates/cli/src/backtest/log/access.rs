@@ -166,7 +166,7 @@ fn common(line: &str) -> Option<Entry<'_>> {
     let (client, rest) = rest.split_once(' ')?;
     let user = rest.split_once("- ").or(rest.split_once(' '))?.1;
     Some(Entry::of([
-        (Field::Ip, address(client)),
+        (Field::Ip, without_file_name(address(client))),
         (Field::Host, host),
         (Field::User, if user == "\"\"" { "" } else { user }),
         (Field::Time, time),
@@ -237,6 +237,15 @@ fn address(list: &str) -> &str {
         Some((host, _)) if first.parse::<SocketAddr>().is_ok() => host.trim_matches(['[', ']']),
         _ => first,
     }
+}
+
+/// Removes the file name that `grep` puts before the address at the start of a line.
+fn without_file_name(word: &str) -> &str {
+    if !word.contains(':') {
+        return word;
+    }
+    let mut endings = std::iter::successors(Some(word), |rest| Some(rest.split_once(':')?.1));
+    endings.find(|ending| ending.parse::<IpAddr>().is_ok()).unwrap_or(word)
 }
 
 fn is_number(word: &str) -> bool {

@@ -82,7 +82,9 @@ pub(super) fn read(files: &[PathBuf], selection: &Selection, progress: &mut Prog
         let reasons: Vec<String> = skipped.by_reason().iter().map(ToString::to_string).collect();
         let place = if let [only] = files { policies::name(only) } else { "the logs".into() };
         let key = names::listed(selection.key.iter().map(String::as_str));
-        let message = format!("no line holds a request with the key {key}; {}", reasons.join("; "));
+        let cost = selection.cost.as_ref().map(|cost| format!(" and the cost {}", names::quoted(cost)));
+        let fields = format!("the key {key}{}", cost.unwrap_or_default());
+        let message = format!("no line holds a request with {fields}; {}", reasons.join("; "));
         return Err(RunError::Log { place, message });
     }
     Ok(Logs { requests, skipped, formats })

@@ -5,7 +5,9 @@
 
 mod chart;
 
-use std::io::Write as _;
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use quorate_core::Mode;
@@ -45,12 +47,15 @@ impl ReportFile {
         if path.is_dir() {
             return Err(failed(std::io::ErrorKind::IsADirectory.into()));
         }
+        if holds_other_data(path) {
+            return Err(failed(std::io::Error::other("the file exists, and is no HTML page; choose another path")));
+        }
         if path.symlink_metadata().is_ok_and(|metadata| !metadata.is_file()) {
             return Ok(ReportFile { path: path.into(), draft: None });
         }
         let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
         // The report gets the permissions of any new file, not those of a temporary one.
-        let draft = tempfile::Builder::new().make_in(folder, |draft| std::fs::File::create_new(draft));
+        let draft = tempfile::Builder::new().make_in(folder, |draft| File::create_new(draft));
         Ok(ReportFile { path: path.into(), draft: Some(draft.map_err(failed)?) })
     }
 
@@ -63,6 +68,16 @@ impl ReportFile {
         };
         written.map_err(|source| RunError::Report { file: self.path, source })
     }
+}
+
+/// Returns whether `path` is a file with contents, such as a log, that has neither the name nor the start of a report.
+fn holds_other_data(path: &Path) -> bool {
+    let is_html = |extension: &OsStr| ["html", "htm"].iter().any(|html| extension.eq_ignore_ascii_case(html));
+    if path.extension().is_some_and(is_html) || !path.metadata().is_ok_and(|file| file.is_file() && file.len() > 0) {
+        return false;
+    }
+    let mut start = [0; "<!DOCTYPE html>".len()];
+    File::open(path).and_then(|mut file| file.read_exact(&mut start)).is_err() || !HEAD.as_bytes().starts_with(&start)
 }
 
 /// Returns `raw` as HTML text, with its control characters made visible.
@@ -173,6 +188,10 @@ fn top_keys(policy: &PolicyResult, sizes: &Sizes) -> String {
 
 fn limits(policy: &PolicyResult, sizes: &Sizes, is_trace: bool) -> String {
     let (field, value) = sizes.field;
+    if policy.counts.refused == policy.counts.asked() {
+        let advice = format!("Every check is above max_cost, so no {field} would grant any.");
+        return format!("<h3>Which {field}?</h3>\n<p class=\"muted\">{advice}</p>");
+    }
     let targets = TARGETS_PER_MILLE.into_iter().zip(sizes.candidates).map(|(per_mille, candidate)| {
         let target = if per_mille == 0 { "none".to_owned() } else { format!("at most {}%", per_mille as f64 / 10.0) };
         match candidate {
@@ -184,6 +203,9 @@ fn limits(policy: &PolicyResult, sizes: &Sizes, is_trace: bool) -> String {
     let mut note = format!("The smallest {field} that would have denied so few, with the other fields unchanged.");
     if sizes.has_overrides {
         note += " Keys with an override in the policy file are left out.";
+    }
+    if policy.counts.refused > 0 {
+        note += " Checks above max_cost fail in any case, and do not count as denied.";
     }
     if is_trace {
         note += " Only the trace's checks count, against this policy alone and in its last form.";

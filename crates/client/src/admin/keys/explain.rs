@@ -40,12 +40,14 @@ pub struct KeyReport {
     pub key_override: Option<Override>,
     /// If the key is blocked, the time at which the block ends.
     pub blocked_until: Option<Stamp>,
-    /// Whether the policy is disabled or the key is unlimited. The next three fields are then zero.
+    /// Whether the policy is disabled or the key is unlimited. The next four fields are then zero.
     pub unlimited: bool,
     /// The size of the limit, for a check that brings none.
     pub limit: u64,
     /// The units that the key has left.
     pub remaining: u64,
+    /// The units by which the usage exceeds the limit, as after an adjustment or a lowered limit.
+    pub debt: u64,
     /// The time until the key has fully recovered if nothing else is charged.
     pub reset_after: Duration,
     /// If a check of cost 1 would be denied, the wait after which it would be allowed, unless it never would.
@@ -126,6 +128,7 @@ fn report(wire: v1::KeyReport) -> Result<KeyReport, Error> {
         unlimited: wire.unlimited,
         limit: wire.limit,
         remaining: wire.remaining,
+        debt: wire.debt,
         reset_after: Duration::from_micros(wire.reset_after_us),
         retry_after: wire.retry_after_us.map(Duration::from_micros),
         recent_denials: wire.recent_denials.iter().map(denial).collect(),

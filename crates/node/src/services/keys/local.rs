@@ -242,6 +242,7 @@ fn report(shard: &Shard, now: Stamp, key: Fingerprint, status: &KeyStatus) -> Op
         let us = |span: Micros| span.0.max(0) as u64;
         (report.limit, report.remaining, report.reset_after_us) =
             (status.limit, status.remaining, us(status.reset_after));
+        report.debt = status.debt;
         let limits = [Limit { policy: policy.id, key, cost: Cost::ONE }].into_iter().collect();
         if let Answer::Decision(decision) = shard.evaluate(now, &Check { limits, peek: true, max_delay: None }) {
             report.retry_after_us = decision.limits.first().and_then(|limit| limit.retry_after).map(us);
