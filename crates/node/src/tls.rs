@@ -129,6 +129,19 @@ impl NodeTls {
         })
     }
 
+    /// Returns a warning if the node's certificate has expired or is not valid yet.
+    pub fn validity_warning(&self) -> Option<String> {
+        let TlsReading { certificate_start: from, certificate_expiry: to, .. } = self.reading()?;
+        (!(from..=to).contains(&quorate_tls::now())).then(|| {
+            format!(
+                "this node's certificate is valid only from {} to {}, so others will refuse it; check the clock, or \
+                 replace `tls.cert` and `tls.key`, which needs no restart",
+                quorate_tls::format_time(from),
+                quorate_tls::format_time(to)
+            )
+        })
+    }
+
     /// Returns the node's certificates, if it has any.
     pub(crate) fn certificates(&self) -> Option<&Tls> {
         self.tls.as_ref()

@@ -52,6 +52,8 @@ pub(crate) struct Config {
     pub(crate) server: Option<Arc<ServerConfig>>,
     pub(crate) own: Option<OwnCertificate>,
     pub(crate) ca_expires_at: i64,
+    /// The subjects of the CAs in the bundle.
+    pub(crate) authorities: Vec<String>,
     roots: Arc<RootCertStore>,
     client_verifier: Arc<dyn ClientCertVerifier>,
 }
@@ -64,7 +66,7 @@ pub(crate) struct OwnCertificate {
     pub(crate) not_before: i64,
     pub(crate) not_after: i64,
     /// The issuers of all certificates of the chain.
-    issuers: Vec<String>,
+    pub(crate) issuers: Vec<String>,
 }
 
 impl Config {
@@ -99,7 +101,8 @@ impl Config {
         let issued_own = |ca: &&CertificateInfo| own.as_ref().is_some_and(|own| own.issuers.contains(&ca.subject));
         let ca_expires_at = authorities.iter().filter(issued_own).map(|ca| ca.not_after).max();
         let ca_expires_at = ca_expires_at.or(authorities.iter().map(|ca| ca.not_after).max()).unwrap_or(i64::MAX);
-        let config = Config { files, client: Arc::new(client), server, own, ca_expires_at, roots, client_verifier };
+        let (client, authorities) = (Arc::new(client), authorities.into_iter().map(|ca| ca.subject).collect());
+        let config = Config { files, client, server, own, ca_expires_at, authorities, roots, client_verifier };
         if let Usage::Node(host) = usage {
             config.validate_for_node(host.as_deref())?;
         }

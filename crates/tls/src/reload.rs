@@ -283,6 +283,16 @@ impl Tls {
         self.0.config.load().ca_expires_at
     }
 
+    /// Returns the issuer of each certificate in the chain that this side presents.
+    pub fn issuers(&self) -> Vec<String> {
+        self.0.config.load().own.as_ref().map(|own| own.issuers.clone()).unwrap_or_default()
+    }
+
+    /// Returns the subjects of the CAs that this side trusts.
+    pub fn trusted_cas(&self) -> Vec<String> {
+        self.0.config.load().authorities.clone()
+    }
+
     /// Returns whether this side's certificate is valid for `host`, a DNS name or an IP address.
     pub fn is_valid_for(&self, host: &str) -> bool {
         self.0.config.load().own.as_ref().is_some_and(|own| own.is_valid_for(host))

@@ -118,8 +118,9 @@ pub fn run(global: &Global, command: CertCommand) -> Outcome {
     for file in &files {
         certificates.extend(describe(file)?);
     }
+    let is_usable = certificates.iter().all(CertificateView::is_usable);
     show(global.output, &CertificatesView { certificates })?;
-    Ok(Code::Ok)
+    Ok(if is_usable { Code::Ok } else { Code::Failed })
 }
 
 /// Issues a certificate, and returns its path.

@@ -47,7 +47,7 @@ pub struct CreateArgs {
     /// Allow a client to give units back with an adjustment
     #[arg(long)]
     allow_give_back: bool,
-    /// Add a second token with the same name; the first stays valid until you revoke it
+    /// Add a second token with this name, which inherits nothing; the first stays valid until you revoke it
     #[arg(long)]
     rotate: bool,
 }
@@ -78,10 +78,14 @@ pub async fn run(global: &Global, command: TokenCommand) -> Outcome {
             let mut new = NewToken::new(args.name, args.role);
             (new.policies, new.ttl) = (args.policies, args.expires);
             (new.may_give_back, new.rotate) = (args.allow_give_back, args.rotate);
+            let existing = if args.rotate { admin.token_list().await? } else { Vec::new() };
             let created = admin.token_create(new).await?;
             let view = CreatedView { token: created.token, info: created.info.into() };
             show(global.output, &view)?;
             note(&format!("quorate: {}", view.summary()));
+            if let Some(warning) = view.rotation_warning(existing.into_iter().map(TokenView::from)) {
+                note(&warning);
+            }
         }
         TokenCommand::Ls => {
             let tokens = admin.token_list().await?.into_iter().map(TokenView::from).collect();

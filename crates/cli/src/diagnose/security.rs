@@ -1,4 +1,4 @@
-//! Expiring certificates, and the progress of a migration to required authentication.
+//! Expiring and untrusted certificates, and the progress of a migration to required authentication.
 
 use std::collections::BTreeSet;
 
@@ -47,9 +47,23 @@ fn certificates(status: &StatusView, expired: bool) -> impl Iterator<Item = Prob
     })
 }
 
-/// Returns the problems that make the cluster unhealthy: expired certificates, with which no new connection succeeds.
+/// Returns the nodes whose CA other nodes lack. Their open connections hide that until the next one is needed.
+fn untrusted(status: &StatusView) -> impl Iterator<Item = Problem> {
+    secured(status).filter_map(|(node, security)| {
+        let others = secured(status).filter(|(_, other)| other.distrusts(security));
+        let others: Vec<String> = others.map(|(other, _)| format!("n{}", other.id)).collect();
+        let issuer = security.issuers.last().filter(|_| !others.is_empty())?;
+        Some(Problem::new(
+            "ca_untrusted",
+            format!("the CA of node {} ({issuer}) is not trusted by {}", node.name(), others.join(", ")),
+            "add that CA to the CA file of every node and client, or give the node its previous certificate",
+        ))
+    })
+}
+
+/// Returns the problems that make the cluster unhealthy: certificates with which no new connection succeeds.
 pub(super) fn problems(status: &StatusView) -> impl Iterator<Item = Problem> {
-    certificates(status, true)
+    certificates(status, true).chain(untrusted(status))
 }
 
 /// Returns the conditions that need attention eventually.
@@ -152,6 +166,25 @@ mod tests {
         };
         assert_eq!(on_n1(renewed_daily), (true, String::new()));
         assert_eq!(on_n1(|security| security.reload_error = "bad key".into()), (true, "tls_reload_failed".into()));
+    }
+
+    #[test]
+    fn ca_rotation_is_healthy_only_in_the_right_order() {
+        // Each node is described as its issuer, followed by the CAs that it trusts.
+        let rotating = |nodes: [&'static str; 2]| {
+            move |id: u64, security: &mut v1::SecurityStatus| {
+                let mut names = nodes[id as usize - 1].split(' ').map(str::to_owned);
+                (security.issuers, security.trusted_cas) = (names.next().into_iter().collect(), names.collect());
+            }
+        };
+        for nodes in [["a a", "a a b"], ["a a b", "b a b"], ["b b", "b a b"], ["a", "b a b"]] {
+            assert_eq!(health(rotating(nodes)), (true, String::new()), "{nodes:?}");
+        }
+        let too_early = rotating(["a a", "b a b"]);
+        assert_eq!(health(too_early), (false, "ca_untrusted".into()));
+        let status = view(cluster(too_early));
+        assert!(HealthView::from(&status).problems[0].problem.ends_with("(b) is not trusted by n1"));
+        assert!(status.table().contains("NODE  ISSUED BY  TRUSTS\nn1    a          a\nn2    b          a; b\n"));
     }
 
     #[test]

@@ -48,6 +48,10 @@ impl CertificateView {
             problem,
         }
     }
+
+    pub(crate) fn is_usable(&self) -> bool {
+        self.problem.is_none()
+    }
 }
 
 fn problem(info: &CertificateInfo, now: i64) -> Option<String> {

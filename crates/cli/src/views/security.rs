@@ -1,6 +1,8 @@
 //! The part of `quorate cluster status` that is about TLS and authentication. It is empty unless a node has a
 //! certificate.
 
+use std::collections::BTreeSet;
+
 use quorate_client::admin::{AuthMode, InsecureCaller, SecurityStatus};
 use serde::Serialize;
 
@@ -18,6 +20,8 @@ pub struct SecurityView {
     pub(crate) certificate_start_us: i64,
     pub(crate) certificate_expiry_us: i64,
     pub(crate) ca_expiry_us: i64,
+    pub(crate) issuers: Vec<String>,
+    pub(crate) trusted_cas: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) reload_error: Option<String>,
     pub(crate) plaintext_connections: u64,
@@ -55,6 +59,8 @@ impl From<&SecurityStatus> for SecurityView {
             certificate_start_us: status.certificate_start.0,
             certificate_expiry_us: status.certificate_expiry.0,
             ca_expiry_us: status.ca_expiry.0,
+            issuers: status.issuers.clone(),
+            trusted_cas: status.trusted_cas.clone(),
             reload_error: status.reload_error.clone(),
             plaintext_connections: status.plaintext_connections,
             plaintext_calls: status.plaintext_calls,
@@ -68,6 +74,12 @@ impl SecurityView {
     /// Returns whether the node serves callers without TLS or without credentials.
     pub(crate) fn is_optional(&self) -> bool {
         self.auth == AuthMode::Optional.as_str()
+    }
+
+    /// Returns whether this node is known to lack the CA of the node `other`.
+    pub(crate) fn distrusts(&self, other: &SecurityView) -> bool {
+        let is_known = !self.trusted_cas.is_empty() && !other.issuers.is_empty();
+        is_known && !other.issuers.iter().any(|issuer| self.trusted_cas.contains(issuer))
     }
 }
 
@@ -108,6 +120,14 @@ pub(crate) fn security_tables(nodes: &[(u64, Option<&SecurityView>)]) -> String 
     };
     let header = ["NODE", "AUTH", "CERTIFICATE EXPIRES", "CA EXPIRES", "PLAINTEXT CALLS", "ANONYMOUS CALLS"];
     let mut tables = format!("\n{}", columns(header, &header[4..], nodes.iter().map(row).collect()));
+    // More than one CA means that a rotation is in progress.
+    let cas: BTreeSet<&String> = secured().flat_map(|(_, security)| &security.trusted_cas).collect();
+    if cas.len() > 1 {
+        let row = |(id, security): (u64, &SecurityView)| {
+            [format!("n{id}"), security.issuers.last().cloned().unwrap_or_default(), security.trusted_cas.join("; ")]
+        };
+        tables += &format!("\n{}", columns(["NODE", "ISSUED BY", "TRUSTS"], &[], secured().map(row).collect()));
+    }
     let callers = secured().flat_map(|(id, security)| security.insecure_callers.iter().map(move |one| one.row(id)));
     let callers: Vec<[String; 5]> = callers.collect();
     if !callers.is_empty() {

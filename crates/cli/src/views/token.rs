@@ -1,5 +1,7 @@
 //! The output of `quorate token`.
 
+use std::collections::BTreeSet;
+
 use quorate_client::admin::TokenInfo;
 use quorate_core::text::escape;
 use serde::Serialize;
@@ -74,6 +76,29 @@ impl CreatedView {
         let expiry = expires_us.map(|at| format!(", expires {}", to_the_second(at))).unwrap_or_default();
         format!("created token {name} (ID {id}, role {role}{expiry}); store it now: it cannot be shown again")
     }
+
+    /// Returns a warning if the token differs from the newest of the `existing` ones that has its name.
+    pub(crate) fn rotation_warning(&self, existing: impl Iterator<Item = TokenView>) -> Option<String> {
+        let new = &self.info;
+        let old = existing.filter(|old| old.name == new.name).max_by_key(|old| old.id)?;
+        let flags = [
+            (old.role != new.role, "--role"),
+            (BTreeSet::from_iter(&old.policies) != BTreeSet::from_iter(&new.policies), "--policy"),
+            (old.may_give_back != new.may_give_back, "--allow-give-back"),
+            (old.expires_us.is_some() && new.expires_us.is_none(), "--expires"),
+        ];
+        let flags: Vec<&str> = flags.into_iter().filter_map(|(differs, flag)| differs.then_some(flag)).collect();
+        (!flags.is_empty()).then(|| {
+            format!(
+                "quorate: warning: the new token differs from ID {} in {}; if that is a mistake, run: quorate token \
+                 revoke {} --id {}",
+                old.id,
+                flags.join(", "),
+                new.name,
+                new.id
+            )
+        })
+    }
 }
 
 impl View for CreatedView {
@@ -112,6 +137,21 @@ impl View for RevokedView {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rotation_that_changes_the_rights_is_warned_of() {
+        let plain = |id, name: &str| TokenView { id, name: name.into(), role: "client", ..TokenView::default() };
+        let limited = |id, name| TokenView { policies: vec!["shop-*".into()], expires_us: Some(1), ..plain(id, name) };
+        let warning = |info, existing: Vec<TokenView>| {
+            CreatedView { token: String::new(), info }.rotation_warning(existing.into_iter())
+        };
+        assert_eq!(warning(limited(4, "shop"), vec![plain(1, "shop"), limited(2, "shop"), plain(3, "ci")]), None);
+        assert_eq!(
+            warning(TokenView { role: "admin", ..plain(4, "shop") }, vec![limited(2, "shop")]).unwrap(),
+            "quorate: warning: the new token differs from ID 2 in --role, --policy, --expires; if that is a mistake, \
+             run: quorate token revoke shop --id 4"
+        );
+    }
 
     #[test]
     fn list_shows_rights_and_expiry() {

@@ -4,6 +4,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
+use quorate_tls::Role;
+use quorate_tls::issue::{Authority, Request};
 use serde_json::{Value, json};
 
 struct Home(tempfile::TempDir);
@@ -64,6 +66,11 @@ fn certificates_state_their_identity_and_are_replaced_only_by_force() {
             json!(["shop", "client", [], ["shop-*"], null]),
         ]
     );
+    let mut expired = Request::new("old", Role::Client);
+    expired.not_after = expired.not_before + 1;
+    let certs = home.0.path().join("certs");
+    Authority::load(&certs).unwrap().issue(&expired).unwrap().write(&certs, "old").unwrap();
+    assert!(home.run("cert inspect certs/a.crt certs/old.crt", 1).0.contains("old.crt: the certificate has expired"));
     assert_eq!(["certs/ca.key", "certs/admin.key", "certs/a.key"].map(|key| home.mode(key)), [0o600; 3]);
 
     let keys = || ["certs/ca.key", "certs/admin.key"].map(|key| home.read(key));

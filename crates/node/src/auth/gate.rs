@@ -34,8 +34,8 @@ use crate::server::connections::Caller;
 
 const NO_CREDENTIALS: &str = "no credentials: this node requires authentication; give a token (QUORATE_TOKEN), or a \
     client certificate (QUORATE_TLS_CERT and QUORATE_TLS_KEY)";
-const MALFORMED_TOKEN: &str = "invalid token: it does not have the form of a Quorate token; send \
-    `authorization: Bearer` with the whole output of `quorate token create`";
+const MALFORMED_TOKEN: &str = "invalid token: it does not have the form of a Quorate token; give the whole \
+    output of `quorate token create`: with --token or --token-file, or in gRPC as `authorization: Bearer TOKEN`";
 const UNKNOWN_TOKEN: &str =
     "invalid token: this cluster did not issue it; check that it is unchanged, and meant for this cluster";
 const NO_STATE: &str = "cannot verify the token: this node is starting, or is in no cluster; retry shortly, ask \

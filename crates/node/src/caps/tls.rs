@@ -18,3 +18,5 @@ pub const CERTIFICATE_VERIFY_INTERVAL: Duration = Duration::from_secs(300);
 pub const CONNECTION_END_GRACE: Duration = Duration::from_secs(1);
 /// Lifetime of a plaintext connection to a node that requires TLS. It serves only to deliver the refusal.
 pub const REFUSED_CONNECTION_LIFETIME: Duration = Duration::from_secs(2);
+/// Maximum number of trusted CAs that a node lists in its status.
+pub const LISTED_CAS: usize = 16;

@@ -108,6 +108,11 @@ impl Node {
             security.reload_error = tls.reload_error.unwrap_or_default();
             security.plaintext_connections = tls.plaintext_connections;
         }
+        if let (Some(security), Some(tls)) = (&mut status.security, self.tls.certificates()) {
+            security.issuers = tls.issuers();
+            security.trusted_cas =
+                Some(tls.trusted_cas()).filter(|all| all.len() <= caps::LISTED_CAS).unwrap_or_default();
+        }
     }
 
     fn shared(&self) -> Arc<Node> {

@@ -172,7 +172,7 @@ impl Node {
 
 /// Deletes unfinished snapshots and syncs the directories. The previous process may have crashed before syncing them,
 /// so a power failure could otherwise remove files that this process relies on.
-async fn clean_and_sync_directories(disk: &Disk) -> io::Result<()> {
+pub(super) async fn clean_and_sync_directories(disk: &Disk) -> io::Result<()> {
     let sync = |files: &dyn Files| {
         // Delete first, because the disk may be too full for anything else.
         snapshots::clear_unfinished(files)?;

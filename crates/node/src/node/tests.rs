@@ -8,19 +8,21 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt as _, ready};
 use quorate_core::{GroupId, Index, NodeId};
 use quorate_proto::v1::peer_request::Kind;
 
+use super::startup::clean_and_sync_directories;
 use super::*;
 use crate::clock::{Clock, Wall};
 use crate::control::{COMMANDS_VERSION, ControlAnswer, ControlCommand, ControlStore, MemoryControlStore, ShardInfo};
-use crate::disk::MemoryDisk;
+use crate::disk::{Files, MemoryDisk};
 use crate::log::{Entry, EntryId, EntryKind, LogSettings};
-use crate::raft::snapshots::SnapshotFiles;
+use crate::raft::snapshots::{self, SnapshotFiles};
 use crate::raft::types::SnapshotMeta;
 use crate::random::SystemRandom;
 use crate::services::admin::Cluster as _;
+use crate::settings::{Config, FormingSettings};
 use crate::transport::{Call, CallError, Directory, JoinError, JoinTransport, SnapshotOut, Transport};
 
 /// A timeout far longer than any operation should take.

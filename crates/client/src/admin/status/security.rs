@@ -30,6 +30,10 @@ pub struct SecurityStatus {
     pub certificate_expiry: Stamp,
     /// The time at which the certificate of the node's CA expires.
     pub ca_expiry: Stamp,
+    /// The issuer of each certificate in the node's chain.
+    pub issuers: Vec<String>,
+    /// The subjects of the CAs that the node trusts. Empty if there are too many to list.
+    pub trusted_cas: Vec<String>,
     /// The reason why the node rejects the certificate files on its disk and keeps using the previous ones.
     pub reload_error: Option<String>,
     /// The number of open inbound connections without TLS.
@@ -106,6 +110,8 @@ impl SecurityStatus {
             certificate_start: stamp(status.certificate_start),
             certificate_expiry: stamp(status.certificate_expiry),
             ca_expiry: stamp(status.ca_expiry),
+            issuers: status.issuers,
+            trusted_cas: status.trusted_cas,
             reload_error: (!status.reload_error.is_empty()).then_some(status.reload_error),
             plaintext_connections: status.plaintext_connections,
             plaintext_calls: status.plaintext_calls,

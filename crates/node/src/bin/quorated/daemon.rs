@@ -22,6 +22,9 @@ pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
     // Read the files before switching users, because the key may be readable only by root.
     let tls = NodeTls::load(&config.security, &config.settings.advertise).map_err(Failure::usage)?;
     if matches.get_flag(CHECK_CONFIG) {
+        if let Some(warning) = tls.validity_warning() {
+            print_notice(format_args!("warning: {warning}"));
+        }
         report_valid(&config.settings, &given);
         return Ok(());
     }

@@ -28,12 +28,8 @@ fn log_state(tls: &NodeTls) {
     let Some(reading) = tls.reading() else { return };
     let expires = format_time(reading.certificate_expiry);
     tracing::info!(expires, "TLS is enabled");
-    if !(reading.certificate_start..=reading.certificate_expiry).contains(&quorate_tls::now()) {
-        tracing::warn!(
-            "this node's certificate is valid only from {} to {expires}, so others will refuse it; check the clock, or \
-             replace `tls.cert` and `tls.key`, which needs no restart",
-            format_time(reading.certificate_start)
-        );
+    if let Some(warning) = tls.validity_warning() {
+        tracing::warn!("{warning}");
     }
     if !tls.is_auth_required() {
         tracing::warn!(

@@ -117,6 +117,10 @@ async fn rotations_fail_no_check() {
     renew_all(&cluster, &new, 200).await;
     pki.replace(&new, &request("shop", "client"));
     pki.replace(&new, &request("admin", "admin"));
+    for node in cluster.admin().status().await.expect("the status can be read").nodes {
+        let security = node.security.expect("the node has a certificate");
+        assert!(security.trusted_cas.len() == 2 && security.issuers == security.trusted_cas[1..], "{security:?}");
+    }
     tls.reload().expect("the certificate is valid");
     load.answers(CHECKS).await;
     pki.trust(&[&new]);

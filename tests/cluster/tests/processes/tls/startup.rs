@@ -28,7 +28,12 @@ fn unusable_files_are_named_before_anything_starts() {
         end(quorated.env("QUORATE_NODE_TLS_CA", pki.ca()).envs(other.env("admin", "admin")).env("QUORATE_TOKEN", "x"))
     };
     let valid = start(&cert, &key, &["--listen=0.0.0.0:1", "--advertise=127.0.0.1:1", "--check-config"]);
-    assert_eq!(valid.code, 0, "{valid:?}");
+    assert!(valid.code == 0 && !valid.stderr.contains("certificate"), "{valid:?}");
+    let mut old = quorate_tls::issue::Request::new("old", quorate_tls::Role::Node);
+    (old.hosts, old.not_after) = (vec!["127.0.0.1".into()], old.not_before + 1);
+    quorate_tls::issue::Authority::load(pki.dir()).unwrap().issue(&old).unwrap().write(pki.dir(), "old").unwrap();
+    let expired = start(&pki.dir().join("old.crt"), &pki.dir().join("old.key"), &["--check-config"]);
+    assert!(expired.code == 0 && expired.stderr.contains("so others will refuse it"), "{expired:?}");
     for (cert, key, advertise, cause) in [
         (&missing, &key, "127.0.0.1:1", "missing.crt"),
         (&key, &key, "127.0.0.1:1", "holds a private key and no certificate"),
