@@ -10,7 +10,7 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{CertificateError, CipherSuite, ClientConfig, NamedGroup, RootCertStore, ServerConfig};
+use rustls::{CertificateError, CipherSuite, ClientConfig, RootCertStore, ServerConfig};
 
 use crate::certificate::CertificateInfo;
 use crate::error::Error;
@@ -18,12 +18,12 @@ use crate::identity::Role;
 use crate::pem::Pem;
 use crate::time::{self, format_time};
 
-/// ring's algorithms, with the cheapest cipher and key exchange first.
+/// ring's algorithms, with the cheapest cipher first. The key exchanges keep their order: a rustls server chooses by
+/// its own ranking, so a client that starts with another one only adds a round trip.
 pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     #[allow(deprecated, reason = "ring has no post-quantum key exchange, but it builds with only a C compiler")]
     let mut provider = rustls::crypto::ring::default_provider();
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
-    provider.kx_groups.sort_by_key(|group| group.name() != NamedGroup::X25519);
     Arc::new(provider)
 });
 

@@ -117,8 +117,8 @@ pub async fn run(global: &Global, command: OverrideCommand) -> Outcome {
     Ok(Code::Ok)
 }
 
-/// Returns warnings if the override may not do what was meant: the key is still denied, loses its usage, or looks like a
-/// misspelling of an active one.
+/// Returns warnings if the override may not do what was meant: the key is still denied, loses its usage, or looks like
+/// a misspelling of an active one.
 async fn key_warnings(global: &Global, change: &OverrideChange) -> Vec<String> {
     let (policy, key) = (&change.policy, &change.current.key);
     let Some(report) = connect::key_report(global, policy, key).await else { return Vec::new() };

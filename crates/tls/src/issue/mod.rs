@@ -278,8 +278,8 @@ fn host_name(host: &str) -> Result<SanType, Error> {
     }
 }
 
-/// Generates a P-256 key. ring has no fast code for rcgen's default, P-384, whose handshake stalls a node for
-/// milliseconds.
+/// Generates a P-256 key. ring has no fast code for rcgen's default, P-384, whose signatures add milliseconds to a
+/// handshake.
 fn generate_key() -> Result<KeyPair, Error> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(cannot_issue)
 }

@@ -1,6 +1,6 @@
 //! Handshakes succeed with the right identity, or fail with the right cause on both sides.
 
-use rustls::{CipherSuite, NamedGroup};
+use rustls::{CipherSuite, HandshakeKind};
 use tokio::io::AsyncWriteExt as _;
 use tokio_rustls::TlsAcceptor;
 
@@ -20,13 +20,13 @@ async fn client_certificate_is_optional_and_every_host_is_accepted() {
 }
 
 #[tokio::test]
-async fn cheapest_cipher_and_key_exchange_are_chosen() {
+async fn cheapest_cipher_is_chosen_without_a_second_hello() {
     let (pki, (near, far)) = (Pki::new(), tokio::io::duplex(1 << 16));
     let (client, acceptor) = (pki.anonymous(), TlsAcceptor::from(pki.node().server_config().unwrap()));
     let stream = tokio::join!(client.connect(HOST, near), acceptor.accept(far)).0.unwrap();
     let connection = stream.get_ref().1;
     assert_eq!(connection.negotiated_cipher_suite().unwrap().suite(), CipherSuite::TLS13_AES_128_GCM_SHA256);
-    assert_eq!(connection.negotiated_key_exchange_group().unwrap().name(), NamedGroup::X25519);
+    assert_eq!(connection.handshake_kind(), Some(HandshakeKind::Full));
 }
 
 #[tokio::test]

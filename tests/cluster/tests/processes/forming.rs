@@ -8,6 +8,9 @@ use std::time::Duration;
 use quorate_client::Client;
 use quorate_client::admin::AuditQuery;
 use quorate_core::NodeId;
+use quorate_node::transport::JoinTransport as _;
+use quorate_node::transport::tonic::TonicJoinTransport;
+use quorate_proto::v1;
 use quorate_tests::harness::health::{healthy, member};
 use quorate_tests::harness::operator::{apply, yearly};
 use quorate_tests::harness::ports::three_ports;
@@ -70,6 +73,21 @@ async fn secure_nodes_form_a_cluster_and_one_replaces_itself_after_losing_its_da
     };
     assert_eq!(of("cluster.init"), [("initial_members".to_owned(), "quorate".to_owned())]);
     assert_eq!(of("node.replace"), [("cert:n3".to_owned(), former.to_string())]);
+}
+
+#[tokio::test]
+async fn announced_member_must_answer_before_a_cluster_is_founded() {
+    let planned = Cluster::planned(3);
+    let [waiting, late, announced] = <[String; 3]>::try_from(planned.endpoints()).unwrap();
+    let mut cluster = planned.with_flags(&["--initial-members", &format!("{waiting},{late}")]);
+    let probes = format!("127.0.0.1:{}", three_ports());
+    cluster.restart_with_flags(0, &[format!("--metrics-listen={probes}")]);
+    until_healthcheck(&probes, 1, "waiting for 1 node to answer").await;
+    let announcement = v1::Announcement { cluster_id: vec![7; 16].into(), members: vec![announced.clone()] };
+    TonicJoinTransport.announce(&waiting, announcement).await;
+    cluster.restart(1);
+    let reason = format!("waiting for 1 node to answer; no cluster is founded until all of them do ({announced}");
+    until_healthcheck(&probes, 1, &reason).await;
 }
 
 #[tokio::test]
