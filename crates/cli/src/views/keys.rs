@@ -151,10 +151,7 @@ pub(crate) fn block_warning(report: &KeyReport) -> Option<String> {
 /// Returns the warning for a key whose usage exceeds its limit.
 pub(crate) fn debt_warning(report: &KeyReport) -> Option<String> {
     (report.debt > 0 && report.limit > 0).then(|| {
-        format!(
-            "quorate: warning: the key is {} over its limit, so it is denied; `quorate reset` clears its usage",
-            count(report.debt)
-        )
+        format!("quorate: warning: the key is {} over its limit; `quorate reset` clears its usage", count(report.debt))
     })
 }
 
