@@ -1,6 +1,6 @@
 # Three nodes and the gateway on one machine, for trying Quorate and for development:
 #
-#   docker compose -f deploy/compose.yaml up -d
+#   docker compose -f deploy/compose.yaml up -d --wait
 #   curl -d '{"policy": "per-user", "key": "alice"}' http://127.0.0.1:8080/v1/check
 #
 # `--profile full` adds Prometheus, Grafana and Envoy. Nothing here uses TLS or authentication, so ports are published

@@ -10,6 +10,8 @@ pub const UNREACHABLE: &str = "unreachable";
 pub const DATA_LOST: &str = "data_lost";
 /// The process at the node's address is a different node, of this cluster or of another.
 pub const WRONG_NODE: &str = "wrong_node";
+/// The node and the one that reports the status do not accept each other's TLS settings or certificates.
+pub const TLS_REFUSED: &str = "tls_refused";
 
 impl NodeProblem {
     /// Creates a problem. `summary` must not contain `"; "`, at which released tools split the text form.

@@ -69,6 +69,12 @@ pub(super) fn node_problems(status: &StatusView, node: &NodeView) -> Vec<Problem
                 if_lost()
             ),
         )),
+        _ if !node.reachable && unreachable_cause(node) == UnreachableCause::TlsRefused => Some(Problem::new(
+            "tls_refused",
+            format!("node {name} is unreachable for the node that reports this status{cause}"),
+            "compare the certificates and CA files of the nodes with `quorate cert inspect`; corrected files need no \
+             restart",
+        )),
         _ if !node.reachable => Some(Problem::new(
             "unreachable",
             format!("node {name} is unreachable{cause}"),

@@ -344,6 +344,7 @@ fn diagnosis_follows_the_code_and_matches_text_only_without_one() {
     for (code, text, expected) in [
         ("data_lost", "reworded", "data_lost"),
         ("wrong_node", "reworded", "wrong_node"),
+        ("tls_refused", "reworded", "tls_refused"),
         ("unreachable", "this is node 1, which is in no cluster", "unreachable"),
         ("added_later", "it is in no cluster", "unreachable"),
         // The texts of release 0.1.0.

@@ -28,6 +28,8 @@ pub enum UnreachableCause {
     DataLost,
     /// The process at the node's address is a different node, of this cluster or of another.
     WrongNode,
+    /// The node and the one that reports the status do not accept each other's TLS settings or certificates.
+    TlsRefused,
     /// Any other cause, such as a refused connection or a timeout.
     Other,
 }
@@ -39,6 +41,7 @@ impl UnreachableCause {
             "" => None,
             problem::DATA_LOST => Some(Self::DataLost),
             problem::WRONG_NODE => Some(Self::WrongNode),
+            problem::TLS_REFUSED => Some(Self::TlsRefused),
             _ => Some(Self::Other),
         }
     }

@@ -133,7 +133,8 @@ fn completions_and_manual_pages_cover_the_settings() {
     let directory = tempfile::tempdir().unwrap();
     let pages = directory.path().join("man1");
     assert_eq!(end(command("quorated").arg("man").arg(&pages)).code, 0);
-    assert!(fs::read_to_string(pages.join("quorated.1")).unwrap().contains(r"\-\-initial\-members"));
+    let page = fs::read_to_string(pages.join("quorated.1")).unwrap();
+    assert!(page.contains(r"\-\-initial\-members") && page.contains("QUORATE_CONFIG"), "{page}");
     let mode = fs::metadata(pages.join("quorated-healthcheck.1")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o644);
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use prost::Message;
+use quorate_client::wire::WireError;
 use quorate_core::NodeId;
 use quorate_proto::problem;
 use quorate_proto::v1::{self, peer_request::Kind};
@@ -57,9 +58,11 @@ pub(super) enum StatusError {
 impl StatusError {
     /// Returns the code for `NodeStatus.problem_code`.
     fn code(&self) -> &'static str {
+        let is_refusal = |why: &str| WireError(why.into()).is_refusal();
         match self {
             StatusError::Call(CallError::WrongPeer { is_member: true, .. }) => problem::WRONG_NODE,
             StatusError::Call(CallError::WrongPeer { is_member: false, .. }) => problem::DATA_LOST,
+            StatusError::Call(CallError::Unreachable { problem: why, .. }) if is_refusal(why) => problem::TLS_REFUSED,
             _ => problem::UNREACHABLE,
         }
     }

@@ -4,6 +4,7 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::time::Duration;
 
+use quorate_client::admin::UnreachableCause;
 use quorate_tests::faults::raw_h2::RawH2Client;
 use quorate_tests::harness::health::healthy;
 use quorate_tests::harness::operator::FEW_SHARDS;
@@ -145,6 +146,23 @@ async fn rotations_fail_no_check() {
     assert!(refused.code == 1 && refused.stderr.contains("Pass this node's --tls-ca"), "{refused:?}");
     let alive = run("quorated", [salvage, cluster.pki().node_flags(0)].concat());
     assert!(alive.code == 1 && alive.stderr.contains("it is not lost"), "{alive:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_that_the_others_refuse_is_not_taken_for_a_stopped_one() {
+    let mut cluster = Cluster::planned(3).with_tls().started();
+    let admin = cluster.init(Some(1)).await;
+    cluster.kill(2);
+    let mut expired = request("n3", "node");
+    expired.not_after = expired.not_before + 1;
+    cluster.pki().replace(cluster.pki().authority(), &expired);
+    cluster.restart(2);
+    let address = &cluster.endpoints()[2];
+    until("the status names the cause", || async {
+        let node = admin.status().await.ok()?.nodes.into_iter().find(|node| node.address == *address)?;
+        (node.unreachable_cause == Some(UnreachableCause::TlsRefused)).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
