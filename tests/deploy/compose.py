@@ -199,8 +199,8 @@ def check_containers(project: Project) -> None:
 def test(project: Project) -> None:
     load = Load(project.gateway)
     started = time.monotonic()
-    project.compose("up", "--detach")
-    wait_for("the first check", lambda: load.check("first") == 200)
+    project.compose("up", "--detach", "--wait")
+    expect(load.check("first") == 200, "the first check after `up --wait` failed")
     passed(f"first check {time.monotonic() - started:.1f} s after `up`")
     project.wait_until_healthy()
     check_containers(project)

@@ -11,7 +11,7 @@ use rand::rngs::SmallRng;
 use tonic::Status;
 
 use super::application::Application;
-use super::policies::{LEAKY, TAGS};
+use super::policies::{LEAKY, TAGS, may_be_evicted};
 
 /// The number of latest requests from which repeats are drawn.
 const RECENT_REQUESTS: usize = 12;
@@ -128,12 +128,15 @@ fn limit(policy: &str, key: String, cost: u64) -> v1::CallerLimit {
 
 impl IdempotentCalls {
     /// Draws and records the next attempt: a new request, a repeat, or the use of a handle. Returns its index and call.
-    pub fn start(&mut self, random: &mut SmallRng) -> (usize, Call) {
+    ///
+    /// If the run `evicts`, no handle is used that charged a key which may be gone. The reference model learns of an
+    /// eviction only from the key's next decision, so it could not tell what the refund changed.
+    pub fn start(&mut self, random: &mut SmallRng, evicts: bool) -> (usize, Call) {
         let count = self.requests.len();
         let recent = count.checked_sub(1 + random.random_range(0..RECENT_REQUESTS) / random.random_range(1..8_usize));
         let drawn = match random.random_range(0..4) {
             0 => None,
-            1 => self.draw_spend(random),
+            1 => self.draw_spend(random, evicts),
             _ => recent.map(|request| (request, Call::Send(self.requests[request].clone()))),
         };
         let (request, call) = drawn.unwrap_or_else(|| {
@@ -146,9 +149,12 @@ impl IdempotentCalls {
         (self.attempts.len() - 1, call)
     }
 
-    fn draw_spend(&self, random: &mut SmallRng) -> Option<(usize, Call)> {
+    fn draw_spend(&self, random: &mut SmallRng, evicts: bool) -> Option<(usize, Call)> {
+        let may_be_gone = |limit: &v1::LimitAnswer| evicts && may_be_evicted(&limit.policy);
         let mut grants = self.attempts.iter().rev().filter_map(|attempt| match &attempt.reply {
-            Some(Reply::Decided(decision, Some(handle))) => Some((attempt.request, decision, handle)),
+            Some(Reply::Decided(decision, Some(handle))) if !decision.limits.iter().any(may_be_gone) => {
+                Some((attempt.request, decision, handle))
+            }
             _ => None,
         });
         let (request, decision, handle) = grants.nth(random.random_range(0..RECENT_GRANTS))?;

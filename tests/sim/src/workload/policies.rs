@@ -76,6 +76,11 @@ pub fn share(capacity: u64) -> Option<Algorithm> {
     Some(Algorithm::TokenBucket { capacity, refill: rate((units, 2 * seconds)) })
 }
 
+/// Returns whether a full shard may drop the keys of the policy `name`.
+pub fn may_be_evicted(name: &str) -> bool {
+    policies(0).iter().any(|policy| policy.name == name && (policy.on_full == OnFull::Evict || name == SHADOW))
+}
+
 /// Returns the policy set after `changes` changes. The policies take turns: each change alters one policy's parameters
 /// or mode, or adds or removes the transient policy.
 fn policies(changes: usize) -> Vec<Policy> {

@@ -29,7 +29,7 @@ impl World {
             let Some(&machine_id) = machines.choose(random) else { return };
             let Some(node) = self.shared.nodes.get(machine_id) else { continue };
             let (observer, trace) = (self.shared.observer.clone(), self.shared.trace.clone());
-            let (number, call) = observer.observations().idempotent.start(random);
+            let (number, call) = observer.observations().idempotent.start(random, self.plan.mix.evicts);
             let timeout = Duration::from_millis(TIMEOUTS_MS[random.random_range(0..TIMEOUTS_MS.len())]);
             trace.line(format_args!("attempt {number} starts on machine {machine_id}: {call:?}"));
             self.machines[machine_id].spawn(async move {
