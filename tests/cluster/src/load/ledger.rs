@@ -5,6 +5,8 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::Stdio;
 
+use serde_json::Value;
+
 use crate::harness::command;
 
 /// The position of a command in a shard's log: shard, term, index, and ordinal within the entry.
@@ -94,16 +96,14 @@ impl Ledger {
             .expect("quorated can be started");
         let lines = BufReader::new(dump.stdout.take().expect("its output is piped")).lines();
         for line in lines {
-            let line: serde_json::Value =
+            let line: Value =
                 serde_json::from_str(&line.expect("its output can be read")).expect("a line is a JSON object");
             let number = |name: &str| line[name].as_u64().unwrap_or_default();
             let (group, term, index) = (number("group") as u32, number("term"), number("index"));
             if let Some(upto) = line["purged"]["index"].as_u64() {
                 purged.insert(group, upto);
             }
-            let groups = line["entry"]["groups"].as_array().into_iter().flatten();
-            let commands = groups.flat_map(|group| group["commands"].as_array().into_iter().flatten());
-            for (ordinal, command) in commands.enumerate() {
+            for (ordinal, command) in commands(&line["entry"]).enumerate() {
                 let Some(key) = left.remove(&(group, term, index, ordinal as u32)) else { continue };
                 let text = command["command"].as_str().expect("the dump has each command as a string");
                 let print = text.split("key: ").nth(1).and_then(|rest| rest.split('}').next());
@@ -122,4 +122,18 @@ impl Ledger {
         assert_eq!(distinct.len(), prints.len(), "two keys have one fingerprint");
         (Ledger { charges: left }, purged)
     }
+}
+
+/// Returns the commands and operations of a dumped entry, in the order of their execution. An entry has groups, or
+/// steps if the shard's escrow is open or a frame had operations.
+fn commands(entry: &Value) -> impl Iterator<Item = &Value> {
+    fn list(value: &Value) -> impl Iterator<Item = &Value> {
+        value.as_array().into_iter().flatten()
+    }
+    let of_steps = list(&entry["steps"]).flat_map(|step| {
+        let mut items: Vec<&Value> = list(&step["group"]["commands"]).chain(list(&step["operations"])).collect();
+        items.sort_by_key(|item| item["place"].as_u64());
+        items
+    });
+    list(&entry["groups"]).flat_map(|group| list(&group["commands"])).chain(of_steps)
 }
