@@ -130,7 +130,8 @@ impl IdempotentCalls {
     /// Draws and records the next attempt: a new request, a repeat, or the use of a handle. Returns its index and call.
     ///
     /// If the run `evicts`, no handle is used that charged a key which may be gone. The reference model learns of an
-    /// eviction only from the key's next decision, so it could not tell what the refund changed.
+    /// eviction only from the key's next decision, so it could not tell what the refund changed. Nor does a settlement
+    /// exceed its reservation, because a full shard skips such an overrun, and the model has no memory limit.
     pub fn start(&mut self, random: &mut SmallRng, evicts: bool) -> (usize, Call) {
         let count = self.requests.len();
         let recent = count.checked_sub(1 + random.random_range(0..RECENT_REQUESTS) / random.random_range(1..8_usize));
@@ -160,6 +161,7 @@ impl IdempotentCalls {
         let (request, decision, handle) = grants.nth(random.random_range(0..RECENT_GRANTS))?;
         let settles = self.requests[request].method != Method::Check && random.random_range(0..4) > 0;
         let actual = settles.then(|| request as u64 % 4 + u64::from(random.random_range(0..4) == 0));
+        let actual = actual.map(|units| if evicts { units.min(1) } else { units });
         Some((request, Call::Spend(Box::new(Grant { decision: decision.clone(), handle: handle.clone() }), actual)))
     }
 }
