@@ -5,6 +5,8 @@ pub(crate) const VERSION: u32 = 1;
 pub(crate) const FRAME_HEADER_BYTES: usize = 16;
 /// Maximum payload of a frame, in bytes. Longer data is split across frames.
 pub(crate) const MAX_PAYLOAD_BYTES: usize = 1 << 20;
+/// Payload of the end frame, in bytes: the number of groups.
+pub(crate) const END_PAYLOAD_BYTES: usize = 4;
 
 pub(crate) const HEAD: u32 = 1;
 pub(crate) const GROUP: u32 = 2;
@@ -29,4 +31,12 @@ pub(crate) fn checksum(head: &[u8; FRAME_HEADER_BYTES], payload: &[u8]) -> u32 {
     crc.update(&head[..12]);
     crc.update(payload);
     crc.finalize()
+}
+
+/// Returns whether the last bytes of `bytes` are an intact end frame.
+pub(crate) fn ends_with_end_frame(bytes: &[u8]) -> bool {
+    let Some((rest, payload)) = bytes.split_last_chunk::<END_PAYLOAD_BYTES>() else { return false };
+    let Some(head) = rest.last_chunk::<FRAME_HEADER_BYTES>() else { return false };
+    let number = u32::from_le_bytes([head[8], head[9], head[10], head[11]]);
+    *head == frame_header(END, number, payload)
 }

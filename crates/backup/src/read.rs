@@ -4,7 +4,10 @@ use std::io::{self, Read};
 
 use quorate_core::{GroupId, Index, Shard, SnapshotError, Term};
 
-use crate::format::{DATA, END, FRAME_HEADER_BYTES, GROUP, HEAD, MAGIC, MAX_PAYLOAD_BYTES, VERSION, checksum};
+use crate::format::{
+    DATA, END, END_PAYLOAD_BYTES, FRAME_HEADER_BYTES, GROUP, HEAD, MAGIC, MAX_PAYLOAD_BYTES, VERSION, checksum,
+    ends_with_end_frame,
+};
 use crate::header::{Group, Head};
 
 /// An error that stops a backup from being read.
@@ -225,14 +228,28 @@ impl<R: Read> Reader<R> {
     fn frame(&mut self) -> Result<(u32, Vec<u8>), BackupError> {
         let at = self.at;
         let mut head = [0; FRAME_HEADER_BYTES];
-        self.read(&mut head)?;
+        match self.from.read_exact(&mut head) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Err(BackupError::Cut(at)),
+            done => done?,
+        }
+        self.at += FRAME_HEADER_BYTES as u64;
         let number = |from: usize| u32::from_le_bytes([head[from], head[from + 1], head[from + 2], head[from + 3]]);
         let length = number(0) as usize;
         if length > MAX_PAYLOAD_BYTES {
             return Err(BackupError::Damaged { at, what: "frame exceeds the maximum length" });
         }
-        let mut payload = vec![0; length];
-        self.read(&mut payload)?;
+        let mut payload = Vec::with_capacity(length);
+        self.from.by_ref().take(length as u64).read_to_end(&mut payload)?;
+        if payload.len() < length {
+            // If the end frame is there, the file is complete and the length is wrong.
+            let is_complete = ends_with_end_frame(&payload) || (number(4) == END && length != END_PAYLOAD_BYTES);
+            return Err(if is_complete {
+                BackupError::Damaged { at, what: "frame extends past the end of the file" }
+            } else {
+                BackupError::Cut(self.at)
+            });
+        }
+        self.at += length as u64;
         if number(12) != checksum(&head, &payload) {
             return Err(BackupError::Damaged { at, what: "frame checksum mismatch" });
         }
@@ -241,15 +258,6 @@ impl<R: Read> Reader<R> {
         }
         self.frames += 1;
         Ok((number(4), payload))
-    }
-
-    fn read(&mut self, into: &mut [u8]) -> Result<(), BackupError> {
-        match self.from.read_exact(into) {
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Err(BackupError::Cut(self.at)),
-            done => done?,
-        }
-        self.at += into.len() as u64;
-        Ok(())
     }
 }
 

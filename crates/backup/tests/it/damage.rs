@@ -53,13 +53,19 @@ fn backup_round_trips() {
 }
 
 #[test]
-fn every_flipped_bit_is_detected() {
+fn every_flipped_bit_is_reported_as_corruption() {
     let bytes = written(b"the state of a shard");
     assert_eq!(read(&bytes).unwrap().1.len(), 6);
     for bit in 0..bytes.len() * 8 {
         let mut flipped = bytes.clone();
         flipped[bit / 8] ^= 1 << (bit % 8);
-        assert!(read(&flipped).is_err(), "bit {bit}");
+        let error = read(&flipped).unwrap_err();
+        let is_expected = match bit / 8 {
+            0..8 => matches!(error, BackupError::NotABackup),
+            8..12 => matches!(error, BackupError::Version(_)),
+            _ => matches!(error, BackupError::Damaged { .. }),
+        };
+        assert!(is_expected, "bit {bit}: {error}");
     }
 }
 
