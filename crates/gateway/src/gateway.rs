@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::routing::{MethodRouter, get};
+use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use quorate_client::layer::Responder;
 use sd_notify::NotifyState;
@@ -26,6 +27,9 @@ use crate::settings::Settings;
 
 const DEBUG_INDEX: &str = "/healthcheck: readiness\n/livez: liveness\n/metrics: metrics for Prometheus\n\
                            /rlconfig: the rules of Envoy's rate limit service\n/stats: their counters\n";
+const UNKNOWN_ROUTE: &str = "unknown route; this port serves:\n/v1/: the HTTP API, which /openapi.json describes\n\
+                             /auth, /auth/nginx: forward auth\n/json: Envoy's rate limit service, as JSON\n\
+                             /healthcheck: readiness\n/livez: liveness\n";
 
 /// Serves until SIGTERM or SIGINT. A second signal skips the rest of the shutdown.
 pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
@@ -47,8 +51,9 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     let api = Api::new(options)?;
 
     let metrics = metrics_route(recorder, rls.clone());
+    let http = health.routes().merge(rls.json_routes()).merge(auth.routes()).merge(api.router());
     let routes = Routes {
-        http: health.routes().merge(rls.json_routes()).merge(auth.routes()).merge(api.router()),
+        http: http.fallback(async || (StatusCode::NOT_FOUND, UNKNOWN_ROUTE)),
         grpc: tonic::service::Routes::new(rls.grpc()).add_service(health.grpc()).into_axum_router(),
         debug: health
             .routes()

@@ -57,24 +57,28 @@ impl Caller {
     }
 
     /// Posts `body`, again after a 503 or while the port is closed. Returns the status and the response's body.
-    async fn post(&self, route: &str, body: &Value) -> (u16, Value) {
-        let (body, headers) = (body.to_string(), &self.headers);
-        let length = body.len();
+    async fn post_text(&self, path: &str, body: &str) -> (u16, String) {
+        let (length, headers) = (body.len(), &self.headers);
         let request = format!(
-            "POST /v1/{route} HTTP/1.1\r\nHost: gateway\r\nConnection: close\r\nContent-Length: {length}\r\n{headers}\r\n{body}"
+            "POST {path} HTTP/1.1\r\nHost: gateway\r\nConnection: close\r\nContent-Length: {length}\r\n{headers}\r\n{body}"
         );
         let exchange = async || {
             let (mut stream, mut response) = (TcpStream::connect(("127.0.0.1", self.port)).await?, String::new());
             stream.write_all(request.as_bytes()).await?;
             stream.read_to_string(&mut response).await.map(|_| response)
         };
-        let response = until_ok(route, || async {
+        let response = until_ok(path, || async {
             let response = exchange().await.map_err(|why| why.to_string())?;
             if response.starts_with("HTTP/1.1 503") { Err(response) } else { Ok(response) }
         })
         .await;
         let (head, body) = response.split_once("\r\n\r\n").expect("the response has a head");
-        (head[9..12].parse().expect("the head has a status"), serde_json::from_str(body).expect("the body is JSON"))
+        (head[9..12].parse().expect("the head has a status"), body.to_owned())
+    }
+
+    async fn post(&self, route: &str, body: &Value) -> (u16, Value) {
+        let (status, answer) = self.post_text(&format!("/v1/{route}"), &body.to_string()).await;
+        (status, serde_json::from_str(&answer).expect("the body is JSON"))
     }
 
     async fn ok(&self, route: &str, body: &Value) -> Value {
@@ -148,6 +152,8 @@ async fn keys_handles_and_tokens_hold_across_gateways_and_a_failover() {
     let alice = json!({ "policy": "api", "key": "alice", "cost": 7 });
 
     let anonymous = Caller { port: gateways[0].port, headers: String::new() };
+    let (status, routes) = anonymous.post_text("/check", "").await;
+    assert!(status == 404 && routes.contains("/v1/: the HTTP API"), "{status} {routes}");
     for route in ["check", "peek", "reserve"] {
         assert_eq!(anonymous.refused(route, &alice).await, "401 unauthenticated", "the certificate is not lent");
         assert_eq!(gateways[0].caller("qrt_guess").refused(route, &alice).await, "401 unauthenticated");
