@@ -20,6 +20,7 @@ override = [
 ]
 "#;
 const ORPHAN: &str = r#"override = [{ policy = "apu", key = "acme", limit = 5 }]"#;
+const ONLY_OVERRIDES: &str = r#"override = [{ policy = "api", key = "small", limit = 5 }]"#;
 
 /// The commands, each with its exit code and output. `…` stands for text that varies.
 const TRANSCRIPT: &str = "\
@@ -94,6 +95,9 @@ SET  WHEN … WHO … CHANGED
   3  …  message: stricter\\u0007
   2  …  added api: fixed_window, 100 per year (UTC)
   1  …
+$ policy apply -f overrides.toml -m lost: 0
+added  override api small: …
+quorate: warning: --message is not recorded, because overrides.toml has no policies; give each override a `reason`
 ";
 
 /// Returns whether `text` is `pattern` with any text in place of each `…`.
@@ -110,7 +114,9 @@ async fn change_is_previewed_logged_and_rolled_back() {
     let dev = Dev::start(directory.path(), three_ports());
     dev.answers().await;
     let here = format!("{}/", directory.path().display());
-    for (name, text) in [("first.toml", FIRST), ("second.toml", SECOND), ("orphan.toml", ORPHAN)] {
+    for (name, text) in
+        [("first.toml", FIRST), ("second.toml", SECOND), ("orphan.toml", ORPHAN), ("overrides.toml", ONLY_OVERRIDES)]
+    {
         fs::write(directory.path().join(name), text).expect("a file can be written");
     }
     for step in TRANSCRIPT.split("$ ").skip(1) {

@@ -24,6 +24,9 @@ pub(super) async fn apply(global: &Global, args: ApplyArgs) -> Outcome {
     let overrides = OverridePlan::new(global, &name, &file, args.prune).await?;
     let mut apply = ApplySpecs::new(file.policies);
     (apply.prune, apply.dry_run) = (args.prune, args.dry_run);
+    if apply.policies.is_empty() && args.change.message.is_some() {
+        warn(&[format!("--message is not recorded, because {name} has no policies; give each override a `reason`")]);
+    }
     let changes = match apply.policies.is_empty() {
         true => no_changes(overrides.version, args.dry_run, args.change.expect_version)?,
         false => apply_policies(global, &apply, args.change).await?,
